@@ -57,13 +57,19 @@ pub fn member(options: MemberOptions) -> ExitCode {
     }
     let data_dir = options.data_dir.clone();
     let is_restored = matches!(options.how, How::Restore { .. });
-    let people_port = std::env::var(devcluster::PEOPLE_PORT).ok().and_then(|port| port.parse().ok());
+    let client_port = std::env::var(devcluster::PEOPLE_PORT).ok().and_then(|port| port.parse().ok());
     let dev_https = std::env::var_os(devcluster::LOCAL_CA_DIR).map(|dir| node::DevHttps::Forwarded {
         ca_dir: dir.into(),
         port: std::env::var(devcluster::PUBLIC_HTTPS_PORT).ok().and_then(|port| port.parse().ok()),
     });
     let leave_running = options.leave_running;
-    let run = node::Options { data_dir, part: node::Part::Member, leave_running, people_port, dev_https };
+    let run = node::Options {
+        data_dir,
+        part: node::Part::Member,
+        leave_running,
+        people_port: client_port,
+        dev_https,
+    };
     node::main_of_member(run, &choice, enrolment, move |up| {
         let standing = up.standing.expect("a member has a standing");
         cli::member_is_up(MemberUp {
@@ -90,18 +96,18 @@ fn is_of_another(data_dir: &Path) -> anyhow::Error {
 
 /// Says what a stopped server has, and goes on from it if that is asked for.
 pub fn recover(data_dir: &Path, options: RecoverOptions) -> ExitCode {
-    let told = if options.yes { node::recover(data_dir) } else { node::holdings(data_dir) };
-    cli::ended(told.and_then(|told| {
+    let holdings = if options.yes { node::recover(data_dir) } else { node::holdings(data_dir) };
+    cli::ended(holdings.and_then(|holdings| {
         let held = cli::RecoveryReport {
-            node: told.node,
-            last_index: told.last_index,
-            last_term: told.last_term,
-            committed_index: told.committed_index,
-            as_of_ms: told.as_of.unix_ms,
-            apps: told.apps,
-            instances: told.instances,
-            volumes_out: told.volumes_out,
-            voters: told.voters.into_iter().map(|v| (v.name, v.address, v.is_here)).collect(),
+            node: holdings.node,
+            last_index: holdings.last_index,
+            last_term: holdings.last_term,
+            committed_index: holdings.committed_index,
+            as_of_ms: holdings.as_of.unix_ms,
+            apps: holdings.apps,
+            instances: holdings.instances,
+            volumes_out: holdings.volumes_out,
+            voters: holdings.voters.into_iter().map(|v| (v.name, v.address, v.is_here)).collect(),
         };
         cli::held(options, data_dir, &held)
     }))

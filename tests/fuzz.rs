@@ -74,12 +74,12 @@ fn fuzz(name: &str, target: fn(&[u8])) {
     let mut files: Vec<PathBuf> = files.map(|entry| entry.expect("an entry").path()).collect();
     files.sort();
     let corpus: Vec<Vec<u8>> = files.iter().map(|path| fs::read(path).expect("readable")).collect();
-    let asked = std::env::var("NODECTL_FUZZ_SECONDS").ok().and_then(|text| text.parse().ok());
-    let seed = match asked {
+    let requested = std::env::var("NODECTL_FUZZ_SECONDS").ok().and_then(|text| text.parse().ok());
+    let seed = match requested {
         Some(_) => std::process::id().into(),
         None => 1,
     };
-    let deadline = Instant::now() + Duration::from_secs(asked.unwrap_or(3));
+    let deadline = Instant::now() + Duration::from_secs(requested.unwrap_or(3));
     let mut dice = Dice(seed);
     let mut count = 0_u64;
     let mut inputs = corpus.clone().into_iter();
@@ -88,9 +88,9 @@ fn fuzz(name: &str, target: fn(&[u8])) {
         let begun = Instant::now();
         let result = catch_unwind(AssertUnwindSafe(|| target(&bytes)));
         if result.is_err() || begun.elapsed() > PATIENCE {
-            let folder = root.join("target/fuzz");
-            fs::create_dir_all(&folder).expect("a folder");
-            let path = folder.join(format!("{name}-{}", blake3::hash(&bytes).to_hex()));
+            let dir = root.join("target/fuzz");
+            fs::create_dir_all(&dir).expect("a folder");
+            let path = dir.join(format!("{name}-{}", blake3::hash(&bytes).to_hex()));
             fs::write(&path, &bytes).expect("the input is kept");
             panic!("{name} does not stand {} (after {count} inputs, {:?})", path.display(), begun.elapsed());
         }

@@ -84,7 +84,7 @@ fn run(command: &mut Command) {
 /// A running machine; its power is cut when this is dropped.
 struct Machine {
     qemu: Child,
-    heard: Receiver<String>,
+    output_lines: Receiver<String>,
 }
 
 impl Machine {
@@ -126,7 +126,7 @@ impl Machine {
             .spawn()
             .expect("qemu starts");
         let out = qemu.stdout.take().expect("a pipe");
-        let (lines, heard) = channel();
+        let (lines, output_lines) = channel();
         std::thread::spawn(move || {
             let mut out = BufReader::new(out);
             let mut line = Vec::new();
@@ -138,12 +138,12 @@ impl Machine {
                 line.clear();
             }
         });
-        Machine { qemu, heard }
+        Machine { qemu, output_lines }
     }
 
     fn listen(&self, witness: &mut Witness, until: impl Fn(&Witness) -> bool, deadline: Instant) {
         while !until(witness) && witness.trouble.is_empty() {
-            match self.heard.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+            match self.output_lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
                 Ok(line) => {
                     if std::env::var_os("NODECTL_VM_CONSOLE").is_some() {
                         eprint!("{line}");
@@ -225,7 +225,7 @@ fn replay(log: &Path, disk: &Path, kept: Kept, lot: &mut Lot) -> (usize, usize) 
 fn acknowledged_writes_survive_power_cuts() {
     let tools = match tools() {
         Ok(tools) => tools,
-        Err(why) => return skipped::skipped(&why),
+        Err(reason) => return skipped::skipped(&reason),
     };
     let cuts = number("NODECTL_POWER_CUTS", 1);
     let seed = number("NODECTL_SEED", 0x1234_5678_9abc_def1);
@@ -261,10 +261,10 @@ fn acknowledged_writes_survive_power_cuts() {
             break;
         }
         machine.listen(&mut witness, |w| w.acknowledged() > cuts, Instant::now() + Duration::from_secs(60));
-        let life = Duration::from_millis(200 + lot.draw(3000));
-        machine.listen(&mut witness, |_| false, Instant::now() + life);
-        let Machine { heard, .. } = &machine;
-        let rest = heard.try_iter().collect::<Vec<_>>();
+        let lifetime = Duration::from_millis(200 + lot.draw(3000));
+        machine.listen(&mut witness, |_| false, Instant::now() + lifetime);
+        let Machine { output_lines, .. } = &machine;
+        let rest = output_lines.try_iter().collect::<Vec<_>>();
         drop(machine);
         rest.iter().for_each(|line| witness.hears(line));
         let kept = [Kept::Lot, Kept::Nothing, Kept::All][(cut % 3) as usize];

@@ -42,7 +42,7 @@ fn start(dir: &Path) -> (Writer, Receiver<String>) {
         .spawn()
         .expect("the writer starts");
     let out = child.stdout.take().expect("a pipe");
-    let (lines, heard) = channel();
+    let (lines, output_lines) = channel();
     std::thread::spawn(move || {
         for line in BufReader::new(out).lines() {
             let Ok(line) = line else { break };
@@ -51,18 +51,18 @@ fn start(dir: &Path) -> (Writer, Receiver<String>) {
             }
         }
     });
-    (Writer(child), heard)
+    (Writer(child), output_lines)
 }
 
 /// Listens until `until`, or until the writer has nothing more to say.
 fn listen(
     witness: &mut Witness,
-    heard: &Receiver<String>,
+    output_lines: &Receiver<String>,
     until: impl Fn(&Witness) -> bool,
     deadline: Instant,
 ) {
     while !until(witness) {
-        match heard.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+        match output_lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
             Ok(line) => witness.hears(&line),
             Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => return,
         }
@@ -84,8 +84,8 @@ fn acknowledged_writes_survive_kill_9() {
         seed ^= seed << 13;
         seed ^= seed >> 7;
         seed ^= seed << 17;
-        let life = Duration::from_millis(seed % 300);
-        listen(&mut witness, &heard, |_| false, Instant::now() + life);
+        let lifetime = Duration::from_millis(seed % 300);
+        listen(&mut witness, &heard, |_| false, Instant::now() + lifetime);
         writer.0.kill().expect("kill -9");
         writer.0.wait().expect("gone");
         listen(&mut witness, &heard, |_| false, Instant::now() + Duration::from_secs(10));

@@ -84,8 +84,8 @@ fn crates() -> BTreeSet<String> {
     directories.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }
 
-fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(folder).expect("a readable folder") {
+fn sources(dir: &Path, found: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(dir).expect("a readable folder") {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
             sources(&path, found);

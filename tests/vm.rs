@@ -65,8 +65,8 @@ fn a_machine_runs_a_command_and_returns_its_output_and_status() {
 #[ignore = "long: just test-full"]
 fn a_disk_keeps_what_was_synced_when_the_power_is_cut() -> io::Result<()> {
     let Some(vm) = machine() else { return Ok(()) };
-    let folder = tempfile::tempdir()?;
-    let disk = folder.path().join("disk");
+    let dir = tempfile::tempdir()?;
+    let disk = dir.path().join("disk");
     let mut running = vm
         .disk(&disk, 64 << 20)?
         .start("echo kept >/disk/synced; sync; echo lost >/disk/not-synced; echo written; sleep 1000")?;
@@ -100,8 +100,8 @@ fn container_network_tests_pass_on_the_debian_kernel() -> io::Result<()> {
 }
 
 /// Without its symbols: the machine has to take it apart with an emulated processor.
-fn stripped(program: &Path, folder: &Path) -> PathBuf {
-    let to = folder.join(program.file_name().expect("a program has a name"));
+fn stripped(program: &Path, dir: &Path) -> PathBuf {
+    let to = dir.join(program.file_name().expect("a program has a name"));
     let done = Command::new("strip").arg("-o").arg(&to).arg(program).status();
     if done.is_ok_and(|status| status.success()) { to } else { program.to_owned() }
 }
@@ -110,15 +110,15 @@ fn stripped(program: &Path, folder: &Path) -> PathBuf {
 /// tmpfs), and wants at least `least` of them to pass and none to be skipped.
 fn run_on_disk(program: &str, choice: &str, least: usize) -> io::Result<()> {
     let Some(vm) = machine() else { return Ok(()) };
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let nodectl = Path::new(env!("CARGO_BIN_EXE_nodectl"));
     let vm = vm
-        .program_as(&stripped(nodectl, folder.path()), "nodectl")?
-        .program_as(&stripped(&tests(&["--test", program], program), folder.path()), "chosen-tests")?
+        .program_as(&stripped(nodectl, dir.path()), "nodectl")?
+        .program_as(&stripped(&tests(&["--test", program], program), dir.path()), "chosen-tests")?
         // Busybox's lack options that tests use.
         .programs_in_path(&["env", "setpriv"])?
         .folder(&Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/site"))?
-        .disk(&folder.path().join("disk"), 2 << 30)?
+        .disk(&dir.path().join("disk"), 2 << 30)?
         .memory_mb(3072)
         .time_limit(Duration::from_secs(2400));
     // The tests know the binary by the path that it was built at.

@@ -25,18 +25,18 @@ impl Answer {
         matches!(self, Answer::Unwell(_) | Answer::Failed(_))
     }
 
-    /// Interprets an HTTP status and the optional `Server-Status` header. `asked` describes the request for
+    /// Interprets an HTTP status and the optional `Server-Status` header. `request_line` describes the request for
     /// messages. The header wins where it is more specific: an instance in maintenance may respond with 503.
     /// Values other than `OK`, `DEGRADED`, `MAINTENANCE` and `CRITICAL` are ignored.
-    pub fn of_http(asked: &str, status: u16, server_status: Option<&str>) -> Answer {
-        let says = |what: &str| format!("{asked} reports that it is {what}");
+    pub fn of_http(request_line: &str, status: u16, server_status: Option<&str>) -> Answer {
+        let says = |description: &str| format!("{request_line} reports that it is {description}");
         let is_good = (200..400).contains(&status);
         match server_status.map(|text| text.trim().to_ascii_uppercase()).as_deref() {
             Some("MAINTENANCE") => Answer::Maintenance(says("in maintenance")),
             Some("CRITICAL") => Answer::Failed(says("critical")),
             Some("DEGRADED") if is_good => Answer::Degraded(says("degraded")),
             _ if is_good => Answer::Well,
-            _ => Answer::Unwell(format!("{asked} answered {status}")),
+            _ => Answer::Unwell(format!("{request_line} answered {status}")),
         }
     }
 }
@@ -47,7 +47,7 @@ mod tests {
 
     #[test]
     fn server_status_header_refines_the_http_probe_result() {
-        let says = |what: &str| format!("GET / reports that it is {what}");
+        let says = |description: &str| format!("GET / reports that it is {description}");
         for (status, header, expected) in [
             (200, None, Answer::Well),
             (302, Some("OK"), Answer::Well),

@@ -194,13 +194,13 @@ impl Host {
         key: &VolumeKey,
         work: impl FnOnce() -> std::io::Result<()>,
     ) -> std::io::Result<bool> {
-        let folder = self.volumes.folder(key);
+        let dir = self.volumes.folder(key);
         // Hold both locks so that no start begins to mount the volume. A start adds its container to
         // `running` before it releases `mounting`, so the directory is always in at least one.
         let mounting = self.mounting.lock().expect("no panic while it is held");
         let running = self.running.lock().expect("no panic while it is held");
         let mounts = running.values().flat_map(|watched| watched.container.mounts());
-        if mounting.contains(&folder) || mounts.into_iter().any(|mount| is_at(mount, &folder)) {
+        if mounting.contains(&dir) || mounts.into_iter().any(|mount| is_at(mount, &dir)) {
             return Ok(false);
         }
         work().map(|()| true)
@@ -211,7 +211,7 @@ impl Host {
         &self,
         assignment: &Assignment,
     ) -> Result<(Vec<runtime::Mount>, MountReservation), String> {
-        let mut guard = MountReservation { folders: Vec::new(), mounting: self.mounting.clone() };
+        let mut guard = MountReservation { dirs: Vec::new(), mounting: self.mounting.clone() };
         let mut mounts = Vec::new();
         let process = assignment.process().ok_or("its process is not defined in its release")?;
         if process.volumes().next().is_some() {
@@ -228,10 +228,10 @@ impl Host {
                     // The record is created with the instance, so it is missing only if the volume was
                     // removed.
                     let record = record.ok_or_else(|| format!("its volume {name} was removed"))?;
-                    let folder = self.volumes.folder(&record.key);
-                    guard.add(folder);
-                    let folder = super::volumes::prepare(&self.volumes, record, assignment.incarnation)?;
-                    runtime::MountSource::Volume { folder }
+                    let dir = self.volumes.folder(&record.key);
+                    guard.add(dir);
+                    let dir = super::volumes::prepare(&self.volumes, record, assignment.incarnation)?;
+                    runtime::MountSource::Volume { folder: dir }
                 }
             };
             mounts.push(runtime::Mount { path: mount.path.clone(), read_only: mount.read_only, source });
@@ -389,28 +389,28 @@ const RENEWED_WITHIN: Duration = Duration::from_secs(1);
 /// Docker's default: writable by any user in the container.
 const TMPFS_MODE: u32 = 0o1777;
 
-fn is_at(mount: &runtime::Mount, folder: &Path) -> bool {
-    matches!(&mount.source, runtime::MountSource::Volume { folder: of } if of == folder)
+fn is_at(mount: &runtime::Mount, dir: &Path) -> bool {
+    matches!(&mount.source, runtime::MountSource::Volume { folder: of } if of == dir)
 }
 
 /// Volumes that a start is about to mount.
 struct MountReservation {
-    folders: Vec<PathBuf>,
+    dirs: Vec<PathBuf>,
     mounting: Arc<Mutex<Vec<PathBuf>>>,
 }
 
 impl MountReservation {
-    fn add(&mut self, folder: PathBuf) {
-        self.mounting.lock().expect("no panic while it is held").push(folder.clone());
-        self.folders.push(folder);
+    fn add(&mut self, dir: PathBuf) {
+        self.mounting.lock().expect("no panic while it is held").push(dir.clone());
+        self.dirs.push(dir);
     }
 }
 
 impl Drop for MountReservation {
     fn drop(&mut self) {
         let mut mounting = self.mounting.lock().expect("no panic while it is held");
-        for folder in &self.folders {
-            if let Some(at) = mounting.iter().position(|of| of == folder) {
+        for dir in &self.dirs {
+            if let Some(at) = mounting.iter().position(|of| of == dir) {
                 mounting.swap_remove(at);
             }
         }
@@ -499,23 +499,23 @@ fn exit_of(exit: runtime::Exit) -> Exit {
         runtime::Exit::OutOfMemory { limit_bytes } => Exit::OutOfMemory { limit_bytes },
         runtime::Exit::ShimLost => Exit::ShimLost,
         runtime::Exit::Unconfirmed => Exit::Unhealthy(UNCONFIRMED.into()),
-        runtime::Exit::StartFailed(why) => Exit::StartFailed(why),
+        runtime::Exit::StartFailed(reason) => Exit::StartFailed(reason),
     }
 }
 
 /// Why a container did not start, to follow `could not start: `.
 fn start_failure(error: runtime::Error) -> String {
     match error {
-        runtime::Error::Container { why, .. } => plain_cause(&why),
+        runtime::Error::Container { why: reason, .. } => plain_cause(&reason),
         other => format!("{:#}", anyhow::Error::new(other)),
     }
 }
 
 /// Rewrites libcontainer's errors about a program it cannot execute for the app's author. It has no typed
 /// errors for these, so this matches on text. Other causes pass through.
-fn plain_cause(why: &str) -> String {
+fn plain_cause(reason: &str) -> String {
     let program = |before: &str| {
-        let (_, rest) = why.split_once(before)?;
+        let (_, rest) = reason.split_once(before)?;
         rest.split_once('\'').map(|(program, after)| (program.to_owned(), after))
     };
     match program("executable '") {
@@ -523,7 +523,7 @@ fn plain_cause(why: &str) -> String {
             format!("its image has no program `{name}`; {TO_CHECK}")
         }
         Some((name, _)) => format!("`{name}` in its image is not executable; {TO_CHECK}"),
-        None => why.to_owned(),
+        None => reason.to_owned(),
     }
 }
 
@@ -591,11 +591,11 @@ impl Containers for Host {
                     return Answer::Failed("it is not running".into());
                 };
                 let spec = ExecSpec { command: command.clone(), ..ExecSpec::default() };
-                super::ask::command(&container, spec, timeout).await
+                super::check::command(&container, spec, timeout).await
             }
-            (Check::Tcp, Some(address)) => super::ask::tcp(address, timeout).await,
+            (Check::Tcp, Some(address)) => super::check::tcp(address, timeout).await,
             (Check::Http { path }, Some(address)) => {
-                super::ask::http(address, path, &health.target, timeout).await
+                super::check::http(address, path, &health.target, timeout).await
             }
             (_, None) => Answer::Failed("it has no address".into()),
         }
@@ -610,7 +610,7 @@ mod tests {
     fn missing_or_non_executable_program_gets_a_short_error() {
         let long = "could not create the container: failed to create container: exec process failed with \
                     error error in executing process : executable ";
-        for (why, told) in [
+        for (reason, expected_message) in [
             (
                 format!("{long}'/app/server' not found in $PATH"),
                 "its image has no program `/app/server`; check",
@@ -621,7 +621,7 @@ mod tests {
             ),
             ("could not mount".into(), "could not mount"),
         ] {
-            assert!(plain_cause(&why).starts_with(told), "{}", plain_cause(&why));
+            assert!(plain_cause(&reason).starts_with(expected_message), "{}", plain_cause(&reason));
         }
     }
 }

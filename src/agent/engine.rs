@@ -160,11 +160,11 @@ impl Engine {
         }
     }
 
-    /// Records the exclusive instances that a quorum confirmed for this node. `asked` is the time of the
+    /// Records the exclusive instances that a quorum confirmed for this node. `requested` is the time of the
     /// request on the monotonic clock.
-    pub fn confirm(&mut self, instances: BTreeSet<InstanceId>, asked: Duration) {
-        if asked >= self.confirmed.1 {
-            self.confirmed = (instances, asked);
+    pub fn confirm(&mut self, instances: BTreeSet<InstanceId>, requested: Duration) {
+        if requested >= self.confirmed.1 {
+            self.confirmed = (instances, requested);
         }
     }
 
@@ -252,14 +252,14 @@ impl Engine {
 
     /// Updates `memory`. Returns whether it changed and must be persisted before the actions run.
     fn remember(&mut self, actions: &[Action]) -> bool {
-        let mut is_news = !actions.is_empty() && self.assigned.version > self.memory.acted;
-        if is_news {
+        let mut has_changed = !actions.is_empty() && self.assigned.version > self.memory.acted;
+        if has_changed {
             self.memory.acted = self.assigned.version;
             // Drop the instances that ended while no node process was there to forget them.
             self.memory.attempts.retain(|id, _| self.tracks.contains_key(id));
         }
         for action in actions {
-            is_news |= match action {
+            has_changed |= match action {
                 Action::Start { instance, attempt } => {
                     self.memory.attempts.insert(*instance, *attempt) != Some(*attempt)
                 }
@@ -267,7 +267,7 @@ impl Engine {
                 _ => false,
             };
         }
-        is_news
+        has_changed
     }
 
     /// Completes the addresses of adopted instances, whose ports are unknown until a view lists them.

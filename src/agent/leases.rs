@@ -52,12 +52,12 @@ impl Leases {
         self.fresh_within(instance, PATIENCE).await
     }
 
-    async fn fresh_within(&self, instance: InstanceId, patience: Duration) -> Result<BootTime, String> {
+    async fn fresh_within(&self, instance: InstanceId, timeout: Duration) -> Result<BootTime, String> {
         let is_fresh = |known: &Confirmed| {
             known.instances.contains(&instance) && known.asked_at.age() <= EXCLUSIVE_FRESH
         };
         let mut words = self.watch();
-        match tokio::time::timeout(patience, words.wait_for(is_fresh)).await {
+        match tokio::time::timeout(timeout, words.wait_for(is_fresh)).await {
             Ok(Ok(known)) => Ok(known.asked_at),
             _ => Err("waiting for a server to grant its exclusive lease".into()),
         }

@@ -8,7 +8,7 @@
 //! the effects itself.
 
 mod answer;
-mod ask;
+mod check;
 pub mod containers;
 pub mod engine;
 pub mod leases;

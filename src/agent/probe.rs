@@ -39,41 +39,45 @@ pub(super) fn with_route_host(health: &Health, assignment: &Assignment) -> Healt
     health
 }
 
-/// The delay after probe number `asked`. `proved` is whether any probe has succeeded.
-pub fn pause(health: &Health, proved: bool, asked: u32) -> Duration {
+/// The delay after probe number `probes_sent`. `proved` is whether any probe has succeeded.
+pub fn pause(health: &Health, proved: bool, probes_sent: u32) -> Duration {
     match proved {
         true => health.interval,
-        false if asked <= EAGER_FOR => EAGER,
+        false if probes_sent <= EAGER_FOR => EAGER,
         false => WHILE_STARTING,
     }
 }
 
-/// Probes and passes each result to `tell`, until it returns `false` or the task is dropped.
-pub async fn run<C: Containers>(containers: Arc<C>, probe: Probe, tell: impl Fn(Seen) -> bool + Send + Sync) {
+/// Probes and passes each result to `report`, until it returns `false` or the task is dropped.
+pub async fn run<C: Containers>(
+    containers: Arc<C>,
+    probe: Probe,
+    report: impl Fn(Seen) -> bool + Send + Sync,
+) {
     let is_up = Notify::new();
     if probe.proved {
         is_up.notify_one();
     }
     let health = async {
         let mut proved = probe.proved;
-        let mut asked = 0u32;
+        let mut probes_sent = 0u32;
         loop {
-            let answer = ask(&*containers, &probe, &probe.health).await;
+            let answer = run_check(&*containers, &probe, &probe.health).await;
             proved |= answer.serves();
             if !answer.is_failure() {
                 is_up.notify_one();
             }
-            if !tell(Seen::Probed(answer)) {
+            if !report(Seen::Probed(answer)) {
                 return;
             }
-            asked = asked.saturating_add(1);
-            tokio::time::sleep(pause(&probe.health, proved, asked)).await;
+            probes_sent = probes_sent.saturating_add(1);
+            tokio::time::sleep(pause(&probe.health, proved, probes_sent)).await;
         }
     };
     let Some(liveness) = &probe.liveness else { return health.await };
     let life = async {
         is_up.notified().await;
-        while tell(Seen::Lives(ask(&*containers, &probe, liveness).await)) {
+        while report(Seen::Lives(run_check(&*containers, &probe, liveness).await)) {
             tokio::time::sleep(liveness.interval).await;
         }
     };
@@ -83,9 +87,9 @@ pub async fn run<C: Containers>(containers: Arc<C>, probe: Probe, tell: impl Fn(
     }
 }
 
-async fn ask(containers: &impl Containers, probe: &Probe, health: &Health) -> Answer {
-    let question = containers.probe(probe.instance, probe.attempt, probe.address, health);
+async fn run_check(containers: &impl Containers, probe: &Probe, health: &Health) -> Answer {
+    let check = containers.probe(probe.instance, probe.attempt, probe.address, health);
     let limit = health.timeout + Duration::from_millis(500);
-    let answer = tokio::time::timeout(limit, question).await;
+    let answer = tokio::time::timeout(limit, check).await;
     answer.unwrap_or_else(|_| Answer::Failed(format!("no answer within {} ms", health.timeout.as_millis())))
 }

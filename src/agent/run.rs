@@ -145,9 +145,9 @@ impl<C: Containers, G: Gate> Loop<C, G> {
         }
     }
 
-    fn see(&mut self, instance: InstanceId, attempt: u32, what: Seen) {
+    fn see(&mut self, instance: InstanceId, attempt: u32, event: Seen) {
         let now = self.now();
-        let effects = self.engine.see(instance, attempt, what, now);
+        let effects = self.engine.see(instance, attempt, event, now);
         self.perform(effects);
     }
 
@@ -182,13 +182,13 @@ impl<C: Containers, G: Gate> Loop<C, G> {
                     };
                     let started = match begun {
                         Ok(()) => containers.start(&assignment, attempt).await,
-                        Err(why) => Err(why),
+                        Err(reason) => Err(reason),
                     };
-                    let what = match started {
+                    let event = match started {
                         Ok(address) => Seen::Started { address },
-                        Err(why) => Seen::StartFailed { why },
+                        Err(reason) => Seen::StartFailed { why: reason },
                     };
-                    let _ = seen.send((assignment.instance.id, attempt, what));
+                    let _ = seen.send((assignment.instance.id, attempt, event));
                 });
             }
             Effect::Stop { instance, attempt, drain, policy } => {
@@ -235,8 +235,8 @@ impl<C: Containers, G: Gate> Loop<C, G> {
     fn start_probe(&mut self, probe: Probe) {
         let (instance, attempt) = (probe.instance, probe.attempt);
         let seen = self.seen.clone();
-        let tell = move |what| seen.send((instance, attempt, what)).is_ok();
-        let task = tokio::spawn(probe::run(self.containers.clone(), probe, tell));
+        let report = move |event| seen.send((instance, attempt, event)).is_ok();
+        let task = tokio::spawn(probe::run(self.containers.clone(), probe, report));
         self.probes.insert(instance, AbortOnDropHandle::new(task));
     }
 
@@ -291,7 +291,7 @@ async fn keep_attempt(file: PathBuf, instance: InstanceId, attempt: u32) -> Resu
         }
         std::fs::File::open(&file)?.sync_all()?;
         // Sync the directory entry too.
-        file.parent().map_or(Ok(()), |folder| std::fs::File::open(folder)?.sync_all())
+        file.parent().map_or(Ok(()), |dir| std::fs::File::open(dir)?.sync_all())
     };
     let kept = tokio::task::spawn_blocking(keep).await.map_err(|error| error.to_string())?;
     kept.map_err(|error| format!("its node could not record the start: {error}"))
@@ -314,8 +314,8 @@ mod tests {
 
     #[test]
     fn agent_state_round_trips_and_an_invalid_file_reads_as_empty() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let file = folder.path().join("acted");
+        let dir = tempfile::tempdir().expect("a folder");
+        let file = dir.path().join("acted");
         assert_eq!(read_memory(&file), Memory::default());
         for attempts in [[].into(), [(InstanceId(3), 1), (InstanceId(7), 40)].into()] {
             let memory = Memory { acted: ViewVersion { incarnation: 1, index: 9, own: 0 }, attempts };

@@ -77,9 +77,9 @@ pub(crate) fn step_withholding(
         }
         // Report again if the cluster is behind: a report was lost in a leader failure, or was ignored
         // because the previous node process had sent a later one.
-        let heard = &assignment.instance.observed;
-        let said = track.observed();
-        if (heard.attempt, heard.step) < (said.attempt, said.step) {
+        let observed = &assignment.instance.observed;
+        let current = track.observed();
+        if (observed.attempt, observed.step) < (current.attempt, current.step) {
             step.report(id);
         }
     }

@@ -345,9 +345,9 @@ fn stale_view_does_not_stop_instances() {
 fn an_adopted_instance_stays_ready_without_a_gap() {
     let mut story = Story::serving();
     story.bring_up();
-    let heard = story.assigned.instances[0].instance.observed.clone();
+    let observed = story.assigned.instances[0].instance.observed.clone();
     story.tracks.clear();
-    story.tracks.insert(ID, Track::adopted(ID, 1, address(), &heard, story.now));
+    story.tracks.insert(ID, Track::adopted(ID, 1, address(), &observed, story.now));
     assert_eq!(story.step(), []);
     assert!(story.observed().ready);
 }
@@ -421,13 +421,13 @@ fn new_report_supersedes_reports_from_before_agent_restart() {
 fn instance_adopted_with_a_stale_view_is_ready_once_the_view_catches_up() {
     let mut story = Story::serving();
     story.bring_up();
-    let heard = story.observed();
+    let observed = story.observed();
     story.change(|instance| instance.observed = Observed::default());
     story.tracks.clear();
     story.tracks.insert(ID, Track::adopted(ID, 1, address(), &Observed::default(), story.now));
     story.step();
     assert!(!story.observed().ready);
-    story.change(|instance| instance.observed = heard.clone());
+    story.change(|instance| instance.observed = observed.clone());
     assert_eq!(story.step(), []);
     assert!(story.observed().ready, "no gap in routing");
 }
@@ -580,8 +580,11 @@ fn exclusive_process_is_reported_down_after_reboot_without_a_lease() {
     story.confirmed.clear();
     story.tracks.clear();
     assert_eq!(story.step(), [Action::Report { instance: ID }], "nobody should be sent to it");
-    let said = story.tracks[&ID].observed();
-    assert!(!said.ready && said.address.is_none() && said.message.contains("not running"), "{said:?}");
+    let observed = story.tracks[&ID].observed();
+    assert!(
+        !observed.ready && observed.address.is_none() && observed.message.contains("not running"),
+        "{observed:?}"
+    );
     story.hear();
     assert_eq!(story.step(), [], "it is said once");
 }

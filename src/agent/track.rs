@@ -186,20 +186,22 @@ impl Track {
 
     /// Merges the cluster's record of the instance. The previous node process may have sent reports newer
     /// than this process's first view. Without catching up, new reports would be discarded as stale.
-    pub fn catch_up(&mut self, heard: &Observed, now: Timestamp) {
-        if heard.phase == Phase::Running && self.uptests == Uptests::Unstarted {
+    pub fn catch_up(&mut self, observed: &Observed, now: Timestamp) {
+        if observed.phase == Phase::Running && self.uptests == Uptests::Unstarted {
             self.uptests = Uptests::Passed;
         }
-        let said = self.observed();
-        if heard.attempt < said.attempt || (heard.attempt == said.attempt && heard.step < said.step) {
+        let current = self.observed();
+        if observed.attempt < current.attempt
+            || (observed.attempt == current.attempt && observed.step < current.step)
+        {
             return;
         }
-        self.begin_after(heard.attempt);
+        self.begin_after(observed.attempt);
         let begun = self.heard_attempt;
-        if heard.attempt > self.attempt {
+        if observed.attempt > self.attempt {
             match self.state {
-                State::Idle { .. } => *self = Track::absent(self.instance, heard, now),
-                State::Gone => (self.attempt, self.step) = (heard.attempt, heard.step),
+                State::Idle { .. } => *self = Track::absent(self.instance, observed, now),
+                State::Gone => (self.attempt, self.step) = (observed.attempt, observed.step),
                 // An attempt with a lower number gets no traffic and its reports are ignored. Restart it with
                 // a higher number.
                 State::Preparing | State::Up => {
@@ -210,14 +212,14 @@ impl Track {
                 }
                 State::Stopping | State::Killed => return,
             }
-        } else if self.is_hearsay && heard.step > self.step && self.state == State::Up {
+        } else if self.is_hearsay && observed.step > self.step && self.state == State::Up {
             let address = self.address;
-            *self = Track::adopted(self.instance, self.attempt, address, heard, now);
+            *self = Track::adopted(self.instance, self.attempt, address, observed, now);
         }
         self.begin_after(begun);
-        let mut said = self.observed();
-        said.step = heard.step;
-        self.step = if said == *heard { heard.step } else { heard.step.saturating_add(1) };
+        let mut current = self.observed();
+        current.step = observed.step;
+        self.step = if current == *observed { observed.step } else { observed.step.saturating_add(1) };
     }
 
     /// Shifts the stored timestamps after the wall clock was adjusted by `by_ms`.
@@ -282,14 +284,14 @@ impl Track {
         self.attempt.max(self.heard_attempt) > 0
     }
 
-    /// Finishes a run-once instance that was started but has no container. The cluster's record, `heard`, may
+    /// Finishes a run-once instance that was started but has no container. The cluster's record, `observed`, may
     /// say how it ended. An unknown outcome counts as a failure, since it may have stopped at any point.
     /// Returns `true` if a report is due.
-    pub fn end_unseen(&mut self, heard: &Observed) -> bool {
-        if heard.phase == Phase::Stopped {
+    pub fn end_unseen(&mut self, observed: &Observed) -> bool {
+        if observed.phase == Phase::Stopped {
             self.state = State::Gone;
-            self.step = heard.step;
-            self.message.clone_from(&heard.message);
+            self.step = observed.step;
+            self.message.clone_from(&observed.message);
             return false;
         }
         self.attempt = self.attempt.max(self.heard_attempt);
@@ -342,10 +344,12 @@ impl Track {
                 // A run-once process serves nothing: it is up once it runs, and never ready.
                 self.proved = process.is_some_and(|process| process.once);
             }
-            Seen::StartFailed { why } => self.end(Exit::StartFailed(why), Vec::new(), process, now),
+            Seen::StartFailed { why: reason } => {
+                self.end(Exit::StartFailed(reason), Vec::new(), process, now)
+            }
             Seen::Exited { exit, log_tail } => {
                 let exit = match self.kill_reason.take() {
-                    Some(why) => Exit::Unhealthy(why),
+                    Some(reason) => Exit::Unhealthy(reason),
                     None => exit,
                 };
                 let log_tail = self.uptest_output.take().unwrap_or(log_tail);
@@ -434,22 +438,22 @@ impl Track {
     }
 
     /// Sets the message, rate-limited: check output may differ every time, and each change is replicated.
-    fn say(&mut self, why: &str, now: Timestamp) {
+    fn set_message(&mut self, reason: &str, now: Timestamp) {
         let is_fresh = self.said_at.is_some_and(|at| now.since(at) < SAID_FOR);
-        if self.message != why && (self.message.is_empty() || !is_fresh) {
-            why.clone_into(&mut self.message);
+        if self.message != reason && (self.message.is_empty() || !is_fresh) {
+            reason.clone_into(&mut self.message);
             self.said_at = Some(now);
         }
     }
 
-    fn leave_routing(&mut self, why: &str, now: Timestamp) {
+    fn leave_routing(&mut self, reason: &str, now: Timestamp) {
         if self.ready {
             self.message.clear();
         }
         self.ready = false;
         self.well = 0;
         self.ready_since = None;
-        self.say(why, now);
+        self.set_message(reason, now);
     }
 
     fn probed(&mut self, answer: Answer, process: Option<&ProcessSpec>, now: Timestamp) {
@@ -457,32 +461,34 @@ impl Track {
             return;
         }
         let Some(process) = process else { return };
-        let (why, is_failure) = match answer {
+        let (reason, is_failure) = match answer {
             Answer::Well | Answer::Degraded(_) if self.needs_uptests(process) => return self.await_uptests(),
-            Answer::Well | Answer::Degraded(_) if self.proved && !self.ready && self.is_doubted(process) => {
+            Answer::Well | Answer::Degraded(_)
+                if self.proved && !self.ready && self.is_below_healthy_threshold(process) =>
+            {
                 return;
             }
             Answer::Well => return self.become_ready(String::new(), now),
-            Answer::Degraded(why) => return self.become_ready(why, now),
-            Answer::Maintenance(why) => {
+            Answer::Degraded(reason) => return self.become_ready(reason, now),
+            Answer::Maintenance(reason) => {
                 // The instance asked for this, so leave routing now. It is up, so its grace period ends.
                 self.proved = true;
                 (self.unwell, self.failed) = (0, 0);
                 if self.needs_uptests(process) && self.uptests == Uptests::Unstarted {
                     self.uptests = Uptests::Postponed;
                 }
-                return self.leave_routing(&why, now);
+                return self.leave_routing(&reason, now);
             }
-            Answer::Unwell(why) => (why, false),
-            Answer::Failed(why) => (why, true),
+            Answer::Unwell(reason) => (reason, false),
+            Answer::Failed(reason) => (reason, true),
         };
         if !self.proved {
             let waited = self.started_at.map(|at| now.since(at)).unwrap_or_default();
             if waited >= process.health.grace {
-                let why = format!("not healthy within {} s: {why}", process.health.grace.as_secs());
-                self.kill(why);
+                let reason = format!("not healthy within {} s: {reason}", process.health.grace.as_secs());
+                self.kill(reason);
             } else {
-                self.say(&why, now);
+                self.set_message(&reason, now);
             }
             return;
         }
@@ -490,37 +496,37 @@ impl Track {
         self.unwell = self.unwell.saturating_add(1);
         self.failed = if is_failure { self.failed.saturating_add(1) } else { 0 };
         if self.unwell >= process.health.unhealthy {
-            self.leave_routing(&why, now);
+            self.leave_routing(&reason, now);
         }
         let is_spent = self.failed >= process.health.unhealthy.saturating_mul(LIVENESS_FACTOR);
         if is_spent && process.liveness.is_none() {
-            self.kill(format!("not healthy: its check failed {} times in a row: {why}", self.failed));
+            self.kill(format!("not healthy: its check failed {} times in a row: {reason}", self.failed));
         }
     }
 
     /// Counts a good result. Returns whether the `healthy` threshold is still unmet.
-    fn is_doubted(&mut self, process: &ProcessSpec) -> bool {
+    fn is_below_healthy_threshold(&mut self, process: &ProcessSpec) -> bool {
         self.well = self.well.saturating_add(1);
         self.well < process.health.healthy
     }
 
     fn lives(&mut self, answer: Answer, process: Option<&ProcessSpec>) {
         let Some(liveness) = process.and_then(|process| process.liveness.as_ref()) else { return };
-        let (Answer::Unwell(why) | Answer::Failed(why)) = answer else {
+        let (Answer::Unwell(reason) | Answer::Failed(reason)) = answer else {
             self.dead = 0;
             return;
         };
         self.dead = self.dead.saturating_add(1);
         if self.state == State::Up && self.dead >= liveness.unhealthy {
-            self.kill(format!("not alive: its liveness check failed {} times in a row: {why}", self.dead));
+            self.kill(format!("not alive: its liveness check failed {} times in a row: {reason}", self.dead));
         }
     }
 
-    fn kill(&mut self, why: String) {
+    fn kill(&mut self, reason: String) {
         self.state = State::Killed;
         self.ready = false;
-        self.message = why.clone();
-        self.kill_reason = Some(why);
+        self.message = reason.clone();
+        self.kill_reason = Some(reason);
     }
 
     /// Handles an attempt's exit or failed start.
@@ -550,12 +556,12 @@ impl Track {
     /// Stores the last log lines of an unready attempt, which often show the cause. Returns `true` if a
     /// report is due.
     pub fn hear(&mut self, log_tail: Vec<String>) -> bool {
-        let news = self.state == State::Up && !self.ready && self.log_tail != log_tail;
-        if news {
+        let has_changed = self.state == State::Up && !self.ready && self.log_tail != log_tail;
+        if has_changed {
             self.log_tail = log_tail;
             self.step += 1;
         }
-        news
+        has_changed
     }
 
     /// Whether the instance is waiting for its first start rather than a restart.

@@ -87,7 +87,7 @@ async fn forward(session: Option<Session>) -> Option<(Result<v1::ExecOutput, Fau
         Some(host::ExecOutput::Stdout(data)) => (Output::Stdout(data), Some((output, pump))),
         Some(host::ExecOutput::Stderr(data)) => (Output::Stderr(data), Some((output, pump))),
         Some(host::ExecOutput::Exit(status)) => (Output::ExitStatus(status), None),
-        Some(host::ExecOutput::Failed(why)) => return Some((Err(Fault::Internal(why)), None)),
+        Some(host::ExecOutput::Failed(reason)) => return Some((Err(Fault::Internal(reason)), None)),
         None => return Some((Err(Fault::Internal("the exec session was interrupted".into())), None)),
     };
     Some((Ok(v1::ExecOutput { output: Some(message) }), next))

@@ -134,7 +134,7 @@ struct Api {
     dialer: Option<Dialer>,
     audit: public::audit::Recorder,
     /// Limits concurrent join and login requests from unauthenticated clients.
-    strangers: Arc<Semaphore>,
+    unauthenticated: Arc<Semaphore>,
     /// Cancelled when the server stops: watches end then, so that they don't hold it up.
     stopping: CancellationToken,
 }
@@ -161,10 +161,10 @@ impl Api {
 
     /// Looks up the target of a change in the local state, and falls back to a linearizable read if that
     /// fails. Only for changes that `apply` validates again, against the latest state.
-    async fn find<T>(&self, look: impl Fn(&View) -> Result<T, Fault>) -> Result<T, Fault> {
-        match look(&self.store.view()) {
+    async fn find<T>(&self, read_view: impl Fn(&View) -> Result<T, Fault>) -> Result<T, Fault> {
+        match read_view(&self.store.view()) {
             Ok(found) => Ok(found),
-            Err(_) => look(&self.view(false).await?),
+            Err(_) => read_view(&self.view(false).await?),
         }
     }
 }
@@ -216,7 +216,7 @@ pub fn supervised_routes(
         projections: peer::projection::Projections::default(),
         node: deps.node,
         dialer: deps.dialer,
-        strangers: public::cluster::members::strangers(),
+        unauthenticated: public::cluster::members::unauthenticated_limit(),
         stopping,
     };
 
@@ -356,11 +356,11 @@ pub enum ApiListener {
 /// A transport failed. Socket errors are retried, not returned.
 pub async fn serve(
     routes: Routes,
-    places: Vec<ApiListener>,
+    listeners: Vec<ApiListener>,
     stopping: CancellationToken,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
-    serve_with(routes, None, places, stopping, shutdown).await
+    serve_with(routes, None, listeners, stopping, shutdown).await
 }
 
 /// As [`serve`]. With an authorizer, members of tenants are admitted and calls are audited.
@@ -368,12 +368,13 @@ pub async fn serve(
 pub async fn serve_with(
     routes: Routes,
     authorizer: Option<Authorizer>,
-    places: Vec<ApiListener>,
+    listeners: Vec<ApiListener>,
     stopping: CancellationToken,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), ServeError> {
-    let serving =
-        places.into_iter().map(|place| serve_at(routes.clone(), authorizer.clone(), place, stopping.clone()));
+    let serving = listeners
+        .into_iter()
+        .map(|listener| serve_at(routes.clone(), authorizer.clone(), listener, stopping.clone()));
     let stop = async {
         shutdown.await;
         stopping.cancel();
@@ -388,7 +389,7 @@ pub async fn serve_with(
 async fn serve_at(
     routes: Routes,
     authorizer: Option<Authorizer>,
-    place: ApiListener,
+    api_listener: ApiListener,
     stopping: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
     let server = || {
@@ -402,7 +403,7 @@ async fn serve_at(
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(2 * WINDOW_BYTES)
     };
-    match place {
+    match api_listener {
         ApiListener::Unix(listener) => {
             server()
                 .layer(middleware::panics::CatchLayer)

@@ -138,9 +138,9 @@ mod tests {
         assert_eq!(status.code(), Code::InvalidArgument);
         assert!(encoded_len(status.message()) <= MESSAGE_BYTES_MAX);
         let lines: Vec<&str> = status.message().lines().collect();
-        let (last, told) = lines.split_last().expect("lines");
-        assert_eq!(*last, format!("… and {} more", 500 - told.len()));
-        assert!(told[told.len() - 1].ends_with("did you mean \"count\"?"), "{told:?}");
+        let (last, earlier) = lines.split_last().expect("lines");
+        assert_eq!(*last, format!("… and {} more", 500 - earlier.len()));
+        assert!(earlier[earlier.len() - 1].ends_with("did you mean \"count\"?"), "{earlier:?}");
     }
 
     #[test]

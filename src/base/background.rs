@@ -18,17 +18,17 @@ pub enum Policy {
 /// A step of a node's end that takes longer is worth a word: whoever waits for it knows for what.
 const LONG: Duration = Duration::from_secs(5);
 
-/// Does `work`, and says that `what` is waited for if it takes long.
-pub async fn waited_for<T>(what: &str, work: impl Future<Output = T>) -> T {
-    or_told(LONG, work, || eprintln!("still waiting for {what}")).await
+/// Does `work`, and says that `description` is waited for if it takes long.
+pub async fn waited_for<T>(description: &str, work: impl Future<Output = T>) -> T {
+    notify_if_slow(LONG, work, || eprintln!("still waiting for {description}")).await
 }
 
-async fn or_told<T>(long: Duration, work: impl Future<Output = T>, tell: impl FnOnce()) -> T {
+async fn notify_if_slow<T>(long: Duration, work: impl Future<Output = T>, on_slow: impl FnOnce()) -> T {
     tokio::pin!(work);
     match tokio::time::timeout(long, &mut work).await {
         Ok(done) => done,
         Err(_) => {
-            tell();
+            on_slow();
             work.await
         }
     }
@@ -118,13 +118,13 @@ mod tests {
     #[tokio::test]
     async fn slow_task_warns_once_and_still_completes() {
         for (long, expected) in [(Duration::from_secs(60), 0), (Duration::from_millis(1), 1)] {
-            let mut told = 0;
+            let mut warnings = 0;
             let work = async {
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 "done"
             };
-            assert_eq!(or_told(long, work, || told += 1).await, "done");
-            assert_eq!(told, expected, "{long:?}");
+            assert_eq!(notify_if_slow(long, work, || warnings += 1).await, "done");
+            assert_eq!(warnings, expected, "{long:?}");
         }
     }
 }

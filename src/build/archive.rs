@@ -31,13 +31,13 @@ pub(super) fn write_server(
 }
 
 /// `/site/…`, each file with the hash of its content.
-pub(super) fn write_site(to: &mut dyn Write, folder: &Path, items: &[Item]) -> io::Result<()> {
+pub(super) fn write_site(to: &mut dyn Write, dir: &Path, items: &[Item]) -> io::Result<()> {
     let mut archive = builder(to);
     let mut top = header(EntryType::Directory, 0o755, 0);
     archive.append_data(&mut top, SITE, io::empty())?;
     for item in items {
         let name = Path::new(SITE).join(&item.path);
-        let path = folder.join(&item.path);
+        let path = dir.join(&item.path);
         add(&mut archive, &name, &path, &item.kind)
             .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
     }

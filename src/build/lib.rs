@@ -66,7 +66,7 @@ pub enum Error {
     Images(#[from] images::Error),
 }
 
-/// Makes the image of a static site: `folder` served by `server`, which is our own binary
+/// Makes the image of a static site: `dir` served by `server`, which is our own binary
 /// (`/proc/self/exe` will do). Equal folders and binaries give the same digest: entries are
 /// sorted, and owners, modes and times of the folder do not count, only names and content.
 ///
@@ -75,8 +75,8 @@ pub enum Error {
 ///
 /// # Errors
 /// Each says which file is to blame; nothing is kept then.
-pub fn static_site(store: &Store, folder: &Path, server: &Path, limits: &Limits) -> Result<Imported, Error> {
-    let items = site::read(folder, limits)?;
+pub fn static_site(store: &Store, dir: &Path, server: &Path, limits: &Limits) -> Result<Imported, Error> {
+    let items = site::read(dir, limits)?;
     let libraries = elf::dependencies(server)?;
     let mut config = json!({
         "Entrypoint": ["/nodectl", "static-server", "--root", format!("/{SITE}")],
@@ -88,8 +88,8 @@ pub fn static_site(store: &Store, folder: &Path, server: &Path, limits: &Limits)
         config["Env"] = json!([format!("LD_LIBRARY_PATH={}", elf::LIBRARY_DIR)]);
     }
     let server_layer = |to: &mut dyn std::io::Write| archive::write_server(to, server, &libraries);
-    let site_layer = |to: &mut dyn std::io::Write| archive::write_site(to, folder, &items);
-    let what = folder.display().to_string();
+    let site_layer = |to: &mut dyn std::io::Write| archive::write_site(to, dir, &items);
+    let what = dir.display().to_string();
     Ok(store.assemble(&what, &[&server_layer, &site_layer], &config, limits)?)
 }
 

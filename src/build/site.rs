@@ -25,32 +25,32 @@ pub(super) enum ItemKind {
 }
 
 /// The site's entries, parents before what is in them, in the order of their bytes.
-pub(super) fn read(folder: &Path, limits: &Limits) -> Result<Vec<Item>, Error> {
-    if !folder.is_dir() {
-        return Err(Error::NotAFolder(folder.to_owned()));
+pub(super) fn read(dir: &Path, limits: &Limits) -> Result<Vec<Item>, Error> {
+    if !dir.is_dir() {
+        return Err(Error::NotAFolder(dir.to_owned()));
     }
-    if !folder.join("index.html").is_file() {
-        return Err(Error::NoIndex(folder.to_owned()));
+    if !dir.join("index.html").is_file() {
+        return Err(Error::NoIndex(dir.to_owned()));
     }
-    let root = File::open(folder).map_err(io("open", folder))?;
+    let root = File::open(dir).map_err(io("open", dir))?;
     let mut items = Vec::new();
     let mut pending = vec![PathBuf::new()];
     while let Some(parent) = pending.pop() {
-        let listed = folder.join(&parent);
+        let listed = dir.join(&parent);
         for entry in fs::read_dir(&listed).map_err(io("list", &listed))? {
             let entry = entry.map_err(io("list", &listed))?;
             if is_left_out(&entry.file_name()) {
                 continue;
             }
             let path = parent.join(entry.file_name());
-            let kind = kind(&root, folder, &path)?;
+            let kind = kind(&root, dir, &path)?;
             if kind == ItemKind::Folder {
                 pending.push(path.clone());
             }
             items.push(Item { path, kind });
             if items.len() as u64 * 2 > limits.max_layer_entries {
                 let problem = format!("it has more than {} files", limits.max_layer_entries / 2);
-                return Err(Error::NotForASite { path: folder.to_owned(), problem });
+                return Err(Error::NotForASite { path: dir.to_owned(), problem });
             }
         }
     }
@@ -64,8 +64,8 @@ pub(super) fn is_left_out(name: &OsStr) -> bool {
     name.as_bytes().starts_with(b".") && name != ".well-known"
 }
 
-fn kind(root: &File, folder: &Path, path: &Path) -> Result<ItemKind, Error> {
-    let full = folder.join(path);
+fn kind(root: &File, dir: &Path, path: &Path) -> Result<ItemKind, Error> {
+    let full = dir.join(path);
     let not = |problem: &str| Error::NotForASite { path: full.clone(), problem: problem.to_owned() };
     let metadata = fs::symlink_metadata(&full).map_err(io("look at", &full))?;
     let kind = metadata.file_type();

@@ -69,8 +69,8 @@ fn static_build_packages_the_server_and_the_site() {
     assert_eq!(config.entrypoint().as_deref().unwrap(), ["/nodectl", "static-server", "--root", "/site"]);
     assert_eq!(config.user().as_deref(), Some("65534:65534"));
     assert_eq!(config.exposed_ports().as_deref().unwrap(), ["8080/tcp"]);
-    let folders = shop.store.unpack(&built.manifest).unwrap();
-    let [site, server] = &folders[..] else { panic!("{folders:?}") };
+    let dirs = shop.store.unpack(&built.manifest).unwrap();
+    let [site, server] = &dirs[..] else { panic!("{dirs:?}") };
     assert_eq!(fs::read(server.join("nodectl")).unwrap(), program(0));
     assert_eq!(fs::metadata(server.join("nodectl")).unwrap().permissions().mode() & 0o7777, 0o755);
     assert_eq!(fs::read_to_string(site.join("site/index.html")).unwrap(), "<h1>hello</h1>");

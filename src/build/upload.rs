@@ -18,7 +18,7 @@ pub fn static_site_archive(
     server: &Path,
     limits: &Limits,
 ) -> Result<Imported, Error> {
-    let folder = tempfile::Builder::new()
+    let dir = tempfile::Builder::new()
         .prefix("site-")
         .tempdir_in(archive.parent().unwrap_or(Path::new("/")))
         .map_err(|source| Error::Io {
@@ -26,11 +26,11 @@ pub fn static_site_archive(
             path: archive.to_owned(),
             source,
         })?;
-    lay_out(archive, folder.path(), limits)?;
-    static_site(store, folder.path(), server, limits)
+    lay_out(archive, dir.path(), limits)?;
+    static_site(store, dir.path(), server, limits)
 }
 
-fn lay_out(archive: &Path, folder: &Path, limits: &Limits) -> Result<(), Error> {
+fn lay_out(archive: &Path, dir: &Path, limits: &Limits) -> Result<(), Error> {
     let io = |action: &'static str, path: &Path| {
         let path = path.to_owned();
         move |source: io::Error| Error::Io { action, path, source }
@@ -47,7 +47,7 @@ fn lay_out(archive: &Path, folder: &Path, limits: &Limits) -> Result<(), Error> 
         if count > limits.max_layer_entries || bytes > limits.max_layer_unpacked_bytes {
             return Err(refuse("the site is larger than an image may be"));
         }
-        let place = below(folder, &name).ok_or_else(|| refuse("its name leaves the directory"))?;
+        let place = below(dir, &name).ok_or_else(|| refuse("its name leaves the directory"))?;
         match entry.header().entry_type() {
             tar::EntryType::Directory => fs::create_dir_all(&place).map_err(io("make", &name))?,
             tar::EntryType::Regular => {
@@ -72,8 +72,8 @@ fn lay_out(archive: &Path, folder: &Path, limits: &Limits) -> Result<(), Error> 
     Ok(())
 }
 
-fn below(folder: &Path, name: &Path) -> Option<PathBuf> {
-    let mut place = folder.to_owned();
+fn below(dir: &Path, name: &Path) -> Option<PathBuf> {
+    let mut place = dir.to_owned();
     for part in name.components() {
         match part {
             Component::Normal(part) => place.push(part),
@@ -90,10 +90,10 @@ mod tests {
 
     #[test]
     fn names_that_leave_the_folder_are_refused() {
-        let folder = Path::new("/site");
-        assert_eq!(below(folder, Path::new("a/./b.html")), Some("/site/a/b.html".into()));
+        let dir = Path::new("/site");
+        assert_eq!(below(dir, Path::new("a/./b.html")), Some("/site/a/b.html".into()));
         for name in ["../a", "a/../../b", "/etc/passwd"] {
-            assert_eq!(below(folder, Path::new(name)), None, "{name}");
+            assert_eq!(below(dir, Path::new(name)), None, "{name}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Questions before a command deletes or abandons data. A script is never asked; it gets the warnings.
 
-use super::commands::deployments::deploy_plan::ask;
+use super::commands::deployments::deploy_plan::prompt_yes_no;
 use super::failure::Failure;
 use super::output::{Out, Tone, plain, say};
 use std::io::{self, IsTerminal};
@@ -14,8 +14,8 @@ pub fn is_interactive(out: &Out) -> bool {
 ///
 /// # Errors
 /// The answer is no.
-pub fn require(question: &str) -> anyhow::Result<()> {
-    match ask(&format!("{} [y/N] ", plain(question)))? {
+pub fn require(prompt: &str) -> anyhow::Result<()> {
+    match prompt_yes_no(&format!("{} [y/N] ", plain(prompt)))? {
         true => Ok(()),
         false => Err(Failure::new("nothing was changed").into()),
     }

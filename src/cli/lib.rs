@@ -185,7 +185,7 @@ fn stage_options(
 
 fn check_site(args: &crate::cli::commands::nodes::devcluster::DevArguments) -> anyhow::Result<()> {
     let Some(site) = &args.dir else { return Ok(()) };
-    commands::deployments::deploy::check_folder(
+    commands::deployments::deploy::check_dir(
         site,
         "specify another directory, or run `nodectl dev` without one to start an empty node",
     )

@@ -87,8 +87,8 @@ fn hand_on(sender: &mpsc::Sender<ExecInput>, number: i32) -> bool {
 fn resize(sender: &mpsc::Sender<ExecInput>) {
     let sender = sender.clone();
     tokio::spawn(async move {
-        if let (Ok(room), Some(size)) = (sender.reserve().await, terminal::size()) {
-            room.send(ExecInput { input: Some(Input::Resize(size)) });
+        if let (Ok(permit), Some(size)) = (sender.reserve().await, terminal::size()) {
+            permit.send(ExecInput { input: Some(Input::Resize(size)) });
         }
     });
 }

@@ -53,9 +53,10 @@ pub fn judge(canary: &Canary, old: &Counted, new: &Counted, looked: Duration) ->
     if broken.is_empty() && !(is_over && has_answered) {
         return None;
     }
-    let told = if broken.is_empty() { canary.judge.iter().collect() } else { broken.clone() };
-    let told: Vec<String> = told.into_iter().map(|condition| tell(condition, old, new)).collect();
-    let reason = format!("{}; {} requests in {} s", told.join(", "), new.requests, looked.as_secs());
+    let conditions = if broken.is_empty() { canary.judge.iter().collect() } else { broken.clone() };
+    let conditions: Vec<String> =
+        conditions.into_iter().map(|condition| describe_condition(condition, old, new)).collect();
+    let reason = format!("{}; {} requests in {} s", conditions.join(", "), new.requests, looked.as_secs());
     Some(Judgement { passed: broken.is_empty(), reason, old: *old, new: *new })
 }
 
@@ -69,11 +70,11 @@ pub fn look(state: &ClusterState, key: &AppKey, counts: &dyn Counts, now: Timest
     let canary = state.release(key, release)?.spec.deploy.canary.clone().unwrap_or_default();
     let (old, new) = (counts.window(key, previous, since), counts.window(key, release, since));
     let judgement = judge(&canary, &old, &new, now.since(since))?;
-    let is_news = deployment.judgement.as_ref().is_none_or(|said| said.passed && !judgement.passed);
+    let has_changed = deployment.judgement.as_ref().is_none_or(|verdict| verdict.passed && !judgement.passed);
     let expects = vec![Expect::Deployment(key.clone(), deployment.id, deployment.modified)];
     let kind =
         ChangeKind::Judged { app: key.clone(), deployment: deployment.id, judgement: Box::new(judgement) };
-    is_news.then_some(Change { expects, kind })
+    has_changed.then_some(Change { expects, kind })
 }
 
 /// The allowed fraction of bad responses.
@@ -157,7 +158,7 @@ fn quantile(counted: &Counted, percentile: u32) -> Option<f64> {
 }
 
 /// Formats a condition's result: `errors 4.1% (before: 0.2%), must be below 1%`.
-fn tell(condition: &Condition, old: &Counted, new: &Counted) -> String {
+fn describe_condition(condition: &Condition, old: &Counted, new: &Counted) -> String {
     let percent = |counted: &Counted| match counted.requests {
         0 => "none seen".to_owned(),
         _ => Percent(Part::of(condition, counted).rate()).to_string(),
@@ -209,13 +210,13 @@ mod tests {
             Condition::Errors { below_ppm: 10_000 },
             Condition::Latency { percentile: 95, below: Duration::from_millis(250) },
         ];
-        super::judge(&canary(judge), &old, &new, Duration::from_secs(seconds)).map(|said| said.passed)
+        super::judge(&canary(judge), &old, &new, Duration::from_secs(seconds)).map(|verdict| verdict.passed)
     }
 
     #[test]
     fn verdict_requires_enough_evidence_or_an_elapsed_window() {
         let good = counted(10_000, 10, 20);
-        for (old, new, seconds, expected, why) in [
+        for (old, new, seconds, expected, reason) in [
             (good, counted(500, 0, 0), 119, None, "good, and not looked at for long enough"),
             (good, counted(500, 0, 0), 120, Some(true), "good for as long as was asked"),
             (good, counted(49, 49, 49), 500, None, "fewer answers than were asked for"),
@@ -228,7 +229,7 @@ mod tests {
             (counted(10_000, 150, 0), counted(500, 250, 0), 5, Some(false), "bad before, and far worse now"),
             (counted(0, 0, 0), counted(500, 250, 0), 5, Some(false), "nothing to compare with"),
         ] {
-            assert_eq!(says(old, new, seconds), expected, "{why}");
+            assert_eq!(says(old, new, seconds), expected, "{reason}");
         }
     }
 
@@ -236,27 +237,27 @@ mod tests {
     fn hanging_requests_count_as_errors() {
         let good = counted(10_000, 10, 0);
         let mute = Counted { waiting: 58, ..Counted::default() };
-        let said = judge(&Canary::default(), &good, &mute, Duration::from_secs(9)).expect("it is sure");
-        assert!(!said.passed);
-        assert_eq!(said.reason, "errors 100% (before: 0.1%), must be below 1%; 58 requests in 9 s");
+        let verdict = judge(&Canary::default(), &good, &mute, Duration::from_secs(9)).expect("it is sure");
+        assert!(!verdict.passed);
+        assert_eq!(verdict.reason, "errors 100% (before: 0.1%), must be below 1%; 58 requests in 9 s");
         // If both releases respond late, that is normal for the app.
         let slow = |requests| Counted { waiting: requests / 2, ..counted(requests, 0, 0) };
         assert_eq!(says(slow(10_000), slow(500), 9), None);
         let patient = vec![Condition::Latency { percentile: 95, below: Duration::from_secs(20) }];
-        let said = judge(&canary(patient), &good, &mute, Duration::from_secs(500));
-        assert_eq!(said, None, "it has not answered anybody");
+        let verdict = judge(&canary(patient), &good, &mute, Duration::from_secs(500));
+        assert_eq!(verdict, None, "it has not answered anybody");
     }
 
     #[test]
     fn verdict_reason_includes_the_measurements() {
         let (old, new) = (counted(10_000, 10, 0), counted(200, 50, 0));
-        let said = judge(&Canary::default(), &old, &new, Duration::from_secs(7)).expect("it is sure");
-        assert_eq!(said.reason, "errors 25% (before: 0.1%), must be below 1%; 200 requests in 7 s");
-        assert_eq!((said.old, said.new), (old, new));
+        let verdict = judge(&Canary::default(), &old, &new, Duration::from_secs(7)).expect("it is sure");
+        assert_eq!(verdict.reason, "errors 25% (before: 0.1%), must be below 1%; 200 requests in 7 s");
+        assert_eq!((verdict.old, verdict.new), (old, new));
         let slow = canary(vec![Condition::Latency { percentile: 95, below: Duration::from_millis(250) }]);
-        let said = judge(&slow, &old, &counted(200, 0, 100), Duration::from_secs(7)).expect("it is sure");
+        let verdict = judge(&slow, &old, &counted(200, 0, 100), Duration::from_secs(7)).expect("it is sure");
         assert_eq!(
-            said.reason,
+            verdict.reason,
             "p95 about 475 ms (before: about 10 ms), must be below 250 ms; 200 requests in 7 s"
         );
     }

@@ -29,7 +29,7 @@ pub struct Ledger(Arc<Mutex<Book>>);
 #[derive(Debug, Default)]
 struct Book {
     /// The latest counters reported by each node.
-    said: BTreeMap<NodeId, Sums>,
+    reported: BTreeMap<NodeId, Sums>,
     pages: BTreeMap<(AppKey, ReleaseNumber), Page>,
 }
 
@@ -51,8 +51,8 @@ impl Ledger {
             return;
         }
         let mut book = self.0.lock().expect("no panic while it is locked");
-        let Book { said, pages } = &mut *book;
-        let before = said.entry(node).or_default();
+        let Book { reported, pages } = &mut *book;
+        let before = reported.entry(node).or_default();
         for (key, counted) in sums {
             // A node's first report for an app covers an unknown period, so it is only a baseline. A release
             // that appears in a later report started since then, so it counts in full.
@@ -86,8 +86,8 @@ impl Counts for Ledger {
         let earlier = page.notes.partition_point(|(at, _)| *at <= begin);
         let base = earlier.checked_sub(1).map(|last| page.notes[last].1).unwrap_or_default();
         // Requests that were waiting on a node that stopped reporting are no longer waiting.
-        let heard = |(at, _): &&(Timestamp, u64)| page.heard.since(*at) < SILENT_AFTER;
-        let waiting = page.waiting.values().filter(heard).map(|(_, waiting)| waiting).sum();
+        let is_recent = |(at, _): &&(Timestamp, u64)| page.heard.since(*at) < SILENT_AFTER;
+        let waiting = page.waiting.values().filter(is_recent).map(|(_, waiting)| waiting).sum();
         Counted { waiting, ..since(&base, &page.sum) }
     }
 }
@@ -205,20 +205,20 @@ mod tests {
     #[test]
     fn waiting_requests_are_a_gauge() {
         let ledger = Ledger::default();
-        let say = |node, release, waiting, second| {
-            let mut said = sums(&[(release, 100)]);
-            said.values_mut().for_each(|counted| counted.waiting = waiting);
-            ledger.record(NodeId(node), &said, at(second));
+        let report = |node, release, waiting, second| {
+            let mut reported = sums(&[(release, 100)]);
+            reported.values_mut().for_each(|counted| counted.waiting = waiting);
+            ledger.record(NodeId(node), &reported, at(second));
         };
         let waiting = |release| ledger.window(&app(), release, at(5)).waiting;
-        say(1, OLD, 400, 0);
-        (1..9).for_each(|second| say(1, OLD, 400, second));
-        say(2, OLD, 7, 8);
-        say(1, NEW, 3, 8);
+        report(1, OLD, 400, 0);
+        (1..9).for_each(|second| report(1, OLD, 400, second));
+        report(2, OLD, 7, 8);
+        report(1, NEW, 3, 8);
         assert_eq!((waiting(OLD), waiting(NEW)), (407, 3));
-        say(1, OLD, 0, 9);
+        report(1, OLD, 0, 9);
         assert_eq!(waiting(OLD), 7);
-        say(1, OLD, 1, 30);
+        report(1, OLD, 1, 30);
         assert_eq!(waiting(OLD), 1, "the second node is silent");
     }
 
@@ -234,6 +234,6 @@ mod tests {
         assert!((5000..5170).contains(&seen(&ledger, OLD, 5000)), "{}", seen(&ledger, OLD, 5000));
         ledger.record(NodeId(1), &sums(&[(NEW, 1)]), at(20_000));
         let book = ledger.0.lock().unwrap();
-        assert_eq!((book.pages.len(), book.said[&NodeId(1)].len()), (1, 1));
+        assert_eq!((book.pages.len(), book.reported[&NodeId(1)].len()), (1, 1));
     }
 }

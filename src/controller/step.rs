@@ -74,9 +74,9 @@ impl Controller {
 
     /// Queues the apps that applied commands touched. `steady`: as in [`Self::step`].
     pub fn touch(&mut self, state: &ClusterState, touched: &Touched, steady: Duration) {
-        if let Some((_, agenda)) = &mut self.led {
-            agenda.touch(state, touched);
-            self.waits.look(state, Some(&touched.nodes), steady);
+        if let Some((_, queue)) = &mut self.led {
+            queue.touch(state, touched);
+            self.waits.update(state, Some(&touched.nodes), steady);
         }
     }
 
@@ -97,23 +97,23 @@ impl Controller {
         if self.led.as_ref().is_none_or(|(led, _)| *led != term) {
             self.led = Some((term, WorkQueue::full()));
             (self.waits, self.held) = Default::default();
-            self.waits.look(state, None, steady);
+            self.waits.update(state, None, steady);
             self.failures = 0;
         }
-        let Some((_, agenda)) = &mut self.led else { return Next::WaitUntil(None) };
+        let Some((_, queue)) = &mut self.led else { return Next::WaitUntil(None) };
         // Cluster time never goes back, whatever this node's clock says.
         let now = now.max(state.now);
-        agenda.wake(now);
-        agenda.again(self.held.extract_if(.., |_, until| *until <= steady).map(|(app, _)| app));
-        let wait = |agenda: &WorkQueue, held: &BTreeMap<AppKey, Duration>| {
+        queue.wake(now);
+        queue.again(self.held.extract_if(.., |_, until| *until <= steady).map(|(app, _)| app));
+        let wait = |queue: &WorkQueue, held: &BTreeMap<AppKey, Duration>| {
             let held = held.values().min().map(|until| now.saturating_add(until.saturating_sub(steady)));
-            Next::WaitUntil(agenda.wake_at().into_iter().chain(held).min())
+            Next::WaitUntil(queue.wake_at().into_iter().chain(held).min())
         };
-        if agenda.is_empty() {
-            return wait(agenda, &self.held);
+        if queue.is_empty() {
+            return wait(queue, &self.held);
         }
-        let planned = plan(state, agenda.dirty(), now);
-        agenda.planned(state, &planned);
+        let planned = plan(state, queue.dirty(), now);
+        queue.planned(state, &planned);
         let mut changes = planned.changes;
         let counts = &*self.counts;
         changes
@@ -124,7 +124,7 @@ impl Controller {
             false
         });
         if changes.is_empty() {
-            return wait(agenda, &self.held);
+            return wait(queue, &self.held);
         }
         self.changes = changes.len();
         self.proposed = changes.iter().filter_map(|change| app_of(state, change)).collect();
@@ -159,8 +159,8 @@ impl Controller {
 
     fn again(&mut self, again: bool) {
         let apps = std::mem::take(&mut self.proposed);
-        if let Some((_, agenda)) = self.led.as_mut().filter(|_| again) {
-            agenda.again(apps);
+        if let Some((_, queue)) = self.led.as_mut().filter(|_| again) {
+            queue.again(apps);
         }
     }
 }

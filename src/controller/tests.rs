@@ -297,14 +297,14 @@ impl MemoryStore {
         result
     }
 
-    async fn until(&self, what: &str, mut holds: impl FnMut(&mut World) -> bool) {
+    async fn until(&self, description: &str, mut holds: impl FnMut(&mut World) -> bool) {
         let checks = async {
             while !self.with(&mut holds) {
                 tokio::task::yield_now().await;
             }
         };
         let waited = tokio::time::timeout(Duration::from_secs(30), checks).await;
-        assert!(waited.is_ok(), "in vain waited until {what}");
+        assert!(waited.is_ok(), "in vain waited until {description}");
     }
 }
 

@@ -21,10 +21,10 @@ pub struct Waits {
 
 impl Waits {
     /// Updates the timers from `state`. `touched` lists the nodes that may have changed; `None` means all.
-    pub fn look(&mut self, state: &ClusterState, touched: Option<&BTreeSet<NodeId>>, steady: Duration) {
+    pub fn update(&mut self, state: &ClusterState, touched: Option<&BTreeSet<NodeId>>, steady: Duration) {
         match touched {
-            Some(nodes) => nodes.iter().for_each(|node| self.look_at(state, *node, steady)),
-            None => state.nodes.keys().for_each(|node| self.look_at(state, *node, steady)),
+            Some(nodes) => nodes.iter().for_each(|node| self.update_node(state, *node, steady)),
+            None => state.nodes.keys().for_each(|node| self.update_node(state, *node, steady)),
         }
         self.fences.retain(|key, (until, _)| state.fences.get(key) == Some(until));
         for (key, until) in &state.fences {
@@ -32,7 +32,7 @@ impl Waits {
         }
     }
 
-    fn look_at(&mut self, state: &ClusterState, id: NodeId, steady: Duration) {
+    fn update_node(&mut self, state: &ClusterState, id: NodeId, steady: Duration) {
         let Some(node) = state.nodes.get(&id).filter(|node| node.status == NodeStatus::Down) else {
             self.down.remove(&id);
             return;

@@ -143,7 +143,7 @@ impl Dashboard {
         let context = pages::Context::new(feed, client, path.to_owned(), fields, self.builder.clone());
         match context.path.strip_prefix("do/") {
             Some(action) if is_post => actions::perform(action, &context).await,
-            Some(action) => actions::ask(action, &context).await,
+            Some(action) => actions::open_dialog(action, &context).await,
             None if is_post => http::error(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET"),
             None if !context.field("live").is_empty() => live::respond(self, request, context),
             None => {

@@ -128,31 +128,31 @@ struct Shape {
 }
 
 /// Parses a document whose descriptor has the media type `declared`.
-pub fn parse(bytes: &[u8], declared: &str, what: &str) -> Result<Document, Fault> {
-    let shape: Shape = json(bytes, what)?;
+pub fn parse(bytes: &[u8], declared: &str, subject: &str) -> Result<Document, Fault> {
+    let shape: Shape = json(bytes, subject)?;
     if shape.fs_layers.is_some() {
-        refuse!("{what} is in Docker's schema 1, which carries no digests of its layers");
+        refuse!("{subject} is in Docker's schema 1, which carries no digests of its layers");
     }
     let holds_index = shape.manifests.is_some();
     if holds_index && (shape.layers.is_some() || shape.config.is_some()) {
-        refuse!("{what} is an index and a manifest at once");
+        refuse!("{subject} is an index and a manifest at once");
     }
     if let Some(inner) =
         shape.media_type.as_deref().filter(|inner| is_index_type(inner) != is_index_type(declared))
     {
         refuse!(
-            "conflicting media types: {what} is listed as {declared} and calls itself {}",
+            "conflicting media types: {subject} is listed as {declared} and calls itself {}",
             shown(inner.as_bytes())
         );
     }
     match is_index_type(declared) {
-        Some(true) if holds_index => Ok(Document::Index(json(bytes, what)?)),
-        Some(false) if !holds_index => Ok(Document::Manifest(json(bytes, what)?)),
+        Some(true) if holds_index => Ok(Document::Index(json(bytes, subject)?)),
+        Some(false) if !holds_index => Ok(Document::Manifest(json(bytes, subject)?)),
         Some(is_index) => {
             let expected = if is_index { "an index" } else { "a manifest" };
-            refuse!("{what} is listed as {expected} but is not one")
+            refuse!("{subject} is listed as {expected} but is not one")
         }
-        None => refuse!("{what} has media type {}, which is not an image", shown(declared.as_bytes())),
+        None => refuse!("{subject} has media type {}, which is not an image", shown(declared.as_bytes())),
     }
 }
 
@@ -166,14 +166,14 @@ pub(crate) fn describe(bytes: &[u8]) -> Result<Descriptor, Fault> {
 }
 
 /// Parses a manifest that has no descriptor, and returns it with its configuration's digest.
-pub fn manifest(bytes: &[u8], what: &str) -> Result<(ImageManifest, Digest), Fault> {
-    let shape: Shape = json(bytes, what)?;
-    match parse(bytes, shape.media_type.as_deref().unwrap_or(OCI_MANIFEST), what)? {
+pub fn manifest(bytes: &[u8], subject: &str) -> Result<(ImageManifest, Digest), Fault> {
+    let shape: Shape = json(bytes, subject)?;
+    match parse(bytes, shape.media_type.as_deref().unwrap_or(OCI_MANIFEST), subject)? {
         Document::Manifest(parsed) => {
             let config = pointer(parsed.config())?.0;
             Ok((*parsed, config))
         }
-        Document::Index(_) => refuse!("{what} is an index"),
+        Document::Index(_) => refuse!("{subject} is an index"),
     }
 }
 
@@ -278,9 +278,9 @@ pub(crate) fn platform_of(config: &ImageConfiguration) -> Platform {
 }
 
 /// Parses JSON. The error names the document and the position.
-pub fn json<T: DeserializeOwned>(bytes: &[u8], what: &str) -> Result<T, Fault> {
+pub fn json<T: DeserializeOwned>(bytes: &[u8], subject: &str) -> Result<T, Fault> {
     match serde_json::from_slice(bytes) {
         Ok(value) => Ok(value),
-        Err(error) => refuse!("{what} is not valid: {error}"),
+        Err(error) => refuse!("{subject} is not valid: {error}"),
     }
 }

@@ -74,10 +74,10 @@ impl Fault {
         }
     }
 
-    /// `what` is the source that the user named, `store` where we were writing.
-    pub fn into_error(self, what: &str, store: &Path) -> Error {
+    /// `subject` is the source that the user named, `store` where we were writing.
+    pub fn into_error(self, subject: &str, store: &Path) -> Error {
         match self {
-            Fault::Refused(reason) => Error::Refused { what: what.to_owned(), reason },
+            Fault::Refused(reason) => Error::Refused { what: subject.to_owned(), reason },
             Fault::Io { action, source } => Error::from_io(action, source, store),
         }
     }

@@ -25,9 +25,9 @@ pub(crate) enum EntryTarget {
         parent: Vec<u8>,
         name: Vec<u8>,
     },
-    /// Hides the lower layers' content of the directory `folder`.
+    /// Hides the lower layers' content of the directory `dir`.
     Opaque {
-        folder: Vec<u8>,
+        dir: Vec<u8>,
     },
 }
 
@@ -40,7 +40,7 @@ pub fn place(raw: &[u8], limits: &Limits) -> Result<EntryTarget, Fault> {
     }
     let parent = components.join(&b'/');
     if name == OPAQUE {
-        return Ok(EntryTarget::Opaque { folder: parent });
+        return Ok(EntryTarget::Opaque { dir: parent });
     }
     if name.starts_with(RESERVED) {
         return Ok(EntryTarget::Ignored);
@@ -129,8 +129,8 @@ mod tests {
             ("./a//b/./c/", at("a/b", "c")),
             ("a/.wh.b", EntryTarget::Whiteout { parent: "a".into(), name: "b".into() }),
             ("a/.wh..b", EntryTarget::Whiteout { parent: "a".into(), name: ".b".into() }),
-            (".wh..wh..opq", EntryTarget::Opaque { folder: "".into() }),
-            ("a/b/.wh..wh..opq", EntryTarget::Opaque { folder: "a/b".into() }),
+            (".wh..wh..opq", EntryTarget::Opaque { dir: "".into() }),
+            ("a/b/.wh..wh..opq", EntryTarget::Opaque { dir: "a/b".into() }),
             (".who", at("", ".who")),
             ("..a", at("", "..a")),
             ("/etc/passwd", at("etc", "passwd")),

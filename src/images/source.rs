@@ -95,7 +95,7 @@ impl Source {
             refuse!("the archive's root directory is named where a file should be");
         }
         match self {
-            Source::Folder(folder) => open_in_folder(folder, &name),
+            Source::Folder(dir) => open_in_dir(dir, &name),
             Source::Archive { file, members } => find(file, members, name, limits),
         }
     }
@@ -139,10 +139,10 @@ impl Read for Member {
     }
 }
 
-fn open_in_folder(folder: &File, name: &[u8]) -> Result<Option<Member>, Fault> {
+fn open_in_dir(dir: &File, name: &[u8]) -> Result<Option<Member>, Fault> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::NOCTTY;
     let inside = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
-    let file = match rustix::fs::openat2(folder, name, flags, Mode::empty(), inside) {
+    let file = match rustix::fs::openat2(dir, name, flags, Mode::empty(), inside) {
         Ok(file) => File::from(file),
         Err(Errno::NOENT | Errno::NOTDIR) => return Ok(None),
         Err(Errno::LOOP) => refuse!("{} is, or lies below, a symbolic link", shown(name)),

@@ -139,9 +139,9 @@ impl fmt::Display for Exit {
             Exit::OutOfMemory { limit_bytes } => {
                 write!(f, "killed: out of memory (limit {})", super::resources::Bytes(*limit_bytes))
             }
-            Exit::StartFailed(why) => write!(f, "could not start: {why}"),
+            Exit::StartFailed(reason) => write!(f, "could not start: {reason}"),
             Exit::ShimLost => f.write_str("killed: its shim process was lost"),
-            Exit::Unhealthy(why) => write!(f, "killed: {why}"),
+            Exit::Unhealthy(reason) => write!(f, "killed: {reason}"),
         }
     }
 }

@@ -85,7 +85,7 @@ impl Authority {
         request: &[u8],
         identity: Identity,
         now: Timestamp,
-        life: Duration,
+        lifetime: Duration,
     ) -> Result<CertificateDer<'static>, Error> {
         let mut request = CertificateSigningRequestParams::from_der(&request.into())
             .map_err(|error| Error::refused(format!("the certificate request cannot be used ({error})")))?;
@@ -101,7 +101,7 @@ impl Authority {
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.not_before = at(back(now));
-        params.not_after = at(now.saturating_add(life));
+        params.not_after = at(now.saturating_add(lifetime));
         params.use_authority_key_identifier_extension = true;
         request.params = params;
         Ok(request.signed_by(&self.issuer)?.der().clone())
@@ -132,10 +132,10 @@ impl Authority {
         &self,
         identity: Identity,
         now: Timestamp,
-        life: Duration,
+        lifetime: Duration,
     ) -> Result<Credentials, Error> {
         let request = Request::generate()?;
-        let certificate = self.issue(request.der(), identity, now, life)?;
+        let certificate = self.issue(request.der(), identity, now, lifetime)?;
         request.into_credentials(certificate, self.certificate.clone())
     }
 }

@@ -159,8 +159,8 @@ impl Credentials {
     /// When to renew: after two thirds of the lifetime, so that a temporary CA outage locks no node out.
     pub fn renew_at(&self, issued: Timestamp) -> Timestamp {
         let issued = issued.max(self.0.not_before);
-        let life = self.0.not_after.unix_ms.saturating_sub(issued.unix_ms);
-        Timestamp::from_unix_ms(issued.unix_ms + life * 2 / 3)
+        let lifetime = self.0.not_after.unix_ms.saturating_sub(issued.unix_ms);
+        Timestamp::from_unix_ms(issued.unix_ms + lifetime * 2 / 3)
     }
 }
 

@@ -49,8 +49,8 @@ pub enum Error {
 }
 
 impl Error {
-    fn refused(why: impl Into<String>) -> Self {
-        Error::Refused(why.into())
+    fn refused(reason: impl Into<String>) -> Self {
+        Error::Refused(reason.into())
     }
 }
 

@@ -50,9 +50,9 @@ async fn meet(client: ClientConfig, server: ServerConfig) -> Result<Option<Peer>
         stream.write_all(&byte).await.map_err(|e| e.to_string())?;
         Ok::<_, String>(peer)
     };
-    let (dialled, heard) = tokio::join!(dial, listen);
+    let (dialled, accepted) = tokio::join!(dial, listen);
     dialled?;
-    heard
+    accepted
 }
 
 #[tokio::test]
@@ -73,7 +73,7 @@ async fn untrusted_certificates_are_rejected_by_client_and_server() {
     let other_cluster = ours.credentials(identity, clock::now(), SHORT_LIVED).unwrap();
     let identity = Identity { cluster: CLUSTER, role: Role::Server, id: 1 };
     let expired = ours.credentials(identity, ago(3 * DAY), DAY).unwrap();
-    for (what, bad, told) in [
+    for (what, bad, expected_message) in [
         ("authority", &other_authority, "was not issued by the cluster"),
         ("cluster", &other_cluster, "another cluster"),
         ("expired", &expired, "has expired: check the clocks"),
@@ -81,7 +81,7 @@ async fn untrusted_certificates_are_rejected_by_client_and_server() {
         let client = client_config(&good, any(&[Role::Server])).unwrap();
         let server = server_config(bad, false, false).unwrap();
         let refused = meet(client, server).await.expect_err(what);
-        assert!(refused.contains(told), "{what}: {refused}");
+        assert!(refused.contains(expected_message), "{what}: {refused}");
         // Give the bad client our roots, so that only the server's refusal is tested.
         let roots = good.roots().to_vec();
         let chain = bad.chain().to_vec();

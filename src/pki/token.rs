@@ -120,9 +120,9 @@ impl FromStr for Token {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let wrong = |what: &str| {
+        let wrong = |description: &str| {
             Error::refused(format!(
-                "invalid token ({what}): copy the line that `nodectl init` or `nodectl token create` printed"
+                "invalid token ({description}): copy the line that `nodectl init` or `nodectl token create` printed"
             ))
         };
         let text = text.trim();

@@ -67,8 +67,8 @@ impl Error {
 
     /// A value that only a newer version can have written.
     #[doc(hidden)]
-    pub fn unknown(field: &str, what: impl Into<String>) -> Self {
-        Self { field: field.to_owned(), problem: what.into(), newer: true }
+    pub fn unknown(field: &str, description: impl Into<String>) -> Self {
+        Self { field: field.to_owned(), problem: description.into(), newer: true }
     }
 
     /// The same error, seen from the message that contains `parent`.

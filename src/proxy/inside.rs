@@ -78,18 +78,18 @@ fn take(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
         return stream::cut(&stream);
     };
     if port == HTTP_PORT {
-        worker.spawn_connection(|place, watched, finish| {
-            connection::serve(place, stream, Peer::new(peer.ip()), Some(entered), watched, finish)
+        worker.spawn_connection(|registration, watched, finish| {
+            connection::serve(registration, stream, Peer::new(peer.ip()), Some(entered), watched, finish)
         });
     } else {
         // A drain does not ask a TCP connection to close; it gets the same time as a request.
-        worker.spawn_connection(|place, watched, _| async move {
-            let worker = Rc::clone(&place.worker);
+        worker.spawn_connection(|registration, watched, _| async move {
+            let worker = Rc::clone(&registration.worker);
             stream::resets_when_dropped(&stream);
             tokio::select! {
                 biased;
                 () = access::denial(&worker, &entered) => {}
-                () = stream::serve(place, stream, number, port, watched) => {}
+                () = stream::serve(registration, stream, number, port, watched) => {}
             }
         });
     }

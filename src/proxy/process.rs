@@ -143,7 +143,7 @@ fn start_workers(
     callers: &tokio::sync::watch::Sender<Callers>,
 ) -> Result<Vec<worker::Handle>, Error> {
     let mut handles = Vec::with_capacity(workers);
-    let lot = Arc::<PendingQueue>::default();
+    let pending_queue = Arc::<PendingQueue>::default();
     for number in 0..workers {
         // The sockets come address by address, one for each worker.
         let own = |all: &[TcpListener]| {
@@ -157,13 +157,16 @@ fn start_workers(
         };
         let mut limits = limits.clone();
         limits.max_connections = (limits.max_connections / workers).max(1);
-        let (handle, asks) = worker::handle();
-        let (lot, hints, callers) = (Arc::clone(&lot), hints.clone(), callers.subscribe());
+        let (handle, inbox) = worker::handle();
+        let (pending_queue, hints, callers) =
+            (Arc::clone(&pending_queue), hints.clone(), callers.subscribe());
         let (up, is_up) = mpsc::sync_channel(1);
         std::thread::Builder::new()
             .name(format!("worker-{number}"))
             .spawn(move || {
-                worker::main(own, limits, lot, hints, callers, asks, move |result| drop(up.send(result)))
+                worker::main(own, limits, pending_queue, hints, callers, inbox, move |result| {
+                    drop(up.send(result))
+                })
             })
             .map_err(|e| Error::Io("start a worker", e))?;
         match is_up.recv() {

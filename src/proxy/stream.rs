@@ -44,7 +44,7 @@ enum UpstreamConnection {
 
 /// Serves one client's connection until it ends.
 pub async fn serve(
-    place: ConnectionRegistration,
+    registration: ConnectionRegistration,
     mut client: TcpStream,
     app_number: u16,
     port: u16,
@@ -52,7 +52,7 @@ pub async fn serve(
 ) {
     watched.becomes_raw();
     resets_when_dropped(&client);
-    let worker = Rc::clone(&place.worker);
+    let worker = Rc::clone(&registration.worker);
     let reached = tokio::select! {
         reached = reach(&worker, app_number, port) => reached,
         // The client has gone.
@@ -118,7 +118,7 @@ async fn reach(
         // Register now, so that a table that arrives during the attempt is not missed.
         changed.as_mut().enable();
         let service = worker.table()?.inside(number)?.tcp(port).cloned()?;
-        if let Some(reached) = look(worker, &service).await {
+        if let Some(reached) = connect_backend(worker, &service).await {
             return Some((reached, Rc::clone(&service.counters)));
         }
         if !service.may_come() {
@@ -139,7 +139,7 @@ async fn reach(
 }
 
 /// Tries backends until one accepts the connection.
-async fn look(worker: &Rc<Worker>, service: &Service) -> Option<UpstreamConnection> {
+async fn connect_backend(worker: &Rc<Worker>, service: &Service) -> Option<UpstreamConnection> {
     let mut tried = Vec::new();
     let drawn = service.backends.draw(None);
     for _ in 0..MAX_TRIED {

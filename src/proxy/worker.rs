@@ -80,7 +80,7 @@ pub enum ToWorker {
 pub struct Handle(mpsc::UnboundedSender<ToWorker>);
 
 impl Handle {
-    pub fn tell(&self, message: ToWorker) {
+    pub fn send(&self, message: ToWorker) {
         // A worker ends only with the process.
         let _ = self.0.send(message);
     }
@@ -129,7 +129,7 @@ pub struct Worker {
     pub inside: inside::ContainerConnections,
     /// Notified for each new table.
     pub table_changed: Notify,
-    pub lot: Arc<PendingQueue>,
+    pub pending_queue: Arc<PendingQueue>,
     /// The number of this worker's requests in the pending queue.
     pub waiting: Rc<Cell<usize>>,
 }
@@ -155,10 +155,10 @@ pub struct Listeners {
 pub fn main(
     listeners: Listeners,
     limits: Limits,
-    lot: Arc<PendingQueue>,
+    pending_queue: Arc<PendingQueue>,
     hints: mpsc::Sender<wire::Body>,
     callers: watch::Receiver<Callers>,
-    asks: mpsc::UnboundedReceiver<ToWorker>,
+    inbox: mpsc::UnboundedReceiver<ToWorker>,
     up: impl FnOnce(io::Result<()>),
 ) {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -167,7 +167,7 @@ pub fn main(
     };
     let local = LocalSet::new();
     local.block_on(&runtime, async move {
-        let worker = Rc::new(Worker::new(limits, lot, hints, callers));
+        let worker = Rc::new(Worker::new(limits, pending_queue, hints, callers));
         tick::advance();
         let listen = |listener: TcpListener| {
             listener.set_nonblocking(true)?;
@@ -181,7 +181,7 @@ pub fn main(
         };
         tokio::task::spawn_local(sweep(Rc::clone(&worker)));
         up(Ok(()));
-        obey(worker, http, hop, inside, asks).await;
+        obey(worker, http, hop, inside, inbox).await;
     });
 }
 
@@ -191,12 +191,12 @@ async fn obey(
     mut http: Vec<tokio::net::TcpListener>,
     mut hop: Vec<tokio::net::TcpListener>,
     mut inside: Vec<tokio::net::TcpListener>,
-    mut asks: mpsc::UnboundedReceiver<ToWorker>,
+    mut inbox: mpsc::UnboundedReceiver<ToWorker>,
 ) {
     let mut added = AcceptLoops::default();
-    while let Some(ask) = asks.recv().await {
+    while let Some(request) = inbox.recv().await {
         // The requester may be gone, so failed replies are ignored.
-        match ask {
+        match request {
             ToWorker::Table { table, done } => {
                 worker.take_table(&table);
                 let _ = done.send(());
@@ -279,7 +279,7 @@ async fn sweep(worker: Rc<Worker>) {
 impl Worker {
     fn new(
         limits: Limits,
-        lot: Arc<PendingQueue>,
+        pending_queue: Arc<PendingQueue>,
         hints: mpsc::Sender<wire::Body>,
         callers: watch::Receiver<Callers>,
     ) -> Self {
@@ -309,7 +309,7 @@ impl Worker {
             kept_bytes: Rc::default(),
             inside: inside::ContainerConnections::default(),
             table_changed: Notify::new(),
-            lot,
+            pending_queue,
             waiting: Rc::default(),
         }
     }
@@ -350,12 +350,12 @@ impl Worker {
     /// node.
     pub fn refused(&self, backend: &Backend, reason: impl FnOnce() -> String) {
         if backend.refused() {
-            self.tell_trouble(backend, reason());
+            self.report_trouble(backend, reason());
         }
     }
 
     /// Sends the node a hint, which is dropped if the node is not keeping up.
-    pub fn tell_trouble(&self, backend: &Backend, reason: String) {
+    pub fn report_trouble(&self, backend: &Backend, reason: String) {
         let trouble = wire::Trouble { instance: backend.key.0.0, attempt: backend.key.1, reason };
         let _ = self.hints.try_send(wire::Body::Trouble(trouble));
     }
@@ -421,18 +421,18 @@ impl Worker {
         }
         self.table.replace(Some(Rc::new(fresh)));
         former.values().for_each(|gone| gone.queue.give_up());
-        self.look_at_queues();
+        self.poll_queues();
         self.table_changed.notify_waiters();
     }
 
     /// Releases waiting requests whose service now has a ready instance.
-    fn look_at_queues(&self) {
+    fn poll_queues(&self) {
         if self.waiting.get() > 0
             && let Some(table) = self.table()
         {
             for service in table.services().filter(|service| !service.queue.is_empty()) {
                 self.wake(service);
-                Queue::look(service);
+                Queue::release_ready(service);
             }
         }
     }
@@ -527,8 +527,8 @@ impl Worker {
         let number = self.next_connection.get();
         self.next_connection.set(number + 1);
         let (watched, finish) = (Watched::new(), Rc::new(Notify::new()));
-        let place = ConnectionRegistration { worker: Rc::clone(self), number };
-        let serving = serve(place, Arc::clone(&watched), Rc::clone(&finish));
+        let registration = ConnectionRegistration { worker: Rc::clone(self), number };
+        let serving = serve(registration, Arc::clone(&watched), Rc::clone(&finish));
         let task = tokio::task::spawn_local(serving).abort_handle();
         self.connections.borrow_mut().insert(number, Connection { watched, finish, task });
     }
@@ -560,7 +560,7 @@ impl Worker {
         }
         self.backends.borrow().values().for_each(|backend| backend.sweep());
         self.hops.sweep();
-        self.look_at_queues();
+        self.poll_queues();
     }
 
     pub async fn drain_begins(&self) {

@@ -121,11 +121,11 @@ pub(super) async fn carry(store: &Handle, command: &Encoded) -> ProposalResult {
 pub(super) async fn carry_all(store: &Handle, commands: Vec<Encoded>) -> Vec<ProposalResult> {
     let (waiting, answered): (Vec<_>, Vec<_>) = commands.into_iter().map(Waiting::new).unzip();
     begin(store, store.inner.batches.join(waiting));
-    let mut answers = Vec::with_capacity(answered.len());
+    let mut results = Vec::with_capacity(answered.len());
     for one in answered {
-        answers.push(one.await.unwrap_or(Err(ProposeError::Unknown)));
+        results.push(one.await.unwrap_or(Err(ProposeError::Unknown)));
     }
-    answers
+    results
 }
 
 fn begin(store: &Handle, batch: Vec<Waiting>) {
@@ -140,12 +140,12 @@ async fn carry_on(store: Handle, mut batch: Vec<Waiting>) {
     while !batch.is_empty() {
         let commands = batch.iter().map(|waiting| waiting.command.clone()).collect();
         let began = Instant::now();
-        let answers = store.propose_all(commands).await;
+        let results = store.propose_all(commands).await;
         let (count, took) = (batch.len(), began.elapsed());
         // Start counting before responding: callers may propose again immediately.
         let lingering = (count >= MANY).then(|| store.inner.batches.linger(count, took));
         // A separate task, so that later batches do not wait if this server is slow to apply.
-        tokio::spawn(answer(store.clone(), batch, answers));
+        tokio::spawn(answer(store.clone(), batch, results));
         if let Some(lingering) = lingering {
             lingering.await;
         }
@@ -154,25 +154,25 @@ async fn carry_on(store: Handle, mut batch: Vec<Waiting>) {
 }
 
 /// Responds to each caller once the batch is applied locally. Waiting separately would wake each twice.
-async fn answer(store: Handle, batch: Vec<Waiting>, answers: Vec<ProposalResult>) {
-    let done = answer_failed(batch, answers);
-    if let Some(last) = done.iter().flat_map(|(_, answer)| answer).map(|(index, _)| *index).max() {
+async fn answer(store: Handle, batch: Vec<Waiting>, results: Vec<ProposalResult>) {
+    let done = answer_failed(batch, results);
+    if let Some(last) = done.iter().flat_map(|(_, result)| result).map(|(index, _)| *index).max() {
         store.applied_to(last, tokio::time::Instant::now() + APPLY_PATIENCE).await;
     }
-    done.into_iter().for_each(tell);
+    done.into_iter().for_each(send_result);
 }
 
 /// Responds to the failed commands, which have nothing to wait for, and returns the rest.
-fn answer_failed(batch: Vec<Waiting>, answers: Vec<ProposalResult>) -> Vec<(Waiting, ProposalResult)> {
-    let answers = answers.into_iter().chain(std::iter::repeat(Err(ProposeError::Unknown)));
-    let (done, failed) = batch.into_iter().zip(answers).partition::<Vec<_>, _>(|(_, answer)| answer.is_ok());
-    failed.into_iter().for_each(tell);
+fn answer_failed(batch: Vec<Waiting>, results: Vec<ProposalResult>) -> Vec<(Waiting, ProposalResult)> {
+    let results = results.into_iter().chain(std::iter::repeat(Err(ProposeError::Unknown)));
+    let (done, failed) = batch.into_iter().zip(results).partition::<Vec<_>, _>(|(_, result)| result.is_ok());
+    failed.into_iter().for_each(send_result);
     done
 }
 
-fn tell((waiting, answer): (Waiting, ProposalResult)) {
+fn send_result((waiting, result): (Waiting, ProposalResult)) {
     // The caller may have cancelled.
-    let _ = waiting.answer.send(answer);
+    let _ = waiting.answer.send(result);
 }
 
 #[cfg(test)]
@@ -195,8 +195,8 @@ mod tests {
         let batches = Batches::default();
         let mut kept = Vec::new();
         let mut join = |bytes| {
-            let (item, answer) = waiting(bytes);
-            kept.push(answer);
+            let (item, result) = waiting(bytes);
+            kept.push(result);
             sizes(&batches.join([item]))
         };
         assert_eq!(join(1), [1]);
@@ -230,8 +230,8 @@ mod tests {
         batches.queue().under_way = 100;
         let mut kept = Vec::new();
         for bytes in [10, BATCH_BYTES - 10, 10, 2 * BATCH_BYTES] {
-            let (item, answer) = waiting(bytes);
-            kept.push(answer);
+            let (item, result) = waiting(bytes);
+            kept.push(result);
             assert!(batches.join([item]).is_empty());
         }
         let (item, gone) = waiting(7);
@@ -246,11 +246,11 @@ mod tests {
 
     #[test]
     fn failed_proposals_are_answered_before_the_rest_is_applied() {
-        let (batch, mut answers): (Vec<_>, Vec<_>) = (0..3).map(|_| waiting(1)).unzip();
+        let (batch, mut results): (Vec<_>, Vec<_>) = (0..3).map(|_| waiting(1)).unzip();
         let done = answer_failed(batch, vec![Ok((7, Outcome::default())), Err(ProposeError::Unknown)]);
         assert_eq!(done.len(), 1);
-        assert!(matches!(answers[0].try_recv(), Err(oneshot::error::TryRecvError::Empty)));
-        for failed in &mut answers[1..] {
+        assert!(matches!(results[0].try_recv(), Err(oneshot::error::TryRecvError::Empty)));
+        for failed in &mut results[1..] {
             assert!(matches!(failed.try_recv(), Ok(Err(ProposeError::Unknown))));
         }
     }
@@ -260,8 +260,8 @@ mod tests {
         let batches = Batches::default();
         let mut kept = Vec::new();
         let mut come = |many| {
-            let (items, answers): (Vec<_>, Vec<_>) = (0..many).map(|_| waiting(1)).unzip();
-            kept.extend(answers);
+            let (items, results): (Vec<_>, Vec<_>) = (0..many).map(|_| waiting(1)).unzip();
+            kept.extend(results);
             assert!(batches.join(items).is_empty());
         };
         batches.queue().under_way = MANY;

@@ -44,10 +44,10 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    pub fn within(self, what: &str) -> Fault {
+    pub fn within(self, description: &str) -> Fault {
         match self {
-            Fault::Damaged(why) => Fault::Damaged(format!("{what} {why}")),
-            Fault::Newer(why) => Fault::Newer(format!("{what} {why}")),
+            Fault::Damaged(reason) => Fault::Damaged(format!("{description} {reason}")),
+            Fault::Newer(reason) => Fault::Newer(format!("{description} {reason}")),
         }
     }
 }
@@ -89,7 +89,7 @@ pub(super) fn open<M: Message + Default>(kind: Kind, place: &[u8], record: &Byte
 }
 
 fn open_bytes(kind: Kind, place: &[u8], record: &Bytes) -> Result<Bytes, Fault> {
-    let damaged = |why: &str| Err(Fault::Damaged(why.to_owned()));
+    let damaged = |reason: &str| Err(Fault::Damaged(reason.to_owned()));
     if record.len() < HEADER_BYTES {
         return damaged("is cut short");
     }

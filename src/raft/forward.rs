@@ -65,8 +65,8 @@ pub(super) async fn read_index(store: &Handle, leader: &Leader) -> Result<Option
     use v1::read_index_reply::Result as Wire;
     let Some(channel) = store.channel_of(leader) else { return Ok(None) };
     let mut client = network::client(channel);
-    let asked = tokio::time::timeout(PATIENCE, client.read_index(v1::ReadIndexRequest {}));
-    let Ok(Ok(reply)) = asked.await else { return Ok(None) };
+    let response = tokio::time::timeout(PATIENCE, client.read_index(v1::ReadIndexRequest {}));
+    let Ok(Ok(reply)) = response.await else { return Ok(None) };
     match reply.into_inner().result {
         Some(Wire::Index(index)) => Ok(Some(index)),
         Some(Wire::NoQuorum(no)) => Err(ReadError::NoQuorum { missing: no.missing }),

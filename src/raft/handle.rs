@@ -114,7 +114,7 @@ pub(super) struct Inner {
     /// The last known leader. Receivers are notified only when it changes.
     pub(super) leader: watch::Receiver<Option<Leader>>,
     /// Whether the last caller that waited for a leader timed out.
-    in_vain: AtomicBool,
+    last_wait_timed_out: AtomicBool,
     /// The cluster time agreed from the servers' clocks, and when it was set. It advances with the monotonic
     /// clock, which cannot be adjusted.
     agreed: Mutex<Option<(Timestamp, Instant)>>,
@@ -127,7 +127,7 @@ pub(super) struct Inner {
 
 struct Open {
     held: StoreResources,
-    caretaker: tokio::task::JoinHandle<()>,
+    maintenance_task: tokio::task::JoinHandle<()>,
 }
 
 /// The files and lock of a running store, in drop order.
@@ -141,7 +141,7 @@ pub(super) struct StoreResources {
 impl Drop for Open {
     fn drop(&mut self) {
         // The task holds Raft, which would otherwise outlive the last handle.
-        self.caretaker.abort();
+        self.maintenance_task.abort();
     }
 }
 
@@ -155,11 +155,11 @@ impl Handle {
         disk: Weak<dyn Disk>,
         held: StoreResources,
     ) -> Handle {
-        let (tell, leadership) = watch::channel(Leadership::default());
-        let (tell_leader, leader) = watch::channel(None);
-        let tellers = Notifiers { leadership: tell, leader: tell_leader };
-        let caretaker = tokio::spawn(take_care(raft.clone(), snapshots, too_much, tellers));
-        let open = Mutex::new(Some(Open { held, caretaker }));
+        let (sender, leadership) = watch::channel(Leadership::default());
+        let (leader_sender, leader) = watch::channel(None);
+        let notifiers = Notifiers { leadership: sender, leader: leader_sender };
+        let maintenance_task = tokio::spawn(take_care(raft.clone(), snapshots, too_much, notifiers));
+        let open = Mutex::new(Some(Open { held, maintenance_task }));
         let broken = Arc::new(Notify::new());
         let agreed = Mutex::default();
         let broken_too = broken.clone();
@@ -173,7 +173,7 @@ impl Handle {
             rounds: Rounds::default(),
             silent: tokio::sync::Mutex::default(),
             leader,
-            in_vain: AtomicBool::new(false),
+            last_wait_timed_out: AtomicBool::new(false),
             hub,
             leadership,
             disk,
@@ -217,8 +217,8 @@ impl Handle {
         };
         let settled = async {
             arrived.await?;
-            let mut told = self.leadership();
-            let led = told.wait_for(|now| now.is_leader).await.map(drop);
+            let mut published = self.leadership();
+            let led = published.wait_for(|now| now.is_leader).await.map(drop);
             led.map_err(|_| "it ended at once".to_owned())
         };
         let explained = async {
@@ -278,14 +278,14 @@ impl Handle {
 
     /// The deadline for a caller that is waiting for a leader.
     pub(super) fn give_up(&self) -> tokio::time::Instant {
-        let elections = if self.inner.in_vain.load(Relaxed) { 1 } else { ELECTIONS_WAITED };
+        let elections = if self.inner.last_wait_timed_out.load(Relaxed) { 1 } else { ELECTIONS_WAITED };
         tokio::time::Instant::now() + self.inner.setting.election * elections
     }
 
     /// Records a successful request, which restores the full wait for a leader.
     pub(super) fn answered(&self) {
-        if self.inner.in_vain.load(Relaxed) {
-            self.inner.in_vain.store(false, Relaxed);
+        if self.inner.last_wait_timed_out.load(Relaxed) {
+            self.inner.last_wait_timed_out.store(false, Relaxed);
         }
     }
 
@@ -311,17 +311,17 @@ impl Handle {
     }
 
     /// Waits for a leader change or a short delay. Fails once `give_up` has passed.
-    pub(super) async fn wait_for_news(&self, give_up: tokio::time::Instant) -> Result<(), ()> {
+    pub(super) async fn wait_for_leader_change(&self, give_up: tokio::time::Instant) -> Result<(), ()> {
         if self.dialer().is_none() {
             return Err(());
         }
         if tokio::time::Instant::now() >= give_up {
-            self.inner.in_vain.store(true, Relaxed);
+            self.inner.last_wait_timed_out.store(true, Relaxed);
             return Err(());
         }
         let mut metrics = self.inner.raft.metrics();
         let before = metrics.borrow_watched().current_leader;
-        let news = async {
+        let leader_changed = async {
             while metrics.borrow_watched().current_leader == before {
                 // Raft has stopped, so no leader will appear.
                 metrics.changed().await.map_err(drop)?;
@@ -329,7 +329,7 @@ impl Handle {
             Ok(())
         };
         // The same leader may become reachable again without a change in the metrics.
-        tokio::time::timeout(Duration::from_millis(50), news).await.unwrap_or(Ok(()))
+        tokio::time::timeout(Duration::from_millis(50), leader_changed).await.unwrap_or(Ok(()))
     }
 
     /// Waits until the entry at `index` is applied locally, and returns whether it was. The deadline keeps a
@@ -395,11 +395,11 @@ impl Handle {
 
         let started_at = Instant::now();
         let others = voters.iter().filter(|id| **id != self.raft_id());
-        let asked = others.map(async |id| match self.node_of(*id) {
+        let calls = others.map(async |id| match self.node_of(*id) {
             Some(node) if dialer.answers(node).await => None,
             _ => Some(*id),
         });
-        let silent: Vec<u64> = futures_util::future::join_all(asked).await.into_iter().flatten().collect();
+        let silent: Vec<u64> = futures_util::future::join_all(calls).await.into_iter().flatten().collect();
         last.insert(VoterProbe { silent, started_at, ended_at: Instant::now() }).clone()
     }
 
@@ -523,7 +523,7 @@ impl Handle {
     /// the handle return errors from then on.
     pub async fn shutdown(self) {
         let Some(mut open) = self.inner.open.lock().ok().and_then(|mut open| open.take()) else { return };
-        open.caretaker.abort();
+        open.maintenance_task.abort();
         // A task that panicked was reported when it did; there is nothing left to stop.
         let _ = self.inner.raft.shutdown().await;
         self.inner.hub.close();
@@ -547,7 +547,7 @@ fn leadership(metrics: &RaftMetrics<TypeConfig>) -> Leadership {
 
 /// Publishes leadership changes, triggers a snapshot when the log has grown large, and purges the entries
 /// that the older of the two snapshots covers. Ends when Raft stops.
-async fn take_care(raft: Engine, snapshots: Arc<Snapshots>, too_much: Arc<Notify>, tellers: Notifiers) {
+async fn take_care(raft: Engine, snapshots: Arc<Snapshots>, too_much: Arc<Notify>, notifiers: Notifiers) {
     let mut metrics = raft.metrics();
     let mut newest = None;
     loop {
@@ -559,8 +559,8 @@ async fn take_care(raft: Engine, snapshots: Arc<Snapshots>, too_much: Arc<Notify
             let leader = metrics.current_leader.map(|raft_id| Leader { raft_id, term });
             (leadership(&metrics), leader, metrics.snapshot, metrics.purged)
         };
-        tellers.leadership.send_if_modified(|told| std::mem::replace(told, now) != now);
-        tellers.leader.send_if_modified(|told| std::mem::replace(told, leader) != leader);
+        notifiers.leadership.send_if_modified(|published| std::mem::replace(published, now) != now);
+        notifiers.leader.send_if_modified(|published| std::mem::replace(published, leader) != leader);
         if snapshot != newest {
             newest = snapshot;
             if let Some(upto) = snapshots.purge_up_to().filter(|upto| Some(*upto) > purged) {
@@ -583,7 +583,7 @@ struct Notifiers {
 impl Drop for Notifiers {
     /// A stopped server is not the leader, however it stopped.
     fn drop(&mut self) {
-        self.leadership.send_modify(|told| told.is_leader = false);
+        self.leadership.send_modify(|published| published.is_leader = false);
     }
 }
 

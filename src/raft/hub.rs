@@ -123,10 +123,10 @@ impl Hub {
             if inner.applied >= index {
                 return;
             }
-            let (tell, waiting) = oneshot::channel();
+            let (sender, waiting) = oneshot::channel();
             let those = inner.waiting.entry(index).or_default();
             those.retain(|other| !other.is_closed());
-            those.push(tell);
+            those.push(sender);
             waiting
         };
         if waiting.await.is_err() {

@@ -18,11 +18,11 @@ pub(super) async fn keep(store: std::sync::Weak<super::handle::Inner>, broken: A
     loop {
         broken.notified().await;
         let Some(inner) = store.upgrade() else { return };
-        look(&Handle::of(inner)).await;
+        check_leader(&Handle::of(inner)).await;
     }
 }
 
-async fn look(store: &Handle) {
+async fn check_leader(store: &Handle) {
     let Some((leader, rank)) = leader_and_rank(store) else { return };
     let Some(dialer) = store.dialer() else { return };
     let Some(node) = store.node_of(leader.raft_id) else { return };

@@ -86,7 +86,7 @@ fn retried<T>(work: impl Fn() -> sled::Result<T>) -> io::Result<T> {
 
 /// Converts sled's panics on some damaged files into errors.
 fn guarded<T>(work: impl FnOnce() -> sled::Result<T>) -> io::Result<T> {
-    let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
+    let invalid = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
     match catch_unwind(AssertUnwindSafe(work)) {
         Ok(Ok(value)) => Ok(value),
         // Pass OS errors through; others, such as "failed to fill whole buffer", mean corruption.

@@ -47,12 +47,12 @@ type Appended = Result<Option<LogId>, StreamAppendError<TypeConfig>>;
 pub(super) struct Network {
     dialer: Option<Dialer>,
     /// Response timeout.
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Network {
-    pub fn new(dialer: Option<Dialer>, patience: Duration) -> Self {
-        Self { dialer, patience }
+    pub fn new(dialer: Option<Dialer>, timeout: Duration) -> Self {
+        Self { dialer, timeout }
     }
 }
 
@@ -60,7 +60,7 @@ impl Network {
 pub(super) struct Peer {
     raft_id: u64,
     channel: Option<Channel>,
-    patience: Duration,
+    timeout: Duration,
 }
 
 /// The connection to a Raft member.
@@ -83,7 +83,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
     async fn new_client(&mut self, target: u64, member: &Member) -> Peer {
         let channel = self.dialer.as_ref().and_then(|dialer| channel(dialer, member));
-        Peer { raft_id: target, channel, patience: self.patience }
+        Peer { raft_id: target, channel, timeout: self.timeout }
     }
 }
 
@@ -114,8 +114,8 @@ impl Peer {
     }
 }
 
-fn malformed(what: impl std::fmt::Display) -> RPCError<TypeConfig> {
-    NetworkError::new(&AnyError::error(format!("invalid response: {what}"))).into()
+fn malformed(description: impl std::fmt::Display) -> RPCError<TypeConfig> {
+    NetworkError::new(&AnyError::error(format!("invalid response: {description}"))).into()
 }
 
 pub(super) fn appended(reply: v1::AppendReply) -> Result<Appended, String> {
@@ -141,8 +141,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let mut answers = self.stream_append(futures_util::stream::iter([request]), option).await?;
-        match answers.next().await {
+        let mut responses = self.stream_append(futures_util::stream::iter([request]), option).await?;
+        match responses.next().await {
             Some(Ok(Ok(_))) => Ok(AppendEntriesResponse::Success),
             Some(Ok(Err(StreamAppendError::Conflict(_)))) => Ok(AppendEntriesResponse::Conflict),
             Some(Ok(Err(StreamAppendError::HigherVote(vote)))) => Ok(AppendEntriesResponse::HigherVote(vote)),
@@ -169,7 +169,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 counter.fetch_add(1, Ordering::Relaxed);
                 append_to_wire(to, &request)
             });
-            let replies = match self.call(self.patience, client.append(requests)).await {
+            let replies = match self.call(self.timeout, client.append(requests)).await {
                 Ok(replies) => replies,
                 Err(error) => {
                     // Replication retries immediately despite the backoff. Without this pause, a server that
@@ -179,12 +179,12 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 }
             };
             let peer: &Peer = self;
-            let answers = futures_util::stream::unfold(Some((replies, 0u64)), move |state| {
+            let responses = futures_util::stream::unfold(Some((replies, 0u64)), move |state| {
                 let sent = sent.clone();
                 async move {
                     let (mut replies, came) = state?;
                     loop {
-                        match tokio::time::timeout(peer.patience, replies.message()).await {
+                        match tokio::time::timeout(peer.timeout, replies.message()).await {
                             Ok(Ok(Some(reply))) => {
                                 let item = appended(reply).map_err(malformed);
                                 let goes_on = matches!(item, Ok(Ok(_)));
@@ -201,7 +201,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                     }
                 }
             });
-            Ok(Box::pin(answers) as BoxStream<'s, _>)
+            Ok(Box::pin(responses) as BoxStream<'s, _>)
         })
     }
 
@@ -210,7 +210,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_for_vote(request, option, false).await
+        self.request_vote(request, option, false).await
     }
 
     async fn pre_vote(
@@ -218,7 +218,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_for_vote(request, option, true).await
+        self.request_vote(request, option, true).await
     }
 
     async fn full_snapshot(
@@ -242,15 +242,15 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             .await
             .map_err(|error| NetworkError::new(&AnyError::new(&error)))?;
         // The timeout applies to stalls only; the whole transfer may take any time.
-        let patience = self.patience * 5;
+        let timeout = self.timeout * 5;
         let (moved, mut stalled) = tokio::sync::watch::channel(());
         let sending = tokio::spawn(send_chunks(file, head, chunks, moved));
         let stream = tokio_stream::wrappers::ReceiverStream::new(stream);
         let call = client.snapshot(stream);
         let stall = async {
-            while tokio::time::timeout(patience, stalled.changed()).await.is_ok_and(|moved| moved.is_ok()) {}
+            while tokio::time::timeout(timeout, stalled.changed()).await.is_ok_and(|moved| moved.is_ok()) {}
             // The transfer finished or stalled. Allow more time for the install and the response.
-            tokio::time::sleep(patience * 4).await;
+            tokio::time::sleep(timeout * 4).await;
         };
         let result = tokio::select! {
             closed = cancel => Err(closed.into()),
@@ -319,7 +319,7 @@ async fn send_chunks(
 }
 
 impl Peer {
-    async fn ask_for_vote(
+    async fn request_vote(
         &self,
         request: VoteRequest<TypeConfig>,
         option: RPCOption,

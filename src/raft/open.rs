@@ -209,7 +209,7 @@ fn create_mark(dir: &Path, identity: &v1::StoreIdentity) -> io::Result<Watermark
         match File::open(above) {
             // We did not create this directory, so it already existed.
             Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {}
-            folder => folder?.sync_all()?,
+            directory => directory?.sync_all()?,
         }
     }
     let temporary = dir.join("mark.new");
@@ -260,7 +260,7 @@ async fn start(config: Config, store: Store) -> Result<Handle, Error> {
     let dir: PathBuf = config.dir.clone();
     let parts = store.into_parts(&config)?;
     let Parts { lock, disk, released, queue, hub, snapshots, too_much, machine, log, raft_id } = parts;
-    let failed = |what: String| Error::Start(format!("{what} (store in {})", dir.display()));
+    let failed = |description: String| Error::Start(format!("{description} (store in {})", dir.display()));
     let settings = Arc::new(engine_config(&config).validate().map_err(|e| failed(e.to_string()))?);
     let election = config.election_timeout * 4;
     let network = Network::new(config.dialer.clone(), election);

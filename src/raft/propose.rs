@@ -112,7 +112,7 @@ impl Handle {
             };
             is_unknown |= failed == ProposeError::Unknown;
             let may_come = is_unknown || matches!(failed, ProposeError::NoLeader { .. });
-            if !may_come || self.wait_for_news(give_up).await.is_err() {
+            if !may_come || self.wait_for_leader_change(give_up).await.is_err() {
                 return Err(if is_unknown { ProposeError::Unknown } else { failed });
             }
         }
@@ -169,8 +169,8 @@ impl Handle {
         };
         let many = commands.len();
         let bytes = commands.into_iter().map(|command| command.bytes().clone()).collect();
-        let asked = tokio::select! {
-            asked = forward::propose(self, &leader, bytes) => asked,
+        let response = tokio::select! {
+            response = forward::propose(self, &leader, bytes) => response,
             () = self.another_leads(&leader) => Err(Forwarded::Unknown),
         };
         let failed = |failed: Forwarded| match failed {
@@ -178,8 +178,8 @@ impl Handle {
             Forwarded::Unknown => ProposeError::Unknown,
             Forwarded::NotLeader => ProposeError::NoLeader { leader: Some(leader.raft_id) },
         };
-        match asked {
-            Ok(answers) => answers.into_iter().map(|answer| answer.map_err(failed)).collect(),
+        match response {
+            Ok(results) => results.into_iter().map(|result| result.map_err(failed)).collect(),
             Err(error) => vec![Err(failed(error)); many],
         }
     }

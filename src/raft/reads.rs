@@ -56,12 +56,12 @@ impl Handle {
     /// # Errors
     /// There is no leader, or no quorum confirms the leader.
     pub async fn read(&self) -> Result<View, ReadError> {
-        let (reader, answer) = oneshot::channel();
+        let (reader, result) = oneshot::channel();
         if self.inner.rounds.join(reader) {
             // A separate task, so that cancelling this caller does not affect the others.
             tokio::spawn(run_rounds(self.clone()));
         }
-        answer.await.unwrap_or(Err(ReadError::ShuttingDown))?;
+        result.await.unwrap_or(Err(ReadError::ShuttingDown))?;
         Ok(self.view())
     }
 
@@ -73,7 +73,7 @@ impl Handle {
                 Err(ReadError::NoLeader { leader }) => leader,
                 // The confirmation timed out, but no server is known to be unreachable: retry.
                 Err(ReadError::NoQuorum { missing }) if missing.is_empty() => {
-                    let again = self.wait_for_news(give_up).await;
+                    let again = self.wait_for_leader_change(give_up).await;
                     again.map_err(|()| ReadError::NoQuorum { missing })?;
                     continue;
                 }
@@ -91,7 +91,7 @@ impl Handle {
             {
                 return Ok(());
             }
-            self.wait_for_news(give_up).await.map_err(|()| ReadError::NoLeader { leader })?;
+            self.wait_for_leader_change(give_up).await.map_err(|()| ReadError::NoLeader { leader })?;
         }
     }
 
@@ -114,13 +114,13 @@ impl Handle {
 
 async fn run_rounds(store: Handle) {
     while let Some(readers) = store.inner.rounds.next() {
-        let answer = store.read_round().await;
-        if answer.is_ok() {
+        let result = store.read_round().await;
+        if result.is_ok() {
             store.answered();
         }
         for reader in readers {
             // The caller may have cancelled.
-            let _ = reader.send(answer.clone());
+            let _ = reader.send(result.clone());
         }
     }
 }

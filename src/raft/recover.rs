@@ -40,12 +40,12 @@ pub(super) fn named<M: Message + Default>(
     name: Name,
     kind: Kind,
 ) -> Result<Option<M>, Fault> {
-    let what = format!("the record `{}`", name.as_str());
-    let record = disk.get(name).map_err(|e| Fault::Damaged(format!("{what} can't be read: {e}")))?;
+    let description = format!("the record `{}`", name.as_str());
+    let record = disk.get(name).map_err(|e| Fault::Damaged(format!("{description} can't be read: {e}")))?;
     record
         .map(|record| open(kind, name.as_str().as_bytes(), &record))
         .transpose()
-        .map_err(|f| f.within(&what))
+        .map_err(|f| f.within(&description))
 }
 
 /// Reads and checks everything.

@@ -40,8 +40,8 @@ impl Service {
     }
 }
 
-fn malformed(what: impl std::fmt::Display) -> Status {
-    Status::invalid_argument(what.to_string())
+fn malformed(description: impl std::fmt::Display) -> Status {
+    Status::invalid_argument(description.to_string())
 }
 
 fn ended(error: &Fatal<TypeConfig>) -> Status {
@@ -74,7 +74,7 @@ impl Raft for Service {
             });
             std::future::ready(request)
         });
-        let answers = self.store.engine().stream_append(requests).map(move |answer| match answer {
+        let responses = self.store.engine().stream_append(requests).map(move |result| match result {
             Ok(Ok(last)) => Ok(reply(v1::append_reply::Result::Matched(v1::Matched {
                 last: last.as_ref().map(log_id_to_wire),
             }))),
@@ -86,7 +86,7 @@ impl Raft for Service {
             }
             Err(error) => Err(ended(&error)),
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn vote(&self, request: Request<v1::VoteRequest>) -> Result<Response<v1::VoteReply>, Status> {

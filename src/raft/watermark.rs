@@ -53,7 +53,7 @@ impl Watermark {
     pub fn open(path: &Path, store_id: &str) -> io::Result<Watermark> {
         let file = File::options().read(true).write(true).open(path)?;
         let newest = [0, 1].into_iter().filter_map(|slot| read_slot(&file, slot)).max_by_key(|m| m.sequence);
-        let invalid = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why.to_owned());
+        let invalid = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason.to_owned());
         let found = newest.ok_or_else(|| invalid("the file `mark` holds nothing readable"))?;
         if found.store_id != store_id {
             return Err(invalid("the file `mark` belongs to another store"));

@@ -130,7 +130,7 @@ impl Writer {
             match first {
                 Ok(Job { done: Done::Close(reply), .. }) => {
                     self.settle();
-                    let result = self.failed.clone().map_or(Ok(()), |why| Err(io::Error::other(why)));
+                    let result = self.failed.clone().map_or(Ok(()), |reason| Err(io::Error::other(reason)));
                     return drop(reply.send(result));
                 }
                 Ok(job) => {
@@ -177,12 +177,12 @@ impl Writer {
     fn carry_out(&mut self, mut group: Vec<Job>) {
         self.unsettled = true;
         let result = match &self.failed {
-            Some(why) => Err(why.clone()),
+            Some(reason) => Err(reason.clone()),
             None => self.write(&mut group).map_err(|e| e.to_string()),
         };
-        if let (Err(why), None) = (&result, &self.failed) {
-            tracing::error!(error = %why, "could not write to the store");
-            self.failed = Some(why.clone());
+        if let (Err(reason), None) = (&result, &self.failed) {
+            tracing::error!(error = %reason, "could not write to the store");
+            self.failed = Some(reason.clone());
         }
         for job in group {
             let result = result.clone().map_err(io::Error::other);

@@ -70,11 +70,14 @@ pub struct Link {
 
 impl Link {
     /// Reads a shim's first message: its container's state, or why creation failed.
-    pub async fn hear(socket: &mut UnixStream, buffer: &mut Vec<u8>) -> Result<Snapshot, String> {
+    pub async fn read_first_message(
+        socket: &mut UnixStream,
+        buffer: &mut Vec<u8>,
+    ) -> Result<Snapshot, String> {
         loop {
             match protocol::take::<Reply>(buffer).map_err(|e| e.to_string())?.and_then(|reply| reply.answer) {
                 Some(Answer::Snapshot(snapshot)) => return Ok(snapshot),
-                Some(Answer::Failed(why)) => return Err(why),
+                Some(Answer::Failed(reason)) => return Err(reason),
                 Some(_) => continue,
                 None => {}
             }
@@ -97,7 +100,7 @@ impl Link {
         let (requests, requests_rx) = mpsc::channel(8);
         tokio::spawn(async move {
             let exit = converse(socket, buffer, requests_rx, &state).await;
-            let exit = match exit.or_else(|| exit_record(&remains.folder)) {
+            let exit = match exit.or_else(|| exit_record(&remains.dir)) {
                 Some(exit) => exit,
                 None => {
                     // The shim died, and its container may still be running: kill it first.
@@ -123,16 +126,16 @@ impl Link {
 
     /// Kills the container and waits for the end of its shim.
     pub async fn abandon(mut self) {
-        let _ = self.ask(Verb::Kill(protocol::Kill {})).await;
+        let _ = self.send_request(Verb::Kill(protocol::Kill {})).await;
         let _ = self.gone.wait_for(|gone| *gone).await;
     }
 
-    pub async fn ask(&self, verb: Verb) -> Result<(), String> {
-        ask(&self.requests, verb).await
+    pub async fn send_request(&self, verb: Verb) -> Result<(), String> {
+        request_shim(&self.requests, verb).await
     }
 }
 
-async fn ask(requests: &mpsc::Sender<ShimRequest>, verb: Verb) -> Result<(), String> {
+async fn request_shim(requests: &mpsc::Sender<ShimRequest>, verb: Verb) -> Result<(), String> {
     let (answer, mut reply) = oneshot::channel();
     let ended = || "it has ended".to_owned();
     requests.send(ShimRequest { verb, answer }).await.map_err(|_| ended())?;
@@ -143,7 +146,7 @@ async fn ask(requests: &mpsc::Sender<ShimRequest>, verb: Verb) -> Result<(), Str
         () = requests.closed() => reply.try_recv().ok(),
     };
     match answer.ok_or_else(ended)? {
-        Answer::Failed(why) => Err(why),
+        Answer::Failed(reason) => Err(reason),
         _ => Ok(()),
     }
 }
@@ -198,8 +201,8 @@ async fn converse(
 }
 
 /// Reads the exit record that a shim left in a run directory.
-pub(crate) fn exit_record(folder: &Path) -> Option<Exit> {
-    let mut bytes = std::fs::read(folder.join(shim::EXIT_RECORD)).ok()?;
+pub(crate) fn exit_record(dir: &Path) -> Option<Exit> {
+    let mut bytes = std::fs::read(dir.join(shim::EXIT_RECORD)).ok()?;
     protocol::take::<protocol::Ended>(&mut bytes).ok()?.map(Exit::from)
 }
 
@@ -310,7 +313,9 @@ impl Container {
     /// It has ended, or there is no such signal.
     pub async fn signal(&self, number: i32) -> Result<(), Error> {
         let signal = protocol::Signal { number, all: false };
-        ask(&self.shared.requests, Verb::Signal(signal)).await.map_err(|why| self.error("signal", why))
+        request_shim(&self.shared.requests, Verb::Signal(signal))
+            .await
+            .map_err(|reason| self.error("signal", reason))
     }
 
     /// Sends the stop signal, waits for the grace period, then kills all processes; returns the exit. `None`
@@ -326,7 +331,7 @@ impl Container {
         let grace_ms =
             grace.map_or(order.stop_grace_ms, |grace| u64::try_from(grace.as_millis()).unwrap_or(u64::MAX));
         let stop = protocol::Stop { signal: signal.unwrap_or(order.stop_signal), grace_ms };
-        let _ = ask(&self.shared.requests, Verb::Stop(stop)).await; // ended already: all the better
+        let _ = request_shim(&self.shared.requests, Verb::Stop(stop)).await; // ended already: all the better
         self.wait().await
     }
 
@@ -341,12 +346,14 @@ impl Container {
     /// The container has exited, or its shim has no deadline, in which case it must not keep running.
     pub async fn renew(&self, asked_at: BootTime) -> Result<(), Error> {
         let renew = protocol::Renew { asked_at_ms: asked_at.0 };
-        ask(&self.shared.requests, Verb::Renew(renew)).await.map_err(|why| self.error("renew", why))
+        request_shim(&self.shared.requests, Verb::Renew(renew))
+            .await
+            .map_err(|reason| self.error("renew", reason))
     }
 
     /// Kills all of the container's processes immediately.
     pub async fn kill(&self) -> Exit {
-        let _ = ask(&self.shared.requests, Verb::Kill(protocol::Kill {})).await;
+        let _ = request_shim(&self.shared.requests, Verb::Kill(protocol::Kill {})).await;
         self.wait().await
     }
 
@@ -365,7 +372,7 @@ impl Container {
         let remains = self.shared.remains.clone();
         let reclaimed = tokio::task::spawn_blocking(move || remains.reclaim()).await;
         match reclaimed {
-            Ok(Ok(())) => detached.map_err(|why| self.error("detach", why)),
+            Ok(Ok(())) => detached.map_err(|reason| self.error("detach", reason)),
             Ok(Err(error)) => Err(self.error("remove", error.to_string())),
             Err(_) => Err(self.error("remove", "the node is shutting down".to_owned())),
         }
@@ -411,20 +418,20 @@ impl Container {
         if self.state() != State::Running {
             return Err(self.error("exec in", "it is not running".to_owned()));
         }
-        let folder = &self.shared.remains.folder;
-        ExecSession::open(&self.shared.runtime.exe, folder, self.pid(), self.start_time(), network, spec)
+        let dir = &self.shared.remains.dir;
+        ExecSession::open(&self.shared.runtime.exe, dir, self.pid(), self.start_time(), network, spec)
             .await
             .map_err(|error| match error {
-                OpenError::Refused { status, why } => {
+                OpenError::Refused { status, why: reason } => {
                     let exit_status = u8::try_from(status).unwrap_or(126);
-                    Error::Command { name: self.name().to_owned(), why, exit_status }
+                    Error::Command { name: self.name().to_owned(), why: reason, exit_status }
                 }
-                OpenError::Failed(why) => self.error("exec in", why),
+                OpenError::Failed(reason) => self.error("exec in", reason),
             })
     }
 
-    fn error(&self, action: &'static str, why: String) -> Error {
-        Error::Container { action, name: self.name().to_owned(), why }
+    fn error(&self, action: &'static str, reason: String) -> Error {
+        Error::Container { action, name: self.name().to_owned(), why: reason }
     }
 }
 
@@ -444,8 +451,8 @@ mod tests {
         for round in 0..100_000 {
             let (requests, other_end) = mpsc::channel(8);
             let ends = tokio::spawn(async move { drop(other_end) });
-            let asked = ask(&requests, Verb::Kill(protocol::Kill {}));
-            let answer = tokio::time::timeout(Duration::from_secs(20), asked).await;
+            let call = request_shim(&requests, Verb::Kill(protocol::Kill {}));
+            let answer = tokio::time::timeout(Duration::from_secs(20), call).await;
             assert_eq!(answer, Ok(Err("it has ended".to_owned())), "round {round}");
             ends.await.expect("it only drops");
         }

@@ -66,7 +66,7 @@ impl fmt::Display for Exit {
             }
             Exit::Unconfirmed => f.write_str("killed: its exclusive lease was not renewed for 15 s"),
             Exit::ShimLost => f.write_str("killed: its supervising process died"),
-            Exit::StartFailed(why) => write!(f, "could not start: {why}"),
+            Exit::StartFailed(reason) => write!(f, "could not start: {reason}"),
         }
     }
 }

@@ -222,15 +222,15 @@ impl Runtime {
         if launch.lease.is_some_and(|asked_at| asked_at.age() >= EXCLUSIVE_LIFE) {
             return Err(Error::WordTooOld);
         }
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let inner = self.inner.clone();
         self.inner.under_way.spawn(async move {
             let started = inner.start(launch).await;
-            if let Err(Ok(unwanted)) = tell.send(started) {
+            if let Err(Ok(unwanted)) = sender.send(started) {
                 let _ = unwanted.remove().await;
             }
         });
-        told.await.unwrap_or_else(|_| Err(Error::Spawn(io::Error::other("the node is shutting down"))))
+        receiver.await.unwrap_or_else(|_| Err(Error::Spawn(io::Error::other("the node is shutting down"))))
     }
 
     /// Adopts the containers of a previous node process: running ones are watched again, exited ones report
@@ -286,10 +286,10 @@ impl Inner {
             why: in_use.to_string(),
         })?;
 
-        let folder = self.folder(&key);
-        match fs::DirBuilder::new().mode(0o700).create(&folder) {
+        let dir = self.folder(&key);
+        match fs::DirBuilder::new().mode(0o700).create(&dir) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Err(Error::Exists { key }),
-            made => made.map_err(io_error("create the directory", &folder))?,
+            made => made.map_err(io_error("create the directory", &dir))?,
         }
         let mut remains = self.remains(&key, None);
         let mut shim_ended = None;
@@ -314,24 +314,25 @@ impl Inner {
         launch: &Launch,
         shim_ended: &mut Option<JoinHandle<()>>,
     ) -> Result<Container, Error> {
-        let failed = |why: String| Error::Container { action: "start", name: launch.name.clone(), why };
+        let failed =
+            |reason: String| Error::Container { action: "start", name: launch.name.clone(), why: reason };
         if launch.user_namespace == UserNamespace::Private {
-            if let Some(why) = &self.no_idmap {
-                return Err(Error::NoIdMap { name: launch.name.clone(), why: why.clone() });
+            if let Some(reason) = &self.no_idmap {
+                return Err(Error::NoIdMap { name: launch.name.clone(), why: reason.clone() });
             }
             let range = self.ids.take(&remains.key).map_err(|error| failed(error.to_string()))?;
             (order.id_base, remains.id_base) = (Some(range.base), Some(range.base));
         }
-        let file = remains.folder.join(shim::ORDER);
+        let file = remains.dir.join(shim::ORDER);
         let bytes = serde_json::to_vec(order).map_err(|error| failed(error.to_string()))?;
         fs::write(&file, bytes).map_err(io_error("write", &file))?;
 
-        let (mut socket, ended) = spawn::shim(&self.exe, &remains.folder).map_err(Error::Spawn)?;
+        let (mut socket, ended) = spawn::shim(&self.exe, &remains.dir).map_err(Error::Spawn)?;
         *shim_ended = Some(ended);
         let mut buffer = Vec::new();
         let fills = order.mounts.iter().any(|mount| matches!(mount.source, MountSource::Volume { .. }));
         let limit = if fills { FILL_DEADLINE } else { CREATE_DEADLINE };
-        let snapshot = tokio::time::timeout(limit, Link::hear(&mut socket, &mut buffer))
+        let snapshot = tokio::time::timeout(limit, Link::read_first_message(&mut socket, &mut buffer))
             .await
             .unwrap_or_else(|_| Err("the host took too long".to_owned()))
             .map_err(&failed)?;
@@ -339,14 +340,14 @@ impl Inner {
         let address = attachment.map(|a| a.address);
         if let Some(address) = address {
             let identified = self.wiring.identify(&remains.key, address, order.identity()).await;
-            identified.map_err(|why| failed(format!("could not apply its network policy: {why}")))?;
+            identified.map_err(|reason| failed(format!("could not apply its network policy: {reason}")))?;
         }
         let start = protocol::Start {
             hosts: hosts(&launch.hostname, address, &launch.hosts),
             address: address.map(|a| a.to_string()).unwrap_or_default(),
         };
         let link = Link::open(socket, buffer, true, remains.clone());
-        link.ask(Verb::Start(start)).await.map_err(&failed)?;
+        link.send_request(Verb::Start(start)).await.map_err(&failed)?;
         Ok(Container::new(self.clone(), order.clone(), remains.clone(), &snapshot, address, link))
     }
 
@@ -356,7 +357,7 @@ impl Inner {
         self.wiring
             .attach(key, netns.into())
             .await
-            .map_err(|why| format!("could not connect its network: {why}"))
+            .map_err(|reason| format!("could not connect its network: {reason}"))
     }
 
     fn order(&self, launch: &Launch, key: &str) -> Result<ContainerConfig, Error> {
@@ -378,8 +379,9 @@ impl Inner {
             env: launch::env(&launch.image, &launch.env).map_err(cannot)?.into(),
             cwd: launch::cwd(&launch.image).map_err(cannot)?,
             volumes: launch::volumes(&launch.image),
-            mounts: host_paths::authorize(&self.config.data_dir, &launch.mounts)
-                .map_err(|why| Error::Container { action: "start", name: launch.name.clone(), why })?,
+            mounts: host_paths::authorize(&self.config.data_dir, &launch.mounts).map_err(|reason| {
+                Error::Container { action: "start", name: launch.name.clone(), why: reason }
+            })?,
             options: launch.options,
             caller: launch.caller.clone(),
             lease: launch.lease,
@@ -402,11 +404,10 @@ impl Inner {
 
     /// Rebuilds a container from its run directory; `None` if only leftovers remain.
     async fn adopt(self: &Arc<Self>, key: &str) -> Option<Container> {
-        let folder = self.folder(key);
-        let order: ContainerConfig =
-            serde_json::from_slice(&fs::read(folder.join(shim::ORDER)).ok()?).ok()?;
+        let dir = self.folder(key);
+        let order: ContainerConfig = serde_json::from_slice(&fs::read(dir.join(shim::ORDER)).ok()?).ok()?;
         let remains = self.remains(key, order.id_base);
-        let link = match spawn::connect(&folder).await {
+        let link = match spawn::connect(&dir).await {
             Some((socket, buffer, snapshot)) => {
                 if !snapshot.started {
                     // The node died during creation: the container may have no network, and no caller waits.
@@ -418,7 +419,7 @@ impl Inner {
                 let link = Link::open(socket, buffer, snapshot.started, remains.clone());
                 return Some(Container::new(self.clone(), order, remains, &snapshot, address, link));
             }
-            None => Link::ended(exit_record(&folder)?),
+            None => Link::ended(exit_record(&dir)?),
         };
         Some(Container::new(self.clone(), order, remains, &Snapshot::default(), None, link))
     }
@@ -459,7 +460,7 @@ impl Inner {
         Leftovers {
             key: key.to_owned(),
             cgroup: self.base.child(key),
-            folder: self.folder(key),
+            dir: self.folder(key),
             scratch: self.scratch(key),
             id_base,
             ids: self.ids.clone(),

@@ -12,7 +12,7 @@ use std::time::Duration;
 pub(crate) struct Leftovers {
     pub key: String,
     pub cgroup: CgroupPath,
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     pub scratch: PathBuf,
     pub id_base: Option<u32>,
     pub ids: Pool,
@@ -32,6 +32,6 @@ impl Leftovers {
             Some(base) => self.ids.release_base(base),
             None => self.ids.release(&self.key),
         }
-        remove_all(&self.folder)
+        remove_all(&self.dir)
     }
 }

@@ -117,9 +117,9 @@ fn find_holder(run_dir: &Path, volumes: &[PathBuf]) -> Option<InUse> {
 
 /// The volumes' real paths, since an earlier node process may have reached the data directory by a symlink.
 fn volumes_of(mounts: &[Mount]) -> Vec<PathBuf> {
-    let folders = mounts.iter().filter_map(|mount| match &mount.source {
-        MountSource::Volume { folder } => Some(folder),
+    let dirs = mounts.iter().filter_map(|mount| match &mount.source {
+        MountSource::Volume { folder: dir } => Some(dir),
         _ => None,
     });
-    folders.map(|folder| fs::canonicalize(folder).unwrap_or_else(|_| folder.clone())).collect()
+    dirs.map(|dir| fs::canonicalize(dir).unwrap_or_else(|_| dir.clone())).collect()
 }

@@ -194,11 +194,12 @@ impl Process<'_> {
         candidates.sort_by_key(|(gain, ..)| std::cmp::Reverse(*gain));
         let (_, instance, from, to) = candidates.into_iter().find(|(_, instance, from, to)| {
             let others = placed.iter().filter(|(other, _)| other.id != instance.id).map(|(_, node)| *node);
-            let ask = PlacementRequirements::of(&ctx, &self.app.key, self.name, self.spec, others, &[]);
+            let requirements =
+                PlacementRequirements::of(&ctx, &self.app.key, self.name, self.spec, others, &[]);
             let offer = Offer { node: to, free: to.capacity.saturating_sub(state.used_on(to.id)) };
-            filter::check(&ask, &offer).is_ok()
-                && !ask.avoided.contains_key(&to.id)
-                && ask.points(to) >= ask.points(from)
+            filter::check(&requirements, &offer).is_ok()
+                && !requirements.avoided.contains_key(&to.id)
+                && requirements.points(to) >= requirements.points(from)
         })?;
         Some(Move { instance: instance.id, name: instance.qualified_name(), from: from.id, to: to.id })
     }

@@ -296,7 +296,7 @@ impl Copy {
 
     /// Plans until nothing changes. `dirty` holds the apps to plan first; `None` means all.
     fn settle(mut self, dirty: Option<BTreeSet<AppKey>>) -> SettledState {
-        let mut agenda = match dirty {
+        let mut queue = match dirty {
             Some(dirty) => WorkQueue::of(&self.state, dirty),
             None => WorkQueue::full(),
         };
@@ -304,10 +304,10 @@ impl Copy {
         let mut last = self.state.now;
         let mut unplaced: BTreeMap<AppKey, Vec<Unplaced>> = BTreeMap::new();
         for _ in 0..ROUNDS_MAX {
-            agenda.wake(self.state.now);
-            if !agenda.is_empty() {
-                let planned = plan(&self.state, agenda.dirty(), self.state.now);
-                match agenda.dirty() {
+            queue.wake(self.state.now);
+            if !queue.is_empty() {
+                let planned = plan(&self.state, queue.dirty(), self.state.now);
+                match queue.dirty() {
                     None => unplaced.clear(),
                     Some(keys) => keys.iter().for_each(|key| {
                         unplaced.remove(key);
@@ -316,14 +316,14 @@ impl Copy {
                 for one in &planned.report {
                     unplaced.entry(one.app.clone()).or_default().push(one.clone());
                 }
-                agenda.planned(&self.state, &planned);
+                queue.planned(&self.state, &planned);
                 if !planned.changes.is_empty() {
                     last = self.state.now;
-                    self.obey(&planned, &mut agenda);
+                    self.obey(&planned, &mut queue);
                 }
                 continue;
             }
-            match agenda.wake_at().filter(|at| *at <= end) {
+            match queue.wake_at().filter(|at| *at <= end) {
                 Some(at) => self.state.now = self.state.now.max(at),
                 None => {
                     let unplaced = unplaced.into_values().flatten().collect();
@@ -349,7 +349,7 @@ impl Copy {
     }
 
     /// Applies the plan, and simulates every reachable agent carrying it out instantly.
-    fn obey(&mut self, planned: &Plan, agenda: &mut WorkQueue) {
+    fn obey(&mut self, planned: &Plan, queue: &mut WorkQueue) {
         let first = self.state.next_instance;
         let mut touched = self.act(Action::Apply { term: 0, changes: planned.changes.clone() });
         let placed = (first..self.state.next_instance).map(|n| InstanceId(n + 1));
@@ -361,7 +361,7 @@ impl Copy {
         for id in all {
             touched.merge(self.end(id));
         }
-        agenda.touch(&self.state, &touched);
+        queue.touch(&self.state, &touched);
     }
 
     /// Simulates the agent bringing the instance to its desired state instantly, if its node is up.

@@ -158,12 +158,12 @@ impl World {
         });
     }
 
-    pub fn make_unready(&mut self, id: InstanceId, why: &str) {
+    pub fn make_unready(&mut self, id: InstanceId, reason: &str) {
         self.report(id, |seen| {
             seen.attempt = seen.attempt.max(1);
             seen.phase = Phase::Running;
             seen.ready = false;
-            seen.message = why.into();
+            seen.message = reason.into();
         });
     }
 

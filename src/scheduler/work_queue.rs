@@ -34,9 +34,9 @@ impl WorkQueue {
 
     /// A queue that contains only `dirty`. All other apps in `state` must already be fully planned.
     pub fn of(state: &ClusterState, dirty: BTreeSet<AppKey>) -> Self {
-        let mut agenda = Self { dirty, ..Self::default() };
-        agenda.note_nodes(state);
-        agenda
+        let mut queue = Self { dirty, ..Self::default() };
+        queue.note_nodes(state);
+        queue
     }
 
     fn note_nodes(&mut self, state: &ClusterState) {

@@ -162,14 +162,14 @@ fn interrupted_backup_leaves_no_partial_file_and_keeps_the_old_one() {
     node.scripts.backup.reply(vec![piece(&first), piece(&second)]);
     node.run(&["backup", "all"]).matches("backup-broken", &[]);
     assert!(
-        std::fs::read_dir(node.folder.path())
+        std::fs::read_dir(node.dir.path())
             .expect("a folder")
             .flatten()
             .all(|entry| { !entry.file_name().to_string_lossy().contains("all") })
     );
     node.write("all", "from before");
     node.run(&["backup", "all"]).matches("backup-there", &[]);
-    assert_eq!(std::fs::read_to_string(node.folder.path().join("all")).expect("it is there"), "from before");
+    assert_eq!(std::fs::read_to_string(node.dir.path().join("all")).expect("it is there"), "from before");
     node.run(&["backup", "all", "--force"]).matches("backup", &[]);
     let json = node.run(&["backup", "all", "--force", "-o", "json"]).json();
     assert_eq!((&json["index"], &json["size_bytes"]), (&42.into(), &(40 + second.len()).into()));

@@ -50,11 +50,11 @@ fn app_config_change_deploys_and_follows_the_rollout() {
     node.run(&["config", "set", "LOG_LEVEL=debug", "EMPTY="]).matches("config-set", &[]);
     node.run(&["config", "unset", "LOG_LEVEL", "--detach"]).matches("config-unset-detached", &[]);
     node.run(&["config", "set", "LOG_LEVEL=debug", "-o", "json"]).matches("config-set-json", &[]);
-    let asked = node.scripts.change_config.requests();
-    assert_eq!(asked[0].key.as_ref().and_then(|key| key.owner.clone()), Some(Owner::App("shop".into())));
-    assert_eq!(asked[0].set["EMPTY"], "");
-    assert!(asked.iter().all(|asked| asked.roll.as_ref().is_some_and(|roll| roll.deploy)));
-    assert_eq!(asked[1].unset, ["LOG_LEVEL"]);
+    let requests = node.scripts.change_config.requests();
+    assert_eq!(requests[0].key.as_ref().and_then(|key| key.owner.clone()), Some(Owner::App("shop".into())));
+    assert_eq!(requests[0].set["EMPTY"], "");
+    assert!(requests.iter().all(|requests| requests.roll.as_ref().is_some_and(|roll| roll.deploy)));
+    assert_eq!(requests[1].unset, ["LOG_LEVEL"]);
 }
 
 #[test]
@@ -216,8 +216,8 @@ fn config_sets_are_listed_and_removed_unless_in_use() {
     node.scripts.config_sets.answer(ListConfigSetsReply { sets: vec![view] });
     node.run(&["config", "ls"]).matches("config-ls", &[]);
     node.run(&["config", "ls", "-o", "json"]).matches("config-ls-json", &[]);
-    let why = "the config set common is in use by blog, shop: take it out of `config` in their manifests, and deploy them";
-    node.scripts.remove_config_set.fail(Status::failed_precondition(why));
+    let reason = "the config set common is in use by blog, shop: take it out of `config` in their manifests, and deploy them";
+    node.scripts.remove_config_set.fail(Status::failed_precondition(reason));
     node.run(&["config", "rm", "common"]).matches("config-rm-in-use", &[]);
     let node = Node::start();
     node.scripts.remove_config_set.answer(RemoveConfigSetReply {});

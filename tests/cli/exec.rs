@@ -205,8 +205,8 @@ fn tty_is_restored_on_disconnect_or_sigterm() {
     node.crash();
     assert_eq!(session.end(), Some(1));
     assert!(!session.is_raw());
-    let said = session.rest();
-    assert!(said.contains("the connection to the node was lost"), "{said}");
+    let output = session.rest();
+    assert!(output.contains("the connection to the node was lost"), "{output}");
 }
 
 #[test]

@@ -17,14 +17,9 @@ pub struct Run {
 }
 
 /// The binary, in a folder and an environment of the test's own.
-pub fn nodectl(folder: &Path, args: &[&str]) -> Command {
+pub fn nodectl(dir: &Path, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nodectl"));
-    command
-        .args(args)
-        .current_dir(folder)
-        .env_clear()
-        .env("HOME", folder)
-        .env("XDG_DATA_HOME", folder.join("data"));
+    command.args(args).current_dir(dir).env_clear().env("HOME", dir).env("XDG_DATA_HOME", dir.join("data"));
     command.stdin(Stdio::null());
     command
 }
@@ -103,30 +98,30 @@ pub const WHILE_AWAY: &[(&str, &str)] = &[
 pub struct Following {
     command: Command,
     child: Option<Child>,
-    said: PathBuf,
+    output_path: PathBuf,
 }
 
 impl Following {
-    pub fn start(mut command: Command, folder: &Path) -> Self {
-        let said = folder.join("said");
-        command.stdout(std::fs::File::create(&said).expect("a file")).stderr(Stdio::piped());
+    pub fn start(mut command: Command, dir: &Path) -> Self {
+        let output_path = dir.join("said");
+        command.stdout(std::fs::File::create(&output_path).expect("a file")).stderr(Stdio::piped());
         let child = command.spawn().expect("the binary runs");
-        Self { command, child: Some(child), said }
+        Self { command, child: Some(child), output_path }
     }
 
     /// The lines so far, once there are so many.
     pub fn lines(&self, count: usize) -> Vec<String> {
         eventually("lines", || {
-            let said = std::fs::read_to_string(&self.said).expect("UTF-8");
-            (said.ends_with('\n') && said.lines().count() >= count)
-                .then(|| said.lines().map(str::to_owned).collect())
+            let output = std::fs::read_to_string(&self.output_path).expect("UTF-8");
+            (output.ends_with('\n') && output.lines().count() >= count)
+                .then(|| output.lines().map(str::to_owned).collect())
         })
     }
 
     /// All that it said, once it has ended by itself.
     pub fn end(mut self) -> Run {
         let run = Run::of_child(&self.command, self.child.take().expect("not ended"));
-        Run { stdout: std::fs::read_to_string(&self.said).expect("UTF-8"), ..run }
+        Run { stdout: std::fs::read_to_string(&self.output_path).expect("UTF-8"), ..run }
     }
 }
 

@@ -21,7 +21,7 @@ fn load_uploads_the_archive_and_suggests_the_next_command() {
     let node = Node::start();
     node.scripts.load.reply(loading());
     let data: Vec<u8> = (0..1_000_003_u32).map(|n| (n / 7) as u8).collect();
-    std::fs::write(node.folder.path().join("Shop App.tar.gz"), &data).expect("written");
+    std::fs::write(node.dir.path().join("Shop App.tar.gz"), &data).expect("written");
     node.run(&["image", "load", "Shop App.tar.gz"]).matches("image-load", &[]);
     node.run(&["image", "load", "Shop App.tar.gz", "--name", "x:1", "-o", "json"])
         .matches("image-load-json", &[]);

@@ -109,7 +109,7 @@ fn follow_resumes_after_a_crash_without_lost_or_duplicate_lines() {
         ]
         .concat(),
     );
-    let follow = Following::start(node.command(&["logs", "-f", "shop/web.1"]), node.folder.path());
+    let follow = Following::start(node.command(&["logs", "-f", "shop/web.1"]), node.dir.path());
     assert_eq!(follow.lines(3), ["one", "two", "two again"]);
     node.restart();
     let run = follow.end();

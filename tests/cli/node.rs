@@ -388,7 +388,7 @@ impl events_server::Events for Service {
 
 /// A node on a socket in a folder of its own; the binary runs in that folder.
 pub struct Node {
-    pub folder: tempfile::TempDir,
+    pub dir: tempfile::TempDir,
     pub scripts: Arc<Scripts>,
     socket: PathBuf,
     runtime: Option<Runtime>,
@@ -401,9 +401,9 @@ impl Node {
 
     /// `socket`: relative to the folder.
     pub fn start_at(socket: &Path) -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
-        let socket = folder.path().join(socket);
-        let mut node = Self { folder, scripts: Arc::default(), socket, runtime: None };
+        let dir = tempfile::tempdir().expect("a folder");
+        let socket = dir.path().join(socket);
+        let mut node = Self { dir, scripts: Arc::default(), socket, runtime: None };
         node.serve();
         node
     }
@@ -450,7 +450,7 @@ impl Node {
     }
 
     pub fn command(&self, args: &[&str]) -> Command {
-        let mut command = nodectl(self.folder.path(), args);
+        let mut command = nodectl(self.dir.path(), args);
         command.env("NODECTL_ADDR", self.address());
         command
     }
@@ -460,7 +460,7 @@ impl Node {
     }
 
     pub fn write(&self, name: &str, text: &str) {
-        let path = self.folder.path().join(name);
+        let path = self.dir.path().join(name);
         std::fs::create_dir_all(path.parent().expect("a parent")).expect("a folder");
         std::fs::write(path, text).expect("written");
     }
@@ -479,20 +479,20 @@ fn listen(socket: &Path) -> tokio::net::UnixListener {
     use std::os::fd::AsRawFd;
     let parent = socket.parent().expect("a parent");
     std::fs::create_dir_all(parent).expect("a folder");
-    let folder = std::fs::File::open(parent).expect("the folder opens");
+    let dir = std::fs::File::open(parent).expect("the folder opens");
     let short =
-        format!("/proc/self/fd/{}/{}", folder.as_raw_fd(), socket.file_name().expect("a name").display());
+        format!("/proc/self/fd/{}/{}", dir.as_raw_fd(), socket.file_name().expect("a name").display());
     tokio::net::UnixListener::bind(short).expect("the socket is free")
 }
 
 /// Waits until something is so, at most twenty seconds.
-pub fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
+pub fn eventually<T>(description: &str, mut check: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {
         if let Some(value) = check() {
             return value;
         }
-        assert!(Instant::now() < deadline, "in vain: {what}");
+        assert!(Instant::now() < deadline, "in vain: {description}");
         std::thread::yield_now();
         std::thread::park_timeout(Duration::from_millis(5));
     }

@@ -80,8 +80,7 @@ fn apps_are_listed() {
 fn status_watch_reconnects_after_node_restart() {
     let mut node = Node::start();
     node.scripts.status.reply(vec![Step::Send(healthy()), Step::Hold]);
-    let watch =
-        Following::start(node.command(&["status", "shop", "--watch", "-o", "json"]), node.folder.path());
+    let watch = Following::start(node.command(&["status", "shop", "--watch", "-o", "json"]), node.dir.path());
     watch.lines(1);
     node.restart();
     for line in watch.lines(2) {
@@ -145,7 +144,7 @@ fn event_follow_resumes_from_its_cursor_after_restart() {
         Step::Send(EventBatch { gap: true, ..batch() }),
         Step::Fail(Status::failed_precondition("enough")),
     ]);
-    let follow = Following::start(node.command(&["events", "-f", "-o", "json"]), node.folder.path());
+    let follow = Following::start(node.command(&["events", "-f", "-o", "json"]), node.dir.path());
     follow.lines(2);
     node.restart();
     let run = follow.end();

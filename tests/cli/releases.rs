@@ -39,7 +39,7 @@ fn releases_are_listed_newest_first_with_their_state() {
     node.run(&["releases", "shop"]).matches("releases", &[]);
     node.write("nodectl.toml", "app = \"shop\"\n");
     node.run(&["releases", "-o", "json"]).matches("releases-json", &[]);
-    assert!(node.scripts.releases.requests().iter().all(|asked| asked.app == "shop"));
+    assert!(node.scripts.releases.requests().iter().all(|requests| requests.app == "shop"));
 }
 
 #[test]
@@ -58,16 +58,16 @@ fn a_rollback_is_followed_like_a_deploy() {
     node.scripts.watch_deployment.reply(vec![Step::Send(over)]);
     node.run(&["rollback", "-a", "shop"]).matches("rollback", &[]);
     node.run(&["rollback", "v2", "-a", "shop", "--detach", "--force"]).matches("rollback-detached", &[]);
-    let asked = node.scripts.rollback.requests();
-    assert_eq!((asked[0].release, asked[0].force), (None, false));
-    assert_eq!((asked[1].release, asked[1].force), (Some(2), true));
+    let requests = node.scripts.rollback.requests();
+    assert_eq!((requests[0].release, requests[0].force), (None, false));
+    assert_eq!((requests[1].release, requests[1].force), (Some(2), true));
 }
 
 #[test]
 fn failed_rollback_suggests_a_next_step() {
     let node = Node::start();
-    let why = "app shop has no previous release: choose one from `nodectl releases shop`";
-    node.scripts.rollback.fail(Status::failed_precondition(why));
+    let reason = "app shop has no previous release: choose one from `nodectl releases shop`";
+    node.scripts.rollback.fail(Status::failed_precondition(reason));
     node.run(&["rollback", "-a", "shop"]).matches("rollback-nothing", &[]);
     node.run(&["rollback", "shop"]).matches("rollback-usage", &[]);
 }
@@ -94,9 +94,9 @@ fn two_releases_are_compared_key_by_key() {
     node.scripts.compare.answer(CompareReply { app: "shop".into(), from: 3, to: 5, differences });
     node.run(&["plan", "v3", "v5", "-a", "shop"]).matches("plan-releases", &[]);
     node.run(&["plan", "v5", "-a", "shop", "-o", "json"]).matches("plan-releases-json", &[]);
-    let asked = node.scripts.compare.requests();
-    assert_eq!((asked[0].from, asked[0].to), (Some(3), 5));
-    assert_eq!((asked[1].from, asked[1].to), (None, 5));
+    let requests = node.scripts.compare.requests();
+    assert_eq!((requests[0].from, requests[0].to), (Some(3), 5));
+    assert_eq!((requests[1].from, requests[1].to), (None, 5));
     node.run(&["plan", "public", "v5"]).matches("plan-releases-usage", &[]);
     assert_eq!(node.scripts.compare.requests().len(), 2);
 }

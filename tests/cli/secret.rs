@@ -36,7 +36,8 @@ fn secret_is_read_from_stdin_and_never_echoed() {
     let json = piped(&node, b"hunter2\r\n", &["secret", "set", "db-password", "-o", "json"]);
     json.matches("secret-set-json", &[]);
     piped(&node, b"key\n\n", &["secret", "set", "tls", "--exact"]);
-    let values: Vec<_> = node.scripts.set_secret.requests().into_iter().map(|asked| asked.value).collect();
+    let values: Vec<_> =
+        node.scripts.set_secret.requests().into_iter().map(|requests| requests.value).collect();
     assert_eq!(values, [&b"hunter2"[..], b"hunter2", b"key\n\n"]);
     for run in [run, json] {
         assert!(!run.stdout.contains("hunter2") && !run.stderr.contains("hunter2"));
@@ -72,12 +73,13 @@ fn tty_prompt_asks_twice_without_echo() {
 
 #[test]
 fn ctrl_c_or_mismatch_aborts_and_restores_the_tty() {
-    for (typed, said) in [(&b"hunt\x03"[..], "nothing was changed"), (b"one\rtwo\r", "do not match")] {
+    for (typed, expected_text) in [(&b"hunt\x03"[..], "nothing was changed"), (b"one\rtwo\r", "do not match")]
+    {
         let node = Node::start();
         let mut session = Session::start(&node, &["secret", "set", "db"]);
         session.until("(not shown): ");
         session.near.write_all(typed).expect("typed");
-        session.until(said);
+        session.until(expected_text);
         assert_eq!(session.end(), Some(1));
         assert!(!session.is_raw(), "what is typed is seen again");
         assert!(node.scripts.set_secret.requests().is_empty());
@@ -147,8 +149,8 @@ fn secret_ls_shows_versions_used_by_each_app() {
 #[test]
 fn secret_rm_refuses_secrets_in_use_and_rotate_key_succeeds() {
     let node = Node::start();
-    let why = "the secret db is in use by shop: take it out of their manifests, and deploy them";
-    node.scripts.remove_secret.fail(Status::failed_precondition(why));
+    let reason = "the secret db is in use by shop: take it out of their manifests, and deploy them";
+    node.scripts.remove_secret.fail(Status::failed_precondition(reason));
     node.run(&["secret", "rm", "db"]).matches("secret-rm-in-use", &[]);
     let node = Node::start();
     node.scripts.remove_secret.answer(RemoveSecretReply {});

@@ -172,8 +172,8 @@ fn destructive_deploy_prompts_for_confirmation_on_a_tty() {
     node.scripts.deploy.fail(tonic::Status::failed_precondition("it came"));
     for (keys, code, end) in [("\n", 1, "nothing was changed"), ("y\n", 1, "it came")] {
         let mut session = Session::run(node.command(&["deploy", "--image", "shop"]), size(100, 24));
-        let asked = session.until("[y/N] ");
-        assert!(asked.contains("removes the process worker, the route shop.example/"), "{asked}");
+        let prompt = session.until("[y/N] ");
+        assert!(prompt.contains("removes the process worker, the route shop.example/"), "{prompt}");
         session.press(keys.as_bytes());
         let rest = session.rest();
         assert!(rest.contains(end), "{rest}");

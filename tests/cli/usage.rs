@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 fn run(args: &[&str]) -> Run {
-    let folder = tempfile::tempdir().expect("a folder");
-    Run::of(nodectl(folder.path(), args))
+    let dir = tempfile::tempdir().expect("a folder");
+    Run::of(nodectl(dir.path(), args))
 }
 
 #[test]
@@ -91,15 +91,15 @@ fn usage_errors_exit_with_2_and_show_a_hint() {
 
 #[test]
 fn unreachable_node_error_explains_how_to_start_one() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let shown = folder.path().display().to_string();
+    let dir = tempfile::tempdir().expect("a folder");
+    let shown = dir.path().display().to_string();
     let at = format!("unix://{shown}/api.sock");
-    let run = Run::of(nodectl(folder.path(), &["status", "--addr", &at]));
+    let run = Run::of(nodectl(dir.path(), &["status", "--addr", &at]));
     run.matches("unreachable-named", &[(&shown, "FOLDER")]);
     assert_eq!(run.code, Some(1));
     // Left behind by a node that was killed: nobody listens.
-    drop(std::os::unix::net::UnixListener::bind(folder.path().join("api.sock")).expect("bound"));
-    let run = Run::of(nodectl(folder.path(), &["status", "--addr", &at]));
+    drop(std::os::unix::net::UnixListener::bind(dir.path().join("api.sock")).expect("bound"));
+    let run = Run::of(nodectl(dir.path(), &["status", "--addr", &at]));
     run.matches("unreachable-named", &[(&shown, "FOLDER")]);
 }
 
@@ -118,16 +118,16 @@ fn socket_permission_error_is_distinguished_from_no_node() {
     command.uid(65_534).gid(65_534).stdout(Stdio::piped()).stderr(Stdio::piped());
     let child = command.spawn().expect("the binary runs");
     let run = Run::of_child(&command, child);
-    run.matches("unreachable-permission", &[(&node.folder.path().display().to_string(), "FOLDER")]);
+    run.matches("unreachable-permission", &[(&node.dir.path().display().to_string(), "FOLDER")]);
     assert_eq!(run.code, Some(1));
 }
 
 #[test]
 fn default_socket_is_used_without_an_address() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let run = Run::of(nodectl(folder.path(), &["node", "ls"]));
+    let dir = tempfile::tempdir().expect("a folder");
+    let run = Run::of(nodectl(dir.path(), &["node", "ls"]));
     assert_eq!(run.code, Some(1));
-    let own = format!("unix://{}/data/nodectl/api.sock", folder.path().display());
+    let own = format!("unix://{}/data/nodectl/api.sock", dir.path().display());
     let expected = if nix::unistd::geteuid().is_root() { "unix:///var/lib/nodectl/api.sock" } else { &own };
     // Root may have a node running for real: then it answers.
     if !Path::new("/var/lib/nodectl/api.sock").exists() {

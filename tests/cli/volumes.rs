@@ -49,7 +49,8 @@ fn volume_ls_shows_node_and_user() {
     node.scripts.volumes.answer(ListVolumesReply { volumes: vec![volume(1), left()], index: 9 });
     node.run(&["volume", "ls"]).matches("volume-ls", &[]);
     node.run(&["volume", "ls", "shop", "-o", "json"]).matches("volume-ls-json", &[]);
-    let apps: Vec<String> = node.scripts.volumes.requests().into_iter().map(|asked| asked.app).collect();
+    let apps: Vec<String> =
+        node.scripts.volumes.requests().into_iter().map(|requests| requests.app).collect();
     assert_eq!(apps, ["", "shop"]);
 }
 
@@ -77,8 +78,8 @@ fn volume_rm_refuses_volumes_in_use() {
     node.run(&["volume", "rm", "shop/data.2"]).matches("volume-rm", &[]);
     assert_eq!(node.scripts.remove_volume.requests()[0].volume, "shop/data.2");
     let node = Node::start();
-    let why = "volume shop/data.1 is in use by shop/db.1: stop it first, with `nodectl stop shop`";
-    node.scripts.remove_volume.fail(Status::failed_precondition(why));
+    let reason = "volume shop/data.1 is in use by shop/db.1: stop it first, with `nodectl stop shop`";
+    node.scripts.remove_volume.fail(Status::failed_precondition(reason));
     node.run(&["volume", "rm", "shop/data.1"]).matches("volume-rm-in-use", &[]);
 }
 
@@ -91,8 +92,9 @@ fn app_rm_lists_retained_volumes() {
     node.run(&["app", "rm", "shop"]).matches("app-rm-volumes-stay", &[]);
     node.scripts.volumes.answer(ListVolumesReply::default());
     node.run(&["app", "rm", "shop", "--volumes"]);
-    let asked: Vec<bool> = node.scripts.remove.requests().into_iter().map(|asked| asked.volumes).collect();
-    assert_eq!(asked, [false, true]);
+    let requests: Vec<bool> =
+        node.scripts.remove.requests().into_iter().map(|requests| requests.volumes).collect();
+    assert_eq!(requests, [false, true]);
 }
 
 #[test]

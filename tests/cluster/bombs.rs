@@ -67,10 +67,10 @@ fn resource_exhaustion_is_confined_to_its_container() {
                 bomb.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
             let (begun, mut slowest) = (Instant::now(), Duration::ZERO);
             while begun.elapsed() < Duration::from_secs(2) {
-                let asked = Instant::now();
+                let requested_at = Instant::now();
                 let page = get("shop.localhost", "/").unwrap_or_else(|error| panic!("{name}: {error}"));
                 assert_eq!(page.status, 200, "{name}: {page:?}");
-                slowest = slowest.max(asked.elapsed());
+                slowest = slowest.max(requested_at.elapsed());
             }
             let nodes = node.json(&["node", "ls"]);
             assert!(nodes.to_string().contains("\"up\""), "{name}: {nodes}");

@@ -115,7 +115,7 @@ impl Visitor {
             while !stop.load(Ordering::Relaxed) {
                 match get_at(address, "shop.localhost") {
                     Ok(_) => good += 1,
-                    Err(why) => bad.push(why),
+                    Err(reason) => bad.push(reason),
                 }
                 // Many visits, and none that takes what the renewals need.
                 std::thread::sleep(Duration::from_millis(20));
@@ -128,9 +128,9 @@ impl Visitor {
 #[test]
 #[ignore = "long: just test-full"]
 fn certificates_are_renewed_under_load_and_no_call_fails() {
-    let life = seconds_of("NODECTL_SOAK_LIFE").unwrap_or(LIFE);
+    let lifetime = seconds_of("NODECTL_SOAK_LIFE").unwrap_or(LIFE);
     let soak = seconds_of("NODECTL_SOAK_SECONDS").unwrap_or_default();
-    with_nodes_and(6, &["--certificate-life", &format!("{}s", life.as_secs())], move |stage| {
+    with_nodes_and(6, &["--certificate-life", &format!("{}s", lifetime.as_secs())], move |stage| {
         // One instance: from five of six proxies the way is a hop.
         everywhere(stage, "node-1", "shop", "count = 1");
         let addresses = stage.addresses();
@@ -142,7 +142,7 @@ fn certificates_are_renewed_under_load_and_no_call_fails() {
             addresses.values().map(|address| Visitor::start(stage, *address, stop.clone())).collect();
         let writers = Writers::start(sockets(stage));
         // The worker answers nobody on its machine: what comes by the network is passed on.
-        let person = Person::logs_in(stage, addresses[&worker(stage)]);
+        let operator = Person::logs_in(stage, addresses[&worker(stage)]);
         let inside = stage.inside();
         let (mut seen, began) = (BTreeMap::<SocketAddr, BTreeSet<Vec<u8>>>::new(), Instant::now());
         std::thread::scope(|scope| {
@@ -152,12 +152,12 @@ fn certificates_are_renewed_under_load_and_no_call_fails() {
                     .values()
                     .flat_map(|address| PORTS.map(|port| SocketAddr::from((*address, port))))
                     .collect();
-                let within = soak.as_secs() + life.as_secs() * RENEWALS as u64 + SOON;
+                let within = soak.as_secs() + lifetime.as_secs() * RENEWALS as u64 + SOON;
                 wait_for("every certificate to be renewed, again and again", within, || {
                     for place in &all {
                         // The looker's own connection may be unlucky, once.
                         let shown = shown_at(*place).or_else(|_| shown_at(*place));
-                        let shown = shown.unwrap_or_else(|why| panic!("{why}"));
+                        let shown = shown.unwrap_or_else(|reason| panic!("{reason}"));
                         assert!(!is_over(&shown), "{place} shows a certificate that is over");
                         seen.entry(*place).or_default().insert(shown.to_vec());
                     }
@@ -170,7 +170,7 @@ fn certificates_are_renewed_under_load_and_no_call_fails() {
                 let mut count = 0;
                 while !stop.load(Ordering::Relaxed) {
                     count += 1;
-                    person.ok(&["node", "label", "node-1", &format!("writes={count}")]);
+                    operator.ok(&["node", "label", "node-1", &format!("writes={count}")]);
                     std::thread::sleep(Duration::from_millis(100));
                 }
             });

@@ -176,13 +176,13 @@ fn one_hour_clock_jump_affects_neither_cluster_time_nor_instances() {
         return;
     }
     with_nodes(3, |stage| {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a folder");
         let talk = "while :; do echo tick; sleep 1; done & exec httpd -f -p 8080 -h /www";
-        let archive = image::busybox(folder.path(), "shop:1", &["sh", "-c", talk]);
+        let archive = image::busybox(dir.path(), "shop:1", &["sh", "-c", talk]);
         stage.ok_at("node-1", &["image", "load", archive.to_str().expect("UTF-8")]);
         // Longer than a busy machine takes to see a node again, shorter than the hour.
         let manifest = "app = \"shop\"\nimage = \"shop:1\"\n[process.web]\ncount = 3\nreschedule = \"10m\"\n";
-        let path = folder.path().join("nodectl.toml");
+        let path = dir.path().join("nodectl.toml");
         std::fs::write(&path, manifest).expect("written");
         stage.ok_at("node-1", &["deploy", "-f", path.to_str().expect("UTF-8")]);
         let before = wait_for("three instances", SOON, || placed(stage, "node-1"));

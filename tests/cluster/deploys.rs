@@ -43,18 +43,18 @@ impl Kind {
 
 /// A manifest of its own, so that each deploy is a new release.
 struct Releases {
-    folder: PathBuf,
+    dir: PathBuf,
     made: u32,
 }
 
 impl Releases {
-    fn new(folder: &Path) -> Self {
-        Self { folder: folder.to_owned(), made: 0 }
+    fn new(dir: &Path) -> Self {
+        Self { dir: dir.to_owned(), made: 0 }
     }
 
     fn make(&mut self, kind: Kind, deploy: &str) -> String {
         self.made += 1;
-        let path = self.folder.join(format!("{}.toml", self.made));
+        let path = self.dir.join(format!("{}.toml", self.made));
         let text = format!(
             "app = \"shop\"\nimage = \"shop:1\"\n[env]\nROUND = \"{}\"\n[process.web]\ncount = 3\ncpu = \"10m\"\n\
              memory = \"32MB\"\nport = 8080\nstop = {{ grace = \"1s\" }}\n{}\n[deploy]\n{deploy}\n",
@@ -69,13 +69,13 @@ impl Releases {
 /// Deploys it from that node, and checks how that ends.
 fn deploy(stage: &Stage, at: &str, file: &str, kind: Kind) {
     let output = stage.at(at, &["deploy", "-f", file, "--yes"]);
-    let said = text(&output.stdout) + &text(&output.stderr);
-    assert_eq!(output.status.success(), kind == Kind::Good, "{kind:?}: {said}");
-    assert!(said.contains(kind.told()), "{kind:?}: {said}");
+    let printed = text(&output.stdout) + &text(&output.stderr);
+    assert_eq!(output.status.success(), kind == Kind::Good, "{kind:?}: {printed}");
+    assert!(printed.contains(kind.told()), "{kind:?}: {printed}");
     if kind != Kind::Good {
-        assert!(said.contains("error: failed, v"), "{said}");
-        let was_repaired = || said.contains(" is serving again: ") && lost_an_instance(stage, at);
-        assert!(said.contains(" untouched: ") || was_repaired(), "{said}");
+        assert!(printed.contains("error: failed, v"), "{printed}");
+        let was_repaired = || printed.contains(" is serving again: ") && lost_an_instance(stage, at);
+        assert!(printed.contains(" untouched: ") || was_repaired(), "{printed}");
     }
 }
 
@@ -87,8 +87,8 @@ fn lost_an_instance(stage: &Stage, at: &str) -> bool {
     latest.contains("serves until another is ready")
 }
 
-fn load(stage: &Stage, folder: &Path) {
-    let archive = image::busybox(folder, "shop:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
+fn load(stage: &Stage, dir: &Path) {
+    let archive = image::busybox(dir, "shop:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
     stage.ok_at("node-1", &["image", "load", archive.to_str().expect("UTF-8")]);
 }
 
@@ -107,21 +107,21 @@ const STRATEGIES: &[(&str, &[Kind])] = &[
 #[ignore = "long: just test-full"]
 fn no_request_fails_during_any_deploy_strategy_or_outcome() {
     with_nodes(3, |stage| {
-        let folder = tempfile::tempdir().expect("a folder");
-        load(stage, folder.path());
-        let mut releases = Releases::new(folder.path());
+        let dir = tempfile::tempdir().expect("a folder");
+        load(stage, dir.path());
+        let mut releases = Releases::new(dir.path());
         deploy(stage, "node-1", &releases.make(Kind::Good, ""), Kind::Good);
-        let people = People::start(3);
-        people.wait_for_more(50);
+        let clients = People::start(3);
+        clients.wait_for_more(50);
         for (strategy, kinds) in STRATEGIES {
             for &kind in *kinds {
-                people.during(&format!("{strategy}, {kind:?}"));
+                clients.during(&format!("{strategy}, {kind:?}"));
                 let file = releases.make(kind, strategy);
                 deploy(stage, "node-2", &file, kind);
-                people.wait_for_more(20);
+                clients.wait_for_more(20);
             }
         }
-        let (good, bad) = people.stop();
+        let (good, bad) = clients.stop();
         assert!(bad.is_empty(), "{} of {} failed: {bad:#?}", bad.len(), good + bad.len());
     });
 }
@@ -129,14 +129,14 @@ fn no_request_fails_during_any_deploy_strategy_or_outcome() {
 #[test]
 fn deploy_survives_leader_failover_without_failed_requests() {
     with_nodes(3, |stage| {
-        let folder = tempfile::tempdir().expect("a folder");
-        load(stage, folder.path());
-        let mut releases = Releases::new(folder.path());
+        let dir = tempfile::tempdir().expect("a folder");
+        load(stage, dir.path());
+        let mut releases = Releases::new(dir.path());
         deploy(stage, "node-1", &releases.make(Kind::Good, ""), Kind::Good);
-        let people = People::start(3);
-        people.wait_for_more(50);
+        let clients = People::start(3);
+        clients.wait_for_more(50);
         for kind in [Kind::Good, Kind::Exits] {
-            people.during(&format!("{kind:?} with a leader that is killed"));
+            clients.during(&format!("{kind:?} with a leader that is killed"));
             let file = releases.make(kind, "");
             let at = stage.followers().remove(0);
             let release = releases.made;
@@ -155,7 +155,7 @@ fn deploy_survives_leader_failover_without_failed_requests() {
             });
             stage.wait_for_voters(3);
         }
-        let (good, bad) = people.stop();
+        let (good, bad) = clients.stop();
         assert!(bad.is_empty(), "{} of {} failed: {bad:#?}", bad.len(), good + bad.len());
     });
 }
@@ -169,24 +169,24 @@ fn written(stage: &Stage) -> String {
 #[ignore = "long: just test-full"]
 fn release_command_runs_once_before_new_instances_start() {
     with_nodes(3, |stage| {
-        let folder = tempfile::tempdir().expect("a folder");
-        load(stage, folder.path());
-        let mut releases = Releases::new(folder.path());
+        let dir = tempfile::tempdir().expect("a folder");
+        load(stage, dir.path());
+        let mut releases = Releases::new(dir.path());
         let command = |script: &str| format!("release_command = [\"sh\", \"-c\", \"{script}\"]");
         deploy(stage, "node-1", &releases.make(Kind::Good, &command("echo one as $ROUND")), Kind::Good);
         assert_eq!(written(stage).matches("one as 1").count(), 1);
-        let people = People::start(2);
-        people.wait_for_more(20);
+        let clients = People::start(2);
+        clients.wait_for_more(20);
 
         // One that fails: nothing of its release is ever started.
         let file = releases.make(Kind::Good, &command("echo no such table; exit 4"));
         let output = stage.at("node-2", &["deploy", "-f", &file]);
-        let said = text(&output.stdout) + &text(&output.stderr);
+        let printed = text(&output.stdout) + &text(&output.stderr);
         assert!(
-            said.contains("error: failed, v1 untouched: ") && said.contains("exited with status 4"),
-            "{said}"
+            printed.contains("error: failed, v1 untouched: ") && printed.contains("exited with status 4"),
+            "{printed}"
         );
-        assert!(said.contains("no such table") && !output.status.success(), "{said}");
+        assert!(printed.contains("no such table") && !output.status.success(), "{printed}");
         let events = stage.ok_at("node-1", &["events"]);
         assert!(
             !events.lines().any(|line| line.contains("shop/web") && line.contains("v2 placed")),
@@ -208,7 +208,7 @@ fn release_command_runs_once_before_new_instances_start() {
         stage.wait_for_voters(3);
         let log = written(stage);
         assert_eq!((log.matches("begins").count(), log.matches("ends").count()), (1, 1), "{log}");
-        let (good, bad) = people.stop();
+        let (good, bad) = clients.stop();
         assert!(bad.is_empty(), "{} of {} failed: {bad:#?}", bad.len(), good + bad.len());
     });
 }

@@ -18,9 +18,9 @@ fn each_in_turn(stage: &Stage, mut test: impl FnMut(&str, &[String])) {
     }
 }
 
-/// How often the node said `what`.
-fn said(stage: &Stage, node: &str, what: &str) -> usize {
-    stage.log_of(node).matches(what).count()
+/// How often the node said `description`.
+fn said(stage: &Stage, node: &str, description: &str) -> usize {
+    stage.log_of(node).matches(description).count()
 }
 
 #[test]
@@ -32,8 +32,8 @@ fn node_with_a_full_disk_drops_out_and_catches_up_later() {
         [1, 2, 3].map(|n| (format!("node-{n}"), Disk::at(&data.join(format!("nodes/node-{n}")), size)))
     };
     with_nodes_on(3, &[], disks, |stage, disks| {
-        let folder = tempfile::tempdir().expect("a folder");
-        let archive = image::busybox(folder.path(), "shop:1", &["sleep", "1000"]);
+        let dir = tempfile::tempdir().expect("a folder");
+        let archive = image::busybox(dir.path(), "shop:1", &["sleep", "1000"]);
         stage.ok_at("node-1", &["image", "load", archive.to_str().expect("UTF-8")]);
         let writers = Writers::start(sockets(stage));
         let runtime = load::runtime();
@@ -73,11 +73,11 @@ fn node_drops_out_after_failed_fsync_and_never_retries_it() {
             let writers = Writers::start(sockets(stage));
             each_in_turn(stage, |bad, _| {
                 writers.wait_for_more(20);
-                let told = "its store cannot be written";
-                let (before, process) = (said(stage, bad, told), stage.process_of(bad));
+                let expected_message = "its store cannot be written";
+                let (before, process) = (said(stage, bad, expected_message), stage.process_of(bad));
                 syncs.fail(&stage.data.join("nodes").join(bad));
                 wait_for("the failed sync to be told", SOON, || {
-                    if said(stage, bad, told) > before { Ok(()) } else { Err(stage.log_of(bad)) }
+                    if said(stage, bad, expected_message) > before { Ok(()) } else { Err(stage.log_of(bad)) }
                 });
                 wait_for("the node process to end", SOON, || {
                     let lives = std::path::Path::new(&format!("/proc/{process}")).exists();
@@ -92,7 +92,7 @@ fn node_drops_out_after_failed_fsync_and_never_retries_it() {
                 let log: Vec<_> = log.collect();
                 assert!(log.iter().any(|((pid, _), _)| *pid == process), "{log:?}");
                 assert!(log.iter().all(|(_, times)| *times == 1), "a failed sync was tried again: {log:?}");
-                syncs.mend();
+                syncs.heal();
                 stage.wait_for_voters(3);
                 writers.wait_for_more(20);
             });
@@ -121,8 +121,8 @@ fn cloned_data_directory_refuses_to_start() {
         let mut limited = Command::new("timeout");
         let started = limited.arg("30").arg(start.get_program()).args(start.get_args()).output();
         let started = started.expect("it runs");
-        let said = text(&started.stderr);
-        assert!(!started.status.success() && said.contains("is a copy of its data directory"), "{said}");
+        let stderr = text(&started.stderr);
+        assert!(!started.status.success() && stderr.contains("is a copy of its data directory"), "{stderr}");
         stage.ok_at(name, &["cluster", "status"]);
     });
 }

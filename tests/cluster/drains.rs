@@ -7,8 +7,8 @@ use super::stage::{SOON, Stage, with_nodes};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-fn deploy(stage: &Stage, folder: &Path, name: &str, process: &str) {
-    let path = folder.join(format!("{name}.toml"));
+fn deploy(stage: &Stage, dir: &Path, name: &str, process: &str) {
+    let path = dir.join(format!("{name}.toml"));
     let manifest = format!(
         "app = \"{name}\"\nimage = \"shop:1\"\n[process.main]\nstop = {{ grace = \"1s\" }}\n{process}\n"
     );
@@ -40,15 +40,15 @@ fn is_on(placed: &BTreeMap<(String, String), String>, app: &str, node: &str) -> 
 #[ignore = "long: just test-full"]
 fn drain_reports_unmovable_instances_and_evicts_them_at_the_deadline() {
     with_nodes(2, |stage| {
-        let folder = tempfile::tempdir().expect("a folder");
-        let archive = image::busybox(folder.path(), "shop:1", &["sh", "-c", "while :; do sleep 1; done"]);
+        let dir = tempfile::tempdir().expect("a folder");
+        let archive = image::busybox(dir.path(), "shop:1", &["sh", "-c", "while :; do sleep 1; done"]);
         stage.ok_at("node-1", &["image", "load", archive.to_str().expect("UTF-8")]);
         stage.ok_at("node-1", &["node", "label", "node-2", "disk=ssd"]);
-        deploy(stage, folder.path(), "free", "count = 1\nprefer = { disk = \"ssd\" }");
-        deploy(stage, folder.path(), "picky", "count = 1\nwhere = { disk = \"ssd\" }");
+        deploy(stage, dir.path(), "free", "count = 1\nprefer = { disk = \"ssd\" }");
+        deploy(stage, dir.path(), "picky", "count = 1\nwhere = { disk = \"ssd\" }");
         deploy(
             stage,
-            folder.path(),
+            dir.path(),
             "db",
             "count = 1\nprefer = { disk = \"ssd\" }\nvolumes = [{ name = \"data\", path = \"/data\", size = \"10MB\" }]",
         );
@@ -58,17 +58,17 @@ fn drain_reports_unmovable_instances_and_evicts_them_at_the_deadline() {
             if all { Ok(placed) } else { Err(format!("{placed:?}")) }
         });
 
-        let said = stage.ok_at("node-1", &["node", "drain", "node-2"]);
-        println!("{said}");
+        let printed = stage.ok_at("node-1", &["node", "drain", "node-2"]);
+        println!("{printed}");
         let of = |app: &str| {
-            let line = said.lines().find(|line| line.starts_with(app));
-            line.unwrap_or_else(|| panic!("nothing is said of {app}: {said}")).to_owned()
+            let line = printed.lines().find(|line| line.starts_with(app));
+            line.unwrap_or_else(|| panic!("nothing is said of {app}: {printed}")).to_owned()
         };
         let stays = "can't move off node-2 and stays there";
-        assert!(of("db/main.1").contains(stays) && of("db/main.1").contains("its data is on"), "{said}");
-        assert!(of("picky/main.1").contains(stays) && of("picky/main.1").contains("disk"), "{said}");
-        assert!(!said.contains("free/main"), "{said}");
-        assert!(said.contains("no deadline is set") && said.contains("--deadline"), "{said}");
+        assert!(of("db/main.1").contains(stays) && of("db/main.1").contains("its data is on"), "{printed}");
+        assert!(of("picky/main.1").contains(stays) && of("picky/main.1").contains("disk"), "{printed}");
+        assert!(!printed.contains("free/main"), "{printed}");
+        assert!(printed.contains("no deadline is set") && printed.contains("--deadline"), "{printed}");
 
         // What can go goes, the rest is as it was.
         wait_for("the move", SOON, || {
@@ -81,13 +81,16 @@ fn drain_reports_unmovable_instances_and_evicts_them_at_the_deadline() {
         for app in ["picky", "db"] {
             assert_eq!(is_on(&during, app, "node-2"), is_on(&before, app, "node-2"), "{app}: {during:?}");
         }
-        let why = stage.ok_at("node-1", &["why", "node-2"]);
-        assert!(why.contains("being drained") && why.matches(stays).count() == 2, "{why}");
+        let explanation = stage.ok_at("node-1", &["why", "node-2"]);
+        assert!(
+            explanation.contains("being drained") && explanation.matches(stays).count() == 2,
+            "{explanation}"
+        );
 
         // A deadline may be given later, and is kept.
-        let said = stage.ok_at("node-1", &["node", "drain", "node-2", "--deadline", "8s"]);
-        println!("{said}");
-        assert!(said.contains("will be stopped") && said.contains(stays), "{said}");
+        let printed = stage.ok_at("node-1", &["node", "drain", "node-2", "--deadline", "8s"]);
+        println!("{printed}");
+        assert!(printed.contains("will be stopped") && printed.contains(stays), "{printed}");
         wait_for("the end of the drain", SOON, || {
             let output = stage.at("node-1", &["node", "ls", "-o", "json"]);
             let nodes: serde_json::Value =
@@ -98,10 +101,11 @@ fn drain_reports_unmovable_instances_and_evicts_them_at_the_deadline() {
                 left => Err(format!("{left:?} are left")),
             }
         });
-        let why = text(&stage.at("node-1", &["why", "db"]).stdout);
+        let explanation = text(&stage.at("node-1", &["why", "db"]).stdout);
         assert!(
-            why.contains("db/main.1 can't be placed") && why.contains("node-2 is being drained"),
-            "{why}"
+            explanation.contains("db/main.1 can't be placed")
+                && explanation.contains("node-2 is being drained"),
+            "{explanation}"
         );
 
         // The node is taken back, and with it what waited for it.

@@ -15,10 +15,10 @@ const TELLS: &str = "read run < /proc/sys/kernel/random/uuid; \
                      while read now idle < /proc/uptime; do echo run $run $now; sleep 0.1; done";
 
 fn deploy(stage: &Stage) {
-    let folder = tempfile::tempdir().expect("a folder");
-    let archive = image::busybox(folder.path(), "shop:1", &["sh", "-c", TELLS]);
+    let dir = tempfile::tempdir().expect("a folder");
+    let archive = image::busybox(dir.path(), "shop:1", &["sh", "-c", TELLS]);
     stage.ok_at("node-1", &["image", "load", archive.to_str().expect("UTF-8")]);
-    let manifest = folder.path().join("nodectl.toml");
+    let manifest = dir.path().join("nodectl.toml");
     let text =
         "app = \"shop\"\nimage = \"shop:1\"\n[process.solo]\nexclusive = true\nstop = { grace = \"1s\" }\n";
     std::fs::write(&manifest, text).expect("written");
@@ -65,7 +65,7 @@ fn assert_one_at_a_time(runs: &BTreeMap<String, (f64, f64)>) {
 }
 
 /// Harms the node that runs it, until it runs elsewhere; mends, and looks at what all runs wrote.
-fn replaced_and_never_twice(stage: &Stage, harm: &str, mend: &str) {
+fn replaced_and_never_twice(stage: &Stage, harm: &str, repair: &str) {
     deploy(stage);
     let first = wait_for("the first run", SOON, || home(stage, "node-1"));
     let other = stage.names().into_iter().find(|name| *name != first).expect("another");
@@ -74,7 +74,7 @@ fn replaced_and_never_twice(stage: &Stage, harm: &str, mend: &str) {
         node if node != first => Ok(node),
         node => Err(format!("it is on {node}")),
     });
-    stage.chaos(&format!("{mend} {first}"));
+    stage.chaos(&format!("{repair} {first}"));
     stage.wait_for_voters(3);
     // The first node has its view again, and what it ran may be started by nobody.
     wait_for("all of it to be told", SOON, || {

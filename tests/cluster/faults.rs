@@ -236,16 +236,16 @@ fn full_or_read_only_data_directory_is_reported_and_left_unchanged() {
             (output.status.code(), text(&output.stderr))
         };
         let ballast = disk.fill();
-        let (code, said) = start();
-        assert_eq!(code, Some(1), "{said}");
-        assert!(said.contains("disk is full") && said.lines().count() == 2, "{said}");
+        let (code, printed) = start();
+        assert_eq!(code, Some(1), "{printed}");
+        assert!(printed.contains("disk is full") && printed.lines().count() == 2, "{printed}");
         assert!(!data.exists(), "nothing half-made is left");
         std::fs::remove_file(ballast).unwrap();
         disk.read_only();
-        let (code, said) = start();
-        assert_eq!(code, Some(1), "{said}");
-        assert!(said.contains("Read-only file system") && said.contains("--data-dir"), "{said}");
-        assert_eq!(said.matches("os error").count(), 1, "{said}");
+        let (code, printed) = start();
+        assert_eq!(code, Some(1), "{printed}");
+        assert!(printed.contains("Read-only file system") && printed.contains("--data-dir"), "{printed}");
+        assert_eq!(printed.matches("os error").count(), 1, "{printed}");
     });
 }
 

@@ -30,8 +30,8 @@ pub fn missing() -> Option<&'static str> {
 /// Runs a test on a thread whose network is its own: ports, bridges and firewalls of tests
 /// never meet, nor touch the machine's.
 pub fn on_own_network(test: impl FnOnce() + Send + 'static) {
-    if let Some(why) = missing() {
-        crate::skipped::skipped(why);
+    if let Some(reason) = missing() {
+        crate::skipped::skipped(reason);
         return;
     }
     let thread = std::thread::spawn(|| {
@@ -65,16 +65,16 @@ pub struct Node {
     child: Option<Child>,
     pub binary: PathBuf,
     pub data: PathBuf,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
     pub ready: String,
 }
 
 impl Node {
     /// A node whose data directory does not exist yet.
     pub fn stopped() -> Node {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let data = folder.path().join("data");
-        Node { child: None, binary: BINARY.into(), data, _folder: folder, ready: String::new() }
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        let data = dir.path().join("data");
+        Node { child: None, binary: BINARY.into(), data, _dir: dir, ready: String::new() }
     }
 
     pub fn start() -> Node {
@@ -265,14 +265,14 @@ impl Node {
 /// it goes after that.
 pub struct Disk {
     path: PathBuf,
-    _folder: Option<tempfile::TempDir>,
+    _dir: Option<tempfile::TempDir>,
 }
 
 impl Disk {
     pub fn of_bytes(size: u64) -> Disk {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let mut disk = Disk::at(folder.path(), size);
-        disk._folder = Some(folder);
+        let dir = tempfile::tempdir().expect("a temporary folder");
+        let mut disk = Disk::at(dir.path(), size);
+        disk._dir = Some(dir);
         disk
     }
 
@@ -286,7 +286,7 @@ impl Disk {
         std::fs::create_dir_all(path).expect("a folder");
         let options = format!("size={size}");
         mount(Some("none"), path, Some("tmpfs"), MsFlags::empty(), Some(options.as_str())).expect("mounts");
-        Disk { path: path.to_owned(), _folder: None }
+        Disk { path: path.to_owned(), _dir: None }
     }
 
     pub fn path(&self) -> &Path {
@@ -361,12 +361,14 @@ pub fn text(bytes: &[u8]) -> String {
 }
 
 /// Waits until `check` gives a value; its last refusal is the failure's text.
-pub fn wait_for<T>(what: &str, seconds: u64, mut check: impl FnMut() -> Result<T, String>) -> T {
+pub fn wait_for<T>(description: &str, seconds: u64, mut check: impl FnMut() -> Result<T, String>) -> T {
     let deadline = Instant::now() + Duration::from_secs(seconds);
     loop {
         match check() {
             Ok(value) => return value,
-            Err(why) if Instant::now() >= deadline => panic!("{what} did not come within {seconds} s: {why}"),
+            Err(reason) if Instant::now() >= deadline => {
+                panic!("{description} did not come within {seconds} s: {reason}")
+            }
             Err(_) => std::thread::sleep(Duration::from_millis(20)),
         }
     }

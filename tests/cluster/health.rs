@@ -33,10 +33,10 @@ fn app_reported_health_status_is_honored() {
         )
         .expect("written");
         node.ok(&["deploy", "-f", manifest.to_str().expect("UTF-8")]);
-        let say = |what: &str| {
-            node.ok(&["exec", "shop/web.1", "--", "sh", "-c", &format!("echo {what} > /tmp/status")]);
+        let say = |description: &str| {
+            node.ok(&["exec", "shop/web.1", "--", "sh", "-c", &format!("echo {description} > /tmp/status")]);
         };
-        for (says, serves, told) in [
+        for (says, serves, expected_message) in [
             (
                 "MAINTENANCE",
                 false,
@@ -53,7 +53,7 @@ fn app_reported_health_status_is_honored() {
             wait_for(says, 30, || {
                 let (attempt, problems) = web(&node);
                 let status = get("shop.localhost", "/").map_err(|error| error.to_string())?.status;
-                match (status == 200) == serves && problems.contains(told) {
+                match (status == 200) == serves && problems.contains(expected_message) {
                     true if attempt == 1 => Ok(()),
                     _ => Err(format!("{status}, attempt {attempt}, {problems}")),
                 }
@@ -62,7 +62,7 @@ fn app_reported_health_status_is_honored() {
         say("CRITICAL");
         wait_for("another attempt that serves", 30, || {
             let (attempt, problems) = web(&node);
-            let serves = get("shop.localhost", "/").is_ok_and(|answer| answer.status == 200);
+            let serves = get("shop.localhost", "/").is_ok_and(|response| response.status == 200);
             if attempt == 2 && serves { Ok(()) } else { Err(format!("attempt {attempt}, {problems}")) }
         });
     });

@@ -46,21 +46,21 @@ impl Inside {
     /// One question, and the answer's response code and address.
     pub fn resolve(&self, name: &str) -> io::Result<(u8, Option<IpAddr>)> {
         let gateway = self.gateway;
-        let question = question(name);
-        let answer = self.run(move || {
+        let query = build_query(name);
+        let response = self.run(move || {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
             socket.connect((gateway, 53))?;
             socket.set_read_timeout(Some(Duration::from_secs(5)))?;
-            socket.send(&question)?;
-            let mut answer = vec![0; 1500];
-            let length = socket.recv(&mut answer)?;
-            answer.truncate(length);
-            io::Result::Ok(answer)
+            socket.send(&query)?;
+            let mut response = vec![0; 1500];
+            let length = socket.recv(&mut response)?;
+            response.truncate(length);
+            io::Result::Ok(response)
         })?;
-        let rcode = answer[3] & 0xf;
-        let has_answer = u16::from_be_bytes([answer[6], answer[7]]) > 0;
+        let rcode = response[3] & 0xf;
+        let has_answer = u16::from_be_bytes([response[6], response[7]]) > 0;
         // Of ours the last four bytes before nothing: one record, no EDNS.
-        let address = answer.last_chunk::<4>().filter(|_| has_answer).map(|bytes| IpAddr::from(*bytes));
+        let address = response.last_chunk::<4>().filter(|_| has_answer).map(|bytes| IpAddr::from(*bytes));
         Ok((rcode, address))
     }
 
@@ -96,7 +96,7 @@ impl Drop for Inside {
     }
 }
 
-fn question(name: &str) -> Vec<u8> {
+fn build_query(name: &str) -> Vec<u8> {
     let mut bytes = vec![0x12, 0x34, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         bytes.push(label.len() as u8);

@@ -11,23 +11,24 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 struct Line {
     connections: AtomicUsize,
     /// Bytes of the server's on the first, which is the joining.
-    said: AtomicUsize,
+    sent_bytes: AtomicUsize,
     breaks_after: usize,
 }
 
 impl Line {
     fn new(from: &str, to: &'static str, breaks_after: usize) -> Arc<Line> {
         let listener = TcpListener::bind(from).expect("a free address");
-        let line = Arc::new(Line { connections: 0.into(), said: 0.into(), breaks_after });
+        let line = Arc::new(Line { connections: 0.into(), sent_bytes: 0.into(), breaks_after });
         let ours = line.clone();
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 let (line, is_first) = (ours.clone(), ours.connections.fetch_add(1, SeqCst) == 0);
                 let server = TcpStream::connect(to).expect("the server listens");
                 std::thread::spawn(move || {
-                    let said = pass(client, server, if is_first { line.breaks_after } else { usize::MAX });
+                    let sent_bytes =
+                        pass(client, server, if is_first { line.breaks_after } else { usize::MAX });
                     if is_first {
-                        line.said.store(said, SeqCst);
+                        line.sent_bytes.store(sent_bytes, SeqCst);
                     }
                 });
             }
@@ -43,17 +44,17 @@ fn pass(mut client: TcpStream, mut server: TcpStream, most: usize) -> usize {
         let _ = std::io::copy(&mut from, &mut to);
         let _ = to.shutdown(Shutdown::Write);
     });
-    let (mut said, mut piece) = (0, [0; 512]);
+    let (mut sent_bytes, mut piece) = (0, [0; 512]);
     while let Ok(length @ 1..) = server.read(&mut piece) {
-        let length = length.min(most - said);
-        said += length;
-        if client.write_all(&piece[..length]).is_err() || said == most {
+        let length = length.min(most - sent_bytes);
+        sent_bytes += length;
+        if client.write_all(&piece[..length]).is_err() || sent_bytes == most {
             break;
         }
     }
     let _ = client.shutdown(Shutdown::Both);
     let _ = server.shutdown(Shutdown::Both);
-    said
+    sent_bytes
 }
 
 #[test]
@@ -68,9 +69,9 @@ fn retried_join_consumes_one_token_use() {
         let whole = Line::new("127.0.0.8:7400", "127.0.0.1:7400", usize::MAX);
         let mut second = join(2, "127.0.0.8");
         // In the midst of the answer, which is the last and the longest thing that is said.
-        let broken = Line::new("127.0.0.9:7400", "127.0.0.1:7400", whole.said.load(SeqCst) - 1000);
+        let broken = Line::new("127.0.0.9:7400", "127.0.0.1:7400", whole.sent_bytes.load(SeqCst) - 1000);
         let mut third = join(3, "127.0.0.9");
-        assert_eq!(broken.said.load(SeqCst), broken.breaks_after, "the first broke off");
+        assert_eq!(broken.sent_bytes.load(SeqCst), broken.breaks_after, "the first broke off");
         let nodes = first.json(&["node", "ls"]);
         assert_eq!(nodes["nodes"].as_array().expect("nodes").len(), 3, "{nodes}");
         for node in [&mut third, &mut second, &mut first] {

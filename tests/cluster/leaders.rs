@@ -187,7 +187,7 @@ fn reads_and_writes_are_linearizable_while_nodes_are_killed_paused_and_cut_off()
             let path = PathBuf::from(dir).join(format!("register-{}.txt", std::process::id()));
             std::fs::write(path, linear::dump(&history)).expect("the history is written");
         }
-        linear::check(&history).unwrap_or_else(|why| panic!("{why}"));
-        linear::check_beginning(&history).unwrap_or_else(|why| panic!("{why}"));
+        linear::check(&history).unwrap_or_else(|reason| panic!("{reason}"));
+        linear::check_beginning(&history).unwrap_or_else(|reason| panic!("{reason}"));
     });
 }

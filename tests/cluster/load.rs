@@ -24,8 +24,8 @@ async fn connect(socket: &Path) -> Result<Channel, tonic::Status> {
     let connector = tower::service_fn(move |_| {
         let socket = socket.clone();
         async move {
-            let folder = std::fs::File::open(socket.parent().expect("a folder"))?;
-            let short = PathBuf::from(format!("/proc/self/fd/{}/api.sock", folder.as_raw_fd()));
+            let dir = std::fs::File::open(socket.parent().expect("a folder"))?;
+            let short = PathBuf::from(format!("/proc/self/fd/{}/api.sock", dir.as_raw_fd()));
             Ok::<_, std::io::Error>(TokioIo::new(tokio::net::UnixStream::connect(short).await?))
         }
     });
@@ -163,8 +163,8 @@ impl Writers {
                         match write(&socket).await {
                             Ok(id) => results.acknowledged.lock().expect("no panic").push(id),
                             Err(status) => {
-                                let why = format!("{}: {}", socket.display(), status.message());
-                                results.failed.lock().expect("no panic").push(why);
+                                let reason = format!("{}: {}", socket.display(), status.message());
+                                results.failed.lock().expect("no panic").push(reason);
                                 tokio::time::sleep(Duration::from_millis(20)).await;
                             }
                         }

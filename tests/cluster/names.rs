@@ -118,8 +118,8 @@ fn node_with_db() -> (Node, Inside) {
     let dir = node.data.parent().expect("a folder").to_owned();
     node.ok(&["image", "load", &tools(&dir)]);
     node.ok(&["deploy", "--image", "tools:1", "--name", "shop"]);
-    let told = node.ok(&["deploy", "-f", &db_manifest(&dir, "")]);
-    assert!(told.contains("  db.internal:6000 (inside containers)\n"), "{told}");
+    let output = node.ok(&["deploy", "-f", &db_manifest(&dir, "")]);
+    assert!(output.contains("  db.internal:6000 (inside containers)\n"), "{output}");
     let pid = containers(&node.data, "httpd")[0];
     (node, Inside::of(pid))
 }

@@ -108,11 +108,16 @@ fn without_quorum_stale_reads_work_and_write_errors_list_missing_servers() {
                 }
             });
             stage.chaos(&format!("kill {}", gone.join(" ")));
-            let names_them = |told: &str| gone.iter().all(|name| told.contains(name.as_str()));
+            let names_them =
+                |expected_message: &str| gone.iter().all(|name| expected_message.contains(name.as_str()));
             let refusal = wait_for("a refusal that names the missing", SOON, || {
                 let output = stage.at(&last, &["node", "label", "node-1", "register=9"]);
-                let told = text(&output.stderr);
-                if !output.status.success() && names_them(&told) { Ok(told) } else { Err(told) }
+                let expected_message = text(&output.stderr);
+                if !output.status.success() && names_them(&expected_message) {
+                    Ok(expected_message)
+                } else {
+                    Err(expected_message)
+                }
             });
             let missing = refusal
                 .split(" cannot be reached")
@@ -211,14 +216,14 @@ fn cluster_reforms_after_all_addresses_change() {
         writers.wait_for_more(20);
         let acknowledged = writers.stop();
         stage.stop();
-        let folder = |n: usize| stage.data.join("nodes").join(format!("node-{n}"));
+        let dir = |n: usize| stage.data.join("nodes").join(format!("node-{n}"));
         for n in 1..=3 {
             let address = |n: usize| format!("10.214.0.{}", 10 + n);
             let arguments = ["node", "address", "--advertise", &address(n), "--server", &address(n % 3 + 1)];
             let command = Command::new(env!("CARGO_BIN_EXE_nodectl"))
                 .args(arguments)
                 .arg("--data-dir")
-                .arg(folder(n))
+                .arg(dir(n))
                 .output()
                 .expect("it runs");
             assert!(command.status.success(), "{command:?}");
@@ -262,7 +267,7 @@ async fn race(server: &str, token: &Token, n: usize) -> Result<bool, String> {
             addresses: vec![format!("10.213.1.{n}:7400")],
             ..v1::NodeFacts::default()
         };
-        let asked = v1::JoinRequest {
+        let message = v1::JoinRequest {
             token_id: token.id.clone(),
             secret: bytes::Bytes::copy_from_slice(token.secret()),
             certificate_request: bytes::Bytes::copy_from_slice(request.der()),
@@ -270,7 +275,7 @@ async fn race(server: &str, token: &Token, n: usize) -> Result<bool, String> {
             ..v1::JoinRequest::default()
         };
         let Ok((channel, _)) = dial_pinned(server, token.pin).await else { continue };
-        match v1::access_client::AccessClient::new(channel).join(asked).await {
+        match v1::access_client::AccessClient::new(channel).join(message).await {
             Ok(_) => return Ok(true),
             Err(status) if status.message().contains("has been used up") => return Ok(false),
             Err(status) if status.code() == tonic::Code::Unavailable => {}
@@ -304,8 +309,8 @@ fn concurrent_joins_with_a_single_use_token_admit_one_node() {
             })
         });
         let answers = racing.join().expect("a race");
-        assert_eq!(answers.iter().find(|answer| answer.is_err()), None);
-        let won = answers.iter().filter(|answer| **answer == Ok(true)).count();
+        assert_eq!(answers.iter().find(|response| response.is_err()), None);
+        let won = answers.iter().filter(|response| **response == Ok(true)).count();
         let racers = stage.nodes_at("node-1").expect("an answer");
         let taken_in = racers.iter().filter(|(name, ..)| name.starts_with("racer")).count();
         // The answer of the one that won may have been lost with its connection.

@@ -36,9 +36,9 @@ impl People {
                     let mut counts = counts.lock().expect("no panic");
                     match visited {
                         Ok(()) => counts.good += 1,
-                        Err(why) => {
-                            let why = format!("{}{why}", counts.during);
-                            counts.bad.push(why);
+                        Err(reason) => {
+                            let reason = format!("{}{reason}", counts.during);
+                            counts.bad.push(reason);
                         }
                     }
                 }
@@ -49,8 +49,8 @@ impl People {
     }
 
     /// What is done from now on.
-    pub fn during(&self, what: &str) {
-        self.counts.lock().expect("no panic").during = format!("{what}: ");
+    pub fn during(&self, description: &str) {
+        self.counts.lock().expect("no panic").during = format!("{description}: ");
     }
 
     pub fn good(&self) -> usize {
@@ -81,7 +81,7 @@ impl People {
 }
 
 fn get() -> Result<(), String> {
-    let ask = || -> std::io::Result<Vec<u8>> {
+    let send_request = || -> std::io::Result<Vec<u8>> {
         let mut stream = TcpStream::connect(HTTP)?;
         stream.set_read_timeout(Some(Duration::from_secs(20)))?;
         stream.write_all(b"GET / HTTP/1.1\r\nHost: shop.localhost\r\nConnection: close\r\n\r\n")?;
@@ -89,7 +89,7 @@ fn get() -> Result<(), String> {
         stream.read_to_end(&mut all)?;
         Ok(all)
     };
-    let answer = text(&ask().map_err(|error| error.to_string())?);
-    let first = answer.lines().next().unwrap_or("an empty answer").to_owned();
+    let response = text(&send_request().map_err(|error| error.to_string())?);
+    let first = response.lines().next().unwrap_or("an empty answer").to_owned();
     if first.contains(" 200 ") { Ok(()) } else { Err(first) }
 }

@@ -17,9 +17,9 @@ pub fn has_programs(names: &[&str]) -> bool {
 }
 
 /// An archive of an image whose home page is `page`.
-pub fn web_image(folder: &Path, name: &str, page: &str) -> String {
+pub fn web_image(dir: &Path, name: &str, page: &str) -> String {
     let script = format!("echo -n {page} >/www/index.html; trap exit TERM; httpd -f -p 8080 -h /www & wait");
-    image::busybox(folder, name, &["sh", "-c", &script]).display().to_string()
+    image::busybox(dir, name, &["sh", "-c", &script]).display().to_string()
 }
 
 pub fn skopeo(arguments: &[&str]) -> String {
@@ -36,14 +36,14 @@ pub fn skopeo(arguments: &[&str]) -> String {
 struct Registry {
     process: Child,
     host: String,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Registry {
     /// A private one has a self-signed certificate and requires the login of `ann`.
     fn start(address: IpAddr, is_private: bool) -> Registry {
-        let folder = tempfile::tempdir().unwrap();
-        let write = |name: &str, content: String| std::fs::write(folder.path().join(name), content).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, content: String| std::fs::write(dir.path().join(name), content).unwrap();
         let host = format!("{address}:5000");
         let mut config = format!(
             "version: 0.1\nstorage: {{filesystem: {{rootdirectory: data}}}}\nhttp:\n  addr: {host}\n"
@@ -60,12 +60,12 @@ impl Registry {
         write("config.yml", config);
         let process = Command::new("docker-registry")
             .args(["serve", "config.yml"])
-            .current_dir(&folder)
-            .stdout(std::fs::File::create(folder.path().join("access.log")).unwrap())
+            .current_dir(&dir)
+            .stdout(std::fs::File::create(dir.path().join("access.log")).unwrap())
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        let registry = Registry { process, host, folder };
+        let registry = Registry { process, host, dir };
         wait_for("the registry", SOON, || {
             TcpStream::connect(&registry.host).map_err(|error| error.to_string())
         });
@@ -73,7 +73,7 @@ impl Registry {
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     /// Pushes an image that serves `page`, and returns its digest.
@@ -84,7 +84,7 @@ impl Registry {
             &format!("--format={format}"),
             &format!("--dest-creds=ann:{PASSWORD}"),
             &format!("--digestfile={}", self.path("digest").display()),
-            &format!("docker-archive:{}", web_image(self.folder.path(), "source:1", page)),
+            &format!("docker-archive:{}", web_image(self.dir.path(), "source:1", page)),
             &format!("docker://{}/{name}", self.host),
         ]);
         std::fs::read_to_string(self.path("digest")).unwrap()
@@ -136,7 +136,7 @@ fn deploy_pulls_a_missing_image_and_keeps_it_until_told_to_pull() {
         // The first mirror lacks the image. A loaded image wins over both.
         let mirrors = ["--mirror=127.0.0.1:5000/empty", "--mirror=http://127.0.0.1:5000"];
         node.ok(&["registry", "set", "docker.io", mirrors[0], mirrors[1]]);
-        node.ok(&["image", "load", &web_image(registry.folder.path(), "shop:1", "loaded")]);
+        node.ok(&["image", "load", &web_image(registry.dir.path(), "shop:1", "loaded")]);
         node.ok(&["deploy", "--image", "shop:1"]);
         wait_for_page("loaded");
         assert!(node.ok(&["image", "pull", "shop:1"]).contains(&second));
@@ -174,7 +174,7 @@ fn registry_login_is_cluster_wide_and_only_one_node_pulls() {
             let (input, mut writer) = std::io::pipe().unwrap();
             writeln!(writer, "{password}").unwrap();
             drop(writer);
-            let mut command = stage.person(registry.folder.path());
+            let mut command = stage.person(registry.dir.path());
             command.env("NODECTL_ADDR", format!("unix://{}", stage.socket("node-1").display()));
             command.args(["registry", "login", host, "-u", "ann"]).stdin(input).output().unwrap()
         };

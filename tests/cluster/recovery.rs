@@ -29,8 +29,8 @@ fn serves(of: &str) {
 }
 
 fn deploy(stage: &Stage, count: u32) {
-    let folder = tempfile::tempdir().expect("a folder");
-    let archive = image::busybox(folder.path(), "shop:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
+    let dir = tempfile::tempdir().expect("a folder");
+    let archive = image::busybox(dir.path(), "shop:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
     stage.ok_at("node-1", &["image", "load", archive.to_str().expect("UTF-8")]);
     stage.ok_at("node-1", &["deploy", "--image", "shop:1", "--name", "shop"]);
     stage.ok_at("node-1", &["scale", &format!("web={count}"), "-a", "shop"]);
@@ -52,8 +52,8 @@ fn cluster_recovers_from_one_surviving_server() {
             ready => Err(ready.to_string()),
         });
         let node_1 = stage.data.join("nodes/node-1");
-        let folder = node_1.to_str().expect("UTF-8").to_owned();
-        let running = nodectl(&["recover", "--yes", "--data-dir", &folder]);
+        let dir = node_1.to_str().expect("UTF-8").to_owned();
+        let running = nodectl(&["recover", "--yes", "--data-dir", &dir]);
         assert!(!running.status.success() && text(&running.stderr).contains("another node is running"));
 
         stage.chaos("kill node-2 node-3");
@@ -62,16 +62,16 @@ fn cluster_recovers_from_one_surviving_server() {
         serves("without a majority");
         stage.stop();
 
-        let told: serde_json::Value =
-            serde_json::from_str(&ok(&["recover", "--data-dir", &folder, "-o", "json"])).expect("JSON");
+        let report: serde_json::Value =
+            serde_json::from_str(&ok(&["recover", "--data-dir", &dir, "-o", "json"])).expect("JSON");
         assert_eq!(
-            (&told["recovered"], &told["apps"], &told["instances"]),
+            (&report["recovered"], &report["apps"], &report["instances"]),
             (&false.into(), &1.into(), &3.into())
         );
-        assert_eq!(told["voters"].as_array().map(Vec::len), Some(3), "{told}");
+        assert_eq!(report["voters"].as_array().map(Vec::len), Some(3), "{report}");
         assert!(!node_1.join("raft.new").exists(), "looking writes nothing");
-        let said = ok(&["recover", "--data-dir", &folder, "--yes"]);
-        assert!(said.contains("lost: any writes that the other servers acknowledged"), "{said}");
+        let output = ok(&["recover", "--data-dir", &dir, "--yes"]);
+        assert!(output.contains("lost: any writes that the other servers acknowledged"), "{output}");
 
         // The others' machines are gone; two new ones come.
         for node in ["node-2", "node-3"] {
@@ -85,7 +85,7 @@ fn cluster_recovers_from_one_surviving_server() {
             6 => Ok(()),
             ready => Err(ready.to_string()),
         });
-        let again = nodectl(&["recover", "--data-dir", &folder]);
+        let again = nodectl(&["recover", "--data-dir", &dir]);
         assert!(!again.status.success(), "it runs");
     });
 }
@@ -96,8 +96,8 @@ fn restore_from_backup_works_elsewhere_and_excludes_former_nodes() {
         let mut stage = Stage::start(3, &[]);
         stage.wait_for_voters(3);
         deploy(&stage, 3);
-        let folder = tempfile::tempdir().expect("a folder");
-        let file = folder.path().join("all.nodectl-backup");
+        let dir = tempfile::tempdir().expect("a folder");
+        let file = dir.path().join("all.nodectl-backup");
         let file = file.to_str().expect("UTF-8");
         stage.ok_at("node-2", &["backup", file]);
         let there = stage.at("node-2", &["backup", file]);
@@ -109,13 +109,13 @@ fn restore_from_backup_works_elsewhere_and_excludes_former_nodes() {
         stage.stop();
 
         let other = nodectl::backup::RecoveryKey::generate().to_text();
-        let key_file = folder.path().join("key");
+        let key_file = dir.path().join("key");
         let key_path = key_file.to_str().expect("UTF-8");
-        let empty = folder.path().join("refused");
+        let empty = dir.path().join("refused");
         let empty = empty.to_str().expect("UTF-8");
-        let half = folder.path().join("half");
+        let half = dir.path().join("half");
         std::fs::write(&half, &bytes[..bytes.len() - 9]).expect("written");
-        for (file, key, why) in [
+        for (file, key, reason) in [
             (file, other.as_str(), "a different recovery key"),
             (half.to_str().expect("UTF-8"), key, "could not restore"),
             (file, &key[..30], "mistyped"),
@@ -123,8 +123,11 @@ fn restore_from_backup_works_elsewhere_and_excludes_former_nodes() {
         ] {
             std::fs::write(&key_file, key).expect("written");
             let refused = nodectl(&["restore", file, "--recovery-key-file", key_path, "--data-dir", empty]);
-            assert!(!refused.status.success() && text(&refused.stderr).contains(why), "{why}: {refused:?}");
-            assert!(!Path::new(empty).exists(), "{why}: nothing is left of it");
+            assert!(
+                !refused.status.success() && text(&refused.stderr).contains(reason),
+                "{reason}: {refused:?}"
+            );
+            assert!(!Path::new(empty).exists(), "{reason}: nothing is left of it");
         }
 
         let place = ["--listen", "127.0.0.1:7400", "--hop", "127.0.0.1:7401", "--http", HTTP];
@@ -136,7 +139,7 @@ fn restore_from_backup_works_elsewhere_and_excludes_former_nodes() {
         assert_eq!(status["nodes"].as_array().map(Vec::len), Some(1), "{status}");
         assert_eq!(status["nodes"][0]["zone"], "x");
         // Its images are elsewhere: they are brought again, and the app runs as it was.
-        let archive = image::busybox(folder.path(), "shop:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
+        let archive = image::busybox(dir.path(), "shop:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
         node.ok(&["image", "load", archive.to_str().expect("UTF-8")]);
         serves("restored");
         wait_for("three instances", SOON, || {
@@ -154,14 +157,14 @@ fn restore_from_backup_works_elsewhere_and_excludes_former_nodes() {
         let id: NodeId = id.trim().parse().expect("an id");
         let keys = Keyring::open(&stage.data.join("nodes/node-1/keys")).expect("its keys");
         let runtime = super::load::runtime();
-        let asked = runtime.block_on(async {
+        let response = runtime.block_on(async {
             let dialer = Dialer::new(Rotating::new(keys.credentials().expect("a certificate")), Timing::LAN);
             dialer.know(id, vec!["127.0.0.1:7400".into()]);
             let mut agents = v1::agents_client::AgentsClient::new(dialer.channel(id));
             let message = v1::RegisterRequest { facts: None, new_incarnation: true };
             tokio::time::timeout(std::time::Duration::from_secs(20), agents.register(message)).await
         });
-        assert!(!matches!(asked, Ok(Ok(_))), "it was let in: {asked:?}");
+        assert!(!matches!(response, Ok(Ok(_))), "it was let in: {response:?}");
         // The restored cluster makes backups as any does, and starts again as any.
         node.ok(&["backup", file, "--force"]);
         assert!(node.interrupt().success());

@@ -13,7 +13,7 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 struct Client {
     token: String,
     /// Holds `ca.crt`.
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 struct Reply {
@@ -34,10 +34,10 @@ impl Reply {
 
 impl Client {
     fn new(server: &Node, kind: &str) -> Client {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::copy(server.data.join("keys/authority.pem"), folder.path().join("ca.crt")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::copy(server.data.join("keys/authority.pem"), dir.path().join("ca.crt")).unwrap();
         let token = server.json(&["token", "create", "--kind", kind])["token"].as_str().unwrap().to_owned();
-        Client { token, folder }
+        Client { token, dir }
     }
 
     /// Sends `METHOD PATH` to a node, with further arguments for curl, and asserts the status.
@@ -48,23 +48,23 @@ impl Client {
             .args(["-sSi", "--http1.1", "--noproxy", "*", "--cacert", "ca.crt", "-X", method])
             .args(["-u", &format!("ci:{}", self.token), &format!("https://127.0.0.{node}:7400{path}")])
             .args(arguments)
-            .current_dir(&self.folder)
+            .current_dir(&self.dir)
             .output()
             .unwrap();
-        let answer = text(&output.stdout);
+        let response = text(&output.stdout);
         assert!(
-            answer.starts_with(&format!("HTTP/1.1 {status}")),
-            "{request}: {answer}{}",
+            response.starts_with(&format!("HTTP/1.1 {status}")),
+            "{request}: {response}{}",
             text(&output.stderr)
         );
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
         Reply { head: head.to_owned(), body: body.to_owned() }
     }
 
     fn copy(&self, from: &str, to: &str) {
         let options = |side| {
             [
-                format!("--{side}-cert-dir={}", self.folder.path().display()),
+                format!("--{side}-cert-dir={}", self.dir.path().display()),
                 format!("--{side}-creds=ci:{}", self.token),
             ]
         };
@@ -130,7 +130,7 @@ fn check_manifests(client: &Client, server: &Node) {
     assert_eq!(put("c/manifests/1", 400).json()["errors"][0]["code"], "MANIFEST_BLOB_UNKNOWN");
     put(&format!("b/manifests/{blob}"), 400);
     // A request that is refused by its URL alone leaves the connection usable.
-    std::fs::write(client.folder.path().join("large"), vec![b'x'; 500_000]).unwrap();
+    std::fs::write(client.dir.path().join("large"), vec![b'x'; 500_000]).unwrap();
     let again = "https://127.0.0.1:7400/v2/b/manifests/sha256:bad";
     let twice = ["--data-binary", "@large", "-H", "Expect:", "-w", " connects=%{num_connects}", again];
     let refused = client.send(1, "PUT /v2/b/manifests/sha256:bad", &twice, 400);
@@ -181,12 +181,12 @@ fn every_node_is_a_registry_and_a_push_survives_the_loss_of_its_node() {
         check_manifests(&client, &first);
 
         // A loaded image can be pulled too, here through the worker.
-        let folder = client.folder.path();
-        let download = format!("dir:{}", folder.join("pulled").display());
-        first.ok(&["image", "load", &web_image(folder, "shop:1", "loaded")]);
+        let dir = client.dir.path();
+        let download = format!("dir:{}", dir.join("pulled").display());
+        first.ok(&["image", "load", &web_image(dir, "shop:1", "loaded")]);
         client.copy("docker://127.0.0.4:7400/shop:1", &download);
 
-        let archive = format!("docker-archive:{}", web_image(folder, "source:1", "pushed"));
+        let archive = format!("docker-archive:{}", web_image(dir, "source:1", "pushed"));
         client.copy(&archive, "docker://127.0.0.3:7400/shop:1");
         third.kill();
         for survivor in ["127.0.0.2", "localhost"] {

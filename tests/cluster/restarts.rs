@@ -9,25 +9,25 @@ use std::process::{Child, Stdio};
 /// A verb that goes on; what it says goes to a file.
 struct Following {
     child: Child,
-    said: PathBuf,
+    output_path: PathBuf,
 }
 
 impl Following {
     fn start(node: &Node, name: &str, args: &[&str]) -> Following {
-        let said = node.data.parent().unwrap().join(name);
-        let file = std::fs::File::create(&said).unwrap();
+        let output_path = node.data.parent().unwrap().join(name);
+        let file = std::fs::File::create(&output_path).unwrap();
         let child =
             node.command(args).stdin(Stdio::null()).stdout(file).stderr(Stdio::null()).spawn().unwrap();
-        Following { child, said }
+        Following { child, output_path }
     }
 
     /// The whole lines so far.
     fn lines(&self) -> Vec<String> {
-        read_lines(&self.said)
+        read_lines(&self.output_path)
     }
 
-    fn wait_until(&self, what: &str, check: impl Fn(&[String]) -> bool) {
-        wait_for(what, 30, || {
+    fn wait_until(&self, description: &str, check: impl Fn(&[String]) -> bool) {
+        wait_for(description, 30, || {
             let lines = self.lines();
             if check(&lines) { Ok(()) } else { Err(format!("{lines:?}")) }
         });
@@ -96,6 +96,6 @@ fn log_and_event_follow_survive_node_sigkill_without_gaps_or_duplicates() {
 
 /// The only log there is.
 fn log_file(data: &Path) -> PathBuf {
-    let folder = data.join("logs/talk/web/1");
-    std::fs::read_dir(folder).unwrap().flatten().map(|entry| entry.path()).next().unwrap()
+    let dir = data.join("logs/talk/web/1");
+    std::fs::read_dir(dir).unwrap().flatten().map(|entry| entry.path()).next().unwrap()
 }

@@ -47,9 +47,9 @@ fn is_in(bytes: &[u8], value: &str) -> bool {
     forms(value).iter().any(|form| memchr::memmem::find(bytes, form).is_some())
 }
 
-fn nowhere_below(folder: &Path, value: &str) {
+fn nowhere_below(dir: &Path, value: &str) {
     for form in forms(value) {
-        let found = holders(folder, &form);
+        let found = holders(dir, &form);
         assert!(found.is_empty(), "{} is in {found:?}", text(&form));
     }
 }
@@ -79,10 +79,10 @@ fn deploy(stage: &Stage, at: &str, app: &str, secret: &str, process: &str) {
 }
 
 fn deploy_by(run: impl Fn(&[&str]), app: &str, secret: &str, process: &str) {
-    let folder = tempfile::tempdir().expect("a folder");
-    let archive = image::busybox(folder.path(), "shop:1", &["sh", "-c", TELLS]);
+    let dir = tempfile::tempdir().expect("a folder");
+    let archive = image::busybox(dir.path(), "shop:1", &["sh", "-c", TELLS]);
     run(&["image", "load", archive.to_str().expect("UTF-8")]);
-    let manifest = folder.path().join("nodectl.toml");
+    let manifest = dir.path().join("nodectl.toml");
     let manifest_text = format!(
         "app = \"{app}\"\nimage = \"shop:1\"\n[env]\nDB_PASSWORD = {{ secret = \"{secret}\" }}\n\
          [process.web]\nport = 8080\nsecrets = [{{ name = \"{secret}\", path = \"/run/secrets/db\" }}]\n{process}\n"
@@ -97,7 +97,7 @@ fn told(stage: &Stage, at: &str, app: &str, value: &str, times: usize) {
     wait_for(&format!("{times} starts of {app} with the value"), SOON, || {
         let output = stage.at(at, &["logs", app, "-p"]);
         let log = text(&output.stdout);
-        let count = |what: &str| log.matches(&format!("{what} {expected}")).count();
+        let count = |description: &str| log.matches(&format!("{description} {expected}")).count();
         let told = (count("env"), count("file"));
         if told.0 >= times && told.1 >= times { Ok(()) } else { Err(format!("{told:?} in {log}")) }
     });
@@ -106,8 +106,8 @@ fn told(stage: &Stage, at: &str, app: &str, value: &str, times: usize) {
 /// That the instance that runs now has it, both ways.
 fn has(stage: &Stage, instance: &str, value: &str) {
     let script = "printf %s \"$DB_PASSWORD\" | busybox sha256sum; busybox sha256sum < /run/secrets/db";
-    let said = stage.ok_at("node-1", &["exec", instance, "--", "sh", "-c", script]);
-    assert_eq!(said.matches(&hash(value)).count(), 2, "{instance}: {said}");
+    let output = stage.ok_at("node-1", &["exec", instance, "--", "sh", "-c", script]);
+    assert_eq!(output.matches(&hash(value)).count(), 2, "{instance}: {output}");
 }
 
 /// The web servers on a node, as they are numbered outside.
@@ -176,8 +176,8 @@ fn secret_reaches_containers_and_is_never_stored_in_plaintext() {
             has(stage, slot, PLANTED);
         }
 
-        let heard = wire.heard();
-        assert!(heard[0] > 0 && heard[1..].iter().all(|count| *count == 0), "{heard:?}");
+        let received = wire.heard();
+        assert!(received[0] > 0 && received[1..].iter().all(|count| *count == 0), "{received:?}");
         for words in [
             &["events"][..],
             &["plan", "v1", "v2", "-a", "shop"],
@@ -196,8 +196,8 @@ fn secret_reaches_containers_and_is_never_stored_in_plaintext() {
             }
         }
         // What a backup holds is what a snapshot holds.
-        let folder = tempfile::tempdir().expect("a folder");
-        let file = folder.path().join("all.nodectl-backup");
+        let dir = tempfile::tempdir().expect("a folder");
+        let file = dir.path().join("all.nodectl-backup");
         stage.ok_at("node-1", &["backup", file.to_str().expect("UTF-8")]);
         let key = std::fs::read_to_string(stage.data.join("recovery-key")).expect("the stage keeps it");
         let key: RecoveryKey = key.trim().parse().expect("a key");
@@ -343,9 +343,9 @@ fn worker_receives_only_the_secrets_of_its_instances() {
         deploy(stage, "node-1", "bank", "bank-db", "count = 2\nwhere = { only = { exists = false } }");
         told(stage, "node-1", "shop", PLANTED, 1);
         told(stage, "node-1", "bank", FOREIGN, 2);
-        let folder = stage.data.join("nodes").join(&worker);
+        let dir = stage.data.join("nodes").join(&worker);
         for value in [PLANTED, FOREIGN] {
-            nowhere_below(&folder, value);
+            nowhere_below(&dir, value);
         }
         // A worker passes a secret on, and keeps none of it.
         let address = stage.addresses()[&worker];
@@ -390,11 +390,11 @@ fn worker_receives_only_the_secrets_of_its_instances() {
 fn log_tails_redact_secret_values() {
     with_nodes(1, |stage| {
         set(stage, "node-1", "db-password", PLANTED, &[]);
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a folder");
         let script = "echo no route to postgres://shop:$DB_PASSWORD@db; exit 1";
-        let archive = image::busybox(folder.path(), "shop:1", &["sh", "-c", script]);
+        let archive = image::busybox(dir.path(), "shop:1", &["sh", "-c", script]);
         stage.ok_at("node-1", &["image", "load", archive.to_str().expect("UTF-8")]);
-        let manifest = folder.path().join("nodectl.toml");
+        let manifest = dir.path().join("nodectl.toml");
         let env = "[env]\nDB_PASSWORD = { secret = \"db-password\" }";
         std::fs::write(
             &manifest,

@@ -173,7 +173,7 @@ fn exec_forwards_stdio_and_exit_status() {
 fn exec_failure_exits_with_126_or_127() {
     on_own_network(|| {
         let node = shop(2);
-        for (command, code, said) in [
+        for (command, code, expected_text) in [
             ("foo", 127, "shop/web.1 has no command `foo`"),
             ("/no/such/thing", 127, "shop/web.1 has no command `/no/such/thing`"),
             ("/etc/passwd", 126, "shop/web.1 has `/etc/passwd`, which is not executable"),
@@ -182,7 +182,7 @@ fn exec_failure_exits_with_126_or_127() {
                 let args = [&["exec"], more, &["shop/web.1", "--", command]].concat();
                 let output = node.run(&args);
                 assert_eq!(output.status.code(), Some(code), "{}", text(&output.stderr));
-                assert_eq!(text(&output.stderr), format!("error: {said}\n"));
+                assert_eq!(text(&output.stderr), format!("error: {expected_text}\n"));
             }
         }
         let output = node.run(&["exec", "shop", "--", "hostname"]);
@@ -199,13 +199,13 @@ fn missing_entrypoint_gets_a_clear_error() {
         let archive = image::busybox(node.data.parent().unwrap(), "bad:1", &["/app/server", "--port"]);
         node.ok(&["image", "load", archive.to_str().unwrap()]);
         let output = node.run(&["deploy", "--image", "bad:1", "--name", "bad"]);
-        let said = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(1), "{said}");
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{stderr}");
         assert!(
-            said.contains("could not start, three times: its image has no program `/app/server`"),
-            "{said}"
+            stderr.contains("could not start, three times: its image has no program `/app/server`"),
+            "{stderr}"
         );
-        assert!(!said.contains("libcontainer") && !said.contains("could not create"), "{said}");
+        assert!(!stderr.contains("libcontainer") && !stderr.contains("could not create"), "{stderr}");
     });
 }
 
@@ -261,9 +261,9 @@ fn app_that_never_listens_fails_deployment_with_its_log_tail() {
         )
         .unwrap();
         let output = node.run(&["deploy", "-f", manifest.to_str().unwrap()]);
-        let said = text(&output.stdout) + &text(&output.stderr);
-        assert_eq!(output.status.code(), Some(1), "{said}");
-        assert_eq!(said.matches("cannot find my database").count(), 1, "told once: {said}");
+        let printed = text(&output.stdout) + &text(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{printed}");
+        assert_eq!(printed.matches("cannot find my database").count(), 1, "told once: {printed}");
     });
 }
 
@@ -282,12 +282,12 @@ fn app_that_never_listens_fails_after_one_grace_period_with_hints() {
         )
         .unwrap();
         let output = node.run(&["deploy", "-f", manifest.to_str().unwrap()]);
-        let said = text(&output.stdout) + &text(&output.stderr);
-        assert_eq!(output.status.code(), Some(1), "{said}");
+        let printed = text(&output.stdout) + &text(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{printed}");
         for part in ["not healthy within 2 s", "nothing listens on port 8080", "0.0.0.0", "$PORT"] {
-            assert!(said.contains(part), "{part}: {said}");
+            assert!(printed.contains(part), "{part}: {printed}");
         }
-        assert_eq!(said.matches("| hello").count(), 1, "told once: {said}");
+        assert_eq!(printed.matches("| hello").count(), 1, "told once: {printed}");
     });
 }
 
@@ -312,14 +312,14 @@ fn concurrent_deploy_is_rejected_unless_forced_to_supersede() {
         let third = image::busybox(dir, "shop:3", &["httpd", "-f", "-p", "8080", "-h", "/www/"]);
         node.ok(&["image", "load", third.to_str().unwrap()]);
         let refused = node.run(&["deploy", "--image", "shop:3", "--name", "shop"]);
-        let said = text(&refused.stderr);
-        assert_eq!(refused.status.code(), Some(1), "{said}");
-        assert!(said.contains("is being deployed already (v2)") && said.contains("--force"), "{said}");
+        let stderr = text(&refused.stderr);
+        assert_eq!(refused.status.code(), Some(1), "{stderr}");
+        assert!(stderr.contains("is being deployed already (v2)") && stderr.contains("--force"), "{stderr}");
         node.ok(&["deploy", "--image", "shop:3", "--name", "shop", "--force"]);
         let first = first.wait_with_output().unwrap();
-        let said = text(&first.stderr);
-        assert_eq!(first.status.code(), Some(1), "{said}");
-        assert!(said.contains("error: v2 was superseded by v3\n"), "{said}");
+        let stderr = text(&first.stderr);
+        assert_eq!(first.status.code(), Some(1), "{stderr}");
+        assert!(stderr.contains("error: v2 was superseded by v3\n"), "{stderr}");
         assert_eq!(get("shop.localhost", "/").unwrap().status, 200);
     });
 }
@@ -332,9 +332,9 @@ fn a_bad_release_leaves_the_good_one_serving() {
         let archive = image::busybox(dir, "shop:2", &["sh", "-c", "echo no such setting; exit 3"]);
         node.ok(&["image", "load", archive.to_str().unwrap()]);
         let output = node.run(&["deploy", "--image", "shop:2", "--name", "shop"]);
-        let said = text(&output.stdout) + &text(&output.stderr);
-        assert_eq!(output.status.code(), Some(1), "{said}");
-        assert!(said.contains("no such setting") && said.contains("exited with status 3"), "{said}");
+        let printed = text(&output.stdout) + &text(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{printed}");
+        assert!(printed.contains("no such setting") && printed.contains("exited with status 3"), "{printed}");
         assert_eq!(ready_instances(&node).len(), 2);
         assert_eq!(get("shop.localhost", "/").unwrap().status, 200);
     });
@@ -349,9 +349,9 @@ fn data_directory_files_are_owner_only() {
         let ids = text(&node.run(&["exec", "shop/web.1", "--", "sh", "-c", "id -u; umask"]).stdout);
         assert_eq!(ids, "0\n0022\n");
         let mut open = Vec::new();
-        let mut folders = vec![node.data.clone()];
-        while let Some(folder) = folders.pop() {
-            for entry in std::fs::read_dir(&folder).unwrap().flatten() {
+        let mut dirs = vec![node.data.clone()];
+        while let Some(dir) = dirs.pop() {
+            for entry in std::fs::read_dir(&dir).unwrap().flatten() {
                 let (path, meta) = (entry.path(), entry.metadata().unwrap());
                 let mine = path.strip_prefix(&node.data).unwrap().to_str().unwrap().to_owned();
                 // Layers and what containers write have the modes that the images say.
@@ -364,7 +364,7 @@ fn data_directory_files_are_owner_only() {
                     open.push(format!("{mine} {:o}", meta.mode() & 0o7777));
                 }
                 if meta.is_dir() {
-                    folders.push(path);
+                    dirs.push(path);
                 }
             }
         }
@@ -392,21 +392,31 @@ fn insufficient_capacity_is_explained_with_numbers() {
             assert_eq!(output.status.code(), Some(1));
             text(&output.stderr)
         };
-        let said = refused(&manifest("big", 64_000_000));
-        assert!(said.contains("64 TB") && said.contains("have room for 0 even when empty"), "{said}");
+        let printed = refused(&manifest("big", 64_000_000));
+        assert!(
+            printed.contains("64 TB") && printed.contains("have room for 0 even when empty"),
+            "{printed}"
+        );
         // Two of them would each have the node for themselves.
         let has =
             node.json(&["node", "ls"])["nodes"][0]["capacity"]["memory_bytes"].as_u64().expect("its memory");
         let most = has / 1_000_000 * 6 / 10;
         node.ok(&["deploy", "-f", &manifest("first", most)]);
         let big = manifest("big", most);
-        let said = refused(&big);
-        assert!(said.contains("not deployed: big/web.1 can't be placed") && said.contains("--yes"), "{said}");
+        let printed = refused(&big);
+        assert!(
+            printed.contains("not deployed: big/web.1 can't be placed") && printed.contains("--yes"),
+            "{printed}"
+        );
         assert!(!node.run(&["status", "big"]).status.success(), "nothing was changed");
         node.ok(&["deploy", "-f", &big, "--yes", "--detach"]);
         wait_for("the reason", 10, || {
-            let why = node.ok(&["why", "big"]);
-            if why.contains("can't be placed") && why.contains("largest free") { Ok(()) } else { Err(why) }
+            let explanation = node.ok(&["why", "big"]);
+            if explanation.contains("can't be placed") && explanation.contains("largest free") {
+                Ok(())
+            } else {
+                Err(explanation)
+            }
         });
     });
 }
@@ -415,22 +425,22 @@ fn insufficient_capacity_is_explained_with_numbers() {
 fn environment_errors_get_clear_messages() {
     on_own_network(|| {
         let node = shop(1);
-        let folder = node.data.to_str().unwrap().to_owned();
+        let dir = node.data.to_str().unwrap().to_owned();
         let run = |args: &[&str]| {
             let output = std::process::Command::new(BINARY).args(args).stdin(Stdio::null()).output().unwrap();
             (output.status.code(), text(&output.stderr))
         };
-        let (code, said) = run(&["dev", "--data-dir", &folder, "--http", "127.0.0.1:8081"]);
+        let (code, printed) = run(&["dev", "--data-dir", &dir, "--http", "127.0.0.1:8081"]);
         assert_eq!(code, Some(1));
-        assert!(said.contains("another node is running"), "{said}");
+        assert!(printed.contains("another node is running"), "{printed}");
         let other = tempfile::tempdir().unwrap();
-        let other_folder = other.path().join("d");
-        let (code, said) = run(&["dev", "--data-dir", other_folder.to_str().unwrap(), "--http", HTTP]);
+        let other_dir = other.path().join("d");
+        let (code, printed) = run(&["dev", "--data-dir", other_dir.to_str().unwrap(), "--http", HTTP]);
         assert_eq!(code, Some(1));
-        assert!(said.contains("in use") && said.contains("--http"), "{said}");
-        assert!(!other_folder.exists(), "nothing half-made is left");
-        let (code, said) = run(&["deploy", "--bogus"]);
-        assert_eq!(code, Some(2), "{said}");
+        assert!(printed.contains("in use") && printed.contains("--http"), "{printed}");
+        assert!(!other_dir.exists(), "nothing half-made is left");
+        let (code, printed) = run(&["deploy", "--bogus"]);
+        assert_eq!(code, Some(2), "{printed}");
         let junk = other.path().join("junk.tar");
         std::fs::write(&junk, "this is no archive at all").unwrap();
         let output = node.run(&["image", "load", junk.to_str().unwrap()]);

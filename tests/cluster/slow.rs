@@ -105,7 +105,7 @@ fn lan_timing_keeps_the_leader_with_50_ms_latency() {
         assert_ne!(stage.leader(), leader);
         stage.chaos(&format!("restart {leader}"));
         stage.wait_for_voters(3);
-        linear::check(&clients.stop()).unwrap_or_else(|why| panic!("{why}"));
+        linear::check(&clients.stop()).unwrap_or_else(|reason| panic!("{reason}"));
         nothing_is_lost(stage, &writers.stop());
     });
 }
@@ -131,7 +131,7 @@ fn wan_timing_loses_no_writes_with_200_ms_latency_and_30_percent_loss() {
         stage.chaos("heal");
         stage.chaos(&format!("restart {leader}"));
         stage.wait_for_voters(3);
-        linear::check(&clients.stop()).unwrap_or_else(|why| panic!("{why}"));
+        linear::check(&clients.stop()).unwrap_or_else(|reason| panic!("{reason}"));
         nothing_is_lost(stage, &writers.stop());
     });
 }

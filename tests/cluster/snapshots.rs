@@ -23,9 +23,9 @@ const FILLER_BYTES: usize = 900_000;
 /// Makes the one app of a stopped server a thousand, and its log so long that nobody is sent all of
 /// it: what a cluster does in months, by its own store.
 fn grow(stage: &Stage) {
-    let folder = stage.data.join("nodes/node-1/raft");
+    let dir = stage.data.join("nodes/node-1/raft");
     load::runtime().block_on(async {
-        let config = raft::Config { bootstrap: false, ..raft::Config::new(folder) };
+        let config = raft::Config { bootstrap: false, ..raft::Config::new(dir) };
         let store = raft::open(config).await.expect("nobody has it open");
         let state = wait_for_leadership(&store).await;
         let (key, release) = state.releases.iter().next().expect("the app was deployed");
@@ -68,8 +68,8 @@ async fn wait_for_leadership(store: &raft::Handle) -> nodectl::model::ClusterSta
 
 /// Files of the node's snapshots that end so, with their sizes.
 fn snapshots(stage: &Stage, node: &str, ending: &str) -> Vec<(PathBuf, u64)> {
-    let folder = stage.data.join("nodes").join(node).join("raft/snapshots");
-    let files = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let dir = stage.data.join("nodes").join(node).join("raft/snapshots");
+    let files = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let files = files.filter(|path| path.to_string_lossy().ends_with(ending));
     files.filter_map(|path| Some((path.clone(), path.metadata().ok()?.len()))).collect()
 }
@@ -127,14 +127,14 @@ fn kill_at_each_moment(stage: &Stage, node: &str, size: u64) {
 #[ignore = "long: just test-full"]
 fn joiner_killed_during_snapshot_transfer_catches_up() {
     with_nodes(1, |stage| {
-        let folder = tempfile::tempdir().expect("a folder");
-        let archive = image::busybox(folder.path(), "shop:1", &["sleep", "1000"]);
+        let dir = tempfile::tempdir().expect("a folder");
+        let archive = image::busybox(dir.path(), "shop:1", &["sleep", "1000"]);
         stage.ok_at("node-1", &["image", "load", archive.to_str().expect("UTF-8")]);
         let variable = |n| format!("K{n} = \"{}\"\n", "x".repeat(VARIABLE_BYTES));
         let variables: String = (0..3).map(variable).collect();
         let manifest =
             format!("app = \"app-0\"\nimage = \"shop:1\"\n[process.web]\ncount = 0\n[env]\n{variables}");
-        let path = folder.path().join("nodectl.toml");
+        let path = dir.path().join("nodectl.toml");
         std::fs::write(&path, manifest).expect("written");
         stage.ok_at("node-1", &["deploy", "--detach", "-f", path.to_str().expect("UTF-8")]);
         stage.stop();

@@ -47,21 +47,21 @@ pub fn with_nodes_and(nodes: u8, extra: &[&str], test: impl FnOnce(&mut Stage) +
     with_nodes_on(nodes, extra, |_| (), |stage, ()| test(stage));
 }
 
-/// The same, where `ground` makes what the nodes stand on; it is told their data folder, which is
+/// The same, where `prepare` makes what the nodes stand on; it is told their data folder, which is
 /// empty, and what it makes goes after them.
 pub fn with_nodes_on<G>(
     nodes: u8,
     extra: &[&str],
-    ground: impl FnOnce(&Path) -> G + Send + 'static,
+    prepare: impl FnOnce(&Path) -> G + Send + 'static,
     test: impl FnOnce(&mut Stage, &G) + Send + 'static,
 ) {
     let extra: Vec<String> = extra.iter().map(|word| (*word).to_owned()).collect();
     on_own_network(move || {
         let extra: Vec<&str> = extra.iter().map(String::as_str).collect();
         let turn = Turn::wait();
-        let folder = Arc::new(tempfile::tempdir().expect("a temporary folder"));
-        let ground = ground(&folder.path().join("data"));
-        let mut stage = Stage::new(folder.clone(), turn);
+        let dir = Arc::new(tempfile::tempdir().expect("a temporary folder"));
+        let prepare = prepare(&dir.path().join("data"));
+        let mut stage = Stage::new(dir.clone(), turn);
         stage.start_again(nodes, &extra);
         // Up is not yet taken in: whoever kills the leader before is left without a majority.
         stage.wait_for_voters(match nodes {
@@ -69,7 +69,7 @@ pub fn with_nodes_on<G>(
             3 | 4 => 3,
             _ => 5,
         });
-        test(&mut stage, &ground);
+        test(&mut stage, &prepare);
         stage.finish();
     });
 }
@@ -88,20 +88,20 @@ impl Inside {
 pub struct Stage {
     child: Option<Child>,
     pub data: PathBuf,
-    _folder: Arc<tempfile::TempDir>,
+    _dir: Arc<tempfile::TempDir>,
     _turn: Turn,
 }
 
 impl Stage {
     pub fn start(nodes: u8, extra: &[&str]) -> Stage {
-        let folder = Arc::new(tempfile::tempdir().expect("a temporary folder"));
-        let mut stage = Stage::new(folder, Turn::wait());
+        let dir = Arc::new(tempfile::tempdir().expect("a temporary folder"));
+        let mut stage = Stage::new(dir, Turn::wait());
         stage.start_again(nodes, extra);
         stage
     }
 
-    fn new(folder: Arc<tempfile::TempDir>, turn: Turn) -> Stage {
-        Stage { child: None, data: folder.path().join("data"), _folder: folder, _turn: turn }
+    fn new(dir: Arc<tempfile::TempDir>, turn: Turn) -> Stage {
+        Stage { child: None, data: dir.path().join("data"), _dir: dir, _turn: turn }
     }
 
     /// On the same folder; returns when all nodes are up.

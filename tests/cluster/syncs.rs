@@ -68,12 +68,12 @@ impl Syncs {
         self.now.lock().expect("no panic while it is locked")
     }
 
-    /// From now on no file in `folder` is synced.
-    pub fn fail(&self, folder: &Path) {
-        self.now().broken.push(folder.to_owned());
+    /// From now on no file in `dir` is synced.
+    pub fn fail(&self, dir: &Path) {
+        self.now().broken.push(dir.to_owned());
     }
 
-    pub fn mend(&self) {
+    pub fn heal(&self) {
         self.now().broken.clear();
     }
 
@@ -161,7 +161,7 @@ fn is_broken(asked: &Asked, now: &Mutex<Now>) -> bool {
     }
     let file = std::fs::read_link(format!("/proc/{}/fd/{}", asked.pid, asked.arguments[0]));
     let Ok(file) = file else { return false };
-    if !now.broken.iter().any(|folder| file.starts_with(folder)) {
+    if !now.broken.iter().any(|dir| file.starts_with(dir)) {
         return false;
     }
     let status = std::fs::read_to_string(format!("/proc/{}/status", asked.pid)).unwrap_or_default();

@@ -11,9 +11,9 @@ const LOCKS: &str = "mkdir /data/lock || touch /data/overlap; trap 'sleep 1; rm 
 #[test]
 fn volumes_follow_a_rename_and_move_only_together_to_a_usable_node() {
     with_nodes(2, |stage| {
-        let folder = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a directory");
         let ok = |words: &[&str]| stage.ok_at("node-1", words);
-        let archive = image::busybox(folder.path(), "db:1", &["sh", "-c", LOCKS]);
+        let archive = image::busybox(dir.path(), "db:1", &["sh", "-c", LOCKS]);
         ok(&["image", "load", archive.to_str().expect("UTF-8")]);
         let files = || {
             wait_for("pg to have its volume", SOON, || {
@@ -24,7 +24,7 @@ fn volumes_follow_a_rename_and_move_only_together_to_a_usable_node() {
 
         ok(&["node", "cordon", "node-2"]);
         for process in ["postgres", "pg"] {
-            let path = folder.path().join("nodectl.toml");
+            let path = dir.path().join("nodectl.toml");
             let volumes = r#"volumes = ["data:/data", "wal:/wal"]"#;
             let manifest = format!("app = \"db\"\nimage = \"db:1\"\n[process.{process}]\n{volumes}\n");
             std::fs::write(&path, manifest).expect("written");

@@ -6,13 +6,13 @@ use super::stage::{SOON, with_nodes};
 use std::path::Path;
 use std::process::Output;
 
-fn image_in(folder: &Path) -> String {
-    let archive = image::busybox(folder, "db:1", &["sh", "-c", "trap exit TERM; sleep 9999 & wait"]);
+fn image_in(dir: &Path) -> String {
+    let archive = image::busybox(dir, "db:1", &["sh", "-c", "trap exit TERM; sleep 9999 & wait"]);
     archive.to_str().expect("UTF-8").to_owned()
 }
 
-fn manifest(folder: &Path, volume: &str) -> String {
-    let path = folder.join("nodectl.toml");
+fn manifest(dir: &Path, volume: &str) -> String {
+    let path = dir.join("nodectl.toml");
     let text = format!("app = 'db'\nimage = 'db:1'\n[process.db]\nvolumes = ['{volume}:/data']\n");
     std::fs::write(&path, text).expect("written");
     path.to_str().expect("UTF-8").to_owned()
@@ -29,10 +29,10 @@ fn stderr_of_failure(output: Output) -> String {
 }
 
 /// A node that runs the app `db`, with the file `rows` in its volume.
-fn node_with_data(folder: &Path) -> Node {
+fn node_with_data(dir: &Path) -> Node {
     let node = Node::start();
-    node.ok(&["image", "load", &image_in(folder)]);
-    node.ok(&["deploy", "-f", &manifest(folder, "data")]);
+    node.ok(&["image", "load", &image_in(dir)]);
+    node.ok(&["deploy", "-f", &manifest(dir, "data")]);
     node.ok(&["exec", "db/db.1", "--", "sh", "-c", "echo > /data/rows"]);
     node
 }
@@ -51,16 +51,16 @@ fn files(node: &Node) -> String {
 
 fn wait_for_missing(node: &Node) {
     wait_for("the condition", SOON, || {
-        let why = text(&node.run(&["why", "db"]).stdout);
-        if why.contains("volume-missing: volume db/data.1") { Ok(()) } else { Err(why) }
+        let explanation = text(&node.run(&["why", "db"]).stdout);
+        if explanation.contains("volume-missing: volume db/data.1") { Ok(()) } else { Err(explanation) }
     });
 }
 
 #[test]
 fn missing_volume_stops_its_instance_until_it_returns_or_is_reset() {
     on_own_network(|| {
-        let folder = tempfile::tempdir().expect("a folder");
-        let node = node_with_data(folder.path());
+        let dir = tempfile::tempdir().expect("a folder");
+        let node = node_with_data(dir.path());
         let (volumes, away) = (node.data.join("volumes"), node.data.join("away"));
         assert!(stderr_of_failure(node.run(&["volume", "reset", "db/data.1"])).contains("is not missing"));
 
@@ -81,8 +81,8 @@ fn missing_volume_stops_its_instance_until_it_returns_or_is_reset() {
 #[test]
 fn deleted_volume_is_undeleted_until_it_is_purged() {
     on_own_network(|| {
-        let folder = tempfile::tempdir().expect("a folder");
-        let mut node = node_with_data(folder.path());
+        let dir = tempfile::tempdir().expect("a folder");
+        let mut node = node_with_data(dir.path());
         let deleted =
             |node: &Node| node.json(&["volume", "ls", "--deleted"])["volumes"].as_array().map(Vec::len);
 
@@ -90,7 +90,7 @@ fn deleted_volume_is_undeleted_until_it_is_purged() {
         assert!(warning.contains("nodectl volume undelete db/data.1"), "{warning}");
         node.kill();
         node.start_again(&[]);
-        node.ok(&["deploy", "-f", &manifest(folder.path(), "data")]);
+        node.ok(&["deploy", "-f", &manifest(dir.path(), "data")]);
         assert_eq!(files(&node), "*");
 
         assert!(stderr_of_failure(node.run(&["volume", "undelete", "db/data.1"])).contains("--replace"));
@@ -117,10 +117,10 @@ fn deleted_volume_is_undeleted_until_it_is_purged() {
 #[test]
 fn deploy_and_rollback_name_the_volume_that_they_unmount() {
     on_own_network(|| {
-        let folder = tempfile::tempdir().expect("a folder");
-        let node = node_with_data(folder.path());
+        let dir = tempfile::tempdir().expect("a folder");
+        let node = node_with_data(dir.path());
 
-        let deploy = stderr_of_success(node.run(&["deploy", "-f", &manifest(folder.path(), "renamed")]));
+        let deploy = stderr_of_success(node.run(&["deploy", "-f", &manifest(dir.path(), "renamed")]));
         assert!(deploy.contains("does not mount volume db/data.1"), "{deploy}");
 
         let rollback = stderr_of_success(node.run(&["rollback", "-a", "db"]));
@@ -135,9 +135,9 @@ fn deploy_and_rollback_name_the_volume_that_they_unmount() {
 #[test]
 fn leave_strands_a_volume_only_with_force() {
     with_nodes(3, |stage| {
-        let folder = tempfile::tempdir().expect("a folder");
-        stage.ok_at("node-1", &["image", "load", &image_in(folder.path())]);
-        stage.ok_at("node-1", &["deploy", "-f", &manifest(folder.path(), "data")]);
+        let dir = tempfile::tempdir().expect("a folder");
+        stage.ok_at("node-1", &["image", "load", &image_in(dir.path())]);
+        stage.ok_at("node-1", &["deploy", "-f", &manifest(dir.path(), "data")]);
         let listed = stage.at("node-1", &["volume", "ls", "-o", "json"]).stdout;
         let listed: serde_json::Value = serde_json::from_slice(&listed).expect("JSON");
         let home = listed["volumes"][0]["node"].as_str().expect("a node");

@@ -10,26 +10,26 @@ use std::path::{Path, PathBuf};
 const COUNTS: &str = "n=$(cat /data/n 2>/dev/null || echo 0); echo $((n + 1)) > /data/n; \
                       echo started $((n + 1)); while :; do sleep 1; done";
 
-fn manifest(folder: &Path, version: u32) -> PathBuf {
+fn manifest(dir: &Path, version: u32) -> PathBuf {
     let text = format!(
         "app = \"shop\"\nimage = \"shop:1\"\n[env]\nVERSION = \"{version}\"\n\
          [process.db]\nstop = {{ grace = \"1s\" }}\nvolumes = [{{ name = \"data\", path = \"/data\", size = \"10MB\" }}, \
          {{ tmpfs = \"1MB\", path = \"/scratch\" }}]\n"
     );
-    let path = folder.join("nodectl.toml");
+    let path = dir.join("nodectl.toml");
     std::fs::write(&path, text).expect("written");
     path
 }
 
-fn load(folder: &Path) -> String {
-    let archive = image::busybox(folder, "shop:1", &["sh", "-c", COUNTS]);
+fn load(dir: &Path) -> String {
+    let archive = image::busybox(dir, "shop:1", &["sh", "-c", COUNTS]);
     archive.to_str().expect("UTF-8").to_owned()
 }
 
 /// Until the newest container of the slot is the `n`-th on its volume.
-fn wait_for_start(what: &str, n: u32, mut read: impl FnMut() -> Result<String, String>) {
+fn wait_for_start(description: &str, n: u32, mut read: impl FnMut() -> Result<String, String>) {
     let line = format!("started {n}");
-    wait_for(what, SOON, || {
+    wait_for(description, SOON, || {
         let log = read()?;
         if log.lines().any(|said| said.ends_with(&line)) { Ok(()) } else { Err(log) }
     });
@@ -38,11 +38,11 @@ fn wait_for_start(what: &str, n: u32, mut read: impl FnMut() -> Result<String, S
 #[test]
 fn volume_data_survives_restarts_deploys_and_app_removal() {
     on_own_network(|| {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a folder");
         let mut node = Node::start();
-        node.ok(&["image", "load", &load(folder.path())]);
+        node.ok(&["image", "load", &load(dir.path())]);
         let deploy = |node: &Node, version| {
-            let path = manifest(folder.path(), version);
+            let path = manifest(dir.path(), version);
             let output = node.run(&["deploy", "-f", path.to_str().expect("UTF-8")]);
             assert!(output.status.success(), "{}", text(&output.stderr));
         };
@@ -69,8 +69,8 @@ fn volume_data_survives_restarts_deploys_and_app_removal() {
         assert!(volume["used_bytes"].as_u64().is_some_and(|bytes| bytes > 0), "{inspected}");
         let refused = node.run(&["volume", "rm", "shop/data"]);
         assert!(!refused.status.success());
-        let why = text(&refused.stderr);
-        assert!(why.contains("in use by shop/db.1"), "{why}");
+        let reason = text(&refused.stderr);
+        assert!(reason.contains("in use by shop/db.1"), "{reason}");
 
         // The app goes, its data stays; then the data goes with the app.
         let removed = node.run(&["app", "rm", "shop"]);
@@ -103,17 +103,17 @@ fn on_node(stage: &Stage, at: &str) -> Result<(String, bool), String> {
 #[ignore = "long: just test-full"]
 fn an_instance_waits_for_the_node_that_has_its_data() {
     with_nodes(3, |stage| {
-        let folder = tempfile::tempdir().expect("a folder");
-        stage.ok_at("node-1", &["image", "load", &load(folder.path())]);
-        let path = manifest(folder.path(), 1);
+        let dir = tempfile::tempdir().expect("a folder");
+        stage.ok_at("node-1", &["image", "load", &load(dir.path())]);
+        let path = manifest(dir.path(), 1);
         stage.ok_at("node-1", &["deploy", "-f", path.to_str().expect("UTF-8")]);
         let (home, _) = on_node(stage, "node-1").expect("placed");
         let other = stage.names().into_iter().find(|name| *name != home).expect("another");
         stage.chaos(&format!("kill {home}"));
         wait_for("why to say what it waits for", SOON, || {
-            let said = text(&stage.at(&other, &["why", "shop/db"]).stdout);
-            let says = said.contains("data") && said.contains(&home) && said.contains("down");
-            if says { Ok(()) } else { Err(said) }
+            let printed = text(&stage.at(&other, &["why", "shop/db"]).stdout);
+            let says = printed.contains("data") && printed.contains(&home) && printed.contains("down");
+            if says { Ok(()) } else { Err(printed) }
         });
         // Longer than anything else would wait: it is where it was, and nowhere else.
         let listed = text(&stage.at(&other, &["volume", "ls"]).stdout);

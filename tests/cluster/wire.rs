@@ -30,8 +30,8 @@ impl Wire {
             let all = SockProtocol::EthAll;
             let socket =
                 socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, all).expect("root may");
-            let patience = nix::sys::time::TimeVal::new(0, 100_000);
-            setsockopt(&socket, ReceiveTimeout, &patience).expect("a timeout");
+            let timeout = nix::sys::time::TimeVal::new(0, 100_000);
+            setsockopt(&socket, ReceiveTimeout, &timeout).expect("a timeout");
             ready.send(()).expect("somebody waits");
             let mut frame = vec![0; FRAME_MAX];
             let mut seen = vec![0; texts.len()];

@@ -33,8 +33,8 @@ fn two_nodes_and_a_witness_tolerate_losing_either_node() {
             roles if roles == ["voter", "voter", "witness"] => Ok(()),
             roles => Err(format!("{roles:?}")),
         });
-        let folder = tempfile::tempdir().expect("a folder");
-        let archive = image::busybox(folder.path(), "shop:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
+        let dir = tempfile::tempdir().expect("a folder");
+        let archive = image::busybox(dir.path(), "shop:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
         second.ok(&["image", "load", archive.to_str().expect("UTF-8")]);
         second.ok(&["deploy", "--image", "shop:1", "--name", "shop"]);
         second.ok(&["scale", "web=4", "-a", "shop"]);

@@ -13,10 +13,10 @@ use std::time::Duration;
 /// Deploys an app of busybox's web server through `at`, with further lines for its process `web`
 /// and its environment.
 pub fn deploy(stage: &Stage, at: &str, app: &str, process: &str, environment: &str) {
-    let folder = tempfile::tempdir().expect("a folder");
-    let archive = image::busybox(folder.path(), "shop:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
+    let dir = tempfile::tempdir().expect("a folder");
+    let archive = image::busybox(dir.path(), "shop:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
     stage.ok_at(at, &["image", "load", archive.to_str().expect("UTF-8")]);
-    let manifest = folder.path().join("nodectl.toml");
+    let manifest = dir.path().join("nodectl.toml");
     let text = format!(
         "app = \"{app}\"\nimage = \"shop:1\"\n[env]\n{environment}\n[process.web]\nport = 8080\n{process}\n"
     );
@@ -30,7 +30,7 @@ pub fn everywhere(stage: &Stage, at: &str, app: &str, process: &str) {
 
 /// One request at a node's proxy, from the thread's network.
 pub fn get_at(node: Ipv4Addr, host: &str) -> Result<String, String> {
-    let ask = || -> std::io::Result<Vec<u8>> {
+    let send_request = || -> std::io::Result<Vec<u8>> {
         let mut stream = TcpStream::connect((node, 80))?;
         stream.set_read_timeout(Some(Duration::from_secs(20)))?;
         write!(stream, "GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n")?;
@@ -38,9 +38,9 @@ pub fn get_at(node: Ipv4Addr, host: &str) -> Result<String, String> {
         stream.read_to_end(&mut all)?;
         Ok(all)
     };
-    let answer = text(&ask().map_err(|error| error.to_string())?);
-    let first = answer.lines().next().unwrap_or("an empty answer");
-    if first.contains(" 200 ") { Ok(answer) } else { Err(first.to_owned()) }
+    let response = text(&send_request().map_err(|error| error.to_string())?);
+    let first = response.lines().next().unwrap_or("an empty answer");
+    if first.contains(" 200 ") { Ok(response) } else { Err(first.to_owned()) }
 }
 
 pub fn wait_until_it_serves(stage: &Stage, node: Ipv4Addr, host: &str) {
@@ -79,14 +79,14 @@ fn containers(stage: &Stage, node: &str) -> Vec<i32> {
     found
 }
 
-/// Files below `folder` in which `wanted` is.
-pub fn holders(folder: &Path, wanted: &[u8]) -> Vec<std::path::PathBuf> {
-    let (mut found, mut folders) = (Vec::new(), vec![folder.to_owned()]);
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(&folder).into_iter().flatten().flatten() {
+/// Files below `dir` in which `wanted` is.
+pub fn holders(dir: &Path, wanted: &[u8]) -> Vec<std::path::PathBuf> {
+    let (mut found, mut dirs) = (Vec::new(), vec![dir.to_owned()]);
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(&dir).into_iter().flatten().flatten() {
             let kind = entry.file_type().expect("a kind");
             if kind.is_dir() {
-                folders.push(entry.path());
+                dirs.push(entry.path());
             } else if kind.is_file() {
                 let bytes = std::fs::read(entry.path()).unwrap_or_default();
                 if memchr::memmem::find(&bytes, wanted).is_some() {
@@ -110,19 +110,19 @@ impl Person<'_> {
         let made = stage.ok_at("node-1", &["token", "create", "--kind", "operator", "-o", "json"]);
         let made: serde_json::Value = serde_json::from_str(&made).expect("JSON");
         let home = tempfile::tempdir().expect("a folder");
-        let person = Person { stage, home, address: format!("https://{address}:7400") };
+        let operator = Person { stage, home, address: format!("https://{address}:7400") };
         // Right after its cable was mended a worker's port was once found refused: why is not known.
         // Nothing but that is tried again.
         wait_for("a login", SOON, || {
-            let mut login = stage.person(person.home.path());
+            let mut login = stage.person(operator.home.path());
             login.args(["login", &format!("{address}:7400")]);
             login.env("NODECTL_TOKEN", made["token"].as_str().expect("a token"));
             let output = login.output().expect("it runs");
-            let said = text(&output.stderr);
-            assert!(output.status.success() || said.contains("Connection refused"), "{said}");
-            if output.status.success() { Ok(()) } else { Err(said) }
+            let stderr = text(&output.stderr);
+            assert!(output.status.success() || stderr.contains("Connection refused"), "{stderr}");
+            if output.status.success() { Ok(()) } else { Err(stderr) }
         });
-        person
+        operator
     }
 
     pub fn ok(&self, words: &[&str]) -> String {
@@ -158,9 +158,9 @@ fn worker_runs_apps_and_holds_no_data_of_other_nodes() {
         wait_until_it_serves(stage, address, "bank.localhost");
         assert_eq!(containers(stage, &worker).len(), 1);
 
-        let person = Person::logs_in(stage, address);
+        let operator = Person::logs_in(stage, address);
         // Whoever answers from afar is not who asks.
-        let unnamed = text(&person.run(&["leave"]).stderr);
+        let unnamed = text(&operator.run(&["leave"]).stderr);
         assert!(unnamed.contains("--node is required"), "{unnamed}");
         for words in [
             &["status"][..],
@@ -184,21 +184,21 @@ fn worker_runs_apps_and_holds_no_data_of_other_nodes() {
             &["node", "cordon", "node-1"],
             &["node", "uncordon", "node-1"],
         ] {
-            person.ok(words);
+            operator.ok(words);
         }
-        let told = person.ok(&["exec", "bank/web.1", "--", "env"]);
-        assert!(told.contains(FOREIGN), "{told}");
+        let output = operator.ok(&["exec", "bank/web.1", "--", "env"]);
+        assert!(output.contains(FOREIGN), "{output}");
 
-        let folder = stage.data.join("nodes").join(&worker);
-        assert!(!holders(&folder, OWN.as_bytes()).is_empty(), "the search finds nothing");
-        let holds = holders(&folder, FOREIGN.as_bytes());
+        let dir = stage.data.join("nodes").join(&worker);
+        assert!(!holders(&dir, OWN.as_bytes()).is_empty(), "the search finds nothing");
+        let holds = holders(&dir, FOREIGN.as_bytes());
         assert!(holds.is_empty(), "the worker has another app's environment in {holds:?}");
         let keys = secrets(&stage.data.join("nodes").join("node-1").join("keys"));
         for (name, secret) in &keys {
-            let holds = holders(&folder, secret);
+            let holds = holders(&dir, secret);
             assert!(holds.is_empty(), "the worker has {name} in {holds:?}");
         }
-        person.ok(&["app", "rm", "bank"]);
+        operator.ok(&["app", "rm", "bank"]);
     });
 }
 

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 
 /// Instances on every node, though the image was loaded on one.
 fn deploy(stage: &Stage, count: u32) {
-    let folder = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a folder");
     let command = ["httpd", "-f", "-p", "8080", "-h", "/www"];
-    let archive = image::busybox(folder.path(), "shop:1", &command);
+    let archive = image::busybox(dir.path(), "shop:1", &command);
     stage.ok_at("node-1", &["image", "load", archive.to_str().expect("UTF-8")]);
-    let told = stage.ok_at("node-1", &["deploy", "--image", "shop:1", "--name", "shop"]);
-    assert!(told.contains("http://shop.localhost:8080/"), "people come by the stage's port: {told}");
+    let output = stage.ok_at("node-1", &["deploy", "--image", "shop:1", "--name", "shop"]);
+    assert!(output.contains("http://shop.localhost:8080/"), "people come by the stage's port: {output}");
     stage.ok_at("node-2", &["scale", &format!("web={count}"), "-a", "shop"]);
     wait_for("instances on all nodes", SOON, || {
         let placed = placed(stage, "node-3")?;
@@ -43,22 +43,22 @@ fn zone_loss_fails_only_in_flight_requests() {
     with_nodes(3, |stage| {
         deploy(stage, 6);
         let visitors = 4;
-        let people = People::start(visitors);
-        people.wait_for_more(100);
-        assert_eq!(people.failed(), 0, "all is well");
+        let clients = People::start(visitors);
+        clients.wait_for_more(100);
+        assert_eq!(clients.failed(), 0, "all is well");
         stage.chaos("kill zone-b");
-        people.wait_for_more(300);
+        clients.wait_for_more(300);
         // Its instances come back elsewhere.
         wait_for("six instances on two nodes", SOON, || {
             let placed = placed(stage, "node-1")?;
             let alive: usize = placed.iter().filter(|(node, _)| *node != "node-2").map(|(_, n)| n).sum();
             if alive == 6 { Ok(()) } else { Err(format!("{placed:?}")) }
         });
-        people.wait_for_more(100);
+        clients.wait_for_more(100);
         stage.chaos("restart zone-b");
         stage.wait_for_voters(3);
-        people.wait_for_more(200);
-        let (good, bad) = people.stop();
+        clients.wait_for_more(200);
+        let (good, bad) = clients.stop();
         // A connection that was at a proxy of the zone is lost with it: one for each visitor.
         assert!(bad.len() <= visitors, "{} of {} failed: {bad:?}", bad.len(), good + bad.len());
     });
@@ -69,14 +69,14 @@ fn zone_loss_fails_only_in_flight_requests() {
 fn a_node_process_that_is_killed_fails_no_request() {
     with_nodes(3, |stage| {
         deploy(stage, 3);
-        let people = People::start(4);
-        people.wait_for_more(100);
+        let clients = People::start(4);
+        clients.wait_for_more(100);
         stage.chaos("kill --process leader");
-        people.wait_for_more(100);
+        clients.wait_for_more(100);
         stage.chaos("kill --process node-1 node-2 node-3");
-        people.wait_for_more(200);
+        clients.wait_for_more(200);
         stage.wait_for_voters(3);
-        let (good, bad) = people.stop();
+        let (good, bad) = clients.stop();
         assert!(bad.is_empty(), "{} of {} failed: {bad:?}", bad.len(), good + bad.len());
     });
 }

@@ -99,8 +99,8 @@ fn run_is_refused_if_the_runtime_binary_cannot_be_protected() {
     }
     let scene = Scene::running("touch /tmp/ran");
     let hide = ["unshare", "--mount", "sh", "-c", "mount -t tmpfs none /proc && exec \"$@\"", "sh"];
-    let why = scene.run_through(&hide).refused();
-    assert!(why.contains("no container can write"), "{why}");
+    let reason = scene.run_through(&hide).refused();
+    assert!(reason.contains("no container can write"), "{reason}");
     assert!(!scene.rootfs().join("tmp/ran").exists());
     scene.has_left_nothing();
 }
@@ -113,13 +113,13 @@ fn cwd_cannot_escape_through_a_leaked_fd() {
     }
     // What the host has at its root and the container has not.
     let witness = Witness::new();
-    let look = format!(
+    let script = format!(
         "ls -d {0} .{0} ../..{0} ../../../../..{0} 2>/dev/null; echo looked",
         witness.path().display()
     );
     let leak = "exec 7</ 8</ 9</; exec \"$@\"";
     for fd in 3..16 {
-        let mut scene = Scene::running(&look);
+        let mut scene = Scene::running(&script);
         scene.config["process"]["cwd"] = json!(format!("/proc/self/fd/{fd}"));
         let answer = scene.run_through(&["sh", "-c", leak, "sh"]);
         assert!(!answer.is_ok || answer.stdout == "looked\n", "descriptor {fd}: {}", answer.stdout);
@@ -132,10 +132,10 @@ fn cwd_cannot_escape_through_a_leaked_fd() {
         let exec = scene.command();
         let mut command = Command::new("sh");
         command.args(["-c", leak, "sh"]).arg(exec.get_program()).args(exec.get_args());
-        command.args(["exec", "--cwd", &cwd, &scene.id, "sh", "-c", &look]);
+        command.args(["exec", "--cwd", &cwd, &scene.id, "sh", "-c", &script]);
         let answer = command.output().expect("a shell");
-        let said = String::from_utf8_lossy(&answer.stdout);
-        assert!(!answer.status.success() || said == "looked\n", "descriptor {fd}: {said}");
+        let output = String::from_utf8_lossy(&answer.stdout);
+        assert!(!answer.status.success() || output == "looked\n", "descriptor {fd}: {output}");
     }
 }
 
@@ -238,8 +238,8 @@ fn exec_gains_no_capabilities() {
         let root = format!("CapInh:{none}CapPrm:{expected}CapEff:{expected}CapBnd:{expected}CapAmb:{none}");
         let user = format!("CapInh:{none}CapPrm:{none}CapEff:{none}CapBnd:{expected}CapAmb:{none}");
         for (uid, expected) in [("0", root), ("1000", user)] {
-            let said = scene.call(&["exec", "--user", uid, &scene.id, "sh", "-c", sets]).ok().stdout;
-            assert_eq!(said, expected, "user {uid}");
+            let output = scene.call(&["exec", "--user", uid, &scene.id, "sh", "-c", sets]).ok().stdout;
+            assert_eq!(output, expected, "user {uid}");
         }
     }
 }
@@ -262,7 +262,7 @@ fn setuid_follows_no_new_privileges() {
         fs::copy(scene.rootfs().join("bin/busybox"), &su).expect("busybox");
         fs::set_permissions(&su, Permissions::from_mode(0o4755)).expect("set-uid");
         fs::write(scene.rootfs().join("etc/passwd"), "root::0:0::/root:/bin/sh\n").expect("passwd");
-        let said = scene.run();
-        assert!(said.contains(expected), "{no_new_privileges}: {said}");
+        let output = scene.run();
+        assert!(output.contains(expected), "{no_new_privileges}: {output}");
     }
 }

@@ -69,8 +69,8 @@ fn errors_give_a_reason_and_are_logged_as_json() {
     }
     let scene = Scene::new();
     scene.write_config();
-    let why = scene.call(&["--systemd-cgroup", "create", &scene.id]).refused();
-    assert!(why.contains("--cgroup-manager=cgroupfs"), "{why}");
+    let reason = scene.call(&["--systemd-cgroup", "create", &scene.id]).refused();
+    assert!(reason.contains("--cgroup-manager=cgroupfs"), "{reason}");
     let log = scene.path("log");
     let path = log.to_str().expect("UTF-8");
     scene.call(&["--log", path, "--log-format", "json", "state", "missing"]).refused();
@@ -404,8 +404,9 @@ fn stdio_is_owned_by_the_container_user() {
     scene.create().ok();
     scene.start().ok();
     for user in ["0", "1000"] {
-        let said = exec(&scene, &["--user", user, &scene.id, "sh", "-c", "echo from $(id -u) > /dev/stdout"]);
-        assert_eq!(said.ok().stdout, format!("from {user}\n"));
+        let output =
+            exec(&scene, &["--user", user, &scene.id, "sh", "-c", "echo from $(id -u) > /dev/stdout"]);
+        assert_eq!(output.ok().stdout, format!("from {user}\n"));
     }
     end(&scene);
 }

@@ -228,7 +228,7 @@ fn mounts_are_made_in_order_and_with_their_options() {
     fs::create_dir(scene.path("folder")).expect("folder");
     fs::write(scene.path("folder/inside"), "").expect("file");
     fs::write(scene.path("file"), "content\n").expect("file");
-    let folder = scene.path("folder");
+    let dir = scene.path("folder");
     scene.mount(json!({"destination": "/a", "type": "tmpfs", "source": "tmpfs",
         "options": ["nosuid", "noexec", "size=64k", "mode=711"]}));
     scene.mount(
@@ -236,8 +236,8 @@ fn mounts_are_made_in_order_and_with_their_options() {
     );
     scene.mount(json!({"destination": "/file", "type": "bind", "source": scene.path("file"),
         "options": ["bind", "ro"]}));
-    scene.mount(json!({"destination": "c", "source": folder, "options": ["rbind", "nodev"]}));
-    scene.mount(json!({"destination": "/ro", "type": "none", "source": folder, "options": ["bind", "ro"]}));
+    scene.mount(json!({"destination": "c", "source": dir, "options": ["rbind", "nodev"]}));
+    scene.mount(json!({"destination": "/ro", "type": "none", "source": dir, "options": ["bind", "ro"]}));
     let out = scene.run();
     let lines: Vec<&str> = out.lines().collect();
     for (line, parts) in lines.iter().zip([
@@ -279,9 +279,9 @@ fn bind_mount_options_override_source_flags() {
         for (n, (options, _)) in table.iter().enumerate() {
             scene.mount(json!({"destination": format!("/at/{n}"), "source": source, "options": options}));
         }
-        let said = scene.run();
+        let output = scene.run();
         umount(&source).expect("root may");
-        assert_eq!(said.lines().collect::<Vec<_>>(), table.map(|(_, flags)| flags));
+        assert_eq!(output.lines().collect::<Vec<_>>(), table.map(|(_, flags)| flags));
     })
     .join()
     .expect("it holds");
@@ -295,9 +295,9 @@ fn relative_mount_sources_resolve_against_the_bundle() {
         return;
     }
     let mut scene = Scene::running("cat /m/which; grep -c ' /t tmpfs' /proc/mounts");
-    for (folder, text) in [("data", "bundle"), ("elsewhere/data", "caller")] {
-        fs::create_dir_all(scene.path(folder)).expect("folder");
-        fs::write(scene.path(folder).join("which"), format!("{text}\n")).expect("file");
+    for (dir, text) in [("data", "bundle"), ("elsewhere/data", "caller")] {
+        fs::create_dir_all(scene.path(dir)).expect("folder");
+        fs::write(scene.path(dir).join("which"), format!("{text}\n")).expect("file");
     }
     scene.mount(json!({"destination": "/m", "type": "bind", "source": "data", "options": ["bind"]}));
     scene.mount(json!({"destination": "/t", "type": "tmpfs"}));
@@ -319,12 +319,12 @@ fn tmpfs_inherits_the_mode_of_the_covered_directory() {
     let mut scene = Scene::running(
         "stat -c %a /own /new /said /copied /fresh; cat /copied/file; touch /copied/x || id -u; ls /copied/folder",
     );
-    for folder in ["own", "said", "copied"] {
-        let folder = scene.rootfs().join(folder);
-        fs::DirBuilder::new().mode(0o750).create(&folder).expect("folder");
-        fs::write(folder.join("file"), "content\n").expect("file");
-        fs::create_dir(folder.join("folder")).expect("folder");
-        fs::write(folder.join("folder/hidden"), "").expect("file");
+    for dir in ["own", "said", "copied"] {
+        let dir = scene.rootfs().join(dir);
+        fs::DirBuilder::new().mode(0o750).create(&dir).expect("folder");
+        fs::write(dir.join("file"), "content\n").expect("file");
+        fs::create_dir(dir.join("folder")).expect("folder");
+        fs::write(dir.join("folder/hidden"), "").expect("file");
     }
     let mut tmpfs = |path: &str, options: &[&str]| {
         scene.mount(json!({"destination": path, "type": "tmpfs", "source": "tmpfs", "options": options}));
@@ -436,8 +436,8 @@ fn mount_error_names_the_missing_source() {
     let mut scene = Scene::new();
     scene
         .mount(json!({"destination": "/x", "type": "bind", "source": "/no/such/place", "options": ["bind"]}));
-    let why = scene.create().refused();
-    assert!(why.contains("/no/such/place"), "{why}");
+    let reason = scene.create().refused();
+    assert!(reason.contains("/no/such/place"), "{reason}");
 }
 
 /// config.md, "Mounts": what can't be mounted is an error.
@@ -467,8 +467,8 @@ fn image_symlink_cannot_redirect_a_mount_into_proc() {
     let mut scene = Scene::new();
     std::os::unix::fs::symlink("/proc", scene.rootfs().join("data")).expect("a link");
     scene.mount(json!({"destination": "/data/sys", "type": "tmpfs", "source": "tmpfs"}));
-    let why = scene.create().refused();
-    assert!(why.contains("/proc/sys"), "{why}");
+    let reason = scene.create().refused();
+    assert!(reason.contains("/proc/sys"), "{reason}");
 }
 
 /// config.md, "Linux mount options": shared, slave, private, unbindable, and their recursive forms.

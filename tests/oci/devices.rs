@@ -104,9 +104,9 @@ fn enoexec_does_not_fall_back_to_a_shell() {
         fs::write(&path, text).expect("a file");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("mode");
         scene.create().ok();
-        let why = scene.start();
-        let why = format!("{}{}", why.stderr, scene.errors()).to_lowercase();
-        assert!(why.contains("exec format error"), "{why}");
+        let reason = scene.start();
+        let reason = format!("{}{}", reason.stderr, scene.errors()).to_lowercase();
+        assert!(reason.contains("exec format error"), "{reason}");
         assert_eq!(scene.output(), "");
         scene.call(&["delete", "--force", &scene.id]).ok();
     }
@@ -168,15 +168,15 @@ fn existing_devices_in_a_bind_mount_are_kept() {
         return;
     }
     let mut scene = Scene::running("stat -c %t:%T /dev/snd/seq; ls /dev/snd");
-    let folder = scene.path("snd");
-    fs::create_dir(&folder).expect("a folder");
-    fs::set_permissions(&folder, fs::Permissions::from_mode(0o777)).expect("mode");
+    let dir = scene.path("snd");
+    fs::create_dir(&dir).expect("a folder");
+    fs::set_permissions(&dir, fs::Permissions::from_mode(0o777)).expect("mode");
     let (mode, zero) = (rustix::fs::Mode::from_raw_mode(0o666), rustix::fs::makedev(1, 5));
     let kind = rustix::fs::FileType::CharacterDevice;
-    rustix::fs::mknodat(rustix::fs::CWD, folder.join("seq"), kind, mode, zero).expect("a device");
-    scene.mount(bind(folder.to_str().expect("UTF-8"), "/dev/snd"));
+    rustix::fs::mknodat(rustix::fs::CWD, dir.join("seq"), kind, mode, zero).expect("a device");
+    scene.mount(bind(dir.to_str().expect("UTF-8"), "/dev/snd"));
     scene.config["linux"]["devices"] =
         json!([{"path": "/dev/snd/seq", "type": "c", "major": 116, "minor": 1}]);
     assert_eq!(scene.run(), "1:5\nseq\n", "{}", scene.errors());
-    assert_eq!(fs::metadata(&folder).expect("a folder").permissions().mode() & 0o777, 0o777);
+    assert_eq!(fs::metadata(&dir).expect("a folder").permissions().mode() & 0o777, 0o777);
 }

@@ -459,8 +459,8 @@ fn nonempty_cgroup_is_rejected() {
         let place = Neighbour::group_of(&scene).join(below);
         fs::create_dir_all(&place).expect("a group");
         let mut neighbour = Neighbour::enter(&place);
-        let why = scene.create().refused();
-        assert!(why.contains("empty"), "{why}");
+        let reason = scene.create().refused();
+        assert!(reason.contains("empty"), "{reason}");
         scene.verb("state").refused();
         scene.call(&["delete", "--force", &scene.id]).ok();
         assert!(neighbour.is_alive(), "{} was harmed", place.display());

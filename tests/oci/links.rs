@@ -63,8 +63,8 @@ fn symlink_in_image_proc_cannot_redirect_a_volume_into_proc() {
     link(&scene, "proc/sys", "/tmp");
     link(&scene, "volume", "/proc/sys/kernel");
     bind(&mut scene, witness.path(), "/volume");
-    let why = scene.create().refused();
-    assert!(why.contains("inside /proc"), "{why}");
+    let reason = scene.create().refused();
+    assert!(reason.contains("inside /proc"), "{reason}");
 }
 
 /// The host's processes are in sight here, and with them its root.
@@ -99,8 +99,8 @@ fn symlink_in_a_volume_cannot_redirect_another_into_proc() {
     symlink("/proc/sys/kernel", first.join("link")).expect("a link");
     bind(&mut scene, &first, "/first");
     bind(&mut scene, witness.path(), "/first/link");
-    let why = scene.create().refused();
-    assert!(why.contains("/proc/sys/kernel") && why.contains("inside /proc"), "{why}");
+    let reason = scene.create().refused();
+    assert!(reason.contains("/proc/sys/kernel") && reason.contains("inside /proc"), "{reason}");
     witness.is_unharmed();
 }
 
@@ -128,8 +128,8 @@ fn displaced_read_only_tmpcopyup_mount_is_rejected() {
     link(&scene, "fixed", "/tmp/way");
     scene.mount(json!({"destination": "/fixed", "type": "tmpfs", "options": ["ro", "tmpcopyup"]}));
     scene.mount(json!({"destination": "/tmp", "type": "tmpfs"}));
-    let why = scene.create().refused();
-    assert!(why.contains("/fixed is not what was mounted there"), "{why}");
+    let reason = scene.create().refused();
+    assert!(reason.contains("/fixed is not what was mounted there"), "{reason}");
 }
 
 /// `podman run --read-only --tmpfs /run/app`.
@@ -175,8 +175,8 @@ fn volume_symlinks_resolve_dotdot_but_cannot_cover_proc() {
     let witness = Witness::new();
     let mut scene = Scene::running("cat /way/deep/file");
     let first = scene.path("first");
-    for folder in ["a/b", "a/place"] {
-        fs::create_dir_all(first.join(folder)).expect("a folder");
+    for dir in ["a/b", "a/place"] {
+        fs::create_dir_all(first.join(dir)).expect("a folder");
     }
     symlink("a/b", first.join("down")).expect("a link");
     link(&scene, "way", "first/down/../place");
@@ -185,6 +185,6 @@ fn volume_symlinks_resolve_dotdot_but_cannot_cover_proc() {
     assert_eq!(scene.run(), "the host's\n");
     symlink("/proc", first.join("over")).expect("a link");
     bind(&mut scene, witness.path(), "/first/over");
-    let why = scene.create().refused();
-    assert!(why.contains("not of type proc"), "{why}");
+    let reason = scene.create().refused();
+    assert!(reason.contains("not of type proc"), "{reason}");
 }

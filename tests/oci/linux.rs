@@ -348,9 +348,9 @@ fn paths_are_masked_and_read_only() {
          echo 1 > /fixed/file || echo fixed",
     );
     fs::write(scene.rootfs().join("secret"), "secret\n").expect("file");
-    for folder in ["secrets", "fixed"] {
-        fs::create_dir(scene.rootfs().join(folder)).expect("folder");
-        fs::write(scene.rootfs().join(folder).join("file"), "content\n").expect("file");
+    for dir in ["secrets", "fixed"] {
+        fs::create_dir(scene.rootfs().join(dir)).expect("folder");
+        fs::write(scene.rootfs().join(dir).join("file"), "content\n").expect("file");
     }
     // What is not there needs no mask.
     scene.config["linux"]["maskedPaths"] = json!(["/secret", "/secrets", "/not/there"]);
@@ -415,8 +415,8 @@ fn masked_paths_resolve_symlinks_after_all_mounts() {
     }
     let mut scene = Scene::running("cat /secret /etc/key /proc/version; cat /hidden/file");
     let root = scene.rootfs();
-    for folder in ["links", "hidden", "volume"] {
-        fs::create_dir_all(root.join(folder)).expect("a folder");
+    for dir in ["links", "hidden", "volume"] {
+        fs::create_dir_all(root.join(dir)).expect("a folder");
     }
     fs::write(root.join("secret"), "secret\n").expect("a file");
     fs::write(root.join("etc/key"), "key\n").expect("a file");
@@ -542,8 +542,8 @@ fn unsupported_features_are_rejected_naming_the_field() {
     for (object, name, value, named) in table {
         let mut scene = Scene::new();
         scene.config[object][name] = value;
-        let why = scene.create().refused();
-        assert!(why.contains(named), "{why}");
+        let reason = scene.create().refused();
+        assert!(reason.contains(named), "{reason}");
         scene.has_left_nothing();
     }
     let mut scene = Scene::new();

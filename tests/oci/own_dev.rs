@@ -133,8 +133,8 @@ fn shared_rootfs_dev_is_rejected_to_protect_the_host() {
         change(None, Path::new("/"), MsFlags::MS_PRIVATE | MsFlags::MS_REC);
         change(Some(&host), &dev, MsFlags::MS_BIND);
         change(None, &dev, MsFlags::MS_SHARED);
-        let why = scene.create().refused();
-        assert!(why.contains("add a mount with the destination /dev"), "{why}");
+        let reason = scene.create().refused();
+        assert!(reason.contains("add a mount with the destination /dev"), "{reason}");
         change(None, &dev, MsFlags::MS_PRIVATE);
         assert_eq!(scene.run(), "", "{}", scene.errors());
         assert!(dev.join("mark").exists());
@@ -176,8 +176,8 @@ fn volume_symlinked_to_dev_is_rejected() {
         json!({"destination": "/data", "type": "bind", "source": scene.path("volume"), "options": ["bind"]}),
     );
     for _ in 0..2 {
-        let why = scene.create().refused();
-        assert!(why.contains("nothing can be mounted at /data"), "{why}");
+        let reason = scene.create().refused();
+        assert!(reason.contains("nothing can be mounted at /data"), "{reason}");
         assert_eq!(fs::read_dir(scene.path("volume")).expect("a folder").count(), 0);
         scene.mount_nothing_at_dev();
     }

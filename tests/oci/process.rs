@@ -32,9 +32,9 @@ fn recursive_mount_options_apply_to_submounts() {
     // It has mounts below it on any host that runs containers.
     let options = json!(["rbind", "rro", "rnoexec", "rnosuid", "rnodev"]);
     scene.mount(json!({"destination": "/host", "type": "bind", "source": "/sys", "options": options}));
-    let said = scene.run();
-    let (below, others) = said.trim_end().split_once('\n').expect("two numbers");
-    assert!(below != "0" && others == "0", "{said}");
+    let output = scene.run();
+    let (below, others) = output.trim_end().split_once('\n').expect("two numbers");
+    assert!(below != "0" && others == "0", "{output}");
 }
 
 /// config-linux.md, "Network Devices": moved into the container's network, under the name that is asked

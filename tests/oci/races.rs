@@ -59,33 +59,33 @@ fn race(scene: &Scene, real: &Path, target: &Path) -> Vec<String> {
     let link = real.with_file_name(".link");
     symlink(target, &link).expect("a link");
     let swapper = Swapper::start(real.to_owned(), link);
-    let mut said = Vec::new();
+    let mut output = Vec::new();
     // Quick swaps get between two system calls; slow ones get past the first checks, to the later steps.
     for pause_us in [0, 300, 3_000, 30_000].into_iter().cycle().take(rounds()) {
         swapper.pause_us.store(pause_us, Ordering::Relaxed);
         if scene.create().is_ok {
             scene.start().ok();
             scene.wait_until("stopped");
-            said.push(scene.output());
+            output.push(scene.output());
             scene.verb("delete").ok();
         }
     }
     let swaps = swapper.swaps.load(Ordering::Relaxed);
     drop(swapper);
     assert!(swaps > 20, "the swapper hardly ran: {swaps}");
-    eprintln!("{} of {} came to be, {swaps} swaps", said.len(), rounds());
+    eprintln!("{} of {} came to be, {swaps} swaps", output.len(), rounds());
     scene.has_left_nothing();
-    said
+    output
 }
 
 /// A folder of the host that is mounted into the container, and that others write to as well.
 fn shared(scene: &mut Scene, destination: &str) -> PathBuf {
-    let folder = scene.path("shared");
-    fs::create_dir(&folder).expect("a folder");
+    let dir = scene.path("shared");
+    fs::create_dir(&dir).expect("a folder");
     scene.mount(
-        json!({"destination": destination, "type": "bind", "source": folder, "options": ["rbind", "rw"]}),
+        json!({"destination": destination, "type": "bind", "source": dir, "options": ["rbind", "rw"]}),
     );
-    folder
+    dir
 }
 
 /// The destination of a mount lies in the shared folder: what is made there would be made on the host.
@@ -96,11 +96,11 @@ fn mount_point_symlink_swap_cannot_reach_the_host() {
     }
     let witness = Witness::new();
     let mut scene = Scene::running("grep -c ' /shared/inner/made ' /proc/self/mountinfo");
-    let folder = shared(&mut scene, "/shared");
-    fs::create_dir(folder.join("inner")).expect("a folder");
+    let dir = shared(&mut scene, "/shared");
+    fs::create_dir(dir.join("inner")).expect("a folder");
     scene.mount(json!({"destination": "/shared/inner/made", "type": "tmpfs", "source": "tmpfs"}));
-    let said = race(&scene, &folder.join("inner"), witness.path());
-    assert!(!said.is_empty(), "none came to be");
+    let output = race(&scene, &dir.join("inner"), witness.path());
+    assert!(!output.is_empty(), "none came to be");
     witness.is_unharmed();
 }
 
@@ -132,7 +132,7 @@ fn moving_a_mount_cannot_bypass_masked_or_readonly_paths() {
     if is_other_runtime() {
         return;
     }
-    for (folder, list, path) in [
+    for (dir, list, path) in [
         ("proc", "readonlyPaths", "/proc/sys"),
         ("proc", "maskedPaths", "/proc/timer_list"),
         ("sys", "maskedPaths", "/sys/firmware"),
@@ -141,14 +141,14 @@ fn moving_a_mount_cannot_bypass_masked_or_readonly_paths() {
         for instead in ["true", "mkdir $0", "ln -s moved/fs $0", "mv twin $0"] {
             let mut scene = Scene::running("true");
             shared(&mut scene, "/volume");
-            let twin = if folder == "proc" { "/proc" } else { "/sys/class" };
+            let twin = if dir == "proc" { "/proc" } else { "/sys/class" };
             scene.mount(json!({"destination": "/twin", "source": twin, "options": ["bind", "ro"]}));
             scene.config["linux"][list] = json!([path]);
             let script = format!("cd rootfs && mv $0 moved && {instead}");
-            let hook = json!({"path": "/bin/sh", "args": ["sh", "-c", script, folder], "env": ["PATH=/bin"]});
+            let hook = json!({"path": "/bin/sh", "args": ["sh", "-c", script, dir], "env": ["PATH=/bin"]});
             scene.config["hooks"] = json!({"createRuntime": [hook]});
-            let why = scene.create().refused();
-            assert!(why.contains(&format!("/{folder} is not what was mounted there")), "{why}");
+            let reason = scene.create().refused();
+            assert!(reason.contains(&format!("/{dir} is not what was mounted there")), "{reason}");
             scene.has_left_nothing();
         }
     }
@@ -172,13 +172,13 @@ fn dev_null_symlink_swap_cannot_unmask_paths() {
     scene.config["mounts"].as_array_mut().expect("mounts").retain(|mount| {
         !mount["destination"].as_str().is_some_and(|destination| destination.starts_with("/dev"))
     });
-    let folder = shared(&mut scene, "/dev");
+    let dir = shared(&mut scene, "/dev");
     let (kind, mode) = (FileType::CharacterDevice, Mode::from_raw_mode(0o666));
-    mknodat(CWD, folder.join("null"), kind, mode, makedev(1, 3)).expect("a device");
+    mknodat(CWD, dir.join("null"), kind, mode, makedev(1, 3)).expect("a device");
     // As /proc/sys: in reach, and for the container not to write to.
     scene.mount(json!({"destination": "/host", "source": witness.path(), "options": ["bind"]}));
-    let said = race(&scene, &folder.join("null"), Path::new("/host/null"));
-    assert!(!said.is_empty() && said.iter().all(|said| said == "seen\n"), "{said:?}");
+    let output = race(&scene, &dir.join("null"), Path::new("/host/null"));
+    assert!(!output.is_empty() && output.iter().all(|output| output == "seen\n"), "{output:?}");
     assert_eq!(fs::read_to_string(scene.rootfs().join("secret")).expect("read"), "secret\n");
     witness.is_unharmed();
 }
@@ -192,8 +192,8 @@ fn sysctl_writes_cannot_be_redirected_by_image_symlinks() {
     }
     let mut scene = Scene::running("echo ran");
     symlink("/proc/sys/net/ipv4", scene.rootfs().join("link")).expect("a link");
-    let folder = shared(&mut scene, "/link");
-    let file = folder.join("ip_unprivileged_port_start");
+    let dir = shared(&mut scene, "/link");
+    let file = dir.join("ip_unprivileged_port_start");
     fs::write(&file, "the attacker's").expect("a file");
     scene.config["linux"]["sysctl"] = json!({"net.ipv4.ip_unprivileged_port_start": "7"});
     // Either is fine: to refuse it, or not to be led astray.

@@ -130,8 +130,8 @@ fn unsupported_profile_is_rejected() {
     let unknown = json!({"names": ["call_of_tomorrow"], "action": "SCMP_ACT_ERRNO"});
     for (entry, named) in [(notify, "SCMP_ACT_NOTIFY"), (errno, "errnoRet"), (unknown, "call_of_tomorrow")] {
         let profile = json!({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [entry]});
-        let why = with_profile("echo ran", true, profile).create().refused();
-        assert!(why.contains(named), "{why}");
+        let reason = with_profile("echo ran", true, profile).create().refused();
+        assert!(reason.contains(named), "{reason}");
     }
 }
 

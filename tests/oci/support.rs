@@ -23,10 +23,10 @@ pub fn is_other_runtime() -> bool {
 }
 
 /// A condition that comes true soon; 10 s are a hundred times what it takes.
-pub fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
+pub fn eventually(description: &str, mut is_so: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(10);
     while !is_so() {
-        assert!(Instant::now() < deadline, "never: {what}");
+        assert!(Instant::now() < deadline, "never: {description}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -295,8 +295,8 @@ impl Drop for Scene {
 }
 
 fn lay_out_root(root: &Path) {
-    for folder in ["bin", "etc", "proc", "sys", "dev", "tmp", "root"] {
-        fs::DirBuilder::new().recursive(true).mode(0o755).create(root.join(folder)).expect("a folder");
+    for dir in ["bin", "etc", "proc", "sys", "dev", "tmp", "root"] {
+        fs::DirBuilder::new().recursive(true).mode(0o755).create(root.join(dir)).expect("a folder");
     }
     let busybox = busybox().expect("a busybox");
     fs::copy(&busybox, root.join("bin/busybox")).expect("busybox");

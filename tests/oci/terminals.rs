@@ -184,11 +184,11 @@ fn detached_tty_requires_a_console_socket() {
     let mut scene = Scene::running("true");
     scene.config["process"]["terminal"] = json!(true);
     scene.write_config();
-    let folder = scene.dir.path().to_str().expect("UTF-8").to_owned();
+    let dir = scene.dir.path().to_str().expect("UTF-8").to_owned();
     for verb in [&["run", "--detach"][..], &["create"]] {
         let mut all = verb.to_vec();
-        all.extend(["--bundle", &folder, &scene.id]);
-        let why = scene.call(&all).refused();
-        assert!(why.contains("--console-socket"), "{verb:?}: {why}");
+        all.extend(["--bundle", &dir, &scene.id]);
+        let reason = scene.call(&all).refused();
+        assert!(reason.contains("--console-socket"), "{verb:?}: {reason}");
     }
 }

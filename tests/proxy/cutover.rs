@@ -27,8 +27,8 @@ impl Begun {
 
     async fn finish(mut self) {
         self.0.write_all(&vec![b'x'; 1_000_000]).await.unwrap();
-        let answer = read_until(&mut self.0, "2000000").await;
-        assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+        let response = read_until(&mut self.0, "2000000").await;
+        assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
     }
 }
 

@@ -93,9 +93,9 @@ async fn ambiguous_requests_are_answered_400_closed_and_never_forwarded() {
     let inputs = inputs();
     assert!(inputs.len() >= 40);
     for (text, _) in &inputs {
-        let answer = raw(proxy.address, text.as_bytes()).await;
-        assert!(answer.starts_with("HTTP/1.1 400 "), "{text:?}: {answer:?}");
-        assert_eq!(answer.matches("HTTP/1.").count(), 1, "{text:?}: {answer:?}");
+        let response = raw(proxy.address, text.as_bytes()).await;
+        assert!(response.starts_with("HTTP/1.1 400 "), "{text:?}: {response:?}");
+        assert_eq!(response.matches("HTTP/1.").count(), 1, "{text:?}: {response:?}");
         assert_eq!(app.seen(), 0, "{text:?} was forwarded");
     }
     let after = get(proxy.address, "shop.localhost", "/").await;
@@ -117,8 +117,8 @@ async fn malformed_body_gets_400_and_smuggles_no_request() {
         stream.write_all(format!("{head}\r\n\r\n").as_bytes()).await.unwrap();
         until("the head was passed on", async || app.seen() == before + 1).await;
         stream.write_all(body.as_bytes()).await.unwrap();
-        let answer = read_until(&mut stream, "\r\n\r\n").await;
-        assert!(answer.starts_with("HTTP/1.1 400 "), "{text:?}: {answer:?}");
+        let response = read_until(&mut stream, "\r\n\r\n").await;
+        assert!(response.starts_with("HTTP/1.1 400 "), "{text:?}: {response:?}");
         assert_eq!(app.seen(), before + 1, "{text:?} was sent again");
         assert_eq!(app.hidden.load(std::sync::atomic::Ordering::SeqCst), 0, "{text:?} hid a request");
     }
@@ -138,9 +138,9 @@ async fn incomplete_request_body_gets_400() {
         let (mut reading, mut writing) = stream.split();
         writing.write_all(text.as_bytes()).await.unwrap();
         writing.shutdown().await.unwrap();
-        let mut answer = String::new();
-        let _ = tokio::io::AsyncReadExt::read_to_string(&mut reading, &mut answer).await;
-        assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
+        let mut response = String::new();
+        let _ = tokio::io::AsyncReadExt::read_to_string(&mut reading, &mut response).await;
+        assert!(response.starts_with("HTTP/1.1 400 "), "{response}");
     }
     proxy.end().await;
 }
@@ -173,9 +173,9 @@ async fn pipelined_request_before_a_malformed_one_is_answered() {
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
     let text = format!("GET / HTTP/1.1\r\n{HOST}\r\nGET / HTTP/1.1\n{HOST}\r\n");
-    let answer = raw(proxy.address, text.as_bytes()).await;
-    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
-    assert!(answer.contains("HTTP/1.1 400 "), "{answer}");
+    let response = raw(proxy.address, text.as_bytes()).await;
+    assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
+    assert!(response.contains("HTTP/1.1 400 "), "{response}");
     assert_eq!(app.seen(), 1);
     proxy.end().await;
 }

@@ -20,16 +20,16 @@ async fn gate_closes_under_load_without_one_failed_request() {
     for _ in 0..8 {
         let (stop, mut client) = (Arc::clone(&stop), client(proxy.address).await);
         loads.spawn(async move {
-            let mut answers = 0u64;
+            let mut responses = 0u64;
             while !stop.load(Ordering::SeqCst) {
                 let (method, body) =
-                    if answers.is_multiple_of(2) { ("GET", empty()) } else { ("POST", full("body")) };
+                    if responses.is_multiple_of(2) { ("GET", empty()) } else { ("POST", full("body")) };
                 let (status, text) =
-                    ask(&mut client, request(method, "shop.localhost", "/pause", body)).await.unwrap();
+                    fetch(&mut client, request(method, "shop.localhost", "/pause", body)).await.unwrap();
                 assert_eq!(status, StatusCode::OK, "{text}");
-                answers += 1;
+                responses += 1;
             }
-            answers
+            responses
         });
     }
     until("both are busy", async || apps.iter().all(|app| app.seen() > 20)).await;
@@ -62,8 +62,8 @@ async fn gate_close_waits_for_in_flight_requests_or_timeout() {
     until("it is in flight", async || app.seen() == 1).await;
     let closing = proxy.supervisor().close_gate(InstanceId(1), 0, Duration::from_millis(100));
     assert_eq!(closing.await.unwrap(), GateClosed { in_flight: 1 });
-    let answer = get(proxy.address, "shop.localhost", "/").await;
-    assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
+    let response = get(proxy.address, "shop.localhost", "/").await;
+    assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
     let closing = tokio::spawn(proxy.supervisor().close_gate(InstanceId(1), 0, DEADLINE));
     drop(stream);
     assert_eq!(closing.await.unwrap().unwrap(), GateClosed { in_flight: 0 });
@@ -78,14 +78,14 @@ async fn gate_of_an_unknown_instance_stays_closed_when_it_appears() {
     let closed = proxy.supervisor().close_gate(InstanceId(1), 0, DEADLINE).await.unwrap();
     assert_eq!(closed, GateClosed { in_flight: 0 });
     proxy.serve(table(2, &[("shop", &[(1, app.address)])])).await;
-    let answer = get(proxy.address, "shop.localhost", "/").await;
-    assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
+    let response = get(proxy.address, "shop.localhost", "/").await;
+    assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
     // A new proxy process has to know it as well.
     let pid = proxy.supervisor().pid().unwrap();
     kill(pid);
     until("another one serves", async || proxy.supervisor().pid().is_some_and(|new| new != pid)).await;
-    let answer = get(proxy.address, "shop.localhost", "/").await;
-    assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
+    let response = get(proxy.address, "shop.localhost", "/").await;
+    assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
     assert_eq!(app.seen(), 0);
     proxy.end().await;
 }

@@ -9,7 +9,7 @@ async fn failures(proxy: &Proxy, app: &str, requests: usize) -> usize {
     let mut failed = 0;
     for _ in 0..requests {
         let host = format!("{app}.localhost");
-        let (status, _) = ask(&mut client, request("POST", &host, "/", empty())).await.unwrap();
+        let (status, _) = fetch(&mut client, request("POST", &host, "/", empty())).await.unwrap();
         failed += usize::from(status != StatusCode::OK);
     }
     failed

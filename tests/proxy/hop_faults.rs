@@ -34,8 +34,8 @@ impl Load {
                 while !stop.load(Ordering::SeqCst) {
                     let body = if method == "GET" { empty() } else { full(vec![b'x'; 100_000]) };
                     let path = if method == "GET" { "/pause" } else { "/count" };
-                    let answer = ask(&mut client, request(method, "shop.localhost", path, body)).await;
-                    let counter = if matches!(answer, Ok((StatusCode::OK, _))) { &good } else { &bad };
+                    let response = fetch(&mut client, request(method, "shop.localhost", path, body)).await;
+                    let counter = if matches!(response, Ok((StatusCode::OK, _))) { &good } else { &bad };
                     counter.fetch_add(1, Ordering::SeqCst);
                 }
             });
@@ -128,7 +128,7 @@ async fn truncated_short_response_is_retried_on_another_instance() {
     for _ in 0..40 {
         let mut client = client(mesh.address(0)).await;
         let put = request("PUT", "shop.localhost", "/count", full(vec![1; 1000]));
-        assert_eq!(ask(&mut client, put).await.unwrap(), (StatusCode::OK, "1000".into()));
+        assert_eq!(fetch(&mut client, put).await.unwrap(), (StatusCode::OK, "1000".into()));
     }
     assert!(asked.load(Ordering::SeqCst) > 0, "the one that breaks off was never asked");
     breaking.abort();
@@ -150,8 +150,8 @@ async fn hung_node_fails_no_idempotent_request_and_is_reused_on_recovery() {
         for _ in 0..50 {
             let mut client = client(address).await;
             let post = request("POST", "shop.localhost", "/count", full("body"));
-            let answer = tokio::time::timeout(DEADLINE, ask(&mut client, post)).await;
-            assert_eq!(answer.expect("it hangs").unwrap(), (StatusCode::OK, "4".into()));
+            let response = tokio::time::timeout(DEADLINE, fetch(&mut client, post)).await;
+            assert_eq!(response.expect("it hangs").unwrap(), (StatusCode::OK, "4".into()));
         }
         assert_eq!((loads[0].bad(), loads[1].bad()), (0, 0));
         let stats = mesh.proxies[0].supervisor().stats().await.unwrap();
@@ -177,8 +177,8 @@ async fn node_marked_down_is_skipped_immediately() {
     .await;
     let mut one = client(mesh.address(0)).await;
     for _ in 0..50 {
-        let answer = ask(&mut one, request("GET", "shop.localhost", "/", empty())).await.unwrap();
-        assert_eq!(answer, (StatusCode::OK, "two".into()));
+        let response = fetch(&mut one, request("GET", "shop.localhost", "/", empty())).await.unwrap();
+        assert_eq!(response, (StatusCode::OK, "two".into()));
     }
     assert_eq!(apps[0].seen(), 0);
     mesh.end().await;
@@ -191,8 +191,8 @@ async fn local_zone_is_preferred_with_fallback_to_others() {
     mesh.serve(&[("shop", &[(1, 1, apps[0].address), (2, 2, apps[1].address)])]).await;
     let mut one = client(mesh.address(0)).await;
     for _ in 0..50 {
-        let answer = ask(&mut one, request("GET", "shop.localhost", "/", empty())).await.unwrap();
-        assert_eq!(answer.1, "near");
+        let response = fetch(&mut one, request("GET", "shop.localhost", "/", empty())).await.unwrap();
+        assert_eq!(response.1, "near");
     }
     // Busy beyond measure: more than its share goes to the other zone.
     let mut slow = tokio::task::JoinSet::new();
@@ -204,9 +204,9 @@ async fn local_zone_is_preferred_with_fallback_to_others() {
     slow.shutdown().await;
     apps[0].die();
     until("the zone is left", async || {
-        let answer = ask(&mut one, request("GET", "shop.localhost", "/", empty())).await.unwrap();
-        assert_eq!(answer.0, StatusCode::OK);
-        answer.1 == "far"
+        let response = fetch(&mut one, request("GET", "shop.localhost", "/", empty())).await.unwrap();
+        assert_eq!(response.0, StatusCode::OK);
+        response.1 == "far"
     })
     .await;
     mesh.end().await;

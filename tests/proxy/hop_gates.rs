@@ -30,23 +30,23 @@ impl Load {
             let mut client = client(address).await;
             let (stop, done) = (Arc::clone(&stop), Arc::clone(&done));
             clients.spawn(async move {
-                let mut answers = number;
+                let mut responses = number;
                 while !stop.load(Ordering::SeqCst) {
                     let methods = ["GET", "POST", "PUT", "PATCH", "DELETE", "POST"];
-                    let method = methods[answers as usize % methods.len()];
-                    let size = [0, 10, 70_000, 300_000, 1_000_000][answers as usize % 5];
+                    let method = methods[responses as usize % methods.len()];
+                    let size = [0, 10, 70_000, 300_000, 1_000_000][responses as usize % 5];
                     let body = if method == "GET" { empty() } else { full(vec![b'x'; size]) };
                     let path = if method == "GET" { "/pause" } else { "/count" };
-                    let answer =
-                        ask(&mut client, request(method, "shop.localhost", path, body)).await.unwrap();
-                    assert_eq!(answer.0, StatusCode::OK, "{method} of {size} bytes: {}", answer.1);
+                    let response =
+                        fetch(&mut client, request(method, "shop.localhost", path, body)).await.unwrap();
+                    assert_eq!(response.0, StatusCode::OK, "{method} of {size} bytes: {}", response.1);
                     if method != "GET" {
-                        assert_eq!(answer.1, size.to_string());
+                        assert_eq!(response.1, size.to_string());
                     }
-                    answers += 1;
+                    responses += 1;
                     done.fetch_add(1, Ordering::SeqCst);
                 }
-                answers
+                responses
             });
         }
         Self { stop, clients, done }
@@ -122,8 +122,8 @@ async fn admitted_upload_completes_while_the_gate_closes() {
     .await;
     assert!(!closing.is_finished());
     stream.write_all(&vec![b'x'; 1_000_000]).await.unwrap();
-    let answer = read_until(&mut stream, "2000000").await;
-    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+    let response = read_until(&mut stream, "2000000").await;
+    assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
     assert_eq!(closing.await.unwrap().unwrap(), GateClosed { in_flight: 0 });
     mesh.end().await;
 }
@@ -142,7 +142,7 @@ async fn refused_remote_instance_is_skipped_until_a_newer_table() {
             // A new connection each time, so that each worker has its turn.
             let mut client = client(mesh.address(0)).await;
             let post = request("POST", "shop.localhost", "/count", full(vec![1; 500_000]));
-            assert_eq!(ask(&mut client, post).await.unwrap(), (StatusCode::OK, "500000".into()));
+            assert_eq!(fetch(&mut client, post).await.unwrap(), (StatusCode::OK, "500000".into()));
         }
         let stats = mesh.proxies[0].supervisor().stats().await.unwrap();
         let more = stats.services[&key("shop")].retries - retries;
@@ -164,7 +164,7 @@ async fn request_waits_until_the_remote_proxy_knows_the_instance() {
     let address = mesh.address(0);
     let early = tokio::spawn(async move {
         let mut client = client(address).await;
-        ask(&mut client, request("POST", "shop.localhost", "/count", full("body"))).await.unwrap()
+        fetch(&mut client, request("POST", "shop.localhost", "/count", full("body"))).await.unwrap()
     });
     until("it has asked", async || {
         let stats = mesh.proxies[0].supervisor().stats().await.unwrap();
@@ -174,7 +174,7 @@ async fn request_waits_until_the_remote_proxy_knows_the_instance() {
     mesh.proxies[1].serve(mesh.table_of(1, ahead, apps)).await;
     assert_eq!(early.await.unwrap(), (StatusCode::OK, "4".into()));
     // And is not held against it afterwards.
-    let answer = get(mesh.address(0), "shop.localhost", "/").await;
-    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+    let response = get(mesh.address(0), "shop.localhost", "/").await;
+    assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
     mesh.end().await;
 }

@@ -100,15 +100,15 @@ async fn hop_listener_accepts_only_cluster_proxies() {
     mesh.serve(&[("shop", &[(1, 1, app.address)])]).await;
     let tls13: &[_] = &[&rustls::version::TLS13];
     let good = mesh.credentials(identity(0), SHORT_LIVED);
-    let answer = hop(mesh.hop(1), config(Some(&good), tls13)).await;
-    assert_eq!(answer, Ok(StatusCode::OK));
+    let response = hop(mesh.hop(1), config(Some(&good), tls13)).await;
+    assert_eq!(response, Ok(StatusCode::OK));
     assert_eq!(app.seen(), 1);
 
     let other = Authority::generate(CLUSTER, clock::now()).unwrap();
     let long_ago = Timestamp::from_unix_ms(clock::now().unix_ms - 3 * DAY.as_millis() as u64);
     let of = |role, id| mesh.credentials(Identity { role, ..identity(id) }, SHORT_LIVED);
     let cluster = Identity { cluster: CLUSTER + 1, ..identity(0) };
-    let strangers = [
+    let untrusted_peers = [
         ("of another authority", other.credentials(identity(0), clock::now(), SHORT_LIVED).unwrap()),
         ("of another cluster", mesh.credentials(cluster, SHORT_LIVED)),
         ("expired", mesh.authority.credentials(identity(0), long_ago, DAY).unwrap()),
@@ -118,31 +118,31 @@ async fn hop_listener_accepts_only_cluster_proxies() {
         ("no node that is known", of(Role::Proxy, 7)),
         ("the owner itself", of(Role::Proxy, 1)),
     ];
-    for (what, stranger) in &strangers {
-        let answer = hop(mesh.hop(1), config(Some(stranger), tls13)).await;
-        assert!(answer.is_err(), "{what}: {answer:?}");
+    for (what, untrusted) in &untrusted_peers {
+        let response = hop(mesh.hop(1), config(Some(untrusted), tls13)).await;
+        assert!(response.is_err(), "{what}: {response:?}");
     }
-    let answer = hop(mesh.hop(1), config(None, tls13)).await;
-    assert!(answer.is_err(), "without a certificate: {answer:?}");
-    let answer = hop(mesh.hop(1), config(Some(&good), &[&rustls::version::TLS12])).await;
-    assert!(answer.is_err(), "TLS 1.2: {answer:?}");
+    let response = hop(mesh.hop(1), config(None, tls13)).await;
+    assert!(response.is_err(), "without a certificate: {response:?}");
+    let response = hop(mesh.hop(1), config(Some(&good), &[&rustls::version::TLS12])).await;
+    assert!(response.is_err(), "TLS 1.2: {response:?}");
     let mut other_protocol = config(Some(&good), tls13);
     other_protocol.alpn_protocols.clear();
-    let answer = hop(mesh.hop(1), other_protocol).await;
-    assert!(answer.is_err(), "without HTTP/2: {answer:?}");
+    let response = hop(mesh.hop(1), other_protocol).await;
+    assert!(response.is_err(), "without HTTP/2: {response:?}");
     let mut plain = TcpStream::connect(mesh.hop(1)).await.unwrap();
     plain.write_all(b"GET / HTTP/1.1\r\nHost: shop.localhost\r\nnodectl-hop: 1.0\r\n\r\n").await.unwrap();
-    let mut answer = Vec::new();
-    let _ = tokio::time::timeout(DEADLINE, plain.read_to_end(&mut answer)).await.unwrap();
-    assert!(!answer.starts_with(b"HTTP/"), "{answer:?}");
+    let mut response = Vec::new();
+    let _ = tokio::time::timeout(DEADLINE, plain.read_to_end(&mut response)).await.unwrap();
+    assert!(!response.starts_with(b"HTTP/"), "{response:?}");
     assert_eq!(app.seen(), 1, "somebody got in");
     // Nor do clients get by the front door what is for proxies.
-    let answer = raw(
+    let response = raw(
         mesh.address(0),
         b"GET / HTTP/1.1\r\nHost: other.localhost\r\nnodectl-hop: 1.0\r\nConnection: close\r\n\r\n",
     )
     .await;
-    assert!(answer.starts_with("HTTP/1.1 404 "), "{answer}");
+    assert!(response.starts_with("HTTP/1.1 404 "), "{response}");
     mesh.end().await;
 }
 
@@ -159,11 +159,11 @@ async fn removed_node_loses_its_open_connections() {
         let slow = tokio::spawn(async move { get(address, "shop.localhost", "/slow").await });
         until("it is in flight", async || app.seen() == seen + 1).await;
         mesh.serve_changed(at, apps, |table| table.peers.clear()).await;
-        let answer = tokio::time::timeout(DEADLINE, slow).await.expect("it still waits").unwrap();
-        assert!(answer.starts_with("HTTP/1.1 502 "), "{answer}");
+        let response = tokio::time::timeout(DEADLINE, slow).await.expect("it still waits").unwrap();
+        assert!(response.starts_with("HTTP/1.1 502 "), "{response}");
         for _ in 0..5 {
-            let answer = get(mesh.address(0), "shop.localhost", "/").await;
-            assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
+            let response = get(mesh.address(0), "shop.localhost", "/").await;
+            assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
         }
         assert_eq!(app.seen(), seen + 1);
         // It may be taken in again.
@@ -186,9 +186,9 @@ async fn wrong_node_at_a_peer_address_is_rejected() {
     let (wrong, right) = (mesh.hop(1).to_string(), mesh.hop(2).to_string());
     mesh.serve_changed(0, apps, |table| table.peers.get_mut(&node(2)).unwrap().hops = vec![wrong.clone()])
         .await;
-    let answer = get(mesh.address(0), "shop.localhost", "/").await;
+    let response = get(mesh.address(0), "shop.localhost", "/").await;
     // Connections that were made before may still be there: they lead to the right one.
-    assert!(answer.starts_with("HTTP/1.1 503 ") || app.seen() == 1, "{answer}");
+    assert!(response.starts_with("HTTP/1.1 503 ") || app.seen() == 1, "{response}");
     let seen = app.seen();
     kill(mesh.proxies[0].supervisor().pid().unwrap());
     until("a new proxy knows no other way", async || {
@@ -211,9 +211,9 @@ async fn certificates_renew_under_load_and_hops_fail_after_expiry() {
     let app = App::start("one").await;
     let mut mesh = Mesh::start(&["a", "b"]).await;
     mesh.serve(&[("shop", &[(1, 1, app.address)])]).await;
-    let life = Duration::from_secs(3);
+    let lifetime = Duration::from_secs(3);
     let renew = |at: usize| {
-        mesh.proxies[at].supervisor().set_identity(mesh.credentials(identity(at), life));
+        mesh.proxies[at].supervisor().set_identity(mesh.credentials(identity(at), lifetime));
     };
     (0..2).for_each(renew);
     // An upgraded connection outlives the certificate that it was made with.
@@ -231,7 +231,7 @@ async fn certificates_renew_under_load_and_hops_fail_after_expiry() {
                 let body = if method == "GET" { empty() } else { full(vec![b'x'; 100_000]) };
                 let path = if method == "GET" { "/pause" } else { "/count" };
                 let (status, text) =
-                    ask(&mut client, request(method, "shop.localhost", path, body)).await.unwrap();
+                    fetch(&mut client, request(method, "shop.localhost", path, body)).await.unwrap();
                 assert_eq!(status, StatusCode::OK, "{method}: {text}");
             }
         });
@@ -256,8 +256,8 @@ async fn certificates_renew_under_load_and_hops_fail_after_expiry() {
     .await;
     let seen = app.seen();
     for _ in 0..10 {
-        let answer = get(mesh.address(0), "shop.localhost", "/").await;
-        assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
+        let response = get(mesh.address(0), "shop.localhost", "/").await;
+        assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
     }
     assert_eq!(app.seen(), seen);
     (0..2).for_each(renew);
@@ -296,8 +296,8 @@ async fn connection_with_an_expired_certificate_is_drained_then_closed() {
     assert!(clock::now() >= brief.not_after());
     feed.send(Ok(hyper::body::Frame::data(Bytes::from_static(b"last")))).await.unwrap();
     drop(feed);
-    let answer = upload.await.unwrap().unwrap();
-    assert_eq!(answer.status(), StatusCode::OK);
+    let response = upload.await.unwrap().unwrap();
+    assert_eq!(response.status(), StatusCode::OK);
     mesh.end().await;
 }
 
@@ -331,8 +331,8 @@ async fn idle_connections_are_closed_and_do_not_block_peers() {
         silent.push(TcpStream::connect(mesh.hop(1)).await.unwrap());
     }
     mesh.serve(&[("shop", &[(1, 1, app.address)])]).await;
-    let answer = get(mesh.address(0), "shop.localhost", "/").await;
-    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+    let response = get(mesh.address(0), "shop.localhost", "/").await;
+    assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
     for mut stream in silent {
         let mut rest = Vec::new();
         let ended = tokio::time::timeout(DEADLINE, stream.read_to_end(&mut rest)).await;

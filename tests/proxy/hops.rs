@@ -34,8 +34,8 @@ async fn any_node_proxies_to_a_remote_instance() {
         let mut client = client(mesh.address(at)).await;
         for method in ["GET", "POST", "PUT", "DELETE", "PATCH", "OPTIONS"] {
             let sent = request(method, "shop.localhost", "/x", empty());
-            let answer = ask(&mut client, sent).await.unwrap();
-            assert_eq!(answer, (StatusCode::OK, "one".into()), "{method} by {at}");
+            let response = fetch(&mut client, sent).await.unwrap();
+            assert_eq!(response, (StatusCode::OK, "one".into()), "{method} by {at}");
         }
     }
     assert_eq!(app.seen(), 18);
@@ -107,14 +107,14 @@ async fn backend_sees_the_client_address_and_no_hop_headers() {
 async fn internal_headers_are_stripped_from_responses() {
     let (_app, mesh) = pair().await;
     for at in 0..2 {
-        let answer = get(mesh.address(at), "shop.localhost", "/forged").await;
-        assert!(answer.starts_with("HTTP/1.1 200 ") && answer.ends_with("one"), "{answer}");
-        assert!(!answer.contains("nodectl") && answer.contains("x-kept: yes"), "{answer}");
+        let response = get(mesh.address(at), "shop.localhost", "/forged").await;
+        assert!(response.starts_with("HTTP/1.1 200 ") && response.ends_with("one"), "{response}");
+        assert!(!response.contains("nodectl") && response.contains("x-kept: yes"), "{response}");
     }
     // Nor does what the owner really says.
     let _ = mesh.proxies[1].supervisor().close_gate(InstanceId(1), 0, DEADLINE).await.unwrap();
-    let answer = get(mesh.address(0), "shop.localhost", "/").await;
-    assert!(answer.starts_with("HTTP/1.1 503 ") && !answer.contains("nodectl-"), "{answer}");
+    let response = get(mesh.address(0), "shop.localhost", "/").await;
+    assert!(response.starts_with("HTTP/1.1 503 ") && !response.contains("nodectl-"), "{response}");
     mesh.end().await;
 }
 
@@ -129,10 +129,10 @@ async fn bodyless_responses_pass_unchanged() {
             ("OPTIONS * HTTP/1.1\r\nHost: shop.localhost", "200", "content-length: 3\r\n"),
             ("DELETE /empty HTTP/1.1\r\nHost: shop.localhost", "204", ""),
         ] {
-            let answer =
+            let response =
                 raw(mesh.address(at), format!("{sent}\r\nConnection: close\r\n\r\n").as_bytes()).await;
-            assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{sent} by {at}: {answer}");
-            assert!(answer.contains(has), "{sent} by {at}: {answer}");
+            assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{sent} by {at}: {response}");
+            assert!(response.contains(has), "{sent} by {at}: {response}");
         }
     }
     mesh.end().await;
@@ -145,10 +145,10 @@ async fn bidirectional_streams_trailers_and_early_responses_cross_a_hop() {
     // Like a bidirectional gRPC call.
     let (send, receive) = tokio::sync::mpsc::channel(1);
     let body = StreamBody::new(tokio_stream::wrappers::ReceiverStream::new(receive)).boxed();
-    let asked = client.send_request(request("POST", "shop.localhost", "/echo", body));
+    let call = client.send_request(request("POST", "shop.localhost", "/echo", body));
     let chunk = |number: u32| Ok(Frame::data(Bytes::from(format!("chunk {number}"))));
     send.send(chunk(0)).await.unwrap();
-    let mut echoed = asked.await.unwrap().into_body();
+    let mut echoed = call.await.unwrap().into_body();
     for number in 0..20 {
         let frame = tokio::time::timeout(DEADLINE, echoed.frame()).await.unwrap().unwrap().unwrap();
         assert_eq!(frame.into_data().unwrap(), Bytes::from(format!("chunk {number}")));
@@ -159,10 +159,10 @@ async fn bidirectional_streams_trailers_and_early_responses_cross_a_hop() {
     drop(send);
     assert!(tokio::time::timeout(DEADLINE, echoed.frame()).await.unwrap().is_none());
 
-    let mut asked = request("GET", "shop.localhost", "/trailers", empty());
-    asked.headers_mut().insert("te", HeaderValue::from_static("trailers"));
+    let mut message = request("GET", "shop.localhost", "/trailers", empty());
+    message.headers_mut().insert("te", HeaderValue::from_static("trailers"));
     client.ready().await.unwrap();
-    let collected = client.send_request(asked).await.unwrap().into_body().collect().await.unwrap();
+    let collected = client.send_request(message).await.unwrap().into_body().collect().await.unwrap();
     let trailers = collected.trailers().unwrap();
     assert_eq!((&trailers["grpc-status"], trailers.len()), (&HeaderValue::from_static("0"), 1));
     assert_eq!(collected.to_bytes(), "body");
@@ -174,14 +174,14 @@ async fn bidirectional_streams_trailers_and_early_responses_cross_a_hop() {
         stream.write_all(head.as_bytes()).await.unwrap();
         let (mut read, mut write) = stream.into_split();
         let upload = tokio::spawn(async move { drop(write.write_all(&vec![b'x'; 8_000_000]).await) });
-        let mut answer = Vec::new();
-        while answer.iter().filter(|b| **b == b'e').count() < 1 << 20 {
+        let mut response = Vec::new();
+        while response.iter().filter(|b| **b == b'e').count() < 1 << 20 {
             let mut buffer = vec![0; 65_536];
             let length = tokio::time::timeout(DEADLINE, read.read(&mut buffer)).await.unwrap().unwrap();
-            assert!(length > 0, "cut off after {} bytes", answer.len());
-            answer.extend_from_slice(&buffer[..length]);
+            assert!(length > 0, "cut off after {} bytes", response.len());
+            response.extend_from_slice(&buffer[..length]);
         }
-        assert!(answer.starts_with(b"HTTP/1.1 200 "));
+        assert!(response.starts_with(b"HTTP/1.1 200 "));
         upload.abort();
     }
     until("nothing is in flight", async || in_flight(&mesh).await == 0).await;
@@ -216,8 +216,8 @@ async fn upgraded_connections_forward_half_close_and_reset() {
     let mut stream = TcpStream::connect(mesh.address(0)).await.unwrap();
     let head = "GET / HTTP/1.1\r\nHost: shop.localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
     stream.write_all(head.as_bytes()).await.unwrap();
-    let answer = read_until(&mut stream, "one").await;
-    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+    let response = read_until(&mut stream, "one").await;
+    assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
     // A client that is gone takes its upgraded connection with it.
     let mut stream = TcpStream::connect(mesh.address(0)).await.unwrap();
     let head =
@@ -246,8 +246,8 @@ async fn client_disconnect_cancels_the_backend_request() {
         until("it is not any more", async || in_flight(&mesh).await == 0).await;
     }
     // The connection to the owner is as good as before.
-    let answer = get(mesh.address(0), "shop.localhost", "/").await;
-    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+    let response = get(mesh.address(0), "shop.localhost", "/").await;
+    assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
     mesh.end().await;
 }
 
@@ -257,7 +257,7 @@ async fn backpressure_stalls_only_the_affected_stream() {
     let mut client = client(mesh.address(0)).await;
     let (send, receive) = tokio::sync::mpsc::channel(1);
     let body = StreamBody::new(tokio_stream::wrappers::ReceiverStream::new(receive)).boxed();
-    let asked = client.send_request(request("POST", "shop.localhost", "/echo", body));
+    let call = client.send_request(request("POST", "shop.localhost", "/echo", body));
     let chunk = Bytes::from(vec![7; 64 * 1024]);
     let sent = tokio::spawn(async move {
         let mut sent = 0;
@@ -270,13 +270,13 @@ async fn backpressure_stalls_only_the_affected_stream() {
         }
         sent
     });
-    let response = asked.await.unwrap();
+    let response = call.await.unwrap();
     let sent = sent.await.unwrap();
     assert!(sent < 64 << 20, "{sent} bytes were taken in without a reader");
     // Others pass on the same connections.
     for _ in 0..20 {
-        let answer = get(mesh.address(0), "shop.localhost", "/").await;
-        assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+        let reply = get(mesh.address(0), "shop.localhost", "/").await;
+        assert!(reply.starts_with("HTTP/1.1 200 "), "{reply}");
     }
     let echoed = response.into_body().collect().await.unwrap().to_bytes();
     assert_eq!(echoed.len(), sent);
@@ -302,8 +302,8 @@ async fn stalled_readers_use_bounded_memory_and_block_no_others() {
         streams.push(stream);
     }
     for _ in 0..20 {
-        let answer = get(mesh.address(0), "shop.localhost", "/early").await;
-        assert_eq!(answer.split_once("\r\n\r\n").unwrap().1.len(), 1 << 20);
+        let response = get(mesh.address(0), "shop.localhost", "/early").await;
+        assert_eq!(response.split_once("\r\n\r\n").unwrap().1.len(), 1 << 20);
     }
     for (proxy, before) in mesh.proxies.iter().zip(before) {
         // A stream's window each, and what the buffers on its way hold; not the whole megabyte.
@@ -329,7 +329,7 @@ async fn remote_backend_failures_are_retried_or_reported() {
     for _ in 0..40 {
         let mut client = client(mesh.address(0)).await;
         let post = request("POST", "shop.localhost", "/count", full(vec![1; 100_000]));
-        assert_eq!(ask(&mut client, post).await.unwrap(), (StatusCode::OK, "100000".into()));
+        assert_eq!(fetch(&mut client, post).await.unwrap(), (StatusCode::OK, "100000".into()));
     }
     let page = get(mesh.address(0), "down.localhost", "/").await;
     assert!(page.starts_with("HTTP/1.1 503 "), "{page}");
@@ -349,7 +349,7 @@ async fn many_requests_at_once_share_few_connections() {
             let body = format!("body {number}").repeat(2000);
             let sent =
                 Request::post("/echo").header("host", "shop.localhost").body(full(body.clone())).unwrap();
-            assert_eq!(ask(&mut client, sent).await.unwrap(), (StatusCode::OK, body));
+            assert_eq!(fetch(&mut client, sent).await.unwrap(), (StatusCode::OK, body));
         });
     }
     while let Some(done) = requests.join_next().await {

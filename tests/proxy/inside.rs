@@ -19,14 +19,14 @@ fn inside(gateway: &str) -> Option<IpAddr> {
 async fn resolve(port: u16) -> u8 {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.connect((GATEWAY, port)).await.unwrap();
-    let mut question = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 4];
-    question.extend(b"shop\x08internal\0\0\x01\0\x01");
-    socket.send(&question).await.unwrap();
-    let mut answer = [0; 512];
+    let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 4];
+    query.extend(b"shop\x08internal\0\0\x01\0\x01");
+    socket.send(&query).await.unwrap();
+    let mut response = [0; 512];
     let length =
-        tokio::time::timeout(Duration::from_secs(10), socket.recv(&mut answer)).await.unwrap().unwrap();
-    assert!(length > 12 && answer[1] == 7);
-    answer[3] & 0xf
+        tokio::time::timeout(Duration::from_secs(10), socket.recv(&mut response)).await.unwrap().unwrap();
+    assert!(length > 12 && response[1] == 7);
+    response[3] & 0xf
 }
 
 #[tokio::test]

@@ -15,8 +15,8 @@ async fn proxy_outlives_the_node_process_and_is_adopted() {
     let mut client = client(proxy.address).await;
     drop(proxy.supervisor.take());
     for _ in 0..50 {
-        let answer = ask(&mut client, request("GET", "shop.localhost", "/", empty())).await.unwrap();
-        assert_eq!(answer, (StatusCode::OK, "one".into()));
+        let response = fetch(&mut client, request("GET", "shop.localhost", "/", empty())).await.unwrap();
+        assert_eq!(response, (StatusCode::OK, "one".into()));
     }
     proxy.supervisor = Some(Supervisor::start_or_adopt(proxy.config.clone()).await.unwrap());
     assert_eq!(proxy.supervisor().pid(), Some(pid));
@@ -25,14 +25,14 @@ async fn proxy_outlives_the_node_process_and_is_adopted() {
     proxy.supervisor().publish(table(3, &[]));
     let version = proxy.supervisor().served().borrow().unwrap();
     assert_eq!(version.index, 5);
-    let answer = ask(&mut client, request("GET", "shop.localhost", "/", empty())).await.unwrap();
-    assert_eq!(answer, (StatusCode::OK, "one".into()));
+    let response = fetch(&mut client, request("GET", "shop.localhost", "/", empty())).await.unwrap();
+    assert_eq!(response, (StatusCode::OK, "one".into()));
     // And the new node leads on: differences follow.
     proxy.serve(table(6, &[("cart", &[(1, app.address)])])).await;
-    let answer = ask(&mut client, request("GET", "cart.localhost", "/", empty())).await.unwrap();
-    assert_eq!(answer, (StatusCode::OK, "one".into()));
+    let response = fetch(&mut client, request("GET", "cart.localhost", "/", empty())).await.unwrap();
+    assert_eq!(response, (StatusCode::OK, "one".into()));
     proxy.serve(table(7, &[("cart", &[])])).await;
-    let (status, _) = ask(&mut client, request("GET", "cart.localhost", "/", empty())).await.unwrap();
+    let (status, _) = fetch(&mut client, request("GET", "cart.localhost", "/", empty())).await.unwrap();
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
     // An adopted proxy is watched like a child.
     let mut events = proxy.supervisor().events();
@@ -62,9 +62,9 @@ async fn killed_proxy_restarts_with_its_table_and_serves_queued_connections() {
             let address = proxy.address;
             waiting.spawn(async move { get(address, "shop.localhost", "/").await });
         }
-        while let Some(answer) = waiting.join_next().await {
-            let answer = answer.unwrap();
-            assert!(answer.starts_with("HTTP/1.1 200 ") && answer.ends_with("one"), "{answer}");
+        while let Some(response) = waiting.join_next().await {
+            let response = response.unwrap();
+            assert!(response.starts_with("HTTP/1.1 200 ") && response.ends_with("one"), "{response}");
         }
         until("the new id is known", async || proxy.supervisor().pid().is_some_and(|new| new != pid)).await;
     }
@@ -90,8 +90,8 @@ async fn adopted_proxy_crash_before_the_first_table_drops_no_connections() {
     assert_eq!(gate.await.unwrap().in_flight, 0);
     assert!(!waiting.is_finished() && proxy.supervisor().pid().is_none());
     proxy.supervisor().publish(table(6, &[("shop", &[(1, app.address)])]));
-    let answer = waiting.await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200 ") && answer.ends_with("one"), "{answer}");
+    let response = waiting.await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 200 ") && response.ends_with("one"), "{response}");
     proxy.end().await;
 }
 
@@ -176,18 +176,18 @@ async fn shutdown_lets_requests_finish() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn port_conflict_is_reported_before_spawning_the_proxy() {
     let held = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let mut config = config(&folder.path().join("proxy"), Limits::default());
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(&dir.path().join("proxy"), Limits::default());
     config.http = vec![held.local_addr().unwrap()];
     let error = Supervisor::start_or_adopt(config).await.unwrap_err().to_string();
     assert!(error.contains("is in use (by ") && error.contains("--http"), "{error}");
-    assert!(!folder.path().join("proxy/proxy.pid").exists());
+    assert!(!dir.path().join("proxy/proxy.pid").exists());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn very_long_directory_path_works() {
-    let folder = tempfile::tempdir().unwrap();
-    let long = folder.path().join("x".repeat(100)).join("y".repeat(100));
+    let dir = tempfile::tempdir().unwrap();
+    let long = dir.path().join("x".repeat(100)).join("y".repeat(100));
     let config = config(&long, Limits::default());
     let supervisor = Supervisor::start_or_adopt(config.clone()).await.unwrap();
     let pid = supervisor.pid();
@@ -225,8 +225,8 @@ fn manually_started_proxy_exits_with_an_explanation() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_proxy_binary_is_a_startup_error() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut config = config(&folder.path().join("proxy"), Limits::default());
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(&dir.path().join("proxy"), Limits::default());
     for (program, expected) in [("/bin/false", "exited during startup"), ("/nowhere", "could not start")] {
         config.program = program.into();
         let error = Supervisor::start_or_adopt(config.clone()).await.unwrap_err().to_string();

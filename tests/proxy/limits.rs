@@ -53,8 +53,8 @@ async fn slow_backend_does_not_trigger_the_idle_timeout() {
     let limits = Limits { idle_timeout: Duration::from_millis(200), ..Limits::default() };
     let proxy = Proxy::with(Limits { response_timeout: Duration::from_secs(1), ..limits }).await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
-    let answer = get(proxy.address, "shop.localhost", "/slow").await;
-    assert!(answer.starts_with("HTTP/1.1 504 "), "{answer}");
+    let response = get(proxy.address, "shop.localhost", "/slow").await;
+    assert!(response.starts_with("HTTP/1.1 504 "), "{response}");
     proxy.end().await;
 }
 
@@ -89,8 +89,8 @@ async fn clients_beyond_the_connection_limit_wait() {
         // Idle afterwards: the places of idle clients are given to those who wait.
         clients.spawn(async move {
             let mut client = client(address).await;
-            let asked = ask(&mut client, request("GET", "shop.localhost", "/", empty())).await;
-            asked.unwrap().0
+            let call = fetch(&mut client, request("GET", "shop.localhost", "/", empty())).await;
+            call.unwrap().0
         });
     }
     let all = async {
@@ -115,8 +115,8 @@ async fn slowloris_clients_do_not_block_others() {
         stream.write_all(b"GET / HTTP/1.1\r\nX: ").await.unwrap();
         slow.push(stream);
     }
-    let answer = tokio::time::timeout(DEADLINE, get(proxy.address, "shop.localhost", "/")).await;
-    assert!(answer.expect("a place in the end").starts_with("HTTP/1.1 200 "));
+    let response = tokio::time::timeout(DEADLINE, get(proxy.address, "shop.localhost", "/")).await;
+    assert!(response.expect("a place in the end").starts_with("HTTP/1.1 200 "));
     proxy.end().await;
 }
 
@@ -127,8 +127,8 @@ async fn unrouted_upload_still_receives_its_404() {
     let mut upload = b"POST / HTTP/1.1\r\nHost: nobody.localhost\r\nContent-Length: 8000000\r\n\r\n".to_vec();
     upload.resize(8_000_000, b'x');
     for _ in 0..5 {
-        let answer = raw(proxy.address, &upload).await;
-        assert!(answer.starts_with("HTTP/1.1 404 "), "{answer}");
+        let response = raw(proxy.address, &upload).await;
+        assert!(response.starts_with("HTTP/1.1 404 "), "{response}");
     }
     proxy.end().await;
 }
@@ -146,9 +146,9 @@ async fn one_hanging_app_does_not_keep_others_from_being_served() {
         waiting.push(stream);
     }
     for _ in 0..20 {
-        let answer = tokio::time::timeout(DEADLINE, get(proxy.address, "well.localhost", "/")).await;
-        let answer = answer.expect("nobody was turned away");
-        assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+        let response = tokio::time::timeout(DEADLINE, get(proxy.address, "well.localhost", "/")).await;
+        let response = response.expect("nobody was turned away");
+        assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
     }
     drop(waiting);
     proxy.end().await;
@@ -177,10 +177,10 @@ async fn endless_1xx_responses_yield_502() {
     });
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, address)])])).await;
-    let answer = get(proxy.address, "shop.localhost", "/some").await;
-    assert!(answer.starts_with("HTTP/1.1 200 ") && answer.len() > 3_000_000, "{} bytes", answer.len());
-    let answer = get(proxy.address, "shop.localhost", "/").await;
-    assert!(answer.starts_with("HTTP/1.1 502 "), "{answer}");
+    let response = get(proxy.address, "shop.localhost", "/some").await;
+    assert!(response.starts_with("HTTP/1.1 200 ") && response.len() > 3_000_000, "{} bytes", response.len());
+    let response = get(proxy.address, "shop.localhost", "/").await;
+    assert!(response.starts_with("HTTP/1.1 502 "), "{response}");
     app.abort();
     proxy.end().await;
 }

@@ -59,8 +59,8 @@ impl Mesh {
         mesh
     }
 
-    pub fn credentials(&self, identity: Identity, life: Duration) -> Credentials {
-        self.authority.credentials(identity, clock::now(), life).unwrap()
+    pub fn credentials(&self, identity: Identity, lifetime: Duration) -> Credentials {
+        self.authority.credentials(identity, clock::now(), lifetime).unwrap()
     }
 
     pub fn address(&self, at: usize) -> SocketAddr {

@@ -38,9 +38,9 @@ async fn requests_of_any_method_wait_for_the_first_instance() {
         requests.spawn(async move {
             let (method, size) = [("GET", 0), ("POST", 10), ("PUT", 1_000_000), ("DELETE", 0)][number % 4];
             let body = if size == 0 { empty() } else { full(vec![b'x'; size]) };
-            let asked = request(method, "shop.localhost", "/count", body);
-            let answer = ask(&mut client(address).await, asked).await.unwrap();
-            assert_eq!(answer, (StatusCode::OK, size.to_string()), "{method}");
+            let message = request(method, "shop.localhost", "/count", body);
+            let response = fetch(&mut client(address).await, message).await.unwrap();
+            assert_eq!(response, (StatusCode::OK, size.to_string()), "{method}");
         });
     }
     waiting(&proxy, 60).await;
@@ -120,7 +120,7 @@ async fn request_queues_at_the_ingress_proxy_while_the_app_moves() {
         let address = mesh.address(0);
         requests.spawn(async move {
             let post = request("POST", "shop.localhost", "/count", full(vec![b'x'; 500_000]));
-            ask(&mut client(address).await, post).await.unwrap()
+            fetch(&mut client(address).await, post).await.unwrap()
         });
     }
     waiting(&mesh.proxies[0], 20).await;
@@ -144,7 +144,7 @@ async fn request_waits_for_a_new_instance_after_any_number_of_refusals() {
     waiting(&proxy, 1).await;
     let app = App::start("new").await;
     proxy.serve(table(2, &[("shop", &[(41, app.address)])])).await;
-    let answer = early.await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+    let response = early.await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
     proxy.end().await;
 }

@@ -15,7 +15,8 @@ async fn requests_are_spread_over_the_backends_and_counted() {
     proxy.serve(table(1, &[("shop", &backends)])).await;
     let mut client = client(proxy.address).await;
     for _ in 0..300 {
-        let (status, body) = ask(&mut client, request("GET", "shop.localhost", "/x", empty())).await.unwrap();
+        let (status, body) =
+            fetch(&mut client, request("GET", "shop.localhost", "/x", empty())).await.unwrap();
         assert_eq!(status, StatusCode::OK);
         assert!(["one", "two", "three"].contains(&body.as_str()), "{body}");
     }
@@ -115,7 +116,7 @@ async fn legacy_and_unusual_requests_are_handled_per_rfc() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
-    for (sent, expected, why) in [
+    for (sent, expected, reason) in [
         ("GET / HTTP/1.0\r\nHost: shop.localhost\r\n\r\n", "HTTP/1.0 200 ", "1.0 closes by itself"),
         ("GET / HTTP/1.0\r\n\r\n", "HTTP/1.0 404 ", "1.0 without Host has no rule here"),
         ("HEAD / HTTP/1.1\r\nHost: shop.localhost\r\nConnection: close\r\n\r\n", "HTTP/1.1 200 ", "HEAD"),
@@ -133,8 +134,8 @@ async fn legacy_and_unusual_requests_are_handled_per_rfc() {
             "another expectation",
         ),
     ] {
-        let answer = raw(proxy.address, sent.as_bytes()).await;
-        assert!(answer.starts_with(expected), "{why}: {answer}");
+        let response = raw(proxy.address, sent.as_bytes()).await;
+        assert!(response.starts_with(expected), "{reason}: {response}");
     }
     // 100 comes before the body is sent, and the body arrives.
     let mut stream = tokio::net::TcpStream::connect(proxy.address).await.unwrap();
@@ -172,8 +173,8 @@ async fn closed_keepalive_connections_fail_no_request() {
     proxy.serve(table(1, &[("shop", &[(1, backend)])])).await;
     let mut client = client(proxy.address).await;
     for _ in 0..500 {
-        let answer = ask(&mut client, request("GET", "shop.localhost", "/", empty())).await.unwrap();
-        assert_eq!(answer, (StatusCode::OK, "ok".into()));
+        let response = fetch(&mut client, request("GET", "shop.localhost", "/", empty())).await.unwrap();
+        assert_eq!(response, (StatusCode::OK, "ok".into()));
     }
     proxy.end().await;
 }
@@ -189,7 +190,7 @@ async fn backend_crash_under_load_fails_no_request() {
         loads.spawn(async move {
             for _ in 0..300 {
                 let (status, body) =
-                    ask(&mut client, request("GET", "shop.localhost", "/", empty())).await.unwrap();
+                    fetch(&mut client, request("GET", "shop.localhost", "/", empty())).await.unwrap();
                 assert_eq!(status, StatusCode::OK, "{body}");
             }
         });
@@ -212,7 +213,7 @@ async fn refused_connection_is_retried_for_any_method() {
         // A new connection each time, so that both workers meet the refusing backend.
         let mut client = client(proxy.address).await;
         let post = request("POST", "shop.localhost", "/count", full("twelve bytes"));
-        assert_eq!(ask(&mut client, post).await.unwrap(), (StatusCode::OK, "12".into()));
+        assert_eq!(fetch(&mut client, post).await.unwrap(), (StatusCode::OK, "12".into()));
     }
     proxy.end().await;
 }

@@ -36,7 +36,7 @@ async fn release_gets_its_weight_and_is_counted_at_the_ingress_proxy() {
         clients.spawn(async move {
             for _ in 0..400 {
                 let (status, _) =
-                    ask(&mut client, request("GET", "shop.localhost", "/", empty())).await.unwrap();
+                    fetch(&mut client, request("GET", "shop.localhost", "/", empty())).await.unwrap();
                 assert_eq!(status, StatusCode::OK);
             }
         });
@@ -58,16 +58,16 @@ async fn release_gets_its_weight_and_is_counted_at_the_ingress_proxy() {
 /// An answer's body, and the cookie that the proxy set.
 async fn visit(address: SocketAddr, cookie: &str, http2: bool) -> (String, Option<String>) {
     let stream = TokioIo::new(TcpStream::connect(address).await.unwrap());
-    let asked = Request::get("http://shop.localhost/").header("cookie", cookie);
+    let request = Request::get("http://shop.localhost/").header("cookie", cookie);
     let response = if http2 {
         let (mut sender, connection) =
             hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await.unwrap();
         tokio::spawn(connection);
-        sender.send_request(asked.body(empty()).unwrap()).await.unwrap()
+        sender.send_request(request.body(empty()).unwrap()).await.unwrap()
     } else {
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.unwrap();
         tokio::spawn(connection);
-        sender.send_request(asked.header("host", "shop.localhost").body(empty()).unwrap()).await.unwrap()
+        sender.send_request(request.header("host", "shop.localhost").body(empty()).unwrap()).await.unwrap()
     };
     assert_eq!(response.status(), StatusCode::OK);
     let set = response.headers().get("set-cookie").map(|value| value.to_str().unwrap().to_owned());

@@ -17,10 +17,10 @@ async fn bodies_stream_both_ways_chunk_by_chunk() {
     let mut client = client(proxy.address).await;
     let (send, receive) = tokio::sync::mpsc::channel(1);
     let body = StreamBody::new(tokio_stream::wrappers::ReceiverStream::new(receive)).boxed();
-    let asked = client.send_request(request("POST", "shop.localhost", "/echo", body));
+    let call = client.send_request(request("POST", "shop.localhost", "/echo", body));
     let chunk = |number: u32| Ok(Frame::data(Bytes::from(format!("chunk {number}"))));
     send.send(chunk(0)).await.unwrap();
-    let mut echoed = asked.await.unwrap().into_body();
+    let mut echoed = call.await.unwrap().into_body();
     for number in 0..20 {
         // The next is sent only after this one has come back.
         let frame = tokio::time::timeout(DEADLINE, echoed.frame()).await.unwrap().unwrap().unwrap();
@@ -42,7 +42,7 @@ async fn slow_reader_applies_backpressure_to_the_sender() {
     let mut client = client(proxy.address).await;
     let (send, receive) = tokio::sync::mpsc::channel(1);
     let body = StreamBody::new(tokio_stream::wrappers::ReceiverStream::new(receive)).boxed();
-    let asked = client.send_request(request("POST", "shop.localhost", "/echo", body));
+    let call = client.send_request(request("POST", "shop.localhost", "/echo", body));
     let chunk = Bytes::from(vec![7; 64 * 1024]);
     // Far more than all buffers on the way hold, and nobody reads the echo.
     let sent = tokio::spawn(async move {
@@ -60,7 +60,7 @@ async fn slow_reader_applies_backpressure_to_the_sender() {
         }
         sent
     });
-    let response = asked.await.unwrap();
+    let response = call.await.unwrap();
     let sent = sent.await.unwrap();
     assert!(sent < 256 << 20, "{sent} bytes were taken in without a reader");
     // And what was taken in comes out when somebody reads.

@@ -71,7 +71,7 @@ pub fn impatient() -> Limits {
 pub struct Proxy {
     pub supervisor: Option<Supervisor>,
     pub address: SocketAddr,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
     pub config: Config,
 }
 
@@ -85,12 +85,12 @@ impl Proxy {
     }
 
     pub async fn with_hops(limits: Limits, hop: Vec<SocketAddr>) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let run_dir = folder.path().join("proxy");
+        let dir = tempfile::tempdir().unwrap();
+        let run_dir = dir.path().join("proxy");
         let config = Config { hop, ..config(&run_dir, limits) };
         let supervisor = Supervisor::start_or_adopt(config.clone()).await.unwrap();
         let address = supervisor.addresses()[0];
-        Self { supervisor: Some(supervisor), address, _folder: folder, config }
+        Self { supervisor: Some(supervisor), address, _dir: dir, config }
     }
 
     pub fn supervisor(&self) -> &Supervisor {
@@ -159,10 +159,10 @@ pub fn kill(pid: u32) {
 }
 
 /// Waits for a condition.
-pub async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+pub async fn until(description: &str, mut holds: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
     while !holds().await {
-        assert!(began.elapsed() < DEADLINE, "never: {what}");
+        assert!(began.elapsed() < DEADLINE, "never: {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -341,13 +341,13 @@ pub async fn raw(address: SocketAddr, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     // The answer may come, and the connection close, before everything was sent.
     let _ = stream.write_all(bytes).await;
-    let mut answer = Vec::new();
-    match tokio::time::timeout(DEADLINE, stream.read_to_end(&mut answer)).await {
+    let mut response = Vec::new();
+    match tokio::time::timeout(DEADLINE, stream.read_to_end(&mut response)).await {
         Ok(Ok(_)) => {}
-        Ok(Err(e)) => panic!("broken after {:?}: {e}", String::from_utf8_lossy(&answer)),
-        Err(_) => panic!("still open after {:?}", String::from_utf8_lossy(&answer)),
+        Ok(Err(e)) => panic!("broken after {:?}: {e}", String::from_utf8_lossy(&response)),
+        Err(_) => panic!("still open after {:?}", String::from_utf8_lossy(&response)),
     }
-    String::from_utf8_lossy(&answer).into_owned()
+    String::from_utf8_lossy(&response).into_owned()
 }
 
 /// One request on its own connection: status line and all that follows.
@@ -379,7 +379,7 @@ pub async fn client(address: SocketAddr) -> Sender {
 }
 
 /// Status and body.
-pub async fn ask(client: &mut Sender, request: Request<Body>) -> hyper::Result<(StatusCode, String)> {
+pub async fn fetch(client: &mut Sender, request: Request<Body>) -> hyper::Result<(StatusCode, String)> {
     client.ready().await?;
     let response = client.send_request(request).await?;
     let status = response.status();

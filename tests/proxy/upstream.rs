@@ -44,7 +44,7 @@ async fn h2c_app_streams_both_ways_with_trailers() {
     })
     .await;
     for at in 0..2 {
-        let echoed = ask(&mut client(mesh.address(at)).await, request("POST", "h2c", "/", full("x"))).await;
+        let echoed = fetch(&mut client(mesh.address(at)).await, request("POST", "h2c", "/", full("x"))).await;
         assert_eq!(echoed.unwrap(), (StatusCode::OK, "x".to_owned()));
 
         let stream = TokioIo::new(TcpStream::connect(mesh.address(at)).await.unwrap());
@@ -104,7 +104,7 @@ async fn post_avoids_a_connection_that_the_app_is_about_to_close() {
     for idle_ms in [0, 1500] {
         tokio::time::sleep(Duration::from_millis(idle_ms)).await;
         assert_eq!(
-            ask(&mut client, request("POST", "a", "/", empty())).await.unwrap().0,
+            fetch(&mut client, request("POST", "a", "/", empty())).await.unwrap().0,
             StatusCode::NO_CONTENT
         );
     }
@@ -161,7 +161,7 @@ async fn connection_of_a_rejected_upload_is_not_reused() {
     .await;
     let mut client = client(mesh.address(0)).await;
     for _ in 0..5 {
-        let (status, _) = ask(&mut client, request("POST", "a", "/", full("body"))).await.unwrap();
+        let (status, _) = fetch(&mut client, request("POST", "a", "/", full("body"))).await.unwrap();
         assert_eq!(status, StatusCode::PAYLOAD_TOO_LARGE);
     }
     mesh.end().await;

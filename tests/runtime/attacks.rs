@@ -239,9 +239,9 @@ async fn short_log_lines_are_batched() {
     }
     let host = Host::new().await;
     let container = host.start(host.launch(1, "while :; do echo flood; done")).await;
-    let figures = format!("/proc/{}/io", shim_pid(&host, &container));
+    let io_stats_path = format!("/proc/{}/io", shim_pid(&host, &container));
     let figure = |name: &str| -> u64 {
-        let text = fs::read_to_string(&figures).expect("a living shim");
+        let text = fs::read_to_string(&io_stats_path).expect("a living shim");
         let line = text.lines().find_map(|line| line.strip_prefix(name)).expect(name);
         line.trim().parse().expect("a number")
     };

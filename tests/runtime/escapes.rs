@@ -88,11 +88,11 @@ async fn other_containers_files_are_inaccessible() {
     let host = Host::new().await;
     // Nothing above them may be what protects them.
     fs::set_permissions(host.dir.path(), Permissions::from_mode(0o755)).expect("open to all");
-    let folder = volume(&host, "data");
+    let dir = volume(&host, "data");
     let mut launch = host.launch(1, "echo of-a-neighbour | tee /data/file /root/file; sleep 100");
     launch.env = vec![("TOKEN".to_owned(), "of-a-neighbour".to_owned())].into();
     launch.mounts =
-        vec![Mount { path: "/data".into(), read_only: false, source: MountSource::Volume { folder } }];
+        vec![Mount { path: "/data".into(), read_only: false, source: MountSource::Volume { folder: dir } }];
     let neighbour = host.start(launch).await;
     let places = [&host.config.run_dir, &host.config.data_dir];
     let holds = |shell: &dyn Fn(&str) -> String| {

@@ -100,9 +100,9 @@ async fn one(host: &Host, instance: u64) {
 
 /// kill -9 of the shim at some moment between its birth and the container's start.
 async fn shim_killed_while_starting(host: &Host, launch: Launch, instance: u64) {
-    let folder = host.config.run_dir.join(format!("{instance}.1"));
+    let dir = host.config.run_dir.join(format!("{instance}.1"));
     let hunt = tokio::task::spawn_blocking(move || {
-        let needle = format!("{}\0", folder.display());
+        let needle = format!("{}\0", dir.display());
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
         while std::time::Instant::now() < deadline {
             for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {

@@ -357,11 +357,15 @@ async fn exec_tty_supports_resize_and_ctrl_c() {
     assert!(session.take_stderr().is_none());
     stdin.write_all(b"tty; stty size; sh -c 'echo rea\"\"dy; exec sleep 1000'\n").await.expect("written");
     let mut seen = String::new();
-    async fn read_until(stdout: &mut nodectl::runtime::exec::client::Output, seen: &mut String, what: &str) {
+    async fn read_until(
+        stdout: &mut nodectl::runtime::exec::client::Output,
+        seen: &mut String,
+        description: &str,
+    ) {
         let mut chunk = [0u8; 1024];
-        while !seen.contains(what) {
+        while !seen.contains(description) {
             let n = within(stdout.read(&mut chunk)).await.expect("read");
-            assert!(n > 0, "ended before {what:?}: {seen}");
+            assert!(n > 0, "ended before {description:?}: {seen}");
             seen.push_str(&String::from_utf8_lossy(&chunk[..n]));
         }
     }
@@ -410,9 +414,9 @@ async fn failed_start_reports_the_cause_and_cleans_up() {
     let broken = nodectl::runtime::Launch { command: Some(vec!["broken".into()]), ..host.launch(2, "") };
     let error = host.runtime.start(broken).await.expect_err("a script without interpreter started");
     assert!(error.to_string().contains("could not execute broken"), "{error}");
-    let mut stranger = host.launch(3, "true");
-    stranger.image = oci_spec::image::ConfigBuilder::default().user("nobody").build().expect("config");
-    let error = host.runtime.start(stranger).await.expect_err("an unknown user started");
+    let mut unknown = host.launch(3, "true");
+    unknown.image = oci_spec::image::ConfigBuilder::default().user("nobody").build().expect("config");
+    let error = host.runtime.start(unknown).await.expect_err("an unknown user started");
     assert!(error.to_string().contains("nobody"), "{error}");
     host.close().await;
 }

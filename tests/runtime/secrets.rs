@@ -25,8 +25,8 @@ fn as_app(launch: Launch) -> Launch {
     Launch { image, ..launch }
 }
 
-fn holds(folder: &Path, wanted: &[u8]) -> bool {
-    let Ok(entries) = std::fs::read_dir(folder) else { return false };
+fn holds(dir: &Path, wanted: &[u8]) -> bool {
+    let Ok(entries) = std::fs::read_dir(dir) else { return false };
     entries.flatten().any(|entry| match entry.file_type() {
         Ok(kind) if kind.is_dir() => holds(&entry.path(), wanted),
         Ok(kind) if kind.is_file() => std::fs::read(entry.path())

@@ -84,12 +84,12 @@ impl Host {
     pub async fn close(self) {
         self.runtime.clone().close().await;
         let before = self.before.clone();
-        let look = || Footprint::take(&self.tag, &self.config, self.dir.path());
-        let mut last = look();
+        let take_footprint = || Footprint::take(&self.tag, &self.config, self.dir.path());
+        let mut last = take_footprint();
         let deadline = Instant::now() + Duration::from_secs(10);
         while last != before && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(10)).await;
-            last = look();
+            last = take_footprint();
         }
         assert_eq!(last, before, "something was left behind");
     }
@@ -133,10 +133,10 @@ pub async fn within<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Waits for a condition.
-pub async fn until(what: &str, mut condition: impl FnMut() -> bool) {
+pub async fn until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(30);
     while !condition() {
-        assert!(Instant::now() < deadline, "waited in vain: {what}");
+        assert!(Instant::now() < deadline, "waited in vain: {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -216,14 +216,14 @@ fn cgroups(name: &str) -> BTreeSet<PathBuf> {
 }
 
 /// Shims (by their folder), and everything in a control group of ours.
-fn processes(folder: &str, tag: &str) -> BTreeSet<String> {
+fn processes(dir: &str, tag: &str) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let Ok(pid) = entry.file_name().to_string_lossy().parse::<i32>() else { continue };
         let read = |name: &str| fs::read(entry.path().join(name)).unwrap_or_default();
         let command = String::from_utf8_lossy(&read("cmdline")).replace('\0', " ");
         let group = String::from_utf8_lossy(&read("cgroup")).into_owned();
-        if command.contains(folder) || group.contains(&format!("/nodectl-{tag}")) {
+        if command.contains(dir) || group.contains(&format!("/nodectl-{tag}")) {
             found.insert(format!("{pid} {command}"));
         }
     }
@@ -236,9 +236,9 @@ pub fn shim_pid(host: &Host, container: &Container) -> i32 {
 }
 
 pub fn shim_of(host: &Host, key: &str) -> i32 {
-    let folder = host.config.run_dir.join(key);
-    let folder = folder.to_string_lossy();
-    let shims = processes(&folder, "none");
+    let dir = host.config.run_dir.join(key);
+    let dir = dir.to_string_lossy();
+    let shims = processes(&dir, "none");
     let found = shims.iter().find(|line| line.contains(" shim ")).expect("a living shim");
     found.split(' ').next().and_then(|pid| pid.parse().ok()).expect("a pid")
 }

@@ -9,8 +9,8 @@ pub struct Coverage {
 }
 
 impl Coverage {
-    pub fn count(&mut self, what: &'static str) {
-        *self.counts.entry(what).or_default() += 1;
+    pub fn count(&mut self, description: &'static str) {
+        *self.counts.entry(description).or_default() += 1;
     }
 
     pub fn merge(&mut self, other: &Coverage) {

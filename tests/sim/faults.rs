@@ -180,7 +180,7 @@ impl World {
         self.later(delay, WorldEvent::Mend { partition });
     }
 
-    pub fn mend(&mut self, partition: u64) {
+    pub fn end_partition(&mut self, partition: u64) {
         if partition == self.faults.partition {
             self.join();
         }

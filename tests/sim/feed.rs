@@ -119,9 +119,9 @@ impl World {
             self.nodes[node].watch = assigned;
             return self.at(0, Event::Process { node, life, what: ProcessEvent::AgentNews });
         }
-        let what = ProcessEvent::Arrived(Message { assigned });
+        let event = ProcessEvent::Arrived(Message { assigned });
         for delay in self.ways(server, node) {
-            self.at(delay, Event::Process { node, life, what: what.clone() });
+            self.at(delay, Event::Process { node, life, what: event.clone() });
         }
     }
 
@@ -134,8 +134,8 @@ impl World {
         let (node, id) = (feed.node, feed.id);
         let delays = if server == node { vec![1] } else { self.ways(server, node) };
         for delay in delays {
-            let what = MachineEvent::Table { feed: id, from: server, message: message.clone() };
-            self.machine(node, delay, what);
+            let event = MachineEvent::Table { feed: id, from: server, message: message.clone() };
+            self.machine(node, delay, event);
         }
     }
 

@@ -167,8 +167,8 @@ impl World {
             for (name, spec) in &release.spec.processes {
                 let wanted = nodectl::scheduler::wanted(truth, app, name, spec) as usize;
                 let there = truth.instances_of(&app.key).filter(|i| i.process == *name).count();
-                let told = report.iter().any(|u| u.app == app.key && u.process == *name);
-                if there != wanted && !told {
+                let is_reported = report.iter().any(|u| u.app == app.key && u.process == *name);
+                if there != wanted && !is_reported {
                     return Some(format!("{}/{name} has {there} of {wanted}", app.key));
                 }
             }

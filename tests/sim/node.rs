@@ -166,8 +166,8 @@ impl World {
         self.process(node, 2, ProcessEvent::Register);
         let beat = self.rng.range(1, 1000);
         self.process(node, beat, ProcessEvent::Heartbeat);
-        let ask = self.rng.range(1, 1000);
-        self.process(node, ask, ProcessEvent::AskLeases { token: 0 });
+        let probe_token = self.rng.range(1, 1000);
+        self.process(node, probe_token, ProcessEvent::AskLeases { token: 0 });
     }
 
     /// The newest container of each instance; older attempts are removed.
@@ -242,8 +242,8 @@ impl World {
         }
         self.note(|| format!("node-{} resumes", node + 1));
         self.nodes[node].is_paused = false;
-        for what in std::mem::take(&mut self.nodes[node].held) {
-            self.process(node, 0, what);
+        for event in std::mem::take(&mut self.nodes[node].held) {
+            self.process(node, 0, event);
         }
     }
 

@@ -46,12 +46,12 @@ pub fn run(seed: u64, traced: bool) -> Result<Report, Failure> {
             break;
         }
         if world.now > deadline {
-            let why = world.unmet().unwrap_or_default();
-            return Err(fails(&world, "converges", why));
+            let reason = world.unmet().unwrap_or_default();
+            return Err(fails(&world, "converges", reason));
         }
     }
-    if let Some(why) = world.traffic.failed.first().cloned() {
-        return Err(fails(&world, "serves once converged", why));
+    if let Some(reason) = world.traffic.failed.first().cloned() {
+        return Err(fails(&world, "serves once converged", reason));
     }
     if world.traffic.answered > 0 {
         world.cover("requests were answered once all was well");

@@ -136,12 +136,12 @@ impl World {
         self.send_request(id);
     }
 
-    fn request_fails(&mut self, id: u64, why: &str) {
+    fn request_fails(&mut self, id: u64, reason: &str) {
         let Some(request) = self.traffic.requests.remove(&id) else { return };
         self.cover("a request failed");
         if self.converged_at.is_some_and(|at| request.since > at) && self.serves(&request.to) {
             let since = request.since;
-            self.traffic.failed.push(format!("a request to {:?} at {since}: {why}", request.to));
+            self.traffic.failed.push(format!("a request to {:?} at {since}: {reason}", request.to));
         }
     }
 

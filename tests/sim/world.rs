@@ -299,8 +299,8 @@ impl World {
         self.trace.push(self.now, text);
     }
 
-    pub fn cover(&mut self, what: &'static str) {
-        self.coverage.count(what);
+    pub fn cover(&mut self, description: &'static str) {
+        self.coverage.count(description);
     }
 
     // ---- Time ----
@@ -337,8 +337,8 @@ impl World {
         self.queue.insert((self.now + delay_ms, self.next_event), event);
     }
 
-    pub fn later(&mut self, delay_ms: u64, what: WorldEvent) {
-        self.at(delay_ms, Event::World(what));
+    pub fn later(&mut self, delay_ms: u64, event: WorldEvent) {
+        self.at(delay_ms, Event::World(event));
     }
 
     /// To the process that runs on the node now.
@@ -378,8 +378,8 @@ impl World {
         }
     }
 
-    fn handle_world(&mut self, what: WorldEvent) {
-        match what {
+    fn handle_world(&mut self, event: WorldEvent) {
+        match event {
             WorldEvent::Commit { proposal } => self.commit(proposal),
             WorldEvent::Elect => self.elect(),
             WorldEvent::Operate => self.operate(),
@@ -387,7 +387,7 @@ impl World {
             WorldEvent::StartProcess { node } => self.start_process(node),
             WorldEvent::Boot { node } => self.boot(node),
             WorldEvent::Resume { node } => self.resume(node),
-            WorldEvent::Mend { partition } => self.mend(partition),
+            WorldEvent::Mend { partition } => self.end_partition(partition),
             WorldEvent::JumpClock { node } if self.faults.is_harsh() => self.jump_clock(node),
             WorldEvent::JumpClock { .. } => {}
             WorldEvent::Client => self.clients(),
@@ -395,8 +395,8 @@ impl World {
         }
     }
 
-    fn handle_machine(&mut self, node: usize, what: MachineEvent) {
-        match what {
+    fn handle_machine(&mut self, node: usize, event: MachineEvent) {
+        match event {
             MachineEvent::Exit { key, exit } => self.container_exits(node, key, exit),
             MachineEvent::LeaseEnds { key } => self.lease_ends(node, key),
             MachineEvent::Table { feed, from, message } => self.table_arrives(node, feed, from, message),
@@ -407,8 +407,8 @@ impl World {
         }
     }
 
-    pub fn handle_process(&mut self, node: usize, what: ProcessEvent) {
-        match what {
+    pub fn handle_process(&mut self, node: usize, event: ProcessEvent) {
+        match event {
             ProcessEvent::AgentWake { token } => self.agent_wakes(node, token),
             ProcessEvent::AgentNews => self.agent_news(node),
             ProcessEvent::Arrived(message) => self.message_arrives(node, message),

@@ -110,8 +110,8 @@ pub fn run(dir: &Path, proposers: u64) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let outcome =
         runtime.map_err(|e| e.to_string()).and_then(|runtime| runtime.block_on(write(dir, proposers)));
-    if let Err(why) = outcome {
-        say(&format!("BAD {why}"));
+    if let Err(reason) = outcome {
+        say(&format!("BAD {reason}"));
     }
 }
 

@@ -48,20 +48,17 @@ fn is_static(program: &Path) -> io::Result<bool> {
 }
 
 fn download(to: &Path) -> io::Result<()> {
-    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
     // Lists of its own: a new machine has none, and those of another are not ours to change.
-    let lists = format!("Dir::State::Lists={}", folder.path().join("lists").display());
-    fs::create_dir(folder.path().join("lists"))?;
-    let run = |program: &str, args: &[&str]| match Command::new(program)
-        .args(args)
-        .current_dir(&folder)
-        .output()?
-    {
-        done if done.status.success() => Ok(()),
-        done => Err(io::Error::other(String::from_utf8_lossy(&done.stderr).into_owned())),
-    };
+    let lists = format!("Dir::State::Lists={}", dir.path().join("lists").display());
+    fs::create_dir(dir.path().join("lists"))?;
+    let run =
+        |program: &str, args: &[&str]| match Command::new(program).args(args).current_dir(&dir).output()? {
+            done if done.status.success() => Ok(()),
+            done => Err(io::Error::other(String::from_utf8_lossy(&done.stderr).into_owned())),
+        };
     run("apt-get", &["-o", &lists, "update"])?;
     run("apt-get", &["-o", &lists, "download", "busybox-static"])?;
     run("sh", &["-c", "dpkg-deb -x busybox-static_*.deb unpacked"])?;
-    fs::rename(folder.path().join("unpacked/bin/busybox"), to)
+    fs::rename(dir.path().join("unpacked/bin/busybox"), to)
 }

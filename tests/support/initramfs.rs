@@ -50,8 +50,8 @@ impl Initramfs {
     }
 
     /// Everything in a folder of this machine, at the same path.
-    pub fn copy_tree(&mut self, folder: &Path) -> io::Result<()> {
-        for entry in fs::read_dir(folder)? {
+    pub fn copy_tree(&mut self, dir: &Path) -> io::Result<()> {
+        for entry in fs::read_dir(dir)? {
             let path = entry?.path();
             match fs::metadata(&path) {
                 Ok(metadata) if metadata.is_dir() => self.copy_tree(&path)?,
@@ -157,8 +157,8 @@ fn module_name(path: &str) -> String {
 }
 
 fn stripped(program: &Path) -> io::Result<Vec<u8>> {
-    let folder = tempfile::tempdir()?;
-    let copy: PathBuf = folder.path().join("stripped");
+    let dir = tempfile::tempdir()?;
+    let copy: PathBuf = dir.path().join("stripped");
     let strip = Command::new("strip").arg("--strip-debug").arg("-o").arg(&copy).arg(program).output();
     match strip {
         Ok(output) if output.status.success() => fs::read(copy),

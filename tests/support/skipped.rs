@@ -4,9 +4,9 @@ use std::io::Write;
 
 /// Fails the test in CI. Elsewhere it prints the test and the reason, bypassing output capture.
 #[track_caller]
-pub fn skipped(why: &str) {
+pub fn skipped(reason: &str) {
     let is_ci = std::env::var("CI").is_ok_and(|value| !matches!(&*value, "" | "0" | "false"));
-    assert!(!is_ci, "CI does not skip tests: {why}");
+    assert!(!is_ci, "CI does not skip tests: {reason}");
     let thread = std::thread::current();
-    let _ = writeln!(std::io::stderr(), "skipped: {why} ({})", thread.name().unwrap_or("part of a test"));
+    let _ = writeln!(std::io::stderr(), "skipped: {reason} ({})", thread.name().unwrap_or("part of a test"));
 }

@@ -189,10 +189,10 @@ impl Vm {
         let (image, _) = find_kernel(&self.kernel).ok_or(io::ErrorKind::NotFound)?;
         self.root.file("command", 0o755, command.as_bytes().to_vec());
         self.root.file("modules", 0o644, self.modules.join("\n").into_bytes());
-        let folder = tempfile::tempdir()?;
-        let initramfs = folder.path().join("initramfs");
+        let dir = tempfile::tempdir()?;
+        let initramfs = dir.path().join("initramfs");
         self.root.write(&initramfs)?;
-        let console = folder.path().join("console");
+        let console = dir.path().join("console");
         let mut qemu = Command::new("qemu-system-x86_64");
         qemu.args(["-accel", "tcg", "-cpu", "max", "-smp", "2", "-display", "none", "-monitor", "none"])
             .args(["-nic", "none", "-no-user-config", "-no-reboot"])
@@ -216,7 +216,7 @@ impl Vm {
         let mut child = qemu.spawn()?;
         let lines = read_lines(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?);
         let deadline = Instant::now() + self.time_limit;
-        Ok(Running { child, lines, deadline, console, _folder: folder, output: Vec::new(), status: None })
+        Ok(Running { child, lines, deadline, console, _dir: dir, output: Vec::new(), status: None })
     }
 }
 
@@ -226,7 +226,7 @@ pub struct Running {
     lines: Receiver<String>,
     deadline: Instant,
     console: PathBuf,
-    _folder: TempDir,
+    _dir: TempDir,
     output: Vec<String>,
     status: Option<i32>,
 }
@@ -243,9 +243,11 @@ impl Running {
         match self.lines.recv_timeout(self.deadline.saturating_duration_since(Instant::now())) {
             Err(RecvTimeoutError::Disconnected) => Ok(None),
             Err(RecvTimeoutError::Timeout) => {
-                let said = self.output.join("\n");
-                let message =
-                    format!("the machine passed its time limit; so far it said:\n{said}\n{}", self.console());
+                let output = self.output.join("\n");
+                let message = format!(
+                    "the machine passed its time limit; so far it said:\n{output}\n{}",
+                    self.console()
+                );
                 Err(io::Error::new(io::ErrorKind::TimedOut, message))
             }
             Ok(line) => match line.strip_prefix("VM-EXIT ").map(str::parse) {
@@ -327,6 +329,6 @@ fn find_kernel(unpacked: &Path) -> Option<(PathBuf, String)> {
 
 fn which(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
-    folders.map(|folder| folder.join(name)).find(|path| path.is_file())
+    let dirs = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
+    dirs.map(|dir| dir.join(name)).find(|path| path.is_file())
 }

@@ -7,28 +7,28 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 pub struct Witness {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     before: BTreeMap<PathBuf, String>,
 }
 
 impl Witness {
     /// Its names are those that runtimes make, replace or remove in a container's /dev and /etc.
     pub fn new() -> Self {
-        let folder = tempfile::tempdir().expect("tempdir");
+        let dir = tempfile::tempdir().expect("tempdir");
         for name in ["null", "ptmx", "console", "kcore", "hosts", "pts/ptmx", "deep/file"] {
-            let path = folder.path().join(name);
+            let path = dir.path().join(name);
             let parent = path.parent().expect("it has one");
             fs::create_dir_all(parent).expect("a folder");
             fs::write(&path, "the host's\n").expect("a file");
             fs::set_permissions(&path, Permissions::from_mode(0o666)).expect("open to all");
             fs::set_permissions(parent, Permissions::from_mode(0o777)).expect("open to all");
         }
-        let before = look(folder.path());
-        Self { folder, before }
+        let before = look(dir.path());
+        Self { dir, before }
     }
 
     pub fn path(&self) -> &Path {
-        self.folder.path()
+        self.dir.path()
     }
 
     #[track_caller]
@@ -38,14 +38,14 @@ impl Witness {
 }
 
 /// Each path with what can be changed of it; the program last.
-fn look(folder: &Path) -> BTreeMap<PathBuf, String> {
+fn look(dir: &Path) -> BTreeMap<PathBuf, String> {
     let mut found = BTreeMap::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for path in fs::read_dir(&folder).expect("readable").map(|entry| entry.expect("an entry").path()) {
+    let mut dirs = vec![dir.to_owned()];
+    while let Some(dir) = dirs.pop() {
+        for path in fs::read_dir(&dir).expect("readable").map(|entry| entry.expect("an entry").path()) {
             let meta = fs::symlink_metadata(&path).expect("its facts");
             if meta.is_dir() {
-                folders.push(path.clone());
+                dirs.push(path.clone());
             }
             let content = if meta.is_file() { digest(&path) } else { String::new() };
             let facts = format!("{:o} {}:{} {} {content}", meta.mode(), meta.uid(), meta.gid(), meta.nlink());

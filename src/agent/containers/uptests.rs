@@ -124,7 +124,7 @@ impl Run {
         // Dropping the session kills the test.
         let mut test =
             container.exec_in_network_of(&self.instance, spec).await.map_err(|error| match error {
-                runtime::Error::Command { why, .. } => format!("could not start: the image {why}"),
+                runtime::Error::Command { why: reason, .. } => format!("could not start: the image {reason}"),
                 other => format!("could not start: {other}"),
             })?;
         drop(test.take_stdin());

@@ -82,10 +82,10 @@ impl Sandbox<'_> {
             .exec(ExecSpec { command, terminal: self.terminal, ..ExecSpec::default() })
             .await
         {
-            Err(runtime::Error::Command { why, exit_status, .. }) => {
+            Err(runtime::Error::Command { why: cause, exit_status, .. }) => {
                 return Ok(Exit {
                     status: exit_status.into(),
-                    reason: Some(format!("the image {why}")),
+                    reason: Some(format!("the image {cause}")),
                     id_base,
                 });
             }
@@ -170,7 +170,7 @@ struct DiskQuota {
 impl DiskQuota {
     async fn new(container: &Container, allowed_bytes: u64) -> Result<Self> {
         let volumes = container.mounts().iter().filter_map(|mount| match &mount.source {
-            MountSource::Volume { folder } => Some(folder.clone()),
+            MountSource::Volume { folder: dir } => Some(dir.clone()),
             _ => None,
         });
         let directories: Vec<_> = volumes.chain([container.writable_layer()]).collect();

@@ -49,8 +49,8 @@ fn only_the_liveness_probe_kills_when_one_is_configured() {
     assert_eq!(alive(stuck()), []);
     assert!(alive(stuck()).contains(&KILL));
     story.exit(137);
-    let why = "not alive: its liveness check failed 2 times in a row: GET /alive answered 500";
-    assert_eq!(story.observed().last_exit, Some(Exit::Unhealthy(why.into())));
+    let reason = "not alive: its liveness check failed 2 times in a row: GET /alive answered 500";
+    assert_eq!(story.observed().last_exit, Some(Exit::Unhealthy(reason.into())));
 }
 
 #[test]
@@ -72,8 +72,8 @@ fn instance_in_maintenance_is_unready_but_not_killed() {
     let mut story = Story::serving();
     story.bring_up();
     for _ in 0..100 {
-        let told = answer(&mut story, Answer::Maintenance("it says so".into()));
-        assert_eq!(told, (false, "it says so".into(), vec![]));
+        let result = answer(&mut story, Answer::Maintenance("it says so".into()));
+        assert_eq!(result, (false, "it says so".into(), vec![]));
         story.later(Duration::from_secs(60));
     }
     assert_eq!(answer(&mut story, Answer::Well), (true, String::new(), vec![]));
@@ -95,8 +95,8 @@ fn starting_in_maintenance_ends_the_startup_grace_check() {
 fn degraded_instance_stays_ready_and_reports_the_reason() {
     let mut story = Story::serving();
     story.bring_up();
-    let told = answer(&mut story, Answer::Degraded("no cache".into()));
-    assert_eq!(told, (true, "no cache".into(), vec![]));
+    let result = answer(&mut story, Answer::Degraded("no cache".into()));
+    assert_eq!(result, (true, "no cache".into(), vec![]));
     assert_eq!(answer(&mut story, Answer::Well), (true, String::new(), vec![]));
 }
 
@@ -108,7 +108,7 @@ fn adopted_unready_instance_is_not_killed_by_the_startup_deadline() {
         answer(&mut story, Answer::Failed("refused".into()));
     }
     story.later(Duration::from_secs(600));
-    let heard = story.observed();
-    story.tracks.insert(ID, Track::adopted(ID, 1, address(), &heard, story.now));
+    let observed = story.observed();
+    story.tracks.insert(ID, Track::adopted(ID, 1, address(), &observed, story.now));
     assert_eq!(answer(&mut story, Answer::Failed("refused".into())).2, [], "its grace was over long ago");
 }

@@ -49,11 +49,11 @@ fn run_once_exit_status_survives_node_restart() {
     story.see(Seen::Started { address: None });
     story.exit(0);
     story.hear();
-    let told = story.observed();
+    let observed = story.observed();
     story.tracks.clear();
     for _ in 0..3 {
         assert_eq!(story.step(), []);
-        assert_eq!(story.observed(), told);
+        assert_eq!(story.observed(), observed);
     }
 }
 
@@ -89,8 +89,8 @@ fn run_once_process_is_adopted_after_node_restart() {
     story.step();
     story.see(Seen::Started { address: None });
     story.hear();
-    let heard = story.observed();
-    story.tracks.insert(ID, Track::adopted(ID, 1, None, &heard, story.now));
+    let observed = story.observed();
+    story.tracks.insert(ID, Track::adopted(ID, 1, None, &observed, story.now));
     assert_eq!(story.step(), []);
     assert_eq!(story.observed().phase, Phase::Running);
     story.exit(0);

@@ -23,8 +23,8 @@ fn testing() -> Story {
 }
 
 fn restart_node(story: &mut Story) {
-    let heard = story.assigned.instances[0].instance.observed.clone();
-    story.tracks.insert(ID, Track::adopted(ID, 1, address(), &heard, story.now));
+    let observed = story.assigned.instances[0].instance.observed.clone();
+    story.tracks.insert(ID, Track::adopted(ID, 1, address(), &observed, story.now));
 }
 
 #[test]

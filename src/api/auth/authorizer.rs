@@ -44,7 +44,11 @@ pub struct Authorizer {
 
 impl Api {
     pub(crate) fn authorizer(&self) -> Authorizer {
-        Authorizer { store: self.store.clone(), audit: self.audit.clone(), reads: self.strangers.clone() }
+        Authorizer {
+            store: self.store.clone(),
+            audit: self.audit.clone(),
+            reads: self.unauthenticated.clone(),
+        }
     }
 }
 

@@ -116,7 +116,7 @@ impl Api {
             Some(known) => known,
             // It may have been created a moment ago on another server.
             None => {
-                let _place = self.strangers.try_acquire().ok()?;
+                let _permit = self.unauthenticated.try_acquire().ok()?;
                 find(self.view(false).await.ok()?.state)?
             }
         };

@@ -34,7 +34,7 @@ pub(crate) fn allows_stale() -> bool {
 /// server's clock may be wrong.
 const STRANGER: &str = "nodectl-stranger";
 
-fn stranger() -> Status {
+fn unauthenticated_status() -> Status {
     let mut status = Status::unauthenticated(
         "a cluster certificate is required: log in with `nodectl login ADDR --token …`",
     );
@@ -207,7 +207,7 @@ impl Gate {
 
 fn refusal(caller: Caller, service: &str, method: &str) -> Status {
     match caller {
-        Caller::Stranger => stranger(),
+        Caller::Stranger => unauthenticated_status(),
         Caller::Member(peer) if peer.expired => {
             Status::unauthenticated("your certificate has expired: log in again, with a new token")
         }

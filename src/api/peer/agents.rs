@@ -23,8 +23,8 @@ fn node_of<T>(request: &Request<T>) -> Result<NodeId, Fault> {
     caller
         .as_ref()
         .and_then(Caller::identity)
-        .filter(|who| who.role.is_node())
-        .map(|who| NodeId(who.id))
+        .filter(|identity| identity.role.is_node())
+        .map(|identity| NodeId(identity.id))
         .ok_or_else(|| Fault::Denied("only nodes may call this method".into()))
 }
 
@@ -217,8 +217,8 @@ impl Api {
         let node =
             state.nodes.values().find(|node| node.raft_id.is_some() && node.raft_id == leader.raft_id)?;
         let mut client = v1::agents_client::AgentsClient::new(self.dialer.as_ref()?.channel(node.id));
-        let asked = tokio::time::timeout(AGES_WITHIN, client.ages(v1::AgesRequest {})).await;
-        let reply = asked.ok()?.ok()?.into_inner();
+        let response = tokio::time::timeout(AGES_WITHIN, client.ages(v1::AgesRequest {})).await;
+        let reply = response.ok()?.ok()?.into_inner();
         Some(reply.age_ms.into_iter().filter_map(|(id, age)| Some((id.parse().ok()?, age))).collect())
     }
 

@@ -68,8 +68,8 @@ impl Blobs {
     /// Returns the `digests` that the caller may fetch.
     async fn permitted(&self, caller: &Caller, digests: Vec<Digest>) -> Result<Vec<Digest>, Status> {
         let worker = match caller.identity() {
-            Some(who) if who.role == Role::Server => return Ok(digests),
-            Some(who) if who.role == Role::Worker => NodeId(who.id),
+            Some(identity) if identity.role == Role::Server => return Ok(digests),
+            Some(identity) if identity.role == Role::Worker => NodeId(identity.id),
             _ => return Err(Fault::Denied("only nodes may ask for blobs".into()).into()),
         };
         let assigned = self.keeper.assigned(worker);
@@ -113,13 +113,13 @@ impl v1::blobs_server::Blobs for Blobs {
 
     async fn has(&self, request: Request<v1::HasRequest>) -> Result<Response<v1::HasReply>, Status> {
         let caller = caller_of(&request);
-        let asked: Result<Vec<Digest>, Fault> =
+        let digests: Result<Vec<Digest>, Fault> =
             request.get_ref().digests.iter().map(|digest| digest_of(digest)).collect();
-        let asked = self.permitted(&caller, asked?).await?;
+        let digests = self.permitted(&caller, digests?).await?;
         let images = self.images.clone();
         let reply = blocking(move || {
             let all =
-                |has: &dyn Fn(&&Digest) -> bool| asked.iter().filter(has).map(Digest::to_string).collect();
+                |has: &dyn Fn(&&Digest) -> bool| digests.iter().filter(has).map(Digest::to_string).collect();
             Ok(v1::HasReply {
                 images: all(&|digest| images.contains(digest)),
                 blobs: all(&|digest| images.has_blob(digest)),
@@ -136,27 +136,27 @@ impl v1::blobs_server::Blobs for Blobs {
             let text = format!("{caller} may not fetch {digest}: none of its instances uses it");
             return Err(Fault::Denied(text).into());
         }
-        let is_worker = caller.identity().is_some_and(|who| who.role == Role::Worker);
+        let is_worker = caller.identity().is_some_and(|identity| identity.role == Role::Worker);
         if is_worker
             && let Some(worker) = caller.identity()
             && self.keeper.assigned(NodeId(worker.id)).contains(&digest)
         {
             self.bring_for_worker(&digest).await?;
         }
-        let place = tokio::time::timeout(PLACE_WITHIN, self.places.clone().acquire_owned()).await;
-        let Ok(Ok(place)) = place else {
+        let permit = tokio::time::timeout(PLACE_WITHIN, self.places.clone().acquire_owned()).await;
+        let Ok(Ok(permit)) = permit else {
             return Err(Status::unavailable(
                 "it is busy with other transfers: try again or use another node",
             ));
         };
         let images = self.images.clone();
         let reader = blocking(move || images.read_blob_from(&digest, offset)).await?;
-        let (tell, told) = mpsc::channel(AHEAD);
-        tokio::spawn(send(reader, tell, place));
-        Ok(Response::new(Box::pin(futures_util::stream::unfold(Some(told), |told| async {
-            let mut told = told?;
-            match told.recv().await {
-                Some(Ok(Some(data))) => Some((Ok(v1::BlobChunk { data }), Some(told))),
+        let (sender, receiver) = mpsc::channel(AHEAD);
+        tokio::spawn(send(reader, sender, permit));
+        Ok(Response::new(Box::pin(futures_util::stream::unfold(Some(receiver), |receiver| async {
+            let mut receiver = receiver?;
+            match receiver.recv().await {
+                Some(Ok(Some(data))) => Some((Ok(v1::BlobChunk { data }), Some(receiver))),
                 Some(Ok(None)) => None,
                 Some(Err(status)) => Some((Err(status), None)),
                 None => Some((Err(Status::aborted("timed out waiting for the receiver")), None)),
@@ -204,8 +204,12 @@ impl v1::blobs_server::Blobs for Blobs {
 type ChunkResult = Result<Option<bytes::Bytes>, Status>;
 
 /// Sends a blob's chunks with bounded read-ahead. `None` marks a successful end.
-async fn send(mut reader: images::BlobReader, tell: mpsc::Sender<ChunkResult>, place: OwnedSemaphorePermit) {
-    let _place = place;
+async fn send(
+    mut reader: images::BlobReader,
+    sender: mpsc::Sender<ChunkResult>,
+    permit: OwnedSemaphorePermit,
+) {
+    let _permit = permit;
     loop {
         let next = blocking(move || Ok((reader.next(CHUNK_BYTES), reader))).await;
         let piece = match next {
@@ -215,13 +219,13 @@ async fn send(mut reader: images::BlobReader, tell: mpsc::Sender<ChunkResult>, p
             }
             Ok((Err(error), _)) => {
                 tracing::warn!(%error, "could not send a blob to another node");
-                let _ = tokio::time::timeout(TAKEN_WITHIN, tell.send(Err(status(&error)))).await;
+                let _ = tokio::time::timeout(TAKEN_WITHIN, sender.send(Err(status(&error)))).await;
                 return;
             }
             Err(_) => return,
         };
         let is_last = matches!(piece, Ok(None));
-        let sent = tokio::time::timeout(TAKEN_WITHIN, tell.send(piece)).await;
+        let sent = tokio::time::timeout(TAKEN_WITHIN, sender.send(piece)).await;
         if is_last || !matches!(sent, Ok(Ok(()))) {
             return;
         }

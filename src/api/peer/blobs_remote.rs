@@ -51,12 +51,12 @@ impl RemoteBlobs {
     pub async fn holds(&self, images: Vec<Digest>) -> Result<BTreeSet<Digest>, HostError> {
         let mut client = self.client.clone();
         let digests = images.iter().map(Digest::to_string).collect();
-        let asked = client.has(v1::HasRequest { digests });
-        match tokio::time::timeout(ANSWER_WITHIN, asked).await {
+        let call = client.has(v1::HasRequest { digests });
+        match tokio::time::timeout(ANSWER_WITHIN, call).await {
             Ok(Ok(reply)) => {
                 Ok(reply.into_inner().images.iter().filter_map(|text| Digest::new(text).ok()).collect())
             }
-            Ok(Err(status)) => Err(self.told(&status)),
+            Ok(Err(status)) => Err(self.to_host_error(&status)),
             Err(_) => Err(self.silent()),
         }
     }
@@ -75,10 +75,11 @@ impl RemoteBlobs {
         let from_node_ids = from.iter().map(NodeId::to_string).collect();
         let request = v1::KeepRequest { image: image.to_string(), from_node_ids };
         let within = tokio::time::timeout(SILENCE, client.keep(request)).await;
-        let mut steps = within.map_err(|_| self.silent())?.map_err(|status| self.told(&status))?.into_inner();
+        let mut steps =
+            within.map_err(|_| self.silent())?.map_err(|status| self.to_host_error(&status))?.into_inner();
         loop {
             let step = tokio::time::timeout(SILENCE, steps.message()).await.map_err(|_| self.silent())?;
-            match step.map_err(|status| self.told(&status))? {
+            match step.map_err(|status| self.to_host_error(&status))? {
                 Some(step) => progress(step.bytes),
                 None => return Ok(()),
             }
@@ -92,13 +93,13 @@ impl RemoteBlobs {
     pub async fn collect(&self, keep: &BTreeSet<Digest>, dry_run: bool) -> Result<Freed, HostError> {
         let mut client = self.client.clone();
         let keep = keep.iter().map(Digest::to_string).collect();
-        let asked = client.collect(v1::CollectRequest { keep, dry_run });
-        match tokio::time::timeout(COLLECT_WITHIN, asked).await {
+        let call = client.collect(v1::CollectRequest { keep, dry_run });
+        match tokio::time::timeout(COLLECT_WITHIN, call).await {
             Ok(Ok(reply)) => {
                 let v1::CollectReply { blobs, layers, bytes } = reply.into_inner();
                 Ok(Freed { blobs, layers, bytes, missed: Vec::new() })
             }
-            Ok(Err(status)) => Err(self.told(&status)),
+            Ok(Err(status)) => Err(self.to_host_error(&status)),
             Err(_) => Err(self.silent()),
         }
     }
@@ -107,8 +108,8 @@ impl RemoteBlobs {
         HostError::Unable(format!("node {} does not answer", self.name))
     }
 
-    fn told(&self, status: &Status) -> HostError {
-        let text = format!("node {}: {}", self.name, said(status));
+    fn to_host_error(&self, status: &Status) -> HostError {
+        let text = format!("node {}: {}", self.name, error_message(status));
         match status.code() {
             Code::NotFound => HostError::NotFound(text),
             Code::ResourceExhausted => HostError::Exhausted(text),
@@ -120,7 +121,7 @@ impl RemoteBlobs {
 }
 
 /// Returns the node's error message, or a generic one for a transport failure.
-fn said(status: &Status) -> String {
+fn error_message(status: &Status) -> String {
     // For a failed connection, tonic says only "transport error"; the cause is in its sources.
     let is_transport = std::error::Error::source(status).is_some();
     if is_transport { "it can't be reached".to_owned() } else { status.message().to_owned() }
@@ -132,10 +133,10 @@ impl Peer for RemoteBlobs {
     }
 
     fn open(&self, digest: &Digest, offset: u64) -> io::Result<Box<dyn Read + Send>> {
-        let (tell, mut told) = mpsc::channel(AHEAD);
+        let (sender, mut receiver) = mpsc::channel(AHEAD);
         let request = v1::FetchRequest { digest: digest.to_string(), offset };
-        self.runtime.spawn(receive(self.client.clone(), request, tell));
-        Ok(Box::new(chunks::Reader::new(move || match told.blocking_recv() {
+        self.runtime.spawn(receive(self.client.clone(), request, sender));
+        Ok(Box::new(chunks::Reader::new(move || match receiver.blocking_recv() {
             Some(result) => result.map_err(io::Error::other),
             None => Err(io::Error::other("this node is stopping")),
         })))
@@ -148,25 +149,25 @@ type ChunkResult = Result<Option<Bytes>, String>;
 async fn receive(
     mut client: BlobsClient<Channel>,
     request: v1::FetchRequest,
-    tell: mpsc::Sender<ChunkResult>,
+    sender: mpsc::Sender<ChunkResult>,
 ) {
     let silent = || Err(format!("no data received for {} seconds", SILENCE.as_secs()));
     let mut chunks = match tokio::time::timeout(SILENCE, client.fetch(request)).await {
         Ok(Ok(chunks)) => chunks.into_inner(),
-        Ok(Err(status)) => return drop(tell.send(Err(said(&status))).await),
-        Err(_) => return drop(tell.send(silent()).await),
+        Ok(Err(status)) => return drop(sender.send(Err(error_message(&status))).await),
+        Err(_) => return drop(sender.send(silent()).await),
     };
     loop {
         let piece = tokio::select! {
-            () = tell.closed() => return,
+            () = sender.closed() => return,
             next = tokio::time::timeout(SILENCE, chunks.message()) => match next {
                 Ok(Ok(chunk)) => Ok(chunk.map(|chunk| chunk.data)),
-                Ok(Err(status)) => Err(said(&status)),
+                Ok(Err(status)) => Err(error_message(&status)),
                 Err(_) => silent(),
             },
         };
         let is_last = !matches!(piece, Ok(Some(_)));
-        if tell.send(piece).await.is_err() || is_last {
+        if sender.send(piece).await.is_err() || is_last {
             return;
         }
     }

@@ -154,14 +154,14 @@ impl v1::machine_server::Machine for Machine {
     }
 
     async fn log(&self, request: Request<v1::LogRequest>) -> Result<Response<Self::LogStream>, Status> {
-        let asked = request.into_inner();
+        let message = request.into_inner();
         let query = LogQuery {
-            tail: asked.tail,
-            since_unix_nanos: asked.since_unix_nanos,
-            follow: asked.follow,
-            earlier_attempts: asked.earlier_attempts,
+            tail: message.tail,
+            since_unix_nanos: message.since_unix_nanos,
+            follow: message.follow,
+            earlier_attempts: message.earlier_attempts,
         };
-        let log = self.host.log(InstanceId(asked.instance), query).await.map_err(Fault::from)?;
+        let log = self.host.log(InstanceId(message.instance), query).await.map_err(Fault::from)?;
         let pieces = log.map(|item| item.map(piece).map_err(|error| Status::from(Fault::from(error))));
         Ok(Response::new(Box::pin(pieces)))
     }
@@ -244,8 +244,8 @@ impl Remote {
     #[doc(hidden)]
     pub async fn kept_logs_of(&self, app: &AppKey) -> Result<Vec<LogSource>, HostError> {
         let mut client = self.client.clone();
-        let asked = client.kept_logs(v1::KeptLogsRequest { app: app.qualified() });
-        let reply = self.within(asked).await?;
+        let call = client.kept_logs(v1::KeptLogsRequest { app: app.qualified() });
+        let reply = self.within(call).await?;
         let source = |log: v1::KeptLog| {
             let process = ProcessName::new(&log.process).ok()?;
             Some(LogSource { instance: InstanceId(log.instance), process, slot: log.slot })
@@ -257,8 +257,8 @@ impl Remote {
     /// The node returned an error or is unreachable.
     pub async fn volume_usage(&self, volume: &VolumeRecord) -> Result<Option<VolumeUsage>, HostError> {
         let mut client = self.client.clone();
-        let asked = client.volume_usage(v1::VolumeUsageRequest { volume: Some(volume.into()) });
-        let reply = self.within(asked).await?;
+        let call = client.volume_usage(v1::VolumeUsageRequest { volume: Some(volume.into()) });
+        let reply = self.within(call).await?;
         Ok(reply.usage.map(|usage| VolumeUsage { bytes: usage.bytes, files: usage.files }))
     }
 
@@ -266,7 +266,7 @@ impl Remote {
     #[doc(hidden)]
     pub async fn run_uptests(&self, instance: InstanceId) -> Result<Vec<UptestResult>, HostError> {
         let reply = self.client.clone().run_uptests(v1::NodeUptestRequest { instance: instance.0 }).await;
-        let results = reply.map_err(|status| self.told(&status))?.into_inner().results;
+        let results = reply.map_err(|status| self.to_host_error(&status))?.into_inner().results;
         Ok(results.into_iter().map(Into::into).collect())
     }
 
@@ -292,7 +292,7 @@ impl Remote {
         let mut client = self.client.clone();
         tokio::select! {
             error = failure => Err(HostError::Unable(format!("could not read volume {}: {error}", volume.key))),
-            reply = client.stage_volume(messages) => reply.map(drop).map_err(|status| self.told(&status)),
+            reply = client.stage_volume(messages) => reply.map(drop).map_err(|status| self.to_host_error(&status)),
         }
     }
 
@@ -327,7 +327,7 @@ impl Remote {
         let this = self.clone();
         Ok(Box::pin(pieces.filter_map(move |piece| {
             let item = match piece {
-                Err(status) => Some(Err(this.told(&status))),
+                Err(status) => Some(Err(this.to_host_error(&status))),
                 Ok(piece) => piece.piece.map(|piece| Ok(item(piece))),
             };
             std::future::ready(item)
@@ -353,19 +353,19 @@ impl Remote {
             }),
         };
         let message = |input| v1::MachineExecInput { input: Some(input) };
-        let (say, said) = mpsc::channel(16);
-        let _ = say.send(message(Input::Start(start))).await;
+        let (input_sender, said) = mpsc::channel(16);
+        let _ = input_sender.send(message(Input::Start(start))).await;
         let mut client = self.client.clone();
         let stream = tokio_stream::wrappers::ReceiverStream::new(said);
         let mut outputs = self.within(client.exec(stream)).await?;
         let (input, mut inputs) = mpsc::channel(16);
-        let (tell, output) = mpsc::channel(16);
+        let (sender, output) = mpsc::channel(16);
         let name = self.clone();
         tokio::spawn(async move {
-            let mut say = Some(say);
+            let mut input_sender = Some(input_sender);
             loop {
                 tokio::select! {
-                    input = inputs.recv(), if say.is_some() => {
+                    input = inputs.recv(), if input_sender.is_some() => {
                         let wire = match input {
                             // The caller disconnected, so end the call.
                             None => return,
@@ -376,8 +376,8 @@ impl Remote {
                             }),
                             Some(ExecInput::Signal(number)) => Input::Signal(number),
                         };
-                        if let Some(open) = &say && open.send(message(wire)).await.is_err() {
-                            say = None;
+                        if let Some(open) = &input_sender && open.send(message(wire)).await.is_err() {
+                            input_sender = None;
                         }
                     }
                     output = outputs.message() => {
@@ -388,10 +388,10 @@ impl Remote {
                             Ok(Some(v1::ExecOutput { output: Some(Output::ExitStatus(status)) })) => ExecOutput::Exit(status),
                             Ok(Some(_)) => continue,
                             Ok(None) => return,
-                            Err(status) => ExecOutput::Failed(name.told(&status).to_string()),
+                            Err(status) => ExecOutput::Failed(name.to_host_error(&status).to_string()),
                         };
                         let over = matches!(said, ExecOutput::Exit(_) | ExecOutput::Failed(_));
-                        if tell.send(said).await.is_err() || over {
+                        if sender.send(said).await.is_err() || over {
                             return;
                         }
                     }
@@ -407,13 +407,13 @@ impl Remote {
     ) -> Result<T, HostError> {
         match tokio::time::timeout(ANSWER_WITHIN, call).await {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
-            Ok(Err(status)) => Err(self.told(&status)),
+            Ok(Err(status)) => Err(self.to_host_error(&status)),
             Err(_) => Err(HostError::Unable(format!("node {} does not answer", self.name))),
         }
     }
 
     /// Converts the node's status to the error that a local call would return.
-    fn told(&self, status: &Status) -> HostError {
+    fn to_host_error(&self, status: &Status) -> HostError {
         let text = status.message().to_owned();
         if let Some(exit) = status.metadata().get(EXIT_STATUS_KEY)
             && let Some(exit_status) = exit.to_str().ok().and_then(|text| text.parse().ok())

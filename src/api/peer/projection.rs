@@ -60,31 +60,31 @@ pub fn stream(
     projections: Projections,
     boxes: Option<Boxes>,
 ) -> impl Stream<Item = Result<v1::Projection, Fault>> {
-    let told = LastSent { node, last: None, boxes, boxed: None };
-    futures_util::stream::unfold(Some((told, watch, projections)), next)
+    let last_sent = LastSent { node, last: None, boxes, boxed: None };
+    futures_util::stream::unfold(Some((last_sent, watch, projections)), next)
 }
 
 type Following = (LastSent, Box<dyn Watch>, Projections);
 
 /// Waits for a view with changes that affect the node, and returns those changes.
 async fn next(following: Option<Following>) -> Option<(Result<v1::Projection, Fault>, Option<Following>)> {
-    let (mut told, mut watch, projections) = following?;
+    let (mut last_sent, mut watch, projections) = following?;
     loop {
-        if told.last.is_some() {
+        if last_sent.last.is_some() {
             tokio::time::sleep(GATHER).await;
         }
         let state = watch.changed().await?.state;
         let common = projections.at(&state);
         drop(state);
-        if !common.shared.table().has_node(told.node) {
-            if told.last.is_none() {
+        if !common.shared.table().has_node(last_sent.node) {
+            if last_sent.last.is_none() {
                 continue;
             }
             let gone = Fault::Denied("this node is no longer a member of the cluster".into());
             return Some((Err(gone), None));
         }
-        if let Some(part) = told.part(common) {
-            return Some((Ok(part), Some((told, watch, projections))));
+        if let Some(part) = last_sent.part(common) {
+            return Some((Ok(part), Some((last_sent, watch, projections))));
         }
     }
 }
@@ -140,12 +140,12 @@ impl LastSent {
         self.last = Some((now, table_sent));
         let state = self.last.as_ref().map(|(now, _)| now.clone()).expect("just set");
         part.secrets = self.secrets(&state);
-        let is_news = part.assignments.is_some()
+        let has_changed = part.assignments.is_some()
             || part.routes.is_some()
             || part.servers.is_some()
             || part.edge.is_some()
             || part.secrets.is_some();
-        is_news.then_some(part)
+        has_changed.then_some(part)
     }
 
     /// The node's sealed edge configuration, if it changed since the last view.
@@ -231,25 +231,25 @@ mod tests {
         let (mut world, node, other) = world();
         let id = world.state.instances().next().expect("placed").id;
         let projections = Projections::default();
-        let [mut told, mut told_other] =
+        let [mut last_sent, mut last_sent_other] =
             [node, other].map(|node| LastSent { node, last: None, boxes: None, boxed: None });
-        let mut look = |world: &World| {
+        let mut project = |world: &World| {
             let common = projections.at(&world.state);
-            (told.part(common.clone()), told_other.part(common))
+            (last_sent.part(common.clone()), last_sent_other.part(common))
         };
-        let (first, _) = look(&world);
+        let (first, _) = project(&world);
         let first = first.expect("all that there is");
         assert!(matches!(first.routes, Some(Routes::Table(_))));
         assert_eq!(first.assignments.expect("its own").assignments.len(), 1);
-        assert_eq!(look(&world), (None, None), "it is known");
+        assert_eq!(project(&world), (None, None), "it is known");
         // This changes the node's assignments, but not the routing table.
         world.report(id, |seen| seen.phase = Phase::Preparing);
-        let (own, others) = look(&world);
+        let (own, others) = project(&world);
         assert!(own.is_some_and(|part| part.routes.is_none() && part.assignments.is_some()));
         assert_eq!(others, None);
         world.make_ready(id);
         world.report(id, |seen| seen.address = Some(([10, 0, 0, 1], 8080).into()));
-        let (own, others) = look(&world);
+        let (own, others) = project(&world);
         for part in [own, others] {
             let Some(Routes::Delta(delta)) = part.expect("a backend").routes else { panic!("no difference") };
             assert_eq!(delta.base, first.version);
@@ -294,11 +294,11 @@ mod tests {
         let on = world.state.instances().next().expect("placed").node;
         let other = *nodes.iter().find(|node| **node != on).expect("there are two");
         let projections = Projections::default();
-        let told = |node| {
+        let last_sent = |node| {
             let boxes = Boxes { vault: vault.clone(), key: own_key.public() };
             LastSent { node, last: None, boxes: Some(boxes), boxed: None }
         };
-        let (mut own, mut others) = (told(on), told(other));
+        let (mut own, mut others) = (last_sent(on), last_sent(other));
         let open = |part: Option<v1::Projection>, node| {
             let sealed = part.expect("something").secrets.expect("a box");
             own_key.open(1, node, &sealed).expect("sealed to it")
@@ -323,15 +323,15 @@ mod tests {
             drain_deadline: None,
             drain_parallel: None,
         });
-        let mut later = told(on);
+        let mut later = last_sent(on);
         assert!(open(later.part(projections.at(&world.state)), on).is_empty());
     }
 
     #[test]
     fn a_worker_without_a_key_is_given_no_secrets() {
         let (world, node, _) = world();
-        let mut told = LastSent { node, last: None, boxes: None, boxed: None };
-        assert!(told.part(Projections::default().at(&world.state)).expect("all").secrets.is_none());
+        let mut last_sent = LastSent { node, last: None, boxes: None, boxed: None };
+        assert!(last_sent.part(Projections::default().at(&world.state)).expect("all").secrets.is_none());
     }
 
     #[test]

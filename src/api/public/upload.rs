@@ -38,7 +38,7 @@ impl Uploads {
 
     /// Creates an empty upload. Waits while too many are in progress.
     pub async fn create(&self) -> Result<Upload, Fault> {
-        let place = self.places.clone().acquire_owned().await.expect("the semaphore is never closed");
+        let permit = self.places.clone().acquire_owned().await.expect("the semaphore is never closed");
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let path = self.dir.join(format!("{PREFIX}{number}"));
         let file = tokio::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).await;
@@ -49,7 +49,7 @@ impl Uploads {
             file: Some(tokio::io::BufWriter::with_capacity(WRITE_BYTES, file)),
             guard,
             bytes: 0,
-            _place: place,
+            _place: permit,
         })
     }
 }

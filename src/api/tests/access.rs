@@ -27,24 +27,24 @@ const CLUSTER: u128 = 7;
 /// The allowed callers of each service, listed independently of `auth/table.rs`.
 /// `roles/` covers the members of tenants.
 fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
-    let people = BTreeSet::from([CallerKind::Local, CallerKind::Operator]);
+    let operators = BTreeSet::from([CallerKind::Local, CallerKind::Operator]);
     match service.strip_prefix("nodectl.v1.").unwrap_or(service) {
         "Apps" | "Instances" | "Images" | "Nodes" | "Cluster" | "Events" | "Tokens" | "Volumes"
-        | "Config" | "Secrets" | "Ingress" | "SshKeys" | "Registry" => people,
+        | "Config" | "Secrets" | "Ingress" | "SshKeys" | "Registry" => operators,
         "Access" if method == "Renew" => {
             [CallerKind::Operator, CallerKind::Server, CallerKind::Worker, CallerKind::Expired].into()
         }
-        "VolumeLifecycle" => people,
+        "VolumeLifecycle" => operators,
         "Access" | "JoinPreview" => [CallerKind::Stranger].into(),
-        "Tenants" | "Audit" | "Network" => people,
-        "Tasks" if method == "List" => people,
+        "Tenants" | "Audit" | "Network" => operators,
+        "Tasks" if method == "List" => operators,
         "Tasks" | "Upgrades" => [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into(),
-        "VolumeData" | "Rebalancer" | "Routing" | "Jobs" | "Uptests" | "Usage" | "Alerts" => people,
+        "VolumeData" | "Rebalancer" | "Routing" | "Jobs" | "Uptests" | "Usage" | "Alerts" => operators,
         "Raft" | "Machine" => [CallerKind::Server].into(),
         "Agents" if method == "Ages" => [CallerKind::Server].into(),
         "Blobs" if matches!(method, "Keep" | "Collect") => [CallerKind::Server].into(),
         "Agents" | "Blobs" => [CallerKind::Server, CallerKind::Worker].into(),
-        "grpc.health.v1.Health" | "grpc.reflection.v1.ServerReflection" => people,
+        "grpc.health.v1.Health" | "grpc.reflection.v1.ServerReflection" => operators,
         _ => BTreeSet::new(),
     }
 }
@@ -152,7 +152,7 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
         },
         _ => mesh::Entry::AsItself,
     };
-    let place = ApiListener::Mesh(mesh::accept(
+    let api_listener = ApiListener::Mesh(mesh::accept(
         listener,
         &credentials,
         lifelines.clone(),
@@ -163,7 +163,7 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
     tokio::spawn(serve_with(
         routes,
         has_authorizer.then_some(authorizer),
-        vec![place],
+        vec![api_listener],
         stopping,
         std::future::pending(),
     ));
@@ -171,11 +171,11 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
 }
 
 impl World {
-    pub fn credentials(&self, role: Role, id: u128, life: Duration) -> Credentials {
+    pub fn credentials(&self, role: Role, id: u128, lifetime: Duration) -> Credentials {
         let identity = Identity { cluster: CLUSTER, role, id };
         let ago = crate::model::time::Timestamp::from_unix_ms(clock::now().unix_ms - 86_400_000);
-        let now = if life < Duration::from_secs(86_400) { ago } else { clock::now() };
-        self.authority.credentials(identity, now, life).unwrap()
+        let now = if lifetime < Duration::from_secs(86_400) { ago } else { clock::now() };
+        self.authority.credentials(identity, now, lifetime).unwrap()
     }
 
     pub async fn channel(&self, credentials: Option<&Credentials>) -> Result<Channel, String> {
@@ -230,12 +230,12 @@ async fn call(channel: &Channel, service: &str, method: &str) -> Code {
 async fn expired_certificate_is_not_reported_as_non_membership() {
     let world = world().await;
     let expired = world.credentials(Role::Worker, 2, Duration::from_secs(60));
-    for (credentials, is_stranger) in [(Some(&expired), false), (None, true)] {
+    for (credentials, is_unauthenticated) in [(Some(&expired), false), (None, true)] {
         let channel = world.channel(credentials).await.unwrap();
         let mut agents = v1::agents_client::AgentsClient::new(channel);
         let refused = agents.heartbeat(v1::HeartbeatRequest::default()).await.unwrap_err();
         assert_eq!(refused.code(), Code::Unauthenticated);
-        assert_eq!(crate::api::is_to_a_stranger(&refused), is_stranger, "{refused:?}");
+        assert_eq!(crate::api::is_to_a_stranger(&refused), is_unauthenticated, "{refused:?}");
     }
 }
 
@@ -279,15 +279,15 @@ async fn a_new_method_inherits_no_rule_and_is_reported_as_missing() {
 async fn foreign_ca_and_unknown_members_are_rejected() {
     let world = world().await;
     let other = Authority::generate(CLUSTER, clock::now()).unwrap();
-    let stranger = other
+    let untrusted = other
         .credentials(Identity { cluster: CLUSTER, role: Role::Operator, id: 3 }, clock::now(), SHORT_LIVED)
         .unwrap();
     // It trusts our authority, so that only our side can refuse.
     let roots = vec![world.authority.certificate().clone()];
-    let stranger = Credentials::new(stranger.chain().to_vec(), stranger.key().clone_key(), roots).unwrap();
+    let untrusted = Credentials::new(untrusted.chain().to_vec(), untrusted.key().clone_key(), roots).unwrap();
     let unknown = world.credentials(Role::Operator, 99, SHORT_LIVED);
     let promoted = world.credentials(Role::Server, 2, SHORT_LIVED);
-    for credentials in [&stranger, &unknown, &promoted] {
+    for credentials in [&untrusted, &unknown, &promoted] {
         let reached = match world.channel(Some(credentials)).await {
             Err(_) => false,
             Ok(channel) => {
@@ -349,32 +349,33 @@ async fn metrics_require_an_operator_or_a_metrics_token() {
     // A token labelled as a metrics token, with the id and secret of another kind.
     let renamed = operators.replace("operator", "metrics");
     let unknown = Written::new(Kind::Metrics, [9; 25], world.authority.certificate()).unwrap().reveal();
-    let ask = async |credentials: Option<&Credentials>, method: &str, path: &str, token: Option<&str>| {
-        let mut channel = world.channel(credentials).await.unwrap();
-        let mut request = http::Request::builder().method(method).uri(path);
-        if let Some(token) = token {
-            request = request.header("authorization", format!("Bearer {token}"));
-        }
-        let request = request.body(tonic::body::Body::empty()).unwrap();
-        channel.ready().await.unwrap().call(request).await.unwrap()
-    };
+    let send_request =
+        async |credentials: Option<&Credentials>, method: &str, path: &str, token: Option<&str>| {
+            let mut channel = world.channel(credentials).await.unwrap();
+            let mut request = http::Request::builder().method(method).uri(path);
+            if let Some(token) = token {
+                request = request.header("authorization", format!("Bearer {token}"));
+            }
+            let request = request.body(tonic::body::Body::empty()).unwrap();
+            channel.ready().await.unwrap().call(request).await.unwrap()
+        };
     for token in [None, Some(old.as_str()), Some(&operators), Some(&renamed), Some(&unknown), Some("")] {
-        let refused = ask(None, "GET", "/metrics", token).await;
+        let refused = send_request(None, "GET", "/metrics", token).await;
         assert_eq!(refused.status(), 401, "{token:?}");
         assert_eq!(refused.headers()["www-authenticate"], "Bearer");
     }
     for (role, id) in [(Role::Worker, 2), (Role::Server, 1), (Role::Proxy, 2)] {
         let node = world.credentials(role, id, SHORT_LIVED);
-        assert_eq!(ask(Some(&node), "GET", "/metrics", None).await.status(), 401, "{role}");
+        assert_eq!(send_request(Some(&node), "GET", "/metrics", None).await.status(), 401, "{role}");
     }
     let ann = world.credentials(Role::Operator, 3, SHORT_LIVED);
-    assert_eq!(ask(Some(&ann), "GET", "/metrics", None).await.status(), 200);
-    let page = ask(None, "GET", "/metrics", Some(&good)).await;
+    assert_eq!(send_request(Some(&ann), "GET", "/metrics", None).await.status(), 200);
+    let page = send_request(None, "GET", "/metrics", Some(&good)).await;
     assert_eq!(page.status(), 200);
     assert!(page.headers()["content-type"].to_str().unwrap().starts_with("application/openmetrics-text"));
-    assert_eq!(ask(None, "GET", "/metrics?node=node-2", Some(&good)).await.status(), 200);
-    assert_eq!(ask(None, "GET", "/metrics?node=nobody", Some(&good)).await.status(), 404);
-    assert_eq!(ask(None, "POST", "/metrics", Some(&good)).await.status(), 405);
+    assert_eq!(send_request(None, "GET", "/metrics?node=node-2", Some(&good)).await.status(), 200);
+    assert_eq!(send_request(None, "GET", "/metrics?node=nobody", Some(&good)).await.status(), 404);
+    assert_eq!(send_request(None, "POST", "/metrics", Some(&good)).await.status(), 405);
     // A metrics token authorizes nothing else.
     let channel = world.channel(None).await.unwrap();
     let mut client = v1::cluster_client::ClusterClient::new(channel);

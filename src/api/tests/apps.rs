@@ -18,7 +18,7 @@ fn image(image: &str, app: &str, port: Option<u32>) -> v1::DeployRequest {
     v1::DeployRequest { source: Some(source), ..Default::default() }
 }
 
-fn said(status: &Status) -> (Code, &str) {
+fn code_and_message(status: &Status) -> (Code, &str) {
     (status.code(), status.message())
 }
 
@@ -35,7 +35,7 @@ async fn deploy_creates_a_release_and_reports_urls_and_defaults() {
 
     let busy = world.deploy("app = \"shop\"").await.expect_err("is being deployed");
     assert_eq!(
-        said(&busy),
+        code_and_message(&busy),
         (
             Code::FailedPrecondition,
             "app shop is being deployed already (v1): wait for it (`nodectl status shop --watch`), or take over with --force"
@@ -65,7 +65,7 @@ async fn deploy_reports_all_manifest_errors_at_once() {
     let status =
         world.deploy("app = \"shop\"\n[process.web]\ncout = 3\nport = 0").await.expect_err("refused");
     assert_eq!(
-        said(&status),
+        code_and_message(&status),
         (
             Code::InvalidArgument,
             "nodectl.toml:3: unknown key \"cout\" in [process.web]: did you mean \"count\"?\n\
@@ -143,7 +143,7 @@ async fn undeployable_image_error_gives_cause_and_fix() {
         ),
     ] {
         let status = world.apps().deploy(request).await.expect_err(message);
-        assert_eq!(said(&status), (code, message));
+        assert_eq!(code_and_message(&status), (code, message));
     }
     for (text, message) in [
         (
@@ -158,7 +158,7 @@ async fn undeployable_image_error_gives_cause_and_fix() {
         let source = Source::Manifest(v1::ManifestSource { file_name: String::new(), text: text.into() });
         let request = v1::DeployRequest { source: Some(source), ..Default::default() };
         let status = world.apps().deploy(request).await.expect_err(message);
-        assert_eq!(said(&status), (Code::InvalidArgument, message));
+        assert_eq!(code_and_message(&status), (Code::InvalidArgument, message));
     }
     assert!(world.store.state().apps.is_empty(), "nothing was half made");
 }
@@ -192,7 +192,10 @@ async fn deployment_watch_streams_progress_until_completion() {
 
     let unknown = v1::WatchDeploymentRequest { app: "shop".into(), deployment: 99, ..Default::default() };
     let status = world.apps().watch_deployment(unknown).await.expect_err("unknown");
-    assert_eq!(said(&status), (Code::NotFound, "app shop has no deployment 99: see `nodectl status shop`"));
+    assert_eq!(
+        code_and_message(&status),
+        (Code::NotFound, "app shop has no deployment 99: see `nodectl status shop`")
+    );
 }
 
 #[tokio::test]
@@ -280,7 +283,7 @@ async fn unknown_target_error_suggests_similar_names() {
     ] {
         let request = v1::StatusRequest { target: target.into(), ..Default::default() };
         let status = world.apps().status(request).await.expect_err(target);
-        assert_eq!(said(&status), (code, message));
+        assert_eq!(code_and_message(&status), (code, message));
     }
 }
 
@@ -304,10 +307,10 @@ async fn scale_restart_stop_start_and_remove_take_effect() {
     world.settle();
     assert_eq!(world.store.state().instances().count(), 3);
     let status = world.apps().scale(scale("wev", 3)).await.expect_err("no process");
-    assert_eq!(said(&status), (Code::NotFound, "app shop has no process wev: did you mean web?"));
+    assert_eq!(code_and_message(&status), (Code::NotFound, "app shop has no process wev: did you mean web?"));
     let status = world.apps().scale(scale("web", 10_001)).await.expect_err("too many");
     assert_eq!(
-        said(&status),
+        code_and_message(&status),
         (Code::InvalidArgument, "web=10001 is too many: a process has at most 10000 instances")
     );
 
@@ -319,7 +322,7 @@ async fn scale_restart_stop_start_and_remove_take_effect() {
     assert!(!world.apps().stop(app("shop")).await.expect("is stopped").into_inner().changed);
     assert!(world.apps().start(app("shop")).await.expect("starts").into_inner().changed);
     let status = world.apps().cancel_deployment(app("shop")).await.expect_err("none runs");
-    assert_eq!(said(&status), (Code::FailedPrecondition, "app shop is not being deployed"));
+    assert_eq!(code_and_message(&status), (Code::FailedPrecondition, "app shop is not being deployed"));
 
     let request = v1::StatusRequest { target: "shop".into(), follow: true, ..Default::default() };
     let mut follow = world.apps().status(request).await.expect("watches").into_inner();
@@ -346,7 +349,7 @@ async fn scale_restart_stop_start_and_remove_take_effect() {
             }
             Err(status) => {
                 assert_eq!(
-                    said(&status),
+                    code_and_message(&status),
                     (
                         Code::NotFound,
                         "there is no app shop: no apps exist yet; create one with `nodectl deploy`"
@@ -400,8 +403,8 @@ async fn invalid_deploy_or_scale_is_rejected_without_changing_state() {
         ),
     ] {
         let refused = world.deploy(&format!("app = \"shop\"\n{manifest}")).await.expect_err(manifest);
-        let said = refused.message();
-        assert!(said.contains(problem) && said.contains(hint), "{manifest}: {said}");
+        let message = refused.message();
+        assert!(message.contains(problem) && message.contains(hint), "{manifest}: {message}");
     }
     let counts = [("web".to_owned(), 1000)].into();
     let scale = v1::ScaleRequest { app: "shop".into(), counts, ..Default::default() };
@@ -446,18 +449,21 @@ async fn why_explains_unschedulable_instances() {
     world.deployed("app = \"big\"\n[process.web]\nmemory = \"40GB\"").await;
     world.deploy("app = \"shop\"\n[process.web]\nmemory = \"39GB\"").await.expect("deploys");
     world.plan();
-    let why = async |target: &str| {
+    let explanation = async |target: &str| {
         let request = v1::WhyRequest { target: target.into(), ..Default::default() };
         world.apps().why(request).await.map(|reply| reply.into_inner().lines)
     };
-    let lines = why("shop").await.expect("explains");
+    let lines = explanation("shop").await.expect("explains");
     assert!(lines.iter().any(|line| line.contains("39 GB") && line.contains("24 GB")), "{lines:?}");
-    let lines = why("node-1").await.expect("explains");
+    let lines = explanation("node-1").await.expect("explains");
     assert!(lines[0].starts_with("node-1 is up"), "{lines:?}");
-    assert_eq!(said(&why("shp").await.expect_err("unknown")).1, "there is no app shp: did you mean shop?");
-    assert_eq!(why("shop/wev").await.expect_err("unknown").code(), Code::NotFound);
     assert_eq!(
-        said(&why("node-9").await.expect_err("unknown")).1,
+        code_and_message(&explanation("shp").await.expect_err("unknown")).1,
+        "there is no app shp: did you mean shop?"
+    );
+    assert_eq!(explanation("shop/wev").await.expect_err("unknown").code(), Code::NotFound);
+    assert_eq!(
+        code_and_message(&explanation("node-9").await.expect_err("unknown")).1,
         "there is no app and no node node-9: see `nodectl app ls` and `nodectl node ls`"
     );
 }

@@ -203,8 +203,8 @@ async fn server_fetches_any_image_and_worker_only_assigned_images() {
         let refused = tokio::task::spawn_blocking(move || {
             reader.open(&blob, 0).and_then(|mut bytes| bytes.read_to_end(&mut Vec::new()))
         });
-        let why = refused.await.unwrap().unwrap_err().to_string();
-        assert!(why.contains("may not fetch"), "{why}");
+        let reason = refused.await.unwrap().unwrap_err().to_string();
+        assert!(reason.contains("may not fetch"), "{reason}");
     }
     let error = fetch_with(&three, &other_id, vec![worker.clone()], Keeping::default()).await.unwrap_err();
     assert!(error.contains("node-1: ") && error.contains("may not fetch"), "{error}");
@@ -226,16 +226,16 @@ async fn keep_request_fetches_the_image_from_the_given_peers() {
     let second_dials = world.dialer(Role::Server, 2, &[(1, &first), (3, "127.0.0.1:1")]);
     let (second, keeper) = world.serve(2, &two, &second_dials, BTreeMap::new()).await;
 
-    let told = remote(&world.dialer(Role::Server, 1, &[(2, &second)]), 2);
+    let client = remote(&world.dialer(Role::Server, 1, &[(2, &second)]), 2);
     let absent = Digest::new(&format!("sha256:{}", "0".repeat(64))).unwrap();
-    let error = told.keep(&absent, &[NodeId(1)], |_| ()).await.unwrap_err().to_string();
+    let error = client.keep(&absent, &[NodeId(1)], |_| ()).await.unwrap_err().to_string();
     assert!(error.contains("node-1: blob not found"), "{error}");
     // The first of the two nodes is unreachable.
-    told.keep(&shop.manifest, &[NodeId(3), NodeId(1)], |_| ()).await.unwrap();
+    client.keep(&shop.manifest, &[NodeId(3), NodeId(1)], |_| ()).await.unwrap();
     assert!(two.contains(&shop.manifest));
     assert_eq!(keeper.kept.lock().unwrap().len(), 1);
     let keep = BTreeSet::from([shop.manifest.clone()]);
-    assert_eq!(told.collect(&keep, true).await.unwrap().blobs, 5);
+    assert_eq!(client.collect(&keep, true).await.unwrap().blobs, 5);
     assert_eq!(*keeper.collected.lock().unwrap(), [keep]);
     let nowhere = remote(&world.dialer(Role::Server, 1, &[(3, "127.0.0.1:1")]), 3);
     let error = nowhere.holds(vec![absent]).await.unwrap_err().to_string();

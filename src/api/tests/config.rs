@@ -83,7 +83,7 @@ async fn deploy_merges_config_layers_in_order_and_reports_overrides() {
     assert_eq!(before.apps.len(), 0, "there is no app to roll");
     let reply = world.deploy(SHOP).await.expect("deploys");
     for note in ["C: set eu over set common", "B: [env] over set common", "A: config set over set common"] {
-        assert!(reply.notes.iter().any(|told| told == note), "{note}: {:?}", reply.notes);
+        assert!(reply.notes.iter().any(|actual| actual == note), "{note}: {:?}", reply.notes);
     }
     assert_eq!(env(&world, "shop", 1), [pair("A", "own"), pair("B", "env"), pair("C", "eu")]);
     world.settle();
@@ -104,10 +104,10 @@ async fn app_config_change_creates_a_release_unless_deferred() {
     assert_eq!(env(&world, "shop", 2), [pair("A", "app"), pair("B", "1"), pair("D", "app")]);
     let busy = client(&world).change(change(app("shop"), &[("A", "x")], true)).await.expect_err("it runs");
     assert!(busy.message().contains("--no-deploy"), "{busy}");
-    let told = shown(&world, app("shop")).await;
-    assert_eq!(lines(&told)[0], "A=app (config set)", "nothing was written");
-    assert!(told.notes.contains(&"A: config set over [env]".to_owned()), "{:?}", told.notes);
-    assert!(told.notes.contains(&"[process.web] overrides: D".to_owned()), "{:?}", told.notes);
+    let actual = shown(&world, app("shop")).await;
+    assert_eq!(lines(&actual)[0], "A=app (config set)", "nothing was written");
+    assert!(actual.notes.contains(&"A: config set over [env]".to_owned()), "{:?}", actual.notes);
+    assert!(actual.notes.contains(&"[process.web] overrides: D".to_owned()), "{:?}", actual.notes);
     world.settle();
     // Unsetting restores the first release's values, but creates a new release because the origins differ.
     let unset = v1::ChangeConfigRequest {
@@ -140,12 +140,12 @@ async fn config_set_change_rolls_out_selected_apps_and_explains_skips() {
         ..change(set("common"), &[("A", "2")], true)
     };
     let what = |reply: &v1::ChangeConfigReply| {
-        let told = |rolled: &v1::RolledApp| match &rolled.what {
+        let describe = |rolled: &v1::RolledApp| match &rolled.what {
             Some(What::Started(started)) => format!("{} v{}", rolled.app, started.release),
-            Some(What::Skipped(why)) => format!("{} {why}", rolled.app),
+            Some(What::Skipped(reason)) => format!("{} {reason}", rolled.app),
             other => format!("{} {other:?}", rolled.app),
         };
-        reply.apps.iter().map(told).collect::<Vec<_>>()
+        reply.apps.iter().map(describe).collect::<Vec<_>>()
     };
     let dry = changed(&world, roll(&[], true)).await;
     let stays = "wins is unchanged: v1 is not affected";
@@ -179,8 +179,8 @@ async fn config_change_builds_on_the_serving_release_not_the_failed_one() {
     world.deploy("app = \"shop\"\n[env]\nA = \"bad\"").await.expect("deploys");
     assert_eq!(shown(&world, app("shop")).await.release, Some(2), "what is being deployed");
     world.fail("shop");
-    let told = shown(&world, app("shop")).await;
-    assert_eq!((told.release, lines(&told)), (Some(1), vec!["A=good ([env])".to_owned()]));
+    let actual = shown(&world, app("shop")).await;
+    assert_eq!((actual.release, lines(&actual)), (Some(1), vec!["A=good ([env])".to_owned()]));
     let reply = changed(&world, change(app("shop"), &[("B", "1")], true)).await;
     let Some(What::Started(started)) = &reply.apps[0].what else { panic!("{reply:?}") };
     assert_eq!(env(&world, "shop", started.release), [pair("A", "good"), pair("B", "1")]);
@@ -218,8 +218,8 @@ async fn rollout_error_for_one_app_does_not_hide_other_results() {
     world.store.fail_deploys_of("blog");
     let reply = changed(&world, change(set("common"), &[("A", "2")], true)).await;
     let [blog, shop] = &reply.apps[..] else { panic!("{reply:?}") };
-    let Some(What::Refused(why)) = &blog.what else { panic!("{blog:?}") };
-    assert!(why.contains("was not rolled out") && why.contains("the disk is full"), "{why}");
+    let Some(What::Refused(reason)) = &blog.what else { panic!("{blog:?}") };
+    assert!(reason.contains("was not rolled out") && reason.contains("the disk is full"), "{reason}");
     assert!(matches!(&shop.what, Some(What::Started(started)) if started.release == 2), "{shop:?}");
 }
 

@@ -173,7 +173,7 @@ impl Host for TestHost {
         let hung_up = self.hung_up.clone();
         tokio::spawn(async move {
             while let Some(input) = inputs.recv().await {
-                let said = match input {
+                let message = match input {
                     ExecInput::Stdin(data) => ExecOutput::Stdout(data),
                     ExecInput::Resize(size) => {
                         ExecOutput::Stderr(format!("{}x{}", size.rows, size.columns).into())
@@ -181,8 +181,8 @@ impl Host for TestHost {
                     ExecInput::Signal(number) => ExecOutput::Exit(128 + number),
                     ExecInput::Eof => ExecOutput::Exit(0),
                 };
-                let is_over = matches!(said, ExecOutput::Exit(_));
-                if outputs.send(said).await.is_err() || is_over {
+                let is_over = matches!(message, ExecOutput::Exit(_));
+                if outputs.send(message).await.is_err() || is_over {
                     return;
                 }
             }

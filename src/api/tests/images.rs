@@ -119,9 +119,9 @@ async fn image_in_use_is_still_listed_after_its_tag_moves() {
     world.load("shop:latest", "").await.expect("loads");
     let list =
         world.images().list(v1::ListImagesRequest::default()).await.expect("lists").into_inner().images;
-    let told =
+    let actual =
         list.iter().map(|image| (image.name.as_str(), image.former_name.as_str(), image.used_by.len()));
-    assert_eq!(told.collect::<Vec<_>>(), [("shop:latest", "", 0), ("", "shop:latest", 1)]);
+    assert_eq!(actual.collect::<Vec<_>>(), [("shop:latest", "", 0), ("", "shop:latest", 1)]);
     assert_eq!(list[1].image.as_ref().expect("its digest").digest, ran);
 }
 

@@ -19,11 +19,11 @@ fn logs(target: &str) -> v1::LogsRequest {
 impl World {
     async fn read_logs(&self, request: v1::LogsRequest) -> Vec<String> {
         let stream = self.instances().logs(request).await.expect("reads").into_inner();
-        soon("the logs", stream.map(|entry| told(&entry.expect("an entry"))).collect()).await
+        soon("the logs", stream.map(|entry| format_entry(&entry.expect("an entry"))).collect()).await
     }
 }
 
-fn told(entry: &v1::LogEntry) -> String {
+fn format_entry(entry: &v1::LogEntry) -> String {
     format!("{} {}", entry.target, String::from_utf8_lossy(&entry.line))
 }
 
@@ -57,9 +57,9 @@ async fn unreachable_node_does_not_block_logs_from_other_nodes() {
     let stream = world.instances().logs(logs("shop")).await.expect("reads").into_inner();
     let entries: Vec<v1::LogEntry> =
         soon("the logs", stream.map(|entry| entry.expect("an entry")).collect()).await;
-    let told = entries.iter().map(|e| (e.target.as_str(), e.missing.as_str(), &e.line[..]));
+    let actual = entries.iter().map(|e| (e.target.as_str(), e.missing.as_str(), &e.line[..]));
     assert!(
-        told.eq([("shop/web.2", "node node-2 can't be reached", &b""[..]), ("shop/web.1", "", &b"a"[..])])
+        actual.eq([("shop/web.2", "node node-2 can't be reached", &b""[..]), ("shop/web.1", "", &b"a"[..])])
     );
     // If it is the only requested instance, the request fails.
     let status = world.instances().logs(logs("shop/web.2")).await.expect_err("it is away");
@@ -73,7 +73,8 @@ async fn log_follow_includes_new_instances_and_ends_with_the_app() {
     world.host.write_log(1, 10, "old");
     let request = v1::LogsRequest { follow: true, ..logs("shop") };
     let mut stream = world.instances().logs(request).await.expect("follows").into_inner();
-    let mut next = async || soon("a line", stream.next()).await.map(|entry| told(&entry.expect("an entry")));
+    let mut next =
+        async || soon("a line", stream.next()).await.map(|entry| format_entry(&entry.expect("an entry")));
     assert_eq!(next().await.as_deref(), Some("shop/web.1 old"));
     world.host.write_log(1, 20, "new");
     assert_eq!(next().await.as_deref(), Some("shop/web.1 new"));
@@ -134,10 +135,10 @@ struct Session {
 }
 
 impl Session {
-    async fn say(&self, input: Input) {
+    async fn send(&self, input: Input) {
         self.to.send(v1::ExecInput { input: Some(input) }).await.expect("open");
     }
-    async fn hear(&mut self) -> Option<Result<Output, Status>> {
+    async fn receive(&mut self) -> Option<Result<Output, Status>> {
         let message = soon("output", self.from.next()).await?;
         Some(message.map(|output| output.output.expect("something")))
     }
@@ -169,14 +170,14 @@ async fn exec_streams_input_and_output_until_exit_status() {
     let first =
         v1::ExecStart { terminal: true, size: Some(size), user: "nobody".into(), ..start("shop", &["sh"]) };
     let mut session = world.exec(Input::Start(first)).await.expect("starts");
-    session.say(Input::Stdin("ls\n".into())).await;
-    assert_eq!(session.hear().await.expect("said").expect("good"), Output::Stdout("ls\n".into()));
-    session.say(Input::Resize(v1::TerminalSize { rows: 50, columns: 132 })).await;
-    assert_eq!(session.hear().await.expect("said").expect("good"), Output::Stderr("50x132".into()));
-    session.say(Input::Signal(0)).await;
-    session.say(Input::Signal(15)).await;
-    assert_eq!(session.hear().await.expect("said").expect("good"), Output::ExitStatus(143));
-    assert!(session.hear().await.is_none());
+    session.send(Input::Stdin("ls\n".into())).await;
+    assert_eq!(session.receive().await.expect("said").expect("good"), Output::Stdout("ls\n".into()));
+    session.send(Input::Resize(v1::TerminalSize { rows: 50, columns: 132 })).await;
+    assert_eq!(session.receive().await.expect("said").expect("good"), Output::Stderr("50x132".into()));
+    session.send(Input::Signal(0)).await;
+    session.send(Input::Signal(15)).await;
+    assert_eq!(session.receive().await.expect("said").expect("good"), Output::ExitStatus(143));
+    assert!(session.receive().await.is_none());
     let asked = world.host.exec.lock().expect("no panic").clone().expect("asked");
     let state = world.store.state();
     let instance = state.instance(asked.instance).expect("there");
@@ -190,8 +191,8 @@ async fn exec_forwards_explicit_and_implicit_stdin_eof() {
     let world = World::new().await;
     world.deployed("app = \"shop\"").await;
     let mut session = world.exec(Input::Start(start("shop/web.1", &["cat"]))).await.expect("starts");
-    session.say(Input::Eof(v1::ExecEof {})).await;
-    assert_eq!(session.hear().await.expect("said").expect("good"), Output::ExitStatus(0));
+    session.send(Input::Eof(v1::ExecEof {})).await;
+    assert_eq!(session.receive().await.expect("said").expect("good"), Output::ExitStatus(0));
     let Session { to, mut from } = world.exec(Input::Start(start("shop", &["cat"]))).await.expect("starts");
     drop(to);
     let last = soon("the status", from.next()).await.expect("said").expect("good");
@@ -264,8 +265,9 @@ async fn exec_response_names_the_instance_for_an_ambiguous_target() {
         let (_to, inputs) = mpsc::channel(4);
         let first = v1::ExecInput { input: Some(Input::Start(start(target, &["sh"]))) };
         _to.send(first).await.expect("open");
-        let answer = world.instances().exec(ReceiverStream::new(inputs)).await.expect("starts");
-        let said = answer.metadata().get(crate::proto::INSTANCE_KEY).map(|name| name.to_str().expect("text"));
+        let response = world.instances().exec(ReceiverStream::new(inputs)).await.expect("starts");
+        let said =
+            response.metadata().get(crate::proto::INSTANCE_KEY).map(|name| name.to_str().expect("text"));
         assert_eq!(said, named, "{target}");
     }
 }

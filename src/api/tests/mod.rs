@@ -32,8 +32,10 @@ use tonic::transport::{Channel, Endpoint};
 /// Far beyond what any of this takes: a test that waits so long is stuck.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-pub(super) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(DEADLINE, future).await.unwrap_or_else(|_| panic!("waited in vain for {what}"))
+pub(super) async fn soon<T>(description: &str, future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(DEADLINE, future)
+        .await
+        .unwrap_or_else(|_| panic!("waited in vain for {description}"))
 }
 
 pub(super) struct World {

@@ -11,8 +11,8 @@ fn back(release: Option<u64>) -> v1::RollbackRequest {
 }
 
 async fn states(world: &World) -> Vec<(u64, String)> {
-    let asked = v1::AppRequest { app: "shop".into(), ..Default::default() };
-    let reply = world.apps().releases(asked).await.expect("lists").into_inner();
+    let request = v1::AppRequest { app: "shop".into(), ..Default::default() };
+    let reply = world.apps().releases(request).await.expect("lists").into_inner();
     reply.releases.into_iter().map(|release| (release.number, release.state)).collect()
 }
 
@@ -34,7 +34,7 @@ async fn canary_can_be_reweighted_paused_and_promoted() {
         || world.store.state().apps.values().next().and_then(|app| app.split.clone()).expect("on trial");
     let live = || split().live.into_iter().map(|(release, weight)| (release.0, weight)).collect::<Vec<_>>();
     assert_eq!(live(), [(1, 95), (2, 5)]);
-    let asked = || v1::AppRequest { app: "shop".into(), ..Default::default() };
+    let request = || v1::AppRequest { app: "shop".into(), ..Default::default() };
     let weights = |weights: &[(u64, u32)]| v1::TrafficRequest {
         app: "shop".into(),
         weights: weights.iter().copied().collect(),
@@ -49,13 +49,13 @@ async fn canary_can_be_reweighted_paused_and_promoted() {
     assert!(refused.message().contains("v1=80 v2=20"), "{refused}");
 
     for changed in [true, false] {
-        assert_eq!(world.apps().pause(asked()).await.expect("holds").into_inner().changed, changed);
+        assert_eq!(world.apps().pause(request()).await.expect("holds").into_inner().changed, changed);
     }
-    assert!(world.apps().resume(asked()).await.expect("goes on").into_inner().changed);
-    assert!(world.apps().promote(asked()).await.expect("promotes").into_inner().changed);
+    assert!(world.apps().resume(request()).await.expect("goes on").into_inner().changed);
+    assert!(world.apps().promote(request()).await.expect("promotes").into_inner().changed);
     world.settle();
     assert_eq!(states(&world).await, [is(2, "serving"), is(1, "served")]);
-    let refused = world.apps().promote(asked()).await.expect_err("nothing is deployed");
+    let refused = world.apps().promote(request()).await.expect_err("nothing is deployed");
     assert_eq!(refused.code(), Code::FailedPrecondition);
 
     // A permanent split, outside a deployment.
@@ -104,8 +104,8 @@ async fn rollback_from_failed_release_targets_the_serving_release() {
     for release in [None, Some(2)] {
         let reply = world.apps().rollback(back(release)).await.expect("the way back").into_inner();
         assert_eq!((reply.release, reply.reused), (2, true));
-        let told: &[&str] = if release.is_none() { &["v2 (the current release)"] } else { &[] };
-        assert_eq!(reply.notes, told);
+        let actual: &[&str] = if release.is_none() { &["v2 (the current release)"] } else { &[] };
+        assert_eq!(reply.notes, actual);
         world.settle();
         assert_eq!(states(&world).await, [is(3, "failed"), is(2, "serving"), is(1, "served")]);
         world.deploy(&format!("app = \"shop\"\n[env]\nA = \"2\"\n{PORT}")).await.expect("deploys");
@@ -121,9 +121,9 @@ async fn release_diff_lists_changed_keys_and_hides_env_values() {
     let compare = |from, to| v1::CompareRequest { app: "shop".into(), from, to, ..Default::default() };
     let reply = world.apps().compare(compare(Some(1), 2)).await.expect("compares").into_inner();
     assert!(!format!("{reply:?}").contains("hush"), "{reply:?}");
-    let told: Vec<_> =
+    let actual: Vec<_> =
         reply.differences.iter().map(|d| (d.key.as_str(), d.before.as_deref(), d.after.as_deref())).collect();
-    assert_eq!(told, [("env.A", None, Some("…")), ("process.web.count", Some("1"), Some("2"))]);
+    assert_eq!(actual, [("env.A", None, Some("…")), ("process.web.count", Some("1"), Some("2"))]);
     // Compare with the serving release, which reverses the direction.
     let reply = world.apps().compare(compare(None, 1)).await.expect("compares").into_inner();
     assert_eq!((reply.from, reply.to, reply.differences.len()), (2, 1, 2));

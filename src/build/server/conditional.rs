@@ -60,10 +60,10 @@ fn range_applies(headers: &HeaderMap, file: &Validators) -> bool {
     if condition.starts_with('"') || condition.starts_with("W/") {
         return condition == file.etag;
     }
-    let said = httpdate::parse_http_date(&condition).ok();
+    let date = httpdate::parse_http_date(&condition).ok();
     // Dates are whole seconds: only one that has passed for a minute is a strong
     // validator (section 8.8.2.2), and a mere match of seconds is what it compares.
-    said.is_some() && said == file.modified
+    date.is_some() && date == file.modified
 }
 
 /// One range; several, other units and nonsense mean the whole file.

@@ -38,7 +38,7 @@ impl Site {
         let file = |name: PathBuf| {
             open(&self.root, &name).map(|opened| matches!(opened, Opened::File(..)).then_some((name, opened)))
         };
-        let found = if wanted.as_folder {
+        let found = if wanted.has_trailing_slash {
             file(path.join(INDEX))?
         } else {
             match open(&self.root, path)? {
@@ -71,10 +71,10 @@ mod tests {
 
     #[test]
     fn lookup_strips_prefixes_and_falls_back_only_in_spa_mode() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::create_dir(folder.path().join("blog")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("blog")).unwrap();
         for name in ["index.html", "about.html", "v1.2.html", "blog.html", "blog/first.html"] {
-            std::fs::write(folder.path().join(name), name).unwrap();
+            std::fs::write(dir.path().join(name), name).unwrap();
         }
         for (is_spa, path, expected) in [
             (false, "/about", "about.html"),
@@ -91,7 +91,7 @@ mod tests {
             (true, "/docs/cart/", "index.html"),
             (true, "/missing.js", "404"),
         ] {
-            let site = Site::new(open_root(folder.path()).unwrap(), "/docs /blog", is_spa);
+            let site = Site::new(open_root(dir.path()).unwrap(), "/docs /blog", is_spa);
             let found = match site.locate(&wanted(path).unwrap(), &HeaderMap::new()).unwrap() {
                 (name, Opened::File(..)) => name.display().to_string(),
                 (_, Opened::Folder) => "redirect".into(),

@@ -62,10 +62,9 @@ fn start(args: impl IntoIterator<Item = OsString>) -> Result<(), String> {
         let listener = TcpListener::bind(address)
             .await
             .map_err(|error| format!("could not listen on {address}: {error}"))?;
-        let folder =
-            open_root(&root).map_err(|error| format!("could not open {}: {error}", root.display()))?;
+        let dir = open_root(&root).map_err(|error| format!("could not open {}: {error}", root.display()))?;
         println!("serving {} on {address}", root.display());
-        run(listener, folder, stop).await;
+        run(listener, dir, stop).await;
         Ok(())
     })
 }

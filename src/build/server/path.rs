@@ -12,7 +12,7 @@ pub(super) struct RequestPath {
     /// Relative to the root; empty for the root itself.
     pub path: PathBuf,
     /// The path ended in a slash: a folder is meant.
-    pub as_folder: bool,
+    pub has_trailing_slash: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub(super) enum PathError {
 /// Decodes the path of a request's target, which starts with a slash.
 pub(super) fn wanted(raw: &str) -> Result<RequestPath, PathError> {
     let rest = raw.strip_prefix('/').ok_or(PathError::Malformed)?;
-    let as_folder = rest.is_empty() || rest.ends_with('/');
+    let as_dir = rest.is_empty() || rest.ends_with('/');
     let mut path = PathBuf::new();
     // Split before decoding: an encoded slash is part of a name, and no name has one.
     for part in rest.split('/').filter(|part| !part.is_empty()) {
@@ -37,7 +37,7 @@ pub(super) fn wanted(raw: &str) -> Result<RequestPath, PathError> {
         }
         path.push(name);
     }
-    Ok(RequestPath { path, as_folder })
+    Ok(RequestPath { path, has_trailing_slash: as_dir })
 }
 
 fn decode(part: &str) -> Result<OsString, PathError> {
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn request_paths_cannot_escape_the_root() {
-        let found = |path: &str, as_folder| Ok(RequestPath { path: path.into(), as_folder });
+        let found = |path: &str, as_dir| Ok(RequestPath { path: path.into(), has_trailing_slash: as_dir });
         for (raw, expected) in [
             ("/", found("", true)),
             ("/a/b.html", found("a/b.html", false)),

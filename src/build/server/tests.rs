@@ -91,18 +91,18 @@ impl Reply {
 }
 
 /// One request on a connection of its own.
-async fn ask(address: SocketAddr, method: &str, path: &str, headers: &[(&str, &str)]) -> Reply {
+async fn send_request(address: SocketAddr, method: &str, path: &str, headers: &[(&str, &str)]) -> Reply {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let mut request = format!("{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n");
     for (name, value) in headers {
         request.push_str(&format!("{name}: {value}\r\n"));
     }
     stream.write_all(format!("{request}\r\n").as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await.unwrap();
-    let answer = String::from_utf8(answer).unwrap();
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await.unwrap();
+    let response = String::from_utf8(response).unwrap();
     let (head, body) =
-        answer.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no answer to {path}: {answer:?}"));
+        response.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no answer to {path}: {response:?}"));
     let mut lines = head.lines();
     let status = lines.next().unwrap().split(' ').nth(1).unwrap().parse().unwrap();
     let headers = lines.filter_map(|line| line.split_once(": "));
@@ -139,12 +139,12 @@ fn only_files_and_directories_inside_the_site_are_served() {
             ("/a%00b", 400, "malformed"),
             ("/a%zz", 400, "malformed"),
         ] {
-            let reply = ask(address, "GET", path, &[]).await;
+            let reply = send_request(address, "GET", path, &[]).await;
             assert_eq!(reply.status, status, "{path}: {reply:?}");
             assert!(reply.body.contains(body), "{path}: {reply:?}");
             assert_eq!(reply.header("content-length"), reply.body.len().to_string(), "{path}");
             assert_eq!(reply.header("x-content-type-options"), "nosniff", "{path}");
-            let head = ask(address, "HEAD", path, &[]).await;
+            let head = send_request(address, "HEAD", path, &[]).await;
             assert_eq!((head.status, head.body.as_str()), (status, ""), "HEAD {path}");
             assert_eq!(head.header("content-length"), reply.header("content-length"), "HEAD {path}");
         }
@@ -155,20 +155,21 @@ fn only_files_and_directories_inside_the_site_are_served() {
 fn responses_have_content_type_and_cache_headers() {
     let site = site();
     serving(&site, |address| async move {
-        let home = ask(address, "GET", "/", &[]).await;
+        let home = send_request(address, "GET", "/", &[]).await;
         assert_eq!(home.header("content-type"), "text/html; charset=utf-8");
         assert_eq!(home.header("cache-control"), "no-cache");
         assert_eq!(home.header("accept-ranges"), "bytes");
         assert!(!home.header("last-modified").is_empty());
         let tag = home.header("etag").to_owned();
         assert!(tag.starts_with('"') && tag.ends_with('"'), "{tag}");
-        let again = ask(address, "GET", "/", &[("If-None-Match", &tag)]).await;
+        let again = send_request(address, "GET", "/", &[("If-None-Match", &tag)]).await;
         assert_eq!((again.status, again.body.as_str(), again.header("etag")), (304, "", tag.as_str()));
-        let dated = ask(address, "GET", "/", &[("If-Modified-Since", home.header("last-modified"))]).await;
+        let dated =
+            send_request(address, "GET", "/", &[("If-Modified-Since", home.header("last-modified"))]).await;
         assert_eq!(dated.status, 304);
-        let moved = ask(address, "GET", "/a%20b?x=1", &[]).await;
+        let moved = send_request(address, "GET", "/a%20b?x=1", &[]).await;
         assert_eq!((moved.status, moved.header("location")), (301, "/a%20b/?x=1"));
-        let css = ask(address, "GET", "/style.css", &[]).await;
+        let css = send_request(address, "GET", "/style.css", &[]).await;
         assert_eq!(css.header("content-type"), "text/css; charset=utf-8");
     });
 }
@@ -177,16 +178,16 @@ fn responses_have_content_type_and_cache_headers() {
 fn range_requests_return_partial_content() {
     let site = site();
     serving(&site, |address| async move {
-        for (range, status, body, said) in [
+        for (range, status, body, expected_text) in [
             ("bytes=2-4", 206, "234", "bytes 2-4/10"),
             ("bytes=-3", 206, "789", "bytes 7-9/10"),
             ("bytes=8-", 206, "89", "bytes 8-9/10"),
             ("bytes=10-", 416, "range not satisfiable\n", "bytes */10"),
             ("bytes=0-1,3-4", 200, "0123456789", ""),
         ] {
-            let reply = ask(address, "GET", "/digits", &[("Range", range)]).await;
+            let reply = send_request(address, "GET", "/digits", &[("Range", range)]).await;
             assert_eq!((reply.status, reply.body.as_str()), (status, body), "{range}");
-            assert_eq!(reply.header("content-range"), said, "{range}");
+            assert_eq!(reply.header("content-range"), expected_text, "{range}");
         }
     });
 }
@@ -196,7 +197,7 @@ fn unsupported_methods_get_405_with_allow_header() {
     let site = site();
     serving(&site, |address| async move {
         for method in ["POST", "PUT", "DELETE", "OPTIONS", "PATCH", "BREW"] {
-            let reply = ask(address, method, "/", &[("Content-Length", "0")]).await;
+            let reply = send_request(address, method, "/", &[("Content-Length", "0")]).await;
             assert_eq!((reply.status, reply.header("allow")), (405, "GET, HEAD"), "{method}");
         }
     });
@@ -207,7 +208,7 @@ fn custom_404_page_is_served() {
     let site = site();
     std::fs::write(site.root.join("404.html"), "<p>gone fishing").unwrap();
     serving(&site, |address| async move {
-        let reply = ask(address, "GET", "/nothing", &[]).await;
+        let reply = send_request(address, "GET", "/nothing", &[]).await;
         assert_eq!((reply.status, reply.body.as_str()), (404, "<p>gone fishing"));
         assert_eq!(reply.header("content-type"), "text/html; charset=utf-8");
     });
@@ -230,10 +231,10 @@ fn an_attribute_that_is_a_hash_becomes_the_etag() {
     let flags = rustix::fs::AtFlags::empty();
     rustix::fs::utimensat(rustix::fs::CWD, site.root.join("style.css"), &times, flags).unwrap();
     serving(&site, |address| async move {
-        let css = ask(address, "GET", "/style.css", &[]).await;
+        let css = send_request(address, "GET", "/style.css", &[]).await;
         assert_eq!(css.header("etag"), "\"0123456789abcdef\"");
         assert_eq!(css.header("last-modified"), "", "a time of 0 says nothing");
-        let digits = ask(address, "GET", "/digits", &[]).await;
+        let digits = send_request(address, "GET", "/digits", &[]).await;
         assert!(!digits.header("etag").contains("Evil") && digits.header("x-evil").is_empty(), "{digits:?}");
     });
 }

@@ -27,8 +27,8 @@ impl Channel {
         }
         let probe = RawClient::from_channel(self.transport.clone());
         let probe = probe.call("Tenants/WhoAmI", vec![bytes::Bytes::new()], true);
-        let answer = tokio::time::timeout(super::ANSWER_WITHIN, probe).await;
-        match answer.map_err(|_| Failure::new("timed out waiting for the node"))? {
+        let response = tokio::time::timeout(super::ANSWER_WITHIN, probe).await;
+        match response.map_err(|_| Failure::new("timed out waiting for the node"))? {
             // Version 0.1 denies the calls that it does not know.
             Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
                 Err(Failure::new("the node does not support tenants")

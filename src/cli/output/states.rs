@@ -119,9 +119,9 @@ pub fn exit_text(exit: &Exit) -> String {
         Exit::OutOfMemoryLimitBytes(limit) => {
             format!("out of memory (its limit is {})", units::bytes(*limit))
         }
-        Exit::StartFailed(why) => format!("could not start: {why}"),
+        Exit::StartFailed(reason) => format!("could not start: {reason}"),
         Exit::ShimLost(_) => "lost because its supervisor was killed".to_owned(),
-        Exit::Unhealthy(why) => format!("unhealthy: {why}"),
+        Exit::Unhealthy(reason) => format!("unhealthy: {reason}"),
     }
 }
 

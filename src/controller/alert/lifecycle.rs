@@ -50,7 +50,7 @@ impl Tracker {
     ) -> Option<Action> {
         let previous = std::mem::take(self);
         let mut command = Command::default();
-        let mut room = ALERTS_MAX.saturating_sub(records.alerts.len());
+        let mut remaining = ALERTS_MAX.saturating_sub(records.alerts.len());
         let mut seen = BTreeSet::new();
         for Observation { alert: new, delay } in observed {
             if !seen.insert(new.id.as_str()) {
@@ -69,9 +69,9 @@ impl Tracker {
             let is_due = delay.is_some_and(|delay| {
                 run_timer(&previous.pending_since, &mut self.pending_since, &new.id, now) >= delay
             });
-            let has_room = stored.is_some() || new.app.is_none() || room > 0;
-            if is_due && has_room {
-                room = room.saturating_sub(usize::from(stored.is_none()));
+            let has_capacity = stored.is_some() || new.app.is_none() || remaining > 0;
+            if is_due && has_capacity {
+                remaining = remaining.saturating_sub(usize::from(stored.is_none()));
                 command.store(&start(new, stored, now), Some("firing"));
             } else if let Some(old) = firing
                 && let Some(updated) = update(old, new, now)
@@ -130,12 +130,12 @@ pub(super) fn start(new: &Alert, stored: Option<&Alert>, now: Timestamp) -> Aler
 /// The severity never falls and an alert never becomes covered, because either would drop receivers
 /// that were already notified.
 fn update(old: &Alert, new: &Alert, now: Timestamp) -> Option<Alert> {
-    let is_news = (new.is_critical && !old.is_critical) || new.incident != old.incident;
+    let has_changed = (new.is_critical && !old.is_critical) || new.incident != old.incident;
     let covered_by = old.covered_by.as_ref().map(|cause| new.covered_by.as_ref().unwrap_or(cause));
     let is_rerouted =
         (&new.team, &new.runbook, covered_by) != (&old.team, &old.runbook, old.covered_by.as_ref());
     let is_reworded = new.summary != old.summary && now.unix_ms >= old.updated_ms + REWORD_INTERVAL_MS;
-    (is_news || is_rerouted || is_reworded).then(|| Alert {
+    (has_changed || is_rerouted || is_reworded).then(|| Alert {
         is_critical: old.is_critical || new.is_critical,
         summary: new.summary.clone(),
         details: new.details.clone(),
@@ -144,7 +144,7 @@ fn update(old: &Alert, new: &Alert, now: Timestamp) -> Option<Alert> {
         incident: new.incident,
         covered_by: covered_by.cloned(),
         updated_ms: now.unix_ms,
-        revision: old.revision + u32::from(is_news),
+        revision: old.revision + u32::from(has_changed),
         ..old.clone()
     })
 }

@@ -158,14 +158,14 @@ impl Silence {
         is_tenant && is_subject && (self.rule.is_empty() || self.rule == alert.rule)
     }
 
-    /// The event "silence ID for oom of shop `what`".
-    pub fn notice(&self, id: &str, what: &str) -> Notice {
+    /// The event "silence ID for oom of shop `description`".
+    pub fn notice(&self, id: &str, description: &str) -> Notice {
         let app = self.app.as_ref().map(ToString::to_string).unwrap_or_default();
         let target = if self.subject.is_empty() { app } else { self.subject.clone() };
         let rule = if self.rule.is_empty() { "all alerts" } else { &self.rule };
         let of = if target.is_empty() { "" } else { " of " };
         let tenant = self.tenant.as_ref().map(|tenant| format!(" in tenant {tenant}")).unwrap_or_default();
-        let message = format!("silence {id} for {rule}{of}{target}{tenant} {what}");
+        let message = format!("silence {id} for {rule}{of}{target}{tenant} {description}");
         Notice { kind: EventKind::Alert, app: self.app.clone(), target, node: None, message }
     }
 }

@@ -231,14 +231,14 @@ impl Replicas {
 /// Asks every live node for an image that has no known holder.
 async fn find(holders: Holders, state: ClusterState, image: Digest) -> Result<(), EffectError> {
     let up = state.nodes.values().filter(|node| node.status == NodeStatus::Up);
-    let asked = up.map(|node| {
+    let calls = up.map(|node| {
         let (holders, image) = (&holders, image.clone());
         async move {
             (node.id, holders.images.holds(node, vec![image]).await.is_ok_and(|there| !there.is_empty()))
         }
     });
-    let answers = futures_util::future::join_all(asked).await;
-    let add: BTreeSet<NodeId> = answers.into_iter().filter(|(_, has)| *has).map(|(node, _)| node).collect();
+    let responses = futures_util::future::join_all(calls).await;
+    let add: BTreeSet<NodeId> = responses.into_iter().filter(|(_, has)| *has).map(|(node, _)| node).collect();
     if add.is_empty() {
         let text = format!(
             "no node that is up holds the image {image}: start one that does, or load it again with `nodectl image load`"

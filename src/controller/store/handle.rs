@@ -18,8 +18,10 @@ impl Store for Handle {
         });
         let proposed = unless_lost(self, proposed, is_leaderless).await;
         let proposed = proposed.map_err(|missing| {
-            let why = self.no_quorum(&missing);
-            StoreError::NoLeader(format!("{why}. This change may still take effect when the quorum returns"))
+            let reason = self.no_quorum(&missing);
+            StoreError::NoLeader(format!(
+                "{reason}. This change may still take effect when the quorum returns"
+            ))
         })?;
         proposed.map_err(|error| match error {
             ProposeError::Rejected(rejection) => StoreError::Rejected(rejection),
@@ -90,11 +92,11 @@ impl Watch for Subscription {
 /// error, it takes a moment longer to check whether a lost quorum is the cause.
 async fn unless_lost<T, E>(
     store: &Handle,
-    asked: impl Future<Output = Result<T, E>>,
+    call: impl Future<Output = Result<T, E>>,
     is_leaderless: impl Fn(&E) -> bool,
 ) -> Result<Result<T, E>, Vec<u64>> {
     let done = tokio::select! {
-        done = asked => done,
+        done = call => done,
         missing = store.majority_lost() => return Err(missing),
     };
     match done {

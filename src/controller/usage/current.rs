@@ -51,7 +51,7 @@ impl History {
             }
             apps.push(v1::AppUsage {
                 app: app.key.app.to_string(),
-                figures: Some(of_app.figures(None, None)),
+                figures: Some(of_app.metrics(None, None)),
                 processes: of_app.processes(state, app, query),
                 releases: if query.with_releases { of_app.releases() } else { Vec::new() },
             });
@@ -90,7 +90,7 @@ impl<'a> AppSamples<'a> {
         Self { instances, traffic: recent.filter(|traffic| traffic.tick < samples.tick).collect(), length }
     }
 
-    fn figures(&self, process: Option<&ProcessName>, release: Option<ReleaseNumber>) -> v1::UsageFigures {
+    fn metrics(&self, process: Option<&ProcessName>, release: Option<ReleaseNumber>) -> v1::UsageFigures {
         let is_selected = |name: &ProcessName| process.is_none_or(|process| process == name);
         let (mut totals, mut counts) = (Totals::default(), Counts::default());
         for (instance, usage) in &self.instances {
@@ -103,7 +103,7 @@ impl<'a> AppSamples<'a> {
                 counts.add(&traffic.counts);
             }
         }
-        totals.with(counts.figures(self.length))
+        totals.with(counts.metrics(self.length))
     }
 
     fn processes(&self, state: &ClusterState, app: &App, query: &Query<'_>) -> Vec<v1::ProcessUsage> {
@@ -116,7 +116,7 @@ impl<'a> AppSamples<'a> {
             let ready = self.instances.iter().filter(|(i, _)| i.process == *name && state.serves(i)).count();
             v1::ProcessUsage {
                 process: name.to_string(),
-                figures: Some(self.figures(Some(name), None)),
+                figures: Some(self.metrics(Some(name), None)),
                 ready: ready as u32,
                 wanted: (query.wanted)(app, name),
                 autoscale: autoscaled.map(|process| process.policy.into()),
@@ -131,7 +131,7 @@ impl<'a> AppSamples<'a> {
         numbers.extend(self.traffic.iter().filter_map(|traffic| traffic.release));
         let usage = |number: ReleaseNumber| v1::ReleaseUsage {
             release: number.0,
-            figures: Some(self.figures(None, Some(number))),
+            figures: Some(self.metrics(None, Some(number))),
         };
         numbers.into_iter().map(usage).collect()
     }

@@ -158,7 +158,7 @@ impl Counts {
     }
 
     /// The rates and latencies of requests that arrived over `length`.
-    pub fn figures(&self, length: Duration) -> v1::UsageFigures {
+    pub fn metrics(&self, length: Duration) -> v1::UsageFigures {
         let rate = |count: u32| (!length.is_zero()).then(|| f64::from(count) / length.as_secs_f64());
         v1::UsageFigures {
             requests_per_second: rate(self.requests),

@@ -83,15 +83,15 @@ impl Fixture {
     }
 }
 
-fn rounded(figures: Option<v1::UsageFigures>) -> [f64; 6] {
-    let figures = figures.unwrap();
+fn rounded(metrics: Option<v1::UsageFigures>) -> [f64; 6] {
+    let metrics = metrics.unwrap();
     let values = [
-        figures.cpu_milli(),
-        figures.memory_bytes() as f64 / MEMORY_BYTES as f64,
-        figures.requests_per_second(),
-        figures.errors_per_second(),
-        figures.latency_p50_ms(),
-        figures.latency_p95_ms(),
+        metrics.cpu_milli(),
+        metrics.memory_bytes() as f64 / MEMORY_BYTES as f64,
+        metrics.requests_per_second(),
+        metrics.errors_per_second(),
+        metrics.latency_p50_ms(),
+        metrics.latency_p95_ms(),
     ];
     values.map(|value| (value * 100.0).round() / 100.0)
 }
@@ -102,8 +102,8 @@ fn metrics_are_aggregated_by_app_release_and_node_over_time() {
     fixture.run(150, &NODES);
     let (current, expected) = (fixture.current(), [500.0, 2.0, 20.0, 2.0, 7.5, 9.75]);
     let app = &current.apps[0];
-    for figures in [app.figures, app.processes[0].figures, app.releases[0].figures] {
-        assert_eq!(rounded(figures), expected);
+    for metrics in [app.figures, app.processes[0].figures, app.releases[0].figures] {
+        assert_eq!(rounded(metrics), expected);
     }
     assert_eq!(rounded(current.nodes[1].figures)[..3], [250.0, 1.0, 10.0]);
     for (merged, count) in [(1, 8), (4, 2)] {

@@ -127,7 +127,7 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
             };
             ("Silence the alert".to_owned(), format!("alert silence {}", quote(context.field("id"))), body)
         }
-        _ if tenants::ACTIONS.contains(&action) => tenants::ask(action, context).await?,
+        _ if tenants::ACTIONS.contains(&action) => tenants::open_dialog(action, context).await?,
         _ => {
             let known = CONFIRMATIONS.iter().find(|it| it.action == action).ok_or_else(unknown_action)?;
             let subject = context.field(known.field);

@@ -25,7 +25,7 @@ enum Outcome {
     Moved(String, String),
 }
 
-pub(super) async fn ask(action: &str, context: &Context) -> Response<Body> {
+pub(super) async fn open_dialog(action: &str, context: &Context) -> Response<Body> {
     respond(context, dialogs::render(action, context).await.map(Outcome::Dialog))
 }
 

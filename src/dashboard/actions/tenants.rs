@@ -16,7 +16,7 @@ const ROLES: [TenantRole; 3] = [TenantRole::Viewer, TenantRole::Deployer, Tenant
 const MILLI_PER_CORE: f64 = 1e3;
 const BYTES_PER_GB: f64 = 1e9;
 
-pub(super) async fn ask(action: &str, context: &Context) -> Result<Content, Status> {
+pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Content, Status> {
     let (name, id) = (context.field("name"), quote(context.field("id")));
     Ok(match action {
         "tenant-create" => {

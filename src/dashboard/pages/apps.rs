@@ -25,13 +25,13 @@ pub(super) async fn table(context: &Context, limit: usize) -> Markup {
     let total = apps.len();
     let mut rows = apps.into_iter().take(limit).map(|status| {
         let (name, (ready, wanted)) = (states::app_name(status), states::counts(status));
-        let figures = usage.apps.iter().find(|it| it.app == name).and_then(|it| it.figures);
+        let metrics = usage.apps.iter().find(|it| it.app == name).and_then(|it| it.figures);
         html! { tr id={ "app-" (name) } {
             td { (link("apps", name)) }
             td { (badge(states::app(status))) }
             td { (ready) " of " (wanted) }
             td { @if let Some(release) = &status.release { "v" (release.number) } }
-            (super::usage::cells(figures))
+            (super::usage::cells(metrics))
             td { @if let Some(deployment) = &status.deployment { (widgets::time(deployment.started_at_ms)) } }
             td { @if let Some(url) = status.urls.first() { (widgets::external_link(url, url)) } }
         } }

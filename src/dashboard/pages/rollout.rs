@@ -28,7 +28,7 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Markup 
             states::instance(it, nodes.get(it.node_id.as_str()).copied()).0 == Tone::Ready
         };
         let weight = weights.get(&release).map_or(0, |weight| u64::from(*weight));
-        let figures = usage.apps.iter().flat_map(|it| &it.releases).find(|it| it.release == release);
+        let metrics = usage.apps.iter().flat_map(|it| &it.releases).find(|it| it.release == release);
         html! { tr id={ "rollout-" (release) } {
             td {
                 "v" (release) @if deployment.is_some_and(|it| it.release == release) {
@@ -37,7 +37,7 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Markup 
             }
             td { (instances.iter().filter(|it| is_ready(it)).count()) " of " (instances.len()) }
             td { @if total > 0 { (widgets::meter("Share of traffic", weight, total)) } @else { "–" } }
-            (super::usage::cells(figures.and_then(|it| it.figures)))
+            (super::usage::cells(metrics.and_then(|it| it.figures)))
         } }
     });
     let columns = ["Release", "Ready", "Traffic", "Requests", "Errors", "p95", "CPU", "Memory"];

@@ -31,10 +31,10 @@ pub(super) async fn current(context: &Context, app: &str) -> v1::CurrentUsageRep
 }
 
 /// One cell for each metric.
-pub(super) fn cells(figures: Option<UsageFigures>) -> Markup {
+pub(super) fn cells(metrics: Option<UsageFigures>) -> Markup {
     html! {
         @for metric in &METRICS {
-            td { (figures.as_ref().and_then(metric.value).map_or("–".to_owned(), metric.format)) }
+            td { (metrics.as_ref().and_then(metric.value).map_or("–".to_owned(), metric.format)) }
         }
     }
 }

@@ -152,13 +152,13 @@ impl<'a> BlobFetch<'a> {
                 };
                 match self.take_from(&*peer, &name, digest, size, part) {
                     Ok(()) => {}
-                    Err(TransferError::Peer(why)) => {
-                        self.note(n, why, false);
+                    Err(TransferError::Peer(reason)) => {
+                        self.note(n, reason, false);
                         continue;
                     }
-                    Err(TransferError::Lied(why)) => {
+                    Err(TransferError::Lied(reason)) => {
                         *slot = None;
-                        self.note(n, why, true);
+                        self.note(n, reason, true);
                         continue;
                     }
                     Err(TransferError::Disk(error)) => {
@@ -229,12 +229,12 @@ impl<'a> BlobFetch<'a> {
         order.into_iter().map(|n| (n, self.peers[n].clone())).collect()
     }
 
-    fn note(&self, n: usize, why: String, is_out: bool) {
+    fn note(&self, n: usize, reason: String, is_out: bool) {
         let met = &mut self.met()[n];
-        tracing::debug!(peer = self.peers[n].name(), why, "could not fetch a blob from a peer");
+        tracing::debug!(peer = self.peers[n].name(), why = reason, "could not fetch a blob from a peer");
         met.failures += 1;
         met.is_out |= is_out;
-        met.last = Some(why);
+        met.last = Some(reason);
     }
 
     fn nobody(&self, digest: &Digest) -> Error {

@@ -65,13 +65,13 @@ impl Store {
             return Ok(Fetched { image: self.image(manifest)?, pin });
         }
         let asking = BlobFetch::new(self, peers, limits, progress);
-        let what = format!("image {manifest}");
-        let refused = |fault: Fault| fault.into_error(&what, self.root());
+        let subject = format!("image {manifest}");
+        let refused = |fault: Fault| fault.into_error(&subject, self.root());
         // Pin before checking for content, so that GC cannot remove what is found.
         let _manifest = self.pin_blob(manifest);
-        let documents = asking.documents(manifest, &what)?;
+        let documents = asking.documents(manifest, &subject)?;
         let pin = self.pin_all_of(&documents.image);
-        asking.layers(&documents.image, &what)?;
+        asking.layers(&documents.image, &subject)?;
         let publish = || -> Result<Pin, Fault> {
             let staging = self.stage()?;
             staging.add_document(&documents.image.config_digest, &documents.config_bytes)?;
@@ -147,15 +147,15 @@ struct Documents {
 }
 
 impl BlobFetch<'_> {
-    fn documents(&self, manifest: &Digest, what: &str) -> Result<Documents, Error> {
-        let refused = |fault: Fault| fault.into_error(what, self.store.root());
+    fn documents(&self, manifest: &Digest, subject: &str) -> Result<Documents, Error> {
+        let refused = |fault: Fault| fault.into_error(subject, self.store.root());
         let manifest_bytes = self.document(manifest, None)?;
         let (parsed, config) = document::manifest(&manifest_bytes, "the manifest").map_err(refused)?;
         let size = document::pointer(parsed.config()).map_err(refused)?.1;
         if size > self.limits.max_document_bytes {
             let most = self.limits.max_document_bytes;
             let reason = format!("its configuration has {size} bytes; the limit is {most}");
-            return Err(Error::Refused { what: what.to_owned(), reason });
+            return Err(Error::Refused { what: subject.to_owned(), reason });
         }
         let config_bytes = self.document(&config, Some(size))?;
         if config_bytes.len() as u64 != size {
@@ -163,7 +163,7 @@ impl BlobFetch<'_> {
                 "wrong size: blob {config} has {} bytes, its descriptor says {size}",
                 config_bytes.len()
             );
-            return Err(Error::Refused { what: what.to_owned(), reason });
+            return Err(Error::Refused { what: subject.to_owned(), reason });
         }
         let image = document::image(&manifest_bytes, &parsed, &config_bytes, self.limits).map_err(refused)?;
         Ok(Documents { image, manifest_bytes, config_bytes })
@@ -184,8 +184,8 @@ impl BlobFetch<'_> {
     }
 
     /// Fetches the missing layers. Completed layers are kept even if others fail.
-    fn layers(&self, image: &Image, what: &str) -> Result<(), Error> {
-        let refused = |fault: Fault| fault.into_error(what, self.store.root());
+    fn layers(&self, image: &Image, subject: &str) -> Result<(), Error> {
+        let refused = |fault: Fault| fault.into_error(subject, self.store.root());
         let layers = distinct(image, self.limits).map_err(refused)?;
         let workers = layers.len().min(WORKERS_MAX);
         let queue = Mutex::new(layers.into_iter());
@@ -193,7 +193,7 @@ impl BlobFetch<'_> {
         let sum = Mutex::new(Unpacked::default());
         let work = || -> Result<(), Error> {
             while let Some(layer) = next() {
-                let done = self.layer(layer, what).and_then(|unpacked| {
+                let done = self.layer(layer, subject).and_then(|unpacked| {
                     let mut sum = sum.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
                     sum.bytes = sum.bytes.saturating_add(unpacked.bytes);
                     sum.entries = sum.entries.saturating_add(unpacked.entries);
@@ -217,17 +217,17 @@ impl BlobFetch<'_> {
         })
     }
 
-    fn layer(&self, layer: &Layer, what: &str) -> Result<Unpacked, Error> {
+    fn layer(&self, layer: &Layer, subject: &str) -> Result<Unpacked, Error> {
         let refused = |fault: Fault| {
-            fault.within(format_args!("layer {}", layer.blob)).into_error(what, self.store.root())
+            fault.within(format_args!("layer {}", layer.blob)).into_error(subject, self.store.root())
         };
         let slot = self.store.fetches().slot(&layer.blob);
         let mut slot = slot.lock();
         // Check only after taking the lock: another fetch may have just stored the layer.
         let mut staging = self.store.stage().map_err(refused)?;
-        let has_folder = staging.has_layer(&layer.diff_id);
+        let has_dir = staging.has_layer(&layer.diff_id);
         if staging.has_blob(layer).map_err(refused)? {
-            if has_folder {
+            if has_dir {
                 return Ok(Unpacked::default());
             }
             match staging.unpack_layer(layer, self.limits) {
@@ -244,7 +244,7 @@ impl BlobFetch<'_> {
         }
         let part = self.download(&layer.blob, Some(layer.blob_bytes), &mut slot)?;
         let add = || -> Result<Unpacked, Fault> {
-            let unpacked = staging.adopt_layer(layer, part.path(), !has_folder, self.limits)?;
+            let unpacked = staging.adopt_layer(layer, part.path(), !has_dir, self.limits)?;
             staging.publish(&[])?;
             Ok(unpacked)
         };

@@ -18,19 +18,19 @@ pub type LayerWriter<'a> = &'a dyn Fn(&mut dyn Write) -> io::Result<()>;
 
 impl Store {
     /// Makes an image for this machine of `layers`, lowest first. `config` is the `config`
-    /// object of an OCI image configuration (Entrypoint, User and so on); `what` names the
+    /// object of an OCI image configuration (Entrypoint, User and so on); `subject` names the
     /// image in errors.
     ///
     /// # Errors
     /// As [`Store::import`]; a layer is held to the same rules wherever it comes from.
     pub fn assemble(
         &self,
-        what: &str,
+        subject: &str,
         layers: &[LayerWriter<'_>],
         config: &Value,
         limits: &Limits,
     ) -> Result<Imported, Error> {
-        self.assemble_inner(layers, config, limits).map_err(|fault| fault.into_error(what, self.root()))
+        self.assemble_inner(layers, config, limits).map_err(|fault| fault.into_error(subject, self.root()))
     }
 
     fn assemble_inner(
@@ -75,8 +75,8 @@ fn add(staging: &mut Staging, write: LayerWriter<'_>, limits: &Limits) -> Result
         Layer { blob: digest.clone(), blob_bytes: bytes, diff_id: digest, compression: Compression::None };
     // Make both calls, because each also pins.
     let has_blob = staging.has_blob(&layer)?;
-    let has_folder = staging.has_layer(&layer.diff_id);
-    if has_blob && has_folder || staging.has_staged(&layer) {
+    let has_dir = staging.has_layer(&layer.diff_id);
+    if has_blob && has_dir || staging.has_staged(&layer) {
         return Ok(layer);
     }
     let scratch = staging.scratch_file()?;
@@ -85,7 +85,7 @@ fn add(staging: &mut Staging, write: LayerWriter<'_>, limits: &Limits) -> Result
     buffered.flush().doing(writing)?;
     drop(buffered);
     let written = rewound(scratch)?;
-    staging.add_layer(&layer, written, !has_folder, limits)?;
+    staging.add_layer(&layer, written, !has_dir, limits)?;
     Ok(layer)
 }
 

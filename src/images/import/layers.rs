@@ -112,11 +112,11 @@ fn plan(staging: &mut Staging, found: &[SourceImage], reusable: &ReusableLayers)
             check_size(layer, member.size())?;
         }
         let has_blob = reusable.contains(layer) && staging.has_blob(layer)?;
-        let has_folder = staging.has_layer(&layer.diff_id);
-        if has_blob && has_folder {
+        let has_dir = staging.has_layer(&layer.diff_id);
+        if has_blob && has_dir {
             continue;
         }
-        let unpack = !has_folder && unpacking.insert(layer.diff_id.clone());
+        let unpack = !has_dir && unpacking.insert(layer.diff_id.clone());
         jobs.push(Job { layer: layer.clone(), source: source.clone(), unpack });
     }
     // The largest layer decides how long the whole takes, so it starts first.
@@ -181,8 +181,8 @@ impl Read for Reported<'_> {
         self.unreported += read as u64;
         if self.unreported >= REPORT_BYTES || read == 0 {
             let bytes = std::mem::take(&mut self.unreported);
-            let heard = bytes == 0 || self.events.send(Event::Read(bytes)).is_ok();
-            if !heard {
+            let is_delivered = bytes == 0 || self.events.send(Event::Read(bytes)).is_ok();
+            if !is_delivered {
                 return Err(io::Error::other("the import was cancelled"));
             }
         }

@@ -110,12 +110,12 @@ impl Store {
         self.import_reusing(&source.display().to_string(), source, limits, &Reuse::Any, progress)
     }
 
-    /// As [`Store::import`], but the source must supply every layer outside `reuse`. `what` names
+    /// As [`Store::import`], but the source must supply every layer outside `reuse`. `subject` names
     /// the source in errors.
     #[doc(hidden)]
     pub fn import_reusing(
         &self,
-        what: &str,
+        subject: &str,
         source: &Path,
         limits: &Limits,
         reuse: &Reuse,
@@ -127,7 +127,7 @@ impl Store {
             let found = find(&source, limits)?;
             Ok(store_images(staging, found, limits, &self.reusable_layers(reuse), progress)?)
         };
-        run().map_err(|problem| problem.into_error(what, self.root()))
+        run().map_err(|problem| problem.into_error(subject, self.root()))
     }
 }
 

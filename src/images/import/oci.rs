@@ -95,11 +95,11 @@ fn label(descriptor: &Descriptor) -> Result<Label, Fault> {
 }
 
 impl Problem {
-    pub fn into_error(self, what: &str, store: &std::path::Path) -> Error {
+    pub fn into_error(self, subject: &str, store: &std::path::Path) -> Error {
         match self {
-            Problem::Fault(fault) => fault.into_error(what, store),
+            Problem::Fault(fault) => fault.into_error(subject, store),
             Problem::WrongPlatform { machine, available } => {
-                Error::WrongPlatform { what: what.to_owned(), machine, available }
+                Error::WrongPlatform { what: subject.to_owned(), machine, available }
             }
         }
     }

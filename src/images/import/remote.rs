@@ -20,10 +20,10 @@ pub(crate) trait BlobSource: Send + Sync {
 }
 
 impl Store {
-    /// Imports this machine's image of the manifest or index `root`. `what` names it in errors.
+    /// Imports this machine's image of the manifest or index `root`. `subject` names it in errors.
     pub(crate) fn import_from(
         &self,
-        what: &str,
+        subject: &str,
         root: &[u8],
         source: Arc<dyn BlobSource>,
         reuse: &Reuse,
@@ -42,6 +42,6 @@ impl Store {
             let reusable = self.reusable_layers(reuse);
             Ok(super::store_images(self.stage()?, vec![found], &limits, &reusable, progress)?.remove(0))
         };
-        run().map_err(|problem| problem.into_error(what, self.root()))
+        run().map_err(|problem| problem.into_error(subject, self.root()))
     }
 }

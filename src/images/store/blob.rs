@@ -2,7 +2,7 @@
 
 use super::super::error::{Doing, Error, Fault};
 use super::super::streams::Hashed;
-use super::{Pin, Store, sync_folder};
+use super::{Pin, Store, sync_dir};
 use crate::model::ids::Digest;
 use std::fs::{self, File};
 use std::io::Write;
@@ -40,7 +40,7 @@ impl Store {
             let storing = || format!("store blob {digest}");
             File::open(path).doing(storing)?.sync_all().doing(storing)?;
             fs::rename(path, self.blob_path(digest)).doing(storing)?;
-            sync_folder(&self.root().join("blobs/sha256"))
+            sync_dir(&self.root().join("blobs/sha256"))
         };
         run().map(|()| pin).map_err(|fault| fault.into_error("the image store", self.root()))
     }

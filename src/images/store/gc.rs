@@ -2,7 +2,7 @@
 
 use super::super::document::Image;
 use super::super::error::{Doing, Error, Fault};
-use super::{Key, Store, remove_tree, sync_folder};
+use super::{Key, Store, remove_tree, sync_dir};
 use crate::model::ids::Digest;
 use std::collections::BTreeSet;
 use std::fs;
@@ -104,7 +104,7 @@ impl Store {
                 report.images_removed += 1;
             }
         }
-        sync_folder(&self.root().join("manifests"))?;
+        sync_dir(&self.root().join("manifests"))?;
         for blob in self.names_in("blobs/sha256")? {
             if !keep.contains(&Key::Blob(blob.clone())) {
                 report.bytes_freed += self.blob_size(&blob);
@@ -115,7 +115,7 @@ impl Store {
         for layer in self.names_in("layers")? {
             if !keep.contains(&Key::Layer(layer.clone())) {
                 report.bytes_freed += self.record(&layer).unpacked_bytes;
-                throw_away(self.layer_folder(&layer))?;
+                throw_away(self.layer_dir(&layer))?;
                 throw_away(self.record_path(&layer))?;
                 report.layers_removed += 1;
             }

@@ -152,8 +152,8 @@ impl Store {
             .open(root.join("lock"))
             .doing(opening)?;
         rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).doing(opening)?;
-        for folder in ["blobs/sha256", "layers", "manifests", "tmp"] {
-            DirBuilder::new().recursive(true).mode(0o700).create(root.join(folder)).doing(opening)?;
+        for dir in ["blobs/sha256", "layers", "manifests", "tmp"] {
+            DirBuilder::new().recursive(true).mode(0o700).create(root.join(dir)).doing(opening)?;
         }
         for left in fs::read_dir(root.join("tmp")).doing(opening)? {
             remove_tree(&left.doing(opening)?.path())?;
@@ -195,26 +195,26 @@ impl Store {
     /// As [`Store::image`], and those of unpacking.
     pub fn unpack(&self, manifest: &Digest) -> Result<Vec<PathBuf>, Error> {
         let image = self.image(manifest)?;
-        let mut folders = Vec::new();
+        let mut dirs = Vec::new();
         for (layer, chain_id) in image.layers.iter().zip(image.chain_ids()) {
-            let mut folder = self.ensure_unpacked(layer, &layer.diff_id, &[])?;
-            if unpack::is_opaque(&folder).map_err(|fault| self.damaged(&layer.diff_id, fault))? {
-                folders.clear();
+            let mut dir = self.ensure_unpacked(layer, &layer.diff_id, &[])?;
+            if unpack::is_opaque(&dir).map_err(|fault| self.damaged(&layer.diff_id, fault))? {
+                dirs.clear();
             }
-            if self.record(&layer.diff_id).implied_parents.depend_on(&folders) {
-                folder = self.ensure_unpacked(layer, &chain_id, &folders)?;
+            if self.record(&layer.diff_id).implied_parents.depend_on(&dirs) {
+                dir = self.ensure_unpacked(layer, &chain_id, &dirs)?;
             }
-            folders.retain(|lower| *lower != folder);
-            folders.insert(0, folder);
+            dirs.retain(|lower| *lower != dir);
+            dirs.insert(0, dir);
         }
-        Ok(folders)
+        Ok(dirs)
     }
 
     /// Returns the layer directory `id`, unpacking it on top of `lower` if it does not exist.
     fn ensure_unpacked(&self, layer: &Layer, id: &Digest, lower: &[PathBuf]) -> Result<PathBuf, Error> {
-        let folder = self.layer_folder(id);
-        if folder.is_dir() {
-            return Ok(folder);
+        let dir = self.layer_dir(id);
+        if dir.is_dir() {
+            return Ok(dir);
         }
         let _one_at_a_time = self.0.repairing.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         let run = || -> Result<(), Fault> {
@@ -222,10 +222,10 @@ impl Store {
             staging.unpack_layer_over(layer, id, lower, &Limits::default())?;
             staging.publish(&[]).map(drop)
         };
-        if !folder.is_dir() {
+        if !dir.is_dir() {
             run().map_err(|fault| self.damaged(&layer.blob, fault))?;
         }
-        Ok(folder)
+        Ok(dir)
     }
 
     /// Lists the stored images.
@@ -255,7 +255,7 @@ impl Store {
 
     /// Bytes of a layer when unpacked; `None` if it is not here.
     pub fn unpacked_bytes(&self, diff_id: &Digest) -> Option<u64> {
-        self.layer_folder(diff_id).is_dir().then(|| self.record(diff_id).unpacked_bytes)
+        self.layer_dir(diff_id).is_dir().then(|| self.record(diff_id).unpacked_bytes)
     }
 
     /// Keeps the image from being collected, for as long as the pin lives.
@@ -315,7 +315,7 @@ impl Store {
     fn blob_path(&self, digest: &Digest) -> PathBuf {
         self.0.root.join("blobs/sha256").join(digest.hex())
     }
-    fn layer_folder(&self, diff_id: &Digest) -> PathBuf {
+    fn layer_dir(&self, diff_id: &Digest) -> PathBuf {
         self.0.root.join("layers").join(diff_id.hex())
     }
     fn record_path(&self, diff_id: &Digest) -> PathBuf {
@@ -336,10 +336,10 @@ impl Store {
     }
 
     /// Lists a directory's entries as digests, ignoring other names.
-    fn names_in(&self, folder: &str) -> Result<Vec<Digest>, Fault> {
-        let listing = || format!("list {folder} of the image store");
+    fn names_in(&self, dir: &str) -> Result<Vec<Digest>, Fault> {
+        let listing = || format!("list {dir} of the image store");
         let mut found = Vec::new();
-        for entry in fs::read_dir(self.0.root.join(folder)).doing(listing)? {
+        for entry in fs::read_dir(self.0.root.join(dir)).doing(listing)? {
             let name = entry.doing(listing)?.file_name();
             let digest = name.to_str().and_then(|hex| Digest::new(&format!("sha256:{hex}")).ok());
             found.extend(digest);
@@ -378,7 +378,7 @@ fn remove_tree(path: &Path) -> Result<(), Fault> {
     }
 }
 
-fn sync_folder(path: &Path) -> Result<(), Fault> {
+fn sync_dir(path: &Path) -> Result<(), Fault> {
     let syncing = || format!("sync {}", path.display());
     File::open(path).doing(syncing)?.sync_all().doing(syncing)
 }

@@ -5,7 +5,7 @@ use super::super::error::{Doing, Fault, refuse};
 use super::super::limits::Limits;
 use super::super::streams::{digest_bytes, pass_layer, skip_archive};
 use super::super::unpack::{Unpacked, unpack};
-use super::{Key, Pin, Record, Store, remove_tree, sync_folder};
+use super::{Key, Pin, Record, Store, remove_tree, sync_dir};
 use crate::model::ids::Digest;
 use std::fs::{self, DirBuilder, File};
 use std::io::Read;
@@ -15,33 +15,33 @@ use std::path::{Path, PathBuf};
 
 pub(crate) struct Staging {
     store: Store,
-    folder: PathBuf,
+    dir: PathBuf,
     /// Protects the stored content that the new images rely on from GC.
     pins: Vec<Pin>,
 }
 
 impl Store {
     pub(crate) fn stage(&self) -> Result<Staging, Fault> {
-        let folder = self.temporary_path("staging");
+        let dir = self.temporary_path("staging");
         for part in ["", "blobs", "layers", "manifests"] {
-            let path = folder.join(part);
+            let path = dir.join(part);
             DirBuilder::new().mode(0o700).create(&path).doing(|| format!("make {}", path.display()))?;
         }
-        Ok(Staging { store: self.clone(), folder, pins: Vec::new() })
+        Ok(Staging { store: self.clone(), dir, pins: Vec::new() })
     }
 }
 
 impl Drop for Staging {
     fn drop(&mut self) {
         // Whatever cannot be removed now is removed at the next start.
-        let _ = remove_tree(&self.folder);
+        let _ = remove_tree(&self.dir);
     }
 }
 
 impl Staging {
     /// Creates an anonymous file that is deleted when closed.
     pub fn scratch_file(&self) -> Result<File, Fault> {
-        let path = self.folder.join("scratch");
+        let path = self.dir.join("scratch");
         let making = || "make a temporary file".to_owned();
         let file = File::options().read(true).write(true).create_new(true).open(&path).doing(making)?;
         fs::remove_file(&path).doing(making)?;
@@ -68,7 +68,7 @@ impl Staging {
     /// Pins the unpacked layer and returns whether the store has it.
     pub fn has_layer(&mut self, diff_id: &Digest) -> bool {
         self.pins.push(self.store.pin_keys([Key::Layer(diff_id.clone())].into()));
-        self.store.layer_folder(diff_id).is_dir()
+        self.store.layer_dir(diff_id).is_dir()
     }
 
     /// Whether the layer was staged before, as another layer of the same image.
@@ -150,10 +150,10 @@ impl Staging {
         limits: &Limits,
     ) -> Result<Unpacked, Fault> {
         let making = || format!("make layer {id}");
-        let folder = self.layer_folder(id);
-        DirBuilder::new().mode(0o700).create(&folder).doing(making)?;
+        let dir = self.layer_dir(id);
+        DirBuilder::new().mode(0o700).create(&dir).doing(making)?;
         let (unpacked, implied_parents) =
-            unpack(archive, File::open(&folder).doing(making)?.as_fd(), lower, limits)?;
+            unpack(archive, File::open(&dir).doing(making)?.as_fd(), lower, limits)?;
         let record = Record { unpacked_bytes: unpacked.bytes, entries: unpacked.entries, implied_parents };
         let record = serde_json::to_vec(&record).map_err(std::io::Error::from).doing(making)?;
         fs::write(self.record_path(id), record).doing(making)?;
@@ -165,36 +165,35 @@ impl Staging {
     pub fn publish(self, manifests: &[Digest]) -> Result<Pin, Fault> {
         let root = self.store.root().to_owned();
         for manifest in manifests {
-            let mark = self.folder.join("manifests").join(manifest.hex());
+            let mark = self.dir.join("manifests").join(manifest.hex());
             File::create(mark).doing(|| format!("mark image {manifest}"))?;
         }
         // One sync covers all written files. Only renames follow, which need no more disk space.
-        let folder = File::open(&self.folder).doing(|| "open the staging directory".to_owned())?;
-        rustix::fs::syncfs(&folder).doing(|| "sync the image store".to_owned())?;
-        let staged = |part: &str| names_of(&self.folder.join(part));
+        let dir = File::open(&self.dir).doing(|| "open the staging directory".to_owned())?;
+        rustix::fs::syncfs(&dir).doing(|| "sync the image store".to_owned())?;
+        let staged = |part: &str| names_of(&self.dir.join(part));
         let layers = staged("layers")?;
         let blobs = staged("blobs")?;
         let mut names = self.store.names();
         // Records first: a directory without one appears empty, while a stray record is harmless.
-        let (records, folders): (Vec<_>, Vec<_>) =
-            layers.into_iter().partition(|name| name.ends_with(".json"));
-        for name in records.iter().chain(&folders) {
-            put(&self.folder.join("layers").join(name), &root.join("layers").join(name))?;
+        let (records, dirs): (Vec<_>, Vec<_>) = layers.into_iter().partition(|name| name.ends_with(".json"));
+        for name in records.iter().chain(&dirs) {
+            put(&self.dir.join("layers").join(name), &root.join("layers").join(name))?;
         }
-        sync_folder(&root.join("layers"))?;
+        sync_dir(&root.join("layers"))?;
         for name in &blobs {
-            put(&self.folder.join("blobs").join(name), &root.join("blobs/sha256").join(name))?;
+            put(&self.dir.join("blobs").join(name), &root.join("blobs/sha256").join(name))?;
         }
-        sync_folder(&root.join("blobs/sha256"))?;
+        sync_dir(&root.join("blobs/sha256"))?;
         for manifest in manifests {
-            put(&self.folder.join("manifests").join(manifest.hex()), &self.store.mark_path(manifest))?;
+            put(&self.dir.join("manifests").join(manifest.hex()), &self.store.mark_path(manifest))?;
         }
-        sync_folder(&root.join("manifests"))?;
+        sync_dir(&root.join("manifests"))?;
         // Pin under the same lock, so that GC cannot run between publishing and pinning.
         let digest = |hex: &String| Digest::new(&format!("sha256:{hex}")).ok();
         let mut keys: std::collections::BTreeSet<Key> =
             blobs.iter().filter_map(digest).map(Key::Blob).collect();
-        keys.extend(folders.iter().filter_map(digest).map(Key::Layer));
+        keys.extend(dirs.iter().filter_map(digest).map(Key::Layer));
         for pin in &self.pins {
             keys.extend(pin.0.keys.iter().cloned());
         }
@@ -206,20 +205,20 @@ impl Staging {
     }
 
     fn blob_path(&self, digest: &Digest) -> PathBuf {
-        self.folder.join("blobs").join(digest.hex())
+        self.dir.join("blobs").join(digest.hex())
     }
-    fn layer_folder(&self, diff_id: &Digest) -> PathBuf {
-        self.folder.join("layers").join(diff_id.hex())
+    fn layer_dir(&self, diff_id: &Digest) -> PathBuf {
+        self.dir.join("layers").join(diff_id.hex())
     }
     fn record_path(&self, diff_id: &Digest) -> PathBuf {
-        self.folder.join("layers").join(format!("{}.json", diff_id.hex()))
+        self.dir.join("layers").join(format!("{}.json", diff_id.hex()))
     }
 }
 
-fn names_of(folder: &Path) -> Result<Vec<String>, Fault> {
-    let listing = || format!("list {}", folder.display());
+fn names_of(dir: &Path) -> Result<Vec<String>, Fault> {
+    let listing = || format!("list {}", dir.display());
     let mut names = Vec::new();
-    for entry in fs::read_dir(folder).doing(listing)? {
+    for entry in fs::read_dir(dir).doing(listing)? {
         names.extend(entry.doing(listing)?.file_name().into_string());
     }
     names.sort();

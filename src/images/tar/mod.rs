@@ -158,11 +158,11 @@ impl<'a, R: Read> Reader<'a, R> {
         let mut pax = pax.unwrap_or_default();
         let old = header.as_old();
         let mut size = number::size(&old.size, "size")?;
-        if let Some(said) = pax.size {
-            if size != said && size != 0 && size != SATURATED {
-                refuse!("conflicting sizes: the header says {size}, its PAX header {said}");
+        if let Some(declared) = pax.size {
+            if size != declared && size != 0 && size != SATURATED {
+                refuse!("conflicting sizes: the header says {size}, its PAX header {declared}");
             }
-            size = said;
+            size = declared;
         }
         let raw_path = header.path_bytes().into_owned();
         let path = agree(pax.path.take(), long_path, "names")?.unwrap_or(raw_path);
@@ -173,7 +173,7 @@ impl<'a, R: Read> Reader<'a, R> {
         if kind != Kind::File {
             size = 0;
         }
-        let id = |said: Option<u32>, field: &[u8], name| match said {
+        let id = |declared: Option<u32>, field: &[u8], name| match declared {
             Some(id) => Ok(id),
             None => number::id(field, name),
         };
@@ -309,11 +309,11 @@ impl<'a, R: Read> Reader<'a, R> {
 }
 
 fn kind_of(entry_type: EntryType, path: &[u8]) -> Result<Kind, Fault> {
-    let is_folder_name = path.ends_with(b"/");
+    let is_dir_name = path.ends_with(b"/");
     Ok(match entry_type {
         // Before ustar, a directory was a file whose name ends in a slash.
-        EntryType::Regular if is_folder_name => Kind::Folder,
-        EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse if !is_folder_name => Kind::File,
+        EntryType::Regular if is_dir_name => Kind::Folder,
+        EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse if !is_dir_name => Kind::File,
         EntryType::Link => Kind::HardLink,
         EntryType::Symlink => Kind::Symlink,
         EntryType::Directory => Kind::Folder,
@@ -323,18 +323,18 @@ fn kind_of(entry_type: EntryType, path: &[u8]) -> Result<Kind, Fault> {
     })
 }
 
-fn set_once<T>(slot: &mut Option<T>, value: T, what: &str) -> Result<(), Fault> {
+fn set_once<T>(slot: &mut Option<T>, value: T, subject: &str) -> Result<(), Fault> {
     if slot.replace(value).is_some() {
-        refuse!("{what} describe the same entry");
+        refuse!("{subject} describe the same entry");
     }
     Ok(())
 }
 
 /// A PAX and a GNU header that name the same entry must agree: readers differ in which wins.
-fn agree(pax: Option<Vec<u8>>, gnu: Option<Vec<u8>>, what: &str) -> Result<Option<Vec<u8>>, Fault> {
+fn agree(pax: Option<Vec<u8>>, gnu: Option<Vec<u8>>, subject: &str) -> Result<Option<Vec<u8>>, Fault> {
     match (pax, gnu) {
         (Some(pax), Some(gnu)) if pax != gnu => {
-            refuse!("conflicting {what}: PAX says {}, GNU {}", shown(&pax), shown(&gnu))
+            refuse!("conflicting {subject}: PAX says {}, GNU {}", shown(&pax), shown(&gnu))
         }
         (pax, gnu) => Ok(pax.or(gnu)),
     }

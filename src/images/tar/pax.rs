@@ -78,15 +78,15 @@ fn record(content: &[u8]) -> Result<Record<'_>, Fault> {
     Ok((&body[..equals], &body[equals + 1..], &content[length..]))
 }
 
-fn name(value: &[u8], what: &str) -> Result<Vec<u8>, Fault> {
+fn name(value: &[u8], subject: &str) -> Result<Vec<u8>, Fault> {
     if value.is_empty() || value.contains(&0) {
-        refuse!("a PAX {what} is empty or has a NUL byte: {}", shown(value));
+        refuse!("a PAX {subject} is empty or has a NUL byte: {}", shown(value));
     }
     Ok(value.to_vec())
 }
 
 /// Digits only: no sign, no spaces.
-pub(super) fn decimal(value: &[u8], what: &str) -> Result<u64, Fault> {
+pub(super) fn decimal(value: &[u8], subject: &str) -> Result<u64, Fault> {
     let number = std::str::from_utf8(value)
         .ok()
         .filter(|text| text.bytes().all(|b| b.is_ascii_digit()))
@@ -94,14 +94,14 @@ pub(super) fn decimal(value: &[u8], what: &str) -> Result<u64, Fault> {
         .filter(|number| *number <= i64::MAX as u64);
     match number {
         Some(number) => Ok(number),
-        None => refuse!("a PAX {what} is not a valid number: {}", shown(value)),
+        None => refuse!("a PAX {subject} is not a valid number: {}", shown(value)),
     }
 }
 
-fn id(value: &[u8], what: &str) -> Result<u32, Fault> {
-    match u32::try_from(decimal(value, what)?) {
+fn id(value: &[u8], subject: &str) -> Result<u32, Fault> {
+    match u32::try_from(decimal(value, subject)?) {
         Ok(id) if id != u32::MAX => Ok(id),
-        _ => refuse!("a PAX {what} is out of range: {}", shown(value)),
+        _ => refuse!("a PAX {subject} is out of range: {}", shown(value)),
     }
 }
 

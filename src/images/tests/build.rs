@@ -185,13 +185,13 @@ impl Layout {
         format!("blobs/sha256/{}", digest_bytes(bytes).hex())
     }
 
-    pub fn write_folder(&self, folder: &Path) -> PathBuf {
+    pub fn write_folder(&self, dir: &Path) -> PathBuf {
         for (name, bytes) in &self.files {
-            let path = folder.join(name);
+            let path = dir.join(name);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, bytes).unwrap();
         }
-        folder.to_owned()
+        dir.to_owned()
     }
 
     pub fn tar(&self) -> Vec<u8> {
@@ -235,8 +235,8 @@ pub fn docker_archive(layers: &[BuiltLayer], tags: &[&str]) -> Layout {
     archive
 }
 
-pub fn write(folder: &Path, name: &str, bytes: &[u8]) -> PathBuf {
-    let path = folder.join(name);
+pub fn write(dir: &Path, name: &str, bytes: &[u8]) -> PathBuf {
+    let path = dir.join(name);
     std::fs::write(&path, bytes).unwrap();
     path
 }

@@ -122,16 +122,16 @@ fn fetch(store: &Store, manifest: &Digest, peers: &[&Arc<TestPeer>]) -> Result<F
     store.fetch(manifest, &peers, &Limits::default(), &|_| ())
 }
 
-fn names_in(store: &Store, folder: &str) -> Vec<String> {
-    let entries = std::fs::read_dir(store.root().join(folder)).unwrap();
+fn names_in(store: &Store, dir: &str) -> Vec<String> {
+    let entries = std::fs::read_dir(store.root().join(dir)).unwrap();
     entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }
 
 fn check_whole(store: &Store, manifest: &Digest) {
-    let folders = store.unpack(manifest).unwrap();
-    assert_eq!(folders.len(), 2);
-    assert_eq!(std::fs::read(folders[1].join("bin/app")).unwrap(), b"app");
-    assert!(folders[0].join("noise").is_file());
+    let dirs = store.unpack(manifest).unwrap();
+    assert_eq!(dirs.len(), 2);
+    assert_eq!(std::fs::read(dirs[1].join("bin/app")).unwrap(), b"app");
+    assert!(dirs[0].join("noise").is_file());
 }
 
 #[test]
@@ -169,8 +169,8 @@ fn fetch_stores_a_complete_image_and_skips_existing_blobs() {
     check_whole(&store, &manifest);
     drop(fetched);
     store.gc(Default::default).unwrap();
-    for folder in ["blobs/sha256", "layers", "manifests", "tmp"] {
-        assert_eq!(names_in(&store, folder).len(), 0, "{folder}");
+    for dir in ["blobs/sha256", "layers", "manifests", "tmp"] {
+        assert_eq!(names_in(&store, dir).len(), 0, "{dir}");
     }
 }
 
@@ -317,8 +317,8 @@ fn malicious_image_from_a_peer_is_rejected() {
         assert!(matches!(error, Error::Refused { .. }), "{expected}: {error:?}");
         assert!(error.to_string().contains(expected), "{expected}: {error}");
         assert!(!store.contains(&manifest));
-        for folder in ["layers", "manifests", "tmp"] {
-            assert_eq!(names_in(&store, folder).len(), 0, "{expected}: {folder}");
+        for dir in ["layers", "manifests", "tmp"] {
+            assert_eq!(names_in(&store, dir).len(), 0, "{expected}: {dir}");
         }
     }
 }
@@ -328,7 +328,7 @@ fn blob_with_wrong_size_is_rejected() {
     if !is_root() {
         return;
     }
-    for (wrong, said) in [(1i64, "it ended after"), (-1, "it sent more than")] {
+    for (wrong, expected_text) in [(1i64, "it ended after"), (-1, "it sent more than")] {
         let layers = [BuiltLayer::new(GZIP, &Tar::new().file("a", b"a").end())];
         let mut layout = Layout::new();
         let config = layout.blob(CONFIG, config(&layers, &architecture()).to_string().as_bytes());
@@ -341,7 +341,7 @@ fn blob_with_wrong_size_is_rejected() {
         let store = open(temporary.path());
         let peer = TestPeer::new("node-2", Manner::Honest, &layout);
         let error = fetch(&store, &digest_in(&manifest), &[&peer]).unwrap_err().to_string();
-        assert!(error.contains(said), "{error}");
+        assert!(error.contains(expected_text), "{error}");
     }
 }
 
@@ -395,10 +395,10 @@ fn corrupt_local_blob_is_refetched() {
     assert!(matches!(store.image(&manifest), Err(Error::Damaged { .. })));
     // A layer whose directory is missing and whose blob is corrupt.
     spoil(&layers[0]);
-    let folder = store.unpack(&manifest);
-    assert!(folder.is_err());
-    for folder in names_in(&store, "layers") {
-        let path = store.root().join("layers").join(folder);
+    let dir = store.unpack(&manifest);
+    assert!(dir.is_err());
+    for dir in names_in(&store, "layers") {
+        let path = store.root().join("layers").join(dir);
         if path.is_dir() {
             std::fs::remove_dir_all(path).unwrap();
         }
@@ -416,8 +416,8 @@ fn image_lookup_stores_nothing() {
     let peers: [Arc<dyn Peer>; 1] = [peer.clone()];
     let image = store.look_up(&manifest, &peers, &Limits::default()).unwrap();
     assert_eq!((image.layers.len(), peer.asked_for(&layers[0]).len()), (2, 0));
-    for folder in ["blobs/sha256", "layers", "manifests", "tmp"] {
-        assert_eq!(names_in(&store, folder).len(), 0, "{folder}");
+    for dir in ["blobs/sha256", "layers", "manifests", "tmp"] {
+        assert_eq!(names_in(&store, dir).len(), 0, "{dir}");
     }
     let nobody = store.look_up(&manifest, &[], &Limits::default()).unwrap_err().to_string();
     assert!(nobody.contains("no node that is up is known to hold it"), "{nobody}");

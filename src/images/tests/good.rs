@@ -65,18 +65,18 @@ fn all_archive_formats_unpack_to_the_same_layers() {
         }),
     ];
     let store = open(at);
-    let mut folders = Vec::new();
+    let mut dirs = Vec::new();
     for (form, source) in &forms {
         let imported = import(&store, source).unwrap_or_else(|error| panic!("{form}: {error}"));
         assert_eq!(imported.len(), 1, "{form}");
         assert_eq!(imported[0].names, ["shop:1"], "{form}");
         let image = store.image(&imported[0].manifest).unwrap();
         assert_eq!(image.config.config().as_ref().unwrap().user().as_deref(), Some("1000:1000"), "{form}");
-        folders.push(store.unpack(&imported[0].manifest).unwrap());
+        dirs.push(store.unpack(&imported[0].manifest).unwrap());
     }
     // One directory per diff id, regardless of compression.
-    assert!(folders.iter().all(|these| *these == folders[0]), "{folders:?}");
-    let [top, bottom] = &folders[0][..] else { panic!("{folders:?}") };
+    assert!(dirs.iter().all(|these| *these == dirs[0]), "{dirs:?}");
+    let [top, bottom] = &dirs[0][..] else { panic!("{dirs:?}") };
     assert_eq!(std::fs::read(bottom.join("bin/app")).unwrap(), b"#!/bin/sh\n");
     let whiteout = std::fs::symlink_metadata(top.join("etc/old")).unwrap();
     assert!(whiteout.file_type().is_char_device() && whiteout.rdev() == 0);
@@ -130,7 +130,7 @@ fn unpack_preserves_owners_modes_times_and_xattrs() {
         .file("implied/parent/file", b"x")
         .end();
     let root = unpacked(&store, temporary.path(), &tar);
-    let look = |name: &str| std::fs::symlink_metadata(root.join(name)).unwrap();
+    let stat = |name: &str| std::fs::symlink_metadata(root.join(name)).unwrap();
     for (name, mode, uid, gid, mtime) in [
         (".", 0o40700, 5, 6, 1_700_000_000),
         ("su", 0o104755, 0, 0, 1_700_000_000),
@@ -143,14 +143,14 @@ fn unpack_preserves_owners_modes_times_and_xattrs() {
         ("implied", 0o40755, 0, 0, 0),
         ("implied/parent", 0o40755, 0, 0, 0),
     ] {
-        let found = look(name);
+        let found = stat(name);
         assert_eq!(
             (found.mode(), found.uid(), found.gid(), found.mtime()),
             (mode, uid, gid, mtime),
             "{name}"
         );
     }
-    assert_eq!(look("pax").mtime_nsec(), 500_000_000);
+    assert_eq!(stat("pax").mtime_nsec(), 500_000_000);
     assert_eq!(std::fs::read_link(root.join("link")).unwrap(), Path::new("/etc/shadow"));
     assert_eq!(attribute(&root.join("capable"), "security.capability").as_deref(), Some(&capability[..]));
     assert_eq!(attribute(&root.join("capable"), "security.selinux"), None);
@@ -217,22 +217,22 @@ fn hard_links_and_long_names_are_preserved() {
     }
     let temporary = tempfile::tempdir().unwrap();
     let store = open(temporary.path());
-    let folder = "n".repeat(200);
-    let long = format!("{folder}/{}", "m".repeat(255));
+    let dir = "n".repeat(200);
+    let long = format!("{dir}/{}", "m".repeat(255));
     let odd = b"not-utf8-\xff\xfe";
     let tar = Tar::new()
         .long_name(long.as_bytes())
         .file("short", b"gnu")
         .entry("././@LongLink", EntryType::GNULongLink, "", long.as_bytes())
         .hard_link("hard", "short")
-        .pax(&[("path", format!("{folder}/pax").as_bytes())])
+        .pax(&[("path", format!("{dir}/pax").as_bytes())])
         .file("short", b"pax")
         .long_name(odd)
         .file("short", b"odd")
         .end();
     let root = unpacked(&store, temporary.path(), &tar);
     assert_eq!(std::fs::read(root.join(&long)).unwrap(), b"gnu");
-    assert_eq!(std::fs::read(root.join(&folder).join("pax")).unwrap(), b"pax");
+    assert_eq!(std::fs::read(root.join(&dir).join("pax")).unwrap(), b"pax");
     assert_eq!(std::fs::read(root.join(std::ffi::OsStr::from_bytes(odd))).unwrap(), b"odd");
     let inode = |path: &Path| std::fs::metadata(path).unwrap().ino();
     assert_eq!(inode(&root.join("hard")), inode(&root.join(&long)));
@@ -378,9 +378,9 @@ fn duplicate_docker_layer_is_resolved_through_its_link() {
     let imported = import(&store, &write(temporary.path(), "image.tar", &tar.end())).unwrap();
     assert_eq!(imported[0].names, ["shop:latest"]);
     // Overlayfs refuses a repeated directory, and the upper one covers the lower.
-    let folders = store.unpack(&imported[0].manifest).unwrap();
-    assert_eq!(folders.len(), 2);
-    assert!(folders[0].join("bin/app").exists() && folders[1].join("data/b").exists());
+    let dirs = store.unpack(&imported[0].manifest).unwrap();
+    assert_eq!(dirs.len(), 2);
+    assert!(dirs[0].join("bin/app").exists() && dirs[1].join("data/b").exists());
 }
 
 #[test]
@@ -393,9 +393,9 @@ fn opaque_root_hides_lower_layers() {
     let clearing = Tar::new().file(".wh..wh..opq", b"").file("only", b"").end();
     let layers = [&base(), &clearing, &upper()].map(|tar| BuiltLayer::new(GZIP, tar));
     let imported = import(&store, &write(temporary.path(), "image.tar", &Layout::of(&layers).tar())).unwrap();
-    let folders = store.unpack(&imported[0].manifest).unwrap();
-    assert_eq!(folders.len(), 2);
-    assert!(folders[1].join("only").exists());
+    let dirs = store.unpack(&imported[0].manifest).unwrap();
+    assert_eq!(dirs.len(), 2);
+    assert!(dirs[1].join("only").exists());
 }
 
 #[test]

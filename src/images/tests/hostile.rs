@@ -49,9 +49,9 @@ fn limits() -> Limits {
 }
 
 /// Records every entry under a directory: kind, mode, owner, links, times and content.
-fn snapshot(folder: &Path) -> BTreeMap<PathBuf, String> {
+fn snapshot(dir: &Path) -> BTreeMap<PathBuf, String> {
     let mut seen = BTreeMap::new();
-    let mut pending = vec![folder.to_owned()];
+    let mut pending = vec![dir.to_owned()];
     while let Some(path) = pending.pop() {
         let metadata = std::fs::symlink_metadata(&path).unwrap();
         let content = if metadata.is_file() { std::fs::read(&path).unwrap() } else { Vec::new() };
@@ -91,8 +91,8 @@ fn run(cases: Vec<Case>) {
     let before = (snapshot(&host), snapshot(&at.join("images")));
     let mut failures = Vec::new();
     for Case { name, reason, make } in cases {
-        let folder = tempfile::tempdir_in(at).unwrap();
-        let source = make(folder.path());
+        let dir = tempfile::tempdir_in(at).unwrap();
+        let source = make(dir.path());
         match store.import(&source, &limits(), &mut |_| ()) {
             Err(error @ (Error::Refused { .. } | Error::WrongPlatform { .. })) => {
                 let text = error.to_string();

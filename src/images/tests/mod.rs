@@ -26,15 +26,15 @@ fn is_root() -> bool {
 
 fn has_tool(name: &str) -> bool {
     let found = std::env::var_os("PATH")
-        .is_some_and(|path| std::env::split_paths(&path).any(|folder| folder.join(name).is_file()));
+        .is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join(name).is_file()));
     if !found {
         crate::skipped::skipped(&format!("needs {name}"));
     }
     found
 }
 
-fn open(folder: &Path) -> Store {
-    Store::open(&folder.join("images")).expect("a store")
+fn open(dir: &Path) -> Store {
+    Store::open(&dir.join("images")).expect("a store")
 }
 
 fn import(store: &Store, source: &Path) -> Result<Vec<super::Imported>, super::Error> {

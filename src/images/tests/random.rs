@@ -54,17 +54,17 @@ fn outside(at: &Path) -> (Vec<String>, String) {
     use std::os::unix::fs::MetadataExt;
     let host = at.join("host");
     let mut names = Vec::new();
-    for folder in [at, &host] {
-        for entry in std::fs::read_dir(folder).unwrap() {
+    for dir in [at, &host] {
+        for entry in std::fs::read_dir(dir).unwrap() {
             names.push(entry.unwrap().path().display().to_string());
         }
     }
     names.sort();
     let secret = std::fs::metadata(host.join("secret")).unwrap();
     let content = digest_bytes(&std::fs::read(host.join("secret")).unwrap());
-    let folder = std::fs::metadata(&host).unwrap();
+    let dir = std::fs::metadata(&host).unwrap();
     let facts = format!("{content} {:o} {} {:?}", secret.mode(), secret.nlink(), secret.modified());
-    (names, format!("{facts} {:o} {}", folder.mode(), folder.mtime()))
+    (names, format!("{facts} {:o} {}", dir.mode(), dir.mtime()))
 }
 
 proptest! {
@@ -89,9 +89,9 @@ proptest! {
             let next = good.clone().entry(name, EntryType::new(kind), link, b"");
             std::fs::remove_dir_all(at.join("layer")).unwrap();
             std::fs::create_dir(at.join("layer")).unwrap();
-            let folder = std::fs::File::open(at.join("layer")).unwrap();
+            let dir = std::fs::File::open(at.join("layer")).unwrap();
             let archive = next.clone().end();
-            let result = unpack::unpack(&mut archive.as_slice(), folder.as_fd(), &[], &Limits::default());
+            let result = unpack::unpack(&mut archive.as_slice(), dir.as_fd(), &[], &Limits::default());
             prop_assert_eq!(outside(at), before.clone());
             if result.is_ok() {
                 good = next;

@@ -10,8 +10,8 @@ fn layer(content: &str) -> BuiltLayer {
 
 fn load(store: &Store, layout: &Layout, reuse: &Reuse) -> Result<Imported, Error> {
     let source = tempfile::tempdir().unwrap();
-    let folder = layout.write_folder(source.path());
-    Ok(store.import_reusing("the archive", &folder, &Limits::default(), reuse, &mut |_| ())?.remove(0))
+    let dir = layout.write_folder(source.path());
+    Ok(store.import_reusing("the archive", &dir, &Limits::default(), reuse, &mut |_| ())?.remove(0))
 }
 
 #[test]
@@ -19,8 +19,8 @@ fn a_stored_layer_is_reused_only_from_the_importers_own_images() {
     if !is_root() {
         return;
     }
-    let folder = tempfile::tempdir().unwrap();
-    let (store, nothing) = (open(folder.path()), Reuse::LayersOf([].into()));
+    let dir = tempfile::tempdir().unwrap();
+    let (store, nothing) = (open(dir.path()), Reuse::LayersOf([].into()));
     let complete = Layout::of(&[layer("private")]);
     let stored = load(&store, &complete, &nothing).unwrap();
     let mut partial = complete.clone();
@@ -38,8 +38,8 @@ fn an_own_blob_cannot_claim_the_diff_id_of_a_stored_layer() {
     if !is_root() {
         return;
     }
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
     load(&store, &Layout::of(&[layer("private")]), &Reuse::Any).unwrap();
     let own = load(&store, &Layout::of(&[layer("own")]), &Reuse::Any).unwrap().manifest;
     let reuse = Reuse::LayersOf([own.clone()].into());
@@ -60,8 +60,8 @@ fn the_text_of_a_chain_id_is_not_a_layer() {
     if !is_root() {
         return;
     }
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
     let text = format!("{} {}", layer("lower").diff_id, layer("upper").diff_id);
     std::fs::create_dir(store.root().join("layers").join(digest_bytes(text.as_bytes()).hex())).unwrap();
     let layout = Layout::of(&[BuiltLayer::new(PLAIN, text.as_bytes())]);

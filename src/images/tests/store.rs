@@ -18,8 +18,8 @@ fn archive(at: &Path, name: &str, layers: &[BuiltLayer]) -> PathBuf {
 }
 
 /// Lists one of the store's directories.
-fn names_in(store: &Store, folder: &str) -> Vec<String> {
-    let entries = std::fs::read_dir(store.root().join(folder)).unwrap();
+fn names_in(store: &Store, dir: &str) -> Vec<String> {
+    let entries = std::fs::read_dir(store.root().join(dir)).unwrap();
     entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }
 
@@ -50,8 +50,8 @@ fn gc_removes_only_unreachable_content() {
     assert_eq!(names_in(&store, "tmp").len(), 0);
     // Without any root nothing stays, not even a record.
     store.gc(BTreeSet::new).unwrap();
-    for folder in ["blobs/sha256", "layers", "manifests", "tmp"] {
-        assert_eq!(names_in(&store, folder).len(), 0, "{folder}");
+    for dir in ["blobs/sha256", "layers", "manifests", "tmp"] {
+        assert_eq!(names_in(&store, dir).len(), 0, "{dir}");
     }
 }
 
@@ -105,8 +105,8 @@ fn gc_does_not_break_concurrent_imports() {
                 scope.spawn(move || {
                     for _ in 0..10 {
                         let imported = import(store, source).unwrap().remove(0);
-                        let folders = store.unpack(&imported.manifest).unwrap();
-                        assert!(folders.iter().all(|folder| folder.join("d/which").is_file()));
+                        let dirs = store.unpack(&imported.manifest).unwrap();
+                        assert!(dirs.iter().all(|dir| dir.join("d/which").is_file()));
                     }
                 })
             })
@@ -132,21 +132,21 @@ fn concurrent_imports_and_unpacks_of_one_image_succeed() {
         let imported = import(&store, &source).unwrap().remove(0);
         store.unpack(&imported.manifest).unwrap()
     };
-    let folders: Vec<_> = thread::scope(|scope| {
+    let dirs: Vec<_> = thread::scope(|scope| {
         let loading: Vec<_> = (0..6).map(|_| scope.spawn(load)).collect();
         loading.into_iter().map(|one| one.join().unwrap()).collect()
     });
-    assert!(folders.iter().all(|these| *these == folders[0]));
+    assert!(dirs.iter().all(|these| *these == dirs[0]));
     // Concurrent callers also restore a lost layer directory.
     let manifest = store.list().unwrap().remove(0);
-    std::fs::remove_dir_all(&folders[0][1]).unwrap();
+    std::fs::remove_dir_all(&dirs[0][1]).unwrap();
     thread::scope(|scope| {
         let unpacking: Vec<_> = (0..6).map(|_| scope.spawn(|| store.unpack(&manifest).unwrap())).collect();
         for one in unpacking {
-            assert_eq!(one.join().unwrap(), folders[0]);
+            assert_eq!(one.join().unwrap(), dirs[0]);
         }
     });
-    assert!(folders[0][1].join("d/which").is_file());
+    assert!(dirs[0][1].join("d/which").is_file());
     assert_eq!(names_in(&store, "tmp").len(), 0);
 }
 
@@ -196,14 +196,14 @@ fn corruption_is_reported_and_blocks_gc() {
         std::fs::write(blob(digest), whole).unwrap();
     }
     // A layer's blob matters only when it must be unpacked again.
-    let folder = store.unpack(&manifest).unwrap().remove(0);
-    std::fs::remove_dir_all(&folder).unwrap();
+    let dir = store.unpack(&manifest).unwrap().remove(0);
+    std::fs::remove_dir_all(&dir).unwrap();
     let whole = spoil(&blob(&image.layers[0].blob));
     assert!(matches!(store.unpack(&manifest), Err(Error::Damaged { .. })));
-    assert!(!folder.exists() && names_in(&store, "tmp").is_empty());
+    assert!(!dir.exists() && names_in(&store, "tmp").is_empty());
     std::fs::write(blob(&image.layers[0].blob), whole).unwrap();
     store.unpack(&manifest).unwrap();
-    assert!(folder.join("d/which").is_file());
+    assert!(dir.join("d/which").is_file());
 }
 
 #[test]
@@ -226,8 +226,8 @@ fn import_on_a_full_disk_reports_it_and_cleans_up() {
         for source in [&source, &outer] {
             let error = import(&store, source).unwrap_err();
             assert!(matches!(error, Error::DiskFull { .. }), "{error:?}");
-            for folder in ["blobs/sha256", "layers", "manifests", "tmp"] {
-                assert_eq!(names_in(&store, folder).len(), 0, "{folder}");
+            for dir in ["blobs/sha256", "layers", "manifests", "tmp"] {
+                assert_eq!(names_in(&store, dir).len(), 0, "{dir}");
             }
         }
         let small = import(&store, &archive(&at, "small", &[layer_of("small")]));
@@ -282,8 +282,8 @@ fn killed_import_leaves_no_partial_images() {
         let store = open(at);
         assert!(names_in(&store, "tmp").is_empty());
         for manifest in store.list().unwrap() {
-            for folder in store.unpack(&manifest).unwrap() {
-                assert!(folder.join("d/which").is_file(), "round {round}: {}", folder.display());
+            for dir in store.unpack(&manifest).unwrap() {
+                assert!(dir.join("d/which").is_file(), "round {round}: {}", dir.display());
             }
         }
     }

@@ -8,8 +8,8 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, chown, symlink
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-fn run(program: &str, args: &[&str], folder: &Path) {
-    let output = Command::new(program).args(args).current_dir(folder).output().unwrap();
+fn run(program: &str, args: &[&str], dir: &Path) {
+    let output = Command::new(program).args(args).current_dir(dir).output().unwrap();
     assert!(output.status.success(), "{program} {args:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
@@ -26,8 +26,8 @@ fn build(at: &Path) -> PathBuf {
     run("umoci", &["new", "--image", "layout:shop"], at);
     run("umoci", &["unpack", "--image", "layout:shop", "one"], at);
     let root = at.join("one/rootfs");
-    for folder in ["bin", "etc/conf.d", "usr/lib", "var/cache/deep", "tmp"] {
-        std::fs::create_dir_all(root.join(folder)).unwrap();
+    for dir in ["bin", "etc/conf.d", "usr/lib", "var/cache/deep", "tmp"] {
+        std::fs::create_dir_all(root.join(dir)).unwrap();
     }
     std::fs::set_permissions(root.join("tmp"), std::fs::Permissions::from_mode(0o1777)).unwrap();
     for (name, mode) in
@@ -62,8 +62,8 @@ fn build(at: &Path) -> PathBuf {
 fn tree(root: &Path) -> BTreeMap<PathBuf, String> {
     let mut seen = BTreeMap::new();
     let mut pending = vec![root.to_owned()];
-    while let Some(folder) = pending.pop() {
-        for entry in std::fs::read_dir(&folder).unwrap() {
+    while let Some(dir) = pending.pop() {
+        for entry in std::fs::read_dir(&dir).unwrap() {
             let path = entry.unwrap().path();
             let metadata = std::fs::symlink_metadata(&path).unwrap();
             assert!(!metadata.file_type().is_char_device(), "{}: a whiteout shows", path.display());
@@ -119,10 +119,10 @@ fn all_skopeo_formats_unpack_to_the_umoci_source_tree() {
             assert_eq!(config.config().as_ref().unwrap().user().as_deref(), Some("7"), "{source}");
             all.push(store.unpack(&imported[0].manifest).unwrap());
         }
-        assert!(all.iter().all(|folders| *folders == all[0]), "one folder for each content: {all:#?}");
+        assert!(all.iter().all(|dirs| *dirs == all[0]), "one folder for each content: {all:#?}");
         let merged = at.join("merged");
         std::fs::create_dir(&merged).unwrap();
-        let lower: Vec<_> = all[0].iter().map(|folder| folder.display().to_string()).collect();
+        let lower: Vec<_> = all[0].iter().map(|dir| dir.display().to_string()).collect();
         mount("overlay", &merged, "overlay", &format!("lowerdir={}", lower.join(":")));
         assert_eq!(tree(&merged), expected);
         let inode = |name: &str| std::fs::metadata(merged.join(name)).unwrap().ino();

@@ -51,29 +51,29 @@ pub(super) fn set_on_descriptor(fd: BorrowedFd<'_>, entry: &Entry) -> Result<(),
 
 /// Owner, mode and time of a link or a fifo. A link has no mode; extended attributes are dropped.
 pub(super) fn set_by_name(
-    folder: BorrowedFd<'_>,
+    dir: BorrowedFd<'_>,
     name: &[u8],
     entry: &Entry,
     mode: Option<Mode>,
 ) -> Result<(), Fault> {
     let (uid, gid) = owner(entry);
-    fs::chownat(folder, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)
+    fs::chownat(dir, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)
         .doing(|| format!("give {} to its owner", shown(&entry.path)))?;
     if let Some(mode) = mode {
         debug_assert_eq!(entry.kind, Kind::Fifo);
         // The directory is private, so nothing can have replaced the fifo since its creation.
-        fs::chmodat(folder, name, mode, AtFlags::empty())
+        fs::chmodat(dir, name, mode, AtFlags::empty())
             .doing(|| format!("set the mode of {}", shown(&entry.path)))?;
     }
-    set_time_by_name(folder, name, entry.mtime)
+    set_time_by_name(dir, name, entry.mtime)
 }
 
 pub(super) fn set_time_on_descriptor(fd: BorrowedFd<'_>, time: (i64, u32)) -> Result<(), Fault> {
     fs::futimens(fd, &both(time)).doing(|| "set a file's time".to_owned())
 }
 
-pub(super) fn set_time_by_name(folder: BorrowedFd<'_>, name: &[u8], time: (i64, u32)) -> Result<(), Fault> {
-    fs::utimensat(folder, name, &both(time), AtFlags::SYMLINK_NOFOLLOW)
+pub(super) fn set_time_by_name(dir: BorrowedFd<'_>, name: &[u8], time: (i64, u32)) -> Result<(), Fault> {
+    fs::utimensat(dir, name, &both(time), AtFlags::SYMLINK_NOFOLLOW)
         .doing(|| format!("set the time of {}", shown(name)))
 }
 
@@ -82,12 +82,12 @@ fn both(time: (i64, u32)) -> Timestamps {
 }
 
 /// Makes overlayfs hide this directory's content in lower layers.
-pub(super) fn set_opaque(folder: BorrowedFd<'_>) -> Result<(), Fault> {
-    fs::fsetxattr(folder, OPAQUE, b"y", XattrFlags::empty()).doing(|| "mark a directory as opaque".to_owned())
+pub(super) fn set_opaque(dir: BorrowedFd<'_>) -> Result<(), Fault> {
+    fs::fsetxattr(dir, OPAQUE, b"y", XattrFlags::empty()).doing(|| "mark a directory as opaque".to_owned())
 }
 
-pub(super) fn is_opaque(folder: BorrowedFd<'_>) -> bool {
-    fs::fgetxattr(folder, OPAQUE, &mut [0u8; 1][..]).is_ok()
+pub(super) fn is_opaque(dir: BorrowedFd<'_>) -> bool {
+    fs::fgetxattr(dir, OPAQUE, &mut [0u8; 1][..]).is_ok()
 }
 
 /// The attribute that marks an opaque directory (kernel documentation, overlayfs.rst, "whiteouts and opaque

@@ -84,7 +84,7 @@ impl Unpacker<'_> {
                 self.make(entry, &parent, &name, reader).map_err(|fault| fault.within(shown(&entry.path)))
             }
             EntryTarget::Whiteout { parent, name } => self.whiteout(&parent, &name),
-            EntryTarget::Opaque { folder } => attributes::set_opaque(self.root.folder(&folder)?.as_fd()),
+            EntryTarget::Opaque { dir } => attributes::set_opaque(self.root.folder(&dir)?.as_fd()),
         }
     }
 
@@ -102,7 +102,7 @@ impl Unpacker<'_> {
         reader: &mut Reader<'_, impl Read>,
     ) -> Result<(), Fault> {
         let parent = self.root.folder(parent)?;
-        let folder = parent.as_fd();
+        let dir = parent.as_fd();
         match entry.kind {
             Kind::Device => {
                 let path = parent.join(name);
@@ -110,34 +110,34 @@ impl Unpacker<'_> {
                 self.skipped_devices.insert(path);
                 Ok(())
             }
-            Kind::Folder => self.make_folder(entry, &parent, name),
+            Kind::Folder => self.make_dir(entry, &parent, name),
             Kind::File => {
-                self.root.remove(folder, name)?;
-                self.make_file(entry, folder, name, reader)
+                self.root.remove(dir, name)?;
+                self.make_file(entry, dir, name, reader)
             }
             Kind::Symlink => {
                 paths::check_symlink_target(&entry.link, self.limits)?;
-                self.root.remove(folder, name)?;
-                fs::symlinkat(&*entry.link, folder, name).doing(|| format!("make link {}", shown(name)))?;
-                attributes::set_by_name(folder, name, entry, None)
+                self.root.remove(dir, name)?;
+                fs::symlinkat(&*entry.link, dir, name).doing(|| format!("make link {}", shown(name)))?;
+                attributes::set_by_name(dir, name, entry, None)
             }
             Kind::Fifo => {
-                self.root.remove(folder, name)?;
+                self.root.remove(dir, name)?;
                 let mode = Mode::from_raw_mode(entry.mode);
-                fs::mknodat(folder, name, FileType::Fifo, mode, 0)
+                fs::mknodat(dir, name, FileType::Fifo, mode, 0)
                     .doing(|| format!("make fifo {}", shown(name)))?;
-                attributes::set_by_name(folder, name, entry, Some(mode))
+                attributes::set_by_name(dir, name, entry, Some(mode))
             }
-            Kind::HardLink => self.make_hard_link(entry, folder, name),
+            Kind::HardLink => self.make_hard_link(entry, dir, name),
         }
     }
 
-    fn make_folder(&mut self, entry: &Entry, parent: &Directory, name: &[u8]) -> Result<(), Fault> {
-        let made = match root::look(parent.as_fd(), name)? {
-            ExistingEntry::Some(FileType::Directory) => root::open_folder(parent.as_fd(), name)?,
-            ExistingEntry::Nothing => root::make_folder(parent.as_fd(), name)?,
+    fn make_dir(&mut self, entry: &Entry, parent: &Directory, name: &[u8]) -> Result<(), Fault> {
+        let made = match root::stat_entry(parent.as_fd(), name)? {
+            ExistingEntry::Some(FileType::Directory) => root::open_dir(parent.as_fd(), name)?,
+            ExistingEntry::Nothing => root::make_dir(parent.as_fd(), name)?,
             ExistingEntry::Some(_) | ExistingEntry::Whiteout => {
-                self.root.replace_with_folder(parent.as_fd(), name)?
+                self.root.replace_with_dir(parent.as_fd(), name)?
             }
         };
         self.root.record_time(parent.join(name), Some(entry.mtime))?;
@@ -147,13 +147,13 @@ impl Unpacker<'_> {
     fn make_file(
         &mut self,
         entry: &Entry,
-        folder: BorrowedFd<'_>,
+        dir: BorrowedFd<'_>,
         name: &[u8],
         reader: &mut Reader<'_, impl Read>,
     ) -> Result<(), Fault> {
         self.count_bytes(entry.real_size())?;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let file = fs::openat(folder, name, flags, Mode::from_raw_mode(0o600))
+        let file = fs::openat(dir, name, flags, Mode::from_raw_mode(0o600))
             .doing(|| format!("make file {}", shown(name)))?;
         let mut file = File::from(file);
         self.write_payload(entry, &mut file, reader)?;
@@ -205,13 +205,13 @@ impl Unpacker<'_> {
         Ok(())
     }
 
-    fn make_hard_link(&mut self, entry: &Entry, folder: BorrowedFd<'_>, name: &[u8]) -> Result<(), Fault> {
+    fn make_hard_link(&mut self, entry: &Entry, dir: BorrowedFd<'_>, name: &[u8]) -> Result<(), Fault> {
         let missing =
             || refuse!("it is a hard link to {}, which the layer does not have", shown(&entry.link));
         let (target_parent, target_name) = paths::hard_link_target(&entry.link, self.limits)?;
-        let Some(target_parent) = self.root.existing_folder(&target_parent)? else { return missing() };
-        let target_folder = target_parent.as_fd();
-        match root::look(target_folder, &target_name)? {
+        let Some(target_parent) = self.root.existing_dir(&target_parent)? else { return missing() };
+        let target_dir = target_parent.as_fd();
+        match root::stat_entry(target_dir, &target_name)? {
             // `linkat` links a symbolic link itself, never its target.
             ExistingEntry::Some(FileType::RegularFile | FileType::Fifo | FileType::Symlink) => {}
             ExistingEntry::Some(other) => refuse!("it is a hard link to {}", root::named(other)),
@@ -221,11 +221,11 @@ impl Unpacker<'_> {
             }
             ExistingEntry::Nothing => return missing(),
         }
-        if root::same_file(folder, name, target_folder, &target_name)? {
+        if root::same_file(dir, name, target_dir, &target_name)? {
             return Ok(());
         }
-        self.root.remove(folder, name)?;
-        match fs::linkat(target_folder, &*target_name, folder, name, AtFlags::empty()) {
+        self.root.remove(dir, name)?;
+        match fs::linkat(target_dir, &*target_name, dir, name, AtFlags::empty()) {
             // The target was inside the directory that the link replaces.
             Err(Errno::NOENT) => missing(),
             result => result.doing(|| format!("link {} to {}", shown(&entry.path), shown(&entry.link))),
@@ -233,12 +233,12 @@ impl Unpacker<'_> {
     }
 
     fn whiteout(&mut self, parent: &[u8], name: &[u8]) -> Result<(), Fault> {
-        let folder = self.root.folder(parent)?;
-        let folder = folder.as_fd();
-        match root::look(folder, name)? {
-            ExistingEntry::Nothing => root::make_whiteout(folder, name),
+        let dir = self.root.folder(parent)?;
+        let dir = dir.as_fd();
+        match root::stat_entry(dir, name)? {
+            ExistingEntry::Nothing => root::make_whiteout(dir, name),
             ExistingEntry::Some(FileType::Directory) => {
-                attributes::set_opaque(root::open_folder(folder, name)?.as_fd())
+                attributes::set_opaque(root::open_dir(dir, name)?.as_fd())
             }
             ExistingEntry::Some(_) | ExistingEntry::Whiteout => Ok(()),
         }

@@ -75,8 +75,8 @@ pub(super) struct Root<'a> {
 }
 
 impl<'a> Root<'a> {
-    pub fn new(folder: BorrowedFd<'_>, lower: &[PathBuf], limits: &'a Limits) -> Result<Self, Fault> {
-        let fd = folder.try_clone_to_owned().doing(|| "open the layer's directory".to_owned())?;
+    pub fn new(dir: BorrowedFd<'_>, lower: &[PathBuf], limits: &'a Limits) -> Result<Self, Fault> {
+        let fd = dir.try_clone_to_owned().doing(|| "open the layer's directory".to_owned())?;
         fs::fchmod(&fd, Mode::from_raw_mode(FOLDER_MODE)).doing(|| "set the layer's mode".to_owned())?;
         Ok(Root {
             root: Rc::new(Directory { fd, path: Vec::new() }),
@@ -94,7 +94,7 @@ impl<'a> Root<'a> {
     }
 
     /// The directory at `path`, if there is one.
-    pub fn existing_folder(&mut self, path: &[u8]) -> Result<Option<Rc<Directory>>, Fault> {
+    pub fn existing_dir(&mut self, path: &[u8]) -> Result<Option<Rc<Directory>>, Fault> {
         self.resolve(path, Missing::Stop)
     }
 
@@ -142,7 +142,7 @@ impl<'a> Root<'a> {
                 true => LowerEntry::Other,
                 false => lower.entry(&name),
             };
-            let target = match (look(parent.as_fd(), &name)?, below) {
+            let target = match (stat_entry(parent.as_fd(), &name)?, below) {
                 (ExistingEntry::Some(FileType::Symlink), _) => read_link(parent.as_fd(), &name)?,
                 (ExistingEntry::Nothing, LowerEntry::Symlink(target)) => target,
                 (found, _)
@@ -178,15 +178,15 @@ impl<'a> Root<'a> {
     ) -> Result<(Rc<Directory>, Lower), Fault> {
         let path = parent.join(name);
         let fd = match found {
-            ExistingEntry::Some(FileType::Directory) => open_folder(parent.as_fd(), name)?,
+            ExistingEntry::Some(FileType::Directory) => open_dir(parent.as_fd(), name)?,
             ExistingEntry::Some(other) => refuse!("its parent {} is {}", shown(&path), named(other)),
             ExistingEntry::Whiteout => {
                 self.record_time(path.clone(), Some((0, 0)))?;
-                self.replace_with_folder(parent.as_fd(), name)?
+                self.replace_with_dir(parent.as_fd(), name)?
             }
             ExistingEntry::Nothing => {
                 self.record_time(path.clone(), None)?;
-                let fd = make_folder(parent.as_fd(), name)?;
+                let fd = make_dir(parent.as_fd(), name)?;
                 if let LowerEntry::Directory(_, metadata) = &below {
                     attributes::inherit(fd.as_fd(), metadata)?;
                 }
@@ -216,20 +216,20 @@ impl<'a> Root<'a> {
     }
 
     /// Replaces a whiteout or a file. Either one hid the lower layers, so the directory is opaque.
-    pub fn replace_with_folder(&mut self, above: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd, Fault> {
+    pub fn replace_with_dir(&mut self, above: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd, Fault> {
         self.remove(above, name)?;
-        let folder = make_folder(above, name)?;
-        attributes::set_opaque(folder.as_fd())?;
-        Ok(folder)
+        let dir = make_dir(above, name)?;
+        attributes::set_opaque(dir.as_fd())?;
+        Ok(dir)
     }
 
     /// Removes the entry `name` if it exists, a directory with its content.
-    pub fn remove(&mut self, folder: BorrowedFd<'_>, name: &[u8]) -> Result<(), Fault> {
-        let removed = match fs::unlinkat(folder, name, AtFlags::empty()) {
+    pub fn remove(&mut self, dir: BorrowedFd<'_>, name: &[u8]) -> Result<(), Fault> {
+        let removed = match fs::unlinkat(dir, name, AtFlags::empty()) {
             Err(Errno::NOENT) => return Ok(()),
             Err(Errno::ISDIR) => {
                 // `remove_dir_all` follows no links, and has no variant that takes a descriptor.
-                let parent = PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd()));
+                let parent = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd()));
                 std::fs::remove_dir_all(parent.join(OsStr::from_bytes(name)))
             }
             result => result.map_err(Into::into),
@@ -253,8 +253,8 @@ impl<'a> Root<'a> {
     }
 }
 
-pub(super) fn look(folder: BorrowedFd<'_>, name: &[u8]) -> Result<ExistingEntry, Fault> {
-    match fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW) {
+pub(super) fn stat_entry(dir: BorrowedFd<'_>, name: &[u8]) -> Result<ExistingEntry, Fault> {
+    match fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => Ok(match FileType::from_raw_mode(stat.st_mode) {
             // The only devices in a layer's directory are the whiteouts that we create.
             FileType::CharacterDevice => ExistingEntry::Whiteout,
@@ -271,7 +271,7 @@ pub(super) fn same_file(
     b: BorrowedFd<'_>,
     b_name: &[u8],
 ) -> Result<bool, Fault> {
-    let id = |folder, name: &[u8]| match fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW) {
+    let id = |dir, name: &[u8]| match fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => Ok(Some((stat.st_dev, stat.st_ino))),
         Err(Errno::NOENT) => Ok(None),
         Err(error) => Err(error).doing(|| format!("look at {}", shown(name))),
@@ -280,28 +280,28 @@ pub(super) fn same_file(
     Ok(first.is_some() && first == id(b, b_name)?)
 }
 
-pub(super) fn open_folder(above: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd, Fault> {
+pub(super) fn open_dir(above: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd, Fault> {
     let flags = FOLDER | OFlags::NOFOLLOW;
     fs::openat(above, name, flags, Mode::empty()).doing(|| format!("open directory {}", shown(name)))
 }
 
-pub(super) fn make_folder(above: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd, Fault> {
+pub(super) fn make_dir(above: BorrowedFd<'_>, name: &[u8]) -> Result<OwnedFd, Fault> {
     let mode = Mode::from_raw_mode(FOLDER_MODE);
     let making = || format!("create directory {}", shown(name));
     fs::mkdirat(above, name, mode).doing(making)?;
-    let folder = open_folder(above, name)?;
-    fs::fchmod(&folder, mode).doing(making)?; // whatever the umask
-    Ok(folder)
+    let dir = open_dir(above, name)?;
+    fs::fchmod(&dir, mode).doing(making)?; // whatever the umask
+    Ok(dir)
 }
 
-pub(super) fn make_whiteout(folder: BorrowedFd<'_>, name: &[u8]) -> Result<(), Fault> {
+pub(super) fn make_whiteout(dir: BorrowedFd<'_>, name: &[u8]) -> Result<(), Fault> {
     let making = || format!("make the whiteout of {}", shown(name));
-    fs::mknodat(folder, name, FileType::CharacterDevice, Mode::empty(), fs::makedev(0, 0)).doing(making)?;
-    attributes::set_time_by_name(folder, name, (0, 0))
+    fs::mknodat(dir, name, FileType::CharacterDevice, Mode::empty(), fs::makedev(0, 0)).doing(making)?;
+    attributes::set_time_by_name(dir, name, (0, 0))
 }
 
-fn read_link(folder: BorrowedFd<'_>, name: &[u8]) -> Result<Vec<u8>, Fault> {
-    let text = fs::readlinkat(folder, name, Vec::new()).doing(|| format!("read link {}", shown(name)))?;
+fn read_link(dir: BorrowedFd<'_>, name: &[u8]) -> Result<Vec<u8>, Fault> {
+    let text = fs::readlinkat(dir, name, Vec::new()).doing(|| format!("read link {}", shown(name)))?;
     Ok(text.into_bytes())
 }
 

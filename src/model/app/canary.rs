@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn instances_are_split_by_traffic_weight() {
-        for (count, asked, expected) in [
+        for (count, requested, expected) in [
             (10, &[(12, 90), (13, 10)][..], &[(12, 9), (13, 1)][..]),
             (10, &[(12, 95), (13, 5)], &[(12, 9), (13, 1)]),
             (3, &[(12, 99), (13, 1)], &[(12, 2), (13, 1)]),
@@ -152,7 +152,7 @@ mod tests {
             (5, &[(1, 1)], &[(1, 5)]),
             (0, &[(1, 1), (2, 5)], &[]),
         ] {
-            assert_eq!(slots(count, &weights(asked)), weights(expected), "{count} by {asked:?}");
+            assert_eq!(slots(count, &weights(requested)), weights(expected), "{count} by {requested:?}");
         }
     }
 

@@ -336,9 +336,9 @@ mod tests {
             "an empty value is a value"
         );
         assert_eq!(merged.origins["B"], set("db-eu"));
-        let told: Vec<String> = merged.overrides.iter().map(ToString::to_string).collect();
+        let overrides: Vec<String> = merged.overrides.iter().map(ToString::to_string).collect();
         assert_eq!(
-            told,
+            overrides,
             [
                 "B: set db-eu over set common",
                 "C: [env] over set common",

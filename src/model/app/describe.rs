@@ -365,19 +365,19 @@ mod tests {
         let after =
             BEFORE.replace("A = \"1\"\n", "").replace("\"2\"", "\"3\"").replace("count = 2", "count = 4")
                 + "where = { disk = \"ssd\" }\nvolumes = [{ name = \"data\", path = \"/data\" }]\n";
-        let told = differences(Some(&spec(BEFORE)), &spec(&after));
-        let told: Vec<String> = told
+        let actual = differences(Some(&spec(BEFORE)), &spec(&after));
+        let actual: Vec<String> = actual
             .iter()
             .map(|d| format!("{}: {:?} -> {:?}", d.key, value(&d.before), value(&d.after)))
             .collect();
-        assert_eq!(told.len(), 5, "{told:#?}");
+        assert_eq!(actual.len(), 5, "{actual:#?}");
         for line in [
             "env.A: Some(\"1\") -> None",
             "env.B: Some(\"2\") -> Some(\"3\")",
             "process.web.count: Some(\"2\") -> Some(\"4\")",
             "process.web.volumes./data: None -> Some(\"volume data\")",
         ] {
-            assert!(told.iter().any(|l| l == line), "{line}: {told:#?}");
+            assert!(actual.iter().any(|l| l == line), "{line}: {actual:#?}");
         }
         assert!(differences(Some(&spec(BEFORE)), &spec(BEFORE)).is_empty());
         assert!(differences(None, &spec(BEFORE)).iter().all(|d| d.before.is_none()));

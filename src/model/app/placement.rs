@@ -263,9 +263,9 @@ impl Pattern {
             Err(regex::Error::CompiledTooBig(_)) => Err(format!("is too large a pattern: {text:?}")),
             Err(error) => {
                 // The last line is the message; earlier lines only point at the position.
-                let why = error.to_string();
-                let why = why.lines().last().unwrap_or_default().trim_start_matches("error: ");
-                Err(format!("must be a regular expression, such as \"ssd|nvme\"; {text:?} is not: {why}"))
+                let reason = error.to_string();
+                let reason = reason.lines().last().unwrap_or_default().trim_start_matches("error: ");
+                Err(format!("must be a regular expression, such as \"ssd|nvme\"; {text:?} is not: {reason}"))
             }
         }
     }

@@ -84,7 +84,7 @@ impl VolumeRecord {
 
     /// Whether `instance` reports that it cannot start because this volume's data is absent.
     pub fn is_reported_missing(&self, instance: &Instance) -> bool {
-        start_failure(instance).is_some_and(|why| why.contains(&missing_message(&self.key)))
+        start_failure(instance).is_some_and(|reason| reason.contains(&missing_message(&self.key)))
     }
 }
 
@@ -98,7 +98,7 @@ pub fn missing_message(key: &VolumeKey) -> String {
 /// The reason that an instance is waiting for another attempt, if it could not start.
 pub(crate) fn start_failure(instance: &Instance) -> Option<&str> {
     match (&instance.observed.last_exit, instance.observed.phase) {
-        (Some(Exit::StartFailed(why)), Phase::Backoff | Phase::Preparing) => Some(why),
+        (Some(Exit::StartFailed(reason)), Phase::Backoff | Phase::Preparing) => Some(reason),
         _ => None,
     }
 }

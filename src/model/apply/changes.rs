@@ -28,7 +28,8 @@ impl ClusterState {
                 let taken = self.filled(fx, app).get(&filled).is_some_and(|made| made >= generation);
                 let taken = taken && !is_planted(Bug::PlacesTwice);
                 let found = self.release(app, *release).cloned();
-                let Some(found) = found.filter(|_| !taken && self.has_room(app, process, *release, *node))
+                let Some(found) =
+                    found.filter(|_| !taken && self.has_capacity(app, process, *release, *node))
                 else {
                     fx.refused += 1;
                     return;
@@ -117,7 +118,13 @@ impl ClusterState {
     /// Whether the node has capacity for another instance of the process. A stale plan, or one made while
     /// another was in flight, may count the same capacity twice. Version checks cannot detect this, since a
     /// placement does not modify the node.
-    fn has_room(&self, app: &AppKey, process: &ProcessName, release: ReleaseNumber, node: NodeId) -> bool {
+    fn has_capacity(
+        &self,
+        app: &AppKey,
+        process: &ProcessName,
+        release: ReleaseNumber,
+        node: NodeId,
+    ) -> bool {
         let release = self.release(app, release);
         let need =
             release.and_then(|release| release.spec.processes.get(process)).map(|process| process.need());

@@ -116,8 +116,8 @@ impl ClusterState {
             Action::Maintain(action) => self.maintain(fx, action),
             Action::CreateToken(token) => self.create_token(fx, token),
             Action::RevokeToken { id } => self.revoke_token(fx, id),
-            Action::Join { token, secret_hash, wish, facts, may_rename } => {
-                self.join(fx, token, secret_hash, *wish, facts, *may_rename)
+            Action::Join { token, secret_hash, wish: requested_role, facts, may_rename } => {
+                self.join(fx, token, secret_hash, *requested_role, facts, *may_rename)
             }
             Action::Login { token, secret_hash, operator, name } => {
                 self.login(fx, token, secret_hash, *operator, name)

@@ -43,7 +43,7 @@ impl ClusterState {
         }
         let now = match app.deployment.and_then(|id| self.deployments.get(&(key.clone(), id))) {
             Some(deployment) => {
-                self.check_trial(&app, deployment, &wanted)?;
+                self.check_canary_weights(&app, deployment, &wanted)?;
                 app.split.clone().unwrap_or_default()
             }
             None => app.split.clone().unwrap_or_else(|| {
@@ -71,7 +71,12 @@ impl ClusterState {
     }
 
     /// During a deployment, only the weights of a running canary trial may be changed.
-    fn check_trial(&self, app: &App, deployment: &Deployment, wanted: &Weights) -> Result<(), Rejection> {
+    fn check_canary_weights(
+        &self,
+        app: &App,
+        deployment: &Deployment,
+        wanted: &Weights,
+    ) -> Result<(), Rejection> {
         let (key, release) = (&app.key, deployment.release);
         let strategy = self.release(key, release).map(|release| release.spec.deploy.strategy);
         let (Stage::Trial, Some(Strategy::Canary), Some(previous)) =
@@ -162,7 +167,7 @@ impl ClusterState {
 fn check_bears_second(release: &Release) -> Result<(), Rejection> {
     let number = release.number;
     for (name, process) in release.spec.processes.iter().filter(|(_, process)| !process.once) {
-        let why = if process.placement.exclusive {
+        let reason = if process.placement.exclusive {
             "is exclusive"
         } else if process.volumes().next().is_some() {
             "has a volume, which only one instance can use at a time"
@@ -172,7 +177,7 @@ fn check_bears_second(release: &Release) -> Result<(), Rejection> {
             continue;
         };
         return Err(Rejection::Invalid(format!(
-            "process {name} of v{number} {why}, so releases of this app can't run side by side: switch releases with \
+            "process {name} of v{number} {reason}, so releases of this app can't run side by side: switch releases with \
              `nodectl rollback v{number}` or a deploy"
         )));
     }

@@ -57,7 +57,7 @@ impl IngressOption {
         Self::ALL.into_iter().find(|option| option.name() == name).ok_or_else(|| {
             let names = Self::ALL.map(Self::name);
             match nearest(name, names.iter().copied()) {
-                Some(near) => format!("unknown ingress option {name:?}: did you mean {near}?"),
+                Some(suggestion) => format!("unknown ingress option {name:?}: did you mean {suggestion}?"),
                 None => format!("unknown ingress option {name:?}: use one of {}", names.join(", ")),
             }
         })

@@ -23,8 +23,8 @@ pub(super) fn read(top: &Section<'_>) -> Option<AlertSpec> {
         ),
         None => section.check_keys(&ALERT_KEYS),
     }
-    let text = |key: &str, what: &str, example: &str, parse: fn(&str) -> Result<String, String>| {
-        section.get(key).and_then(|field| field.quantity(what, example, parse)).unwrap_or_default()
+    let text = |key: &str, description: &str, example: &str, parse: fn(&str) -> Result<String, String>| {
+        section.get(key).and_then(|field| field.quantity(description, example, parse)).unwrap_or_default()
     };
     let spec = AlertSpec {
         team: text("team", "a team's name", "\"payments\"", parse_team),
@@ -44,7 +44,7 @@ fn read_rules(field: &Field<'_>) -> BTreeSet<String> {
     let rules = field.strings("a rule's name", "\"error-ratio\"").unwrap_or_default();
     for rule in rules.iter().filter(|rule| !APP_RULES.contains(&rule.as_str())) {
         let hint = match nearest(rule, APP_RULES) {
-            Some(near) => format!("did you mean {near:?}?"),
+            Some(suggestion) => format!("did you mean {suggestion:?}?"),
             None => format!("use {}", APP_RULES.join(", ")),
         };
         field.fail(format_args!("names the unknown rule {rule:?}: {hint}"));

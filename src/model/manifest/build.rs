@@ -58,7 +58,7 @@ pub(super) fn read(top: &Section<'_>) -> (Option<Static>, Option<SourceBuild>) {
     check_exclusive(&section, &["dockerfile", "target"], &["buildpack", "stack", "builder", "run_image"]);
     check_exclusive(&section, &["builder"], &["buildpack", "stack"]);
     match section.get("static") {
-        Some(field) => (name(&field, "a folder", "\"public\"").map(|folder| Static { folder }), None),
+        Some(field) => (name(&field, "a folder", "\"public\"").map(|dir| Static { folder: dir }), None),
         None => (None, Some(read_source(&section))),
     }
 }
@@ -92,10 +92,10 @@ fn check_exclusive(section: &Section<'_>, these: &[&str], those: &[&str]) {
     }
 }
 
-fn name(field: &Field<'_>, what: &str, example: &str) -> Option<String> {
-    let text = field.string(what, example)?;
+fn name(field: &Field<'_>, description: &str, example: &str) -> Option<String> {
+    let text = field.string(description, example)?;
     if text.is_empty() || text.contains('\0') {
-        field.fail(format_args!("must name {what}; it is {text:?}"));
+        field.fail(format_args!("must name {description}; it is {text:?}"));
         return None;
     }
     Some(text.to_owned())

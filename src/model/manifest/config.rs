@@ -31,7 +31,7 @@ impl Manifest {
         known: impl Iterator<Item = &'a ConfigSetName>,
     ) -> ManifestError {
         let hint = match nearest(set.as_str(), known.map(ConfigSetName::as_str)) {
-            Some(near) => format!("did you mean {near:?}?"),
+            Some(suggestion) => format!("did you mean {suggestion:?}?"),
             None => format!("create it with `nodectl config set --set {set} KEY=VALUE`"),
         };
         ManifestError {

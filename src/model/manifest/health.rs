@@ -36,7 +36,7 @@ const LIVENESS_KEYS: Keys = Keys {
 
 /// Fills in both checks. Returns the kind of a check that needs the process's port, if any.
 pub(super) fn read(section: &Section<'_>, spec: &mut ProcessSpec) -> Option<&'static str> {
-    let place = section.place();
+    let location = section.place();
     let mut checks_port = None;
     if let Some(field) = section.get("health") {
         let example = "{ http = \"/healthz\" }, or \"image\"";
@@ -47,14 +47,14 @@ pub(super) fn read(section: &Section<'_>, spec: &mut ProcessSpec) -> Option<&'st
                 checks_port = Some("http");
             }
             _ => {
-                if let Some(health) = field.section(format!("{place} health"), example) {
+                if let Some(health) = field.section(format!("{location} health"), example) {
                     (spec.health, checks_port) = read_health(&health, &HEALTH_KEYS, Health::default());
                 }
             }
         }
     }
     if let Some(field) = section.get("liveness")
-        && let Some(liveness) = field.section(format!("{place} liveness"), "{ http = \"/alive\" }")
+        && let Some(liveness) = field.section(format!("{location} liveness"), "{ http = \"/alive\" }")
     {
         if !["http", "tcp", "command"].iter().any(|key| liveness.get(key).is_some()) {
             field.fail("defines no check: set http = \"/alive\", tcp = true or command = [\"…\"]");

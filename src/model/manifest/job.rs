@@ -254,7 +254,7 @@ fn find_cycle(actions: &[JobAction]) -> Option<Vec<usize>> {
 fn suggest<'a>(name: &str, known: impl Iterator<Item = &'a ProcessName>) -> String {
     let known: Vec<&str> = known.map(ProcessName::as_str).collect();
     match nearest(name, known.iter().copied()) {
-        Some(near) => format!("did you mean {near:?}?"),
+        Some(suggestion) => format!("did you mean {suggestion:?}?"),
         None if known.is_empty() => "there are none".into(),
         None => format!("choose from {}", known.join(", ")),
     }

@@ -312,8 +312,8 @@ fn read_processes(top: &Section<'_>, notes: &mut Vec<String>) -> BTreeMap<Proces
                 field.fail(format_args!("belongs to a process: put it under [process.web]"));
                 continue;
             }
-            let place = format!("in [process.{}]", field.key);
-            let Some(section) = field.section(place, "[process.web]") else { continue };
+            let location = format!("in [process.{}]", field.key);
+            let Some(section) = field.section(location, "[process.web]") else { continue };
             match ProcessName::new(field.key) {
                 Ok(name) => {
                     let read = process::read(&name, &section);
@@ -344,11 +344,11 @@ fn read_processes(top: &Section<'_>, notes: &mut Vec<String>) -> BTreeMap<Proces
     processes
 }
 
-fn note_defaults(notes: &mut Vec<String>, what: &str, defaults: &[String]) {
+fn note_defaults(notes: &mut Vec<String>, description: &str, defaults: &[String]) {
     match defaults {
         [] => {}
-        [one] => notes.push(format!("{what}: {one} (default)")),
-        several => notes.push(format!("{what}: {} (defaults)", several.join(", "))),
+        [one] => notes.push(format!("{description}: {one} (default)")),
+        several => notes.push(format!("{description}: {} (defaults)", several.join(", "))),
     }
 }
 
@@ -433,7 +433,7 @@ fn target(
         None => {
             let names = || processes.keys().map(ProcessName::as_str);
             let hint = match super::syntax::suggest::nearest(name.as_str(), names()) {
-                Some(near) => format!("did you mean {near:?}?"),
+                Some(suggestion) => format!("did you mean {suggestion:?}?"),
                 None => format!("there is {}", names().collect::<Vec<_>>().join(", ")),
             };
             section.fail(format!(
@@ -503,12 +503,12 @@ fn check_strategy(top: &Section<'_>, processes: &BTreeMap<ProcessName, Process>)
         ["bluegreen", "canary"].into_iter().find(|name| field.scalar_text().as_deref() == Some(name));
     let single = processes.iter().find(|(_, process)| process.spec.stops_first());
     let Some((strategy, (name, process))) = strategy.zip(single) else { return };
-    let why = match process.spec.volumes().next() {
+    let reason = match process.spec.volumes().next() {
         Some(volume) => format!("has the volume {volume:?}, which only one instance can use at a time"),
         None => "is exclusive".to_owned(),
     };
     field.fail(format_args!(
-        "is {strategy:?}, which runs both releases side by side, and process {name} {why}: \
+        "is {strategy:?}, which runs both releases side by side, and process {name} {reason}: \
          use \"rolling\" or \"recreate\", or move {name} to a separate app"
     ));
 }

@@ -105,7 +105,7 @@ pub(super) fn read(name: &ProcessName, section: &Section<'_>) -> Process {
 pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Process {
     let mut spec = ProcessSpec::default();
     let mut defaults = Vec::new();
-    let place = section.place();
+    let location = section.place();
     if let Some(field) = section.get("command") {
         spec.command = field.command();
     }
@@ -147,11 +147,12 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
         defaults.push("health tcp".into());
     }
     if let Some(field) = section.get("stop")
-        && let Some(stop) = field.section(format!("{place} stop"), "{ signal = \"TERM\", grace = \"10s\" }")
+        && let Some(stop) =
+            field.section(format!("{location} stop"), "{ signal = \"TERM\", grace = \"10s\" }")
     {
         spec.stop = read_stop(&stop);
     }
-    if let Some(env) = section.get("env").and_then(|field| field.env(format!("{place} env"))) {
+    if let Some(env) = section.get("env").and_then(|field| field.env(format!("{location} env"))) {
         spec.env = env.values;
         spec.secrets = env.secrets;
     }

@@ -33,7 +33,7 @@ pub(super) struct Reader<'a> {
     /// References to secrets, with line and key. Their existence is checked later.
     mentions: RefCell<Vec<(SecretName, usize, String)>>,
     /// The number of errors beyond `TOLD_MAX`.
-    untold: Cell<usize>,
+    omitted: Cell<usize>,
 }
 
 /// The most errors reported. Deduplication is quadratic, so a garbage file needs a limit.
@@ -49,7 +49,7 @@ impl<'a> Reader<'a> {
             lines,
             errors: RefCell::default(),
             mentions: RefCell::default(),
-            untold: Cell::default(),
+            omitted: Cell::default(),
         }
     }
 
@@ -61,7 +61,7 @@ impl<'a> Reader<'a> {
     pub fn error(&self, line: usize, key: &str, message: impl FnOnce() -> String) {
         let mut errors = self.errors.borrow_mut();
         if errors.len() >= TOLD_MAX {
-            self.untold.set(self.untold.get() + 1);
+            self.omitted.set(self.omitted.get() + 1);
             return;
         }
         let error =
@@ -84,9 +84,9 @@ impl<'a> Reader<'a> {
     pub fn into_errors(self) -> Vec<ManifestError> {
         let mut errors = self.errors.into_inner();
         errors.sort_by_key(|error| error.line);
-        if self.untold.get() > 0 {
+        if self.omitted.get() > 0 {
             let line = errors.last().map_or(1, |error| error.line);
-            let message = format!("and {} more errors", self.untold.get());
+            let message = format!("and {} more errors", self.omitted.get());
             errors.push(ManifestError { file: self.file.to_owned(), line, key: String::new(), message });
         }
         errors
@@ -203,7 +203,7 @@ fn hint(name: &str, keys: &Keys) -> String {
     let called = ELSEWHERE_CALLED.iter().find(|(other, _)| *other == name).map(|(_, ours)| *ours);
     let called = called.filter(|ours| keys.known.contains(ours));
     match called.or_else(|| crate::model::syntax::suggest::nearest(name, candidates())) {
-        Some(near) => format!("did you mean {near:?}?"),
+        Some(suggestion) => format!("did you mean {suggestion:?}?"),
         None => format!("known keys are {}", keys.known.join(", ")),
     }
 }
@@ -228,8 +228,8 @@ pub(super) struct Field<'a> {
 impl<'a> Field<'a> {
     /// `"count" in [process.web] {message}`.
     pub fn fail(&self, message: impl std::fmt::Display) {
-        let told = || format!("{:?} {} {message}", self.key, self.place);
-        self.reader.error(self.line, &self.path, told);
+        let describe = || format!("{:?} {} {message}", self.key, self.place);
+        self.reader.error(self.line, &self.path, describe);
     }
 
     fn wrong_type<T>(&self, expected: &str) -> Option<T> {
@@ -242,10 +242,10 @@ impl<'a> Field<'a> {
     }
 
     /// `example` is in TOML syntax: `"shop"`.
-    pub fn string(&self, what: &str, example: &str) -> Option<&'a str> {
+    pub fn string(&self, description: &str, example: &str) -> Option<&'a str> {
         match self.value.get_ref() {
             DeValue::String(text) => Some(text),
-            _ => self.wrong_type(&format!("{what} in quotes, such as {example}")),
+            _ => self.wrong_type(&format!("{description} in quotes, such as {example}")),
         }
     }
 
@@ -277,8 +277,13 @@ impl<'a> Field<'a> {
     }
 
     /// A quantity in quotes.
-    pub fn quantity<T>(&self, what: &str, example: &str, parse: fn(&str) -> Result<T, String>) -> Option<T> {
-        let text = self.string(what, example)?;
+    pub fn quantity<T>(
+        &self,
+        description: &str,
+        example: &str,
+        parse: fn(&str) -> Result<T, String>,
+    ) -> Option<T> {
+        let text = self.string(description, example)?;
         parse(text).map_err(|message| self.fail(message)).ok()
     }
 
@@ -315,14 +320,14 @@ impl<'a> Field<'a> {
     }
 
     /// A string, or a list of them.
-    pub fn strings(&self, what: &str, example: &str) -> Option<Vec<String>> {
+    pub fn strings(&self, description: &str, example: &str) -> Option<Vec<String>> {
         let DeValue::Array(items) = self.value.get_ref() else {
-            return self.string(what, example).map(|text| vec![text.to_owned()]);
+            return self.string(description, example).map(|text| vec![text.to_owned()]);
         };
         let text = |item: &Spanned<DeValue<'_>>| item.get_ref().as_str().map(str::to_owned);
         match items.iter().map(text).collect() {
             Some(texts) => Some(texts),
-            None => self.wrong_type(&format!("{what} in quotes, such as {example}")),
+            None => self.wrong_type(&format!("{description} in quotes, such as {example}")),
         }
     }
 
@@ -408,7 +413,7 @@ impl<'a> Field<'a> {
     }
 
     /// A list of tables, `[[route]]`.
-    pub fn sections(&self, place: &str, example: &str) -> Option<Vec<Section<'a>>> {
+    pub fn sections(&self, location: &str, example: &str) -> Option<Vec<Section<'a>>> {
         let expected = format!("a list of tables, each written {example}");
         let DeValue::Array(items) = self.value.get_ref() else { return self.wrong_type(&expected) };
         let mut sections = Vec::new();
@@ -417,7 +422,7 @@ impl<'a> Field<'a> {
             sections.push(Section {
                 reader: self.reader,
                 table,
-                place: place.to_owned(),
+                place: location.to_owned(),
                 path: format!("{}.{at}", self.path),
                 line: self.reader.line_at(item.span().start),
             });
@@ -426,8 +431,8 @@ impl<'a> Field<'a> {
     }
 
     /// The environment: names to strings, or to secrets.
-    pub fn env(&self, place: String) -> Option<Env> {
-        let section = self.section(place, "{ LOG_LEVEL = \"info\" }")?;
+    pub fn env(&self, location: String) -> Option<Env> {
+        let section = self.section(location, "{ LOG_LEVEL = \"info\" }")?;
         let mut env = Env::default();
         for field in section.fields() {
             if let DeValue::Table(table) = field.value.get_ref()

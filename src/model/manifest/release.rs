@@ -59,7 +59,7 @@ fn read_command(field: &Field<'_>) -> Option<(Vec<String>, Option<Vec<String>>)>
 
 /// A copy of the main process's spec without the settings of a long-running process.
 pub(super) fn of_main(main: &ProcessSpec, command: Vec<String>) -> ProcessSpec {
-    let place = &main.placement;
+    let placement = &main.placement;
     ProcessSpec {
         command: Some(command),
         count: 0,
@@ -72,9 +72,9 @@ pub(super) fn of_main(main: &ProcessSpec, command: Vec<String>) -> ProcessSpec {
         mounts: main.mounts.iter().filter(|mount| mount.volume().is_none()).cloned().collect(),
         // Keep the rules that select nodes; rules on counts and spreading do not apply.
         placement: Placement {
-            pool: place.pool.clone(),
-            constraints: place.constraints.clone(),
-            prefer: place.prefer.clone(),
+            pool: placement.pool.clone(),
+            constraints: placement.constraints.clone(),
+            prefer: placement.prefer.clone(),
             ..Placement::default()
         },
         ..main.clone()

@@ -78,7 +78,7 @@ impl Manifest {
         known: impl Iterator<Item = &'a SecretName>,
     ) -> ManifestError {
         let hint = match nearest(secret.as_str(), known.map(SecretName::as_str)) {
-            Some(near) => format!("did you mean {near:?}?"),
+            Some(suggestion) => format!("did you mean {suggestion:?}?"),
             None => format!("set it with `nodectl secret set {secret}`"),
         };
         let (line, key) = match self.mentions.iter().find(|(name, ..)| name == secret) {

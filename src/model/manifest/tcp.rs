@@ -106,7 +106,7 @@ fn check(section: &Section<'_>, name: &ProcessName, processes: &BTreeMap<Process
         None => {
             let names = || processes.keys().map(ProcessName::as_str);
             let hint = match nearest(name.as_str(), names()) {
-                Some(near) => format!("did you mean {near:?}?"),
+                Some(suggestion) => format!("did you mean {suggestion:?}?"),
                 None => format!("there is {}", names().collect::<Vec<_>>().join(", ")),
             };
             section.fail(format!("[[tcp]] targets process {name}, which is not defined: {hint}"));

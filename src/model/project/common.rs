@@ -159,9 +159,9 @@ impl CommonTable {
             zone: newer.nodes.get(&node).map(|own| own.zone.clone()),
             ..TableDelta::default()
         };
-        let mut is_news = false;
+        let mut has_changed = false;
         for item in self.parts.diff(&newer.parts) {
-            is_news = true;
+            has_changed = true;
             match item {
                 DiffItem::Add(app, part) => {
                     delta.internal_changed.insert(app.clone(), part.internal.clone());
@@ -189,15 +189,15 @@ impl CommonTable {
             }
         }
         if !Arc::ptr_eq(&self.rules, &newer.rules) && self.rules != newer.rules {
-            is_news = true;
+            has_changed = true;
             delta.rules = Some(Vec::clone(&newer.rules));
         }
         let mut moved = differing(&self.nodes, &newer.nodes).map(|(id, _)| *id).peekable();
-        is_news |= moved.peek().is_some();
+        has_changed |= moved.peek().is_some();
         if moved.any(|id| id != node) {
             delta.peers = Some(newer.peers_of(node));
         }
-        is_news.then_some(delta)
+        has_changed.then_some(delta)
     }
 
     fn peers_of(&self, node: NodeId) -> BTreeMap<NodeId, Peer> {

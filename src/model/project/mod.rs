@@ -226,7 +226,7 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
     let release = state.release(key, app.serving.or(app.target)?)?;
     let spec = &release.spec;
     let shares = shares(state, app);
-    let is_sticky = shares.len() > 1 && shares.keys().all(|number| keeps_people(state, key, *number));
+    let is_sticky = shares.len() > 1 && shares.keys().all(|number| has_sticky_sessions(state, key, *number));
     let mut services: BTreeMap<ProcessName, Standing> = BTreeMap::new();
     for (name, process) in spec.processes.iter().filter(|(_, p)| p.port.is_some()) {
         let mut standing = standing(state, key, name);
@@ -269,7 +269,7 @@ pub fn shares(state: &ClusterState, app: &App) -> Weights {
     }
 }
 
-fn keeps_people(state: &ClusterState, key: &AppKey, number: ReleaseNumber) -> bool {
+fn has_sticky_sessions(state: &ClusterState, key: &AppKey, number: ReleaseNumber) -> bool {
     let release = state.release(key, number);
     release.and_then(|release| release.spec.deploy.canary.as_ref()).is_none_or(|canary| canary.sticky)
 }

@@ -1,7 +1,7 @@
 //! `DIR/api.sock`: forwards each connection to the API of a live server, so that the CLI keeps
 //! working when `chaos` takes a node away.
 
-use super::ask;
+use super::client;
 use super::machine::{Machine, State};
 use std::time::Duration;
 use tokio::net::{UnixListener, UnixStream};
@@ -38,7 +38,7 @@ fn candidates(machines: &[Machine]) -> Vec<Machine> {
 
 async fn forward(mut client: UnixStream, candidates: Vec<Machine>) {
     for machine in candidates {
-        if let Ok(mut server) = ask::connect(&machine.socket()).await {
+        if let Ok(mut server) = client::connect(&machine.socket()).await {
             // Either side reports a broken connection itself.
             let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
             return;

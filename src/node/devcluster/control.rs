@@ -14,8 +14,8 @@ use tonic::{Request, Response, Status};
 ///
 /// # Errors
 /// The directory is not writable.
-pub fn bind(folder: &Path, name: &str) -> std::io::Result<UnixListener> {
-    let dir = std::fs::File::open(folder)?;
+pub fn bind(directory: &Path, name: &str) -> std::io::Result<UnixListener> {
+    let dir = std::fs::File::open(directory)?;
     // A socket path is limited to 107 bytes, and a data directory's path may be longer.
     let path = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(name);
     match std::fs::remove_file(&path) {

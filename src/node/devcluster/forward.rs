@@ -36,10 +36,10 @@ pub async fn run(listener: TcpListener, machines: Vec<Machine>, port: u16) {
     }
 }
 
-async fn carry(mut person: TcpStream, machines: &[Machine], first: usize, port: u16) {
+async fn carry(mut client: TcpStream, machines: &[Machine], first: usize, port: u16) {
     let Some(mut proxy) = connect(machines, first, port).await else { return };
-    let _ = (person.set_nodelay(true), proxy.set_nodelay(true));
-    let _ = copy_bidirectional(&mut person, &mut proxy).await;
+    let _ = (client.set_nodelay(true), proxy.set_nodelay(true));
+    let _ = copy_bidirectional(&mut client, &mut proxy).await;
 }
 
 /// Tries each machine in turn, starting at index `first`.

@@ -53,8 +53,8 @@ pub enum Said {
 /// The delay grows while a node is in a crash loop.
 const RESTART: Backoff = Backoff::from_millis(200, 2000);
 
-fn say(said: &Said) {
-    let mut line = serde_json::to_string(said).expect("a value without maps");
+fn report(message: &Said) {
+    let mut line = serde_json::to_string(message).expect("a value without maps");
     line.push('\n');
     let mut out = std::io::stdout().lock();
     // Ignore errors: if the parent is gone, EOF on standard input shuts the machine down.
@@ -71,7 +71,7 @@ pub fn outside_main() -> ExitCode {
     match keep() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            say(&Said::Failed(format!("{error:#}")));
+            report(&Said::Failed(format!("{error:#}")));
             ExitCode::FAILURE
         }
     }
@@ -88,7 +88,7 @@ fn keep() -> anyhow::Result<()> {
     // Re-execute the binary that the parent started, sealed or not.
     let mut init =
         Command::new("/proc/self/exe").arg(super::INSIDE).spawn().context("could not start process 1")?;
-    say(&Said::Init(init.id() as i32));
+    report(&Said::Init(init.id() as i32));
     init.wait()?;
     Ok(())
 }
@@ -98,7 +98,7 @@ pub fn inside_main() -> ExitCode {
     match live() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            say(&Said::Failed(format!("{error:#}")));
+            report(&Said::Failed(format!("{error:#}")));
             ExitCode::FAILURE
         }
     }
@@ -115,7 +115,7 @@ fn live() -> anyhow::Result<()> {
     let mut line = String::new();
     std::io::stdin().read_line(&mut line)?;
     let start: Start = serde_json::from_str(&line).context("could not read what to start")?;
-    furnish(&start.name).context("could not set up the machine")?;
+    set_up_machine(&start.name).context("could not set up the machine")?;
     let node = Arc::new(Mutex::new(Node::default()));
     let orders = node.clone();
     std::thread::spawn(move || obey(&orders));
@@ -124,13 +124,13 @@ fn live() -> anyhow::Result<()> {
         let is_enrolled = start.data_dir.join("node.toml").exists();
         let process = spawn(&start, is_enrolled)?;
         if begin(&node, process) {
-            say(&Said::Started);
+            report(&Said::Started);
         }
         let began = std::time::Instant::now();
         let how = wait_for_end(process)?;
         let mut now = node.lock().expect("no panic while it is locked");
         now.process = None;
-        say(&Said::Ended(how.clone()));
+        report(&Said::Ended(how.clone()));
         if now.is_stopping {
             return Ok(());
         }
@@ -158,7 +158,7 @@ fn begin(node: &Mutex<Node>, process: Pid) -> bool {
 }
 
 /// Gives the machine its own `/proc`, runtime directory and host name.
-fn furnish(name: &str) -> anyhow::Result<()> {
+fn set_up_machine(name: &str) -> anyhow::Result<()> {
     use nix::mount::{MsFlags, mount};
     let none = None::<&str>;
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;

@@ -145,7 +145,7 @@ impl Machine {
         let mut stdin = keeper.stdin.take().context("it has a pipe")?;
         let init = match next(&mut lines).await {
             Some(Said::Init(init)) => init,
-            Some(Said::Failed(why)) => anyhow::bail!("could not make the machine {}: {why}", self.name),
+            Some(Said::Failed(reason)) => anyhow::bail!("could not make the machine {}: {reason}", self.name),
             other => anyhow::bail!("could not make the machine {}: it said {other:?}", self.name),
         };
         // Sockets that are still closing keep a dead machine's namespace alive. Their packets carry this
@@ -176,8 +176,8 @@ impl Machine {
         tokio::spawn(async move {
             loop {
                 tokio::select! {
-                    said = next(&mut lines) => match said {
-                        Some(said) => process.send_modify(|now| take(now, said)),
+                    message = next(&mut lines) => match message {
+                        Some(message) => process.send_modify(|now| take(now, message)),
                         None => break,
                     },
                     Some(order) = given.recv() => {
@@ -306,7 +306,7 @@ impl Machine {
     /// # Errors
     /// The kernel refuses.
     pub fn cut(&self, peer: Ipv4Addr, how: Cut) -> anyhow::Result<()> {
-        self.mend(Some(peer))?;
+        self.heal(Some(peer))?;
         let mut now = self.now();
         if let Some(power) = &now.power {
             wires::cut(power.init, peer, how).with_context(|| format!("could not cut {} off", self.name))?;
@@ -319,7 +319,7 @@ impl Machine {
     ///
     /// # Errors
     /// The kernel refuses.
-    pub fn mend(&self, peer: Option<Ipv4Addr>) -> anyhow::Result<()> {
+    pub fn heal(&self, peer: Option<Ipv4Addr>) -> anyhow::Result<()> {
         let mut now = self.now();
         let peers: Vec<Ipv4Addr> =
             now.cuts.keys().copied().filter(|cut| peer.is_none_or(|peer| peer == *cut)).collect();
@@ -364,15 +364,15 @@ impl Machine {
     }
 }
 
-fn take(now: &mut Process, said: Said) {
-    match said {
+fn take(now: &mut Process, message: Said) {
+    match message {
         Said::Init(_) => {}
         Said::Started => {
             now.starts += 1;
             now.is_running = true;
         }
         Said::Ended(_) => now.is_running = false,
-        Said::Failed(why) => now.failure = Some(why),
+        Said::Failed(reason) => now.failure = Some(reason),
     }
 }
 
@@ -440,8 +440,8 @@ fn sweep_cgroups(data_dir: &Path) -> anyhow::Result<()> {
     let Ok(identity) = std::fs::read_to_string(data_dir.join("identity")) else { return Ok(()) };
     let tag = identity.lines().find_map(|line| line.strip_prefix("node ")).and_then(|id| id.get(..6));
     if let Some(tag) = tag {
-        let place = CgroupPath { layout: cgroup::layout()?, path: format!("/nodectl-{tag}") };
-        place.destroy_tree(END_WITHIN).context("could not remove control groups")?;
+        let cgroup = CgroupPath { layout: cgroup::layout()?, path: format!("/nodectl-{tag}") };
+        cgroup.destroy_tree(END_WITHIN).context("could not remove control groups")?;
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use super::machine::{Machine, State};
 use super::run::Options;
-use super::{ask, chaos, forward};
+use super::{chaos, client, forward};
 use crate::model::edge::HttpsListen;
 use crate::proto::v1;
 use crate::proto::v1::chaos_request::What;
@@ -104,7 +104,7 @@ impl Machines {
     async fn wait_for_votes(&self) {
         // A worker has no socket.
         for socket in self.all.iter().map(Machine::socket).filter(|socket| socket.exists()) {
-            while !ask::status(&socket).await.is_ok_and(|status| !status.awaits_vote) {
+            while !client::status(&socket).await.is_ok_and(|status| !status.awaits_vote) {
                 tokio::time::sleep(LOOK_EVERY).await;
             }
         }
@@ -121,7 +121,7 @@ impl Machines {
     async fn token(&self, joining: usize) -> anyhow::Result<(Ipv4Addr, String)> {
         let mut last = anyhow::anyhow!("no other node runs");
         for other in self.all.iter().filter(|other| other.name != self.all[joining].name) {
-            match ask::token(&other.socket()).await {
+            match client::token(&other.socket()).await {
                 Ok(token) => return Ok((other.address, token)),
                 Err(error) => last = error.context(format!("{} gave no token", other.name)),
             }
@@ -158,8 +158,8 @@ impl Machines {
         all.extend(["--advertise".to_owned(), format!("{}:{MESH_PORT}", machine.address)]);
         all.extend(["--http".to_owned(), format!("0.0.0.0:{}", forward::HTTP_PORT)]);
         all.extend(["--hop".to_owned(), format!("0.0.0.0:{HOP_PORT}")]);
-        if let Some(life) = self.options.certificate_life {
-            all.extend(["--certificate-life".to_owned(), format!("{}s", life.as_secs())]);
+        if let Some(lifetime) = self.options.certificate_life {
+            all.extend(["--certificate-life".to_owned(), format!("{}s", lifetime.as_secs())]);
         }
         all
     }
@@ -170,8 +170,8 @@ impl Machines {
         let log = || format!("its log is {}{}", machine.log.display(), last_line(&machine.log));
         let up = async {
             loop {
-                if let Some(why) = machine.process().failure {
-                    bail!("{} did not start: {why}; {}", machine.name, log());
+                if let Some(reason) = machine.process().failure {
+                    bail!("{} did not start: {reason}; {}", machine.name, log());
                 }
                 if machine.state() == State::Dead {
                     bail!("{} died while it started; {}", machine.name, log());
@@ -193,13 +193,13 @@ impl Machines {
     async fn is_up(&self, machine: &Machine) -> bool {
         let socket = machine.socket();
         if socket.exists() {
-            let Ok(status) = ask::status(&socket).await else { return false };
+            let Ok(status) = client::status(&socket).await else { return false };
             let knows_itself = status.nodes.iter().any(|view| is_called(view, &status.answered_by));
             return !status.leader.is_empty() && knows_itself;
         }
         // A worker has no local API socket, so ask a server about its heartbeats.
         for other in self.all.iter().filter(|other| other.name != machine.name && other.socket().exists()) {
-            let Ok(status) = ask::status(&other.socket()).await else { continue };
+            let Ok(status) = client::status(&other.socket()).await else { continue };
             let is_heard = |view: &&v1::NodeView| {
                 let up = view.node.as_ref().is_some_and(|node| node.status == v1::NodeStatus::Up as i32);
                 up && view.heartbeat_age_ms.is_some_and(|age| age < HEARD_WITHIN_MS)
@@ -222,10 +222,10 @@ impl Machines {
 
     /// Asks the running nodes for the leader. The response with the highest term wins.
     async fn leader(&self) -> Option<String> {
-        let asked = self.all.iter().filter(|machine| machine.state() == State::Running);
-        let asked = asked.map(|machine| async move { ask::status(&machine.socket()).await.ok() });
-        let answers = futures_util::future::join_all(asked).await.into_iter().flatten();
-        let with_leader = answers.filter(|status| !status.leader.is_empty());
+        let calls = self.all.iter().filter(|machine| machine.state() == State::Running);
+        let calls = calls.map(|machine| async move { client::status(&machine.socket()).await.ok() });
+        let responses = futures_util::future::join_all(calls).await.into_iter().flatten();
+        let with_leader = responses.filter(|status| !status.leader.is_empty());
         with_leader.max_by_key(|status| status.term).map(|status| status.leader)
     }
 
@@ -316,7 +316,7 @@ impl Machines {
         let missed = async {
             loop {
                 for other in self.all.iter().filter(|other| other.state() == State::Running) {
-                    let Ok(status) = ask::status(&other.socket()).await else { continue };
+                    let Ok(status) = client::status(&other.socket()).await else { continue };
                     let down = v1::NodeStatus::Down as i32;
                     let is_down = |view: &v1::NodeView| {
                         view.node.as_ref().is_some_and(|node| node.name == name && node.status == down)
@@ -344,8 +344,8 @@ impl Machines {
     /// Restores a machine's links in both directions.
     fn heal(&self, at: usize) -> anyhow::Result<()> {
         let healed = self.all[at].address;
-        self.all[at].mend(None)?;
-        self.all.iter().try_for_each(|other| other.mend(Some(healed)))
+        self.all[at].heal(None)?;
+        self.all.iter().try_for_each(|other| other.heal(Some(healed)))
     }
 
     pub async fn views(&self) -> Vec<v1::MachineView> {

@@ -16,8 +16,8 @@
 //! kills the machines and removes their network.
 
 mod api_socket;
-mod ask;
 mod chaos;
+mod client;
 mod control;
 mod forward;
 mod inner;

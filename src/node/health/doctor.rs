@@ -60,7 +60,7 @@ pub fn run(options: &Options) -> anyhow::Result<Vec<Check>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let data_dir = &options.data_dir;
     let settings = Settings::is_there(data_dir).then(|| Settings::read(data_dir)).transpose()?;
-    let folder = data_dir.ancestors().find(|folder| folder.is_dir()).unwrap_or(Path::new("/"));
+    let dir = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("/"));
 
     let mut checks = vec![
         kernel(&read("/proc/sys/kernel/osrelease")),
@@ -68,7 +68,7 @@ pub fn run(options: &Options) -> anyhow::Result<Vec<Check>> {
         memfd(&read("/proc/sys/vm/memfd_noexec")),
     ];
     if rustix::process::geteuid().is_root() {
-        checks.extend([runtime.block_on(user_namespaces(folder)), container_network()]);
+        checks.extend([runtime.block_on(user_namespaces(dir)), container_network()]);
     } else {
         checks.push(
             Check::new("root", "not running as root, so containers were not checked")
@@ -90,7 +90,7 @@ pub fn run(options: &Options) -> anyhow::Result<Vec<Check>> {
     servers.push(options.server.iter().map(ToString::to_string).collect());
     servers.retain(|addresses| !addresses.is_empty());
     checks.extend(runtime.block_on(futures_util::future::join_all(servers.into_iter().map(server))));
-    checks.extend([mtu(), clock(), disk(folder)]);
+    checks.extend([mtu(), clock(), disk(dir)]);
     Ok(checks)
 }
 
@@ -138,8 +138,8 @@ fn memfd(value: &str) -> Check {
     )
 }
 
-async fn user_namespaces(folder: &Path) -> Check {
-    let problem = preflight::why_no_user_namespaces(folder).await.unwrap_or_else(|error| Some(chain(error)));
+async fn user_namespaces(dir: &Path) -> Check {
+    let problem = preflight::why_no_user_namespaces(dir).await.unwrap_or_else(|error| Some(chain(error)));
     Check::new("userns", problem.as_deref().unwrap_or("user namespaces and idmapped mounts work"))
         .fail_if(problem.is_some(), Kind::NoUserNamespaces.fix())
 }
@@ -188,13 +188,13 @@ fn clock() -> Check {
         )
 }
 
-fn disk(folder: &Path) -> Check {
+fn disk(dir: &Path) -> Check {
     const FIX: &str = "free some space, or choose another directory with --data-dir";
-    match DiskSpace::of(folder) {
-        Ok(space) => Check::new("disk", format!("{} free in {}", Bytes(space.free_bytes), folder.display()))
+    match DiskSpace::of(dir) {
+        Ok(space) => Check::new("disk", format!("{} free in {}", Bytes(space.free_bytes), dir.display()))
             .warn_if(space.is_low(false), FIX),
         Err(error) => {
-            Check::new("disk", format!("cannot measure {}: {error}", folder.display())).fail_if(true, FIX)
+            Check::new("disk", format!("cannot measure {}: {error}", dir.display())).fail_if(true, FIX)
         }
     }
 }

@@ -19,15 +19,15 @@ const QUORUM_INTERVAL: Duration = Duration::from_secs(5);
 
 type Instances = BTreeMap<InstanceId, Arc<Instance>>;
 
-pub(crate) async fn run(ground: StateSource, node: NodeId) -> anyhow::Result<()> {
+pub(crate) async fn run(state_source: StateSource, node: NodeId) -> anyhow::Result<()> {
     let mut instances = Instances::new();
-    let mut logged_index = ground.store().map_or(0, |store| store.view().state.index);
+    let mut logged_index = state_source.store().map_or(0, |store| store.view().state.index);
     let mut leader = None;
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let before = std::mem::replace(&mut instances, ground.instances(node));
+        let before = std::mem::replace(&mut instances, state_source.instances(node));
         log_instances(&before, &instances);
-        if let Some(store) = ground.store() {
+        if let Some(store) = state_source.store() {
             log_leader(store, &mut leader);
             logged_index = log_events(store, logged_index);
         }

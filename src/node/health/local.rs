@@ -21,7 +21,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(crate) struct Monitor {
     node: NodeId,
-    ground: StateSource,
+    state_source: StateSource,
     data_dir: PathBuf,
     images: images::Store,
     fresh: RecentImages,
@@ -30,17 +30,21 @@ pub(crate) struct Monitor {
 
 /// The findings that hold for the life of the node process.
 fn kernel_findings(runtime: &Runtime) -> Findings {
-    let text = |why: &str| {
-        format!("cannot give containers a user namespace ({})", why.trim().replace(char::is_control, " "))
+    let text = |reason: &str| {
+        format!("cannot give containers a user namespace ({})", reason.trim().replace(char::is_control, " "))
     };
-    runtime.why_no_user_namespaces().map(|why| (Kind::NoUserNamespaces, text(why))).into_iter().collect()
+    runtime
+        .why_no_user_namespaces()
+        .map(|reason| (Kind::NoUserNamespaces, text(reason)))
+        .into_iter()
+        .collect()
 }
 
 impl Monitor {
     pub fn new(host: &LocalHost, runtime: &Runtime) -> Self {
         Self {
             node: host.node,
-            ground: host.ground.clone(),
+            state_source: host.state_source.clone(),
             data_dir: host.data_dir.clone(),
             images: host.images.clone(),
             fresh: host.fresh.clone(),
@@ -90,7 +94,7 @@ impl Monitor {
 
     /// Stores the findings, and returns the images that the cluster relies on this node to keep.
     async fn report(&self) -> anyhow::Result<BTreeSet<Digest>> {
-        let store = match &self.ground {
+        let store = match &self.state_source {
             StateSource::Worker(link) => return link.report_findings(&self.findings).await,
             StateSource::Server(store) => store,
         };
@@ -113,11 +117,12 @@ impl Monitor {
 
     async fn collect_images(&self, keep: BTreeSet<Digest>) {
         // A worker's pins are only for copies of images that a server has.
-        let expendable = self.ground.store().map(|store| store.view().state.expendable_images());
+        let expendable = self.state_source.store().map(|store| store.view().state.expendable_images());
         self.fresh.release(|image| expendable.as_ref().is_none_or(|images| images.contains(image)));
 
-        let (images, ground, node) = (self.images.clone(), self.ground.clone(), self.node);
-        match blocking(move || images.gc(|| &keep | &ground.images_to_keep_under_pressure(node))).await {
+        let (images, state_source, node) = (self.images.clone(), self.state_source.clone(), self.node);
+        match blocking(move || images.gc(|| &keep | &state_source.images_to_keep_under_pressure(node))).await
+        {
             Ok(report) if report.bytes_freed == 0 => {}
             Ok(report) => tracing::info!("freed {} of unneeded images", Bytes(report.bytes_freed)),
             Err(error) => tracing::warn!(%error, "could not collect unneeded images"),

@@ -16,8 +16,12 @@ pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, runtime: &Runtime, clus
     if cluster.is_none() {
         return;
     }
-    tasks.spawn_until_shutdown("journal", Policy::Essential, journal::run(host.ground.clone(), host.node));
-    if let Some(store) = host.ground.store() {
+    tasks.spawn_until_shutdown(
+        "journal",
+        Policy::Essential,
+        journal::run(host.state_source.clone(), host.node),
+    );
+    if let Some(store) = host.state_source.store() {
         tasks.spawn_until_shutdown("quorum log", Policy::Essential, journal::watch_quorum(store.clone()));
     }
 }

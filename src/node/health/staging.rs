@@ -14,7 +14,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 const ABANDONED_AFTER: Duration = Duration::from_secs(600);
 
 pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost) {
-    let (volumes, source) = (host.containers.volumes().clone(), host.ground.clone());
+    let (volumes, source) = (host.containers.volumes().clone(), host.state_source.clone());
     let work = async move {
         let mut first_seen = BTreeMap::new();
         loop {

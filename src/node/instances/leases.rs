@@ -27,7 +27,7 @@ fn has_exclusive(assigned: &Assignments) -> bool {
 
 pub fn spawn(
     tasks: &mut Tasks,
-    ground: StateSource,
+    state_source: StateSource,
     node: NodeId,
     host: Host,
     leases: Leases,
@@ -37,14 +37,14 @@ pub fn spawn(
     tasks.spawn("leases", Policy::Essential, async move {
         tokio::select! {
             () = shutdown.cancelled() => {}
-            () = run(ground, node, host, leases, assignments) => {}
+            () = run(state_source, node, host, leases, assignments) => {}
         }
         Ok(())
     });
 }
 
 async fn run(
-    ground: StateSource,
+    state_source: StateSource,
     node: NodeId,
     host: Host,
     leases: Leases,
@@ -55,7 +55,7 @@ async fn run(
         if is_asked {
             // Read the clock before the request, so that delays in transit cannot extend the lease.
             let asked_at = BootTime::now();
-            match tokio::time::timeout(ANSWER_WITHIN, ground.confirm(node)).await {
+            match tokio::time::timeout(ANSWER_WITHIN, state_source.confirm(node)).await {
                 Ok(Ok(instances)) => {
                     let confirmed = Confirmed { asked_at, instances };
                     host.renew(&confirmed).await;

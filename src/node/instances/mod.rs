@@ -49,7 +49,8 @@ impl Instances {
         if let Some(shared) = &images.shared {
             containers = containers.with_source(Arc::new(shared.clone()));
         }
-        let secrets = Opener { node, ground: context.state_source.clone(), vault: context.vault.clone() };
+        let secrets =
+            Opener { node, state_source: context.state_source.clone(), vault: context.vault.clone() };
         let containers = containers.with_secrets(Arc::new(secrets));
 
         let adopted = containers.adopt().await;
@@ -76,7 +77,7 @@ impl Instances {
             agent::Config { acted_file, drain: DRAIN },
             Arc::new(containers),
             Arc::new(ProxyGate(context.supervisor.clone())),
-            Reports { ground: source.clone(), node, name: context.name.clone() },
+            Reports { state_source: source.clone(), node, name: context.name.clone() },
             adopted,
             assignments,
             exits,

@@ -9,7 +9,7 @@ use crate::vault::Vault;
 
 pub struct Opener {
     pub node: NodeId,
-    pub ground: StateSource,
+    pub state_source: StateSource,
     /// On a server.
     pub vault: Option<Vault>,
 }
@@ -21,12 +21,12 @@ impl Secrets for Opener {
         if wanted.peek().is_none() {
             return Ok(given);
         }
-        let mut sent = match &self.ground {
+        let mut sent = match &self.state_source {
             StateSource::Server(_) => Default::default(),
             StateSource::Worker(link) => link.open_secrets().map_err(|error| error.to_string())?,
         };
         for (id, version) in wanted {
-            let value = match (self.ground.store(), &self.vault) {
+            let value = match (self.state_source.store(), &self.vault) {
                 (Some(raft), Some(vault)) => {
                     vault.open(&raft.view().state, &id, version).map_err(|error| error.to_string())?
                 }
@@ -41,6 +41,6 @@ impl Secrets for Opener {
     }
 
     fn of(&self, instance: InstanceId) -> Option<Given> {
-        self.open(&self.ground.assignment(self.node, instance)?).ok()
+        self.open(&self.state_source.assignment(self.node, instance)?).ok()
     }
 }

@@ -42,7 +42,7 @@ impl Cluster {
                         store.set_time(Timestamp::from_unix_ms(now_ms));
                     }
                 }
-                Ok(Err(status)) => self.hear_refusal(&status),
+                Ok(Err(status)) => self.handle_refusal(&status),
                 Err(_) => {}
             }
         }

@@ -78,7 +78,7 @@ impl tonic::service::Interceptor for WithSession {
 impl Cluster {
     /// Fails if this identity answers at the node's advertised or registered address. It must run
     /// before this process listens.
-    pub(crate) async fn check_no_duplicate(&self, folder: &Path) -> anyhow::Result<()> {
+    pub(crate) async fn check_no_duplicate(&self, dir: &Path) -> anyhow::Result<()> {
         let registered = timeout(STARTUP_LOOKUP_TIMEOUT, self.registered_addresses()).await;
         let mut addresses = registered.unwrap_or_default();
         addresses.push(self.settings().advertise.to_string());
@@ -89,7 +89,7 @@ impl Cluster {
                 bail!(
                     "a node with the same identity is running at {address}: {} is a copy \
                      of its data directory. {CLONE_ADVICE}",
-                    folder.display()
+                    dir.display()
                 );
             }
         }
@@ -145,7 +145,7 @@ impl Cluster {
             // This node joined after the backup was made, so the successor has no record of it.
             Ok(reply) if !reply.is_member && reply.incarnation > own_incarnation => self.set_ousted(),
             Ok(_) => {}
-            Err(status) => self.hear_refusal(&status),
+            Err(status) => self.handle_refusal(&status),
         }
     }
 }

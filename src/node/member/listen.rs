@@ -18,7 +18,7 @@ impl Cluster {
     /// The port is in use, or the data directory is a copy of a running node's: both would vote under the
     /// same identity.
     pub async fn listen(&self) -> anyhow::Result<TcpListener> {
-        self.check_no_duplicate(&self.folder).await?;
+        self.check_no_duplicate(&self.dir).await?;
         let address = self.settings().listen;
         TcpListener::bind(address).await.with_context(|| {
             format!(

@@ -71,7 +71,7 @@ pub struct Cluster {
     lifelines: ConnectionRegistry,
     /// Whether this node has learned that it was removed.
     out: Arc<watch::Sender<bool>>,
-    folder: PathBuf,
+    dir: PathBuf,
     pub node: NodeId,
 }
 
@@ -84,22 +84,22 @@ impl Cluster {
     ///
     /// # Errors
     /// The settings or keys are missing or damaged, or the node was removed.
-    pub fn open(folder: &Path, node: NodeId) -> anyhow::Result<Self> {
-        let settings = Settings::read(folder)?;
+    pub fn open(dir: &Path, node: NodeId) -> anyhow::Result<Self> {
+        let settings = Settings::read(dir)?;
         if settings.removed {
             anyhow::bail!(
                 "this node was removed from its cluster: to join again, choose another \
                  directory with --data-dir, or move {} away",
-                folder.display()
+                dir.display()
             );
         }
 
-        let keyring = Keyring::open(&keyring_dir(folder))?;
+        let keyring = Keyring::open(&keyring_dir(dir))?;
         let mut credentials = keyring.credentials()?;
         if credentials.identity().id != node.0 {
             anyhow::bail!(
                 "the keys in {} do not match the node's identity file: restore the whole directory",
-                folder.display()
+                dir.display()
             );
         }
 
@@ -131,7 +131,7 @@ impl Cluster {
             authority,
             lifelines: ConnectionRegistry::default(),
             out: Arc::new(watch::Sender::new(false)),
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             node,
         })
     }
@@ -143,7 +143,7 @@ impl Cluster {
     fn change(&self, change: impl FnOnce(&mut Settings) -> bool) -> anyhow::Result<()> {
         let mut settings = self.settings.lock().expect("no panic while it is locked");
         if change(&mut settings) {
-            settings.write(&self.folder)?;
+            settings.write(&self.dir)?;
         }
         Ok(())
     }
@@ -221,7 +221,7 @@ impl Cluster {
 
         let (cluster, store) = (self.clone(), raft.clone());
         tasks.spawn_until_shutdown("backups", Policy::Essential, async move {
-            let (directory, node) = (cluster.folder.join(backups::FOLDER), cluster.settings().name);
+            let (directory, node) = (cluster.dir.join(backups::FOLDER), cluster.settings().name);
             backups::keep(directory, store, cluster.gatekeeper()?, node).await
         });
 
@@ -245,13 +245,13 @@ impl Cluster {
     }
 
     /// Completes when a server reports that this node was removed from the cluster.
-    pub async fn told_out(&self) {
+    pub async fn removal_reported(&self) {
         // Cannot fail: `self` owns the sender.
         let _ = self.out.subscribe().wait_for(|out| *out).await;
     }
 
     /// Handles a server's refusal. A node with a certificate that is treated as unauthenticated was removed.
-    pub fn hear_refusal(&self, status: &tonic::Status) {
+    pub fn handle_refusal(&self, status: &tonic::Status) {
         if is_to_a_stranger(status) {
             self.set_ousted();
         }

@@ -20,7 +20,7 @@ impl Cluster {
             zone: Zone::new(&settings.zone)?,
             pool: settings.pool.clone(),
             labels: settings.labels.clone(),
-            capacity: crate::setup::machine::capacity(&self.folder),
+            capacity: crate::setup::machine::capacity(&self.dir),
             platform: crate::setup::machine::platform(),
             version: crate::upgrade::reported_version(),
             addresses: vec![settings.advertise.to_string()],

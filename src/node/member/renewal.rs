@@ -16,9 +16,9 @@ impl Cluster {
         let authority = self.authority.clone().context("this node is not a server")?;
         loop {
             let current = self.credentials.current();
-            let life = self.settings().certificate_life();
+            let lifetime = self.settings().certificate_life();
             wait_for_renewal(&current).await;
-            let renewed = authority.credentials(current.identity(), clock::now(), life)?;
+            let renewed = authority.credentials(current.identity(), clock::now(), lifetime)?;
             // Use it before storing it, so that a slow disk cannot let the old one expire.
             self.credentials.replace(renewed.clone());
             self.keyring.put_credentials(&renewed)?;
@@ -32,9 +32,9 @@ impl Cluster {
     /// No server was reachable.
     pub async fn proxy_credentials(&self) -> anyhow::Result<Credentials> {
         let identity = crate::pki::Identity { role: Role::Proxy, ..self.credentials.current().identity() };
-        let life = self.settings().certificate_life();
+        let lifetime = self.settings().certificate_life();
         if let Some(authority) = &self.authority {
-            return Ok(authority.credentials(identity, clock::now(), life)?);
+            return Ok(authority.credentials(identity, clock::now(), lifetime)?);
         }
         let request = Request::generate()?;
         let reply = self.renew_at_a_server(request.der(), true).await?;

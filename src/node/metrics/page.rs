@@ -26,19 +26,19 @@ type Labels = Vec<(&'static str, String)>;
 /// Renders this node's metrics.
 pub async fn page(
     node: NodeId,
-    ground: &StateSource,
+    state_source: &StateSource,
     containers: &containers::Host,
     supervisor: &Supervisor,
     started: SystemTime,
 ) -> String {
     let mut families = Vec::new();
     families.extend(of_process(started));
-    if let Some(raft) = ground.store() {
+    if let Some(raft) = state_source.store() {
         families.extend(of_raft(&raft.metrics()));
         families.extend(of_cluster(raft));
         families.extend(of_conditions(raft).await);
     }
-    let known = ground.instances(node);
+    let known = state_source.instances(node);
     families.extend(of_runtime(&containers.usage(), &known));
     // If the proxy does not respond, omit only its metrics.
     if let Ok(stats) = supervisor.stats().await {

@@ -104,9 +104,9 @@ impl Ingress {
     }
 
     /// Keeps the proxy's edge configuration current.
-    pub fn spawn(self, tasks: &mut Tasks, ground: &StateSource, vault: Option<Vault>, node: NodeId) {
+    pub fn spawn(self, tasks: &mut Tasks, state_source: &StateSource, vault: Option<Vault>, node: NodeId) {
         let (sender, configs) = watch::channel(None);
-        match (ground, vault) {
+        match (state_source, vault) {
             (StateSource::Server(raft), Some(vault)) => {
                 let served = ViewVersion { own: 0, ..self.supervisor.served().borrow().unwrap_or_default() };
                 spawn(tasks, "edge source", follow_state(raft.subscribe(), vault, node, served, sender));

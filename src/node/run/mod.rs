@@ -145,7 +145,7 @@ async fn removed(context: &Context) {
     let Some(cluster) = &context.cluster else { return std::future::pending().await };
     tokio::select! {
         () = context.state_source.removed(context.node) => context.state_source.voteless(DEMOTION_TIMEOUT).await,
-        () = cluster.told_out() => {}
+        () = cluster.removal_reported() => {}
     }
 }
 

@@ -47,11 +47,11 @@ impl Node {
         // A new server that hears a leader may need long to copy the state. Any other wait is brief, since
         // there may be no quorum.
         let started_at = std::time::Instant::now();
-        let mut patience = SETTLE;
-        while membership::awaits_own_vote(raft) && started_at.elapsed() < patience {
+        let mut timeout = SETTLE;
+        while membership::awaits_own_vote(raft) && started_at.elapsed() < timeout {
             let metrics = raft.metrics();
             if metrics.leader.is_some() && !metrics.voters.contains(&metrics.raft_id) {
-                patience = VOTE_WITHIN.min(started_at.elapsed() + SETTLE);
+                timeout = VOTE_WITHIN.min(started_at.elapsed() + SETTLE);
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -14,20 +14,20 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Completes once the node steadily reaches a quorum and its proxy serves a routing table.
-pub(super) async fn healthy(ground: &StateSource, node: NodeId, proxy: &Supervisor) {
+pub(super) async fn healthy(state_source: &StateSource, node: NodeId, proxy: &Supervisor) {
     let mut successes = 0;
     while successes < HEALTHY_CHECKS {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let has_table = proxy.served().borrow().is_some();
-        let is_healthy = has_table && proxy.stats().await.is_ok() && ground.confirm(node).await.is_ok();
+        let is_healthy = has_table && proxy.stats().await.is_ok() && state_source.confirm(node).await.is_ok();
         successes = if is_healthy { successes + 1 } else { 0 };
     }
 }
 
 /// Completes when the node should stop for an upgrade. A leader first waits for its successor.
-pub(super) async fn restart_requested(ground: &StateSource) {
+pub(super) async fn restart_requested(state_source: &StateSource) {
     upgrade::wait_for_restart_request().await;
-    if let Some(raft) = ground.store() {
+    if let Some(raft) = state_source.store() {
         let mut leadership = raft.leadership();
         let _ =
             tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, leadership.wait_for(|now| !now.is_leader)).await;

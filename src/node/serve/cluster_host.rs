@@ -143,9 +143,9 @@ impl Host for ClusterHost {
             .filter(|node| node.id != self.node && node.status == NodeStatus::Up)
             .map(|node| node.id)
             .collect();
-        let asked =
+        let calls =
             others.into_iter().map(|node| async move { (node, self.remote(node).kept_logs_of(app).await) });
-        for (node, kept) in futures_util::future::join_all(asked).await {
+        for (node, kept) in futures_util::future::join_all(calls).await {
             let Ok(kept) = kept else { continue };
             let mut places = self.places.lock().expect("no panic while it is locked");
             places.extend(kept.iter().map(|source| (source.instance, node)));

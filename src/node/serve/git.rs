@@ -28,7 +28,7 @@ enum Backend {
 /// Listens beside the API port, or on loopback for a `dev` node, which has none.
 pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, vault: Option<&Vault>, cluster: Option<&Cluster>) {
     let ip = cluster.map_or([127, 0, 0, 1].into(), |cluster| cluster.settings().listen.ip());
-    let backend = match (host.ground.store().zip(vault), cluster.cloned()) {
+    let backend = match (host.state_source.store().zip(vault), cluster.cloned()) {
         (Some((raft, vault)), _) => {
             tasks.spawn_until_shutdown("git cache", Policy::Finite, prune(host.git.clone(), raft.clone()));
             Backend::Local(ssh::Server::new(vault, host.git.clone()))

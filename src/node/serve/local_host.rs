@@ -32,7 +32,7 @@ pub struct LocalHost {
     pub containers: containers::Host,
     pub images: images::Store,
     pub node: NodeId,
-    pub ground: StateSource,
+    pub state_source: StateSource,
     pub supervisor: Arc<Supervisor>,
     pub started: std::time::SystemTime,
     /// Pins recently loaded images until their names are recorded.
@@ -146,7 +146,7 @@ impl Host for LocalHost {
     async fn metrics(&self, _: Option<NodeId>) -> Result<String, HostError> {
         Ok(crate::metrics::page::page(
             self.node,
-            &self.ground,
+            &self.state_source,
             &self.containers,
             &self.supervisor,
             self.started,
@@ -172,8 +172,8 @@ impl Host for LocalHost {
     async fn load_image(&self, archive: PathBuf, progress: Progress) -> Result<Vec<Loaded>, HostError> {
         let images = self.images.clone();
         let imported = blocking(move || {
-            let mut tell = |step: images::Progress| progress.set("unpacking", step.bytes_done);
-            images.import(&archive, &Limits::default(), &mut tell).map_err(of_the_upload)
+            let mut report = |step: images::Progress| progress.set("unpacking", step.bytes_done);
+            images.import(&archive, &Limits::default(), &mut report).map_err(of_the_upload)
         });
         Ok(imported.await?.into_iter().map(|image| loaded(image, &self.fresh)).collect())
     }
@@ -191,10 +191,10 @@ impl Host for LocalHost {
     }
 
     async fn collect_garbage(&self, keep: BTreeSet<Digest>, dry_run: bool) -> Result<Freed, HostError> {
-        let (images, ground) = (self.images.clone(), self.ground.clone());
+        let (images, state_source) = (self.images.clone(), self.state_source.clone());
         self.fresh.keep(None);
         // Evaluated with publishing blocked, so that names recorded since the caller's read count too.
-        let roots = move || &keep | &ground.images_needed();
+        let roots = move || &keep | &state_source.images_needed();
         let report = blocking(move || if dry_run { images.gc_plan(roots) } else { images.gc(roots) }).await?;
         Ok(Freed {
             blobs: report.blobs_removed as u64,
@@ -222,14 +222,14 @@ impl Host for LocalHost {
 
     async fn log(&self, instance: InstanceId, query: LogQuery) -> Result<LogStream, HostError> {
         let data_dir = self.data_dir.clone();
-        let ground = self.ground.clone();
+        let state_source = self.state_source.clone();
         // Bounds the lines buffered for a slow reader.
-        let (tell, told) = mpsc::channel(256);
+        let (sender, receiver) = mpsc::channel(256);
         tokio::spawn(async move {
-            let is_gone = || ground.is_gone(instance);
-            send_log(&data_dir, instance, &query, &tell, is_gone).await;
+            let is_gone = || state_source.is_gone(instance);
+            send_log(&data_dir, instance, &query, &sender, is_gone).await;
         });
-        Ok(Box::pin(tokio_stream::wrappers::ReceiverStream::new(told)))
+        Ok(Box::pin(tokio_stream::wrappers::ReceiverStream::new(receiver)))
     }
 
     async fn export_volume(&self, volume: &VolumeRecord) -> Result<Chunks, HostError> {
@@ -256,7 +256,7 @@ impl Host for LocalHost {
 
     async fn run_uptests(&self, instance: InstanceId) -> Result<Vec<UptestResult>, HostError> {
         let stopped = || HostError::Unable("the instance is not running".into());
-        let assignment = self.ground.assignment(self.node, instance).ok_or_else(stopped)?;
+        let assignment = self.state_source.assignment(self.node, instance).ok_or_else(stopped)?;
         self.containers.run_uptests(&assignment, containers::OnFailure::Continue).await.ok_or_else(stopped)
     }
 
@@ -310,7 +310,7 @@ async fn send_log(
     data_dir: &std::path::Path,
     instance: InstanceId,
     query: &LogQuery,
-    tell: &mpsc::Sender<Result<LogItem, HostError>>,
+    sender: &mpsc::Sender<Result<LogItem, HostError>>,
     is_gone: impl Fn() -> bool,
 ) {
     let mut reader = logs::reader::Reader::of_instance(data_dir, instance.0, query.earlier_attempts);
@@ -323,7 +323,7 @@ async fn send_log(
     loop {
         let quiet = entries.is_empty();
         for entry in entries {
-            if tell.send(Ok(LogItem::Line(line(entry)))).await.is_err() {
+            if sender.send(Ok(LogItem::Line(line(entry)))).await.is_err() {
                 return;
             }
         }
@@ -332,7 +332,7 @@ async fn send_log(
         }
         if !caught_up {
             caught_up = true;
-            if tell.send(Ok(LogItem::CaughtUp)).await.is_err() {
+            if sender.send(Ok(LogItem::CaughtUp)).await.is_err() {
                 return;
             }
         }
@@ -341,7 +341,7 @@ async fn send_log(
         }
         tokio::select! {
             () = tokio::time::sleep(LOOK_EVERY) => {}
-            () = tell.closed() => return,
+            () = sender.closed() => return,
         }
         entries = reader.read_on();
     }
@@ -364,16 +364,16 @@ fn line(entry: logs::format::Entry) -> LogLine {
 /// Spawns a task that relays between the API's channels and the process.
 fn converse(mut session: runtime::ExecSession) -> ExecSession {
     // Bounded so that a fast writer waits for a slow reader, both ways.
-    let (input, mut asked) = mpsc::channel::<ExecInput>(16);
-    let (tell, output) = mpsc::channel(16);
+    let (input, mut input_receiver) = mpsc::channel::<ExecInput>(16);
+    let (sender, output) = mpsc::channel(16);
     tokio::spawn(async move {
         let mut stdin = session.take_stdin();
-        let out = session.take_stdout().map(|stream| carry(stream, tell.clone(), ExecOutput::Stdout));
-        let err = session.take_stderr().map(|stream| carry(stream, tell.clone(), ExecOutput::Stderr));
+        let out = session.take_stdout().map(|stream| carry(stream, sender.clone(), ExecOutput::Stdout));
+        let err = session.take_stderr().map(|stream| carry(stream, sender.clone(), ExecOutput::Stderr));
         let status = loop {
             tokio::select! {
                 status = session.wait() => break status,
-                said = asked.recv() => match said {
+                said = input_receiver.recv() => match said {
                     // The caller is gone: dropping the session ends the command.
                     None => return,
                     Some(ExecInput::Eof) => stdin = None,
@@ -393,20 +393,20 @@ fn converse(mut session: runtime::ExecSession) -> ExecSession {
         for stream in [out, err].into_iter().flatten() {
             let _ = tokio::time::timeout(Duration::from_millis(500), stream).await;
         }
-        let _ = tell.send(ExecOutput::Exit(status)).await;
+        let _ = sender.send(ExecOutput::Exit(status)).await;
     });
     ExecSession { input, output }
 }
 
 fn carry(
     mut stream: runtime::exec::client::Output,
-    tell: mpsc::Sender<ExecOutput>,
+    sender: mpsc::Sender<ExecOutput>,
     as_output: fn(Bytes) -> ExecOutput,
 ) -> tokio::task::JoinHandle<()> {
     tokio::spawn(async move {
         let mut buffer = vec![0; PIECE];
         while let Ok(read @ 1..) = stream.read(&mut buffer).await {
-            if tell.send(as_output(Bytes::copy_from_slice(&buffer[..read]))).await.is_err() {
+            if sender.send(as_output(Bytes::copy_from_slice(&buffer[..read]))).await.is_err() {
                 return;
             }
         }

@@ -34,7 +34,7 @@ pub(crate) fn create_host(
         containers,
         images: images.local.clone(),
         node: context.node,
-        ground: context.state_source.clone(),
+        state_source: context.state_source.clone(),
         supervisor: context.supervisor.clone(),
         started: std::time::SystemTime::now(),
         fresh: images.shared.as_ref().map(|shared| shared.fresh.clone()).unwrap_or_default(),

@@ -44,13 +44,13 @@ pub fn addresses(data_dir: &Path, new: &NewAddresses) -> anyhow::Result<Addresse
         bail!("{} is not a cluster node's data directory: specify one with --data-dir", data_dir.display());
     }
     if *new == NewAddresses::default() {
-        return Ok(told(&Settings::read(data_dir)?));
+        return Ok(addresses_in(&Settings::read(data_dir)?));
     }
-    let folder = DataDir::open(data_dir).context("stop the node before changing its addresses")?;
-    let mut settings = Settings::read(&folder.path)?;
+    let dir = DataDir::open(data_dir).context("stop the node before changing its addresses")?;
+    let mut settings = Settings::read(&dir.path)?;
     change(&mut settings, new)?;
-    settings.write(&folder.path)?;
-    Ok(told(&settings))
+    settings.write(&dir.path)?;
+    Ok(addresses_in(&settings))
 }
 
 fn change(settings: &mut Settings, new: &NewAddresses) -> anyhow::Result<()> {
@@ -80,7 +80,7 @@ fn change(settings: &mut Settings, new: &NewAddresses) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn told(settings: &Settings) -> Addresses {
+fn addresses_in(settings: &Settings) -> Addresses {
     let mut servers: Vec<String> = Vec::new();
     for address in settings.servers.values().flatten() {
         if !servers.contains(address) {

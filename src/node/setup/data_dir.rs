@@ -51,7 +51,7 @@ pub struct DataDir {
 
 #[derive(Clone, Copy)]
 struct Made {
-    folder: bool,
+    dir: bool,
     identity: bool,
 }
 
@@ -76,7 +76,7 @@ impl DataDir {
         if path.is_file() {
             return Err(Error::NotAFolder { path: path.to_owned() });
         }
-        let made_folder = !path.exists();
+        let made_dir = !path.exists();
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -105,7 +105,7 @@ impl DataDir {
         }
         fs::set_permissions(&path, fs::Permissions::from_mode(0o700))
             .map_err(io("set the permissions of", &path))?;
-        let mut made = Made { folder: made_folder, identity: false };
+        let mut made = Made { dir: made_dir, identity: false };
         if let Err(error) = lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id())) {
             made.identity = made_lock && !identity.exists();
             DataDir { path, node: NodeId(0), made, _lock: lock }.withdraw();
@@ -141,7 +141,7 @@ impl DataDir {
         for name in ["identity", "identity.tmp", "lock"] {
             let _ = fs::remove_file(self.path.join(name));
         }
-        if self.made.folder {
+        if self.made.dir {
             let _ = fs::remove_dir(&self.path);
         }
     }
@@ -179,13 +179,13 @@ fn read_identity(path: &Path, text: &str) -> Result<NodeId, Error> {
     })
 }
 
-fn write_identity(folder: &Path, identity: &Path, node: NodeId) -> io::Result<()> {
-    let temporary = folder.join("identity.tmp");
+fn write_identity(dir: &Path, identity: &Path, node: NodeId) -> io::Result<()> {
+    let temporary = dir.join("identity.tmp");
     let mut file = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
     write!(file, "{FORMAT}\nnode {node}\n")?;
     file.sync_all()?;
     fs::rename(&temporary, identity)?;
-    File::open(folder)?.sync_all()
+    File::open(dir)?.sync_all()
 }
 
 #[cfg(test)]

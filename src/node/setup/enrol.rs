@@ -132,26 +132,26 @@ pub fn init(choice: &Choice, recovery_key_file: Option<&Path>) -> anyhow::Result
     let name = choice.name.clone().unwrap_or_else(machine::host_name);
     let settings = settings(choice, name, advertise, Some(1), true);
     settings.check_new()?;
-    let folder = fresh_folder(&choice.data_dir, None)?;
-    let made = found(choice, &folder, &settings, recovery_key_file);
+    let dir = fresh_dir(&choice.data_dir, None)?;
+    let made = found(choice, &dir, &settings, recovery_key_file);
     if made.is_err() {
-        withdraw(folder);
+        withdraw(dir);
     }
     made
 }
 
 fn found(
     choice: &Choice,
-    folder: &DataDir,
+    dir: &DataDir,
     settings: &Settings,
     recovery_key_file: Option<&Path>,
 ) -> anyhow::Result<()> {
     let now = clock::now();
     let cluster = clock::random_u128();
     let authority = Authority::generate(cluster, now)?;
-    let keyring = Keyring::open(&keyring_dir(&folder.path))?;
+    let keyring = Keyring::open(&keyring_dir(&dir.path))?;
     keyring.put_server_keys(&authority, &ClusterKey::generate())?;
-    let identity = Identity { cluster, role: Role::Server, id: folder.node.0 };
+    let identity = Identity { cluster, role: Role::Server, id: dir.node.0 };
     keyring.put_credentials(&authority.credentials(identity, now, choice.certificate_life)?)?;
     let recovery = RecoveryKey::generate();
     keyring.put_recipient(&recovery.recipient().0)?;
@@ -164,7 +164,7 @@ fn found(
             recovery.to_text()
         ),
     }
-    settings.write(&folder.path)?;
+    settings.write(&dir.path)?;
     Ok(())
 }
 
@@ -225,7 +225,7 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
     // Held during the request, so that the server can check that they are reachable.
     let listeners = [choice.listen, choice.hop]
         .map(|address| std::net::TcpListener::bind(listen_address(address, advertise)));
-    let asked = v1::JoinRequest {
+    let message = v1::JoinRequest {
         is_listening: listeners.iter().all(Result::is_ok),
         token_id: token.id.clone(),
         secret: bytes::Bytes::copy_from_slice(token.secret()),
@@ -235,7 +235,7 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
         may_rename: choice.name.is_none(),
         replace: choice.replace,
     };
-    let (joined, pinned) = ask_to_join(address, token, asked).await?;
+    let (joined, pinned) = request_join(address, token, message).await?;
     drop(listeners);
     for warning in &joined.warnings {
         eprintln!("warning: {warning}");
@@ -246,8 +246,8 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
     if credentials.identity().cluster != server.cluster || credentials.identity().id != node.0 {
         bail!("the server issued a certificate for a different identity");
     }
-    let folder = fresh_folder(&choice.data_dir, Some(node))?;
-    let keyring = Keyring::open(&keyring_dir(&folder.path))?;
+    let dir = fresh_dir(&choice.data_dir, Some(node))?;
+    let keyring = Keyring::open(&keyring_dir(&dir.path))?;
     keyring.put_credentials(&credentials)?;
     if joined.raft_id.is_some() {
         let authority = Authority::from_parts(authority, &joined.authority_key)?;
@@ -272,7 +272,7 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
     if !reached.contains(&address.to_string()) {
         reached.push(address.to_string());
     }
-    settings.write(&folder.path)?;
+    settings.write(&dir.path)?;
     Ok(())
 }
 
@@ -282,10 +282,10 @@ const ASK_FOR: Duration = Duration::from_secs(20);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends the join request, retrying on a broken connection. Servers recognize a repeated request.
-async fn ask_to_join(
+async fn request_join(
     address: SocketAddr,
     token: &Token,
-    asked: v1::JoinRequest,
+    request: v1::JoinRequest,
 ) -> anyhow::Result<(v1::JoinReply, Arc<Pinned>)> {
     let until = Instant::now() + ASK_FOR;
     let mut has_broken = false;
@@ -299,7 +299,7 @@ async fn ask_to_join(
             Err(error) => return Err(error.into()),
         };
         let mut client = v1::access_client::AccessClient::new(channel);
-        let Ok(reply) = tokio::time::timeout(REPLY_TIMEOUT, client.join(asked.clone())).await else {
+        let Ok(reply) = tokio::time::timeout(REPLY_TIMEOUT, client.join(request.clone())).await else {
             bail!(
                 "{address} did not reply within {REPLY_TIMEOUT:?}: check the network and `nodectl node ls`"
             );
@@ -350,7 +350,7 @@ pub(crate) fn settings(
 }
 
 fn parent_of(dir: &Path) -> &Path {
-    dir.ancestors().find(|folder| folder.is_dir()).unwrap_or(Path::new("/"))
+    dir.ancestors().find(|directory| directory.is_dir()).unwrap_or(Path::new("/"))
 }
 
 pub(crate) fn check_empty(dir: &Path) -> anyhow::Result<()> {
@@ -376,15 +376,15 @@ pub(crate) fn check_empty(dir: &Path) -> anyhow::Result<()> {
     }
 }
 
-pub(crate) fn fresh_folder(dir: &Path, node: Option<NodeId>) -> anyhow::Result<DataDir> {
+pub(crate) fn fresh_dir(dir: &Path, node: Option<NodeId>) -> anyhow::Result<DataDir> {
     check_empty(dir)?;
     Ok(DataDir::open_as(dir, node)?)
 }
 
-pub(crate) fn withdraw(folder: DataDir) {
-    let _ = std::fs::remove_dir_all(keyring_dir(&folder.path));
-    let _ = std::fs::remove_file(folder.path.join("node.toml.new"));
-    folder.withdraw();
+pub(crate) fn withdraw(dir: DataDir) {
+    let _ = std::fs::remove_dir_all(keyring_dir(&dir.path));
+    let _ = std::fs::remove_file(dir.path.join("node.toml.new"));
+    dir.withdraw();
 }
 
 /// The address to advertise: the chosen one, or else the local address of the route to the other nodes.

@@ -2,7 +2,7 @@
 //! Both work on a stopped node's directory and report their findings before writing.
 
 use super::data_dir::DataDir;
-use super::enrol::{Choice, advertised, check_empty, fresh_folder, keyring_dir, settings, withdraw};
+use super::enrol::{Choice, advertised, check_empty, fresh_dir, keyring_dir, settings, withdraw};
 use super::machine;
 use super::settings::Settings;
 use crate::backup::{RecoveryKey, Sealed, sections};
@@ -54,19 +54,19 @@ pub fn restore(choice: &Choice, file: &Path, key: &RecoveryKey) -> anyhow::Resul
     let cluster_key: [u8; 32] =
         keys.cluster_key[..].try_into().ok().context("the backup holds no cluster key")?;
 
-    let folder = fresh_folder(&choice.data_dir, None)?;
+    let dir = fresh_dir(&choice.data_dir, None)?;
     let made = rest
-        .map_or(Ok(()), |rest| transfer::restore_sections(rest, &mut view.state, &folder.path, folder.node))
+        .map_or(Ok(()), |rest| transfer::restore_sections(rest, &mut view.state, &dir.path, dir.node))
         .with_context(|| format!("could not restore {name}"))
         .and_then(|()| {
-            warn_of_stranded_volumes(&view.state, folder.node);
-            found_again(choice, &folder, view, &authority, ClusterKey(cluster_key), advertise)
+            warn_of_stranded_volumes(&view.state, dir.node);
+            found_again(choice, &dir, view, &authority, ClusterKey(cluster_key), advertise)
         });
     if made.is_err() {
         for part in ["raft", "images", "volumes", "volume-ledger"] {
-            let _ = fs::remove_dir_all(folder.path.join(part));
+            let _ = fs::remove_dir_all(dir.path.join(part));
         }
-        withdraw(folder);
+        withdraw(dir);
     }
     made
 }
@@ -85,24 +85,24 @@ fn warn_of_stranded_volumes(state: &ClusterState, restored_on: NodeId) {
 
 fn found_again(
     choice: &Choice,
-    folder: &DataDir,
+    dir: &DataDir,
     view: View,
     authority: &Authority,
     cluster_key: ClusterKey,
     advertise: std::net::SocketAddr,
 ) -> anyhow::Result<()> {
     let (now, cluster, timing) = (clock::now(), view.state.cluster_id, view.state.timing);
-    let keyring = Keyring::open(&keyring_dir(&folder.path))?;
+    let keyring = Keyring::open(&keyring_dir(&dir.path))?;
     keyring.put_server_keys(authority, &cluster_key)?;
-    let identity = Identity { cluster, role: Role::Server, id: folder.node.0 };
+    let identity = Identity { cluster, role: Role::Server, id: dir.node.0 };
     keyring.put_credentials(&authority.credentials(identity, now, choice.certificate_life)?)?;
-    let seed = Seed { view, node: folder.node, address: advertise.to_string(), after: None, at: now };
-    let raft_id = raft::seed(&folder.path.join("raft"), seed)?;
+    let seed = Seed { view, node: dir.node, address: advertise.to_string(), after: None, at: now };
+    let raft_id = raft::seed(&dir.path.join("raft"), seed)?;
     let name = choice.name.clone().unwrap_or_else(machine::host_name);
     let mut settings = settings(choice, name, advertise, Some(raft_id), false);
     settings.timing = if timing == Timing::Wan { "wan" } else { "lan" }.into();
     settings.store_made = true;
-    settings.write(&folder.path)?;
+    settings.write(&dir.path)?;
     Ok(())
 }
 
@@ -149,14 +149,14 @@ pub fn holdings(data_dir: &Path) -> anyhow::Result<Holdings> {
 pub fn recover(data_dir: &Path) -> anyhow::Result<Holdings> {
     let mut stopped = Stopped::open(data_dir)?;
     let found = raft::examine(&stopped.store())?;
-    let told = stopped.holdings(&found);
-    if told.voters.iter().all(|voter| voter.is_here) {
+    let holdings = stopped.holdings(&found);
+    if holdings.voters.iter().all(|voter| voter.is_here) {
         bail!(
             "{} is the only voter of its cluster: it needs no recovery, `nodectl node run` starts it",
-            told.node
+            holdings.node
         );
     }
-    let fresh = stopped.folder.path.join(FRESH);
+    let fresh = stopped.dir.path.join(FRESH);
     match fs::remove_dir_all(&fresh) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             return Err(error).with_context(|| format!("could not clear {}", fresh.display()));
@@ -166,7 +166,7 @@ pub fn recover(data_dir: &Path) -> anyhow::Result<Holdings> {
     let after = After { term: found.term.max(found.last_term), index: found.last_index };
     let seed = Seed {
         view: found.view,
-        node: stopped.folder.node,
+        node: stopped.dir.node,
         address: stopped.settings.advertise.to_string(),
         after: Some(after),
         at: clock::now(),
@@ -175,20 +175,20 @@ pub fn recover(data_dir: &Path) -> anyhow::Result<Holdings> {
     // Write the id first, so that an interrupted recovery can be repeated: a store with another id does not
     // start.
     stopped.settings.raft_id = Some(raft_id);
-    stopped.settings.write(&stopped.folder.path)?;
-    let aside = stopped.folder.path.join(format!("raft.before-{}", clock::now().unix_ms / 1000));
+    stopped.settings.write(&stopped.dir.path)?;
+    let aside = stopped.dir.path.join(format!("raft.before-{}", clock::now().unix_ms / 1000));
     let store = stopped.store();
     let swap = || -> std::io::Result<()> {
         fs::rename(&store, &aside)?;
         fs::rename(&fresh, &store)?;
-        File::open(&stopped.folder.path)?.sync_all()
+        File::open(&stopped.dir.path)?.sync_all()
     };
     swap().context("could not move the new store into place")?;
     stopped.settings.founder = false;
     stopped.settings.store_made = true;
     stopped.settings.servers.clear();
-    stopped.settings.write(&stopped.folder.path)?;
-    Ok(told)
+    stopped.settings.write(&stopped.dir.path)?;
+    Ok(holdings)
 }
 
 /// The directory of a new store that is ready to replace the current one.
@@ -208,7 +208,7 @@ pub fn finish_swap(store: &Path) -> anyhow::Result<()> {
 
 /// A stopped server's locked data directory.
 struct Stopped {
-    folder: DataDir,
+    dir: DataDir,
     settings: Settings,
 }
 
@@ -218,15 +218,15 @@ impl Stopped {
         if !Settings::is_there(data_dir) {
             bail!("{shown} is not a cluster node's data directory: specify one with --data-dir");
         }
-        let folder = DataDir::open(data_dir).context("stop the node before recovering its store")?;
-        let settings = Settings::read(&folder.path)?;
+        let dir = DataDir::open(data_dir).context("stop the node before recovering its store")?;
+        let settings = Settings::read(&dir.path)?;
         if settings.raft_id.is_none() {
             bail!("{shown} belongs to a worker, which holds no cluster state: run this on a server");
         }
         if settings.removed {
             bail!("{shown} belongs to a server that was removed from its cluster: use another server");
         }
-        let stopped = Self { folder, settings };
+        let stopped = Self { dir, settings };
         let store = stopped.store();
         finish_swap(&store)?;
         if !store.join("mark").exists() {
@@ -236,14 +236,14 @@ impl Stopped {
     }
 
     fn store(&self) -> std::path::PathBuf {
-        self.folder.path.join("raft")
+        self.dir.path.join("raft")
     }
 
     /// Mirrors `Reincarnate`: the other servers are removed and the workers stay.
     fn volumes_out(&self, state: &ClusterState) -> Vec<(String, String)> {
         let out = |record: &Arc<VolumeRecord>| {
             let node = state.nodes.get(&record.node);
-            let goes = node.is_none_or(|node| node.raft_id.is_some() && node.id != self.folder.node);
+            let goes = node.is_none_or(|node| node.raft_id.is_some() && node.id != self.dir.node);
             let name = node.map_or_else(|| record.node.to_string(), |node| node.name.to_string());
             goes.then(|| (record.key.to_string(), name))
         };

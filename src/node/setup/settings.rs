@@ -88,8 +88,8 @@ pub enum Error {
 impl Settings {
     /// # Errors
     /// The file is missing or invalid.
-    pub fn read(folder: &Path) -> Result<Self, Error> {
-        let path = folder.join(FILE);
+    pub fn read(dir: &Path) -> Result<Self, Error> {
+        let path = dir.join(FILE);
         let text = fs::read_to_string(&path).map_err(|source| Error::Io {
             doing: "read",
             path: path.clone(),
@@ -101,8 +101,8 @@ impl Settings {
         Ok(settings)
     }
 
-    pub fn is_there(folder: &Path) -> bool {
-        folder.join(FILE).exists()
+    pub fn is_there(dir: &Path) -> bool {
+        dir.join(FILE).exists()
     }
 
     /// Validates a new node's settings. An existing node starts with its labels unchecked.
@@ -131,8 +131,8 @@ impl Settings {
     ///
     /// # Errors
     /// I/O errors.
-    pub fn write(&self, folder: &Path) -> Result<(), Error> {
-        let (path, temporary) = (folder.join(FILE), folder.join("node.toml.new"));
+    pub fn write(&self, dir: &Path) -> Result<(), Error> {
+        let (path, temporary) = (dir.join(FILE), dir.join("node.toml.new"));
         let text = toml::to_string(self)
             .map_err(|error| Error::Damaged { path: path.clone(), problem: error.to_string() })?;
         let write = || -> std::io::Result<()> {
@@ -141,7 +141,7 @@ impl Settings {
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
             fs::rename(&temporary, &path)?;
-            File::open(folder)?.sync_all()
+            File::open(dir)?.sync_all()
         };
         write().map_err(|source| Error::Io { doing: "write", path: path.clone(), source })
     }

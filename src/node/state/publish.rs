@@ -37,8 +37,8 @@ pub async fn tables(
         }
         match table {
             Some(table) => drop(to.send_replace(Some((table, project::assignments(state, node))))),
-            None if touched.nodes.contains(&node) => to.send_modify(|told| {
-                if let Some((_, assigned)) = told {
+            None if touched.nodes.contains(&node) => to.send_modify(|published| {
+                if let Some((_, assigned)) = published {
                     *assigned = project::assignments(state, node);
                 }
             }),
@@ -50,26 +50,26 @@ pub async fn tables(
 
 /// Publishes this node's table whenever the cluster's view or the agent's observations change it.
 ///
-/// `part` extracts the table and assignments from `told`, if any have arrived. `served` is the proxy's
-/// version, initially from a previous run of this node. `patience` is how long to wait for the agent's
+/// `part` extracts the table and assignments from `receiver`, if any have arrived. `served` is the proxy's
+/// version, initially from a previous run of this node. `timeout` is how long to wait for the agent's
 /// instance reports to reach the cluster, which needs a quorum.
 pub async fn routes<T>(
-    mut told: watch::Receiver<T>,
+    mut receiver: watch::Receiver<T>,
     part: impl Fn(&T) -> Option<Told>,
     mut agent: Agent,
-    patience: Duration,
+    timeout: Duration,
     mut served: watch::Receiver<Option<ViewVersion>>,
     publish: impl Fn(RoutingTable),
 ) -> anyhow::Result<()> {
     // A node that was offline has a stale view of the others until it hears from them.
-    let _ = tokio::time::timeout(patience, agent.settled()).await;
+    let _ = tokio::time::timeout(timeout, agent.settled()).await;
     agent.stepped().await;
     let mut seen = agent.seen();
     let mut last = None;
     loop {
         let table = {
-            let (told, seen) = (part(&told.borrow_and_update()), seen.borrow_and_update());
-            told.map(|(table, assigned)| with_sightings(table, &assigned, &seen))
+            let (published, seen) = (part(&receiver.borrow_and_update()), seen.borrow_and_update());
+            published.map(|(table, assigned)| with_sightings(table, &assigned, &seen))
         };
         let held = served.borrow_and_update().unwrap_or_default();
         if let Some(table) = table.and_then(|table| numbered(table, last.as_ref(), held)) {
@@ -77,7 +77,7 @@ pub async fn routes<T>(
             last = Some(table);
         }
         let changed = tokio::select! {
-            changed = told.changed() => changed,
+            changed = receiver.changed() => changed,
             changed = seen.changed() => changed,
             changed = served.changed() => changed,
         };
@@ -141,8 +141,8 @@ pub fn with_sightings(mut table: RoutingTable, assigned: &Assignments, seen: &Si
     for Assignment { instance, .. } in &assigned.instances {
         let Some(now) = seen.get(&instance.id) else { continue };
         let key = ProcessKey { app: instance.app.clone(), process: instance.process.clone() };
-        let is_news = (now.attempt, now.step) > (instance.observed.attempt, instance.observed.step);
-        let Some(service) = table.services.get_mut(&key).filter(|_| is_news) else { continue };
+        let has_changed = (now.attempt, now.step) > (instance.observed.attempt, instance.observed.step);
+        let Some(service) = table.services.get_mut(&key).filter(|_| has_changed) else { continue };
         service.backends.retain(|backend| backend.instance != instance.id);
         let is_wanted = instance.desired == Desired::Run;
         match now.address.filter(|_| now.ready && is_wanted) {

@@ -110,9 +110,9 @@ impl StateSource {
         agent: Agent,
         supervisor: Arc<Supervisor>,
         served: watch::Sender<Option<Served>>,
-        patience: Duration,
+        timeout: Duration,
     ) {
-        let ground = self.clone();
+        let state_source = self.clone();
         let known = supervisor.served();
         let publish = move |table: RoutingTable| {
             let places = served_by(&table);
@@ -123,16 +123,16 @@ impl StateSource {
                 changed
             });
         };
-        match ground {
+        match state_source {
             StateSource::Server(raft) => {
-                let (tell, told) = watch::channel(None);
+                let (sender, receiver) = watch::channel(None);
                 tasks.spawn(
                     "tables",
                     Policy::Essential,
-                    publish::tables(raft.subscribe(), node, known.clone(), tell),
+                    publish::tables(raft.subscribe(), node, known.clone(), sender),
                 );
                 let work = async move {
-                    publish::routes(told, Option::clone, agent, patience, known, publish).await
+                    publish::routes(receiver, Option::clone, agent, timeout, known, publish).await
                 };
                 tasks.spawn("routes", Policy::Essential, work);
             }
@@ -140,7 +140,7 @@ impl StateSource {
                 let held = |held: &WorkerState| Some((held.table.clone(), held.assignments.clone()));
                 let shutdown = tasks.shutdown.clone();
                 let work = async move {
-                    let routes = publish::routes(link.held(), held, agent, patience, known, publish);
+                    let routes = publish::routes(link.held(), held, agent, timeout, known, publish);
                     shutdown.run_until_cancelled(routes).await.unwrap_or(Ok(()))
                 };
                 tasks.spawn("routes", Policy::Essential, work);
@@ -291,14 +291,14 @@ fn served_by(table: &RoutingTable) -> Served {
 
 /// The destination of the agent's status reports.
 pub struct Reports {
-    pub ground: StateSource,
+    pub state_source: StateSource,
     pub node: NodeId,
     pub name: String,
 }
 
 impl StatusSink for Reports {
     async fn report(&self, reports: Vec<Report>) -> Result<(), String> {
-        match &self.ground {
+        match &self.state_source {
             StateSource::Server(raft) => {
                 let action = Action::Observe { node: self.node, reports };
                 raft.propose(&self.name, action).await.map(drop).map_err(|error| error.to_string())

@@ -136,7 +136,7 @@ impl Link {
     }
 
     /// Tries each server in turn until one responds.
-    async fn ask<T, F>(&self, mut call: impl FnMut(Client) -> F) -> Result<T, Status>
+    async fn call_any_server<T, F>(&self, mut call: impl FnMut(Client) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
@@ -144,7 +144,7 @@ impl Link {
         for server in self.servers() {
             let client = self.client(server);
             match tokio::time::timeout(ANSWER_WITHIN, call(client)).await {
-                Ok(Ok(answer)) => return Ok(answer.into_inner()),
+                Ok(Ok(response)) => return Ok(response.into_inner()),
                 // Not specific to this server: any other would return the same error.
                 Ok(Err(status)) if !matches!(status.code(), Code::Unavailable | Code::Unknown) => {
                     return Err(status);
@@ -161,7 +161,7 @@ impl Link {
     pub async fn report(&self, node: NodeId, reports: &[Report]) -> Result<(), String> {
         let message =
             v1::Observe { node_id: node.to_string(), reports: reports.iter().map(Into::into).collect() };
-        let sent = self.ask(|mut client| {
+        let sent = self.call_any_server(|mut client| {
             let message = message.clone();
             async move { client.report(message).await }
         });
@@ -175,7 +175,7 @@ impl Link {
     /// No server answered.
     pub async fn confirm(&self) -> Result<BTreeSet<InstanceId>, String> {
         use futures_util::{StreamExt, stream::FuturesUnordered};
-        let ask = |server: NodeId| {
+        let send_request = |server: NodeId| {
             let mut client = self.client(server);
             async move { client.confirm(v1::ConfirmRequest {}).await }
         };
@@ -185,24 +185,24 @@ impl Link {
         let begin = clock::random_u128() % servers.len().max(1) as u128;
         servers.rotate_left(begin as usize);
         let mut waiting = servers.into_iter();
-        let mut asked = FuturesUnordered::new();
-        asked.extend(waiting.next().map(ask));
+        let mut calls = FuturesUnordered::new();
+        calls.extend(waiting.next().map(send_request));
         let mut last = "no server is known".to_owned();
         loop {
             let next = tokio::time::sleep(ASK_NEXT_AFTER);
             tokio::select! {
-                Some(answer) = asked.next(), if !asked.is_empty() => match answer {
+                Some(response) = calls.next(), if !calls.is_empty() => match response {
                     Ok(reply) => {
                         return Ok(reply.into_inner().instances.into_iter().map(InstanceId).collect());
                     }
                     Err(status) => last = status.message().to_owned(),
                 },
-                () = next, if !asked.is_empty() && waiting.len() > 0 => {}
+                () = next, if !calls.is_empty() && waiting.len() > 0 => {}
                 else => {}
             }
             match waiting.next() {
-                Some(server) => asked.push(ask(server)),
-                None if asked.is_empty() => return Err(last),
+                Some(server) => calls.push(send_request(server)),
+                None if calls.is_empty() => return Err(last),
                 None => {}
             }
         }
@@ -210,7 +210,7 @@ impl Link {
 
     /// Under disk pressure, returns the images that this node must keep.
     pub(crate) async fn report_findings(&self, findings: &Findings) -> anyhow::Result<BTreeSet<Digest>> {
-        let reply = self.ask(|mut client| {
+        let reply = self.call_any_server(|mut client| {
             let message = v1::ReportFindingsRequest { findings: findings_to_wire(findings) };
             async move { client.report_findings(message).await }
         });
@@ -219,7 +219,8 @@ impl Link {
 
     /// This node's volumes, as a quorum confirms them now.
     pub(crate) async fn confirm_volumes(&self) -> anyhow::Result<Vec<VolumeRecord>> {
-        let reply = self.ask(|mut client| async move { client.confirm_volumes(v1::Nothing {}).await });
+        let reply =
+            self.call_any_server(|mut client| async move { client.confirm_volumes(v1::Nothing {}).await });
         reply.await?.volumes.into_iter().map(|record| Ok(VolumeRecord::try_from(record)?)).collect()
     }
 
@@ -269,9 +270,9 @@ impl Link {
     async fn follow_one(&self, server: NodeId) -> anyhow::Result<()> {
         let mut client = self.client(server);
         let request = v1::ProjectRequest { table: None, sealing_key: self.key.public().to_vec().into() };
-        let asked = tokio::time::timeout(ANSWER_WITHIN, client.project(request));
-        let answered = asked.await.context("timed out")?;
-        let answered = answered.inspect_err(|status| self.cluster.hear_refusal(status));
+        let response = tokio::time::timeout(ANSWER_WITHIN, client.project(request));
+        let answered = response.await.context("timed out")?;
+        let answered = answered.inspect_err(|status| self.cluster.handle_refusal(status));
         let mut parts = answered?.into_inner();
         loop {
             let part = match parts.message().await {
@@ -339,7 +340,7 @@ impl Link {
     async fn hold_identity(&self) -> anyhow::Result<()> {
         let facts: v1::NodeFacts = (&self.cluster.facts()?).into();
         while self.claim().await {
-            let registered = self.ask(|mut client| {
+            let registered = self.call_any_server(|mut client| {
                 let message = v1::RegisterRequest { facts: Some(facts.clone()), new_incarnation: false };
                 async move { client.register(message).await }
             });
@@ -366,7 +367,7 @@ impl Link {
         let mut contested_since: Option<Instant> = None;
         loop {
             let contested_for = contested_since.map(|since| since.elapsed()).unwrap_or_default();
-            match self.ask(|mut client| async move { client.claim(message).await }).await {
+            match self.call_any_server(|mut client| async move { client.claim(message).await }).await {
                 Ok(reply) if reply.granted => return true,
                 Ok(reply) => {
                     // The margin covers heartbeats that were still in transit.

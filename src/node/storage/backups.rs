@@ -39,11 +39,11 @@ fn due(mut made: Vec<u64>, now: Timestamp, is_current: impl Fn(u64) -> bool) -> 
     BackupPlan { make, delete: future.into_iter().chain(past).take(surplus).collect() }
 }
 
-/// Maintains the backups in `folder` until the future is dropped.
-pub async fn keep(folder: PathBuf, raft: raft::Handle, keys: Gatekeeper, node: String) -> anyhow::Result<()> {
+/// Maintains the backups in `dir` until the future is dropped.
+pub async fn keep(dir: PathBuf, raft: raft::Handle, keys: Gatekeeper, node: String) -> anyhow::Result<()> {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
-        let (folder, view, keys, node) = (folder.clone(), raft.view(), keys.clone(), node.clone());
+        let (dir, view, keys, node) = (dir.clone(), raft.view(), keys.clone(), node.clone());
         let kept = tokio::task::spawn_blocking(move || {
             let Some(to) = view.state.recovery_key else { return Ok(()) };
             let sealed_to = |path: &Path| {
@@ -51,7 +51,7 @@ pub async fn keep(folder: PathBuf, raft: raft::Handle, keys: Gatekeeper, node: S
                 Some(sealed.header.recovery_key[..] == to)
             };
             keep_once(
-                &folder,
+                &dir,
                 clock::now(),
                 |path| sealed_to(path).unwrap_or(false),
                 |out| write_backup(out, &view, &keys, to, &node, clock::now()).map(drop),
@@ -64,25 +64,25 @@ pub async fn keep(folder: PathBuf, raft: raft::Handle, keys: Gatekeeper, node: S
 }
 
 fn keep_once(
-    folder: &Path,
+    dir: &Path,
     now: Timestamp,
     is_current: impl Fn(&Path) -> bool,
     write: impl FnOnce(&mut BufWriter<File>) -> io::Result<()>,
 ) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     let mut made = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let name = entry?.file_name();
         let Some(name) = name.to_str() else { continue };
         if let Some(at) = name.strip_suffix(SUFFIX) {
             made.extend(at.parse::<u64>().ok());
         } else if name.ends_with(".new") {
-            fs::remove_file(folder.join(name))?;
+            fs::remove_file(dir.join(name))?;
         }
     }
-    let due = due(made, now, |at| is_current(&folder.join(file_name(at))));
+    let due = due(made, now, |at| is_current(&dir.join(file_name(at))));
     if due.make {
-        let path = folder.join(file_name(now.unix_ms));
+        let path = dir.join(file_name(now.unix_ms));
         let temporary = path.with_extension("new");
         let written = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&temporary);
         let written = written.and_then(|file| {
@@ -90,7 +90,7 @@ fn keep_once(
             write(&mut out)?;
             out.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
             fs::rename(&temporary, &path)?;
-            File::open(folder)?.sync_all()
+            File::open(dir)?.sync_all()
         });
         if let Err(error) = written {
             // On a full disk, the partial file is using the remaining space.
@@ -99,7 +99,7 @@ fn keep_once(
         }
     }
     // Delete last, so that the old backups survive while a new one cannot be written.
-    due.delete.iter().try_for_each(|at| fs::remove_file(folder.join(file_name(*at))))
+    due.delete.iter().try_for_each(|at| fs::remove_file(dir.join(file_name(*at))))
 }
 
 fn file_name(unix_ms: u64) -> String {
@@ -119,9 +119,9 @@ mod tests {
 
     #[test]
     fn backups_run_twice_a_day_and_five_are_retained() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a folder");
         let names = || {
-            let mut names: Vec<u64> = fs::read_dir(folder.path())
+            let mut names: Vec<u64> = fs::read_dir(dir.path())
                 .expect("it is there")
                 .map(|entry| entry.expect("an entry").file_name().into_string().expect("UTF-8"))
                 .map(|name| {
@@ -132,11 +132,11 @@ mod tests {
             names
         };
         for hour in 1000..1100 {
-            keep_once(folder.path(), at(hour), |_| true, |out| out.write_all(b"x")).expect("it is kept");
+            keep_once(dir.path(), at(hour), |_| true, |out| out.write_all(b"x")).expect("it is kept");
         }
         assert_eq!(names(), [1048, 1060, 1072, 1084, 1096]);
         // A failed write deletes no existing backup.
-        let failed = keep_once(folder.path(), at(1200), |_| true, |_| Err(io::Error::from_raw_os_error(28)));
+        let failed = keep_once(dir.path(), at(1200), |_| true, |_| Err(io::Error::from_raw_os_error(28)));
         assert_eq!(failed.expect_err("it failed").raw_os_error(), Some(28));
         assert_eq!(names(), [1048, 1060, 1072, 1084, 1096]);
     }

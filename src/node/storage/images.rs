@@ -23,7 +23,7 @@ const SECURE_TRIES: usize = 3;
 pub struct Images {
     pub node: NodeId,
     pub store: Store,
-    pub ground: StateSource,
+    pub state_source: StateSource,
     pub dialer: Dialer,
     /// Pins recently fetched images until the cluster state records them.
     pub fresh: RecentImages,
@@ -117,11 +117,11 @@ impl Images {
         }
         let state = raft.view().state;
         let name = state.nodes.get(&self.node).map(|node| node.name.to_string()).unwrap_or_default();
-        let why = match failures.is_empty() {
+        let reason = match failures.is_empty() {
             true => "no other node is up".to_owned(),
             false => failures.join("; "),
         };
-        let note = format!("only {name} holds {image}: {why}; it will be replicated as soon as possible");
+        let note = format!("only {name} holds {image}: {reason}; it will be replicated as soon as possible");
         Secured { holders, note: Some(note) }
     }
 
@@ -148,7 +148,7 @@ impl Images {
     pub async fn collect_everywhere(&self, raft: &raft::Handle, dry_run: bool) -> Result<Freed, HostError> {
         let state = raft.view().state;
         let others = state.nodes.values().filter(|node| node.id != self.node);
-        let asked = others.map(|node| {
+        let calls = others.map(|node| {
             let keep = state.images_to_keep_on(node.id);
             async move {
                 if node.status != NodeStatus::Up {
@@ -161,7 +161,7 @@ impl Images {
             }
         });
         let own = self.collect(state.images_to_keep_on(self.node), dry_run);
-        let (own, others) = tokio::join!(own, futures_util::future::join_all(asked));
+        let (own, others) = tokio::join!(own, futures_util::future::join_all(calls));
         let mut sum = own?;
         for freed in others {
             match freed {
@@ -170,7 +170,7 @@ impl Images {
                     sum.layers += freed.layers;
                     sum.bytes += freed.bytes;
                 }
-                Err(why) => sum.missed.push(why),
+                Err(reason) => sum.missed.push(reason),
             }
         }
         Ok(sum)
@@ -183,7 +183,7 @@ impl Images {
 
     /// The peers to fetch from, in order of preference.
     fn peers(&self, image: &Digest, from: &[NodeId]) -> Vec<Arc<dyn Peer>> {
-        let Some(raft) = self.ground.store() else { return self.servers(from) };
+        let Some(raft) = self.state_source.store() else { return self.servers(from) };
         let state = raft.view().state;
         let named = from.iter().filter_map(|id| state.nodes.get(id));
         let mut peers = likely_holders(&state, image, self.node);
@@ -247,7 +247,7 @@ impl ImageSource for Images {
 #[tonic::async_trait]
 impl ImageKeeper for Images {
     fn assigned(&self, worker: NodeId) -> BTreeSet<Digest> {
-        match self.ground.store() {
+        match self.state_source.store() {
             Some(raft) => &raft.view().state.images_run_on(worker) | &self.grants.of(worker),
             None => BTreeSet::new(),
         }
@@ -261,9 +261,9 @@ impl ImageKeeper for Images {
 
     async fn collect(&self, keep: BTreeSet<Digest>, dry_run: bool) -> Result<Freed, HostError> {
         self.fresh.keep(None);
-        let (store, ground, node) = (self.store.clone(), self.ground.clone(), self.node);
+        let (store, state_source, node) = (self.store.clone(), self.state_source.clone(), self.node);
         // Evaluated with publishing blocked, so that images recorded since the caller's read count too.
-        let roots = move || &keep | &ground.images_to_keep(node);
+        let roots = move || &keep | &state_source.images_to_keep(node);
         let report = blocking(move || if dry_run { store.gc_plan(roots) } else { store.gc(roots) }).await?;
         Ok(Freed {
             blobs: report.blobs_removed as u64,

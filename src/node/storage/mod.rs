@@ -24,7 +24,7 @@ impl ImageStorage {
         let shared = context.cluster.as_ref().map(|cluster| Images {
             node: context.node,
             store: local.clone(),
-            ground: context.state_source.clone(),
+            state_source: context.state_source.clone(),
             dialer: cluster.dialer.clone(),
             fresh: Default::default(),
             grants: Default::default(),

@@ -54,7 +54,7 @@ pub(crate) async fn stage_volume(
 ) -> Result<(), HostError> {
     let key = record.key.clone();
     let stage = move || {
-        volumes.stage(&record, |folder| images::tree::unpack(pipe::Reader::new(tar), folder))?;
+        volumes.stage(&record, |dir| images::tree::unpack(pipe::Reader::new(tar), dir))?;
         volumes.expect_data(&record)
     };
     let staged = tokio::task::spawn_blocking(stage).await.unwrap_or_else(|panic| Err(panic.into()));
@@ -114,7 +114,7 @@ pub(crate) fn restore_sections(
             .find(|record| sections::volume_name(record.key.app.tenant.as_str(), &record.key) == name);
         let record = record.with_context(|| format!("the backup has the unknown section {name:?}"))?;
         volumes
-            .stage(record, |folder| images::tree::unpack(&mut from, folder))
+            .stage(record, |dir| images::tree::unpack(&mut from, dir))
             .with_context(|| format!("could not unpack volume {}", record.key))?;
         let restored = VolumeRecord { node, ..VolumeRecord::clone(record) };
         state.volumes.insert(restored.key.clone(), Arc::new(restored));

@@ -104,7 +104,8 @@ async fn accept_all(
     extras: Extras,
     ready: mpsc::Sender<io::Result<Accepted>>,
 ) {
-    let (shaking, strangers) = (HandshakeLimiter::of(HANDSHAKES_MAX), HandshakeLimiter::of(STRANGERS_MAX));
+    let (shaking, unauthenticated) =
+        (HandshakeLimiter::of(HANDSHAKES_MAX), HandshakeLimiter::of(STRANGERS_MAX));
     let mut config: Option<Arc<ServerConfig>> = None;
     loop {
         let stream = match listener.accept().await {
@@ -129,7 +130,7 @@ async fn accept_all(
         }
         let Some(config) = config.clone() else { continue };
         let (ready, lifelines, admits) = (ready.clone(), lifelines.clone(), admits.clone());
-        let (servers, place, strangers) = (servers.clone(), shaking.enter(), strangers.clone());
+        let (servers, place, unauthenticated) = (servers.clone(), shaking.enter(), unauthenticated.clone());
         let catch_up = extras.catch_up.clone();
         tokio::spawn(async move {
             if let Some(servers) = servers {
@@ -178,7 +179,7 @@ async fn accept_all(
             }
             let hold = match lifeline {
                 Some(lifeline) => Hold::Member(lifeline),
-                None => Hold::Stranger(strangers.enter()),
+                None => Hold::Stranger(unauthenticated.enter()),
             };
             let _ = ready.send(Ok(Accepted::new(stream, caller, hold))).await;
         });
@@ -192,7 +193,7 @@ async fn cancel_after(delay: Duration, token: CancellationToken) {
 
 /// Runs a step that precedes authentication, subject to the handshake timeout and to eviction.
 async fn in_time<T>(place: &Guest, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let late = |why| io::Error::new(io::ErrorKind::TimedOut, why);
+    let late = |reason| io::Error::new(io::ErrorKind::TimedOut, reason);
     tokio::select! {
         () = place.out.cancelled() => Err(late("too many pending handshakes")),
         done = tokio::time::timeout(HANDSHAKE, work) => done.unwrap_or_else(|_| Err(late("it took too long"))),
@@ -345,7 +346,7 @@ mod tests {
             Ok(stream)
         }
 
-        fn stranger(&self) -> rustls::ClientConfig {
+        fn anonymous_config(&self) -> rustls::ClientConfig {
             let token = Token::new(Kind::Server, [7; 25], self.authority.certificate()).unwrap();
             joining_config(token.pin).unwrap().0
         }
@@ -355,8 +356,8 @@ mod tests {
         }
 
         fn member_since(&self, issued: Timestamp) -> rustls::ClientConfig {
-            let who = Identity { cluster: CLUSTER, role: Role::Server, id: 2 };
-            let credentials = self.authority.credentials(who, issued, SHORT_LIVED).unwrap();
+            let identity = Identity { cluster: CLUSTER, role: Role::Server, id: 2 };
+            let credentials = self.authority.credentials(identity, issued, SHORT_LIVED).unwrap();
             client_config(&credentials, Expect { roles: vec![Role::Server], id: None }).unwrap()
         }
     }
@@ -382,13 +383,13 @@ mod tests {
     async fn idle_unauthenticated_connections_do_not_block_members() {
         let world = World::new().await;
         let mut member = world.enter(world.member()).await.unwrap();
-        let mut strangers = Vec::new();
+        let mut idle_connections = Vec::new();
         for _ in 0..=STRANGERS_MAX {
-            strangers.push(world.enter(world.stranger()).await.unwrap());
+            idle_connections.push(world.enter(world.anonymous_config()).await.unwrap());
         }
-        assert!(strangers[0].read_u8().await.is_err(), "the oldest is sent away");
-        assert!(is_heard(&mut strangers[1]).await);
-        assert!(is_heard(strangers.last_mut().unwrap()).await);
+        assert!(idle_connections[0].read_u8().await.is_err(), "the oldest is sent away");
+        assert!(is_heard(&mut idle_connections[1]).await);
+        assert!(is_heard(idle_connections.last_mut().unwrap()).await);
         assert!(is_heard(&mut member).await);
         assert!(is_heard(&mut world.enter(world.member()).await.unwrap()).await);
     }

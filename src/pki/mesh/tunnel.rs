@@ -108,9 +108,9 @@ mod tests {
         let server = TcpListener::bind(later).await.expect("still free");
         let (mut far, _) = server.accept().await.expect("reached");
         caller.write_all(b"hello").await.expect("sent");
-        let mut heard = [0; 5];
-        far.read_exact(&mut heard).await.expect("passed on");
-        assert_eq!(&heard, b"hello");
+        let mut received = [0; 5];
+        far.read_exact(&mut received).await.expect("passed on");
+        assert_eq!(&received, b"hello");
         drop(far);
         passing.await.expect("ends with the server's end");
     }

@@ -217,7 +217,7 @@ pub struct OpeningReader<R> {
 
 impl<R: Read> OpeningReader<R> {
     fn next_piece(&mut self) -> io::Result<()> {
-        let invalid = |what: &'static str| io::Error::new(io::ErrorKind::InvalidData, what);
+        let invalid = |description: &'static str| io::Error::new(io::ErrorKind::InvalidData, description);
         let Some(length) = length(&mut self.from)? else {
             return Err(io::ErrorKind::UnexpectedEof.into());
         };

@@ -36,9 +36,9 @@ fn backup_encryption_round_trips_at_any_length() {
         assert!(bytes.len() < overhead + length + 40 * (1 + length / (64 << 10)));
     }
     // A backup whose last chunk is exactly full.
-    let room = (64 << 10) - prost::Message::encode_length_delimited_to_vec(&keys()).len();
-    let bytes = backup(&key, &vec![1; room]);
-    assert_eq!(restored(&bytes, &key).map(|body| body.len()), Some(room));
+    let remaining = (64 << 10) - prost::Message::encode_length_delimited_to_vec(&keys()).len();
+    let bytes = backup(&key, &vec![1; remaining]);
+    assert_eq!(restored(&bytes, &key).map(|body| body.len()), Some(remaining));
 }
 
 #[test]

@@ -53,13 +53,15 @@ fn action_to_wire(action: &Action) -> Wire {
         Action::Maintain(action) => Wire::Maintain(action.into()),
         Action::CreateToken(token) => Wire::CreateToken(token.into()),
         Action::RevokeToken { id } => Wire::RevokeToken(v1::RevokeToken { id: id.clone() }),
-        Action::Join { token, secret_hash, wish, facts, may_rename } => Wire::Join(v1::JoinNode {
-            token_id: token.clone(),
-            secret_hash: bytes::Bytes::copy_from_slice(secret_hash),
-            wish: v1::Wish::from(*wish).into(),
-            facts: Some(facts.into()),
-            may_rename: *may_rename,
-        }),
+        Action::Join { token, secret_hash, wish: requested_role, facts, may_rename } => {
+            Wire::Join(v1::JoinNode {
+                token_id: token.clone(),
+                secret_hash: bytes::Bytes::copy_from_slice(secret_hash),
+                wish: v1::Wish::from(*requested_role).into(),
+                facts: Some(facts.into()),
+                may_rename: *may_rename,
+            })
+        }
         Action::Login { token, secret_hash, operator, name } => Wire::Login(v1::Login {
             token_id: token.clone(),
             secret_hash: bytes::Bytes::copy_from_slice(secret_hash),

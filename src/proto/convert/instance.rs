@@ -144,9 +144,9 @@ impl From<&Exit> for v1::Exit {
             Exit::Code(code) => Wire::Code(*code),
             Exit::Signal(number) => Wire::Signal(*number),
             Exit::OutOfMemory { limit_bytes } => Wire::OutOfMemoryLimitBytes(*limit_bytes),
-            Exit::StartFailed(why) => Wire::StartFailed(why.clone()),
+            Exit::StartFailed(reason) => Wire::StartFailed(reason.clone()),
             Exit::ShimLost => Wire::ShimLost(v1::ShimLost {}),
-            Exit::Unhealthy(why) => Wire::Unhealthy(why.clone()),
+            Exit::Unhealthy(reason) => Wire::Unhealthy(reason.clone()),
         };
         v1::Exit { exit: Some(exit) }
     }
@@ -160,9 +160,9 @@ impl TryFrom<v1::Exit> for Exit {
             Wire::Code(code) => Exit::Code(code),
             Wire::Signal(number) => Exit::Signal(number),
             Wire::OutOfMemoryLimitBytes(limit_bytes) => Exit::OutOfMemory { limit_bytes },
-            Wire::StartFailed(why) => Exit::StartFailed(why),
+            Wire::StartFailed(reason) => Exit::StartFailed(reason),
             Wire::ShimLost(_) => Exit::ShimLost,
-            Wire::Unhealthy(why) => Exit::Unhealthy(why),
+            Wire::Unhealthy(reason) => Exit::Unhealthy(reason),
         })
     }
 }

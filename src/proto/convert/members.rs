@@ -93,8 +93,8 @@ impl TryFrom<v1::Operator> for Operator {
 }
 
 impl From<RequestedRole> for v1::Wish {
-    fn from(wish: RequestedRole) -> Self {
-        match wish {
+    fn from(requested_role: RequestedRole) -> Self {
+        match requested_role {
             RequestedRole::Any => v1::Wish::Any,
             RequestedRole::Server => v1::Wish::Server,
             RequestedRole::Worker => v1::Wish::Worker,
@@ -103,8 +103,8 @@ impl From<RequestedRole> for v1::Wish {
 }
 
 impl From<v1::Wish> for RequestedRole {
-    fn from(wish: v1::Wish) -> Self {
-        match wish {
+    fn from(requested_role: v1::Wish) -> Self {
+        match requested_role {
             v1::Wish::Any => RequestedRole::Any,
             v1::Wish::Server => RequestedRole::Server,
             v1::Wish::Worker => RequestedRole::Worker,

@@ -98,7 +98,7 @@ pub async fn run(
         control.take_callers(&callers);
     }
     for gate in &first.closed_gates {
-        control.tell_all(|| ToWorker::CloseGate {
+        control.broadcast(|| ToWorker::CloseGate {
             instance: InstanceId(gate.instance),
             attempt: gate.attempt,
             closed: oneshot::channel().0,
@@ -111,10 +111,10 @@ pub async fn run(
     // Accept only with a table, so that clients queued while there was no proxy can be routed.
     let mut is_open = control.table.is_some();
     if is_open {
-        control.tell_all(|| ToWorker::Accept);
+        control.broadcast(|| ToWorker::Accept);
     }
-    let patience = tokio::time::sleep(TABLE_WITHIN);
-    tokio::pin!(patience);
+    let table_timeout = tokio::time::sleep(TABLE_WITHIN);
+    tokio::pin!(table_timeout);
     ready();
 
     let (frames, mut incoming) = mpsc::channel(64);
@@ -152,15 +152,15 @@ pub async fn run(
                 }
                 if !is_open && control.table.is_some() {
                     is_open = true;
-                    control.tell_all(|| ToWorker::Accept);
+                    control.broadcast(|| ToWorker::Accept);
                 }
             }
-            () = &mut patience, if !is_open => {
+            () = &mut table_timeout, if !is_open => {
                 is_open = true;
-                control.tell_all(|| ToWorker::Accept);
+                control.broadcast(|| ToWorker::Accept);
             }
             Some((node, suspected)) = verdicts.recv() => {
-                control.tell_all(|| ToWorker::Suspect { node, suspected });
+                control.broadcast(|| ToWorker::Suspect { node, suspected });
             }
             Some(hint) = hints.recv() => {
                 if let Some(link) = &link {
@@ -234,7 +234,7 @@ impl Control {
     }
 
     async fn handle(&mut self, body: wire::Body, out: &mpsc::Sender<wire::Body>) {
-        let answer = match body {
+        let response = match body {
             wire::Body::Ping(number) => Some(wire::Body::Pong(number)),
             wire::Body::Table(table) => match convert::table_from_wire(table) {
                 Ok(table) => self.take_table(table).await,
@@ -270,9 +270,9 @@ impl Control {
             // Frames that only a proxy sends, or that a later version added.
             _ => None,
         };
-        if let Some(answer) = answer {
+        if let Some(response) = response {
             // The writer is gone only when the link is.
-            let _ = out.send(answer).await;
+            let _ = out.send(response).await;
         }
     }
 
@@ -288,7 +288,7 @@ impl Control {
             Ok(edge) => self.edge = Arc::new(edge),
             Err(error) => return tracing::error!(%error, "refused an edge configuration"),
         }
-        self.tell_all(|| ToWorker::Edge(Arc::clone(&self.edge)));
+        self.broadcast(|| ToWorker::Edge(Arc::clone(&self.edge)));
         self.share_listeners();
     }
 
@@ -303,7 +303,7 @@ impl Control {
     /// Until the certificates and TCP targets have arrived, clients wait in the listeners' queues.
     fn share_listeners(&self) {
         for (worker_index, worker) in self.workers.iter().enumerate().filter(|_| self.edge.is_loaded()) {
-            worker.tell(ToWorker::Listeners { worker_index, listeners: self.listeners.clone() });
+            worker.send(ToWorker::Listeners { worker_index, listeners: self.listeners.clone() });
         }
     }
 
@@ -312,7 +312,7 @@ impl Control {
         match tls.and_then(|credentials| Tls::new(credentials).map_err(|error| error.to_string())) {
             Ok(tls) => {
                 let tls = Arc::new(tls);
-                self.tell_all(|| ToWorker::Identity(Arc::clone(&tls)));
+                self.broadcast(|| ToWorker::Identity(Arc::clone(&tls)));
                 self.tls.send_replace(Some(tls));
             }
             Err(error) => tracing::error!(error, "refused an identity"),
@@ -351,7 +351,7 @@ impl Control {
         self.table = Some(Arc::clone(&table));
         self.names.send_replace(Some(Arc::clone(&table)));
         let mut served = Vec::new();
-        self.tell_all(|| {
+        self.broadcast(|| {
             let (done, wait) = oneshot::channel();
             served.push(wait);
             ToWorker::Table { table: Arc::clone(&table), done }
@@ -367,7 +367,7 @@ impl Control {
     fn close_gate(&self, gate: wire::CloseGate, out: mpsc::Sender<wire::Body>) {
         let (instance, attempt) = (InstanceId(gate.instance), gate.attempt);
         let mut waits = Vec::new();
-        self.tell_all(|| {
+        self.broadcast(|| {
             let (closed, wait) = oneshot::channel();
             waits.push(wait);
             ToWorker::CloseGate { instance, attempt, closed }
@@ -383,13 +383,13 @@ impl Control {
             if tokio::time::timeout(Duration::from_millis(gate.drain_ms), all).await.is_err() {
                 for worker in &workers {
                     let (reply, count) = oneshot::channel();
-                    worker.tell(ToWorker::InFlight { instance, attempt, reply });
+                    worker.send(ToWorker::InFlight { instance, attempt, reply });
                     in_flight += count.await.unwrap_or(0);
                 }
             }
-            let answer = wire::GateClosed { request: gate.request, in_flight };
+            let response = wire::GateClosed { request: gate.request, in_flight };
             // The node asks again on its next connection.
-            let _ = out.send(wire::Body::GateClosed(answer)).await;
+            let _ = out.send(wire::Body::GateClosed(response)).await;
         });
     }
 
@@ -397,7 +397,7 @@ impl Control {
         let mut sum = Stats::default();
         for worker in &self.workers {
             let (reply, stats) = oneshot::channel();
-            worker.tell(ToWorker::Stats { reply });
+            worker.send(ToWorker::Stats { reply });
             if let Ok(stats) = stats.await {
                 sum.add(stats);
             }
@@ -409,27 +409,27 @@ impl Control {
         let mut page = AccessPage::new(query.request);
         for worker in &self.workers {
             let (reply, entries) = oneshot::channel();
-            worker.tell(ToWorker::AccessLog { query: query.clone(), reply });
+            worker.send(ToWorker::AccessLog { query: query.clone(), reply });
             page.add(entries.await.unwrap_or_default());
         }
         page
     }
 
-    fn tell_all(&self, mut message: impl FnMut() -> ToWorker) {
+    fn broadcast(&self, mut message: impl FnMut() -> ToWorker) {
         for worker in &self.workers {
-            worker.tell(message());
+            worker.send(message());
         }
     }
 
-    /// Stops accepting, and waits up to `patience` for open connections to finish.
-    async fn drain(&mut self, patience: Duration) {
+    /// Stops accepting, and waits up to `timeout` for open connections to finish.
+    async fn drain(&mut self, timeout: Duration) {
         self.sockets.http.clear();
         self.sockets.hop.clear();
         self.sockets.inside.clear();
         self.listeners.clear();
         self.share_listeners();
         let mut ends = Vec::new();
-        self.tell_all(|| {
+        self.broadcast(|| {
             let (drained, wait) = oneshot::channel();
             ends.push(wait);
             ToWorker::Drain { drained }
@@ -440,6 +440,6 @@ impl Control {
             }
         };
         // Either way the process ends now.
-        let _ = tokio::time::timeout(patience, all).await;
+        let _ = tokio::time::timeout(timeout, all).await;
     }
 }

@@ -63,7 +63,7 @@ pub struct ProxyProcess {
 }
 
 /// Creates `run_dir` if needed, accessible only to this user.
-pub fn prepare_folder(run_dir: &Path) -> Result<(), Error> {
+pub fn prepare_run_dir(run_dir: &Path) -> Result<(), Error> {
     let failed = |doing| move |source| Error::Folder { doing, path: run_dir.to_owned(), source };
     fs::DirBuilder::new()
         .recursive(true)
@@ -87,8 +87,8 @@ pub fn bind(config: &Config) -> Result<Sockets, Error> {
 
 /// Binds a new control socket in place of any other.
 pub fn bind_control(config: &Config) -> Result<UnixListener, Error> {
-    let folder = open_folder(&config.run_dir)?;
-    let path = short_path(&folder, SOCKET);
+    let dir = open_dir(&config.run_dir)?;
+    let path = short_path(&dir, SOCKET);
     let failed =
         |source| Error::Folder { doing: "make the control socket in", path: config.run_dir.clone(), source };
     match fs::remove_file(&path) {
@@ -111,31 +111,36 @@ fn worker_count(config: &Config) -> usize {
 pub fn adopt(config: &Config) -> Result<Left, Error> {
     let Some((link, pid)) = connect(&config.run_dir)? else { return Ok(Left::Nothing) };
     let pidfd = open_process(pid)?;
-    let stranger = |why: &str| Error::Stranger { pid, run_dir: config.run_dir.clone(), why: why.to_owned() };
+    let unexpected_process =
+        |reason: &str| Error::Stranger { pid, run_dir: config.run_dir.clone(), why: reason.to_owned() };
     let recorded = fs::read_to_string(config.run_dir.join(PID_FILE)).unwrap_or_default();
     if recorded.trim() != identity(pid) {
-        return Err(stranger("it is not the one that the pid file names"));
+        return Err(unexpected_process("it is not the one that the pid file names"));
     }
     let (hello, passed) = receive_hello(&link)?;
     if hello.protocol != wire::PROTOCOL {
-        return Err(stranger(&format!("it speaks protocol {}, not {}", hello.protocol, wire::PROTOCOL)));
+        return Err(unexpected_process(&format!(
+            "it speaks protocol {}, not {}",
+            hello.protocol,
+            wire::PROTOCOL
+        )));
     }
     let Some(mut sockets) = Sockets::unpack(passed, Counts::of_hello(&hello)) else {
-        return Err(stranger("it did not hand over its sockets"));
+        return Err(unexpected_process("it did not hand over its sockets"));
     };
     handover::resume(&sockets);
     let listeners = receive_listeners(&link, &hello)?;
-    let living = ProxyProcess { pid, pidfd, link, hello, listeners, child: None };
+    let process = ProxyProcess { pid, pidfd, link, hello, listeners, child: None };
     if !serves(&sockets.addresses(), &config.http) {
         tracing::info!(pid, "replacing the running proxy: its listen address changed");
         drop(sockets);
-        end(living, config.limits.shutdown_drain);
+        end(process, config.limits.shutdown_drain);
         return Ok(Left::Nothing);
     }
     let takes_hops = serves(&sockets.hop_addresses(), &config.hop);
     let serves_inside = sockets.serves_inside(config.inside);
     if takes_hops && serves_inside {
-        return Ok(Left::Proxy(living, sockets));
+        return Ok(Left::Proxy(process, sockets));
     }
     tracing::info!(
         pid,
@@ -150,7 +155,7 @@ pub fn adopt(config: &Config) -> Result<Left, Error> {
     if !serves_inside {
         sockets.forget_inside();
     }
-    end(living, config.limits.shutdown_drain);
+    end(process, config.limits.shutdown_drain);
     if !takes_hops {
         sockets.hop = listen::bind_all(&config.hop, per_address)?;
     }
@@ -172,8 +177,8 @@ fn serves(have: &[SocketAddr], want: &[SocketAddr]) -> bool {
 pub fn reconnect(config: &Config, pid: u32) -> Result<(UnixStream, wire::Hello), Error> {
     let Some((link, answering)) = connect(&config.run_dir)? else { return Err(Error::NoAnswer) };
     if answering != pid {
-        let why = format!("process {pid} was expected");
-        return Err(Error::Stranger { pid: answering, run_dir: config.run_dir.clone(), why });
+        let reason = format!("process {pid} was expected");
+        return Err(Error::Stranger { pid: answering, run_dir: config.run_dir.clone(), why: reason });
     }
     let (hello, _) = receive_hello(&link)?;
     receive_listeners(&link, &hello)?;
@@ -264,11 +269,11 @@ fn boot(
     };
     descriptors::send_frame(ours, wire::Body::Boot(boot), &sockets.descriptors()).map_err(Error::Link)?;
     // The proxy responds once it has dropped its privileges and every worker is listening.
-    let answer = descriptors::receive_frame(ours).map_err(|error| match error.kind() {
+    let response = descriptors::receive_frame(ours).map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => Error::Slow,
         _ => Error::Link(error),
     });
-    match answer? {
+    match response? {
         (Some(wire::Body::Pong(_)), _) => {}
         _ => {
             return Err(Error::EndedAtStart(
@@ -281,25 +286,25 @@ fn boot(
 }
 
 /// Asks a proxy to exit, waits for its drain time, then kills it.
-pub fn end(living: ProxyProcess, drain: Duration) {
+pub fn end(process: ProxyProcess, drain: Duration) {
     let shutdown = wire::Body::Shutdown(wire::Number { value: drain.as_millis() as u64 });
-    let asked = descriptors::send_frame(&living.link, shutdown, &[]).is_ok();
-    let patience = if asked { drain + Duration::from_secs(2) } else { Duration::ZERO };
-    if !wait_for_end(&living.pidfd, patience) {
+    let is_requested = descriptors::send_frame(&process.link, shutdown, &[]).is_ok();
+    let timeout = if is_requested { drain + Duration::from_secs(2) } else { Duration::ZERO };
+    if !wait_for_end(&process.pidfd, timeout) {
         // Fails only if it ended at this moment.
-        let _ = rustix::process::pidfd_send_signal(&living.pidfd, rustix::process::Signal::KILL);
-        wait_for_end(&living.pidfd, ANSWER_TIMEOUT);
+        let _ = rustix::process::pidfd_send_signal(&process.pidfd, rustix::process::Signal::KILL);
+        wait_for_end(&process.pidfd, ANSWER_TIMEOUT);
     }
-    if let Some(mut child) = living.child {
+    if let Some(mut child) = process.child {
         let _ = child.wait();
     }
 }
 
-/// Returns whether the process exited within `patience`. A pidfd becomes readable on exit.
-fn wait_for_end(pidfd: &OwnedFd, patience: Duration) -> bool {
+/// Returns whether the process exited within `wait_timeout`. A pidfd becomes readable on exit.
+fn wait_for_end(pidfd: &OwnedFd, wait_timeout: Duration) -> bool {
     use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
     let mut fds = [PollFd::new(pidfd.as_fd(), PollFlags::POLLIN)];
-    let timeout = PollTimeout::try_from(patience).unwrap_or(PollTimeout::MAX);
+    let timeout = PollTimeout::try_from(wait_timeout).unwrap_or(PollTimeout::MAX);
     matches!(poll(&mut fds, timeout), Ok(1..))
 }
 
@@ -329,8 +334,8 @@ pub fn forget(run_dir: &Path) {
 
 /// Connects to the control socket, and returns the listener's pid too. `None` if nothing is listening.
 fn connect(run_dir: &Path) -> Result<Option<(UnixStream, u32)>, Error> {
-    let folder = open_folder(run_dir)?;
-    let link = match UnixStream::connect(short_path(&folder, SOCKET)) {
+    let dir = open_dir(run_dir)?;
+    let link = match UnixStream::connect(short_path(&dir, SOCKET)) {
         Ok(link) => link,
         Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {
             return Ok(None);
@@ -385,7 +390,7 @@ fn write_pid_file(run_dir: &Path, pid: u32) -> Result<(), Error> {
         .map_err(|source| Error::Folder { doing: "write", path, source })
 }
 
-fn open_folder(run_dir: &Path) -> Result<fs::File, Error> {
+fn open_dir(run_dir: &Path) -> Result<fs::File, Error> {
     fs::File::open(run_dir).map_err(|source| Error::Folder {
         doing: "open the directory",
         path: run_dir.to_owned(),
@@ -393,10 +398,10 @@ fn open_folder(run_dir: &Path) -> Result<fs::File, Error> {
     })
 }
 
-/// Returns a path to `name` in `folder` that fits the 108 bytes of a socket address, however long the
+/// Returns a path to `name` in `dir` that fits the 108 bytes of a socket address, however long the
 /// directory's own path is.
-fn short_path(folder: &fs::File, name: &str) -> PathBuf {
-    PathBuf::from(format!("/proc/self/fd/{}/{name}", folder.as_raw_fd()))
+fn short_path(dir: &fs::File, name: &str) -> PathBuf {
+    PathBuf::from(format!("/proc/self/fd/{}/{name}", dir.as_raw_fd()))
 }
 
 /// A fresh proxy continues the log of the last one, unless that grew beyond a megabyte.

@@ -69,7 +69,7 @@ enum SupervisorRequest {
 /// The node's handle on its proxy.
 #[derive(Debug)]
 pub struct Supervisor {
-    asks: mpsc::Sender<SupervisorRequest>,
+    requests: mpsc::Sender<SupervisorRequest>,
     table: watch::Sender<Option<Arc<RoutingTable>>>,
     credentials: watch::Sender<Option<Credentials>>,
     edge: EdgeHandle,
@@ -91,20 +91,20 @@ impl Supervisor {
     /// # Errors
     /// The port is in use, the directory is unusable, or the process did not start.
     pub async fn start_or_adopt(config: Config) -> Result<Supervisor, Error> {
-        let (config, program, mut living, sockets) = blocking(move || {
+        let (config, program, mut process, sockets) = blocking(move || {
             let program = handover::program_digest(&config.program);
-            start_or_adopt(&config, &program).map(|(living, sockets)| (config, program, living, sockets))
+            start_or_adopt(&config, &program).map(|(process, sockets)| (config, program, process, sockets))
         })
         .await?;
         let workers = sockets.http.len() / config.http.len().max(1);
-        let edge = EdgeHandle::new(std::mem::take(&mut living.listeners), workers);
-        let callers = CallerHandle::new(&living.hello);
-        let (asks, asked) = mpsc::channel(ASKS);
+        let edge = EdgeHandle::new(std::mem::take(&mut process.listeners), workers);
+        let callers = CallerHandle::new(&process.hello);
+        let (requests, inbox) = mpsc::channel(ASKS);
         let table = watch::Sender::new(None);
         let credentials = watch::Sender::new(None);
         let events = broadcast::Sender::new(1024);
-        let (pid_set, pid) = watch::channel(Some(living.pid));
-        let served_now = living.hello.table.as_ref().map(convert::version_from_wire);
+        let (pid_set, pid) = watch::channel(Some(process.pid));
+        let served_now = process.hello.table.as_ref().map(convert::version_from_wire);
         let (served_set, served) = watch::channel(served_now);
         let (addresses, hop_addresses) = (sockets.addresses(), sockets.hop_addresses());
         let inside = sockets.inside_ports();
@@ -112,7 +112,7 @@ impl Supervisor {
         let task = Task {
             config: Arc::new(config),
             sockets: Some(Arc::new(sockets)),
-            asked,
+            inbox,
             table: table.subscribe(),
             credentials: credentials.subscribe(),
             edge: edge.config.subscribe(),
@@ -129,9 +129,9 @@ impl Supervisor {
             waiting_logs: BTreeMap::new(),
             next_request: 1,
         };
-        tokio::spawn(task.run(living));
+        tokio::spawn(task.run(process));
         Ok(Supervisor {
-            asks,
+            requests,
             table,
             credentials,
             edge,
@@ -192,11 +192,11 @@ impl Supervisor {
         attempt: u32,
         drain: Duration,
     ) -> impl Future<Output = Result<GateClosed, Error>> + Send + 'static + use<> {
-        let asks = self.asks.clone();
+        let requests = self.requests.clone();
         async move {
-            let (reply, answer) = oneshot::channel();
-            let ask = SupervisorRequest::Gate { instance, attempt, drain, reply };
-            question(&asks, ask, answer, drain + ANSWER_TIMEOUT).await
+            let (reply, response) = oneshot::channel();
+            let request = SupervisorRequest::Gate { instance, attempt, drain, reply };
+            send_request(&requests, request, response, drain + ANSWER_TIMEOUT).await
         }
     }
 
@@ -205,8 +205,8 @@ impl Supervisor {
     /// # Errors
     /// No proxy responded.
     pub async fn stats(&self) -> Result<Stats, Error> {
-        let (reply, answer) = oneshot::channel();
-        question(&self.asks, SupervisorRequest::Stats { reply }, answer, ANSWER_TIMEOUT).await
+        let (reply, response) = oneshot::channel();
+        send_request(&self.requests, SupervisorRequest::Stats { reply }, response, ANSWER_TIMEOUT).await
     }
 
     /// Returns the access log entries that the proxy holds for an app.
@@ -214,8 +214,9 @@ impl Supervisor {
     /// # Errors
     /// As [`Self::stats`].
     pub async fn access_log(&self, query: AccessQuery) -> Result<AccessPage, Error> {
-        let (reply, answer) = oneshot::channel();
-        question(&self.asks, SupervisorRequest::AccessLog { query, reply }, answer, ANSWER_TIMEOUT).await
+        let (reply, response) = oneshot::channel();
+        send_request(&self.requests, SupervisorRequest::AccessLog { query, reply }, response, ANSWER_TIMEOUT)
+            .await
     }
 
     /// Returns the counters of releases that split their app's traffic. Queries the proxy only if there are
@@ -276,13 +277,13 @@ impl Supervisor {
     /// Drains the proxy (for at most `Limits::shutdown_drain`), stops it and closes its sockets.
     pub async fn shutdown(&self) {
         self.edge.listeners.send_replace(ListenerSet::new());
-        let (reply, answer) = oneshot::channel();
-        if self.asks.send(SupervisorRequest::Shutdown { reply }).await.is_ok() {
+        let (reply, response) = oneshot::channel();
+        if self.requests.send(SupervisorRequest::Shutdown { reply }).await.is_ok() {
             // A send error means that the task is gone, so there is nothing to shut down. A request sent
             // while the task was exiting stays in the channel unanswered.
             tokio::select! {
-                _ = answer => {}
-                () = self.asks.closed() => {}
+                _ = response => {}
+                () = self.requests.closed() => {}
                 // A proxy that keeps failing to start has nothing to drain.
                 () = tokio::time::sleep(self.shutdown_within) => {}
             }
@@ -294,30 +295,30 @@ fn ignores_policy(hello: &wire::Hello, table: Option<&RoutingTable>) -> bool {
     !hello.checks_callers && table.is_some_and(RoutingTable::has_caller_policy)
 }
 
-async fn question<T>(
-    asks: &mpsc::Sender<SupervisorRequest>,
-    ask: SupervisorRequest,
-    answer: oneshot::Receiver<T>,
-    patience: Duration,
+async fn send_request<T>(
+    requests: &mpsc::Sender<SupervisorRequest>,
+    request: SupervisorRequest,
+    response: oneshot::Receiver<T>,
+    timeout: Duration,
 ) -> Result<T, Error> {
-    asks.send(ask).await.map_err(|_| Error::Ended)?;
-    match tokio::time::timeout(patience, answer).await {
-        Ok(Ok(answer)) => Ok(answer),
+    requests.send(request).await.map_err(|_| Error::Ended)?;
+    match tokio::time::timeout(timeout, response).await {
+        Ok(Ok(response)) => Ok(response),
         // The proxy ended before it answered, or is too slow.
         Ok(Err(_)) | Err(_) => Err(Error::NoAnswer),
     }
 }
 
 fn start_or_adopt(config: &Config, program: &str) -> Result<(ProxyProcess, Sockets), Error> {
-    spawn::prepare_folder(&config.run_dir)?;
+    spawn::prepare_run_dir(&config.run_dir)?;
     let sockets = match spawn::adopt(config)? {
-        spawn::Left::Proxy(living, sockets) => return Ok((living, sockets)),
+        spawn::Left::Proxy(process, sockets) => return Ok((process, sockets)),
         spawn::Left::Sockets(sockets) => sockets,
         spawn::Left::Nothing => spawn::bind(config)?,
     };
     let first = First { program: program.to_owned(), ..First::default() };
-    let living = spawn::spawn(config, &sockets, first)?;
-    Ok((living, sockets))
+    let process = spawn::spawn(config, &sockets, first)?;
+    Ok((process, sockets))
 }
 
 async fn blocking<T: Send + 'static>(
@@ -330,7 +331,7 @@ struct Task {
     config: Arc<Config>,
     /// `None` once they were closed for shutdown.
     sockets: Option<Arc<Sockets>>,
-    asked: mpsc::Receiver<SupervisorRequest>,
+    inbox: mpsc::Receiver<SupervisorRequest>,
     table: watch::Receiver<Option<Arc<RoutingTable>>>,
     credentials: watch::Receiver<Option<Credentials>>,
     edge: watch::Receiver<Option<wire::Edge>>,
@@ -364,54 +365,54 @@ enum End {
 }
 
 impl Task {
-    async fn run(mut self, mut living: ProxyProcess) {
+    async fn run(mut self, mut process: ProxyProcess) {
         loop {
             let born = Instant::now();
-            let next = match self.keep(&mut living).await {
+            let next = match self.keep(&mut process).await {
                 End::HandleGone => return,
                 End::Shutdown(reply) => {
-                    self.shut_down(living).await;
+                    self.shut_down(process).await;
                     // The caller may be gone; the proxy has stopped either way.
                     let _ = reply.send(());
                     return;
                 }
-                End::Retired => self.succeed(living).await,
-                End::LinkLost(_) | End::Exited => self.replace(living, born.elapsed()).await,
+                End::Retired => self.succeed(process).await,
+                End::LinkLost(_) | End::Exited => self.replace(process, born.elapsed()).await,
             };
             let Some(next) = next else { return };
-            living = next;
+            process = next;
         }
     }
 
     /// Supervises one process until it ends, reconnecting as needed.
-    async fn keep(&mut self, living: &mut ProxyProcess) -> End {
-        let Ok(mut exited) = spawn::watch_end(&living.pidfd) else { return End::Exited };
+    async fn keep(&mut self, process: &mut ProxyProcess) -> End {
+        let Ok(mut exited) = spawn::watch_end(&process.pidfd) else { return End::Exited };
         loop {
-            let end = match self.open_link(living).await {
-                Ok(link) => self.talk(link, &living.hello, &mut exited).await,
+            let end = match self.open_link(process).await {
+                Ok(link) => self.talk(link, &process.hello, &mut exited).await,
                 Err(e) => End::LinkLost(e),
             };
             let End::LinkLost(error) = end else { return end };
-            tracing::debug!(pid = living.pid, %error, "lost the connection to the proxy");
+            tracing::debug!(pid = process.pid, %error, "lost the connection to the proxy");
             tokio::select! {
                 _ = &mut exited => return End::Exited,
                 // A live proxy accepts at once; this limits the retry rate if it does not.
                 () = tokio::time::sleep(Duration::from_millis(50)) => {}
             }
-            let (config, pid) = (Arc::clone(&self.config), living.pid);
+            let (config, pid) = (Arc::clone(&self.config), process.pid);
             match blocking(move || spawn::reconnect(&config, pid)).await {
-                Ok((link, hello)) => (living.link, living.hello) = (link, hello),
+                Ok((link, hello)) => (process.link, process.hello) = (link, hello),
                 Err(error) => tracing::debug!(pid, %error, "could not connect to the proxy"),
             }
-            if self.asked.is_closed() {
+            if self.inbox.is_closed() {
                 return End::HandleGone;
             }
         }
     }
 
-    async fn open_link(&mut self, living: &ProxyProcess) -> io::Result<Link> {
-        let mut link = Link::open(&living.link)?;
-        let serves = living.hello.table.as_ref().map(convert::version_from_wire);
+    async fn open_link(&mut self, process: &ProxyProcess) -> io::Result<Link> {
+        let mut link = Link::open(&process.link)?;
+        let serves = process.hello.table.as_ref().map(convert::version_from_wire);
         self.served.send_replace(serves);
         // Gates first: a table may still list an instance whose gate is closed.
         let remembered = self.gates.iter().cloned();
@@ -473,17 +474,17 @@ impl Task {
                     Some(Ok(body)) => {
                         unanswered = 0;
                         match self.handle(body) {
-                            Some(answer) => link.send_table_whole(answer).await,
+                            Some(response) => link.send_table_whole(response).await,
                             None => Ok(()),
                         }
                     }
                     Some(Err(e)) => Err(e),
                     None => Err(io::ErrorKind::UnexpectedEof.into()),
                 },
-                ask = self.asked.recv() => match ask {
+                request = self.inbox.recv() => match request {
                     None => return End::HandleGone,
                     Some(SupervisorRequest::Shutdown { reply }) => return End::Shutdown(reply),
-                    Some(ask) => link.send(self.frame_for(ask)).await,
+                    Some(request) => link.send(self.frame_for(request)).await,
                 },
                 Ok(()) = self.credentials.changed() => self.send_identity(&mut link).await,
                 Ok(()) = self.edge.changed() => self.send_edge(&mut link).await,
@@ -516,10 +517,10 @@ impl Task {
         }
     }
 
-    fn frame_for(&mut self, ask: SupervisorRequest) -> wire::Body {
+    fn frame_for(&mut self, message: SupervisorRequest) -> wire::Body {
         let request = self.next_request;
         self.next_request += 1;
-        match ask {
+        match message {
             SupervisorRequest::Gate { instance, attempt, drain, reply } => {
                 let drain_ms = drain.as_millis() as u64;
                 let gate = wire::CloseGate { instance: instance.0, attempt, drain_ms, request };
@@ -564,14 +565,14 @@ impl Task {
                     let _ = reply.send(page);
                 }
             }
-            Some(wire::Body::Trouble(trouble)) => self.tell(Event::BackendTrouble {
+            Some(wire::Body::Trouble(trouble)) => self.emit(Event::BackendTrouble {
                 instance: InstanceId(trouble.instance),
                 attempt: trouble.attempt,
                 reason: trouble.reason,
             }),
             Some(wire::Body::RequestsWaiting(process)) => {
                 if let Ok(key) = convert::key_from_wire(&process) {
-                    self.tell(Event::RequestsWaiting(key));
+                    self.emit(Event::RequestsWaiting(key));
                 }
             }
             Some(wire::Body::TableServed(version)) => {
@@ -587,7 +588,7 @@ impl Task {
     }
 
     /// An event without listeners is no error.
-    fn tell(&self, event: Event) {
+    fn emit(&self, event: Event) {
         let _ = self.events.send(event);
     }
 
@@ -596,7 +597,7 @@ impl Task {
         self.pid.send_replace(None);
         self.callers_applied.send_replace(NOT_NEEDED);
         let served = self.served.send_replace(None).is_some();
-        self.tell(Event::Died { pid: dead.pid });
+        self.emit(Event::Died { pid: dead.pid });
         tracing::warn!(pid = dead.pid, "the proxy ended; starting it again");
         if let Some(mut child) = dead.child {
             // Reaps; the pidfd said that it ended.
@@ -634,7 +635,7 @@ impl Task {
     async fn start_next(&mut self, mut delay: Duration) -> Option<ProxyProcess> {
         loop {
             tokio::time::sleep(delay).await;
-            if self.asked.is_closed() {
+            if self.inbox.is_closed() {
                 return None;
             }
             let (config, sockets) = (Arc::clone(&self.config), self.sockets.clone()?);
@@ -658,16 +659,16 @@ impl Task {
             })
             .await;
             match started {
-                Ok(living) => {
-                    self.pid.send_replace(Some(living.pid));
-                    self.tell(Event::Started { pid: living.pid });
-                    return Some(living);
+                Ok(process) => {
+                    self.pid.send_replace(Some(process.pid));
+                    self.emit(Event::Started { pid: process.pid });
+                    return Some(process);
                 }
                 Err(error) => {
                     self.callers_applied.send_replace(NOT_NEEDED);
                     delay = Backoff::from_millis(50, 5000).after(delay);
                     tracing::error!(%error, ?delay, "could not start the proxy");
-                    self.tell(Event::StartFailed { error: error.to_string(), retry_in: delay });
+                    self.emit(Event::StartFailed { error: error.to_string(), retry_in: delay });
                 }
             }
         }
@@ -677,8 +678,8 @@ impl Task {
     /// clients wait in the listen backlog; a proxy without a table would reject them. Returns `false` if a
     /// proxy is no longer wanted.
     async fn wait_for_a_table(&mut self) -> bool {
-        let patience = tokio::time::sleep(TABLE_WITHIN);
-        tokio::pin!(patience);
+        let table_timeout = tokio::time::sleep(TABLE_WITHIN);
+        tokio::pin!(table_timeout);
         loop {
             tokio::select! {
                             changed = self.table.changed() => match changed {
@@ -686,7 +687,7 @@ impl Task {
                                 Ok(()) if self.table.borrow_and_update().is_some() => return true,
                                 Ok(()) => {}
                             },
-                            ask = self.asked.recv() => match ask {
+                            request = self.inbox.recv() => match request {
                                 None => return false,
                                 Some(SupervisorRequest::Shutdown { reply }) => {
                                     self.sockets = None;
@@ -700,8 +701,8 @@ impl Task {
                                     return false;
                                 }
                                 // Gates are remembered for the next proxy; nothing is in flight now.
-                                Some(ask) => {
-                                    self.frame_for(ask);
+                                Some(request) => {
+                                    self.frame_for(request);
                                     for (_, (_, reply)) in std::mem::take(&mut self.waiting_gates) {
                                         let _ = reply.send(GateClosed { in_flight: 0 });
                                     }
@@ -709,21 +710,21 @@ impl Task {
             self.waiting_logs.clear();
                                 }
                             },
-                            () = &mut patience => return true,
+                            () = &mut table_timeout => return true,
                         }
         }
     }
 
-    async fn shut_down(&mut self, mut living: ProxyProcess) {
+    async fn shut_down(&mut self, mut process: ProxyProcess) {
         let (config, sockets) = (Arc::clone(&self.config), self.sockets.take());
         let ended = blocking(move || {
             // Close our copies first, so that new clients are refused as soon as the proxy closes its own.
             drop(sockets);
             // The last link is closed. Without a new one, the proxy would be stopped without a drain.
-            if let Ok((link, _)) = spawn::reconnect(&config, living.pid) {
-                living.link = link;
+            if let Ok((link, _)) = spawn::reconnect(&config, process.pid) {
+                process.link = link;
             }
-            spawn::end(living, config.limits.shutdown_drain);
+            spawn::end(process, config.limits.shutdown_drain);
             spawn::forget(&config.run_dir);
             Ok(())
         });

@@ -35,8 +35,8 @@ pub enum Verdict {
 
 /// Decides on one query. `names` is `None` before the first table, and `caller` for an unknown source.
 /// `stream` is true for TCP.
-pub fn answer(names: Option<&Names>, caller: Option<&Caller>, question: &[u8], stream: bool) -> Verdict {
-    let Ok(message) = Message::from_octets(question) else { return Verdict::Silence };
+pub fn answer(names: Option<&Names>, caller: Option<&Caller>, query: &[u8], stream: bool) -> Verdict {
+    let Ok(message) = Message::from_octets(query) else { return Verdict::Silence };
     if message.header().qr() {
         return Verdict::Silence;
     }
@@ -80,14 +80,14 @@ fn judge(
     if names.is_none() {
         return Err(Rcode::SERVFAIL);
     }
-    let room = match (&edns, stream) {
+    let max_bytes = match (&edns, stream) {
         (_, true) => usize::from(u16::MAX),
         (Some(edns), _) => usize::from(edns.size.min(UDP_BYTES)).max(PLAIN_UDP_BYTES),
         (None, _) => PLAIN_UDP_BYTES,
     };
     let built = build(message, question.qname(), kind, &found, &zone_of(&labels), edns.is_some());
     let built = built.map_err(|_| Rcode::SERVFAIL)?;
-    if built.len() <= room {
+    if built.len() <= max_bytes {
         return Ok(Verdict::Answer(built));
     }
     Ok(Verdict::Answer(truncated(message, edns.is_some())))
@@ -128,9 +128,9 @@ fn build(
     edns: bool,
 ) -> Built {
     let rcode = if *found == Found::Nothing { Rcode::NXDOMAIN } else { Rcode::NOERROR };
-    let mut answer = MessageBuilder::new_vec().start_answer(message, rcode)?;
-    answer.header_mut().set_aa(true);
-    answer.header_mut().set_ra(true);
+    let mut response = MessageBuilder::new_vec().start_answer(message, rcode)?;
+    response.header_mut().set_aa(true);
+    response.header_mut().set_ra(true);
     let text = |text: &str| text.parse::<Name<Vec<u8>>>();
     let mut is_answered = true;
     match (found, kind) {
@@ -138,18 +138,18 @@ fn build(
         // RFC 8482 §4.2.
         (_, Rtype::ANY) => {
             let (cpu, os) = (CharStr::from_octets(b"RFC8482".to_vec())?, CharStr::from_octets(Vec::new())?);
-            answer.push((name, TTL, Hinfo::new(cpu, os)))?;
+            response.push((name, TTL, Hinfo::new(cpu, os)))?;
         }
-        (Found::Address(address), Rtype::A) => answer.push((name, TTL, A::new(*address)))?,
+        (Found::Address(address), Rtype::A) => response.push((name, TTL, A::new(*address)))?,
         (Found::Service { port, target }, Rtype::SRV) => {
-            answer.push((name, TTL, Srv::new(0, 0, *port, text(target)?)))?;
+            response.push((name, TTL, Srv::new(0, 0, *port, text(target)?)))?;
         }
-        (Found::Pointer(host), Rtype::PTR) => answer.push((name, TTL, Ptr::new(text(host)?)))?,
-        (Found::Apex, Rtype::SOA) => answer.push((name, TTL, soa()?))?,
-        (Found::Apex, Rtype::NS) => answer.push((name, TTL, Ns::new(text("dns.internal.")?)))?,
+        (Found::Pointer(host), Rtype::PTR) => response.push((name, TTL, Ptr::new(text(host)?)))?,
+        (Found::Apex, Rtype::SOA) => response.push((name, TTL, soa()?))?,
+        (Found::Apex, Rtype::NS) => response.push((name, TTL, Ns::new(text("dns.internal.")?)))?,
         _ => is_answered = false,
     }
-    let mut authority = answer.authority();
+    let mut authority = response.authority();
     if !is_answered {
         authority.push((text(zone)?, NEGATIVE_TTL, soa()?))?;
     }
@@ -157,9 +157,9 @@ fn build(
 }
 
 fn soa() -> Result<Soa<Name<Vec<u8>>>, Box<dyn std::error::Error>> {
-    let (server, person) = ("dns.internal.".parse()?, "nobody.invalid.".parse()?);
+    let (server, mailbox) = ("dns.internal.".parse()?, "nobody.invalid.".parse()?);
     let hour = Ttl::from_secs(3600);
-    Ok(Soa::new(server, person, Serial(1), hour, hour, hour, NEGATIVE_TTL))
+    Ok(Soa::new(server, mailbox, Serial(1), hour, hour, hour, NEGATIVE_TTL))
 }
 
 fn finish(authority: AuthorityBuilder<Vec<u8>>, edns: bool, rcode: OptRcode) -> Built {
@@ -176,26 +176,26 @@ fn finish(authority: AuthorityBuilder<Vec<u8>>, edns: bool, rcode: OptRcode) -> 
 
 /// Builds a response that carries only `rcode`.
 pub fn refuse(message: &Message<&[u8]>, rcode: Rcode) -> Vec<u8> {
-    let mut answer = MessageBuilder::new_vec().start_error(message, rcode);
-    answer.header_mut().set_ra(true);
+    let mut response = MessageBuilder::new_vec().start_error(message, rcode);
+    response.header_mut().set_ra(true);
     let edns = message.opt().is_some();
-    finish(answer.authority(), edns, OptRcode::from(rcode)).unwrap_or_default()
+    finish(response.authority(), edns, OptRcode::from(rcode)).unwrap_or_default()
 }
 
 fn bad_version(message: &Message<&[u8]>) -> Vec<u8> {
-    let answer: AnswerBuilder<Vec<u8>> = MessageBuilder::new_vec().start_error(message, Rcode::NOERROR);
-    finish(answer.authority(), true, OptRcode::BADVERS).unwrap_or_default()
+    let response: AnswerBuilder<Vec<u8>> = MessageBuilder::new_vec().start_error(message, Rcode::NOERROR);
+    finish(response.authority(), true, OptRcode::BADVERS).unwrap_or_default()
 }
 
 fn truncated(message: &Message<&[u8]>, edns: bool) -> Vec<u8> {
-    let mut answer = MessageBuilder::new_vec().start_error(message, Rcode::NOERROR);
-    answer.header_mut().set_aa(true);
-    answer.header_mut().set_tc(true);
-    finish(answer.authority(), edns, OptRcode::NOERROR).unwrap_or_default()
+    let mut response = MessageBuilder::new_vec().start_error(message, Rcode::NOERROR);
+    response.header_mut().set_aa(true);
+    response.header_mut().set_tc(true);
+    finish(response.authority(), edns, OptRcode::NOERROR).unwrap_or_default()
 }
 
 /// Builds the SERVFAIL response for a query that could not be forwarded or got no response.
-pub fn failed(question: &[u8]) -> Option<Vec<u8>> {
-    let message = Message::from_octets(question).ok()?;
+pub fn failed(query: &[u8]) -> Option<Vec<u8>> {
+    let message = Message::from_octets(query).ok()?;
     Some(refuse(&message, Rcode::SERVFAIL))
 }

@@ -64,7 +64,7 @@ pub(super) async fn serve(
     limits: Limits,
     servers: Servers,
 ) -> io::Result<()> {
-    let desk = Rc::new(Resolver {
+    let resolver = Rc::new(Resolver {
         names: RefCell::default(),
         callers,
         servers,
@@ -75,23 +75,23 @@ pub(super) async fn serve(
     for socket in sockets.udp {
         socket.set_nonblocking(true)?;
         let socket = Rc::new(tokio::net::UdpSocket::from_std(socket)?);
-        tokio::task::spawn_local(packets(Rc::clone(&desk), socket));
+        tokio::task::spawn_local(packets(Rc::clone(&resolver), socket));
     }
     for listener in sockets.tcp {
         listener.set_nonblocking(true)?;
         let listener = tokio::net::TcpListener::from_std(listener)?;
-        tokio::task::spawn_local(tcp::accept(Rc::clone(&desk), listener));
+        tokio::task::spawn_local(tcp::accept(Rc::clone(&resolver), listener));
     }
     loop {
         let names = table.borrow_and_update().as_ref().map(|table| Rc::new(Names::of(table)));
-        desk.names.replace(names);
+        resolver.names.replace(names);
         if table.changed().await.is_err() {
             return Ok(());
         }
     }
 }
 
-async fn packets(desk: Rc<Resolver>, socket: Rc<tokio::net::UdpSocket>) {
+async fn packets(resolver: Rc<Resolver>, socket: Rc<tokio::net::UdpSocket>) {
     // Larger than any query. A longer packet is truncated, and is not a valid query anyway.
     let mut buffer = vec![0; 4096];
     loop {
@@ -104,45 +104,45 @@ async fn packets(desk: Rc<Resolver>, socket: Rc<tokio::net::UdpSocket>) {
                 continue;
             }
         };
-        let question = &buffer[..length];
-        match desk.judge(from.ip(), question, false) {
-            Verdict::Answer(answer) => send(&socket, &answer, from).await,
+        let query = &buffer[..length];
+        match resolver.judge(from.ip(), query, false) {
+            Verdict::Answer(response) => send(&socket, &response, from).await,
             Verdict::Silence => {}
             Verdict::Forward => {
-                let Some(taken) = desk.waiting.take(from.ip()) else {
-                    send(&socket, &answer::failed(question).unwrap_or_default(), from).await;
+                let Some(taken) = resolver.waiting.take(from.ip()) else {
+                    send(&socket, &answer::failed(query).unwrap_or_default(), from).await;
                     continue;
                 };
-                let (desk, socket, question) = (Rc::clone(&desk), Rc::clone(&socket), question.to_vec());
+                let (resolver, socket, query) = (Rc::clone(&resolver), Rc::clone(&socket), query.to_vec());
                 tokio::task::spawn_local(async move {
                     let _taken = taken;
-                    let answer = desk.forward(&question, false).await;
-                    send(&socket, &answer.unwrap_or_default(), from).await;
+                    let response = resolver.forward(&query, false).await;
+                    send(&socket, &response.unwrap_or_default(), from).await;
                 });
             }
         }
     }
 }
 
-async fn send(socket: &tokio::net::UdpSocket, answer: &[u8], to: SocketAddr) {
-    if !answer.is_empty() {
+async fn send(socket: &tokio::net::UdpSocket, response: &[u8], to: SocketAddr) {
+    if !response.is_empty() {
         // The client may be gone.
-        let _ = socket.send_to(answer, to).await;
+        let _ = socket.send_to(response, to).await;
     }
 }
 
 impl Resolver {
-    pub fn judge(&self, from: IpAddr, question: &[u8], stream: bool) -> Verdict {
+    pub fn judge(&self, from: IpAddr, query: &[u8], stream: bool) -> Verdict {
         let names = self.names.borrow().clone();
         let caller = self.callers.borrow().get(&from).cloned();
-        answer::answer(names.as_deref(), caller.as_deref(), question, stream)
+        answer::answer(names.as_deref(), caller.as_deref(), query, stream)
     }
 
     /// Returns the response of the host's name servers, or SERVFAIL if there is none.
-    pub async fn forward(&self, question: &[u8], stream: bool) -> Option<Vec<u8>> {
+    pub async fn forward(&self, query: &[u8], stream: bool) -> Option<Vec<u8>> {
         let servers = self.servers.now();
-        let asked = upstream::ask(&servers, question, stream, self.limits.server).await;
-        asked.or_else(|| answer::failed(question))
+        let response = upstream::send_query(&servers, query, stream, self.limits.server).await;
+        response.or_else(|| answer::failed(query))
     }
 
     /// Reserves a forwarding slot for a TCP query.

@@ -12,17 +12,17 @@ use tokio::net::{TcpListener, TcpStream};
 /// A query holds only a name and a few options.
 const QUESTION_BYTES_MAX: u16 = 4096;
 
-pub(super) async fn accept(desk: Rc<Resolver>, listener: TcpListener) {
+pub(super) async fn accept(resolver: Rc<Resolver>, listener: TcpListener) {
     loop {
         match listener.accept().await {
             Ok((stream, from)) => {
                 // Over the global or per-container limit: close the connection.
-                let Some(taken) = desk.connections.take(from.ip()) else { continue };
-                let desk = Rc::clone(&desk);
+                let Some(taken) = resolver.connections.take(from.ip()) else { continue };
+                let resolver = Rc::clone(&resolver);
                 tokio::task::spawn_local(async move {
                     let _taken = taken;
                     // Connection errors are the client's concern.
-                    let _ = converse(&desk, stream, from.ip()).await;
+                    let _ = converse(&resolver, stream, from.ip()).await;
                 });
             }
             Err(error) => {
@@ -33,23 +33,23 @@ pub(super) async fn accept(desk: Rc<Resolver>, listener: TcpListener) {
     }
 }
 
-async fn converse(desk: &Resolver, mut stream: TcpStream, from: IpAddr) -> io::Result<()> {
+async fn converse(resolver: &Resolver, mut stream: TcpStream, from: IpAddr) -> io::Result<()> {
     loop {
         let late = |_| io::Error::from(io::ErrorKind::TimedOut);
         // The whole query has one deadline, which a trickle of bytes does not extend.
-        let question = tokio::time::timeout(desk.limits.idle, read(&mut stream)).await.map_err(late)??;
-        let answer = match desk.judge(from, &question, true) {
-            Verdict::Answer(answer) => Some(answer),
+        let query = tokio::time::timeout(resolver.limits.idle, read(&mut stream)).await.map_err(late)??;
+        let response = match resolver.judge(from, &query, true) {
+            Verdict::Answer(response) => Some(response),
             Verdict::Silence => return Ok(()),
-            Verdict::Forward => match desk.wait(from) {
-                Some(_taken) => desk.forward(&question, true).await,
-                None => failed(&question),
+            Verdict::Forward => match resolver.wait(from) {
+                Some(_taken) => resolver.forward(&query, true).await,
+                None => failed(&query),
             },
         };
-        let Some(answer) = answer else { return Ok(()) };
-        let length = u16::try_from(answer.len()).map_err(io::Error::other)?;
-        let framed = [&length.to_be_bytes(), &answer[..]].concat();
-        tokio::time::timeout(desk.limits.idle, stream.write_all(&framed)).await.map_err(late)??;
+        let Some(response) = response else { return Ok(()) };
+        let length = u16::try_from(response.len()).map_err(io::Error::other)?;
+        let framed = [&length.to_be_bytes(), &response[..]].concat();
+        tokio::time::timeout(resolver.limits.idle, stream.write_all(&framed)).await.map_err(late)??;
     }
 }
 
@@ -58,7 +58,7 @@ async fn read(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     if length > QUESTION_BYTES_MAX {
         return Err(io::ErrorKind::InvalidData.into());
     }
-    let mut question = vec![0; usize::from(length)];
-    stream.read_exact(&mut question).await?;
-    Ok(question)
+    let mut query = vec![0; usize::from(length)];
+    stream.read_exact(&mut query).await?;
+    Ok(query)
 }

@@ -39,11 +39,11 @@ mod support {
     }
 
     /// The verdict for a source that is not a known container.
-    pub fn answer(names: Option<&Names>, question: &[u8], stream: bool) -> Verdict {
-        crate::discovery::answer::answer(names, None, question, stream)
+    pub fn answer(names: Option<&Names>, query: &[u8], stream: bool) -> Verdict {
+        crate::discovery::answer::answer(names, None, query, stream)
     }
 
-    pub fn question(name: &str, kind: Rtype) -> Vec<u8> {
+    pub fn build_query(name: &str, kind: Rtype) -> Vec<u8> {
         let mut builder = MessageBuilder::new_vec();
         builder.header_mut().set_id(4711);
         builder.header_mut().set_rd(true);
@@ -52,9 +52,9 @@ mod support {
         builder.finish()
     }
 
-    pub fn said(question: &[u8]) -> Message<Vec<u8>> {
-        match answer(Some(&Names::of(&table())), question, false) {
-            Verdict::Answer(answer) => Message::from_octets(answer).unwrap(),
+    pub fn response_to(query: &[u8]) -> Message<Vec<u8>> {
+        match answer(Some(&Names::of(&table())), query, false) {
+            Verdict::Answer(response) => Message::from_octets(response).unwrap(),
             other => panic!("{other:?}"),
         }
     }
@@ -77,11 +77,11 @@ fn internal_names_resolve_to_app_addresses() {
         ("_web._tcp.shop.internal.", Rtype::SRV, "0 0 80 shop.internal"),
         ("2.1.209.240.in-addr.arpa.", Rtype::PTR, "db.internal"),
     ] {
-        let answer = said(&question(name, kind));
-        assert_eq!(answer.header().rcode(), Rcode::NOERROR, "{name}");
-        assert!(answer.header().aa() && answer.header().qr(), "{name}");
-        assert_eq!(first(&answer).trim_end_matches('.'), expected, "{name}");
-        assert_eq!(answer.header().id(), 4711);
+        let response = response_to(&build_query(name, kind));
+        assert_eq!(response.header().rcode(), Rcode::NOERROR, "{name}");
+        assert!(response.header().aa() && response.header().qr(), "{name}");
+        assert_eq!(first(&response).trim_end_matches('.'), expected, "{name}");
+        assert_eq!(response.header().id(), 4711);
     }
 }
 
@@ -101,19 +101,19 @@ fn nxdomain_is_distinguished_from_nodata() {
         ("9.9.209.240.in-addr.arpa.", Rtype::PTR, Rcode::NXDOMAIN),
         ("x.1.209.240.in-addr.arpa.", Rtype::PTR, Rcode::NXDOMAIN),
     ] {
-        let answer = said(&question(name, kind));
-        assert_eq!(answer.header().rcode(), expected, "{name} {kind}");
-        assert_eq!(answer.header_counts().ancount(), 0, "{name} {kind}");
-        let authority = answer.authority().unwrap().limit_to::<Soa<_>>().next().unwrap().unwrap();
+        let response = response_to(&build_query(name, kind));
+        assert_eq!(response.header().rcode(), expected, "{name} {kind}");
+        assert_eq!(response.header_counts().ancount(), 0, "{name} {kind}");
+        let authority = response.authority().unwrap().limit_to::<Soa<_>>().next().unwrap().unwrap();
         assert!(authority.ttl().as_secs() <= 1, "what is not there may be there in a moment: {name}");
     }
 }
 
 #[test]
 fn response_preserves_query_name_case() {
-    let asked = question("sHoP.iNtErNaL.", Rtype::A);
-    let answer = said(&asked);
-    assert_eq!(&answer.as_slice()[12..12 + 15], &asked[12..12 + 15]);
+    let query = build_query("sHoP.iNtErNaL.", Rtype::A);
+    let response = response_to(&query);
+    assert_eq!(&response.as_slice()[12..12 + 15], &query[12..12 + 15]);
 }
 
 #[test]
@@ -128,17 +128,17 @@ fn only_external_names_are_forwarded() {
         ("any.thing.at.shop.internal.", false),
         ("9.9.209.240.in-addr.arpa.", false),
     ] {
-        let verdict = answer(Some(&names), &question(name, Rtype::A), false);
+        let verdict = answer(Some(&names), &build_query(name, Rtype::A), false);
         assert_eq!(verdict == Verdict::Forward, forward, "{name}");
         // Nor while there is no table.
-        let verdict = answer(None, &question(name, Rtype::A), false);
+        let verdict = answer(None, &build_query(name, Rtype::A), false);
         assert_eq!(verdict == Verdict::Forward, forward, "{name}");
     }
 }
 
 #[test]
 fn foreign_internal_zones_are_forwarded_once_the_apps_are_known() {
-    let query = question("x.ec2.internal.", Rtype::A);
+    let query = build_query("x.ec2.internal.", Rtype::A);
     assert_eq!(answer(Some(&Names::of(&table())), &query, false), Verdict::Forward);
     assert_ne!(answer(None, &query, false), Verdict::Forward);
 }
@@ -194,16 +194,16 @@ fn names_depend_on_the_callers_tenant() {
 
 #[test]
 fn any_query_gets_a_minimal_response() {
-    let answer = said(&question("shop.internal.", Rtype::ANY));
-    let records: Vec<_> = answer.answer().unwrap().limit_to::<Hinfo<_>>().map(Result::unwrap).collect();
-    assert_eq!((records.len(), answer.header_counts().ancount()), (1, 1));
-    assert_eq!(said(&question("nobody.internal.", Rtype::ANY)).header().rcode(), Rcode::NXDOMAIN);
+    let response = response_to(&build_query("shop.internal.", Rtype::ANY));
+    let records: Vec<_> = response.answer().unwrap().limit_to::<Hinfo<_>>().map(Result::unwrap).collect();
+    assert_eq!((records.len(), response.header_counts().ancount()), (1, 1));
+    assert_eq!(response_to(&build_query("nobody.internal.", Rtype::ANY)).header().rcode(), Rcode::NXDOMAIN);
 }
 
 #[test]
 fn malformed_queries_get_the_matching_rcode_or_are_dropped() {
-    let plain = question("shop.internal.", Rtype::A);
-    let rcode = |bytes: &[u8]| said(bytes).header().rcode();
+    let plain = build_query("shop.internal.", Rtype::A);
+    let rcode = |bytes: &[u8]| response_to(bytes).header().rcode();
     let changed = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut bytes = plain.clone();
         change(&mut bytes);
@@ -216,7 +216,7 @@ fn malformed_queries_get_the_matching_rcode_or_are_dropped() {
     assert_eq!(rcode(&changed(&|b| b[12] = 0xc0)), Rcode::FORMERR, "a pointer to itself");
     let last = plain.len() - 1;
     assert_eq!(rcode(&changed(&|b| b[last] = 3)), Rcode::REFUSED, "class CH");
-    assert_eq!(rcode(&question("internal.", Rtype::AXFR)), Rcode::REFUSED);
+    assert_eq!(rcode(&build_query("internal.", Rtype::AXFR)), Rcode::REFUSED);
     let update = changed(&|b| b[2] |= Opcode::UPDATE.to_int() << 3);
     assert_eq!(rcode(&update), Rcode::NOTIMP);
     let names = Names::of(&table());
@@ -241,13 +241,13 @@ fn edns_query_gets_an_edns_response() {
         }
         builder.finish()
     };
-    let answer = said(&with(0, 1));
-    assert_eq!(answer.opt().map(|opt| opt.udp_payload_size()), Some(1232));
-    assert_eq!(answer.opt_rcode(), OptRcode::NOERROR);
-    assert_eq!(first(&answer), "240.209.0.1");
-    assert_eq!(said(&with(1, 1)).opt_rcode(), OptRcode::BADVERS);
-    assert_eq!(said(&with(0, 2)).header().rcode(), Rcode::FORMERR);
-    assert!(said(&question("shop.internal.", Rtype::A)).opt().is_none());
+    let response = response_to(&with(0, 1));
+    assert_eq!(response.opt().map(|opt| opt.udp_payload_size()), Some(1232));
+    assert_eq!(response.opt_rcode(), OptRcode::NOERROR);
+    assert_eq!(first(&response), "240.209.0.1");
+    assert_eq!(response_to(&with(1, 1)).opt_rcode(), OptRcode::BADVERS);
+    assert_eq!(response_to(&with(0, 2)).header().rcode(), Rcode::FORMERR);
+    assert!(response_to(&build_query("shop.internal.", Rtype::A)).opt().is_none());
 }
 
 proptest! {
@@ -261,7 +261,7 @@ proptest! {
 
     #[test]
     fn corrupted_query_does_not_panic(at in 0usize..31, to: u8) {
-        let mut bytes = question("api.shop.internal.", Rtype::A);
+        let mut bytes = build_query("api.shop.internal.", Rtype::A);
         if let Some(byte) = bytes.get_mut(at) { *byte = to; }
         let _ = answer(Some(&Names::of(&table())), &bytes, false);
     }
@@ -289,9 +289,9 @@ fn open(upstream: Option<SocketAddr>, limits: Limits) -> Place {
     place
 }
 
-async fn ask(at: SocketAddr, question: &[u8]) -> Message<Vec<u8>> {
+async fn send_query(at: SocketAddr, query: &[u8]) -> Message<Vec<u8>> {
     let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    socket.send_to(question, at).await.unwrap();
+    socket.send_to(query, at).await.unwrap();
     let mut buffer = vec![0; 4096];
     let received = tokio::time::timeout(Duration::from_secs(10), socket.recv(&mut buffer)).await;
     buffer.truncate(received.expect("an answer").unwrap());
@@ -315,17 +315,17 @@ async fn upstream_with_forgers() -> SocketAddr {
             let (length, from) = socket.recv_from(&mut buffer).await.unwrap();
             let message = Message::from_octets(buffer[..length].to_vec()).unwrap();
             let with = |address: [u8; 4], id: u16, name: Option<&str>| {
-                let mut answer = match name {
+                let mut response = match name {
                     None => MessageBuilder::new_vec().start_answer(&message, Rcode::NOERROR).unwrap(),
                     Some(name) => {
-                        let other = Message::from_octets(question(name, Rtype::A)).unwrap();
+                        let other = Message::from_octets(build_query(name, Rtype::A)).unwrap();
                         MessageBuilder::new_vec().start_answer(&other, Rcode::NOERROR).unwrap()
                     }
                 };
-                answer.header_mut().set_id(id);
+                response.header_mut().set_id(id);
                 let name = message.sole_question().unwrap();
-                answer.push((name.qname(), 60, A::new(address.into()))).unwrap();
-                answer.finish()
+                response.push((name.qname(), 60, A::new(address.into()))).unwrap();
+                response.finish()
             };
             let id = message.header().id();
             let forged = [6, 6, 6, 6];
@@ -343,9 +343,9 @@ async fn upstream_with_forgers() -> SocketAddr {
 fn forwarding_ignores_forged_upstream_responses() {
     local(|| async {
         let place = open(Some(upstream_with_forgers().await), Limits::default());
-        let answer = ask(place.udp, &question("Example.com.", Rtype::A)).await;
-        assert_eq!(first(&answer), "192.0.2.7");
-        assert_eq!(answer.header().id(), 4711, "the client's own id comes back");
+        let response = send_query(place.udp, &build_query("Example.com.", Rtype::A)).await;
+        assert_eq!(first(&response), "192.0.2.7");
+        assert_eq!(response.header().id(), 4711, "the client's own id comes back");
     });
 }
 
@@ -353,14 +353,14 @@ fn forwarding_ignores_forged_upstream_responses() {
 fn missing_or_silent_upstream_yields_servfail() {
     local(|| async {
         let place = open(None, Limits::default());
-        let answer = ask(place.udp, &question("example.com.", Rtype::A)).await;
-        assert_eq!(answer.header().rcode(), Rcode::SERVFAIL);
+        let response = send_query(place.udp, &build_query("example.com.", Rtype::A)).await;
+        assert_eq!(response.header().rcode(), Rcode::SERVFAIL);
         // A server that never responds.
         let silent = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let limits = Limits { server: Duration::from_millis(50), ..Limits::default() };
         let place = open(Some(silent.local_addr().unwrap()), limits);
-        let answer = ask(place.udp, &question("example.com.", Rtype::A)).await;
-        assert_eq!(answer.header().rcode(), Rcode::SERVFAIL);
+        let response = send_query(place.udp, &build_query("example.com.", Rtype::A)).await;
+        assert_eq!(response.header().rcode(), Rcode::SERVFAIL);
     });
 }
 
@@ -372,16 +372,19 @@ fn pending_queries_are_limited_per_client() {
         let place = open(Some(silent.local_addr().unwrap()), limits);
         let client = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
         for _ in 0..2 {
-            client.send_to(&question("slow.example.", Rtype::A), place.udp).await.unwrap();
+            client.send_to(&build_query("slow.example.", Rtype::A), place.udp).await.unwrap();
         }
         // Both wait once the server has them.
         let mut buffer = [0; 512];
         for _ in 0..2 {
             silent.recv(&mut buffer).await.unwrap();
         }
-        let third = ask(place.udp, &question("slow.example.", Rtype::A)).await;
+        let third = send_query(place.udp, &build_query("slow.example.", Rtype::A)).await;
         assert_eq!(third.header().rcode(), Rcode::SERVFAIL);
-        assert_eq!(first(&ask(place.udp, &question("shop.internal.", Rtype::A)).await), "240.209.0.1");
+        assert_eq!(
+            first(&send_query(place.udp, &build_query("shop.internal.", Rtype::A)).await),
+            "240.209.0.1"
+        );
     });
 }
 
@@ -389,11 +392,11 @@ fn pending_queries_are_limited_per_client() {
 fn records_follow_routing_table_updates() {
     local(|| async {
         let place = open(None, Limits::default());
-        let asked = question("shop.internal.", Rtype::A);
-        assert_eq!(ask(place.udp, &asked).await.header().rcode(), Rcode::NOERROR);
+        let query = build_query("shop.internal.", Rtype::A);
+        assert_eq!(send_query(place.udp, &query).await.header().rcode(), Rcode::NOERROR);
         place.table.send_replace(Some(Default::default()));
         let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
-        while ask(place.udp, &asked).await.header().rcode() != Rcode::NXDOMAIN {
+        while send_query(place.udp, &query).await.header().rcode() != Rcode::NXDOMAIN {
             assert!(tokio::time::Instant::now() < deadline, "the removed name is still answered");
         }
     });
@@ -407,13 +410,13 @@ fn tcp_serves_several_queries_and_closes_slow_or_oversized_clients() {
         let place = open(None, limits);
         let mut stream = tokio::net::TcpStream::connect(place.tcp).await.unwrap();
         for (name, expected) in [("shop.internal.", "240.209.0.1"), ("db.internal.", "240.209.1.2")] {
-            let asked = question(name, Rtype::A);
-            let framed = [&(asked.len() as u16).to_be_bytes(), &asked[..]].concat();
+            let query = build_query(name, Rtype::A);
+            let framed = [&(query.len() as u16).to_be_bytes(), &query[..]].concat();
             stream.write_all(&framed).await.unwrap();
             let length = stream.read_u16().await.unwrap();
-            let mut answer = vec![0; length.into()];
-            stream.read_exact(&mut answer).await.unwrap();
-            assert_eq!(first(&Message::from_octets(answer).unwrap()), expected);
+            let mut response = vec![0; length.into()];
+            stream.read_exact(&mut response).await.unwrap();
+            assert_eq!(first(&Message::from_octets(response).unwrap()), expected);
         }
         // One client announces an oversized query, and one sends two bytes and then stalls.
         let mut long = tokio::net::TcpStream::connect(place.tcp).await.unwrap();
@@ -432,11 +435,12 @@ fn tcp_serves_several_queries_and_closes_slow_or_oversized_clients() {
 #[test]
 fn long_names_and_srv_and_ptr_responses_are_well_formed() {
     // A label as long as an app's name may be, and a process's before it.
-    let answer = said(&question(&format!("{}.{}.shop.internal.", "p".repeat(40), "a".repeat(40)), Rtype::A));
-    assert_eq!(answer.header().rcode(), Rcode::NXDOMAIN);
-    let srv = said(&question("_postgres._tcp.db.internal.", Rtype::SRV));
+    let response =
+        response_to(&build_query(&format!("{}.{}.shop.internal.", "p".repeat(40), "a".repeat(40)), Rtype::A));
+    assert_eq!(response.header().rcode(), Rcode::NXDOMAIN);
+    let srv = response_to(&build_query("_postgres._tcp.db.internal.", Rtype::SRV));
     let record = srv.answer().unwrap().limit_to_in::<Srv<_>>().next().unwrap().unwrap();
     assert_eq!((record.data().port(), record.class()), (5432, Class::IN));
-    let ptr = said(&question("1.0.209.240.in-addr.arpa.", Rtype::PTR));
+    let ptr = response_to(&build_query("1.0.209.240.in-addr.arpa.", Rtype::PTR));
     assert!(ptr.answer().unwrap().limit_to_in::<Ptr<_>>().next().is_some());
 }

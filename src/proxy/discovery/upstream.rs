@@ -84,79 +84,81 @@ fn listed(text: &str) -> Vec<SocketAddr> {
 ///
 /// # Cancel safety
 /// Dropping the future abandons the query.
-pub async fn ask(
+pub async fn send_query(
     servers: &[SocketAddr],
-    question: &[u8],
+    query: &[u8],
     stream: bool,
-    patience: Duration,
+    timeout: Duration,
 ) -> Option<Vec<u8>> {
-    let mut sent = question.to_vec();
+    let mut sent = query.to_vec();
     let id: [u8; 2] = clock::random_bytes();
     sent.get_mut(..2)?.copy_from_slice(&id);
     let mut unable = None;
     for server in servers {
         let asked = async {
             match stream {
-                true => ask_by_stream(*server, &sent).await,
-                false => ask_by_packet(*server, &sent).await,
+                true => query_tcp(*server, &sent).await,
+                false => query_udp(*server, &sent).await,
             }
         };
-        let Ok(Ok(mut answer)) = tokio::time::timeout(patience, asked).await else { continue };
-        let is_unable = can_not_say(&answer);
-        answer[..2].copy_from_slice(&question[..2]);
+        let Ok(Ok(mut response)) = tokio::time::timeout(timeout, asked).await else { continue };
+        let is_unable = is_server_failure(&response);
+        response[..2].copy_from_slice(&query[..2]);
         if !is_unable {
-            return Some(answer);
+            return Some(response);
         }
-        unable.get_or_insert(answer);
+        unable.get_or_insert(response);
     }
     unable
 }
 
-fn can_not_say(answer: &[u8]) -> bool {
-    let rcode = Message::from_octets(answer).map(|message| message.header().rcode());
+fn is_server_failure(response: &[u8]) -> bool {
+    let rcode = Message::from_octets(response).map(|message| message.header().rcode());
     !matches!(rcode, Ok(Rcode::NOERROR | Rcode::NXDOMAIN))
 }
 
-async fn ask_by_packet(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+async fn query_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let any: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
     // The kernel picks a random source port, and from here on drops packets from other sources.
     socket.connect(server).await?;
-    socket.send(question).await?;
+    socket.send(query).await?;
     let mut buffer = vec![0; PACKET_BYTES];
     loop {
         let length = socket.recv(&mut buffer).await?;
-        if length < buffer.len() && is_answer(question, &buffer[..length]) {
+        if length < buffer.len() && is_answer(query, &buffer[..length]) {
             buffer.truncate(length);
             return Ok(buffer);
         }
     }
 }
 
-async fn ask_by_stream(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+async fn query_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
-    let length = u16::try_from(question.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
-    stream.write_all(&[&length.to_be_bytes(), question].concat()).await?;
+    let length = u16::try_from(query.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
+    stream.write_all(&[&length.to_be_bytes(), query].concat()).await?;
     let length = stream.read_u16().await?;
-    let mut answer = vec![0; usize::from(length)];
-    stream.read_exact(&mut answer).await?;
-    match is_answer(question, &answer) {
-        true => Ok(answer),
+    let mut response = vec![0; usize::from(length)];
+    stream.read_exact(&mut response).await?;
+    match is_answer(query, &response) {
+        true => Ok(response),
         false => Err(io::ErrorKind::InvalidData.into()),
     }
 }
 
 /// Whether the response matches the query: the same id, and the same question ignoring case.
-fn is_answer(question: &[u8], answer: &[u8]) -> bool {
-    let (Ok(asked), Ok(said)) = (Message::from_octets(question), Message::from_octets(answer)) else {
+fn is_answer(query: &[u8], response: &[u8]) -> bool {
+    let (Ok(sent), Ok(received)) = (Message::from_octets(query), Message::from_octets(response)) else {
         return false;
     };
-    if !said.header().qr() || said.header().id() != asked.header().id() {
+    if !received.header().qr() || received.header().id() != sent.header().id() {
         return false;
     }
-    let (Ok(asked), Ok(said)) = (asked.sole_question(), said.sole_question()) else { return false };
-    asked.qtype() == said.qtype() && asked.qclass() == said.qclass() && asked.qname().name_eq(said.qname())
+    let (Ok(sent), Ok(received)) = (sent.sole_question(), received.sole_question()) else { return false };
+    sent.qtype() == received.qtype()
+        && sent.qclass() == received.qclass()
+        && sent.qname().name_eq(received.qname())
 }
 
 #[cfg(test)]

@@ -65,12 +65,19 @@ pub fn dispatch(worker: &Rc<Worker>, protocol: Protocol, stream: TcpStream, from
     match protocol {
         Protocol::Tcp => serve_tcp(worker, &edge, stream),
         Protocol::Http if !(is_trusted && edge.proxy_protocol) => {
-            worker.spawn_connection(|place, watched, finish| {
-                connection::serve(place, stream, Peer::with(from, false, is_trusted), None, watched, finish)
+            worker.spawn_connection(|registration, watched, finish| {
+                connection::serve(
+                    registration,
+                    stream,
+                    Peer::with(from, false, is_trusted),
+                    None,
+                    watched,
+                    finish,
+                )
             })
         }
-        Protocol::Http | Protocol::Https => worker.spawn_connection(|place, watched, finish| {
-            serve_negotiated(place, stream, from, protocol == Protocol::Https, watched, finish)
+        Protocol::Http | Protocol::Https => worker.spawn_connection(|registration, watched, finish| {
+            serve_negotiated(registration, stream, from, protocol == Protocol::Https, watched, finish)
         }),
     }
 }
@@ -78,12 +85,13 @@ pub fn dispatch(worker: &Rc<Worker>, protocol: Protocol, stream: TcpStream, from
 /// Raw streams have no idle timeout, so together they get at most a quarter of a worker's
 /// connections and cannot lock HTTP clients out.
 fn serve_tcp(worker: &Rc<Worker>, edge: &Edge, stream: TcpStream) {
-    let has_room = Rc::strong_count(&worker.public_streams) <= worker.limits().max_connections.div_ceil(4);
+    let has_capacity =
+        Rc::strong_count(&worker.public_streams) <= worker.limits().max_connections.div_ceil(4);
     let target = stream.local_addr().ok().and_then(|local| edge.tcp.get(&local.port()).copied());
-    let Some(target) = target.filter(|_| has_room) else { return stream::cut(&stream) };
+    let Some(target) = target.filter(|_| has_capacity) else { return stream::cut(&stream) };
     let slot = Rc::clone(&worker.public_streams);
-    worker.spawn_connection(|place, watched, _| async move {
-        stream::serve(place, stream, target.app_number, target.port, watched).await;
+    worker.spawn_connection(|registration, watched, _| async move {
+        stream::serve(registration, stream, target.app_number, target.port, watched).await;
         drop(slot);
     });
 }
@@ -94,7 +102,7 @@ enum Negotiated {
 }
 
 async fn serve_negotiated(
-    place: ConnectionRegistration,
+    registration: ConnectionRegistration,
     stream: TcpStream,
     from: IpAddr,
     is_tls: bool,
@@ -102,17 +110,17 @@ async fn serve_negotiated(
     finish: Rc<Notify>,
 ) {
     // Boxed, so that an established connection does not keep the memory of its handshake.
-    let negotiation = Box::pin(negotiate(Arc::clone(&place.worker.edge()), stream, from, is_tls));
+    let negotiation = Box::pin(negotiate(Arc::clone(&registration.worker.edge()), stream, from, is_tls));
     let negotiated = tokio::select! {
-        negotiated = tokio::time::timeout(place.worker.limits().head_timeout, negotiation) => negotiated.ok().flatten(),
+        negotiated = tokio::time::timeout(registration.worker.limits().head_timeout, negotiation) => negotiated.ok().flatten(),
         () = finish.notified() => None,
     };
     match negotiated {
         Some(Negotiated::Plain(stream, peer)) => {
-            connection::serve(place, stream, peer, None, watched, finish).await
+            connection::serve(registration, stream, peer, None, watched, finish).await
         }
         Some(Negotiated::Tls(stream, peer)) => {
-            connection::serve(place, stream, peer, None, watched, finish).await
+            connection::serve(registration, stream, peer, None, watched, finish).await
         }
         // Scanners fail handshakes all day; logging them would only fill the disk.
         None => {}

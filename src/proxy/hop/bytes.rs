@@ -43,7 +43,7 @@ pub async fn open(worker: &Rc<Worker>, backend: &Rc<Backend>, peer: &Rc<Peer>) -
     let tls = worker.hops.tls();
     let stream = tokio::select! {
         stream = peer.stream(tls.as_ref(), timeout) => stream,
-        () = peer.doubted(), if peer.is_good() => return None,
+        () = peer.until_suspected(), if peer.is_good() => return None,
     };
     let stream = match stream {
         Ok(stream) => stream,
@@ -57,7 +57,7 @@ pub async fn open(worker: &Rc<Worker>, backend: &Rc<Backend>, peer: &Rc<Peer>) -
     let mut sender = stream.sender();
     let answered = tokio::select! {
         answered = sender.try_send_request(request) => answered,
-        () = peer.doubted(), if peer.is_good() => return None,
+        () = peer.until_suspected(), if peer.is_good() => return None,
         // One timeout for the owner to connect to its app; the rest is for the round trip.
         () = tokio::time::sleep(timeout * 3) => return None,
     };

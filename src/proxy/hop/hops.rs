@@ -141,8 +141,8 @@ pub fn spawn<F: Future<Output = ()> + 'static>(
         // A graceful shutdown shows the peer that none of its requests was processed.
         finish.notify_one();
     }
-    let place = PeerRegistration { worker: Rc::clone(worker), number };
-    let task = tokio::task::spawn_local(serve(place, Rc::clone(&finish))).abort_handle();
+    let registration = PeerRegistration { worker: Rc::clone(worker), number };
+    let task = tokio::task::spawn_local(serve(registration, Rc::clone(&finish))).abort_handle();
     hops.connections.borrow_mut().insert(number, Connection { met, finish, task });
     true
 }

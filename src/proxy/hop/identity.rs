@@ -75,7 +75,7 @@ impl Tls {
     }
 
     fn met(&self, alpn: Option<&[u8]>, chain: Option<&[CertificateDer<'_>]>) -> io::Result<Met> {
-        let refused = |why: &str| io::Error::new(io::ErrorKind::PermissionDenied, why.to_owned());
+        let refused = |reason: &str| io::Error::new(io::ErrorKind::PermissionDenied, reason.to_owned());
         if alpn != Some(b"h2") {
             return Err(refused("it does not speak HTTP/2"));
         }

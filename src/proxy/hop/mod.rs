@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! client ─► our proxy ── one HTTP/2 stream, mTLS ──► owner's proxy ── gate ──► the app
-//!           send.rs          nodectl-hop:             take.rs          HTTP/1.1
+//!           send.rs          nodectl-hop:             receive.rs       HTTP/1.1
 //!           pool: peer.rs    INSTANCE.ATTEMPT
 //! ```
 //! A hop names (instance, attempt), never an address. The owner admits or refuses it before the app has seen
@@ -20,15 +20,15 @@
 //! peer failures for the whole process, and `identity.rs` authenticates peers.
 
 mod bytes;
+mod first_bytes;
 mod head;
-mod heard;
 mod hops;
 mod identity;
 mod peer;
 mod ping;
 mod raw;
+mod receive;
 mod send;
-mod take;
 
 pub use bytes::{Opened, join, open};
 pub use head::{is_ours, upgraded_to};
@@ -37,8 +37,8 @@ pub use identity::Tls;
 pub use peer::{Peer, Stream};
 pub use ping::Pinger;
 pub use raw::{Feed, Raw, carry};
+pub use receive::accept;
 pub use send::attempt;
-pub use take::accept;
 
 use super::http::connection::LocalExecutor;
 use hyper::client::conn::http2 as client;

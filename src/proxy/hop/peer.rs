@@ -2,7 +2,7 @@
 //! least loaded connection.
 
 use super::super::tick;
-use super::heard::Heard;
+use super::first_bytes::Heard;
 use super::identity::Tls;
 use super::{HANDSHAKE_TIMEOUT, client_builder};
 use crate::clock;
@@ -53,7 +53,7 @@ pub struct Peer {
     suspected: Cell<bool>,
     set_aside_until_ms: Cell<u64>,
     /// Notified when the peer becomes suspected, goes down or is removed.
-    doubt: Notify,
+    suspicion: Notify,
     connections: RefCell<Vec<Rc<Connection>>>,
     /// Held while connecting, so that other requests wait for the result.
     connecting: tokio::sync::Mutex<()>,
@@ -102,7 +102,7 @@ impl Peer {
             up: Cell::new(false),
             suspected: Cell::new(false),
             set_aside_until_ms: Cell::new(0),
-            doubt: Notify::new(),
+            suspicion: Notify::new(),
             connections: RefCell::default(),
             connecting: tokio::sync::Mutex::default(),
         }
@@ -114,7 +114,7 @@ impl Peer {
         self.addresses.replace(listed.hops.iter().filter_map(|hop| hop.parse().ok()).collect());
         self.up.set(listed.up);
         if !listed.up {
-            self.doubt.notify_waiters();
+            self.suspicion.notify_waiters();
         }
     }
 
@@ -124,13 +124,13 @@ impl Peer {
         for connection in self.connections.take() {
             connection.sever();
         }
-        self.doubt.notify_waiters();
+        self.suspicion.notify_waiters();
     }
 
     pub fn set_suspected(&self, suspected: bool) {
         self.suspected.set(suspected);
         if suspected {
-            self.doubt.notify_waiters();
+            self.suspicion.notify_waiters();
         } else {
             self.set_aside_until_ms.set(0);
         }
@@ -138,9 +138,9 @@ impl Peer {
 
     /// Records a refused or broken connection. Returns false if the peer was already in backoff.
     pub fn failed(&self) -> bool {
-        let news = !self.is_set_aside();
+        let is_transition = !self.is_set_aside();
         self.set_aside_until_ms.set(tick::now_ms() + SET_ASIDE_MS);
-        news
+        is_transition
     }
 
     fn is_set_aside(&self) -> bool {
@@ -157,10 +157,10 @@ impl Peer {
     }
 
     /// Waits until the peer is suspected or down; returns at once if it already is.
-    pub async fn doubted(&self) {
-        let doubt = self.doubt.notified();
+    pub async fn until_suspected(&self) {
+        let suspicion = self.suspicion.notified();
         if self.is_trusted() {
-            doubt.await;
+            suspicion.await;
         }
     }
 
@@ -225,8 +225,8 @@ impl Peer {
         let least = open.min_by_key(|connection| connection.streams.get())?;
         let streams = least.streams.get();
         let enough = streams < few.0 || connections.len() >= few.1;
-        let room = streams < MANY_STREAMS.0 || connections.len() >= MANY_STREAMS.1;
-        (enough && room).then(|| Stream::on(least))
+        let has_capacity = streams < MANY_STREAMS.0 || connections.len() >= MANY_STREAMS.1;
+        (enough && has_capacity).then(|| Stream::on(least))
     }
 
     async fn connect(&self, tls: &Arc<Tls>, timeout: Duration) -> Result<Connection, Unreachable> {
@@ -275,14 +275,14 @@ async fn connect(
     let socket = stream.as_fd().try_clone_to_owned()?;
     let (stream, met) =
         tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.connect(node, stream)).await.map_err(late)??;
-    let (stream, heard) = Heard::new(stream);
+    let (stream, first_bytes) = Heard::new(stream);
     let (sender, connection) =
         client_builder().handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
     tokio::task::spawn_local(async move {
         // Errors reach the requests that are waiting for a response.
         let _ = connection.await;
     });
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, heard).await.map_err(late)? {
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, first_bytes).await.map_err(late)? {
         Ok(()) => {}
         Err(_) => return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "it rejected the connection")),
     }

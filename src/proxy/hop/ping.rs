@@ -33,7 +33,7 @@ pub struct Pinger {
     tls: watch::Receiver<Option<Arc<Tls>>>,
     interval: Duration,
     /// The timeout of one ping.
-    patience: Duration,
+    ping_timeout: Duration,
     verdicts: mpsc::UnboundedSender<Verdict>,
 }
 
@@ -57,10 +57,19 @@ impl Pinger {
     ) -> (Self, mpsc::UnboundedReceiver<Verdict>) {
         // Bounded by the number of peers: each has one task, which reports only changes.
         let (verdicts, found) = mpsc::unbounded_channel();
-        let patience = limits.suspect_after.saturating_sub(limits.ping_interval);
+        let timeout = limits.suspect_after.saturating_sub(limits.ping_interval);
         // A whole round trip must fit.
-        let patience = patience.max(limits.ping_interval);
-        (Self { watched: BTreeMap::new(), tls, interval: limits.ping_interval, patience, verdicts }, found)
+        let timeout = timeout.max(limits.ping_interval);
+        (
+            Self {
+                watched: BTreeMap::new(),
+                tls,
+                interval: limits.ping_interval,
+                ping_timeout: timeout,
+                verdicts,
+            },
+            found,
+        )
     }
 
     /// Starts and stops monitors to match the peers that have backends in `table`.
@@ -95,7 +104,7 @@ impl Pinger {
             node,
             addresses: hops.iter().filter_map(|hop| hop.parse().ok()).collect(),
             interval: self.interval,
-            patience: self.patience,
+            ping_timeout: self.ping_timeout,
             suspected: false,
             verdicts: self.verdicts.clone(),
         };
@@ -108,7 +117,7 @@ struct PeerMonitor {
     node: NodeId,
     addresses: Vec<SocketAddr>,
     interval: Duration,
-    patience: Duration,
+    ping_timeout: Duration,
     suspected: bool,
     verdicts: mpsc::UnboundedSender<Verdict>,
 }
@@ -148,7 +157,7 @@ impl PeerMonitor {
     async fn meet(&self, tls: &Arc<Tls>) -> io::Result<Session> {
         let mut error = io::Error::new(io::ErrorKind::NotFound, "it has no address for hops");
         for address in &self.addresses {
-            let met = tokio::time::timeout(self.patience.min(HANDSHAKE_TIMEOUT), async {
+            let met = tokio::time::timeout(self.ping_timeout.min(HANDSHAKE_TIMEOUT), async {
                 let stream = TcpStream::connect(address).await?;
                 stream.set_nodelay(true)?;
                 let (stream, met) = tls.connect(self.node, stream).await?;
@@ -183,7 +192,7 @@ impl PeerMonitor {
                 changed = tls.changed() => return changed.is_ok(),
             }
             // Also returns at once if the connection closes.
-            let answered = tokio::time::timeout(self.patience, session.ping()).await;
+            let answered = tokio::time::timeout(self.ping_timeout, session.ping()).await;
             if !matches!(answered, Ok(Ok(()))) {
                 return false;
             }

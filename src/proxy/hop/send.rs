@@ -30,12 +30,12 @@ pub async fn attempt(
     worker: &Rc<Worker>,
     lease: Lease,
     peer: &Rc<Peer>,
-    ask: &UpstreamRequest,
+    upstream_request: &UpstreamRequest,
     another: impl Fn() -> bool,
 ) -> Result<UpstreamResponse, Failure> {
     let limits = worker.limits();
     let backend = Rc::clone(lease.backend());
-    let request = head::request(ask, backend.key).map_err(|error| {
+    let request = head::request(upstream_request, backend.key).map_err(|error| {
         tracing::debug!(%error, "a request cannot be represented in HTTP/2");
         Failure::Final(Problem::Malformed("its target or host can't be passed on"))
     })?;
@@ -44,27 +44,32 @@ pub async fn attempt(
     let stream = tokio::select! {
         connected = connected => connected,
         // The handshake may be hanging; nothing was sent.
-        () = doubted(peer, &another) => return Err(Failure::NotSent(Problem::Unreachable)),
+        () = until_abandoned(peer, &another) => return Err(Failure::NotSent(Problem::Unreachable)),
     };
     let stream = stream
-        .inspect_err(|error| ask.record_cause(format!("could not reach the instance's node: {error}")))
+        .inspect_err(|error| {
+            upstream_request.record_cause(format!("could not reach the instance's node: {error}"))
+        })
         .map_err(|error| unreachable(peer, &error))?;
-    let (feed, body) = match ask.upgrade {
+    let (feed, body) = match upstream_request.upgrade {
         true => {
             let (feed, raw) = Raw::new();
             (Some(feed), Outgoing::Raw(raw))
         }
-        false => (None, ask.body()),
+        false => (None, upstream_request.body()),
     };
     count(&backend.requests, 1);
     let request = request.map(|()| body);
     let mut sender = stream.sender();
-    let mut sent =
-        std::pin::pin!(in_time(sender.try_send_request(request), ask.timeout(worker), ask.upload.as_deref()));
+    let mut sent = std::pin::pin!(in_time(
+        sender.try_send_request(request),
+        upstream_request.timeout(worker),
+        upstream_request.upload.as_deref()
+    ));
     let answered = tokio::select! {
         biased;
         answered = &mut sent => answered,
-        () = doubted(peer, || ask.may_happen_twice() && another()) => {
+        () = until_abandoned(peer, || upstream_request.may_happen_twice() && another()) => {
             return Err(Failure::Doubted);
         }
     };
@@ -72,10 +77,13 @@ pub async fn attempt(
         None => Err(Failure::Final(Problem::TimedOut)),
         Some(Ok(response)) => {
             if let Some(cause) = head::cause(response.headers()) {
-                ask.record_cause(cause);
+                upstream_request.record_cause(cause);
             }
             let mut response = read(&backend, worker, response)?;
-            let held = match ask.may_happen_twice() && !ask.upgrade && !ask.settings.has_idle_timeout {
+            let held = match upstream_request.may_happen_twice()
+                && !upstream_request.upgrade
+                && !upstream_request.settings.has_idle_timeout
+            {
                 true => whole_if_short(&mut response, peer, &another).await?,
                 false => Vec::new(),
             };
@@ -85,7 +93,7 @@ pub async fn attempt(
             })
         }
         Some(Err(error)) => {
-            ask.record_cause(format!(
+            upstream_request.record_cause(format!(
                 "the request to the instance's node failed: {}",
                 error_chain(error.error())
             ));
@@ -111,7 +119,7 @@ async fn whole_if_short(
         let frame = tokio::select! {
             biased;
             frame = response.body_mut().frame() => frame,
-            () = doubted(peer, &another) => return Err(Failure::Doubted),
+            () = until_abandoned(peer, &another) => return Err(Failure::Doubted),
         };
         let Some(Ok(frame)) = frame else { return Err(Failure::Broken(By::Node)) };
         if let Ok(data) = frame.into_data() {
@@ -123,9 +131,9 @@ async fn whole_if_short(
 }
 
 /// Waits until the peer is suspected or down and `move_on`, which is polled, returns true.
-async fn doubted(peer: &Peer, move_on: impl Fn() -> bool) {
+async fn until_abandoned(peer: &Peer, move_on: impl Fn() -> bool) {
     loop {
-        peer.doubted().await;
+        peer.until_suspected().await;
         if move_on() {
             return;
         }
@@ -147,7 +155,7 @@ pub(super) fn read(
     worker: &Worker,
     response: Response<Incoming>,
 ) -> Result<Response<Incoming>, Failure> {
-    let Some((word, table)) = head::said(response.headers()) else {
+    let Some((word, table)) = head::marked_problem(response.headers()) else {
         backend.answered();
         return Ok(response);
     };

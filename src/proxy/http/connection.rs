@@ -28,7 +28,7 @@ const MAX_STREAMS: u32 = 128;
 /// Serves a client until the connection ends, or `finish` asks for a graceful shutdown. `inside` is set for a
 /// container that connected to an app's internal address.
 pub async fn serve<S: Transport>(
-    place: ConnectionRegistration,
+    registration: ConnectionRegistration,
     mut stream: S,
     peer: Peer,
     inside: Option<Entered>,
@@ -43,8 +43,8 @@ pub async fn serve<S: Transport>(
         },
         () = finish.notified() => return,
     };
-    let worker = Rc::clone(&place.worker);
-    let client = Rc::new(Client { peer, watched: Arc::clone(&watched), inside, _place: place });
+    let worker = Rc::clone(&registration.worker);
+    let client = Rc::new(Client { peer, watched: Arc::clone(&watched), inside, _registration: registration });
     let io = TokioIo::new(Guard::new(stream, prefix, !is_http2, watched));
     let service = service_fn(move |request| forward::handle(Rc::clone(&worker), Rc::clone(&client), request));
     // Connection errors are the client's concern, so they are not logged.

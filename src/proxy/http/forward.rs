@@ -42,7 +42,7 @@ pub struct Client {
     /// Set for a container, which may request only the app whose address it connected to.
     pub inside: Option<Entered>,
     /// Holds the connection's slot while any part of the connection is alive.
-    pub _place: ConnectionRegistration,
+    pub _registration: ConnectionRegistration,
 }
 
 /// Returns a response to one request, even on failure.
@@ -80,8 +80,8 @@ pub async fn handle(
             let mut response = match admitted {
                 Ok(()) => {
                     let on_upgrade = parts.extensions.remove();
-                    let ask = call.prepare(parts, body, host, id.clone());
-                    call.forward(&ask, on_upgrade, active).await
+                    let upstream_request = call.prepare(parts, body, host, id.clone());
+                    call.forward(&upstream_request, on_upgrade, active).await
                 }
                 Err(problem) => call.refuse(&problem, None, active),
             };
@@ -222,13 +222,13 @@ impl Call<'_> {
 
     async fn forward(
         &self,
-        ask: &UpstreamRequest,
+        request: &UpstreamRequest,
         on_upgrade: Option<OnUpgrade>,
         mut active: Active,
     ) -> Response<Reply> {
         let (worker, service, watched) = (self.worker, &self.route.service, &self.client.watched);
         if let Some(log) = &mut active.log {
-            log.note_trace(&ask.headers);
+            log.note_trace(&request.headers);
         }
         // The rare paths are boxed, so that they do not enlarge the future of every request.
         if worker.is_crowded_by(&service.counters) && Box::pin(worker.turns_away(&service.counters)).await {
@@ -238,34 +238,34 @@ impl Call<'_> {
         let result = if service.queue.moves() {
             Err(Failed { problem: Problem::NothingReady, sent: false, nobody_left: true })
         } else {
-            exchange(worker, Backends::Of(service), &service.counters, ask, Some(self.began)).await
+            exchange(worker, Backends::Of(service), &service.counters, request, Some(self.began)).await
         };
         let result = match result {
-            Err(failed) if pending::helps(worker, service, ask, &failed) => {
-                Box::pin(pending::wait(worker, watched, service, ask, self.began, failed)).await
+            Err(failed) if pending::helps(worker, service, request, &failed) => {
+                Box::pin(pending::wait(worker, watched, service, request, self.began, failed)).await
             }
             result => result,
         };
         if result.is_ok() {
             unanswered.answered();
         }
-        active.record(|outcome| outcome.backend = ask.last_backend.get());
-        let problem = match (result, &ask.upload) {
+        active.record(|outcome| outcome.backend = request.last_backend.get());
+        let problem = match (result, &request.upload) {
             (_, Some(_)) if watched.broke_body_of(self.number) => BROKEN_BODY,
             (_, Some(upload)) if upload.is_too_large() => Problem::BodyTooLarge,
             (Err(_), Some(upload)) if upload.is_broken() => CUT_SHORT,
             (Err(failed), _) => failed.for_client(),
             (Ok(exchanged), _) => {
-                return self.respond(ask, exchanged, on_upgrade.filter(|_| ask.upgrade), active);
+                return self.respond(request, exchanged, on_upgrade.filter(|_| request.upgrade), active);
             }
         };
-        self.refuse(&problem, ask.cause.take(), active)
+        self.refuse(&problem, request.cause.take(), active)
     }
 
     /// Turns the app's response into the one for the client.
     fn respond(
         &self,
-        ask: &UpstreamRequest,
+        request: &UpstreamRequest,
         mut exchanged: UpstreamResponse,
         on_upgrade: Option<OnUpgrade>,
         mut active: Active,
@@ -280,17 +280,17 @@ impl Call<'_> {
         let (instance, release) = (exchanged.lease.backend().key.0, exchanged.lease.backend().release);
         let mut response = answer(self.client, service, exchanged, on_upgrade, active);
         service.counters.answered(response.status(), now - self.began);
-        if let Some(name) = service.cookie.as_ref().filter(|_| ask.had != Some(release)) {
+        if let Some(name) = service.cookie.as_ref().filter(|_| request.had != Some(release)) {
             sticky::set(response.headers_mut(), name, release);
         }
-        if options.sticky && ask.pinned != Some(instance) {
+        if options.sticky && request.pinned != Some(instance) {
             sticky::set_instance(response.headers_mut(), &service.key, instance);
         }
         if let Some(ms) = options.idle_timeout_ms {
             response = response.map(|body| IdleTimeout::wrap(body, Duration::from_millis(ms)));
         }
-        if options.compress && ask.method != http::Method::HEAD {
-            response = compress::apply(&ask.headers, response);
+        if options.compress && request.method != http::Method::HEAD {
+            response = compress::apply(&request.headers, response);
         }
         response
     }

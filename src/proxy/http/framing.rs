@@ -101,8 +101,11 @@ impl Scanner {
                     at + taken as usize
                 }
                 _ => {
-                    self.state =
-                        self.chunk_byte(bytes[at]).map_err(|why| Violation { at, in_body: true, why })?;
+                    self.state = self.chunk_byte(bytes[at]).map_err(|reason| Violation {
+                        at,
+                        in_body: true,
+                        why: reason,
+                    })?;
                     at + 1
                 }
             };
@@ -163,7 +166,7 @@ impl Scanner {
             self.carry = line;
             checked
         };
-        checked.map_err(|why| Violation { at, in_body, why })?;
+        checked.map_err(|reason| Violation { at, in_body, why: reason })?;
         Ok(at + 1)
     }
 
@@ -286,8 +289,8 @@ impl Head {
 }
 
 /// Sets `seen`, and fails if it was already set.
-fn once(seen: &mut bool, why: Refused) -> Result<(), Refused> {
-    if std::mem::replace(seen, true) { Err(why) } else { Ok(()) }
+fn once(seen: &mut bool, reason: Refused) -> Result<(), Refused> {
+    if std::mem::replace(seen, true) { Err(reason) } else { Ok(()) }
 }
 
 fn is(name: &[u8], lower: &[u8]) -> bool {

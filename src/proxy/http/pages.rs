@@ -78,7 +78,7 @@ impl Problem {
 
     fn text(&self) -> String {
         match self {
-            Problem::Malformed(why) => format!("Invalid request: {}.", escape(why)),
+            Problem::Malformed(cause) => format!("Invalid request: {}.", escape(cause)),
             Problem::MethodRefused => "This request method is not supported.".into(),
             Problem::ExpectationRefused => "The Expect header is not supported.".into(),
             Problem::NoRule { host } if host.is_empty() => "The request has no host name.".into(),

@@ -44,11 +44,11 @@ impl Sender {
         request: Request<Outgoing>,
     ) -> impl Future<Output = Result<Response<Incoming>, TrySendError<Request<Outgoing>>>> + use<> {
         self.heads.expect();
-        let (heads, answer) = (self.heads.clone(), self.requests.try_send_request(request));
+        let (heads, response) = (self.heads.clone(), self.requests.try_send_request(request));
         async move {
-            let answer = answer.await;
+            let response = response.await;
             heads.found();
-            answer
+            response
         }
     }
 
@@ -259,15 +259,15 @@ impl Backend {
 
     /// Records a refused or broken connection. Returns false if the backend was already in backoff.
     pub fn refused(&self) -> bool {
-        let news = !self.is_set_aside();
-        if news {
+        let is_transition = !self.is_set_aside();
+        if is_transition {
             let refusals = self.refusals.get();
             self.refusals.set(refusals.saturating_add(1));
             let pause = SET_ASIDE.delay_ms(refusals);
             self.set_aside_until_ms.set(tick::now_ms() + pause);
             self.idle.borrow_mut().clear();
         }
-        news
+        is_transition
     }
 
     /// Records a response, which resets the backoff.

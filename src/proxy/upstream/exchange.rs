@@ -209,22 +209,22 @@ pub async fn exchange(
     worker: &Rc<Worker>,
     backends: Backends<'_>,
     counters: &ServiceCounters,
-    ask: &UpstreamRequest,
+    request: &UpstreamRequest,
     began: Option<Instant>,
 ) -> Result<UpstreamResponse, Failed> {
-    let mut drawn = backends.with(|balance| balance.draw(ask.had));
+    let mut drawn = backends.with(|balance| balance.draw(request.had));
     let (mut tried, mut broken, mut closed, mut sent) = (Vec::new(), 0, 0, false);
     let mut problem = Problem::NothingReady;
     // Backends whose owners have an older table than ours, and the next delay before retrying them.
     let (mut early, mut wait) = (Vec::new(), TABLE_WAIT.first);
     // Whether to bypass the pool, as after a pooled connection failed.
-    let mut anew = ask.upgrade;
+    let mut anew = request.upgrade;
     for attempt in 0..MAX_REFUSED {
         if attempt > 0 {
             count(&counters.retries, 1);
         }
         let pick = |balance: &Balance| {
-            let pinned = ask.pinned.and_then(|instance| balance.pinned(instance, &tried));
+            let pinned = request.pinned.and_then(|instance| balance.pinned(instance, &tried));
             pinned.or_else(|| balance.pick(drawn, &tried, || worker.random()))
         };
         let Some(backend) = backends.with(pick) else {
@@ -238,10 +238,10 @@ pub async fn exchange(
             continue;
         };
         let since = if attempt == 0 { began } else { began.map(|_| Instant::now()) };
-        let heard = counters.releases.attempt(backend.release, since, ask.upload.is_some());
-        let failure = match send(worker, backends, &backend, &tried, ask, anew).await {
+        let heard = counters.releases.attempt(backend.release, since, request.upload.is_some());
+        let failure = match send(worker, backends, &backend, &tried, request, anew).await {
             Ok(exchanged) => {
-                if let Some(upload) = &ask.upload {
+                if let Some(upload) = &request.upload {
                     upload.settle();
                 }
                 worker.budget_earned();
@@ -250,7 +250,7 @@ pub async fn exchange(
             }
             Err(failure) => failure,
         };
-        if ask.is_to_blame() || !failure.is_of_app(ask) {
+        if request.is_to_blame() || !failure.is_of_app(request) {
             heard.forget();
         } else {
             note(worker, backends, counters, &backend, false);
@@ -264,8 +264,8 @@ pub async fn exchange(
                     early.push(backend.key);
                 }
             }
-            Failure::NotSent(why) => {
-                problem = why;
+            Failure::NotSent(reason) => {
+                problem = reason;
                 tried.push(backend.key);
             }
             Failure::Refused => {
@@ -281,7 +281,7 @@ pub async fn exchange(
             Failure::Doubted => {
                 (problem, sent, broken) = (Problem::Unreachable, true, broken + 1);
                 tried.push(backend.key);
-                if broken >= ask.max_broken() || (broken > 1 && !worker.budget_spent()) {
+                if broken >= request.max_broken() || (broken > 1 && !worker.budget_spent()) {
                     break;
                 }
             }
@@ -299,17 +299,17 @@ pub async fn exchange(
                 // node failure is also free: the remaining nodes take over its load, and none receives the
                 // request twice.
                 let free = by == By::Kept || (by == By::Node && broken == 1);
-                let again = ask.may_happen_twice() || ask.is_untouched_upload();
-                if !again || broken >= ask.max_broken() || !(free || worker.budget_spent()) {
+                let again = request.may_happen_twice() || request.is_untouched_upload();
+                if !again || broken >= request.max_broken() || !(free || worker.budget_spent()) {
                     break;
                 }
             }
-            Failure::Final(why) => {
-                (problem, sent) = (why, true);
+            Failure::Final(reason) => {
+                (problem, sent) = (reason, true);
                 break;
             }
         }
-        if !ask.is_whole() {
+        if !request.is_whole() {
             break;
         }
     }
@@ -323,27 +323,27 @@ async fn send(
     backends: Backends<'_>,
     backend: &Rc<Backend>,
     tried: &[Key],
-    ask: &UpstreamRequest,
+    request: &UpstreamRequest,
     anew: bool,
 ) -> Result<UpstreamResponse, Failure> {
-    ask.last_backend.set(Some((backend.key.0, backend.release)));
+    request.last_backend.set(Some((backend.key.0, backend.release)));
     let lease = backend.lease();
     let ended = match &backend.way {
-        Way::Here(_) if ask.settings.is_h2c && !ask.upgrade => {
-            Box::pin(h2c::attempt(worker, lease, ask)).await
+        Way::Here(_) if request.settings.is_h2c && !request.upgrade => {
+            Box::pin(h2c::attempt(worker, lease, request)).await
         }
-        Way::Here(_) => here(worker, lease, ask, anew).await,
+        Way::Here(_) => here(worker, lease, request, anew).await,
         Way::There(peer) => {
             // While no other backend is good, it is better to keep waiting for this one.
             let another = || backends.with(|balance| balance.has_other(&[tried, &[backend.key]].concat()));
-            Box::pin(hop::attempt(worker, lease, peer, ask, another)).await
+            Box::pin(hop::attempt(worker, lease, peer, request, another)).await
         }
     };
     match ended {
         Err(Failure::Final(Problem::TimedOut)) => {
-            ask.record_cause(format!("no response within {:?}", ask.timeout(worker)))
+            request.record_cause(format!("no response within {:?}", request.timeout(worker)))
         }
-        Err(Failure::Doubted) => ask.record_cause("the instance's node stopped responding".to_owned()),
+        Err(Failure::Doubted) => request.record_cause("the instance's node stopped responding".to_owned()),
         _ => {}
     }
     ended
@@ -351,11 +351,11 @@ async fn send(
 
 impl Failure {
     /// Whether the app received the request, or should have, and did not respond.
-    fn is_of_app(&self, ask: &UpstreamRequest) -> bool {
+    fn is_of_app(&self, request: &UpstreamRequest) -> bool {
         match self {
             Failure::Refused | Failure::Broken(By::App) => true,
             // An immediate retry loses nothing but an idle connection.
-            Failure::Broken(By::Kept) => !ask.may_happen_twice(),
+            Failure::Broken(By::Kept) => !request.may_happen_twice(),
             Failure::Final(problem) => matches!(problem, Problem::TimedOut | Problem::Unreachable),
             _ => false,
         }
@@ -367,7 +367,7 @@ fn note(worker: &Worker, backends: Backends<'_>, counters: &ServiceCounters, bac
     if backends.with(|balance| balance.answered(backend, well)) {
         count(&counters.left_out, 1);
         if backend.is_here() {
-            worker.tell_trouble(backend, "it fails more often than other instances".to_owned());
+            worker.report_trouble(backend, "it fails more often than other instances".to_owned());
         }
     }
 }
@@ -376,34 +376,35 @@ fn note(worker: &Worker, backends: Backends<'_>, counters: &ServiceCounters, bac
 async fn here(
     worker: &Rc<Worker>,
     lease: Lease,
-    ask: &UpstreamRequest,
+    request: &UpstreamRequest,
     anew: bool,
 ) -> Result<UpstreamResponse, Failure> {
     let backend = Rc::clone(lease.backend());
-    let kept = if anew { None } else { backend.take_idle(ask.may_happen_twice() && ask.upload.is_none()) };
+    let kept =
+        if anew { None } else { backend.take_idle(request.may_happen_twice() && request.upload.is_none()) };
     let was_kept = kept.is_some();
     let mut sender = match kept {
         Some(sender) => sender,
-        None => Box::pin(connect(worker, &backend, ask)).await?,
+        None => Box::pin(connect(worker, &backend, request)).await?,
     };
     // The gate may have closed while the connection was made.
     if !backend.is_open() {
         return Err(Failure::NotSent(Problem::NothingReady));
     }
     count(&backend.requests, 1);
-    let sent = sender.try_send_request(ask.request());
-    let mut error = match in_time(sent, ask.timeout(worker), ask.upload.as_deref()).await {
+    let sent = sender.try_send_request(request.request());
+    let mut error = match in_time(sent, request.timeout(worker), request.upload.as_deref()).await {
         None => return Err(Failure::Final(Problem::TimedOut)),
         Some(Ok(response)) => {
             backend.answered();
-            sender.upload = ask.upload.clone().map(|upload| (upload, response.status()));
+            sender.upload = request.upload.clone().map(|upload| (upload, response.status()));
             return Ok(UpstreamResponse::new(response, Source::Here(sender), lease, None));
         }
         Some(Err(error)) => error,
     };
     let hint =
         if error.error().is_parse() { " (an HTTP/2 app needs protocol = \"h2c\" on its route)" } else { "" };
-    ask.record_cause(error_chain(error.error()) + hint);
+    request.record_cause(error_chain(error.error()) + hint);
     if error.take_message().is_some() {
         return Err(Failure::Closed);
     }
@@ -420,24 +421,27 @@ async fn here(
 async fn connect(
     worker: &Worker,
     backend: &Backend,
-    ask: &UpstreamRequest,
+    request: &UpstreamRequest,
 ) -> Result<super::backend::Sender, Failure> {
-    let timeout = ask.connect_timeout(worker);
-    let connected =
-        if ask.upgrade { backend.connect_for_upgrade(timeout).await } else { backend.connect(timeout).await };
-    connected.map_err(|error| connect_failed(worker, backend, ask, &error))
+    let timeout = request.connect_timeout(worker);
+    let connected = if request.upgrade {
+        backend.connect_for_upgrade(timeout).await
+    } else {
+        backend.connect(timeout).await
+    };
+    connected.map_err(|error| connect_failed(worker, backend, request, &error))
 }
 
 /// Records that an app accepted no connection.
 pub fn connect_failed(
     worker: &Worker,
     backend: &Backend,
-    ask: &UpstreamRequest,
+    request: &UpstreamRequest,
     error: &std::io::Error,
 ) -> Failure {
     let cause = format!("could not connect: {error}");
     worker.refused(backend, || cause.clone());
-    ask.record_cause(cause);
+    request.record_cause(cause);
     Failure::Refused
 }
 

@@ -105,31 +105,37 @@ impl Pool {
 pub async fn attempt(
     worker: &Worker,
     lease: Lease,
-    ask: &UpstreamRequest,
+    upstream_request: &UpstreamRequest,
 ) -> Result<UpstreamResponse, Failure> {
     let backend = Rc::clone(lease.backend());
-    let connection = backend.h2c.get(&backend, ask.connect_timeout(worker)).await;
-    let connection = connection.map_err(|error| connect_failed(worker, &backend, ask, &error))?;
+    let connection = backend.h2c.get(&backend, upstream_request.connect_timeout(worker)).await;
+    let connection =
+        connection.map_err(|error| connect_failed(worker, &backend, upstream_request, &error))?;
     // The gate may have closed while the connection was made.
     if !backend.is_open() {
         return Err(Failure::NotSent(Problem::NothingReady));
     }
-    let request = request(ask)
+    let request = request(upstream_request)
         .map_err(|_| Failure::Final(Problem::Malformed("its target or host is not valid in HTTP/2")))?;
     count(&backend.requests, 1);
     let mut sender = connection.sender.clone();
-    let mut error =
-        match in_time(sender.try_send_request(request), ask.timeout(worker), ask.upload.as_deref()).await {
-            None => return Err(Failure::Final(Problem::TimedOut)),
-            Some(Ok(response)) => {
-                backend.answered();
-                connection.has_answered.set(true);
-                return Ok(UpstreamResponse::new(response, Source::Multiplexed(connection), lease, None));
-            }
-            Some(Err(error)) => error,
-        };
+    let mut error = match in_time(
+        sender.try_send_request(request),
+        upstream_request.timeout(worker),
+        upstream_request.upload.as_deref(),
+    )
+    .await
+    {
+        None => return Err(Failure::Final(Problem::TimedOut)),
+        Some(Ok(response)) => {
+            backend.answered();
+            connection.has_answered.set(true);
+            return Ok(UpstreamResponse::new(response, Source::Multiplexed(connection), lease, None));
+        }
+        Some(Err(error)) => error,
+    };
     let hint = if connection.has_answered.get() { "" } else { " (does the app speak h2c?)" };
-    ask.record_cause(format!("HTTP/2 request failed: {}{hint}", error_chain(error.error())));
+    upstream_request.record_cause(format!("HTTP/2 request failed: {}{hint}", error_chain(error.error())));
     let is_unsent = error.take_message().is_some();
     let cause = error.error().source().and_then(|source| source.downcast_ref::<h2::Error>());
     // RFC 9113 §8.7: in these two cases the app has not processed the request.
@@ -148,17 +154,20 @@ pub async fn attempt(
     Err(Failure::Broken(if connection.has_answered.get() { By::Kept } else { By::App }))
 }
 
-fn request(ask: &UpstreamRequest) -> Result<Request<Outgoing>, http::Error> {
-    let mut headers = ask.headers.clone();
+fn request(upstream_request: &UpstreamRequest) -> Result<Request<Outgoing>, http::Error> {
+    let mut headers = upstream_request.headers.clone();
     headers.remove(CONNECTION);
     let host = headers.remove(HOST).filter(|host| !host.is_empty());
     let uri = Uri::builder()
         .scheme("http")
         .authority(host.as_ref().map_or(&b"localhost"[..], |host| host.as_bytes()))
-        .path_and_query(ask.uri.path_and_query().map_or("/", |target| target.as_str()))
+        .path_and_query(upstream_request.uri.path_and_query().map_or("/", |target| target.as_str()))
         .build()?;
-    let mut request =
-        Request::builder().method(&ask.method).uri(uri).version(Version::HTTP_2).body(ask.body())?;
+    let mut request = Request::builder()
+        .method(&upstream_request.method)
+        .uri(uri)
+        .version(Version::HTTP_2)
+        .body(upstream_request.body())?;
     *request.headers_mut() = headers;
     Ok(request)
 }

@@ -55,7 +55,7 @@ struct Taken {
 /// A slot in the pending queue, released on drop.
 #[derive(Debug)]
 struct QueueSlot {
-    lot: Arc<PendingQueue>,
+    pending_queue: Arc<PendingQueue>,
     app: AppKey,
     bytes: usize,
 }
@@ -70,13 +70,13 @@ impl PendingQueue {
         taken.by_app.insert(app.clone(), of_app + 1);
         taken.requests += 1;
         taken.bytes += bytes;
-        Some(QueueSlot { lot: Arc::clone(self), app: app.clone(), bytes })
+        Some(QueueSlot { pending_queue: Arc::clone(self), app: app.clone(), bytes })
     }
 }
 
 impl Drop for QueueSlot {
     fn drop(&mut self) {
-        let mut taken = self.lot.0.lock().expect("no panic while it is locked");
+        let mut taken = self.pending_queue.0.lock().expect("no panic while it is locked");
         taken.requests -= 1;
         taken.bytes -= self.bytes;
         if let Some(of_app) = taken.by_app.get_mut(&self.app) {
@@ -151,7 +151,7 @@ impl Queue {
     }
 
     /// Releases a few requests if an instance of `service` is ready. The worker calls this periodically.
-    pub fn look(service: &Rc<Service>) {
+    pub fn release_ready(service: &Rc<Service>) {
         let queue = &service.queue;
         if !service.may_come() {
             return queue.give_up();
@@ -215,10 +215,10 @@ impl Drop for WaitingGuard {
 }
 
 /// Whether a request that no backend accepted should wait for a future instance.
-pub fn helps(worker: &Worker, service: &Service, ask: &UpstreamRequest, failed: &Failed) -> bool {
+pub fn helps(worker: &Worker, service: &Service, request: &UpstreamRequest, failed: &Failed) -> bool {
     // Resending an idempotent request uses retry budget like any other retry.
-    let may_go_again = || !failed.sent || (ask.may_happen_twice() && worker.budget_spent());
-    failed.nobody_left && service.may_come() && ask.is_whole() && may_go_again()
+    let may_go_again = || !failed.sent || (request.may_happen_twice() && worker.budget_spent());
+    failed.nobody_left && service.may_come() && request.is_whole() && may_go_again()
 }
 
 /// Queues a request that could not be sent, and sends it once an instance is ready.
@@ -229,7 +229,7 @@ pub async fn wait(
     worker: &Rc<Worker>,
     client: &Arc<Watched>,
     service: &Rc<Service>,
-    ask: &UpstreamRequest,
+    request: &UpstreamRequest,
     began: Instant,
     mut failed: Failed,
 ) -> Result<UpstreamResponse, Failed> {
@@ -239,13 +239,19 @@ pub async fn wait(
     };
     let mut service = Rc::clone(service);
     loop {
-        let Some(place) = worker.lot.take(&service.key.app, bytes_of(ask), app_max) else {
+        let Some(slot) = worker.pending_queue.take(&service.key.app, bytes_of(request), app_max) else {
             if !service.queue.moves() {
                 return Err(failed);
             }
             // The queue is full but an instance is ready, so bypass the queue.
-            return exchange(worker, Backends::Of(&service), &service.counters, ask, Some(Instant::now()))
-                .await;
+            return exchange(
+                worker,
+                Backends::Of(&service),
+                &service.counters,
+                request,
+                Some(Instant::now()),
+            )
+            .await;
         };
         let waits = WaitingGuard::new(worker, &service.counters);
         // The worker's sweep repeats the call for as long as the queue is not empty.
@@ -259,15 +265,15 @@ pub async fn wait(
             () = service.queue.too_long(began, most) => None,
             // A draining proxy gets no more tables; its successor may know the instance.
             () = worker.drain_begins() => None,
-            () = stays(client, ask) => None,
+            () = stays(client, request) => None,
         };
-        drop((place, waits));
+        drop((slot, waits));
         let Some(mut turn) = turn else { return Err(failed) };
         service = Rc::clone(&turn.service);
         let sent =
-            exchange(worker, Backends::Of(&service), &service.counters, ask, Some(Instant::now())).await;
+            exchange(worker, Backends::Of(&service), &service.counters, request, Some(Instant::now())).await;
         match sent {
-            Err(again) if !again.sent && helps(worker, &service, ask, &again) => failed = again,
+            Err(again) if !again.sent && helps(worker, &service, request, &again) => failed = again,
             result => {
                 turn.answered = true;
                 return result;
@@ -278,8 +284,8 @@ pub async fn wait(
 
 /// Never returns. hyper does not poll a socket whose next bytes are a body that is not wanted yet. This wakes
 /// it periodically, so that it polls the socket and notices a client that has disconnected.
-async fn stays(client: &Arc<Watched>, ask: &UpstreamRequest) {
-    if ask.upload.is_none() {
+async fn stays(client: &Arc<Watched>, request: &UpstreamRequest) {
+    if request.upload.is_none() {
         return std::future::pending().await;
     }
     let _watch = client.watch_for_leaving();
@@ -289,9 +295,9 @@ async fn stays(client: &Arc<Watched>, ask: &UpstreamRequest) {
 }
 
 /// Returns an upper bound on the memory that a waiting request holds.
-fn bytes_of(ask: &UpstreamRequest) -> usize {
-    let head: usize = ask.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
-    let body = ask.upload.as_ref().map_or(0, |upload| upload.length().unwrap_or(u64::MAX));
+fn bytes_of(request: &UpstreamRequest) -> usize {
+    let head: usize = request.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+    let body = request.upload.as_ref().map_or(0, |upload| upload.length().unwrap_or(u64::MAX));
     head + body.min(STREAM_WINDOW.into()) as usize
 }
 
@@ -309,8 +315,8 @@ mod tests {
 
     #[test]
     fn pending_queue_limits_requests_and_bytes() {
-        let lot = Arc::<PendingQueue>::default();
-        let take = |app: &AppKey, bytes| lot.take(app, bytes, MOST_OF_AN_APP);
+        let pending_queue = Arc::<PendingQueue>::default();
+        let take = |app: &AppKey, bytes| pending_queue.take(app, bytes, MOST_OF_AN_APP);
         let mut places: Vec<_> = (0..MOST_OF_AN_APP).map(|_| take(&app("a"), 1).unwrap()).collect();
         assert!(take(&app("a"), 1).is_none());
         let big = take(&app("b"), MOST_BYTES - MOST_OF_AN_APP).unwrap();
@@ -323,7 +329,7 @@ mod tests {
         }
         assert!(places.len() == MOST && take(&app("c"), 1).is_none());
         places.clear();
-        let taken = lot.0.lock().unwrap();
+        let taken = pending_queue.0.lock().unwrap();
         assert_eq!((taken.requests, taken.bytes, taken.by_app.len()), (0, 0, 0));
     }
 
@@ -359,11 +365,11 @@ mod tests {
     fn queued_requests_are_released_in_order_in_growing_batches() {
         let queue = Rc::<Queue>::default();
         let mut waiting: Vec<_> = (0..40).map(|_| queue.join()).collect();
-        Queue::look(&service(&queue, false, true));
+        Queue::release_ready(&service(&queue, false, true));
         assert!(gone(&mut waiting).is_empty() && !queue.moves());
         // A request whose client has left is skipped.
         waiting.remove(1);
-        Queue::look(&service(&queue, true, false));
+        Queue::release_ready(&service(&queue, true, false));
         let (mut rounds, mut order) = (Vec::new(), Vec::new());
         while queue.moves() {
             let mut round = gone(&mut waiting);
@@ -382,13 +388,13 @@ mod tests {
         let queue = Rc::<Queue>::default();
         let mut waiting: Vec<_> = (0..20).map(|_| queue.join()).collect();
         let service = service(&queue, true, true);
-        Queue::look(&service);
+        Queue::release_ready(&service);
         drop(gone(&mut waiting));
         assert!(!queue.moves() && gone(&mut waiting).is_empty());
-        Queue::look(&service);
+        Queue::release_ready(&service);
         let slow = gone(&mut waiting);
         assert_eq!((slow.len(), gone(&mut waiting).len()), (FEW, 0), "the worker looks again");
-        Queue::look(&service);
+        Queue::release_ready(&service);
         assert_eq!(gone(&mut waiting).len(), FEW, "some are meant to be answered late");
     }
 
@@ -413,7 +419,7 @@ mod tests {
     fn queued_requests_fail_when_no_instance_is_expected() {
         let queue = Rc::<Queue>::default();
         let mut turn = queue.join();
-        Queue::look(&service(&queue, false, false));
+        Queue::release_ready(&service(&queue, false, false));
         assert_eq!(turn.try_recv().unwrap_err(), oneshot::error::TryRecvError::Closed);
     }
 }

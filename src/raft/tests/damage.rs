@@ -100,7 +100,7 @@ fn rounds() -> u64 {
 }
 
 /// Damages a series of copies and counts the outcomes.
-fn damage_each(what: &str, source: &Path, whole: &ClusterState, damage: impl Fn(&Path, &mut Spread)) {
+fn damage_each(description: &str, source: &Path, whole: &ClusterState, damage: impl Fn(&Path, &mut Spread)) {
     let mut counts: BTreeMap<String, u64> = BTreeMap::new();
     let mut spread = Spread(0x5eed);
     for round in 0..rounds() {
@@ -109,19 +109,19 @@ fn damage_each(what: &str, source: &Path, whole: &ClusterState, damage: impl Fn(
         damage(dir.path(), &mut spread);
         let outcome = match state_at_start(dir.path()) {
             Ok(state) => {
-                assert!(state == *whole, "{what}, round {round}: opened with another state");
+                assert!(state == *whole, "{description}, round {round}: opened with another state");
                 "whole".to_owned()
             }
             Err(e @ (Error::Damaged { .. } | Error::Newer { .. } | Error::Older { .. })) => {
                 let text = e.to_string();
-                let text = text.split_once("damaged:").map_or(text.clone(), |(_, why)| why.to_owned());
+                let text = text.split_once("damaged:").map_or(text.clone(), |(_, reason)| reason.to_owned());
                 text.chars().take(60).filter(|c| !c.is_ascii_digit()).collect()
             }
-            Err(e) => panic!("{what}, round {round}: {e}: {:?}", std::error::Error::source(&e)),
+            Err(e) => panic!("{description}, round {round}: {e}: {:?}", std::error::Error::source(&e)),
         };
         *counts.entry(outcome).or_default() += 1;
     }
-    eprintln!("{what}: {counts:#?}");
+    eprintln!("{description}: {counts:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

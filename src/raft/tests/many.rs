@@ -77,14 +77,14 @@ impl Node {
     }
 }
 
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+async fn until(description: &str, mut holds: impl FnMut() -> bool) {
     for _ in 0..1500 {
         if holds() {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("never: {what}");
+    panic!("never: {description}");
 }
 
 fn set(name: &str) -> Action {
@@ -169,7 +169,7 @@ async fn leader_failover_loses_no_acknowledged_writes() {
         names.push(name);
         let dead = nodes.remove(leader);
         let (raft_id, address) = (dead.store.raft_id(), dead.address.clone());
-        let told = std::time::Instant::now();
+        let notified_at = std::time::Instant::now();
         dead.kill().await;
         let name = format!("after-{round}");
         nodes[0]
@@ -177,7 +177,10 @@ async fn leader_failover_loses_no_acknowledged_writes() {
             .propose("test", set(&name))
             .await
             .expect("what the last leader did not answer is asked of the next");
-        eprintln!("a change was taken {} ms after the leader was told to end", told.elapsed().as_millis());
+        eprintln!(
+            "a change was taken {} ms after the leader was told to end",
+            notified_at.elapsed().as_millis()
+        );
         names.push(name);
         nodes.push(start(&authority, dir.path(), raft_id, &address).await);
         let settled = |nodes: &[Node]| {
@@ -191,8 +194,8 @@ async fn leader_failover_loses_no_acknowledged_writes() {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        let figures: Vec<_> = nodes.iter().map(|node| node.store.metrics()).collect();
-        assert!(settled(&nodes).is_some(), "all are level again: {figures:#?}");
+        let metrics: Vec<_> = nodes.iter().map(|node| node.store.metrics()).collect();
+        assert!(settled(&nodes).is_some(), "all are level again: {metrics:#?}");
     }
     for node in &nodes {
         for name in &names {
@@ -258,16 +261,16 @@ async fn leader_wait_is_shortened_after_a_timeout() {
     let authority = Authority::generate(7, clock::now()).unwrap();
     let mut nodes = three(&authority, dir.path()).await;
     let left = nodes.pop().unwrap();
-    let patience = || left.store.give_up().duration_since(tokio::time::Instant::now());
+    let time_left = || left.store.give_up().duration_since(tokio::time::Instant::now());
     left.store.propose("test", set("before")).await.unwrap();
-    let before = patience();
+    let before = time_left();
     for node in nodes {
         node.kill().await;
     }
     left.store.propose("test", set("in vain")).await.unwrap_err();
-    assert!(patience() < before / 2, "{:?} of {before:?}", patience());
+    assert!(time_left() < before / 2, "{:?} of {before:?}", time_left());
     left.store.answered();
-    assert!(patience() > before / 2);
+    assert!(time_left() > before / 2);
     left.kill().await;
 }
 

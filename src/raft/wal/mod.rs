@@ -91,13 +91,13 @@ impl Entries {
 
     /// Appends the entry; `false` if `index` is not the next one.
     #[must_use]
-    fn push(&mut self, index: u64, place: RecordLocation) -> bool {
+    fn push(&mut self, index: u64, location: RecordLocation) -> bool {
         if self.places.is_empty() {
             self.first = index;
         }
         let fits = index == self.end();
         if fits {
-            self.places.push_back(place);
+            self.places.push_back(location);
         }
         fits
     }
@@ -241,7 +241,8 @@ impl Wal {
         loop {
             let oldest = {
                 let mut held = self.held();
-                let needed = held.entries.places.front().map_or(tail.segment.number, |place| place.segment);
+                let needed =
+                    held.entries.places.front().map_or(tail.segment.number, |location| location.segment);
                 match held.segments.first_key_value() {
                     Some((number, _)) if *number < needed => held.segments.pop_first(),
                     _ => return Ok(()),
@@ -272,22 +273,22 @@ impl Wal {
         let mut taken = 0;
         let mut next = range.start;
         while next < range.end && (taken < limit_bytes || found.is_empty()) {
-            let Some((start, segment, places)) = self.run(next, range.end, limit_bytes - taken) else {
+            let Some((start, segment, locations)) = self.run(next, range.end, limit_bytes - taken) else {
                 break;
             };
             if start != next && !found.is_empty() {
                 break;
             }
             next = start;
-            let (Some(front), Some(back)) = (places.first(), places.last()) else { break };
+            let (Some(front), Some(back)) = (locations.first(), locations.last()) else { break };
             let from = front.offset;
             let mut bytes = vec![0; (back.offset + back.length - from) as usize];
             segment.file.read_exact_at(&mut bytes, u64::from(from))?;
             let bytes = Bytes::from(bytes);
-            for place in &places {
-                let start = (place.offset - from) as usize;
-                found.push((next, bytes.slice(start..start + place.length as usize)));
-                taken += place.length as usize;
+            for location in &locations {
+                let start = (location.offset - from) as usize;
+                found.push((next, bytes.slice(start..start + location.length as usize)));
+                taken += location.length as usize;
                 next += 1;
             }
         }
@@ -308,11 +309,11 @@ impl Wal {
         let first = held.entries.get(start)?;
         let run: Vec<RecordLocation> = (start..end)
             .map_while(|index| held.entries.get(index))
-            .take_while(|place| {
-                *place == first
-                    || place.segment == first.segment
-                        && place.offset > first.offset
-                        && (place.offset + place.length - first.offset) as usize <= limit_bytes
+            .take_while(|location| {
+                *location == first
+                    || location.segment == first.segment
+                        && location.offset > first.offset
+                        && (location.offset + location.length - first.offset) as usize <= limit_bytes
             })
             .collect();
         Some((start, held.segments.get(&first.segment)?.clone(), run))
@@ -387,8 +388,8 @@ impl WalIndex {
                 }
             };
             if !fits {
-                let what = format!("the log has a hole before or after entry {}", self.entries.end());
-                return Err(super::envelope::Fault::Damaged(what).into());
+                let description = format!("the log has a hole before or after entry {}", self.entries.end());
+                return Err(super::envelope::Fault::Damaged(description).into());
             }
         }
         Ok(())

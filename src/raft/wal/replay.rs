@@ -104,6 +104,6 @@ fn later_group(bytes: &[u8], segment: &Segment, start: usize, sequence: u64) -> 
     })
 }
 
-fn damaged(what: String) -> io::Error {
-    Fault::Damaged(what).into()
+fn damaged(description: String) -> io::Error {
+    Fault::Damaged(description).into()
 }

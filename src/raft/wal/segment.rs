@@ -140,7 +140,7 @@ fn fill(
 pub(super) fn read(dir: &Path, number: u64) -> io::Result<(Segment, Vec<u8>, Bytes)> {
     let path = path(dir, number);
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let damaged = |why: &str| io::Error::from(Fault::Damaged(format!("the log's file {name} {why}")));
+    let damaged = |reason: &str| io::Error::from(Fault::Damaged(format!("the log's file {name} {reason}")));
     let file = File::options().read(true).write(true).open(&path)?;
     let size = file.metadata()?.len();
     if size < START {
@@ -154,8 +154,9 @@ pub(super) fn read(dir: &Path, number: u64) -> io::Result<(Segment, Vec<u8>, Byt
     }
     let format = u32::from_le_bytes(block[4..8].try_into().expect("four bytes"));
     if format != FORMAT {
-        let what = format!("the log's file {name} is of format {format}, and only {FORMAT} is known here");
-        return Err(Fault::Newer(what).into());
+        let description =
+            format!("the log's file {name} is of format {format}, and only {FORMAT} is known here");
+        return Err(Fault::Newer(description).into());
     }
     let u64_at = |at: usize| u64::from_le_bytes(block[at..at + 8].try_into().expect("eight bytes"));
     let (found, follows, length) = (u64_at(8), u64_at(16), u64_at(24));

@@ -83,9 +83,9 @@ fn corrupt_group_before_a_valid_one_is_reported() {
         }
         assert_eq!(wal.tail().segment.number, 2);
         // The first segment's last group has no intact group after it in the same file.
-        let place = |n: u64| wal.held().entries.get(n).expect("there");
-        let last = (0..60).rev().map(place).find(|place| place.segment == 1).expect("some");
-        let RecordLocation { segment, offset, .. } = if spoilt == 1 { place(1) } else { last };
+        let location = |n: u64| wal.held().entries.get(n).expect("there");
+        let last = (0..60).rev().map(location).find(|location| location.segment == 1).expect("some");
+        let RecordLocation { segment, offset, .. } = if spoilt == 1 { location(1) } else { last };
         drop(wal);
         let file = File::options().write(true).open(segment::path(dir.path(), segment)).expect("opened");
         file.write_all_at(&[0xff], u64::from(offset) + 5).expect("spoilt");
@@ -242,12 +242,12 @@ fn segment_is_not_recycled_under_an_active_reader() {
     let dir = tempfile::tempdir().expect("a folder");
     let wal = create(dir.path());
     write(&wal, &[entry(0, 100)]);
-    let (_, segment, places) = wal.run(0, 1, 1000).expect("there");
+    let (_, segment, locations) = wal.run(0, 1, 1000).expect("there");
     for index in 1..500 {
         write(&wal, &[Op::RemoveEntries(0..index), entry(index, 300)]);
     }
     let mut bytes = [0xee; 100];
-    segment.file.read_exact_at(&mut bytes, u64::from(places[0].offset)).expect("read");
+    segment.file.read_exact_at(&mut bytes, u64::from(locations[0].offset)).expect("read");
     assert_eq!(bytes, [0; 100], "the file was written again under the reader");
 }
 

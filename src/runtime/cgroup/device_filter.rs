@@ -142,7 +142,7 @@ fn program(rules: &[Rule]) -> Vec<u64> {
         instruction(LOAD_WORD, 5, 1, 8, 0),
     ];
     for rule in rules.iter().rev() {
-        out.extend(ask(rule));
+        out.extend(compile_rule(rule));
         if rule.is_about_all() {
             // The verifier rejects unreachable instructions.
             return out;
@@ -153,7 +153,7 @@ fn program(rules: &[Rule]) -> Vec<u64> {
 }
 
 /// Emits code that returns the rule's verdict if it matches, and otherwise falls through.
-fn ask(rule: &Rule) -> Vec<u64> {
+fn compile_rule(rule: &Rule) -> Vec<u64> {
     // (code, register, other register, value) of jumps over all that is left; moves have no jump.
     let mut steps: Vec<(u8, u8, u8, i32)> = Vec::new();
     if let Some(kind) = rule.kind {

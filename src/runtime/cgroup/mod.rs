@@ -167,17 +167,17 @@ impl CgroupPath {
     /// Kills the cgroup's processes and removes it from every hierarchy; idempotent.
     ///
     /// # Errors
-    /// A process does not exit within `patience` (it is stuck in the kernel).
-    pub fn destroy(&self, patience: Duration) -> io::Result<()> {
-        self.destroy_but(&[], patience)
+    /// A process does not exit within `timeout` (it is stuck in the kernel).
+    pub fn destroy(&self, timeout: Duration) -> io::Result<()> {
+        self.destroy_but(&[], timeout)
     }
 
     /// Like `destroy`, but spares the directories in `kept` and processes that are only in them.
     ///
     /// # Errors
     /// As [`destroy`](Self::destroy).
-    pub fn destroy_but(&self, kept: &[PathBuf], patience: Duration) -> io::Result<()> {
-        let deadline = Instant::now() + patience;
+    pub fn destroy_but(&self, kept: &[PathBuf], timeout: Duration) -> io::Result<()> {
+        let deadline = Instant::now() + timeout;
         let backoff = Backoff::new(Duration::from_micros(200), Duration::from_millis(20));
         let mut pause = backoff.first;
         loop {
@@ -199,11 +199,11 @@ impl CgroupPath {
     ///
     /// # Errors
     /// As [`destroy`](Self::destroy).
-    pub fn destroy_tree(&self, patience: Duration) -> io::Result<()> {
+    pub fn destroy_tree(&self, timeout: Duration) -> io::Result<()> {
         for name in self.children() {
-            self.child(&name).destroy(patience)?;
+            self.child(&name).destroy(timeout)?;
         }
-        self.destroy(patience)
+        self.destroy(timeout)
     }
 
     /// The names of the groups right below this one.
@@ -382,8 +382,8 @@ mod tests {
 
     #[test]
     fn child_cgroup_path_nests_under_its_parent() {
-        let place = CgroupPath { layout: Layout::V2, path: "/nodectl-x".into() };
-        assert_eq!(place.child("7.1").path, "/nodectl-x/7.1");
-        assert_eq!(place.child("7.1").parent(), place);
+        let cgroup = CgroupPath { layout: Layout::V2, path: "/nodectl-x".into() };
+        assert_eq!(cgroup.child("7.1").path, "/nodectl-x/7.1");
+        assert_eq!(cgroup.child("7.1").parent(), cgroup);
     }
 }

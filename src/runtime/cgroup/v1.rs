@@ -33,10 +33,10 @@ pub(crate) fn quota_us(milli: u32) -> u64 {
 ///
 /// # Errors
 /// A directory cannot be created.
-pub fn make(place: &CgroupPath) -> io::Result<()> {
+pub fn make(cgroup: &CgroupPath) -> io::Result<()> {
     for controller in CONTROLLERS {
-        if CgroupPath::root(place.layout).file(controller, "tasks").exists() {
-            fs::create_dir_all(place.file(controller, ""))?;
+        if CgroupPath::root(cgroup.layout).file(controller, "tasks").exists() {
+            fs::create_dir_all(cgroup.file(controller, ""))?;
         }
     }
     Ok(())
@@ -46,9 +46,9 @@ pub fn make(place: &CgroupPath) -> io::Result<()> {
 ///
 /// # Errors
 /// The kernel rejects the move.
-pub fn join(place: &CgroupPath) -> io::Result<()> {
+pub fn join(cgroup: &CgroupPath) -> io::Result<()> {
     for controller in CONTROLLERS {
-        match fs::write(place.file(controller, "tasks"), "0") {
+        match fs::write(cgroup.file(controller, "tasks"), "0") {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
@@ -58,18 +58,18 @@ pub fn join(place: &CgroupPath) -> io::Result<()> {
 
 /// Moves this process out of the pids cgroup, since it may still be exiting at the app's first fork. Best
 /// effort: it exits shortly anyway.
-pub(crate) fn leave(place: &CgroupPath) {
-    let _ = fs::write(place.parent().file("pids", "tasks"), "0");
+pub(crate) fn leave(cgroup: &CgroupPath) {
+    let _ = fs::write(cgroup.parent().file("pids", "tasks"), "0");
 }
 
 /// Sets the limits.
 ///
 /// # Errors
 /// A controller is missing, or the kernel rejects a value, such as a memory limit below current usage.
-pub(crate) fn limit(place: &CgroupPath, limits: &Resources) -> io::Result<()> {
-    let counts_sockets = place.file("memory", "memory.kmem.tcp.limit_in_bytes").exists();
-    for (controller, file, value) in settings(limits, place.counts_swap(), counts_sockets) {
-        fs::write(place.file(controller, file), value.to_string())
+pub(crate) fn limit(cgroup: &CgroupPath, limits: &Resources) -> io::Result<()> {
+    let counts_sockets = cgroup.file("memory", "memory.kmem.tcp.limit_in_bytes").exists();
+    for (controller, file, value) in settings(limits, cgroup.counts_swap(), counts_sockets) {
+        fs::write(cgroup.file(controller, file), value.to_string())
             .map_err(|error| io::Error::new(error.kind(), format!("{file} to {value}: {error}")))?;
     }
     Ok(())
@@ -118,8 +118,8 @@ pub(crate) fn has_v2_tree() -> bool {
 ///
 /// # Errors
 /// A mount or file operation fails.
-pub(crate) fn hide_from_libcontainer(place: &CgroupPath, stage: &Stage) -> io::Result<Option<&'static str>> {
-    let unified = CgroupPath { layout: Layout::V1, path: place.parent().path }.file("unified", "");
+pub(crate) fn hide_from_libcontainer(cgroup: &CgroupPath, stage: &Stage) -> io::Result<Option<&'static str>> {
+    let unified = CgroupPath { layout: Layout::V1, path: cgroup.parent().path }.file("unified", "");
     if !has_v2_tree() {
         return Ok(None);
     }

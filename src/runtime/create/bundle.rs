@@ -31,7 +31,7 @@ use std::sync::{Arc, OnceLock};
 pub(crate) struct Bundle<'a> {
     pub id: &'a str,
     /// An existing runtime-owned directory for the spec that is passed to libcontainer.
-    pub folder: &'a Path,
+    pub dir: &'a Path,
     /// libcontainer's root: its state, and the socket that starts the container.
     pub state: &'a Path,
     /// Standard input, output and error; `None` leaves the caller's own.
@@ -99,20 +99,20 @@ pub enum Error {
 impl Error {
     /// Appends the root cause, which libcontainer only logs; it returns just the outermost error ("failed to
     /// prepare rootfs").
-    fn explained(self, told: &ErrorCapture) -> Self {
+    fn explained(self, capture: &ErrorCapture) -> Self {
         let Error::Libcontainer(error) = &self else { return self };
-        let why = crate::runtime::shim::chain(error);
-        match told.first().filter(|first| !says(&why, first)) {
-            Some(first) => Error::Explained(format!("{why}: {first}")),
+        let reason = crate::runtime::shim::chain(error);
+        match capture.first().filter(|first| !already_mentions(&reason, first)) {
+            Some(first) => Error::Explained(format!("{reason}: {first}")),
             None => self,
         }
     }
 }
 
-/// Whether `more` would add nothing to `why`.
-fn says(why: &str, more: &str) -> bool {
-    let innermost = why.rsplit(": ").next().unwrap_or_default();
-    more.contains(innermost) || why.contains(more)
+/// Whether `more` would add nothing to `reason`.
+fn already_mentions(reason: &str, more: &str) -> bool {
+    let innermost = reason.rsplit(": ").next().unwrap_or_default();
+    more.contains(innermost) || reason.contains(more)
 }
 
 /// Captures libcontainer's error log in a memory file, which its forked processes share.
@@ -149,16 +149,16 @@ impl ErrorCapture {
 /// # Errors
 /// The kernel or libcontainer rejects part of the spec.
 pub fn make(spec: Spec, bundle: Bundle<'_>) -> Result<i32, Error> {
-    let told = ErrorCapture::new().map_err(Error::Write)?;
-    let dispatch = told.dispatch().map_err(Error::Write)?;
+    let capture = ErrorCapture::new().map_err(Error::Write)?;
+    let dispatch = capture.dispatch().map_err(Error::Write)?;
     let made = tracing::dispatcher::with_default(&dispatch, || build(spec, bundle));
-    made.map_err(|error| error.explained(&told))
+    made.map_err(|error| error.explained(&capture))
 }
 
 fn build(mut spec: Spec, bundle: Bundle<'_>) -> Result<i32, Error> {
     let confined = Confined::new(&mut spec, bundle.filters, bundle.inside, bundle.executing, bundle.watch);
     let confined = Confined { keep_fds: bundle.keep_fds, creator: bundle.creator, ..confined };
-    write(bundle.folder, &spec).map_err(Error::Write)?;
+    write(bundle.dir, &spec).map_err(Error::Write)?;
     let mut builder = ContainerBuilder::new(bundle.id.to_owned(), SyscallType::default())
         .with_root_path(bundle.state)?
         .with_executor(confined)
@@ -169,7 +169,7 @@ fn build(mut spec: Spec, bundle: Bundle<'_>) -> Result<i32, Error> {
         builder = builder.with_stdin(stdin).with_stdout(stdout).with_stderr(stderr);
     }
     let container = builder
-        .as_init(bundle.folder)
+        .as_init(bundle.dir)
         .as_sibling(true)
         .with_systemd(false)
         .with_detach(true)
@@ -183,11 +183,11 @@ pub(crate) fn start_socket(state: &Path, id: &str) -> PathBuf {
     state.join(id).join("notify.sock")
 }
 
-fn write(folder: &Path, spec: &Spec) -> io::Result<()> {
+fn write(dir: &Path, spec: &Spec) -> io::Result<()> {
     let text = serde_json::to_vec(spec)?;
     let mut options = fs::OpenOptions::new();
     options.write(true).create_new(true).mode(0o600);
-    options.open(folder.join("config.json"))?.write_all(&text)
+    options.open(dir.join("config.json"))?.write_all(&text)
 }
 
 /// Executes the process under its confinement.
@@ -296,12 +296,14 @@ fn set_groups(spec: &Spec) -> io::Result<()> {
     if unsafe { libc::setgroups(groups.len(), groups.as_ptr()) } == 0 {
         return Ok(());
     }
-    let why = io::Error::last_os_error();
+    let reason = io::Error::last_os_error();
     // A user namespace may forbid setgroups (user_namespaces(7), "/proc/pid/setgroups"). The groups must then
     // match already.
     match rustix::process::getgroups()?.iter().map(|group| group.as_raw()).eq(groups) {
         true => Ok(()),
-        false => Err(io::Error::new(why.kind(), format!("could not set the supplementary groups: {why}"))),
+        false => {
+            Err(io::Error::new(reason.kind(), format!("could not set the supplementary groups: {reason}")))
+        }
     }
 }
 
@@ -315,14 +317,14 @@ fn execute(spec: &Spec, program: Option<PathBuf>) -> io::Result<Infallible> {
     let name = args.first().cloned().unwrap_or_default();
     let args: Result<Vec<CString>, _> = args.iter().map(|arg| CString::new(arg.as_str())).collect();
     let Err(error) = nix::unistd::execv(&sys::c_path(&program)?, &args?);
-    let why = match error {
+    let reason = match error {
         nix::Error::ENOEXEC => {
             "exec format error: it is for another architecture, or a script without #!".to_owned()
         }
         // Use the same wording as other runtimes: Docker matches on it.
         error => error.desc().to_lowercase(),
     };
-    Err(io::Error::other(format!("could not execute {name}: {why}")))
+    Err(io::Error::other(format!("could not execute {name}: {reason}")))
 }
 
 impl Executor for Confined {

@@ -15,7 +15,7 @@ const MESSAGE_MAX: usize = 4096;
 /// A handle to the forked process.
 pub(crate) struct Maker {
     pid: i32,
-    told: OwnedFd,
+    result_reader: OwnedFd,
 }
 
 /// Forks and runs `make` in the child, which inherits this process's state.
@@ -23,23 +23,23 @@ pub(crate) struct Maker {
 /// # Errors
 /// The kernel cannot create another process.
 pub(crate) fn fork<E: std::error::Error>(make: impl FnOnce() -> Result<i32, E>) -> io::Result<Maker> {
-    let (told, tell) = sys::pipe()?;
+    let (result_reader, result_writer) = sys::pipe()?;
     assert_eq!(sys::thread_count(), 1, "it forks: it must have one thread");
     // SAFETY: this process has one thread, so the child may do all that this one could.
     let pid = unsafe { libc::fork() };
     if pid == 0 {
-        drop(told);
+        drop(result_reader);
         let text = match make() {
             Ok(pid) => pid.to_string(),
             Err(error) => format!("!{}", chain(&error)),
         };
-        let _ = rustix::io::write(&tell, &text.as_bytes()[..text.len().min(MESSAGE_MAX)]);
+        let _ = rustix::io::write(&result_writer, &text.as_bytes()[..text.len().min(MESSAGE_MAX)]);
         // SAFETY: nothing of the parent's is to be run or flushed here.
         unsafe { libc::_exit(0) };
     }
     match pid {
         pid if pid < 0 => Err(io::Error::last_os_error()),
-        pid => Ok(Maker { pid, told }),
+        pid => Ok(Maker { pid, result_reader }),
     }
 }
 
@@ -49,12 +49,12 @@ impl Maker {
     ///
     /// # Errors
     /// Creation failed; the text is user-facing.
-    pub(crate) fn hear(&self) -> Result<i32, String> {
+    pub(crate) fn read_result(&self) -> Result<i32, String> {
         let mut page = [0; MESSAGE_MAX];
         let length = self
-            .wait_to_hear()
-            .and_then(|()| Ok(rustix::io::ioctl_fionbio(&self.told, true)?))
-            .and_then(|()| Ok(rustix::io::read(&self.told, &mut page)?))
+            .wait_for_result()
+            .and_then(|()| Ok(rustix::io::ioctl_fionbio(&self.result_reader, true)?))
+            .and_then(|()| Ok(rustix::io::read(&self.result_reader, &mut page)?))
             .unwrap_or(0);
         let text = String::from_utf8_lossy(&page[..length]);
         if let Some(pid) = text.parse::<i32>().ok().filter(|pid| *pid > 0) {
@@ -62,7 +62,7 @@ impl Maker {
         }
         self.wait();
         Err(match text.strip_prefix('!') {
-            Some(why) => why.to_owned(),
+            Some(reason) => reason.to_owned(),
             None => {
                 "the process that makes the container was killed: is its memory limit too low?".to_owned()
             }
@@ -76,7 +76,7 @@ impl Maker {
     }
 
     /// Waits until the result is readable or the maker has exited.
-    fn wait_to_hear(&self) -> io::Result<()> {
+    fn wait_for_result(&self) -> io::Result<()> {
         self.wait_beside(&[]).map(drop)
     }
 
@@ -86,7 +86,7 @@ impl Maker {
     /// A system call fails.
     pub(crate) fn wait_beside(&self, others: &[BorrowedFd<'_>]) -> io::Result<Option<usize>> {
         let maker = sys::pidfd_open(self.pid)?;
-        let own = [self.told.as_fd(), maker.as_fd()];
+        let own = [self.result_reader.as_fd(), maker.as_fd()];
         let mut all: Vec<PollFd<'_>> =
             others.iter().copied().chain(own).map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
         loop {

@@ -47,7 +47,7 @@ fn run_one(hook: &Hook, state: &Value) -> Result<(), Error> {
     let mut child = command(hook, state).spawn().map_err(failed)?;
     let seconds = hook.timeout();
     let deadline = seconds.map(|s| Instant::now() + Duration::from_secs(u64::try_from(s).unwrap_or(0)));
-    match tell_and_wait(&mut child, state.to_string().as_bytes(), deadline) {
+    match write_state_and_wait(&mut child, state.to_string().as_bytes(), deadline) {
         Ok(Some(status)) if status.success() => Ok(()),
         Ok(Some(status)) => Err(Error::Failed { path: path(), status }),
         Ok(None) => {
@@ -89,7 +89,7 @@ fn command(hook: &Hook, state: &Value) -> Command {
 
 /// Writes the state to the hook and waits for its exit status; `None` on timeout. A hook need not read its
 /// input, and the deadline applies either way.
-fn tell_and_wait(
+fn write_state_and_wait(
     child: &mut Child,
     state: &[u8],
     deadline: Option<Instant>,

@@ -42,7 +42,7 @@ pub struct Inside {
     /// For a container without its own mount namespace: the namespace to join, and its root directory there.
     pub outside: Option<Arc<(OwnedFd, PathBuf)>>,
     /// The working directory, which a mount may cover.
-    pub folder: Option<PathBuf>,
+    pub dir: Option<PathBuf>,
     /// Hooks that run between the start and execve, with the state passed to them.
     pub start_hooks: Option<(Vec<Hook>, Value)>,
 }
@@ -81,15 +81,15 @@ fn put(path: &Path, tree: &OwnedFd) -> io::Result<()> {
     };
     if matches!(open(OFlags::PATH, 0), Err(rustix::io::Errno::NOENT)) {
         match FileType::from_raw_mode(rustix::fs::fstat(tree)?.st_mode).is_dir() {
-            true => make_folder(path)?,
+            true => make_dir(path)?,
             false => drop(open(OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY, 0o644)?),
         }
     }
     Ok(staging::mount_over(tree, open(OFlags::PATH, 0)?)?)
 }
 
-fn make_folder(path: &Path) -> io::Result<()> {
-    let made = Root::open(Path::new("/"), 0).and_then(|root| root.make_folder(&path.to_string_lossy()));
+fn make_dir(path: &Path) -> io::Result<()> {
+    let made = Root::open(Path::new("/"), 0).and_then(|root| root.ensure_dir(&path.to_string_lossy()));
     made.map_err(|error| io::Error::other(crate::runtime::shim::chain(&error)))
 }
 
@@ -148,19 +148,19 @@ impl Inside {
         reopen_null().map_err(|error| named("open /dev/null", &error))?;
         let is_in = as_root(|| {
             self.mount()?;
-            let Some(folder) = &self.folder else { return Ok(true) };
+            let Some(dir) = &self.dir else { return Ok(true) };
             // A directory below a mount could not be created earlier. On failure, chdir reports the cause.
             let umask = rustix::process::umask(Mode::empty());
-            let _ = make_folder(folder);
+            let _ = make_dir(dir);
             rustix::process::umask(umask);
-            Ok(std::env::set_current_dir(folder).is_ok())
+            Ok(std::env::set_current_dir(dir).is_ok())
         })?;
-        if let Some(folder) = &self.folder {
+        if let Some(dir) = &self.dir {
             // Some directories are accessible to the user but not to root.
-            let entered = if is_in { Ok(()) } else { std::env::set_current_dir(folder) };
+            let entered = if is_in { Ok(()) } else { std::env::set_current_dir(dir) };
             entered
                 .and_then(|()| stay_inside())
-                .map_err(|error| named(&format!("enter {}", folder.display()), &error))?;
+                .map_err(|error| named(&format!("enter {}", dir.display()), &error))?;
         }
         if let Some(name) = &self.keyring {
             join_keyring(name).map_err(|error| named("make a session keyring", &error))?;
@@ -176,21 +176,24 @@ impl Inside {
     }
 
     fn mount(&self) -> io::Result<()> {
-        let told = |what: &str, path: &Path| {
-            let what = format!("{what} {}", path.display());
-            move |error: io::Error| named(&what, &error)
+        let with_context = |operation: &str, path: &Path| {
+            let operation = format!("{operation} {}", path.display());
+            move |error: io::Error| named(&operation, &error)
         };
-        let taken: io::Result<Vec<_>> =
-            self.aside.iter().map(|aside| aside.take().map_err(told("mount", &aside.place))).collect();
+        let taken: io::Result<Vec<_>> = self
+            .aside
+            .iter()
+            .map(|aside| aside.take().map_err(with_context("mount", &aside.place)))
+            .collect();
         for (path, tree) in taken?.iter().flatten() {
-            put(path, tree).map_err(told("mount", path))?;
+            put(path, tree).map_err(with_context("mount", path))?;
         }
         for left in &self.mounts {
-            left.finish().map_err(told("mount", &left.mount.path))?;
+            left.finish().map_err(with_context("mount", &left.mount.path))?;
         }
         self.masks.put_on()?;
         let Some((namespace, root)) = self.outside.as_deref() else { return Ok(()) };
-        go_outside(namespace, root).map_err(told("mount", root))
+        go_outside(namespace, root).map_err(with_context("mount", root))
     }
 
     /// # Errors
@@ -226,8 +229,8 @@ fn reopen_null() -> io::Result<()> {
     Ok(())
 }
 
-fn named(what: &str, error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("could not {what}: {error}"))
+fn named(operation: &str, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("could not {operation}: {error}"))
 }
 
 /// Copies the root file system's files at `path` into the tmpfs mounted over them.
@@ -337,11 +340,11 @@ pub(crate) fn find_executable(spec: &Spec) -> io::Result<Option<PathBuf>> {
         return Ok(Some(found.clone()));
     }
     let Some(found) = candidates.iter().find(|candidate| candidate.exists()) else {
-        let why = format!("executable '{name}' not found in $PATH: no such file or directory");
-        return Err(io::Error::new(io::ErrorKind::NotFound, why));
+        let reason = format!("executable '{name}' not found in $PATH: no such file or directory");
+        return Err(io::Error::new(io::ErrorKind::NotFound, reason));
     };
-    let why = format!(
+    let reason = format!(
         "executable '{name}' at path '{found:?}' does not have correct permissions: permission denied"
     );
-    Err(io::Error::new(io::ErrorKind::PermissionDenied, why))
+    Err(io::Error::new(io::ErrorKind::PermissionDenied, reason))
 }

@@ -42,8 +42,8 @@ pub enum OpenError {
 }
 
 impl From<String> for OpenError {
-    fn from(why: String) -> Self {
-        OpenError::Failed(why)
+    fn from(reason: String) -> Self {
+        OpenError::Failed(reason)
     }
 }
 
@@ -67,7 +67,7 @@ impl ExecSession {
     #[doc(hidden)]
     pub async fn open(
         exe: &SealedExe,
-        folder: &Path,
+        dir: &Path,
         pid: i32,
         start_time: u64,
         network: Option<(i32, u64)>,
@@ -81,7 +81,7 @@ impl ExecSession {
         let mut child = tokio::process::Command::new(exe.path())
             .arg0("nodectl")
             .arg("exec-helper")
-            .arg(folder)
+            .arg(dir)
             .args([pid.to_string(), start_time.to_string()])
             .env_clear()
             .stdin(Stdio::from(OwnedFd::from(its)))
@@ -103,10 +103,12 @@ impl ExecSession {
         let mut session =
             Self { socket, buffer: Vec::new(), master: None, stdin, stdout, stderr, status: None };
         let mut descriptors = Vec::new();
-        match session.hear(&mut descriptors).await.map_err(text)? {
+        match session.receive(&mut descriptors).await.map_err(text)? {
             Say::Started(_) => {}
-            Say::Failed(why) => return Err(why.into()),
-            Say::Refused(Refused { status, why }) => return Err(OpenError::Refused { status, why }),
+            Say::Failed(reason) => return Err(reason.into()),
+            Say::Refused(Refused { status, why: reason }) => {
+                return Err(OpenError::Refused { status, why: reason });
+            }
             _ => return Err("unexpected message from the helper process".to_owned().into()),
         }
         if spec.terminal.is_some() {
@@ -157,7 +159,7 @@ impl ExecSession {
     /// Can be dropped and called again.
     pub async fn wait(&mut self) -> i32 {
         while self.status.is_none() {
-            match self.hear(&mut Vec::new()).await {
+            match self.receive(&mut Vec::new()).await {
                 Ok(Say::Exited(code)) => self.status = Some(code),
                 Ok(_) => {}
                 Err(_) => self.status = Some(128 + libc::SIGKILL),
@@ -166,10 +168,10 @@ impl ExecSession {
         self.status.unwrap_or_default()
     }
 
-    async fn hear(&mut self, descriptors: &mut Vec<OwnedFd>) -> io::Result<Say> {
+    async fn receive(&mut self, descriptors: &mut Vec<OwnedFd>) -> io::Result<Say> {
         loop {
-            if let Some(say) = protocol::take::<Word>(&mut self.buffer)?.and_then(|word| word.say) {
-                return Ok(say);
+            if let Some(message) = protocol::take::<Word>(&mut self.buffer)?.and_then(|word| word.say) {
+                return Ok(message);
             }
             self.socket.readable().await?;
             let received = self.socket.try_io(Interest::READABLE, || receive(&self.socket, descriptors));

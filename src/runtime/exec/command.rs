@@ -20,8 +20,8 @@ pub(crate) enum Stopped {
 }
 
 impl From<String> for Stopped {
-    fn from(why: String) -> Self {
-        Stopped::Failed(why)
+    fn from(reason: String) -> Self {
+        Stopped::Failed(reason)
     }
 }
 
@@ -69,15 +69,15 @@ impl Command {
         // SAFETY: as the caller promises.
         let close =
             |()| unsafe { sys::close_all_but(3 + self.keep_fds, &[errors]) }.map_err(step("close files"));
-        if let Err(why) =
+        if let Err(reason) =
             streams.map_or(Ok(()), Streams::connect).and_then(close).and_then(|()| self.prepare())
         {
-            return Stopped::Failed(why);
+            return Stopped::Failed(reason);
         }
         let (error, is_there) = self.execvpe();
         let name = self.args[0].to_string_lossy();
         // The statuses are POSIX's (XCU 2.8.2).
-        let (status, why) = match error.raw_os_error() {
+        let (status, reason) = match error.raw_os_error() {
             Some(libc::ENOENT | libc::ENOTDIR) if !is_there => (127, format!("has no command `{name}`")),
             Some(libc::ENOENT) => {
                 (126, format!("has `{name}`, but not the interpreter or loader that it needs"))
@@ -89,7 +89,7 @@ impl Command {
             ),
             _ => (126, format!("could not execute `{name}`: {error}")),
         };
-        Stopped::Refused(Refused { status, why })
+        Stopped::Refused(Refused { status, why: reason })
     }
 
     fn prepare(&self) -> Result<(), String> {
@@ -161,8 +161,8 @@ impl Command {
     }
 }
 
-fn step(what: &'static str) -> impl Fn(io::Error) -> String {
-    move |error| format!("could not {what}: {error}")
+fn step(operation: &'static str) -> impl Fn(io::Error) -> String {
+    move |error| format!("could not {operation}: {error}")
 }
 
 impl Streams<'_> {

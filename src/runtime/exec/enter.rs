@@ -131,9 +131,9 @@ fn open(pid: i32, start_time: u64) -> Result<OwnedFd, String> {
 fn root_of(pid: i32) -> Result<OwnedFd, String> {
     let open = |path: &str| std::fs::File::open(path).map_err(|_| ENDED.to_owned());
     let (theirs, ours) = (open(&format!("/proc/{pid}/root"))?, open("/")?);
-    let place = |folder: &std::fs::File| {
+    let place = |dir: &std::fs::File| {
         use std::os::unix::fs::MetadataExt;
-        folder.metadata().map(|found| (found.dev(), found.ino())).map_err(|error| error.to_string())
+        dir.metadata().map(|found| (found.dev(), found.ino())).map_err(|error| error.to_string())
     };
     match place(&theirs)? == place(&ours)? {
         true => Err("the container has no root of its own".to_owned()),
@@ -205,8 +205,8 @@ mod tests {
     #[test]
     fn process_in_our_mount_namespace_is_rejected_as_a_container() {
         let (mut child, pid, start_time) = sleeper();
-        let why = Target::of_bundle(pid, start_time).expect_err("a process of the host");
-        assert!(why.contains("no root of its own"), "{why}");
+        let reason = Target::of_bundle(pid, start_time).expect_err("a process of the host");
+        assert!(reason.contains("no root of its own"), "{reason}");
         assert_eq!(Target::of_bundle(pid, start_time + 1).expect_err("another process"), ENDED);
         child.kill().and_then(|()| child.wait()).expect("gone");
     }

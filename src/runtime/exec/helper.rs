@@ -30,12 +30,10 @@ use std::process::ExitCode;
 /// Runs the hidden subcommand; `argv` holds its arguments.
 pub fn main(argv: &[OsString]) -> ExitCode {
     let parsed = match argv {
-        [folder, pid, start] => {
-            number(pid).zip(number(start)).map(|(pid, start)| (Path::new(folder), pid, start))
-        }
+        [dir, pid, start] => number(pid).zip(number(start)).map(|(pid, start)| (Path::new(dir), pid, start)),
         _ => None,
     };
-    let Some((folder, pid, start_time)) = parsed else {
+    let Some((dir, pid, start_time)) = parsed else {
         eprintln!("this command is for internal use");
         return ExitCode::from(2);
     };
@@ -44,10 +42,10 @@ pub fn main(argv: &[OsString]) -> ExitCode {
     let away = std::env::set_current_dir("/").and_then(|()| take_stdin());
     let Ok(socket) = away else { return ExitCode::FAILURE };
     let mut socket = UnixStream::from(socket);
-    let last = match run(&mut socket, folder, pid as i32, start_time) {
+    let last = match run(&mut socket, dir, pid as i32, start_time) {
         Ok(code) => Say::Exited(code),
         Err(Stopped::Refused(refused)) => Say::Refused(refused),
-        Err(Stopped::Failed(why)) => Say::Failed(why),
+        Err(Stopped::Failed(reason)) => Say::Failed(reason),
     };
     let _ = protocol::send(&mut socket, &Word { say: Some(last) });
     ExitCode::SUCCESS
@@ -57,9 +55,9 @@ fn number(text: &OsString) -> Option<u64> {
     text.to_str()?.parse().ok()
 }
 
-fn run(socket: &mut UnixStream, folder: &Path, pid: i32, start_time: u64) -> Result<i32, Stopped> {
+fn run(socket: &mut UnixStream, dir: &Path, pid: i32, start_time: u64) -> Result<i32, Stopped> {
     let (order, mut descriptors) = receive_order(socket).map_err(|e| format!("no order came: {e}"))?;
-    let container = fs::read(folder.join(ORDER)).map_err(|_| "the container is gone".to_owned())?;
+    let container = fs::read(dir.join(ORDER)).map_err(|_| "the container is gone".to_owned())?;
     let container: launch::ContainerConfig = serde_json::from_slice(&container)
         .map_err(|e| format!("could not read the container's order: {e}"))?;
     let mut target = Target::of_node(pid, start_time, container.id_base.is_some())?;
@@ -107,9 +105,9 @@ fn run(socket: &mut UnixStream, folder: &Path, pid: i32, start_time: u64) -> Res
             let entered = group.enter().map_err(into_group);
             // SAFETY: only `errors_write` is used between this and `_exit`.
             let execute = |()| unsafe { command.execute(Some(&streams), &errors_write) };
-            let error = match entered.map_or_else(|why| why, execute) {
+            let error = match entered.map_or_else(|reason| reason, execute) {
                 Stopped::Refused(refused) => Word { say: Some(Say::Refused(refused)) },
-                Stopped::Failed(why) => Word { say: Some(Say::Failed(why)) },
+                Stopped::Failed(reason) => Word { say: Some(Say::Failed(reason)) },
             };
             let _ = rustix::io::write(&errors_write, &protocol::frame(&error));
             // SAFETY: ends the child without running what the parent registered.
@@ -125,7 +123,7 @@ fn run(socket: &mut UnixStream, folder: &Path, pid: i32, start_time: u64) -> Res
         wait(child);
         return Err(match protocol::take::<Word>(&mut error) {
             Ok(Some(Word { say: Some(Say::Refused(refused)) })) => Stopped::Refused(refused),
-            Ok(Some(Word { say: Some(Say::Failed(why)) })) => Stopped::Failed(why),
+            Ok(Some(Word { say: Some(Say::Failed(reason)) })) => Stopped::Failed(reason),
             _ => Stopped::Failed("it ended before it was executed".to_owned()),
         });
     }

@@ -6,20 +6,20 @@ use crate::runtime::{Error, SealedExe};
 use std::io;
 use std::path::Path;
 
-/// Why containers with data under `folder` cannot have user namespaces; `None` if they can.
-pub async fn why_no_user_namespaces(folder: &Path) -> Result<Option<String>, Error> {
-    spawn::probe(&SealedExe::of_self().map_err(Error::Spawn)?, folder).await
+/// Why containers with data under `dir` cannot have user namespaces; `None` if they can.
+pub async fn why_no_user_namespaces(dir: &Path) -> Result<Option<String>, Error> {
+    spawn::probe(&SealedExe::of_self().map_err(Error::Spawn)?, dir).await
 }
 
 /// Builds a node's bridge and firewall in a temporary network namespace.
 pub fn try_network() -> io::Result<()> {
     let attempt = std::thread::spawn(|| {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)?;
-        let folder = tempfile::tempdir()?;
+        let dir = tempfile::tempdir()?;
         let config = network::Config {
             tag: "doctor".into(),
-            run_dir: folder.path().to_owned(),
-            state_dir: folder.path().to_owned(),
+            run_dir: dir.path().to_owned(),
+            state_dir: dir.path().to_owned(),
             allowed_gateway_ports: Vec::new(),
             people_ports: Vec::new(),
             inside: None,

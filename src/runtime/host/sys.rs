@@ -267,7 +267,7 @@ pub(crate) fn attach_device_filter(group: &OwnedFd, program: &OwnedFd) -> io::Re
 }
 
 /// Opens a subdirectory of `parent` without following a symlink.
-pub(crate) fn open_folder(parent: &OwnedFd, name: &str) -> Result<OwnedFd, rustix::io::Errno> {
+pub(crate) fn open_dir(parent: &OwnedFd, name: &str) -> Result<OwnedFd, rustix::io::Errno> {
     use rustix::fs::{Mode, OFlags};
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     rustix::fs::openat(parent, name, flags, Mode::empty())

@@ -52,19 +52,19 @@ impl Cutter {
     /// Appends the entries that `bytes` completes to `out`.
     pub fn feed(&mut self, mut bytes: &[u8], time: &str, out: &mut Vec<u8>) {
         while !bytes.is_empty() {
-            let room = MAX_LINE - self.pending.len();
-            let window = &bytes[..bytes.len().min(room)];
+            let remaining = MAX_LINE - self.pending.len();
+            let window = &bytes[..bytes.len().min(remaining)];
             match window.iter().position(|byte| *byte == b'\n') {
                 Some(end) => {
                     self.entry(&window[..end], b'F', time, out);
                     bytes = &bytes[end + 1..];
                 }
-                None if window.len() == room => {
+                None if window.len() == remaining => {
                     self.pending.extend_from_slice(window);
                     let carried = self.pending.split_off(character_boundary(&self.pending));
                     self.entry(b"", b'P', time, out);
                     self.pending.extend(carried);
-                    bytes = &bytes[room..];
+                    bytes = &bytes[remaining..];
                 }
                 None => {
                     self.pending.extend_from_slice(window);

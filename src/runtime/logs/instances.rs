@@ -39,13 +39,13 @@ pub fn dir_of(data_dir: &Path, instance: u64) -> Option<PathBuf> {
 
 /// Lists (process, slot, directory) below an app's log directory.
 fn slots(app: &Path) -> Vec<(String, u32, PathBuf)> {
-    let folders = |dir: &Path| {
+    let dirs = |dir: &Path| {
         let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
         entries.filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry.path())))
     };
-    let mut found: Vec<_> = folders(app)
+    let mut found: Vec<_> = dirs(app)
         .flat_map(|(process, dir)| {
-            folders(&dir)
+            dirs(&dir)
                 .filter_map(|(slot, dir)| Some((slot.parse().ok()?, dir)))
                 .collect::<Vec<_>>()
                 .into_iter()

@@ -35,7 +35,7 @@ pub fn dir(data_dir: &Path, name: &str) -> Option<PathBuf> {
 }
 
 /// Creates a log directory and its parents, accessible only to the node.
-pub(crate) fn make_folder(dir: &Path) -> std::io::Result<()> {
+pub(crate) fn make_dir(dir: &Path) -> std::io::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }

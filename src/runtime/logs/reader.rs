@@ -255,7 +255,7 @@ mod tests {
         let mut writer = Writer::new(dir.path().into(), "7.1", limits, SystemTime::now());
         let line = vec![b'x'; 99].into_iter().chain([b'\n']).collect::<Vec<u8>>().repeat(5000);
         writer.feed(Stream::Stdout, &line, SystemTime::now());
-        let (done, (told, answer)) = (AtomicBool::new(false), std::sync::mpsc::channel());
+        let (done, (sender, answer)) = (AtomicBool::new(false), std::sync::mpsc::channel());
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 while !done.load(Ordering::Relaxed) {
@@ -265,7 +265,7 @@ mod tests {
             let dir = dir.path();
             let reads = scope.spawn(move || {
                 for query in [Query::default(), Query { tail: Some(2), since: None }] {
-                    let _ = told.send(Reader::new(dir).begin(query).len());
+                    let _ = sender.send(Reader::new(dir).begin(query).len());
                 }
             });
             let read = || answer.recv_timeout(Duration::from_secs(60));

@@ -84,7 +84,7 @@ impl Writer {
         if self.file.is_some() {
             self.name.number += 1;
         }
-        let _ = super::make_folder(&self.dir);
+        let _ = super::make_dir(&self.dir);
         let path = self.dir.join(self.name.to_string());
         self.file = OpenOptions::new().append(true).create(true).mode(0o600).open(path).ok();
         self.written = self.file.as_ref().and_then(|f| f.metadata().ok()).map_or(0, |meta| meta.len());

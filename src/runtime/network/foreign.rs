@@ -143,8 +143,8 @@ fn run(program: &str, arguments: &[String]) -> io::Result<String> {
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    let said = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
-    Err(io::Error::other(format!("{program} {}: {said}", arguments.join(" "))))
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
+    Err(io::Error::other(format!("{program} {}: {stderr}", arguments.join(" "))))
 }
 
 /// The insertions that are missing from `rules`, the output of `iptables -S`.

@@ -30,7 +30,7 @@ pub struct Host {
     table: String,
     veth_prefix: String,
     allowed_gateway_ports: Vec<(Proto, u16)>,
-    people: BTreeSet<u16>,
+    client_ports: BTreeSet<u16>,
     inside: Mutex<Redirects>,
     /// Present if this node enabled forwarding.
     forwarding_guard: Option<Table>,
@@ -84,7 +84,7 @@ impl Host {
     fn make(config: &Config, records: &Records, socket: &mut Socket, bridge: &str) -> Result<Host, Error> {
         let subnet = find_subnet(socket, bridge, records, &config.addressing)?;
         let gateway = subnet.gateway();
-        let failed = |what: &str| kernel(format!("{what} the bridge {bridge}"));
+        let failed = |operation: &str| kernel(format!("{operation} the bridge {bridge}"));
         if find(socket, bridge)?.is_none() {
             links::create_bridge(socket, bridge, mac_of(gateway)).map_err(failed("create"))?;
             write_setting(&format!("ipv6/conf/{bridge}/disable_ipv6"), "1").map_err(failed("configure"))?;
@@ -101,7 +101,7 @@ impl Host {
             table: table_name(config),
             veth_prefix: format!("nv{}-", config.tag),
             allowed_gateway_ports: config.allowed_gateway_ports.clone(),
-            people: config.people_ports.iter().copied().collect(),
+            client_ports: config.people_ports.iter().copied().collect(),
             inside: Mutex::new(Redirects { to: config.inside, ..Redirects::default() }),
             known_bridges: Mutex::default(),
         })
@@ -194,7 +194,7 @@ impl Host {
             served: inside.served.as_ref(),
             members: inside.members.as_ref(),
             egress: inside.egress.as_ref(),
-            people: &self.people,
+            client_ports: &self.client_ports,
             other_bridges: other_bridges.clone(),
             slots,
         };

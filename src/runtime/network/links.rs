@@ -98,7 +98,7 @@ fn parse_link(payload: &[u8]) -> Option<Link> {
 /// The link called `name`, or `None`.
 pub fn get(socket: &mut Socket, name: &str) -> io::Result<Option<Link>> {
     match socket.get(Message::new(GET_LINK, 0, &link_header(0, 0, 0, 0)).string(LINK_NAME, name)) {
-        Ok(answer) => Ok(answer.and_then(|payload| parse_link(&payload))),
+        Ok(response) => Ok(response.and_then(|payload| parse_link(&payload))),
         Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),
         Err(error) => Err(error),
     }

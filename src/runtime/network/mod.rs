@@ -277,11 +277,15 @@ impl Network {
     }
 
     /// While polled, restores rules that other programs remove: Docker may start later, or a firewall may be
-    /// reloaded or flushed. Each unfixable problem not in `told` is reported once through `tell`.
+    /// reloaded or flushed. Each unfixable problem not in `reported` is reported once through `report`.
     ///
     /// # Errors
     /// The kernel's firewall change notifications are unavailable.
-    pub async fn keep(&self, mut told: BTreeSet<String>, mut tell: impl FnMut(String)) -> Result<(), Error> {
+    pub async fn keep(
+        &self,
+        mut reported: BTreeSet<String>,
+        mut report: impl FnMut(String),
+    ) -> Result<(), Error> {
         const LISTEN: &str = "listen for changes of the host's firewall";
         let socket = self.with(|_| watch::listen().map_err(kernel(LISTEN))).await?;
         let changes = watch::Changes::new(socket).map_err(kernel(LISTEN))?;
@@ -291,10 +295,10 @@ impl Network {
                 Err(error) => vec![chain(&error)],
             };
             // Forget resolved problems so that they are reported again if they recur.
-            told.retain(|message| found.contains(message));
+            reported.retain(|message| found.contains(message));
             for message in found {
-                if told.insert(message.clone()) {
-                    tell(message);
+                if reported.insert(message.clone()) {
+                    report(message);
                 }
             }
             changes.next().await.map_err(kernel(LISTEN))?;
@@ -419,16 +423,16 @@ impl Shared {
         let state = State { entries, next_slot: records.next_slot() };
         let shared =
             Shared { host, records, state: Mutex::new(state), firewall: Mutex::new(Firewall::Standing) };
-        shared.adopt_strangers()?;
+        shared.adopt_unknown_links()?;
         Ok(shared)
     }
 
     /// Adopts unrecorded veths (`run_dir` was emptied), which may belong to running containers. They keep
     /// their slots, under keys that no caller can use, until a sweep removes them.
-    fn adopt_strangers(&self) -> Result<(), Error> {
+    fn adopt_unknown_links(&self) -> Result<(), Error> {
         let known = self.slots();
-        let strangers = self.host.connected_slots()?.into_iter().filter(|slot| !known.contains(slot));
-        let entries = strangers.map(|slot| (format!("?{slot}"), Entry { slot, phase: Phase::Attached }));
+        let unknown_slots = self.host.connected_slots()?.into_iter().filter(|slot| !known.contains(slot));
+        let entries = unknown_slots.map(|slot| (format!("?{slot}"), Entry { slot, phase: Phase::Attached }));
         self.state().entries.extend(entries.collect::<Vec<_>>());
         Ok(())
     }

@@ -191,13 +191,13 @@ impl Socket {
         self.sequence += 1;
         let sequence = self.sequence;
         self.send(&message.sealed(ACK, sequence))?;
-        let mut answer = None;
+        let mut response = None;
         loop {
             for (kind, payload) in self.receive(sequence)? {
                 if kind == TYPE_ERROR {
-                    return failure(&payload).map(|()| answer);
+                    return failure(&payload).map(|()| response);
                 }
-                answer = Some(payload);
+                response = Some(payload);
             }
         }
     }

@@ -68,7 +68,7 @@ pub struct Facts<'a> {
     /// `None` keeps the current limits.
     pub egress: Option<&'a EgressLimits>,
     /// The nodes' client-facing ports, which containers may also reach.
-    pub people: &'a BTreeSet<u16>,
+    pub client_ports: &'a BTreeSet<u16>,
     pub other_bridges: BTreeSet<String>,
     pub slots: Vec<u32>,
 }
@@ -331,11 +331,11 @@ fn to_world(facts: &Facts) -> Vec<Rule> {
     rules.push(Rule::new().interface_in_set(Side::Out, OTHER_BRIDGES).reject());
     // Containers may reach only the public ports of other nodes, as on their own node.
     let to_member = || Rule::new().ipv4_only().address_in_set(IPV4_DESTINATION, MEMBERS);
-    let to_people = |port: &u16| {
+    let to_client_ports = |port: &u16| {
         let tcp = to_member().transport_is(Proto::Tcp.number());
         tcp.bytes_are(Layer::Transport, 2, &port.to_be_bytes()).accept()
     };
-    rules.extend(facts.people.iter().map(to_people));
+    rules.extend(facts.client_ports.iter().map(to_client_ports));
     rules.push(to_member().reject());
     rules
 }

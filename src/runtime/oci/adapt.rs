@@ -63,7 +63,7 @@ pub(super) fn adapt(
     let mounts: Result<Vec<Vec<Mount>>, _> =
         mounts.into_iter().map(|m| adapt_mount(m, record, &host, &mut inside)).collect();
     let mounts = mounts?.concat();
-    let bound: Vec<(PathBuf, PathBuf)> = mounts.iter().filter_map(bound_folder).collect();
+    let bound: Vec<(PathBuf, PathBuf)> = mounts.iter().filter_map(bound_dir).collect();
     let (mut mounts, aside) = put_aside(mounts, inside.terminal_owner.is_some(), devices::has_own(spec))?;
     follow_links(&mut mounts, &record.rootfs, &inside);
     mounts.extend(devices::scaffold()?);
@@ -102,7 +102,7 @@ fn never_executed() -> Process {
 fn adapt_process(process: &mut Process, inside: &mut Inside, rootfs: &Path) {
     let user = process.user();
     // It would look for it before all is mounted.
-    inside.folder = Some(process.cwd().clone());
+    inside.dir = Some(process.cwd().clone());
     if process.terminal().unwrap_or(false) {
         inside.terminal_owner = Some(user.uid());
         let side = |n: u64| u16::try_from(n).unwrap_or(u16::MAX);
@@ -193,14 +193,14 @@ fn follow_links(mounts: &mut [Mount], rootfs: &Path, inside: &Inside) {
     let Ok(root) = Root::open(rootfs, 0) else { return };
     let mut hidden = Vec::new();
     for mount in mounts {
-        let place = root.destination(mount.destination(), &hidden);
+        let destination = root.destination(mount.destination(), &hidden);
         // A copy will have the same links.
         if is_bind(mount)
             || !inside.mounts.iter().any(|it| it.copy_up && it.mount.path == *mount.destination())
         {
-            hidden.push(place.clone());
+            hidden.push(destination.clone());
         }
-        mount.set_destination(place);
+        mount.set_destination(destination);
     }
 }
 
@@ -227,16 +227,16 @@ fn cleared(mount: &Mount) -> u64 {
 
 /// The mode of the folder that the root has at `path`: what is mounted over it has the same.
 fn mode_in(rootfs: &Path, path: &Path) -> Option<u32> {
-    let folder = Root::open(rootfs, 0).ok()?.folder(path.to_str()?).ok()??;
-    Some(rustix::fs::fstat(&folder).ok()?.st_mode & 0o7777)
+    let dir = Root::open(rootfs, 0).ok()?.folder(path.to_str()?).ok()??;
+    Some(rustix::fs::fstat(&dir).ok()?.st_mode & 0o7777)
 }
 
 /// On v1: the container's own group of each controller, read-only if it is to be.
-fn cgroup_mounts(mount: &Mount, place: &CgroupPath) -> oci_spec::Result<Vec<Mount>> {
-    let asked = mount.options().clone().unwrap_or_default();
+fn cgroup_mounts(mount: &Mount, cgroup: &CgroupPath) -> oci_spec::Result<Vec<Mount>> {
+    let requested = mount.options().clone().unwrap_or_default();
     let mut options: Vec<String> =
         ["bind", "rprivate", "nosuid", "noexec", "nodev"].map(str::to_owned).to_vec();
-    options.extend(asked.iter().filter(|option| *option == "ro").cloned());
+    options.extend(requested.iter().filter(|option| *option == "ro").cloned());
     let tmpfs = ["nosuid", "noexec", "nodev", "mode=755", "size=64k"].map(str::to_owned).to_vec();
     let path = mount.destination();
     let base = MountBuilder::default().destination(path).typ("tmpfs").source("tmpfs").options(tmpfs);
@@ -248,7 +248,7 @@ fn cgroup_mounts(mount: &Mount, place: &CgroupPath) -> oci_spec::Result<Vec<Moun
         let bind = MountBuilder::default()
             .destination(path.join(controller))
             .typ("bind")
-            .source(place.file(controller, ""))
+            .source(cgroup.file(controller, ""))
             .options(options.clone());
         mounts.push(bind.build()?);
     }
@@ -277,7 +277,7 @@ const V1_CONTROLLERS: [&str; 13] = [
 fn adapt_hooks(
     spec: &mut Spec,
     container: &Container,
-    told: RawFd,
+    hooks_input: RawFd,
     inside: &mut Inside,
 ) -> oci_spec::Result<()> {
     let hooks = spec.hooks().clone().unwrap_or_default();
@@ -291,7 +291,7 @@ fn adapt_hooks(
         inside.start_hooks = Some((start, state));
     }
     let ours = |point: &str| {
-        let args = ["nodectl", HOOKS_VERB, point, &told.to_string()].map(str::to_owned).to_vec();
+        let args = ["nodectl", HOOKS_VERB, point, &hooks_input.to_string()].map(str::to_owned).to_vec();
         HookBuilder::default().path("/proc/self/exe").args(args).build()
     };
     let mut outside = vec![ours(DEVICES)?];
@@ -313,7 +313,7 @@ fn runtime_hooks(hooks: &Hooks) -> Vec<Hook> {
 
 /// What the hidden verb is told: hooks by their points, the state but for the pid, and the arguments of
 /// [`devices::install`] and [`host_mounts::refuse_strays`].
-pub(super) fn hooks_to_tell(spec: &Spec, container: &Container) -> Value {
+pub(super) fn hooks_payload(spec: &Spec, container: &Container) -> Value {
     let hooks = spec.hooks().clone().unwrap_or_default();
     let has_terminal = spec.process().as_ref().and_then(Process::terminal).unwrap_or(false);
     // After step 2 of the lifecycle, and so `created` (runtime.md, "State"; as crun tells it).
@@ -326,7 +326,7 @@ pub(super) fn hooks_to_tell(spec: &Spec, container: &Container) -> Value {
 }
 
 /// Where a folder is bound below /dev, and which.
-fn bound_folder(mount: &Mount) -> Option<(PathBuf, PathBuf)> {
+fn bound_dir(mount: &Mount) -> Option<(PathBuf, PathBuf)> {
     let (place, source) = (mount.destination(), mount.source().as_ref()?);
     (is_bind(mount) && place.starts_with("/dev") && source.is_dir()).then(|| (place.clone(), source.clone()))
 }
@@ -346,10 +346,10 @@ fn adapt_linux(
     let devices = linux.devices().clone().unwrap_or_default();
     let is_last = |at: usize| devices[at + 1..].iter().all(|later| later.path() != devices[at].path());
     let is_there = |device: &LinuxDevice| {
-        let in_folder = |(place, source): &(PathBuf, PathBuf)| {
+        let in_dir = |(place, source): &(PathBuf, PathBuf)| {
             device.path().strip_prefix(place).is_ok_and(|name| source.join(name).symlink_metadata().is_ok())
         };
-        bound.iter().any(in_folder)
+        bound.iter().any(in_dir)
     };
     // /dev/ptmx is always a link to the container's own, though `podman --privileged` names the host's.
     let is_made = |at: &usize| {

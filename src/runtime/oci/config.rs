@@ -173,9 +173,9 @@ fn drop_label(value: &mut Value, warnings: &mut Vec<String>) {
 
 fn check(spec: &Spec, value: &Value, layout: Layout) -> Result<(), String> {
     check_version(spec.version())?;
-    for (pointer, why) in UNSUPPORTED {
+    for (pointer, reason) in UNSUPPORTED {
         if value.pointer(pointer).is_some_and(is_set) {
-            return Err(format!("{} is not supported: {why}", name_of(pointer)));
+            return Err(format!("{} is not supported: {reason}", name_of(pointer)));
         }
     }
     if spec.linux().as_ref().is_some_and(|linux| linux.mount_label().is_some()) {
@@ -479,8 +479,8 @@ mod tests {
         value["linux"]["devices"] = json!([{"path": "/dev/../etc/x", "type": "c", "major": 1, "minor": 3}]);
         let config = parse(value.to_string().into()).unwrap();
         assert_eq!(config.spec.mounts().as_ref().unwrap()[0].destination(), Path::new("/dev"));
-        let why = config.judge(Layout::V2).unwrap_err();
-        assert!(why.contains("/etc/x is not below /dev"), "{why}");
+        let reason = config.judge(Layout::V2).unwrap_err();
+        assert!(reason.contains("/etc/x is not below /dev"), "{reason}");
     }
 
     #[test]
@@ -507,8 +507,8 @@ mod tests {
             ("/hooks/poststop", hook(0), "hooks.poststop"),
         ];
         for (pointer, value, named) in table {
-            let why = judge(&with(pointer, value)).expect_err(named);
-            assert!(why.contains(named), "{named}: {why}");
+            let reason = judge(&with(pointer, value)).expect_err(named);
+            assert!(reason.contains(named), "{named}: {reason}");
         }
     }
 
@@ -518,13 +518,13 @@ mod tests {
             with("/linux/resources", json!({"memory": {"swappiness": 10, "disableOOMKiller": false}}));
         let spec: Spec = serde_json::from_value(value.clone()).expect("a specification");
         check(&spec, &value, Layout::V1).expect("it is a setting of v1");
-        let why = check(&spec, &value, Layout::V2).expect_err("none of v2");
-        assert!(why.contains("linux.resources.memory.swappiness"), "{why}");
+        let reason = check(&spec, &value, Layout::V2).expect_err("none of v2");
+        assert!(reason.contains("linux.resources.memory.swappiness"), "{reason}");
         let value = with("/linux/resources", json!({"memory": {"disableOOMKiller": true}}));
         let spec: Spec = serde_json::from_value(value.clone()).expect("a specification");
         check(&spec, &value, Layout::V1).expect("it is a setting of v1");
-        let why = check(&spec, &value, Layout::V2).expect_err("none of v2");
-        assert!(why.contains("linux.resources.memory.disableOOMKiller"), "{why}");
+        let reason = check(&spec, &value, Layout::V2).expect_err("none of v2");
+        assert!(reason.contains("linux.resources.memory.disableOOMKiller"), "{reason}");
     }
 
     #[test]

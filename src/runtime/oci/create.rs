@@ -197,13 +197,13 @@ fn follow(
     loop {
         let beside: Vec<_> = std::iter::once(signals.as_fd()).chain(socket.iter().map(AsFd::as_fd)).collect();
         match maker.wait_beside(&beside).map_err(|error| Error::io("wait for the maker", error))? {
-            None => return maker.hear().map_err(|why| Error::Making(plain(&why))),
+            None => return maker.read_result().map_err(|reason| Error::Making(plain(&reason))),
             Some(0) => return Err(Error::Making(INTERRUPTED.into())),
             Some(_) => {
                 if let Some(socket) = socket.take() {
                     meet(container, &socket)
                         .map_err(|error| Error::io("meet the container's process", error))?;
-                    agent.map_or(Ok(()), |agent| agent.tell(container, &socket))?;
+                    agent.map_or(Ok(()), |agent| agent.notify(container, &socket))?;
                 }
             }
         }
@@ -237,7 +237,7 @@ impl Agent {
 
     /// Sends it the descriptor by which it hears of them, with the "Container Process State" of
     /// config-linux.md. Where the container's process has ended before, its maker tells why.
-    fn tell(&self, container: &Container, socket: &OwnedFd) -> Result<(), Error> {
+    fn notify(&self, container: &Container, socket: &OwnedFd) -> Result<(), Error> {
         let pid = container.record.pid;
         let hand_over = || {
             let mut number = [0; size_of::<RawFd>()];
@@ -258,8 +258,8 @@ impl Agent {
             sys::send_descriptor(&agent, state.to_string().as_bytes(), &listener)?;
             rustix::io::write(socket, b"x").map(drop).map_err(io::Error::from)
         };
-        let what = format!("tell the agent of linux.seccomp at {}", self.path.display());
-        hand_over().map_err(|error| Error::io(what, error))
+        let operation = format!("tell the agent of linux.seccomp at {}", self.path.display());
+        hand_over().map_err(|error| Error::io(operation, error))
     }
 }
 
@@ -283,23 +283,23 @@ fn owner(spec: &Spec) -> (u32, u32) {
 /// /dev, and the working folder: as other runtimes do, since images name one that they don't have. Where that fails, it
 /// is told when the container's process can't enter it. With a user namespace also what is to be mounted over: its root
 /// may write nothing to a folder that is the host's.
-fn make_folders(spec: &Spec, record: &Record) {
+fn make_dirs(spec: &Spec, record: &Record) {
     let make =
-        |path: &str| drop(Root::of(&record.rootfs, owner(spec)).and_then(|root| root.make_folder(path)));
+        |path: &str| drop(Root::of(&record.rootfs, owner(spec)).and_then(|root| root.ensure_dir(path)));
     make("/dev");
     let linux = spec.linux().as_ref();
     let mut namespaces = linux.and_then(|linux| linux.namespaces().as_ref()).into_iter().flatten();
     if namespaces.any(|namespace| namespace.typ() == LinuxNamespaceType::User) {
         let mut above: Vec<&PathBuf> = Vec::new();
         for mount in spec.mounts().iter().flatten() {
-            let place = mount.destination();
-            let is_folder = |source: &PathBuf| record.bundle.join(source).is_dir();
-            let is_file = config::is_bind(mount) && !mount.source().as_ref().is_some_and(is_folder);
-            let is_hidden = above.iter().any(|above| place.starts_with(above));
-            if let Some(path) = place.to_str().filter(|_| !is_file && !is_hidden) {
+            let destination = mount.destination();
+            let is_dir = |source: &PathBuf| record.bundle.join(source).is_dir();
+            let is_file = config::is_bind(mount) && !mount.source().as_ref().is_some_and(is_dir);
+            let is_hidden = above.iter().any(|above| destination.starts_with(above));
+            if let Some(path) = destination.to_str().filter(|_| !is_file && !is_hidden) {
                 make(path);
             }
-            above.push(place);
+            above.push(destination);
         }
     }
     let Some(process) = spec.process() else { return };
@@ -345,15 +345,15 @@ fn make(
     creator: Creator,
     (args, streams): (&Create, Option<[OwnedFd; 3]>),
 ) -> Result<i32, Error> {
-    make_folders(&spec, &container.record);
+    make_dirs(&spec, &container.record);
     raise_limits(&spec);
     join_trees_without_limits(&container.record.cgroup);
     let user_namespace = new_user_namespace(&spec)?;
     let path = user_namespace.as_ref().map(sys::fd_path);
     // It lives until this process ends, with the hooks that it is for.
-    let told = sys::inherited_text(&adapt::hooks_to_tell(&spec, container).to_string())
+    let hooks_input = sys::inherited_text(&adapt::hooks_payload(&spec, container).to_string())
         .map_err(|error| Error::io("hand over the hooks", error))?;
-    let inside = adapt::adapt(&mut spec, container, path, told.as_raw_fd(), !args.no_new_keyring)
+    let inside = adapt::adapt(&mut spec, container, path, hooks_input.as_raw_fd(), !args.no_new_keyring)
         .map_err(|error| Error::Making(error.to_string()))?;
     let _mounts = propagation::prepare(&mut spec, &container.record.rootfs, &container.file("sources"))
         .map_err(|error| Error::io("keep volumes that are not shared from the host", error))?;
@@ -367,7 +367,7 @@ fn make(
     let console = console.map_err(|error| Error::io("find the console socket", error))?;
     let bundle = Bundle {
         id: &container.record.id,
-        folder: &container.file("bundle"),
+        dir: &container.file("bundle"),
         state: &container.file("lib"),
         streams,
         console_socket: console.as_deref(),
@@ -397,18 +397,18 @@ fn undo(container: &Container, others: &[i32], log: &Log) {
     let poststop = container.hooks(oci_spec::runtime::Hooks::poststop);
     let state = container.state_as(Status::Stopped, 0);
     hooks::run_all(&poststop, &state, |error| log.warn(&crate::runtime::shim::chain(error)));
-    let _ = fs::remove_dir_all(&container.folder);
+    let _ = fs::remove_dir_all(&container.dir);
 }
 
 /// libcontainer's chain of causes, without the parts that say nothing.
-fn plain(why: &str) -> String {
+fn plain(reason: &str) -> String {
     let noise = [
         "could not create the container: ",
         "failed to create container: ",
         "received unexpected message: ExecFailed(\"failed to prepare rootfs\"), expected: HookRequest: ",
         "exec process failed with error error in executing process : ",
     ];
-    noise.iter().fold(why.to_owned(), |text, part| text.replacen(part, "", 1))
+    noise.iter().fold(reason.to_owned(), |text, part| text.replacen(part, "", 1))
 }
 
 fn compile(spec: &Spec) -> Result<Filters, Error> {
@@ -479,18 +479,19 @@ fn guarded_root(spec: &Spec, bundle: &Path) -> Result<PathBuf, Error> {
         places().find(|place| place.starts_with("/dev")).is_none_or(|first| first != Path::new("/dev"));
     let guard = || Root::open(&path, 0)?.refuse_links(shows_dev);
     // In the words of other runtimes first: their callers look for them.
-    let refused =
-        |why| Error::Refused(format!("/proc, /sys and /dev must be mounted on ordinary directory: {why}"));
+    let refused = |reason| {
+        Error::Refused(format!("/proc, /sys and /dev must be mounted on ordinary directory: {reason}"))
+    };
     guard().map_err(|error| refused(crate::runtime::shim::chain(&error)))?;
     let detour = |error| {
-        let why = crate::runtime::shim::chain(&error);
+        let reason = crate::runtime::shim::chain(&error);
         Error::Refused(match &error {
             rootdir::Error::MountPoint { path, leads_to } => match leads_to.as_str() {
-                "/" => format!("{path} is on the top of rootfs: {why}"),
-                "/proc" => format!("{path} cannot be mounted because it is not of type proc: {why}"),
-                _ => format!("{path} cannot be mounted because it is inside {leads_to}: {why}"),
+                "/" => format!("{path} is on the top of rootfs: {reason}"),
+                "/proc" => format!("{path} cannot be mounted because it is not of type proc: {reason}"),
+                _ => format!("{path} cannot be mounted because it is inside {leads_to}: {reason}"),
             },
-            _ => why,
+            _ => reason,
         })
     };
     let opened = Root::open(&path, 0).map_err(detour)?;
@@ -505,8 +506,8 @@ fn guarded_root(spec: &Spec, bundle: &Path) -> Result<PathBuf, Error> {
 /// Where its control groups are. A relative path is below a group of ours (config-linux.md,
 /// "Cgroups Path": "relative to a runtime-determined location").
 fn cgroup_path(spec: &Spec, id: &str) -> Result<String, Error> {
-    let asked = spec.linux().as_ref().and_then(|linux| linux.cgroups_path().clone());
-    let path = asked.filter(|path| !path.as_os_str().is_empty()).unwrap_or_else(|| PathBuf::from(id));
+    let requested = spec.linux().as_ref().and_then(|linux| linux.cgroups_path().clone());
+    let path = requested.filter(|path| !path.as_os_str().is_empty()).unwrap_or_else(|| PathBuf::from(id));
     if path.components().any(|part| matches!(part, Component::ParentDir)) {
         return Err(Error::Refused(format!("linux.cgroupsPath {path:?} leads out of its place")));
     }

@@ -38,9 +38,9 @@ pub(super) fn has_own(spec: &Spec) -> bool {
 pub(super) fn refuse_shared(spec: &Spec, host: &HostMounts) -> Result<(), String> {
     let propagation = spec.linux().as_ref().and_then(|linux| linux.rootfs_propagation().as_deref());
     if has_own(spec) && propagation.is_some_and(|it| it.ends_with("shared")) && host.shares_dev() {
-        let why = "linux.rootfsPropagation: the root's /dev is a mount of the host, which would be changed; \
+        let reason = "linux.rootfsPropagation: the root's /dev is a mount of the host, which would be changed; \
                    add a mount with the destination /dev";
-        return Err(why.into());
+        return Err(reason.into());
     }
     Ok(())
 }
@@ -87,34 +87,34 @@ pub(super) fn install(pid: i32, rootfs: &Path, needs_console: bool) -> io::Resul
     made.iter().try_for_each(|made| supply(&root, made))
 }
 
-fn look_at(folder: &OwnedFd, name: impl rustix::path::Arg) -> Result<Statx, Errno> {
+fn stat_at(dir: &OwnedFd, name: impl rustix::path::Arg) -> Result<Statx, Errno> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH;
-    rustix::fs::statx(folder, name, flags, StatxFlags::BASIC_STATS | StatxFlags::MNT_ID)
+    rustix::fs::statx(dir, name, flags, StatxFlags::BASIC_STATS | StatxFlags::MNT_ID)
 }
 
-fn gather(folder: &OwnedFd, path: &Path, made: &mut Vec<DevEntry>) -> io::Result<()> {
+fn gather(dir: &OwnedFd, path: &Path, made: &mut Vec<DevEntry>) -> io::Result<()> {
     let open = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    for entry in Dir::new(rustix::fs::openat(folder, ".", open, Mode::empty())?)? {
+    for entry in Dir::new(rustix::fs::openat(dir, ".", open, Mode::empty())?)? {
         let entry = entry?;
         let name = OsStr::from_bytes(entry.file_name().to_bytes());
         if name == "." || name == ".." {
             continue;
         }
         let path = path.join(name);
-        let found = look_at(folder, name)?;
+        let found = stat_at(dir, name)?;
         let clone = OpenTreeFlags::OPEN_TREE_CLONE
             | OpenTreeFlags::OPEN_TREE_CLOEXEC
             | OpenTreeFlags::AT_SYMLINK_NOFOLLOW;
         match FileType::from_raw_mode(found.stx_mode.into()) {
             FileType::Directory => {
                 made.push(DevEntry::Folder(path.clone()));
-                gather(&rustix::fs::openat(folder, name, PLACE, Mode::empty())?, &path, made)?;
+                gather(&rustix::fs::openat(dir, name, PLACE, Mode::empty())?, &path, made)?;
             }
             FileType::Symlink => {
-                let leads_to = rustix::fs::readlinkat(folder, name, Vec::new())?;
+                let leads_to = rustix::fs::readlinkat(dir, name, Vec::new())?;
                 made.push(DevEntry::Link(path, OsStr::from_bytes(leads_to.as_bytes()).into()));
             }
-            _ => made.push(DevEntry::Node(path, rustix::mount::open_tree(folder, name, clone)?)),
+            _ => made.push(DevEntry::Node(path, rustix::mount::open_tree(dir, name, clone)?)),
         }
     }
     Ok(())
@@ -139,14 +139,14 @@ fn supply(root: &Root, made: &DevEntry) -> io::Result<()> {
             }
         }
         DevEntry::Node(path, tree) => {
-            let wanted = look_at(tree, "")?;
+            let wanted = stat_at(tree, "")?;
             let (parent, name) = place(root, path)?;
             let kind = FileType::from_raw_mode(wanted.stx_mode.into());
             let device = rustix::fs::makedev(wanted.stx_rdev_major, wanted.stx_rdev_minor);
-            match look_at(&parent, name) {
+            match stat_at(&parent, name) {
                 Ok(found) => {
                     let of = |it: &Statx| (it.stx_mode & 0o170_000, it.stx_rdev_major, it.stx_rdev_minor);
-                    let is_bound = found.stx_mnt_id != look_at(&parent, "")?.stx_mnt_id;
+                    let is_bound = found.stx_mnt_id != stat_at(&parent, "")?.stx_mnt_id;
                     if is_bound || of(&found) == of(&wanted) {
                         return Ok(());
                     }
@@ -171,11 +171,11 @@ fn supply(root: &Root, made: &DevEntry) -> io::Result<()> {
 /// The folder at a path below /dev, made if it is missing.
 fn folder(root: &Root, path: &Path) -> io::Result<OwnedFd> {
     if path.as_os_str().is_empty() {
-        return root.existing_folder("dev").map_err(io::Error::other);
+        return root.existing_dir("dev").map_err(io::Error::other);
     }
     let path = Path::new(DEV).join(path);
     let text = path.to_str().ok_or_else(|| io::Error::other("its name is not UTF-8"))?;
-    root.make_folder(text).map_err(|error| io::Error::other(crate::runtime::shim::chain(&error)))?;
+    root.ensure_dir(text).map_err(|error| io::Error::other(crate::runtime::shim::chain(&error)))?;
     root.folder(text)?.ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 

@@ -35,8 +35,9 @@ pub(super) fn exec(root: &Path, args: &Exec, log: &Log) -> Result<ExitCode, Erro
     let container = Container::load(root, &args.id)?;
     let status = container.status();
     if status != Status::Running && !(args.ignore_paused && status == Status::Paused) {
-        let why = format!("cannot exec in container {}: it is {}, and not running", args.id, status.name());
-        return Err(Error::Refused(why));
+        let reason =
+            format!("cannot exec in container {}: it is {}, and not running", args.id, status.name());
+        return Err(Error::Refused(reason));
     }
     let spec = container.spec()?;
     let process = process(args, &spec)?;
@@ -165,9 +166,9 @@ fn command(args: &Exec, process: &Process, spec: &Spec, container: &Container) -
     let profile = spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
     let filters = profile.map(profile::compile).transpose();
     if matches!(&filters, Ok(Some(filters)) if filters.notifies) {
-        let why = "exec is not supported in a container whose linux.seccomp has SCMP_ACT_NOTIFY: \
+        let reason = "exec is not supported in a container whose linux.seccomp has SCMP_ACT_NOTIFY: \
                    its agent has no part in it";
-        return Err(Error::Refused(why.into()));
+        return Err(Error::Refused(reason.into()));
     }
     let limits = process.rlimits().as_ref().or(own.and_then(|own| own.rlimits().as_ref()));
     let user = process.user();
@@ -286,7 +287,7 @@ impl HostHandles {
 /// what the container may use is its own.
 struct Group {
     /// The container's; on v1 it may have one below for some controllers.
-    doors: Vec<CgroupHandle>,
+    handles: Vec<CgroupHandle>,
     /// On the unified hierarchy a group with others below it may take no processes (cgroups(7), "no internal
     /// processes"): then the container's first process has made itself another, as systemd does, and that is the
     /// place, as for runc.
@@ -298,31 +299,33 @@ struct Group {
 impl Group {
     fn find(record: &Record, below: &str, cpus: Option<Vec<usize>>) -> Result<Self, Error> {
         let group = &record.cgroup;
-        let door = |place: &CgroupPath| {
-            let wrap = |error| Error::io(format!("enter the control group {}", place.path), error);
-            place.door().map_err(wrap)
+        let open_handle = |cgroup: &CgroupPath| {
+            let wrap = |error| Error::io(format!("enter the control group {}", cgroup.path), error);
+            cgroup.door().map_err(wrap)
         };
         let below = group_below(group, below)?;
         if let Some(below) = below.as_ref().filter(|_| group.layout == Layout::V2) {
-            return Ok(Self { doors: vec![door(below)?], or_else: None, cpus });
+            return Ok(Self { handles: vec![open_handle(below)?], or_else: None, cpus });
         }
-        let doors =
-            [Some(group), below.as_ref()].into_iter().flatten().map(door).collect::<Result<_, _>>()?;
+        let handles =
+            [Some(group), below.as_ref()].into_iter().flatten().map(open_handle).collect::<Result<_, _>>()?;
         let or_else = match group.layout {
             Layout::V1 => None,
             Layout::V2 => {
                 let text = fs::read_to_string(format!("/proc/{}/cgroup", record.pid)).unwrap_or_default();
                 let path = text.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or_default();
                 let is_its = path.starts_with(&group.path) && path != group.path;
-                is_its.then(|| door(&CgroupPath { layout: Layout::V2, path: path.to_owned() })).transpose()?
+                is_its
+                    .then(|| open_handle(&CgroupPath { layout: Layout::V2, path: path.to_owned() }))
+                    .transpose()?
             }
         };
-        Ok(Self { doors, or_else, cpus })
+        Ok(Self { handles, or_else, cpus })
     }
 
     /// In the child.
     fn enter(&self) -> io::Result<()> {
-        match (self.doors.iter().try_for_each(CgroupHandle::enter), &self.or_else) {
+        match (self.handles.iter().try_for_each(CgroupHandle::enter), &self.or_else) {
             (Err(error), Some(other)) if error.raw_os_error() == Some(libc::EBUSY) => other.enter()?,
             (entered, _) => entered?,
         }
@@ -381,9 +384,9 @@ fn spawn(command: &Command, streams: Option<Streams<'_>>, group: &Group) -> Resu
                 group.enter().map_err(|e| Stopped::Failed(format!("could not enter its control group: {e}")));
             // SAFETY: only `errors_write` is used between this and `_exit`.
             let execute = |()| unsafe { command.execute(streams.as_ref(), &errors_write) };
-            let refused = match entered.map_or_else(|why| why, execute) {
+            let refused = match entered.map_or_else(|reason| reason, execute) {
                 Stopped::Refused(refused) => refused,
-                Stopped::Failed(why) => crate::runtime::exec::Refused { status: 255, why },
+                Stopped::Failed(reason) => crate::runtime::exec::Refused { status: 255, why: reason },
             };
             let _ = rustix::io::write(&errors_write, &protocol::frame(&refused));
             // SAFETY: ends the child without running what the parent registered.
@@ -393,10 +396,10 @@ fn spawn(command: &Command, streams: Option<Streams<'_>>, group: &Group) -> Resu
         _ => return Err(Error::io("fork", io::Error::last_os_error())),
     };
     drop(errors_write);
-    let mut told = Vec::new();
-    let _ = File::from(errors).read_to_end(&mut told);
-    match protocol::take::<crate::runtime::exec::Refused>(&mut told) {
-        Ok(None) if told.is_empty() => Ok(pid),
+    let mut buffer = Vec::new();
+    let _ = File::from(errors).read_to_end(&mut buffer);
+    match protocol::take::<crate::runtime::exec::Refused>(&mut buffer) {
+        Ok(None) if buffer.is_empty() => Ok(pid),
         Ok(Some(refused)) => {
             helper::wait(pid);
             Err(Error::Command { status: refused.status, why: words(&refused.why, refused.status) })
@@ -409,11 +412,11 @@ fn spawn(command: &Command, streams: Option<Streams<'_>>, group: &Group) -> Resu
 }
 
 /// With the words by which podman tells statuses 126 and 127.
-fn words(why: &str, status: i32) -> String {
+fn words(reason: &str, status: i32) -> String {
     match status {
-        127 => format!("the container {why}: executable file not found in $PATH"),
-        126 => format!("the container {why}: permission denied"),
-        _ => why.to_owned(),
+        127 => format!("the container {reason}: executable file not found in $PATH"),
+        126 => format!("the container {reason}: permission denied"),
+        _ => reason.to_owned(),
     }
 }
 

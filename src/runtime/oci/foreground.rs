@@ -209,8 +209,8 @@ fn pass_on(pid: i32, copied: Vec<Copied>, shown: Option<&AttachedTerminal>) -> i
             [ended.as_fd(), signals.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN)).to_vec();
         all.extend(written.iter().map(|copied| PollFd::new(copied.pipe.as_fd(), PollFlags::POLLIN)));
         all.extend(typed.iter().filter(|_| !waits_for_front).map(PendingInput::wanted));
-        let patience = if waits_for_front { PollTimeout::from(LOOK_EVERY) } else { PollTimeout::NONE };
-        match poll(&mut all, patience) {
+        let timeout = if waits_for_front { PollTimeout::from(LOOK_EVERY) } else { PollTimeout::NONE };
+        match poll(&mut all, timeout) {
             Err(nix::errno::Errno::EINTR) => continue,
             other => other?,
         };

@@ -88,8 +88,8 @@ pub(super) fn refuse_strays(rootfs: &Path, named: &[PathBuf]) -> io::Result<()> 
     let is_named = |line: &Line| named.iter().any(|path| written(&proc.join(path)) == line.place);
     let stray = Line::all()?.into_iter().find(|line| Some(line.parent) == number && !is_named(line));
     let Some(Line { place, .. }) = stray else { return Ok(()) };
-    let why = "cannot be mounted because it is inside /proc: a link leads a mount there";
-    Err(io::Error::other(format!("{} {why}", place.display())))
+    let reason = "cannot be mounted because it is inside /proc: a link leads a mount there";
+    Err(io::Error::other(format!("{} {reason}", place.display())))
 }
 
 fn source(mount: &Mount) -> Option<PathBuf> {

@@ -46,14 +46,14 @@ pub(super) fn start(root: &Path, id: &str, log: &Log) -> Result<(), Error> {
     NotifySocket::new(bundle::start_socket(&container.file("lib"), id))
         .notify_container_start()
         .map_err(|error| Error::Making(chain(&error)))?;
-    let why = hear(&mut why_not).map_err(|error| Error::io("hear of the start", error))?;
+    let reason = read_exec_error(&mut why_not).map_err(|error| Error::io("hear of the start", error))?;
     drop(why_not);
     // From here on it runs: its hooks may take their time, and call this command line.
     container.unlock();
-    if !why.is_empty() {
+    if !reason.is_empty() {
         // The startContainer hooks, or execve: the container is stopped (runtime.md, step 8).
         wait_for_end(&container);
-        return Err(Error::Making(why));
+        return Err(Error::Making(reason));
     }
     let poststart = container.hooks(oci_spec::runtime::Hooks::poststart);
     let state = container.state_as(Status::Running, container.record.pid);
@@ -74,7 +74,7 @@ fn pipe(container: &Container) -> io::Result<File> {
 }
 
 /// Why it was not executed; empty when it was.
-fn hear(pipe: &mut File) -> io::Result<String> {
+fn read_exec_error(pipe: &mut File) -> io::Result<String> {
     let mut text = Vec::new();
     loop {
         match poll(&mut [PollFd::new(pipe.as_fd(), PollFlags::POLLIN)], PollTimeout::NONE) {
@@ -194,8 +194,8 @@ fn remove(container: &Container, log: &Log) -> Result<(), Error> {
     record.unmount_root();
     let poststop = container.hooks(oci_spec::runtime::Hooks::poststop);
     let state = container.state_as(Status::Stopped, 0);
-    fs::remove_dir_all(&container.folder)
-        .map_err(|error| Error::io(format!("remove {}", container.folder.display()), error))?;
+    fs::remove_dir_all(&container.dir)
+        .map_err(|error| Error::io(format!("remove {}", container.dir.display()), error))?;
     hooks::run_all(&poststop, &state, |error| log.warn(&chain(error)));
     Ok(())
 }

@@ -66,8 +66,8 @@ pub enum Error {
 }
 
 impl Error {
-    fn io(what: impl Into<String>, source: io::Error) -> Self {
-        Error::Io { what: what.into(), source }
+    fn io(operation: impl Into<String>, source: io::Error) -> Self {
+        Error::Io { what: operation.into(), source }
     }
 }
 
@@ -153,40 +153,41 @@ fn run(arguments: &Arguments, verb: &Verb, log: &Log) -> Result<ExitCode, Error>
 /// Runs a container's hooks of one point: the hidden verb, with the point and the descriptor of
 /// [`adapt::hooks_to_tell`] as arguments and libcontainer's own state on standard input.
 pub fn hooks_main(args: &[OsString]) -> ExitCode {
-    let [point, told] = args else {
+    let [point, hooks_input] = args else {
         eprintln!("this verb is for nodectl itself");
         return ExitCode::from(2);
     };
     let _ = sys::die_with_parent();
-    match run_hooks(point, told) {
+    match run_hooks(point, hooks_input) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("{why}");
+        Err(reason) => {
+            eprintln!("{reason}");
             ExitCode::FAILURE
         }
     }
 }
 
-fn run_hooks(point: &OsStr, told: &OsStr) -> Result<(), String> {
+fn run_hooks(point: &OsStr, hooks_input: &OsStr) -> Result<(), String> {
     let point = point.to_str().unwrap_or_default();
     let by_libcontainer: Value = serde_json::from_reader(io::stdin())
         .map_err(|e| format!("a hook was not told the container's state: {e}"))?;
-    let told = told.to_str().and_then(|fd| fd.parse().ok()).unwrap_or(-1);
-    let told = sys::take_inherited_text(told).map_err(|e| format!("could not read the hooks: {e}"))?;
-    let mut told: Value = serde_json::from_slice(&told).map_err(|e| e.to_string())?;
+    let hooks_input = hooks_input.to_str().and_then(|fd| fd.parse().ok()).unwrap_or(-1);
+    let hooks_input =
+        sys::take_inherited_text(hooks_input).map_err(|e| format!("could not read the hooks: {e}"))?;
+    let mut hooks_input: Value = serde_json::from_slice(&hooks_input).map_err(|e| e.to_string())?;
     if point == adapt::DEVICES {
         let pid = serde_json::from_value(by_libcontainer["pid"].clone()).map_err(|e| e.to_string())?;
         let (rootfs, needs_console, in_proc): (PathBuf, bool, Option<Vec<PathBuf>>) =
-            serde_json::from_value(told[point].take()).map_err(|e| e.to_string())?;
+            serde_json::from_value(hooks_input[point].take()).map_err(|e| e.to_string())?;
         devices::install(pid, &rootfs, needs_console)
             .map_err(|e| format!("could not make devices in the root's /dev: {e}"))?;
         return in_proc
             .map_or(Ok(()), |named| host_mounts::refuse_strays(&rootfs, &named))
             .map_err(|e| e.to_string());
     }
-    let hooks: Option<Vec<Hook>> =
-        serde_json::from_value(told[point].take()).map_err(|e| format!("could not read the hooks: {e}"))?;
-    let mut state = told["state"].take();
+    let hooks: Option<Vec<Hook>> = serde_json::from_value(hooks_input[point].take())
+        .map_err(|e| format!("could not read the hooks: {e}"))?;
+    let mut state = hooks_input["state"].take();
     state["pid"] = match point {
         adapt::CREATE_RUNTIME => by_libcontainer["pid"].clone(),
         // In the container's namespaces, as the child of its process.

@@ -44,11 +44,11 @@ fn named(option: &str) -> Option<Propagation> {
 
 /// Takes propagation out of the mounts of an adapted `spec`. Where that would expose the host, it names another mount
 /// namespace and sources in it from then on: that is returned, and has to stay open until the container is made.
-/// `folder` is made, and stays empty for the host.
+/// `dir` is made, and stays empty for the host.
 ///
 /// # Errors
 /// The kernel refuses, or the container is to join a mount namespace. This process may then be left in the new one.
-pub(super) fn prepare(spec: &mut Spec, rootfs: &Path, folder: &Path) -> io::Result<Option<File>> {
+pub(super) fn prepare(spec: &mut Spec, rootfs: &Path, dir: &Path) -> io::Result<Option<File>> {
     let mut mounts = spec.mounts_mut().take().unwrap_or_default();
     let exposed = spec.linux_mut().as_mut().filter(|linux| has_peers(linux) && mounts.iter().any(is_parted));
     let mut namespaces = exposed.into_iter().flat_map(|linux| linux.namespaces_mut()).flatten();
@@ -59,7 +59,7 @@ pub(super) fn prepare(spec: &mut Spec, rootfs: &Path, folder: &Path) -> io::Resu
                 "a shared root in a mount namespace that is joined would share them; ask for a new one, or a slave root",
             ));
         }
-        let new = made.insert(in_new_namespace(|| copy_sources(&mut mounts, rootfs, folder))?);
+        let new = made.insert(in_new_namespace(|| copy_sources(&mut mounts, rootfs, dir))?);
         namespace.set_path(Some(sys::fd_path(new)));
     }
     for mount in &mut mounts {
@@ -98,20 +98,20 @@ fn in_new_namespace(work: impl FnOnce() -> io::Result<()>) -> io::Result<File> {
     Ok(new)
 }
 
-/// All are copied before `folder` has any, so that no volume has another in it.
-fn copy_sources(mounts: &mut [Mount], rootfs: &Path, folder: &Path) -> io::Result<()> {
+/// All are copied before `dir` has any, so that no volume has another in it.
+fn copy_sources(mounts: &mut [Mount], rootfs: &Path, dir: &Path) -> io::Result<()> {
     // As in every runtime, the mount that the root is on has no peers.
     let _ = rootfs.ancestors().find(|place| mount_change(*place, Propagation::PRIVATE).is_ok());
     let copies: Vec<_> = mounts.iter().map(|mount| copy(mount, rootfs)).collect::<io::Result<_>>()?;
     mount_change("/", Propagation::DOWNSTREAM | Propagation::REC)?;
-    fs::create_dir(folder)?;
-    if folder.canonicalize()?.starts_with(rootfs) {
+    fs::create_dir(dir)?;
+    if dir.canonicalize()?.starts_with(rootfs) {
         return Err(io::Error::other("--root is inside the container's root: choose another"));
     }
-    rustix::mount::mount("tmpfs", folder, "tmpfs", MountFlags::empty(), c"mode=700")?;
+    rustix::mount::mount("tmpfs", dir, "tmpfs", MountFlags::empty(), c"mode=700")?;
     for (at, (mount, copy)) in mounts.iter_mut().zip(copies).enumerate() {
         let Some(copy) = copy else { continue };
-        let place = std::path::absolute(folder.join(at.to_string()))?;
+        let place = std::path::absolute(dir.join(at.to_string()))?;
         match FileType::from_raw_mode(rustix::fs::fstat(&copy)?.st_mode).is_dir() {
             true => fs::create_dir(&place)?,
             false => fs::write(&place, "")?,

@@ -57,9 +57,9 @@ pub(super) struct Record {
 }
 
 /// By its number, the mount that a folder is on.
-pub(super) fn mount_of(folder: &Path) -> Option<u64> {
+pub(super) fn mount_of(dir: &Path) -> Option<u64> {
     let flags = AtFlags::SYMLINK_NOFOLLOW;
-    let found = rustix::fs::statx(rustix::fs::CWD, folder, flags, StatxFlags::MNT_ID);
+    let found = rustix::fs::statx(rustix::fs::CWD, dir, flags, StatxFlags::MNT_ID);
     found.ok().map(|found| found.stx_mnt_id)
 }
 
@@ -98,7 +98,7 @@ impl Status {
 
 /// A container's folder and what is in it.
 pub(super) struct Container {
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     pub record: Record,
     lock: Option<OwnedFd>,
 }
@@ -146,15 +146,15 @@ impl Container {
     /// Makes the folder of a new container, and locks it. It comes there whole: what is killed
     /// before that leaves a folder that is no container's.
     pub(super) fn make(root: &Path, record: Record, config: &[u8]) -> Result<Self, Error> {
-        let folder = root.join(&record.id);
-        let wrap = |error| Error::io(format!("make {}", folder.display()), error);
+        let dir = root.join(&record.id);
+        let wrap = |error| Error::io(format!("make {}", dir.display()), error);
         fs::DirBuilder::new().recursive(true).mode(0o700).create(root).map_err(wrap)?;
         // No id: `~` is not for those.
         let unnamed = root.join(format!("~{}", std::process::id()));
         sweep(root);
         // Of another process that had this one's number.
         let _ = fs::remove_dir_all(&unnamed);
-        let mut container = Self { folder: unnamed.clone(), record, lock: None };
+        let mut container = Self { dir: unnamed.clone(), record, lock: None };
         let mut fill = || -> io::Result<()> {
             fs::DirBuilder::new().mode(0o700).create(&unnamed)?;
             container.lock = Some(locked(&unnamed)?);
@@ -164,7 +164,7 @@ impl Container {
             }
             nix::unistd::mkfifo(&container.file("start"), nix::sys::stat::Mode::from_bits_truncate(0o600))?;
             container.write()?;
-            let (from, to) = ((rustix::fs::CWD, &unnamed), (rustix::fs::CWD, &folder));
+            let (from, to) = ((rustix::fs::CWD, &unnamed), (rustix::fs::CWD, &dir));
             Ok(rustix::fs::renameat_with(from.0, from.1, to.0, to.1, RenameFlags::NOREPLACE)?)
         };
         if let Err(error) = fill() {
@@ -174,7 +174,7 @@ impl Container {
                 _ => wrap(error),
             });
         }
-        container.folder = folder;
+        container.dir = dir;
         Ok(container)
     }
 
@@ -186,9 +186,9 @@ impl Container {
         })
     }
 
-    fn read(folder: PathBuf) -> io::Result<Self> {
-        let record = serde_json::from_slice(&fs::read(folder.join(RECORD))?)?;
-        Ok(Self { folder, record, lock: None })
+    fn read(dir: PathBuf) -> io::Result<Self> {
+        let record = serde_json::from_slice(&fs::read(dir.join(RECORD))?)?;
+        Ok(Self { dir, record, lock: None })
     }
 
     /// Every container of a root, by id.
@@ -202,7 +202,7 @@ impl Container {
     }
 
     pub(super) fn file(&self, name: &str) -> PathBuf {
-        self.folder.join(name)
+        self.dir.join(name)
     }
 
     /// Writes the record so that readers see all of it or the former one.
@@ -226,11 +226,11 @@ impl Container {
 
     /// Likewise, and waits for a creation, too.
     pub(super) fn wait_to_lock(&mut self) -> Result<(), Error> {
-        let locked = locked(&self.folder).and_then(|lock| {
+        let locked = locked(&self.dir).and_then(|lock| {
             // Whoever had it may have removed the folder, and somebody made another of this name.
-            let (held, named) = (rustix::fs::fstat(&lock)?, rustix::fs::stat(&self.folder)?);
+            let (held, named) = (rustix::fs::fstat(&lock)?, rustix::fs::stat(&self.dir)?);
             match (held.st_dev, held.st_ino) == (named.st_dev, named.st_ino) {
-                true => Ok((lock, Self::read(self.folder.clone())?.record)),
+                true => Ok((lock, Self::read(self.dir.clone())?.record)),
                 false => Err(io::ErrorKind::NotFound.into()),
             }
         });
@@ -255,8 +255,8 @@ impl Container {
 
     fn is_locked_by_others(&self) -> bool {
         let try_it = || {
-            let folder = File::open(&self.folder).ok()?;
-            Some(rustix::fs::flock(&folder, FlockOperation::NonBlockingLockShared))
+            let dir = File::open(&self.dir).ok()?;
+            Some(rustix::fs::flock(&dir, FlockOperation::NonBlockingLockShared))
         };
         self.lock.is_none() && try_it() == Some(Err(rustix::io::Errno::WOULDBLOCK))
     }
@@ -322,10 +322,10 @@ impl Container {
     }
 }
 
-fn locked(folder: &Path) -> io::Result<OwnedFd> {
-    let folder = File::open(folder)?;
-    rustix::fs::flock(&folder, FlockOperation::LockExclusive)?;
-    Ok(folder.into())
+fn locked(dir: &Path) -> io::Result<OwnedFd> {
+    let dir = File::open(dir)?;
+    rustix::fs::flock(&dir, FlockOperation::LockExclusive)?;
+    Ok(dir.into())
 }
 
 /// This boot's name: pids and start times of another one name nothing.

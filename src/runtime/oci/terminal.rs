@@ -27,8 +27,8 @@ impl ConsoleSocket {
             DirBuilder::new().recursive(true).mode(0o700).create(root)?;
             let _ = fs::remove_file(&path);
             // sockaddr_un has room for 107 bytes, and the path may be longer.
-            let folder = File::open(root)?;
-            let listener = UnixListener::bind(sys::fd_path(&folder).join(&name))?;
+            let dir = File::open(root)?;
+            let listener = UnixListener::bind(sys::fd_path(&dir).join(&name))?;
             listener.set_nonblocking(true)?;
             Ok(listener)
         };

@@ -37,7 +37,7 @@ pub fn make(root: &Root, stage: &Stage, order: &ContainerConfig) -> Result<(), E
         sys::mount_setattr(&tree, attributes, None).map_err(io_error(wrap()))?;
         staging::mount_over(&tree, target).map_err(io_error(wrap()))?;
     }
-    let dev = root.existing_folder("dev")?;
+    let dev = root.existing_dir("dev")?;
     make_dev(&dev, owner, order.options.shm_bytes.unwrap_or(DEFAULT_TMPFS_BYTES))
         .map_err(io_error("mount /dev"))
 }
@@ -45,14 +45,14 @@ pub fn make(root: &Root, stage: &Stage, order: &ContainerConfig) -> Result<(), E
 /// Mounts private device nodes over this process's view of the host's, which libcontainer bind-mounts when a
 /// user namespace forbids mknod. Otherwise an inotify(7) watch on /dev/null would slow down all its users on
 /// the host.
-pub(crate) fn cover_devices(folder: &Path) -> Result<(), Error> {
+pub(crate) fn cover_devices(dir: &Path) -> Result<(), Error> {
     let lay = || -> io::Result<()> {
         // No `noexec`: some programs map /dev/zero as executable memory.
         let devices =
             staging::tmpfs(&[("mode", "0755"), ("size", "64k")], MountAttrFlags::MOUNT_ATTR_NOSUID)?;
-        sys::move_mount(&devices, folder)?;
+        sys::move_mount(&devices, dir)?;
         for (name, major, minor) in DEVICES {
-            let path = folder.join(name);
+            let path = dir.join(name);
             let mode = Mode::from_raw_mode(0o666);
             rustix::fs::mknodat(CWD, &path, FileType::CharacterDevice, mode, makedev(major, minor))?;
             // Override the umask.
@@ -96,6 +96,6 @@ fn make_dev(target: &impl std::os::fd::AsFd, owner: u32, shm_bytes: u64) -> Resu
     }
     // Attach /dev first: kernels before 6.15 cannot mount onto a detached mount.
     staging::mount_over(&dev, target)?;
-    let shm = sys::open_folder(&dev, "shm")?;
+    let shm = sys::open_dir(&dev, "shm")?;
     staging::mount_over(&mount("1777", shm_bytes, common)?, shm)
 }

@@ -28,17 +28,19 @@ impl Masks {
     /// # Errors
     /// A system call fails, or a mount that contains one of the paths is not at its destination.
     pub(crate) fn put_on(&self) -> io::Result<()> {
-        let told = |what: &str, path: &Path, error: io::Error| {
-            io::Error::new(error.kind(), format!("could not {what} {}: {error}", path.display()))
+        let with_context = |operation: &str, path: &Path, error: io::Error| {
+            io::Error::new(error.kind(), format!("could not {operation} {}: {error}", path.display()))
         };
         for path in &self.read_only {
             let done = self.find(path).and_then(|place| place.map_or(Ok(()), fix));
-            done.map_err(|error| told("make read-only", path, error))?;
+            done.map_err(|error| with_context("make read-only", path, error))?;
         }
         // Resolve all paths first: a symlink may reach one through another.
         let found: Vec<_> = self.masked.iter().map(|path| (path, self.find(path))).collect();
         for (path, place) in found {
-            place.and_then(|place| place.map_or(Ok(()), mask)).map_err(|error| told("mask", path, error))?;
+            place
+                .and_then(|place| place.map_or(Ok(()), mask))
+                .map_err(|error| with_context("mask", path, error))?;
         }
         Ok(())
     }
@@ -70,8 +72,8 @@ fn copy_of(place: &OwnedFd, flags: OpenTreeFlags) -> rustix::io::Result<OwnedFd>
 
 /// Makes `place` read-only, keeping its other flags and its submounts.
 fn fix(place: OwnedFd) -> io::Result<()> {
-    let of_mount = |folder: &OwnedFd| {
-        let found = rustix::fs::statx(folder, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID | StatxFlags::INO)?;
+    let of_mount = |dir: &OwnedFd| {
+        let found = rustix::fs::statx(dir, "", AtFlags::EMPTY_PATH, StatxFlags::MNT_ID | StatxFlags::INO)?;
         Ok::<_, io::Error>((found.stx_mnt_id, found.stx_ino))
     };
     let root = rustix::fs::open("/", PLACE, Mode::empty())?;

@@ -36,8 +36,8 @@ impl Placed {
     /// # Errors
     /// The mount is not at its destination.
     pub(crate) fn require(&self) -> io::Result<OwnedFd> {
-        let why = "is not what was mounted there: a link of the image leads elsewhere, or somebody changes the root";
-        self.open().ok_or_else(|| io::Error::other(format!("{} {why}", self.path.display())))
+        let reason = "is not what was mounted there: a link of the image leads elsewhere, or somebody changes the root";
+        self.open().ok_or_else(|| io::Error::other(format!("{} {reason}", self.path.display())))
     }
 
     /// Opens the mount, from inside the container's root; `None` if its path is missing or resolves

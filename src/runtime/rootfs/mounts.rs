@@ -41,9 +41,8 @@ pub fn open(mounts: &[Mount]) -> Result<Vec<Opened<'_>>, Error> {
 
 fn open_one(mount: &Mount) -> Result<Opened<'_>, Error> {
     let source = match &mount.source {
-        MountSource::Volume { folder } => {
-            let opened =
-                File::open(folder).map_err(io_error(format!("open the volume {}", folder.display())))?;
+        MountSource::Volume { folder: dir } => {
+            let opened = File::open(dir).map_err(io_error(format!("open the volume {}", dir.display())))?;
             Some(opened.into())
         }
         MountSource::Host { path } => {
@@ -106,22 +105,22 @@ impl Opened<'_> {
     /// Seeds a new volume with the image's files at its path, preserving owners, or else with an empty
     /// directory owned by the container's user.
     pub(crate) fn fill(&self, root: &Root, user: &Identity, id_base: Option<u32>) -> Result<(), Error> {
-        let (MountSource::Volume { .. }, Some(folder)) = (&self.mount.source, &self.source) else {
+        let (MountSource::Volume { .. }, Some(dir)) = (&self.mount.source, &self.source) else {
             return Ok(());
         };
         let path = &self.mount.path;
         let wrap = || io_error::<io::Error>(format!("make the volume for {path}"));
-        match sys::open_folder(folder, CONTENT) {
+        match sys::open_dir(dir, CONTENT) {
             Ok(_) => return Ok(()),
             Err(Errno::NOENT) => {}
             Err(error) => return Err(wrap()(error.into())),
         }
-        let filling = sys::fd_path(folder).join(FILLING);
+        let filling = sys::fd_path(dir).join(FILLING);
         remove_all(&filling).map_err(wrap())?;
         let fill = || -> io::Result<()> {
-            rustix::fs::mkdirat(folder, FILLING, Mode::from_raw_mode(0o755))?;
+            rustix::fs::mkdirat(dir, FILLING, Mode::from_raw_mode(0o755))?;
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let new = rustix::fs::openat(folder, FILLING, flags, Mode::empty())?;
+            let new = rustix::fs::openat(dir, FILLING, flags, Mode::empty())?;
             match root.folder(path)? {
                 Some(image) => volume_content::copy(&image, &new, id_base)?,
                 None => {
@@ -131,8 +130,8 @@ impl Opened<'_> {
             }
             // Sync before the rename: the final name marks the volume as filled.
             rustix::fs::syncfs(&new)?;
-            rustix::fs::renameat(folder, FILLING, folder, CONTENT)?;
-            Ok(rustix::fs::fsync(folder)?)
+            rustix::fs::renameat(dir, FILLING, dir, CONTENT)?;
+            Ok(rustix::fs::fsync(dir)?)
         };
         fill().map_err(wrap())
     }
@@ -165,8 +164,8 @@ impl Opened<'_> {
             (MountSource::Files { files }, _) => {
                 files_of(files, root, owner, user).map_err(io_error(format!("make the files in {path}")))?
             }
-            (MountSource::Volume { .. }, Some(folder)) => {
-                let tree = sys::open_tree(&sys::fd_path(&folder).join(CONTENT))
+            (MountSource::Volume { .. }, Some(dir)) => {
+                let tree = sys::open_tree(&sys::fd_path(&dir).join(CONTENT))
                     .map_err(io_error(format!("open the volume for {path}")))?;
                 sys::mount_setattr(&tree, bind_attributes, user_namespace).map_err(io_error(format!(
                     "map the user ids of the volume for {path} (its file system must be \
@@ -181,8 +180,8 @@ impl Opened<'_> {
             }
             (_, None) => unreachable!("volumes and host paths are open"),
         };
-        let is_folder = sys::fd_path(&tree).is_dir();
-        let target = if is_folder { root.mount_point(path)? } else { root.file_mount_point(path)? };
+        let is_dir = sys::fd_path(&tree).is_dir();
+        let target = if is_dir { root.mount_point(path)? } else { root.file_mount_point(path)? };
         staging::mount_over(&tree, target).map_err(io_error(format!("mount at {path}")))
     }
 }

@@ -33,9 +33,9 @@ fn open(at: impl std::os::fd::AsFd, name: impl rustix::path::Arg) -> rustix::io:
 }
 
 /// Calls `of` for each entry and returns the number of entries.
-fn each(folder: &OwnedFd, mut of: impl FnMut(&CStr) -> io::Result<()>) -> io::Result<u64> {
+fn each(dir: &OwnedFd, mut of: impl FnMut(&CStr) -> io::Result<()>) -> io::Result<u64> {
     let mut count = 0;
-    for entry in Dir::read_from(folder)? {
+    for entry in Dir::read_from(dir)? {
         let entry = entry?;
         if !matches!(entry.file_name().to_bytes(), b"." | b"..") {
             count += 1;
@@ -46,14 +46,14 @@ fn each(folder: &OwnedFd, mut of: impl FnMut(&CStr) -> io::Result<()>) -> io::Re
 }
 
 /// Removes an entry; returns `false` if it is a non-empty directory.
-fn try_remove(folder: &OwnedFd, name: &CStr) -> io::Result<bool> {
-    match unlinkat(folder, name, AtFlags::empty()) {
+fn try_remove(dir: &OwnedFd, name: &CStr) -> io::Result<bool> {
+    match unlinkat(dir, name, AtFlags::empty()) {
         Ok(()) | Err(Errno::NOENT) => return Ok(true),
         // For a directory, Linux returns `EISDIR` and POSIX specifies `EPERM`.
         Err(Errno::ISDIR | Errno::PERM) => {}
         Err(error) => return Err(error.into()),
     }
-    match unlinkat(folder, name, AtFlags::REMOVEDIR) {
+    match unlinkat(dir, name, AtFlags::REMOVEDIR) {
         Ok(()) | Err(Errno::NOENT) => Ok(true),
         Err(Errno::NOTEMPTY | Errno::EXIST) => Ok(false),
         Err(error) => Err(error.into()),
@@ -63,10 +63,13 @@ fn try_remove(folder: &OwnedFd, name: &CStr) -> io::Result<bool> {
 /// Removes an entry of `root`, moving its non-empty subdirectories up into `root`.
 fn remove(root: &OwnedFd, name: &CStr, moved: &mut u64) -> io::Result<()> {
     while !try_remove(root, name)? {
-        let folder = open(root, name)?;
-        each(&folder, |inner| {
-            if try_remove(&folder, inner)? { Ok(()) } else { move_up(&folder, inner, root, moved) }
-        })?;
+        let dir = open(root, name)?;
+        each(
+            &dir,
+            |inner| {
+                if try_remove(&dir, inner)? { Ok(()) } else { move_up(&dir, inner, root, moved) }
+            },
+        )?;
     }
     Ok(())
 }
@@ -91,13 +94,13 @@ mod tests {
 
     /// Nests directories as an app would: one level at a time, through descriptors.
     fn nest(at: &Path, levels: u32) {
-        let mut folder = open(CWD, at).expect("a folder");
+        let mut dir = open(CWD, at).expect("a folder");
         for level in 0..levels {
-            rustix::fs::mkdirat(&folder, "d", Mode::RWXU).expect("made");
+            rustix::fs::mkdirat(&dir, "d", Mode::RWXU).expect("made");
             if level % 1000 == 0 {
-                drop(openat(&folder, "f", OFlags::CREATE | OFlags::WRONLY, Mode::RWXU).expect("made"));
+                drop(openat(&dir, "f", OFlags::CREATE | OFlags::WRONLY, Mode::RWXU).expect("made"));
             }
-            folder = open(&folder, "d").expect("a folder");
+            dir = open(&dir, "d").expect("a folder");
         }
     }
 
@@ -106,8 +109,8 @@ mod tests {
     fn deep_tree_is_removed_without_following_symlinks() {
         let at = tempfile::tempdir().expect("a folder");
         let (root, beside) = (at.path().join("root"), at.path().join("beside"));
-        for folder in [&root, &beside] {
-            fs::create_dir(folder).expect("made");
+        for dir in [&root, &beside] {
+            fs::create_dir(dir).expect("made");
         }
         fs::write(beside.join("kept"), "x").expect("written");
         nest(&root, 50_000);

@@ -74,7 +74,7 @@ pub(crate) fn user_namespace_of(uids: &str, gids: &str, owner: u32) -> Result<Ow
 
 fn make_user_namespace(uids: &str, gids: &str, owner: u32) -> io::Result<OwnedFd> {
     let parent = std::process::id() as i32;
-    let (told, telling) = sys::pipe()?;
+    let (reader, writer) = sys::pipe()?;
     // SAFETY: like fork: no stack and no shared memory; the child only makes system calls.
     let pid = unsafe { libc::syscall(libc::SYS_clone, libc::SIGCHLD, 0, 0, 0, 0) };
     if pid == 0 {
@@ -91,7 +91,7 @@ fn make_user_namespace(uids: &str, gids: &str, owner: u32) -> io::Result<OwnedFd
             // Set after the id change, which would clear it.
             libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
             let made = made.to_ne_bytes();
-            libc::write(telling.as_raw_fd(), made.as_ptr().cast(), made.len());
+            libc::write(writer.as_raw_fd(), made.as_ptr().cast(), made.len());
             while libc::getppid() == parent {
                 libc::pause();
             }
@@ -101,9 +101,9 @@ fn make_user_namespace(uids: &str, gids: &str, owner: u32) -> io::Result<OwnedFd
     if pid < 0 {
         return Err(io::Error::last_os_error());
     }
-    drop(telling);
+    drop(writer);
     let mut made = [0; size_of::<i32>()];
-    let made = File::from(told).read_exact(&mut made).and_then(|()| match i32::from_ne_bytes(made) {
+    let made = File::from(reader).read_exact(&mut made).and_then(|()| match i32::from_ne_bytes(made) {
         0 => Ok(()),
         errno => Err(io::Error::from_raw_os_error(errno)),
     });
@@ -154,10 +154,10 @@ pub(crate) fn open_scratch(dir: &Path, layers: &Layers, owner: u32) -> Result<Sc
         std::os::unix::fs::chown(&path, Some(owner), Some(owner))?;
         File::open(path).map(OwnedFd::from)
     };
-    let what = || format!("make the writable layer in {}", dir.display());
+    let operation = || format!("make the writable layer in {}", dir.display());
     Ok(Scratch {
-        upper: make("upper").map_err(io_error(what()))?,
-        work: make("work").map_err(io_error(what()))?,
+        upper: make("upper").map_err(io_error(operation()))?,
+        work: make("work").map_err(io_error(operation()))?,
     })
 }
 
@@ -229,11 +229,11 @@ impl Root {
     /// points that the image lacks.
     pub(crate) fn guard(&self) -> Result<(), Error> {
         for path in ["proc", "sys", "dev"] {
-            self.plain_folder(path, true)?;
+            self.plain_dir(path, true)?;
         }
         // The tmpfs on /dev will hide these, but an image with symlinks here is suspect anyway.
         for path in ["dev/pts", "dev/shm", "dev/mqueue", "sys/fs", "sys/fs/cgroup"] {
-            self.plain_folder(path, false)?;
+            self.plain_dir(path, false)?;
         }
         Ok(())
     }
@@ -243,7 +243,7 @@ impl Root {
     pub(crate) fn refuse_links(&self, shows_dev: bool) -> Result<(), Error> {
         let paths = ["proc", "sys", "dev", "dev/pts", "dev/shm", "dev/mqueue", "sys/fs", "sys/fs/cgroup"];
         let mut in_sight = paths.iter().filter(|path| shows_dev || !path.starts_with("dev/"));
-        in_sight.try_for_each(|path| self.plain_folder(path, false).map(drop))
+        in_sight.try_for_each(|path| self.plain_dir(path, false).map(drop))
     }
 
     /// Rejects a mount destination that the image's symlinks redirect into /proc or /sys, where later writes
@@ -251,7 +251,7 @@ impl Root {
     /// is allowed.
     pub(crate) fn refuse_detour(&self, path: &Path, shows_dev: bool) -> Result<(), Error> {
         let path = &Path::new("/").join(path);
-        let (leads_to, _) = self.follow(path, |folder| shows_dev || !folder.starts_with("/dev"));
+        let (leads_to, _) = self.follow(path, |dir| shows_dev || !dir.starts_with("/dev"));
         match is_kept(&leads_to) && !is_kept(path) {
             true => Err(Error::MountPoint {
                 path: path.display().to_string(),
@@ -264,8 +264,7 @@ impl Root {
     /// Resolves a mount destination through the image's symlinks, except those below `hidden`. Returns `path`
     /// unchanged if the result is uncertain or either path is protected.
     pub(crate) fn destination(&self, path: &Path, hidden: &[PathBuf]) -> PathBuf {
-        let (leads_to, is_sure) =
-            self.follow(path, |folder| !hidden.iter().any(|above| folder.starts_with(above)));
+        let (leads_to, is_sure) = self.follow(path, |dir| !hidden.iter().any(|above| dir.starts_with(above)));
         if !is_sure || is_kept(&leads_to) || is_kept(path) { path.to_owned() } else { leads_to }
     }
 
@@ -307,11 +306,11 @@ impl Root {
     }
 
     /// Opens an existing directory without following symlinks.
-    pub(crate) fn existing_folder(&self, path: &str) -> Result<OwnedFd, Error> {
-        self.plain_folder(path, false)?.ok_or_else(|| Error::Hostile(format!("/{path}")))
+    pub(crate) fn existing_dir(&self, path: &str) -> Result<OwnedFd, Error> {
+        self.plain_dir(path, false)?.ok_or_else(|| Error::Hostile(format!("/{path}")))
     }
 
-    fn plain_folder(&self, path: &str, make: bool) -> Result<Option<OwnedFd>, Error> {
+    fn plain_dir(&self, path: &str, make: bool) -> Result<Option<OwnedFd>, Error> {
         let open = || {
             let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH;
@@ -343,7 +342,7 @@ impl Root {
     /// needed. Many images have a symlink there, sometimes pointing outside the root.
     pub(crate) fn plant_etc(&self, name: &str) -> Result<OwnedFd, Error> {
         let path = format!("/etc/{name}");
-        let Some(etc) = self.plain_folder("etc", true)? else {
+        let Some(etc) = self.plain_dir("etc", true)? else {
             return Err(Error::Hostile("/etc".into()));
         };
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -371,21 +370,21 @@ impl Root {
     }
 
     /// Makes the working directory and its parents; links are followed inside the root only.
-    pub(crate) fn make_folder(&self, path: &str) -> Result<(), Error> {
-        let what = || format!("create the directory {path} in the image");
+    pub(crate) fn ensure_dir(&self, path: &str) -> Result<(), Error> {
+        let operation = || format!("create the directory {path} in the image");
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let open = |path: &str| rustix::fs::openat2(&self.dir, path, flags, Mode::empty(), resolve);
         let mut walked = String::from("/");
-        let mut here = open(&walked).map_err(io_error(what()))?;
+        let mut here = open(&walked).map_err(io_error(operation()))?;
         for part in path.split('/').filter(|part| !part.is_empty() && *part != ".") {
             walked.push_str(part);
             here = match open(&walked) {
                 Err(Errno::NOENT) => {
-                    self.make_dir(&here, part).map_err(io_error(what()))?;
-                    open(&walked).map_err(io_error(what()))?
+                    self.make_dir(&here, part).map_err(io_error(operation()))?;
+                    open(&walked).map_err(io_error(operation()))?
                 }
-                other => other.map_err(io_error(what()))?,
+                other => other.map_err(io_error(operation()))?,
             };
             walked.push('/');
         }
@@ -397,7 +396,7 @@ impl Root {
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         match rustix::fs::openat2(&self.dir, path, flags, Mode::empty(), resolve) {
-            Ok(folder) => Ok(Some(folder)),
+            Ok(dir) => Ok(Some(dir)),
             Err(Errno::NOENT) => Ok(None),
             Err(error) => Err(error),
         }
@@ -406,13 +405,13 @@ impl Root {
     /// Opens the directory at `path` as a mount point, creating it if needed. Even through symlinks, the
     /// result is inside the root and is not a path that must stay visible.
     pub(crate) fn mount_point(&self, path: &str) -> Result<OwnedFd, Error> {
-        self.make_folder(path)?;
+        self.ensure_dir(path)?;
         self.existing_mount_point(path)
     }
 
     /// Like [`Self::mount_point`], for mounting a single file.
     pub(crate) fn file_mount_point(&self, path: &str) -> Result<OwnedFd, Error> {
-        self.make_folder(path.rsplit_once('/').map_or("/", |(parent, _)| parent))?;
+        self.ensure_dir(path.rsplit_once('/').map_or("/", |(parent, _)| parent))?;
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
         match rustix::fs::openat2(&self.dir, path, flags, Mode::from_raw_mode(0o644), resolve) {
@@ -422,12 +421,12 @@ impl Root {
     }
 
     fn existing_mount_point(&self, path: &str) -> Result<OwnedFd, Error> {
-        let what = || format!("find the place for a mount at {path}");
+        let operation = || format!("find the place for a mount at {path}");
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
         let flags = OFlags::PATH | OFlags::CLOEXEC;
         let target = rustix::fs::openat2(&self.dir, path, flags, Mode::empty(), resolve);
-        let target = target.map_err(io_error(what()))?;
-        let name = |fd: &OwnedFd| fs::read_link(sys::fd_path(fd)).map_err(io_error(what()));
+        let target = target.map_err(io_error(operation()))?;
+        let name = |fd: &OwnedFd| fs::read_link(sys::fd_path(fd)).map_err(io_error(operation()));
         let (root, found) = (name(&self.dir)?, name(&target)?);
         let inside = found.strip_prefix(&root).ok().and_then(Path::to_str);
         let first = inside.map(|inside| inside.split('/').next().unwrap_or_default());
@@ -448,20 +447,20 @@ impl Root {
 
     /// A text file of the image, following links inside its root only; empty when missing.
     pub(crate) fn read(&self, path: &str) -> Result<String, Error> {
-        let what = || format!("read {path} in the image");
+        let operation = || format!("read {path} in the image");
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
         let file = match rustix::fs::openat2(&self.dir, path, flags, Mode::empty(), resolve) {
             Ok(file) => File::from(file),
             Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(String::new()),
-            Err(error) => return Err(io_error(what())(error)),
+            Err(error) => return Err(io_error(operation())(error)),
         };
-        if !file.metadata().map_err(io_error(what()))?.is_file() {
+        if !file.metadata().map_err(io_error(operation()))?.is_file() {
             return Err(Error::NotAFile(path.to_owned()));
         }
         // 4 MiB: beyond any real passwd file, and all that a hostile one can cost.
         let mut bytes = Vec::new();
-        file.take(4 << 20).read_to_end(&mut bytes).map_err(io_error(what()))?;
+        file.take(4 << 20).read_to_end(&mut bytes).map_err(io_error(operation()))?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 }
@@ -532,12 +531,12 @@ mod tests {
         let (dir, root) = root();
         symlink(outside.path(), dir.path().join("out")).expect("link");
         symlink("/", dir.path().join("here")).expect("link");
-        root.make_folder("/srv/app/../app/x").expect("made");
+        root.ensure_dir("/srv/app/../app/x").expect("made");
         assert!(dir.path().join("srv/app/x").is_dir());
-        root.make_folder("/here/inside").expect("an absolute link is the image's own root");
+        root.ensure_dir("/here/inside").expect("an absolute link is the image's own root");
         assert!(dir.path().join("inside").is_dir());
         // The link's target does not exist inside the root, so it dangles there.
-        assert!(root.make_folder("/out/escaped").is_err());
+        assert!(root.ensure_dir("/out/escaped").is_err());
         assert_eq!(fs::read_dir(outside.path()).expect("outside").count(), 0);
     }
 

@@ -103,7 +103,7 @@ pub(super) fn create(order: &ContainerConfig) -> Result<Created, Error> {
     })
     .map_err(io_error("fork"))?;
     // A log directory failure must not stop the app.
-    let log_dir = logs::make_folder(&order.log_dir).and_then(|()| File::open(&order.log_dir)).ok();
+    let log_dir = logs::make_dir(&order.log_dir).and_then(|()| File::open(&order.log_dir)).ok();
     protect_from_oom();
     // Disable core dumps: the configuration holds the environment, which may hold secrets. libcontainer does
     // the same for the maker and the container's process.
@@ -115,7 +115,7 @@ pub(super) fn create(order: &ContainerConfig) -> Result<Created, Error> {
         true => limit(Resources { pids_max: None, ..order.resources }),
         false => Ok(()),
     };
-    let pid = maker.hear();
+    let pid = maker.read_result();
     limited?;
     if pid.is_ok() {
         if order.resources.pids_max.is_some_and(|max| max < MAKERS_MATTER_BELOW) {

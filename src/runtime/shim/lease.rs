@@ -69,11 +69,11 @@ mod tests {
 
     #[test]
     fn only_a_newer_renewal_extends_the_lease() {
-        let life = u64::try_from(EXCLUSIVE_LIFE.as_millis()).expect("short");
-        let mut lease = Lease::from(ago(life + 1000)).expect("a timer");
+        let lifetime = u64::try_from(EXCLUSIVE_LIFE.as_millis()).expect("short");
+        let mut lease = Lease::from(ago(lifetime + 1000)).expect("a timer");
         assert!(lease.is_over());
         // A long-delayed response does not extend the lease.
-        lease.renew(ago(life + 500)).expect("renewed");
+        lease.renew(ago(lifetime + 500)).expect("renewed");
         assert!(lease.is_over());
         lease.renew(ago(1)).expect("renewed");
         assert!(!lease.is_over());

@@ -54,7 +54,7 @@ pub(super) fn make(
         volume.fill(&root, &identity, order.id_base)?;
     }
     for path in std::iter::once(&order.cwd).chain(&order.volumes) {
-        root.make_folder(path)?;
+        root.ensure_dir(path)?;
     }
     inner_mounts::make(&root, stage, order)?;
     for mount in volumes {
@@ -87,7 +87,7 @@ pub(super) fn make(
     let null = File::open("/dev/null").map_err(io_error("open /dev/null"))?;
     let bundle = Bundle {
         id: APP,
-        folder: &place.join("bundle"),
+        dir: &place.join("bundle"),
         state: &place.join(STATE),
         streams: Some([null.into(), stdout, stderr]),
         console_socket: None,

@@ -42,15 +42,15 @@ pub(crate) const SHIM_LOG: &str = "shim.log";
 
 /// Runs the hidden subcommand until the container is gone; `argv` holds its arguments.
 pub fn main(argv: &[std::ffi::OsString]) -> ExitCode {
-    let folder = match argv {
-        [verb, folder] if verb == "--probe" => return probe::main(Path::new(folder)),
-        [folder] => folder,
+    let dir = match argv {
+        [verb, dir] if verb == "--probe" => return probe::main(Path::new(dir)),
+        [dir] => dir,
         _ => {
             eprintln!("this command is for internal use");
             return ExitCode::from(2);
         }
     };
-    match run(Path::new(folder)) {
+    match run(Path::new(dir)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{}", chain(&error));
@@ -75,15 +75,15 @@ pub fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-fn run(folder: &Path) -> io::Result<()> {
+fn run(dir: &Path) -> io::Result<()> {
     assert_eq!(sys::thread_count(), 1, "a shim forks and joins namespaces: it must have one thread");
     let mut node = daemonise()?;
-    let result = start_up(folder);
+    let result = start_up(dir);
     let mut shim = match result {
         Ok(shim) => shim,
-        Err(why) => {
+        Err(reason) => {
             // Report the failure to the node, which removes the run directory.
-            return protocol::send(&mut node, &Reply { id: 0, answer: Some(Answer::Failed(why)) });
+            return protocol::send(&mut node, &Reply { id: 0, answer: Some(Answer::Failed(reason)) });
         }
     };
     shim.announce(node);
@@ -152,12 +152,12 @@ fn close_others(keep: i32) {
 }
 
 /// Creates the container from its configuration on disk. The error text is user-facing.
-fn start_up(folder: &Path) -> Result<serve::Shim, String> {
-    let at_home = |what: &str| {
-        let what = format!("could not {what} in {}", folder.display());
-        move |error: io::Error| format!("{what}: {error}")
+fn start_up(directory: &Path) -> Result<serve::Shim, String> {
+    let at_home = |operation: &str| {
+        let operation = format!("could not {operation} in {}", directory.display());
+        move |error: io::Error| format!("{operation}: {error}")
     };
-    let dir: OwnedFd = File::open(folder).map_err(at_home("open the run directory"))?.into();
+    let dir: OwnedFd = File::open(directory).map_err(at_home("open the run directory"))?.into();
     let home = ShimDirectory { path: sys::fd_path(&dir), _dir: dir };
     let order = fs::read(home.file(ORDER)).map_err(at_home("read the order"))?;
     let order: ContainerConfig =

@@ -8,8 +8,8 @@ use std::process::ExitCode;
 
 /// Runs the probe, in a separate process so that the multithreaded node need not unshare anything. Prints the
 /// result to standard output: `ok`, `no-idmap: …` or `no-overlay: …`.
-pub(super) fn main(folder: &Path) -> ExitCode {
-    let answer = match try_probe(folder) {
+pub(super) fn main(dir: &Path) -> ExitCode {
+    let answer = match try_probe(dir) {
         Ok(()) => "ok".to_owned(),
         Err(text) => text,
     };
@@ -17,11 +17,11 @@ pub(super) fn main(folder: &Path) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn try_probe(folder: &Path) -> Result<(), String> {
+fn try_probe(dir: &Path) -> Result<(), String> {
     let text = |error: rootdir::Error| super::chain(&error);
     rootdir::leave_host_mounts().map_err(|e| format!("no-overlay: {}", text(e)))?;
-    let lower = vec![folder.join("lower")];
-    let scratch = folder.join("scratch");
+    let lower = vec![dir.join("lower")];
+    let scratch = dir.join("scratch");
     let overlay = |userns: Option<&OwnedFd>, kind: &str| {
         let layers = rootdir::open_layers(&lower, userns)?;
         let scratch = rootdir::open_scratch(&scratch.join(kind), &layers, 0)?;

@@ -154,7 +154,7 @@ impl From<&crate::runtime::Exit> for Ended {
             Exit::Code(code) => Some(Cause::Code(*code)),
             Exit::Signal { number } => Some(Cause::Signal(*number)),
             Exit::OutOfMemory { limit_bytes } => Some(Cause::OutOfMemory(*limit_bytes)),
-            Exit::StartFailed(why) => Some(Cause::StartFailed(why.clone())),
+            Exit::StartFailed(reason) => Some(Cause::StartFailed(reason.clone())),
             Exit::Unconfirmed => Some(Cause::Unconfirmed(Done {})),
             Exit::ShimLost => None,
         };
@@ -168,7 +168,7 @@ impl From<Ended> for crate::runtime::Exit {
             Some(Cause::Code(code)) => Self::Code(code),
             Some(Cause::Signal(number)) => Self::Signal { number },
             Some(Cause::OutOfMemory(limit_bytes)) => Self::OutOfMemory { limit_bytes },
-            Some(Cause::StartFailed(why)) => Self::StartFailed(why),
+            Some(Cause::StartFailed(reason)) => Self::StartFailed(reason),
             Some(Cause::Unconfirmed(_)) => Self::Unconfirmed,
             None => Self::ShimLost,
         }

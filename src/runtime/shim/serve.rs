@@ -39,7 +39,7 @@ impl Connection {
         Self { socket, buffer: Vec::new(), gone: false }
     }
 
-    fn tell(&mut self, id: u64, answer: Answer) {
+    fn reply(&mut self, id: u64, answer: Answer) {
         if protocol::send(&mut self.socket, &Reply { id, answer: Some(answer) }).is_err() {
             self.gone = true;
         }
@@ -136,7 +136,7 @@ impl Shim {
     /// Tells the node, over the first connection, that the container is created.
     pub(super) fn announce(&mut self, node: UnixStream) {
         let mut connection = Connection::new(node);
-        connection.tell(0, Answer::Snapshot(self.snapshot()));
+        connection.reply(0, Answer::Snapshot(self.snapshot()));
         self.connections.push(connection);
     }
 
@@ -249,7 +249,7 @@ impl Shim {
                 false => Answer::Failed(self.why_not_started()),
             };
             if let Some(connection) = self.connections.get_mut(connection) {
-                connection.tell(id, answer);
+                connection.reply(id, answer);
             }
         }
     }
@@ -318,7 +318,7 @@ impl Shim {
                     self.starter = Some((index, request.id));
                     return;
                 }
-                Err(why) => Answer::Failed(why),
+                Err(reason) => Answer::Failed(reason),
             },
             Some(Verb::Signal(signal)) => match self.signal(signal.number, signal.all) {
                 Ok(()) => done,
@@ -334,11 +334,11 @@ impl Shim {
             }
             Some(Verb::Renew(renew)) => match self.renew(BootTime(renew.asked_at_ms)) {
                 Ok(()) => done,
-                Err(why) => Answer::Failed(why),
+                Err(reason) => Answer::Failed(reason),
             },
             None => Answer::Failed("this container's shim is older and does not know that".to_owned()),
         };
-        self.connections[index].tell(request.id, answer);
+        self.connections[index].reply(request.id, answer);
     }
 
     fn renew(&mut self, asked_at: BootTime) -> Result<(), String> {
@@ -461,7 +461,7 @@ impl Shim {
         let recorded = self.home.record(exit);
         let ended = Answer::Ended(exit.into());
         for connection in &mut self.connections {
-            connection.tell(0, ended.clone());
+            connection.reply(0, ended.clone());
         }
         let removed = self.order.cgroup.destroy(Duration::from_secs(5));
         let _ = std::fs::remove_file(self.home.file(super::SOCKET));

@@ -15,14 +15,14 @@ use tokio::net::UnixStream;
 use tokio::task::JoinHandle;
 
 /// Spawns a shim for a run directory; returns the connection and a task that waits for its exit.
-pub(crate) fn shim(exe: &SealedExe, folder: &Path) -> io::Result<(UnixStream, JoinHandle<()>)> {
+pub(crate) fn shim(exe: &SealedExe, dir: &Path) -> io::Result<(UnixStream, JoinHandle<()>)> {
     let (ours, its) = std::os::unix::net::UnixStream::pair()?;
     ours.set_nonblocking(true)?;
-    let log = File::create(folder.join(shim::SHIM_LOG))?;
+    let log = File::create(dir.join(shim::SHIM_LOG))?;
     let mut child = tokio::process::Command::new(exe.path())
         .arg0("nodectl")
         .arg("shim")
-        .arg(folder)
+        .arg(dir)
         // libcontainer would read `LISTEN_FDS`, and the node's secrets must not reach the shim.
         .env_clear()
         // No `current_dir`: it makes a static binary spawn with fork instead of vfork, and copying a node's
@@ -40,16 +40,16 @@ pub(crate) fn shim(exe: &SealedExe, folder: &Path) -> io::Result<(UnixStream, Jo
 }
 
 /// Connects to the shim of a run directory; `None` if it does not respond.
-pub async fn connect(folder: &Path) -> Option<(UnixStream, Vec<u8>, Snapshot)> {
+pub async fn connect(directory: &Path) -> Option<(UnixStream, Vec<u8>, Snapshot)> {
     // Connect through a descriptor: socket paths are limited to 107 bytes, and this one may be longer.
-    let dir = File::open(folder).ok()?;
+    let dir = File::open(directory).ok()?;
     let path = sys::fd_path(&dir).join(shim::SOCKET);
     let mut socket = UnixStream::connect(path).await.ok()?;
     let hello = protocol::Request { id: 1, verb: Some(Verb::Hello(protocol::Hello {})) };
     let talk = async {
         tokio::io::AsyncWriteExt::write_all(&mut socket, &protocol::frame(&hello)).await.ok()?;
         let mut buffer = Vec::new();
-        let snapshot = Link::hear(&mut socket, &mut buffer).await.ok()?;
+        let snapshot = Link::read_first_message(&mut socket, &mut buffer).await.ok()?;
         Some((buffer, snapshot))
     };
     let (buffer, snapshot) = tokio::time::timeout(Duration::from_secs(10), talk).await.ok()??;
@@ -58,23 +58,23 @@ pub async fn connect(folder: &Path) -> Option<(UnixStream, Vec<u8>, Snapshot)> {
 
 /// Probes the host's capabilities in a helper process; `Some` is the reason that id mapping fails.
 pub async fn probe(exe: &SealedExe, data_dir: &Path) -> Result<Option<String>, Error> {
-    let folder = data_dir.join(format!("probe-{}", std::process::id()));
-    let lower = folder.join("lower");
+    let dir = data_dir.join(format!("probe-{}", std::process::id()));
+    let lower = dir.join("lower");
     fs::create_dir_all(&lower).map_err(io_error("create the directory", &lower))?;
     let output = tokio::process::Command::new(exe.path())
         .arg0("nodectl")
-        .args(["shim".as_ref(), "--probe".as_ref(), folder.as_os_str()])
+        .args(["shim".as_ref(), "--probe".as_ref(), dir.as_os_str()])
         .env_clear()
         .stdin(Stdio::null())
         .output()
         .await
         .map_err(Error::Spawn);
-    let _ = fs::remove_dir_all(&folder);
+    let _ = fs::remove_dir_all(&dir);
     let answer = String::from_utf8_lossy(&output?.stdout).trim().to_owned();
     match answer.split_once(": ") {
         None if answer == "ok" => Ok(None),
-        Some(("no-idmap", why)) => Ok(Some(why.to_owned())),
-        Some((_, why)) => Err(Error::NoOverlay(why.to_owned())),
+        Some(("no-idmap", reason)) => Ok(Some(reason.to_owned())),
+        Some((_, reason)) => Err(Error::NoOverlay(reason.to_owned())),
         None => Err(Error::NoOverlay("the helper process gave no answer".to_owned())),
     }
 }

@@ -140,7 +140,7 @@ impl Volumes {
             return Ok(Some(content));
         }
         if let Some(entry) = self.find_in_trash(record)?
-            && let Some(content) = existing(entry.folder.join(CONTENT))?
+            && let Some(content) = existing(entry.dir.join(CONTENT))?
         {
             return Ok(Some(content));
         }

@@ -129,21 +129,21 @@ impl Volumes {
     /// # Errors
     /// Disk I/O fails.
     pub fn prepare(&self, record: &VolumeRecord, incarnation: u64) -> io::Result<PathBuf> {
-        let folder = self.folder(&record.key);
+        let directory = self.folder(&record.key);
         let claim = Claim::of(record, incarnation);
         if self.claim(&record.key)?.as_ref() == Some(&claim) {
             self.install_staged(record)?;
-            return Ok(folder);
+            return Ok(directory);
         }
         // Accessible to root only: the files inside may have any owner and mode.
-        let parent = folder.parent().expect("it has an app");
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
-        write_json(&folder.join(RECORD), &claim)?;
-        for dir in [&folder, parent, parent.parent().expect("it has a tenant"), &self.root] {
+        let parent = directory.parent().expect("it has an app");
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+        write_json(&directory.join(RECORD), &claim)?;
+        for dir in [&directory, parent, parent.parent().expect("it has a tenant"), &self.root] {
             File::open(dir)?.sync_all()?;
         }
         self.install_staged(record)?;
-        Ok(folder)
+        Ok(directory)
     }
 
     /// Reads the ownership record of a volume directory.
@@ -192,8 +192,8 @@ impl Volumes {
         self.vouch_at(&self.folder(&claim.key()), claim, incarnation)
     }
 
-    fn vouch_at(&self, folder: &Path, claim: &Claim, incarnation: u64) -> io::Result<()> {
-        write_json(&folder.join(RECORD), &Claim { incarnation, node: self.node.to_string(), ..claim.clone() })
+    fn vouch_at(&self, dir: &Path, claim: &Claim, incarnation: u64) -> io::Result<()> {
+        write_json(&dir.join(RECORD), &Claim { incarnation, node: self.node.to_string(), ..claim.clone() })
     }
 
     /// The disk usage of a volume's content; `None` if it was never mounted.
@@ -322,11 +322,11 @@ mod tests {
         let dir = tempfile::tempdir().expect("tempdir");
         let volumes = Volumes::new(dir.path(), NodeId(1));
         let data = record("data", 7);
-        let folder = volumes.prepare(&data, 1).expect("made");
-        fs::write(folder.join(RECORD), "{").expect("damaged");
+        let directory = volumes.prepare(&data, 1).expect("made");
+        fs::write(directory.join(RECORD), "{").expect("damaged");
         assert_eq!(volumes.list().expect("left out"), []);
         assert!(volumes.prepare(&data, 1).is_err(), "it was taken over");
-        assert!(folder.is_dir());
+        assert!(directory.is_dir());
     }
 
     #[test]

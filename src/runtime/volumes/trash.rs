@@ -21,7 +21,7 @@ const HELD: &str = "held";
 pub struct TrashEntry {
     pub claim: Claim,
     pub held_since: Timestamp,
-    pub(super) folder: PathBuf,
+    pub(super) dir: PathBuf,
 }
 
 impl Volumes {
@@ -34,12 +34,12 @@ impl Volumes {
         let trash = self.root.join(TRASH);
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&trash)?;
 
-        let folder = self.folder(key);
+        let dir = self.folder(key);
         let kind = if is_held { HELD } else { GONE };
         // The inode number makes the name unique within the trash.
-        let number = fs::metadata(&folder)?.ino();
-        fs::rename(&folder, trash.join(format!("{kind}-{}-{number}", now.unix_ms)))?;
-        let app = folder.parent().expect("it has an app");
+        let number = fs::metadata(&dir)?.ino();
+        fs::rename(&dir, trash.join(format!("{kind}-{}-{number}", now.unix_ms)))?;
+        let app = dir.parent().expect("it has an app");
         File::open(app)?.sync_all()?;
         File::open(&trash)?.sync_all()?;
 
@@ -79,8 +79,8 @@ impl Volumes {
         let trash = self.root.join(TRASH);
         let read = |name: &String| {
             let (HELD, held_since) = parse_name(name)? else { return None };
-            let folder = trash.join(name);
-            Some(TrashEntry { claim: read_json(&folder.join(RECORD)).ok()??, held_since, folder })
+            let dir = trash.join(name);
+            Some(TrashEntry { claim: read_json(&dir.join(RECORD)).ok()??, held_since, dir })
         };
 
         let mut entries: Vec<_> = folders(&trash)?.iter().filter_map(read).collect();
@@ -93,15 +93,15 @@ impl Volumes {
     /// # Errors
     /// Disk I/O fails.
     pub fn undelete(&self, record: &VolumeRecord) -> io::Result<()> {
-        let folder = self.folder(&record.key);
+        let directory = self.folder(&record.key);
         if self.claim(&record.key)?.is_some() {
             return Ok(());
         }
         let Some(entry) = self.find_in_trash(record)? else { return Ok(()) };
 
-        let app = folder.parent().expect("it has an app");
+        let app = directory.parent().expect("it has an app");
         fs::DirBuilder::new().recursive(true).mode(0o700).create(app)?;
-        fs::rename(&entry.folder, &folder)?;
+        fs::rename(&entry.dir, &directory)?;
         for dir in [app, app.parent().expect("it has a tenant"), &self.root, &self.root.join(TRASH)] {
             File::open(dir)?.sync_all()?;
         }
@@ -113,7 +113,7 @@ impl Volumes {
     /// # Errors
     /// Disk I/O fails.
     pub fn vouch_in_trash(&self, entry: &TrashEntry, incarnation: u64) -> io::Result<()> {
-        self.vouch_at(&entry.folder, &entry.claim, incarnation)
+        self.vouch_at(&entry.dir, &entry.claim, incarnation)
     }
 
     /// Deletes a retained volume.
@@ -121,7 +121,7 @@ impl Volumes {
     /// # Errors
     /// Disk I/O fails.
     pub fn purge(&self, entry: &TrashEntry) -> io::Result<()> {
-        self.delete_held(&entry.folder.file_name().unwrap_or_default().to_string_lossy())
+        self.delete_held(&entry.dir.file_name().unwrap_or_default().to_string_lossy())
     }
 
     pub(super) fn find_in_trash(&self, record: &VolumeRecord) -> io::Result<Option<TrashEntry>> {

@@ -1,6 +1,6 @@
 //! The parts of `why` that come from recorded failures: avoided nodes and failed uptests.
 
-use super::tell::Span;
+use super::display::Span;
 use super::{Finding, Subject};
 use crate::model::ClusterState;
 use crate::model::ids::{AppKey, NodeId, ProcessKey};

@@ -1,8 +1,8 @@
 //! Builds `why` explanations from one snapshot: current state, blockers and remedies. It calls
 //! `plan`, so the result matches the scheduler's decisions.
 
+mod display;
 mod history;
-mod tell;
 
 use super::context::Context;
 use super::extent;
@@ -207,11 +207,11 @@ pub fn candidates(
     let processes = Process::all_of(&ctx, &goal);
     let process = processes.iter().find(|p| *p.name == process.process)?;
     let pool = Pool::of(state);
-    let mut ask = process.ask(&ctx, &process.current, &pool.placed)?;
-    ask.bound = slot.map(|slot| process.data_of(&ctx, slot)).unwrap_or_default();
-    let mut open = pool.open(&ask);
+    let mut requirements = process.requirements(&ctx, &process.current, &pool.placed)?;
+    requirements.bound = slot.map(|slot| process.data_of(&ctx, slot)).unwrap_or_default();
+    let mut open = pool.open(&requirements);
     open.sort();
-    Some(Candidates { open, refused: pool.refusal(&ask) })
+    Some(Candidates { open, refused: pool.refusal(&requirements) })
 }
 
 struct Explainer<'a> {
@@ -276,21 +276,21 @@ impl<'a> Explainer<'a> {
             }
             _ => {}
         }
-        let asked = |i: &Instance| i.process == key.process && slot.is_none_or(|slot| i.slot == slot);
-        let standings: Vec<Finding> = self.standings(&key.app, asked).collect();
-        let told = findings.iter().any(|f| matches!(f, Finding::Unplaced(_)));
-        if let Some(slot) = slot.filter(|_| standings.is_empty() && !told) {
+        let is_selected = |i: &Instance| i.process == key.process && slot.is_none_or(|slot| i.slot == slot);
+        let standings: Vec<Finding> = self.standings(&key.app, is_selected).collect();
+        let is_explained = findings.iter().any(|f| matches!(f, Finding::Unplaced(_)));
+        if let Some(slot) = slot.filter(|_| standings.is_empty() && !is_explained) {
             let wanted = process.map_or(0, |p| p.wanted);
-            let why = if slot > wanted {
+            let reason = if slot > wanted {
                 format!("there is no {key}.{slot}: {wanted} of {} are wanted", key.process)
             } else {
                 format!("{key}.{slot} is about to be placed")
             };
-            findings.push(Finding::Unknown(why));
+            findings.push(Finding::Unknown(reason));
         }
         let is_placed = !standings.is_empty();
         findings.extend(standings);
-        if is_placed && !told && process.is_some_and(|process| process.spec.is_some()) {
+        if is_placed && !is_explained && process.is_some_and(|process| process.spec.is_some()) {
             findings.extend(candidates(self.state, key, slot, self.now).map(Finding::Choice));
         }
         let subject = slot.map_or_else(|| key.to_string(), |slot| format!("{key}.{slot}"));
@@ -402,8 +402,12 @@ impl<'a> Explainer<'a> {
         self.state.nodes.get(&instance.node).map(|n| &**n)
     }
 
-    fn standings(&self, key: &AppKey, asked: impl Fn(&Instance) -> bool) -> impl Iterator<Item = Finding> {
-        let chosen = self.state.instances_of(key).filter(move |i| asked(i));
+    fn standings(
+        &self,
+        key: &AppKey,
+        is_selected: impl Fn(&Instance) -> bool,
+    ) -> impl Iterator<Item = Finding> {
+        let chosen = self.state.instances_of(key).filter(move |i| is_selected(i));
         chosen.map(|i| Finding::Instance(self.standing(i)))
     }
 

@@ -49,7 +49,7 @@ pub(crate) const CHAIN: [Filter; 13] = [
     is_not_cordoned,
     is_related,
     is_within_limits,
-    has_room,
+    has_capacity,
 ];
 
 fn or(no: No, holds: bool) -> Result<(), No> {
@@ -60,22 +60,23 @@ fn runs_instances(_: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<()
     or(No::Witness, !offer.node.witness)
 }
 
-fn is_in_pool(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
-    or(No::Pool, ask.placement.pool.has(offer.node))
+fn is_in_pool(requirements: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    or(No::Pool, requirements.placement.pool.has(offer.node))
 }
 
-fn meets_constraints(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
-    let failed = ask.placement.constraints.iter().position(|constraint| !constraint.holds(offer.node));
+fn meets_constraints(requirements: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    let failed =
+        requirements.placement.constraints.iter().position(|constraint| !constraint.holds(offer.node));
     failed.map_or(Ok(()), |at| Err(No::Constraint(at)))
 }
 
-fn is_in_a_group(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
-    let group = ask.placement.group_by.as_ref();
+fn is_in_a_group(requirements: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    let group = requirements.placement.group_by.as_ref();
     or(No::Ungrouped, group.is_none_or(|attribute| attribute.of(offer.node).is_some()))
 }
 
-fn has_its_data(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
-    or(No::Volume, ask.bound.iter().all(|node| *node == offer.node.id))
+fn has_its_data(requirements: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    or(No::Volume, requirements.bound.iter().all(|node| *node == offer.node.id))
 }
 
 fn is_up(_: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
@@ -86,8 +87,8 @@ fn is_reachable(_: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), 
     or(No::Unreachable, !offer.node.has_finding(Kind::NodeUnreachable))
 }
 
-fn has_kernel_support(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
-    or(No::Kernel, !(ask.needs_user_namespace && offer.node.has_finding(Kind::NoUserNamespaces)))
+fn has_kernel_support(requirements: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    or(No::Kernel, !(requirements.needs_user_namespace && offer.node.has_finding(Kind::NoUserNamespaces)))
 }
 
 fn is_not_draining(_: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
@@ -98,22 +99,23 @@ fn is_not_cordoned(_: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(
     or(No::Cordoned, !offer.node.cordoned)
 }
 
-fn is_related(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
-    let required = ask.relations.iter().enumerate().filter(|(_, relation)| relation.affinity.required);
+fn is_related(requirements: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    let required =
+        requirements.relations.iter().enumerate().filter(|(_, relation)| relation.affinity.required);
     let mut failed = required.filter(|(_, relation)| relation.is_near(offer.node) == relation.affinity.away);
     failed.next().map_or(Ok(()), |(at, _)| Err(No::Relation(at)))
 }
 
-fn is_within_limits(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
-    let reached = ask.limits.iter().position(|limit| !limit.has_room(offer.node));
+fn is_within_limits(requirements: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    let reached = requirements.limits.iter().position(|limit| !limit.is_below_limit(offer.node));
     reached.map_or(Ok(()), |at| Err(No::Limit(at)))
 }
 
-fn has_room(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
-    or(No::Room, offer.free.covers(ask.need))
+fn has_capacity(requirements: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    or(No::Room, offer.free.covers(requirements.need))
 }
 
 /// Checks whether the node can take the instance, and returns the first rejection if not.
-pub fn check(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
-    CHAIN.iter().try_for_each(|filter| filter(ask, offer))
+pub fn check(requirements: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    CHAIN.iter().try_for_each(|filter| filter(requirements, offer))
 }

@@ -153,7 +153,7 @@ fn reserve<'a>(ctx: &Context<'a>, processes: &[Process<'a>], pool: &mut Pool<'a>
     let mut reservations = Vec::new();
     for of_process in successors.chunk_by(|a, b| a.process.name == b.process.name) {
         let process = of_process[0].process;
-        let Some(mut requirements) = process.ask(ctx, &process.current, &[]) else { continue };
+        let Some(mut requirements) = process.requirements(ctx, &process.current, &[]) else { continue };
         for successor in of_process {
             let place = forecast.place(pool, &mut requirements, successor);
             reservations.extend(place.map(|place| ((process.app, process.name, successor.slot), place)));

@@ -24,7 +24,7 @@ type Rank = (i64, Count, i64, usize);
 
 pub(crate) struct Placer<'p, 'a> {
     pool: &'p mut Pool<'a>,
-    pub ask: PlacementRequirements<'a>,
+    pub requirements: PlacementRequirements<'a>,
     app: &'a AppKey,
     process: &'a ProcessName,
     groups: Vec<Group>,
@@ -57,16 +57,16 @@ impl<'p, 'a> Placer<'p, 'a> {
     /// `held`: nodes that have the release's image.
     pub fn new(
         pool: &'p mut Pool<'a>,
-        ask: PlacementRequirements<'a>,
+        requirements: PlacementRequirements<'a>,
         spread: &Spread<'a>,
         (app, process): (&'a AppKey, &'a ProcessName),
         held: &BTreeSet<NodeId>,
     ) -> Self {
-        let ranks_all = ask.has_scores();
+        let ranks_all = requirements.has_scores();
         let held = held.iter().filter_map(|id| pool.at(*id)).collect();
         let mut placer = Self {
             pool,
-            ask,
+            requirements,
             app,
             process,
             groups: Vec::new(),
@@ -80,7 +80,7 @@ impl<'p, 'a> Placer<'p, 'a> {
             let at = placer.pool.at(*id).filter(|_| count.total > 0);
             placer.counts.extend(at.map(|at| (at, *count)));
         }
-        if placer.ask.placement.group_by.is_some() {
+        if placer.requirements.placement.group_by.is_some() {
             placer.group(spread);
         } else {
             placer.zones(spread);
@@ -133,7 +133,7 @@ impl<'p, 'a> Placer<'p, 'a> {
         let mut ranks: Vec<Vec<Rank>> = self.groups.iter().map(|_| Vec::new()).collect();
         for (group, at) in nodes {
             let takes = self.pool.nodes[at].node.accepts_instances()
-                && (!self.ranks_all || self.pool.welcomes(&self.ask, at));
+                && (!self.ranks_all || self.pool.welcomes(&self.requirements, at));
             if takes {
                 ranks[group].push(self.rank_of(at));
             }
@@ -145,14 +145,14 @@ impl<'p, 'a> Placer<'p, 'a> {
 
     fn rank_of(&self, at: usize) -> Rank {
         let entry = &self.pool.nodes[at];
-        let points = if self.ranks_all { self.ask.points(entry.node) } else { 0 };
-        let Reverse(room) = entry.score();
-        let room = i64::from(room);
+        let points = if self.ranks_all { self.requirements.points(entry.node) } else { 0 };
+        let Reverse(free_score) = entry.score();
+        let free_score = i64::from(free_score);
         let worth = if self.held.contains(&at) { IMAGE_WORTH } else { 0 };
-        match self.ask.placement.packing {
-            Packing::Binpack => (-points, Count::default(), room - worth, at),
+        match self.requirements.placement.packing {
+            Packing::Binpack => (-points, Count::default(), free_score - worth, at),
             Packing::Spread => {
-                (-points, self.counts.get(&at).copied().unwrap_or_default(), -room - worth, at)
+                (-points, self.counts.get(&at).copied().unwrap_or_default(), -free_score - worth, at)
             }
         }
     }
@@ -169,8 +169,8 @@ impl<'p, 'a> Placer<'p, 'a> {
 
     /// The best of the avoided nodes: first those where the process itself has not failed.
     fn last_resort(&self) -> Option<NodeId> {
-        let ranked = self.ask.avoided.iter().filter_map(|(id, has_failed)| {
-            let at = self.pool.at(*id).filter(|at| self.pool.accepts(&self.ask, *at))?;
+        let ranked = self.requirements.avoided.iter().filter_map(|(id, has_failed)| {
+            let at = self.pool.at(*id).filter(|at| self.pool.accepts(&self.requirements, *at))?;
             Some((*has_failed, self.rank_of(at), *id))
         });
         ranked.min().map(|(.., id)| id)
@@ -192,20 +192,20 @@ impl<'p, 'a> Placer<'p, 'a> {
     /// Places an instance on a specific node.
     pub fn place_on(&mut self, id: NodeId) -> Option<&'a Node> {
         let at = self.pool.at(id)?;
-        if !self.pool.accepts(&self.ask, at) {
+        if !self.pool.accepts(&self.requirements, at) {
             return None;
         }
         let entry = &self.pool.nodes[at];
         let grouped = |group: &Attribute| self.index.get(group.of(entry.node).unwrap_or_default()).copied();
-        let group = self.ask.placement.group_by.as_ref().map_or(Some(entry.zone), grouped)?;
+        let group = self.requirements.placement.group_by.as_ref().map_or(Some(entry.zone), grouped)?;
         self.open.retain(|(.., open)| *open != group);
         Some(self.take(group, at))
     }
 
     fn take(&mut self, group: usize, at: usize) -> &'a Node {
-        self.pool.take(at, self.ask.need);
+        self.pool.take(at, self.requirements.need);
         let node = self.pool.nodes[at].node;
-        self.ask.count(node);
+        self.requirements.count(node);
         self.pool.placed.push(Placed { app: self.app, process: self.process, node });
         let count = self.counts.entry(at).or_default();
         count.total += 1;
@@ -220,29 +220,29 @@ impl<'p, 'a> Placer<'p, 'a> {
     }
 
     fn reopen(&mut self, group: usize) {
-        let zone = self.pool.zones.get(group).filter(|_| self.ask.placement.group_by.is_none());
+        let zone = self.pool.zones.get(group).filter(|_| self.requirements.placement.group_by.is_none());
         let walk = &self.groups[group];
         if walk.ranked.is_empty() && zone.is_none_or(|zone| zone.by_score.is_empty()) {
             return;
         }
         // Among equally empty zones, choose the one with the most preferred node.
         let points = if self.ranks_all { walk.ranked.first().map_or(0, |rank| rank.0) } else { 0 };
-        let room = zone.map_or(Reverse(0), |zone| score(zone.free, zone.capacity));
-        self.open.insert((walk.count, points, room, group));
+        let free_score = zone.map_or(Reverse(0), |zone| score(zone.free, zone.capacity));
+        self.open.insert((walk.count, points, free_score, group));
     }
 
     /// Explains why no node in `zones` can take the instance. An empty set means the whole cluster.
     pub fn refusal(&self, zones: &BTreeSet<&Zone>) -> Refusal {
-        self.pool.refusal_in(&self.ask, zones)
+        self.pool.refusal_in(&self.requirements, zones)
     }
 
     /// Undoes the last placement on `node`. No further instances can be placed afterwards.
     pub fn give_back(&mut self, node: &Node) {
         if let Some(at) = self.pool.at(node.id) {
-            self.pool.give_back(at, self.ask.need);
+            self.pool.give_back(at, self.requirements.need);
         }
         self.open.clear();
-        self.ask.avoided.clear();
+        self.requirements.avoided.clear();
     }
 
     fn best_of(&mut self, group: usize) -> Option<usize> {
@@ -252,15 +252,15 @@ impl<'p, 'a> Placer<'p, 'a> {
     /// A node in the zone with no instance of the process: the one with the most free capacity, or one with
     /// almost as much that holds the image.
     fn fresh(&mut self, zone: usize) -> Option<usize> {
-        let roomy = self.roomiest(zone);
-        while let Some((Reverse(room), at)) = self.groups[zone].held.first().copied() {
-            if self.counts.contains_key(&at) || !self.pool.welcomes(&self.ask, at) {
+        let roomy = self.most_free_node(zone);
+        while let Some((Reverse(free_score), at)) = self.groups[zone].held.first().copied() {
+            if self.counts.contains_key(&at) || !self.pool.welcomes(&self.requirements, at) {
                 self.groups[zone].held.pop_first();
                 continue;
             }
             let better = roomy.is_none_or(|other| {
                 let Reverse(most) = self.pool.nodes[other].score();
-                i64::from(room) + IMAGE_WORTH >= i64::from(most)
+                i64::from(free_score) + IMAGE_WORTH >= i64::from(most)
             });
             if better {
                 self.groups[zone].held.pop_first();
@@ -274,11 +274,11 @@ impl<'p, 'a> Placer<'p, 'a> {
         roomy
     }
 
-    fn roomiest(&mut self, zone: usize) -> Option<usize> {
+    fn most_free_node(&mut self, zone: usize) -> Option<usize> {
         use std::ops::Bound::{Excluded, Unbounded};
         let next = self.groups[zone].next;
         if let Some(at) =
-            next.filter(|at| !self.counts.contains_key(at) && self.pool.welcomes(&self.ask, *at))
+            next.filter(|at| !self.counts.contains_key(at) && self.pool.welcomes(&self.requirements, *at))
         {
             return Some(at);
         }
@@ -286,7 +286,7 @@ impl<'p, 'a> Placer<'p, 'a> {
         for place in self.pool.zones[zone].by_score.range((start, Unbounded)) {
             self.groups[zone].seen = Some(*place);
             let (_, at) = *place;
-            if !self.counts.contains_key(&at) && self.pool.welcomes(&self.ask, at) {
+            if !self.counts.contains_key(&at) && self.pool.welcomes(&self.requirements, at) {
                 self.groups[zone].next = Some(at);
                 return Some(at);
             }
@@ -298,7 +298,7 @@ impl<'p, 'a> Placer<'p, 'a> {
     /// Pops the best eligible ranked node.
     fn ranked(&mut self, group: usize) -> Option<usize> {
         while let Some((.., at)) = self.groups[group].ranked.pop_first() {
-            if self.pool.welcomes(&self.ask, at) {
+            if self.pool.welcomes(&self.requirements, at) {
                 return Some(at);
             }
         }

@@ -87,59 +87,60 @@ impl<'a> Pool<'a> {
     }
 
     /// Whether any node can take the instance now.
-    pub fn fits(&self, ask: &PlacementRequirements<'_>) -> bool {
-        self.offers().any(|offer| filter::check(ask, &offer).is_ok())
+    pub fn fits(&self, requirements: &PlacementRequirements<'_>) -> bool {
+        self.offers().any(|offer| filter::check(requirements, &offer).is_ok())
     }
 
     /// Whether a node that is not avoided can take the instance now.
-    pub fn fits_unavoided(&self, ask: &PlacementRequirements<'_>) -> bool {
-        (0..self.nodes.len()).any(|at| self.welcomes(ask, at))
+    pub fn fits_unavoided(&self, requirements: &PlacementRequirements<'_>) -> bool {
+        (0..self.nodes.len()).any(|at| self.welcomes(requirements, at))
     }
 
     /// Marks `nodes` as avoided, last first, as long as another node can take the instance.
-    pub fn avoid_if_possible(&self, ask: &mut PlacementRequirements<'_>, nodes: &[NodeId]) {
+    pub fn avoid_if_possible(&self, requirements: &mut PlacementRequirements<'_>, nodes: &[NodeId]) {
         for node in nodes.iter().rev() {
-            let is_other = |at: usize| self.nodes[at].node.id != *node && self.welcomes(ask, at);
+            let is_other = |at: usize| self.nodes[at].node.id != *node && self.welcomes(requirements, at);
             if (0..self.nodes.len()).any(is_other) {
-                ask.avoided.entry(*node).or_insert(false);
+                requirements.avoided.entry(*node).or_insert(false);
             }
         }
     }
 
     /// Whether the node can take the instance and is not avoided.
-    pub fn welcomes(&self, ask: &PlacementRequirements<'_>, at: usize) -> bool {
-        !ask.avoided.contains_key(&self.nodes[at].node.id) && self.accepts(ask, at)
+    pub fn welcomes(&self, requirements: &PlacementRequirements<'_>, at: usize) -> bool {
+        !requirements.avoided.contains_key(&self.nodes[at].node.id) && self.accepts(requirements, at)
     }
 
     /// The nodes that can take the instance now. Avoided nodes are listed only if there are no others.
-    pub fn open(&self, ask: &PlacementRequirements<'_>) -> Vec<NodeName> {
-        let has_choice = self.fits_unavoided(ask);
-        let open = self.offers().filter(|offer| filter::check(ask, offer).is_ok());
-        let open = open.filter(|offer| !(has_choice && ask.avoided.contains_key(&offer.node.id)));
+    pub fn open(&self, requirements: &PlacementRequirements<'_>) -> Vec<NodeName> {
+        let has_choice = self.fits_unavoided(requirements);
+        let open = self.offers().filter(|offer| filter::check(requirements, offer).is_ok());
+        let open = open.filter(|offer| !(has_choice && requirements.avoided.contains_key(&offer.node.id)));
         open.map(|offer| offer.node.name.clone()).collect()
     }
 
     /// Explains why no node can take the instance. Call only when none can.
-    pub fn refusal(&self, ask: &PlacementRequirements<'_>) -> Refusal {
-        refusal::refusal(ask, self.offers())
+    pub fn refusal(&self, requirements: &PlacementRequirements<'_>) -> Refusal {
+        refusal::refusal(requirements, self.offers())
     }
 
     /// Like [`Self::refusal`], restricted to `zones`. An empty set means all zones.
-    pub fn refusal_in(&self, ask: &PlacementRequirements<'_>, zones: &BTreeSet<&Zone>) -> Refusal {
-        let asked = |offer: &Offer<'_>| zones.is_empty() || zones.contains(&offer.node.zone);
-        refusal::refusal(ask, self.offers().filter(asked))
+    pub fn refusal_in(&self, requirements: &PlacementRequirements<'_>, zones: &BTreeSet<&Zone>) -> Refusal {
+        let is_selected = |offer: &Offer<'_>| zones.is_empty() || zones.contains(&offer.node.zone);
+        refusal::refusal(requirements, self.offers().filter(is_selected))
     }
 
-    pub fn accepts(&self, ask: &PlacementRequirements<'_>, at: usize) -> bool {
-        filter::check(ask, &self.nodes[at].offer()).is_ok()
+    pub fn accepts(&self, requirements: &PlacementRequirements<'_>, at: usize) -> bool {
+        filter::check(requirements, &self.nodes[at].offer()).is_ok()
     }
 
     /// Zones that have matching nodes, none of which can take the instance now.
-    pub fn zones_without_place(&self, ask: &PlacementRequirements<'_>) -> BTreeSet<&'a Zone> {
-        let asked = |entry: &&Entry<'a>| ask.matches(entry.node);
-        let mut zones: BTreeSet<&Zone> = self.nodes.iter().filter(asked).map(|e| &e.node.zone).collect();
-        for entry in self.nodes.iter().filter(asked) {
-            if filter::check(ask, &entry.offer()).is_ok() {
+    pub fn zones_without_place(&self, requirements: &PlacementRequirements<'_>) -> BTreeSet<&'a Zone> {
+        let is_selected = |entry: &&Entry<'a>| requirements.matches(entry.node);
+        let mut zones: BTreeSet<&Zone> =
+            self.nodes.iter().filter(is_selected).map(|e| &e.node.zone).collect();
+        for entry in self.nodes.iter().filter(is_selected) {
+            if filter::check(requirements, &entry.offer()).is_ok() {
                 zones.remove(&entry.node.zone);
             }
         }

@@ -40,16 +40,16 @@ pub enum Reason {
 }
 
 impl Reason {
-    fn of(ask: &PlacementRequirements<'_>, no: No) -> Reason {
+    fn of(requirements: &PlacementRequirements<'_>, no: No) -> Reason {
         match no {
             No::Witness => Reason::Witness,
-            No::Pool => Reason::Pool(match &ask.placement.pool {
+            No::Pool => Reason::Pool(match &requirements.placement.pool {
                 Pools::Named(name) => name.clone(),
                 Pools::Any => String::new(),
             }),
-            No::Constraint(at) => Reason::Constraint(ask.placement.constraints[at].to_string()),
+            No::Constraint(at) => Reason::Constraint(requirements.placement.constraints[at].to_string()),
             No::Ungrouped => Reason::Ungrouped(
-                ask.placement.group_by.as_ref().map(ToString::to_string).unwrap_or_default(),
+                requirements.placement.group_by.as_ref().map(ToString::to_string).unwrap_or_default(),
             ),
             No::Volume => Reason::Volume,
             No::Down => Reason::Down,
@@ -58,14 +58,16 @@ impl Reason {
             No::Draining => Reason::Draining,
             No::Cordoned => Reason::Cordoned,
             No::Relation(at) => {
-                let affinity = ask.relations[at].affinity;
+                let affinity = requirements.relations[at].affinity;
                 if affinity.away { Reason::Near(affinity.to()) } else { Reason::NotNear(affinity.to()) }
             }
             No::Limit(at) => {
-                let limit = &ask.limits[at];
-                Reason::Limit(match ask.placement.extent {
-                    Extent::Everywhere if at >= ask.placement.max_per.len() => "one of it".into(),
-                    Extent::PerZone(n) if at >= ask.placement.max_per.len() => format!("per_zone = {n}"),
+                let limit = &requirements.limits[at];
+                Reason::Limit(match requirements.placement.extent {
+                    Extent::Everywhere if at >= requirements.placement.max_per.len() => "one of it".into(),
+                    Extent::PerZone(n) if at >= requirements.placement.max_per.len() => {
+                        format!("per_zone = {n}")
+                    }
                     _ => format!("max_per {} = {}", limit.attribute, limit.most),
                 })
             }
@@ -162,14 +164,14 @@ const NAMES_KEPT: usize = 3;
 
 /// Summarizes the rejections of all nodes. Call only when [`check`] rejected every node.
 pub(crate) fn refusal<'a>(
-    ask: &PlacementRequirements<'_>,
+    requirements: &PlacementRequirements<'_>,
     offers: impl Iterator<Item = Offer<'a>> + Clone,
 ) -> Refusal {
     let mut by_reason: BTreeMap<No, (u32, Vec<NodeName>)> = BTreeMap::new();
     let mut nodes = 0;
     for offer in offers.clone() {
         nodes += 1;
-        let Err(no) = check(ask, &offer) else { continue };
+        let Err(no) = check(requirements, &offer) else { continue };
         let (count, names) = by_reason.entry(no).or_default();
         *count += 1;
         if names.len() < NAMES_KEPT {
@@ -177,44 +179,46 @@ pub(crate) fn refusal<'a>(
         }
     }
     // For a pinned instance, report only why the volume's node rejects it.
-    if !ask.bound.is_empty() && by_reason.len() > 1 {
+    if !requirements.bound.is_empty() && by_reason.len() > 1 {
         by_reason.remove(&No::Volume);
     }
-    let told = by_reason.into_iter().rev();
-    let by_reason = told.map(|(no, (count, names))| (Reason::of(ask, no), count, names)).collect();
-    let open = offers.clone().filter(|o| o.node.accepts_instances() && only_lacks(ask, o, &[No::Room]));
-    let remedy = remedy(ask, offers);
+    let reasons = by_reason.into_iter().rev();
+    let by_reason =
+        reasons.map(|(no, (count, names))| (Reason::of(requirements, no), count, names)).collect();
+    let open =
+        offers.clone().filter(|o| o.node.accepts_instances() && only_lacks(requirements, o, &[No::Room]));
+    let remedy = remedy(requirements, offers);
     Refusal {
-        need: ask.need,
+        need: requirements.need,
         nodes,
         by_reason,
-        short: shortages(ask, open),
-        bound: !ask.bound.is_empty(),
+        short: shortages(requirements, open),
+        bound: !requirements.bound.is_empty(),
         remedy,
     }
 }
 
 /// The rejections from all filters for the node.
-fn all_against(ask: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Vec<No> {
-    CHAIN.iter().filter_map(|filter| filter(ask, offer).err()).collect()
+fn all_against(requirements: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Vec<No> {
+    CHAIN.iter().filter_map(|filter| filter(requirements, offer).err()).collect()
 }
 
 /// Whether all of the node's rejections are in `allowed`.
-fn only_lacks(ask: &PlacementRequirements<'_>, offer: &Offer<'_>, allowed: &[No]) -> bool {
-    CHAIN.iter().filter_map(|filter| filter(ask, offer).err()).all(|no| allowed.contains(&no))
+fn only_lacks(requirements: &PlacementRequirements<'_>, offer: &Offer<'_>, allowed: &[No]) -> bool {
+    CHAIN.iter().filter_map(|filter| filter(requirements, offer).err()).all(|no| allowed.contains(&no))
 }
 
 type Amount = fn(Resources) -> u64;
 
 fn shortages<'a>(
-    ask: &PlacementRequirements<'_>,
+    requirements: &PlacementRequirements<'_>,
     open: impl Iterator<Item = Offer<'a>> + Clone,
 ) -> Vec<Shortage> {
     let kinds: [(Kind, Amount); 3] =
         [(Kind::Cpu, |r| r.cpu_milli), (Kind::Memory, |r| r.memory_bytes), (Kind::Disk, |r| r.disk_bytes)];
     let mut short = Vec::new();
     for (resource, amount) in kinds {
-        let need = amount(ask.need);
+        let need = amount(requirements.need);
         let mut largest: Option<Offer<'a>> = None;
         let mut largest_total = 0;
         for offer in open.clone() {
@@ -231,45 +235,52 @@ fn shortages<'a>(
 }
 
 /// The cheapest single change that would let a node take the instance.
-fn remedy<'a>(ask: &PlacementRequirements<'_>, offers: impl Iterator<Item = Offer<'a>> + Clone) -> Remedy {
-    if !ask.bound.is_empty() && !offers.clone().any(|o| ask.bound.contains(&o.node.id)) {
+fn remedy<'a>(
+    requirements: &PlacementRequirements<'_>,
+    offers: impl Iterator<Item = Offer<'a>> + Clone,
+) -> Remedy {
+    if !requirements.bound.is_empty() && !offers.clone().any(|o| requirements.bound.contains(&o.node.id)) {
         return Remedy::RemoveVolume;
     }
     let name = |offer: &Offer<'_>| offer.node.name.clone();
-    let own = offers.clone().find(|o| ask.bound.contains(&o.node.id) && o.node.draining);
+    let own = offers.clone().find(|o| requirements.bound.contains(&o.node.id) && o.node.draining);
     if let Some(own) = own {
         return Remedy::EndDrain(name(&own));
     }
-    let closed = |o: &Offer<'_>| o.node.cordoned && only_lacks(ask, o, &[No::Cordoned]);
+    let closed = |o: &Offer<'_>| o.node.cordoned && only_lacks(requirements, o, &[No::Cordoned]);
     if let Some(closed) = offers.clone().find(closed) {
         return Remedy::Uncordon(name(&closed));
     }
-    let down = |o: &Offer<'_>| check(ask, o).is_err() && only_lacks(ask, o, &[No::Down, No::Cordoned]);
+    let down = |o: &Offer<'_>| {
+        check(requirements, o).is_err() && only_lacks(requirements, o, &[No::Down, No::Cordoned])
+    };
     if let Some(down) = offers.clone().find(down) {
         return Remedy::BringBack(name(&down));
     }
-    let faulty = |o: &Offer<'_>| check(ask, o).is_err() && only_lacks(ask, o, &[No::Unreachable, No::Kernel]);
+    let faulty = |o: &Offer<'_>| {
+        check(requirements, o).is_err() && only_lacks(requirements, o, &[No::Unreachable, No::Kernel])
+    };
     if let Some(faulty) = offers.clone().find(faulty) {
         return Remedy::Repair(name(&faulty));
     }
-    let lack = |offer: &Offer<'_>| ask.need.saturating_sub(offer.free);
+    let lack = |offer: &Offer<'_>| requirements.need.saturating_sub(offer.free);
     // Rank nodes by the fraction of the need that they lack in their scarcest resource.
     let part = |offer: &Offer<'_>| {
         let lack = lack(offer);
         let ppm = |lack: u64, need: u64| u128::from(lack) * 1_000_000 / u128::from(need.max(1));
-        ppm(lack.cpu_milli, ask.need.cpu_milli)
-            .max(ppm(lack.memory_bytes, ask.need.memory_bytes))
-            .max(ppm(lack.disk_bytes, ask.need.disk_bytes))
+        ppm(lack.cpu_milli, requirements.need.cpu_milli)
+            .max(ppm(lack.memory_bytes, requirements.need.memory_bytes))
+            .max(ppm(lack.disk_bytes, requirements.need.disk_bytes))
     };
-    let full = |o: &Offer<'_>| check(ask, o).is_err() && only_lacks(ask, o, &[No::Room]);
+    let full = |o: &Offer<'_>| check(requirements, o).is_err() && only_lacks(requirements, o, &[No::Room]);
     if let Some(nearest) = offers.clone().filter(full).min_by_key(part) {
         return Remedy::Free { on: name(&nearest), more: lack(&nearest) };
     }
-    let against: Vec<(Offer<'a>, Vec<No>)> = offers.map(|o| (o, all_against(ask, &o))).collect();
+    let against: Vec<(Offer<'a>, Vec<No>)> = offers.map(|o| (o, all_against(requirements, &o))).collect();
     for (offer, no) in &against {
         if let [No::Limit(at)] = no[..] {
-            let limit = &ask.limits[at];
-            let by_extent = at >= ask.placement.max_per.len();
+            let limit = &requirements.limits[at];
+            let by_extent = at >= requirements.placement.max_per.len();
             if !by_extent && limit.attribute.of(offer.node).is_some() {
                 let (attribute, to) = (limit.attribute.to_string(), limit.most + 1);
                 return Remedy::Raise { attribute, to, on: name(offer) };
@@ -281,11 +292,13 @@ fn remedy<'a>(ask: &PlacementRequirements<'_>, offers: impl Iterator<Item = Offe
             [No::Constraint(at)] => {
                 // The filter reports only the first failed constraint. If several fail, one label is not
                 // enough.
-                let constraints = &ask.placement.constraints;
+                let constraints = &requirements.placement.constraints;
                 let failing = constraints.iter().filter(|c| !c.holds(offer.node)).count();
                 (failing == 1).then(|| constraints[at].to_string())
             }
-            [No::Ungrouped] => ask.placement.group_by.as_ref().map(|group| format!("a label {group}")),
+            [No::Ungrouped] => {
+                requirements.placement.group_by.as_ref().map(|group| format!("a label {group}"))
+            }
             _ => None,
         };
         if let Some(what) = what {

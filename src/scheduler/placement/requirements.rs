@@ -127,7 +127,7 @@ impl<'a> Limit<'a> {
         }
     }
 
-    pub fn has_room(&self, node: &Node) -> bool {
+    pub fn is_below_limit(&self, node: &Node) -> bool {
         let value = self.attribute.of(node);
         value.is_some_and(|value| self.counts.get(value).is_none_or(|count| *count < self.most))
     }

@@ -1,7 +1,7 @@
 //! Plans changes from one snapshot, visiting apps in key order and then their processes. Each
 //! change records the versions it read, so that `apply` rejects only stale changes.
 
-mod made_up;
+mod replacement;
 mod volumes;
 
 use super::context::Context;
@@ -79,7 +79,7 @@ impl<'a> Planner<'_, 'a> {
     fn apps(&mut self, mut apps: impl Iterator<Item = &'a App>) {
         while self.plan.unfinished.is_none() {
             let Some(app) = apps.next() else { return };
-            if self.room() == 0 {
+            if self.remaining_changes() == 0 {
                 self.plan.unfinished = Some(app.key.clone());
             } else {
                 self.app(app);
@@ -87,7 +87,7 @@ impl<'a> Planner<'_, 'a> {
         }
     }
 
-    fn room(&self) -> usize {
+    fn remaining_changes(&self) -> usize {
         MAX_CHANGES.saturating_sub(self.weight)
     }
 
@@ -132,7 +132,8 @@ impl<'a> Planner<'_, 'a> {
             }
         }
         for (goal, processes) in &goals {
-            let made: Vec<Vec<&Node>> = processes.iter().map(|process| self.make_up(goal, process)).collect();
+            let made: Vec<Vec<&Node>> =
+                processes.iter().map(|process| self.replace_lost(goal, process)).collect();
             self.goal(goal, processes, &made);
         }
     }
@@ -143,7 +144,7 @@ impl<'a> Planner<'_, 'a> {
             goals.iter().flat_map(|goal| plan_evictions(self.ctx, goal, &mut self.pool)).collect();
         let has_evictions = !evictions.is_empty();
         for (instance, reason) in evictions {
-            if self.room() == 0 {
+            if self.remaining_changes() == 0 {
                 self.plan.unfinished = Some(app.key.clone());
                 break;
             }
@@ -156,7 +157,7 @@ impl<'a> Planner<'_, 'a> {
         has_evictions
     }
 
-    /// Plans one release of an app. `made`: for each process, the nodes on which `make_up` just placed
+    /// Plans one release of an app. `made`: for each process, the nodes on which `replace_lost` just placed
     /// instances.
     fn goal(&mut self, goal: &Goal<'a>, processes: &[Process<'a>], made: &[Vec<&'a Node>]) {
         let app = goal.app;
@@ -211,7 +212,7 @@ impl<'a> Planner<'_, 'a> {
     /// Removes the records of instances that are gone and will not be reported again.
     fn forget(&mut self, app: &App, processes: &[Process<'a>]) {
         for instance in processes.iter().flat_map(|process| &process.gone) {
-            if self.room() == 0 {
+            if self.remaining_changes() == 0 {
                 self.plan.unfinished = Some(app.key.clone());
                 return;
             }
@@ -266,15 +267,15 @@ impl<'a> Planner<'_, 'a> {
             return;
         }
         let pool = self.pool.get_or_insert_with(|| pool_with_reservations(ctx));
-        let Some(mut ask) = process.ask(ctx, &step.current, &pool.placed) else { return };
+        let Some(mut requirements) = process.requirements(ctx, &step.current, &pool.placed) else { return };
         if goal.deployment.is_some() && step.current.is_empty() && starts.count == 1 {
-            pool.avoid_if_possible(&mut ask, &state.nodes_of_failed_deploys(process.app));
+            pool.avoid_if_possible(&mut requirements, &state.nodes_of_failed_deploys(process.app));
         }
         let number = release.number;
         if process.is_bound() {
-            self.place_bound(goal, process, &step, &mut starts, number, ask);
+            self.place_bound(goal, process, &step, &mut starts, number, requirements);
         } else {
-            self.place_free(goal, process, &step, &mut starts, number, ask);
+            self.place_free(goal, process, &step, &mut starts, number, requirements);
         }
     }
 
@@ -286,19 +287,20 @@ impl<'a> Planner<'_, 'a> {
         step: &Step<'a>,
         starts: &mut Starts<'_, 'a>,
         number: ReleaseNumber,
-        ask: PlacementRequirements<'a>,
+        requirements: PlacementRequirements<'a>,
     ) {
-        let room = self.room();
+        let remaining_changes = self.remaining_changes();
         let ctx = self.ctx;
         let mut unplaced = Vec::new();
         let pool = self.pool.get_or_insert_with(|| pool_with_reservations(ctx));
-        let all_or_none = ask.placement.all_zones && goal.deployment.is_some() && step.current.is_empty();
-        let zones = if all_or_none { pool.zones_without_place(&ask) } else { BTreeSet::new() };
+        let all_or_none =
+            requirements.placement.all_zones && goal.deployment.is_some() && step.current.is_empty();
+        let zones = if all_or_none { pool.zones_without_place(&requirements) } else { BTreeSet::new() };
         let held = process.holders(ctx, goal);
-        let mut placer = Placer::new(pool, ask, &step.spread, (process.app, process.name), &held);
+        let mut placer = Placer::new(pool, requirements, &step.spread, (process.app, process.name), &held);
         let mut placed = Vec::new();
         for n in 0..starts.count {
-            if placed.len() == room {
+            if placed.len() == remaining_changes {
                 self.plan.unfinished = Some(goal.app.key.clone());
                 break;
             }
@@ -369,7 +371,7 @@ impl<'a> Planner<'_, 'a> {
 
     fn stop(&mut self, goal: &Goal<'a>, stops: Vec<Stop<'a>>) {
         for stop in stops {
-            if self.room() == 0 {
+            if self.remaining_changes() == 0 {
                 self.plan.unfinished = Some(goal.app.key.clone());
                 return;
             }

@@ -24,7 +24,7 @@ impl<'a> Planner<'_, 'a> {
         release: ReleaseNumber,
         requirements: PlacementRequirements<'a>,
     ) {
-        let (ctx, room, count) = (self.ctx, self.room(), starts.count as usize);
+        let (ctx, remaining_changes, count) = (self.ctx, self.remaining_changes(), starts.count as usize);
         let pool = self.pool.get_or_insert_with(|| pool_with_reservations(ctx));
         let holders = process.holders(ctx, goal);
         let mut placer = Placer::new(pool, requirements, &step.spread, (process.app, process.name), &holders);
@@ -39,21 +39,24 @@ impl<'a> Planner<'_, 'a> {
             if placed.len() == count {
                 break;
             }
-            if placed.len() == room {
+            if placed.len() == remaining_changes {
                 self.plan.unfinished = Some(goal.app.key.clone());
                 break;
             }
 
             // A volume has one writer. The slot waits for any other instance that mounts it, whatever its
             // process, and is reported only if that instance's node cannot confirm the stop.
-            placer.ask.bound = process.data_of(ctx, slot);
-            let users =
-                if placer.ask.bound.is_empty() { Vec::new() } else { process.volume_users(ctx, slot) };
+            placer.requirements.bound = process.data_of(ctx, slot);
+            let users = if placer.requirements.bound.is_empty() {
+                Vec::new()
+            } else {
+                process.volume_users(ctx, slot)
+            };
             if users.iter().any(is_up) {
                 continue;
             }
 
-            let node = match placer.ask.bound.first().copied().or(starts.home_of(slot)) {
+            let node = match placer.requirements.bound.first().copied().or(starts.home_of(slot)) {
                 _ if !users.is_empty() => None,
                 Some(node) => placer.place_pinned(node, slot),
                 None => placer.place(),

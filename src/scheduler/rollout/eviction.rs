@@ -65,9 +65,9 @@ fn evict_from<'a>(
     };
     let failed_ids: BTreeSet<_> = failed.iter().map(|instance| instance.id).collect();
     let staying: Vec<_> = process.current.iter().copied().filter(|i| !failed_ids.contains(&i.id)).collect();
-    let Some(mut ask) = process.ask(ctx, &staying, &pool.placed) else { return Vec::new() };
-    ask.avoided.extend(bad_nodes.into_iter().map(|node| (node, true)));
-    if !pool.fits_unavoided(&ask) {
+    let Some(mut requirements) = process.requirements(ctx, &staying, &pool.placed) else { return Vec::new() };
+    requirements.avoided.extend(bad_nodes.into_iter().map(|node| (node, true)));
+    if !pool.fits_unavoided(&requirements) {
         return Vec::new();
     }
     let eviction = |instance: &&'a Instance| {

@@ -243,7 +243,7 @@ fn replaced<'a>(
 ) -> Vec<(&'a Instance, Why<'a>)> {
     let taken: BTreeSet<u32> =
         process.current.iter().filter(|i| process.is_ready(i)).map(|i| i.slot).collect();
-    let whys: BTreeMap<_, _> = those.iter().map(|(i, why)| (i.id, *why)).collect();
+    let reasons: BTreeMap<_, _> = those.iter().map(|(i, why)| (i.id, *why)).collect();
     let mut there = those.iter().filter(|(i, _)| process.holds_place(i)).count() as u32;
     let stoppable = those.iter().copied().filter(|(i, _)| !kept.contains(&i.id));
     let candidates = old_candidates(ctx, process, stoppable, &taken);
@@ -254,7 +254,7 @@ fn replaced<'a>(
     let mut own_ready = those.iter().filter(is_own).count() as u32;
     let mut stops = Vec::new();
     while let Some(next) = removal.peek() {
-        let why = whys[&next.instance.id];
+        let why = reasons[&next.instance.id];
         let spare = match why {
             // Allow at least one, because its replacement cannot start until it has stopped.
             _ if process.stops_first => process.unavailable.max(1),

@@ -223,7 +223,7 @@ impl<'a> Process<'a> {
     }
 
     /// The placement requirements for one instance. `there` lists the current instances that stay.
-    pub fn ask(
+    pub fn requirements(
         &self,
         ctx: &Context<'a>,
         there: &[&'a Instance],

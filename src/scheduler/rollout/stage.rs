@@ -105,7 +105,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
                 Some(Err(format!("the release command, {place}, {exit}{lines}")))
             }
             _ if instance.observed.failures >= verdict::CRASHES_TO_FAIL => {
-                Some(Err(format!("the release command: {}", verdict::tell_crashes(ctx.state, instance))))
+                Some(Err(format!("the release command: {}", verdict::describe_crashes(ctx.state, instance))))
             }
             _ if self.lost_at(ctx, instance).is_some_and(|at| at <= ctx.now) => {
                 let lines = verdict::last_lines(instance);
@@ -148,7 +148,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
         self.is_overdue(ctx).then(|| self.give_up(self.overdue(ctx, pool)))
     }
 
-    fn after_trial(&self, ctx: &Context<'a>, pool: &mut Option<Pool<'a>>) -> Option<ChangeKind> {
+    fn after_canary(&self, ctx: &Context<'a>, pool: &mut Option<Pool<'a>>) -> Option<ChangeKind> {
         if let Some(message) = verdict::failing(ctx, self.goal, self.deployment) {
             return Some(self.give_up(message));
         }
@@ -189,8 +189,8 @@ impl<'s, 'a> Deploying<'s, 'a> {
         }
         let pool = pool.get_or_insert_with(|| pool_with_reservations(ctx));
         let (what, refusal) = self.waits_for(ctx, pool, true);
-        let why = refusal.map(|refusal| format!(": {refusal}")).unwrap_or_default();
-        format!("not ready within {allowed} s (deploy.deadline): {what}{why}")
+        let reason = refusal.map(|refusal| format!(": {refusal}")).unwrap_or_default();
+        format!("not ready within {allowed} s (deploy.deadline): {what}{reason}")
     }
 
     /// Describes the first thing blocking the deployment, with the refusal if that is a placement. With
@@ -257,7 +257,7 @@ pub(crate) fn due<'a>(
     }
     match deploying.deployment.stage {
         Stage::Preparing => deploying.after_preparing(ctx, pool),
-        Stage::Trial => deploying.after_trial(ctx, pool),
+        Stage::Trial => deploying.after_canary(ctx, pool),
         Stage::Rollout => {
             let overdue = deploying.is_overdue(ctx);
             let Deploying { goal, processes, deployment, .. } = deploying;

@@ -27,7 +27,7 @@ pub(crate) struct Starts<'s, 'a> {
     /// Slots of current instances.
     taken: BTreeSet<u32>,
     unreplaced: Removal<'a>,
-    whys: BTreeMap<InstanceId, Why<'a>>,
+    reasons: BTreeMap<InstanceId, Why<'a>>,
     /// The spread after the openings returned so far have replaced their old instances.
     after: Spread<'a>,
 }
@@ -95,7 +95,7 @@ impl<'s, 'a> Starts<'s, 'a> {
             homes,
             taken,
             unreplaced,
-            whys: step.old.iter().map(|(i, why)| (i.id, *why)).collect(),
+            reasons: step.old.iter().map(|(i, why)| (i.id, *why)).collect(),
             after: step.spread.clone(),
         }
     }
@@ -132,10 +132,10 @@ impl<'s, 'a> Starts<'s, 'a> {
         let mut slots = std::iter::once(old.slot).chain(1..).filter(|slot| !self.taken.contains(slot));
         let slot = slots.find(|slot| *slot <= self.process.last_slot)?;
         self.taken.insert(slot);
-        if let (Some(Why::Leaving(from)), true) = (self.whys.get(&old.id), node.is_some()) {
+        if let (Some(Why::Leaving(from)), true) = (self.reasons.get(&old.id), node.is_some()) {
             ctx.leaves(from);
         }
-        let reason = match (self.whys.get(&old.id), goal.place) {
+        let reason = match (self.reasons.get(&old.id), goal.place) {
             (Some(Why::Leaving(node)), _) => format!("moving off {}, which is draining", node.name),
             (Some(Why::Restart), _) => "restart".to_owned(),
             (_, Some(release)) => format!("v{} replaces v{}", release.number, old.release),

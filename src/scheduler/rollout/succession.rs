@@ -74,7 +74,9 @@ impl Succession {
         forecast: &mut Forecast<'_, 'a>,
     ) {
         let process = successors[0].process;
-        let Some(mut requirements) = process.ask(ctx, &process.current, &pool.placed) else { return };
+        let Some(mut requirements) = process.requirements(ctx, &process.current, &pool.placed) else {
+            return;
+        };
         if process.recreate {
             // The app's other processes are about to stop too, so their locations say nothing.
             requirements.relations.retain(|relation| relation.affinity.app != process.app.app);
@@ -161,7 +163,8 @@ impl Succession {
     /// stopped as a whole. Failing ones alone are no reason to wait.
     fn keep_release_whole(&mut self, processes: &[Process<'_>]) {
         let old = processes.iter().flat_map(|process| &process.old);
-        let replaced = old.filter(|(_, why)| matches!(why, Why::Release)).map(|(instance, _)| *instance);
+        let replaced =
+            old.filter(|(_, reason)| matches!(reason, Why::Release)).map(|(instance, _)| *instance);
 
         if replaced.clone().any(|instance| self.kept.contains(&instance.id) && !is_failing(instance)) {
             self.kept.extend(replaced.map(|instance| instance.id));

@@ -44,7 +44,7 @@ pub(crate) fn verdict(
             if counts.is_empty() { "no long-running processes".to_owned() } else { counts.join(", ") };
         return Some(End {
             status: DeploymentStatus::Done,
-            message: format!("ready: {counts}{}", tell_trial(deployment)),
+            message: format!("ready: {counts}{}", describe_canary(deployment)),
         });
     }
     let message = failing(ctx, goal, deployment)?;
@@ -52,7 +52,7 @@ pub(crate) fn verdict(
 }
 
 /// The result of canary analysis as a message suffix, or an empty string.
-fn tell_trial(deployment: &Deployment) -> String {
+fn describe_canary(deployment: &Deployment) -> String {
     let judgement = deployment.judgement.as_ref().filter(|judgement| judgement.passed);
     judgement.map(|judgement| format!("; canary analysis: {}", judgement.reason)).unwrap_or_default()
 }
@@ -111,26 +111,26 @@ pub(crate) fn failing(ctx: &Context<'_>, goal: &Goal<'_>, deployment: &Deploymen
             && instance.created_at >= deployment.started_at
             && eviction::undecided_until(ctx, instance).is_none()
     })?;
-    Some(tell_crashes(ctx.state, failing))
+    Some(describe_crashes(ctx.state, failing))
 }
 
 /// `web.1 on node-1 exited with status 1 three times; its last lines: …`
-pub(crate) fn tell_crashes(state: &ClusterState, instance: &Instance) -> String {
+pub(crate) fn describe_crashes(state: &ClusterState, instance: &Instance) -> String {
     let place = on_node(state, instance);
-    let told = match &instance.observed.last_exit {
-        Some(Exit::Unhealthy(why)) if why.starts_with(uptest::FAILURE_PREFIX) => {
+    let message = match &instance.observed.last_exit {
+        Some(Exit::Unhealthy(reason)) if reason.starts_with(uptest::FAILURE_PREFIX) => {
             let output = instance.observed.log_tail.join("\n");
             let separator = if output.is_empty() { "" } else { "; its last lines:\n" };
-            return format!("{place}: {why}{separator}{output}");
+            return format!("{place}: {reason}{separator}{output}");
         }
-        Some(Exit::Unhealthy(why)) => {
-            let is_slow = why.starts_with("not healthy within");
+        Some(Exit::Unhealthy(reason)) => {
+            let is_slow = reason.starts_with("not healthy within");
             let hint = if is_slow {
                 format!("; if it needs longer to start, raise health.grace in [process.{}]", instance.process)
             } else {
                 String::new()
             };
-            format!("{place} was {why}{}{hint}", to_check(state, instance))
+            format!("{place} was {reason}{}{hint}", to_check(state, instance))
         }
         Some(exit @ Exit::OutOfMemory { .. }) => format!(
             "{place} {exit} {}; raise memory in [process.{}]",
@@ -138,15 +138,15 @@ pub(crate) fn tell_crashes(state: &ClusterState, instance: &Instance) -> String 
             instance.process
         ),
         // The process never ran, so it has no log.
-        Some(Exit::StartFailed(why)) => {
-            return format!("{place} could not start, {}: {why}", times(instance.observed.failures));
+        Some(Exit::StartFailed(reason)) => {
+            return format!("{place} could not start, {}: {reason}", times(instance.observed.failures));
         }
         Some(exit) => {
             format!("{place} {exit} {}{}", times(instance.observed.failures), command_line(state, instance))
         }
         None => format!("{place} ended {}", times(instance.observed.failures)),
     };
-    format!("{told}{}", last_lines(instance))
+    format!("{message}{}", last_lines(instance))
 }
 
 /// The process's entrypoint and command, where the manifest sets them.
@@ -221,7 +221,7 @@ pub(crate) fn waits_for<'a>(
     let state = ctx.state;
     let new: Vec<_> = state.instances_of(&goal.app.key).filter(|i| is_new(goal, deployment, i)).collect();
     if let Some(instance) = new.iter().find(|i| !i.observed.ready || !is_up(state, i)) {
-        return (tell_unready(state, instance, is_over), None);
+        return (describe_unready(state, instance, is_over), None);
     }
     if let Some(unplaced) = Succession::plan(ctx, processes, pool).unplaced.into_iter().next() {
         let text =
@@ -237,19 +237,19 @@ pub(crate) fn waits_for<'a>(
         if there < process.wanted {
             let stay: Vec<&Instance> =
                 process.current.iter().copied().filter(|i| i.release == deployment.release).collect();
-            let Some(mut ask) = process.ask(ctx, &stay, &pool.placed) else { continue };
+            let Some(mut requirements) = process.requirements(ctx, &stay, &pool.placed) else { continue };
             let next = successors.iter().find(|successor| successor.process.name == process.name);
             if let Some(text) = next.and_then(|next| tell_awaited(state, next)) {
                 return (text, None);
             }
-            ask.bound = next.map(|next| next.data.clone()).unwrap_or_default();
+            requirements.bound = next.map(|next| next.data.clone()).unwrap_or_default();
             let is_reserved =
                 next.is_some_and(|next| pool.reserved.contains_key(&(process.app, process.name, next.slot)));
             let lacking = format!("{} of {} {}", process.wanted - there, process.wanted, process.name);
-            return if is_reserved || pool.fits(&ask) {
+            return if is_reserved || pool.fits(&requirements) {
                 (format!("{lacking} not yet placed"), None)
             } else {
-                (format!("{lacking} can't be placed"), Some(pool.refusal(&ask)))
+                (format!("{lacking} can't be placed"), Some(pool.refusal(&requirements)))
             };
         }
     }
@@ -272,25 +272,26 @@ fn is_up(state: &ClusterState, instance: &Instance) -> bool {
     state.nodes.get(&instance.node).is_some_and(|node| node.status == NodeStatus::Up)
 }
 
-fn tell_unready(state: &ClusterState, instance: &Instance, is_over: bool) -> String {
+fn describe_unready(state: &ClusterState, instance: &Instance, is_over: bool) -> String {
     let seen = &instance.observed;
     let place = on_node(state, instance);
-    let why = |default: &str| if seen.message.is_empty() { default.to_owned() } else { seen.message.clone() };
+    let reason =
+        |default: &str| if seen.message.is_empty() { default.to_owned() } else { seen.message.clone() };
     if !is_up(state, instance) {
         return format!("{place}, which is down");
     }
     match seen.phase {
         Phase::Pending => format!("{place} is not yet acknowledged by its node"),
-        Phase::Preparing => format!("{place} is being prepared: {}", why("fetching its image")),
+        Phase::Preparing => format!("{place} is being prepared: {}", reason("fetching its image")),
         Phase::Starting | Phase::Running => {
             format!(
                 "{place} is running but not ready: {}{}{}",
-                why("its health check has not succeeded"),
+                reason("its health check has not succeeded"),
                 if is_over { to_check(state, instance) } else { String::new() },
                 last_lines(instance)
             )
         }
-        Phase::Backoff => tell_crashes(state, instance),
+        Phase::Backoff => describe_crashes(state, instance),
         Phase::Stopping | Phase::Stopped => format!("{place} is stopping"),
     }
 }

@@ -123,9 +123,9 @@ impl Script {
                 let id = self.instance(name, Desired::Run);
                 self.world.make_ready(id);
             }
-            ("unready", [name, why @ ..]) => {
+            ("unready", [name, reason @ ..]) => {
                 let id = self.instance(name, Desired::Run);
-                self.world.make_unready(id, &why.join(" "));
+                self.world.make_unready(id, &reason.join(" "));
             }
             ("gone", [name]) => {
                 let id = self.instance(name, Desired::Stop);
@@ -142,10 +142,10 @@ impl Script {
                     self.world.crash(id, Exit::Code(1), &lines);
                 }
             }
-            ("unhealthy", [name, why @ ..]) => {
+            ("unhealthy", [name, reason @ ..]) => {
                 let id = self.instance(name, Desired::Run);
-                let why = format!("not healthy within 30 s: {}", why.join(" "));
-                self.world.crash(id, Exit::Unhealthy(why), &["listening on 127.0.0.1:3000".to_owned()]);
+                let reason = format!("not healthy within 30 s: {}", reason.join(" "));
+                self.world.crash(id, Exit::Unhealthy(reason), &["listening on 127.0.0.1:3000".to_owned()]);
             }
             ("plan", []) => {
                 let plan = self.world.plan();
@@ -161,11 +161,11 @@ impl Script {
             ("simulate", whats) => self.simulate(whats),
             ("candidates", [target]) => {
                 let explain::Subject::Process(process) = self.subject(target) else { panic!("a process") };
-                let told = explain::candidates(&self.world.state, &process, None, self.world.now);
-                let told = told.expect("it runs");
-                let open: Vec<&str> = told.open.iter().map(|name| name.as_str()).collect();
+                let report = explain::candidates(&self.world.state, &process, None, self.world.now);
+                let report = report.expect("it runs");
+                let open: Vec<&str> = report.open.iter().map(|name| name.as_str()).collect();
                 self.show(format!("open: {}", open.join(", ")));
-                self.show(format!("others: {}", told.refused));
+                self.show(format!("others: {}", report.refused));
             }
             ("survives", []) => {
                 let survives = simulate::survives(&self.world.state);
@@ -227,21 +227,21 @@ impl Script {
         };
         let whats: Vec<What> = whats.iter().map(what).collect();
         let before = self.world.state.clone();
-        let told = simulate::simulate(&self.world.state, &whats);
-        assert!(before == self.world.state && !told.unsettled);
-        for one in &told.moves {
+        let report = simulate::simulate(&self.world.state, &whats);
+        assert!(before == self.world.state && !report.unsettled);
+        for one in &report.moves {
             let from = one.from.as_ref().map_or("nowhere".to_owned(), ToString::to_string);
             self.show(format!("{} from {from} to {}", one.name, one.to));
         }
-        for (when, list) in [("had", &told.unplaced_before), ("would have", &told.unplaced)] {
+        for (when, list) in [("had", &report.unplaced_before), ("would have", &report.unplaced)] {
             for one in list {
                 self.show(format!("{when} no place: {one}"));
             }
         }
-        if told.short != Resources::default() {
-            self.show(format!("short {}", Amounts(told.short)));
+        if report.short != Resources::default() {
+            self.show(format!("short {}", Amounts(report.short)));
         }
-        self.show(format!("within {} s", told.within.as_secs()));
+        self.show(format!("within {} s", report.within.as_secs()));
     }
 
     pub(crate) fn act(&mut self, action: Action) {
@@ -283,7 +283,7 @@ impl Script {
             self.show("nothing to change");
         }
         for change in &plan.changes {
-            let line = self.tell_change(&change.kind);
+            let line = self.describe_change(&change.kind);
             self.show(line);
         }
         for unplaced in &plan.report {
@@ -294,7 +294,7 @@ impl Script {
         }
     }
 
-    fn tell_change(&self, change: &ChangeKind) -> String {
+    fn describe_change(&self, change: &ChangeKind) -> String {
         let state = &self.world.state;
         let place =
             |node: NodeId| state.nodes.get(&node).map_or("?".into(), |n| format!("{} ({})", n.name, n.zone));

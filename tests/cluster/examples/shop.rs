@@ -14,8 +14,8 @@ const REGISTRY: &str = "127.0.0.1:5000";
 #[test]
 #[ignore = "long: just test-full"]
 fn an_order_survives_redeploys_and_a_restart_of_every_node() {
-    if let Some(why) = missing() {
-        return skipped(why);
+    if let Some(reason) = missing() {
+        return skipped(reason);
     }
     for tool in ["apt-get", "umoci", "skopeo", "docker-registry", "curl"] {
         if Command::new(tool).arg("--version").output().is_err() {

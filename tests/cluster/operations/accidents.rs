@@ -62,7 +62,7 @@ fn history_is_linearizable_across_quick_leader_restarts_over_slow_links() {
             read_after_leader_restart(stage, |_| clients.wait_for_more(24));
         }
         clients.wait_for_more(24);
-        crate::linear::check(&clients.stop()).unwrap_or_else(|why| panic!("{why}"));
+        crate::linear::check(&clients.stop()).unwrap_or_else(|reason| panic!("{reason}"));
     });
 }
 

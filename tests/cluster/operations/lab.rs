@@ -18,10 +18,10 @@ pub fn with_lab(test: impl FnOnce(&Lab) + Send + 'static) {
         shell(
             "ip link add lab address 02:00:00:00:00:fe type bridge; ip addr add 10.77.0.254/24 dev lab; ip link set lab up",
         );
-        let lab = Lab { folder: tempfile::tempdir().expect("a folder") };
+        let lab = Lab { dir: tempfile::tempdir().expect("a folder") };
         fs::write(lab.path("resolv.conf"), "nameserver 10.77.0.254\n").expect("written");
         let server = "trap exit TERM; httpd -f -p 8080 -h /www & wait";
-        crate::image::busybox(lab.folder.path(), "shop:1", &["sh", "-c", server]);
+        crate::image::busybox(lab.dir.path(), "shop:1", &["sh", "-c", server]);
         test(&lab);
     });
 }
@@ -31,8 +31,8 @@ pub fn shell(script: &str) -> String {
     succeeded(script, &Command::new("sh").args(["-ec", script]).output().expect("sh runs"))
 }
 
-fn succeeded(what: &str, output: &Output) -> String {
-    assert!(output.status.success(), "{what}: {}{}", text(&output.stdout), text(&output.stderr));
+fn succeeded(description: &str, output: &Output) -> String {
+    assert!(output.status.success(), "{description}: {}{}", text(&output.stdout), text(&output.stderr));
     text(&output.stdout)
 }
 
@@ -54,13 +54,13 @@ pub fn wait_for_text(wanted: &str, mut read: impl FnMut() -> String) -> String {
 }
 
 pub struct Lab {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Lab {
     /// A file in the working directory that all hosts share.
     pub fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     /// Powers on host `number`, named `mNUMBER`, with the data folder that it had before.
@@ -103,7 +103,7 @@ impl Lab {
 impl Drop for Lab {
     /// Control groups outlive a power cut, because the hosts share this kernel.
     fn drop(&mut self) {
-        for data in fs::read_dir(self.folder.path()).into_iter().flatten().flatten() {
+        for data in fs::read_dir(self.dir.path()).into_iter().flatten().flatten() {
             let identity = fs::read_to_string(data.path().join("identity")).unwrap_or_default();
             if let Some(tag) = identity.lines().find_map(|line| line.strip_prefix("node ")?.get(..6)) {
                 remove_cgroups(Path::new("/sys/fs/cgroup"), &format!("nodectl-{tag}"));
@@ -139,7 +139,7 @@ impl Host<'_> {
     /// A shell script on this host, in which `$NODECTL` is the binary. `NODECTL_LAB_BINARY` selects
     /// another, to see a test fail on an older version.
     fn command(&self, script: &str) -> Command {
-        let home = self.lab.folder.path();
+        let home = self.lab.dir.path();
         let mut command = Command::new("nsenter");
         command.args([
             "-t",

@@ -15,11 +15,11 @@ fn serve_dns() {
             let question = query.sole_question().unwrap();
             let is_known = question.qname().to_string().eq_ignore_ascii_case("db.corp.internal");
             let rcode = if is_known { Rcode::NOERROR } else { Rcode::NXDOMAIN };
-            let mut answer = MessageBuilder::new_vec().start_answer(&query, rcode).unwrap();
+            let mut response = MessageBuilder::new_vec().start_answer(&query, rcode).unwrap();
             if is_known && question.qtype() == Rtype::A {
-                answer.push((question.qname(), 60, A::from_octets(10, 77, 0, 1))).unwrap();
+                response.push((question.qname(), 60, A::from_octets(10, 77, 0, 1))).unwrap();
             }
-            socket.send_to(&answer.finish(), from).unwrap();
+            socket.send_to(&response.finish(), from).unwrap();
         }
     });
 }

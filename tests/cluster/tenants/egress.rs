@@ -44,11 +44,11 @@ fn reaches(from: &Inside, address: Ipv4Addr) -> bool {
 fn an_app_reaches_only_its_groups_and_follows_their_changes() {
     on_own_network(|| {
         let _outside = outside();
-        let (node, folder) = (Node::start(), tempfile::tempdir().unwrap());
-        let archive = image::busybox(folder.path(), "base:1", &["true"]);
+        let (node, dir) = (Node::start(), tempfile::tempdir().unwrap());
+        let archive = image::busybox(dir.path(), "base:1", &["true"]);
         node.ok(&["image", "load", archive.to_str().unwrap()]);
         node.ok(&["network", "group", "set", "payments", "203.0.113.0/25"]);
-        let manifest = folder.path().join("shop.toml");
+        let manifest = dir.path().join("shop.toml");
         std::fs::write(&manifest, MANIFEST).unwrap();
         node.ok(&["deploy", "-f", manifest.to_str().unwrap()]);
 

@@ -21,8 +21,8 @@ fn wait_for_page(host: &str, expected: &str) {
 #[test]
 fn each_tenant_has_its_own_hosts_logs_data_and_metrics() {
     on_own_network(|| {
-        let folder = tempfile::tempdir().expect("a folder");
-        let archive = image::busybox(folder.path(), "shop:1", &["sh", "-c", SERVER]);
+        let dir = tempfile::tempdir().expect("a folder");
+        let archive = image::busybox(dir.path(), "shop:1", &["sh", "-c", SERVER]);
         let node = Node::start();
         let ok = |tenant: &str, words: &[&str]| node.ok(&[&["--tenant", tenant], words].concat());
         let deploy = |tenant: &str, route: &str| {
@@ -30,7 +30,7 @@ fn each_tenant_has_its_own_hosts_logs_data_and_metrics() {
                 "app = 'shop'\nimage = 'shop:1'\nroute = [{route}]\n[process.web]\nport = 8080\nmemory = '32MB'\n\
                  volumes = [{{ name = 'data', path = '/data', size = '10MB' }}]\n"
             );
-            let path = folder.path().join("nodectl.toml");
+            let path = dir.path().join("nodectl.toml");
             std::fs::write(&path, manifest).expect("written");
             let output = node.run(&["--tenant", tenant, "deploy", "-f", path.to_str().expect("UTF-8")]);
             let printed = text(&output.stdout) + &text(&output.stderr);

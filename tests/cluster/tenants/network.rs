@@ -19,7 +19,7 @@ const SHOP: &str = "app = 'shop'\nimage = 'base:1'\n[process.worker]\ncommand = 
 /// Runs the command line against one cluster.
 struct Cli<'a> {
     run: &'a dyn Fn(&[&str]) -> String,
-    folder: &'a Path,
+    dir: &'a Path,
 }
 
 impl Cli<'_> {
@@ -28,14 +28,14 @@ impl Cli<'_> {
     }
 
     fn deploy(&self, tenant: &str, manifest: &str) {
-        let path = self.folder.join("app.toml");
+        let path = self.dir.join("app.toml");
         std::fs::write(&path, manifest).unwrap();
         self.ok(&format!("--tenant {tenant} deploy -f {}", path.display()));
     }
 
     /// Deploys `api` in the tenant `billing`, and `shop` in the default tenant.
     fn set_up(&self) {
-        let archive = image::busybox(self.folder, "base:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
+        let archive = image::busybox(self.dir, "base:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
         self.ok("tenant create billing");
         for (tenant, manifest) in [("billing", API), ("default", SHOP)] {
             self.ok(&format!("--tenant {tenant} image load {}", archive.display()));
@@ -109,8 +109,8 @@ fn allow_and_revoke(cli: &Cli, shop: &Inside) -> IpAddr {
 #[test]
 fn connections_require_an_allow_rule_or_declared_dependency() {
     on_own_network(|| {
-        let (mut node, folder) = (Node::start(), tempfile::tempdir().unwrap());
-        let cli = Cli { run: &|words| node.ok(words), folder: folder.path() };
+        let (mut node, dir) = (Node::start(), tempfile::tempdir().unwrap());
+        let cli = Cli { run: &|words| node.ok(words), dir: dir.path() };
         cli.set_up();
         let shop = Inside::of(containers(&node.data, "sleep")[0]);
         let api = allow_and_revoke(&cli, &shop);
@@ -119,7 +119,7 @@ fn connections_require_an_allow_rule_or_declared_dependency() {
         assert_eq!(get("api.billing.localhost", "/").unwrap().status, 200);
 
         // A build and a release command are known from their first packet.
-        let context = folder.path().join("context");
+        let context = dir.path().join("context");
         std::fs::create_dir(&context).unwrap();
         std::fs::write(context.join("Dockerfile"), "FROM base:1\nRUN wget -qO- http://api.internal/\n")
             .unwrap();
@@ -154,8 +154,8 @@ fn connections_require_an_allow_rule_or_declared_dependency() {
 #[ignore = "long: just test-full"]
 fn every_node_applies_the_policy() {
     with_nodes(3, |stage| {
-        let folder = tempfile::tempdir().unwrap();
-        let cli = Cli { run: &|words| stage.ok_at("node-1", words), folder: folder.path() };
+        let dir = tempfile::tempdir().unwrap();
+        let cli = Cli { run: &|words| stage.ok_at("node-1", words), dir: dir.path() };
         cli.set_up();
         for name in stage.names() {
             let data = stage.data.join("nodes").join(&name);

@@ -39,8 +39,9 @@ impl Invariant for Avoided {
                 continue;
             }
             let better = known.nodes.values().find(|node| {
-                let has_room = node.capacity.saturating_sub(used_on(node.id)).covers(after.need_of(instance));
-                node.accepts_instances() && has_room && !earliest.contains_key(&node.id)
+                let has_capacity =
+                    node.capacity.saturating_sub(used_on(node.id)).covers(after.need_of(instance));
+                node.accepts_instances() && has_capacity && !earliest.contains_key(&node.id)
             });
             if let Some(node) = better {
                 return Err(format!(

@@ -43,7 +43,7 @@ fn check_app(known: &ClusterState, app: &App, is_stopped: &impl Fn(&Instance) ->
         return Ok(());
     }
     // While a release is on trial the one before counts alone.
-    let is_trial = running.is_some_and(|d| d.stage == Stage::Trial);
+    let is_canary = running.is_some_and(|d| d.stage == Stage::Trial);
     let before = running.filter(|d| d.stage != Stage::Rollout).map(|d| d.previous);
     let is_held = running.is_none_or(|d| d.paused_at.is_some()) && app.serving.is_some();
     let number = before.unwrap_or(if is_held { app.serving } else { app.target });
@@ -56,7 +56,7 @@ fn check_app(known: &ClusterState, app: &App, is_stopped: &impl Fn(&Instance) ->
         let ready: Vec<_> = known
             .instances_of(&app.key)
             .filter(|i| i.process == *name && i.is_ready() && is_up(known, i))
-            .filter(|i| !is_trial || Some(i.release) == number)
+            .filter(|i| !is_canary || Some(i.release) == number)
             .collect();
         // One of two in the same place costs nothing: a node that was thought lost came back.
         // While a failed release is held, also one of each release.

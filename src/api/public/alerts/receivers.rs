@@ -77,7 +77,7 @@ fn parse(request: v1::SetAlertReceiverRequest) -> Result<(Receiver, Endpoint), S
 fn find<'a>(records: &'a Records, name: &str) -> Result<&'a Receiver, Fault> {
     records.receivers.get(name).ok_or_else(|| {
         let hint = match nearest(name, records.receivers.keys().map(String::as_str)) {
-            Some(near) => format!("did you mean {near}?"),
+            Some(suggestion) => format!("did you mean {suggestion}?"),
             None => "see `nodectl alert receiver ls`".to_owned(),
         };
         Fault::NotFound(format!("there is no receiver {name}: {hint}"))

@@ -68,13 +68,13 @@ impl Api {
             return Err(Fault::Denied("your access is limited to one app: name it in the silence".into()));
         }
         let id = hex::encode(clock::random_bytes::<4>());
-        let what = format!(
+        let description = format!(
             "was set by {} and lasts {}",
             silence.created_by,
             Span(Duration::from_millis(duration_ms))
         );
         let changes = vec![SettingChange::json(format!("{SILENCES}{id}"), &silence).if_version(0)];
-        let action = Action::Record { changes, notices: vec![silence.notice(&id, &what)] };
+        let action = Action::Record { changes, notices: vec![silence.notice(&id, &description)] };
         self.store.propose(&silence.created_by, action).await?;
         Ok(to_wire(&records, &scope, &id, &silence))
     }
@@ -144,7 +144,7 @@ fn matcher(
     }
     if !rule.is_empty() && !rule_names().any(|name| name == rule.as_str()) {
         let hint = match nearest(rule, rule_names().collect::<Vec<&str>>()) {
-            Some(near) => format!("did you mean {near}?"),
+            Some(suggestion) => format!("did you mean {suggestion}?"),
             None => format!("use {}", rule_names().collect::<Vec<_>>().join(", ")),
         };
         return Err(Fault::Invalid(format!("there is no rule {rule}: {hint}")));

@@ -144,8 +144,8 @@ impl Reader {
     }
 }
 
-/// Whether the ring has evicted events after `place`. Index 0 requests all retained events, which is never a
+/// Whether the ring has evicted events after `cursor`. Index 0 requests all retained events, which is never a
 /// gap.
-fn has_gap(events: &EventRing, place: EventCursor) -> bool {
-    place.index > 0 && events.forgot_after(place.index, place.sub)
+fn has_gap(events: &EventRing, cursor: EventCursor) -> bool {
+    cursor.index > 0 && events.forgot_after(cursor.index, cursor.sub)
 }

@@ -29,7 +29,7 @@ pub struct Gatekeeper {
 /// Concurrent unauthenticated token checks. A guessed token costs only a read of the state.
 const STRANGERS_MAX: usize = 64;
 
-pub(crate) fn strangers() -> Arc<Semaphore> {
+pub(crate) fn unauthenticated_limit() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(STRANGERS_MAX))
 }
 
@@ -40,7 +40,7 @@ impl v1::join_preview_server::JoinPreview for Api {
         request: Request<v1::JoinRequest>,
     ) -> Result<Response<v1::VolumeWarnings>, Status> {
         let message = request.into_inner();
-        let _place = self.strangers.acquire().await.expect("never closed");
+        let _permit = self.unauthenticated.acquire().await.expect("never closed");
         self.check_token(&message.token_id, &hash_of_secret(&message.secret)).await?;
 
         // Only a token that could replace the node may learn what it holds. The join explains every refusal.
@@ -82,7 +82,7 @@ impl Api {
     }
 
     async fn let_in(&self, message: v1::JoinRequest) -> Result<v1::JoinReply, Fault> {
-        let _place = self.strangers.acquire().await.expect("never closed");
+        let _permit = self.unauthenticated.acquire().await.expect("never closed");
         let gate = self.gatekeeper()?;
         let secret_hash = hash_of_secret(&message.secret);
         self.check_token(&message.token_id, &secret_hash).await?;
@@ -94,7 +94,7 @@ impl Api {
         facts.id = id.to_string();
         facts.raft_id = None;
         let mut facts = NodeFacts::try_from(facts).map_err(|error| Fault::Invalid(error.to_string()))?;
-        let wish = v1::Wish::try_from(message.wish)
+        let requested_role = v1::Wish::try_from(message.wish)
             .map_err(|_| Fault::Invalid("unknown role in field `wish`".into()))?
             .into();
         // Validate the certificate request first, so that an invalid one does not use up the token.
@@ -110,7 +110,7 @@ impl Api {
         let action = Action::Join {
             token: message.token_id,
             secret_hash,
-            wish,
+            wish: requested_role,
             facts,
             may_rename: message.may_rename,
         };
@@ -147,7 +147,7 @@ impl Api {
     }
 
     async fn log_in(&self, message: v1::LoginRequest) -> Result<v1::LoginReply, Fault> {
-        let _place = self.strangers.acquire().await.expect("never closed");
+        let _permit = self.unauthenticated.acquire().await.expect("never closed");
         let gate = self.gatekeeper()?;
         let secret_hash = hash_of_secret(&message.secret);
         self.check_token(&message.token_id, &secret_hash).await?;
@@ -177,24 +177,24 @@ impl Api {
             return Err(Fault::Denied("only members have certificates".into()));
         };
         let state = self.view(false).await?.state;
-        let who = peer.identity;
-        if !is_member(&state, &who) {
+        let member = peer.identity;
+        if !is_member(&state, &member) {
             return Err(Fault::Denied(
                 "you are no longer a member of the cluster: join or log in again".into(),
             ));
         }
-        let (role, life) = match who.role {
+        let (role, lifetime) = match member.role {
             Role::Operator | Role::User if message.proxy => {
                 return Err(Fault::Denied("an operator has no proxy".into()));
             }
-            Role::Operator | Role::User => (who.role, gate.operator_life),
+            Role::Operator | Role::User => (member.role, gate.operator_life),
             _ if message.proxy => (Role::Proxy, gate.node_life),
             role => (role, gate.node_life),
         };
-        let identity = Identity { role, ..who };
+        let identity = Identity { role, ..member };
         let certificate = gate
             .authority
-            .issue(&message.certificate_request, identity, self.store.now(), life)
+            .issue(&message.certificate_request, identity, self.store.now(), lifetime)
             .map_err(|error| Fault::Invalid(error.to_string()))?;
         Ok(v1::RenewReply {
             certificate: Bytes::copy_from_slice(&certificate),
@@ -208,14 +208,14 @@ impl Api {
 }
 
 /// Whether the identity is still a member of the cluster.
-pub fn is_member(state: &ClusterState, who: &Identity) -> bool {
-    if who.cluster != state.cluster_id {
+pub fn is_member(state: &ClusterState, identity: &Identity) -> bool {
+    if identity.cluster != state.cluster_id {
         return false;
     }
-    match who.role {
-        Role::Operator | Role::User => state.operators.contains_key(&who.id),
-        Role::Server => state.nodes.get(&NodeId(who.id)).is_some_and(|node| node.raft_id.is_some()),
-        Role::Worker | Role::Proxy => state.nodes.contains_key(&NodeId(who.id)),
+    match identity.role {
+        Role::Operator | Role::User => state.operators.contains_key(&identity.id),
+        Role::Server => state.nodes.get(&NodeId(identity.id)).is_some_and(|node| node.raft_id.is_some()),
+        Role::Worker | Role::Proxy => state.nodes.contains_key(&NodeId(identity.id)),
     }
 }
 

@@ -34,8 +34,9 @@ impl Api {
             return plain(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET\n".into());
         }
         let Some(call) = self.authenticate(request, TokenKind::Metrics).await else {
-            let why = "a metrics token is required: create one with `nodectl token create --kind metrics`\n";
-            let mut refused = plain(StatusCode::UNAUTHORIZED, why.into());
+            let reason =
+                "a metrics token is required: create one with `nodectl token create --kind metrics`\n";
+            let mut refused = plain(StatusCode::UNAUTHORIZED, reason.into());
             refused.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
             return refused;
         };
@@ -49,7 +50,7 @@ impl Api {
                 page.headers_mut().insert(header::CONTENT_TYPE, TYPE);
                 page
             }
-            Err(Fault::NotFound(why)) => plain(StatusCode::NOT_FOUND, why + "\n"),
+            Err(Fault::NotFound(reason)) => plain(StatusCode::NOT_FOUND, reason + "\n"),
             Err(fault) => plain(StatusCode::SERVICE_UNAVAILABLE, format!("{fault}\n")),
         }
     }

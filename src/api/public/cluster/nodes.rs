@@ -225,7 +225,7 @@ pub(crate) fn find<'a>(state: &'a ClusterState, text: &str) -> Result<&'a Arc<No
     }
     let names = state.nodes.values().map(|node| node.name.as_str());
     let hint = match nearest(text, names) {
-        Some(near) => format!("did you mean {near}?"),
+        Some(suggestion) => format!("did you mean {suggestion}?"),
         None => "see `nodectl node ls`".into(),
     };
     Err(Fault::NotFound(format!("there is no node {text:?}: {hint}")))

@@ -53,29 +53,30 @@ impl Api {
         let without_quorum = lost.count() * 2 >= voters.len().max(1);
         let loses_nodes = what.iter().any(|what| !matches!(what, What::AddNodes { .. }));
         let detection = if loses_nodes { detection_time(state.timing) } else { Duration::ZERO };
-        let told = tokio::task::spawn_blocking(move || simulate(&state, &what))
+        let simulation = tokio::task::spawn_blocking(move || simulate(&state, &what))
             .await
             .map_err(|error| Fault::Internal(error.to_string()))?;
-        let within = if told.moves.is_empty() { told.within } else { told.within + detection };
-        let without_image = told.impact.without_image.iter().map(|(instance, image)| {
+        let within =
+            if simulation.moves.is_empty() { simulation.within } else { simulation.within + detection };
+        let without_image = simulation.impact.without_image.iter().map(|(instance, image)| {
             format!(
                 "{instance}: its image {image} would be on no remaining node; add a server in another zone"
             )
         });
         let interrupted =
-            told.impact.interrupted.into_iter().map(|(process, delay)| (String::new(), process, delay));
-        let moves = told.moves.into_iter().map(|moved| v1::SimulatedMove {
+            simulation.impact.interrupted.into_iter().map(|(process, delay)| (String::new(), process, delay));
+        let moves = simulation.moves.into_iter().map(|moved| v1::SimulatedMove {
             name: moved.name,
             from: moved.from.map(|node| node.to_string()).unwrap_or_default(),
             to: moved.to.to_string(),
         });
         Ok(v1::SimulateReply {
             moves: moves.collect(),
-            unplaced: told.unplaced.iter().map(ToString::to_string).chain(without_image).collect(),
-            unplaced_before: told.unplaced_before.iter().map(ToString::to_string).collect(),
-            short: Some(told.short.into()),
+            unplaced: simulation.unplaced.iter().map(ToString::to_string).chain(without_image).collect(),
+            unplaced_before: simulation.unplaced_before.iter().map(ToString::to_string).collect(),
+            short: Some(simulation.short.into()),
             within_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX),
-            settles: !told.unsettled,
+            settles: !simulation.unsettled,
             interruptions: interruptions(interrupted, detection),
             without_quorum,
         })
@@ -165,16 +166,16 @@ fn added(state: &ClusterState, add: v1::AddNodes) -> Result<What, Fault> {
     if add.count == 0 || add.count > 1000 {
         return Err(Fault::Invalid("between 1 and 1000 nodes can be added at a time".into()));
     }
-    let asked = add.each.unwrap_or_default();
+    let requested = add.each.unwrap_or_default();
     // Unspecified resources default to the largest capacity of any node.
-    let largest = |amount: fn(&Resources) -> u64, asked: u64| {
+    let largest = |amount: fn(&Resources) -> u64, requested: u64| {
         let most = state.nodes.values().map(|node| amount(&node.capacity)).max().unwrap_or(0);
-        if asked == 0 { most } else { asked }
+        if requested == 0 { most } else { requested }
     };
     let each = Resources {
-        cpu_milli: largest(|r| r.cpu_milli, asked.cpu_milli),
-        memory_bytes: largest(|r| r.memory_bytes, asked.memory_bytes),
-        disk_bytes: largest(|r| r.disk_bytes, asked.disk_bytes),
+        cpu_milli: largest(|r| r.cpu_milli, requested.cpu_milli),
+        memory_bytes: largest(|r| r.memory_bytes, requested.memory_bytes),
+        disk_bytes: largest(|r| r.disk_bytes, requested.disk_bytes),
     };
     let zone = if add.zone.is_empty() {
         None

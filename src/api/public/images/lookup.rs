@@ -48,10 +48,10 @@ impl Api {
 
 fn no_image<'a>(name: &str, known: impl Iterator<Item = &'a str> + Clone) -> Fault {
     let repository = |name: &'a str| name.rsplit_once(':').map_or(name, |(repository, _)| repository);
-    let asked = name.rsplit_once(':').map_or(name, |(repository, _)| repository);
-    let mut near: BTreeSet<&str> = known.clone().filter(|other| repository(other) == asked).collect();
+    let requested = name.rsplit_once(':').map_or(name, |(repository, _)| repository);
+    let mut near: BTreeSet<&str> = known.clone().filter(|other| repository(other) == requested).collect();
     // Compare only repositories: with the shared tag, `nope:latest` and `site:latest` would look similar.
-    near.extend(known.filter(|other| nearest(asked, [repository(other)]).is_some()).take(3));
+    near.extend(known.filter(|other| nearest(requested, [repository(other)]).is_some()).take(3));
     let hint = if near.is_empty() {
         "list images with `nodectl image ls`, or import one with `nodectl image load FILE`".to_owned()
     } else {

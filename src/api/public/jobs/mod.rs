@@ -154,7 +154,7 @@ fn find_job(state: &ClusterState, app: AppKey, name: &str) -> Result<JobKey, Fau
     key.filter(|key| state.job(key).is_some() || state.job_state(key).last_number > 0).ok_or_else(|| {
         let names: Vec<&str> = state.jobs_of(&app).map(|(_, job)| job.name.as_str()).collect();
         let hint = match nearest(name, names.iter().copied()) {
-            Some(near) => format!("did you mean {near}?"),
+            Some(suggestion) => format!("did you mean {suggestion}?"),
             None if names.is_empty() => "add [[job]] to its manifest and deploy it".into(),
             None => format!("its jobs are {}", names.join(", ")),
         };

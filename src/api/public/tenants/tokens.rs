@@ -83,15 +83,15 @@ impl Api {
         if is_for_http && message.uses.is_some() {
             return Err(Fault::Invalid(format!("a token for {of_kind} is not used up: leave --uses out")));
         }
-        let life = if is_for_http { HTTP_TOKEN_LIFE } else { TOKEN_LIFE };
-        let life = message.lifetime_s.map_or(Some(life), |s| (s > 0).then(|| Duration::from_secs(s)));
+        let lifetime = if is_for_http { HTTP_TOKEN_LIFE } else { TOKEN_LIFE };
+        let lifetime = message.lifetime_s.map_or(Some(lifetime), |s| (s > 0).then(|| Duration::from_secs(s)));
         let record = Record {
             id: token.id.clone(),
             kind,
             secret_hash: token.secret_hash(),
             created_at: self.store.now(),
             created_by: self.by(),
-            expires_at: life.map(|life| self.store.now().saturating_add(life)),
+            expires_at: lifetime.map(|lifetime| self.store.now().saturating_add(lifetime)),
             uses_left: message.uses,
             used: 0,
             grant,

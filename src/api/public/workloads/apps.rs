@@ -154,7 +154,7 @@ impl v1::apps_server::Apps for Api {
             }
             counts.insert(process, count);
         }
-        let look = |view: &View| {
+        let read_view = |view: &View| {
             let app = target::app(&view.state, &tenant, &name)?;
             counts.keys().try_for_each(|process| target::process(&view.state, app, process))?;
             let release = app.target.and_then(|number| view.state.release(&app.key, number));
@@ -172,11 +172,11 @@ impl v1::apps_server::Apps for Api {
             }
             Ok((app.key.clone(), notes))
         };
-        let (app, notes) = self.find(look).await?;
+        let (app, notes) = self.find(read_view).await?;
         let action = Action::Scale { app: app.clone(), counts };
         if !request.waits {
             let state = self.view(false).await?.state;
-            capacity::check_room(
+            capacity::check_capacity(
                 &state,
                 &app,
                 &action,
@@ -194,13 +194,13 @@ impl v1::apps_server::Apps for Api {
         let request = request.into_inner();
         let tenant = tenant(&request.tenant)?;
         let target = target::parse(&request.target)?;
-        let look = |view: &View| {
+        let read_view = |view: &View| {
             if target.process.is_some() {
                 target::instances(&view.state, &tenant, &target)?;
             }
             Ok(target::app(&view.state, &tenant, &target.app)?.key.clone())
         };
-        let app = self.find(look).await?;
+        let app = self.find(read_view).await?;
         let reply = self
             .change(Action::Restart { app: app.clone(), process: target.process, slot: target.slot })
             .await?;

@@ -34,22 +34,23 @@ pub(crate) fn check_count(
     process: &ProcessSpec,
     count: u32,
 ) -> Result<(), Fault> {
-    let place = &process.placement;
-    let takes = |node: &&_| place.pool.has(node) && place.constraints.iter().all(|one| one.holds(node));
+    let placement = &process.placement;
+    let takes =
+        |node: &&_| placement.pool.has(node) && placement.constraints.iter().all(|one| one.holds(node));
     // Include nodes that are down or drained, since they may return.
     let nodes: Vec<_> = state.nodes.values().map(|node| &**node).filter(|node| !node.witness).collect();
     let taking: Vec<_> = nodes.into_iter().filter(takes).collect();
     let need = process.need();
-    let room = taking.iter().map(|node| fits(node.capacity, need)).fold(0, u64::saturating_add);
+    let capacity = taking.iter().map(|node| fits(node.capacity, need)).fold(0, u64::saturating_add);
     // If no node is eligible, the problem is not capacity.
-    if taking.is_empty() || u64::from(count) <= room {
+    if taking.is_empty() || u64::from(count) <= capacity {
         return Ok(());
     }
     let disk =
         if need.disk_bytes > 0 { format!(", {} of disk", Bytes(need.disk_bytes)) } else { String::new() };
     Err(Fault::Conflict(format!(
         "{count} of {key}/{name} can't run here: at {} of CPU, {} of memory{disk} each, \
-         the eligible nodes have room for {room} even when empty; request fewer or smaller instances, or \
+         the eligible nodes have room for {capacity} even when empty; request fewer or smaller instances, or \
          add a node (`nodectl node ls`)",
         Cpu(need.cpu_milli),
         Bytes(need.memory_bytes),
@@ -58,7 +59,7 @@ pub(crate) fn check_count(
 
 /// Checks that the instances that a change adds can be placed under the current load, assuming that down
 /// nodes return. `hint` is appended to the error. Other rejections surface when the change is proposed.
-pub(crate) async fn check_room(
+pub(crate) async fn check_capacity(
     state: &ClusterState,
     app: &AppKey,
     action: &Action,

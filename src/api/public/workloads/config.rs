@@ -98,9 +98,9 @@ impl Api {
         let state = self.view(false).await?.state;
         let values = wanted(&state, &key, request.set, request.unset)?;
         let touched = touched(&state, &key);
-        let asked = request.roll.unwrap_or_default();
-        let is_rolled = asked.deploy && !asked.dry_run;
-        if let (Owner::App(_), [app], true, false) = (&key.owner, &touched[..], is_rolled, asked.force)
+        let requested = request.roll.unwrap_or_default();
+        let is_rolled = requested.deploy && !requested.dry_run;
+        if let (Owner::App(_), [app], true, false) = (&key.owner, &touched[..], is_rolled, requested.force)
             && let Some(running) = state.app(app).filter(|app| app.deployment.is_some())
         {
             return Err(Fault::Conflict(format!(
@@ -110,7 +110,7 @@ impl Api {
                 running.target.unwrap_or_default()
             )));
         }
-        let roll = Roll::new(Some(asked), &key.to_string(), &touched)?;
+        let roll = Roll::new(Some(requested), &key.to_string(), &touched)?;
         let changed: Vec<String> = match state.config(&key) {
             Some(record) => record.difference(&values).into_keys().collect(),
             None => {
@@ -123,7 +123,7 @@ impl Api {
         let (outcome, _) = after.apply(state.index + 1, &command);
         outcome.into_result().map_err(crate::api::StoreError::Rejected)?;
         if let (Owner::App(_), [app], true) = (&key.owner, &touched[..], is_rolled) {
-            roll.check_room(&after, app).await?;
+            roll.check_capacity(&after, app).await?;
         }
         let after = if roll.dry_run {
             after
@@ -159,7 +159,7 @@ fn wanted(
         if known.is_none_or(|known| !known.contains_key(&name)) {
             let names = known.into_iter().flat_map(|known| known.keys().map(String::as_str));
             let hint = match nearest(&name, names) {
-                Some(near) => format!("did you mean {near}?"),
+                Some(suggestion) => format!("did you mean {suggestion}?"),
                 None => "see `nodectl config show --origin`".to_owned(),
             };
             return Err(Fault::NotFound(format!("{name} is not set in the config of {key}: {hint}")));
@@ -180,8 +180,8 @@ fn wanted(
 fn mistyped(state: &ClusterState, key: &ConfigKey) -> Option<String> {
     let wanted = key.app().filter(|app| state.app(app).is_none())?;
     let names = target::visible_apps(state, &key.tenant).map(|known| known.key.app.as_str());
-    let near = nearest(wanted.app.as_str(), names)?;
-    Some(format!("there is no app {wanted}: did you mean {near}?"))
+    let suggestion = nearest(wanted.app.as_str(), names)?;
+    Some(format!("there is no app {wanted}: did you mean {suggestion}?"))
 }
 
 /// The apps whose releases use the config.
@@ -233,7 +233,7 @@ fn check_there(state: &ClusterState, key: &ConfigKey) -> Result<(), Fault> {
         Owner::Set(set) => {
             let hint = match nearest(set.as_str(), state.config_sets(&key.tenant).map(ConfigSetName::as_str))
             {
-                Some(near) => format!("did you mean {near}?"),
+                Some(suggestion) => format!("did you mean {suggestion}?"),
                 None => format!("create it with `nodectl config set --set {set} KEY=VALUE`"),
             };
             Err(Fault::NotFound(format!("there is no config set {set}: {hint}")))

@@ -89,20 +89,21 @@ impl Api {
             .source
             .ok_or_else(|| Fault::Invalid("nothing to deploy: give a manifest or an image".into()))?;
         let environment = Some(request.environment.as_str()).filter(|name| !name.is_empty());
-        let wish = DeploySource::read(source, request.image_override, environment)?;
-        crate::api::auth::check_app(&AppKey { tenant: tenant.clone(), app: wish.app.clone() })?;
-        let (image_name, record) =
-            self.ensure_image(&tenant, &wish.image, PullPolicy::IfMissing, &Progress::new().0).await?;
+        let deploy_source = DeploySource::read(source, request.image_override, environment)?;
+        crate::api::auth::check_app(&AppKey { tenant: tenant.clone(), app: deploy_source.app.clone() })?;
+        let (image_name, record) = self
+            .ensure_image(&tenant, &deploy_source.image, PullPolicy::IfMissing, &Progress::new().0)
+            .await?;
         // Finding the image made a linearizable read, so the local view is current.
         let View { state, .. } = self.store.view();
         check_platform(&state, &image_name, &record.platform)?;
         let image = self.host.image(&record.digest).await?;
         let facts = image.facts();
 
-        let app = AppKey { tenant, app: wish.app.clone() };
+        let app = AppKey { tenant, app: deploy_source.app.clone() };
         check_not_leaving(&state, &app)?;
         let current = state.app(&app).and_then(|app| target::base_of(&state, app));
-        let mut resolved = wish
+        let mut resolved = deploy_source
             .resolve(&facts, current.map(|release| &*release.spec))?
             .with_labels(&image.labels)
             .map_err(Fault::Invalid)?;
@@ -110,9 +111,14 @@ impl Api {
         overrides.apply(&mut resolved.spec).map_err(Fault::Invalid)?;
         resolved.spec.deploy.auto_revert |= request.always_revert;
         super::privileges::check(&state, &app, &resolved.spec)?;
-        wish.check_network(&state, &app, &without_pending(&resolved.spec, &app, &request.deployed_first))?;
-        let configured =
-            state.configure(&app, &resolved.spec).map_err(|missing| wish.missing(&state, &app, &missing))?;
+        deploy_source.check_network(
+            &state,
+            &app,
+            &without_pending(&resolved.spec, &app, &request.deployed_first),
+        )?;
+        let configured = state
+            .configure(&app, &resolved.spec)
+            .map_err(|missing| deploy_source.missing(&state, &app, &missing))?;
         self.check_secret_variables(&state, &app.tenant, &configured.spec)?;
         let scaled = state.app(&app).filter(|_| !request.reset_scale).map(|app| &**app);
         capacity::check(&state, &app, &configured.spec, scaled)?;
@@ -130,7 +136,7 @@ impl Api {
             reset_scale: request.reset_scale,
             reads: configured.reads,
         };
-        let mut notes = wish.notes;
+        let mut notes = deploy_source.notes;
         notes.extend(resolved.notes);
         notes.extend(configured.overrides.iter().map(ToString::to_string));
         notes.extend(configured.warnings);

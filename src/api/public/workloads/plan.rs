@@ -27,18 +27,18 @@ pub(crate) fn image_difference(before: Option<&Digest>, after: &Digest) -> Optio
 
 /// Converts differences to API messages. Environment values are hidden unless `values` is set, because plans
 /// end up in logs.
-pub(crate) fn told(changed: Vec<Difference>, values: bool) -> Vec<v1::PlanDifference> {
+pub(crate) fn to_plan_differences(changed: Vec<Difference>, values: bool) -> Vec<v1::PlanDifference> {
     let is_hidden = |line: &Line| line.is_private && !values;
     let shown = |line: &Line| if is_hidden(line) { "…".to_owned() } else { line.value.clone() };
     let origin = |line: &Option<Line>| line.as_ref().and_then(|line| line.origin.clone());
-    let told = |d: Difference| v1::PlanDifference {
+    let describe = |d: Difference| v1::PlanDifference {
         before_origin: origin(&d.before),
         after_origin: origin(&d.after),
         before: d.before.as_ref().map(shown),
         after: d.after.as_ref().map(shown),
         key: d.key,
     };
-    changed.into_iter().map(told).collect()
+    changed.into_iter().map(describe).collect()
 }
 
 /// Simulates a change to an app. Runs on a blocking thread, because it is slow in a large cluster.
@@ -88,7 +88,7 @@ impl Api {
             release: equal.unwrap_or(next),
             reused: equal.is_some(),
             compared_with: current.map(|release| release.number.0),
-            differences: told(changed, values),
+            differences: to_plan_differences(changed, values),
             moves: others.map(|moved| place((moved.name.clone(), moved.to.to_string()))).collect(),
             places: places.iter().map(|(name, node)| place((name.clone(), node.to_string()))).collect(),
             stopped,

@@ -22,7 +22,11 @@ pub(crate) struct Roll {
 
 impl Roll {
     /// `touched` lists the apps that the change affects.
-    pub fn new(request: Option<v1::RollRequest>, what: &str, touched: &[AppKey]) -> Result<Self, Fault> {
+    pub fn new(
+        request: Option<v1::RollRequest>,
+        description: &str,
+        touched: &[AppKey],
+    ) -> Result<Self, Fault> {
         let v1::RollRequest { deploy, only, dry_run, force } = request.unwrap_or_default();
         for name in &only {
             if !touched.iter().any(|key| key.app.as_str() == name) {
@@ -31,17 +35,17 @@ impl Roll {
                     true => "no app does".to_owned(),
                     false => format!("it is used by {}", names.join(", ")),
                 };
-                return Err(Fault::Invalid(format!("app {name} does not use {what}: {hint}")));
+                return Err(Fault::Invalid(format!("app {name} does not use {description}: {hint}")));
             }
         }
         Ok(Self { deploy, only, dry_run, force })
     }
 
     /// Checks that the app's next release can be placed. Other obstacles to it are reported later.
-    pub async fn check_room(&self, after: &ClusterState, key: &AppKey) -> Result<(), Fault> {
+    pub async fn check_capacity(&self, after: &ClusterState, key: &AppKey) -> Result<(), Fault> {
         let Ok(next) = next(after, key, self.force) else { return Ok(()) };
         let hint = "--no-deploy saves it for the next deploy";
-        capacity::check_room(after, key, &next.action, hint).await
+        capacity::check_capacity(after, key, &next.action, hint).await
     }
 
     fn is_chosen(&self, key: &AppKey) -> bool {
@@ -57,7 +61,7 @@ struct Next {
 
 /// Returns the app's next release, or the reason for not creating one.
 fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
-    let skipped = |why: &str| What::Skipped(why.to_owned());
+    let skipped = |reason: &str| What::Skipped(reason.to_owned());
     let app = state
         .app(key)
         .filter(|app| !app.removing)
@@ -78,8 +82,9 @@ fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
         return Err(skipped("is stopped: the change applies to its next deploy"));
     }
     if app.deployment.is_some() && !force {
-        let why = "is being deployed: deploy it afterwards, or supersede the rollout with --deploy --force";
-        return Err(What::Refused(why.into()));
+        let reason =
+            "is being deployed: deploy it afterwards, or supersede the rollout with --deploy --force";
+        return Err(What::Refused(reason.into()));
     }
     let action = Action::Deploy {
         app: key.clone(),
@@ -131,9 +136,9 @@ impl Api {
                 Err(what) => return Ok(what),
             };
             if let Action::Deploy { spec, .. } = &next.action
-                && let Err(why) = self.check_secret_variables(&state, &key.tenant, spec)
+                && let Err(reason) = self.check_secret_variables(&state, &key.tenant, spec)
             {
-                return Ok(What::Refused(format!("cannot use it: {why}")));
+                return Ok(What::Refused(format!("cannot use it: {reason}")));
             }
             match self.store.propose(&self.by(), next.action.clone()).await {
                 Ok(Reply::Deployed { release, deployment, reused }) => {

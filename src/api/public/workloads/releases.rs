@@ -1,6 +1,6 @@
 //! Lists, compares and rolls back releases.
 
-use super::plan::{image_difference, told};
+use super::plan::{image_difference, to_plan_differences};
 use super::{privileges, redact, show, target};
 use crate::api::{Api, Fault, tenant};
 use crate::model::ClusterState;
@@ -96,7 +96,10 @@ impl Api {
             app: app.key.to_string(),
             from: from.number.0,
             to: to.number.0,
-            differences: told(changed, request.values && redact::sees_values(&tenant, Some(&app.key.app))),
+            differences: to_plan_differences(
+                changed,
+                request.values && redact::sees_values(&tenant, Some(&app.key.app)),
+            ),
         })
     }
 }

@@ -257,7 +257,7 @@ fn id_of(tenant_name: &str, name: &str) -> Result<SecretId, Fault> {
 
 fn unknown(state: &ClusterState, id: &SecretId) -> Fault {
     let hint = match nearest(id.name.as_str(), state.secrets_of(&id.tenant).map(|s| s.id.name.as_str())) {
-        Some(near) => format!("did you mean {near}?"),
+        Some(suggestion) => format!("did you mean {suggestion}?"),
         None => "see `nodectl secret ls`".to_owned(),
     };
     Fault::NotFound(format!("there is no secret {id}: {hint}"))

@@ -49,7 +49,7 @@ pub(super) fn missing_app_hint(state: &ClusterState, tenant: &TenantName, name: 
     }
 
     let names = visible_apps(state, tenant).map(|app| app.key.app.as_str());
-    nearest(name.as_str(), names).map(|near| format!("did you mean {near}?"))
+    nearest(name.as_str(), names).map(|suggestion| format!("did you mean {suggestion}?"))
 }
 
 /// The app's target release, else its serving release.
@@ -75,7 +75,7 @@ pub(crate) fn process(state: &ClusterState, app: &App, process: &ProcessName) ->
     }
     let app = &app.key;
     Err(Fault::NotFound(match nearest(process.as_str(), names.iter().copied()) {
-        Some(near) => format!("app {app} has no process {process}: did you mean {near}?"),
+        Some(suggestion) => format!("app {app} has no process {process}: did you mean {suggestion}?"),
         None if names.is_empty() => format!("app {app} has no process {process}: it has no release yet"),
         None => format!("app {app} has no process {process}: it has {}", names.join(", ")),
     }))

@@ -60,8 +60,8 @@ fn plan_move(
     node: &Node,
     force: bool,
 ) -> Result<Vec<VolumeRecord>, Fault> {
-    let refuse = |why: String| {
-        Fault::Conflict(format!("{why}; nothing was moved: resolve that first, or add --force"))
+    let refuse = |reason: String| {
+        Fault::Conflict(format!("{reason}; nothing was moved: resolve that first, or add --force"))
     };
     let mut volumes = Vec::new();
     if record.node != node.id {
@@ -80,7 +80,7 @@ fn plan_move(
     // The copy refuses these nodes itself, with or without `force`.
     let is_impossible = node.witness || node.status != NodeStatus::Up;
     match obstacle(state, &record.key, node) {
-        Some(why) if !force && !is_impossible && !volumes.is_empty() => Err(refuse(why)),
+        Some(reason) if !force && !is_impossible && !volumes.is_empty() => Err(refuse(reason)),
         _ => Ok(volumes),
     }
 }

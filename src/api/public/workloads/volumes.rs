@@ -45,7 +45,7 @@ impl v1::volumes_server::Volumes for Api {
         let tenant = tenant(&request.tenant)?;
         let view = self.view(false).await?;
         let records = find(&view.state, &tenant, &VolumeSelector::read(&request.volume)?)?;
-        let asked = records.iter().map(|record| async {
+        let calls = records.iter().map(|record| async {
             let mut view = shown(&view.state, record);
             let down = || match view.node.as_str() {
                 "" => HostError::Unable("its node is no longer in the cluster".into()),
@@ -64,7 +64,7 @@ impl v1::volumes_server::Volumes for Api {
             }
             view
         });
-        let volumes = futures_util::future::join_all(asked).await;
+        let volumes = futures_util::future::join_all(calls).await;
         Ok(Response::new(v1::InspectVolumesReply { volumes }))
     }
 
@@ -136,7 +136,7 @@ pub(crate) fn find(
     let slot = wanted.slot.map(|slot| format!(".{slot}")).unwrap_or_default();
     let hint = match nearest(&wanted.name, of_app.iter().map(|record| record.key.name.as_str())) {
         _ if !slots.is_empty() => format!("there is {}", slots.join(", ")),
-        Some(near) => format!("did you mean {app}/{near}?"),
+        Some(suggestion) => format!("did you mean {app}/{suggestion}?"),
         None if of_app.is_empty() => "it has none".into(),
         None => format!("see `nodectl volume ls {app}`"),
     };

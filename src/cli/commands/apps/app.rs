@@ -176,16 +176,16 @@ async fn watch_once(
     let message = StatusRequest { tenant: String::new(), target: app.to_owned(), follow: true, stale: false };
     let mut stream = client.apps().await?.status(message).await?.into_inner();
     // The last reported obstacles to the removal, such as a node that stays down.
-    let mut told = Vec::new();
+    let mut lines = Vec::new();
     while let Some(reply) = stream.message().await? {
         backoff.succeeded();
         let Some(status) = reply.apps.first() else { return Ok(()) };
         if !status.app.as_ref().is_some_and(|app| app.removing) {
             return Ok(());
         }
-        if told != status.problems {
-            told.clone_from(&status.problems);
-            told.iter().for_each(|problem| bar.suspend(|| say(Tone::Warn, &format!("waiting: {problem}"))));
+        if lines != status.problems {
+            lines.clone_from(&status.problems);
+            lines.iter().for_each(|problem| bar.suspend(|| say(Tone::Warn, &format!("waiting: {problem}"))));
         }
         bar.set_message(match status.instances.len() {
             0 => format!("removing {app}"),

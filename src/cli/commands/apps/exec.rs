@@ -82,13 +82,13 @@ pub async fn run(args: ExecArguments, client: Client) -> anyhow::Result<ExitCode
     }
     let call = instances.exec(ReceiverStream::new(receiver));
     let status = async {
-        let answer = call.await.map_err(from_status)?;
-        if let Some(instance) = answer.metadata().get(INSTANCE_KEY).and_then(|name| name.to_str().ok()) {
+        let response = call.await.map_err(from_status)?;
+        if let Some(instance) = response.metadata().get(INSTANCE_KEY).and_then(|name| name.to_str().ok()) {
             // In raw mode, a newline needs an explicit carriage return.
             let end = if raw.is_some() { "\r" } else { "" };
             say(Tone::Dim, &format!("in {}{end}", plain(instance)));
         }
-        copy_output(answer.into_inner()).await
+        copy_output(response.into_inner()).await
     };
     let status = tokio::select! {
         status = status => status,

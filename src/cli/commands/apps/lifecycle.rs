@@ -80,7 +80,13 @@ fn whole_app(target: &Target, verb: &str, instead: &str) -> Result<AppRequest, F
     Ok(AppRequest { app: target.app.clone(), ..Default::default() })
 }
 
-fn end(out: &Out, target: &Target, reply: &ChangeReply, doing: &str, already: &str) -> anyhow::Result<()> {
+fn end(
+    out: &Out,
+    target: &Target,
+    reply: &ChangeReply,
+    operation: &str,
+    already: &str,
+) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&views::Change {
             target: target.to_string(),
@@ -91,7 +97,7 @@ fn end(out: &Out, target: &Target, reply: &ChangeReply, doing: &str, already: &s
     if !reply.changed {
         return out.line(format!("{target} {already}"));
     }
-    out.line(format!("{doing} {target}"))?;
+    out.line(format!("{operation} {target}"))?;
     out.next(format!("nodectl status {} --watch", target.app));
     Ok(())
 }

@@ -203,8 +203,8 @@ impl<'a> Printer<'a> {
     }
 
     fn place(&mut self, label: &str) -> usize {
-        if let Some(place) = self.labels.iter().position(|known| known == label) {
-            return place;
+        if let Some(position) = self.labels.iter().position(|known| known == label) {
+            return position;
         }
         self.width = self.width.max(label.len());
         self.labels.push(label.to_owned());

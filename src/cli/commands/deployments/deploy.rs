@@ -76,8 +76,8 @@ pub struct DeployArguments {
 
 impl DeployArguments {
     /// Arguments that deploy a directory without confirmation, superseding any rollout in progress.
-    pub fn of_folder(folder: PathBuf) -> Self {
-        let what = SourceArguments { dir: Some(folder), ..SourceArguments::default() };
+    pub fn of_dir(dir: PathBuf) -> Self {
+        let what = SourceArguments { dir: Some(dir), ..SourceArguments::default() };
         Self { what, force: true, yes: true, ..Self::default() }
     }
 }
@@ -85,9 +85,9 @@ impl DeployArguments {
 /// The resolved source of a deployment.
 #[derive(Debug)]
 enum Source {
-    Manifest { file_name: String, text: String, folder: PathBuf },
-    Site { folder: PathBuf },
-    Code { folder: PathBuf },
+    Manifest { file_name: String, text: String, dir: PathBuf },
+    Site { dir: PathBuf },
+    Code { dir: PathBuf },
     Image { image: String },
 }
 
@@ -123,8 +123,8 @@ pub async fn run(
         .map_err(from_status)?
         .into_inner();
     // The plan's notes were already shown. New notes come from concurrent changes.
-    let news: Vec<String> = reply.notes.iter().filter(|note| !notes.contains(note)).cloned().collect();
-    follow_started(&out, &client, reply, &news, "deploying", args.detach, leaves_on_interrupt).await
+    let new_notes: Vec<String> = reply.notes.iter().filter(|note| !notes.contains(note)).cloned().collect();
+    follow_started(&out, &client, reply, &new_notes, "deploying", args.detach, leaves_on_interrupt).await
 }
 
 /// Reports that a rollout has started and, unless `detach` is set, follows it to the end.
@@ -133,11 +133,11 @@ pub(crate) async fn follow_started(
     client: &Client,
     reply: v1::DeployReply,
     notes: &[String],
-    doing: &str,
+    operation: &str,
     detach: bool,
     leaves_on_interrupt: bool,
 ) -> anyhow::Result<ExitCode> {
-    show_started(out, &reply, notes, doing)?;
+    show_started(out, &reply, notes, operation)?;
     let rollout = Rollout {
         app: reply.app,
         release: reply.release,
@@ -201,14 +201,14 @@ fn select_environment(
         }
         return Ok((source, None));
     };
-    let Source::Manifest { file_name, text, folder } = source else {
+    let Source::Manifest { file_name, text, dir } = source else {
         return Err(Failure::usage(format!(
             "--environment needs a {MANIFEST} with an [environment.{name}] table"
         )));
     };
     parse_environment(&file_name, &text, environment).map_err(Failure::of_manifest)?;
     notes.push(format!("environment {name}"));
-    let flat = Source::Manifest { file_name: file_name.clone(), text: flatten(&text, environment), folder };
+    let flat = Source::Manifest { file_name: file_name.clone(), text: flatten(&text, environment), dir };
     Ok((flat, Some(ManifestSource { file_name, text })))
 }
 
@@ -219,31 +219,31 @@ fn find(args: &SourceArguments, notes: &mut Vec<String>) -> anyhow::Result<Sourc
     if let Some(file) = &args.file {
         return manifest(file);
     }
-    let folder = match &args.dir {
-        Some(folder) => folder.clone(),
+    let dir = match &args.dir {
+        Some(dir) => dir.clone(),
         None => PathBuf::from("."),
     };
-    if args.build.selects_method() && folder.is_dir() && !folder.join(MANIFEST).exists() {
-        return Ok(Source::Code { folder });
+    if args.build.selects_method() && dir.is_dir() && !dir.join(MANIFEST).exists() {
+        return Ok(Source::Code { dir });
     }
     let by_default = args.dir.is_none();
     let instead =
         "specify a directory, a manifest (-f FILE) or an image (--image NAME; see `nodectl image ls`)";
-    match check_folder(&folder, instead)? {
+    match check_dir(&dir, instead)? {
         DirectoryKind::Manifest if by_default => {
             notes.push(format!("manifest ./{MANIFEST}"));
             manifest(Path::new(MANIFEST))
         }
-        DirectoryKind::Manifest => manifest(&folder.join(MANIFEST)),
-        DirectoryKind::Code => Ok(Source::Code { folder }),
+        DirectoryKind::Manifest => manifest(&dir.join(MANIFEST)),
+        DirectoryKind::Code => Ok(Source::Code { dir }),
         DirectoryKind::Page => {
-            if build::is_buildable(&folder) {
+            if build::is_buildable(&dir) {
                 notes.push("served as a static site; to build it, use --dockerfile, --buildpack, or [build] in a nodectl.toml".into());
             }
             if by_default {
                 notes.push("this directory (found index.html)".to_owned());
             }
-            Ok(Source::Site { folder })
+            Ok(Source::Site { dir })
         }
     }
 }
@@ -262,26 +262,25 @@ pub enum DirectoryKind {
 ///
 /// # Errors
 /// The directory does not exist or contains nothing deployable.
-pub fn check_folder(folder: &Path, instead: &str) -> anyhow::Result<DirectoryKind> {
-    let shown =
-        if folder == Path::new(".") { "this directory".to_owned() } else { folder.display().to_string() };
-    if folder.is_file() {
+pub fn check_dir(dir: &Path, instead: &str) -> anyhow::Result<DirectoryKind> {
+    let shown = if dir == Path::new(".") { "this directory".to_owned() } else { dir.display().to_string() };
+    if dir.is_file() {
         return Err(Failure::usage(format!("{shown} is a file"))
             .hint(format!(
                 "for a manifest: nodectl deploy -f {shown}\nfor an image archive: nodectl image load {shown}"
             ))
             .into());
     }
-    if folder.join(MANIFEST).exists() {
+    if dir.join(MANIFEST).exists() {
         return Ok(DirectoryKind::Manifest);
     }
-    if folder.join("index.html").is_file() {
+    if dir.join("index.html").is_file() {
         return Ok(DirectoryKind::Page);
     }
-    if build::is_buildable(folder) {
+    if build::is_buildable(dir) {
         return Ok(DirectoryKind::Code);
     }
-    if !folder.exists() {
+    if !dir.exists() {
         return Err(Failure::usage(format!("directory {shown} not found")).into());
     }
     Err(Failure::usage(format!(
@@ -294,11 +293,11 @@ pub fn check_folder(folder: &Path, instead: &str) -> anyhow::Result<DirectoryKin
 fn manifest(file: &Path) -> anyhow::Result<Source> {
     let text = std::fs::read_to_string(file)
         .map_err(|error| Failure::new(format!("could not read {}: {error}", file.display())))?;
-    let folder = match file.parent() {
+    let dir = match file.parent() {
         Some(parent) if parent != Path::new("") => parent.to_owned(),
         _ => PathBuf::from("."),
     };
-    Ok(Source::Manifest { file_name: file.display().to_string(), text, folder })
+    Ok(Source::Manifest { file_name: file.display().to_string(), text, dir })
 }
 
 /// Builds the source if necessary and creates the request.
@@ -321,29 +320,29 @@ async fn prepare(
             app: args.name.clone().unwrap_or_default(),
             port: args.port.map(u32::from),
         }),
-        Source::Code { folder } => {
-            let app = args.name.clone().map_or_else(|| app_of(&folder, notes), Ok)?;
-            let image = build::for_deploy(client, &Project::new(&folder), &args.build, &app).await?;
+        Source::Code { dir } => {
+            let app = args.name.clone().map_or_else(|| app_of(&dir, notes), Ok)?;
+            let image = build::for_deploy(client, &Project::new(&dir), &args.build, &app).await?;
             v1::deploy_request::Source::Image(ImageSource { image, app, port: args.port.map(u32::from) })
         }
-        Source::Site { folder } => {
+        Source::Site { dir } => {
             let app = match &args.name {
                 Some(name) => name.clone(),
-                None => app_of(&folder, notes)?,
+                None => app_of(&dir, notes)?,
             };
-            let image = build_site(client, out, &folder, &app, notes).await?;
+            let image = build_site(client, out, &dir, &app, notes).await?;
             v1::deploy_request::Source::Image(ImageSource { image, app, port: None })
         }
-        Source::Manifest { file_name, text, folder } => {
+        Source::Manifest { file_name, text, dir } => {
             // An invalid manifest is sent as it is, and the server reports its errors.
-            let project = Project::new(&folder).with_manifest(&file_name, &text).ok();
+            let project = Project::new(&dir).with_manifest(&file_name, &text).ok();
             if let Some(project) =
                 project.filter(|project| project.needs_build() || args.build.selects_method())
             {
                 let app = project.app().unwrap_or_default();
                 message.image_override = Some(build::for_deploy(client, &project, &args.build, &app).await?);
             } else if let Some((app, public)) = static_build(&text) {
-                let public = site_folder(&file_name, folder.join(public))?;
+                let public = site_dir(&file_name, dir.join(public))?;
                 message.image_override = Some(build_site(client, out, &public, &app, notes).await?);
             }
             v1::deploy_request::Source::Manifest(ManifestSource { file_name, text })
@@ -356,23 +355,23 @@ async fn prepare(
 /// manifest: the server reports those errors, so that they are the same for every client.
 fn static_build(text: &str) -> Option<(String, PathBuf)> {
     let table: toml::Table = toml::from_str(text).ok()?;
-    let folder = table.get("build")?.get("static")?.as_str()?;
+    let dir = table.get("build")?.get("static")?.as_str()?;
     let app = parse_app(table.get("app")?.as_str()?).ok()?;
-    Some((app, PathBuf::from(folder)))
+    Some((app, PathBuf::from(dir)))
 }
 
 /// Checks the directory that `[build] static` names.
-pub fn site_folder(file_name: &str, folder: PathBuf) -> Result<PathBuf, Failure> {
-    if folder.join("index.html").is_file() {
-        return Ok(folder);
+pub fn site_dir(file_name: &str, dir: PathBuf) -> Result<PathBuf, Failure> {
+    if dir.join("index.html").is_file() {
+        return Ok(dir);
     }
-    Err(Failure::new(format!("{file_name}: [build] static: {} has no index.html", folder.display())))
+    Err(Failure::new(format!("{file_name}: [build] static: {} has no index.html", dir.display())))
 }
 
 /// Derives an app name from the directory name.
-fn app_of(folder: &Path, notes: &mut Vec<String>) -> anyhow::Result<String> {
-    let real = std::fs::canonicalize(folder)
-        .map_err(|error| Failure::new(format!("could not read {}: {error}", folder.display())))?;
+fn app_of(dir: &Path, notes: &mut Vec<String>) -> anyhow::Result<String> {
+    let real = std::fs::canonicalize(dir)
+        .map_err(|error| Failure::new(format!("could not read {}: {error}", dir.display())))?;
     let name = real.file_name().and_then(|name| label_from(&name.to_string_lossy()));
     let Some(name) = name else {
         return Err(Failure::usage(format!("cannot derive an app name from {}", real.display()))
@@ -388,12 +387,12 @@ fn app_of(folder: &Path, notes: &mut Vec<String>) -> anyhow::Result<String> {
 pub async fn build_site(
     client: &Client,
     out: &Out,
-    folder: &Path,
+    dir: &Path,
     app: &str,
     notes: &mut Vec<String>,
 ) -> anyhow::Result<String> {
     let mut images = client.images().await?;
-    let site = Folder::scan(folder, Choice::Site)?;
+    let site = Folder::scan(dir, Choice::Site)?;
     if !site.left_out.is_empty() {
         notes.push(format!("skipped {}", some_of(&site.left_out)));
     }
@@ -429,7 +428,7 @@ fn some_of(names: &[String]) -> String {
     text
 }
 
-fn show_started(out: &Out, reply: &v1::DeployReply, notes: &[String], doing: &str) -> anyhow::Result<()> {
+fn show_started(out: &Out, reply: &v1::DeployReply, notes: &[String], operation: &str) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json_line(&views::DeployLine::Started {
             app: reply.app.clone(),
@@ -445,10 +444,10 @@ fn show_started(out: &Out, reply: &v1::DeployReply, notes: &[String], doing: &st
         out.note(note);
     }
     let (app, release) = (out.paint.paint(Tone::Bold, &reply.app), reply.release);
-    out.line(match (doing, reply.reused) {
+    out.line(match (operation, reply.reused) {
         ("rolling back", _) => format!("rolling {app} back to v{release}"),
-        (_, true) => format!("{doing} {app} v{release} again (the same image and settings)"),
-        (_, false) => format!("{doing} {app} v{release}"),
+        (_, true) => format!("{operation} {app} v{release} again (the same image and settings)"),
+        (_, false) => format!("{operation} {app} v{release}"),
     })
 }
 

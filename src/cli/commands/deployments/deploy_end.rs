@@ -12,7 +12,7 @@ use std::process::ExitCode;
 pub struct PreviousInstances(Option<BTreeSet<u64>>);
 
 impl PreviousInstances {
-    pub fn look(&mut self, progress: &DeploymentProgress) {
+    pub fn record(&mut self, progress: &DeploymentProgress) {
         self.0.get_or_insert_with(|| PreviousInstances::running(progress));
     }
 
@@ -111,9 +111,9 @@ fn failure(
         String::new()
     } else {
         // Strip the log lines from the message; the hint lists them.
-        let (said, _) = deployment.message.split_once(LAST_LINES).unwrap_or((&deployment.message, ""));
-        let said = if log_tail.is_empty() { &deployment.message } else { said };
-        format!(": {}", plain(said))
+        let (message, _) = deployment.message.split_once(LAST_LINES).unwrap_or((&deployment.message, ""));
+        let message = if log_tail.is_empty() { &deployment.message } else { message };
+        format!(": {}", plain(message))
     };
     let mut hint = String::new();
     if let (Some(instance), false) = (instance, log_tail.is_empty()) {

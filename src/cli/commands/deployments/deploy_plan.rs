@@ -46,7 +46,7 @@ pub fn confirm(out: &Out, plan: &PlanReply) -> anyhow::Result<()> {
     if !gone.is_empty() {
         say(Tone::Warn, &format!("this removes {}", plain(&gone.join(", "))));
     }
-    if ask("deploy anyway? [y/N] ")? {
+    if prompt_yes_no("deploy anyway? [y/N] ")? {
         return Ok(());
     }
     Err(Failure::new("nothing was changed").into())
@@ -84,9 +84,9 @@ fn taken_away(plan: &PlanReply) -> Vec<String> {
     gone.into_iter().collect()
 }
 
-pub fn ask(question: &str) -> io::Result<bool> {
+pub fn prompt_yes_no(prompt: &str) -> io::Result<bool> {
     let mut stderr = io::stderr().lock();
-    write!(stderr, "{question}")?;
+    write!(stderr, "{prompt}")?;
     stderr.flush()?;
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;

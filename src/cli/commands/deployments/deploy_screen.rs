@@ -35,8 +35,8 @@ impl Screen {
     pub fn show(&self, progress: &DeploymentProgress) {
         match self {
             Screen::Drawn(drawn) => drawn.draw(progress),
-            Screen::Told(told) => {
-                told.borrow_mut().tell(progress).iter().for_each(|line| say(Tone::Plain, line))
+            Screen::Told(printed) => {
+                printed.borrow_mut().new_lines(progress).iter().for_each(|line| say(Tone::Plain, line))
             }
             Screen::Silent => {}
         }
@@ -44,12 +44,12 @@ impl Screen {
 
     /// Logs the reason for a long wait. A terminal shows it all the time.
     pub fn show_stall(&self, reason: &str) {
-        if let Screen::Told(told) = self
+        if let Screen::Told(printed) = self
             && !reason.is_empty()
-            && told.borrow().asked != reason
+            && printed.borrow().asked != reason
         {
             say(Tone::Plain, &format!("  waiting: {}", plain(reason)));
-            reason.clone_into(&mut told.borrow_mut().asked);
+            reason.clone_into(&mut printed.borrow_mut().asked);
         }
     }
 
@@ -102,8 +102,8 @@ impl TerminalProgress {
                 self.bars.insert_after(&self.head, self.zones.clone());
                 self.zones.set_style(style("  {wide_msg}"));
             }
-            let told = zones.iter().map(|(zone, (ready, all))| format!("{zone} {ready}/{all} ready"));
-            self.zones.set_message(plain(&told.collect::<Vec<_>>().join("  ")));
+            let zone_counts = zones.iter().map(|(zone, (ready, all))| format!("{zone} {ready}/{all} ready"));
+            self.zones.set_message(plain(&zone_counts.collect::<Vec<_>>().join("  ")));
             self.zones.tick();
         }
         let mut shown = self.instances.borrow_mut();
@@ -150,7 +150,7 @@ pub struct PrintedProgress {
 
 impl PrintedProgress {
     /// Returns the lines that have not been printed yet.
-    fn tell(&mut self, progress: &DeploymentProgress) -> Vec<String> {
+    fn new_lines(&mut self, progress: &DeploymentProgress) -> Vec<String> {
         let deployment = progress.deployment.clone().unwrap_or_default();
         let mut lines = Vec::new();
         let stage = stage_text(&deployment).filter(|_| !progress.over);
@@ -164,10 +164,10 @@ impl PrintedProgress {
             self.asked.clone_from(&progress.waiting_for);
         }
         for instance in progress.instances.iter().filter(|instance| instance.release == deployment.release) {
-            let Some(news) = news_of(instance, &place(progress, instance)) else { continue };
-            if self.instances.get(&instance.id) != Some(&news) {
-                lines.push(plain(&news));
-                self.instances.insert(instance.id, news);
+            let Some(outcome) = outcome_line(instance, &place(progress, instance)) else { continue };
+            if self.instances.get(&instance.id) != Some(&outcome) {
+                lines.push(plain(&outcome));
+                self.instances.insert(instance.id, outcome);
             }
         }
         lines
@@ -175,7 +175,7 @@ impl PrintedProgress {
 }
 
 /// Returns a log line for an instance's outcome; `None` for intermediate states.
-fn news_of(instance: &Instance, place: &str) -> Option<String> {
+fn outcome_line(instance: &Instance, place: &str) -> Option<String> {
     let seen = instance.observed.as_ref()?;
     let name = match instance.process.as_str() {
         RELEASE => "the release command".to_owned(),
@@ -282,26 +282,29 @@ mod tests {
 
     #[test]
     fn plain_progress_prints_each_transition_once() {
-        let mut told = PrintedProgress::default();
+        let mut printed = PrintedProgress::default();
         let release = |phase, exit| vec![instance(1, "release", phase, false, exit)];
         let first = progress(Stage::Preparing, release(Phase::Running, None));
-        assert_eq!(told.tell(&first), ["running the release command"]);
-        assert!(told.tell(&first).is_empty());
+        assert_eq!(printed.new_lines(&first), ["running the release command"]);
+        assert!(printed.new_lines(&first).is_empty());
         let done = progress(Stage::Preparing, release(Phase::Stopped, Some(0)));
-        assert_eq!(told.tell(&done), ["  the release command is done"]);
+        assert_eq!(printed.new_lines(&done), ["  the release command is done"]);
         let trial = |phase, ready, exit| progress(Stage::Trial, vec![instance(2, "web", phase, ready, exit)]);
-        assert_eq!(told.tell(&trial(Phase::Starting, false, None)), ["evaluating v3 alongside v2"]);
+        assert_eq!(printed.new_lines(&trial(Phase::Starting, false, None)), ["evaluating v3 alongside v2"]);
         let ended = "  web.1 on node-2 (zone-b) exited with status 7 (attempt 1)";
-        assert_eq!(told.tell(&trial(Phase::Backoff, false, Some(7))), [ended]);
-        assert_eq!(told.tell(&trial(Phase::Running, true, Some(7))), ["  web.1 is ready on node-2 (zone-b)"]);
-        let mut asks = trial(Phase::Running, true, Some(7));
-        asks.waiting_for = "v3 is ready: `nodectl promote shop` gives it all requests".into();
-        assert_eq!(told.tell(&asks), [format!("  {}", asks.waiting_for)]);
-        assert!(told.tell(&asks).is_empty());
+        assert_eq!(printed.new_lines(&trial(Phase::Backoff, false, Some(7))), [ended]);
+        assert_eq!(
+            printed.new_lines(&trial(Phase::Running, true, Some(7))),
+            ["  web.1 is ready on node-2 (zone-b)"]
+        );
+        let mut awaiting_promotion = trial(Phase::Running, true, Some(7));
+        awaiting_promotion.waiting_for = "v3 is ready: `nodectl promote shop` gives it all requests".into();
+        assert_eq!(printed.new_lines(&awaiting_promotion), [format!("  {}", awaiting_promotion.waiting_for)]);
+        assert!(printed.new_lines(&awaiting_promotion).is_empty());
         let mut last = progress(Stage::Rollout, vec![instance(2, "web", Phase::Running, true, None)]);
         last.deployment.as_mut().expect("there").judgement =
             Some(Judgement { passed: true, reason: "0 of 90 requests failed".into(), ..Default::default() });
-        assert_eq!(told.tell(&last), ["v3 has passed (0 of 90 requests failed)"]);
+        assert_eq!(printed.new_lines(&last), ["v3 has passed (0 of 90 requests failed)"]);
     }
 
     #[test]

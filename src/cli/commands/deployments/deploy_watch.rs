@@ -118,7 +118,7 @@ impl<'a> Watch<'a> {
             let Some(progress) = next? else { return Ok(None) };
             waiting_for.clone_from(&progress.waiting_for);
             self.backoff.succeeded();
-            self.old.look(&progress);
+            self.old.record(&progress);
             if let Some(deployment) = &progress.deployment {
                 self.give_up_at_ms = deployment.deadline_at_ms.max(units::now_ms()) + 60_000;
             }

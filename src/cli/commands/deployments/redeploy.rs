@@ -77,8 +77,8 @@ impl RolledView {
             Some(What::Started(RollStarted { release, deployment, .. })) => {
                 Self { state: "deploying", release: Some(*release), deployment: Some(*deployment), ..view }
             }
-            Some(What::Skipped(why)) => Self { state: "skipped", why: Some(why.clone()), ..view },
-            Some(What::Refused(why)) => Self { state: "refused", why: Some(why.clone()), ..view },
+            Some(What::Skipped(reason)) => Self { state: "skipped", why: Some(reason.clone()), ..view },
+            Some(What::Refused(reason)) => Self { state: "refused", why: Some(reason.clone()), ..view },
             Some(What::Pending(_)) | None => view,
         }
     }
@@ -90,7 +90,7 @@ pub async fn show(
     out: &Out,
     client: &Client,
     apps: &[RolledApp],
-    asked: &RollArguments,
+    requested: &RollArguments,
     how: &str,
 ) -> anyhow::Result<ExitCode> {
     let mut waits = false;
@@ -100,22 +100,22 @@ pub async fn show(
             Some(What::Started(rollout)) => {
                 out.line(format!("deploying {app} v{}", rollout.release))?;
             }
-            Some(What::Skipped(why) | What::Refused(why)) => out.line(format!("{app} {why}"))?,
+            Some(What::Skipped(reason) | What::Refused(reason)) => out.line(format!("{app} {reason}"))?,
             Some(What::Pending(_)) | None => {
                 waits = true;
-                out.line(match asked.dry_run && asked.deploy {
+                out.line(match requested.dry_run && requested.deploy {
                     true => format!("{app} would get a new release"),
                     false => format!("{app} gets the change on its next deploy"),
                 })?;
             }
         }
     }
-    if asked.dry_run {
+    if requested.dry_run {
         out.note("nothing was changed");
     } else if waits {
         out.next(how);
     }
-    follow(out, client, apps, asked).await
+    follow(out, client, apps, requested).await
 }
 
 /// Follows the rollouts to completion and returns their exit status, or 1 if an app could not be rolled out.
@@ -123,9 +123,9 @@ pub async fn follow(
     out: &Out,
     client: &Client,
     apps: &[RolledApp],
-    asked: &RollArguments,
+    requested: &RollArguments,
 ) -> anyhow::Result<ExitCode> {
-    let refused = if asked.has_failed(apps) { ExitCode::FAILURE } else { ExitCode::SUCCESS };
+    let refused = if requested.has_failed(apps) { ExitCode::FAILURE } else { ExitCode::SUCCESS };
     let started = apps.iter().filter_map(|rolled| match &rolled.what {
         Some(What::Started(rollout)) => Some((&rolled.app, rollout)),
         _ => None,
@@ -134,7 +134,7 @@ pub async fn follow(
     let mut worst = refused;
     let several = started.len() > 1;
     for (app, rollout) in started {
-        if asked.detach {
+        if requested.detach {
             out.next(format!("nodectl status {app} --watch"));
             continue;
         }

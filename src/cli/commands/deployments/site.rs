@@ -47,10 +47,10 @@ impl Folder {
     /// An entry cannot be read, or is a symlink that points outside the directory.
     pub fn scan(root: &Path, choice: Choice) -> anyhow::Result<Self> {
         let real = fs::canonicalize(root).map_err(|error| cannot_read(root, &error))?;
-        let mut folder = Self { entries: Vec::new(), total_bytes: 0, left_out: Vec::new() };
+        let mut dir = Self { entries: Vec::new(), total_bytes: 0, left_out: Vec::new() };
         let scan = Scan { root: &real, choice };
-        scan.folder(&mut folder, &real, Path::new(""), &mut vec![real.clone()])?;
-        Ok(folder)
+        scan.folder(&mut dir, &real, Path::new(""), &mut vec![real.clone()])?;
+        Ok(dir)
     }
 
     /// Writes the archive with sorted names and without local owners or timestamps.
@@ -207,8 +207,8 @@ impl Read for ExactLengthReader<'_> {
 mod tests {
     use super::*;
 
-    fn names(folder: &Folder) -> Vec<String> {
-        folder.entries.iter().map(|entry| entry.name.display().to_string()).collect()
+    fn names(dir: &Folder) -> Vec<String> {
+        dir.entries.iter().map(|entry| entry.name.display().to_string()).collect()
     }
 
     fn site() -> tempfile::TempDir {
@@ -236,12 +236,12 @@ mod tests {
     #[test]
     fn site_scan_excludes_and_reports_hidden_files() {
         let dir = site();
-        let folder = Folder::scan(dir.path(), Choice::Site).expect("scanned");
+        let directory = Folder::scan(dir.path(), Choice::Site).expect("scanned");
         assert_eq!(
-            names(&folder),
+            names(&directory),
             [".well-known", ".well-known/security.txt", "css", "css/site.css", "index.html"]
         );
-        assert_eq!(folder.left_out, [".env", ".git", "nodectl.toml"]);
+        assert_eq!(directory.left_out, [".env", ".git", "nodectl.toml"]);
         assert!(
             names(&Folder::scan(dir.path(), Choice::Everything).expect("scanned"))
                 .contains(&".env".to_owned())
@@ -258,8 +258,8 @@ mod tests {
         let dir = site();
         std::os::unix::fs::symlink("index.html", dir.path().join("home.html")).expect("linked");
         std::os::unix::fs::symlink("css", dir.path().join("styles")).expect("linked");
-        let folder = Folder::scan(dir.path(), Choice::Site).expect("scanned");
-        assert!(names(&folder).contains(&"styles/site.css".to_owned()));
+        let directory = Folder::scan(dir.path(), Choice::Site).expect("scanned");
+        assert!(names(&directory).contains(&"styles/site.css".to_owned()));
         std::os::unix::fs::symlink("/etc/hostname", dir.path().join("leak")).expect("linked");
         let error = Folder::scan(dir.path(), Choice::Site).expect_err("refused");
         assert!(error.to_string().contains("points outside the directory"), "{error}");

@@ -151,9 +151,9 @@ fn open(path: &Path) -> anyhow::Result<(Upload, Option<u64>)> {
         }
         return Err(failure.into());
     }
-    let folder = Folder::scan(path, Choice::Everything)?;
-    let size = folder.total_bytes;
-    Ok((spawn_upload(move |writer| folder.write_tar(writer)), Some(size)))
+    let dir = Folder::scan(path, Choice::Everything)?;
+    let size = dir.total_bytes;
+    Ok((spawn_upload(move |writer| dir.write_tar(writer)), Some(size)))
 }
 
 fn send(mut source: impl io::Read + Send + 'static) -> Upload {

@@ -124,12 +124,12 @@ fn show(out: &Out, reply: &v1::CurrentUsageReply, order: Order, rows_max: usize)
 impl Order {
     /// Heavier rows come first. The sort is stable, and replies are in name order.
     fn weight(self, process: &v1::ProcessUsage) -> f64 {
-        let figures = process.figures.unwrap_or_default();
+        let metrics = process.figures.unwrap_or_default();
         match self {
             // Rounded as shown, so that idle rows keep their places.
-            Order::Cpu => figures.cpu_milli().round(),
-            Order::Memory => figures.memory_bytes() as f64,
-            Order::Requests => figures.requests_per_second(),
+            Order::Cpu => metrics.cpu_milli().round(),
+            Order::Memory => metrics.memory_bytes() as f64,
+            Order::Requests => metrics.requests_per_second(),
             Order::Name => 0.0,
         }
     }
@@ -139,15 +139,15 @@ fn usage_table(first: &[&'static str]) -> Table {
     Table::new(&[first, &["CPU", "MEMORY", "REQ/S", "5XX/S", "P95", "IN FLIGHT"]].concat())
 }
 
-fn usage_row(mut cells: Vec<Cell>, figures: Option<v1::UsageFigures>) -> Vec<Cell> {
-    let figures = figures.unwrap_or_default();
+fn usage_row(mut cells: Vec<Cell>, metrics: Option<v1::UsageFigures>) -> Vec<Cell> {
+    let metrics = metrics.unwrap_or_default();
     cells.extend([
-        cell(figures.cpu_milli.map(millicores)),
-        cell(figures.memory_bytes.map(units::bytes)),
-        cell(figures.requests_per_second.map(number)),
-        cell(figures.errors_per_second.map(number)),
-        cell(figures.latency_p95_ms.map(|ms| format!("{} ms", number(ms)))),
-        cell(figures.in_flight.map(number)),
+        cell(metrics.cpu_milli.map(millicores)),
+        cell(metrics.memory_bytes.map(units::bytes)),
+        cell(metrics.requests_per_second.map(number)),
+        cell(metrics.errors_per_second.map(number)),
+        cell(metrics.latency_p95_ms.map(|ms| format!("{} ms", number(ms)))),
+        cell(metrics.in_flight.map(number)),
     ]);
     cells
 }
@@ -155,7 +155,7 @@ fn usage_row(mut cells: Vec<Cell>, figures: Option<v1::UsageFigures>) -> Vec<Cel
 fn node_table(nodes: &[v1::NodeUsage]) -> Table {
     let mut table = Table::new(&["NODE", "ZONE", "INSTANCES", "CPU", "MEMORY", "REQ/S"]);
     for node in nodes {
-        let figures = node.figures.unwrap_or_default();
+        let metrics = node.figures.unwrap_or_default();
         let with_share = |text: String, used: f64, capacity: u64| {
             format!("{text} ({:.0}%)", used * 100.0 / capacity.max(1) as f64)
         };
@@ -165,10 +165,10 @@ fn node_table(nodes: &[v1::NodeUsage]) -> Table {
             node.zone.clone().into(),
             node.instances.to_string().into(),
             cell(
-                figures.cpu_milli.map(|milli| with_share(millicores(milli), milli, node.cpu_capacity_milli)),
+                metrics.cpu_milli.map(|milli| with_share(millicores(milli), milli, node.cpu_capacity_milli)),
             ),
-            cell(figures.memory_bytes.map(memory)),
-            cell(figures.requests_per_second.map(number)),
+            cell(metrics.memory_bytes.map(memory)),
+            cell(metrics.requests_per_second.map(number)),
         ]);
     }
     table
@@ -222,16 +222,16 @@ fn view(reply: &v1::CurrentUsageReply) -> Value {
     })
 }
 
-fn usage_view(figures: Option<v1::UsageFigures>) -> Value {
-    let figures = figures.unwrap_or_default();
+fn usage_view(metrics: Option<v1::UsageFigures>) -> Value {
+    let metrics = metrics.unwrap_or_default();
     let rounded = |value: Option<f64>| value.map(|value| (value * 1000.0).round() / 1000.0);
     json!({
-        "cpu_milli": rounded(figures.cpu_milli),
-        "memory_bytes": figures.memory_bytes,
-        "requests_per_second": rounded(figures.requests_per_second),
-        "errors_per_second": rounded(figures.errors_per_second),
-        "latency_p50_ms": rounded(figures.latency_p50_ms),
-        "latency_p95_ms": rounded(figures.latency_p95_ms),
-        "in_flight": rounded(figures.in_flight),
+        "cpu_milli": rounded(metrics.cpu_milli),
+        "memory_bytes": metrics.memory_bytes,
+        "requests_per_second": rounded(metrics.requests_per_second),
+        "errors_per_second": rounded(metrics.errors_per_second),
+        "latency_p50_ms": rounded(metrics.latency_p50_ms),
+        "latency_p95_ms": rounded(metrics.latency_p95_ms),
+        "in_flight": rounded(metrics.in_flight),
     })
 }

@@ -105,8 +105,10 @@ async fn backup(
         .into());
     }
     if !is_stdout && !force && file.exists() {
-        let what = format!("{} already exists", file.display());
-        return Err(Failure::new(what).hint("choose another file, or overwrite it with --force").into());
+        let description = format!("{} already exists", file.display());
+        return Err(Failure::new(description)
+            .hint("choose another file, or overwrite it with --force")
+            .into());
     }
 
     let pieces = client.cluster().await?.backup(request(contents)).await.map_err(from_status)?.into_inner();
@@ -116,17 +118,17 @@ async fn backup(
         return Ok(());
     }
 
-    let doing = || format!("could not write {}", file.display());
-    let mut partial = PartialFile::create(file).with_context(doing)?;
-    let report = receive(pieces, &partial.file, &doing()).await?;
+    let context = || format!("could not write {}", file.display());
+    let mut partial = PartialFile::create(file).with_context(context)?;
+    let report = receive(pieces, &partial.file, &context()).await?;
 
     // Verify that the file is readable, as far as that is possible without the key.
-    partial.file.rewind().with_context(doing)?;
+    partial.file.rewind().with_context(context)?;
     let header = Sealed::read(&partial.file)?.header;
     let has_contents =
         (header.with_images, header.with_volumes) == (contents.with_images, contents.with_volumes);
     anyhow::ensure!(has_contents, "the server is too old to include images or volumes: upgrade it");
-    let size_bytes = partial.persist().with_context(doing)?;
+    let size_bytes = partial.persist().with_context(context)?;
 
     warn_of_gaps(contents, report.as_ref());
     print_summary(out, file, size_bytes, header, report)
@@ -210,8 +212,8 @@ fn print_summary(
     Ok(())
 }
 
-fn counted(count: u32, what: &str) -> String {
-    format!("{count} {what}{}", if count == 1 { "" } else { "s" })
+fn counted(count: u32, description: &str) -> String {
+    format!("{count} {description}{}", if count == 1 { "" } else { "s" })
 }
 
 pub fn restore(args: RestoreArguments) -> anyhow::Result<MemberOptions> {

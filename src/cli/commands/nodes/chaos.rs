@@ -212,22 +212,22 @@ fn sides(words: Vec<String>) -> (Vec<String>, Vec<String>) {
 
 /// The control socket of the cluster in `data_dir`, else of the one at `NODECTL_ADDR`, else of the default one.
 fn socket(data_dir: Option<&Path>, client: &Client) -> anyhow::Result<PathBuf> {
-    let folder = match (data_dir, client.address()) {
+    let dir = match (data_dir, client.address()) {
         (Some(named), _) => std::path::absolute(named)?,
         // DIR/api.sock or DIR/nodes/NAME/api.sock
         (None, Ok(address::Address::Socket { socket, named: true })) => socket
             .ancestors()
             .take(4)
-            .find(|folder| folder.join("stage.lock").exists())
-            .map_or_else(default_data_dir, |folder| Ok(folder.to_owned()))?,
+            .find(|dir| dir.join("stage.lock").exists())
+            .map_or_else(default_data_dir, |dir| Ok(dir.to_owned()))?,
         _ => default_data_dir()?,
     };
-    Ok(folder.join("chaos.sock"))
+    Ok(dir.join("chaos.sock"))
 }
 
 fn not_running(socket: &Path) -> Failure {
-    let folder = socket.parent().unwrap_or(socket).display();
-    Failure::new(format!("no `nodectl dev --nodes` cluster is running in {folder}"))
+    let dir = socket.parent().unwrap_or(socket).display();
+    Failure::new(format!("no `nodectl dev --nodes` cluster is running in {dir}"))
         .hint("start one with nodectl dev --nodes 3, or specify its directory with --data-dir DIR")
 }
 

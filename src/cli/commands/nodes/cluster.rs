@@ -105,10 +105,10 @@ fn print_condition(out: &Out, condition: &ClusterCondition) -> anyhow::Result<()
 }
 
 /// `any 1 zone ✘ (short 1.2 GB without b)`.
-fn survives(out: &Out, what: &str, survival: &Survival) -> String {
+fn survives(out: &Out, description: &str, survival: &Survival) -> String {
     if survival.is_given {
         let Some((worst, others)) = survival.interruptions.split_first() else {
-            return format!("{what} {} no downtime", out.paint.paint(Tone::Good, "✔"));
+            return format!("{description} {} no downtime", out.paint.paint(Tone::Good, "✔"));
         };
         let more =
             if others.is_empty() { String::new() } else { format!(" ({} more in -o json)", others.len()) };
@@ -118,13 +118,13 @@ fn survives(out: &Out, what: &str, survival: &Survival) -> String {
             worst.without,
             units::duration(worst.recovers_after_ms)
         );
-        return format!("{what}: {}", out.paint.paint(Tone::Warn, &text));
+        return format!("{description}: {}", out.paint.paint(Tone::Warn, &text));
     }
-    let mut why = Vec::new();
+    let mut reason = Vec::new();
     if let Some(short) = survival.short.first() {
         let missing = short.missing.unwrap_or_default();
         let without = &short.without;
-        why.push(match (missing.memory_bytes, missing.cpu_milli) {
+        reason.push(match (missing.memory_bytes, missing.cpu_milli) {
             (0, 0) => format!(
                 "some instances on {without} could not be rescheduled: see `nodectl simulate --lose {without}`"
             ),
@@ -133,9 +133,9 @@ fn survives(out: &Out, what: &str, survival: &Survival) -> String {
         });
     }
     if let Some(needed) = survival.quorum_needs.first() {
-        why.push(format!("no quorum without {needed}"));
+        reason.push(format!("no quorum without {needed}"));
     }
-    format!("{what} {} ({})", out.paint.paint(Tone::Bad, "✘"), why.join(", "))
+    format!("{description} {} ({})", out.paint.paint(Tone::Bad, "✘"), reason.join(", "))
 }
 
 /// Prints the metrics unchanged, since they are already machine-readable.

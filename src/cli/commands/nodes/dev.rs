@@ -22,7 +22,7 @@ pub async fn is_up(
     }
     let address = format!("unix://{}", socket.display());
     if let Some(dir) = site {
-        let args = DeployArguments::of_folder(dir);
+        let args = DeployArguments::of_dir(dir);
         let code = deploy::run(args, Client::new(Some(address.clone())), false).await?;
         if code != ExitCode::SUCCESS {
             eprintln!("the node is still running; press Ctrl-C to stop it");

@@ -79,7 +79,7 @@ pub fn options(args: DevArguments, nodes: u8) -> anyhow::Result<StageOptions> {
             .hint("--zones must not exceed --nodes")
             .into());
     }
-    let life = args.certificate_life.as_deref().map(units::read_duration).transpose();
+    let lifetime = args.certificate_life.as_deref().map(units::read_duration).transpose();
     Ok(StageOptions {
         site: args.dir.map(std::path::absolute).transpose()?,
         data_dir: std::path::absolute(match args.data_dir {
@@ -92,7 +92,7 @@ pub fn options(args: DevArguments, nodes: u8) -> anyhow::Result<StageOptions> {
         https: args.https.unwrap_or_default(),
         subnet: args.subnet.unwrap_or(SUBNET),
         wide: args.timing == Timing::Wan,
-        certificate_life: life.map_err(Failure::usage)?,
+        certificate_life: lifetime.map_err(Failure::usage)?,
     })
 }
 
@@ -110,7 +110,7 @@ pub(super) fn default_data_dir() -> anyhow::Result<PathBuf> {
 pub async fn is_up(up: StageUp, site: Option<PathBuf>) -> anyhow::Result<()> {
     let address = format!("unix://{}", up.socket.display());
     if let Some(dir) = site {
-        let args = DeployArguments::of_folder(dir);
+        let args = DeployArguments::of_dir(dir);
         let code = deploy::run(args, Client::new(Some(address.clone())), false).await?;
         if code != ExitCode::SUCCESS {
             eprintln!("the nodes are still running; press Ctrl-C to stop them");

@@ -49,9 +49,9 @@ impl NodeVolumes {
 
     /// # Errors
     /// The operator declined.
-    pub fn confirm(&self, question: &str) -> anyhow::Result<()> {
+    pub fn confirm(&self, prompt: &str) -> anyhow::Result<()> {
         confirm::warn(&[self.summary()]);
-        confirm::require(question)
+        confirm::require(prompt)
     }
 
     /// The error of a `leave` that would strand these volumes.

@@ -304,30 +304,30 @@ fn platforms() -> Vec<Case> {
 fn folders() -> Vec<Case> {
     vec![
         case("a blob that is a link", "symbolic link", |at| {
-            let folder = Layout::of(&[one()]).write_folder(&at.join("layout"));
-            let blob = folder.join(Layout::blob_name(&one().blob));
+            let dir = Layout::of(&[one()]).write_folder(&at.join("layout"));
+            let blob = dir.join(Layout::blob_name(&one().blob));
             std::fs::rename(&blob, at.join("elsewhere")).unwrap();
             symlink(at.join("elsewhere"), &blob).unwrap();
-            folder
+            dir
         }),
         case("a folder of blobs that is a link", "symbolic link", |at| {
-            let folder = Layout::of(&[one()]).write_folder(&at.join("layout"));
-            std::fs::rename(folder.join("blobs"), at.join("blobs")).unwrap();
-            symlink("../blobs", folder.join("blobs")).unwrap();
-            folder
+            let dir = Layout::of(&[one()]).write_folder(&at.join("layout"));
+            std::fs::rename(dir.join("blobs"), at.join("blobs")).unwrap();
+            symlink("../blobs", dir.join("blobs")).unwrap();
+            dir
         }),
         case("an index that is a link", "symbolic link", |at| {
-            let folder = Layout::of(&[one()]).write_folder(&at.join("layout"));
-            std::fs::rename(folder.join("index.json"), at.join("index.json")).unwrap();
-            symlink("../index.json", folder.join("index.json")).unwrap();
-            folder
+            let dir = Layout::of(&[one()]).write_folder(&at.join("layout"));
+            std::fs::rename(dir.join("index.json"), at.join("index.json")).unwrap();
+            symlink("../index.json", dir.join("index.json")).unwrap();
+            dir
         }),
         case("a blob that is a folder", "not a regular file", |at| {
-            let folder = Layout::of(&[one()]).write_folder(&at.join("layout"));
-            let blob = folder.join(Layout::blob_name(&one().blob));
+            let dir = Layout::of(&[one()]).write_folder(&at.join("layout"));
+            let blob = dir.join(Layout::blob_name(&one().blob));
             std::fs::remove_file(&blob).unwrap();
             std::fs::create_dir(&blob).unwrap();
-            folder
+            dir
         }),
         case("an empty folder", "it holds no image", |at| {
             std::fs::create_dir(at.join("empty")).unwrap();

@@ -115,7 +115,7 @@ pub(crate) fn find_zone(name: &str) -> Result<TimeZone, String> {
         let city = format!("/{}", name.to_ascii_lowercase().replace(' ', "_"));
         let by_city = names.iter().find(|known| known.to_ascii_lowercase().ends_with(&city));
         match by_city.map(String::as_str).or_else(|| nearest(name, names.iter().map(String::as_str))) {
-            Some(near) => format!("names the unknown time zone {name:?}: did you mean {near:?}?"),
+            Some(suggestion) => format!("names the unknown time zone {name:?}: did you mean {suggestion:?}?"),
             None => {
                 format!("names the unknown time zone {name:?}: use an IANA name, such as \"Europe/Berlin\"")
             }

@@ -206,13 +206,13 @@ impl ClusterState {
         fx: &mut Effects<'_>,
         token: &str,
         secret_hash: &[u8; 32],
-        wish: RequestedRole,
+        requested_role: RequestedRole,
         facts: &NodeFacts,
         may_rename: bool,
     ) -> Result<Reply, Rejection> {
         // Roll back a join that fails partway. Cloning the state is cheap.
         let before = self.clone();
-        let joined = self.try_join(fx, token, secret_hash, wish, facts, may_rename);
+        let joined = self.try_join(fx, token, secret_hash, requested_role, facts, may_rename);
         if joined.is_err() {
             *self = before;
             fx.touched = crate::model::command::Touched::default();
@@ -225,11 +225,11 @@ impl ClusterState {
         fx: &mut Effects<'_>,
         token: &str,
         secret_hash: &[u8; 32],
-        wish: RequestedRole,
+        requested_role: RequestedRole,
         facts: &NodeFacts,
         may_rename: bool,
     ) -> Result<Reply, Rejection> {
-        let kinds: &[TokenKind] = match wish {
+        let kinds: &[TokenKind] = match requested_role {
             RequestedRole::Server => &[TokenKind::Server],
             RequestedRole::Any | RequestedRole::Worker => &[TokenKind::Worker, TokenKind::Server],
         };
@@ -258,7 +258,7 @@ impl ClusterState {
             self.forget_node(fx, old, "it was replaced by a node that joined with the same name");
         }
         let servers = self.servers().count();
-        let server = match wish {
+        let server = match requested_role {
             RequestedRole::Worker => false,
             RequestedRole::Server => true,
             RequestedRole::Any => kind == TokenKind::Server && servers < SERVERS_WANTED,
@@ -452,7 +452,7 @@ impl ClusterState {
         }
     }
 
-    fn forget_node(&mut self, fx: &mut Effects<'_>, node: &Node, why: &str) {
+    fn forget_node(&mut self, fx: &mut Effects<'_>, node: &Node, reason: &str) {
         for instance in self.instances_on(node.id).cloned().collect::<Vec<_>>() {
             fx.touch(&instance.app);
         }
@@ -460,7 +460,7 @@ impl ClusterState {
         self.forget_holder(node.id);
         self.removed_nodes.insert(node.id);
         fx.touched.nodes.insert(node.id);
-        let message = format!("node {} is no longer in the cluster: {why}", node.name);
+        let message = format!("node {} is no longer in the cluster: {reason}", node.name);
         fx.event(EventKind::NodeChanged, None, node.name.to_string(), message).node = Some(node.id);
     }
 }

@@ -39,11 +39,11 @@ impl World {
         self.act(Action::CreateToken(token)).unwrap();
     }
 
-    fn join(&mut self, id: u128, name: &str, wish: RequestedRole) -> Result<Reply, Rejection> {
+    fn join(&mut self, id: u128, name: &str, requested_role: RequestedRole) -> Result<Reply, Rejection> {
         self.act(Action::Join {
             token: "t".into(),
             secret_hash: [1; 32],
-            wish,
+            wish: requested_role,
             facts: NodeFacts::plain(NodeId(id), name),
             may_rename: false,
         })
@@ -63,10 +63,10 @@ fn why(refused: Result<Reply, Rejection>) -> String {
 fn recovery_from_one_server_keeps_workers_and_drops_other_servers() {
     let mut world = World::new();
     world.token(TokenKind::Server, None);
-    for (id, name, wish) in
+    for (id, name, requested_role) in
         [(1, "a", RequestedRole::Server), (2, "b", RequestedRole::Server), (3, "c", RequestedRole::Worker)]
     {
-        world.join(id, name, wish).unwrap();
+        world.join(id, name, requested_role).unwrap();
     }
     let before = world.state.clone();
     world.act(Action::Reincarnate { survivor: Some(NodeId(1)) }).unwrap();
@@ -205,8 +205,10 @@ fn joined_node_has_no_capacity_until_it_registers() {
     world.token(TokenKind::Server, None);
     let mut facts = NodeFacts::plain(NodeId(1), "one");
     facts.capacity.cpu_milli = 4000;
-    let (token, secret_hash, wish, may_rename) = ("t".into(), [1; 32], RequestedRole::Any, false);
-    world.act(Action::Join { token, secret_hash, wish, facts: facts.clone(), may_rename }).unwrap();
+    let (token, secret_hash, requested_role, may_rename) = ("t".into(), [1; 32], RequestedRole::Any, false);
+    world
+        .act(Action::Join { token, secret_hash, wish: requested_role, facts: facts.clone(), may_rename })
+        .unwrap();
     let capacity = |world: &World| world.state.nodes[&NodeId(1)].capacity.cpu_milli;
     assert_eq!(capacity(&world), 0);
     world.act(Action::RegisterNode(facts)).unwrap();

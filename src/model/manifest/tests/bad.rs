@@ -637,8 +637,8 @@ fn toml_syntax_error_gives_the_line() {
         ("a = 1\r\n\r\n]", 3),
         ("\u{0}", 1),
     ] {
-        let told = faults(text);
-        assert!(told.starts_with(&format!("nodectl.toml:{line}: not valid TOML: ")), "{text:?}: {told}");
+        let errors = faults(text);
+        assert!(errors.starts_with(&format!("nodectl.toml:{line}: not valid TOML: ")), "{text:?}: {errors}");
     }
 }
 
@@ -653,9 +653,9 @@ fn pathological_manifests_fail_without_panic() {
     for text in [&deep, &dotted, &wide, &long, &huge, &processes] {
         assert!(!faults(text).is_empty());
     }
-    let told = faults(&wide);
-    assert_eq!(told.lines().count(), 101);
-    assert!(told.ends_with(" more errors"), "{told}");
+    let errors = faults(&wide);
+    assert_eq!(errors.lines().count(), 101);
+    assert!(errors.ends_with(" more errors"), "{errors}");
 }
 
 #[test]

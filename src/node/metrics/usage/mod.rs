@@ -21,13 +21,14 @@ use tonic::transport::Channel;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, cluster: Option<&Cluster>) {
-    let servers = Servers { node: host.node, raft: host.ground.store().cloned(), cluster: cluster.cloned() };
+    let servers =
+        Servers { node: host.node, raft: host.state_source.store().cloned(), cluster: cluster.cloned() };
     let sampler = Sampler::new(host.containers.clone(), host.supervisor.clone());
     let reports = report(sampler, servers.clone(), host.usage.clone());
     tasks.spawn_until_shutdown("usage-reports", Policy::Essential, reports);
     let wakes = wake::run(host.supervisor.events(), servers);
     tasks.spawn_until_shutdown("wake", Policy::Finite, wakes);
-    if let Some(raft) = host.ground.store() {
+    if let Some(raft) = host.state_source.store() {
         let history = keep_history(raft.clone(), host.usage.clone());
         tasks.spawn_until_shutdown("usage-history", Policy::Essential, history);
     }

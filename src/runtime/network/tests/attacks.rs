@@ -58,7 +58,7 @@ fn forged_source_addresses_do_not_leave_the_port() {
     }
     let scene = Scene::with_containers(2);
     let Parties { own, gateway, victim } = parties(&scene);
-    let stranger = Ipv4Addr::new(198, 51, 100, 7);
+    let foreign_address = Ipv4Addr::new(198, 51, 100, 7);
     let mac = mac_of(own);
     let forged_udp = |source| udp(source, gateway, GATEWAY_UDP, FORGED);
     let to_gateway =
@@ -67,7 +67,7 @@ fn forged_source_addresses_do_not_leave_the_port() {
     let cases = [
         ("another container's address", to_gateway(mac, IPV4, &forged_udp(victim))),
         ("the gateway's address", to_gateway(mac, IPV4, &forged_udp(gateway))),
-        ("a stranger's address", to_gateway(mac, IPV4, &forged_udp(stranger))),
+        ("a stranger's address", to_gateway(mac, IPV4, &forged_udp(foreign_address))),
         ("another container's MAC", to_gateway(mac_of(victim), IPV4, &forged_udp(own))),
         ("another container's MAC and address", to_gateway(mac_of(victim), IPV4, &forged_udp(victim))),
         ("the gateway's MAC", to_gateway(mac_of(gateway), IPV4, &forged_udp(own))),
@@ -205,8 +205,8 @@ fn bridge_does_not_flood_unknown_unicast() {
         let socket = UdpSocket::bind((gateway, 0)).expect("a socket");
         socket.send_to(HONEST, (own, 9000)).expect("sends");
     });
-    let heard = capture.receive_until(HONEST);
-    assert!(!heard.iter().any(|frame| contains(frame, FORGED)));
+    let received = capture.receive_until(HONEST);
+    assert!(!received.iter().any(|frame| contains(frame, FORGED)));
 }
 
 #[test]

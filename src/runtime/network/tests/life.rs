@@ -124,9 +124,9 @@ fn ping_until(socket: UdpSocket, target: SocketAddr, stop: Arc<AtomicBool>) -> s
         let mut count: u64 = 0;
         while !stop.load(Ordering::Relaxed) {
             socket.send_to(&count.to_be_bytes(), target).expect("sends");
-            let mut answer = [0; 8];
-            socket.recv(&mut answer).unwrap_or_else(|error| panic!("datagram {count} was lost: {error}"));
-            assert_eq!(u64::from_be_bytes(answer), count);
+            let mut response = [0; 8];
+            socket.recv(&mut response).unwrap_or_else(|error| panic!("datagram {count} was lost: {error}"));
+            assert_eq!(u64::from_be_bytes(response), count);
             count += 1;
         }
         count

@@ -69,13 +69,13 @@ impl Scene {
 /// saw, or the client's error. Sockets stay in the namespace where they were created, so only their creation
 /// runs inside.
 fn converse(client: &Space, server: &Space, address: IpAddr, port: u16) -> io::Result<SocketAddr> {
-    let patience = Duration::from_secs(2);
+    let timeout = Duration::from_secs(2);
     let listener = server.run(move || TcpListener::bind((address, port))).expect("listens");
-    let near = client.run(move || TcpStream::connect_timeout(&(address, port).into(), patience))?;
+    let near = client.run(move || TcpStream::connect_timeout(&(address, port).into(), timeout))?;
     let (far, peer) = listener.accept()?;
     let mut word = [0; 4];
     for (mut from, mut to) in [(&near, &far), (&far, &near)] {
-        to.set_read_timeout(Some(patience))?;
+        to.set_read_timeout(Some(timeout))?;
         from.write_all(b"ping")?;
         to.read_exact(&mut word)?;
     }

@@ -131,12 +131,12 @@ impl Drop for Keeper {
 }
 
 /// Waits until the container has egress and the firewall's tables are whole.
-fn comes_back(scene: &Scene, what: &str) {
+fn comes_back(scene: &Scene, operation: &str) {
     let (container, _) = &scene.containers[0];
     let world: IpAddr = WORLD_ADDRESS.parse().expect("an address");
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
     while let Err(error) = converse(container, &scene.host.world, world, 80) {
-        assert!(std::time::Instant::now() < deadline, "{what}: {error}");
+        assert!(std::time::Instant::now() < deadline, "{operation}: {error}");
     }
 }
 

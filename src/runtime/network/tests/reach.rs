@@ -147,7 +147,7 @@ fn the_first_packet_after_an_attachment_arrives() {
     if !is_root() {
         return;
     }
-    let patience = Some(Duration::from_secs(5));
+    let timeout = Some(Duration::from_secs(5));
     for n in 0..20 {
         // A fresh bridge each second time: it has to come up as well.
         let mut scene = Scene::with_containers(n % 2);
@@ -161,7 +161,7 @@ fn the_first_packet_after_an_attachment_arrives() {
             (&outside, &inside, attachment.address, 9000),
             (&inside, &outside, attachment.gateway, GATEWAY_UDP),
         ] {
-            to.set_read_timeout(patience).expect("a timeout");
+            to.set_read_timeout(timeout).expect("a timeout");
             from.send_to(b"word", (address, port)).expect("sends");
             to.recv(&mut word).unwrap_or_else(|error| panic!("round {n}, to {address}: {error}"));
         }

@@ -55,8 +55,8 @@ const IPC_CALLS: [(&str, u64); 12] = [
 /// The number of the multiplexer that also provides this call, and the test that selects it.
 pub(super) fn test(name: &str) -> Option<(u32, Test)> {
     let is = |value: u64, mask: u64| Test::Equal { index: 0, mask, value, wanted: true };
-    if let Some(place) = SOCKET_CALLS.iter().position(|known| *known == name) {
-        return Some((SOCKETCALL, is(place as u64 + 1, 0xffff_ffff)));
+    if let Some(position) = SOCKET_CALLS.iter().position(|known| *known == name) {
+        return Some((SOCKETCALL, is(position as u64 + 1, 0xffff_ffff)));
     }
     // The upper half is a version, which the kernel takes off (ipc/syscall.c).
     IPC_CALLS.iter().find(|(known, _)| *known == name).map(|(_, value)| (IPC, is(*value, 0xffff)))

@@ -21,8 +21,8 @@ fn change(image: u8, add: &[u128], remove: &[u128]) -> Action {
 #[test]
 fn node_retains_images_of_the_last_five_releases_of_its_apps() {
     let mut world = World::new();
-    let room = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
-    let (own, other) = (world.add_node("one", "a", room), world.add_node("two", "a", room));
+    let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
+    let (own, other) = (world.add_node("one", "a", capacity), world.add_node("two", "a", capacity));
     let process = ProcessSpec::default();
     let web = ProcessName::new("web").unwrap();
     let spec = Arc::new(AppSpec { processes: [(web, process)].into(), ..Default::default() });

@@ -49,30 +49,30 @@ fn the_routing_table_follows_groups_options_and_allowances() {
     deploy(&mut world, "shop", NetworkSpec { egress: Some(names("a b")), ..NetworkSpec::default() });
     deploy(&mut world, "db", NetworkSpec::default());
     let mut shared = Shared::of(&world.state);
-    let mut look = |world: &World, app: &str| {
+    let mut inspect = |world: &World, app: &str| {
         shared.follow(&world.state);
         let table = shared.table().table(NodeId(1), shared.version());
         assert_eq!(table.internal, routing_table(&world.state, NodeId(1)).internal);
         table.internal[&key(app)].clone()
     };
     let only = |range: &str| Some(vec![range.parse::<Ipv4Net>().unwrap()]);
-    assert_eq!(look(&world, "shop").egress, only("192.0.2.0/24"));
-    assert_eq!(look(&world, "db").egress, None);
+    assert_eq!(inspect(&world, "shop").egress, only("192.0.2.0/24"));
+    assert_eq!(inspect(&world, "db").egress, None);
 
     let options = TenantOptions { declared_callers_only: true, egress: Some(names("b")) };
     change(&mut world, |state| state.plan_network_options(&default_tenant(), &options));
     set_group(&mut world, "b", "198.51.100.1");
     let source: Source = "billing/api".parse().unwrap();
     change(&mut world, |state| state.plan_allow(&key("db"), &source));
-    assert_eq!(look(&world, "shop").egress, only("198.51.100.1/32"));
-    let db = look(&world, "db");
+    assert_eq!(inspect(&world, "shop").egress, only("198.51.100.1/32"));
+    let db = inspect(&world, "db");
     assert_eq!(db.egress, only("198.51.100.1/32"));
     assert_eq!(db.callers, CallerPolicy { declared_only: true, allowed: [source.clone()].into() });
     assert_eq!(world.state.network_settings_of(&source.tenant), ["network/default/allow/db/billing/api"]);
     assert_eq!(world.state.network_settings_of(&default_tenant()).len(), 4);
 
     change(&mut world, |state| state.plan_revoke(&key("db"), &source));
-    assert!(look(&world, "db").callers.allowed.is_empty());
+    assert!(inspect(&world, "db").callers.allowed.is_empty());
 }
 
 fn limited_to(groups: &str) -> NetworkSpec {
@@ -182,9 +182,9 @@ fn invalid_changes_name_their_cause() {
 fn an_explanation_does_not_reveal_whether_another_tenant_has_an_app() {
     let mut world = World::new();
     deploy(&mut world, "db", NetworkSpec::default());
-    let mut stranger = App::clone(world.state.app(&key("db")).unwrap());
-    stranger.key.tenant = TenantName::new("billing").unwrap();
-    let with_app = world.state.explain_connection(&stranger, &key("db"));
-    assert_eq!(with_app, ClusterState::default().explain_connection(&stranger, &key("db")));
+    let mut foreign_app = App::clone(world.state.app(&key("db")).unwrap());
+    foreign_app.key.tenant = TenantName::new("billing").unwrap();
+    let with_app = world.state.explain_connection(&foreign_app, &key("db"));
+    assert_eq!(with_app, ClusterState::default().explain_connection(&foreign_app, &key("db")));
     assert!(with_app.1[0].contains("`nodectl network allow db --from billing/db --tenant default`"));
 }

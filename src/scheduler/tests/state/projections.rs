@@ -56,7 +56,7 @@ fn requests_are_not_queued_for_unready_or_crash_looping_instances() {
 fn service_is_leaving_only_while_no_backend_is_ready() {
     let (mut world, [one, _]) = world();
     make_ready(&mut world);
-    let told = |world: &World| {
+    let routed = |world: &World| {
         let table = routing_table(&world.state, one);
         table.services.values().map(|service| (service.backends.len(), service.leaving)).collect::<Vec<_>>()
     };
@@ -68,15 +68,15 @@ fn service_is_leaving_only_while_no_backend_is_ready() {
             world.state.put_instance(instance);
         }
     };
-    assert_eq!(told(&world), [(2, false)]);
+    assert_eq!(routed(&world), [(2, false)]);
     stop(&mut world, 1);
-    assert_eq!(told(&world), [(1, false)]);
+    assert_eq!(routed(&world), [(1, false)]);
     stop(&mut world, 2);
-    assert_eq!(told(&world), [(0, true)]);
+    assert_eq!(routed(&world), [(0, true)]);
     for id in world.state.instances().map(|instance| instance.id).collect::<Vec<_>>() {
         world.report(id, |seen| seen.phase = Phase::Stopped);
     }
-    assert_eq!(told(&world), [(0, false)]);
+    assert_eq!(routed(&world), [(0, false)]);
 }
 
 #[test]

@@ -191,33 +191,33 @@ async fn change(
     client: Client,
 ) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output).surviving_reader();
-    let (key, whose) = args.whose.choose(&out)?;
-    let mut asked = args.roll;
+    let (key, owner) = args.whose.choose(&out)?;
+    let mut requested = args.roll;
     // As on Heroku, an app's change deploys at once. A set's change may affect many apps, so it needs
     // `--deploy`.
-    asked.deploy |= args.whose.set.is_none() && !args.no_deploy;
-    asked.check()?;
-    let message = ChangeConfigRequest { key: Some(key), set, unset, roll: Some(asked.request()) };
+    requested.deploy |= args.whose.set.is_none() && !args.no_deploy;
+    requested.check()?;
+    let message = ChangeConfigRequest { key: Some(key), set, unset, roll: Some(requested.request()) };
     let reply = client.config().await?.change(request(message)).await.map_err(from_status)?.into_inner();
     if out.is_json() {
         out.json_line(&ChangeView {
             changed: reply.changed,
             variables: reply.changed_variables,
             number: reply.number,
-            dry_run: asked.dry_run,
+            dry_run: requested.dry_run,
             apps: reply.apps.iter().map(RolledView::new).collect(),
         })?;
-        return redeploy::follow(&out, &client, &reply.apps, &asked).await;
+        return redeploy::follow(&out, &client, &reply.apps, &requested).await;
     }
-    say_changed(&out, &reply, asked.dry_run, args.whose.set.as_deref())?;
+    say_changed(&out, &reply, requested.dry_run, args.whose.set.as_deref())?;
     let how = match args.whose.set {
-        Some(_) => format!("run nodectl config set {whose} --deploy again, or deploy each app"),
+        Some(_) => format!("run nodectl config set {owner} --deploy again, or deploy each app"),
         None => "nodectl deploy".to_owned(),
     };
-    let ended = redeploy::show(&out, &client, &reply.apps, &asked, &how).await?;
+    let ended = redeploy::show(&out, &client, &reply.apps, &requested, &how).await?;
     if args.whose.set.is_none() && reply.changed && ended == ExitCode::FAILURE {
         out.note("the change is saved and applies to the next deploy");
-        out.next(format!("nodectl config history {whose} lists earlier changes"));
+        out.next(format!("nodectl config history {owner} lists earlier changes"));
     }
     Ok(ended)
 }

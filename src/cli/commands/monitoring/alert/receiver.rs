@@ -198,16 +198,16 @@ fn to_request(args: AddArguments) -> anyhow::Result<v1::SetAlertReceiverRequest>
     })
 }
 
-fn read_secret(what: &str) -> anyhow::Result<String> {
+fn read_secret(description: &str) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
     if io::stdin().is_terminal() {
-        bytes = terminal::EchoGuard::enter()?.read(&format!("{what} (not shown): "))?;
+        bytes = terminal::EchoGuard::enter()?.read(&format!("{description} (not shown): "))?;
     } else {
         io::stdin().take(INPUT_BYTES_MAX).read_to_end(&mut bytes).context("could not read standard input")?;
     }
     match std::str::from_utf8(&bytes).map(|text| text.trim_end_matches(['\r', '\n'])) {
         Ok(text) if !text.is_empty() => Ok(text.to_owned()),
-        _ => Err(Failure::usage(format!("the {what} on standard input is empty or not UTF-8")).into()),
+        _ => Err(Failure::usage(format!("the {description} on standard input is empty or not UTF-8")).into()),
     }
 }
 

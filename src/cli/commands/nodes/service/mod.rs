@@ -234,11 +234,11 @@ mod tests {
 
     #[test]
     fn unit_for_an_enrolled_node_uses_node_run() {
-        let folder = tempfile::tempdir().expect("a folder");
-        assert_eq!(part(folder.path(), None).expect("a part"), Part::Alone(HTTP));
-        std::fs::write(folder.path().join("node.toml"), "").expect("settings");
-        assert_eq!(part(folder.path(), None).expect("a part"), Part::Member);
-        assert!(part(folder.path(), Some(HTTP)).is_err(), "its settings say where it listens");
+        let dir = tempfile::tempdir().expect("a folder");
+        assert_eq!(part(dir.path(), None).expect("a part"), Part::Alone(HTTP));
+        std::fs::write(dir.path().join("node.toml"), "").expect("settings");
+        assert_eq!(part(dir.path(), None).expect("a part"), Part::Member);
+        assert!(part(dir.path(), Some(HTTP)).is_err(), "its settings say where it listens");
         let text = unit(Path::new("/usr/bin/nodectl"), Path::new("/srv/n"), Part::Member).expect("a unit");
         let line = "ExecStart=/usr/bin/nodectl node run --leave-running --data-dir /srv/n";
         assert!(text.lines().any(|l| l == line), "{text}");

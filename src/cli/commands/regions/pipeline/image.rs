@@ -1,7 +1,7 @@
 //! Finds or builds the pipeline's image in the first step's cluster.
 
 use super::Pipeline;
-use crate::cli::commands::deployments::deploy::{build_site, site_folder};
+use crate::cli::commands::deployments::deploy::{build_site, site_dir};
 use crate::cli::commands::deployments::site::{Choice, Folder};
 use crate::cli::commands::images::build::{self, Project};
 use crate::cli::commands::images::image::short_digest;
@@ -24,7 +24,7 @@ pub struct Image {
 /// The origin of the image.
 pub enum Source {
     Named(String),
-    Site { folder: PathBuf, tag: String },
+    Site { dir: PathBuf, tag: String },
     Code { project: Box<Project>, tag: String },
 }
 
@@ -35,7 +35,7 @@ impl Source {
             return Ok(Source::Named(name.clone()));
         }
         let first = pipeline.first();
-        let project = Project::new(&pipeline.folder).with_manifest(MANIFEST, &first.flat_manifest())?;
+        let project = Project::new(&pipeline.dir).with_manifest(MANIFEST, &first.flat_manifest())?;
         if project.needs_build() || pipeline.build.selects_method() {
             let (spec, context) = project.request(&pipeline.build, &[])?;
             // A resumed run must find the image even if its credentials or cache flags differ.
@@ -45,10 +45,10 @@ impl Source {
             return Ok(Source::Code { project: Box::new(project), tag: format!("{IMAGE_PREFIX}{hash}") });
         }
         if let Some(site) = &first.manifest.build {
-            let folder = site_folder(MANIFEST, pipeline.folder.join(&site.folder))?;
-            let files = Folder::scan(&folder, Choice::Site)?;
+            let dir = site_dir(MANIFEST, pipeline.dir.join(&site.folder))?;
+            let files = Folder::scan(&dir, Choice::Site)?;
             let hash = fingerprint::of_archive(&[], |writer| files.write_tar(writer))?;
-            return Ok(Source::Site { folder, tag: format!("{IMAGE_PREFIX}{hash}") });
+            return Ok(Source::Site { dir, tag: format!("{IMAGE_PREFIX}{hash}") });
         }
         let name = first.manifest.image.clone().ok_or_else(|| {
             Failure::usage("the manifest names no image, and its directory has nothing to build")
@@ -81,8 +81,8 @@ impl Source {
                 out.note("these files were built before; to build them again, add --rebuild");
                 return Ok(image);
             }
-            (Source::Site { folder, .. }, None) => {
-                self.image(build_site(client, out, folder, first.app(), &mut notes).await?)
+            (Source::Site { dir, .. }, None) => {
+                self.image(build_site(client, out, dir, first.app(), &mut notes).await?)
             }
             (Source::Code { project, .. }, None) => {
                 self.image(build::for_deploy(client, project, &pipeline.build, first.app()).await?)

@@ -100,7 +100,7 @@ struct Pipeline {
     steps: Steps<Target>,
     /// The value of `--tenant`.
     tenant: Option<String>,
-    folder: PathBuf,
+    dir: PathBuf,
     image: Option<String>,
     build: BuildOptions,
     _checkout: Option<Checkout>,
@@ -124,9 +124,9 @@ impl Pipeline {
                 .hint("add a [[pipeline]] table for each step, with context = \"NAME\" or approval = true")
         })?;
         let tenant = client.given_tenant().map(str::to_owned);
-        let folder =
+        let directory =
             file.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new(".")).to_owned();
-        Ok(Self { steps, tenant, folder, image: source.image.clone(), build, _checkout: checkout })
+        Ok(Self { steps, tenant, dir: directory, image: source.image.clone(), build, _checkout: checkout })
     }
 
     /// The step whose cluster builds the image.

@@ -176,7 +176,7 @@ impl Run<'_> {
         if holder.while_reachable(timeout, approval.is_passed()).await? {
             return self.report_step(name, "skipped", "already approved");
         }
-        if !self.args.approve.iter().any(|approved| approved == name) && !self.ask(position, name)? {
+        if !self.args.approve.iter().any(|approved| approved == name) && !self.confirm(position, name)? {
             let failure = Failure::new(format!("step {name} needs to be approved"))
                 .hint(format!("to continue, add --approve {name} to {}", command_to_resume(self.args)));
             return Err(Failure { code: NEEDS_APPROVAL, ..failure }.into());
@@ -186,13 +186,13 @@ impl Run<'_> {
     }
 
     /// False without a terminal.
-    fn ask(&self, position: usize, name: &str) -> io::Result<bool> {
+    fn confirm(&self, position: usize, name: &str) -> io::Result<bool> {
         if self.out.is_json() || !io::stdin().is_terminal() || !io::stderr().is_terminal() {
             return Ok(false);
         }
         let next = self.pipeline.steps.guarded_by(position);
         let image = short_digest(&self.image.digest);
-        deploy_plan::ask(&format!("step {name}: deploy {image} to {}? [y/N] ", next.join(", ")))
+        deploy_plan::prompt_yes_no(&format!("step {name}: deploy {image} to {}? [y/N] ", next.join(", ")))
     }
 
     /// An empty `text` appears only in JSON output.

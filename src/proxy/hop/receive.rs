@@ -75,7 +75,7 @@ async fn handshake(worker: Rc<Worker>, stream: TcpStream) {
     let Some(tls) = worker.hops.tls() else { return };
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
         Ok(Ok((stream, met))) => {
-            if !hops::spawn(&worker, met, |place, finish| serve(place, stream, met, finish)) {
+            if !hops::spawn(&worker, met, |registration, finish| serve(registration, stream, met, finish)) {
                 tracing::debug!(node = %met.node, "rejected a proxy whose node is not in the cluster");
             }
         }
@@ -88,13 +88,13 @@ async fn handshake(worker: Rc<Worker>, stream: TcpStream) {
 #[derive(Debug)]
 struct Sender {
     watched: Arc<Watched>,
-    _place: PeerRegistration,
+    _registration: PeerRegistration,
 }
 
 /// Serves a peer's connection until it ends, or `finish` asks for a graceful shutdown.
-async fn serve(place: PeerRegistration, stream: TlsStream<TcpStream>, met: Met, finish: Rc<Notify>) {
-    let worker = Rc::clone(&place.worker);
-    let sender = Rc::new(Sender { watched: Watched::new(), _place: place });
+async fn serve(registration: PeerRegistration, stream: TlsStream<TcpStream>, met: Met, finish: Rc<Notify>) {
+    let worker = Rc::clone(&registration.worker);
+    let sender = Rc::new(Sender { watched: Watched::new(), _registration: registration });
     let service = service_fn(move |request| handle(Rc::clone(&worker), Rc::clone(&sender), request));
     let connection = pin!(server_builder().serve_connection(TokioIo::new(stream), service));
     let ended = connection::drive(connection, &finish, |connection| connection.graceful_shutdown()).await;
@@ -116,19 +116,19 @@ async fn handle(
         let taken = bytes::take(&worker, &parts, body, Rc::clone(&sender), active).await;
         return Ok(taken.unwrap_or_else(|(word, active)| speak(&worker, word, active)));
     }
-    let asked = match head::accept(&mut parts) {
-        Ok(asked) => asked,
-        Err(why) => {
-            tracing::debug!(why, "refused a hop");
+    let requested = match head::accept(&mut parts) {
+        Ok(requested) => requested,
+        Err(reason) => {
+            tracing::debug!(why = reason, "refused a hop");
             return Ok(speak(&worker, Word::Malformed, active));
         }
     };
     // Check the gate before reading any of the body.
-    let Some(backend) = worker.here(asked.backend) else {
+    let Some(backend) = worker.here(requested.backend) else {
         return Ok(speak(&worker, Word::Gone, active));
     };
     let counters = Rc::clone(&worker.hop_counters);
-    let (upload, raw) = if asked.upgrade.is_some() {
+    let (upload, raw) = if requested.upgrade.is_some() {
         (None, Some(body))
     } else if body.is_end_stream() {
         (None, None)
@@ -137,21 +137,21 @@ async fn handle(
         (Some(Rc::new(upload)), None)
     };
     let http::request::Parts { method, uri, headers, .. } = parts;
-    let ask = UpstreamRequest {
+    let upstream_request = UpstreamRequest {
         method,
         uri,
         headers,
         upload,
-        upgrade: asked.upgrade.is_some(),
-        settings: asked.settings,
+        upgrade: requested.upgrade.is_some(),
+        settings: requested.settings,
         ..UpstreamRequest::default()
     };
     let backends = Balance::of_one(backend);
-    Ok(match exchange(&worker, Backends::Fixed(&backends), &counters, &ask, None).await {
+    Ok(match exchange(&worker, Backends::Fixed(&backends), &counters, &upstream_request, None).await {
         Ok(exchanged) => answer(&worker, &sender, exchanged, raw, active),
         Err(failed) => {
             let mut response = speak(&worker, word_for(&failed), active);
-            head::set_cause(response.headers_mut(), ask.cause.take());
+            head::set_cause(response.headers_mut(), upstream_request.cause.take());
             response
         }
     })
@@ -202,6 +202,6 @@ fn word_for(failed: &Failed) -> Word {
 fn speak(worker: &Worker, word: Word, active: Active) -> Response<Reply> {
     let mut response = Response::new(Reply::Page { page: None::<Bytes>, _active: active });
     *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-    head::say(response.headers_mut(), word, worker.table().map(|table| table.version));
+    head::mark_problem(response.headers_mut(), word, worker.table().map(|table| table.version));
     response
 }

@@ -39,7 +39,9 @@ impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Finding::Unknown(text) | Finding::History(text) => f.write_str(text),
-            Finding::NothingWanted { app, why } => write!(f, "{app}: no instances are wanted because {why}"),
+            Finding::NothingWanted { app, why: reason } => {
+                write!(f, "{app}: no instances are wanted because {reason}")
+            }
             Finding::Deploying { release, waits_for, gives_up_in, .. } => {
                 write!(f, "v{release} is being deployed and is waiting: {waits_for}")?;
                 match gives_up_in {

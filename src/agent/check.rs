@@ -20,7 +20,7 @@ const SAID_MAX: usize = 300;
 pub async fn tcp(address: SocketAddr, timeout: Duration) -> Answer {
     match connect(address, timeout).await {
         Ok(_) => Answer::Well,
-        Err(why) => Answer::Failed(why),
+        Err(reason) => Answer::Failed(reason),
     }
 }
 
@@ -38,28 +38,28 @@ async fn connect(address: SocketAddr, timeout: Duration) -> Result<TcpStream, St
 
 /// Sends a GET for `path`. A status from 200 to 399 passes, unless `Server-Status` says otherwise.
 pub async fn http(address: SocketAddr, path: &str, target: &ProbeTarget, timeout: Duration) -> Answer {
-    let asked = format!("GET {path} on port {}", address.port());
+    let request_line = format!("GET {path} on port {}", address.port());
     let stream = match connect(address, timeout).await {
         Ok(stream) => stream,
-        Err(why) => return Answer::Failed(why),
+        Err(reason) => return Answer::Failed(reason),
     };
     let answered = async {
         // A server may send informational responses (RFC 9110, 15.2) forever.
-        let (answer, question) = stream.into_split();
-        let stream = TokioIo::new(tokio::io::join(answer.take(HEAD_MAX), question));
+        let (reader, writer) = stream.into_split();
+        let stream = TokioIo::new(tokio::io::join(reader.take(HEAD_MAX), writer));
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(stream).await.map_err(|e| e.to_string())?;
         let connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
         let request = request(address, path, target).map_err(|e| e.to_string())?;
-        let answer = sender.send_request(request).await.map_err(|e| e.to_string())?;
+        let response = sender.send_request(request).await.map_err(|e| e.to_string())?;
         drop(connection);
-        let server_status = answer.headers().get("server-status").and_then(|value| value.to_str().ok());
-        Ok::<_, String>(Answer::of_http(&asked, answer.status().as_u16(), server_status))
+        let server_status = response.headers().get("server-status").and_then(|value| value.to_str().ok());
+        Ok::<_, String>(Answer::of_http(&request_line, response.status().as_u16(), server_status))
     };
     match tokio::time::timeout(timeout, answered).await {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(why)) => Answer::Failed(format!("{asked}: {why}")),
-        Err(_) => Answer::Failed(format!("{asked} did not answer within {} ms", timeout.as_millis())),
+        Ok(Ok(response)) => response,
+        Ok(Err(reason)) => Answer::Failed(format!("{request_line}: {reason}")),
+        Err(_) => Answer::Failed(format!("{request_line} did not answer within {} ms", timeout.as_millis())),
     }
 }
 
@@ -85,17 +85,17 @@ pub async fn command(container: &Container, spec: ExecSpec, timeout: Duration) -
     };
     drop(session.take_stdin());
     let (stdout, stderr) = (session.take_stdout(), session.take_stderr());
-    let said = async {
+    let output = async {
         let (stdout, stderr) = tokio::join!(drain(stdout), drain(stderr));
-        let said = [stdout, stderr].concat();
-        String::from_utf8_lossy(&said).trim().chars().take(SAID_MAX).collect::<String>()
+        let output = [stdout, stderr].concat();
+        String::from_utf8_lossy(&output).trim().chars().take(SAID_MAX).collect::<String>()
     };
-    let asked = async { tokio::join!(session.wait(), said) };
+    let call = async { tokio::join!(session.wait(), output) };
     // Dropping the session kills the command.
-    Answer::Failed(match tokio::time::timeout(timeout, asked).await {
+    Answer::Failed(match tokio::time::timeout(timeout, call).await {
         Ok((0, _)) => return Answer::Well,
-        Ok((status, said)) if said.is_empty() => format!("the check exited with status {status}"),
-        Ok((status, said)) => format!("the check exited with status {status}: {said}"),
+        Ok((status, output)) if output.is_empty() => format!("the check exited with status {status}"),
+        Ok((status, output)) => format!("the check exited with status {status}: {output}"),
         Err(_) => format!("the check did not end within {} ms", timeout.as_millis()),
     })
 }

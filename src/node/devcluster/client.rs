@@ -25,11 +25,11 @@ async fn channel(socket: &Path) -> anyhow::Result<Channel> {
 /// Connects through the directory's descriptor: a socket path is limited to 107 bytes, and a data directory's
 /// path may be longer.
 pub async fn connect(socket: &Path) -> std::io::Result<UnixStream> {
-    let (Some(folder), Some(name)) = (socket.parent(), socket.file_name()) else {
+    let (Some(dir), Some(name)) = (socket.parent(), socket.file_name()) else {
         return Err(std::io::ErrorKind::InvalidInput.into());
     };
-    let folder = std::fs::File::open(folder)?;
-    UnixStream::connect(PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd())).join(name)).await
+    let dir = std::fs::File::open(dir)?;
+    UnixStream::connect(PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(name)).await
 }
 
 async fn in_time<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {

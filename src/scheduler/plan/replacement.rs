@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 
 impl<'a> Planner<'_, 'a> {
     /// Recreates the previous release's lost instances (see [`Process::owed`]), and returns their nodes.
-    pub(super) fn make_up(&mut self, goal: &Goal<'a>, process: &Process<'a>) -> Vec<&'a Node> {
+    pub(super) fn replace_lost(&mut self, goal: &Goal<'a>, process: &Process<'a>) -> Vec<&'a Node> {
         let (owed, Some(before)) = (process.owed(), goal.before()) else { return Vec::new() };
         if owed == 0 {
             return Vec::new();
@@ -33,10 +33,10 @@ impl<'a> Planner<'_, 'a> {
         let taken: BTreeSet<u32> =
             there.iter().copied().chain(former.old.iter().map(|(i, _)| *i)).map(|i| i.slot).collect();
         let slots = (1..=former.last_slot).filter(|slot| !taken.contains(slot));
-        let slots: Vec<u32> = slots.take((owed as usize).min(self.room())).collect();
+        let slots: Vec<u32> = slots.take((owed as usize).min(self.remaining_changes())).collect();
         let pool = self.pool.get_or_insert_with(|| pool_with_reservations(ctx));
-        let Some(ask) = former.ask(ctx, &there, &pool.placed) else { return Vec::new() };
-        let mut placer = Placer::new(pool, ask, &spread, (former.app, former.name), &held);
+        let Some(requirements) = former.requirements(ctx, &there, &pool.placed) else { return Vec::new() };
+        let mut placer = Placer::new(pool, requirements, &spread, (former.app, former.name), &held);
         let mut placed = Vec::new();
         let mut unplaced = Vec::new();
         for slot in slots {

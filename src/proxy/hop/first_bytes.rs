@@ -17,8 +17,8 @@ pub struct Heard<S> {
 impl<S> Heard<S> {
     /// Wraps `stream`. The receiver resolves at the first bytes, or fails if the stream is dropped before.
     pub fn new(stream: S) -> (Self, oneshot::Receiver<()>) {
-        let (first, heard) = oneshot::channel();
-        (Self { stream, first: Some(first) }, heard)
+        let (first, first_bytes) = oneshot::channel();
+        (Self { stream, first: Some(first) }, first_bytes)
     }
 }
 
