@@ -1,11 +1,11 @@
 //! Runs a single HTTP, TCP or command health check against an instance.
 
 use super::Answer;
-use crate::model::app::ProbeTarget;
-use crate::runtime::{Container, ExecSpec};
 use http_body_util::Empty;
 use hyper::body::Bytes;
 use hyper_util::rt::TokioIo;
+use nodectl_model::app::ProbeTarget;
+use nodectl_runtime::{Container, ExecSpec};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};

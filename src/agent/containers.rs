@@ -9,18 +9,17 @@ pub use uptests::OnFailure;
 use super::leases::{Confirmed, Leases};
 use super::redact::hide;
 use super::{Adopted, Answer, Containers, Ended};
-use crate::images;
-use crate::model::app::secret::{SECRETS_DIR, SecretRef, SecretValue};
-use crate::model::app::uptest::UptestResult;
-use crate::model::app::volume::{Source, VolumeKey};
-use crate::model::app::{Check, ContainerOptions, Health, ProcessSpec, StopPolicy, UserNamespace};
-use crate::model::ids::{Digest, InstanceId, SecretName};
-use crate::model::instance::Exit;
-use crate::model::project::Assignment;
-use crate::model::tenant::network::caller_of;
-use crate::runtime::volumes::Volumes;
-use crate::runtime::{self, Container, ExecSpec, Launch, Runtime, State};
-use crate::telemetry::figures;
+use nodectl_base::telemetry::figures;
+use nodectl_model::app::secret::{SECRETS_DIR, SecretRef, SecretValue};
+use nodectl_model::app::uptest::UptestResult;
+use nodectl_model::app::volume::{Source, VolumeKey};
+use nodectl_model::app::{Check, ContainerOptions, Health, ProcessSpec, StopPolicy, UserNamespace};
+use nodectl_model::ids::{Digest, InstanceId, SecretName};
+use nodectl_model::instance::Exit;
+use nodectl_model::project::Assignment;
+use nodectl_model::tenant::network::caller_of;
+use nodectl_runtime::volumes::Volumes;
+use nodectl_runtime::{Container, ExecSpec, Launch, Runtime, State};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::SocketAddr;
@@ -41,7 +40,7 @@ pub trait ImageSource: Send + Sync {
 }
 
 /// The error is a user-facing message.
-pub type Bringing<'a> = Pin<Box<dyn Future<Output = Result<images::Pin, String>> + Send + 'a>>;
+pub type Bringing<'a> = Pin<Box<dyn Future<Output = Result<nodectl_images::Pin, String>> + Send + 'a>>;
 
 /// Plaintext secrets, by name and version.
 pub type Given = BTreeMap<(SecretName, u64), SecretValue>;
@@ -59,7 +58,7 @@ pub trait Secrets: Send + Sync {
 #[derive(Clone)]
 pub struct Host {
     runtime: Runtime,
-    images: images::Store,
+    images: nodectl_images::Store,
     source: Option<Arc<dyn ImageSource>>,
     secrets: Option<Arc<dyn Secrets>>,
     running: Arc<Mutex<BTreeMap<(InstanceId, u32), WatchedContainer>>>,
@@ -93,7 +92,7 @@ impl Host {
     /// Returns the host and a channel of container exits.
     pub fn new(
         runtime: Runtime,
-        images: images::Store,
+        images: nodectl_images::Store,
         volumes: Volumes,
         leases: Leases,
     ) -> (Host, mpsc::UnboundedReceiver<Ended>) {
@@ -210,7 +209,7 @@ impl Host {
     fn claim_volumes(
         &self,
         assignment: &Assignment,
-    ) -> Result<(Vec<runtime::Mount>, MountReservation), String> {
+    ) -> Result<(Vec<nodectl_runtime::Mount>, MountReservation), String> {
         let mut guard = MountReservation { dirs: Vec::new(), mounting: self.mounting.clone() };
         let mut mounts = Vec::new();
         let process = assignment.process().ok_or("its process is not defined in its release")?;
@@ -219,9 +218,9 @@ impl Host {
         }
         for mount in &process.mounts {
             let source = match &mount.source {
-                Source::Host { path } => runtime::MountSource::Host { path: path.into() },
+                Source::Host { path } => nodectl_runtime::MountSource::Host { path: path.into() },
                 Source::Tmpfs { size_bytes } => {
-                    runtime::MountSource::Tmpfs { size_bytes: *size_bytes, mode: TMPFS_MODE }
+                    nodectl_runtime::MountSource::Tmpfs { size_bytes: *size_bytes, mode: TMPFS_MODE }
                 }
                 Source::Volume { name, .. } => {
                     let record = assignment.volumes.iter().find(|record| record.key.name == *name);
@@ -231,16 +230,20 @@ impl Host {
                     let dir = self.volumes.folder(&record.key);
                     guard.add(dir);
                     let dir = super::volumes::prepare(&self.volumes, record, assignment.incarnation)?;
-                    runtime::MountSource::Volume { folder: dir }
+                    nodectl_runtime::MountSource::Volume { folder: dir }
                 }
             };
-            mounts.push(runtime::Mount { path: mount.path.clone(), read_only: mount.read_only, source });
+            mounts.push(nodectl_runtime::Mount {
+                path: mount.path.clone(),
+                read_only: mount.read_only,
+                source,
+            });
         }
         Ok((mounts, guard))
     }
 
     /// Current resource usage of each running container.
-    pub fn usage(&self) -> Vec<(InstanceId, u32, runtime::Stats)> {
+    pub fn usage(&self) -> Vec<(InstanceId, u32, nodectl_runtime::Stats)> {
         let running = self.running.lock().expect("no panic while it is held").clone();
         let used =
             running.into_iter().map(|((id, attempt), watched)| (id, attempt, watched.container.stats()));
@@ -284,7 +287,7 @@ impl Host {
 
     fn last_words_of(&self, container: &Container) -> Vec<String> {
         let Some(dir) = self.runtime.log_dir(container.name()) else { return Vec::new() };
-        let lines = runtime::logs::reader::last_words(&dir, container.key(), LAST_WORDS);
+        let lines = nodectl_runtime::logs::reader::last_words(&dir, container.key(), LAST_WORDS);
         match &self.secrets {
             Some(secrets) if !lines.is_empty() => {
                 secrets.of(container.instance()).map(|given| hide(lines, &given)).unwrap_or_default()
@@ -311,7 +314,7 @@ impl Host {
         let unpacked = tokio::task::spawn_blocking(move || {
             let image = images.image(&digest)?;
             let layers = images.unpack(&digest)?;
-            Ok::<_, images::Error>((image, layers))
+            Ok::<_, nodectl_images::Error>((image, layers))
         });
         let (image, layers) =
             unpacked.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
@@ -342,7 +345,7 @@ impl Host {
             image: with_overrides(image.config.config().clone().unwrap_or_default(), &process.container),
             command: process.command.clone(),
             env: environment(assignment, &process, &given)?.into(),
-            resources: runtime::Resources {
+            resources: nodectl_runtime::Resources {
                 cpu_milli: u32::try_from(process.cpu_milli).ok(),
                 cpu_max_milli: process.cpu_max_milli.and_then(|milli| u32::try_from(milli).ok()),
                 memory_bytes: Some(process.memory_bytes),
@@ -352,12 +355,12 @@ impl Host {
             mounts,
             lease,
             user_namespace: match process.user_namespace {
-                UserNamespace::Private => runtime::UserNamespace::Private,
-                UserNamespace::Host => runtime::UserNamespace::Host,
+                UserNamespace::Private => nodectl_runtime::UserNamespace::Private,
+                UserNamespace::Host => nodectl_runtime::UserNamespace::Host,
             },
-            stop: runtime::Stop { signal: process.stop.signal, grace: process.stop.grace },
+            stop: nodectl_runtime::Stop { signal: process.stop.signal, grace: process.stop.grace },
             hosts: Vec::new(),
-            options: runtime::Options {
+            options: nodectl_runtime::Options {
                 shm_bytes: process.container.shm_bytes,
                 init: process.container.init,
                 ..Default::default()
@@ -389,8 +392,8 @@ const RENEWED_WITHIN: Duration = Duration::from_secs(1);
 /// Docker's default: writable by any user in the container.
 const TMPFS_MODE: u32 = 0o1777;
 
-fn is_at(mount: &runtime::Mount, dir: &Path) -> bool {
-    matches!(&mount.source, runtime::MountSource::Volume { folder: of } if of == dir)
+fn is_at(mount: &nodectl_runtime::Mount, dir: &Path) -> bool {
+    matches!(&mount.source, nodectl_runtime::MountSource::Volume { folder: of } if of == dir)
 }
 
 /// Volumes that a start is about to mount.
@@ -463,23 +466,23 @@ fn value<'a>(given: &'a Given, secret: &SecretRef) -> Result<&'a SecretValue, St
 }
 
 /// The mount for the process's secret files, if it has any.
-fn secret_files(process: &ProcessSpec, given: &Given) -> Result<Option<runtime::Mount>, String> {
+fn secret_files(process: &ProcessSpec, given: &Given) -> Result<Option<nodectl_runtime::Mount>, String> {
     if process.secret_files.is_empty() {
         return Ok(None);
     }
     let files = process.secret_files.iter().map(|file| {
         let content = value(given, &file.secret)?.expose().to_vec();
-        Ok(runtime::MountedFile {
+        Ok(nodectl_runtime::MountedFile {
             name: file.file.clone(),
             content: content.into(),
             mode: file.mode,
             user: file.user.clone(),
         })
     });
-    Ok(Some(runtime::Mount {
+    Ok(Some(nodectl_runtime::Mount {
         path: SECRETS_DIR.to_owned(),
         read_only: true,
-        source: runtime::MountSource::Files { files: files.collect::<Result<_, String>>()? },
+        source: nodectl_runtime::MountSource::Files { files: files.collect::<Result<_, String>>()? },
     }))
 }
 
@@ -492,21 +495,21 @@ async fn remove(container: &Container) {
 /// Follows `killed: `.
 const UNCONFIRMED: &str = "its exclusive lease expired: no server renewed it for 15 s";
 
-fn exit_of(exit: runtime::Exit) -> Exit {
+fn exit_of(exit: nodectl_runtime::Exit) -> Exit {
     match exit {
-        runtime::Exit::Code(code) => Exit::Code(code),
-        runtime::Exit::Signal { number } => Exit::Signal(number),
-        runtime::Exit::OutOfMemory { limit_bytes } => Exit::OutOfMemory { limit_bytes },
-        runtime::Exit::ShimLost => Exit::ShimLost,
-        runtime::Exit::Unconfirmed => Exit::Unhealthy(UNCONFIRMED.into()),
-        runtime::Exit::StartFailed(reason) => Exit::StartFailed(reason),
+        nodectl_runtime::Exit::Code(code) => Exit::Code(code),
+        nodectl_runtime::Exit::Signal { number } => Exit::Signal(number),
+        nodectl_runtime::Exit::OutOfMemory { limit_bytes } => Exit::OutOfMemory { limit_bytes },
+        nodectl_runtime::Exit::ShimLost => Exit::ShimLost,
+        nodectl_runtime::Exit::Unconfirmed => Exit::Unhealthy(UNCONFIRMED.into()),
+        nodectl_runtime::Exit::StartFailed(reason) => Exit::StartFailed(reason),
     }
 }
 
 /// Why a container did not start, to follow `could not start: `.
-fn start_failure(error: runtime::Error) -> String {
+fn start_failure(error: nodectl_runtime::Error) -> String {
     match error {
-        runtime::Error::Container { why: reason, .. } => plain_cause(&reason),
+        nodectl_runtime::Error::Container { why: reason, .. } => plain_cause(&reason),
         other => format!("{:#}", anyhow::Error::new(other)),
     }
 }

@@ -1,9 +1,9 @@
 //! Leases for exclusive instances: which ones may run, and when the lease was requested. The node
 //! renews leases and the shims enforce them.
 
-use crate::model::app::placement::EXCLUSIVE_FRESH;
-use crate::model::ids::InstanceId;
-use crate::runtime::BootTime;
+use nodectl_model::app::placement::EXCLUSIVE_FRESH;
+use nodectl_model::ids::InstanceId;
+use nodectl_runtime::BootTime;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::sync::watch;

@@ -26,12 +26,12 @@ pub mod volumes;
 pub use answer::Answer;
 pub use run::{Agent, Config, acted, spawn};
 
-use crate::model::app::uptest::UptestResult;
-use crate::model::app::{Health, StopPolicy};
-use crate::model::command::Report;
-use crate::model::ids::InstanceId;
-use crate::model::instance::Exit;
-use crate::model::project::Assignment;
+use nodectl_model::app::uptest::UptestResult;
+use nodectl_model::app::{Health, StopPolicy};
+use nodectl_model::command::Report;
+use nodectl_model::ids::InstanceId;
+use nodectl_model::instance::Exit;
+use nodectl_model::project::Assignment;
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -94,13 +94,3 @@ pub trait Gate: Send + Sync + 'static {
 pub trait StatusSink: Send + Sync + 'static {
     fn report(&self, reports: Vec<Report>) -> impl Future<Output = Result<(), String>> + Send;
 }
-
-// Crate aliases.
-use crate as agent;
-use nodectl_base::clock;
-use nodectl_base::telemetry;
-use nodectl_build as build;
-use nodectl_images as images;
-use nodectl_model as model;
-use nodectl_proto as proto;
-use nodectl_runtime as runtime;

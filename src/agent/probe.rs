@@ -3,9 +3,9 @@
 
 use super::track::Seen;
 use super::{Answer, Containers};
-use crate::model::app::Health;
-use crate::model::ids::InstanceId;
-use crate::model::project::Assignment;
+use nodectl_model::app::Health;
+use nodectl_model::ids::InstanceId;
+use nodectl_model::project::Assignment;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;

@@ -28,8 +28,8 @@ pub(super) fn hide(lines: Vec<String>, given: &Given) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::app::secret::SecretValue;
-    use crate::model::ids::SecretName;
+    use nodectl_model::app::secret::SecretValue;
+    use nodectl_model::ids::SecretName;
 
     #[test]
     fn secret_values_in_log_lines_are_replaced_by_their_names() {

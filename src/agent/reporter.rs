@@ -2,9 +2,9 @@
 //! until accepted. Local consumers see reports immediately.
 
 use super::StatusSink;
-use crate::model::command::Report;
-use crate::model::ids::InstanceId;
-use crate::model::instance::Observed;
+use nodectl_model::command::Report;
+use nodectl_model::ids::InstanceId;
+use nodectl_model::instance::Observed;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -7,9 +7,9 @@ use super::probe::{self, Probe};
 use super::reporter::{Reporter, Sightings};
 use super::track::Seen;
 use super::{Adopted, Containers, Ended, Gate, StatusSink};
-use crate::clock;
-use crate::model::ids::{InstanceId, ViewVersion};
-use crate::model::project::Assignments;
+use nodectl_base::clock;
+use nodectl_model::ids::{InstanceId, ViewVersion};
+use nodectl_model::project::Assignments;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -310,7 +310,7 @@ fn transition(was_failing: &mut bool, fails: bool) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::{Memory, ViewVersion, read_memory, transition, write_memory};
-    use crate::model::ids::InstanceId;
+    use nodectl_model::ids::InstanceId;
 
     #[test]
     fn agent_state_round_trips_and_an_invalid_file_reads_as_empty() {

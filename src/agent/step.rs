@@ -2,11 +2,11 @@
 //! performs them.
 
 use super::track::{State, Track};
-use crate::model::ids::InstanceId;
-use crate::model::instance::Desired;
-use crate::model::planted::{Bug, is_planted};
-use crate::model::project::{Assignment, Assignments};
-use crate::model::time::Timestamp;
+use nodectl_model::ids::InstanceId;
+use nodectl_model::instance::Desired;
+use nodectl_model::planted::{Bug, is_planted};
+use nodectl_model::project::{Assignment, Assignments};
+use nodectl_model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,11 +8,11 @@ use super::engine::{Effect, Engine, Memory, Moment};
 use super::step::{Action, step};
 use super::track::{Seen, State, Track, backoff};
 use super::{Adopted, Answer};
-use crate::model::app::{AppSpec, ProcessSpec, Release};
-use crate::model::ids::*;
-use crate::model::instance::*;
-use crate::model::project::{Assignment, Assignments};
-use crate::model::time::Timestamp;
+use nodectl_model::app::{AppSpec, ProcessSpec, Release};
+use nodectl_model::ids::*;
+use nodectl_model::instance::*;
+use nodectl_model::project::{Assignment, Assignments};
+use nodectl_model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -544,7 +544,7 @@ fn stale_view_does_not_forget_instances() {
 }
 
 fn exclusive() -> ProcessSpec {
-    let placement = crate::model::app::placement::Placement { exclusive: true, ..Default::default() };
+    let placement = nodectl_model::app::placement::Placement { exclusive: true, ..Default::default() };
     ProcessSpec { port: Some(8080), placement, ..ProcessSpec::default() }
 }
 

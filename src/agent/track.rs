@@ -1,12 +1,12 @@
 //! The agent's per-instance state and its transitions. Pure.
 
 use super::Answer;
-use crate::model::app::uptest::UptestResult;
-use crate::model::app::{Check, ProcessSpec};
-use crate::model::backoff::Backoff;
-use crate::model::ids::InstanceId;
-use crate::model::instance::{Exit, Observed, Phase};
-use crate::model::time::Timestamp;
+use nodectl_model::app::uptest::UptestResult;
+use nodectl_model::app::{Check, ProcessSpec};
+use nodectl_model::backoff::Backoff;
+use nodectl_model::ids::InstanceId;
+use nodectl_model::instance::{Exit, Observed, Phase};
+use nodectl_model::time::Timestamp;
 use std::net::SocketAddr;
 use std::time::Duration;
 

@@ -1,12 +1,12 @@
 //! Relays an exec session over a gRPC call, for clients and for other nodes. Start with [`relay`].
 
-use crate::api::Fault;
-use crate::api::host::{self, ExecRequest, ExecSession, TerminalSize};
-use crate::model::ids::InstanceId;
-use crate::proto::v1;
-use crate::proto::v1::exec_input::Input;
-use crate::proto::v1::exec_output::Output;
+use crate::Fault;
+use crate::host::{self, ExecRequest, ExecSession, TerminalSize};
 use futures_util::{Stream, StreamExt};
+use nodectl_model::ids::InstanceId;
+use nodectl_proto::v1;
+use nodectl_proto::v1::exec_input::Input;
+use nodectl_proto::v1::exec_output::Output;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;

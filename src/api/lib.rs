@@ -4,7 +4,7 @@
 //!   CLI ──unix socket──▶ serve_unix ─▶ Apps Instances Images Nodes Cluster Events
 //!                                        │            │  (reflection, health)
 //!                            Store ◀─────┴─────▶ Host
-//!                     (raft::Handle)      (the node module: images, runtime)
+//!                     (nodectl_raft::Handle)      (the node module: images, runtime)
 //! ```
 //!
 //! A change is parsed and resolved here, then proposed; `ClusterState::apply` decides whether it
@@ -54,16 +54,16 @@ pub use public::ingress::IngressStatus;
 pub use public::workloads::deploy::content_hash;
 pub use status::Fault;
 
-use crate::mesh::{Accepted, Caller, Dialer};
-use crate::model::ids::NodeId;
-use crate::proto::{DESCRIPTORS, v1};
-use crate::raft::View;
-use crate::vault::Vault;
 use auth::tenant;
 use futures_util::TryStreamExt;
 use middleware::access::AccessLayer;
 use nodectl_base::background::Tasks;
 use nodectl_controller::leader;
+use nodectl_controller::vault::Vault;
+use nodectl_model::ids::NodeId;
+use nodectl_pki::mesh::{Accepted, Caller, Dialer};
+use nodectl_proto::{DESCRIPTORS, v1};
+use nodectl_raft::View;
 use public::tasks::machine::NodeTasks;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -120,7 +120,7 @@ struct Api {
     store: Arc<dyn Store>,
     host: Arc<dyn Host>,
     uploads: Arc<public::upload::Uploads>,
-    tasks: Option<Arc<crate::task::Runner>>,
+    tasks: Option<Arc<nodectl_agent::task::Runner>>,
     node_tasks: NodeTasks,
     /// Read-locked until a new image has a name or a release, and write-locked by garbage collection, so that
     /// an image about to be used is not freed.
@@ -238,7 +238,7 @@ pub fn supervised_routes(
     routes
         .add_service(
             bounded!(v1::apps_server::AppsServer<Api>)
-                .max_encoding_message_size(crate::proto::STATUS_BYTES_MAX),
+                .max_encoding_message_size(nodectl_proto::STATUS_BYTES_MAX),
         )
         .add_service(bounded!(v1::instances_server::InstancesServer<Api>))
         .add_service(bounded!(v1::images_server::ImagesServer<Api>))
@@ -454,22 +454,3 @@ pub use self::ApiListener as Place;
 
 #[doc(hidden)]
 pub use self::CallerKind as Who;
-
-// Crate aliases.
-use crate as api;
-use nodectl_agent::task;
-use nodectl_base::clock;
-use nodectl_build as build;
-use nodectl_controller::alert;
-use nodectl_controller::usage;
-use nodectl_controller::vault;
-use nodectl_dashboard as dashboard;
-use nodectl_images as images;
-use nodectl_images::registry;
-use nodectl_model as model;
-use nodectl_pki as pki;
-use nodectl_pki::mesh;
-use nodectl_proto as proto;
-use nodectl_proto::backup;
-use nodectl_raft as raft;
-use nodectl_scheduler as scheduler;

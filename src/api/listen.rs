@@ -1,6 +1,6 @@
 //! Incoming connections and their origin.
 
-use crate::mesh::{Accepted, Caller};
+use nodectl_pki::mesh::{Accepted, Caller};
 use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;

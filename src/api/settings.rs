@@ -1,7 +1,7 @@
 //! Writes and re-encrypts cluster settings for the API's handlers.
 
 use super::{Api, Fault, write_settings};
-use crate::model::cluster::settings::{SettingOp, SettingWrite};
+use nodectl_model::cluster::settings::{SettingOp, SettingWrite};
 
 impl Api {
     /// [`write_settings`] on behalf of the current caller.

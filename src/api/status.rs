@@ -2,9 +2,9 @@
 
 use super::StoreError;
 use super::host::HostError;
-use crate::model::command::Rejection;
-use crate::model::manifest::ManifestError;
-use crate::proto::EXIT_STATUS_KEY;
+use nodectl_model::command::Rejection;
+use nodectl_model::manifest::ManifestError;
+use nodectl_proto::EXIT_STATUS_KEY;
 use tonic::{Code, Status};
 
 /// Why a call failed.

@@ -1,7 +1,7 @@
 //! The only source of time, randomness and new IDs; other modules receive them as values.
 
-use crate::model::ids::NodeId;
-use crate::model::time::Timestamp;
+use nodectl_model::ids::NodeId;
+use nodectl_model::time::Timestamp;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The wall clock, as a value.

@@ -6,6 +6,3 @@ pub mod background;
 pub mod chunks;
 pub mod clock;
 pub mod telemetry;
-
-// Crate aliases.
-use nodectl_model as model;

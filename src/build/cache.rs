@@ -7,8 +7,8 @@
 //! A directory without `entry.json` is temporary or incomplete, and is deleted at the next start.
 
 use super::layer;
-use crate::clock;
-use crate::runtime::remove_all;
+use nodectl_base::clock;
+use nodectl_runtime::remove_all;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -1,8 +1,8 @@
 //! The interface between a build and the node that runs it: base images, containers and output.
 
-use crate::images::Pin;
-use crate::model::ids::Digest;
-use crate::runtime::Mount;
+use nodectl_images::Pin;
+use nodectl_model::ids::Digest;
+use nodectl_runtime::Mount;
 use std::path::{Path, PathBuf};
 
 /// The reason a build failed, worded for the user. No caller distinguishes causes.
@@ -39,8 +39,8 @@ impl From<std::io::Error> for Failure {
     }
 }
 
-impl From<crate::images::Error> for Failure {
-    fn from(error: crate::images::Error) -> Self {
+impl From<nodectl_images::Error> for Failure {
+    fn from(error: nodectl_images::Error) -> Self {
         Self::of(&error)
     }
 }

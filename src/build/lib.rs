@@ -33,7 +33,7 @@ mod upload;
 pub use server::static_server_main;
 pub use upload::static_site_archive;
 
-use crate::images::{Imported, Limits, Store};
+use nodectl_images::{Imported, Limits, Store};
 use nodectl_project::{glob, ignore};
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -63,7 +63,7 @@ pub enum Error {
         source: std::io::Error,
     },
     #[error(transparent)]
-    Images(#[from] images::Error),
+    Images(#[from] nodectl_images::Error),
 }
 
 /// Makes the image of a static site: `dir` served by `server`, which is our own binary
@@ -95,10 +95,3 @@ pub fn static_site(store: &Store, dir: &Path, server: &Path, limits: &Limits) ->
 
 #[cfg(test)]
 mod tests;
-
-// Crate aliases.
-use crate as build;
-use nodectl_base::clock;
-use nodectl_images as images;
-use nodectl_model as model;
-use nodectl_runtime as runtime;

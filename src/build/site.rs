@@ -1,7 +1,7 @@
 //! Selects the files of a directory that belong to a static site. Reads only metadata.
 
 use super::Error;
-use crate::images::Limits;
+use nodectl_images::Limits;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use std::ffi::OsStr;

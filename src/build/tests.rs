@@ -1,7 +1,7 @@
 //! Folders to images.
 
 use super::*;
-use crate::images::Store;
+use nodectl_images::Store;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use tempfile::TempDir;

@@ -1,7 +1,7 @@
 //! Extracts an uploaded tar of a static site and builds its image.
 
 use super::{Error, static_site};
-use crate::images::{Imported, Limits, Store};
+use nodectl_images::{Imported, Limits, Store};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;

@@ -1,7 +1,7 @@
 //! CLI errors with exit codes and hints, and the translation of gRPC statuses into them.
 
 use super::output::{fold, stderr_width};
-use crate::proto::EXIT_STATUS_KEY;
+use nodectl_proto::EXIT_STATUS_KEY;
 use std::fmt;
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -27,7 +27,7 @@ impl Failure {
     }
 
     /// The errors of a manifest, one on each line.
-    pub(super) fn of_manifest(errors: Vec<crate::model::manifest::ManifestError>) -> Self {
+    pub(super) fn of_manifest(errors: Vec<nodectl_model::manifest::ManifestError>) -> Self {
         Self::new(errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
     }
 

@@ -1,7 +1,7 @@
 //! Groups the commands in the top-level help by subject. clap has only one heading for all
 //! subcommands, so the list is rendered here and placed in the help template.
 
-use crate::cli::args::Arguments;
+use crate::args::Arguments;
 use clap::{Command, CommandFactory};
 
 /// Headings and their commands, in display order. Any other command is listed under [`OTHER`].

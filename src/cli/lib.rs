@@ -16,7 +16,6 @@ mod target;
 mod terminal;
 mod views;
 
-use crate::model::edge::HttpsListen;
 use args::{Arguments, Verb};
 use clap::FromArgMatches;
 use commands::apps::app::AppVerb;
@@ -33,6 +32,7 @@ use commands::nodes::node::NodeVerb;
 use commands::nodes::service::ServiceVerb;
 pub use commands::nodes::service::enable::start as start_service;
 use commands::nodes::token::TokenVerb;
+use nodectl_model::edge::HttpsListen;
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -160,7 +160,7 @@ fn member(options: anyhow::Result<MemberOptions>) -> Parsed {
 
 /// Fills in defaults, and rejects an undeployable directory before a node is started for it. Paths become
 /// absolute, because a node may change its working directory.
-fn dev_options(args: crate::cli::commands::nodes::devcluster::DevArguments) -> anyhow::Result<DevOptions> {
+fn dev_options(args: crate::commands::nodes::devcluster::DevArguments) -> anyhow::Result<DevOptions> {
     check_site(&args)?;
     let data_dir = match args.data_dir {
         Some(data_dir) => data_dir,
@@ -176,14 +176,14 @@ fn dev_options(args: crate::cli::commands::nodes::devcluster::DevArguments) -> a
 }
 
 fn stage_options(
-    args: crate::cli::commands::nodes::devcluster::DevArguments,
+    args: crate::commands::nodes::devcluster::DevArguments,
     nodes: u8,
 ) -> anyhow::Result<StageOptions> {
     check_site(&args)?;
     commands::nodes::devcluster::options(args, nodes)
 }
 
-fn check_site(args: &crate::cli::commands::nodes::devcluster::DevArguments) -> anyhow::Result<()> {
+fn check_site(args: &crate::commands::nodes::devcluster::DevArguments) -> anyhow::Result<()> {
     let Some(site) = &args.dir else { return Ok(()) };
     commands::deployments::deploy::check_dir(
         site,
@@ -314,15 +314,6 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
 
 #[doc(hidden)]
 pub use self::RecoveryReport as Held;
-
-// Crate aliases.
-use crate as cli;
-use nodectl_dashboard as dashboard;
-use nodectl_model as model;
-use nodectl_pki as pki;
-use nodectl_pki::mesh;
-use nodectl_proto as proto;
-use nodectl_proto::backup;
 
 #[cfg(test)]
 mod tests {

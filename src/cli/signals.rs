@@ -2,8 +2,8 @@
 
 use super::output::{Tone, say};
 use super::terminal::{self, RawMode};
-use crate::proto::v1::ExecInput;
-use crate::proto::v1::exec_input::Input;
+use nodectl_proto::v1::ExecInput;
+use nodectl_proto::v1::exec_input::Input;
 use std::io;
 use std::task::Poll;
 use tokio::signal::unix::{Signal, SignalKind, signal};

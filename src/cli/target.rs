@@ -2,7 +2,7 @@
 //! validates names again; checking here gives a faster error.
 
 use super::failure::Failure;
-use crate::cli::output::OutputArguments;
+use crate::output::OutputArguments;
 use clap::Args;
 use std::fmt;
 use std::path::Path;

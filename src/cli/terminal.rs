@@ -1,7 +1,7 @@
 //! Puts the terminal in raw mode and restores it however the command ends.
 
 use super::failure::Failure;
-use crate::proto::v1::TerminalSize;
+use nodectl_proto::v1::TerminalSize;
 use rustix::termios::{self, OptionalActions, Termios};
 use std::io::{self, IsTerminal};
 

@@ -5,12 +5,12 @@
 //! Every condition is a limit on the fraction of bad responses. For `errors < 1%`, errors are bad and 1 % is
 //! allowed. For `p95 < 500ms`, slower responses are bad and 5 % is allowed.
 
-use crate::model::ClusterState;
-use crate::model::app::canary::{Canary, Condition, Judgement};
-use crate::model::command::{Change, ChangeKind, Expect};
-use crate::model::ids::{AppKey, ReleaseNumber};
-use crate::model::routes::counted::{Counted, LATENCY_BOUNDS_US};
-use crate::model::time::Timestamp;
+use nodectl_model::ClusterState;
+use nodectl_model::app::canary::{Canary, Condition, Judgement};
+use nodectl_model::command::{Change, ChangeKind, Expect};
+use nodectl_model::ids::{AppKey, ReleaseNumber};
+use nodectl_model::routes::counted::{Counted, LATENCY_BOUNDS_US};
+use nodectl_model::time::Timestamp;
 use std::fmt;
 use std::time::Duration;
 

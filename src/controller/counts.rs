@@ -3,9 +3,9 @@
 //! memory, so a new leader starts with less data. Time is an argument.
 
 use super::canary_analysis::Counts;
-use crate::model::ids::{AppKey, NodeId, ReleaseNumber};
-use crate::model::routes::counted::{Counted, Sums};
-use crate::model::time::Timestamp;
+use nodectl_model::ids::{AppKey, NodeId, ReleaseNumber};
+use nodectl_model::routes::counted::{Counted, Sums};
+use nodectl_model::time::Timestamp;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -137,7 +137,7 @@ fn since(before: &Counted, now: &Counted) -> Counted {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::ids::{AppName, TenantName};
+    use nodectl_model::ids::{AppName, TenantName};
 
     const OLD: ReleaseNumber = ReleaseNumber(12);
     const NEW: ReleaseNumber = ReleaseNumber(13);

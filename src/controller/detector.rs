@@ -6,9 +6,9 @@
 //! deviation so that a steady network does not make the detector oversensitive. Regardless of history, a node
 //! is never suspected before `least` and always after `most`.
 
-use crate::model::cluster::Session;
-use crate::model::ids::NodeId;
-use crate::model::time::Timestamp;
+use nodectl_model::cluster::Session;
+use nodectl_model::ids::NodeId;
+use nodectl_model::time::Timestamp;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 

@@ -43,11 +43,11 @@ pub mod usage;
 pub mod vault;
 mod waits;
 
-use crate::model::ClusterState;
-use crate::model::command::{Change, Touched};
-use crate::model::time::Timestamp;
-use crate::telemetry::figures;
 use canary_analysis::Counts;
+use nodectl_base::telemetry::figures;
+use nodectl_model::ClusterState;
+use nodectl_model::command::{Change, Touched};
+use nodectl_model::time::Timestamp;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,7 +91,7 @@ pub struct Closed;
 #[error("could not propose changes")]
 pub struct ProposeError(#[source] pub Box<dyn std::error::Error + Send + Sync>);
 
-/// The replicated store, as far as the controller needs it: `raft::Handle` and its
+/// The replicated store, as far as the controller needs it: `nodectl_raft::Handle` and its
 /// subscription in production, a value in tests.
 pub trait Store: Send {
     /// The last applied state. Never older than the changes that `changed` has reported.
@@ -187,14 +187,3 @@ async fn sleep(wait: Option<Duration>) {
 // Module paths from version 0.1, kept for compatibility.
 #[doc(hidden)]
 pub use canary_analysis as judge;
-
-// Crate aliases.
-use nodectl_base::background;
-use nodectl_base::clock;
-use nodectl_base::telemetry;
-use nodectl_model as model;
-use nodectl_pki as pki;
-use nodectl_pki::mesh;
-use nodectl_proto as proto;
-use nodectl_raft as raft;
-use nodectl_scheduler as scheduler;

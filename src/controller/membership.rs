@@ -3,7 +3,7 @@
 //! removed server, or one that lost its store, is demoted first because it counts against every
 //! quorum.
 
-use crate::model::ids::Zone;
+use nodectl_model::ids::Zone;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -70,7 +70,7 @@ pub fn awaits_vote(raft_id: u64, servers: &BTreeSet<u64>, members: &Members) -> 
 
 /// [`awaits_vote`] for the local server.
 #[doc(hidden)]
-pub fn awaits_own_vote(store: &crate::raft::Handle) -> bool {
+pub fn awaits_own_vote(store: &nodectl_raft::Handle) -> bool {
     let (metrics, state) = (store.metrics(), store.view().state);
     let servers = state.servers().filter_map(|node| node.raft_id).map(|id| id.0).collect();
     let members = Members {

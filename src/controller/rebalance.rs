@@ -1,9 +1,9 @@
 //! On the leader: rebalances once the set of available nodes has grown and then settled.
 //! The moves are chosen by `scheduler::rebalance`.
 
-use crate::model::ids::NodeId;
-use crate::raft::Handle;
-use crate::scheduler::rebalance::{self, Policy};
+use nodectl_model::ids::NodeId;
+use nodectl_raft::Handle;
+use nodectl_scheduler::rebalance::{self, Policy};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 

@@ -8,12 +8,12 @@ pub(crate) mod repair;
 #[doc(hidden)]
 pub use repair::ImageStores;
 
-use crate::model::ClusterState;
-use crate::model::cluster::condition::Kind;
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::command::HolderChange;
-use crate::model::ids::{Digest, NodeId, Zone};
-use crate::model::time::Timestamp;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::condition::Kind;
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::command::HolderChange;
+use nodectl_model::ids::{Digest, NodeId, Zone};
+use nodectl_model::time::Timestamp;
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

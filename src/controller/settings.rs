@@ -1,9 +1,9 @@
 //! Writes cluster settings (`model::cluster::settings`), encrypting their secrets before they enter the log.
 
-use crate::model::cluster::settings::SettingWrite;
-use crate::model::command::{Action, Rejection};
 use crate::store::{Store, StoreError};
 use crate::vault::Vault;
+use nodectl_model::cluster::settings::SettingWrite;
+use nodectl_model::command::{Action, Rejection};
 
 /// Bounds the retries after losing a race with another writer.
 const ATTEMPTS: u32 = 8;

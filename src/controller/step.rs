@@ -3,12 +3,12 @@
 use super::canary_analysis::{self, Counts, Uncounted};
 use super::waits::Waits;
 use super::{Applied, Leadership};
-use crate::model::ClusterState;
-use crate::model::backoff::Backoff;
-use crate::model::command::{Change, ChangeKind, Touched};
-use crate::model::ids::AppKey;
-use crate::model::time::Timestamp;
-use crate::scheduler::{WorkQueue, plan};
+use nodectl_model::ClusterState;
+use nodectl_model::backoff::Backoff;
+use nodectl_model::command::{Change, ChangeKind, Touched};
+use nodectl_model::ids::AppKey;
+use nodectl_model::time::Timestamp;
+use nodectl_scheduler::{WorkQueue, plan};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,11 +2,11 @@
 //! leader keeps the schedule.
 
 use crate::EffectError;
-use crate::model::app::uptest::UptestRun;
-use crate::model::command::Action;
-use crate::model::ids::InstanceId;
-use crate::model::instance::Instance;
 use crate::store::Store;
+use nodectl_model::app::uptest::UptestRun;
+use nodectl_model::command::Action;
+use nodectl_model::ids::InstanceId;
+use nodectl_model::instance::Instance;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;

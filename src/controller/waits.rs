@@ -2,13 +2,13 @@
 //! leader's monotonic clock, because cluster time jumps with the servers' clocks. A new leader
 //! restarts the timers. Pure.
 
-use crate::model::ClusterState;
-use crate::model::app::placement::EXCLUSIVE_DEADLINE;
-use crate::model::cluster::node::NodeStatus;
-use crate::model::command::{Change, ChangeKind};
-use crate::model::ids::{AppKey, NodeId, ProcessKey, ProcessName};
-use crate::model::instance::Phase;
-use crate::model::time::Timestamp;
+use nodectl_model::ClusterState;
+use nodectl_model::app::placement::EXCLUSIVE_DEADLINE;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::{Change, ChangeKind};
+use nodectl_model::ids::{AppKey, NodeId, ProcessKey, ProcessName};
+use nodectl_model::instance::Phase;
+use nodectl_model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

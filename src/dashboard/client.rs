@@ -1,7 +1,7 @@
 //! Typed calls over the viewer's API connection.
 
-use crate::proto::raw::RawClient;
 use bytes::Bytes;
+use nodectl_proto::raw::RawClient;
 use prost::Message;
 use std::time::Duration;
 use tonic::{Status, Streaming};

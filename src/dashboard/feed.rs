@@ -5,10 +5,10 @@
 use super::client::{Client, READ_TIMEOUT, decode, encode};
 use super::identity::Identity;
 use super::states;
-use crate::clock;
-use crate::proto::v1;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
+use nodectl_base::clock;
+use nodectl_proto::v1;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! The viewer's rights in the open tenant. They decide what pages ask for and offer; the API enforces them.
 
-use crate::proto::v1::{self, TenantRole};
+use nodectl_proto::v1::{self, TenantRole};
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Identity {

@@ -2,8 +2,8 @@
 
 use super::pages::{Context, Page};
 use super::{scope, widgets};
-use crate::proto::v1::TenantRole;
 use maud::{DOCTYPE, Markup, html};
+use nodectl_proto::v1::TenantRole;
 use std::collections::BTreeSet;
 
 const NAVIGATION: [(&str, &str); 8] = [

@@ -27,13 +27,13 @@ mod widgets;
 pub use loopback::{CODE_LIFETIME, LoopbackSessions};
 
 use self::http::Fields;
-use crate::proto::raw::RawClient;
-use crate::proto::v1;
 use ::http::request::Parts;
 use ::http::{Method, Response, StatusCode};
 use client::Client;
 use feed::{Denial, Feeds};
 use futures_util::future::BoxFuture;
+use nodectl_proto::raw::RawClient;
+use nodectl_proto::v1;
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
@@ -179,9 +179,3 @@ impl Dashboard {
         }
     }
 }
-
-// Crate aliases.
-use crate as dashboard;
-use nodectl_base::clock;
-use nodectl_model as model;
-use nodectl_proto as proto;

@@ -3,8 +3,8 @@
 use super::client::{decode, encode};
 use super::live::Events;
 use super::pages::Context;
-use crate::proto::v1::{self, task_event::Event};
 use futures_util::StreamExt;
+use nodectl_proto::v1::{self, task_event::Event};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tonic::Status;

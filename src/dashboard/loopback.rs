@@ -1,8 +1,8 @@
 //! Sessions of `nodectl dashboard`: a single-use code in the URL's fragment becomes a cookie.
 
 use super::{SESSION_LIFETIME, Sessions, Viewer};
-use crate::proto::raw::RawClient;
 use http::request::Parts;
+use nodectl_proto::raw::RawClient;
 use std::collections::HashMap;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -60,7 +60,7 @@ struct Secrets(Mutex<HashMap<blake3::Hash, Instant>>);
 
 impl Secrets {
     fn issue(&self, lifetime: Duration) -> String {
-        let secret = hex::encode(crate::clock::random_bytes::<24>());
+        let secret = hex::encode(nodectl_base::clock::random_bytes::<24>());
         self.unexpired().insert(blake3::hash(secret.as_bytes()), Instant::now() + lifetime);
         secret
     }

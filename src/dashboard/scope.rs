@@ -66,7 +66,7 @@ impl Scope<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dashboard::widgets;
+    use crate::widgets;
     use maud::html;
 
     #[test]

@@ -1,7 +1,7 @@
 //! Derives a word and a tone for apps, instances and nodes from API messages.
 
-use crate::model::instance::Exit;
-use crate::proto::v1::{self, DeploymentStatus, Desired, Phase};
+use nodectl_model::instance::Exit;
+use nodectl_proto::v1::{self, DeploymentStatus, Desired, Phase};
 use std::collections::BTreeSet;
 
 /// Each has a colour and a shape. The worst sorts first.

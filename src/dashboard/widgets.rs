@@ -1,11 +1,11 @@
 //! Pieces of HTML that several pages use. maud escapes every value in them.
 
 use super::states::{State, Tone};
-use crate::proto::v1;
 use maud::{Markup, html};
+use nodectl_proto::v1;
 use tonic::Status;
 
-pub(super) use crate::model::resources::Bytes;
+pub(super) use nodectl_model::resources::Bytes;
 
 /// Longer tables show their most important rows, and a filter finds the others.
 pub(super) const ROWS_MAX: usize = 100;

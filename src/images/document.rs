@@ -5,7 +5,7 @@ use super::error::{Fault, refuse, shown};
 use super::limits::Limits;
 use super::platform::Platform;
 use super::streams::{Compression, digest_bytes};
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use oci_spec::image::{Descriptor, ImageConfiguration, ImageIndex, ImageManifest};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};

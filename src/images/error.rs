@@ -2,7 +2,7 @@
 //! context.
 
 use super::platform::Platform;
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -61,7 +61,7 @@ pub enum Fault {
 
 /// Returns early with `Fault::Refused`. Takes `format!` arguments.
 macro_rules! refuse {
-    ($($text:tt)*) => { return Err($crate::images::error::Fault::Refused(format!($($text)*))) };
+    ($($text:tt)*) => { return Err($crate::error::Fault::Refused(format!($($text)*))) };
 }
 pub(crate) use refuse;
 

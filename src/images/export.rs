@@ -6,7 +6,7 @@ use super::error::Error;
 use super::name::ImageName;
 use super::store::Store;
 use super::streams::BUFFER_BYTES;
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::io::Write;

@@ -50,8 +50,3 @@ pub use streams::digest_bytes;
 
 #[cfg(test)]
 mod tests;
-
-// Crate aliases.
-use crate as images;
-use nodectl_base::clock;
-use nodectl_model as model;

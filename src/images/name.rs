@@ -9,7 +9,7 @@
 //! The grammar is that of the distribution project's reference package. Docker Hub names are kept in the
 //! short form that users type.
 
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use std::fmt;
 
 /// The registry of names that mention none.

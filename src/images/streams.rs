@@ -7,7 +7,7 @@
 use super::document::Layer;
 use super::error::{Doing, Fault, Refusal, refuse};
 use super::limits::Limits;
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use sha2::{Digest as _, Sha256};
 use std::fs::File;
 use std::io::{self, BufReader, Read, Write};

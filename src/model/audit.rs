@@ -210,7 +210,7 @@ fn partition_of(entry: &AuditEntry, is_in_tenant_log: bool) -> Partition {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::command::{Action, Command};
+    use crate::command::{Action, Command};
 
     fn entry(id: u64, tenant: &str, outcome: AuditOutcome) -> AuditEntry {
         let tenant = TenantName::new(tenant).ok();

@@ -90,8 +90,8 @@ impl ClusterState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::command::{Action, Command};
-    use crate::model::ids::{Digest, TenantName};
+    use crate::command::{Action, Command};
+    use crate::ids::{Digest, TenantName};
 
     /// A command that would be rejected if it were applied twice.
     fn remove(call: Call) -> Command {
@@ -101,7 +101,7 @@ mod tests {
 
     fn with_an_image() -> ClusterState {
         let mut state = ClusterState::default();
-        let image = crate::model::command::ImageRecord {
+        let image = crate::command::ImageRecord {
             digest: Digest::new(&format!("sha256:{:064x}", 7)).expect("a digest"),
             size_bytes: 1,
             platform: "linux/amd64".into(),

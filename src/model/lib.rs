@@ -66,6 +66,3 @@ pub use syntax::quantity;
 pub use syntax::suggest as near;
 #[doc(hidden)]
 pub use syntax::target;
-
-// Crate aliases.
-use crate as model;

@@ -45,8 +45,8 @@ pub fn is_enrolled(data_dir: &Path) -> bool {
 ///
 /// # Errors
 /// The node's keys cannot be read.
-pub fn is_of_cluster(data_dir: &Path, token: &crate::pki::Token) -> anyhow::Result<bool> {
-    let credentials = crate::pki::Keyring::open(&enrol::keyring_dir(data_dir))?.credentials()?;
+pub fn is_of_cluster(data_dir: &Path, token: &nodectl_pki::Token) -> anyhow::Result<bool> {
+    let credentials = nodectl_pki::Keyring::open(&enrol::keyring_dir(data_dir))?.credentials()?;
     Ok(credentials.roots().iter().any(|root| token.is_for(root)))
 }
 
@@ -103,7 +103,7 @@ pub fn enrol_only(choice: &Choice, enrolment: Option<Enrolment>, run_with: &str)
 }
 
 fn foreground(work: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
-    crate::telemetry::start();
+    nodectl_base::telemetry::start();
     // The node's files (state, images, logs) are private. Files visible to containers get explicit modes, and
     // shims and execs set their own umask.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
@@ -153,27 +153,3 @@ fn hint(text: &str) -> Option<&'static str> {
 // Module paths from version 0.1, kept for compatibility.
 #[doc(hidden)]
 pub use crate::state::publish;
-
-// Crate aliases.
-use nodectl_agent as agent;
-use nodectl_agent::task;
-use nodectl_api as api;
-use nodectl_api::git;
-use nodectl_base::background;
-use nodectl_base::clock;
-use nodectl_base::telemetry;
-use nodectl_build as build;
-use nodectl_controller as controller;
-use nodectl_controller::usage;
-use nodectl_controller::vault;
-use nodectl_images as images;
-use nodectl_images::registry;
-use nodectl_model as model;
-use nodectl_pki as pki;
-use nodectl_pki::mesh;
-use nodectl_proto as proto;
-use nodectl_proto::backup;
-use nodectl_proxy as proxy;
-use nodectl_raft as raft;
-use nodectl_runtime as runtime;
-use nodectl_scheduler as scheduler;

@@ -1,7 +1,7 @@
 //! The cluster's certificate authority. Its key is in each server's keyring and nowhere else.
 
 use super::{Credentials, Error, Identity, Role};
-use crate::model::time::Timestamp;
+use nodectl_model::time::Timestamp;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType,

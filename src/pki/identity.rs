@@ -1,7 +1,7 @@
 //! An identity is a URI name in a certificate: `nodectl://CLUSTER/ROLE/ID`, both as 32 hex digits.
 
 use super::Error;
-use crate::model::time::Timestamp;
+use nodectl_model::time::Timestamp;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::fmt;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //! key. These never enter the log or a snapshot.
 
 use super::{Authority, Credentials, Error};
-use crate::clock;
+use nodectl_base::clock;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use std::fs::{self, File, OpenOptions};

@@ -53,8 +53,3 @@ impl Error {
         Error::Refused(reason.into())
     }
 }
-
-// Crate aliases.
-use crate as pki;
-use nodectl_base::clock;
-use nodectl_model as model;

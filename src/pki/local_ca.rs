@@ -3,9 +3,9 @@
 
 use super::Error;
 use super::authority::{at, back, name};
-use crate::clock;
-use crate::model::edge::EdgeCertificate;
-use crate::model::time::Timestamp;
+use nodectl_base::clock;
+use nodectl_model::edge::EdgeCertificate;
+use nodectl_model::time::Timestamp;
 use rcgen::{
     BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
 };

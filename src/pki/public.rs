@@ -2,9 +2,9 @@
 
 use super::Error;
 use super::keyring::armour;
-use crate::model::app::secret::SecretValue;
-use crate::model::ingress::certificates::Certificate;
-use crate::model::time::Timestamp;
+use nodectl_model::app::secret::SecretValue;
+use nodectl_model::ingress::certificates::Certificate;
+use nodectl_model::time::Timestamp;
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -156,7 +156,7 @@ fn host_of(name: &GeneralName<'_>) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pki::LocalCa;
+    use crate::LocalCa;
     use std::time::Duration;
 
     const NOW: Timestamp = Timestamp::from_unix_ms(1_800_000_000_000);

@@ -1,8 +1,8 @@
 //! Handshakes between members, untrusted peers and men in the middle, over a pipe.
 
 use super::*;
-use crate::clock;
-use crate::model::time::Timestamp;
+use nodectl_base::clock;
+use nodectl_model::time::Timestamp;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ServerConfig};
 use std::sync::Arc;

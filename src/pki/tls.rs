@@ -3,7 +3,7 @@
 
 use super::token::pin_of;
 use super::{Credentials, Error, Identity, Role, identity_of, validity_of};
-use crate::clock;
+use nodectl_base::clock;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};

@@ -5,8 +5,8 @@
 //! CA during the handshake. It carries no identity and opens nothing in the cluster.
 
 use super::{Authority, Error, SERVERS, SHORT_LIVED};
-use crate::clock;
-use crate::model::time::Timestamp;
+use nodectl_base::clock;
+use nodectl_model::time::Timestamp;
 use rustls::ServerConfig;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::server::{ClientHello, ResolvesServerCert};

@@ -37,10 +37,10 @@ mod trash;
 pub mod trial;
 mod uptest;
 
-use crate::model::ids::{AppKey, Digest, NameError, NodeId, ProcessName};
-use crate::model::resources::Resources;
-use crate::model::time::Timestamp;
-use crate::proto::v1;
+use crate::v1;
+use nodectl_model::ids::{AppKey, Digest, NameError, NodeId, ProcessName};
+use nodectl_model::resources::Resources;
+use nodectl_model::time::Timestamp;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -175,8 +175,8 @@ impl TryFrom<v1::AppKey> for AppKey {
     type Error = Error;
     fn try_from(wire: v1::AppKey) -> Result<Self, Error> {
         Ok(AppKey {
-            tenant: name(crate::model::ids::TenantName::new(&wire.tenant), "tenant")?,
-            app: name(crate::model::ids::AppName::new(&wire.app), "app")?,
+            tenant: name(nodectl_model::ids::TenantName::new(&wire.tenant), "tenant")?,
+            app: name(nodectl_model::ids::AppName::new(&wire.app), "app")?,
         })
     }
 }

@@ -129,7 +129,7 @@ fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(i32, &'a [u8])> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::v1;
+    use crate::v1;
     use std::collections::BTreeSet;
 
     const RELEASE_0_1: &[u8] = include_bytes!("../../tests/fixtures/release-0.1/descriptors.bin");
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn replicated_fields_added_after_a_release_need_a_higher_level() {
-        let current = schema(crate::proto::DESCRIPTORS);
+        let current = schema(crate::DESCRIPTORS);
 
         // The command that raises the level cannot itself wait for it.
         assert_eq!(wrongly_gated(&current, &schema(RELEASE_0_1), 1), ["Command.raise_feature_level"]);
@@ -187,7 +187,7 @@ mod tests {
 
     #[test]
     fn nested_fields_and_enum_values_are_found() {
-        let mut schema = schema(crate::proto::DESCRIPTORS);
+        let mut schema = schema(crate::DESCRIPTORS);
         schema.enums.get_mut(".nodectl.v1.Timing").unwrap().get_mut(&1).unwrap().level = 3;
         schema.messages.get_mut(".nodectl.v1.InitCluster").unwrap().get_mut(&1).unwrap().level = 2;
         let init = v1::InitCluster { cluster_id: "7".into(), timing: v1::Timing::Wan.into() };

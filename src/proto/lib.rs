@@ -60,9 +60,3 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 /// The largest status reply: some hundreds of thousands of instances.
 #[doc(hidden)]
 pub const STATUS_BYTES_MAX: usize = 256 << 20;
-
-// Crate aliases.
-use crate as proto;
-use nodectl_model as model;
-#[cfg(test)]
-use nodectl_scheduler as scheduler;

@@ -5,9 +5,9 @@
 
 use super::table::Inside;
 use super::worker::Worker;
-use crate::model::ids::AppKey;
-use crate::model::routes::policy::{Caller, CallerPolicy, Refusal};
-use crate::proxy::inside::Entered;
+use crate::inside::Entered;
+use nodectl_model::ids::AppKey;
+use nodectl_model::routes::policy::{Caller, CallerPolicy, Refusal};
 
 /// The policy of one app's address.
 #[derive(Debug, PartialEq, Eq)]
@@ -79,7 +79,7 @@ pub async fn denial(worker: &Worker, entered: &Entered) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::ids::{AppName, TenantName};
+    use nodectl_model::ids::{AppName, TenantName};
 
     fn key(tenant: &str, app: &str) -> AppKey {
         AppKey { tenant: TenantName::new(tenant).unwrap(), app: AppName::new(app).unwrap() }

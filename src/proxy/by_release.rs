@@ -3,8 +3,8 @@
 
 use super::stats::{LATENCY_BOUNDS_US, count};
 use super::tick;
-use crate::model::ids::ReleaseNumber;
-use crate::model::routes::counted::{Counted, LATE_AFTER, LATENCY_BUCKETS};
+use nodectl_model::ids::ReleaseNumber;
+use nodectl_model::routes::counted::{Counted, LATE_AFTER, LATENCY_BUCKETS};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

@@ -13,7 +13,7 @@
 //! ```
 //! Read `control/supervisor.rs` for the node's side and `process.rs` for the proxy's. Then follow a request
 //! through `worker.rs`, `http/forward.rs` and `upstream/exchange.rs`, and to another node through `hop/`.
-//! Rule matching is in `model::routes`; this module does not know where tables come from. `edge/` and `tls/`
+//! Rule matching is in `nodectl_model::routes`; this module does not know where tables come from. `edge/` and `tls/`
 //! handle a public connection before its first request.
 
 mod access;
@@ -166,9 +166,3 @@ pub enum Error {
     #[error("the proxy's supervisor has ended")]
     Ended,
 }
-
-// Crate aliases.
-use crate as proxy;
-use nodectl_base::clock;
-use nodectl_model as model;
-use nodectl_pki as pki;

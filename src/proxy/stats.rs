@@ -4,13 +4,13 @@
 use super::by_release::{ByRelease, ReleaseStats};
 use super::control::{convert, wire};
 use super::tick;
-use crate::model::ids::{InstanceId, NodeId, ProcessKey, ReleaseNumber};
+use nodectl_model::ids::{InstanceId, NodeId, ProcessKey, ReleaseNumber};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-pub use crate::model::routes::counted::{LATENCY_BOUNDS_US, LATENCY_BUCKETS as BUCKETS};
+pub use nodectl_model::routes::counted::{LATENCY_BOUNDS_US, LATENCY_BUCKETS as BUCKETS};
 
 /// 1xx, 2xx, 3xx, 4xx, 5xx.
 const CLASSES: usize = 5;

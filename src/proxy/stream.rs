@@ -17,7 +17,7 @@ use super::table::Service;
 use super::upstream::backend::{Backend, StreamLease, Way};
 use super::upstream::pending::ON_DEMAND_TIMEOUT;
 use super::worker::{ConnectionRegistration, Worker};
-use crate::model::backoff::Backoff;
+use nodectl_model::backoff::Backoff;
 use socket2::{SockRef, TcpKeepalive};
 use std::rc::Rc;
 use std::sync::Arc;

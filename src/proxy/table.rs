@@ -10,10 +10,10 @@ use super::upstream::backend::Backend;
 use super::upstream::balance::Balance;
 use super::upstream::pending::Queue;
 use super::upstream::sticky;
-use crate::model::ids::{AppKey, ProcessKey, ProcessName, ViewVersion};
-use crate::model::routes::internal::is_internal;
-use crate::model::routes::matcher::RequestFacts;
-use crate::model::routes::{self, Backend as Listed, RoutingTable};
+use nodectl_model::ids::{AppKey, ProcessKey, ProcessName, ViewVersion};
+use nodectl_model::routes::internal::is_internal;
+use nodectl_model::routes::matcher::RequestFacts;
+use nodectl_model::routes::{self, Backend as Listed, RoutingTable};
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::{Rc, Weak};
@@ -215,8 +215,8 @@ impl Service {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::ids::{AppKey, AppName, ProcessName, TenantName};
-    use crate::model::routes as model;
+    use nodectl_model::ids::{AppKey, AppName, ProcessName, TenantName};
+    use nodectl_model::routes as model;
 
     fn key(app: &str) -> ProcessKey {
         ProcessKey {

@@ -3,7 +3,7 @@
 use super::error::ProposeError;
 use super::handle::Handle;
 use super::types::Encoded;
-use crate::model::command::Outcome;
+use nodectl_model::command::Outcome;
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};

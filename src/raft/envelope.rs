@@ -130,7 +130,7 @@ fn checksum(place: &[u8], header: &[u8], payload: &[u8]) -> [u8; 16] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::v1;
+    use nodectl_proto::v1;
 
     fn sample() -> v1::CommittedRecord {
         v1::CommittedRecord {

@@ -1,6 +1,6 @@
 //! Errors from opening the store and proposing commands.
 
-use crate::model::command::Rejection;
+use nodectl_model::command::Rejection;
 use std::path::{Path, PathBuf};
 
 /// Why the store could not be opened.

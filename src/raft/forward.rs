@@ -4,10 +4,10 @@
 use super::error::{ProposeError, ReadError};
 use super::handle::{Handle, Leader};
 use super::network;
-use crate::model::command::Outcome;
-use crate::proto::v1;
-use crate::proto::v1::propose_reply::Result as Wire;
 use bytes::Bytes;
+use nodectl_model::command::Outcome;
+use nodectl_proto::v1;
+use nodectl_proto::v1::propose_reply::Result as Wire;
 use std::error::Error;
 use std::time::Duration;
 use tonic::Status;

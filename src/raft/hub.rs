@@ -1,10 +1,10 @@
 //! Notifies watchers of the latest view and the keys changed since they last polled. A slow watcher
 //! accumulates a set of keys, never a queue.
 
-use crate::model::ClusterState;
-use crate::model::command::{Command, Outcome, Touched};
-use crate::model::event::EventRing;
-use crate::model::time::Timestamp;
+use nodectl_model::ClusterState;
+use nodectl_model::command::{Command, Outcome, Touched};
+use nodectl_model::event::EventRing;
+use nodectl_model::time::Timestamp;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -218,7 +218,7 @@ impl Drop for Subscription {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::ids::NodeId;
+    use nodectl_model::ids::NodeId;
     use std::future::Future;
     use std::task::{Context, Poll, Waker};
 

@@ -53,7 +53,7 @@ pub use serve::Service;
 pub use snapshot::{read_view, write_view};
 pub use types::Member;
 
-use crate::mesh::Dialer;
+use nodectl_pki::mesh::Dialer;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -99,13 +99,3 @@ impl Config {
         }
     }
 }
-
-// Crate aliases.
-use crate as raft;
-use nodectl_base::clock;
-use nodectl_base::telemetry;
-use nodectl_model as model;
-#[cfg(test)]
-use nodectl_pki as pki;
-use nodectl_pki::mesh;
-use nodectl_proto as proto;

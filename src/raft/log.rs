@@ -6,7 +6,7 @@ use super::disk::{Disk, Name, Op};
 use super::envelope::{Kind, seal};
 use super::types::{Entry, LogId, TypeConfig, Vote, log_id_to_wire, open_entry, seal_in_place, vote_to_wire};
 use super::writer::{Done, Job, Moves, Queue};
-use crate::proto::v1;
+use nodectl_proto::v1;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 use std::collections::VecDeque;

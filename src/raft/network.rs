@@ -6,12 +6,12 @@ use super::types::{
     LogId, Member, TypeConfig, Vote, append_to_wire, log_id_to_wire, optional_log_id,
     stored_membership_to_wire, vote_from_wire, vote_to_wire,
 };
-use crate::mesh::Dialer;
-use crate::model::backoff::Backoff;
-use crate::model::ids::NodeId;
-use crate::proto::v1;
-use crate::proto::v1::raft_client::RaftClient;
 use futures_util::{Stream, StreamExt};
+use nodectl_model::backoff::Backoff;
+use nodectl_model::ids::NodeId;
+use nodectl_pki::mesh::Dialer;
+use nodectl_proto::v1;
+use nodectl_proto::v1::raft_client::RaftClient;
 use openraft::alias::SnapshotOf;
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory};

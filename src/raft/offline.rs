@@ -11,10 +11,10 @@ use super::snapshot::{self, Applied};
 use super::types::{
     LeaderId, LogId, Member, Membership, StoredMembership, Vote, log_id_to_wire, open_entry, vote_to_wire,
 };
-use crate::model::command::{Action, Command};
-use crate::model::ids::{NodeId, RaftId};
-use crate::model::time::Timestamp;
-use crate::proto::v1;
+use nodectl_model::command::{Action, Command};
+use nodectl_model::ids::{NodeId, RaftId};
+use nodectl_model::time::Timestamp;
+use nodectl_proto::v1;
 use openraft::EntryPayload;
 use openraft::vote::{RaftLeaderId, RaftVote};
 use std::collections::{BTreeMap, BTreeSet};

@@ -26,7 +26,7 @@ use super::snapshot;
 use super::types::TypeConfig;
 use super::watermark::Watermark;
 use super::writer;
-use crate::proto::v1;
+use nodectl_proto::v1;
 use openraft::SnapshotPolicy;
 use std::collections::BTreeMap;
 use std::fs::File;

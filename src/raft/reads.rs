@@ -6,7 +6,7 @@ use super::forward;
 use super::handle::{Handle, fatal};
 use super::hub::View;
 use super::types::TypeConfig;
-use crate::proto::v1;
+use nodectl_proto::v1;
 use openraft::ReadPolicy;
 use openraft::error::{LinearizableReadError, RaftError};
 use std::sync::Mutex;

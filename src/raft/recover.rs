@@ -14,7 +14,7 @@ use super::log::Index;
 use super::snapshot::{self, Applied, SnapshotFile};
 use super::types::{LogId, SnapshotMeta, Vote, open_entry, optional_log_id, vote_from_wire};
 use super::watermark::Known;
-use crate::proto::v1;
+use nodectl_proto::v1;
 use openraft::EntryPayload;
 use prost::Message;
 use std::path::Path;

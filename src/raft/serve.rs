@@ -8,9 +8,9 @@ use super::types::{
     SnapshotMeta, TypeConfig, append_from_wire, log_id_to_wire, optional_log_id, stored_membership_from_wire,
     vote_from_wire, vote_to_wire,
 };
-use crate::proto::v1;
-use crate::proto::v1::raft_server::{Raft, RaftServer};
 use futures_util::{Stream, StreamExt};
+use nodectl_proto::v1;
+use nodectl_proto::v1::raft_server::{Raft, RaftServer};
 use openraft::error::{Fatal, RaftError};
 use openraft::raft::{StreamAppendError, TransferLeaderRequest, VoteRequest};
 use std::path::Path;
@@ -126,7 +126,8 @@ impl Raft for Service {
         };
         let path = self.store.snapshot_dir().join(&name);
         // The name is unique because two leaders may briefly send at the same time.
-        let temporary = self.store.snapshot_dir().join(format!("{name}.{}.new", crate::clock::random_u128()));
+        let temporary =
+            self.store.snapshot_dir().join(format!("{name}.{}.new", nodectl_base::clock::random_u128()));
         let received = receive(&mut chunks, first.data, &temporary, head.size_bytes, hash, &path).await;
         if received.is_err() {
             let _ = tokio::fs::remove_file(&temporary).await;

@@ -14,13 +14,13 @@ use super::types::{
     LogId, SnapshotMeta, StoredMembership, log_id_to_wire, optional_log_id, stored_membership_from_wire,
     stored_membership_to_wire,
 };
-use crate::model::ClusterState;
-use crate::model::audit::AuditEntry;
-use crate::model::event::{Event, EventRing};
-use crate::model::ids::TenantName;
-use crate::model::time::Timestamp;
-use crate::proto::{convert, v1};
 use bytes::{Bytes, BytesMut};
+use nodectl_model::ClusterState;
+use nodectl_model::audit::AuditEntry;
+use nodectl_model::event::{Event, EventRing};
+use nodectl_model::ids::TenantName;
+use nodectl_model::time::Timestamp;
+use nodectl_proto::{convert, v1};
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
@@ -309,7 +309,7 @@ fn state_from_header(header: v1::StateHeader) -> Result<ClusterState, Fault> {
     state.index = header.index;
     state.cluster_id = convert::hex_u128(&header.cluster_id, "cluster_id").map_err(sense)?;
     state.incarnation = header.incarnation;
-    if header.feature_level > crate::model::cluster::features::NEWEST {
+    if header.feature_level > nodectl_model::cluster::features::NEWEST {
         return Err(Fault::Newer(format!("is at feature level {}", header.feature_level)));
     }
     state.feature_level = header.feature_level;
@@ -336,16 +336,16 @@ fn restore(
     events: &mut EventRing,
     record: v1::snapshot_record::Record,
 ) -> Result<(), Fault> {
-    use crate::model::app::config::ConfigRecord;
-    use crate::model::app::secret::DataKey;
-    use crate::model::app::trash::DeletedVolume;
-    use crate::model::app::volume::VolumeRecord;
-    use crate::model::app::{App, Deployment, Release};
-    use crate::model::cluster::members::{Operator, Token};
-    use crate::model::cluster::node::Node;
-    use crate::model::command::{ImageRecord, Outcome};
-    use crate::model::ids::{AppKey, ProcessKey, ProcessName};
-    use crate::model::instance::Instance;
+    use nodectl_model::app::config::ConfigRecord;
+    use nodectl_model::app::secret::DataKey;
+    use nodectl_model::app::trash::DeletedVolume;
+    use nodectl_model::app::volume::VolumeRecord;
+    use nodectl_model::app::{App, Deployment, Release};
+    use nodectl_model::cluster::members::{Operator, Token};
+    use nodectl_model::cluster::node::Node;
+    use nodectl_model::command::{ImageRecord, Outcome};
+    use nodectl_model::ids::{AppKey, ProcessKey, ProcessName};
+    use nodectl_model::instance::Instance;
     use v1::snapshot_record::Record;
     match record {
         Record::Node(node) => {

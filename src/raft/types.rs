@@ -2,10 +2,10 @@
 //! openraft's own types are never serialised: their layout may change with its versions.
 
 use super::envelope::{Fault, Kind, open, seal};
-use crate::model::command::{Command, Outcome};
-use crate::proto::convert;
-use crate::proto::v1;
 use bytes::Bytes;
+use nodectl_model::command::{Command, Outcome};
+use nodectl_proto::convert;
+use nodectl_proto::v1;
 use openraft::entry::RaftEntry;
 use openraft::vote::{RaftLeaderId, RaftVote};
 use openraft::{EntryPayload, alias};
@@ -263,7 +263,7 @@ pub(super) fn append_from_wire(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::command::Action;
+    use nodectl_model::command::Action;
 
     fn entry(index: u64, by: &str) -> Entry {
         let action = Action::InitCluster { cluster_id: 7, timing: Default::default() };

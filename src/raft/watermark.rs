@@ -9,8 +9,8 @@
 
 use super::envelope::{HEADER_BYTES, Kind, open, payload_length, seal};
 use super::types::{LogId, Vote, log_id_to_wire, optional_log_id, vote_from_wire, vote_to_wire};
-use crate::proto::v1;
 use bytes::Bytes;
+use nodectl_proto::v1;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;

@@ -5,8 +5,8 @@
 use super::disk::{Disk, Name, Op};
 use super::types::{LogId, TypeConfig, Vote};
 use super::watermark::{Known, Watermark};
-use crate::telemetry::figures;
 use bytes::Bytes;
+use nodectl_base::telemetry::figures;
 use openraft::storage::IOFlushed;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,16 +1,16 @@
 //! The node's handle to one container: its current state and operations.
 
-use crate::model::ids::InstanceId;
-use crate::runtime::exec::{ExecSession, ExecSpec, OpenError};
-use crate::runtime::exit::Exit;
-use crate::runtime::host::boottime::BootTime;
-use crate::runtime::host::sys;
-use crate::runtime::launch::ContainerConfig;
-use crate::runtime::manager::{Error, Inner};
-use crate::runtime::reclaim::Leftovers;
-use crate::runtime::rootfs::executables;
-use crate::runtime::shim;
-use crate::runtime::shim::protocol::{self, Answer, Reply, Request, Snapshot, Verb};
+use crate::exec::{ExecSession, ExecSpec, OpenError};
+use crate::exit::Exit;
+use crate::host::boottime::BootTime;
+use crate::host::sys;
+use crate::launch::ContainerConfig;
+use crate::manager::{Error, Inner};
+use crate::reclaim::Leftovers;
+use crate::rootfs::executables;
+use crate::shim;
+use crate::shim::protocol::{self, Answer, Reply, Request, Snapshot, Verb};
+use nodectl_model::ids::InstanceId;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -254,7 +254,7 @@ impl Container {
     }
 
     #[doc(hidden)]
-    pub fn identity(&self) -> crate::model::routes::policy::Caller {
+    pub fn identity(&self) -> nodectl_model::routes::policy::Caller {
         self.shared.order.identity()
     }
 
@@ -270,7 +270,7 @@ impl Container {
         self.shared.runtime.wiring.detach(self.key()).await
     }
 
-    pub fn mounts(&self) -> &[crate::runtime::Mount] {
+    pub fn mounts(&self) -> &[crate::Mount] {
         &self.shared.order.mounts
     }
 

@@ -3,10 +3,10 @@
 //! The configuration is written as JSON to the container's run directory. It is read by a shim of the same
 //! binary, and by nodes and exec helpers of any later version, so fields are only ever added, with a default.
 
-use crate::model::ids::{AppName, InstanceId, TenantName};
-use crate::model::routes::policy::Caller;
-use crate::runtime::host::boottime::BootTime;
-use crate::runtime::redact::{Content, Variables};
+use crate::host::boottime::BootTime;
+use crate::redact::{Content, Variables};
+use nodectl_model::ids::{AppName, InstanceId, TenantName};
+use nodectl_model::routes::policy::Caller;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -69,7 +69,7 @@ pub struct Mount {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MountSource {
-    /// A volume's directory: see [`crate::runtime::volumes`].
+    /// A volume's directory: see [`crate::volumes`].
     Volume { folder: PathBuf },
     /// A file or directory of the node. It must be on the node's allow-list.
     Host { path: PathBuf },
@@ -157,7 +157,7 @@ pub struct ContainerConfig {
     pub scratch: PathBuf,
     pub log_dir: PathBuf,
     pub log_limits: LogLimits,
-    pub cgroup: crate::runtime::cgroup::CgroupPath,
+    pub cgroup: crate::cgroup::CgroupPath,
     pub args: Vec<String>,
     pub env: Variables,
     pub cwd: String,
@@ -184,7 +184,7 @@ pub struct ContainerConfig {
     pub resolv_conf: String,
     pub hosts: Vec<(std::net::IpAddr, String)>,
     /// Compiled filters, installed in this order.
-    pub seccomp: Vec<crate::runtime::seccomp::Program>,
+    pub seccomp: Vec<crate::seccomp::Program>,
 }
 
 impl ContainerConfig {

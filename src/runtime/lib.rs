@@ -70,7 +70,3 @@ pub use redact as hidden;
 pub use rootfs::users;
 #[doc(hidden)]
 pub use shim::protocol;
-
-// Crate aliases.
-use crate as runtime;
-use nodectl_model as model;

@@ -4,27 +4,27 @@
 //! container's first resource and removed after its last, so a sweep of run directories misses nothing.
 //! Resources of another node on this host have a different tag and are not touched.
 
-use crate::model::app::placement::EXCLUSIVE_LIFE;
-use crate::runtime::cgroup::cpu_weights::{self, PROXY_GROUP};
-use crate::runtime::cgroup::{self, CgroupPath};
-use crate::runtime::container::{Container, Link, exit_record};
-use crate::runtime::create::spec;
-use crate::runtime::exit;
-use crate::runtime::host::exe::SealedExe;
-use crate::runtime::host::ids::{self, Pool};
-use crate::runtime::host::nameservers;
-use crate::runtime::launch::{
+use crate::cgroup::cpu_weights::{self, PROXY_GROUP};
+use crate::cgroup::{self, CgroupPath};
+use crate::container::{Container, Link, exit_record};
+use crate::create::spec;
+use crate::exit;
+use crate::host::exe::SealedExe;
+use crate::host::ids::{self, Pool};
+use crate::host::nameservers;
+use crate::launch::{
     self, ContainerConfig, Launch, LogLimits, MountSource, ORDER_FORMAT, ProcessError, UserNamespace,
 };
-use crate::runtime::logs;
-use crate::runtime::reclaim::Leftovers;
-use crate::runtime::rootfs::host_paths;
-use crate::runtime::rootfs::remove::remove_all;
-use crate::runtime::seccomp::{self, Program};
-use crate::runtime::shim::protocol::{self, Snapshot, Verb};
-use crate::runtime::shim::{self, spawn};
-use crate::runtime::volume_lock::VolumeLocks;
-use crate::runtime::wiring::{Attachment, Wiring};
+use crate::logs;
+use crate::reclaim::Leftovers;
+use crate::rootfs::host_paths;
+use crate::rootfs::remove::remove_all;
+use crate::seccomp::{self, Program};
+use crate::shim::protocol::{self, Snapshot, Verb};
+use crate::shim::{self, spawn};
+use crate::volume_lock::VolumeLocks;
+use crate::wiring::{Attachment, Wiring};
+use nodectl_model::app::placement::EXCLUSIVE_LIFE;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;

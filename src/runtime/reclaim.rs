@@ -1,8 +1,8 @@
 //! Releases all host resources of a container, whatever state it was left in.
 
-use crate::runtime::cgroup::CgroupPath;
-use crate::runtime::host::ids::Pool;
-use crate::runtime::rootfs::remove::remove_all;
+use crate::cgroup::CgroupPath;
+use crate::host::ids::Pool;
+use crate::rootfs::remove::remove_all;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;

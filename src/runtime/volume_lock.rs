@@ -4,9 +4,9 @@
 //! process. Both outlive the node process and the shim, and every version has written them. A lock file
 //! held by the shim would be released by the shim's death, which the container can survive.
 
-use crate::runtime::cgroup::CgroupPath;
-use crate::runtime::launch::{Mount, MountSource};
-use crate::runtime::shim;
+use crate::cgroup::CgroupPath;
+use crate::launch::{Mount, MountSource};
+use crate::shim;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::fs;

@@ -2,7 +2,7 @@
 //!
 //! The node's bridge implements it; tests, and hosts that want no network, use [`Unplugged`].
 
-use crate::model::routes::policy::Caller;
+use nodectl_model::routes::policy::Caller;
 use std::future::Future;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;

@@ -1,14 +1,14 @@
 //! Shared inputs of a plan: the snapshot, the time, simultaneous node failures and drain progress.
 //! Computed lazily, once per plan.
 
-use crate::model::ClusterState;
-use crate::model::app::ProcessSpec;
-use crate::model::app::placement::{EXCLUSIVE_DEADLINE, Extent};
-use crate::model::cluster::node::{DRAIN_PARALLEL, Node, NodeStatus};
-use crate::model::cluster::quarantine::Suspects;
-use crate::model::ids::{AppKey, InstanceId, NodeId};
-use crate::model::instance::{Desired, Instance, Phase};
-use crate::model::time::Timestamp;
+use nodectl_model::ClusterState;
+use nodectl_model::app::ProcessSpec;
+use nodectl_model::app::placement::{EXCLUSIVE_DEADLINE, Extent};
+use nodectl_model::cluster::node::{DRAIN_PARALLEL, Node, NodeStatus};
+use nodectl_model::cluster::quarantine::Suspects;
+use nodectl_model::ids::{AppKey, InstanceId, NodeId};
+use nodectl_model::instance::{Desired, Instance, Phase};
+use nodectl_model::time::Timestamp;
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;

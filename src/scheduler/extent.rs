@@ -1,11 +1,11 @@
 //! Computes a process's desired instance count: fixed, per node or per zone.
 
-use crate::model::ClusterState;
-use crate::model::app::placement::{Extent, Placement};
-use crate::model::app::{App, ProcessSpec};
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::ids::{NodeId, ProcessName, Zone};
-use crate::model::instance::{Desired, Phase};
+use nodectl_model::ClusterState;
+use nodectl_model::app::placement::{Extent, Placement};
+use nodectl_model::app::{App, ProcessSpec};
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::ids::{NodeId, ProcessName, Zone};
+use nodectl_model::instance::{Desired, Phase};
 use std::collections::BTreeSet;
 
 /// The desired instance count for the current set of nodes.

@@ -1,10 +1,10 @@
 //! The effects of a simulated loss that placement alone does not show: processes that are down until
 //! their replacements start, and replacements that cannot start because their image is gone.
 
-use crate::model::ClusterState;
-use crate::model::cluster::node::NodeStatus;
-use crate::model::ids::{NodeId, ProcessKey};
-use crate::model::instance::{Desired, Instance};
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::ids::{NodeId, ProcessKey};
+use nodectl_model::instance::{Desired, Instance};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

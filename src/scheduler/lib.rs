@@ -45,7 +45,3 @@ pub use work_queue::WorkQueue;
 
 #[doc(hidden)]
 pub use self::WorkQueue as Agenda;
-
-// Crate aliases.
-use crate as scheduler;
-use nodectl_model as model;

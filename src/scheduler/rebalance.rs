@@ -8,14 +8,14 @@ use super::context::Context;
 use super::placement::filter::{self, Offer};
 use super::placement::requirements::PlacementRequirements;
 use super::placement::spread::{Count, Spread};
-use crate::model::ClusterState;
-use crate::model::app::placement::{Extent, Packing};
-use crate::model::app::{App, ProcessSpec, Strategy};
-use crate::model::cluster::Maintenance;
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::command::Action;
-use crate::model::ids::{AppKey, InstanceId, NodeId, ProcessName};
-use crate::model::instance::Instance;
+use nodectl_model::ClusterState;
+use nodectl_model::app::placement::{Extent, Packing};
+use nodectl_model::app::{App, ProcessSpec, Strategy};
+use nodectl_model::cluster::Maintenance;
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::command::Action;
+use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessName};
+use nodectl_model::instance::Instance;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -148,7 +148,7 @@ fn is_stateless(spec: &ProcessSpec) -> bool {
     let uses_disk = spec
         .mounts
         .iter()
-        .any(|mount| !matches!(mount.source, crate::model::app::volume::Source::Tmpfs { .. }));
+        .any(|mount| !matches!(mount.source, nodectl_model::app::volume::Source::Tmpfs { .. }));
     !(uses_disk || spec.once || spec.stops_first())
         && spec.placement.extent != Extent::Everywhere
         && spec.placement.packing == Packing::Spread
@@ -157,7 +157,7 @@ fn is_stateless(spec: &ProcessSpec) -> bool {
 impl Process<'_> {
     fn instances<'s>(&'s self, state: &'s ClusterState) -> impl Iterator<Item = &'s Instance> {
         let all = state.instances_of(&self.app.key).map(|i| &**i);
-        all.filter(|i| i.process == *self.name && i.desired == crate::model::instance::Desired::Run)
+        all.filter(|i| i.process == *self.name && i.desired == nodectl_model::instance::Desired::Run)
     }
 
     fn best_move(&self, state: &ClusterState, loads: &Loads, for_load: bool) -> Option<Move> {
@@ -215,9 +215,9 @@ fn evens_load(from: &Node, to: &Node, loads: &Loads) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::app::AppSpec;
-    use crate::model::resources::Resources;
-    use crate::scheduler::testing::{World, key};
+    use crate::testing::{World, key};
+    use nodectl_model::app::AppSpec;
+    use nodectl_model::resources::Resources;
     use proptest::prelude::*;
 
     const CAPACITY: Resources = Resources { cpu_milli: 64_000, memory_bytes: 64 << 30, disk_bytes: 1 << 40 };

@@ -1,12 +1,12 @@
 //! Chooses the node for a task.
 
-use crate::model::ClusterState;
-use crate::model::app::placement::Placement;
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::ids::NodeId;
-use crate::model::resources::Bytes;
-use crate::model::task::State;
-use crate::model::task::job::ACTIVE_PREFIX;
+use nodectl_model::ClusterState;
+use nodectl_model::app::placement::Placement;
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::ids::NodeId;
+use nodectl_model::resources::Bytes;
+use nodectl_model::task::State;
+use nodectl_model::task::job::ACTIVE_PREFIX;
 use std::collections::BTreeMap;
 
 /// Keeps a refusal readable in a large cluster.

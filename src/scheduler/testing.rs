@@ -1,16 +1,16 @@
 //! An in-memory test cluster with a manual clock: the real `apply` and `plan`, and agents whose reports the
 //! test controls.
 
-use crate::model::ClusterState;
-use crate::model::app::AppSpec;
-use crate::model::cluster::node::NodeStatus;
-use crate::model::command::{Action, Command, NodeFacts, Outcome, Report, Touched};
-use crate::model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, TenantName, Zone};
-use crate::model::instance::{Desired, Exit, Instance, Observed, Phase};
-use crate::model::resources::Resources;
-use crate::model::time::Timestamp;
-use crate::scheduler::plan::{Plan, plan};
-use crate::scheduler::work_queue::WorkQueue;
+use crate::plan::{Plan, plan};
+use crate::work_queue::WorkQueue;
+use nodectl_model::ClusterState;
+use nodectl_model::app::AppSpec;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::{Action, Command, NodeFacts, Outcome, Report, Touched};
+use nodectl_model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, TenantName, Zone};
+use nodectl_model::instance::{Desired, Exit, Instance, Observed, Phase};
+use nodectl_model::resources::Resources;
+use nodectl_model::time::Timestamp;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,13 +4,13 @@ use super::context::Context;
 use super::placement::filter::{self, Offer};
 use super::placement::refusal;
 use super::placement::requirements::PlacementRequirements;
-use crate::model::ClusterState;
-use crate::model::app::placement::Extent;
-use crate::model::app::volume::{VolumeKey, VolumeRecord};
-use crate::model::app::{App, AppSpec, ProcessSpec};
-use crate::model::cluster::node::Node;
-use crate::model::ids::ProcessName;
-use crate::model::resources::Resources;
+use nodectl_model::ClusterState;
+use nodectl_model::app::placement::Extent;
+use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
+use nodectl_model::app::{App, AppSpec, ProcessSpec};
+use nodectl_model::cluster::node::Node;
+use nodectl_model::ids::ProcessName;
+use nodectl_model::resources::Resources;
 use std::collections::BTreeMap;
 
 /// The volumes that the same instance mounts beside `key`. They must be on one node.

@@ -2,11 +2,11 @@
 //! queue equals planning everything.
 
 use super::plan::Plan;
-use crate::model::ClusterState;
-use crate::model::command::Touched;
-use crate::model::ids::{AppKey, NodeId};
-use crate::model::planted::{Bug, is_planted};
-use crate::model::time::Timestamp;
+use nodectl_model::ClusterState;
+use nodectl_model::command::Touched;
+use nodectl_model::ids::{AppKey, NodeId};
+use nodectl_model::planted::{Bug, is_planted};
+use nodectl_model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, Default)]

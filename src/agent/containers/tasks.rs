@@ -1,10 +1,10 @@
 //! The agent's services to tasks, whose containers it does not supervise.
 
 use super::Host;
-use crate::clock;
-use crate::model::ids::InstanceId;
-use crate::model::project::Assignment;
-use crate::runtime::{Container, Launch};
+use nodectl_base::clock;
+use nodectl_model::ids::InstanceId;
+use nodectl_model::project::Assignment;
+use nodectl_runtime::{Container, Launch};
 use tokio::sync::OwnedRwLockReadGuard;
 
 /// Set in the ids of task containers. Instance ids count up from 1 and never reach it.

@@ -4,13 +4,13 @@
 //! the instance: it reaches that instance and what the instance reaches, without a firewall rule.
 
 use super::{Given, Host, remove};
-use crate::agent::redact::hide;
-use crate::model::app::Release;
-use crate::model::app::uptest::{TESTS_MAX, UptestResult, UptestSpec};
-use crate::model::project::Assignment;
-use crate::model::syntax::quantity::Span;
-use crate::runtime::exec::client::Output;
-use crate::runtime::{self, Container, ExecSpec, State};
+use crate::redact::hide;
+use nodectl_model::app::Release;
+use nodectl_model::app::uptest::{TESTS_MAX, UptestResult, UptestSpec};
+use nodectl_model::project::Assignment;
+use nodectl_model::syntax::quantity::Span;
+use nodectl_runtime::exec::client::Output;
+use nodectl_runtime::{Container, ExecSpec, State};
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -124,7 +124,9 @@ impl Run {
         // Dropping the session kills the test.
         let mut test =
             container.exec_in_network_of(&self.instance, spec).await.map_err(|error| match error {
-                runtime::Error::Command { why: reason, .. } => format!("could not start: the image {reason}"),
+                nodectl_runtime::Error::Command { why: reason, .. } => {
+                    format!("could not start: the image {reason}")
+                }
                 other => format!("could not start: {other}"),
             })?;
         drop(test.take_stdin());
@@ -238,8 +240,8 @@ fn shorten(failure: String) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::app::secret::SecretValue;
-    use crate::model::ids::SecretName;
+    use nodectl_model::app::secret::SecretValue;
+    use nodectl_model::ids::SecretName;
 
     async fn shown(output: String) -> String {
         let secret = SecretValue::new(b"hunter2-hunter2".to_vec());

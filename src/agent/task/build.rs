@@ -2,20 +2,20 @@
 
 use super::sandbox::{self, Sandbox};
 use super::{Input, Runner, Session, blocking, download};
-use crate::build::cache::Cache;
-use crate::build::dockerfile::{self, Options, Workspace};
-use crate::build::executor::{Command, Executor, Failure, Result, fail};
-use crate::build::{buildpack, layer};
-use crate::images::{Imported, Pin};
-use crate::model::ids::{Digest, InstanceId};
-use crate::model::manifest::built::REVISION_LABEL;
-use crate::model::routes::policy::Caller;
-use crate::model::syntax::quantity::parse_bytes;
-use crate::proto::v1::exec_input::Input as Message;
-use crate::runtime::{self, Launch};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use nodectl_base::chunks;
+use nodectl_build::cache::Cache;
+use nodectl_build::dockerfile::{self, Options, Workspace};
+use nodectl_build::executor::{Command, Executor, Failure, Result, fail};
+use nodectl_build::{buildpack, layer};
+use nodectl_images::{Imported, Pin};
+use nodectl_model::ids::{Digest, InstanceId};
+use nodectl_model::manifest::built::REVISION_LABEL;
+use nodectl_model::routes::policy::Caller;
+use nodectl_model::syntax::quantity::parse_bytes;
+use nodectl_proto::v1::exec_input::Input as Message;
+use nodectl_runtime::Launch;
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
@@ -200,7 +200,7 @@ fn launch(command: Command, caller: Caller) -> Launch {
         image,
         command: Some(command.args),
         env: command.env.into(),
-        resources: runtime::Resources {
+        resources: nodectl_runtime::Resources {
             cpu_milli: Some(CPU_WEIGHT_MILLI),
             pids_max: Some(PIDS_MAX),
             ..Default::default()
@@ -208,11 +208,11 @@ fn launch(command: Command, caller: Caller) -> Launch {
         read_only_root: false,
         mounts: command.mounts,
         lease: None,
-        user_namespace: runtime::UserNamespace::Private,
-        stop: runtime::Stop { signal: Some(libc::SIGKILL), grace: Duration::from_secs(1) },
+        user_namespace: nodectl_runtime::UserNamespace::Private,
+        stop: nodectl_runtime::Stop { signal: Some(libc::SIGKILL), grace: Duration::from_secs(1) },
         hosts: Vec::new(),
         // Dockerfiles use sudo, and could switch to root with USER anyway.
-        options: runtime::Options { allow_setuid: true, ..Default::default() },
+        options: nodectl_runtime::Options { allow_setuid: true, ..Default::default() },
         caller: Some(caller),
     }
 }

@@ -2,8 +2,8 @@
 //! firewall hides from containers: its own, those of other containers, and those of cloud metadata
 //! services.
 
-use crate::build::executor::{Failure, Result, fail};
-use crate::model::routes::internal;
+use nodectl_build::executor::{Failure, Result, fail};
+use nodectl_model::routes::internal;
 use reqwest::{Response, Url};
 use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
@@ -93,7 +93,7 @@ async fn resolve(host: &str) -> Result<Vec<IpAddr>> {
 fn is_reserved(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => {
-            ip.is_loopback() || ip.is_link_local() || crate::runtime::network::METADATA.contains(&ip)
+            ip.is_loopback() || ip.is_link_local() || nodectl_runtime::network::METADATA.contains(&ip)
         }
         // Containers have no IPv6, and some clouds serve metadata from a unique local address.
         IpAddr::V6(ip) => ip.is_loopback() || ip.is_unicast_link_local() || ip.is_unique_local(),

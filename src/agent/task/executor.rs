@@ -5,14 +5,14 @@
 //! outcome means that the node stopped in between, and the task is lost.
 
 use super::{Input, Run, Runner, Session, blocking};
-use crate::build::executor::{Failure, Result};
-use crate::model::app::Release;
-use crate::model::app::secret::SecretValue;
-use crate::model::ids::SecretName;
-use crate::model::task::{Limits, Outcome, State, Task};
-use crate::proto::v1::{self, task_event::Event};
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, stream};
+use nodectl_build::executor::{Failure, Result};
+use nodectl_model::app::Release;
+use nodectl_model::app::secret::SecretValue;
+use nodectl_model::ids::SecretName;
+use nodectl_model::task::{Limits, Outcome, State, Task};
+use nodectl_proto::v1::{self, task_event::Event};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::path::PathBuf;

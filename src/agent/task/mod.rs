@@ -21,10 +21,9 @@ pub use run::Run;
 #[doc(hidden)]
 pub use session::{Input, Session};
 
-use crate::agent::containers;
-use crate::build::cache::Cache;
-use crate::build::executor::{Failure, Result};
-use crate::images;
+use crate::containers;
+use nodectl_build::cache::Cache;
+use nodectl_build::executor::{Failure, Result};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -36,7 +35,7 @@ const CONCURRENT_BUILDS: usize = 2;
 /// The task executor of one node.
 pub struct Runner {
     containers: containers::Host,
-    images: images::Store,
+    images: nodectl_images::Store,
     directory: PathBuf,
     /// Opened on first use, so that a full disk does not keep the node from starting.
     cache: OnceCell<Arc<Cache>>,
@@ -46,7 +45,7 @@ pub struct Runner {
 
 impl Runner {
     #[doc(hidden)]
-    pub fn new(containers: containers::Host, images: images::Store, data_dir: &Path) -> Self {
+    pub fn new(containers: containers::Host, images: nodectl_images::Store, data_dir: &Path) -> Self {
         Self {
             containers,
             images,

@@ -1,6 +1,6 @@
 //! Masks secret values in a stream of output, including values split across reads.
 
-use crate::model::app::secret::SecretValue;
+use nodectl_model::app::secret::SecretValue;
 
 /// Lines of a multi-line secret are also masked one by one, unless they are as short as a brace.
 const LINE_BYTES_MIN: usize = 8;

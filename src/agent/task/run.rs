@@ -2,18 +2,18 @@
 
 use super::sandbox::Sandbox;
 use super::{Input, Runner, Session};
-use crate::agent::containers::{Given, Secrets};
-use crate::build::executor::{Failure, Result};
-use crate::model::app::network::NetworkSpec;
-use crate::model::app::{AppSpec, ProcessSpec, Release};
-use crate::model::backoff::Backoff;
-use crate::model::ids::{InstanceId, ProcessName};
-use crate::model::instance::{Cause, Desired, Instance, Observed};
-use crate::model::project::Assignment;
-use crate::model::task::Task;
-use crate::model::time::Timestamp;
-use crate::proto::v1::{ExecEof, ExecStart, exec_input};
+use crate::containers::{Given, Secrets};
 use futures_util::{StreamExt, stream};
+use nodectl_build::executor::{Failure, Result};
+use nodectl_model::app::network::NetworkSpec;
+use nodectl_model::app::{AppSpec, ProcessSpec, Release};
+use nodectl_model::backoff::Backoff;
+use nodectl_model::ids::{InstanceId, ProcessName};
+use nodectl_model::instance::{Cause, Desired, Instance, Observed};
+use nodectl_model::project::Assignment;
+use nodectl_model::task::Task;
+use nodectl_model::time::Timestamp;
+use nodectl_proto::v1::{ExecEof, ExecStart, exec_input};
 use std::sync::Arc;
 
 const RETRY: Backoff = Backoff::from_secs(1, 60);

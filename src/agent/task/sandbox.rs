@@ -5,15 +5,15 @@
 
 use super::redact::Redactor;
 use super::{Input, Runner, Session, blocking};
-use crate::build::executor::{Failure, Result, fail};
-use crate::build::layer::disk_usage;
-use crate::model::app::secret::SecretValue;
-use crate::model::resources::Bytes;
-use crate::proto::v1::exec_input::Input as Message;
-use crate::proto::v1::task_event::Event;
-use crate::runtime::exec::client::Output;
-use crate::runtime::{self, Container, ExecSession, ExecSpec, Launch, MountSource, Stop};
 use futures_util::StreamExt;
+use nodectl_build::executor::{Failure, Result, fail};
+use nodectl_build::layer::disk_usage;
+use nodectl_model::app::secret::SecretValue;
+use nodectl_model::resources::Bytes;
+use nodectl_proto::v1::exec_input::Input as Message;
+use nodectl_proto::v1::task_event::Event;
+use nodectl_runtime::exec::client::Output;
+use nodectl_runtime::{Container, ExecSession, ExecSpec, Launch, MountSource, Stop};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -49,7 +49,7 @@ impl Sandbox<'_> {
     /// # Cancel safety
     /// Must be polled to completion. Cancel the session to end it early.
     pub async fn execute(&self, mut launch: Launch, input: &mut Input) -> Result<Exit> {
-        let command = runtime::launch::args(&launch.image, launch.command.as_deref())
+        let command = nodectl_runtime::launch::args(&launch.image, launch.command.as_deref())
             .map_err(|error| Failure::of(&error))?;
         let (limits, stop) = (self.session.limits, launch.stop);
         launch.resources.memory_bytes = Some(limits.memory_bytes);
@@ -82,7 +82,7 @@ impl Sandbox<'_> {
             .exec(ExecSpec { command, terminal: self.terminal, ..ExecSpec::default() })
             .await
         {
-            Err(runtime::Error::Command { why: cause, exit_status, .. }) => {
+            Err(nodectl_runtime::Error::Command { why: cause, exit_status, .. }) => {
                 return Ok(Exit {
                     status: exit_status.into(),
                     reason: Some(format!("the image {cause}")),
@@ -104,7 +104,10 @@ impl Sandbox<'_> {
             }
             let had_oom_kill = container.stats().oom_kills > 0;
             // Ends background processes, which closes the output pipes.
-            (status, matches!(container.kill().await, runtime::Exit::OutOfMemory { .. }) || had_oom_kill)
+            (
+                status,
+                matches!(container.kill().await, nodectl_runtime::Exit::OutOfMemory { .. }) || had_oom_kill,
+            )
         };
         let ((status, had_oom_kill), (), ()) = tokio::join!(supervise, stdout, stderr);
         let status = status?;

@@ -1,11 +1,11 @@
 //! The live side of a task: its limits, its cancellation, and the destinations of its output.
 
-use crate::build::executor::{Failure, Result};
-use crate::model::syntax::quantity::Span;
-use crate::model::task::{Limits, Outcome, State, Task};
-use crate::proto::v1::exec_input;
-use crate::proto::v1::task_event::Event;
 use futures_util::stream::BoxStream;
+use nodectl_build::executor::{Failure, Result};
+use nodectl_model::syntax::quantity::Span;
+use nodectl_model::task::{Limits, Outcome, State, Task};
+use nodectl_proto::v1::exec_input;
+use nodectl_proto::v1::task_event::Event;
 use std::fs::File;
 use std::io::{Seek, Write};
 use std::sync::Mutex;

@@ -1,7 +1,7 @@
 //! How health check results affect an instance.
 
 use super::*;
-use crate::model::app::Health;
+use nodectl_model::app::Health;
 
 fn answer(story: &mut Story, answer: Answer) -> (bool, String, Vec<Action>) {
     story.see(Seen::Probed(answer));

@@ -1,7 +1,7 @@
 //! Uptests between the first good probe and readiness.
 
 use super::*;
-use crate::model::app::uptest::{UptestResult, UptestSpec};
+use nodectl_model::app::uptest::{UptestResult, UptestSpec};
 
 const RUN: Action = Action::RunUptests { instance: ID, attempt: 1 };
 

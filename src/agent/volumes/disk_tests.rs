@@ -1,10 +1,10 @@
 //! Passes and starts over a real directory: the trash, and volumes that go missing.
 
 use super::*;
-use crate::model::ClusterState;
-use crate::model::app::trash::DeletedVolume;
-use crate::model::ids::{AppKey, AppName, ProcessName, TenantName};
-use crate::model::project::assignments;
+use nodectl_model::ClusterState;
+use nodectl_model::app::trash::DeletedVolume;
+use nodectl_model::ids::{AppKey, AppName, ProcessName, TenantName};
+use nodectl_model::project::assignments;
 use std::fs;
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
 //! Decisions about volume directories.
 
 use super::*;
-use crate::model::app::volume::{VolumeKey, VolumeRecord};
-use crate::model::ids::{AppKey, AppName, ProcessName, TenantName, ViewVersion};
+use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
+use nodectl_model::ids::{AppKey, AppName, ProcessName, TenantName, ViewVersion};
 use std::sync::Arc;
 
 fn record(made_at: u64) -> VolumeRecord {

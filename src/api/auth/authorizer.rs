@@ -1,15 +1,15 @@
 //! Finds the name and rights of a caller in the cluster state.
 
 use super::{Call, Credential, Requirement, Rule, requested_tenant};
-use crate::api::listen::Origin;
-use crate::api::public::audit::Recorder;
-use crate::api::{Api, Fault, OPERATOR, Store};
-use crate::mesh::Caller;
-use crate::model::ClusterState;
-use crate::model::cluster::members::Token;
-use crate::model::tenant::rights::Rights;
-use crate::pki::{self, Identity, Peer};
+use crate::listen::Origin;
+use crate::public::audit::Recorder;
+use crate::{Api, Fault, OPERATOR, Store};
 use http::HeaderMap;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::members::Token;
+use nodectl_model::tenant::rights::Rights;
+use nodectl_pki::mesh::Caller;
+use nodectl_pki::{Identity, Peer};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -107,7 +107,7 @@ impl Authorizer {
         let identity = principal.caller(state.cluster_id).identity();
         let exceeds_certificate = identity.is_some_and(|identity| {
             identity.cluster != state.cluster_id
-                || identity.role == pki::Role::User && rights == Rights::Administrator
+                || identity.role == nodectl_pki::Role::User && rights == Rights::Administrator
         });
         let name = match credential {
             Credential::Login(id) => state.operators.get(&id)?.label(),
@@ -129,7 +129,7 @@ impl Principal {
         };
         let hash = blake3::hash(token.id.as_bytes());
         let id = u128::from_be_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"));
-        let role = if token.grant.is_some() { pki::Role::User } else { pki::Role::Operator };
+        let role = if token.grant.is_some() { nodectl_pki::Role::User } else { nodectl_pki::Role::Operator };
         Caller::Member(Peer { identity: Identity { cluster, role, id }, expired: false })
     }
 

@@ -1,8 +1,8 @@
 //! Names the login or token behind a call, so that its rights can be read again later.
 
-use crate::model::ClusterState;
-use crate::model::tenant::rights::Rights;
-use crate::model::time::Timestamp;
+use nodectl_model::ClusterState;
+use nodectl_model::tenant::rights::Rights;
+use nodectl_model::time::Timestamp;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Credential {

@@ -11,10 +11,10 @@ pub(super) mod table;
 pub(crate) use credential::Credential;
 
 use super::{Fault, Store};
-use crate::mesh::Caller;
-use crate::model::ids::{AppKey, AppName, TenantName};
-use crate::model::tenant::rights::{Grant, Rights, Role};
-use crate::proto::raw::TENANT_KEY;
+use nodectl_model::ids::{AppKey, AppName, TenantName};
+use nodectl_model::tenant::rights::{Grant, Rights, Role};
+use nodectl_pki::mesh::Caller;
+use nodectl_proto::raw::TENANT_KEY;
 use std::net::IpAddr;
 use std::sync::Arc;
 

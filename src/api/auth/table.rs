@@ -2,10 +2,9 @@
 
 use super::Requirement::{Administrator, App, Authenticated, Tenant};
 use super::{Rule, Rules};
-use crate::api::public::{audit, network, tenants};
-use crate::mesh::Caller;
-use crate::model::tenant::rights::Role::{Deployer, Owner, Viewer};
-use crate::pki;
+use crate::public::{audit, network, tenants};
+use nodectl_model::tenant::rights::Role::{Deployer, Owner, Viewer};
+use nodectl_pki::mesh::Caller;
 
 const ANY_LOGIN: Rule = Rule::read(Authenticated);
 const VIEW_APP: Rule = Rule::read(App(Viewer));
@@ -191,11 +190,11 @@ impl CallerKind {
             Caller::Stranger => CallerKind::Stranger,
             Caller::Member(peer) if peer.expired => CallerKind::Expired,
             Caller::Member(peer) => match peer.identity.role {
-                pki::Role::Operator => CallerKind::Operator,
-                pki::Role::User => CallerKind::User,
-                pki::Role::Server => CallerKind::Server,
-                pki::Role::Worker => CallerKind::Worker,
-                pki::Role::Proxy => CallerKind::Proxy,
+                nodectl_pki::Role::Operator => CallerKind::Operator,
+                nodectl_pki::Role::User => CallerKind::User,
+                nodectl_pki::Role::Server => CallerKind::Server,
+                nodectl_pki::Role::Worker => CallerKind::Worker,
+                nodectl_pki::Role::Proxy => CallerKind::Proxy,
             },
         }
     }

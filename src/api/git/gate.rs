@@ -1,8 +1,8 @@
 //! The interface through which the API decides who may push, and serves a push's deploy.
 
 use super::Error;
-use crate::model::ids::AppKey;
 use futures_util::future::BoxFuture;
+use nodectl_model::ids::AppKey;
 use std::net::IpAddr;
 use tokio::net::UnixListener;
 

@@ -18,8 +18,8 @@ pub(crate) use gate::{Gate, Push};
 pub(crate) use receive::Mode;
 pub use receive::Receiver;
 
-use crate::model::ClusterState;
-use crate::model::ids::{AppKey, AppName, TenantName};
+use nodectl_model::ClusterState;
+use nodectl_model::ids::{AppKey, AppName, TenantName};
 
 /// Open on every node while at least one SSH key is registered.
 #[doc(hidden)]

@@ -4,8 +4,8 @@
 //! commit can be pushed at any time: again, an older one, or one from an unrelated history.
 
 use super::{Error, Gate, Push, directory_name, hook};
-use crate::model::ClusterState;
-use crate::model::ids::AppKey;
+use nodectl_model::ClusterState;
+use nodectl_model::ids::AppKey;
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::AsRawFd;

@@ -2,8 +2,8 @@
 
 use super::keys::fingerprint;
 use super::{Error, Mode, Receiver, app_of};
-use crate::model::ids::{AppKey, TenantName};
-use crate::vault::Vault;
+use nodectl_controller::vault::Vault;
+use nodectl_model::ids::{AppKey, TenantName};
 use russh::keys::PrivateKey;
 use russh::keys::ssh_key::private::Ed25519Keypair;
 use russh::server::{

@@ -1,7 +1,7 @@
 //! VOLUME and HEALTHCHECK from an image's configuration. HEALTHCHECK is a Docker extension that
 //! the OCI types drop, so this reads the JSON.
 
-use crate::model::app::{Check, Health};
+use nodectl_model::app::{Check, Health};
 use serde_json::Value;
 use std::time::Duration;
 

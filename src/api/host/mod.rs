@@ -3,16 +3,15 @@
 //!
 //! Every [`HostError`] message is shown to users.
 
-use crate::images;
-use crate::proto::v1::{NodeAccessLogReply, NodeAccessLogRequest};
+use nodectl_proto::v1::{NodeAccessLogReply, NodeAccessLogRequest};
 mod image_config;
 
-use crate::backup::pipe::Chunks;
-use crate::model::app::uptest::UptestResult;
-use crate::model::app::volume::VolumeRecord;
-use crate::model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, ProcessName};
-use crate::model::manifest::ImageFacts;
 use bytes::Bytes;
+use nodectl_model::app::uptest::UptestResult;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, ProcessName};
+use nodectl_model::manifest::ImageFacts;
+use nodectl_proto::backup::pipe::Chunks;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use tokio::sync::mpsc;
@@ -37,8 +36,8 @@ pub trait Host: Send + Sync + 'static {
     }
 
     /// The usage reports that this server has received.
-    fn usage(&self) -> crate::usage::History {
-        crate::usage::History::default()
+    fn usage(&self) -> nodectl_controller::usage::History {
+        nodectl_controller::usage::History::default()
     }
 
     /// The repositories that take a `git push`.
@@ -47,7 +46,7 @@ pub trait Host: Send + Sync + 'static {
     }
 
     /// Creates the executor of tasks and builds; `None` if this host runs no containers.
-    fn create_task_runner(&self) -> Option<crate::task::Runner> {
+    fn create_task_runner(&self) -> Option<nodectl_agent::task::Runner> {
         None
     }
 
@@ -55,13 +54,13 @@ pub trait Host: Send + Sync + 'static {
     async fn image(&self, digest: &Digest) -> Result<Image, HostError>;
 
     /// This node's image store; a host without one cannot pull.
-    fn image_store(&self) -> Option<images::Store> {
+    fn image_store(&self) -> Option<nodectl_images::Store> {
         None
     }
 
     /// Pins the image in this node's store, after fetching it from other nodes if necessary.
-    async fn fetch_image(&self, digest: &Digest) -> Result<images::Fetched, HostError> {
-        Err(images::Error::NotFound(digest.clone()).into())
+    async fn fetch_image(&self, digest: &Digest) -> Result<nodectl_images::Fetched, HostError> {
+        Err(nodectl_images::Error::NotFound(digest.clone()).into())
     }
 
     /// Has `node` fetch and unpack an image that it will run soon.
@@ -358,9 +357,9 @@ pub enum HostError {
     Command { text: String, exit_status: u8 },
 }
 
-impl From<images::Error> for HostError {
-    fn from(error: images::Error) -> Self {
-        use images::Error;
+impl From<nodectl_images::Error> for HostError {
+    fn from(error: nodectl_images::Error) -> Self {
+        use nodectl_images::Error;
         let text = error.to_string();
         match error {
             Error::Refused { .. } | Error::WrongPlatform { .. } => HostError::Invalid(text),

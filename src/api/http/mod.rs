@@ -13,13 +13,13 @@ use super::auth::authorizer::Principal;
 use super::auth::{Call, Requirement, Rule};
 use super::listen::Origin;
 use super::middleware::revocation::Lease;
-use crate::mesh::Caller;
-use crate::model::ClusterState;
-use crate::model::cluster::members::{self, TokenKind};
-use crate::model::tenant::rights;
-use crate::pki::{Role, Token};
 use http::request::Parts;
 use http::{Request, Response, header};
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::members::{self, TokenKind};
+use nodectl_model::tenant::rights;
+use nodectl_pki::mesh::Caller;
+use nodectl_pki::{Role, Token};
 use std::convert::Infallible;
 use std::sync::Arc;
 use tonic::body::Body;
@@ -30,7 +30,7 @@ const PREFIXES: &[&str] = &[
     super::public::distribution::PREFIX,
     super::public::git::PREFIX,
     json::PREFIX,
-    crate::dashboard::PREFIX,
+    nodectl_dashboard::PREFIX,
 ];
 
 /// The `WWW-Authenticate` value that makes docker and git send their credentials.

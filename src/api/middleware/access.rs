@@ -1,16 +1,16 @@
 //! Checks every call against its rule before the handler runs, and passes it to the audit log.
 
 use super::revocation::{Lease, revoked};
-use crate::api::auth::authorizer::{Authorizer, Principal};
-use crate::api::auth::table::{self, CallerKind, allowed};
-use crate::api::auth::{self, Call, Requirement, Rule};
-use crate::api::listen::Origin;
-use crate::api::{CALLER, Store};
-use crate::mesh::Caller;
-use crate::proto::raw::{STALE_KEY, TENANT_KEY};
+use crate::auth::authorizer::{Authorizer, Principal};
+use crate::auth::table::{self, CallerKind, allowed};
+use crate::auth::{self, Call, Requirement, Rule};
+use crate::listen::Origin;
+use crate::{CALLER, Store};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
+use nodectl_pki::mesh::Caller;
+use nodectl_proto::raw::{STALE_KEY, TENANT_KEY};
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -98,7 +98,7 @@ impl Service<Request<Body>> for Access<Routes> {
         let AccessLayer { authorizer, principal, .. } = self.layer.clone();
         let gate = Gate { routes: self.inner.clone(), authorizer, origin, principal };
         Box::pin(CALLER.scope(origin.caller, async move {
-            if gate.principal.is_none() && crate::api::http::is_mounted(request.uri().path()) {
+            if gate.principal.is_none() && crate::http::is_mounted(request.uri().path()) {
                 return Ok(gate.handle_http(request).await);
             }
             Ok(gate.handle_grpc(request).await.unwrap_or_else(Status::into_http))

@@ -1,10 +1,10 @@
 //! Ends the request and response bodies of a call whose caller loses its rights.
 
-use crate::api::auth::authorizer::{Authorizer, Principal};
-use crate::model::tenant::rights::Rights;
+use crate::auth::authorizer::{Authorizer, Principal};
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Frame, SizeHint};
+use nodectl_model::tenant::rights::Rights;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};

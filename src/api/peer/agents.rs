@@ -2,17 +2,17 @@
 
 use super::identity::{check_session, may_lease, must_claim, session_of};
 use super::projection;
-use crate::api::stream::Reply;
-use crate::api::{Api, Fault};
-use crate::mesh::Caller;
-use crate::model::cluster::Session;
-use crate::model::cluster::condition::{Kind, Observer};
-use crate::model::command::{Action, NodeFacts, Report};
-use crate::model::ids::NodeId;
-use crate::model::project;
-use crate::proto::convert::maintenance::findings_from_wire;
-use crate::proto::convert::trial::sums_from_wire;
-use crate::proto::v1;
+use crate::stream::Reply;
+use crate::{Api, Fault};
+use nodectl_model::cluster::Session;
+use nodectl_model::cluster::condition::{Kind, Observer};
+use nodectl_model::command::{Action, NodeFacts, Report};
+use nodectl_model::ids::NodeId;
+use nodectl_model::project;
+use nodectl_pki::mesh::Caller;
+use nodectl_proto::convert::maintenance::findings_from_wire;
+use nodectl_proto::convert::trial::sums_from_wire;
+use nodectl_proto::v1;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
@@ -91,7 +91,7 @@ impl v1::agents_server::Agents for Api {
         if message.new_incarnation {
             let action = Action::NewIncarnation { node };
             let reply = self.store.propose("node", action).await.map_err(Fault::from)?;
-            let crate::model::command::Reply::Joined { raft_id, .. } = reply else {
+            let nodectl_model::command::Reply::Joined { raft_id, .. } = reply else {
                 return Err(Fault::Internal("unexpected reply from the store".into()).into());
             };
             return Ok(Response::new(v1::RegisterReply { raft_id: raft_id.map(|id| id.0) }));
@@ -223,7 +223,7 @@ impl Api {
     }
 
     /// This node's name.
-    pub(crate) fn own_name(&self, state: &crate::model::ClusterState) -> String {
+    pub(crate) fn own_name(&self, state: &nodectl_model::ClusterState) -> String {
         let node = self.node.and_then(|node| state.nodes.get(&node));
         node.map(|node| node.name.to_string()).unwrap_or_default()
     }

@@ -3,14 +3,13 @@
 //!
 //! A server may fetch anything; a worker may fetch only the blobs of its own instances' images.
 
-use crate::api::Fault;
-use crate::api::host::{Freed, HostError};
-use crate::api::stream::Reply;
-use crate::images;
-use crate::mesh::Caller;
-use crate::model::ids::{Digest, NodeId};
-use crate::pki::Role;
-use crate::proto::v1;
+use crate::Fault;
+use crate::host::{Freed, HostError};
+use crate::stream::Reply;
+use nodectl_model::ids::{Digest, NodeId};
+use nodectl_pki::Role;
+use nodectl_pki::mesh::Caller;
+use nodectl_proto::v1;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -55,13 +54,13 @@ pub trait ImageKeeper: Send + Sync + 'static {
 /// The service of one node.
 #[derive(Clone)]
 pub struct Blobs {
-    images: images::Store,
+    images: nodectl_images::Store,
     keeper: Arc<dyn ImageKeeper>,
     places: Arc<Semaphore>,
 }
 
 impl Blobs {
-    pub fn server(images: images::Store, keeper: Arc<dyn ImageKeeper>) -> BlobsServer<Blobs> {
+    pub fn server(images: nodectl_images::Store, keeper: Arc<dyn ImageKeeper>) -> BlobsServer<Blobs> {
         BlobsServer::new(Blobs { images, keeper, places: Arc::new(Semaphore::new(READERS_MAX)) })
     }
 
@@ -205,7 +204,7 @@ type ChunkResult = Result<Option<bytes::Bytes>, Status>;
 
 /// Sends a blob's chunks with bounded read-ahead. `None` marks a successful end.
 async fn send(
-    mut reader: images::BlobReader,
+    mut reader: nodectl_images::BlobReader,
     sender: mpsc::Sender<ChunkResult>,
     permit: OwnedSemaphorePermit,
 ) {
@@ -233,7 +232,7 @@ async fn send(
 }
 
 async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, images::Error> + Send + 'static,
+    work: impl FnOnce() -> Result<T, nodectl_images::Error> + Send + 'static,
 ) -> Result<T, Status> {
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => done.map_err(|error| status(&error)),
@@ -241,11 +240,13 @@ async fn blocking<T: Send + 'static>(
     }
 }
 
-fn status(error: &images::Error) -> Status {
+fn status(error: &nodectl_images::Error) -> Status {
     match error {
-        images::Error::NotFound(_) => Status::not_found("blob not found"),
-        images::Error::Refused { reason, .. } => Status::out_of_range(reason.clone()),
-        images::Error::Damaged { reason, .. } => Status::data_loss(format!("its copy is damaged: {reason}")),
+        nodectl_images::Error::NotFound(_) => Status::not_found("blob not found"),
+        nodectl_images::Error::Refused { reason, .. } => Status::out_of_range(reason.clone()),
+        nodectl_images::Error::Damaged { reason, .. } => {
+            Status::data_loss(format!("its copy is damaged: {reason}"))
+        }
         other => Status::internal(other.to_string()),
     }
 }

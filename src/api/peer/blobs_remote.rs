@@ -1,12 +1,12 @@
 //! Client for another node's Blobs service.
 
-use crate::api::MESSAGE_BYTES_MAX;
-use crate::api::host::{Freed, HostError};
-use crate::images::Peer;
-use crate::model::ids::{Digest, NodeId};
-use crate::proto::v1;
+use crate::MESSAGE_BYTES_MAX;
+use crate::host::{Freed, HostError};
 use bytes::Bytes;
 use nodectl_base::chunks;
+use nodectl_images::Peer;
+use nodectl_model::ids::{Digest, NodeId};
+use nodectl_proto::v1;
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::time::Duration;

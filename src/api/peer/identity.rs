@@ -1,15 +1,15 @@
 //! The servers' side of node identity: sessions of workers, duplicates, and names at join.
 //! The rules are in `model::cluster`.
 
-use crate::api::{Api, Fault};
-use crate::model::ClusterState;
-use crate::model::cluster::features::LEVEL_2;
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::cluster::{Maintenance, Session};
-use crate::model::command::{Action, NodeFacts};
-use crate::model::ids::{NodeId, NodeName};
-use crate::model::time::Timestamp;
-use crate::proto::v1;
+use crate::{Api, Fault};
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::features::LEVEL_2;
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::cluster::{Maintenance, Session};
+use nodectl_model::command::{Action, NodeFacts};
+use nodectl_model::ids::{NodeId, NodeName};
+use nodectl_model::time::Timestamp;
+use nodectl_proto::v1;
 use tonic::Request;
 
 /// The gRPC metadata key under which a worker sends its session, in decimal.

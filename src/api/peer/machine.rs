@@ -1,19 +1,19 @@
 //! The Machine service, which gives servers access to a node's instances and tasks, and its client.
 
-use crate::api::host::{
+use crate::host::{
     ExecInput, ExecOutput, ExecRequest, ExecSession, Host, HostError, LogItem, LogLine, LogQuery, LogSource,
     LogStream, VolumeUsage,
 };
-use crate::api::public::tasks::machine::NodeTasks;
-use crate::api::public::workloads::volume_data::{to_chunks, to_reply};
-use crate::api::stream::Reply;
-use crate::api::{Fault, MESSAGE_BYTES_MAX, exec};
-use crate::backup::pipe::{self, Chunks};
-use crate::model::app::uptest::UptestResult;
-use crate::model::app::volume::VolumeRecord;
-use crate::model::ids::{AppKey, AppName, InstanceId, ProcessName, TenantName};
-use crate::proto::{EXIT_STATUS_KEY, v1};
+use crate::public::tasks::machine::NodeTasks;
+use crate::public::workloads::volume_data::{to_chunks, to_reply};
+use crate::stream::Reply;
+use crate::{Fault, MESSAGE_BYTES_MAX, exec};
 use futures_util::StreamExt;
+use nodectl_model::app::uptest::UptestResult;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::ids::{AppKey, AppName, InstanceId, ProcessName, TenantName};
+use nodectl_proto::backup::pipe::{self, Chunks};
+use nodectl_proto::{EXIT_STATUS_KEY, v1};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -97,7 +97,7 @@ impl v1::machine_server::Machine for Machine {
         let v1::ProbePortRequest { addresses, timeout_ms } = request.into_inner();
         let timeout = std::time::Duration::from_millis(timeout_ms.into());
         Ok(Response::new(v1::ProbePortReply {
-            is_open: crate::mesh::probe::is_open(&addresses, timeout).await,
+            is_open: nodectl_pki::mesh::probe::is_open(&addresses, timeout).await,
         }))
     }
 

@@ -6,15 +6,15 @@
 //! ```
 //! A stream reads the newest view whenever it can send, so a slow stream skips intermediate views.
 
-use crate::api::{Fault, Watch};
-use crate::model::ClusterState;
-use crate::model::app::secret::SecretId;
-use crate::model::ids::{NodeId, ViewVersion};
-use crate::model::project::shared::Shared;
-use crate::model::project::{Assignments, view_version};
-use crate::proto::v1;
-use crate::vault::{BoxTo, Opened, Vault};
+use crate::{Fault, Watch};
 use futures_util::Stream;
+use nodectl_controller::vault::{BoxTo, Opened, Vault};
+use nodectl_model::ClusterState;
+use nodectl_model::app::secret::SecretId;
+use nodectl_model::ids::{NodeId, ViewVersion};
+use nodectl_model::project::shared::Shared;
+use nodectl_model::project::{Assignments, view_version};
+use nodectl_proto::v1;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -39,7 +39,7 @@ impl Projections {
             let mut next = Common::clone(&newest);
             next.shared.follow(state);
             if !is_same_nodes {
-                let servers = crate::api::public::cluster::members::servers(state);
+                let servers = crate::public::cluster::members::servers(state);
                 if servers != *next.servers {
                     next.servers = Arc::new(servers);
                 }
@@ -203,11 +203,11 @@ fn is_same(one: Option<&Assignments>, other: Option<&Assignments>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::app::{AppSpec, ProcessSpec};
-    use crate::model::ids::ProcessName;
-    use crate::model::instance::Phase;
-    use crate::model::resources::Resources;
-    use crate::scheduler::testing::World;
+    use nodectl_model::app::{AppSpec, ProcessSpec};
+    use nodectl_model::ids::ProcessName;
+    use nodectl_model::instance::Phase;
+    use nodectl_model::resources::Resources;
+    use nodectl_scheduler::testing::World;
     use std::collections::BTreeMap;
     use v1::projection::Routes;
 
@@ -259,11 +259,11 @@ mod tests {
 
     #[test]
     fn worker_receives_only_the_secrets_of_its_instances() {
-        use crate::model::app::secret::{SecretRef, SecretValue};
-        use crate::model::command::Action;
-        use crate::model::ids::{SecretName, TenantName};
-        use crate::pki::ClusterKey;
-        use crate::vault::NodeKey;
+        use nodectl_controller::vault::NodeKey;
+        use nodectl_model::app::secret::{SecretRef, SecretValue};
+        use nodectl_model::command::Action;
+        use nodectl_model::ids::{SecretName, TenantName};
+        use nodectl_pki::ClusterKey;
         let (vault, own_key) = (Vault::new(ClusterKey([7; 32])), NodeKey::from_bytes(&[9; 32]));
         let mut world = World::new();
         let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
@@ -338,9 +338,9 @@ mod tests {
     fn projection_cache_is_shared_and_never_regresses() {
         let (mut world, node, _) = world();
         let old = world.state.clone();
-        world.act(crate::model::command::Action::SetNodeStatus {
+        world.act(nodectl_model::command::Action::SetNodeStatus {
             node,
-            status: crate::model::cluster::node::NodeStatus::Down,
+            status: nodectl_model::cluster::node::NodeStatus::Down,
         });
         let projections = Projections::default();
         let newest = projections.at(&world.state);

@@ -4,15 +4,15 @@
 mod gate;
 mod keys;
 
-use crate::api::Api;
-use crate::api::http::{BASIC_CHALLENGE, header_text, mount, query};
+use crate::Api;
 use crate::git::{self, Mode};
-use crate::model::cluster::members::TokenKind;
+use crate::http::{BASIC_CHALLENGE, header_text, mount, query};
 use futures_util::TryStreamExt;
 use gate::PushGate;
 use http::request::Parts;
 use http::{HeaderValue, StatusCode, header};
 use http_body_util::{BodyExt, Limited, StreamBody};
+use nodectl_model::cluster::members::TokenKind;
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::time::Duration;

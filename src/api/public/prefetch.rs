@@ -1,11 +1,11 @@
 //! Copies a new image to the nodes that run an app before its rollout starts. An instance with a
 //! volume stops before its successor starts, and that gap must not include a download.
 
-use crate::api::{Api, Fault, HostError};
-use crate::model::ClusterState;
-use crate::model::cluster::node::NodeStatus;
-use crate::model::ids::{AppKey, Digest, NodeId};
+use crate::{Api, Fault, HostError};
 use futures_util::StreamExt;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::ids::{AppKey, Digest, NodeId};
 use std::collections::BTreeSet;
 
 /// Half of the blobs that one server sends at a time.

@@ -2,16 +2,16 @@
 
 use super::scope::Scope;
 use super::workloads::target;
-use crate::api::{Api, Fault, MESSAGE_BYTES_MAX};
-use crate::model::cluster::node::NodeStatus;
-use crate::model::ids::NodeId;
-use crate::model::routes::internal::is_internal;
-use crate::model::routes::matcher::{Matcher, Mismatch, RequestFacts};
-use crate::model::routes::{Backend, BackendLocation, RoutingTable, Rule, normal_host, path};
-use crate::model::{ClusterState, project};
-use crate::proto::v1;
+use crate::{Api, Fault, MESSAGE_BYTES_MAX};
 use futures_util::StreamExt;
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::ids::NodeId;
+use nodectl_model::routes::internal::is_internal;
+use nodectl_model::routes::matcher::{Matcher, Mismatch, RequestFacts};
+use nodectl_model::routes::{Backend, BackendLocation, RoutingTable, Rule, normal_host, path};
+use nodectl_model::{ClusterState, project};
+use nodectl_proto::v1;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tonic::{Request, Response, Status};
 

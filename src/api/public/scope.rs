@@ -1,11 +1,11 @@
 //! The part of the cluster that a listing may show to its caller.
 
 use super::workloads::target;
-use crate::api::{Fault, auth, tenant};
-use crate::model::ClusterState;
-use crate::model::app::App;
-use crate::model::ids::{AppKey, TenantName};
-use crate::model::tenant::rights::{Rights, Role};
+use crate::{Fault, auth, tenant};
+use nodectl_model::ClusterState;
+use nodectl_model::app::App;
+use nodectl_model::ids::{AppKey, TenantName};
+use nodectl_model::tenant::rights::{Rights, Role};
 use std::sync::Arc;
 
 pub(crate) struct Scope {

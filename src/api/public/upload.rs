@@ -1,7 +1,7 @@
 //! Spools uploads to temporary files until import. Files are always removed; those left by a killed
 //! node are removed at the next start.
 
-use crate::api::Fault;
+use crate::Fault;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -76,7 +76,7 @@ impl Upload {
         if self.bytes > UPLOAD_BYTES_MAX {
             return Err(Fault::TooLarge(format!(
                 "the archive exceeds the size limit of {}",
-                crate::model::resources::Bytes(UPLOAD_BYTES_MAX)
+                nodectl_model::resources::Bytes(UPLOAD_BYTES_MAX)
             )));
         }
         let Some(file) = &mut self.file else { return Err(Fault::Internal("the upload is complete".into())) };
@@ -115,7 +115,7 @@ fn disk_fault(error: &io::Error, path: &Path, bytes: u64) -> Fault {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Fault::TooLarge(format!(
             "the node's disk is full after {} of the upload: free some space (`nodectl image gc`), then try again",
-            crate::model::resources::Bytes(bytes)
+            nodectl_model::resources::Bytes(bytes)
         )),
         _ => Fault::Internal(format!("could not write the upload to {path}: {error}")),
     }

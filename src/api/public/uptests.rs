@@ -3,14 +3,14 @@
 //! Each instance is tested by its own node. `controller::uptests` repeats the tests from the leader.
 
 use super::workloads::target;
-use crate::api::{Api, Fault, HostError, tenant};
-use crate::model::ClusterState;
-use crate::model::app::uptest::{UptestResult, UptestRun};
-use crate::model::instance::{Desired, Instance, Phase};
-use crate::proto::v1;
+use crate::{Api, Fault, HostError, tenant};
 use futures_util::{StreamExt, stream};
 use nodectl_controller::EffectError;
 use nodectl_controller::uptests::{self, CONCURRENT_RUNS, Tested, Tester};
+use nodectl_model::ClusterState;
+use nodectl_model::app::uptest::{UptestResult, UptestRun};
+use nodectl_model::instance::{Desired, Instance, Phase};
+use nodectl_proto::v1;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 

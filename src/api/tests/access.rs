@@ -2,18 +2,16 @@
 //! expectations here must agree, and unlisted calls are denied.
 
 use super::*;
-use crate::api::{
-    ApiListener, CallerKind, Gatekeeper, allowed, is_member, routes_and_authorizer, serve_with,
-};
-use crate::clock;
-use crate::mesh::{self, Caller, ConnectionRegistry, Dialer, Timing};
-use crate::model::cluster::members::{Operator, Token, TokenKind};
-use crate::model::command::Action;
-use crate::model::ids::NodeId;
-use crate::pki::{
+use crate::{ApiListener, CallerKind, Gatekeeper, allowed, is_member, routes_and_authorizer, serve_with};
+use hyper_util::rt::TokioIo;
+use nodectl_base::clock;
+use nodectl_model::cluster::members::{Operator, Token, TokenKind};
+use nodectl_model::command::Action;
+use nodectl_model::ids::NodeId;
+use nodectl_pki::mesh::{self, Caller, ConnectionRegistry, Dialer, Timing};
+use nodectl_pki::{
     Authority, ClusterKey, Credentials, Expect, Identity, Role, Rotating, SHORT_LIVED, client_config,
 };
-use hyper_util::rt::TokioIo;
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -51,7 +49,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
 
 /// Every (service, method) of the proto files.
 fn every_call() -> Vec<(String, String)> {
-    let files = prost_types::FileDescriptorSet::decode(crate::proto::DESCRIPTORS).expect("our own");
+    let files = prost_types::FileDescriptorSet::decode(nodectl_proto::DESCRIPTORS).expect("our own");
     let mut calls = Vec::new();
     for file in files.file {
         for service in &file.service {
@@ -99,8 +97,8 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
     for id in [1, 2] {
         let mut facts = node_facts();
         facts.id = NodeId(id);
-        facts.name = crate::model::ids::NodeName::new(&format!("node-{id}")).unwrap();
-        facts.raft_id = (id == 1).then_some(crate::model::ids::RaftId(1));
+        facts.name = nodectl_model::ids::NodeName::new(&format!("node-{id}")).unwrap();
+        facts.raft_id = (id == 1).then_some(nodectl_model::ids::RaftId(1));
         store.apply("test", Action::RegisterNode(facts)).unwrap();
     }
     let token = Token {
@@ -130,7 +128,7 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
         store: store.clone(),
         host: host.clone(),
         machine: host.clone(),
-        vault: Some(crate::vault::Vault::new(gatekeeper.cluster_key.clone())),
+        vault: Some(nodectl_controller::vault::Vault::new(gatekeeper.cluster_key.clone())),
         gatekeeper: Some(gatekeeper),
         heartbeats: Default::default(),
         node: Some(NodeId(1)),
@@ -173,7 +171,7 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
 impl World {
     pub fn credentials(&self, role: Role, id: u128, lifetime: Duration) -> Credentials {
         let identity = Identity { cluster: CLUSTER, role, id };
-        let ago = crate::model::time::Timestamp::from_unix_ms(clock::now().unix_ms - 86_400_000);
+        let ago = nodectl_model::time::Timestamp::from_unix_ms(clock::now().unix_ms - 86_400_000);
         let now = if lifetime < Duration::from_secs(86_400) { ago } else { clock::now() };
         self.authority.credentials(identity, now, lifetime).unwrap()
     }
@@ -186,9 +184,9 @@ impl World {
             }
             None => {
                 let token =
-                    crate::pki::Token::new(crate::pki::Kind::Server, [7; 25], self.authority.certificate())
+                    nodectl_pki::Token::new(nodectl_pki::Kind::Server, [7; 25], self.authority.certificate())
                         .unwrap();
-                crate::pki::joining_config(token.pin).unwrap().0
+                nodectl_pki::joining_config(token.pin).unwrap().0
             }
         };
         let stream = TcpStream::connect(self.address).await.map_err(|e| e.to_string())?;
@@ -235,7 +233,7 @@ async fn expired_certificate_is_not_reported_as_non_membership() {
         let mut agents = v1::agents_client::AgentsClient::new(channel);
         let refused = agents.heartbeat(v1::HeartbeatRequest::default()).await.unwrap_err();
         assert_eq!(refused.code(), Code::Unauthenticated);
-        assert_eq!(crate::api::is_to_a_stranger(&refused), is_unauthenticated, "{refused:?}");
+        assert_eq!(crate::is_to_a_stranger(&refused), is_unauthenticated, "{refused:?}");
     }
 }
 
@@ -324,7 +322,7 @@ async fn revoked_operator_loses_its_open_connection() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn metrics_require_an_operator_or_a_metrics_token() {
-    use crate::pki::{Kind, Token as Written};
+    use nodectl_pki::{Kind, Token as Written};
     use tower::{Service, ServiceExt};
     let world = world().await;
     let make = |kind: Kind, of: TokenKind, entropy: u8, expires_ms: Option<u64>| {
@@ -335,7 +333,7 @@ async fn metrics_require_an_operator_or_a_metrics_token() {
             secret_hash: written.secret_hash(),
             created_at: clock::now(),
             created_by: String::new(),
-            expires_at: expires_ms.map(crate::model::time::Timestamp::from_unix_ms),
+            expires_at: expires_ms.map(nodectl_model::time::Timestamp::from_unix_ms),
             uses_left: None,
             used: 0,
             grant: None,

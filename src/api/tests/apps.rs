@@ -1,12 +1,12 @@
 //! Apps from deploy to removal.
 
 use super::{World, node_facts, soon};
-use crate::model::command::{Action, NodeFacts};
-use crate::model::ids::{NodeId, NodeName};
-use crate::model::instance::Phase;
-use crate::proto::v1;
-use crate::proto::v1::deploy_request::Source;
 use futures_util::StreamExt;
+use nodectl_model::command::{Action, NodeFacts};
+use nodectl_model::ids::{NodeId, NodeName};
+use nodectl_model::instance::Phase;
+use nodectl_proto::v1;
+use nodectl_proto::v1::deploy_request::Source;
 use tonic::{Code, Status};
 
 fn app(name: &str) -> v1::AppRequest {
@@ -223,7 +223,7 @@ async fn status_watch_sends_only_changes() {
     soon("the first", follow.next()).await.expect("one").expect("good");
     // An unrelated change sends no message, so the next message is the one about the app.
     world.propose(Action::SetImage {
-        tenant: crate::model::ids::TenantName::default_tenant(),
+        tenant: nodectl_model::ids::TenantName::default_tenant(),
         name: "x:latest".into(),
         image: (**world.store.state().images.values().next().expect("an image")).clone(),
     });
@@ -470,9 +470,9 @@ async fn why_explains_unschedulable_instances() {
 
 #[test]
 fn content_hash_is_stable_and_covers_every_input() {
-    use crate::api::content_hash;
-    use crate::model::app::{AppSpec, RouteSpec};
-    use crate::model::ids::{Digest, ProcessName};
+    use crate::content_hash;
+    use nodectl_model::app::{AppSpec, RouteSpec};
+    use nodectl_model::ids::{Digest, ProcessName};
     let digest = |digit: &str| Digest::new(&format!("sha256:{}", digit.repeat(64))).expect("a digest");
     let mut spec = AppSpec::default();
     // Golden value: if it changed, an identical deploy would create a new release after an upgrade.

@@ -1,14 +1,14 @@
 //! Blob transfers over TLS with real stores: access for servers and workers, and replication on request.
 
-use crate::api::listen::Connection;
-use crate::api::middleware::access::AccessLayer;
-use crate::api::{Blobs, Freed, HostError, ImageKeeper, Keeping, RemoteBlobs};
-use crate::clock;
-use crate::images::{Limits, Peer, Store};
-use crate::mesh::{Caller, ConnectionRegistry, Dialer, Entry, Timing, accept};
-use crate::model::ids::{Digest, NodeId};
-use crate::pki::{Authority, Identity, Role, Rotating, SHORT_LIVED};
+use crate::listen::Connection;
+use crate::middleware::access::AccessLayer;
+use crate::{Blobs, Freed, HostError, ImageKeeper, Keeping, RemoteBlobs};
 use futures_util::TryStreamExt;
+use nodectl_base::clock;
+use nodectl_images::{Limits, Peer, Store};
+use nodectl_model::ids::{Digest, NodeId};
+use nodectl_pki::mesh::{Caller, ConnectionRegistry, Dialer, Entry, Timing, accept};
+use nodectl_pki::{Authority, Identity, Role, Rotating, SHORT_LIVED};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::path::Path;
@@ -25,7 +25,7 @@ struct Keeper {
     store: Store,
     dialer: Dialer,
     assigned: BTreeMap<NodeId, BTreeSet<Digest>>,
-    kept: Mutex<Vec<crate::images::Pin>>,
+    kept: Mutex<Vec<nodectl_images::Pin>>,
     collected: Mutex<Vec<BTreeSet<Digest>>>,
 }
 
@@ -58,7 +58,7 @@ async fn fetch_with(
     image: &Digest,
     peers: Vec<RemoteBlobs>,
     progress: Keeping,
-) -> Result<crate::images::Pin, String> {
+) -> Result<nodectl_images::Pin, String> {
     let (store, image) = (store.clone(), image.clone());
     let work = move || {
         let peers: Vec<Arc<dyn Peer>> = peers.into_iter().map(|peer| Arc::new(peer) as _).collect();
@@ -138,7 +138,7 @@ impl Drop for World {
 }
 
 /// An image with a layer of some size.
-fn image(store: &Store, name: &str) -> crate::images::Imported {
+fn image(store: &Store, name: &str) -> nodectl_images::Imported {
     let content: Vec<u8> =
         name.bytes().cycle().zip(0..700_000u32).map(|(byte, n)| byte ^ (n / 251) as u8).collect();
     let write = |out: &mut dyn Write| {

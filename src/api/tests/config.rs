@@ -1,10 +1,10 @@
 //! Configs: setting them, merging them into releases, showing their origins, and rolling them out.
 
 use super::World;
-use crate::proto::v1;
-use crate::proto::v1::config_client::ConfigClient;
-use crate::proto::v1::config_key::Owner;
-use crate::proto::v1::rolled_app::What;
+use nodectl_proto::v1;
+use nodectl_proto::v1::config_client::ConfigClient;
+use nodectl_proto::v1::config_key::Owner;
+use nodectl_proto::v1::rolled_app::What;
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -51,8 +51,8 @@ fn lines(reply: &v1::ShowConfigReply) -> Vec<String> {
 
 fn env(world: &World, name: &str, release: u64) -> Vec<(String, String)> {
     let state = world.store.state();
-    let key = crate::scheduler::testing::key(name);
-    let release = state.release(&key, crate::model::ids::ReleaseNumber(release)).expect("made");
+    let key = nodectl_scheduler::testing::key(name);
+    let release = state.release(&key, nodectl_model::ids::ReleaseNumber(release)).expect("made");
     release.spec.env.clone().into_iter().collect()
 }
 

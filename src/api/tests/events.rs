@@ -1,10 +1,10 @@
 //! Events arrive once each and in order, also across resumes, and gaps are reported.
 
 use super::{World, soon};
-use crate::model::command::Action;
-use crate::model::ids::TenantName;
-use crate::proto::v1;
 use futures_util::StreamExt;
+use nodectl_model::command::Action;
+use nodectl_model::ids::TenantName;
+use nodectl_proto::v1;
 
 fn request(after: (u64, u32), follow: bool) -> v1::WatchEventsRequest {
     v1::WatchEventsRequest { after_index: after.0, after_sub: after.1, follow, ..Default::default() }
@@ -54,7 +54,7 @@ async fn resumed_watch_has_no_lost_or_duplicate_events() {
         seen.extend(places(&batch.expect("a batch")));
     }
     let all: Vec<(u64, u32)> = {
-        use crate::api::Store;
+        use crate::Store;
         world.store.view().events.iter().map(|event| (event.index, event.sub)).collect()
     };
     assert!(all.len() > 2000);

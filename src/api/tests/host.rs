@@ -3,11 +3,11 @@
 //! An "archive" is text in which each line names an image (`-` for an unnamed one). `refuse` makes the import
 //! fail, and `hang` makes it wait forever.
 
-use crate::api::*;
-use crate::model::app::volume::VolumeRecord;
-use crate::model::ids::{AppName, Digest, InstanceId};
+use crate::*;
 use bytes::Bytes;
 use futures_util::StreamExt;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::ids::{AppName, Digest, InstanceId};
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

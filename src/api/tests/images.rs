@@ -2,9 +2,9 @@
 
 use super::host::digest_of;
 use super::{World, soon};
-use crate::proto::v1;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use nodectl_proto::v1;
 use tonic::{Code, Status};
 
 fn chunks(text: &str, name: &str) -> Vec<v1::LoadChunk> {
@@ -130,7 +130,7 @@ async fn leftover_uploads_are_removed_at_startup() {
     let dir = tempfile::tempdir().expect("a folder");
     std::fs::write(dir.path().join("upload-7"), "half").expect("writes");
     std::fs::write(dir.path().join("other"), "not ours").expect("writes");
-    crate::api::public::upload::Uploads::open(dir.path().to_owned()).expect("opens");
+    crate::public::upload::Uploads::open(dir.path().to_owned()).expect("opens");
     let left: Vec<_> =
         std::fs::read_dir(dir.path()).expect("lists").map(|e| e.expect("reads").file_name()).collect();
     assert_eq!(left, ["other"]);

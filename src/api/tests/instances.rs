@@ -1,13 +1,13 @@
 //! Merged instance logs, and exec.
 
 use super::{World, soon};
-use crate::api::LogSource;
-use crate::model::ids::{InstanceId, ProcessName};
-use crate::model::instance::Phase;
-use crate::proto::v1;
-use crate::proto::v1::exec_input::Input;
-use crate::proto::v1::exec_output::Output;
+use crate::LogSource;
 use futures_util::StreamExt;
+use nodectl_model::ids::{InstanceId, ProcessName};
+use nodectl_model::instance::Phase;
+use nodectl_proto::v1;
+use nodectl_proto::v1::exec_input::Input;
+use nodectl_proto::v1::exec_output::Output;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
@@ -250,7 +250,7 @@ async fn exec_start_errors_report_the_cause() {
     ] {
         let status = world.exec(first).await.err().expect(message);
         assert_eq!((status.code(), status.message()), (code, message));
-        let exit_status = status.metadata().get(crate::proto::EXIT_STATUS_KEY).map(|value| value.as_bytes());
+        let exit_status = status.metadata().get(nodectl_proto::EXIT_STATUS_KEY).map(|value| value.as_bytes());
         assert_eq!(exit_status, message.contains("no command `").then_some(&b"127"[..]), "{message}");
     }
 }
@@ -267,7 +267,7 @@ async fn exec_response_names_the_instance_for_an_ambiguous_target() {
         _to.send(first).await.expect("open");
         let response = world.instances().exec(ReceiverStream::new(inputs)).await.expect("starts");
         let said =
-            response.metadata().get(crate::proto::INSTANCE_KEY).map(|name| name.to_str().expect("text"));
+            response.metadata().get(nodectl_proto::INSTANCE_KEY).map(|name| name.to_str().expect("text"));
         assert_eq!(said, named, "{target}");
     }
 }

@@ -1,12 +1,12 @@
 //! An in-memory store with one voter, which is the leader unless `is_leaderless` is set.
 
-use crate::api::{Leader, Store, StoreError, Watch};
-use crate::model::ClusterState;
-use crate::model::command::{Action, Command, Rejection, Reply};
-use crate::model::ids::RaftId;
-use crate::model::time::Timestamp;
-use crate::raft::View;
+use crate::{Leader, Store, StoreError, Watch};
 use nodectl_controller::store::audit;
+use nodectl_model::ClusterState;
+use nodectl_model::command::{Action, Command, Rejection, Reply};
+use nodectl_model::ids::RaftId;
+use nodectl_model::time::Timestamp;
+use nodectl_raft::View;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
 

@@ -16,14 +16,14 @@ mod secrets;
 mod server;
 
 use super::{Deps, serve_unix};
-use crate::model::command::{Action, Change, ChangeKind, ImageRecord, NodeFacts, Report};
-use crate::model::ids::*;
-use crate::model::instance::{Instance, Observed, Phase};
-use crate::model::resources::Resources;
-use crate::model::time::Timestamp;
-use crate::proto::v1;
 use host::TestHost;
 use memory::Memory;
+use nodectl_model::command::{Action, Change, ChangeKind, ImageRecord, NodeFacts, Report};
+use nodectl_model::ids::*;
+use nodectl_model::instance::{Instance, Observed, Phase};
+use nodectl_model::resources::Resources;
+use nodectl_model::time::Timestamp;
+use nodectl_proto::v1;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -59,7 +59,7 @@ impl World {
             store: store.clone(),
             host: host.clone(),
             machine: host.clone(),
-            vault: Some(crate::vault::Vault::new(crate::pki::ClusterKey([7; 32]))),
+            vault: Some(nodectl_controller::vault::Vault::new(nodectl_pki::ClusterKey([7; 32]))),
             gatekeeper: None,
             heartbeats: Default::default(),
             node: None,
@@ -129,7 +129,7 @@ impl World {
     /// Runs one round of the leader's controller.
     pub fn plan(&self) {
         let state = self.store.state();
-        let plan = crate::scheduler::plan(&state, None, state.now);
+        let plan = nodectl_scheduler::plan(&state, None, state.now);
         if !plan.changes.is_empty() {
             self.propose(Action::Apply { term: 1, changes: plan.changes });
         }
@@ -165,9 +165,9 @@ impl World {
 
     /// Ends the app's deployment as failed, without a revert.
     pub fn fail(&self, app: &str) {
-        let app = crate::scheduler::testing::key(app);
+        let app = nodectl_scheduler::testing::key(app);
         let deployment = self.store.state().app(&app).and_then(|app| app.deployment).expect("one runs");
-        let status = crate::model::app::DeploymentStatus::Failed;
+        let status = nodectl_model::app::DeploymentStatus::Failed;
         let kind = ChangeKind::EndDeployment { app, deployment, status, message: "boom".into() };
         self.propose(Action::Apply { term: 1, changes: vec![Change { expects: Vec::new(), kind }] });
     }

@@ -1,7 +1,7 @@
 //! Listing, comparing and rolling back releases.
 
 use super::World;
-use crate::proto::v1;
+use nodectl_proto::v1;
 use tonic::Code;
 
 const PORT: &str = "[process.web]\nport = 80\n";

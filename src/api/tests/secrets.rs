@@ -1,12 +1,12 @@
 //! Secrets are never shown, are pinned by releases, can be re-encrypted, and are rejected where invalid.
 
 use super::World;
-use crate::model::app::secret::SecretId;
-use crate::model::ids::{ReleaseNumber, SecretName, TenantName};
-use crate::proto::v1;
-use crate::proto::v1::rolled_app::What;
-use crate::proto::v1::secrets_client::SecretsClient;
-use crate::scheduler::testing::key;
+use nodectl_model::app::secret::SecretId;
+use nodectl_model::ids::{ReleaseNumber, SecretName, TenantName};
+use nodectl_proto::v1;
+use nodectl_proto::v1::rolled_app::What;
+use nodectl_proto::v1::secrets_client::SecretsClient;
+use nodectl_scheduler::testing::key;
 use std::sync::Arc;
 use tonic::Code;
 use tonic::transport::Channel;
@@ -37,7 +37,7 @@ fn id(name: &str) -> SecretId {
 }
 
 fn opened(world: &World, version: u64) -> Vec<u8> {
-    let vault = crate::vault::Vault::new(crate::pki::ClusterKey([7; 32]));
+    let vault = nodectl_controller::vault::Vault::new(nodectl_pki::ClusterKey([7; 32]));
     vault.open(&world.store.state(), &id("db"), version).expect("opens").expose().to_vec()
 }
 
@@ -172,10 +172,10 @@ async fn interrupted_key_rotation_resumes_with_the_same_key() {
     put(&world, set("db", b"hunter2", false)).await;
     put(&world, set("other", b"sound", false)).await;
     let state = world.store.state();
-    let vault = crate::vault::Vault::new(crate::pki::ClusterKey([7; 32]));
+    let vault = nodectl_controller::vault::Vault::new(nodectl_pki::ClusterKey([7; 32]));
     let key = vault.new_data_key(state.cluster_id, state.now);
     let new = key.id;
-    world.propose(crate::model::command::Action::AddDataKey { key, replaces: state.data_key });
+    world.propose(nodectl_model::command::Action::AddDataKey { key, replaces: state.data_key });
     let rotate = async || client(&world).rotate_key(v1::RotateKeyRequest {}).await.expect("rotates");
     assert_eq!(rotate().await.into_inner().values, 2);
     assert_eq!(world.store.state().data_keys.keys().collect::<Vec<_>>(), [&new], "none is added");

@@ -1,8 +1,8 @@
 //! Behaviour common to all calls: reflection, health, errors and shutdown.
 
 use super::{World, soon};
-use crate::proto::v1;
 use futures_util::StreamExt;
+use nodectl_proto::v1;
 use std::sync::atomic::Ordering;
 use tonic::Code;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -183,10 +183,11 @@ async fn nodes_are_found_by_name_and_by_id() {
 
 #[tokio::test]
 async fn api_works_against_the_real_raft_store() {
-    use crate::api::{Deps, serve_unix};
-    use crate::model::command::Action;
+    use crate::{Deps, serve_unix};
+    use nodectl_model::command::Action;
     let dir = tempfile::tempdir().expect("a folder");
-    let handle = crate::raft::open(crate::raft::Config::new(dir.path().join("store"))).await.expect("opens");
+    let handle =
+        nodectl_raft::open(nodectl_raft::Config::new(dir.path().join("store"))).await.expect("opens");
     let act = async |action| handle.propose("test", action).await.expect("accepted");
     act(Action::InitCluster { cluster_id: 9, timing: Default::default() }).await;
     act(Action::RegisterNode(super::node_facts())).await;
@@ -198,7 +199,7 @@ async fn api_works_against_the_real_raft_store() {
         store,
         machine: host.clone(),
         host,
-        vault: Some(crate::vault::Vault::new(crate::pki::ClusterKey([7; 32]))),
+        vault: Some(nodectl_controller::vault::Vault::new(nodectl_pki::ClusterKey([7; 32]))),
         gatekeeper: None,
         heartbeats: Default::default(),
         node: None,
@@ -241,8 +242,8 @@ async fn api_works_against_the_real_raft_store() {
 
 #[tokio::test]
 async fn oversized_status_omits_log_tails() {
-    use crate::model::command::{Action, Report};
-    use crate::model::instance::{Observed, Phase};
+    use nodectl_model::command::{Action, Report};
+    use nodectl_model::instance::{Observed, Phase};
     let world = World::new().await;
     world.deployed("app = \"shop\"\n[process.web]\ncount = 100\ncpu = \"1m\"\nmemory = \"4MB\"").await;
     let state = world.store.state();
@@ -279,8 +280,8 @@ async fn five_thousand_apps_are_listed() {
     let release = world.store.state().releases.values().next().unwrap().clone();
     for number in 1..5000 {
         let mut app = release.app.clone();
-        app.app = crate::model::ids::AppName::new(&format!("app-{number}")).unwrap();
-        world.propose(crate::model::command::Action::Deploy {
+        app.app = nodectl_model::ids::AppName::new(&format!("app-{number}")).unwrap();
+        world.propose(nodectl_model::command::Action::Deploy {
             app,
             image: release.image.clone(),
             // Stands in for the instances that such an app would have.
@@ -292,7 +293,7 @@ async fn five_thousand_apps_are_listed() {
             reads: Default::default(),
         });
     }
-    let mut apps = world.apps().max_decoding_message_size(crate::proto::STATUS_BYTES_MAX);
+    let mut apps = world.apps().max_decoding_message_size(nodectl_proto::STATUS_BYTES_MAX);
     let reply = apps.list(v1::ListAppsRequest::default()).await.unwrap().into_inner();
     assert_eq!(reply.apps.len(), 5000);
     assert!(prost::Message::encoded_len(&reply) > 4 << 20);

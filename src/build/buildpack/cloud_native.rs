@@ -4,11 +4,11 @@
 //! needs neither a registry nor credentials. Both layouts omit the layers of the run image.
 
 use super::{Plan, build_template, procfile, set_processes};
-use crate::build::dockerfile::{Image, Options, Workspace};
-use crate::build::executor::{Result, fail};
-use crate::build::layer::{Attributes, Writer};
-use crate::images::{Limits, Reuse, Store};
-use crate::model::ids::Digest;
+use crate::dockerfile::{Image, Options, Workspace};
+use crate::executor::{Result, fail};
+use crate::layer::{Attributes, Writer};
+use nodectl_images::{Limits, Reuse, Store};
+use nodectl_model::ids::Digest;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -7,7 +7,7 @@ mod procfile;
 use super::dockerfile::{self, Image, Options, Workspace};
 use super::executor::{Result, fail};
 use super::layer::{Attributes, Tree, Writer};
-use crate::model::manifest::built::PROCESSES_LABEL;
+use nodectl_model::manifest::built::PROCESSES_LABEL;
 use nodectl_project::languages::LANGUAGES;
 use serde_json::json;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Process types, from a Procfile and from the output of a buildpack's `bin/release`.
 
-use crate::build::executor::{Failure, Result, fail};
-use crate::model::ids::ProcessName;
+use crate::executor::{Failure, Result, fail};
+use nodectl_model::ids::ProcessName;
 use std::collections::BTreeMap;
 use yaml_rust2::scanner::{Scanner, TokenType};
 

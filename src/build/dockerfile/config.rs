@@ -4,8 +4,8 @@
 
 use super::expand::Scope;
 use super::parse::{CommandLine, Setting, Step};
-use crate::build::executor::{Failure, Result, fail};
-use crate::runtime::{exit, launch};
+use crate::executor::{Failure, Result, fail};
+use nodectl_runtime::{exit, launch};
 use serde_json::{Value, json};
 
 #[derive(Clone)]

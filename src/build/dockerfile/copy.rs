@@ -3,11 +3,11 @@
 use super::expand::Scope;
 use super::parse::Step;
 use super::{Builder, Image, mode};
-use crate::build::cache::Entry;
-use crate::build::executor::{Failure, Result, fail};
-use crate::build::glob;
-use crate::build::ignore::Ignore;
-use crate::build::layer::{self, Attributes, Node, Owner, Tree, Writer};
+use crate::cache::Entry;
+use crate::executor::{Failure, Result, fail};
+use crate::glob;
+use crate::ignore::Ignore;
+use crate::layer::{self, Attributes, Node, Owner, Tree, Writer};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use std::fs::{self, File};

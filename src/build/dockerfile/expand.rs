@@ -1,7 +1,7 @@
 //! Quote removal and variable expansion in the arguments of instructions.
 
-use crate::build::executor::{Failure, Result, fail};
-use crate::build::glob;
+use crate::executor::{Failure, Result, fail};
+use crate::glob;
 use std::collections::BTreeMap;
 use std::iter::Peekable;
 use std::str::Chars;

@@ -1,12 +1,12 @@
 //! An image under construction: a base image, the layers added to it, and its configuration.
 
 use super::config::Config;
-use crate::build::cache::Entry;
-use crate::build::executor::{Failure, Result};
-use crate::build::layer::{self, Owner, Tree};
-use crate::images::{self, Imported, NewLayer, Pin, Platform, Store};
-use crate::model::ids::Digest;
-use crate::runtime::rootfs::users;
+use crate::cache::Entry;
+use crate::executor::{Failure, Result};
+use crate::layer::{self, Owner, Tree};
+use nodectl_images::{Imported, NewLayer, Pin, Platform, Store};
+use nodectl_model::ids::Digest;
+use nodectl_runtime::rootfs::users;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ pub struct Image {
     /// The build arguments in scope. Derived stages inherit them; the stored image does not.
     pub(super) args: BTreeMap<String, String>,
     history: Vec<Value>,
-    base: Vec<images::Layer>,
+    base: Vec<nodectl_images::Layer>,
     added: Vec<Arc<Entry>>,
     _pin: Option<Pin>,
 }

@@ -4,7 +4,7 @@
 //! leaves continuations in shell commands. It is therefore given one joined line at a time.
 
 use super::expand::split_words;
-use crate::build::executor::{Result, fail};
+use crate::executor::{Result, fail};
 
 pub(super) struct Line {
     pub number: usize,

@@ -1,8 +1,8 @@
 //! Parses the value of `RUN --mount`.
 
 use super::expand::Scope;
-use crate::build::executor::{Failure, Result, fail};
-use crate::build::layer::Owner;
+use crate::executor::{Failure, Result, fail};
+use crate::layer::Owner;
 use serde::Serialize;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]

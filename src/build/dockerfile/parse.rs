@@ -2,7 +2,7 @@
 
 use super::expand::split_words;
 use super::lines::{self, Heredoc, Line};
-use crate::build::executor::{Failure, Result, fail};
+use crate::executor::{Failure, Result, fail};
 use parse_dockerfile::{self as syntax, HealthcheckArguments, JsonOrStringArray, UnescapedString};
 
 const FILE_BYTES_MAX: usize = 1 << 20;

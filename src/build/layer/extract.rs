@@ -1,7 +1,7 @@
 //! Extracts tar archives: the uploaded build context, and the sources of `ADD`.
 
 use super::{Attributes, ENTRIES_MAX, Owner, Writer, normalize};
-use crate::build::executor::{Failure, Result, fail};
+use crate::executor::{Failure, Result, fail};
 use std::cell::Cell;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};

@@ -1,8 +1,8 @@
 //! A read-only view of stacked layers, merged by the rules of overlayfs.
 
 use super::{ENTRIES_MAX, is_opaque, is_whiteout, normalize};
-use crate::build::executor::{Failure, Result, fail};
-use crate::build::glob;
+use crate::executor::{Failure, Result, fail};
+use crate::glob;
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};

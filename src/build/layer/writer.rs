@@ -1,7 +1,7 @@
 //! Writes files into a new layer on top of existing ones.
 
 use super::{CAPABILITY_XATTR, ENTRY_BYTES, Node, Tree, xattr};
-use crate::build::executor::{Result, fail};
+use crate::executor::{Result, fail};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags};
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -2,8 +2,8 @@
 
 use super::file::{Opened, open};
 use super::path::RequestPath;
-use crate::model::manifest::site::{PREFIXES_VARIABLE, SPA_VARIABLE};
 use http::HeaderMap;
+use nodectl_model::manifest::site::{PREFIXES_VARIABLE, SPA_VARIABLE};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};

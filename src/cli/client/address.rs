@@ -1,7 +1,7 @@
 //! Resolves the API address: `--addr`, then the login of the context, then the default socket.
 
 use super::login::{Contexts, LOCAL, Login};
-use crate::cli::failure::Failure;
+use crate::failure::Failure;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 

@@ -1,8 +1,8 @@
 //! The CLI's connection to the API, which names the chosen tenant in every request.
 
-use crate::cli::failure::Failure;
-use crate::proto::raw::{RawClient, TENANT_KEY};
+use crate::failure::Failure;
 use http::{HeaderValue, Request};
+use nodectl_proto::raw::{RawClient, TENANT_KEY};
 use std::task::{Context, Poll};
 use tonic::body::Body;
 use tonic::{Code, transport};

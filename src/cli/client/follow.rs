@@ -1,8 +1,8 @@
 //! Reconnection policy for streams: retry timing and retryable errors.
 
-use crate::cli::failure::{self, Failure};
-use crate::cli::output::{Tone, say};
-use crate::model::backoff;
+use crate::failure::{self, Failure};
+use crate::output::{Tone, say};
+use nodectl_model::backoff;
 use std::time::Duration;
 use tonic::Status;
 

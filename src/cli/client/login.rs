@@ -6,10 +6,10 @@
 //!                   current-context the name that `context use` chose
 //! ```
 
-use crate::cli::failure::Failure;
-use crate::cli::target::parse_context;
-use crate::pki::{Credentials, Keyring};
+use crate::failure::Failure;
+use crate::target::parse_context;
 use anyhow::Context;
+use nodectl_pki::{Credentials, Keyring};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -125,7 +125,7 @@ impl Contexts {
         let dir = self.dir(name)?;
         let new = credentials.identity();
         let previous = self.read(name).ok().flatten().filter(|old| {
-            new.role == crate::pki::Role::Operator && old.credentials.identity().cluster == new.cluster
+            new.role == nodectl_pki::Role::Operator && old.credentials.identity().cluster == new.cluster
         });
         let tenant = tenant.map(str::to_owned).or_else(|| previous?.tenant);
         Keyring::open(&dir)?.put_credentials(credentials)?;

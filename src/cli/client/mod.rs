@@ -8,24 +8,24 @@ pub(super) mod resolve;
 pub(super) mod upload;
 
 use super::failure::Failure;
-use crate::proto::v1::apps_client::AppsClient;
-use crate::proto::v1::cluster_client::ClusterClient;
-use crate::proto::v1::config_client::ConfigClient;
-use crate::proto::v1::events_client::EventsClient;
-use crate::proto::v1::images_client::ImagesClient;
-use crate::proto::v1::ingress_client::IngressClient;
-use crate::proto::v1::instances_client::InstancesClient;
-use crate::proto::v1::nodes_client::NodesClient;
-use crate::proto::v1::registry_client::RegistryClient;
-use crate::proto::v1::secrets_client::SecretsClient;
-use crate::proto::v1::ssh_keys_client::SshKeysClient;
-use crate::proto::v1::tokens_client::TokensClient;
-use crate::proto::v1::volume_lifecycle_client::VolumeLifecycleClient;
-use crate::proto::v1::volumes_client::VolumesClient;
 use address::Address;
 pub use channel::Channel;
 use hyper_util::rt::TokioIo;
 use login::{Contexts, Login};
+use nodectl_proto::v1::apps_client::AppsClient;
+use nodectl_proto::v1::cluster_client::ClusterClient;
+use nodectl_proto::v1::config_client::ConfigClient;
+use nodectl_proto::v1::events_client::EventsClient;
+use nodectl_proto::v1::images_client::ImagesClient;
+use nodectl_proto::v1::ingress_client::IngressClient;
+use nodectl_proto::v1::instances_client::InstancesClient;
+use nodectl_proto::v1::nodes_client::NodesClient;
+use nodectl_proto::v1::registry_client::RegistryClient;
+use nodectl_proto::v1::secrets_client::SecretsClient;
+use nodectl_proto::v1::ssh_keys_client::SshKeysClient;
+use nodectl_proto::v1::tokens_client::TokensClient;
+use nodectl_proto::v1::volume_lifecycle_client::VolumeLifecycleClient;
+use nodectl_proto::v1::volumes_client::VolumesClient;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -107,7 +107,7 @@ impl Client {
     }
 
     pub async fn apps(&self) -> anyhow::Result<AppsClient<Channel>> {
-        Ok(AppsClient::new(self.channel().await?).max_decoding_message_size(crate::proto::STATUS_BYTES_MAX))
+        Ok(AppsClient::new(self.channel().await?).max_decoding_message_size(nodectl_proto::STATUS_BYTES_MAX))
     }
     pub async fn instances(&self) -> anyhow::Result<InstancesClient<Channel>> {
         Ok(InstancesClient::new(self.channel().await?))
@@ -194,7 +194,7 @@ async fn by_socket(socket: PathBuf, named: bool) -> anyhow::Result<transport::Ch
 /// Connects to the first server that responds, and renews the login well before it expires.
 async fn by_mesh(addresses: Vec<String>, login: &Login) -> anyhow::Result<transport::Channel> {
     let channel =
-        crate::mesh::channel_to_any(addresses.clone(), &login.credentials).await.map_err(|error| {
+        nodectl_pki::mesh::channel_to_any(addresses.clone(), &login.credentials).await.map_err(|error| {
             Failure::new(format!("could not reach any server: {error}")).hint(format!(
                 "tried {}; if they moved, or your login was revoked: nodectl login ADDR --token …",
                 addresses.join(", ")
@@ -211,12 +211,12 @@ async fn by_mesh(addresses: Vec<String>, login: &Login) -> anyhow::Result<transp
 }
 
 async fn renew(channel: &transport::Channel, login: &Login) -> anyhow::Result<()> {
-    let fresh = crate::pki::Request::generate()?;
-    let message = crate::proto::v1::RenewRequest {
+    let fresh = nodectl_pki::Request::generate()?;
+    let message = nodectl_proto::v1::RenewRequest {
         certificate_request: bytes::Bytes::copy_from_slice(fresh.der()),
         proxy: false,
     };
-    let mut client = crate::proto::v1::access_client::AccessClient::new(channel.clone());
+    let mut client = nodectl_proto::v1::access_client::AccessClient::new(channel.clone());
     let reply = client.renew(request(message)).await?.into_inner();
     let root = login.credentials.roots()[0].clone();
     login.renewed(&fresh.into_credentials(reply.certificate.to_vec().into(), root)?)

@@ -1,11 +1,11 @@
 //! Resolves a server's host name. A static binary cannot load NSS modules, so this reads
 //! /etc/hosts and /etc/resolv.conf itself.
 
-use crate::mesh::probe;
 use anyhow::Context;
 use hickory_resolver::Resolver;
 use hickory_resolver::config::{LookupIpStrategy, ResolverConfig};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use nodectl_pki::mesh::probe;
 use std::net::SocketAddr;
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Streams uploads from a reader thread with backpressure. A read error cancels the call, so an
 //! archive is never silently truncated.
 
-use crate::cli::output::{Out, shows_progress};
+use crate::output::{Out, shows_progress};
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressStyle};
 use nodectl_base::chunks;

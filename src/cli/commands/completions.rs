@@ -1,6 +1,6 @@
 //! `nodectl completions SHELL`: made from the same tree as the help.
 
-use crate::cli::args::Arguments;
+use crate::args::Arguments;
 use clap::{Args, CommandFactory};
 use std::io::{self, Write};
 

@@ -1,9 +1,9 @@
 //! `nodectl version`: prints the client and node versions.
 
-use crate::cli::client::{Client, request};
-use crate::cli::output::{Out, OutputOnly};
-use crate::cli::views;
-use crate::proto::v1::ClusterStatusRequest;
+use crate::client::{Client, request};
+use crate::output::{Out, OutputOnly};
+use crate::views;
+use nodectl_proto::v1::ClusterStatusRequest;
 
 const OWN: &str = env!("CARGO_PKG_VERSION");
 

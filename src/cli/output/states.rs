@@ -2,8 +2,8 @@
 
 use super::Tone;
 use super::units;
-use crate::proto::v1;
-use crate::proto::v1::exit::Exit;
+use nodectl_proto::v1;
+use nodectl_proto::v1::exit::Exit;
 
 pub fn phase(phase: i32) -> &'static str {
     match v1::Phase::try_from(phase) {

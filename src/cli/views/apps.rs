@@ -1,7 +1,7 @@
 //! JSON output for apps, deployments and instances.
 
-use crate::cli::output::{states, units};
-use crate::proto::v1;
+use crate::output::{states, units};
+use nodectl_proto::v1;
 use serde::Serialize;
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! JSON output for nodes, tokens and cluster status.
 
-use crate::cli::output::{states, units};
-use crate::proto::v1;
+use crate::output::{states, units};
+use nodectl_proto::v1;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -304,8 +304,8 @@ pub struct BackedUpVolume {
     pub consistent: bool,
 }
 
-impl From<crate::proto::v1::BackupReport> for BackupReport {
-    fn from(report: crate::proto::v1::BackupReport) -> Self {
+impl From<nodectl_proto::v1::BackupReport> for BackupReport {
+    fn from(report: nodectl_proto::v1::BackupReport) -> Self {
         let volumes = report.volumes.into_iter().map(|volume| BackedUpVolume {
             volume: volume.name,
             size_bytes: volume.size_bytes,

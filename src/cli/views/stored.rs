@@ -1,7 +1,7 @@
 //! JSON output for images and volumes.
 
-use crate::cli::output::units;
-use crate::proto::v1;
+use crate::output::units;
+use nodectl_proto::v1;
 use serde::Serialize;
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! The JSON output of the commands for tenants and users.
 
-use crate::cli::output::units;
-use crate::proto::v1;
+use crate::output::units;
+use nodectl_proto::v1;
 use serde::Serialize;
 use std::fmt;
 

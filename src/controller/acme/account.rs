@@ -2,10 +2,10 @@
 
 use super::http::{Client, RetryAfter};
 use super::{Error, Issuer};
-use crate::model::app::secret::SecretValue;
-use crate::model::cluster::settings::SettingWrite;
-use crate::model::ingress::options::IngressOption;
 use instant_acme::{Account, NewAccount};
+use nodectl_model::app::secret::SecretValue;
+use nodectl_model::cluster::settings::SettingWrite;
+use nodectl_model::ingress::options::IngressOption;
 
 impl Issuer {
     /// Loads or registers the account at `directory`, and keeps its contact address current.

@@ -14,13 +14,13 @@ mod http;
 mod order;
 mod plan;
 
-use crate::model::ClusterState;
-use crate::model::cluster::settings::SettingWrite;
-use crate::model::ingress::acme_directory;
-use crate::raft::Handle;
 use crate::settings::write_settings;
 use crate::store::StoreError;
 use crate::vault::Vault;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::settings::SettingWrite;
+use nodectl_model::ingress::acme_directory;
+use nodectl_raft::Handle;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -3,18 +3,18 @@
 
 use super::http::RetryAfter;
 use super::{Error, Issuer, describe, plan};
-use crate::model::ClusterState;
-use crate::model::app::secret::SecretValue;
-use crate::model::cluster::settings::SettingWrite;
-use crate::model::edge::Challenge;
-use crate::model::ingress::certificates::{OrderRecord, acme_key, challenge_key, order_key};
-use crate::model::ingress::options::IngressOption;
 use crate::store::StoreError;
-use crate::{clock, pki};
 use instant_acme::{
     AuthorizationStatus, ChallengeStatus, ChallengeType, Identifier, NewOrder, Order, OrderStatus,
     RetryPolicy,
 };
+use nodectl_base::clock;
+use nodectl_model::ClusterState;
+use nodectl_model::app::secret::SecretValue;
+use nodectl_model::cluster::settings::SettingWrite;
+use nodectl_model::edge::Challenge;
+use nodectl_model::ingress::certificates::{OrderRecord, acme_key, challenge_key, order_key};
+use nodectl_model::ingress::options::IngressOption;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use std::sync::Arc;
 use std::time::Duration;
@@ -132,7 +132,7 @@ impl Attempt {
         let now = self.issuer.raft.now();
         let unusable =
             |cause: String| Error::Rejected(format!("the issued certificate is unusable: {cause}"));
-        let (mut certificate, key) = pki::public::validate(chain.as_bytes(), key.expose(), now)
+        let (mut certificate, key) = nodectl_pki::public::validate(chain.as_bytes(), key.expose(), now)
             .map_err(|error| unusable(error.to_string()))?;
         certificate.directory = Some(self.directory.clone());
         // Either would make the host due again at once, and order certificates in a loop.

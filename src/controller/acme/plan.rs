@@ -1,9 +1,9 @@
 //! Pure decisions: which hosts to order for, which records to drop, and how long to back off.
 
 use super::Error;
-use crate::model::ClusterState;
-use crate::model::cluster::settings::SettingWrite;
-use crate::model::ingress::certificates::{
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::settings::SettingWrite;
+use nodectl_model::ingress::certificates::{
     CHALLENGES, CertificateIndex, ORDERS, OrderRecord, acme_key, challenge_key, order_key,
 };
 use std::collections::BTreeSet;
@@ -77,9 +77,9 @@ pub(super) fn back_off(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::cluster::settings::SettingChange;
-    use crate::model::command::{Action, Command};
-    use crate::model::ingress::certificates::{Certificate, manual_key};
+    use nodectl_model::cluster::settings::SettingChange;
+    use nodectl_model::command::{Action, Command};
+    use nodectl_model::ingress::certificates::{Certificate, manual_key};
 
     const DAY_MS: u64 = 86_400_000;
     const HOST: &str = "shop.example.com";

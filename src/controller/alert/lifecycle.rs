@@ -7,10 +7,10 @@
 
 use super::records::{ALERTS, Alert, Records, SILENCES};
 use super::rules::Observation;
-use crate::model::cluster::settings::{SettingChange, SettingOp};
-use crate::model::command::Action;
-use crate::model::event::Notice;
-use crate::model::time::Timestamp;
+use nodectl_model::cluster::settings::{SettingChange, SettingOp};
+use nodectl_model::command::Action;
+use nodectl_model::event::Notice;
+use nodectl_model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

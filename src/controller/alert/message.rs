@@ -154,7 +154,7 @@ fn slack_escape(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scheduler::testing::key;
+    use nodectl_scheduler::testing::key;
     use std::sync::Arc;
 
     fn item(output: &str, resolved_ms: Option<u64>) -> Item {
@@ -184,8 +184,8 @@ mod tests {
 
     #[test]
     fn a_notification_names_a_tenant_other_than_the_default() {
-        let tenant = crate::model::ids::TenantName::new("red").unwrap();
-        let app = crate::model::ids::AppKey { tenant, ..key("shop") };
+        let tenant = nodectl_model::ids::TenantName::new("red").unwrap();
+        let app = nodectl_model::ids::AppKey { tenant, ..key("shop") };
         let alert = Arc::new(Alert::new("too-few-replicas", Some(&app), "shop/web", "0 of 1 are ready"));
         let (subject, body) = email(&[Item { alert, affected: Default::default() }], "c1");
         assert_eq!(subject, "[FIRING] too-few-replicas red/shop/web (warning)");

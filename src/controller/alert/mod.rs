@@ -24,13 +24,13 @@ pub(crate) use quorum::watch as watch_quorum;
 pub use rules::{RECEIVER_FAILING, fix, rule_names};
 pub use send::send_test;
 
-use crate::model::ClusterState;
-use crate::model::cluster::features::LEVEL_2;
-use crate::model::time::Timestamp;
-use crate::raft::Handle;
 use crate::usage::History;
 use crate::vault::Vault;
 use lifecycle::Tracker;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::features::LEVEL_2;
+use nodectl_model::time::Timestamp;
+use nodectl_raft::Handle;
 use outbox::Outbox;
 use records::Records;
 use rules::{Certificates, ERROR_WINDOW, Inputs, Observation};

@@ -6,9 +6,9 @@
 use super::receiver::{Kind, Receiver};
 use super::records::{Alert, Delivery, Records};
 use super::rules::{Observation, RECEIVER_FAILING};
-use crate::model::backoff::Backoff;
-use crate::model::ids::AppKey;
-use crate::model::time::Timestamp;
+use nodectl_model::backoff::Backoff;
+use nodectl_model::ids::AppKey;
+use nodectl_model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

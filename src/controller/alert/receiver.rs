@@ -4,9 +4,9 @@
 
 use super::records::Alert;
 use super::rules::RECEIVER_FAILING;
-use crate::model::app::alert::parse_team;
-use crate::model::app::secret::SecretValue;
 use lettre::message::Mailbox;
+use nodectl_model::app::alert::parse_team;
+use nodectl_model::app::secret::SecretValue;
 use percent_encoding::percent_decode_str;
 use reqwest::Url;
 use rustls::pki_types::CertificateDer;

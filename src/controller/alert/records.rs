@@ -1,10 +1,10 @@
 //! Alerts and silences as they are stored in the cluster's settings, and a parsed view of them.
 
 use super::receiver::Receiver;
-use crate::model::ClusterState;
-use crate::model::cluster::settings::{Setting, SettingChange};
-use crate::model::event::{EventKind, Notice};
-use crate::model::ids::{AppKey, TenantName};
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::settings::{Setting, SettingChange};
+use nodectl_model::event::{EventKind, Notice};
+use nodectl_model::ids::{AppKey, TenantName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -12,10 +12,10 @@ mod tests;
 pub use run::AUTHOR;
 pub(crate) use run::run;
 
-use crate::model::ClusterState;
-use crate::model::app::autoscale::{AutoscaledProcess, Demand, Load, ScalingDecision};
-use crate::model::ids::ProcessKey;
-use crate::model::syntax::quantity::Span;
+use nodectl_model::ClusterState;
+use nodectl_model::app::autoscale::{AutoscaledProcess, Demand, Load, ScalingDecision};
+use nodectl_model::ids::ProcessKey;
+use nodectl_model::syntax::quantity::Span;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
 //! The leader's loop that steps the autoscaler and commits its decisions.
 
 use super::{Autoscaler, Measurements};
-use crate::model::command::Action;
-use crate::model::ids::ProcessKey;
-use crate::raft::Handle;
 use crate::usage::{History, INTERVAL};
+use nodectl_model::command::Action;
+use nodectl_model::ids::ProcessKey;
+use nodectl_raft::Handle;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 

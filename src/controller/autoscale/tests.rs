@@ -2,18 +2,18 @@
 //! second at a time. Agents, proxies and load are simulated.
 
 use super::*;
-use crate::model::app::autoscale::AutoscaleSpec;
-use crate::model::app::{AppSpec, ProcessSpec};
-use crate::model::command::{Action, Command, Reply};
-use crate::model::ids::{InstanceId, NodeId, ProcessName};
-use crate::model::instance::Desired;
-use crate::model::project::routing_table;
-use crate::model::resources::Resources;
-use crate::model::tenant::change::TenantChange;
-use crate::model::tenant::quota::Quota;
-use crate::proto::v1;
-use crate::scheduler::testing::{World, key};
 use crate::usage::{History, INTERVAL};
+use nodectl_model::app::autoscale::AutoscaleSpec;
+use nodectl_model::app::{AppSpec, ProcessSpec};
+use nodectl_model::command::{Action, Command, Reply};
+use nodectl_model::ids::{InstanceId, NodeId, ProcessName};
+use nodectl_model::instance::Desired;
+use nodectl_model::project::routing_table;
+use nodectl_model::resources::Resources;
+use nodectl_model::tenant::change::TenantChange;
+use nodectl_model::tenant::quota::Quota;
+use nodectl_proto::v1;
+use nodectl_scheduler::testing::{World, key};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

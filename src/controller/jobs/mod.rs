@@ -4,18 +4,18 @@
 mod sweep;
 
 use crate::EffectError;
-use crate::model::ClusterState;
-use crate::model::app::job::schedule::format_time;
-use crate::model::app::{ProcessSpec, Release};
-use crate::model::command::Rejection;
-use crate::model::ids::{Digest, NodeId, ProcessName};
-use crate::model::task::job::JobKey;
-use crate::model::task::{DEFAULT_DISK_BYTES, Limits, Outcome};
-use crate::proto::v1;
-use crate::scheduler::jobs::{Assigned, Decision, Planner};
 use crate::store::{Store, StoreError};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
+use nodectl_model::ClusterState;
+use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::app::{ProcessSpec, Release};
+use nodectl_model::command::Rejection;
+use nodectl_model::ids::{Digest, NodeId, ProcessName};
+use nodectl_model::task::job::JobKey;
+use nodectl_model::task::{DEFAULT_DISK_BYTES, Limits, Outcome};
+use nodectl_proto::v1;
+use nodectl_scheduler::jobs::{Assigned, Decision, Planner};
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;

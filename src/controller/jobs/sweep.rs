@@ -2,14 +2,14 @@
 //! cancels lost job tasks whose node has returned, and records results that a server missed.
 
 use super::Jobs;
-use crate::model::ClusterState;
-use crate::model::cluster::node::NodeStatus;
-use crate::model::command::Action;
-use crate::model::ids::NodeId;
-use crate::model::task::State;
-use crate::model::task::job::{ACTIVE_PREFIX, HISTORY_PREFIX};
-use crate::proto::v1;
 use futures_util::future::join_all;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::Action;
+use nodectl_model::ids::NodeId;
+use nodectl_model::task::State;
+use nodectl_model::task::job::{ACTIVE_PREFIX, HISTORY_PREFIX};
+use nodectl_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

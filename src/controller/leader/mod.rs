@@ -5,12 +5,9 @@ mod supervise;
 #[cfg(test)]
 mod tests;
 
-use crate::background::{Policy, Tasks};
 use crate::counts::Ledger;
 use crate::jobs::{self, Executors};
-use crate::model::cluster::features::LEVEL_2;
 use crate::nodes::{self, Peers};
-use crate::raft::Handle;
 use crate::replicas::{self, ImageStores};
 use crate::store::Store;
 use crate::store::scheduling::RaftStore;
@@ -18,6 +15,9 @@ use crate::uptests::{self, Tester};
 use crate::usage::History;
 use crate::vault::Vault;
 use crate::{acme, alert, autoscale, rebalance};
+use nodectl_base::background::{Policy, Tasks};
+use nodectl_model::cluster::features::LEVEL_2;
+use nodectl_raft::Handle;
 use std::sync::Arc;
 use supervise::{LeaderWatch, spawn_while_leader};
 

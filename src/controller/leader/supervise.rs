@@ -1,8 +1,8 @@
 //! Runs a loop under `background` for as long as this server is the leader.
 
-use crate::background::{Policy, Tasks};
-use crate::raft::{Handle, Leadership};
 use crate::store::Store;
+use nodectl_base::background::{Policy, Tasks};
+use nodectl_raft::{Handle, Leadership};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;

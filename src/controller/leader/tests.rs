@@ -2,13 +2,13 @@
 
 use super::*;
 use crate::jobs::{Command, Swept};
-use crate::model::command::{Action, Reply};
-use crate::model::ids::{Digest, NodeId, RaftId};
-use crate::model::task::Outcome;
-use crate::model::time::Timestamp;
-use crate::proto::v1;
-use crate::raft::View;
 use crate::store::{Leader, StoreError, Watch};
+use nodectl_model::command::{Action, Reply};
+use nodectl_model::ids::{Digest, NodeId, RaftId};
+use nodectl_model::task::Outcome;
+use nodectl_model::time::Timestamp;
+use nodectl_proto::v1;
+use nodectl_raft::View;
 use std::sync::Mutex;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};

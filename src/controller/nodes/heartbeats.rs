@@ -1,8 +1,8 @@
 //! The heartbeats that a server has received. `api` records them, and the leader's loops read them.
 
-use crate::model::ids::NodeId;
-use crate::model::routes::counted::Sums;
-use crate::model::time::Timestamp;
+use nodectl_model::ids::NodeId;
+use nodectl_model::routes::counted::Sums;
+use nodectl_model::time::Timestamp;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;

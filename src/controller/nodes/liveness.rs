@@ -2,12 +2,12 @@
 
 use super::{Heartbeat, POLL_INTERVAL, Peers};
 use crate::detector::{self, Detector};
-use crate::model::ClusterState;
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::command::Action;
-use crate::model::ids::NodeId;
-use crate::model::time::Timestamp;
-use crate::raft::Handle;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::command::Action;
+use nodectl_model::ids::NodeId;
+use nodectl_model::time::Timestamp;
+use nodectl_raft::Handle;
 use std::collections::BTreeMap;
 use std::time::Instant;
 

@@ -9,10 +9,10 @@ pub(crate) mod voters;
 pub use heartbeats::{Heartbeat, Heartbeats};
 
 use crate::counts::Ledger;
-use crate::mesh::Dialer;
-use crate::model::ids::NodeId;
-use crate::model::routes::counted::Sums;
-use crate::raft::Handle;
+use nodectl_model::ids::NodeId;
+use nodectl_model::routes::counted::Sums;
+use nodectl_pki::mesh::Dialer;
+use nodectl_raft::Handle;
 use std::time::Duration;
 
 /// Below the shortest heartbeat interval, so that polling adds little to a failover.

@@ -6,16 +6,15 @@
 //! closed port from one blocked link.
 
 use super::Peers;
-use crate::mesh::probe;
-use crate::model::ClusterState;
-use crate::model::cluster::Maintenance;
-use crate::model::cluster::condition::{Findings, Kind, Observer};
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::command::Action;
-use crate::model::ids::NodeId;
-use crate::proto::v1;
-use crate::raft;
 use futures_util::future::join_all;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::Maintenance;
+use nodectl_model::cluster::condition::{Findings, Kind, Observer};
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::command::Action;
+use nodectl_model::ids::NodeId;
+use nodectl_pki::mesh::probe;
+use nodectl_proto::v1;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -34,7 +33,7 @@ struct History {
     last: Findings,
 }
 
-pub(crate) async fn run(store: raft::Handle, peers: Peers) {
+pub(crate) async fn run(store: nodectl_raft::Handle, peers: Peers) {
     let mut histories: BTreeMap<NodeId, History> = BTreeMap::new();
     loop {
         tokio::time::sleep(peers.heartbeat_interval * ROUND_HEARTBEATS).await;
@@ -89,7 +88,7 @@ fn live_nodes<'a>(peers: &Peers, state: &'a ClusterState) -> Vec<&'a Node> {
 
 struct ProbeRound<'a> {
     peers: &'a Peers,
-    store: &'a raft::Handle,
+    store: &'a nodectl_raft::Handle,
     live: &'a [&'a Node],
     timeout: Duration,
 }

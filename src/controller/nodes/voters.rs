@@ -2,8 +2,8 @@
 
 use super::POLL_INTERVAL;
 use crate::membership::{self, Change, Members, Server};
-use crate::model::ClusterState;
-use crate::raft::{Handle, Member};
+use nodectl_model::ClusterState;
+use nodectl_raft::{Handle, Member};
 
 pub(crate) async fn run(store: Handle) {
     loop {

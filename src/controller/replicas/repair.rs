@@ -3,12 +3,11 @@
 
 use super::{Avoid, Step};
 use crate::EffectError;
-use crate::model::ClusterState;
-use crate::model::backoff::Backoff;
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::command::{Action, HolderChange};
-use crate::model::ids::{Digest, NodeId};
-use crate::raft;
+use nodectl_model::ClusterState;
+use nodectl_model::backoff::Backoff;
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::command::{Action, HolderChange};
+use nodectl_model::ids::{Digest, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -48,7 +47,7 @@ type Done = (Work, Result<(), EffectError>);
 #[derive(Clone)]
 struct Holders {
     images: Arc<dyn ImageStores>,
-    raft: raft::Handle,
+    raft: nodectl_raft::Handle,
 }
 
 #[derive(Default)]
@@ -61,7 +60,7 @@ struct Replicas {
 }
 
 /// Runs until the store closes. Failed work is retried.
-pub(crate) async fn run(raft: raft::Handle, images: Arc<dyn ImageStores>) {
+pub(crate) async fn run(raft: nodectl_raft::Handle, images: Arc<dyn ImageStores>) {
     let holders = Holders { images, raft };
     let mut views = holders.raft.subscribe();
     let mut replicas = Replicas::default();

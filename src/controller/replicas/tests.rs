@@ -1,8 +1,8 @@
 //! Tests replication planning: the copies made, the records dropped, and convergence.
 
 use super::*;
-use crate::model::command::{Action, Command, ImageRecord, NodeFacts};
-use crate::model::ids::{RaftId, TenantName};
+use nodectl_model::command::{Action, Command, ImageRecord, NodeFacts};
+use nodectl_model::ids::{RaftId, TenantName};
 use proptest::prelude::*;
 
 struct World {
@@ -269,8 +269,8 @@ proptest! {
 
 #[test]
 fn images_of_old_releases_give_way_to_disk_pressure_and_are_not_copied_back() {
-    use crate::model::app::{AppSpec, ProcessSpec};
-    use crate::model::ids::{AppKey, AppName, ProcessName};
+    use nodectl_model::app::{AppSpec, ProcessSpec};
+    use nodectl_model::ids::{AppKey, AppName, ProcessName};
     use std::sync::Arc;
 
     let mut world = World::of(&["a", "b"]);

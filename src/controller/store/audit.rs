@@ -1,8 +1,8 @@
 //! Puts a call's audit entry into the command that the call proposes, so that a change and its
 //! entry are one log entry.
 
-use crate::model::audit::{AuditBatch, AuditEntry};
-use crate::model::command::{Action, Command};
+use nodectl_model::audit::{AuditBatch, AuditEntry};
+use nodectl_model::command::{Action, Command};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 

@@ -1,12 +1,12 @@
 //! Implements [`Store`] for `raft::Handle` and translates its errors for API clients.
 
 use super::{Leader, Store, StoreError, Watch, audit};
-use crate::model::cluster::condition::Condition;
-use crate::model::command::{Action, Command, Reply};
-use crate::model::ids::RaftId;
-use crate::model::resources::Bytes;
-use crate::model::time::Timestamp;
-use crate::raft::{Handle, ProposeError, ReadError, Subscription, View};
+use nodectl_model::cluster::condition::Condition;
+use nodectl_model::command::{Action, Command, Reply};
+use nodectl_model::ids::RaftId;
+use nodectl_model::resources::Bytes;
+use nodectl_model::time::Timestamp;
+use nodectl_raft::{Handle, ProposeError, ReadError, Subscription, View};
 
 #[tonic::async_trait]
 impl Store for Handle {

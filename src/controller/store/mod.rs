@@ -5,10 +5,10 @@ pub mod audit;
 mod handle;
 pub(crate) mod scheduling;
 
-use crate::model::command::{Action, Rejection, Reply};
-use crate::model::ids::RaftId;
-use crate::model::time::Timestamp;
-use crate::raft::View;
+use nodectl_model::command::{Action, Rejection, Reply};
+use nodectl_model::ids::RaftId;
+use nodectl_model::time::Timestamp;
+use nodectl_raft::View;
 
 /// The Raft leader, as this node sees it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

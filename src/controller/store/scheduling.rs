@@ -1,20 +1,19 @@
 //! Implements the scheduling loop's [`Store`] for Raft.
 
-use crate::model::ClusterState;
-use crate::model::command::{Action, Change};
-use crate::model::time::Timestamp;
-use crate::raft;
 use crate::{Applied, Closed, Leadership, ProposeError, Store, Wake};
+use nodectl_model::ClusterState;
+use nodectl_model::command::{Action, Change};
+use nodectl_model::time::Timestamp;
 
 /// The controller's view of the replicated state.
 pub struct RaftStore {
-    raft: raft::Handle,
-    views: raft::Subscription,
-    leadership: tokio::sync::watch::Receiver<raft::Leadership>,
+    raft: nodectl_raft::Handle,
+    views: nodectl_raft::Subscription,
+    leadership: tokio::sync::watch::Receiver<nodectl_raft::Leadership>,
 }
 
 impl RaftStore {
-    pub fn new(raft: raft::Handle) -> Self {
+    pub fn new(raft: nodectl_raft::Handle) -> Self {
         let (views, leadership) = (raft.subscribe(), raft.leadership());
         Self { raft, views, leadership }
     }
@@ -26,7 +25,7 @@ impl Store for RaftStore {
     }
 
     fn leadership(&self) -> Leadership {
-        let raft::Leadership { term, is_leader } = *self.leadership.borrow();
+        let nodectl_raft::Leadership { term, is_leader } = *self.leadership.borrow();
         Leadership { term, is_leader }
     }
 

@@ -3,12 +3,12 @@
 use super::instances::{InstanceUsage, ResourceUsage, Selection};
 use super::series::{Counts, Traffic};
 use super::{CURRENT_TICKS, History, INTERVAL, Samples};
-use crate::model::ClusterState;
-use crate::model::app::App;
-use crate::model::cluster::node::Node;
-use crate::model::ids::{NodeId, ProcessKey, ProcessName, ReleaseNumber};
-use crate::model::instance::{Instance, Phase};
-use crate::proto::v1;
+use nodectl_model::ClusterState;
+use nodectl_model::app::App;
+use nodectl_model::cluster::node::Node;
+use nodectl_model::ids::{NodeId, ProcessKey, ProcessName, ReleaseNumber};
+use nodectl_model::instance::{Instance, Phase};
+use nodectl_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! The last seconds of one node's instances. Reports carry cumulative counters and the node's own
 //! clock, so a late or lost report does not distort a rate.
 
-use crate::model::ClusterState;
-use crate::model::ids::{InstanceId, NodeId};
-use crate::proto::v1;
+use nodectl_model::ClusterState;
+use nodectl_model::ids::{InstanceId, NodeId};
+use nodectl_proto::v1;
 use std::collections::VecDeque;
 use std::time::Duration;
 

@@ -15,17 +15,17 @@ mod series;
 #[cfg(test)]
 mod tests;
 
-use crate::model::ClusterState;
-use crate::model::app::autoscale::Load;
-use crate::model::cluster::node::NodeStatus;
-use crate::model::ids::{AppKey, NodeId, ProcessKey, ProcessName, ReleaseNumber};
-use crate::model::instance::Instance;
-use crate::model::time::Timestamp;
-use crate::proto::v1;
 #[doc(hidden)]
 pub use current::Query;
 use current::Totals;
 use instances::{InstanceUsage, NodeSamples, Selection};
+use nodectl_model::ClusterState;
+use nodectl_model::app::autoscale::Load;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::ids::{AppKey, NodeId, ProcessKey, ProcessName, ReleaseNumber};
+use nodectl_model::instance::Instance;
+use nodectl_model::time::Timestamp;
+use nodectl_proto::v1;
 use series::{Counts, Series};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -2,10 +2,10 @@
 
 use super::instances::ResourceUsage;
 use super::{RETENTION, RequestTotals, STEP};
-use crate::model::ids::{ProcessName, ReleaseNumber};
-use crate::model::routes::counted::{LATENCY_BOUNDS_US, LATENCY_BUCKETS};
-use crate::model::time::Timestamp;
-use crate::proto::v1;
+use nodectl_model::ids::{ProcessName, ReleaseNumber};
+use nodectl_model::routes::counted::{LATENCY_BOUNDS_US, LATENCY_BUCKETS};
+use nodectl_model::time::Timestamp;
+use nodectl_proto::v1;
 use std::collections::VecDeque;
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
 //! Feeds a history with the reports of two nodes, each with one instance of an app.
 
 use super::*;
-use crate::model::app::{App, AppSpec, ProcessSpec};
-use crate::model::command::Action;
-use crate::model::resources::Resources;
-use crate::scheduler::testing::{World, key};
+use nodectl_model::app::{App, AppSpec, ProcessSpec};
+use nodectl_model::command::Action;
+use nodectl_model::resources::Resources;
+use nodectl_scheduler::testing::{World, key};
 
 const NODES: [NodeId; 2] = [NodeId(1), NodeId(2)];
 const MEMORY_BYTES: u64 = 1 << 25;

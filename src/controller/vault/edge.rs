@@ -1,12 +1,12 @@
 //! Derives a node's edge configuration from the state, decrypting the certificates' keys.
 
 use super::Vault;
-use crate::model::ClusterState;
-use crate::model::edge::{EdgeCertificate, EdgeConfig};
-use crate::model::ids::NodeId;
-use crate::model::ingress::certificates::{CERTIFICATES, CHALLENGES, Certificate};
-use crate::model::ingress::options::IngressOption;
-use crate::model::ingress::{SSH_KEYS, edge_differs, is_draining};
+use nodectl_model::ClusterState;
+use nodectl_model::edge::{EdgeCertificate, EdgeConfig};
+use nodectl_model::ids::NodeId;
+use nodectl_model::ingress::certificates::{CERTIFICATES, CHALLENGES, Certificate};
+use nodectl_model::ingress::options::IngressOption;
+use nodectl_model::ingress::{SSH_KEYS, edge_differs, is_draining};
 
 impl Vault {
     /// The edge configuration of `node` in `state`, or `None` if it is the same as in `previous`.

@@ -14,13 +14,13 @@ mod tests;
 
 pub use node::{BoxTo, NodeKey, Opened};
 
-use crate::clock;
-use crate::model::ClusterState;
-use crate::model::app::secret::{Ciphertext, DataKey, Sealed, SecretId, SecretValue};
-use crate::model::time::Timestamp;
-use crate::pki::ClusterKey;
 use chacha20poly1305::aead::{Aead, Payload};
 use chacha20poly1305::{KeyInit, XChaCha20Poly1305};
+use nodectl_base::clock;
+use nodectl_model::ClusterState;
+use nodectl_model::app::secret::{Ciphertext, DataKey, Sealed, SecretId, SecretValue};
+use nodectl_model::time::Timestamp;
+use nodectl_pki::ClusterKey;
 use zeroize::Zeroizing;
 
 /// Why a secret could not be decrypted. The messages are shown to users.

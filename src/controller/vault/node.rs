@@ -2,14 +2,14 @@
 //! ChaCha20-Poly1305).
 
 use super::Error;
-use crate::model::app::secret::{SecretId, SecretValue};
-use crate::model::edge::EdgeConfig;
-use crate::model::ids::{NodeId, SecretName, TenantName};
-use crate::proto::v1;
 use hpke::aead::ChaCha20Poly1305;
 use hpke::kdf::HkdfSha256;
 use hpke::kem::X25519HkdfSha256;
 use hpke::{Deserializable, Kem, OpModeR, OpModeS, Serializable};
+use nodectl_model::app::secret::{SecretId, SecretValue};
+use nodectl_model::edge::EdgeConfig;
+use nodectl_model::ids::{NodeId, SecretName, TenantName};
+use nodectl_proto::v1;
 use prost::Message;
 use std::collections::BTreeMap;
 use zeroize::{Zeroize, Zeroizing};

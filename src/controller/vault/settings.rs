@@ -1,9 +1,9 @@
 //! Encrypts and decrypts the secret part of cluster settings.
 
 use super::{Error, Vault, decrypt, encrypt};
-use crate::model::ClusterState;
-use crate::model::app::secret::{Sealed, SecretValue};
-use crate::model::cluster::settings::{SettingChange, SettingOp, SettingWrite};
+use nodectl_model::ClusterState;
+use nodectl_model::app::secret::{Sealed, SecretValue};
+use nodectl_model::cluster::settings::{SettingChange, SettingOp, SettingWrite};
 
 impl Vault {
     /// Returns the secret of the setting `key`.

@@ -1,9 +1,9 @@
 //! Sealed values decrypt only in the context they were sealed for.
 
 use super::*;
-use crate::model::command::{Action, Command};
-use crate::model::ids::{NodeId, SecretName, TenantName};
-use crate::proto::v1;
+use nodectl_model::command::{Action, Command};
+use nodectl_model::ids::{NodeId, SecretName, TenantName};
+use nodectl_proto::v1;
 
 const CLUSTER: u128 = 7;
 

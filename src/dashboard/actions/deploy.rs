@@ -2,12 +2,12 @@
 
 use super::dialogs::{checkbox, dialog};
 use super::{Outcome, is_checked, number};
-use crate::dashboard::Repository;
-use crate::dashboard::pages::Context;
-use crate::dashboard::widgets::{self, plural, quote};
-use crate::proto::v1::{self, deploy_request::Source};
+use crate::Repository;
+use crate::pages::Context;
+use crate::widgets::{self, plural, quote};
 use data_encoding::BASE64URL_NOPAD;
 use maud::{Markup, html};
+use nodectl_proto::v1::{self, deploy_request::Source};
 use prost::Message;
 use std::collections::BTreeMap;
 use tonic::Status;
@@ -94,7 +94,7 @@ fn describe(plan: &v1::PlanReply) -> Markup {
     let places: Vec<String> =
         by_node.iter().take(20).map(|(node, count)| format!("{count} on {node}")).collect();
     let (unmounted, notes): (Vec<String>, Vec<String>) =
-        plan.notes.iter().cloned().partition(|note| note.starts_with(crate::proto::UNMOUNT_WARNING));
+        plan.notes.iter().cloned().partition(|note| note.starts_with(nodectl_proto::UNMOUNT_WARNING));
     html! {
         @if let Some(release) = plan.compared_with {
             p class="banner" {
@@ -141,7 +141,7 @@ async fn started(context: &Context, reply: v1::DeployReply) -> Outcome {
     let mut changes = context.feed.snapshot.subscribe();
     let is_listed = changes.wait_for(|snapshot| {
         let mut apps = snapshot.status.iter().flat_map(|status| &status.apps);
-        apps.any(|app| crate::dashboard::states::app_name(app) == reply.app)
+        apps.any(|app| crate::states::app_name(app) == reply.app)
     });
     let _ = tokio::time::timeout(std::time::Duration::from_secs(2), is_listed).await;
     Outcome::Moved(format!("Deploying {} v{}.", reply.app, reply.release), format!("/ui/apps/{}", reply.app))

@@ -1,10 +1,10 @@
 //! The dialog of each action: its effect, its fields and the equivalent command.
 
 use super::{config_key, number, tenants, unknown_action};
-use crate::dashboard::pages::Context;
-use crate::dashboard::widgets::{self, quote};
-use crate::proto::v1;
+use crate::pages::Context;
+use crate::widgets::{self, quote};
 use maud::{Markup, html};
+use nodectl_proto::v1;
 use tonic::Status;
 
 /// The title, the command and the body of a dialog.

@@ -2,11 +2,11 @@
 
 use super::dialogs::Content;
 use super::{Outcome, unknown_action};
-use crate::dashboard::identity::role_name;
-use crate::dashboard::pages::Context;
-use crate::dashboard::widgets::{self, quote};
-use crate::proto::v1::{self, TenantRole};
+use crate::identity::role_name;
+use crate::pages::Context;
+use crate::widgets::{self, quote};
 use maud::{Markup, html};
+use nodectl_proto::v1::{self, TenantRole};
 use tonic::Status;
 
 pub(super) const ACTIONS: [&str; 6] =
@@ -111,7 +111,7 @@ async fn remove_tenant(context: &Context, name: &str) -> Result<Outcome, Status>
     context.client.write::<()>("Tenants/Remove", v1::RemoveTenantRequest { name: name.to_owned() }).await?;
     let message = format!("Removed tenant {name}.");
     if context.identity().tenant == name {
-        return Ok(Outcome::Moved(message, crate::dashboard::scope::url("default", "tenants")));
+        return Ok(Outcome::Moved(message, crate::scope::url("default", "tenants")));
     }
     Ok(Outcome::Done(message))
 }

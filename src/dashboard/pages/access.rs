@@ -1,10 +1,10 @@
 //! Users, tokens, SSH keys, and the names of secrets.
 
 use super::{Context, Page, config};
-use crate::dashboard::identity;
-use crate::dashboard::widgets::{self, button, hint, section};
-use crate::proto::v1::{self, TenantRole, TokenKind};
+use crate::identity;
+use crate::widgets::{self, button, hint, section};
 use maud::{Markup, html};
+use nodectl_proto::v1::{self, TenantRole, TokenKind};
 
 pub(super) async fn render(context: &Context) -> Page {
     let identity = context.identity();

@@ -1,9 +1,9 @@
 //! Recent events.
 
 use super::{Context, Page, app};
-use crate::dashboard::widgets;
-use crate::proto::v1;
+use crate::widgets;
 use maud::{Markup, html};
+use nodectl_proto::v1;
 use std::sync::Arc;
 
 pub(super) fn render(context: &Context) -> Page {

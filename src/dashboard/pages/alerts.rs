@@ -1,10 +1,10 @@
 //! Alerts, silences and receivers.
 
 use super::{Context, Page};
-use crate::dashboard::states::Tone;
-use crate::dashboard::widgets::{self, badge, button, prose, section, time};
-use crate::proto::v1;
+use crate::states::Tone;
+use crate::widgets::{self, badge, button, prose, section, time};
 use maud::{Markup, html};
+use nodectl_proto::v1;
 use tonic::Status;
 
 const SUMMARY_MAX: usize = 3;
@@ -113,7 +113,7 @@ fn receivers(receivers: &[v1::AlertReceiver]) -> Markup {
 /// In an administrator's list, `app` starts with its tenant.
 fn app_url(app: &str) -> String {
     match app.split_once('/') {
-        Some((tenant, app)) => crate::dashboard::scope::url(tenant, &format!("apps/{app}")),
+        Some((tenant, app)) => crate::scope::url(tenant, &format!("apps/{app}")),
         None => format!("/ui/apps/{app}"),
     }
 }

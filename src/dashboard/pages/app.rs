@@ -1,10 +1,10 @@
 //! An app, a process or an instance: the heading, the tabs and the status tab.
 
 use super::{Context, Page, activity, config, releases, rollout, routes, tasks, topology};
-use crate::dashboard::states;
-use crate::dashboard::widgets::{self, badge, button, link, section};
-use crate::proto::v1;
+use crate::states;
+use crate::widgets::{self, badge, button, link, section};
 use maud::{Markup, html};
+use nodectl_proto::v1;
 
 const TABS: [(&str, &str); 9] = [
     ("", "Status"),

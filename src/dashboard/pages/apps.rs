@@ -1,8 +1,8 @@
 //! The list of apps.
 
 use super::{Context, Page};
-use crate::dashboard::states;
-use crate::dashboard::widgets::{self, badge, link};
+use crate::states;
+use crate::widgets::{self, badge, link};
 use maud::{Markup, html};
 
 pub(super) async fn render(context: &Context) -> Page {

@@ -1,10 +1,10 @@
 //! The audit log of the open tenant, or of the whole cluster.
 
 use super::{Context, Page};
-use crate::dashboard::states::{State, Tone};
-use crate::dashboard::widgets;
-use crate::proto::v1::{self, AuditOutcome};
+use crate::states::{State, Tone};
+use crate::widgets;
 use maud::{Markup, html};
+use nodectl_proto::v1::{self, AuditOutcome};
 
 /// The filter searches this many of the newest entries.
 const SEARCHED_MAX: u32 = 1000;

@@ -1,10 +1,10 @@
 //! An app's variables with their origins, and the names of the tenant's secrets.
 
 use super::Context;
-use crate::dashboard::states::Tone;
-use crate::dashboard::widgets::{self, badge, button, section};
-use crate::proto::v1;
+use crate::states::Tone;
+use crate::widgets::{self, badge, button, section};
 use maud::{Markup, html};
+use nodectl_proto::v1;
 
 pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
     let key =

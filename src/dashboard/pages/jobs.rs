@@ -1,9 +1,9 @@
 //! An app's jobs and their recent runs.
 
 use super::{Context, tasks};
-use crate::dashboard::widgets::{self, section, time, word_badge};
-use crate::proto::v1;
+use crate::widgets::{self, section, time, word_badge};
 use maud::{Markup, html};
+use nodectl_proto::v1;
 
 pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
     let request = v1::ListJobsRequest { app: app.to_owned(), ..Default::default() };

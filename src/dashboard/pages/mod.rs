@@ -27,9 +27,9 @@ use super::identity::Identity;
 use super::scope::Scope;
 use super::states::{self, Tone};
 use super::{Builder, widgets};
-use crate::proto::v1::{self, TenantRole};
 use http::StatusCode;
 use maud::{Markup, html};
+use nodectl_proto::v1::{self, TenantRole};
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -141,7 +141,7 @@ impl Context {
 
     pub fn refresh(&mut self) {
         self.snapshot = self.feed.snapshot.borrow().clone();
-        self.now_ms = crate::clock::now().unix_ms;
+        self.now_ms = nodectl_base::clock::now().unix_ms;
     }
 
     pub fn identity(&self) -> &Identity {

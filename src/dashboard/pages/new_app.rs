@@ -1,7 +1,7 @@
 //! The forms that create an app. They lead to its plan, in `actions/deploy.rs`.
 
 use super::{Context, Page, tasks};
-use crate::dashboard::widgets;
+use crate::widgets;
 use maud::{Markup, html};
 
 const SOURCES: [(&str, &str); 3] =

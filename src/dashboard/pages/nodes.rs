@@ -1,10 +1,10 @@
 //! The list of nodes, one node, and the simulated loss of a node or a zone.
 
 use super::{Context, Page, app, overview, topology};
-use crate::dashboard::states::{self, Tone};
-use crate::dashboard::widgets::{self, Bytes, badge, button, link, meter, plural, section};
-use crate::proto::v1;
+use crate::states::{self, Tone};
+use crate::widgets::{self, Bytes, badge, button, link, meter, plural, section};
 use maud::{Markup, html};
+use nodectl_proto::v1;
 
 /// The node's role and reservations.
 pub(super) fn view<'a>(context: &'a Context, node: &v1::Node) -> Option<&'a v1::NodeView> {

@@ -1,10 +1,10 @@
 //! The overview: what needs attention, the topology and recent events.
 
 use super::{Context, Page, activity, topology};
-use crate::dashboard::states::{self, Tone};
-use crate::dashboard::widgets::{self, badge, link, plural, prose, section};
-use crate::proto::v1;
+use crate::states::{self, Tone};
+use crate::widgets::{self, badge, link, plural, prose, section};
 use maud::{Markup, html};
+use nodectl_proto::v1;
 
 /// Of each list. The other pages have the rest.
 const ITEMS_MAX: usize = 8;

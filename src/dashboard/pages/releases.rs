@@ -1,9 +1,9 @@
 //! An app's releases, and the differences between two of them.
 
 use super::Context;
-use crate::dashboard::widgets::{self, section};
-use crate::proto::v1;
+use crate::widgets::{self, section};
 use maud::{Markup, html};
+use nodectl_proto::v1;
 
 pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
     let request = v1::AppRequest { app: app.to_owned(), ..Default::default() };

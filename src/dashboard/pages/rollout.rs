@@ -1,10 +1,10 @@
 //! A rollout in progress or a traffic split, with the releases side by side.
 
 use super::Context;
-use crate::dashboard::states::{self, Tone};
-use crate::dashboard::widgets::{self, badge, button, prose};
-use crate::proto::v1::{self, Stage};
+use crate::states::{self, Tone};
+use crate::widgets::{self, badge, button, prose};
 use maud::{Markup, html};
+use nodectl_proto::v1::{self, Stage};
 use std::collections::BTreeSet;
 
 pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Markup {

@@ -1,10 +1,10 @@
 //! An app's addresses, routing rules and certificates.
 
 use super::Context;
-use crate::dashboard::states;
-use crate::dashboard::widgets::{self, section};
-use crate::proto::v1;
+use crate::states;
+use crate::widgets::{self, section};
 use maud::{Markup, html};
+use nodectl_proto::v1;
 
 pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Markup> {
     let addresses = html! { ul class="lines" {

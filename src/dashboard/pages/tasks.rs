@@ -1,9 +1,9 @@
 //! Builds and one-off commands, and the output of one of them or of a job.
 
 use super::{Context, Page};
-use crate::dashboard::widgets::{self, section};
-use crate::proto::v1;
+use crate::widgets::{self, section};
 use maud::{Markup, html};
+use nodectl_proto::v1;
 use tonic::Status;
 
 pub(super) async fn list(context: &Context, kind: &str, owner: &str) -> Result<Vec<v1::Task>, Status> {

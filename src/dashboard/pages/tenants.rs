@@ -1,10 +1,10 @@
 //! The viewer's tenants, with their usage and quotas.
 
 use super::{Context, Page};
-use crate::dashboard::widgets::{self, Bytes, button};
-use crate::dashboard::{identity, scope};
-use crate::proto::v1;
+use crate::widgets::{self, Bytes, button};
+use crate::{identity, scope};
 use maud::{Markup, html};
+use nodectl_proto::v1;
 
 pub(super) async fn render(context: &Context) -> Page {
     let reply = context.read::<v1::ListTenantsReply>("Tenants/List", v1::ListTenantsRequest::default()).await;

@@ -1,10 +1,10 @@
 //! Zones as columns, nodes as rows and instances as marks; and the table of instances.
 
 use super::Context;
-use crate::dashboard::states::{self, State, Tone};
-use crate::dashboard::widgets::{self, badge, link, plural};
-use crate::proto::v1;
+use crate::states::{self, State, Tone};
+use crate::widgets::{self, badge, link, plural};
 use maud::{Markup, html};
+use nodectl_proto::v1;
 use std::collections::BTreeMap;
 
 /// Above this many instances, each node shows counts instead of marks.

@@ -1,9 +1,9 @@
 //! The latest uptest results of an app's instances.
 
 use super::Context;
-use crate::dashboard::widgets::{self, badge, outcome};
-use crate::proto::v1;
+use crate::widgets::{self, badge, outcome};
 use maud::{Markup, html};
+use nodectl_proto::v1;
 
 pub(super) async fn render(context: &Context, target: &str) -> Vec<Markup> {
     let request = v1::UptestRequest { target: target.to_owned(), ..Default::default() };

@@ -1,10 +1,10 @@
 //! An app's charts, and current figures for tables.
 
 use super::Context;
-use crate::dashboard::chart::Chart;
-use crate::dashboard::widgets::{self, Bytes, number};
-use crate::proto::v1::{self, UsageFigures};
+use crate::chart::Chart;
+use crate::widgets::{self, Bytes, number};
 use maud::{Markup, html};
+use nodectl_proto::v1::{self, UsageFigures};
 
 struct Metric {
     title: &'static str,

@@ -6,7 +6,7 @@ use super::super::limits::Limits;
 use super::super::store::Store;
 use super::super::streams::Hashed;
 use super::Peer;
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Write};

@@ -9,7 +9,7 @@ use super::super::limits::Limits;
 use super::super::source::{Member, Source};
 use super::super::streams::{Compression, Metered, digest_bytes};
 use super::{LayerSource, SourceImage, archive_name};
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use oci_spec::image::{ImageConfiguration, ImageManifest};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

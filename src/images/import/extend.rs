@@ -6,7 +6,7 @@ use super::super::limits::Limits;
 use super::super::store::{Staging, Store};
 use super::super::streams::{BUFFER_BYTES, Compression, HashingWriter};
 use super::Imported;
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use serde_json::{Value, json};
 use std::io::{self, BufWriter, Write};
 

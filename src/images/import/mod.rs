@@ -23,7 +23,7 @@ use super::name;
 use super::platform::Platform;
 use super::source::{Member, NO_IMAGE, Source};
 use super::store::{Pin, Staging, Store};
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use std::path::Path;
 use std::sync::Arc;
 

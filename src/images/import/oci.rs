@@ -8,7 +8,7 @@ use super::super::name::ImageName;
 use super::super::source::Source;
 use super::select::{Selector, annotation};
 use super::{LayerSource, Problem, SourceImage, archive_name};
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use oci_spec::image::Descriptor;
 use serde::Deserialize;
 use std::collections::BTreeMap;

@@ -6,7 +6,7 @@ use super::super::limits::Limits;
 use super::super::store::Store;
 use super::select::{DocumentKind, select_one};
 use super::{Imported, LayerSource, Problem, Progress, Reuse};
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use std::io::{self, Read};
 use std::sync::Arc;
 

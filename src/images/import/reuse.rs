@@ -9,7 +9,7 @@ use super::super::fetch::Peer;
 use super::super::limits::Limits;
 use super::super::store::Store;
 use super::super::streams::{pass_layer, skip_archive};
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

@@ -7,7 +7,7 @@ use super::super::limits::Limits;
 use super::super::platform::Platform;
 use super::super::streams::digest_bytes;
 use super::{Problem, SourceImage};
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use oci_spec::image::Descriptor;
 use std::collections::BTreeSet;
 

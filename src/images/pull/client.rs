@@ -4,9 +4,9 @@ use super::super::document::MANIFEST_TYPES;
 use super::super::name::DOCKER_HUB;
 use super::auth::{self, Challenge};
 use super::{Endpoint, Error, is_loopback, tls};
-use crate::model::backoff::Backoff;
 use http::header::{ACCEPT, AUTHORIZATION, LOCATION, RANGE, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderValue, StatusCode};
+use nodectl_model::backoff::Backoff;
 use reqwest::{Response, Url};
 use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard};
@@ -243,7 +243,7 @@ impl Client {
             if body.len() as u64 > limit {
                 let what = format!("a document from {}", self.host());
                 let reason = format!("it exceeds the limit of {limit} bytes");
-                return Err(Error::Store(crate::images::Error::Refused { what, reason }));
+                return Err(Error::Store(crate::Error::Refused { what, reason }));
             }
         }
         Ok(body)
@@ -330,7 +330,7 @@ fn is_machine_local(url: &Url) -> bool {
 
 /// The delay after failed attempt number `attempt`: 250 ms, doubling, with jitter.
 pub(super) fn backoff(attempt: u32) -> Duration {
-    let jitter = Duration::from_millis(crate::clock::random_u64() % 100);
+    let jitter = Duration::from_millis(nodectl_base::clock::random_u64() % 100);
     Backoff::from_millis(250, 8000).delay(attempt.saturating_sub(1)) + jitter
 }
 
@@ -338,7 +338,7 @@ pub(super) fn backoff(attempt: u32) -> Duration {
 fn retry_after(response: &Response) -> Option<Duration> {
     let text = response.headers().get(RETRY_AFTER)?.to_str().ok()?;
     text.parse().ok().map(Duration::from_secs).or_else(|| {
-        let now = UNIX_EPOCH + Duration::from_millis(crate::clock::now().unix_ms);
+        let now = UNIX_EPOCH + Duration::from_millis(nodectl_base::clock::now().unix_ms);
         httpdate::parse_http_date(text).ok()?.duration_since(now).ok()
     })
 }

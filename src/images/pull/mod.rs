@@ -20,8 +20,8 @@ pub use tls::parse_certificates;
 
 use super::name::ImageName;
 use super::{Imported, Progress, Reuse, Store};
-use crate::model::app::secret::SecretValue;
 use client::Client;
+use nodectl_model::app::secret::SecretValue;
 use repository::Repository;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;

@@ -11,9 +11,9 @@
 //! `image rm` therefore replace or remove a tag without knowing about the registry.
 
 use super::{Code, Error, OciDigest};
-use crate::images::name::ImageName;
-use crate::model::ClusterState;
-use crate::model::ids::{Digest, TenantName};
+use crate::name::ImageName;
+use nodectl_model::ClusterState;
+use nodectl_model::ids::{Digest, TenantName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,7 +2,7 @@
 //! under a SHA-512 digest has a record that says where it is stored.
 
 use super::{Code, Error};
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha512};
 use std::{fmt, io};

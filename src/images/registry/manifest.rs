@@ -3,7 +3,7 @@
 
 use super::catalog::Record;
 use super::{Code, Error, OciDigest};
-use crate::images::is_index_type;
+use crate::is_index_type;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 

@@ -6,11 +6,11 @@
 
 use super::OciDigest;
 use super::catalog::{Kind, Repository};
-use crate::model::ClusterState;
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::cluster::settings::{Setting, SettingWrite};
-use crate::model::ids::Digest;
-use crate::model::time::Timestamp;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::cluster::settings::{Setting, SettingWrite};
+use nodectl_model::ids::Digest;
+use nodectl_model::time::Timestamp;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -85,7 +85,7 @@ pub fn rank_servers(state: &ClusterState, digest: &Digest) -> Vec<Arc<Node>> {
 mod tests {
     use super::super::catalog::{Record, Tag};
     use super::*;
-    use crate::model::ids::TenantName;
+    use nodectl_model::ids::TenantName;
     use serde_json::json;
 
     #[test]

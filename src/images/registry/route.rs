@@ -1,7 +1,7 @@
 //! Parses the URLs and range headers of the distribution API.
 
 use super::{Code, Error, OciDigest};
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use std::ops::Range;
 
 #[derive(Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use super::super::error::{Doing, Error, Fault};
 use super::super::streams::Hashed;
 use super::{Pin, Store, sync_dir};
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};

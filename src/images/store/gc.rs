@@ -3,7 +3,7 @@
 use super::super::document::Image;
 use super::super::error::{Doing, Error, Fault};
 use super::{Key, Store, remove_tree, sync_dir};
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;

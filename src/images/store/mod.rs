@@ -31,7 +31,7 @@ use super::fetch::Fetches;
 use super::limits::Limits;
 use super::streams::digest_bytes;
 use super::unpack;
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

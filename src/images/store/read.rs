@@ -3,7 +3,7 @@
 use super::super::error::{Doing, Error};
 use super::super::streams::Hashed;
 use super::Store;
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use std::fs::File;
 use std::io::{self, Read};
 

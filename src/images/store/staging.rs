@@ -6,7 +6,7 @@ use super::super::limits::Limits;
 use super::super::streams::{digest_bytes, pass_layer, skip_archive};
 use super::super::unpack::{Unpacked, unpack};
 use super::{Key, Pin, Record, Store, remove_tree, sync_dir};
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use std::fs::{self, DirBuilder, File};
 use std::io::Read;
 use std::os::fd::AsFd;

@@ -4,7 +4,7 @@ use super::super::streams::digest_bytes;
 use super::super::{Error, Fetched, Limits, Peer, Store};
 use super::build::*;
 use super::{in_own_mounts, is_root, open};
-use crate::model::ids::Digest;
+use nodectl_model::ids::Digest;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};

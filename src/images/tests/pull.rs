@@ -5,7 +5,7 @@ use super::super::pull::{Endpoint, Error, Login, verify_login};
 use super::super::{Imported, Reuse, Store, Usage, name::ImageName};
 use super::build::*;
 use super::{import, is_root, open};
-use crate::model::app::secret::SecretValue;
+use nodectl_model::app::secret::SecretValue;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};

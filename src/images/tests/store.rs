@@ -180,7 +180,7 @@ fn corruption_is_reported_and_blocks_gc() {
     let store = open(at);
     let manifest = import(&store, &archive(at, "a", &[layer_of("a")])).unwrap().remove(0).manifest;
     let image = store.image(&manifest).unwrap();
-    let blob = |digest: &crate::model::ids::Digest| store.root().join("blobs/sha256").join(digest.hex());
+    let blob = |digest: &nodectl_model::ids::Digest| store.root().join("blobs/sha256").join(digest.hex());
     let spoil = |path: &Path| {
         let whole = std::fs::read(path).unwrap();
         let mut spoilt = whole.clone();

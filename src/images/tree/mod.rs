@@ -7,7 +7,7 @@ mod tests;
 use super::error::{Doing, Fault, refuse, shown};
 use super::limits::Limits;
 use super::tar::{Entry, Kind, Reader};
-use crate::model::app::volume::is_copied_attribute;
+use nodectl_model::app::volume::is_copied_attribute;
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags};
 use rustix::io::Errno;
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
 //! The alert settings of an app, as its manifest defines them.
 
-use crate::model::syntax::quantity::Span;
+use crate::syntax::quantity::Span;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -2,11 +2,11 @@
 //! needs. `controller::autoscale` adds the rules that depend on time.
 
 use super::{App, ProcessSpec};
-use crate::model::ClusterState;
-use crate::model::ids::{ProcessKey, ProcessName};
-use crate::model::resources::{Bytes, Cpu};
-use crate::model::syntax::quantity::Span;
-use crate::model::time::Timestamp;
+use crate::ClusterState;
+use crate::ids::{ProcessKey, ProcessName};
+use crate::resources::{Bytes, Cpu};
+use crate::syntax::quantity::Span;
+use crate::time::Timestamp;
 use std::fmt;
 use std::time::Duration;
 

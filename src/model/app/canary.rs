@@ -1,10 +1,10 @@
 //! Types for running releases side by side: traffic and instance shares, canary criteria and
 //! verdicts. docs/design/0009 describes the deployment stages.
 
-use crate::model::ids::ReleaseNumber;
-use crate::model::routes::counted::Counted;
-use crate::model::syntax::quantity::Span;
-use crate::model::time::Timestamp;
+use crate::ids::ReleaseNumber;
+use crate::routes::counted::Counted;
+use crate::syntax::quantity::Span;
+use crate::time::Timestamp;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt;

@@ -4,8 +4,8 @@
 
 use super::AppSpec;
 use super::network::Dependency;
-use crate::model::ids::{AppKey, AppName, ConfigSetName, SecretName, TenantName};
-use crate::model::time::Timestamp;
+use crate::ids::{AppKey, AppName, ConfigSetName, SecretName, TenantName};
+use crate::time::Timestamp;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 

@@ -7,8 +7,8 @@ use super::placement::{Extent, Packing, Placement, Pools};
 use super::secret::{SecretFile, SecretRef};
 use super::volume::Source;
 use super::{AppSpec, Check, DeployPolicy, ProcessSpec, Share, Strategy, UserNamespace};
-use crate::model::manifest::describe_container;
-use crate::model::resources::{Bytes, Cpu};
+use crate::manifest::describe_container;
+use crate::resources::{Bytes, Cpu};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -346,7 +346,7 @@ fn time(time: Duration) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::manifest;
+    use crate::manifest;
 
     fn spec(text: &str) -> AppSpec {
         let manifest = manifest::parse("nodectl.toml", text).expect("a manifest");

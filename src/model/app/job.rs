@@ -5,8 +5,8 @@ pub mod schedule;
 
 use super::placement::Extent;
 use super::{AppSpec, ProcessSpec};
-use crate::model::ids::ProcessName;
-use crate::model::syntax::quantity::Span;
+use crate::ids::ProcessName;
+use crate::syntax::quantity::Span;
 use std::time::Duration;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

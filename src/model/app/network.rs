@@ -1,6 +1,6 @@
 //! An app's dependencies, and the limits on its connections.
 
-use crate::model::ids::{AppKey, AppName, SecretName, TenantName};
+use crate::ids::{AppKey, AppName, SecretName, TenantName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 

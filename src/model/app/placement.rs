@@ -1,8 +1,8 @@
 //! Placement constraints, preferences and count modes, as read by the scheduler's filters and
 //! scores. The only logic here is matching a constraint against one node.
 
-use crate::model::cluster::node::Node;
-use crate::model::ids::{AppName, ProcessName};
+use crate::cluster::node::Node;
+use crate::ids::{AppName, ProcessName};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;

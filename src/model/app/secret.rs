@@ -2,8 +2,8 @@
 //! The only plaintext type is [`SecretValue`], which is never stored.
 
 use super::AppSpec;
-use crate::model::ids::{AppKey, ProcessName, SecretName, TenantName};
-use crate::model::time::Timestamp;
+use crate::ids::{AppKey, ProcessName, SecretName, TenantName};
+use crate::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
@@ -174,7 +174,7 @@ pub fn named(apps: &[AppKey]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::app::ProcessSpec;
+    use crate::app::ProcessSpec;
 
     fn secret(name: &str) -> SecretRef {
         SecretRef { name: SecretName::new(name).unwrap(), version: 1 }

@@ -2,8 +2,8 @@
 //! `apply/trash.rs` has the rules.
 
 use super::volume::{VolumeKey, VolumeRecord};
-use crate::model::ids::AppKey;
-use crate::model::time::Timestamp;
+use crate::ids::AppKey;
+use crate::time::Timestamp;
 use std::fmt;
 use std::time::Duration;
 

@@ -4,13 +4,13 @@
 //! failures with it. The run that precedes traffic is not recorded here: it is part of readiness.
 
 use super::App;
-use crate::model::ClusterState;
-use crate::model::cluster::settings::SettingChange;
-use crate::model::event::{EventKind, Notice};
-use crate::model::ids::{AppKey, InstanceId};
-use crate::model::instance::{Desired, Instance};
-use crate::model::syntax::quantity::Span;
-use crate::model::time::Timestamp;
+use crate::ClusterState;
+use crate::cluster::settings::SettingChange;
+use crate::event::{EventKind, Notice};
+use crate::ids::{AppKey, InstanceId};
+use crate::instance::{Desired, Instance};
+use crate::syntax::quantity::Span;
+use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;

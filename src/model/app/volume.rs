@@ -2,9 +2,9 @@
 //! its node: the record is made when the slot is first placed, outlives its instances, and is
 //! removed only by name.
 
-use crate::model::ids::{AppKey, NodeId, ProcessName};
-use crate::model::instance::{Exit, Instance, Phase};
-use crate::model::time::Timestamp;
+use crate::ids::{AppKey, NodeId, ProcessName};
+use crate::instance::{Exit, Instance, Phase};
+use crate::time::Timestamp;
 use std::fmt;
 
 /// Something that is mounted into the instances of a process.

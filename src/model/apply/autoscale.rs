@@ -1,12 +1,12 @@
 //! Applies the autoscaler's decisions, and carries autoscaled counts through deploys and `scale`.
 
 use super::Effects;
-use crate::model::app::autoscale::{Autoscaled, AutoscaledProcess, ScalingDecision};
-use crate::model::app::{App, AppSpec, ProcessSpec};
-use crate::model::command::{Rejection, Reply};
-use crate::model::event::EventKind;
-use crate::model::ids::{AppKey, ProcessKey, ProcessName};
-use crate::model::state::ClusterState;
+use crate::app::autoscale::{Autoscaled, AutoscaledProcess, ScalingDecision};
+use crate::app::{App, AppSpec, ProcessSpec};
+use crate::command::{Rejection, Reply};
+use crate::event::EventKind;
+use crate::ids::{AppKey, ProcessKey, ProcessName};
+use crate::state::ClusterState;
 
 impl ClusterState {
     /// Applies each decision that still holds: several nodes may wake a process at once, and a

@@ -2,14 +2,14 @@
 //! changed.
 
 use super::Effects;
-use crate::model::app::config::ConfigKey;
-use crate::model::cluster::node::NodeStatus;
-use crate::model::command::{Change, ChangeKind, Expect};
-use crate::model::event::EventKind;
-use crate::model::ids::{AppKey, InstanceId, NodeId, ProcessName, ReleaseNumber};
-use crate::model::instance::{Cause, Desired, Instance, Observed, Phase};
-use crate::model::planted::{Bug, is_planted};
-use crate::model::state::ClusterState;
+use crate::app::config::ConfigKey;
+use crate::cluster::node::NodeStatus;
+use crate::command::{Change, ChangeKind, Expect};
+use crate::event::EventKind;
+use crate::ids::{AppKey, InstanceId, NodeId, ProcessName, ReleaseNumber};
+use crate::instance::{Cause, Desired, Instance, Observed, Phase};
+use crate::planted::{Bug, is_planted};
+use crate::state::ClusterState;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Slots of an app, by release, with the newest generation that fills each.
@@ -209,8 +209,8 @@ impl ClusterState {
     pub(crate) fn observe(
         &mut self,
         fx: &mut Effects<'_>,
-        node: crate::model::ids::NodeId,
-        report: &crate::model::command::Report,
+        node: crate::ids::NodeId,
+        report: &crate::command::Report,
     ) {
         let Some(old) = self.instance(report.instance).filter(|i| i.node == node).cloned() else { return };
         let seen = &report.observed;

@@ -1,15 +1,13 @@
 //! Applies config changes and removals, and merges config for a release.
 
 use super::Effects;
-use crate::model::app::AppSpec;
-use crate::model::app::config::{
-    Config, ConfigKey, ConfigRecord, Merged, Origin, Override, Owner, check_variable,
-};
-use crate::model::app::secret::{SecretId, SecretRef};
-use crate::model::command::{Rejection, Reply};
-use crate::model::event::EventKind;
-use crate::model::ids::{AppKey, ConfigSetName, SecretName, TenantName};
-use crate::model::state::ClusterState;
+use crate::app::AppSpec;
+use crate::app::config::{Config, ConfigKey, ConfigRecord, Merged, Origin, Override, Owner, check_variable};
+use crate::app::secret::{SecretId, SecretRef};
+use crate::command::{Rejection, Reply};
+use crate::event::EventKind;
+use crate::ids::{AppKey, ConfigSetName, SecretName, TenantName};
+use crate::state::ClusterState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -2,15 +2,15 @@
 
 use super::Effects;
 use super::traffic::spelled;
-use crate::model::app::canary::{Split, Weights};
-use crate::model::app::{App, AppSpec, Deployment, DeploymentStatus, Release, Stage, Strategy};
-use crate::model::command::{Action, Rejection, Reply};
-use crate::model::event::EventKind;
-use crate::model::ids::{AppKey, DeploymentId, ReleaseNumber};
-use crate::model::instance::Desired;
-use crate::model::planted::{Bug, is_planted};
-use crate::model::state::ClusterState;
-use crate::model::time::Timestamp;
+use crate::app::canary::{Split, Weights};
+use crate::app::{App, AppSpec, Deployment, DeploymentStatus, Release, Stage, Strategy};
+use crate::command::{Action, Rejection, Reply};
+use crate::event::EventKind;
+use crate::ids::{AppKey, DeploymentId, ReleaseNumber};
+use crate::instance::Desired;
+use crate::planted::{Bug, is_planted};
+use crate::state::ClusterState;
+use crate::time::Timestamp;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -66,7 +66,7 @@ impl ClusterState {
                 split: None,
             },
         };
-        app.tcp_ports = crate::model::internal::allot_ports(&app, spec)?;
+        app.tcp_ports = crate::internal::allot_ports(&app, spec)?;
         // Only for a new app, which none of the checks below can reject.
         if app.number == 0 {
             app.number = self.allot_number(key)?;
@@ -111,7 +111,7 @@ impl ClusterState {
     ) -> Result<Reply, Rejection> {
         let mut app = self.living_app(key)?;
         let release = self.check_release(&app, number)?;
-        app.tcp_ports = crate::model::internal::allot_ports(&app, &release.spec)?;
+        app.tcp_ports = crate::internal::allot_ports(&app, &release.spec)?;
         let has_served = self.has_served(key, number);
         if !has_served || release.spec.deploy.strategy == Strategy::BlueGreen {
             self.check_undivided(&app, &release.spec)?;

@@ -6,10 +6,10 @@
 //! protects the images of old releases.
 
 use super::Effects;
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::command::{HolderChange, Rejection, Reply};
-use crate::model::ids::{AppKey, Digest, NodeId};
-use crate::model::state::ClusterState;
+use crate::cluster::node::{Node, NodeStatus};
+use crate::command::{HolderChange, Rejection, Reply};
+use crate::ids::{AppKey, Digest, NodeId};
+use crate::state::ClusterState;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -147,9 +147,9 @@ impl ClusterState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::command::{Action, Command, ImageRecord, NodeFacts};
-    use crate::model::ids::TenantName;
-    use crate::model::time::Timestamp;
+    use crate::command::{Action, Command, ImageRecord, NodeFacts};
+    use crate::ids::TenantName;
+    use crate::time::Timestamp;
 
     fn digest(n: u8) -> Digest {
         Digest::new(&format!("sha256:{}", hex::encode([n; 32]))).unwrap()

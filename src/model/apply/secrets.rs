@@ -1,14 +1,14 @@
 //! Applies secret updates, removals and key rotation, and tracks which versions are in use.
 
 use super::Effects;
-use crate::model::app::AppSpec;
-use crate::model::app::secret::{
+use crate::app::AppSpec;
+use crate::app::secret::{
     DataKey, Sealed, Secret, SecretId, SecretRef, SecretVersion, VALUE_BYTES_MAX, named,
 };
-use crate::model::command::{Rejection, Reply};
-use crate::model::event::EventKind;
-use crate::model::ids::{AppKey, SecretName, TenantName};
-use crate::model::state::ClusterState;
+use crate::command::{Rejection, Reply};
+use crate::event::EventKind;
+use crate::ids::{AppKey, SecretName, TenantName};
+use crate::state::ClusterState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

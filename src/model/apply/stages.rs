@@ -2,14 +2,14 @@
 //! the stages; the scheduler decides when to advance.
 
 use super::Effects;
-use crate::model::app::canary::{Judgement, Split};
-use crate::model::app::{App, AppSpec, Deployment, Stage, Strategy};
-use crate::model::command::{Rejection, Reply};
-use crate::model::event::EventKind;
-use crate::model::ids::{AppKey, DeploymentId, InstanceId, ProcessName, ReleaseNumber};
-use crate::model::instance::{Desired, Instance, Phase};
-use crate::model::state::ClusterState;
-use crate::model::time::Timestamp;
+use crate::app::canary::{Judgement, Split};
+use crate::app::{App, AppSpec, Deployment, Stage, Strategy};
+use crate::command::{Rejection, Reply};
+use crate::event::EventKind;
+use crate::ids::{AppKey, DeploymentId, InstanceId, ProcessName, ReleaseNumber};
+use crate::instance::{Desired, Instance, Phase};
+use crate::state::ClusterState;
+use crate::time::Timestamp;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

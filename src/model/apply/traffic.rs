@@ -2,12 +2,12 @@
 //! its instance counts are in `model/app/canary.rs`.
 
 use super::Effects;
-use crate::model::app::canary::{Split, Weights};
-use crate::model::app::{App, Deployment, Release, Stage, Strategy};
-use crate::model::command::{Rejection, Reply};
-use crate::model::event::EventKind;
-use crate::model::ids::{AppKey, ReleaseNumber};
-use crate::model::state::ClusterState;
+use crate::app::canary::{Split, Weights};
+use crate::app::{App, Deployment, Release, Stage, Strategy};
+use crate::command::{Rejection, Reply};
+use crate::event::EventKind;
+use crate::ids::{AppKey, ReleaseNumber};
+use crate::state::ClusterState;
 use std::cmp::Reverse;
 use std::sync::Arc;
 
@@ -100,12 +100,12 @@ impl ClusterState {
         &self,
         app: &App,
         wanted: &Weights,
-    ) -> Result<std::collections::BTreeMap<crate::model::ids::ProcessName, u16>, Rejection> {
+    ) -> Result<std::collections::BTreeMap<crate::ids::ProcessName, u16>, Rejection> {
         let mut ports = App::clone(app);
         for number in wanted.keys() {
             let release = self.check_release(app, *number)?;
             check_bears_second(&release)?;
-            ports.tcp_ports = crate::model::internal::allot_ports(&ports, &release.spec)?;
+            ports.tcp_ports = crate::internal::allot_ports(&ports, &release.spec)?;
         }
         // The serving release runs alongside them too.
         if let Some(serving) = app.serving.and_then(|number| self.release(&app.key, number)) {

@@ -5,15 +5,15 @@
 mod tests;
 
 use super::Effects;
-use crate::model::app::trash::{DeletedVolume, Selection, VolumeChange};
-use crate::model::app::volume::VolumeRecord;
-use crate::model::cluster::features::LEVEL_3;
-use crate::model::cluster::settings::SettingChange;
-use crate::model::command::{Rejection, Reply};
-use crate::model::event::EventKind;
-use crate::model::ids::{AppKey, TenantName};
-use crate::model::state::ClusterState;
-use crate::model::time::Timestamp;
+use crate::app::trash::{DeletedVolume, Selection, VolumeChange};
+use crate::app::volume::VolumeRecord;
+use crate::cluster::features::LEVEL_3;
+use crate::cluster::settings::SettingChange;
+use crate::command::{Rejection, Reply};
+use crate::event::EventKind;
+use crate::ids::{AppKey, TenantName};
+use crate::state::ClusterState;
+use crate::time::Timestamp;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,18 +2,18 @@
 
 use super::Effects;
 use super::trash::{Disposal, volume_event};
-use crate::model::app::placement::{EXCLUSIVE_DEADLINE, Extent};
-use crate::model::app::volume::{VolumeKey, VolumeRecord};
-use crate::model::app::{App, ProcessSpec};
-use crate::model::cluster::features::LEVEL_3;
-use crate::model::cluster::node::NodeStatus;
-use crate::model::command::{Rejection, Reply};
-use crate::model::event::EventKind;
-use crate::model::ids::{AppKey, NodeId, ProcessKey, ProcessName};
-use crate::model::instance::{Desired, Instance, Phase};
-use crate::model::planted::{VolumeBug, is_volume_bug_planted};
-use crate::model::state::ClusterState;
-use crate::model::time::Timestamp;
+use crate::app::placement::{EXCLUSIVE_DEADLINE, Extent};
+use crate::app::volume::{VolumeKey, VolumeRecord};
+use crate::app::{App, ProcessSpec};
+use crate::cluster::features::LEVEL_3;
+use crate::cluster::node::NodeStatus;
+use crate::command::{Rejection, Reply};
+use crate::event::EventKind;
+use crate::ids::{AppKey, NodeId, ProcessKey, ProcessName};
+use crate::instance::{Desired, Instance, Phase};
+use crate::planted::{VolumeBug, is_volume_bug_planted};
+use crate::state::ClusterState;
+use crate::time::Timestamp;
 use std::sync::Arc;
 
 impl ClusterState {

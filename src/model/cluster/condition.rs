@@ -5,14 +5,14 @@
 //! A lost quorum cannot be stored, so the server that notices it adds [`Condition::quorum_lost`].
 
 use super::node_event;
-use crate::model::app::volume::start_failure;
-use crate::model::apply::Effects;
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::command::{Rejection, Reply};
-use crate::model::ids::{AppKey, Digest, NodeId, NodeName, RaftId};
-use crate::model::instance::Phase;
-use crate::model::state::ClusterState;
-use crate::model::time::Timestamp;
+use crate::app::volume::start_failure;
+use crate::apply::Effects;
+use crate::cluster::node::{Node, NodeStatus};
+use crate::command::{Rejection, Reply};
+use crate::ids::{AppKey, Digest, NodeId, NodeName, RaftId};
+use crate::instance::Phase;
+use crate::state::ClusterState;
+use crate::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 

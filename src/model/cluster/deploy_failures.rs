@@ -5,9 +5,9 @@
 
 use super::features::LEVEL_2;
 use super::settings::SettingChange;
-use crate::model::ClusterState;
-use crate::model::app::DeploymentStatus;
-use crate::model::ids::{AppKey, DeploymentId, NodeId};
+use crate::ClusterState;
+use crate::app::DeploymentStatus;
+use crate::ids::{AppKey, DeploymentId, NodeId};
 
 const NODES_KEPT: usize = 3;
 

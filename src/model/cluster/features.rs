@@ -5,10 +5,10 @@
 //! the log (`proto::levels`). A node's level follows from the version that it reports: a separate
 //! field would itself be dropped by older servers.
 
-use crate::model::apply::Effects;
-use crate::model::command::{NodeFacts, Rejection, Reply};
-use crate::model::event::EventKind;
-use crate::model::state::ClusterState;
+use crate::apply::Effects;
+use crate::command::{NodeFacts, Rejection, Reply};
+use crate::event::EventKind;
+use crate::state::ClusterState;
 
 /// The commands and fields added in version 0.2.
 pub const LEVEL_2: u32 = 2;
@@ -114,8 +114,8 @@ impl ClusterState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::command::{Action, Command};
-    use crate::model::ids::NodeId;
+    use crate::command::{Action, Command};
+    use crate::ids::NodeId;
 
     fn apply(state: &mut ClusterState, action: Action) -> Result<Reply, String> {
         let (outcome, _) = state.apply(state.index + 1, &Command::new(state.now, "test", action));

@@ -6,13 +6,13 @@
 
 use super::condition::Condition;
 use super::node_event;
-use crate::model::app::placement::EXCLUSIVE_DEADLINE;
-use crate::model::apply::Effects;
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::command::{Rejection, Reply};
-use crate::model::ids::NodeId;
-use crate::model::state::ClusterState;
-use crate::model::time::Timestamp;
+use crate::app::placement::EXCLUSIVE_DEADLINE;
+use crate::apply::Effects;
+use crate::cluster::node::{Node, NodeStatus};
+use crate::command::{Rejection, Reply};
+use crate::ids::NodeId;
+use crate::state::ClusterState;
+use crate::time::Timestamp;
 use std::time::Duration;
 
 /// A refused machine is often restarted in a loop; it causes one event in this period.
@@ -87,8 +87,8 @@ impl ClusterState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::cluster::Maintenance;
-    use crate::model::command::{Action, Command, NodeFacts};
+    use crate::cluster::Maintenance;
+    use crate::command::{Action, Command, NodeFacts};
 
     const NODE: NodeId = NodeId(1);
 

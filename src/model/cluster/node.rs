@@ -2,9 +2,9 @@
 
 use super::NodeHealth;
 use super::condition::Kind;
-use crate::model::ids::{NodeId, NodeName, RaftId, Zone};
-use crate::model::resources::Resources;
-use crate::model::time::Timestamp;
+use crate::ids::{NodeId, NodeName, RaftId, Zone};
+use crate::resources::Resources;
+use crate::time::Timestamp;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

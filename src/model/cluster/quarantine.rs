@@ -6,14 +6,14 @@
 
 use super::node::Node;
 use super::settings::SettingChange;
-use crate::model::ClusterState;
-use crate::model::apply::Effects;
-use crate::model::backoff::Backoff;
-use crate::model::event::EventKind;
-use crate::model::ids::{AppKey, NodeId, ProcessKey, ProcessName, ReleaseNumber};
-use crate::model::instance::Instance;
-use crate::model::syntax::quantity::Span;
-use crate::model::time::Timestamp;
+use crate::ClusterState;
+use crate::apply::Effects;
+use crate::backoff::Backoff;
+use crate::event::EventKind;
+use crate::ids::{AppKey, NodeId, ProcessKey, ProcessName, ReleaseNumber};
+use crate::instance::Instance;
+use crate::syntax::quantity::Span;
+use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

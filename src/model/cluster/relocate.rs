@@ -1,12 +1,12 @@
 //! Moves an instance or a volume to another node.
 
-use crate::model::app::volume::VolumeRecord;
-use crate::model::apply::Effects;
-use crate::model::command::{Change, ChangeKind, Rejection, Reply};
-use crate::model::event::EventKind;
-use crate::model::ids::{InstanceId, NodeId};
-use crate::model::instance::{Desired, Instance};
-use crate::model::state::ClusterState;
+use crate::app::volume::VolumeRecord;
+use crate::apply::Effects;
+use crate::command::{Change, ChangeKind, Rejection, Reply};
+use crate::event::EventKind;
+use crate::ids::{InstanceId, NodeId};
+use crate::instance::{Desired, Instance};
+use crate::state::ClusterState;
 use std::sync::Arc;
 
 impl Instance {

@@ -5,12 +5,12 @@
 //! either. Callers describe a change as [`SettingWrite`]s; `api::write_settings` encrypts and
 //! proposes them.
 
-use crate::model::app::secret::{Sealed, SecretValue, VALUE_BYTES_MAX};
-use crate::model::apply::Effects;
-use crate::model::command::{Rejection, Reply};
-use crate::model::event::Notice;
-use crate::model::state::ClusterState;
-use crate::model::time::Timestamp;
+use crate::app::secret::{Sealed, SecretValue, VALUE_BYTES_MAX};
+use crate::apply::Effects;
+use crate::command::{Rejection, Reply};
+use crate::event::Notice;
+use crate::state::ClusterState;
+use crate::time::Timestamp;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;

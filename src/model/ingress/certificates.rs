@@ -1,9 +1,9 @@
 //! Stored certificates and ACME orders, and the rules for when a host needs a new certificate.
 
-use crate::model::ClusterState;
-use crate::model::cluster::settings::Setting;
-use crate::model::edge::wildcard_for;
-use crate::model::ids::TenantName;
+use crate::ClusterState;
+use crate::cluster::settings::Setting;
+use crate::edge::wildcard_for;
+use crate::ids::TenantName;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

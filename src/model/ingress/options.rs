@@ -1,7 +1,7 @@
 //! The options of `nodectl ingress set`: their names, defaults and validation.
 
-use crate::model::ClusterState;
-use crate::model::syntax::suggest::nearest;
+use crate::ClusterState;
+use crate::syntax::suggest::nearest;
 use ipnet::IpNet;
 use std::net::IpAddr;
 
@@ -115,7 +115,7 @@ fn domain(value: &str) -> Result<String, String> {
     if domain.len() > DOMAIN_BYTES_MAX {
         return Err(format!("the limit is {DOMAIN_BYTES_MAX} characters"));
     }
-    if domain == "localhost" || crate::model::routes::internal::is_internal(&domain) {
+    if domain == "localhost" || crate::routes::internal::is_internal(&domain) {
         return Err("every app already has a name under localhost and under internal".into());
     }
     Ok(domain)

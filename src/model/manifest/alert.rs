@@ -2,8 +2,8 @@
 
 use super::process::duration;
 use super::reader::{Field, Keys, Section};
-use crate::model::app::alert::{APP_RULES, AlertSpec, parse_team};
-use crate::model::syntax::suggest::nearest;
+use crate::app::alert::{APP_RULES, AlertSpec, parse_team};
+use crate::syntax::suggest::nearest;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -85,7 +85,7 @@ fn parse_basis_points(text: &str) -> Result<u32, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::manifest::parse;
+    use crate::manifest::parse;
 
     fn alerts(keys: &str) -> Result<Option<AlertSpec>, String> {
         let text = format!("app = \"shop\"\nimage = \"shop:1\"\n[alerts]\n{keys}\n");

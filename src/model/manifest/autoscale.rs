@@ -2,9 +2,9 @@
 
 use super::process::{COUNT_MAX, HOUR, duration};
 use super::reader::{Field, Keys, Section};
-use crate::model::app::ProcessSpec;
-use crate::model::app::autoscale::AutoscaleSpec;
-use crate::model::ids::ProcessName;
+use crate::app::ProcessSpec;
+use crate::app::autoscale::AutoscaleSpec;
+use crate::ids::ProcessName;
 use std::time::Duration;
 
 const KEYS: Keys = Keys {
@@ -140,7 +140,7 @@ mod tests {
 
     fn parse(process: &str, lines: &str) -> Result<ProcessSpec, String> {
         let text = format!("app = \"shop\"\n[process.{process}]\ncommand = \"run\"\n{lines}");
-        match crate::model::manifest::parse("nodectl.toml", &text) {
+        match crate::manifest::parse("nodectl.toml", &text) {
             Ok(manifest) => Ok(manifest.spec.processes[&ProcessName::new(process).unwrap()].clone()),
             Err(errors) => Err(errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")),
         }

@@ -2,7 +2,7 @@
 
 use super::Static;
 use super::reader::{Field, Keys, Section};
-use crate::model::syntax::quantity::{parse_bytes, parse_cpu_milli, parse_duration};
+use crate::syntax::quantity::{parse_bytes, parse_cpu_milli, parse_duration};
 use std::collections::BTreeMap;
 
 const BUILD_KEYS: Keys = Keys {

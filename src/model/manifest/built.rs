@@ -1,9 +1,9 @@
 //! Applies the labels of an image built by nodectl to a release: its Procfile and its source revision.
 
 use super::{PROCESS_OF_RELEASE, PROCESSES_MAX, Resolved, release};
-use crate::model::app::{AppSpec, ProcessSpec};
-use crate::model::ids::ProcessName;
-use crate::model::project::main_process;
+use crate::app::{AppSpec, ProcessSpec};
+use crate::ids::ProcessName;
+use crate::project::main_process;
 use std::collections::BTreeMap;
 
 /// A JSON object of process names and their commands.

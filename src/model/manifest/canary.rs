@@ -3,8 +3,8 @@
 
 use super::process::duration;
 use super::reader::{Field, Keys, Section};
-use crate::model::app::canary::{Canary, Condition};
-use crate::model::syntax::quantity::parse_duration;
+use crate::app::canary::{Canary, Condition};
+use crate::syntax::quantity::parse_duration;
 use std::time::Duration;
 
 const CANARY_KEYS: Keys = Keys {
@@ -38,7 +38,7 @@ pub(super) fn read(field: &Field<'_>, deadline: Duration) -> Canary {
 }
 
 fn read_window(section: &Section<'_>, canary_field: &Field<'_>, deadline: Duration, canary: &mut Canary) {
-    use crate::model::syntax::quantity::Span;
+    use crate::syntax::quantity::Span;
     let field = section.get("for");
     if let Some(field) = &field {
         let day = Duration::from_secs(24 * 3600);

@@ -2,8 +2,8 @@
 
 use super::Manifest;
 use super::reader::{Field, ManifestError};
-use crate::model::ids::ConfigSetName;
-use crate::model::syntax::suggest::nearest;
+use crate::ids::ConfigSetName;
+use crate::syntax::suggest::nearest;
 
 /// More layers than a user can keep track of.
 const SETS_MAX: usize = 20;

@@ -2,8 +2,8 @@
 
 use super::reader::{Field, Section};
 use super::volumes::size_of;
-use crate::model::app::ContainerOptions;
-use crate::model::resources::Bytes;
+use crate::app::ContainerOptions;
+use crate::resources::Bytes;
 
 /// Derives the lists of known keys, the parser, a job's overrides and the lines of `nodectl plan`.
 ///
@@ -112,8 +112,8 @@ fn working_dir(field: &Field<'_>) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::model::app::describe::describe;
-    use crate::model::manifest::parse;
+    use crate::app::describe::describe;
+    use crate::manifest::parse;
 
     #[test]
     fn a_job_inherits_the_keys_that_it_does_not_set_and_a_plan_shows_them() {

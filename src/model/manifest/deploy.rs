@@ -3,9 +3,9 @@
 use super::canary;
 use super::process::duration;
 use super::reader::{Field, Keys, Section};
-use crate::model::app::canary::Canary;
-use crate::model::app::{DeployPolicy, Share, Strategy};
-use crate::model::syntax::quantity::{Span, parse_percent};
+use crate::app::canary::Canary;
+use crate::app::{DeployPolicy, Share, Strategy};
+use crate::syntax::quantity::{Span, parse_percent};
 use std::time::Duration;
 
 pub(super) const DEPLOY_KEYS: Keys = Keys {

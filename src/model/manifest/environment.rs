@@ -5,7 +5,7 @@
 
 use super::reader::{ManifestError, Reader, Section};
 use super::{Manifest, pipeline};
-use crate::model::ids::AppName;
+use crate::ids::AppName;
 use std::collections::BTreeMap;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
@@ -177,8 +177,8 @@ fn render_value(value: &Spanned<DeValue<'_>>, text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::ids::ProcessName;
-    use crate::model::manifest::{parse, parse_environment};
+    use crate::ids::ProcessName;
+    use crate::manifest::{parse, parse_environment};
 
     const SHOP: &str = r#"app = "shop"
 [build]

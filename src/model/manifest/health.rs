@@ -2,7 +2,7 @@
 
 use super::process::{HOUR, duration};
 use super::reader::{Field, Keys, Section};
-use crate::model::app::{Check, Health, ProbeTarget, ProcessSpec};
+use crate::app::{Check, Health, ProbeTarget, ProcessSpec};
 use std::time::Duration;
 
 /// Longer than the health interval, since failing this check restarts the instance.

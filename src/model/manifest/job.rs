@@ -5,14 +5,14 @@ use super::key_list::join;
 use super::process::{self, duration};
 use super::reader::{Field, Keys, Section};
 use super::resolve::primary_process;
-use crate::model::app::job::schedule::{Schedule, find_zone};
-use crate::model::app::job::{CatchUp, JobAction, JobSpec, Overlap};
-use crate::model::app::placement::{Extent, Placement};
-use crate::model::app::{AppSpec, ProcessSpec};
-use crate::model::ids::ProcessName;
-use crate::model::resources::Bytes;
-use crate::model::syntax::quantity::Span;
-use crate::model::syntax::suggest::nearest;
+use crate::app::job::schedule::{Schedule, find_zone};
+use crate::app::job::{CatchUp, JobAction, JobSpec, Overlap};
+use crate::app::placement::{Extent, Placement};
+use crate::app::{AppSpec, ProcessSpec};
+use crate::ids::ProcessName;
+use crate::resources::Bytes;
+use crate::syntax::quantity::Span;
+use crate::syntax::suggest::nearest;
 use jiff::tz::TimeZone;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -308,7 +308,7 @@ fn read_process(section: &Section<'_>, name: &ProcessName, base: Option<&Process
 
 #[cfg(test)]
 mod tests {
-    use crate::model::manifest::parse;
+    use crate::manifest::parse;
 
     #[test]
     fn invalid_jobs_are_refused_with_their_line() {

@@ -2,8 +2,8 @@
 
 use super::Manifest;
 use super::reader::{Field, Keys, ManifestError, Section};
-use crate::model::app::network::{Dependency, NetworkSpec};
-use crate::model::ids::{AppName, NameError, TenantName};
+use crate::app::network::{Dependency, NetworkSpec};
+use crate::ids::{AppName, NameError, TenantName};
 use std::collections::{BTreeMap, BTreeSet};
 
 const NETWORK_KEYS: Keys = Keys {
@@ -159,9 +159,9 @@ fn refuse_misplaced_dependencies(top: &Section<'_>) {
 
 #[cfg(test)]
 mod tests {
-    use crate::model::app::AppSpec;
-    use crate::model::app::describe::differences;
-    use crate::model::manifest::{ImageFacts, parse, with_new_image};
+    use crate::app::AppSpec;
+    use crate::app::describe::differences;
+    use crate::manifest::{ImageFacts, parse, with_new_image};
 
     fn spec(keys: &str) -> Result<AppSpec, String> {
         let manifest = parse("nodectl.toml", &format!("app = \"shop\"\n{keys}\n"));

@@ -2,10 +2,10 @@
 
 use super::resolve::primary_process;
 use super::volumes;
-use crate::model::app::AppSpec;
-use crate::model::app::config::check_variable;
-use crate::model::app::placement::Extent;
-use crate::model::app::secret::SECRETS_DIR;
+use crate::app::AppSpec;
+use crate::app::config::check_variable;
+use crate::app::placement::Extent;
+use crate::app::secret::SECRETS_DIR;
 use std::collections::BTreeMap;
 
 /// Settings laid over a manifest, or over the previous release.

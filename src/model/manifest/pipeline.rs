@@ -2,7 +2,7 @@
 
 use super::environment::{self, Variants};
 use super::reader::{Field, Keys, ManifestError, Reader, Section};
-use crate::model::ids::AppName;
+use crate::ids::AppName;
 use toml::de::DeTable;
 
 pub(super) const KEY: &str = "pipeline";

@@ -2,11 +2,11 @@
 
 use super::process::duration;
 use super::reader::{Field, Keys, Section};
-use crate::model::app::placement::{
+use crate::app::placement::{
     Affinity, Attribute, Constraint, DEFAULT_WEIGHT, Extent, Packing, Pattern, Placement, Pools, Preference,
     Test,
 };
-use crate::model::ids::{AppName, ProcessName};
+use crate::ids::{AppName, ProcessName};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -213,7 +213,7 @@ fn affinity(item: &Field<'_>, away: bool) -> Option<Affinity> {
         item.string("an app or its process", "\"db\" or \"db/main\"")?
     };
     let (app, process) = target.split_once('/').map_or((target, None), |(app, p)| (app, Some(p)));
-    let no = |error: crate::model::ids::NameError| item.fail(format_args!("is not a valid app: {error}"));
+    let no = |error: crate::ids::NameError| item.fail(format_args!("is not a valid app: {error}"));
     affinity.app = AppName::new(app).map_err(no).ok()?;
     affinity.process = process.map(ProcessName::new).transpose().map_err(no).ok()?;
     Some(affinity)

@@ -3,11 +3,11 @@
 use super::container;
 use super::key_list::join;
 use super::reader::{Field, Keys, Section};
-use crate::model::app::secret::SECRETS_DIR;
-use crate::model::app::{ProcessSpec, StopPolicy, UserNamespace};
-use crate::model::ids::ProcessName;
-use crate::model::resources::{Bytes, Cpu};
-use crate::model::syntax::quantity::{Span, parse_bytes, parse_cpu_milli, parse_duration};
+use crate::app::secret::SECRETS_DIR;
+use crate::app::{ProcessSpec, StopPolicy, UserNamespace};
+use crate::ids::ProcessName;
+use crate::resources::{Bytes, Cpu};
+use crate::syntax::quantity::{Span, parse_bytes, parse_cpu_milli, parse_duration};
 use std::path::Path;
 use std::time::Duration;
 
@@ -184,7 +184,7 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
     }
     if let Some(field) = section.get("volumes").filter(|_| spec.volumes().next().is_some()) {
         // Slots are not tied to zones, so a volume could not be matched to a zone.
-        if matches!(spec.placement.extent, crate::model::app::placement::Extent::PerZone(_)) {
+        if matches!(spec.placement.extent, crate::app::placement::Extent::PerZone(_)) {
             field.fail("cannot be combined with \"per_zone\": a volume stays with its slot; use count");
         }
     }

@@ -2,9 +2,9 @@
 //!
 //! Reading continues after an error, so that the user sees all errors at once.
 
-use crate::model::app::config::{check_name, check_value};
-use crate::model::app::secret::SecretRef;
-use crate::model::ids::SecretName;
+use crate::app::config::{check_name, check_value};
+use crate::app::secret::SecretRef;
+use crate::ids::SecretName;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -202,7 +202,7 @@ fn hint(name: &str, keys: &Keys) -> String {
     let candidates = || keys.known.iter().chain(keys.later).copied();
     let called = ELSEWHERE_CALLED.iter().find(|(other, _)| *other == name).map(|(_, ours)| *ours);
     let called = called.filter(|ours| keys.known.contains(ours));
-    match called.or_else(|| crate::model::syntax::suggest::nearest(name, candidates())) {
+    match called.or_else(|| crate::syntax::suggest::nearest(name, candidates())) {
         Some(suggestion) => format!("did you mean {suggestion:?}?"),
         None => format!("known keys are {}", keys.known.join(", ")),
     }

@@ -4,9 +4,9 @@
 use super::process::Process;
 use super::reader::{Field, Keys, Section};
 use super::{PROCESS_OF_RELEASE, main_process};
-use crate::model::app::placement::Placement;
-use crate::model::app::{ContainerOptions, Health, ProcessSpec};
-use crate::model::ids::ProcessName;
+use crate::app::placement::Placement;
+use crate::app::{ContainerOptions, Health, ProcessSpec};
+use crate::ids::ProcessName;
 use std::collections::BTreeMap;
 
 /// Adds the process if there is a command. Call after reading routes and ports, since it has neither.

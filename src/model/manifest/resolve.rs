@@ -2,9 +2,9 @@
 
 use super::reader::ManifestError;
 use super::{Manifest, note_defaults};
-use crate::model::app::{AppSpec, Check, Health, ProcessSpec};
-use crate::model::ids::ProcessName;
-use crate::model::project::main_process;
+use crate::app::{AppSpec, Check, Health, ProcessSpec};
+use crate::ids::ProcessName;
+use crate::project::main_process;
 use std::collections::BTreeSet;
 
 /// The image properties needed to complete a spec.

@@ -2,9 +2,9 @@
 
 use super::Manifest;
 use super::reader::{Field, Keys, ManifestError};
-use crate::model::app::secret::{SECRETS_DIR, SecretFile, SecretRef};
-use crate::model::ids::SecretName;
-use crate::model::syntax::suggest::nearest;
+use crate::app::secret::{SECRETS_DIR, SecretFile, SecretRef};
+use crate::ids::SecretName;
+use crate::syntax::suggest::nearest;
 
 const KEYS: Keys = Keys { known: &["name", "path", "mode", "user"], later: &[], elsewhere: &[] };
 /// A process that needs more files than this should use a volume.

@@ -1,8 +1,8 @@
 //! Settings of the built-in static file server, which it receives as environment variables.
 
 use super::reader::Section;
-use crate::model::app::{AppSpec, RouteSpec};
-use crate::model::routes::path_matches;
+use crate::app::{AppSpec, RouteSpec};
+use crate::routes::path_matches;
 use std::collections::BTreeSet;
 
 /// `true`: unknown pages get `index.html`.

@@ -2,10 +2,10 @@
 //! process.
 
 use super::reader::{Field, Keys, Section};
-use crate::model::app::TcpSpec;
-use crate::model::ids::ProcessName;
-use crate::model::routes::internal::HTTP_PORT;
-use crate::model::syntax::suggest::nearest;
+use crate::app::TcpSpec;
+use crate::ids::ProcessName;
+use crate::routes::internal::HTTP_PORT;
+use crate::syntax::suggest::nearest;
 use std::collections::BTreeMap;
 
 pub(super) const TCP_KEYS: Keys = Keys {

@@ -2,8 +2,8 @@
 
 use super::process::{HOUR, duration};
 use super::reader::{Field, Keys, Section};
-use crate::model::app::ProcessSpec;
-use crate::model::app::uptest::UptestSpec;
+use crate::app::ProcessSpec;
+use crate::app::uptest::UptestSpec;
 use std::time::Duration;
 
 const KEYS: Keys = Keys { known: &["dir", "timeout", "interval"], later: &[], elsewhere: &[] };
@@ -54,7 +54,7 @@ mod tests {
 
     fn parse(value: &str) -> Result<UptestSpec, String> {
         let text = format!("app = 'shop'\n[process.web]\nuptests = {value}");
-        let manifest = crate::model::manifest::parse("nodectl.toml", &text);
+        let manifest = crate::manifest::parse("nodectl.toml", &text);
         let manifest = manifest.map_err(|errors| errors[0].to_string())?;
         Ok(manifest.spec.processes.into_values().find_map(|process| process.uptests).unwrap())
     }

@@ -1,8 +1,8 @@
 //! `volumes = ["NAME:PATH", { name, path, size, read_only }, { tmpfs, path }, { host, path }]`.
 
 use super::reader::{Field, Keys, Section};
-use crate::model::app::volume::{Mount, Source};
-use crate::model::syntax::quantity::parse_bytes;
+use crate::app::volume::{Mount, Source};
+use crate::syntax::quantity::parse_bytes;
 use std::path::Path;
 
 const VOLUME_KEYS: Keys = Keys {

@@ -10,10 +10,10 @@
 
 use super::routing::in_order;
 use super::{AppPart, Standing, app_part, peer};
-use crate::model::ids::{AppKey, NodeId, ProcessKey, ProcessName, ViewVersion};
-use crate::model::instance::{Desired, Instance};
-use crate::model::routes::{Peer, RoutingTable, Rule, TableDelta};
-use crate::model::state::ClusterState;
+use crate::ids::{AppKey, NodeId, ProcessKey, ProcessName, ViewVersion};
+use crate::instance::{Desired, Instance};
+use crate::routes::{Peer, RoutingTable, Rule, TableDelta};
+use crate::state::ClusterState;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,7 +35,7 @@ impl Changed {
     /// snapshot install. The cost is proportional to the change, and no change tracking is needed.
     pub fn between(old: &ClusterState, new: &ClusterState) -> Self {
         let mut changed = Changed::default();
-        if crate::model::ingress::domain_differs(old, new) {
+        if crate::ingress::domain_differs(old, new) {
             changed.apps.extend(new.apps.keys().cloned());
         }
         changed.apps.extend(differing(&old.apps, &new.apps).map(|(key, _)| key.clone()));

@@ -1,11 +1,11 @@
 //! Derives routing rules from an app's routes, and orders the rules of all apps.
 
 use super::public_process;
-use crate::model::app::{AppSpec, RouteSpec};
-use crate::model::ids::{AppKey, ProcessKey};
-use crate::model::routes::options::{RouteOptions, TlsMode};
-use crate::model::routes::{Rule, path_matches};
-use crate::model::tenant::hosts::LOCALHOST;
+use crate::app::{AppSpec, RouteSpec};
+use crate::ids::{AppKey, ProcessKey};
+use crate::routes::options::{RouteOptions, TlsMode};
+use crate::routes::{Rule, path_matches};
+use crate::tenant::hosts::LOCALHOST;
 use std::cmp::Reverse;
 use std::sync::Arc;
 
@@ -121,8 +121,8 @@ fn lift_hidden_rules(rules: &mut [Rule]) {
 #[cfg(test)]
 mod tests {
     use super::rules;
-    use crate::model::app::{AppSpec, ProcessSpec, TcpSpec};
-    use crate::model::ids::{AppKey, AppName, ProcessName, TenantName};
+    use crate::app::{AppSpec, ProcessSpec, TcpSpec};
+    use crate::ids::{AppKey, AppName, ProcessName, TenantName};
 
     /// Checks which process is public. Each case lists processes; those after `|` have a TCP service.
     #[test]

@@ -3,9 +3,9 @@
 
 use super::common::{Changed, CommonTable};
 use super::{Assignments, assignments_with, view_version};
-use crate::model::app::volume::VolumeRecord;
-use crate::model::ids::{NodeId, ViewVersion};
-use crate::model::state::ClusterState;
+use crate::app::volume::VolumeRecord;
+use crate::ids::{NodeId, ViewVersion};
+use crate::state::ClusterState;
 use imbl::OrdMap;
 use std::collections::BTreeMap;
 use std::sync::Arc;

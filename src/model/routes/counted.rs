@@ -1,6 +1,6 @@
 //! Per-release request counters, kept small so that summing across nodes is cheap.
 
-use crate::model::ids::{AppKey, ReleaseNumber};
+use crate::ids::{AppKey, ReleaseNumber};
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -259,7 +259,7 @@ pub use self::BackendLocation as Place;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::ids::{AppKey, AppName, ProcessName, TenantName};
+    use crate::ids::{AppKey, AppName, ProcessName, TenantName};
     use proptest::prelude::*;
 
     fn key(app: &str) -> ProcessKey {

@@ -3,7 +3,7 @@
 //! The callee's half, [`CallerPolicy`], travels in the routing table. The caller's half, [`Caller`],
 //! is fixed when its container starts, so each container is judged by its own release.
 
-use crate::model::ids::{AppKey, AppName, NameError, TenantName};
+use crate::ids::{AppKey, AppName, NameError, TenantName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

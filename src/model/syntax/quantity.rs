@@ -3,7 +3,7 @@
 //!
 //! Each error is phrased to follow the key's name in a sentence.
 
-use crate::model::app::Share;
+use crate::app::Share;
 use std::time::Duration;
 
 /// Thousandths of a core: `250m`, `0.5`, `2`.

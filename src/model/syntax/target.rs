@@ -1,6 +1,6 @@
 //! Parses targets: `shop`, `shop/web`, `shop/web.3`. Pure; the API resolves them.
 
-use crate::model::ids::{AppName, ProcessName};
+use crate::ids::{AppName, ProcessName};
 use std::fmt;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

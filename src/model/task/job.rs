@@ -8,11 +8,11 @@
 //! | `job/health/JOB` | [`Health`], present only while the job is failing or may become late. |
 
 use super::{Outcome, State};
-use crate::model::ClusterState;
-use crate::model::app::Release;
-use crate::model::app::job::JobSpec;
-use crate::model::ids::{AppKey, AppName, NodeId, ProcessName, ReleaseNumber, TenantName};
-use crate::model::time::Timestamp;
+use crate::ClusterState;
+use crate::app::Release;
+use crate::app::job::JobSpec;
+use crate::ids::{AppKey, AppName, NodeId, ProcessName, ReleaseNumber, TenantName};
+use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 

@@ -4,13 +4,13 @@
 use super::quota::Quota;
 use super::rights::Role;
 use super::{PREFIX, Tenant};
-use crate::model::ClusterState;
-use crate::model::apply::Effects;
-use crate::model::cluster::features::LEVEL_2;
-use crate::model::cluster::settings::SettingChange;
-use crate::model::command::{Action, Rejection, Reply};
-use crate::model::event::EventKind;
-use crate::model::ids::TenantName;
+use crate::ClusterState;
+use crate::apply::Effects;
+use crate::cluster::features::LEVEL_2;
+use crate::cluster::settings::SettingChange;
+use crate::command::{Action, Rejection, Reply};
+use crate::event::EventKind;
+use crate::ids::TenantName;
 
 /// Tenants share the limit on settings with everything else.
 const TENANTS_MAX: usize = 10_000;

@@ -4,13 +4,13 @@
 //! that its apps route in the serving, target or last deployed release. Under `localhost` and the
 //! cluster domain, hosts are reserved: `*.TENANT.DOMAIN` for that tenant, the rest for the default one.
 
-use crate::model::ClusterState;
-use crate::model::app::{App, AppSpec, RouteSpec};
-use crate::model::command::Rejection;
-use crate::model::ids::{AppKey, AppName, DeploymentId, TenantName};
-use crate::model::ingress::certificates::{Certificate, TENANT_CERTIFICATES, tenant_key};
-use crate::model::ingress::options::IngressOption;
-use crate::model::project::public_process;
+use crate::ClusterState;
+use crate::app::{App, AppSpec, RouteSpec};
+use crate::command::Rejection;
+use crate::ids::{AppKey, AppName, DeploymentId, TenantName};
+use crate::ingress::certificates::{Certificate, TENANT_CERTIFICATES, tenant_key};
+use crate::ingress::options::IngressOption;
+use crate::project::public_process;
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::net::IpAddr;

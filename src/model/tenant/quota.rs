@@ -5,12 +5,12 @@
 //! defines the amounts that count.
 
 use super::reservation::Reservation;
-use crate::model::ClusterState;
-use crate::model::app::autoscale::{Autoscaled, AutoscaledProcess};
-use crate::model::apply::Effects;
-use crate::model::command::{Action, Rejection, Reply, Touched};
-use crate::model::ids::{AppKey, TenantName};
-use crate::model::resources::{Bytes, Cpu};
+use crate::ClusterState;
+use crate::app::autoscale::{Autoscaled, AutoscaledProcess};
+use crate::apply::Effects;
+use crate::command::{Action, Rejection, Reply, Touched};
+use crate::ids::{AppKey, TenantName};
+use crate::resources::{Bytes, Cpu};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 

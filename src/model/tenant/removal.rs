@@ -2,13 +2,13 @@
 //! nothing.
 
 use super::PREFIX;
-use crate::model::ClusterState;
-use crate::model::apply::Effects;
-use crate::model::cluster::settings::SettingChange;
-use crate::model::command::{Rejection, Reply};
-use crate::model::event::EventKind;
-use crate::model::ids::{AppKey, TenantName};
-use crate::model::task::{State, job};
+use crate::ClusterState;
+use crate::apply::Effects;
+use crate::cluster::settings::SettingChange;
+use crate::command::{Rejection, Reply};
+use crate::event::EventKind;
+use crate::ids::{AppKey, TenantName};
+use crate::task::{State, job};
 
 /// The settings areas whose keys are `AREA/TENANT` or start with `AREA/TENANT/`.
 const AREAS: &[&str] = &[

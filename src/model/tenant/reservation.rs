@@ -4,11 +4,11 @@
 //! stalls on a quota. During a deployment it reserves the larger of the old and the new release.
 //! Surge is not counted.
 
-use crate::model::ClusterState;
-use crate::model::app::canary::{Weights, slots};
-use crate::model::app::placement::Extent;
-use crate::model::app::{App, ProcessSpec, Release};
-use crate::model::ids::{ProcessName, TenantName, Zone};
+use crate::ClusterState;
+use crate::app::canary::{Weights, slots};
+use crate::app::placement::Extent;
+use crate::app::{App, ProcessSpec, Release};
+use crate::ids::{ProcessName, TenantName, Zone};
 use std::collections::BTreeSet;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Roles, and the rights of a login or token.
 
-use crate::model::command::Rejection;
-use crate::model::ids::{AppName, TenantName};
+use crate::command::Rejection;
+use crate::ids::{AppName, TenantName};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 

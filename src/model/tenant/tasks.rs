@@ -2,12 +2,12 @@
 //! instance and its memory. Tasks reserve no CPU, and builds reserve nothing.
 
 use super::reservation::Reservation;
-use crate::model::ClusterState;
-use crate::model::cluster::settings::{SettingChange, SettingOp};
-use crate::model::command::Rejection;
-use crate::model::ids::TenantName;
-use crate::model::task::job::{ACTIVE_PREFIX, JobKey, Run};
-use crate::model::task::{Kind, State, Task};
+use crate::ClusterState;
+use crate::cluster::settings::{SettingChange, SettingOp};
+use crate::command::Rejection;
+use crate::ids::TenantName;
+use crate::task::job::{ACTIVE_PREFIX, JobKey, Run};
+use crate::task::{Kind, State, Task};
 
 const TASKS: &str = "task/";
 

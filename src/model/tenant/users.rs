@@ -1,12 +1,12 @@
 //! Users' memberships in tenants. A user is a login; a member's login ends with its last membership.
 
 use super::rights::{Grant, Membership, Role};
-use crate::model::ClusterState;
-use crate::model::apply::Effects;
-use crate::model::cluster::members::{Operator, TokenKind};
-use crate::model::command::{Rejection, Reply};
-use crate::model::event::EventKind;
-use crate::model::ids::TenantName;
+use crate::ClusterState;
+use crate::apply::Effects;
+use crate::cluster::members::{Operator, TokenKind};
+use crate::command::{Rejection, Reply};
+use crate::event::EventKind;
+use crate::ids::TenantName;
 use std::sync::Arc;
 
 /// With the ID, a label fits the 40 bytes that a job run keeps of its author.

@@ -1,7 +1,7 @@
 //! Queries development nodes over their sockets for readiness, the leader and join tokens.
 
-use crate::proto::v1;
 use hyper_util::rt::TokioIo;
+use nodectl_proto::v1;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! The gRPC service behind `nodectl chaos`. Actions run one at a time.
 
 use super::machines::Machines;
-use crate::proto::v1;
-use crate::proto::v1::chaos_server::{Chaos, ChaosServer};
+use nodectl_proto::v1;
+use nodectl_proto::v1::chaos_server::{Chaos, ChaosServer};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};

@@ -2,7 +2,7 @@
 //! that refuse. Established connections are not moved.
 
 use super::machine::Machine;
-use crate::runtime::network::wires::Lag;
+use nodectl_runtime::network::wires::Lag;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

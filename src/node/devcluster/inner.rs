@@ -3,12 +3,12 @@
 //! service manager. It reads commands from standard input, shuts down on EOF, and reports events on
 //! standard output.
 
-use crate::model::backoff::Backoff;
 use anyhow::Context;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::Pid;
+use nodectl_model::backoff::Backoff;
 use serde::{Deserialize, Serialize};
 use std::fs::OpenOptions;
 use std::io::{BufRead, Write};

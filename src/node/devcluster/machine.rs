@@ -1,11 +1,11 @@
 //! Controls one simulated machine: power, network and injected faults.
 
 use super::inner::{Order, Said, Start};
-use crate::runtime::cgroup::{self, CgroupPath};
-use crate::runtime::network::wires::{self, Cut, Detour, Lag};
 use anyhow::Context;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nodectl_runtime::cgroup::{self, CgroupPath};
+use nodectl_runtime::network::wires::{self, Cut, Detour, Lag};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::net::Ipv4Addr;

@@ -3,11 +3,11 @@
 use super::machine::{Machine, State};
 use super::run::Options;
 use super::{chaos, client, forward};
-use crate::model::edge::HttpsListen;
-use crate::proto::v1;
-use crate::proto::v1::chaos_request::What;
-use crate::runtime::network::wires::{Cut, Lag};
 use anyhow::{Context, bail};
+use nodectl_model::edge::HttpsListen;
+use nodectl_proto::v1;
+use nodectl_proto::v1::chaos_request::What;
+use nodectl_runtime::network::wires::{Cut, Lag};
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;

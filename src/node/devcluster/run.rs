@@ -3,10 +3,10 @@
 use super::machine::{PREFIX_LEN, SWITCH};
 use super::machines::Machines;
 use super::{api_socket, control, forward};
-use crate::model::edge::HttpsListen;
-use crate::runtime::network::wires;
 use anyhow::{Context, bail};
 use futures_util::future::OptionFuture;
+use nodectl_model::edge::HttpsListen;
+use nodectl_runtime::network::wires;
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -69,7 +69,7 @@ type OnUp<'a> = Box<dyn FnOnce(Up) -> futures_util::future::LocalBoxFuture<'a, a
 
 /// Not generic: otherwise its gRPC server and clients are compiled again in the binary crate.
 fn run_in_foreground(options: Options, on_up: OnUp<'_>) -> ExitCode {
-    crate::telemetry::start();
+    nodectl_base::telemetry::start();
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     match prepare(&options).and_then(|(lock, listeners, runtime)| {
         let ended = runtime.block_on(run(options, listeners, on_up));

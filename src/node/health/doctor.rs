@@ -1,16 +1,16 @@
 //! `nodectl doctor`: checks whether this machine can run a node, before or after it has joined.
 
-use crate::mesh::probe;
-use crate::model::cluster::condition::Kind;
-use crate::model::cluster::members::Timing;
-use crate::model::edge::HttpsListen;
-use crate::model::resources::Bytes;
 use crate::network::bridge::chain;
-use crate::runtime::cgroup::{self, Layout};
-use crate::runtime::host::preflight;
-use crate::runtime::network;
-use crate::runtime::volumes::DiskSpace;
 use crate::setup::settings::Settings;
+use nodectl_model::cluster::condition::Kind;
+use nodectl_model::cluster::members::Timing;
+use nodectl_model::edge::HttpsListen;
+use nodectl_model::resources::Bytes;
+use nodectl_pki::mesh::probe;
+use nodectl_runtime::cgroup::{self, Layout};
+use nodectl_runtime::host::preflight;
+use nodectl_runtime::network;
+use nodectl_runtime::volumes::DiskSpace;
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};

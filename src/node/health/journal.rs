@@ -1,12 +1,11 @@
 //! Logs a node's important transitions, so that its own log explains an incident: the states of its
 //! instances and, on a server, leader changes and events about nodes and deployments.
 
-use crate::model::cluster::condition::Condition;
-use crate::model::event::EventKind;
-use crate::model::ids::{InstanceId, NodeId, RaftId};
-use crate::model::instance::Instance;
-use crate::raft;
 use crate::state::source::StateSource;
+use nodectl_model::cluster::condition::Condition;
+use nodectl_model::event::EventKind;
+use nodectl_model::ids::{InstanceId, NodeId, RaftId};
+use nodectl_model::instance::Instance;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +34,7 @@ pub(crate) async fn run(state_source: StateSource, node: NodeId) -> anyhow::Resu
 }
 
 /// Logs the loss and the return of the quorum, which no event can record.
-pub(crate) async fn watch_quorum(store: raft::Handle) -> anyhow::Result<()> {
+pub(crate) async fn watch_quorum(store: nodectl_raft::Handle) -> anyhow::Result<()> {
     let mut was_lost = false;
     loop {
         tokio::time::sleep(QUORUM_INTERVAL).await;
@@ -77,7 +76,7 @@ fn log_instances(before: &Instances, now: &Instances) {
     }
 }
 
-fn log_leader(store: &raft::Handle, logged: &mut Option<NodeId>) {
+fn log_leader(store: &nodectl_raft::Handle, logged: &mut Option<NodeId>) {
     let metrics = store.metrics();
     let leader = metrics.leader.and_then(|id| store.view().state.nodes.get(&store.node_of(id)?).cloned());
     let id = leader.as_ref().map(|node| node.id);
@@ -88,7 +87,7 @@ fn log_leader(store: &raft::Handle, logged: &mut Option<NodeId>) {
 }
 
 /// Returns the index up to which events are now logged.
-fn log_events(store: &raft::Handle, after: u64) -> u64 {
+fn log_events(store: &nodectl_raft::Handle, after: u64) -> u64 {
     let view = store.view();
     for event in view.events.after(after, u32::MAX) {
         if matches!(

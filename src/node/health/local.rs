@@ -1,16 +1,15 @@
 //! A node's checks of its own host: kernel support and free disk space. Under disk pressure it
 //! collects the image copies that `nodectl image gc` would, and the images of old releases.
 
-use crate::images;
-use crate::model::cluster::Maintenance;
-use crate::model::cluster::condition::{Findings, Kind, Observer};
-use crate::model::command::Action;
-use crate::model::ids::{Digest, NodeId};
-use crate::model::resources::Bytes;
-use crate::runtime::Runtime;
-use crate::runtime::volumes::DiskSpace;
 use crate::serve::local_host::{LocalHost, RecentImages, blocking};
 use crate::state::source::StateSource;
+use nodectl_model::cluster::Maintenance;
+use nodectl_model::cluster::condition::{Findings, Kind, Observer};
+use nodectl_model::command::Action;
+use nodectl_model::ids::{Digest, NodeId};
+use nodectl_model::resources::Bytes;
+use nodectl_runtime::Runtime;
+use nodectl_runtime::volumes::DiskSpace;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -23,7 +22,7 @@ pub(crate) struct Monitor {
     node: NodeId,
     state_source: StateSource,
     data_dir: PathBuf,
-    images: images::Store,
+    images: nodectl_images::Store,
     fresh: RecentImages,
     findings: Findings,
 }

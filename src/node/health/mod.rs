@@ -6,10 +6,10 @@ mod journal;
 mod local;
 pub(crate) mod staging;
 
-use crate::background::{Policy, Tasks};
 use crate::member::Cluster;
-use crate::runtime::Runtime;
 use crate::serve::local_host::LocalHost;
+use nodectl_base::background::{Policy, Tasks};
+use nodectl_runtime::Runtime;
 
 pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, runtime: &Runtime, cluster: Option<&Cluster>) {
     tasks.spawn_until_shutdown("host checks", Policy::Essential, local::Monitor::new(host, runtime).run());

@@ -1,10 +1,10 @@
 //! Deletes copies of volumes that a crash or a lost connection left in the staging area.
 
-use crate::background::{Policy, Tasks};
-use crate::model::app::volume::VolumeRecord;
-use crate::runtime::volumes::Volumes;
 use crate::serve::local_host::LocalHost;
 use crate::state::source::StateSource;
+use nodectl_base::background::{Policy, Tasks};
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_runtime::volumes::Volumes;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -1,8 +1,8 @@
 //! Connects the agent to the proxy's gate, so that an instance leaves routing before it is stopped.
 
-use crate::agent::Gate;
-use crate::model::ids::InstanceId;
-use crate::proxy::Supervisor;
+use nodectl_agent::Gate;
+use nodectl_model::ids::InstanceId;
+use nodectl_proxy::Supervisor;
 use std::sync::Arc;
 use std::time::Duration;
 

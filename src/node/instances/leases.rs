@@ -1,14 +1,14 @@
 //! Renews leases for exclusive instances and passes them to the agent, which needs one to start an
 //! instance, and to the shims, which kill it on expiry.
 
-use crate::agent::containers::Host;
-use crate::agent::leases::{Confirmed, Leases};
-use crate::background::{Policy, Tasks};
-use crate::model::ids::NodeId;
-use crate::model::instance::Desired;
-use crate::model::project::Assignments;
-use crate::runtime::BootTime;
 use crate::state::source::StateSource;
+use nodectl_agent::containers::Host;
+use nodectl_agent::leases::{Confirmed, Leases};
+use nodectl_base::background::{Policy, Tasks};
+use nodectl_model::ids::NodeId;
+use nodectl_model::instance::Desired;
+use nodectl_model::project::Assignments;
+use nodectl_runtime::BootTime;
 use std::time::Duration;
 use tokio::sync::watch;
 

@@ -4,18 +4,18 @@ mod gate;
 mod leases;
 mod secrets;
 
-use crate::agent::leases::Leases;
-use crate::agent::{self, Adopted, Agent, Ended, containers};
-use crate::background::{Policy, Tasks};
-use crate::clock;
-use crate::model::ids::NodeId;
 use crate::network::bridge::Bridge;
 use crate::run::Context;
-use crate::runtime::volumes::Volumes;
-use crate::runtime::{self, Runtime};
 use crate::state::source::Reports;
 use crate::storage::ImageStorage;
 use gate::ProxyGate;
+use nodectl_agent::leases::Leases;
+use nodectl_agent::{Adopted, Agent, Ended, containers};
+use nodectl_base::background::{Policy, Tasks};
+use nodectl_base::clock;
+use nodectl_model::ids::NodeId;
+use nodectl_runtime::Runtime;
+use nodectl_runtime::volumes::Volumes;
 use secrets::Opener;
 use std::path::Path;
 use std::sync::Arc;
@@ -37,7 +37,8 @@ pub(crate) struct Instances {
 impl Instances {
     /// Opens the runtime, adopts the containers that are still running, and frees the addresses of the others.
     pub async fn adopt(context: &Context, images: &ImageStorage, bridge: Bridge) -> anyhow::Result<Self> {
-        let mut config = runtime::Config::new(context.data_dir.clone(), &context.tag, Arc::new(bridge));
+        let mut config =
+            nodectl_runtime::Config::new(context.data_dir.clone(), &context.tag, Arc::new(bridge));
         config.run_dir = context.run_dir.join("containers");
         config.exe = Some(context.program.clone());
         let runtime = Runtime::open(config).await?;
@@ -64,17 +65,17 @@ impl Instances {
         let Self { containers, leases, adopted, exits, .. } = self;
         let (node, source) = (context.node, &context.state_source);
         let acted_file = context.data_dir.join("acted");
-        let assignments = source.assignments(node, agent::acted(&acted_file), tasks);
+        let assignments = source.assignments(node, nodectl_agent::acted(&acted_file), tasks);
 
-        let volumes = agent::volumes::keep(containers.clone(), assignments.clone());
+        let volumes = nodectl_agent::volumes::keep(containers.clone(), assignments.clone());
         tasks.spawn_until_shutdown("volumes", Policy::Essential, async move {
             volumes.await;
             Ok(())
         });
         leases::spawn(tasks, source.clone(), node, containers.clone(), leases.clone(), assignments.clone());
 
-        let (agent, work) = agent::spawn(
-            agent::Config { acted_file, drain: DRAIN },
+        let (agent, work) = nodectl_agent::spawn(
+            nodectl_agent::Config { acted_file, drain: DRAIN },
             Arc::new(containers),
             Arc::new(ProxyGate(context.supervisor.clone())),
             Reports { state_source: source.clone(), node, name: context.name.clone() },
@@ -95,7 +96,7 @@ impl Instances {
 /// Must precede the agent, which advances the `acted` file.
 fn open_volumes(data_dir: &Path, node: NodeId) -> Volumes {
     let volumes = Volumes::new(data_dir, node);
-    let acted = agent::acted(&data_dir.join("acted"));
+    let acted = nodectl_agent::acted(&data_dir.join("acted"));
     // A node must start on a full disk too.
     if let Err(error) = volumes.begin_ledger(acted.index, clock::now()) {
         tracing::warn!(%error, "could not create the volume ledger");

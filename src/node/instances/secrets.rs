@@ -1,11 +1,11 @@
 //! Decrypts secrets at container start, with the cluster key on a server or the node's key on a
 //! worker.
 
-use crate::agent::containers::{Given, Secrets};
-use crate::model::ids::{InstanceId, NodeId};
-use crate::model::project::Assignment;
 use crate::state::source::StateSource;
-use crate::vault::Vault;
+use nodectl_agent::containers::{Given, Secrets};
+use nodectl_controller::vault::Vault;
+use nodectl_model::ids::{InstanceId, NodeId};
+use nodectl_model::project::Assignment;
 
 pub struct Opener {
     pub node: NodeId,

@@ -1,11 +1,11 @@
 //! A node's heartbeats. The leader's response carries the cluster time.
 
 use super::Cluster;
-use crate::model::ids::NodeId;
-use crate::model::time::Timestamp;
-use crate::proto::convert::trial::sums_to_wire;
-use crate::proto::v1;
-use crate::{clock, raft};
+use nodectl_base::clock;
+use nodectl_model::ids::NodeId;
+use nodectl_model::time::Timestamp;
+use nodectl_proto::convert::trial::sums_to_wire;
+use nodectl_proto::v1;
 
 impl Cluster {
     /// Builds this node's heartbeat request.
@@ -14,7 +14,7 @@ impl Cluster {
     }
 
     /// Sends heartbeats to the leader.
-    pub(super) async fn beat(&self, store: &raft::Handle) -> anyhow::Result<()> {
+    pub(super) async fn beat(&self, store: &nodectl_raft::Handle) -> anyhow::Result<()> {
         let mut every = tokio::time::interval(self.pace.heartbeat);
         every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut turn = 0usize;

@@ -2,16 +2,17 @@
 //! recovered or restored without it. The servers' side is `api::peer::identity`.
 
 use super::Cluster;
-use crate::api::SESSION_KEY;
-use crate::model::cluster::Session;
-use crate::model::ids::NodeId;
-use crate::proto::v1;
-use crate::proto::v1::agents_client::AgentsClient;
-use crate::{clock, mesh};
 use anyhow::{Context, bail};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use nodectl_api::SESSION_KEY;
+use nodectl_base::clock;
+use nodectl_model::cluster::Session;
+use nodectl_model::ids::NodeId;
+use nodectl_pki::mesh;
+use nodectl_proto::v1;
+use nodectl_proto::v1::agents_client::AgentsClient;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,12 +1,11 @@
 //! The mesh listener, and the rules for who may connect to it.
 
 use super::Cluster;
-use crate::api::{ApiListener, is_member};
-use crate::mesh::{self, Caller, Entry};
-use crate::model::ids::NodeId;
-use crate::pki::Role;
-use crate::raft;
 use anyhow::Context;
+use nodectl_api::{ApiListener, is_member};
+use nodectl_model::ids::NodeId;
+use nodectl_pki::Role;
+use nodectl_pki::mesh::{self, Caller, Entry};
 use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -32,7 +31,7 @@ impl Cluster {
     pub fn accept(
         &self,
         listener: TcpListener,
-        raft: &raft::Handle,
+        raft: &nodectl_raft::Handle,
         shutdown: CancellationToken,
     ) -> ApiListener {
         let store = raft.clone();
@@ -46,12 +45,12 @@ impl Cluster {
         let web = self
             .authority
             .clone()
-            .map(|authority| crate::pki::WebIssuer { authority, addresses: Arc::new(addresses) });
+            .map(|authority| nodectl_pki::WebIssuer { authority, addresses: Arc::new(addresses) });
 
         let store = raft.clone();
         let catch_up = move || {
             let store = store.clone();
-            futures_util::FutureExt::boxed(async move { crate::api::catch_up(&store).await })
+            futures_util::FutureExt::boxed(async move { nodectl_api::catch_up(&store).await })
         };
 
         let raft = raft.clone();
@@ -90,7 +89,7 @@ impl Cluster {
 }
 
 /// Whether a caller may connect at all. The access table decides which requests it may make.
-fn may_connect(raft: &raft::Handle, caller: &Caller) -> Entry {
+fn may_connect(raft: &nodectl_raft::Handle, caller: &Caller) -> Entry {
     let peer = match caller {
         Caller::Local | Caller::Stranger => return Entry::AsItself,
         Caller::Member(peer) if peer.identity.role == Role::Proxy => return Entry::Never,
@@ -110,7 +109,7 @@ fn may_connect(raft: &raft::Handle, caller: &Caller) -> Entry {
 
 /// Admits members, and servers that are neither known nor removed. Such a server joined after this copy of
 /// the state, and may be the leader and thus the only source of updates.
-pub(super) fn admits(state: &crate::model::ClusterState, identity: &crate::pki::Identity) -> bool {
+pub(super) fn admits(state: &nodectl_model::ClusterState, identity: &nodectl_pki::Identity) -> bool {
     let is_newer = identity.role == Role::Server
         && !state.nodes.contains_key(&NodeId(identity.id))
         && !state.removed_nodes.contains(&NodeId(identity.id));

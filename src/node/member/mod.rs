@@ -9,18 +9,18 @@ mod registration;
 pub(crate) mod renewal;
 mod store;
 
-use crate::api::{Gatekeeper, Heartbeats, is_to_a_stranger};
-use crate::background::{Policy, Tasks};
-use crate::controller::nodes::Peers;
-use crate::mesh::{self, ConnectionRegistry, Dialer};
-use crate::model::cluster::members::Timing;
-use crate::model::ids::NodeId;
-use crate::pki::{Authority, Keyring, Rotating};
 use crate::setup::enrol::keyring_dir;
 use crate::setup::settings::Settings;
 use crate::storage::backups;
-use crate::{clock, raft};
 use anyhow::Context;
+use nodectl_api::{Gatekeeper, Heartbeats, is_to_a_stranger};
+use nodectl_base::background::{Policy, Tasks};
+use nodectl_base::clock;
+use nodectl_controller::nodes::Peers;
+use nodectl_model::cluster::members::Timing;
+use nodectl_model::ids::NodeId;
+use nodectl_pki::mesh::{self, ConnectionRegistry, Dialer};
+use nodectl_pki::{Authority, Keyring, Rotating};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -63,7 +63,7 @@ pub struct Cluster {
     pub dialer: Dialer,
     pub heartbeats: Heartbeats,
     /// The counts sent with this node's heartbeats.
-    pub counts: Arc<watch::Sender<crate::model::routes::counted::Sums>>,
+    pub counts: Arc<watch::Sender<nodectl_model::routes::counted::Sums>>,
     pub credentials: Rotating,
     pub keyring: Keyring,
     /// The certificate authority; `None` on a worker.
@@ -194,7 +194,7 @@ impl Cluster {
     }
 
     /// Spawns a server's background tasks.
-    pub fn spawn_server(&self, tasks: &mut Tasks, raft: &raft::Handle) {
+    pub fn spawn_server(&self, tasks: &mut Tasks, raft: &nodectl_raft::Handle) {
         let (cluster, store) = (self.clone(), raft.clone());
         tasks.spawn_until_shutdown(
             "registration",

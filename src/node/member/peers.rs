@@ -2,8 +2,7 @@
 
 use super::Cluster;
 use super::listen::admits;
-use crate::model::ids::NodeId;
-use crate::raft;
+use nodectl_model::ids::NodeId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,7 +14,7 @@ const RESPONSE_DELAY: Duration = Duration::from_millis(200);
 
 impl Cluster {
     /// Tracks the members' addresses and disconnects removed members.
-    pub(super) async fn follow_members(&self, store: &raft::Handle) -> anyhow::Result<()> {
+    pub(super) async fn follow_members(&self, store: &nodectl_raft::Handle) -> anyhow::Result<()> {
         let mut views = store.subscribe();
         // An address hint from the settings stays in effect until its node advertises new addresses: an
         // operator may have written the hint after every address changed.
@@ -69,7 +68,7 @@ impl Cluster {
 
     /// Waits up to `CUT_OFF_WITHIN` for the removed servers to leave the Raft membership. Removing a voter
     /// needs a majority of the old voters, which may be unreachable without them.
-    async fn wait_for_demotion(&self, store: &raft::Handle, gone: &[NodeId]) {
+    async fn wait_for_demotion(&self, store: &nodectl_raft::Handle, gone: &[NodeId]) {
         let until = Instant::now() + CUT_OFF_WITHIN;
         let gone: Vec<String> = gone.iter().map(ToString::to_string).collect();
         while Instant::now() < until && store.members().values().any(|member| gone.contains(&member.node_id))
@@ -81,6 +80,6 @@ impl Cluster {
 
 /// Whether the state has reached the start of that incarnation, and so includes at least the servers that the
 /// node learned of then.
-fn is_incarnation(node: &crate::model::cluster::node::Node, raft_id: u64) -> bool {
+fn is_incarnation(node: &nodectl_model::cluster::node::Node, raft_id: u64) -> bool {
     node.raft_id.is_some_and(|id| id.0 == raft_id)
 }

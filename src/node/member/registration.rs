@@ -1,11 +1,10 @@
 //! Registers a server's facts in the cluster state. The first server also initializes that state.
 
 use super::{Cluster, RETRY_EVERY};
-use crate::model::cluster::features;
-use crate::model::command::{Action, NodeFacts};
-use crate::model::ids::{NodeName, Zone};
-use crate::proto::v1;
-use crate::raft;
+use nodectl_model::cluster::features;
+use nodectl_model::command::{Action, NodeFacts};
+use nodectl_model::ids::{NodeName, Zone};
+use nodectl_proto::v1;
 
 impl Cluster {
     /// The facts that this node registers with.
@@ -31,7 +30,7 @@ impl Cluster {
     }
 
     /// Registers this node's current facts, retrying until it succeeds: there may be no leader for a while.
-    pub(super) async fn register(&self, store: &raft::Handle) -> anyhow::Result<()> {
+    pub(super) async fn register(&self, store: &nodectl_raft::Handle) -> anyhow::Result<()> {
         let facts = self.facts()?;
         loop {
             let known = store.view().state.nodes.get(&self.node).cloned();
@@ -83,7 +82,7 @@ impl Cluster {
 }
 
 /// Whether this is a new cluster whose state does not yet have the recovery key for sealing backups.
-fn has_no_key(store: &raft::Handle) -> bool {
+fn has_no_key(store: &nodectl_raft::Handle) -> bool {
     let state = store.view().state;
     store.raft_id() == 1 && state.cluster_id != 0 && state.recovery_key.is_none()
 }

@@ -1,12 +1,12 @@
 //! Certificates are short-lived: a node renews its own and its proxy's while it runs.
 
 use super::{Cluster, RETRY_EVERY};
-use crate::background::{Policy, Tasks};
-use crate::clock;
-use crate::pki::{Credentials, Request, Role};
-use crate::proto::v1;
-use crate::proxy::Supervisor;
 use anyhow::Context;
+use nodectl_base::background::{Policy, Tasks};
+use nodectl_base::clock;
+use nodectl_pki::{Credentials, Request, Role};
+use nodectl_proto::v1;
+use nodectl_proxy::Supervisor;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ impl Cluster {
     /// # Errors
     /// No server was reachable.
     pub async fn proxy_credentials(&self) -> anyhow::Result<Credentials> {
-        let identity = crate::pki::Identity { role: Role::Proxy, ..self.credentials.current().identity() };
+        let identity = nodectl_pki::Identity { role: Role::Proxy, ..self.credentials.current().identity() };
         let lifetime = self.settings().certificate_life();
         if let Some(authority) = &self.authority {
             return Ok(authority.credentials(identity, clock::now(), lifetime)?);

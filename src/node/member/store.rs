@@ -1,9 +1,8 @@
 //! Configures a server's Raft store, and rejoins the cluster if the store was lost.
 
 use super::Cluster;
-use crate::proto::v1;
-use crate::raft;
 use anyhow::Context;
+use nodectl_proto::v1;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ impl Cluster {
     ///
     /// # Errors
     /// The store was lost and no other server is reachable.
-    pub async fn store_config(&self, dir: PathBuf) -> anyhow::Result<raft::Config> {
+    pub async fn store_config(&self, dir: PathBuf) -> anyhow::Result<nodectl_raft::Config> {
         let settings = self.settings();
         crate::setup::recovery::finish_swap(&dir)?;
 
@@ -28,15 +27,16 @@ impl Cluster {
             })?;
         }
 
-        let member = raft::Member { address: settings.advertise.to_string(), node_id: self.node.to_string() };
-        Ok(raft::Config {
+        let member =
+            nodectl_raft::Member { address: settings.advertise.to_string(), node_id: self.node.to_string() };
+        Ok(nodectl_raft::Config {
             raft_id,
             bootstrap: settings.founder,
             member,
             dialer: Some(self.dialer.clone()),
             heartbeat_interval: self.pace.raft_heartbeat,
             election_timeout: self.pace.raft_election,
-            ..raft::Config::new(dir)
+            ..nodectl_raft::Config::new(dir)
         })
     }
 

@@ -1,12 +1,11 @@
 //! Sends per-release proxy counters with heartbeats and records them in the leader's ledger.
 
-use crate::background::{Policy, Tasks};
-use crate::controller::counts::Ledger;
-use crate::controller::nodes::{Heartbeats, record_counts};
-use crate::model::ids::NodeId;
-use crate::model::routes::counted::Sums;
-use crate::proxy::Supervisor;
-use crate::raft;
+use nodectl_base::background::{Policy, Tasks};
+use nodectl_controller::counts::Ledger;
+use nodectl_controller::nodes::{Heartbeats, record_counts};
+use nodectl_model::ids::NodeId;
+use nodectl_model::routes::counted::Sums;
+use nodectl_proxy::Supervisor;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -23,7 +22,7 @@ pub fn spawn(
     node: NodeId,
     supervisor: Arc<Supervisor>,
     own: Arc<LocalCounters>,
-    server: Option<(raft::Handle, Heartbeats, Ledger)>,
+    server: Option<(nodectl_raft::Handle, Heartbeats, Ledger)>,
 ) {
     let work = async move {
         loop {

@@ -4,10 +4,10 @@ mod counts;
 pub(crate) mod page;
 mod usage;
 
-use crate::background::Tasks;
-use crate::controller::counts::Ledger;
 use crate::run::Context;
 use crate::serve::local_host::LocalHost;
+use nodectl_base::background::Tasks;
+use nodectl_controller::counts::Ledger;
 
 /// Starts the reports of usage and request counts. On the leader, the counts go to `ledger`.
 pub(crate) fn spawn(tasks: &mut Tasks, context: &Context, host: &LocalHost, ledger: Ledger) {

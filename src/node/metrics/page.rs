@@ -1,17 +1,15 @@
 //! Collects the node's metrics on request and renders them as OpenMetrics text. Naming follows
 //! <https://prometheus.io/docs/practices/naming/>.
 
-use crate::agent::containers;
-use crate::model::cluster::condition::Condition;
-use crate::model::cluster::node::NodeStatus;
-use crate::model::ids::{AppKey, InstanceId, NodeId, ProcessKey, RaftId};
-use crate::model::instance::{Instance, Phase};
-use crate::proxy::{self, Supervisor};
-use crate::raft;
-use crate::runtime;
-use crate::scheduler::explain;
 use crate::state::source::StateSource;
-use crate::telemetry::figures::{self, Taken};
+use nodectl_agent::containers;
+use nodectl_base::telemetry::figures::{self, Taken};
+use nodectl_model::cluster::condition::Condition;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessKey, RaftId};
+use nodectl_model::instance::{Instance, Phase};
+use nodectl_proxy::Supervisor;
+use nodectl_scheduler::explain;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
@@ -122,7 +120,7 @@ fn of_process(started: SystemTime) -> Vec<Family> {
     families
 }
 
-fn of_raft(now: &raft::Metrics) -> Vec<Family> {
+fn of_raft(now: &nodectl_raft::Metrics) -> Vec<Family> {
     let number = |n: u64| n as f64;
     vec![
         gauge(
@@ -167,7 +165,7 @@ fn of_raft(now: &raft::Metrics) -> Vec<Family> {
 }
 
 /// Cluster state metrics, which every server has, and the leader's scheduler metrics.
-fn of_cluster(raft: &raft::Handle) -> Vec<Family> {
+fn of_cluster(raft: &nodectl_raft::Handle) -> Vec<Family> {
     let state = raft.view().state;
     let mut nodes = Family::new("nodectl_nodes", "Nodes of the cluster", None);
     for (name, status) in [("up", NodeStatus::Up), ("down", NodeStatus::Down)] {
@@ -200,7 +198,7 @@ fn of_cluster(raft: &raft::Handle) -> Vec<Family> {
     ]
 }
 
-async fn of_conditions(raft: &raft::Handle) -> [Family; 2] {
+async fn of_conditions(raft: &nodectl_raft::Handle) -> [Family; 2] {
     let state = raft.view().state;
     let mut conditions = state.conditions(raft.now());
     if let Some(missing) = raft.lost_quorum().await {
@@ -225,7 +223,7 @@ async fn of_conditions(raft: &raft::Handle) -> [Family; 2] {
 }
 
 fn of_runtime(
-    usage: &[(InstanceId, u32, runtime::Stats)],
+    usage: &[(InstanceId, u32, nodectl_runtime::Stats)],
     known: &BTreeMap<InstanceId, Arc<Instance>>,
 ) -> Vec<Family> {
     let mut cpu = Family::new("nodectl_instance_cpu", "CPU time used by an instance", Some(Unit::Seconds));
@@ -277,7 +275,7 @@ fn of_runtime(
     ]
 }
 
-fn of_proxy(stats: &proxy::Stats) -> Vec<Family> {
+fn of_proxy(stats: &nodectl_proxy::Stats) -> Vec<Family> {
     let of = process_labels;
     let mut requests =
         Family::new("nodectl_proxy_requests", "Requests answered for a process, by class of status", None);
@@ -307,7 +305,7 @@ fn of_proxy(stats: &proxy::Stats) -> Vec<Family> {
         }
         in_flight = in_flight.with(of(key), Value::Gauge(service.in_flight as f64));
         let value = Value::Histogram {
-            bounds_us: &proxy::LATENCY_BOUNDS_US,
+            bounds_us: &nodectl_proxy::LATENCY_BOUNDS_US,
             taken: service.latency.to_vec(),
             sum_us: service.latency_sum_us,
         };
@@ -348,7 +346,7 @@ fn of_proxy(stats: &proxy::Stats) -> Vec<Family> {
 }
 
 /// Per-release metrics, as used by canary analysis.
-fn of_releases(stats: &proxy::Stats) -> [Family; 3] {
+fn of_releases(stats: &nodectl_proxy::Stats) -> [Family; 3] {
     let mut requests = Family::new("nodectl_release_requests", "Requests that a release was sent", None);
     let mut errors = Family::new(
         "nodectl_release_errors",
@@ -372,7 +370,7 @@ fn of_releases(stats: &proxy::Stats) -> [Family; 3] {
         requests = requests.with(labels(), Value::Counter(stats.counted.requests as f64));
         errors = errors.with(labels(), Value::Counter(stats.counted.errors as f64));
         let value = Value::Histogram {
-            bounds_us: &proxy::LATENCY_BOUNDS_US,
+            bounds_us: &nodectl_proxy::LATENCY_BOUNDS_US,
             taken: stats.counted.latency.to_vec(),
             sum_us: stats.latency_sum_us,
         };

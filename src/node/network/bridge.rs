@@ -1,10 +1,10 @@
 //! Attaches the runtime's containers to the node's network.
 
 use super::egress::Egress;
-use crate::model::routes::policy::Caller;
-use crate::proxy::Supervisor;
-use crate::runtime::network::Network;
-use crate::runtime::wiring::{Attachment, Reply, Wiring};
+use nodectl_model::routes::policy::Caller;
+use nodectl_proxy::Supervisor;
+use nodectl_runtime::network::Network;
+use nodectl_runtime::wiring::{Attachment, Reply, Wiring};
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;

@@ -1,11 +1,11 @@
 //! Keeps the firewall's egress limits in step with this node's containers and their apps' policy.
 
-use crate::background::{Policy, Tasks};
-use crate::model::ids::AppKey;
-use crate::model::routes::policy::Caller;
-use crate::runtime::network::{self, EgressLimits, Network};
 use crate::state::source::StateSource;
 use ipnet::Ipv4Net;
+use nodectl_base::background::{Policy, Tasks};
+use nodectl_model::ids::AppKey;
+use nodectl_model::routes::policy::Caller;
+use nodectl_runtime::network::{self, EgressLimits, Network};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -157,7 +157,7 @@ impl Containers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::scheduler::testing::key;
+    use nodectl_scheduler::testing::key;
 
     #[test]
     fn running_and_new_containers_keep_the_limit_of_an_unknown_app() {

@@ -2,13 +2,13 @@
 
 use super::ingress::Ingress;
 use crate::member::Cluster;
-use crate::model::cluster::members::Timing;
-use crate::proxy::{self, Supervisor};
 use crate::run::{Options, Part};
-use crate::runtime::SealedExe;
-use crate::runtime::network::{self, Network};
 use crate::setup::data_dir::DataDir;
 use crate::setup::settings::Settings;
+use nodectl_model::cluster::members::Timing;
+use nodectl_proxy::Supervisor;
+use nodectl_runtime::SealedExe;
+use nodectl_runtime::network::{self, Network};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -39,17 +39,17 @@ impl Frontend {
         };
 
         let network = Arc::new(Network::open(network_config(settings, data_dir, run_dir, http)).await?);
-        let config = proxy::Config {
+        let config = nodectl_proxy::Config {
             run_dir: run_dir.join("proxy"),
             program: program.path().to_path_buf(),
             http: vec![http],
             hop: settings.iter().map(|settings| settings.hop).collect(),
             inside: Some(network.gateway()),
-            uid: proxy::DEFAULT_UID,
+            uid: nodectl_proxy::DEFAULT_UID,
             workers: 0,
             limits: match settings.map(|settings| settings.timing()) {
-                Some(Timing::Wan) => proxy::Limits::wan(),
-                Some(Timing::Lan) | None => proxy::Limits::default(),
+                Some(Timing::Wan) => nodectl_proxy::Limits::wan(),
+                Some(Timing::Lan) | None => nodectl_proxy::Limits::default(),
             },
         };
 
@@ -64,7 +64,7 @@ impl Frontend {
         options: &Options,
         settings: Option<&Settings>,
         network: Arc<Network>,
-        config: proxy::Config,
+        config: nodectl_proxy::Config,
         http: SocketAddr,
     ) -> anyhow::Result<Self> {
         let proxy_dir = config.run_dir.clone();
@@ -101,8 +101,8 @@ fn network_config(
         // The proxy's default ports, used unless they are taken. Setting them now keeps redirecting existing
         // connections and those made during startup.
         inside: Some(network::Inside {
-            tcp: proxy::INSIDE_PORT,
-            names: Some((proxy::NAMES_PORT, proxy::NAMES_PORT)),
+            tcp: nodectl_proxy::INSIDE_PORT,
+            names: Some((nodectl_proxy::NAMES_PORT, nodectl_proxy::NAMES_PORT)),
         }),
     }
 }

@@ -1,17 +1,17 @@
 //! Connects the cluster's ingress state to this node's proxy: listeners and certificates.
 
-use crate::api::IngressStatus;
-use crate::background::{Policy, Tasks};
-use crate::model::edge::{EdgeCertificate, EdgeConfig, HttpsListen, covers};
-use crate::model::ids::{NodeId, ViewVersion};
-use crate::model::project::view_version;
-use crate::model::routes::RoutingTable;
-use crate::pki::LocalCa;
-use crate::proxy::{self, ListenerProtocol, Supervisor};
 use crate::state::source::StateSource;
 use crate::state::worker::Link;
-use crate::vault::Vault;
-use crate::{clock, raft};
+use nodectl_api::IngressStatus;
+use nodectl_base::background::{Policy, Tasks};
+use nodectl_base::clock;
+use nodectl_controller::vault::Vault;
+use nodectl_model::edge::{EdgeCertificate, EdgeConfig, HttpsListen, covers};
+use nodectl_model::ids::{NodeId, ViewVersion};
+use nodectl_model::project::view_version;
+use nodectl_model::routes::RoutingTable;
+use nodectl_pki::LocalCa;
+use nodectl_proxy::{ListenerProtocol, Supervisor};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -194,7 +194,7 @@ fn spawn(tasks: &mut Tasks, name: &'static str, work: impl Future<Output = ()> +
 /// Skips views older than `served`, so that a server that is catching up takes no certificate away
 /// from the proxy that it adopted.
 async fn follow_state(
-    mut views: raft::Subscription,
+    mut views: nodectl_raft::Subscription,
     vault: Vault,
     node: NodeId,
     served: ViewVersion,
@@ -228,10 +228,10 @@ async fn follow_projection(link: Arc<Link>, configs: watch::Sender<Option<EdgeCo
 }
 
 /// The error's own text recommends `--http`, which does not apply to these listeners.
-fn describe(error: &proxy::Error) -> String {
+fn describe(error: &nodectl_proxy::Error) -> String {
     match error {
-        proxy::Error::PortInUse { address, by } => format!("{address} is in use{by}"),
-        proxy::Error::Listen { address, source } => format!("{address} is unavailable ({source})"),
+        nodectl_proxy::Error::PortInUse { address, by } => format!("{address} is in use{by}"),
+        nodectl_proxy::Error::Listen { address, source } => format!("{address} is unavailable ({source})"),
         other => other.to_string(),
     }
 }

@@ -1,12 +1,12 @@
 //! The resources that the steps of a node's start share.
 
 use crate::member::Cluster;
-use crate::model::ids::NodeId;
-use crate::proxy::Supervisor;
-use crate::runtime::SealedExe;
-use crate::runtime::network::Network;
 use crate::state::source::StateSource;
-use crate::vault::Vault;
+use nodectl_controller::vault::Vault;
+use nodectl_model::ids::NodeId;
+use nodectl_proxy::Supervisor;
+use nodectl_runtime::SealedExe;
+use nodectl_runtime::network::Network;
 use std::path::PathBuf;
 use std::sync::Arc;
 

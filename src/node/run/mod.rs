@@ -13,12 +13,12 @@ mod upgrading;
 pub(crate) use context::{Context, SOCKET_NAME};
 pub use options::{Options, Part, Standing, Up};
 
-use crate::agent::{Agent, containers};
 use crate::member::identity::CLONE_ADVICE;
-use crate::runtime::Runtime;
 use crate::setup::data_dir::DataDir;
 use crate::state::source::StateSource;
 use crate::upgrade;
+use nodectl_agent::{Agent, containers};
+use nodectl_runtime::Runtime;
 use signals::{Stop, StopSignal};
 use start::Started;
 use std::time::Duration;

@@ -1,11 +1,10 @@
 //! Waits until a started node has its role and serves again, so that it can report being up.
 
 use super::{Node, Standing};
-use crate::controller::membership;
-use crate::model::ids::ViewVersion;
-use crate::model::project;
-use crate::raft;
 use crate::state::source::StateSource;
+use nodectl_controller::membership;
+use nodectl_model::ids::ViewVersion;
+use nodectl_model::project;
 use std::time::Duration;
 
 /// The longest wait for the node's role, and for apps that ran before to serve again.
@@ -43,7 +42,7 @@ impl Node {
         })
     }
 
-    async fn standing_of_server(&self, raft: &raft::Handle) -> (String, bool) {
+    async fn standing_of_server(&self, raft: &nodectl_raft::Handle) -> (String, bool) {
         // A new server that hears a leader may need long to copy the state. Any other wait is brief, since
         // there may be no quorum.
         let started_at = std::time::Instant::now();

@@ -1,9 +1,8 @@
 //! The three ways in which a node stops: after a failure, alone, or with its workloads.
 
 use super::{Context, Node, run_dir};
-use crate::background::waited_for;
-use crate::raft;
 use crate::state::source::StateSource;
+use nodectl_base::background::waited_for;
 use tokio_util::sync::CancellationToken;
 
 impl Node {
@@ -16,7 +15,7 @@ impl Node {
         self.context.state_source.shutdown().await;
 
         let reason = match cause {
-            Some(cause) if raft::is_full(&cause) => "its disk is full: free some space".to_owned(),
+            Some(cause) if nodectl_raft::is_full(&cause) => "its disk is full: free some space".to_owned(),
             Some(cause) => format!("its store cannot be written ({cause}): check its disk"),
             None => failure.to_owned(),
         };

@@ -40,7 +40,7 @@ impl StopSignal {
             );
             // Equivalent to a kill, which is safe at any time: containers and the proxy are separate
             // processes, and the store is synced.
-            crate::runtime::end_at_once(INTERRUPTED);
+            nodectl_runtime::end_at_once(INTERRUPTED);
         });
         Ok(Self(first))
     }

@@ -1,23 +1,23 @@
 //! Starts a node, step by step. Each step's details are in the module of its subject.
 
 use super::{Context, Node, Options, Part, Up, run_dir};
-use crate::background::Tasks;
-use crate::controller::counts::Ledger;
-use crate::controller::leader;
 use crate::instances::Instances;
 use crate::member::Cluster;
 use crate::network::frontend::Frontend;
-use crate::pki::Keyring;
-use crate::runtime::SealedExe;
 use crate::serve::local_host::LocalHost;
 use crate::setup::data_dir::DataDir;
 use crate::setup::enrol::keyring_dir;
 use crate::setup::settings::Settings;
 use crate::state::source::StateSource;
 use crate::storage::ImageStorage;
-use crate::vault::Vault;
 use crate::{health, metrics, network, serve, state};
 use anyhow::Context as _;
+use nodectl_base::background::Tasks;
+use nodectl_controller::counts::Ledger;
+use nodectl_controller::leader;
+use nodectl_controller::vault::Vault;
+use nodectl_pki::Keyring;
+use nodectl_runtime::SealedExe;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::net::TcpListener;

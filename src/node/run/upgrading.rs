@@ -1,10 +1,10 @@
 //! Connects a node to `upgrade`: its health check, and the arguments that restart it.
 
 use super::{Options, Part};
-use crate::model::ids::NodeId;
-use crate::proxy::Supervisor;
 use crate::state::source::StateSource;
 use crate::upgrade;
+use nodectl_model::ids::NodeId;
+use nodectl_proxy::Supervisor;
 use std::ffi::OsString;
 use std::time::Duration;
 

@@ -2,20 +2,18 @@
 //! over the mesh to the instance's node.
 
 use super::local_host::LocalHost;
-use crate::api::{
+use crate::storage::images::Images;
+use nodectl_api::{
     ExecRequest, ExecSession, Freed, Host, HostError, Image, Loaded, LogQuery, LogSource, LogStream,
     Progress, Remote, Secured, VolumeUsage,
 };
-use crate::backup::pipe::Chunks;
-use crate::images;
-use crate::mesh::Dialer;
-use crate::model::app::uptest::UptestResult;
-use crate::model::app::volume::VolumeRecord;
-use crate::model::cluster::node::NodeStatus;
-use crate::model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, TenantName};
-use crate::proto::v1::{NodeAccessLogReply, NodeAccessLogRequest};
-use crate::raft;
-use crate::storage::images::Images;
+use nodectl_model::app::uptest::UptestResult;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, TenantName};
+use nodectl_pki::mesh::Dialer;
+use nodectl_proto::backup::pipe::Chunks;
+use nodectl_proto::v1::{NodeAccessLogReply, NodeAccessLogRequest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -27,13 +25,13 @@ pub struct ClusterHost {
     pub here: Arc<LocalHost>,
     pub images: Images,
     pub node: NodeId,
-    pub raft: raft::Handle,
+    pub raft: nodectl_raft::Handle,
     pub dialer: Dialer,
     pub places: Mutex<BTreeMap<InstanceId, NodeId>>,
 }
 
 impl ClusterHost {
-    pub fn new(here: Arc<LocalHost>, images: Images, raft: raft::Handle, dialer: Dialer) -> Self {
+    pub fn new(here: Arc<LocalHost>, images: Images, raft: nodectl_raft::Handle, dialer: Dialer) -> Self {
         let node = images.node;
         Self { here, images, node, raft, dialer, places: Mutex::default() }
     }
@@ -62,15 +60,15 @@ impl Host for ClusterHost {
         self.here.http_port()
     }
 
-    fn git(&self) -> Option<Arc<crate::git::Receiver>> {
+    fn git(&self) -> Option<Arc<nodectl_api::git::Receiver>> {
         self.here.git()
     }
 
-    fn usage(&self) -> crate::usage::History {
+    fn usage(&self) -> nodectl_controller::usage::History {
         self.here.usage()
     }
 
-    fn ingress(&self) -> crate::api::IngressStatus {
+    fn ingress(&self) -> nodectl_api::IngressStatus {
         self.here.ingress()
     }
 
@@ -96,11 +94,11 @@ impl Host for ClusterHost {
         self.images.look_up(digest).await.map(super::local_host::shown)
     }
 
-    fn image_store(&self) -> Option<images::Store> {
+    fn image_store(&self) -> Option<nodectl_images::Store> {
         self.here.image_store()
     }
 
-    async fn fetch_image(&self, digest: &Digest) -> Result<images::Fetched, HostError> {
+    async fn fetch_image(&self, digest: &Digest) -> Result<nodectl_images::Fetched, HostError> {
         self.images.bring(digest, &[], Default::default()).await
     }
 

@@ -1,12 +1,12 @@
 //! Opens the SSH port for `git push` while the cluster has SSH keys. A worker relays to a server.
 
 use super::local_host::LocalHost;
-use crate::api::IngressStatus;
-use crate::background::{Policy, Tasks};
-use crate::git::{Receiver, SSH_PORT, ssh};
 use crate::member::Cluster;
-use crate::vault::Vault;
-use crate::{mesh, raft};
+use nodectl_api::IngressStatus;
+use nodectl_api::git::{Receiver, SSH_PORT, ssh};
+use nodectl_base::background::{Policy, Tasks};
+use nodectl_controller::vault::Vault;
+use nodectl_pki::mesh;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -93,7 +93,7 @@ async fn accept(listener: TcpListener, backend: &Backend) {
     }
 }
 
-async fn prune(receiver: Arc<Receiver>, raft: raft::Handle) -> anyhow::Result<()> {
+async fn prune(receiver: Arc<Receiver>, raft: nodectl_raft::Handle) -> anyhow::Result<()> {
     loop {
         tokio::time::sleep(PRUNE_INTERVAL).await;
         if let Err(error) = receiver.prune(&raft.view().state).await {

@@ -1,21 +1,20 @@
 //! Implements the API's host interface for local images and instances.
 
-use crate::agent::containers;
-use crate::api::{
+use crate::state::source::StateSource;
+use bytes::Bytes;
+use nodectl_agent::containers;
+use nodectl_api::{
     ExecInput, ExecOutput, ExecRequest, ExecSession, Freed, Host, HostError, Image, Layer, Loaded, LogItem,
     LogLine, LogQuery, LogSource, LogStream, Progress, VolumeUsage,
 };
-use crate::backup::pipe::Chunks;
-use crate::build;
-use crate::images::{self, Limits};
-use crate::model::app::uptest::UptestResult;
-use crate::model::app::volume::VolumeRecord;
-use crate::model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, ProcessName, TenantName};
-use crate::proto::v1::{AccessLogEntry, NodeAccessLogReply, NodeAccessLogRequest};
-use crate::proxy::Supervisor;
-use crate::runtime::{self, ExecSpec, logs};
-use crate::state::source::StateSource;
-use bytes::Bytes;
+use nodectl_images::Limits;
+use nodectl_model::app::uptest::UptestResult;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, ProcessName, TenantName};
+use nodectl_proto::backup::pipe::Chunks;
+use nodectl_proto::v1::{AccessLogEntry, NodeAccessLogReply, NodeAccessLogRequest};
+use nodectl_proxy::Supervisor;
+use nodectl_runtime::{ExecSpec, logs};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -30,7 +29,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 pub struct LocalHost {
     pub containers: containers::Host,
-    pub images: images::Store,
+    pub images: nodectl_images::Store,
     pub node: NodeId,
     pub state_source: StateSource,
     pub supervisor: Arc<Supervisor>,
@@ -39,9 +38,9 @@ pub struct LocalHost {
     pub fresh: RecentImages,
     pub data_dir: PathBuf,
     pub http_port: u16,
-    pub usage: crate::usage::History,
-    pub git: Arc<crate::git::Receiver>,
-    pub ingress: tokio::sync::watch::Receiver<crate::api::IngressStatus>,
+    pub usage: nodectl_controller::usage::History,
+    pub git: Arc<nodectl_api::git::Receiver>,
+    pub ingress: tokio::sync::watch::Receiver<nodectl_api::IngressStatus>,
     /// The nodectl binary, which serves static sites.
     pub program: PathBuf,
 }
@@ -53,11 +52,11 @@ const RECORDED_WITHIN: Duration = Duration::from_secs(600);
 const RELOADED_WITHIN: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Default)]
-pub struct RecentImages(Arc<Mutex<Vec<(Instant, Digest, images::Pin)>>>);
+pub struct RecentImages(Arc<Mutex<Vec<(Instant, Digest, nodectl_images::Pin)>>>);
 
 impl RecentImages {
     /// Drops expired pins, and adds one if given.
-    pub fn keep(&self, pin: Option<(Digest, images::Pin)>) {
+    pub fn keep(&self, pin: Option<(Digest, nodectl_images::Pin)>) {
         let mut pins = self.0.lock().expect("no panic while it is held");
         pins.retain(|(since, ..)| since.elapsed() < RECORDED_WITHIN);
         pins.extend(pin.map(|(image, pin)| (Instant::now(), image, pin)));
@@ -73,8 +72,8 @@ impl RecentImages {
 }
 
 /// Replaces the upload's temporary path, which means nothing to the client.
-fn of_the_upload(mut error: images::Error) -> images::Error {
-    use images::Error::{Refused, WrongPlatform};
+fn of_the_upload(mut error: nodectl_images::Error) -> nodectl_images::Error {
+    use nodectl_images::Error::{Refused, WrongPlatform};
     if let Refused { what, .. } | WrongPlatform { what, .. } = &mut error {
         *what = "the archive".to_owned();
     }
@@ -82,7 +81,7 @@ fn of_the_upload(mut error: images::Error) -> images::Error {
 }
 
 pub async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, images::Error> + Send + 'static,
+    work: impl FnOnce() -> Result<T, nodectl_images::Error> + Send + 'static,
 ) -> Result<T, HostError> {
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result.map_err(HostError::from),
@@ -90,7 +89,7 @@ pub async fn blocking<T: Send + 'static>(
     }
 }
 
-fn loaded(imported: images::Imported, fresh: &RecentImages) -> Loaded {
+fn loaded(imported: nodectl_images::Imported, fresh: &RecentImages) -> Loaded {
     fresh.keep(Some((imported.manifest.clone(), imported.pin)));
     Loaded {
         names: imported.names,
@@ -103,26 +102,26 @@ fn loaded(imported: images::Imported, fresh: &RecentImages) -> Loaded {
 #[tonic::async_trait]
 impl Host for LocalHost {
     fn image_name(&self, written: &str) -> Result<String, String> {
-        images::name::normalise(written).map_err(|error| error.to_string())
+        nodectl_images::name::normalise(written).map_err(|error| error.to_string())
     }
 
-    fn create_task_runner(&self) -> Option<crate::task::Runner> {
-        Some(crate::task::Runner::new(self.containers.clone(), self.images.clone(), &self.data_dir))
+    fn create_task_runner(&self) -> Option<nodectl_agent::task::Runner> {
+        Some(nodectl_agent::task::Runner::new(self.containers.clone(), self.images.clone(), &self.data_dir))
     }
 
     fn http_port(&self) -> Option<u16> {
         Some(self.http_port)
     }
 
-    fn git(&self) -> Option<Arc<crate::git::Receiver>> {
+    fn git(&self) -> Option<Arc<nodectl_api::git::Receiver>> {
         Some(self.git.clone())
     }
 
-    fn usage(&self) -> crate::usage::History {
+    fn usage(&self) -> nodectl_controller::usage::History {
         self.usage.clone()
     }
 
-    fn ingress(&self) -> crate::api::IngressStatus {
+    fn ingress(&self) -> nodectl_api::IngressStatus {
         self.ingress.borrow().clone()
     }
 
@@ -132,7 +131,7 @@ impl Host for LocalHost {
         query: NodeAccessLogRequest,
     ) -> Result<NodeAccessLogReply, HostError> {
         let NodeAccessLogRequest { tenant, app, process, after_unix_nanos } = query;
-        let query = crate::proxy::AccessQuery { request: 0, tenant, app, process, after_unix_nanos };
+        let query = nodectl_proxy::AccessQuery { request: 0, tenant, app, process, after_unix_nanos };
         let page =
             self.supervisor.access_log(query).await.map_err(|error| HostError::Unable(error.to_string()))?;
         let entries = page.entries.into_iter().map(|entry| AccessLogEntry {
@@ -159,20 +158,22 @@ impl Host for LocalHost {
         blocking(move || images.image(&digest)).await.map(shown)
     }
 
-    fn image_store(&self) -> Option<images::Store> {
+    fn image_store(&self) -> Option<nodectl_images::Store> {
         Some(self.images.clone())
     }
 
-    async fn fetch_image(&self, digest: &Digest) -> Result<images::Fetched, HostError> {
+    async fn fetch_image(&self, digest: &Digest) -> Result<nodectl_images::Fetched, HostError> {
         let (images, digest) = (self.images.clone(), digest.clone());
-        blocking(move || Ok(images::Fetched { pin: images.pin(&digest)?, image: images.image(&digest)? }))
-            .await
+        blocking(move || {
+            Ok(nodectl_images::Fetched { pin: images.pin(&digest)?, image: images.image(&digest)? })
+        })
+        .await
     }
 
     async fn load_image(&self, archive: PathBuf, progress: Progress) -> Result<Vec<Loaded>, HostError> {
         let images = self.images.clone();
         let imported = blocking(move || {
-            let mut report = |step: images::Progress| progress.set("unpacking", step.bytes_done);
+            let mut report = |step: nodectl_images::Progress| progress.set("unpacking", step.bytes_done);
             images.import(&archive, &Limits::default(), &mut report).map_err(of_the_upload)
         });
         Ok(imported.await?.into_iter().map(|image| loaded(image, &self.fresh)).collect())
@@ -181,10 +182,11 @@ impl Host for LocalHost {
     async fn build_static(&self, archive: PathBuf, progress: Progress) -> Result<Loaded, HostError> {
         let (images, program) = (self.images.clone(), self.program.clone());
         progress.set("building", 0);
-        let build = move || build::static_site_archive(&images, &archive, &program, &Limits::default());
+        let build =
+            move || nodectl_build::static_site_archive(&images, &archive, &program, &Limits::default());
         match tokio::task::spawn_blocking(build).await {
             Ok(Ok(image)) => Ok(loaded(image, &self.fresh)),
-            Ok(Err(build::Error::Images(error))) => Err(HostError::from(error)),
+            Ok(Err(nodectl_build::Error::Images(error))) => Err(HostError::from(error)),
             Ok(Err(error)) => Err(HostError::Invalid(crate::network::bridge::chain(error))),
             Err(error) => Err(HostError::Failed(format!("the build failed: {error}"))),
         }
@@ -248,7 +250,7 @@ impl Host for LocalHost {
         let (volumes, record) = (self.containers.volumes().clone(), volume.clone());
         let measured = tokio::task::spawn_blocking(move || {
             let content = crate::storage::transfer::locate_volume(&volumes, &record)?;
-            Ok(content.map(|content| runtime::volumes::Usage::of(&content)))
+            Ok(content.map(|content| nodectl_runtime::volumes::Usage::of(&content)))
         });
         let usage = measured.await.unwrap_or_else(|error| Err(HostError::Failed(error.to_string())))?;
         Ok(usage.map(|usage| VolumeUsage { bytes: usage.bytes, files: usage.files }))
@@ -274,7 +276,7 @@ impl Host for LocalHost {
             terminal: request.terminal.then_some(size),
         };
         let session = container.exec(spec).await.map_err(|error| match error {
-            runtime::Error::Command { exit_status, .. } => {
+            nodectl_runtime::Error::Command { exit_status, .. } => {
                 HostError::Command { text: error.to_string(), exit_status }
             }
             other => HostError::Invalid(crate::network::bridge::chain(other)),
@@ -283,7 +285,7 @@ impl Host for LocalHost {
     }
 }
 
-pub fn shown(image: images::Image) -> Image {
+pub fn shown(image: nodectl_images::Image) -> Image {
     let config = image.config.config().clone().unwrap_or_default();
     let layers = image.layers.iter().map(|layer| Layer {
         digest: layer.blob.clone(),
@@ -362,7 +364,7 @@ fn line(entry: logs::format::Entry) -> LogLine {
 }
 
 /// Spawns a task that relays between the API's channels and the process.
-fn converse(mut session: runtime::ExecSession) -> ExecSession {
+fn converse(mut session: nodectl_runtime::ExecSession) -> ExecSession {
     // Bounded so that a fast writer waits for a slow reader, both ways.
     let (input, mut input_receiver) = mpsc::channel::<ExecInput>(16);
     let (sender, output) = mpsc::channel(16);
@@ -399,7 +401,7 @@ fn converse(mut session: runtime::ExecSession) -> ExecSession {
 }
 
 fn carry(
-    mut stream: runtime::exec::client::Output,
+    mut stream: nodectl_runtime::exec::client::Output,
     sender: mpsc::Sender<ExecOutput>,
     as_output: fn(Bytes) -> ExecOutput,
 ) -> tokio::task::JoinHandle<()> {

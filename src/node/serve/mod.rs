@@ -4,11 +4,7 @@ mod cluster_host;
 mod git;
 pub(crate) mod local_host;
 
-use crate::agent::containers;
-use crate::api::{self, IngressStatus};
-use crate::background::{Policy, Tasks};
 use crate::member::Cluster;
-use crate::raft;
 use crate::run::{Context, SOCKET_NAME};
 use crate::state::source::StateSource;
 use crate::storage::ImageStorage;
@@ -16,6 +12,9 @@ use crate::storage::images::Images;
 use anyhow::Context as _;
 use cluster_host::ClusterHost;
 use local_host::LocalHost;
+use nodectl_agent::containers;
+use nodectl_api::IngressStatus;
+use nodectl_base::background::{Policy, Tasks};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::net::TcpListener;
@@ -42,7 +41,7 @@ pub(crate) fn create_host(
         http_port,
         usage: Default::default(),
         ingress,
-        git: crate::git::Receiver::new(context.data_dir.join("git")),
+        git: nodectl_api::git::Receiver::new(context.data_dir.join("git")),
         program: context.program.path().to_path_buf(),
     }
 }
@@ -78,12 +77,13 @@ fn spawn_worker_api(
 ) {
     let (shutdown, stopping) = (tasks.shutdown.clone(), CancellationToken::new());
     let listeners = vec![cluster.accept_at_worker(listener, shutdown.clone())];
-    let blobs = api::Blobs::server(images.store.clone(), Arc::new(images));
+    let blobs = nodectl_api::Blobs::server(images.store.clone(), Arc::new(images));
     let upgrades = crate::upgrade::Service::server(host.node, &host.data_dir, None, None);
-    let routes = api::worker_routes(Arc::new(host), &stopping).add_service(blobs).add_service(upgrades);
+    let routes =
+        nodectl_api::worker_routes(Arc::new(host), &stopping).add_service(blobs).add_service(upgrades);
 
     tasks.spawn("api", Policy::Essential, async move {
-        api::serve(routes, listeners, stopping, shutdown.cancelled_owned()).await?;
+        nodectl_api::serve(routes, listeners, stopping, shutdown.cancelled_owned()).await?;
         Ok(())
     });
 }
@@ -92,7 +92,7 @@ fn spawn_worker_api(
 fn spawn_server_api(
     tasks: &mut Tasks,
     context: &Context,
-    raft: &raft::Handle,
+    raft: &nodectl_raft::Handle,
     host: LocalHost,
     shared: Option<Images>,
     mesh: Option<(&Cluster, TcpListener)>,
@@ -102,7 +102,7 @@ fn spawn_server_api(
         .with_context(|| format!("could not listen on {}", context.socket().display()))?;
 
     let machine = Arc::new(host);
-    let mut deps = api::Deps {
+    let mut deps = nodectl_api::Deps {
         store: Arc::new(raft.clone()),
         machine: machine.clone(),
         host: machine.clone(),
@@ -113,10 +113,10 @@ fn spawn_server_api(
         node: Some(node),
         dialer: None,
     };
-    let mut listeners = vec![api::ApiListener::Unix(listener)];
+    let mut listeners = vec![nodectl_api::ApiListener::Unix(listener)];
     let mut blobs = None;
     if let Some(((cluster, listener), images)) = mesh.zip(shared) {
-        blobs = Some(api::Blobs::server(images.store.clone(), Arc::new(images.clone())));
+        blobs = Some(nodectl_api::Blobs::server(images.store.clone(), Arc::new(images.clone())));
         deps.host = Arc::new(ClusterHost::new(machine, images, raft.clone(), cluster.dialer.clone()));
         deps.heartbeats = cluster.heartbeats.clone();
         deps.dialer = Some(cluster.dialer.clone());
@@ -126,14 +126,15 @@ fn spawn_server_api(
 
     let (shutdown, stopping) = (tasks.shutdown.clone(), CancellationToken::new());
     let upgrades = crate::upgrade::Service::server(node, data_dir, Some(raft.clone()), deps.dialer.clone());
-    let (routes, authorizer) = api::supervised_routes(deps, stopping.clone(), tasks)?;
+    let (routes, authorizer) = nodectl_api::supervised_routes(deps, stopping.clone(), tasks)?;
     let mut routes = routes.add_service(upgrades);
     if let Some(blobs) = blobs {
-        routes = routes.add_service(raft::Service::new(raft.clone())).add_service(blobs);
+        routes = routes.add_service(nodectl_raft::Service::new(raft.clone())).add_service(blobs);
     }
 
     tasks.spawn("api", Policy::Essential, async move {
-        api::serve_with(routes, Some(authorizer), listeners, stopping, shutdown.cancelled_owned()).await?;
+        nodectl_api::serve_with(routes, Some(authorizer), listeners, stopping, shutdown.cancelled_owned())
+            .await?;
         Ok(())
     });
     Ok(())

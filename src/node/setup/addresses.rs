@@ -3,8 +3,8 @@
 
 use super::data_dir::DataDir;
 use super::settings::{Settings, listen_address};
-use crate::model::edge::HttpsListen;
 use anyhow::{Context, bail};
+use nodectl_model::edge::HttpsListen;
 use std::net::SocketAddr;
 use std::path::Path;
 

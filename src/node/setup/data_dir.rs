@@ -1,7 +1,7 @@
 //! The data directory: node identity, format version and exclusive lock.
 
-use crate::clock;
-use crate::model::ids::NodeId;
+use nodectl_base::clock;
+use nodectl_model::ids::NodeId;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};

@@ -3,16 +3,15 @@
 use super::data_dir::{self, DataDir};
 use super::machine;
 use super::settings::{Settings, listen_address};
-use crate::backup::RecoveryKey;
-use crate::clock;
-use crate::mesh::dial_pinned;
-use crate::model::cluster::members::RequestedRole;
-use crate::model::edge::HttpsListen;
-use crate::model::ids::NodeId;
-use crate::pki::{Authority, ClusterKey, Identity, Keyring, Kind, Pinned, Request, Role, Token};
-use crate::proto::v1;
-use crate::runtime;
 use anyhow::{Context, bail};
+use nodectl_base::clock;
+use nodectl_model::cluster::members::RequestedRole;
+use nodectl_model::edge::HttpsListen;
+use nodectl_model::ids::NodeId;
+use nodectl_pki::mesh::dial_pinned;
+use nodectl_pki::{Authority, ClusterKey, Identity, Keyring, Kind, Pinned, Request, Role, Token};
+use nodectl_proto::backup::RecoveryKey;
+use nodectl_proto::v1;
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -94,11 +93,11 @@ pub fn check_host(choice: &Choice) -> anyhow::Result<()> {
         return Ok(());
     }
     if !rustix::process::geteuid().is_root() {
-        return Err(runtime::Error::NotRoot.into());
+        return Err(nodectl_runtime::Error::NotRoot.into());
     }
-    runtime::cgroup::layout().map_err(runtime::Error::NoControlGroups)?;
+    nodectl_runtime::cgroup::layout().map_err(nodectl_runtime::Error::NoControlGroups)?;
     if let Some(subnet) = &choice.container_subnet {
-        runtime::network::check_subnet(subnet)?;
+        nodectl_runtime::network::check_subnet(subnet)?;
     }
     // The default HTTPS port is optional, so only a chosen one is checked.
     let https = choice.https.address(choice.http, HttpsListen::PORT).filter(|_| !choice.https.is_default());

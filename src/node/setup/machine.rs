@@ -1,6 +1,6 @@
 //! Detects the machine facts that a node registers with.
 
-use crate::model::resources::Resources;
+use nodectl_model::resources::Resources;
 use std::path::Path;
 
 /// Memory reserved for the node, its proxy and the system: an eighth of the total, at most 1 GB.
@@ -55,5 +55,5 @@ pub fn platform() -> String {
 /// The host name converted to a DNS label, or `node-1` if it is unusable.
 pub fn host_name() -> String {
     let name = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
-    crate::model::ids::NodeName::label_of_host(&name)
+    nodectl_model::ids::NodeName::label_of_host(&name)
 }

@@ -5,17 +5,17 @@ use super::data_dir::DataDir;
 use super::enrol::{Choice, advertised, check_empty, fresh_dir, keyring_dir, settings, withdraw};
 use super::machine;
 use super::settings::Settings;
-use crate::backup::{RecoveryKey, Sealed, sections};
-use crate::clock;
-use crate::model::ClusterState;
-use crate::model::app::volume::{VolumeKey, VolumeRecord};
-use crate::model::cluster::members::Timing;
-use crate::model::ids::NodeId;
-use crate::model::time::Timestamp;
-use crate::pki::{Authority, ClusterKey, Identity, Keyring, Role};
-use crate::raft::{self, After, Seed, View};
 use crate::storage::transfer;
 use anyhow::{Context, bail};
+use nodectl_base::clock;
+use nodectl_model::ClusterState;
+use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
+use nodectl_model::cluster::members::Timing;
+use nodectl_model::ids::NodeId;
+use nodectl_model::time::Timestamp;
+use nodectl_pki::{Authority, ClusterKey, Identity, Keyring, Role};
+use nodectl_proto::backup::{RecoveryKey, Sealed, sections};
+use nodectl_raft::{After, Seed, View};
 use std::fs::{self, File};
 use std::io::BufReader;
 use std::path::Path;
@@ -41,9 +41,9 @@ pub fn restore(choice: &Choice, file: &Path, key: &RecoveryKey) -> anyhow::Resul
     let has_sections = opened.header.with_images || opened.header.with_volumes;
     let (view, rest) = if has_sections {
         let mut body = sections::Reader::new(&mut opened.body);
-        (body.next_section().and_then(|_| raft::read_view(&mut body)), Some(body))
+        (body.next_section().and_then(|_| nodectl_raft::read_view(&mut body)), Some(body))
     } else {
-        (raft::read_view(&mut opened.body), None)
+        (nodectl_raft::read_view(&mut opened.body), None)
     };
     let mut view = view.with_context(|| format!("could not restore {name}"))?;
     let advertise = advertised(choice, None)?;
@@ -97,7 +97,7 @@ fn found_again(
     let identity = Identity { cluster, role: Role::Server, id: dir.node.0 };
     keyring.put_credentials(&authority.credentials(identity, now, choice.certificate_life)?)?;
     let seed = Seed { view, node: dir.node, address: advertise.to_string(), after: None, at: now };
-    let raft_id = raft::seed(&dir.path.join("raft"), seed)?;
+    let raft_id = nodectl_raft::seed(&dir.path.join("raft"), seed)?;
     let name = choice.name.clone().unwrap_or_else(machine::host_name);
     let mut settings = settings(choice, name, advertise, Some(raft_id), false);
     settings.timing = if timing == Timing::Wan { "wan" } else { "lan" }.into();
@@ -137,7 +137,7 @@ pub struct Voter {
 /// The node is running, is not a server, or has a damaged store.
 pub fn holdings(data_dir: &Path) -> anyhow::Result<Holdings> {
     let stopped = Stopped::open(data_dir)?;
-    let found = raft::examine(&stopped.store())?;
+    let found = nodectl_raft::examine(&stopped.store())?;
     Ok(stopped.holdings(&found))
 }
 
@@ -148,7 +148,7 @@ pub fn holdings(data_dir: &Path) -> anyhow::Result<Holdings> {
 /// The same as [`holdings`], and I/O errors.
 pub fn recover(data_dir: &Path) -> anyhow::Result<Holdings> {
     let mut stopped = Stopped::open(data_dir)?;
-    let found = raft::examine(&stopped.store())?;
+    let found = nodectl_raft::examine(&stopped.store())?;
     let holdings = stopped.holdings(&found);
     if holdings.voters.iter().all(|voter| voter.is_here) {
         bail!(
@@ -171,7 +171,7 @@ pub fn recover(data_dir: &Path) -> anyhow::Result<Holdings> {
         after: Some(after),
         at: clock::now(),
     };
-    let raft_id = raft::seed(&fresh, seed)?;
+    let raft_id = nodectl_raft::seed(&fresh, seed)?;
     // Write the id first, so that an interrupted recovery can be repeated: a store with another id does not
     // start.
     stopped.settings.raft_id = Some(raft_id);
@@ -250,9 +250,9 @@ impl Stopped {
         state.volumes.values().filter_map(out).collect()
     }
 
-    fn holdings(&self, found: &raft::Survivor) -> Holdings {
+    fn holdings(&self, found: &nodectl_raft::Survivor) -> Holdings {
         let state = &found.view.state;
-        let voter = |(id, member): (&u64, &raft::Member)| {
+        let voter = |(id, member): (&u64, &nodectl_raft::Member)| {
             let node = state.nodes.values().find(|node| node.raft_id.is_some_and(|of| of.0 == *id));
             // The Raft member's address dates from its join; the node may have moved since.
             let address = node.and_then(|node| node.addresses.first()).unwrap_or(&member.address);

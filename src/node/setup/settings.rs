@@ -1,13 +1,13 @@
 //! `node.toml` in the data directory: enrollment options and last known server addresses. Operators
 //! may edit it while the node is stopped.
 
-use crate::model::app::placement::Attribute;
-use crate::model::cluster::members::Timing;
-use crate::model::cluster::node::Node;
-use crate::model::edge::HttpsListen;
-use crate::model::ids::{NodeId, NodeName, RaftId, Zone};
-use crate::runtime::network::Addressing;
 use anyhow::bail;
+use nodectl_model::app::placement::Attribute;
+use nodectl_model::cluster::members::Timing;
+use nodectl_model::cluster::node::Node;
+use nodectl_model::edge::HttpsListen;
+use nodectl_model::ids::{NodeId, NodeName, RaftId, Zone};
+use nodectl_runtime::network::Addressing;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};

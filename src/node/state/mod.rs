@@ -6,11 +6,11 @@ pub(crate) mod source;
 pub(crate) mod worker;
 
 use crate::member::Cluster;
-use crate::model::command::{Action, NodeFacts};
-use crate::model::ids::{NodeId, NodeName, RaftId, Zone};
 use crate::setup::data_dir::DataDir;
 use crate::setup::machine;
-use crate::{clock, raft};
+use nodectl_base::clock;
+use nodectl_model::command::{Action, NodeFacts};
+use nodectl_model::ids::{NodeId, NodeName, RaftId, Zone};
 use source::StateSource;
 use std::path::Path;
 use worker::Link;
@@ -23,13 +23,13 @@ pub(crate) async fn open(
 ) -> anyhow::Result<(StateSource, String)> {
     let raft_dir = data_dir.path.join("raft");
     let Some(cluster) = cluster else {
-        let raft = raft::open(raft::Config::new(raft_dir)).await?;
+        let raft = nodectl_raft::open(nodectl_raft::Config::new(raft_dir)).await?;
         let name = register_standalone(&raft, data_dir.node, &data_dir.path).await?;
         return Ok((StateSource::Server(raft), name));
     };
 
     let source = if cluster.is_server() {
-        let raft = raft::open(cluster.store_config(raft_dir).await?).await?;
+        let raft = nodectl_raft::open(cluster.store_config(raft_dir).await?).await?;
         cluster.store_is_made()?;
         StateSource::Server(raft)
     } else {
@@ -39,7 +39,11 @@ pub(crate) async fn open(
 }
 
 /// Initializes the cluster on the first start, and registers this node on every start.
-async fn register_standalone(raft: &raft::Handle, node: NodeId, data_dir: &Path) -> anyhow::Result<String> {
+async fn register_standalone(
+    raft: &nodectl_raft::Handle,
+    node: NodeId,
+    data_dir: &Path,
+) -> anyhow::Result<String> {
     let state = raft.view().state;
     if state.cluster_id == 0 {
         raft.propose(

@@ -1,15 +1,14 @@
 //! Publishes the latest routing table to the proxy and the latest assignments to the agent.
 
-use crate::agent::Agent;
-use crate::agent::reporter::Sightings;
-use crate::model::ClusterState;
-use crate::model::command::Touched;
-use crate::model::ids::{NodeId, ProcessKey, ViewVersion};
-use crate::model::instance::Desired;
-use crate::model::project::common::{Changed, CommonTable};
-use crate::model::project::{self, Assignment, Assignments};
-use crate::model::routes::{Backend, BackendLocation, RoutingTable};
-use crate::raft;
+use nodectl_agent::Agent;
+use nodectl_agent::reporter::Sightings;
+use nodectl_model::ClusterState;
+use nodectl_model::command::Touched;
+use nodectl_model::ids::{NodeId, ProcessKey, ViewVersion};
+use nodectl_model::instance::Desired;
+use nodectl_model::project::common::{Changed, CommonTable};
+use nodectl_model::project::{self, Assignment, Assignments};
+use nodectl_model::routes::{Backend, BackendLocation, RoutingTable};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -19,7 +18,7 @@ pub type Told = (RoutingTable, Assignments);
 /// Publishes this node's table and assignments from a server's own state to `to`, on every change, until the
 /// store closes. `served` is the version that the proxy has.
 pub async fn tables(
-    mut views: raft::Subscription,
+    mut views: nodectl_raft::Subscription,
     node: NodeId,
     served: watch::Receiver<Option<ViewVersion>>,
     to: watch::Sender<Option<Told>>,
@@ -180,7 +179,7 @@ pub fn numbered(
 /// Publishes this node's assignments to `to` until the store closes. `waits_for` is the view that the agent
 /// had acted on in a previous run.
 pub async fn assignments(
-    mut views: raft::Subscription,
+    mut views: nodectl_raft::Subscription,
     node: NodeId,
     to: watch::Sender<Assignments>,
     waits_for: ViewVersion,
@@ -250,11 +249,11 @@ mod tests {
 
     #[test]
     fn table_from_local_observations_matches_the_server_table() {
-        use crate::model::app::{AppSpec, ProcessSpec};
-        use crate::model::ids::ProcessName;
-        use crate::model::instance::Phase;
-        use crate::model::resources::Resources;
-        use crate::scheduler::testing::World;
+        use nodectl_model::app::{AppSpec, ProcessSpec};
+        use nodectl_model::ids::ProcessName;
+        use nodectl_model::instance::Phase;
+        use nodectl_model::resources::Resources;
+        use nodectl_scheduler::testing::World;
         let mut world = World::new();
         let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
         let [node, _] = [("one", "a"), ("two", "b")].map(|(name, zone)| world.add_node(name, zone, capacity));
@@ -277,7 +276,7 @@ mod tests {
         let (table, assigned) =
             (project::routing_table(&world.state, node), project::assignments(&world.state, node));
         let seen = |attempt, step, ready| {
-            let sighting = crate::agent::reporter::Sighting { attempt, step, ready, address: address(99) };
+            let sighting = nodectl_agent::reporter::Sighting { attempt, step, ready, address: address(99) };
             with_sightings(table.clone(), &assigned, &Sightings::from([(own, sighting)]))
         };
         assert_eq!(seen(1, 0, true), table, "older than what was told");
@@ -297,7 +296,7 @@ mod tests {
         let table = |index, zone: &str| RoutingTable {
             version: at(index),
             node: Some(NodeId(1)),
-            zone: Some(crate::model::ids::Zone::new(zone).unwrap()),
+            zone: Some(nodectl_model::ids::Zone::new(zone).unwrap()),
             ..RoutingTable::default()
         };
         let first = numbered(table(5, "a"), None, ViewVersion::default()).expect("the proxy has none");

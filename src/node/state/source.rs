@@ -3,15 +3,14 @@
 
 use super::publish;
 use super::worker::{Link, WorkerState};
-use crate::agent::{Agent, StatusSink};
-use crate::background::{Policy, Tasks};
-use crate::model::command::{Action, Report};
-use crate::model::ids::{Digest, InstanceId, NodeId, ViewVersion};
-use crate::model::instance::Instance;
-use crate::model::project::{self, Assignment, Assignments};
-use crate::model::routes::RoutingTable;
-use crate::proxy::Supervisor;
-use crate::raft;
+use nodectl_agent::{Agent, StatusSink};
+use nodectl_base::background::{Policy, Tasks};
+use nodectl_model::command::{Action, Report};
+use nodectl_model::ids::{Digest, InstanceId, NodeId, ViewVersion};
+use nodectl_model::instance::Instance;
+use nodectl_model::project::{self, Assignment, Assignments};
+use nodectl_model::routes::RoutingTable;
+use nodectl_proxy::Supervisor;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
@@ -21,13 +20,13 @@ use tokio::sync::watch;
 /// Raft on a server, the projection stream on a worker.
 #[derive(Clone)]
 pub enum StateSource {
-    Server(raft::Handle),
+    Server(nodectl_raft::Handle),
     Worker(Arc<Link>),
 }
 
 impl StateSource {
     /// The store, on a server.
-    pub fn store(&self) -> Option<&raft::Handle> {
+    pub fn store(&self) -> Option<&nodectl_raft::Handle> {
         match self {
             StateSource::Server(raft) => Some(raft),
             StateSource::Worker(_) => None,
@@ -189,7 +188,7 @@ impl StateSource {
         match self {
             StateSource::Server(raft) => {
                 let state = raft.view().state;
-                &state.images_to_keep_on(node) | &crate::registry::catalog::recorded_content(&state)
+                &state.images_to_keep_on(node) | &nodectl_images::registry::catalog::recorded_content(&state)
             }
             StateSource::Worker(_) => self.images_needed(),
         }
@@ -201,7 +200,7 @@ impl StateSource {
             StateSource::Server(raft) => {
                 let state = raft.view().state;
                 &state.images_to_keep_under_pressure(node)
-                    | &crate::registry::catalog::recorded_content(&state)
+                    | &nodectl_images::registry::catalog::recorded_content(&state)
             }
             StateSource::Worker(_) => self.images_needed(),
         }
@@ -209,8 +208,8 @@ impl StateSource {
 
     /// Whether an instance assigned to this node is still starting.
     pub fn is_settling(&self, node: NodeId) -> bool {
-        use crate::model::instance::{Desired, Phase};
-        let waits = |instance: &crate::model::instance::Instance| {
+        use nodectl_model::instance::{Desired, Phase};
+        let waits = |instance: &nodectl_model::instance::Instance| {
             instance.desired == Desired::Run
                 && !instance.observed.ready
                 && matches!(instance.observed.phase, Phase::Pending | Phase::Preparing | Phase::Starting)

@@ -1,25 +1,25 @@
 //! A worker's connection to any server: receives its projection, caches it on disk for offline
 //! starts, and sends status reports and heartbeats.
 
-use crate::background::{Policy, Tasks};
-use crate::clock;
 use crate::member::Cluster;
 use crate::member::identity::{SessionFiles, WithSession};
 use crate::member::renewal::wait_for_renewal;
-use crate::model::app::volume::VolumeRecord;
-use crate::model::cluster::condition::Findings;
-use crate::model::command::Report;
-use crate::model::edge::EdgeConfig;
-use crate::model::ids::{Digest, InstanceId, NodeId, ViewVersion};
-use crate::model::project::Assignments;
-use crate::model::routes::RoutingTable;
-use crate::pki::Request;
-use crate::proto::convert::maintenance::findings_to_wire;
-use crate::proto::convert::routes as wire;
-use crate::proto::v1;
-use crate::proto::v1::agents_client::AgentsClient;
-use crate::vault::{self, NodeKey, Opened};
 use anyhow::Context;
+use nodectl_base::background::{Policy, Tasks};
+use nodectl_base::clock;
+use nodectl_controller::vault::{self, NodeKey, Opened};
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::cluster::condition::Findings;
+use nodectl_model::command::Report;
+use nodectl_model::edge::EdgeConfig;
+use nodectl_model::ids::{Digest, InstanceId, NodeId, ViewVersion};
+use nodectl_model::project::Assignments;
+use nodectl_model::routes::RoutingTable;
+use nodectl_pki::Request;
+use nodectl_proto::convert::maintenance::findings_to_wire;
+use nodectl_proto::convert::routes as wire;
+use nodectl_proto::v1;
+use nodectl_proto::v1::agents_client::AgentsClient;
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

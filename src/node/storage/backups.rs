@@ -1,11 +1,10 @@
 //! Automatic backups: each server writes an encrypted backup to its data directory twice a day and
 //! keeps the last few.
 
-use crate::api::{Gatekeeper, write_backup};
-use crate::backup::{SUFFIX, Sealed};
-use crate::clock;
-use crate::model::time::Timestamp;
-use crate::raft;
+use nodectl_api::{Gatekeeper, write_backup};
+use nodectl_base::clock;
+use nodectl_model::time::Timestamp;
+use nodectl_proto::backup::{SUFFIX, Sealed};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -40,7 +39,12 @@ fn due(mut made: Vec<u64>, now: Timestamp, is_current: impl Fn(u64) -> bool) -> 
 }
 
 /// Maintains the backups in `dir` until the future is dropped.
-pub async fn keep(dir: PathBuf, raft: raft::Handle, keys: Gatekeeper, node: String) -> anyhow::Result<()> {
+pub async fn keep(
+    dir: PathBuf,
+    raft: nodectl_raft::Handle,
+    keys: Gatekeeper,
+    node: String,
+) -> anyhow::Result<()> {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let (dir, view, keys, node) = (dir.clone(), raft.view(), keys.clone(), node.clone());

@@ -1,16 +1,15 @@
 //! Fetches missing images from peers, stores replicas and garbage-collects the local store.
 
-use crate::agent::containers::{Bringing, ImageSource};
-use crate::api::{Freed, HostError, ImageKeeper, Keeping, Progress, RemoteBlobs, Secured};
-use crate::controller::replicas::{self, Avoid};
-use crate::images::{self, Fetched, Limits, Peer, Store};
-use crate::mesh::Dialer;
-use crate::model::ClusterState;
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::ids::{Digest, NodeId};
-use crate::raft;
 use crate::serve::local_host::{RecentImages, blocking};
 use crate::state::source::StateSource;
+use nodectl_agent::containers::{Bringing, ImageSource};
+use nodectl_api::{Freed, HostError, ImageKeeper, Keeping, Progress, RemoteBlobs, Secured};
+use nodectl_controller::replicas::{self, Avoid};
+use nodectl_images::{Fetched, Limits, Peer, Store};
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::ids::{Digest, NodeId};
+use nodectl_pki::mesh::Dialer;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
@@ -85,14 +84,14 @@ impl Images {
     ///
     /// # Errors
     /// As [`Images::bring`].
-    pub async fn look_up(&self, image: &Digest) -> Result<images::Image, HostError> {
+    pub async fn look_up(&self, image: &Digest) -> Result<nodectl_images::Image, HostError> {
         let (store, image) = (self.store.clone(), image.clone());
         let peers = self.peers(&image, &[]);
         blocking(move || store.look_up(&image, &peers, &Limits::default())).await
     }
 
     /// Replicates a newly loaded image to another node, in another zone if possible.
-    pub async fn secure(&self, raft: &raft::Handle, image: &Digest, progress: &Progress) -> Secured {
+    pub async fn secure(&self, raft: &nodectl_raft::Handle, image: &Digest, progress: &Progress) -> Secured {
         let mut failures = Vec::new();
         let mut avoid = Avoid::new();
         let holders = vec![self.node];
@@ -145,7 +144,11 @@ impl Images {
     ///
     /// # Errors
     /// Collection failed on this node.
-    pub async fn collect_everywhere(&self, raft: &raft::Handle, dry_run: bool) -> Result<Freed, HostError> {
+    pub async fn collect_everywhere(
+        &self,
+        raft: &nodectl_raft::Handle,
+        dry_run: bool,
+    ) -> Result<Freed, HostError> {
         let state = raft.view().state;
         let others = state.nodes.values().filter(|node| node.id != self.node);
         let calls = others.map(|node| {
@@ -212,7 +215,7 @@ impl Images {
 fn likely_holders(state: &ClusterState, image: &Digest, own: NodeId) -> Vec<Arc<Node>> {
     let zone = state.nodes.get(&own).map(|node| node.zone.clone());
     let holds: BTreeSet<NodeId> = state.holders_of(image).map(|node| node.id).collect();
-    let is_of_image = |instance: &crate::model::instance::Instance| {
+    let is_of_image = |instance: &nodectl_model::instance::Instance| {
         state.release(&instance.app, instance.release).is_some_and(|release| release.image == *image)
     };
     let runs: BTreeSet<NodeId> =

@@ -5,9 +5,9 @@ pub(crate) mod images;
 mod replicas;
 pub(crate) mod transfer;
 
-use crate::images::Store;
 use crate::run::Context;
 use images::Images;
+use nodectl_images::Store;
 
 /// A node's images.
 pub(crate) struct ImageStorage {

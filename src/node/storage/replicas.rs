@@ -1,12 +1,12 @@
 //! Gives the leader's image replication access to the local store and to those of other nodes.
 
 use super::images::Images;
-use crate::api::{ImageKeeper, Keeping};
-use crate::controller::EffectError;
-use crate::controller::replicas::ImageStores;
-use crate::model::cluster::node::Node;
-use crate::model::ids::{Digest, NodeId};
 use crate::serve::local_host::blocking;
+use nodectl_api::{ImageKeeper, Keeping};
+use nodectl_controller::EffectError;
+use nodectl_controller::replicas::ImageStores;
+use nodectl_model::cluster::node::Node;
+use nodectl_model::ids::{Digest, NodeId};
 use std::collections::BTreeSet;
 
 #[tonic::async_trait]

@@ -1,15 +1,15 @@
 //! Copies volumes and images out of and into this node's data directory, for `nodectl volume` and for backups
 //! that include them.
 
-use crate::api::HostError;
-use crate::backup::pipe::{self, Chunks};
-use crate::backup::{archive, sections};
-use crate::images::{self, Limits, Peer};
-use crate::model::ClusterState;
-use crate::model::app::volume::{VolumeRecord, missing_message};
-use crate::model::ids::{Digest, NodeId};
-use crate::runtime::volumes::{Presence, Volumes};
 use anyhow::Context;
+use nodectl_api::HostError;
+use nodectl_images::{Limits, Peer};
+use nodectl_model::ClusterState;
+use nodectl_model::app::volume::{VolumeRecord, missing_message};
+use nodectl_model::ids::{Digest, NodeId};
+use nodectl_proto::backup::pipe::{self, Chunks};
+use nodectl_proto::backup::{archive, sections};
+use nodectl_runtime::volumes::{Presence, Volumes};
 use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::path::Path;
@@ -54,7 +54,7 @@ pub(crate) async fn stage_volume(
 ) -> Result<(), HostError> {
     let key = record.key.clone();
     let stage = move || {
-        volumes.stage(&record, |dir| images::tree::unpack(pipe::Reader::new(tar), dir))?;
+        volumes.stage(&record, |dir| nodectl_images::tree::unpack(pipe::Reader::new(tar), dir))?;
         volumes.expect_data(&record)
     };
     let staged = tokio::task::spawn_blocking(stage).await.unwrap_or_else(|panic| Err(panic.into()));
@@ -72,7 +72,10 @@ pub(crate) async fn discard_staged(volumes: Volumes, record: &VolumeRecord) -> R
 }
 
 /// The blobs of an image in `store`, which stays pinned until all are read or dropped.
-pub(crate) fn export_image(store: &images::Store, fetched: &images::Fetched) -> Vec<(Digest, Chunks)> {
+pub(crate) fn export_image(
+    store: &nodectl_images::Store,
+    fetched: &nodectl_images::Fetched,
+) -> Vec<(Digest, Chunks)> {
     let image = &fetched.image;
     let content = |digest: Digest| {
         let (store, pin) = (store.clone(), fetched.pin.clone());
@@ -114,13 +117,13 @@ pub(crate) fn restore_sections(
             .find(|record| sections::volume_name(record.key.app.tenant.as_str(), &record.key) == name);
         let record = record.with_context(|| format!("the backup has the unknown section {name:?}"))?;
         volumes
-            .stage(record, |dir| images::tree::unpack(&mut from, dir))
+            .stage(record, |dir| nodectl_images::tree::unpack(&mut from, dir))
             .with_context(|| format!("could not unpack volume {}", record.key))?;
         let restored = VolumeRecord { node, ..VolumeRecord::clone(record) };
         state.volumes.insert(restored.key.clone(), Arc::new(restored));
     }
     state.volumes_on(node).try_for_each(|record| volumes.expect_data(record))?;
-    let store = images::Store::open(&data_dir.join("images"))?;
+    let store = nodectl_images::Store::open(&data_dir.join("images"))?;
     for image in state.needed_images().iter().filter(|image| blobs.path(image).exists()) {
         store.fetch(image, &[blobs.clone() as Arc<dyn Peer>], &Limits::default(), &|_| {})?;
     }

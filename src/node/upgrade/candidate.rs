@@ -1,7 +1,7 @@
 //! Checks an uploaded binary and installs it.
 
-use crate::model::cluster::features;
-use crate::runtime::{self, SealedExe};
+use nodectl_model::cluster::features;
+use nodectl_runtime::SealedExe;
 use sha2::{Digest, Sha256};
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -118,7 +118,7 @@ pub(super) fn install(binary: &Path) -> io::Result<()> {
 }
 
 fn installed_path() -> io::Result<PathBuf> {
-    let path = runtime::installed_binary()?;
+    let path = nodectl_runtime::installed_binary()?;
     match fs::metadata(&path) {
         Ok(_) => Ok(path),
         Err(error) => Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),

@@ -1,12 +1,11 @@
 //! The `Upgrades` gRPC service. Every node serves it; a server forwards requests for other nodes.
 
 use super::{FAILURE, PHASE, Phase, candidate};
-use crate::mesh::Dialer;
-use crate::model::ids::NodeId;
-use crate::proto::v1::upgrades_client::UpgradesClient;
-use crate::proto::v1::upgrades_server::{Upgrades, UpgradesServer};
-use crate::proto::v1::{BinaryChunk, UpgradeRequest, UpgradeStatus, UploadBinaryReply};
-use crate::raft;
+use nodectl_model::ids::NodeId;
+use nodectl_pki::mesh::Dialer;
+use nodectl_proto::v1::upgrades_client::UpgradesClient;
+use nodectl_proto::v1::upgrades_server::{Upgrades, UpgradesServer};
+use nodectl_proto::v1::{BinaryChunk, UpgradeRequest, UpgradeStatus, UploadBinaryReply};
 use std::path::{Path, PathBuf};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{Mutex, OnceCell};
@@ -22,7 +21,7 @@ pub(crate) struct Service {
     node: NodeId,
     data_dir: PathBuf,
     /// Absent on a worker.
-    raft: Option<raft::Handle>,
+    raft: Option<nodectl_raft::Handle>,
     dialer: Option<Dialer>,
     running_sha256: OnceCell<String>,
     /// Held while a binary is checked for activation, so that no other request swaps it.
@@ -33,7 +32,7 @@ impl Service {
     pub(crate) fn server(
         node: NodeId,
         data_dir: &Path,
-        raft: Option<raft::Handle>,
+        raft: Option<nodectl_raft::Handle>,
         dialer: Option<Dialer>,
     ) -> UpgradesServer<Self> {
         let (running_sha256, activation) = Default::default();

@@ -2,7 +2,7 @@
 //! either that or the old one.
 
 use super::{FAILURE, TEST_RUN, candidate, healthy_marker};
-use crate::runtime::SealedExe;
+use nodectl_runtime::SealedExe;
 use rustix::process::{Pid, Signal, WaitOptions};
 use std::ffi::OsString;
 use std::fs::{self, File};

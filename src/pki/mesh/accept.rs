@@ -4,7 +4,7 @@ use super::caller::Caller;
 use super::connection_registry::{ConnectionRegistry, Lifeline};
 use super::handshake_limiter::{Guest, HandshakeLimiter};
 use super::tunnel;
-use crate::pki::{Credentials, Rotating, WebIssuer, peer_of, server_config};
+use crate::{Credentials, Rotating, WebIssuer, peer_of, server_config};
 use futures_util::future::BoxFuture;
 use rustls::ServerConfig;
 use std::future::Future;
@@ -285,11 +285,9 @@ impl AsyncWrite for Accepted {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock;
-    use crate::model::time::Timestamp;
-    use crate::pki::{
-        Authority, Expect, Identity, Kind, Role, SHORT_LIVED, Token, client_config, joining_config,
-    };
+    use crate::{Authority, Expect, Identity, Kind, Role, SHORT_LIVED, Token, client_config, joining_config};
+    use nodectl_base::clock;
+    use nodectl_model::time::Timestamp;
     use std::net::SocketAddr;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio_rustls::TlsConnector;

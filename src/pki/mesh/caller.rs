@@ -1,6 +1,6 @@
 //! The identity of an API caller.
 
-use crate::pki::{Identity, Peer};
+use crate::{Identity, Peer};
 use std::fmt;
 
 /// The peer of a connection, attached to each of its requests as an extension.

@@ -1,6 +1,6 @@
 //! Tracks open connections by member, so that removing a member closes them.
 
-use crate::pki::Identity;
+use crate::Identity;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use tokio_util::sync::CancellationToken;

@@ -1,10 +1,10 @@
 //! Dials a member by identity: tries all known addresses and verifies the peer that responds.
 
 use super::tunnel::{ANY_SERVER, THIS_NODE};
-use crate::model::ids::NodeId;
-use crate::pki::{Error, Expect, Pinned, Role, Rotating, client_config, joining_config, reason};
+use crate::{Error, Expect, Pinned, Role, Rotating, client_config, joining_config, reason};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use hyper_util::rt::TokioIo;
+use nodectl_model::ids::NodeId;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use std::collections::BTreeMap;
@@ -170,7 +170,7 @@ impl Dialer {
 /// None answers as a server of this cluster.
 pub async fn channel_to_any(
     addresses: Vec<String>,
-    credentials: &crate::pki::Credentials,
+    credentials: &crate::Credentials,
 ) -> Result<Channel, Error> {
     let expect = Expect { roles: vec![Role::Server], id: None };
     let config = Arc::new(client_config(credentials, expect)?);

@@ -2,7 +2,7 @@
 //! busy node passes, and a failure points at a firewall, a route or a wrong address.
 
 use super::dial::first_of;
-use crate::model::cluster::members::Timing;
+use nodectl_model::cluster::members::Timing;
 use std::time::Duration;
 use tokio::net::TcpStream;
 

@@ -11,7 +11,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 /// The TLS server name that requests any server.
-pub const ANY_SERVER: &str = crate::pki::SERVERS;
+pub const ANY_SERVER: &str = crate::SERVERS;
 /// The TLS server name that requests the dialled node itself.
 pub const THIS_NODE: &str = "node.nodectl.invalid";
 

@@ -7,7 +7,7 @@
 //! A running container can change the tree during an export, for example by replacing a directory with a link
 //! to the host's files. Every entry is therefore opened relative to the volume, and no link is followed.
 
-use crate::model::app::volume::is_copied_attribute;
+use nodectl_model::app::volume::is_copied_attribute;
 use rustix::fs::{Mode, OFlags, ResolveFlags, SeekFrom};
 use rustix::io::Errno;
 use std::collections::BTreeMap;

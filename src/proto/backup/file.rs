@@ -1,7 +1,7 @@
 //! The backup file format: a plaintext header followed by encrypted chunks.
 
 use super::key::{Recipient, RecoveryKey};
-use crate::proto::v1;
+use crate::v1;
 use hpke::aead::{AeadCtxR, AeadCtxS, ChaCha20Poly1305};
 use hpke::kdf::HkdfSha256;
 use hpke::kem::X25519HkdfSha256;

@@ -1,7 +1,7 @@
 //! A backup is either restored intact or rejected, however it was modified.
 
 use super::*;
-use crate::proto::v1;
+use crate::v1;
 use std::io::Read;
 
 fn header() -> v1::BackupHeader {

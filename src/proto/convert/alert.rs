@@ -1,8 +1,8 @@
 //! Protobuf conversions for [`AlertSpec`].
 
 use super::{Error, millis};
-use crate::model::app::alert::AlertSpec;
-use crate::proto::v1;
+use crate::v1;
+use nodectl_model::app::alert::AlertSpec;
 use std::time::Duration;
 
 impl From<&AlertSpec> for v1::AlertSpec {

@@ -6,15 +6,15 @@ use super::{
     Error, Within, counts_from_wire, counts_to_wire, digest, known, list, millis, ms, name, narrow, required,
     timestamp,
 };
-use crate::model::app::canary::{Canary, Judgement};
-use crate::model::app::config::Config;
-use crate::model::app::placement::Placement;
-use crate::model::app::{
+use crate::v1;
+use nodectl_model::app::canary::{Canary, Judgement};
+use nodectl_model::app::config::Config;
+use nodectl_model::app::placement::Placement;
+use nodectl_model::app::{
     App, AppSpec, Check, ContainerOptions, DeployPolicy, Deployment, DeploymentStatus, Health, ProbeTarget,
     ProcessSpec, Release, RouteSpec, Share, StopPolicy, Strategy, TcpSpec, UserNamespace,
 };
-use crate::model::ids::{DeploymentId, InstanceId, ProcessName, ReleaseNumber};
-use crate::proto::v1;
+use nodectl_model::ids::{DeploymentId, InstanceId, ProcessName, ReleaseNumber};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

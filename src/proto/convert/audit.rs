@@ -1,10 +1,10 @@
 //! Protobuf conversions for the audit log.
 
 use super::Error;
-use crate::model::audit::{AuditBatch, AuditEntry, AuditOutcome};
-use crate::model::ids::TenantName;
-use crate::model::time::Timestamp;
-use crate::proto::v1;
+use crate::v1;
+use nodectl_model::audit::{AuditBatch, AuditEntry, AuditOutcome};
+use nodectl_model::ids::TenantName;
+use nodectl_model::time::Timestamp;
 
 impl From<&AuditBatch> for v1::AuditBatch {
     fn from(batch: &AuditBatch) -> Self {

@@ -1,10 +1,10 @@
 //! Protobuf conversions for autoscaling policies, counts and decisions.
 
 use super::{Error, millis, ms, name, timestamp};
-use crate::model::app::autoscale::{AutoscaleSpec, Autoscaled, ScalingDecision};
-use crate::model::command::Action;
-use crate::model::ids::{AppKey, ProcessKey, ProcessName};
-use crate::proto::v1;
+use crate::v1;
+use nodectl_model::app::autoscale::{AutoscaleSpec, Autoscaled, ScalingDecision};
+use nodectl_model::command::Action;
+use nodectl_model::ids::{AppKey, ProcessKey, ProcessName};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -99,8 +99,8 @@ pub(super) fn resume_from_wire(wire: v1::ResumeAutoscaling) -> Result<Action, Er
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::command::Command;
-    use crate::scheduler::testing::key;
+    use nodectl_model::command::Command;
+    use nodectl_scheduler::testing::key;
 
     #[test]
     fn autoscale_policies_counts_and_commands_round_trip() {

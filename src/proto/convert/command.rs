@@ -9,11 +9,11 @@ use super::{
     Error, Within, counts_from_wire, counts_to_wire, digest, hex_u128, known, list, ms, name, node_id,
     required, timestamp,
 };
-use crate::model::command::{Action, Change, ChangeKind, Command, Expect, HolderChange, Report};
-use crate::model::ids::{
+use crate::v1;
+use nodectl_model::command::{Action, Change, ChangeKind, Command, Expect, HolderChange, Report};
+use nodectl_model::ids::{
     AppKey, ConfigSetName, DeploymentId, InstanceId, ProcessName, ReleaseNumber, TenantName,
 };
-use crate::proto::v1;
 use std::sync::Arc;
 use v1::command::Action as Wire;
 
@@ -201,7 +201,7 @@ fn action_from_wire(action: Wire) -> Result<Action, Error> {
             cluster_id: hex_u128(&a.cluster_id, "init_cluster.cluster_id")?,
             timing: known::<v1::Timing>(a.timing, "init_cluster.timing")?.into(),
         },
-        Wire::RaiseFeatureLevel(level) if level > crate::model::cluster::features::NEWEST => {
+        Wire::RaiseFeatureLevel(level) if level > nodectl_model::cluster::features::NEWEST => {
             return Err(Error::unknown("raise_feature_level", "is higher than this version supports"));
         }
         Wire::RaiseFeatureLevel(level) => Action::RaiseFeatureLevel { level },

@@ -1,9 +1,9 @@
 //! Protobuf conversions for configs and the sources of a release's environment.
 
 use super::{Error, Within, ms, name, required, timestamp};
-use crate::model::app::config::{Changed, Config, ConfigChange, ConfigKey, ConfigRecord, Origin, Owner};
-use crate::model::ids::{AppName, ConfigSetName, SecretName, TenantName};
-use crate::proto::v1;
+use crate::v1;
+use nodectl_model::app::config::{Changed, Config, ConfigChange, ConfigKey, ConfigRecord, Origin, Owner};
+use nodectl_model::ids::{AppName, ConfigSetName, SecretName, TenantName};
 use std::collections::BTreeMap;
 
 impl From<&ConfigKey> for v1::ConfigKey {

@@ -1,7 +1,7 @@
 //! Wire mapping of a process's container options.
 
-use crate::model::app::ContainerOptions;
-use crate::proto::v1;
+use crate::v1;
+use nodectl_model::app::ContainerOptions;
 
 impl From<&ContainerOptions> for v1::ContainerOptions {
     fn from(options: &ContainerOptions) -> Self {

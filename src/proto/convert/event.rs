@@ -1,9 +1,9 @@
 //! Protobuf conversions for events.
 
 use super::{Error, Within, ms, name, node_id, timestamp};
-use crate::model::event::{Event, EventKind, Notice};
-use crate::model::ids::{AppKey, InstanceId, TenantName};
-use crate::proto::v1;
+use crate::v1;
+use nodectl_model::event::{Event, EventKind, Notice};
+use nodectl_model::ids::{AppKey, InstanceId, TenantName};
 
 impl From<&Event> for v1::Event {
     fn from(event: &Event) -> Self {

@@ -1,9 +1,9 @@
 //! Protobuf conversions for desired and observed instance state.
 
 use super::{Error, Within, known, ms, name, node_id, required, timestamp};
-use crate::model::ids::{InstanceId, ProcessName, ReleaseNumber};
-use crate::model::instance::{Cause, Desired, Exit, Instance, Observed, Phase};
-use crate::proto::v1;
+use crate::v1;
+use nodectl_model::ids::{InstanceId, ProcessName, ReleaseNumber};
+use nodectl_model::instance::{Cause, Desired, Exit, Instance, Observed, Phase};
 
 impl From<&Instance> for v1::Instance {
     fn from(instance: &Instance) -> Self {

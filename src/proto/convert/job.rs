@@ -1,9 +1,9 @@
 //! Protobuf conversions for [`JobSpec`].
 
 use super::{Error, list, millis, name, required};
-use crate::model::app::job::{CatchUp, JobAction, JobSpec, Overlap};
-use crate::model::ids::ProcessName;
-use crate::proto::v1;
+use crate::v1;
+use nodectl_model::app::job::{CatchUp, JobAction, JobSpec, Overlap};
+use nodectl_model::ids::ProcessName;
 use std::time::Duration;
 
 impl From<&JobSpec> for v1::JobSpec {

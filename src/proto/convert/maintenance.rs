@@ -1,11 +1,11 @@
 //! Maintenance commands and node health records.
 
 use super::{Error, ms, node_id, required, timestamp};
-use crate::model::cluster::condition::{Findings, Kind, Observer};
-use crate::model::cluster::{Holder, Maintenance, NodeHealth, Session};
-use crate::model::ids::InstanceId;
-use crate::proto::v1;
-use crate::proto::v1::maintenance::Kind as Wire;
+use crate::v1;
+use crate::v1::maintenance::Kind as Wire;
+use nodectl_model::cluster::condition::{Findings, Kind, Observer};
+use nodectl_model::cluster::{Holder, Maintenance, NodeHealth, Session};
+use nodectl_model::ids::InstanceId;
 use std::collections::BTreeMap;
 
 impl From<&Maintenance> for v1::Maintenance {

@@ -1,8 +1,8 @@
 //! Protobuf conversions for tokens, operators and requested roles.
 
 use super::{Error, Within, hex_u128, list, ms, timestamp};
-use crate::model::cluster::members::{Operator, RequestedRole, Timing, Token, TokenKind};
-use crate::proto::v1;
+use crate::v1;
+use nodectl_model::cluster::members::{Operator, RequestedRole, Timing, Token, TokenKind};
 
 impl From<&Token> for v1::Token {
     fn from(token: &Token) -> Self {

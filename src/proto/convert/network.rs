@@ -1,9 +1,9 @@
 //! Protobuf conversions for an app's dependencies and connection limits.
 
 use super::{Error, list, name};
-use crate::model::app::network::{Dependency, NetworkSpec};
-use crate::model::ids::{AppName, SecretName, TenantName};
-use crate::proto::v1;
+use crate::v1;
+use nodectl_model::app::network::{Dependency, NetworkSpec};
+use nodectl_model::ids::{AppName, SecretName, TenantName};
 
 impl From<&NetworkSpec> for v1::NetworkSpec {
     fn from(spec: &NetworkSpec) -> Self {
@@ -58,10 +58,10 @@ impl TryFrom<v1::Dependency> for Dependency {
 
 #[cfg(test)]
 mod tests {
-    use crate::model::app::AppSpec;
-    use crate::model::app::config::{Config, Origin};
-    use crate::model::manifest;
-    use crate::proto::v1;
+    use crate::v1;
+    use nodectl_model::app::AppSpec;
+    use nodectl_model::app::config::{Config, Origin};
+    use nodectl_model::manifest;
 
     #[test]
     fn spec_with_dependencies_round_trips() {

@@ -1,10 +1,10 @@
 //! Protobuf conversions for nodes, node facts and image names.
 
 use super::{Error, digest, known, ms, name, node_id, required, timestamp};
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::command::{ImageRecord, NodeFacts};
-use crate::model::ids::{NodeName, RaftId, Zone};
-use crate::proto::v1;
+use crate::v1;
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::command::{ImageRecord, NodeFacts};
+use nodectl_model::ids::{NodeName, RaftId, Zone};
 
 impl From<&Node> for v1::Node {
     fn from(node: &Node) -> Self {

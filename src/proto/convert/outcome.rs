@@ -1,10 +1,10 @@
 //! Protobuf conversions for command outcomes.
 
 use super::{Error, node_id};
-use crate::model::command::{Outcome, Rejection, Reply};
-use crate::model::idempotency::Call;
-use crate::model::ids::{DeploymentId, RaftId, ReleaseNumber};
-use crate::proto::v1;
+use crate::v1;
+use nodectl_model::command::{Outcome, Rejection, Reply};
+use nodectl_model::idempotency::Call;
+use nodectl_model::ids::{DeploymentId, RaftId, ReleaseNumber};
 use v1::outcome::Result as Wire;
 
 impl From<&Call> for v1::Call {

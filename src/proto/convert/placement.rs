@@ -1,13 +1,13 @@
 //! Protobuf conversions for placement and volumes.
 
 use super::{Error, Within, list, millis, ms, name, node_id, required, timestamp};
-use crate::model::app::placement::{
+use crate::v1;
+use nodectl_model::app::placement::{
     Affinity, Attribute, Constraint, DEFAULT_POOL, Extent, Packing, Pattern, Placement, Pools, Preference,
     RESCHEDULE_DELAY, Test,
 };
-use crate::model::app::volume::{Mount, Source, VolumeKey, VolumeRecord};
-use crate::model::ids::{AppName, ProcessName};
-use crate::proto::v1;
+use nodectl_model::app::volume::{Mount, Source, VolumeKey, VolumeRecord};
+use nodectl_model::ids::{AppName, ProcessName};
 use std::time::Duration;
 
 fn attribute(text: &str, field: &str) -> Result<Attribute, Error> {

@@ -1,15 +1,15 @@
 //! Protobuf conversions for assignments, routing tables and their deltas.
 
 use super::{Error, Within, list, name, narrow, node_id, required};
-use crate::model::ids::{
+use crate::v1;
+use nodectl_model::ids::{
     AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber, ViewVersion, Zone,
 };
-use crate::model::project::{Assignment, Assignments};
-use crate::model::routes::internal::Internal;
-use crate::model::routes::options::RouteOptions;
-use crate::model::routes::policy::CallerPolicy;
-use crate::model::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service, TableDelta};
-use crate::proto::v1;
+use nodectl_model::project::{Assignment, Assignments};
+use nodectl_model::routes::internal::Internal;
+use nodectl_model::routes::options::RouteOptions;
+use nodectl_model::routes::policy::CallerPolicy;
+use nodectl_model::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service, TableDelta};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use v1::wire_backend::Place as WirePlace;

@@ -1,13 +1,13 @@
 //! Protobuf conversions for secret references and ciphertexts.
 
 use super::{Error, Within, list, ms, name, required, timestamp};
-use crate::model::app::secret::{
+use crate::v1;
+use bytes::Bytes;
+use nodectl_model::app::secret::{
     Ciphertext, DataKey, Sealed, Secret, SecretFile, SecretId, SecretRef, SecretVersion,
 };
-use crate::model::ids::{SecretName, TenantName};
-use crate::model::state::ClusterState;
-use crate::proto::v1;
-use bytes::Bytes;
+use nodectl_model::ids::{SecretName, TenantName};
+use nodectl_model::state::ClusterState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

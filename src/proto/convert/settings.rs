@@ -1,11 +1,11 @@
 //! Cluster settings in commands and snapshots.
 
 use super::{Error, Within, ms, timestamp};
-use crate::model::ClusterState;
-use crate::model::app::secret::Sealed;
-use crate::model::cluster::settings::{Setting, SettingChange, SettingOp};
-use crate::proto::v1;
-use crate::proto::v1::setting_change::Op;
+use crate::v1;
+use crate::v1::setting_change::Op;
+use nodectl_model::ClusterState;
+use nodectl_model::app::secret::Sealed;
+use nodectl_model::cluster::settings::{Setting, SettingChange, SettingOp};
 use std::sync::Arc;
 
 impl From<&SettingChange> for v1::SettingChange {

@@ -2,13 +2,13 @@
 
 use super::members::hash;
 use super::{Error, hex_u128, known, name, required};
-use crate::model::ids::{AppName, TenantName};
-use crate::model::tenant::change::TenantChange;
-use crate::model::tenant::quota::Quota;
-use crate::model::tenant::reservation::Reservation;
-use crate::model::tenant::rights::{Grant, Membership, Role};
-use crate::proto::v1;
-use crate::proto::v1::tenant_change::{Kind, Limits, Redemption, RoleChange, UserRemoval};
+use crate::v1;
+use crate::v1::tenant_change::{Kind, Limits, Redemption, RoleChange, UserRemoval};
+use nodectl_model::ids::{AppName, TenantName};
+use nodectl_model::tenant::change::TenantChange;
+use nodectl_model::tenant::quota::Quota;
+use nodectl_model::tenant::reservation::Reservation;
+use nodectl_model::tenant::rights::{Grant, Membership, Role};
 
 impl From<Role> for v1::TenantRole {
     fn from(role: Role) -> Self {

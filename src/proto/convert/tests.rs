@@ -2,32 +2,32 @@
 //! the field's name.
 
 use super::*;
-use crate::model::app::canary::{Canary, Condition, Judgement, Split, Weights};
-use crate::model::app::config::{Changed, Config, ConfigChange, ConfigKey, ConfigRecord, Origin, Owner};
-use crate::model::app::placement::{
+use nodectl_model::app::canary::{Canary, Condition, Judgement, Split, Weights};
+use nodectl_model::app::config::{Changed, Config, ConfigChange, ConfigKey, ConfigRecord, Origin, Owner};
+use nodectl_model::app::placement::{
     Affinity, Attribute, Constraint, Extent, Packing, Pattern, Placement, Pools, Preference, Test,
 };
-use crate::model::app::secret::{Ciphertext, DataKey, Sealed, SecretFile, SecretId, SecretRef};
-use crate::model::app::volume::{Mount, Source, VolumeKey, VolumeRecord};
-use crate::model::app::{
+use nodectl_model::app::secret::{Ciphertext, DataKey, Sealed, SecretFile, SecretId, SecretRef};
+use nodectl_model::app::volume::{Mount, Source, VolumeKey, VolumeRecord};
+use nodectl_model::app::{
     App, AppSpec, Check, ContainerOptions, DeployPolicy, Deployment, DeploymentStatus, Health, ProbeTarget,
     ProcessSpec, Release, RouteSpec, Share, Stage, StopPolicy, Strategy as Rollout, TcpSpec, UserNamespace,
 };
-use crate::model::cluster::members::{RequestedRole, Timing, Token, TokenKind};
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::cluster::{Holder, NodeHealth, Session, condition};
-use crate::model::command::{
+use nodectl_model::cluster::members::{RequestedRole, Timing, Token, TokenKind};
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::cluster::{Holder, NodeHealth, Session, condition};
+use nodectl_model::command::{
     Action, Change, ChangeKind, Command, Expect, HolderChange, ImageRecord, NodeFacts, Outcome, Rejection,
     Reply, Report,
 };
-use crate::model::event::{Event, EventKind};
-use crate::model::idempotency::Call;
-use crate::model::ids::{
+use nodectl_model::event::{Event, EventKind};
+use nodectl_model::idempotency::Call;
+use nodectl_model::ids::{
     AppName, ConfigSetName, DeploymentId, InstanceId, NodeId, NodeName, RaftId, ReleaseNumber, SecretName,
     TenantName, Zone,
 };
-use crate::model::instance::{Cause, Desired, Exit, Instance, Observed, Phase};
-use crate::model::routes::counted::Counted;
+use nodectl_model::instance::{Cause, Desired, Exit, Instance, Observed, Phase};
+use nodectl_model::routes::counted::Counted;
 use proptest::collection::{btree_map, vec};
 use proptest::option::of;
 use proptest::prelude::*;
@@ -988,7 +988,7 @@ fn job_overrides_survive_encoding() {
     let text = "app = 'shop'\n[process.web]\nmemory = '1GB'\nuser = 'app'\nvolumes = ['data:/data']\n\
                 env = { A = '1', B = '2' }\n[[job]]\nname = 'j'\ncommand = 'x'\nmemory = '2GB'\n\
                 env = { B = { secret = 'key' } }";
-    let spec = crate::model::manifest::parse("f", text).unwrap().spec;
+    let spec = nodectl_model::manifest::parse("f", text).unwrap().spec;
     let decoded = v1::AppSpec::from(&spec).try_into();
     assert_eq!(decoded, Ok(spec));
 }

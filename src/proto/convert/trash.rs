@@ -1,9 +1,9 @@
 //! Deleted volumes and the commands that act on them.
 
 use super::{Error, ms, required, timestamp};
-use crate::model::app::trash::{DeletedVolume, Selection, VolumeChange};
-use crate::proto::v1;
-use crate::proto::v1::volume_change::Kind as Wire;
+use crate::v1;
+use crate::v1::volume_change::Kind as Wire;
+use nodectl_model::app::trash::{DeletedVolume, Selection, VolumeChange};
 
 impl From<&DeletedVolume> for v1::DeletedVolume {
     fn from(deleted: &DeletedVolume) -> Self {

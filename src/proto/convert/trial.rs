@@ -1,11 +1,11 @@
 //! Protobuf conversions for canaries, verdicts and traffic splits.
 
 use super::{Error, list, millis, ms, required, timestamp};
-use crate::model::app::Stage;
-use crate::model::app::canary::{Canary, Condition, Judgement, Split, Weights};
-use crate::model::ids::ReleaseNumber;
-use crate::model::routes::counted::{Counted, LATENCY_BUCKETS, Sums};
-use crate::proto::v1;
+use crate::v1;
+use nodectl_model::app::Stage;
+use nodectl_model::app::canary::{Canary, Condition, Judgement, Split, Weights};
+use nodectl_model::ids::ReleaseNumber;
+use nodectl_model::routes::counted::{Counted, LATENCY_BUCKETS, Sums};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -171,7 +171,7 @@ impl From<v1::Stage> for Stage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::ids::{AppKey, AppName, TenantName};
+    use nodectl_model::ids::{AppKey, AppName, TenantName};
 
     #[test]
     fn request_counts_round_trip_and_wrong_bucket_count_is_rejected() {

@@ -1,8 +1,8 @@
 //! Protobuf conversions for uptests.
 
 use super::{Error, millis};
-use crate::model::app::uptest::{UptestResult, UptestSpec};
-use crate::proto::v1;
+use crate::v1;
+use nodectl_model::app::uptest::{UptestResult, UptestSpec};
 use std::time::Duration;
 
 impl From<&UptestSpec> for v1::UptestSpec {

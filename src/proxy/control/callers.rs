@@ -4,8 +4,8 @@
 //! its first packet until it is detached, whether or not it is ready or an instance at all.
 
 use super::wire;
-use crate::model::routes::policy::{Caller, Callers};
-use crate::proxy::{ANSWER_TIMEOUT, Error};
+use crate::{ANSWER_TIMEOUT, Error};
+use nodectl_model::routes::policy::{Caller, Callers};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -95,8 +95,8 @@ impl CallerList {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::ids::TenantName;
     use futures_util::FutureExt;
+    use nodectl_model::ids::TenantName;
 
     fn caller(tenant: &str) -> Caller {
         Caller::of_tenant(TenantName::new(tenant).unwrap())

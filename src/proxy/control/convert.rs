@@ -1,17 +1,17 @@
 //! Converts routing tables between model and wire types, validating all input.
 
 use super::wire;
-use crate::model::ids::{
+use crate::Limits;
+use crate::by_release::ReleaseStats;
+use nodectl_model::ids::{
     AppKey, AppName, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber, TenantName, ViewVersion,
     Zone,
 };
-use crate::model::routes::internal::Internal;
-use crate::model::routes::options::RouteOptions;
-use crate::model::routes::policy::CallerPolicy;
-use crate::model::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service, TableDelta};
-use crate::pki::Credentials;
-use crate::proxy::Limits;
-use crate::proxy::by_release::ReleaseStats;
+use nodectl_model::routes::internal::Internal;
+use nodectl_model::routes::options::RouteOptions;
+use nodectl_model::routes::policy::CallerPolicy;
+use nodectl_model::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service, TableDelta};
+use nodectl_pki::Credentials;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use std::time::Duration;
 #[derive(Debug, thiserror::Error)]
 pub enum Malformed {
     #[error(transparent)]
-    Name(#[from] crate::model::ids::NameError),
+    Name(#[from] nodectl_model::ids::NameError),
     #[error("{0:?} is not an address and port")]
     Address(String),
     #[error("{0} is not a valid port or app number")]
@@ -32,7 +32,7 @@ pub enum Malformed {
     #[error("invalid network policy: {0}")]
     Policy(serde_json::Error),
     #[error(transparent)]
-    Identity(#[from] crate::pki::Error),
+    Identity(#[from] nodectl_pki::Error),
 }
 
 pub fn version_to_wire(version: ViewVersion) -> wire::Version {

@@ -1,9 +1,9 @@
 //! The node's control connection to its proxy. Remembers the last table so that it can send deltas.
 
 use super::{convert, descriptors, wire};
-use crate::model::routes::RoutingTable;
-use crate::proxy::ANSWER_TIMEOUT;
-use crate::proxy::edge::listeners::ListenerSet;
+use crate::ANSWER_TIMEOUT;
+use crate::edge::listeners::ListenerSet;
+use nodectl_model::routes::RoutingTable;
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Creates one listening socket per worker and address, and identifies the conflicting process if a
 //! port is in use. The node owns the sockets and passes copies to the proxy.
 
-use crate::proxy::Error;
+use crate::Error;
 use socket2::{Domain, Protocol, SockAddr, Socket, TcpKeepalive, Type};
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};

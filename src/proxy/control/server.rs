@@ -4,15 +4,15 @@
 
 use super::sockets::{self, Sockets};
 use super::{convert, descriptors, wire};
-use crate::model::ids::InstanceId;
-use crate::model::routes::policy::Callers;
-use crate::model::routes::{DeltaRefused, RoutingTable};
-use crate::proxy::edge::Edge;
-use crate::proxy::edge::listeners::{Listener, ListenerSet};
-use crate::proxy::hop::{Pinger, Tls};
-use crate::proxy::stats::Stats;
-use crate::proxy::worker::{self, ToWorker};
-use crate::proxy::{AccessPage, AccessQuery, Limits};
+use crate::edge::Edge;
+use crate::edge::listeners::{Listener, ListenerSet};
+use crate::hop::{Pinger, Tls};
+use crate::stats::Stats;
+use crate::worker::{self, ToWorker};
+use crate::{AccessPage, AccessQuery, Limits};
+use nodectl_model::ids::InstanceId;
+use nodectl_model::routes::policy::Callers;
+use nodectl_model::routes::{DeltaRefused, RoutingTable};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -345,7 +345,7 @@ impl Control {
     }
 
     /// Hands the table to every worker and waits until each serves it.
-    async fn serve(&mut self, table: RoutingTable) -> crate::model::ids::ViewVersion {
+    async fn serve(&mut self, table: RoutingTable) -> nodectl_model::ids::ViewVersion {
         let version = table.version;
         let table = Arc::new(table);
         self.table = Some(Arc::clone(&table));

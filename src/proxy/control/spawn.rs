@@ -7,10 +7,10 @@
 
 use super::sockets::{self, Counts, Sockets};
 use super::{convert, descriptors, handover, listen, wire};
-use crate::model::routes::RoutingTable;
-use crate::pki::Credentials;
-use crate::proxy::edge::listeners::{Listener, ListenerSet};
-use crate::proxy::{ANSWER_TIMEOUT, Config, Error, READY_WITHIN};
+use crate::edge::listeners::{Listener, ListenerSet};
+use crate::{ANSWER_TIMEOUT, Config, Error, READY_WITHIN};
+use nodectl_model::routes::RoutingTable;
+use nodectl_pki::Credentials;
 use std::fs;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::net::SocketAddr;

@@ -512,7 +512,7 @@ pub enum Body {
     #[prost(message, tag = "11")]
     KeepListeners(KeepListeners),
     #[prost(message, tag = "12")]
-    AccessQuery(crate::proxy::AccessQuery),
+    AccessQuery(crate::AccessQuery),
     #[prost(message, tag = "13")]
     Callers(Callers),
     // From the proxy.
@@ -533,7 +533,7 @@ pub enum Body {
     #[prost(message, tag = "22")]
     TableServed(Version),
     #[prost(message, tag = "28")]
-    AccessPage(crate::proxy::AccessPage),
+    AccessPage(crate::AccessPage),
     /// Requests wait for an on-demand service that has no backends. Repeated while they do.
     #[prost(message, tag = "29")]
     RequestsWaiting(Process),

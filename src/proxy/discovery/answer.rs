@@ -6,13 +6,13 @@
 //! servers cannot loop forever.
 
 use super::names::{Found, Names, zone_of};
-use crate::model::routes::internal::DOMAIN;
-use crate::model::routes::policy::Caller;
 use domain::base::iana::{Class, Opcode, OptRcode, Rcode, Rtype};
 use domain::base::message_builder::{AnswerBuilder, AuthorityBuilder};
 use domain::base::name::ToLabelIter;
 use domain::base::{CharStr, Message, MessageBuilder, Name, Serial, Ttl};
 use domain::rdata::{A, Hinfo, Ns, Ptr, Soa, Srv};
+use nodectl_model::routes::internal::DOMAIN;
+use nodectl_model::routes::policy::Caller;
 
 /// Short, because an app's address never changes but its name can pass to another app at any time.
 const TTL: Ttl = Ttl::from_secs(5);

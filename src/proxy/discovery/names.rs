@@ -2,10 +2,10 @@
 //!
 //! An app of another tenant has a name only for callers that it allows or that depend on it.
 
-use crate::model::ids::{AppKey, AppName, TenantName};
-use crate::model::routes::RoutingTable;
-use crate::model::routes::internal::{DOMAIN, Internal, TENANT_ZONE, qualified_host, range};
-use crate::model::routes::policy::{Caller, CallerPolicy};
+use nodectl_model::ids::{AppKey, AppName, TenantName};
+use nodectl_model::routes::RoutingTable;
+use nodectl_model::routes::internal::{DOMAIN, Internal, TENANT_ZONE, qualified_host, range};
+use nodectl_model::routes::policy::{Caller, CallerPolicy};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
@@ -157,7 +157,7 @@ fn host_for(caller: &Caller, key: &AppKey) -> String {
 fn port_of(internal: &Internal, process: &str) -> Option<u16> {
     let tcp = internal.tcp.iter().find(|(_, to)| to.as_str() == process).map(|(port, _)| *port);
     let is_main = internal.main.as_ref().is_some_and(|main| main.as_str() == process);
-    tcp.or(is_main.then_some(crate::model::routes::internal::HTTP_PORT))
+    tcp.or(is_main.then_some(nodectl_model::routes::internal::HTTP_PORT))
 }
 
 /// Parses a name in the reverse zone of app addresses (RFC 1035 §3.5) into its host octets, in address order.

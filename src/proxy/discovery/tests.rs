@@ -14,9 +14,9 @@ use std::time::Duration;
 
 mod support {
     use super::*;
-    use crate::model::ids::{AppKey, AppName, ProcessKey, ProcessName, TenantName};
-    use crate::model::routes::internal::Internal;
-    use crate::model::routes::{RoutingTable, Service};
+    use nodectl_model::ids::{AppKey, AppName, ProcessKey, ProcessName, TenantName};
+    use nodectl_model::routes::internal::Internal;
+    use nodectl_model::routes::{RoutingTable, Service};
 
     pub fn table() -> RoutingTable {
         let mut table = RoutingTable::default();
@@ -146,9 +146,9 @@ fn foreign_internal_zones_are_forwarded_once_the_apps_are_known() {
 #[test]
 fn names_depend_on_the_callers_tenant() {
     use super::names::Found;
-    use crate::model::ids::{AppKey, AppName, ProcessKey, ProcessName, TenantName};
-    use crate::model::routes::internal::{Internal, address_of};
-    use crate::model::routes::policy::{Caller, Source};
+    use nodectl_model::ids::{AppKey, AppName, ProcessKey, ProcessName, TenantName};
+    use nodectl_model::routes::internal::{Internal, address_of};
+    use nodectl_model::routes::policy::{Caller, Source};
     let mut table = table();
     let web = ProcessName::new("web").unwrap();
     for (app, number, allowed) in [("shop", 2, "default/shop"), ("tenant", 513, "other")] {
@@ -272,7 +272,7 @@ proptest! {
 struct Place {
     udp: SocketAddr,
     tcp: SocketAddr,
-    table: tokio::sync::watch::Sender<Option<std::sync::Arc<crate::model::routes::RoutingTable>>>,
+    table: tokio::sync::watch::Sender<Option<std::sync::Arc<nodectl_model::routes::RoutingTable>>>,
 }
 
 /// Serves on loopback, with `upstream` as the host's name server.

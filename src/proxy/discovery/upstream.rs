@@ -3,9 +3,9 @@
 //! Each query has its own socket and id, so a spoofer has to guess both (RFC 5452). A response is accepted
 //! only if its source, id and question match. Nothing is cached; the host's own servers do that.
 
-use crate::clock;
 use domain::base::iana::Rcode;
 use domain::base::{Message, ToName};
+use nodectl_base::clock;
 use std::cell::RefCell;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -3,12 +3,12 @@
 use super::Edge;
 use super::listeners::{Listener, ListenerSet, Protocol};
 use super::proxy_protocol::{self, ProxyHeader};
-use crate::proxy::http::connection;
-use crate::proxy::http::guard::Watched;
-use crate::proxy::http::headers::Peer;
-use crate::proxy::stream;
-use crate::proxy::tls::ACME_ALPN;
-use crate::proxy::worker::{self, ConnectionRegistration, Worker};
+use crate::http::connection;
+use crate::http::guard::Watched;
+use crate::http::headers::Peer;
+use crate::stream;
+use crate::tls::ACME_ALPN;
+use crate::worker::{self, ConnectionRegistration, Worker};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;

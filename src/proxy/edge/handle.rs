@@ -2,9 +2,9 @@
 //! latest state to every new proxy process.
 
 use super::listeners::{Listener, ListenerSet, Protocol, other_family};
-use crate::model::edge::EdgeConfig;
-use crate::proxy::Error;
-use crate::proxy::control::wire;
+use crate::Error;
+use crate::control::wire;
+use nodectl_model::edge::EdgeConfig;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::sync::watch;

@@ -4,8 +4,8 @@
 //! The node binds them, because the proxy has no privileges, and sends each in a frame of its own.
 //! Both sides keep a copy, so clients queue instead of being refused while either one restarts.
 
-use crate::proxy::Error;
-use crate::proxy::control::{listen, wire};
+use crate::Error;
+use crate::control::{listen, wire};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

@@ -11,10 +11,10 @@ pub mod listeners;
 pub mod proxy_protocol;
 
 use super::tls::{self, CertificateResolver};
-use crate::model::edge::{EdgeConfig, TcpTarget};
 use bytes::Bytes;
 use http::StatusCode;
 use ipnet::IpNet;
+use nodectl_model::edge::{EdgeConfig, TcpTarget};
 use rustls::ServerConfig;
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;

@@ -13,15 +13,15 @@
 //! nodectl-upstream: h2c=1,timeout=5000   the route's settings for the connection to the app
 //! ```
 
-use crate::model::ids::{InstanceId, ViewVersion};
-use crate::proxy::http::{headers, host};
-use crate::proxy::upstream::Settings;
-use crate::proxy::upstream::backend::Key;
-use crate::proxy::upstream::exchange::UpstreamRequest;
+use crate::http::{headers, host};
+use crate::upstream::Settings;
+use crate::upstream::backend::Key;
+use crate::upstream::exchange::UpstreamRequest;
 use http::header::{CONNECTION, HOST, TE, UPGRADE};
 use http::request::Parts;
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, Version};
+use nodectl_model::ids::{InstanceId, ViewVersion};
 use std::time::Duration;
 
 const HOP: HeaderName = HeaderName::from_static("nodectl-hop");

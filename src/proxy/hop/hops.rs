@@ -2,10 +2,10 @@
 
 use super::identity::{Met, Tls};
 use super::peer::Peer;
-use crate::clock;
-use crate::model::ids::NodeId;
-use crate::model::routes::RoutingTable;
-use crate::proxy::worker::Worker;
+use crate::worker::Worker;
+use nodectl_base::clock;
+use nodectl_model::ids::NodeId;
+use nodectl_model::routes::RoutingTable;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::rc::Rc;

@@ -2,10 +2,10 @@
 //! the routing table. The node supplies and renews the credentials, which are valid only for hops.
 //! The handshake rules are in `pki`.
 
-use crate::clock;
-use crate::model::ids::NodeId;
-use crate::model::time::Timestamp;
-use crate::pki::{self, Credentials, Expect, Role};
+use nodectl_base::clock;
+use nodectl_model::ids::NodeId;
+use nodectl_model::time::Timestamp;
+use nodectl_pki::{Credentials, Expect, Role};
 use rustls::pki_types::{CertificateDer, ServerName};
 use std::io;
 use std::sync::Arc;
@@ -32,12 +32,14 @@ pub struct Met {
 impl Tls {
     /// # Errors
     /// The credentials are not a proxy's, or are unusable.
-    pub fn new(credentials: Credentials) -> Result<Self, pki::Error> {
+    pub fn new(credentials: Credentials) -> Result<Self, nodectl_pki::Error> {
         let role = credentials.identity().role;
         if role != Role::Proxy {
-            return Err(pki::Error::Refused(format!("the credentials are a {role}'s, not a proxy's")));
+            return Err(nodectl_pki::Error::Refused(format!(
+                "the credentials are a {role}'s, not a proxy's"
+            )));
         }
-        let acceptor = Arc::new(pki::server_config(&credentials, true, false)?);
+        let acceptor = Arc::new(nodectl_pki::server_config(&credentials, true, false)?);
         Ok(Self { credentials, acceptor })
     }
 
@@ -55,7 +57,7 @@ impl Tls {
         stream: TcpStream,
     ) -> io::Result<(client::TlsStream<TcpStream>, Met)> {
         let expect = Expect { roles: vec![Role::Proxy], id: Some(node.0) };
-        let config = pki::client_config(&self.credentials, expect).map_err(io::Error::other)?;
+        let config = nodectl_pki::client_config(&self.credentials, expect).map_err(io::Error::other)?;
         let name = ServerName::try_from(NAME).map_err(io::Error::other)?;
         let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
         let (_, session) = stream.get_ref();
@@ -81,12 +83,12 @@ impl Tls {
         }
         // TLS verified the chain; its identity must be checked here.
         let chain = chain.unwrap_or_default();
-        let peer = pki::peer_of(chain).map_err(io::Error::other)?;
+        let peer = nodectl_pki::peer_of(chain).map_err(io::Error::other)?;
         if peer.identity.role != Role::Proxy || peer.identity.cluster != self.credentials.identity().cluster {
             return Err(refused("it is not a proxy of this cluster"));
         }
         let own = chain.first().ok_or_else(|| refused("there is no certificate"))?;
-        let (_, until) = pki::validity_of(own).map_err(io::Error::other)?;
+        let (_, until) = nodectl_pki::validity_of(own).map_err(io::Error::other)?;
         let until = until.min(self.credentials.not_after());
         Ok(Met { node: NodeId(peer.identity.id), until })
     }

@@ -5,12 +5,12 @@
 
 use super::HANDSHAKE_TIMEOUT;
 use super::identity::Tls;
-use crate::clock;
-use crate::model::ids::NodeId;
-use crate::model::routes::{BackendLocation, RoutingTable};
-use crate::model::time::Timestamp;
-use crate::proxy::Limits;
+use crate::Limits;
 use bytes::Bytes;
+use nodectl_base::clock;
+use nodectl_model::ids::NodeId;
+use nodectl_model::routes::{BackendLocation, RoutingTable};
+use nodectl_model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;

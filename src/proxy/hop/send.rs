@@ -5,17 +5,15 @@ use super::super::worker::Worker;
 use super::head::{self, Word};
 use super::peer::{Peer, Stream, Unreachable};
 use super::raw::Raw;
-use crate::model::ids::ViewVersion;
-use crate::proxy::http::body::{Outgoing, Source};
-use crate::proxy::http::pages::Problem;
-use crate::proxy::upstream::backend::{Backend, Lease};
-use crate::proxy::upstream::exchange::{
-    By, Failure, UpstreamRequest, UpstreamResponse, error_chain, in_time,
-};
+use crate::http::body::{Outgoing, Source};
+use crate::http::pages::Problem;
+use crate::upstream::backend::{Backend, Lease};
+use crate::upstream::exchange::{By, Failure, UpstreamRequest, UpstreamResponse, error_chain, in_time};
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
+use nodectl_model::ids::ViewVersion;
 use std::rc::Rc;
 use std::time::Duration;
 

@@ -3,15 +3,15 @@
 
 use super::guard::Watched;
 use super::headers;
-use crate::proxy::hop::{Raw, Stream};
-use crate::proxy::routing::access_log::{Outcome, Pending};
-use crate::proxy::routing::compress::Gzip;
-use crate::proxy::stats::{ServiceCounters, count};
-use crate::proxy::tick;
-use crate::proxy::upstream::backend::{Lease, Sender};
-use crate::proxy::upstream::exchange::error_chain;
-use crate::proxy::upstream::h2c;
-use crate::proxy::upstream::idle_timeout::IdleTimeout;
+use crate::hop::{Raw, Stream};
+use crate::routing::access_log::{Outcome, Pending};
+use crate::routing::compress::Gzip;
+use crate::stats::{ServiceCounters, count};
+use crate::tick;
+use crate::upstream::backend::{Lease, Sender};
+use crate::upstream::exchange::error_chain;
+use crate::upstream::h2c;
+use crate::upstream::idle_timeout::IdleTimeout;
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
@@ -27,7 +27,7 @@ use std::time::Duration;
 /// Bytes of a request body buffered for a retry. A hop's owner reads nothing before its gate admits the
 /// request, so at most the stream's window, the chunk that overran it and the next chunk can have been sent
 /// before a refusal.
-const REPLAY_BYTES: usize = crate::proxy::hop::STREAM_WINDOW as usize + 2 * super::connection::MAX_HEAD_BYTES;
+const REPLAY_BYTES: usize = crate::hop::STREAM_WINDOW as usize + 2 * super::connection::MAX_HEAD_BYTES;
 /// The total for all uploads of a worker. Beyond it, uploads cannot be retried once they have started.
 const REPLAY_BYTES_IN_ALL: usize = 32 << 20;
 

@@ -4,8 +4,8 @@
 use super::forward::{self, Client};
 use super::guard::{Guard, Transport, Watched};
 use super::headers::Peer;
-use crate::proxy::inside::Entered;
-use crate::proxy::worker::ConnectionRegistration;
+use crate::inside::Entered;
+use crate::worker::ConnectionRegistration;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};

@@ -9,7 +9,7 @@
 //! could discard the response.
 
 use super::framing::{Position, Scanner};
-use crate::proxy::tick;
+use crate::tick;
 use futures_util::FutureExt;
 use std::io;
 use std::pin::Pin;

@@ -2,8 +2,8 @@
 //! scan finds the headers to remove; most requests have none.
 
 use super::host::Host;
-use crate::proxy::hop;
-use crate::proxy::routing::forwarded::Origin;
+use crate::hop;
+use crate::routing::forwarded::Origin;
 use http::header::{
     self, CONNECTION, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, PROXY_AUTHENTICATE,
     PROXY_AUTHORIZATION, TE, TRANSFER_ENCODING, UPGRADE,
@@ -11,7 +11,7 @@ use http::header::{
 use http::request::Parts;
 use http::{Method, Uri, Version};
 
-pub use crate::proxy::routing::forwarded::Peer;
+pub use crate::routing::forwarded::Peer;
 
 pub const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
@@ -242,7 +242,7 @@ mod tests {
     fn prepared(request: http::request::Builder) -> Parts {
         let mut parts = request.body(()).unwrap().into_parts().0;
         let upgrade = wanted_upgrade(&parts);
-        let host = crate::proxy::http::host::of_request(&parts).unwrap();
+        let host = crate::http::host::of_request(&parts).unwrap();
         let id = request_id(&parts.headers, || HeaderValue::from_static("fresh"));
         let peer = Peer::new([192, 0, 2, 1].into());
         let origin = peer.origin(&parts.headers, |_| false);

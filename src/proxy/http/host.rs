@@ -1,9 +1,9 @@
 //! Determines a request's host (RFC 9112 §3.2, RFC 9113 §8.3.1). Pure.
 
-use crate::model::routes::normal_host;
 use http::header::HOST;
 use http::request::Parts;
 use http::{HeaderValue, Method, Version};
+use nodectl_model::routes::normal_host;
 
 /// The requested host, in normalized and original form.
 #[derive(Debug, PartialEq, Eq)]

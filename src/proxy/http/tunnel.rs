@@ -2,8 +2,8 @@
 
 use super::body::Active;
 use super::forward::Client;
-use crate::proxy::stats::{ServiceCounters, count};
-use crate::proxy::upstream::backend::Lease;
+use crate::stats::{ServiceCounters, count};
+use crate::upstream::backend::Lease;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use std::rc::Rc;

@@ -4,11 +4,11 @@
 
 use super::forwarded::Origin;
 use super::trace;
-use crate::model::ids::{InstanceId, ProcessKey, ReleaseNumber};
-use crate::proxy::tick;
+use crate::tick;
 use http::Version;
 use http::header::{REFERER, USER_AGENT};
 use http::request::Parts;
+use nodectl_model::ids::{InstanceId, ProcessKey, ReleaseNumber};
 use prost::Message;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;

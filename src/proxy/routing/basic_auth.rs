@@ -1,6 +1,6 @@
 //! HTTP Basic authentication (RFC 7617) against bcrypt hashes.
 
-use crate::proxy::http::pages::Problem;
+use crate::http::pages::Problem;
 use http::HeaderValue;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashSet};

@@ -1,6 +1,6 @@
 //! Streaming gzip compression of responses. Output is flushed whenever the app pauses, so nothing is held back.
 
-use crate::proxy::http::body::{Cut, Reply};
+use crate::http::body::{Cut, Reply};
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;

@@ -5,7 +5,7 @@
 //! The most specific host decides the tenant: a request for another tenant's host never falls through to the
 //! default tenant's wildcards or rules without a host. Claims keep all other tenants' hosts from overlapping.
 
-use crate::model::routes::Rule;
+use nodectl_model::routes::Rule;
 use std::collections::HashMap;
 
 /// Positions of rules, by host and path prefix.
@@ -97,7 +97,7 @@ impl Paths {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::ids::{AppKey, AppName, ProcessKey, ProcessName, TenantName};
+    use nodectl_model::ids::{AppKey, AppName, ProcessKey, ProcessName, TenantName};
     use proptest::prelude::*;
     use proptest::sample::select;
 

@@ -4,13 +4,13 @@
 //! public clients only: a container can reach every process directly anyway.
 
 use super::Route;
-use crate::model::ids::{AppKey, ProcessName};
-use crate::model::routes::Rule;
-use crate::model::routes::internal::{is_internal, parse_host, parse_qualified_host};
-use crate::model::routes::matcher::RequestFacts;
-use crate::model::routes::options::RouteOptions;
-use crate::proxy::http::pages::Problem;
-use crate::proxy::table::Service;
+use crate::http::pages::Problem;
+use crate::table::Service;
+use nodectl_model::ids::{AppKey, ProcessName};
+use nodectl_model::routes::Rule;
+use nodectl_model::routes::internal::{is_internal, parse_host, parse_qualified_host};
+use nodectl_model::routes::matcher::RequestFacts;
+use nodectl_model::routes::options::RouteOptions;
 use std::rc::Rc;
 use std::sync::Arc;
 

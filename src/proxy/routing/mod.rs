@@ -15,9 +15,9 @@ pub use index::Index;
 pub use internal::InternalRoutes;
 
 use super::table::Service;
-use crate::model::routes::Rule;
-use crate::model::routes::matcher::Matcher;
-use crate::model::routes::options::RouteOptions;
+use nodectl_model::routes::Rule;
+use nodectl_model::routes::matcher::Matcher;
+use nodectl_model::routes::options::RouteOptions;
 use std::cell::OnceCell;
 use std::rc::Rc;
 

@@ -2,12 +2,12 @@
 
 use super::forwarded::Origin;
 use super::{Route, basic_auth, rate_limit, trace};
-use crate::model::routes::matcher::RequestFacts;
-use crate::proxy::http::pages::Problem;
+use crate::http::pages::Problem;
 use http::header::{AUTHORIZATION, SET_COOKIE, STRICT_TRANSPORT_SECURITY};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use ipnet::IpNet;
+use nodectl_model::routes::matcher::RequestFacts;
 use std::net::IpAddr;
 
 const X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");

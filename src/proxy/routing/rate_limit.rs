@@ -3,7 +3,7 @@
 //! The state belongs to the process, because a client's connections land on different workers, and it has to
 //! survive table changes.
 
-use crate::model::routes::options::RateLimit;
+use nodectl_model::routes::options::RateLimit;
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, Ipv6Addr};

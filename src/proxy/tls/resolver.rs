@@ -1,8 +1,8 @@
 //! Selects the certificate for a handshake by its server name (SNI).
 
 use super::ACME_ALPN;
-use crate::clock;
-use crate::model::edge::{Challenge, EdgeCertificate, EdgeConfig, wildcard_for};
+use nodectl_base::clock;
+use nodectl_model::edge::{Challenge, EdgeCertificate, EdgeConfig, wildcard_for};
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn an_exact_name_beats_a_wildcard_until_it_expires() {
         let dir = tempfile::tempdir().unwrap();
-        let ca = crate::pki::LocalCa::open(dir.path(), clock::now()).unwrap();
+        let ca = nodectl_pki::LocalCa::open(dir.path(), clock::now()).unwrap();
         let issue = |(host, not_after_ms): (&str, u64)| {
             let mut certificate = ca.issue(vec![host.into()], clock::now()).unwrap();
             certificate.not_after_ms = not_after_ms;

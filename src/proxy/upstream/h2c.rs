@@ -1,16 +1,16 @@
 //! HTTP/2 without TLS to an app on this node, as gRPC servers speak it. Requests share connections.
 
-use crate::proxy::hop::STREAM_WINDOW;
-use crate::proxy::http::body::{Outgoing, Source};
-use crate::proxy::http::connection::LocalExecutor;
-use crate::proxy::http::pages::Problem;
-use crate::proxy::stats::count;
-use crate::proxy::tick;
-use crate::proxy::upstream::backend::{Backend, Lease};
-use crate::proxy::upstream::exchange::{
+use crate::hop::STREAM_WINDOW;
+use crate::http::body::{Outgoing, Source};
+use crate::http::connection::LocalExecutor;
+use crate::http::pages::Problem;
+use crate::stats::count;
+use crate::tick;
+use crate::upstream::backend::{Backend, Lease};
+use crate::upstream::exchange::{
     By, Failure, UpstreamRequest, UpstreamResponse, connect_failed, error_chain, in_time,
 };
-use crate::proxy::worker::Worker;
+use crate::worker::Worker;
 use http::header::{CONNECTION, HOST};
 use http::{Request, Uri, Version};
 use hyper::client::conn::http2::{Builder, SendRequest};

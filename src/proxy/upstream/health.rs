@@ -3,7 +3,7 @@
 //! Follows Envoy's outlier detection and HAProxy's slow start, including their thresholds, except that a
 //! backend is compared with the others. If a database is down, all backends fail and none is ejected.
 
-use crate::model::backoff::Backoff;
+use nodectl_model::backoff::Backoff;
 use std::cell::Cell;
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! Ends a response whose app stops sending.
 
-use crate::proxy::http::body::{Cut, Reply};
+use crate::http::body::{Cut, Reply};
 use bytes::Bytes;
 use http_body::{Body, Frame};
 use std::pin::Pin;

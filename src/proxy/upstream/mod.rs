@@ -10,10 +10,10 @@ pub(super) mod informational;
 pub(super) mod pending;
 pub(super) mod sticky;
 
-use crate::model::routes::options::{Protocol, RouteOptions};
 use http::Version;
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
+use nodectl_model::routes::options::{Protocol, RouteOptions};
 use std::time::Duration;
 
 /// Settings for sending one request. `None` means the proxy's default.

@@ -12,13 +12,13 @@
 //! request: the owner at the end of a hop responds at once.
 
 use super::exchange::{Backends, Failed, UpstreamRequest, UpstreamResponse, exchange};
-use crate::model::ids::AppKey;
-use crate::proxy::hop::STREAM_WINDOW;
-use crate::proxy::http::guard::Watched;
-use crate::proxy::stats::{ServiceCounters, count};
-use crate::proxy::table::Service;
-use crate::proxy::tick;
-use crate::proxy::worker::Worker;
+use crate::hop::STREAM_WINDOW;
+use crate::http::guard::Watched;
+use crate::stats::{ServiceCounters, count};
+use crate::table::Service;
+use crate::tick;
+use crate::worker::Worker;
+use nodectl_model::ids::AppKey;
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
 use std::rc::Rc;
@@ -304,10 +304,10 @@ fn bytes_of(request: &UpstreamRequest) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::ids::{AppName, InstanceId, ProcessKey, ProcessName, ReleaseNumber, TenantName};
-    use crate::model::routes::{self, BackendLocation as Listed};
-    use crate::proxy::upstream::backend::{Backend, Way};
-    use crate::proxy::upstream::balance::Balance;
+    use crate::upstream::backend::{Backend, Way};
+    use crate::upstream::balance::Balance;
+    use nodectl_model::ids::{AppName, InstanceId, ProcessKey, ProcessName, ReleaseNumber, TenantName};
+    use nodectl_model::routes::{self, BackendLocation as Listed};
 
     fn app(name: &str) -> AppKey {
         AppKey { tenant: TenantName::default_tenant(), app: AppName::new(name).unwrap() }

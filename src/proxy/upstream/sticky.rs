@@ -4,9 +4,9 @@
 //!
 //! A route with `sticky = true` sets a second cookie of the same form, `_ins1f3a9c2d=42`, for the instance.
 
-use crate::model::ids::{InstanceId, ProcessKey, ReleaseNumber};
 use http::header::{CACHE_CONTROL, COOKIE, SET_COOKIE};
 use http::{HeaderMap, HeaderValue};
+use nodectl_model::ids::{InstanceId, ProcessKey, ReleaseNumber};
 
 /// Returns the cookie name, which is the same on every node and in every version.
 pub fn name(key: &ProcessKey) -> String {
@@ -68,7 +68,7 @@ fn set_number(headers: &mut HeaderMap, name: &str, number: u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::ids::{AppKey, AppName, ProcessName, TenantName};
+    use nodectl_model::ids::{AppKey, AppName, ProcessName, TenantName};
 
     #[test]
     fn cookie_name_is_stable_and_unique_per_process() {

@@ -67,14 +67,14 @@ async fn fill_and_start_again(at: &Path) {
             store
                 .propose(
                     "test",
-                    crate::model::command::Action::RemoveApp { app: app.clone(), volumes: false },
+                    nodectl_model::command::Action::RemoveApp { app: app.clone(), volumes: false },
                 )
                 .await
                 .expect("removed");
-            let forget = crate::model::command::ChangeKind::ForgetApp { app };
-            let changes = vec![crate::model::command::Change { expects: Vec::new(), kind: forget }];
+            let forget = nodectl_model::command::ChangeKind::ForgetApp { app };
+            let changes = vec![nodectl_model::command::Change { expects: Vec::new(), kind: forget }];
             let term = store.metrics().term;
-            let action = crate::model::command::Action::Apply { term, changes };
+            let action = nodectl_model::command::Action::Apply { term, changes };
             store.propose("test", action).await.expect("forgotten");
         }
         store.shutdown().await;

@@ -2,12 +2,12 @@
 //! leader, a late joiner that gets a snapshot.
 
 use super::support::*;
-use crate::clock;
-use crate::mesh::{Caller, ConnectionRegistry, Dialer, Entry, Timing, accept};
-use crate::model::command::Action;
-use crate::model::ids::NodeId;
-use crate::pki::{Authority, Identity, Role, Rotating, SHORT_LIVED};
-use crate::raft::{Config, Handle, Member, Service, open};
+use crate::{Config, Handle, Member, Service, open};
+use nodectl_base::clock;
+use nodectl_model::command::Action;
+use nodectl_model::ids::NodeId;
+use nodectl_pki::mesh::{Caller, ConnectionRegistry, Dialer, Entry, Timing, accept};
+use nodectl_pki::{Authority, Identity, Role, Rotating, SHORT_LIVED};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
@@ -244,13 +244,13 @@ async fn no_quorum_error_lists_the_missing_servers() {
     let mut last = None;
     for _ in 0..20 {
         let error = nodes[0].store.propose("test", set("x")).await.unwrap_err();
-        let is_it = matches!(&error, crate::raft::ProposeError::NoQuorum { missing } if *missing == [2, 3]);
+        let is_it = matches!(&error, crate::ProposeError::NoQuorum { missing } if *missing == [2, 3]);
         last = Some(error);
         if is_it {
             break;
         }
     }
-    assert!(matches!(last, Some(crate::raft::ProposeError::NoQuorum { .. })), "{last:?}");
+    assert!(matches!(last, Some(crate::ProposeError::NoQuorum { .. })), "{last:?}");
     assert!(nodes[0].store.read().await.is_err());
     nodes.pop().unwrap().kill().await;
 }

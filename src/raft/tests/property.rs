@@ -5,22 +5,22 @@ use super::super::snapshot::{self, Applied};
 use super::super::types::{Encoded, LeaderId, LogId, Member, Membership, StoredMembership};
 use super::super::{Config, Handle, open};
 use super::support::{app_key, deploy, digest};
-use crate::model::ClusterState;
-use crate::model::app::DeploymentStatus;
-use crate::model::app::config::ConfigKey;
-use crate::model::app::secret::{Ciphertext, DataKey, Sealed, SecretId, SecretRef};
-use crate::model::cluster::settings::SettingChange;
-use crate::model::command::{
+use nodectl_model::ClusterState;
+use nodectl_model::app::DeploymentStatus;
+use nodectl_model::app::config::ConfigKey;
+use nodectl_model::app::secret::{Ciphertext, DataKey, Sealed, SecretId, SecretRef};
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::{
     Action, Change, ChangeKind, Command, HolderChange, ImageRecord, NodeFacts, Report,
 };
-use crate::model::idempotency::Call;
-use crate::model::ids::{
+use nodectl_model::idempotency::Call;
+use nodectl_model::ids::{
     ConfigSetName, DeploymentId, InstanceId, NodeId, NodeName, ProcessName, ReleaseNumber, SecretName,
     TenantName, Zone,
 };
-use crate::model::instance::{Exit, Observed, Phase};
-use crate::model::resources::Resources;
-use crate::model::time::Timestamp;
+use nodectl_model::instance::{Exit, Observed, Phase};
+use nodectl_model::resources::Resources;
+use nodectl_model::time::Timestamp;
 use openraft::vote::RaftLeaderId;
 use proptest::collection::{btree_map, vec};
 use proptest::option::of;
@@ -120,7 +120,7 @@ fn action() -> impl Strategy<Value = Action> {
 fn actions(count: std::ops::Range<usize>) -> impl Strategy<Value = Vec<Action>> {
     vec(action(), count).prop_map(|mut actions| {
         actions.insert(0, Action::InitCluster { cluster_id: 7, timing: Default::default() });
-        actions.insert(1, Action::RaiseFeatureLevel { level: crate::model::cluster::features::LEVEL_2 });
+        actions.insert(1, Action::RaiseFeatureLevel { level: nodectl_model::cluster::features::LEVEL_2 });
         actions
     })
 }

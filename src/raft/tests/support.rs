@@ -1,9 +1,9 @@
 //! Shared helpers that build commands for this module's tests.
 
-use crate::model::app::{AppSpec, ProcessSpec};
-use crate::model::command::{Action, ImageRecord};
-use crate::model::ids::{AppKey, AppName, Digest, ProcessName, TenantName};
-use crate::model::time::Timestamp;
+use nodectl_model::app::{AppSpec, ProcessSpec};
+use nodectl_model::command::{Action, ImageRecord};
+use nodectl_model::ids::{AppKey, AppName, Digest, ProcessName, TenantName};
+use nodectl_model::time::Timestamp;
 use std::sync::Arc;
 
 pub fn app_key(name: &str) -> AppKey {

@@ -3,7 +3,7 @@
 use super::super::open::open_store;
 use super::super::{Closed, Config, Error, ProposeError, open, snapshot};
 use super::support::{app_key, deploy};
-use crate::model::command::{Action, Rejection, Reply};
+use nodectl_model::command::{Action, Rejection, Reply};
 use std::collections::BTreeSet;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -125,8 +125,8 @@ async fn log_purge_deletes_old_segments() {
         let gone =
             |view: &super::super::View| view.state.app(&app_key("shop")).is_none_or(|app| !app.removing);
         if !gone(&store.view()) {
-            let forget = crate::model::command::ChangeKind::ForgetApp { app: app_key("shop") };
-            let changes = vec![crate::model::command::Change { expects: Vec::new(), kind: forget }];
+            let forget = nodectl_model::command::ChangeKind::ForgetApp { app: app_key("shop") };
+            let changes = vec![nodectl_model::command::Change { expects: Vec::new(), kind: forget }];
             store.propose("test", Action::Apply { term: 1, changes }).await.expect("forgotten");
         }
     }

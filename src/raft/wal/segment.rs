@@ -12,9 +12,9 @@
 //! not in the middle of a write.
 
 use super::group::Key;
-use crate::clock;
-use crate::raft::envelope::Fault;
+use crate::envelope::Fault;
 use bytes::Bytes;
+use nodectl_base::clock;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;

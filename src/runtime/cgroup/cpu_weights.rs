@@ -1,8 +1,8 @@
 //! Fixed CPU weights. A container's weight is its reservation, set by its shim. The proxy runs in
 //! a sibling cgroup with a high weight, so that busy containers cannot starve request handling.
 
-use crate::runtime::cgroup::CgroupPath;
-use crate::runtime::launch::ContainerConfig;
+use crate::cgroup::CgroupPath;
+use crate::launch::ContainerConfig;
 use std::{fs, io};
 
 /// The name of the proxy's cgroup.

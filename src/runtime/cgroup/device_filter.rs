@@ -6,7 +6,7 @@
 //! in libcgroups on v1. Access that matches no rule is denied, as in runc on v2, so a configuration without
 //! device rules does not expose the host's devices.
 
-use crate::runtime::host::sys;
+use crate::host::sys;
 use oci_spec::runtime::{LinuxDeviceCgroup, LinuxDeviceType};
 use std::fs::File;
 use std::io;

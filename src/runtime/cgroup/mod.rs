@@ -10,7 +10,7 @@ pub(super) mod cpu_weights;
 pub(super) mod device_filter;
 pub(super) mod v1;
 
-use crate::model::backoff::Backoff;
+use nodectl_model::backoff::Backoff;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

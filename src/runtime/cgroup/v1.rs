@@ -5,10 +5,10 @@
 //! account something, and the maker joins them through `tasks`, which does not block for a thread that moves
 //! itself. libcontainer's manager is shown a tree with nothing left to do ([`hide_from_libcontainer`]).
 
-use crate::runtime::cgroup::{CgroupPath, Layout};
-use crate::runtime::host::sys;
-use crate::runtime::launch::Resources;
-use crate::runtime::rootfs::staging::{self, Stage};
+use crate::cgroup::{CgroupPath, Layout};
+use crate::host::sys;
+use crate::launch::Resources;
+use crate::rootfs::staging::{self, Stage};
 use std::fs;
 use std::io;
 use std::path::Path;
@@ -128,7 +128,7 @@ pub(crate) fn hide_from_libcontainer(cgroup: &CgroupPath, stage: &Stage) -> io::
     let tree = sys::open_tree(&unified)?;
     stage.write("procs", "").map_err(io::Error::other)?;
     let plain = sys::open_tree(&stage.path("procs"))?;
-    let mount = Path::new(crate::runtime::cgroup::MOUNT);
+    let mount = Path::new(crate::cgroup::MOUNT);
     sys::move_mount(&tree, mount)?;
     staging::mount_over(&plain, fs::File::open(mount.join("cgroup.procs"))?)?;
     Ok(Some("/"))

@@ -8,11 +8,11 @@
 //! the caller's supplementary groups if the spec lists none; it does not report an execve failure after the
 //! start.
 
-use crate::runtime::create::confine::{CapabilitySets, Confinement};
-use crate::runtime::create::init;
-use crate::runtime::create::inside::{Inside, find_executable};
-use crate::runtime::host::sys;
-use crate::runtime::seccomp::{self, Filters};
+use crate::create::confine::{CapabilitySets, Confinement};
+use crate::create::init;
+use crate::create::inside::{Inside, find_executable};
+use crate::host::sys;
+use crate::seccomp::{self, Filters};
 use libcontainer::container::builder::ContainerBuilder;
 use libcontainer::error::LibcontainerError;
 use libcontainer::syscall::syscall::SyscallType;
@@ -76,7 +76,7 @@ impl Creator {
     /// fetches the descriptor by number, since any call but write(2) may already block on the agent.
     fn listen(&self, filters: &Filters) -> io::Result<()> {
         let listener = seccomp::install_listening(filters)
-            .map_err(|error| io::Error::other(crate::runtime::shim::chain(&error)))?;
+            .map_err(|error| io::Error::other(crate::shim::chain(&error)))?;
         rustix::io::write(&*self.0, &listener.as_raw_fd().to_ne_bytes())?;
         match rustix::io::read(&*self.0, &mut [0; 1])? {
             0 => Err(io::Error::other("the agent of linux.seccomp was not reached")),
@@ -101,7 +101,7 @@ impl Error {
     /// prepare rootfs").
     fn explained(self, capture: &ErrorCapture) -> Self {
         let Error::Libcontainer(error) = &self else { return self };
-        let reason = crate::runtime::shim::chain(error);
+        let reason = crate::shim::chain(error);
         match capture.first().filter(|first| !already_mentions(&reason, first)) {
             Some(first) => Error::Explained(format!("{reason}: {first}")),
             None => self,
@@ -274,7 +274,7 @@ impl Confined {
             // The filter was already installed when the agent was notified.
             return Ok(());
         }
-        self.confinement.filter().map_err(|error| io::Error::other(crate::runtime::shim::chain(&error)))
+        self.confinement.filter().map_err(|error| io::Error::other(crate::shim::chain(&error)))
     }
 
     fn die_with_maker(&self) -> io::Result<()> {

@@ -7,7 +7,7 @@
 //! from the bounding set (for root) or the ambient set (capabilities(7), "Transformation of capabilities
 //! during execve").
 
-use crate::runtime::seccomp::{self, Filters};
+use crate::seccomp::{self, Filters};
 use oci_spec::runtime::{Capabilities, LinuxCapabilities};
 use std::io;
 
@@ -181,7 +181,7 @@ fn raise_ambient(ambient: u64) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::create::spec::{CAPABILITIES, CAPABILITY_NUMBERS};
+    use crate::create::spec::{CAPABILITIES, CAPABILITY_NUMBERS};
 
     #[test]
     fn capability_names_map_to_kernel_bits() {

@@ -3,8 +3,8 @@
 //! Creation needs a separate process because it changes the caller's state. The container's first process is
 //! a child of this process (`as_sibling`), so it outlives the forked one and can be waited for.
 
-use crate::runtime::host::sys;
-use crate::runtime::shim::chain;
+use crate::host::sys;
+use crate::shim::chain;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

@@ -2,7 +2,7 @@
 //!
 //! Source: runtime-spec 1.2, config.md, "POSIX-platform Hooks"; runtime.md, "Lifecycle".
 
-use crate::runtime::host::sys;
+use crate::host::sys;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use oci_spec::runtime::Hook;
 use serde_json::Value;

@@ -3,7 +3,7 @@
 //! The container's first process forks once it is fully confined, and the parent stays behind as
 //! the init. It executes nothing, so it needs no file in the image however nodectl was linked.
 
-use crate::runtime::host::sys;
+use crate::host::sys;
 use std::io;
 use std::mem::MaybeUninit;
 

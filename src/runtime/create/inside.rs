@@ -6,12 +6,12 @@
 //! /dev/null read-only; leaves the terminal's initial size and owner; and shares the creator's session
 //! keyring with the process.
 
-use crate::runtime::create::{confine, hooks};
-use crate::runtime::host::sys;
-use crate::runtime::rootfs::masks::Masks;
-use crate::runtime::rootfs::mount_identity::Placed;
-use crate::runtime::rootfs::rootdir::Root;
-use crate::runtime::rootfs::{staging, volume_content};
+use crate::create::{confine, hooks};
+use crate::host::sys;
+use crate::rootfs::masks::Masks;
+use crate::rootfs::mount_identity::Placed;
+use crate::rootfs::rootdir::Root;
+use crate::rootfs::{staging, volume_content};
 use oci_spec::runtime::{Hook, Spec};
 use rustix::fs::{Access, AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags};
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
@@ -90,7 +90,7 @@ fn put(path: &Path, tree: &OwnedFd) -> io::Result<()> {
 
 fn make_dir(path: &Path) -> io::Result<()> {
     let made = Root::open(Path::new("/"), 0).and_then(|root| root.ensure_dir(&path.to_string_lossy()));
-    made.map_err(|error| io::Error::other(crate::runtime::shim::chain(&error)))
+    made.map_err(|error| io::Error::other(crate::shim::chain(&error)))
 }
 
 /// The remaining setup steps for one mount.
@@ -203,7 +203,7 @@ impl Inside {
         let mut state = state.clone();
         // The hooks run in the container's namespaces, so pass the pid as seen from inside.
         state["pid"] = std::process::id().into();
-        hooks::run(start, &state).map_err(|error| io::Error::other(crate::runtime::shim::chain(&error)))
+        hooks::run(start, &state).map_err(|error| io::Error::other(crate::shim::chain(&error)))
     }
 }
 

@@ -5,9 +5,9 @@
 //! CAP_MKNOD (device rules need an eBPF program on cgroup v2; without the capability, and
 //! with `nodev` on the root, there is nothing for them to stop).
 
-use crate::runtime::cgroup::v1;
-use crate::runtime::launch::{ContainerConfig, Resources};
-use crate::runtime::rootfs::users::Identity;
+use crate::cgroup::v1;
+use crate::launch::{ContainerConfig, Resources};
+use crate::rootfs::users::Identity;
 use oci_spec::OciSpecError;
 use oci_spec::runtime::{
     Capabilities, Capability, Linux, LinuxBuilder, LinuxCapabilitiesBuilder, LinuxCpuBuilder,

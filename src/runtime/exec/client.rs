@@ -2,9 +2,9 @@
 
 use super::pty::Master;
 use super::{ExecConfig, Refused, Say, Word};
-use crate::runtime::host::exe::SealedExe;
-use crate::runtime::host::sys;
-use crate::runtime::shim::protocol;
+use crate::host::exe::SealedExe;
+use crate::host::sys;
+use crate::shim::protocol;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use std::io::{self, IoSlice, IoSliceMut};

@@ -5,9 +5,9 @@
 
 use super::Refused;
 use super::enter::become_user;
-use crate::runtime::create::confine::Confinement;
-use crate::runtime::host::sys;
-use crate::runtime::shim::chain;
+use crate::create::confine::Confinement;
+use crate::host::sys;
+use crate::shim::chain;
 use nix::sys::resource::{Resource, setrlimit};
 use std::ffi::CString;
 use std::io;

@@ -1,6 +1,6 @@
 //! Joins all of a running container's namespaces, or none on failure.
 
-use crate::runtime::host::sys;
+use crate::host::sys;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 

@@ -1,6 +1,6 @@
 //! Allocates a pseudo-terminal inside the container and wraps the master for async IO.
 
-use crate::runtime::host::sys;
+use crate::host::sys;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::pin::Pin;

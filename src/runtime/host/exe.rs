@@ -4,7 +4,7 @@
 //! anonymous file, so it can change neither the binary on disk nor the shims' shared pages. All processes use
 //! one memfd, so its pages are in memory only once.
 
-use crate::runtime::host::sys;
+use crate::host::sys;
 use rustix::fs::{MemfdFlags, SealFlags};
 use std::fs::File;
 use std::io;

@@ -4,7 +4,7 @@
 //! host can share it. Each file names its owner: `tag key`. Ranges assigned in /etc/subuid or /etc/subgid are
 //! skipped.
 
-use crate::runtime::rootfs::users::RANGE;
+use crate::rootfs::users::RANGE;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! Tries out the kernel features that containers need, for `nodectl doctor`. Nothing is left behind.
 
-use crate::runtime::network::{self, Network};
-use crate::runtime::shim::spawn;
-use crate::runtime::{Error, SealedExe};
+use crate::network::{self, Network};
+use crate::shim::spawn;
+use crate::{Error, SealedExe};
 use std::io;
 use std::path::Path;
 

@@ -211,7 +211,7 @@ mod tests {
     use super::super::format::Stream;
     use super::super::writer::Writer;
     use super::*;
-    use crate::runtime::launch::LogLimits;
+    use crate::launch::LogLimits;
 
     fn texts(entries: &[Entry]) -> Vec<&str> {
         entries.iter().map(|entry| entry.text.as_str()).collect()

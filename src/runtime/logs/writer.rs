@@ -3,7 +3,7 @@
 
 use super::format::{Cutter, Stream, timestamp};
 use super::{FileName, files};
-use crate::runtime::launch::LogLimits;
+use crate::launch::LogLimits;
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;

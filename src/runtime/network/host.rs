@@ -308,7 +308,7 @@ fn find_subnet(
     if let Some(text) = &addressing.subnet {
         return subnet::configured(text, &others);
     }
-    for address in addressing.avoid.iter().chain(&crate::runtime::host::nameservers::of_host()) {
+    for address in addressing.avoid.iter().chain(&crate::host::nameservers::of_host()) {
         // Its neighbours are probably routed as well.
         if let std::net::IpAddr::V4(address) = address {
             others.push(Subnet::containing(*address, 16));

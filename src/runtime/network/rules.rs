@@ -25,7 +25,7 @@ use super::rule::{
 };
 use super::subnet::{Subnet, mac_of};
 use super::{Inside, Proto};
-use crate::model::routes::internal::range;
+use nodectl_model::routes::internal::range;
 
 /// The set, in the bridge table, of each port's allowed MAC and IP address.
 pub const PORTS: &str = "ports";

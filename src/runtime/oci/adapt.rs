@@ -13,10 +13,10 @@ use super::config::is_bind;
 use super::host_mounts::{self, HostMounts};
 use super::record::Container;
 use super::{device_rules, devices, propagation};
-use crate::runtime::cgroup::{CgroupPath, Layout};
-use crate::runtime::create::inside::{Finish, Inside, Writes};
-use crate::runtime::rootfs::rootdir::Root;
-use crate::runtime::rootfs::users;
+use crate::cgroup::{CgroupPath, Layout};
+use crate::create::inside::{Finish, Inside, Writes};
+use crate::rootfs::rootdir::Root;
+use crate::rootfs::users;
 use oci_spec::OciSpecError;
 use oci_spec::runtime::{
     Hook, HookBuilder, Hooks, HooksBuilder, Linux, LinuxDevice, LinuxNamespaceBuilder, LinuxNamespaceType,

@@ -5,7 +5,7 @@
 
 use super::config::is_bind;
 use super::devices::cover;
-use crate::runtime::create::inside::Aside;
+use crate::create::inside::Aside;
 use oci_spec::runtime::{Mount, MountBuilder};
 use std::path::Path;
 

@@ -7,9 +7,9 @@
 use super::Error;
 use super::device_rules;
 use super::log::Log;
-use crate::runtime::cgroup::Layout;
-use crate::runtime::rootfs::users;
-use crate::runtime::seccomp::profile;
+use crate::cgroup::Layout;
+use crate::rootfs::users;
+use crate::seccomp::profile;
 use oci_spec::runtime::{Capability, Hook, LinuxNamespaceType, Spec, User};
 use serde_json::Value;
 use std::collections::BTreeSet;

@@ -1,5 +1,5 @@
 //! `create`: from a bundle to a container that waits, by the same way as a node's own
-//! ([`bundle`](crate::runtime::bundle)).
+//! ([`bundle`](crate::bundle)).
 //!
 //! ```text
 //!  oci create ── record, folder ── fork ─▶ maker: user namespace, adapted spec, libcontainer
@@ -15,16 +15,16 @@ use super::log::{Log, timestamp};
 use super::record::{Container, Record, Status, boot_id, mount_of, refuse_taken};
 use super::signal::BlockedSignals;
 use super::{Error, adapt, config, propagation};
-use crate::runtime::cgroup::device_filter;
-use crate::runtime::cgroup::{self, CgroupPath, Layout};
-use crate::runtime::create::bundle::{self, Bundle, Creator};
-use crate::runtime::create::forked::{self, Maker};
-use crate::runtime::create::hooks;
-use crate::runtime::exec::helper;
-use crate::runtime::host::sys;
-use crate::runtime::rootfs::rootdir::{self, Root};
-use crate::runtime::seccomp::Filters;
-use crate::runtime::seccomp::profile;
+use crate::cgroup::device_filter;
+use crate::cgroup::{self, CgroupPath, Layout};
+use crate::create::bundle::{self, Bundle, Creator};
+use crate::create::forked::{self, Maker};
+use crate::create::hooks;
+use crate::exec::helper;
+use crate::host::sys;
+use crate::rootfs::rootdir::{self, Root};
+use crate::seccomp::Filters;
+use crate::seccomp::profile;
 use nix::sys::resource::{getrlimit, setrlimit};
 use oci_spec::runtime::{
     Linux, LinuxDeviceCgroup, LinuxDeviceType, LinuxIdMapping, LinuxNamespaceType, Spec,
@@ -379,7 +379,7 @@ fn make(
         watch: None,
         creator: Some(creator),
     };
-    bundle::make(spec, bundle).map_err(|error| Error::Making(crate::runtime::shim::chain(&error)))
+    bundle::make(spec, bundle).map_err(|error| Error::Making(crate::shim::chain(&error)))
 }
 
 /// What failed to be made leaves nothing: its processes, control groups and folder go, and its
@@ -396,7 +396,7 @@ fn undo(container: &Container, others: &[i32], log: &Log) {
     record.unmount_root();
     let poststop = container.hooks(oci_spec::runtime::Hooks::poststop);
     let state = container.state_as(Status::Stopped, 0);
-    hooks::run_all(&poststop, &state, |error| log.warn(&crate::runtime::shim::chain(error)));
+    hooks::run_all(&poststop, &state, |error| log.warn(&crate::shim::chain(error)));
     let _ = fs::remove_dir_all(&container.dir);
 }
 
@@ -482,9 +482,9 @@ fn guarded_root(spec: &Spec, bundle: &Path) -> Result<PathBuf, Error> {
     let refused = |reason| {
         Error::Refused(format!("/proc, /sys and /dev must be mounted on ordinary directory: {reason}"))
     };
-    guard().map_err(|error| refused(crate::runtime::shim::chain(&error)))?;
+    guard().map_err(|error| refused(crate::shim::chain(&error)))?;
     let detour = |error| {
-        let reason = crate::runtime::shim::chain(&error);
+        let reason = crate::shim::chain(&error);
         Error::Refused(match &error {
             rootdir::Error::MountPoint { path, leads_to } => match leads_to.as_str() {
                 "/" => format!("{path} is on the top of rootfs: {reason}"),
@@ -534,7 +534,7 @@ fn new_user_namespace(spec: &Spec) -> Result<Option<OwnedFd>, Error> {
     }
     let (uids, gids) = mappings(linux)?;
     let made = rootdir::user_namespace_of(&uids, &gids, host_uid(spec, 0));
-    made.map(Some).map_err(|error| Error::Making(crate::runtime::shim::chain(&error)))
+    made.map(Some).map_err(|error| Error::Making(crate::shim::chain(&error)))
 }
 
 /// As the kernel takes them: lines of the first id inside, the first outside, and how many.

@@ -8,10 +8,10 @@
 //! Paths of the root are followed inside it only: its links are an image's.
 
 use super::host_mounts::HostMounts;
-use crate::runtime::exec::enter::enter_mounts;
-use crate::runtime::host::sys;
-use crate::runtime::rootfs::rootdir::Root;
-use crate::runtime::rootfs::staging::mount_over;
+use crate::exec::enter::enter_mounts;
+use crate::host::sys;
+use crate::rootfs::rootdir::Root;
+use crate::rootfs::staging::mount_over;
 use oci_spec::runtime::{Mount, MountBuilder, Spec};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, Statx, StatxFlags};
 use rustix::io::Errno;
@@ -175,7 +175,7 @@ fn folder(root: &Root, path: &Path) -> io::Result<OwnedFd> {
     }
     let path = Path::new(DEV).join(path);
     let text = path.to_str().ok_or_else(|| io::Error::other("its name is not UTF-8"))?;
-    root.ensure_dir(text).map_err(|error| io::Error::other(crate::runtime::shim::chain(&error)))?;
+    root.ensure_dir(text).map_err(|error| io::Error::other(crate::shim::chain(&error)))?;
     root.folder(text)?.ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 

@@ -1,6 +1,6 @@
 //! `exec`: another process in a running container, confined as its first one is. Not
 //! libcontainer's, which leaves it in the host's user namespace and without filters; the way in and
-//! the confinement are those of a node's own `exec` ([`crate::runtime::exec`]).
+//! the confinement are those of a node's own `exec` ([`crate::exec`]).
 
 use super::args::Exec;
 use super::create::{PidFile, fill_descriptors, host_uid};
@@ -8,14 +8,14 @@ use super::foreground::{Foreground, own_pipes};
 use super::log::Log;
 use super::record::{Container, Record, Status};
 use super::{Error, adapt};
-use crate::runtime::cgroup::{CgroupHandle, CgroupPath, Layout};
-use crate::runtime::create::confine::{CapabilitySets, Confinement};
-use crate::runtime::exec::command::{Command, Stopped, Streams, c_strings};
-use crate::runtime::exec::enter::Target;
-use crate::runtime::exec::{helper, pty};
-use crate::runtime::host::sys;
-use crate::runtime::seccomp::profile;
-use crate::runtime::shim::protocol;
+use crate::cgroup::{CgroupHandle, CgroupPath, Layout};
+use crate::create::confine::{CapabilitySets, Confinement};
+use crate::exec::command::{Command, Stopped, Streams, c_strings};
+use crate::exec::enter::Target;
+use crate::exec::{helper, pty};
+use crate::host::sys;
+use crate::seccomp::profile;
+use crate::shim::protocol;
 use nix::sys::resource::Resource;
 use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 use oci_spec::runtime::{
@@ -386,7 +386,7 @@ fn spawn(command: &Command, streams: Option<Streams<'_>>, group: &Group) -> Resu
             let execute = |()| unsafe { command.execute(streams.as_ref(), &errors_write) };
             let refused = match entered.map_or_else(|reason| reason, execute) {
                 Stopped::Refused(refused) => refused,
-                Stopped::Failed(reason) => crate::runtime::exec::Refused { status: 255, why: reason },
+                Stopped::Failed(reason) => crate::exec::Refused { status: 255, why: reason },
             };
             let _ = rustix::io::write(&errors_write, &protocol::frame(&refused));
             // SAFETY: ends the child without running what the parent registered.
@@ -398,7 +398,7 @@ fn spawn(command: &Command, streams: Option<Streams<'_>>, group: &Group) -> Resu
     drop(errors_write);
     let mut buffer = Vec::new();
     let _ = File::from(errors).read_to_end(&mut buffer);
-    match protocol::take::<crate::runtime::exec::Refused>(&mut buffer) {
+    match protocol::take::<crate::exec::Refused>(&mut buffer) {
         Ok(None) if buffer.is_empty() => Ok(pid),
         Ok(Some(refused)) => {
             helper::wait(pid);

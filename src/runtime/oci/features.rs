@@ -4,7 +4,7 @@
 use super::Error;
 use super::lifecycle::print;
 use super::record::SPEC_VERSION;
-use crate::runtime::cgroup::{self, Layout};
+use crate::cgroup::{self, Layout};
 use oci_spec::runtime::Capability;
 use serde_json::{Value, json};
 

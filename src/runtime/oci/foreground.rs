@@ -5,8 +5,8 @@
 
 use super::Error;
 use super::terminal::AttachedTerminal;
-use crate::runtime::exec::helper;
-use crate::runtime::host::sys;
+use crate::exec::helper;
+use crate::host::sys;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};

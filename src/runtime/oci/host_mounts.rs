@@ -4,7 +4,7 @@
 
 use super::config::is_bind;
 use super::record::mount_of;
-use crate::runtime::rootfs::mount_identity::{Mark, Placed};
+use crate::rootfs::mount_identity::{Mark, Placed};
 use oci_spec::runtime::{Mount, Spec};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

@@ -8,11 +8,11 @@ use super::log::Log;
 use super::record::{Container, Status, boot_id};
 use super::terminal::ConsoleSocket;
 use super::{Error, config, signal};
-use crate::runtime::cgroup::CgroupPath;
-use crate::runtime::create::bundle;
-use crate::runtime::create::hooks;
-use crate::runtime::host::sys;
-use crate::runtime::shim::chain;
+use crate::cgroup::CgroupPath;
+use crate::create::bundle;
+use crate::create::hooks;
+use crate::host::sys;
+use crate::shim::chain;
 use libcgroups::common::{
     AnyCgroupManager, CgroupConfig, CgroupManager, ControllerOpt, FreezerState, create_cgroup_manager,
 };

@@ -29,9 +29,9 @@ mod record;
 mod signal;
 mod terminal;
 
-use crate::runtime::create::hooks;
-use crate::runtime::host::{exe, sys};
-use crate::runtime::shim::chain;
+use crate::create::hooks;
+use crate::host::{exe, sys};
+use crate::shim::chain;
 use args::{Arguments, Verb};
 use clap::Parser;
 use log::Log;

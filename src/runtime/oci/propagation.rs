@@ -8,8 +8,8 @@
 //! Source: mount_namespaces(7), "Shared subtrees".
 
 use super::config::is_bind;
-use crate::runtime::host::sys;
-use crate::runtime::rootfs::staging;
+use crate::host::sys;
+use crate::rootfs::staging;
 use nix::sched::{CloneFlags, setns, unshare};
 use oci_spec::runtime::{Linux, LinuxNamespaceType, Mount, Spec};
 use rustix::fs::{FileType, Mode, OFlags};

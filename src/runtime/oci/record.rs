@@ -12,8 +12,8 @@
 //! not made to its end, and locked by nobody, has lost its maker and counts as stopped.
 
 use super::Error;
-use crate::runtime::cgroup::CgroupPath;
-use crate::runtime::host::sys;
+use crate::cgroup::CgroupPath;
+use crate::host::sys;
 use oci_spec::runtime::{Hook, Hooks, Spec};
 use rustix::fs::{AtFlags, FlockOperation, RenameFlags, StatxFlags};
 use rustix::mount::UnmountFlags;

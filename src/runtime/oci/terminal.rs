@@ -2,8 +2,8 @@
 //! --console-socket.
 
 use super::Error;
-use crate::runtime::exec::client::receive;
-use crate::runtime::host::sys;
+use crate::exec::client::receive;
+use crate::host::sys;
 use rustix::termios::{OptionalActions, Termios, isatty, tcgetattr, tcgetwinsize, tcsetattr};
 use std::fs::{self, DirBuilder, File};
 use std::io;

@@ -3,7 +3,7 @@
 //! The list is a file on each node, not cluster state, so that permission to deploy does not
 //! include access to the node's files. It is read at every container start.
 
-use crate::runtime::launch::{Mount, MountSource};
+use crate::launch::{Mount, MountSource};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 

@@ -5,10 +5,10 @@
 //! system calls. Nothing runs in this root yet, and each mount point is opened without following symlinks.
 //! Mounts that need the pid, network or ipc namespace (/proc, /sys, /dev/mqueue, /dev/pts) are in the spec.
 
-use crate::runtime::host::sys;
-use crate::runtime::launch::ContainerConfig;
-use crate::runtime::rootfs::rootdir::{Error, Root, io_error};
-use crate::runtime::rootfs::staging::{self, ETC_FILES, Stage};
+use crate::host::sys;
+use crate::launch::ContainerConfig;
+use crate::rootfs::rootdir::{Error, Root, io_error};
+use crate::rootfs::staging::{self, ETC_FILES, Stage};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, makedev};
 use rustix::io::Errno;
 use rustix::mount::MountAttrFlags;

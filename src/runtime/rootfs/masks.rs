@@ -4,9 +4,9 @@
 //! Each path is resolved once and then covered through its descriptor, because other processes may change the
 //! root concurrently.
 
-use crate::runtime::host::sys;
-use crate::runtime::rootfs::mount_identity::Placed;
-use crate::runtime::rootfs::staging;
+use crate::host::sys;
+use crate::rootfs::mount_identity::Placed;
+use crate::rootfs::staging;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, StatxFlags};
 use rustix::mount::{MountAttrFlags, OpenTreeFlags};
 use std::io;

@@ -6,13 +6,13 @@
 //!
 //! `volume_content` provides a volume's initial content; `volumes` manages ownership and lifecycle.
 
-use crate::runtime::host::sys;
-use crate::runtime::launch::{Mount, MountSource, MountedFile};
-use crate::runtime::rootfs::remove::remove_all;
-use crate::runtime::rootfs::rootdir::{Error, Root, io_error};
-use crate::runtime::rootfs::staging;
-use crate::runtime::rootfs::users::{self, Identity};
-use crate::runtime::rootfs::volume_content;
+use crate::host::sys;
+use crate::launch::{Mount, MountSource, MountedFile};
+use crate::rootfs::remove::remove_all;
+use crate::rootfs::rootdir::{Error, Root, io_error};
+use crate::rootfs::staging;
+use crate::rootfs::users::{self, Identity};
+use crate::rootfs::volume_content;
 use rustix::fs::{CWD, Gid, Mode, OFlags, ResolveFlags, Uid};
 use rustix::io::Errno;
 use rustix::mount::MountAttrFlags;

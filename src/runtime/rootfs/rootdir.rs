@@ -8,9 +8,9 @@
 //! points are not plain directories is rejected before libcontainer can follow them (the class of
 //! CVE-2026-41579).
 
-use crate::runtime::host::sys;
-use crate::runtime::rootfs::staging::BASE_LAYER;
-use crate::runtime::rootfs::users::RANGE;
+use crate::host::sys;
+use crate::rootfs::staging::BASE_LAYER;
+use crate::rootfs::users::RANGE;
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags};

@@ -5,8 +5,8 @@
 //! The maker attaches it over a host directory in its own mount namespace. It is invisible to other processes
 //! and disappears with the last process that holds it open.
 
-use crate::runtime::host::sys;
-use crate::runtime::rootfs::rootdir::{Error, io_error};
+use crate::host::sys;
+use crate::rootfs::rootdir::{Error, io_error};
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags};
 use rustix::process::{Gid, Uid};

@@ -8,7 +8,7 @@
 pub(super) mod profile;
 pub(super) mod table;
 
-use crate::runtime::seccomp::table::{
+use crate::seccomp::table::{
     ALLOWED, ALLOWED_HERE, CLONE_NAMESPACES, LAST_KNOWN, PERSONALITIES, REFUSED_SOCKET_FAMILIES,
     WITH_CAPABILITY,
 };

@@ -8,14 +8,14 @@
 //! ```
 
 use super::maker;
-use crate::runtime::cgroup::Layout;
-use crate::runtime::cgroup::v1;
-use crate::runtime::create::{bundle, forked};
-use crate::runtime::host::sys;
-use crate::runtime::launch::{ContainerConfig, Resources};
-use crate::runtime::logs;
-use crate::runtime::rootfs::staging::{ETC_FILES, Stage};
-use crate::runtime::rootfs::{rootdir, users};
+use crate::cgroup::Layout;
+use crate::cgroup::v1;
+use crate::create::{bundle, forked};
+use crate::host::sys;
+use crate::launch::{ContainerConfig, Resources};
+use crate::logs;
+use crate::rootfs::staging::{ETC_FILES, Stage};
+use crate::rootfs::{rootdir, users};
 use libcontainer::notify_socket::NotifySocket;
 use std::fs::{self, File};
 use std::io;

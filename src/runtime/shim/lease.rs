@@ -5,10 +5,10 @@
 //! and an older one is ignored. The timer uses `CLOCK_BOOTTIME`, so it fires on resume if the machine was
 //! suspended past the deadline.
 
-use crate::model::app::placement::EXCLUSIVE_LIFE;
-use crate::runtime::host::boottime::BootTime;
+use crate::host::boottime::BootTime;
 use nix::sys::time::TimeSpec;
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
+use nodectl_model::app::placement::EXCLUSIVE_LIFE;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;

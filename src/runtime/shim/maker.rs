@@ -8,16 +8,16 @@
 //! itself. `bundle` handles libcontainer's other quirks.
 
 use super::create::{APP, Error, Outputs, STATE, io_error};
-use crate::runtime::cgroup::Layout;
-use crate::runtime::cgroup::v1;
-use crate::runtime::create::bundle::{self, Bundle};
-use crate::runtime::create::inside::Inside;
-use crate::runtime::create::spec::{self, Groups, Scene};
-use crate::runtime::host::sys;
-use crate::runtime::launch::ContainerConfig;
-use crate::runtime::rootfs::rootdir::{self, Root};
-use crate::runtime::rootfs::staging::Stage;
-use crate::runtime::rootfs::{inner_mounts, mounts, users};
+use crate::cgroup::Layout;
+use crate::cgroup::v1;
+use crate::create::bundle::{self, Bundle};
+use crate::create::inside::Inside;
+use crate::create::spec::{self, Groups, Scene};
+use crate::host::sys;
+use crate::launch::ContainerConfig;
+use crate::rootfs::rootdir::{self, Root};
+use crate::rootfs::staging::Stage;
+use crate::rootfs::{inner_mounts, mounts, users};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::OwnedFd;

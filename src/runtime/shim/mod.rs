@@ -20,10 +20,10 @@ pub mod protocol;
 mod serve;
 pub(super) mod spawn;
 
-use crate::runtime::exit::Exit;
-use crate::runtime::host::sys;
-use crate::runtime::launch::ContainerConfig;
-use crate::runtime::shim::protocol::{Answer, Reply};
+use crate::exit::Exit;
+use crate::host::sys;
+use crate::launch::ContainerConfig;
+use crate::shim::protocol::{Answer, Reply};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -164,7 +164,7 @@ fn start_up(directory: &Path) -> Result<serve::Shim, String> {
         serde_json::from_slice(&order).map_err(|error| format!("could not read the order: {error}"))?;
     // Bind first, so that a restarted node sees that this container has a shim.
     let listener = UnixListener::bind(home.file(SOCKET)).map_err(at_home("listen"))?;
-    if order.cgroup.layout == crate::runtime::cgroup::Layout::V2 {
+    if order.cgroup.layout == crate::cgroup::Layout::V2 {
         let shims = order.cgroup.parent().child(GROUP);
         shims
             .enter()

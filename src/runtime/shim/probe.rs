@@ -1,7 +1,7 @@
 //! `nodectl shim --probe FOLDER`: checks whether this host can run containers.
 
-use crate::runtime::rootfs::rootdir;
-use crate::runtime::rootfs::staging::Stage;
+use crate::rootfs::rootdir;
+use crate::rootfs::staging::Stage;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 use std::process::ExitCode;
@@ -30,7 +30,7 @@ fn try_probe(dir: &Path) -> Result<(), String> {
     };
     overlay(None, "plain").map_err(|e| format!("no-overlay: {}", text(e)))?;
     let mapped = || {
-        let userns = rootdir::user_namespace(crate::runtime::host::ids::DEFAULT_BASE)?;
+        let userns = rootdir::user_namespace(crate::host::ids::DEFAULT_BASE)?;
         overlay(Some(&userns), "mapped").map(|_| userns.as_raw_fd())
     };
     mapped().map_err(|e| format!("no-idmap: {}", text(e)))?;

@@ -125,7 +125,7 @@ pub struct Snapshot {
     pub address: String,
 }
 
-/// [`crate::runtime::Exit`] on the wire and in the exit record.
+/// [`crate::Exit`] on the wire and in the exit record.
 #[derive(Clone, PartialEq, Message)]
 pub struct Ended {
     #[prost(oneof = "Cause", tags = "1, 2, 3, 4, 5")]
@@ -147,9 +147,9 @@ pub enum Cause {
     Unconfirmed(Done),
 }
 
-impl From<&crate::runtime::Exit> for Ended {
-    fn from(exit: &crate::runtime::Exit) -> Self {
-        use crate::runtime::Exit;
+impl From<&crate::Exit> for Ended {
+    fn from(exit: &crate::Exit) -> Self {
+        use crate::Exit;
         let cause = match exit {
             Exit::Code(code) => Some(Cause::Code(*code)),
             Exit::Signal { number } => Some(Cause::Signal(*number)),
@@ -162,7 +162,7 @@ impl From<&crate::runtime::Exit> for Ended {
     }
 }
 
-impl From<Ended> for crate::runtime::Exit {
+impl From<Ended> for crate::Exit {
     fn from(ended: Ended) -> Self {
         match ended.cause {
             Some(Cause::Code(code)) => Self::Code(code),

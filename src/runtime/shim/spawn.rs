@@ -1,11 +1,11 @@
 //! Spawns shims, reconnects to them through their run directories, and probes host capabilities.
 
-use crate::runtime::container::Link;
-use crate::runtime::host::exe::SealedExe;
-use crate::runtime::host::sys;
-use crate::runtime::manager::{Error, io_error};
-use crate::runtime::shim;
-use crate::runtime::shim::protocol::{self, Snapshot, Verb};
+use crate::container::Link;
+use crate::host::exe::SealedExe;
+use crate::host::sys;
+use crate::manager::{Error, io_error};
+use crate::shim;
+use crate::shim::protocol::{self, Snapshot, Verb};
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;

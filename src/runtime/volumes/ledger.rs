@@ -5,9 +5,9 @@
 //! [`Volumes::presence`].
 
 use super::{CONTENT, Claim, Volumes, read_json, write_json};
-use crate::model::app::volume::VolumeRecord;
-use crate::model::time::Timestamp;
-use crate::runtime::rootfs::mounts::FILLING;
+use crate::rootfs::mounts::FILLING;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;

@@ -18,10 +18,10 @@ mod trash;
 #[doc(hidden)]
 pub use {ledger::Presence, space::DiskSpace, trash::TrashEntry};
 
-use crate::model::app::volume::{VolumeKey, VolumeRecord};
-use crate::model::ids::{AppKey, AppName, NodeId, ProcessName, TenantName};
-use crate::runtime::rootfs::mounts::CONTENT;
-use crate::runtime::rootfs::remove::remove_all;
+use crate::rootfs::mounts::CONTENT;
+use crate::rootfs::remove::remove_all;
+use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
+use nodectl_model::ids::{AppKey, AppName, NodeId, ProcessName, TenantName};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -269,7 +269,7 @@ fn measure(dir: &Path, usage: &mut Usage) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::time::Timestamp;
+    use nodectl_model::time::Timestamp;
 
     fn record(name: &str, modified: u64) -> VolumeRecord {
         let app = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").expect("a name") };

@@ -8,7 +8,7 @@
 //! a sweep from seeing a copy before its writer has locked it.
 
 use super::{CONTENT, Volumes, folders, remove_all};
-use crate::model::app::volume::{VolumeKey, VolumeRecord};
+use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -125,8 +125,8 @@ fn lock(directory: &Path) -> io::Result<File> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::ids::{AppKey, AppName, NodeId, ProcessName, TenantName};
-    use crate::model::time::Timestamp;
+    use nodectl_model::ids::{AppKey, AppName, NodeId, ProcessName, TenantName};
+    use nodectl_model::time::Timestamp;
 
     fn record(created_ms: u64) -> VolumeRecord {
         let app = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").unwrap() };

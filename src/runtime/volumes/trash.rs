@@ -4,8 +4,8 @@
 //! deleted and may be partial, so it is never brought back.
 
 use super::{Claim, RECORD, Volumes, folders, read_json, remove_all};
-use crate::model::app::volume::{VolumeKey, VolumeRecord};
-use crate::model::time::Timestamp;
+use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
+use nodectl_model::time::Timestamp;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};

@@ -1,10 +1,10 @@
 //! Formats `why` explanations as text.
 
 use super::{Candidates, Explanation, Finding, NodeStanding, Standing};
-use crate::model::app::DeploymentStatus;
-use crate::model::cluster::node::NodeStatus;
-use crate::model::instance::{Desired, Phase};
-use crate::model::resources::{Bytes, Cpu};
+use nodectl_model::app::DeploymentStatus;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::instance::{Desired, Phase};
+use nodectl_model::resources::{Bytes, Cpu};
 use std::fmt;
 use std::time::Duration;
 

@@ -2,9 +2,9 @@
 
 use super::display::Span;
 use super::{Finding, Subject};
-use crate::model::ClusterState;
-use crate::model::ids::{AppKey, NodeId, ProcessKey};
-use crate::model::time::Timestamp;
+use nodectl_model::ClusterState;
+use nodectl_model::ids::{AppKey, NodeId, ProcessKey};
+use nodectl_model::time::Timestamp;
 
 pub(super) fn findings(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec<Finding> {
     let mut lines = avoided_nodes(state, subject, now);

@@ -17,13 +17,15 @@ use super::rollout::stage::Deploying;
 use super::rollout::succession::Succession;
 use super::rollout::successor::Successor;
 use super::rollout::verdict::tell_awaited;
-use crate::model::ClusterState;
-use crate::model::app::{App, DeploymentStatus};
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::ids::{AppKey, DeploymentId, InstanceId, NodeName, ProcessKey, ProcessName, ReleaseNumber};
-use crate::model::instance::{Desired, Exit, Instance, Phase};
-use crate::model::resources::Resources;
-use crate::model::time::Timestamp;
+use nodectl_model::ClusterState;
+use nodectl_model::app::{App, DeploymentStatus};
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::ids::{
+    AppKey, DeploymentId, InstanceId, NodeName, ProcessKey, ProcessName, ReleaseNumber,
+};
+use nodectl_model::instance::{Desired, Exit, Instance, Phase};
+use nodectl_model::resources::Resources;
+use nodectl_model::time::Timestamp;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -439,9 +441,9 @@ impl<'a> Explainer<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::app::{AppSpec, ProcessSpec};
-    use crate::model::command::Action;
-    use crate::scheduler::testing::World;
+    use crate::testing::World;
+    use nodectl_model::app::{AppSpec, ProcessSpec};
+    use nodectl_model::command::Action;
 
     #[test]
     fn instance_on_a_down_node_counts_as_desired_but_not_ready() {
@@ -461,7 +463,7 @@ mod tests {
         assert_eq!(totals(&world.state), (2, 2));
         world.act(Action::SetNodeStatus { node: one, status: NodeStatus::Down });
         assert_eq!(totals(&world.state), (2, 1));
-        let later = why(&world.state, &Subject::App(crate::scheduler::testing::key("shop")), world.state.now);
+        let later = why(&world.state, &Subject::App(crate::testing::key("shop")), world.state.now);
         assert!(later.findings.iter().any(|finding| matches!(finding, Finding::Later { alone: false, .. })));
     }
 }

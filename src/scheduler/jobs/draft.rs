@@ -1,20 +1,20 @@
 //! A working copy of one job's records, and the conditional command that stores its changes.
 
-use crate::model::ClusterState;
-use crate::model::app::job::JobSpec;
-use crate::model::app::job::schedule::format_time;
-use crate::model::app::secret::VALUE_BYTES_MAX;
-use crate::model::cluster::settings::SettingChange;
-use crate::model::command::Action;
-use crate::model::event::{EventKind, Notice};
-use crate::model::ids::NodeId;
-use crate::model::syntax::quantity::Span;
-use crate::model::task::State;
-use crate::model::task::job::{
+use nodectl_model::ClusterState;
+use nodectl_model::app::job::JobSpec;
+use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::app::secret::VALUE_BYTES_MAX;
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::Action;
+use nodectl_model::event::{EventKind, Notice};
+use nodectl_model::ids::NodeId;
+use nodectl_model::syntax::quantity::Span;
+use nodectl_model::task::State;
+use nodectl_model::task::job::{
     ACTIVE_PREFIX, HEALTH_PREFIX, HISTORY_PREFIX, Health, JobKey, JobState, Run, RunRequest, STATE_PREFIX,
     Trigger,
 };
-use crate::model::time::Timestamp;
+use nodectl_model::time::Timestamp;
 use std::collections::BTreeSet;
 
 /// A year of daily runs. The queue must fit into one setting.

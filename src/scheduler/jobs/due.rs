@@ -1,10 +1,10 @@
 //! Turns due times into queued or skipped runs, by the job's jitter, overlap and catch-up policies.
 
 use super::draft::{Draft, QUEUE_MAX};
-use crate::model::app::job::schedule::{Schedule, format_time};
-use crate::model::app::job::{CatchUp, JobSpec, Overlap};
-use crate::model::task::State;
-use crate::model::task::job::{JobKey, Run, Trigger};
+use nodectl_model::app::job::schedule::{Schedule, format_time};
+use nodectl_model::app::job::{CatchUp, JobSpec, Overlap};
+use nodectl_model::task::State;
+use nodectl_model::task::job::{JobKey, Run, Trigger};
 
 /// A longer delay is an outage, to which the catch-up policy applies. Elections are much shorter.
 pub(super) const OUTAGE_MS: u64 = 30_000;

@@ -20,14 +20,14 @@ mod tests;
 pub use draft::{Draft, QUEUE_MAX};
 
 use super::task::Reservations;
-use crate::model::ClusterState;
-use crate::model::command::Action;
-use crate::model::ids::{NodeId, TenantName};
-use crate::model::task::Outcome;
-use crate::model::task::job::{JobKey, Run, RunRequest, RunTask, STATE_PREFIX};
-use crate::model::tenant::reservation::Reservation;
-use crate::model::time::Timestamp;
 use imbl::ordmap::DiffItem;
+use nodectl_model::ClusterState;
+use nodectl_model::command::Action;
+use nodectl_model::ids::{NodeId, TenantName};
+use nodectl_model::task::Outcome;
+use nodectl_model::task::job::{JobKey, Run, RunRequest, RunTask, STATE_PREFIX};
+use nodectl_model::tenant::reservation::Reservation;
+use nodectl_model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Bounds the time between a step's first decision and its proposal.

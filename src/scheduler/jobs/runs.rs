@@ -3,18 +3,18 @@
 
 use super::Context;
 use super::draft::Draft;
-use crate::model::ClusterState;
-use crate::model::app::Release;
-use crate::model::app::job::schedule::format_time;
-use crate::model::app::job::{JobAction, JobSpec, Overlap};
-use crate::model::backoff::Backoff;
-use crate::model::ids::NodeId;
-use crate::model::syntax::quantity::Span;
-use crate::model::task::job::{Run, RunTask};
-use crate::model::task::{Outcome, State};
-use crate::model::tenant::reservation::Reservation;
-use crate::model::time::Timestamp;
-use crate::scheduler::task::{Requirements, Reservations, mismatch};
+use crate::task::{Requirements, Reservations, mismatch};
+use nodectl_model::ClusterState;
+use nodectl_model::app::Release;
+use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::app::job::{JobAction, JobSpec, Overlap};
+use nodectl_model::backoff::Backoff;
+use nodectl_model::ids::NodeId;
+use nodectl_model::syntax::quantity::Span;
+use nodectl_model::task::job::{Run, RunTask};
+use nodectl_model::task::{Outcome, State};
+use nodectl_model::tenant::reservation::Reservation;
+use nodectl_model::time::Timestamp;
 
 /// The tasks of a run must fit into one setting.
 const TASKS_MAX: usize = 200;

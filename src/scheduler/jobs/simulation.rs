@@ -5,8 +5,8 @@
 
 use super::tests::Cluster;
 use super::*;
-use crate::model::app::job::schedule::Schedule;
-use crate::model::task::State;
+use nodectl_model::app::job::schedule::Schedule;
+use nodectl_model::task::State;
 use std::time::Duration;
 
 const TICK_MS: u64 = 250;
@@ -61,7 +61,7 @@ fn simulate(seed: u64, fires: usize, leader_changes: usize) {
     );
     assert_eq!((doubled, lost), (0, 0), "seed {seed}");
     assert!(due_times >= fires && conflicts > leader_changes, "seed {seed}");
-    let history = state.settings_under(crate::model::task::job::HISTORY_PREFIX).count();
+    let history = state.settings_under(nodectl_model::task::job::HISTORY_PREFIX).count();
     assert_eq!(history, job_count * HISTORY_LENGTH);
 }
 

@@ -3,15 +3,15 @@
 use super::due::OUTAGE_MS;
 use super::runs::LOST_AFTER_MS;
 use super::*;
-use crate::model::cluster::node::NodeStatus;
-use crate::model::ids::ProcessName;
-use crate::model::manifest;
-use crate::model::resources::Resources;
-use crate::model::task::State;
-use crate::model::task::job::{ACTIVE_PREFIX, HISTORY_PREFIX, Trigger};
-use crate::model::tenant::change::TenantChange;
-use crate::model::tenant::quota::Quota;
-use crate::scheduler::testing::{World, key};
+use crate::testing::{World, key};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::ids::ProcessName;
+use nodectl_model::manifest;
+use nodectl_model::resources::Resources;
+use nodectl_model::task::State;
+use nodectl_model::task::job::{ACTIVE_PREFIX, HISTORY_PREFIX, Trigger};
+use nodectl_model::tenant::change::TenantChange;
+use nodectl_model::tenant::quota::Quota;
 use std::time::Duration;
 
 /// 2026-01-01.
@@ -47,7 +47,7 @@ impl Cluster {
     fn deploy(&mut self, app: &str, jobs: &str) {
         let spec = manifest::parse("test", &format!("app = '{app}'\n{jobs}")).unwrap().spec;
         self.world.deploy(app, spec, false);
-        let plan = crate::scheduler::plan(&self.world.state, None, self.world.now);
+        let plan = crate::plan(&self.world.state, None, self.world.now);
         self.world.apply(&plan);
         assert_eq!(self.world.state.apps[&key(app)].deployment, None, "a deploy of jobs ends at once");
         self.settle();

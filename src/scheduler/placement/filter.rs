@@ -2,9 +2,9 @@
 //! summarizes the reasons when no node remains.
 
 use super::requirements::PlacementRequirements;
-use crate::model::cluster::condition::Kind;
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::resources::Resources;
+use nodectl_model::cluster::condition::Kind;
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::resources::Resources;
 
 /// A node and its free capacity after the placements planned so far.
 #[derive(Clone, Copy, Debug)]

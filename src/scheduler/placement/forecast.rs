@@ -5,14 +5,14 @@ use super::filter::{self, Offer};
 use super::pool::Pool;
 use super::refusal::{self, Refusal};
 use super::requirements::PlacementRequirements;
-use crate::model::app::App;
-use crate::model::ids::{InstanceId, NodeId};
-use crate::model::instance::{Desired, Instance, Phase};
-use crate::model::resources::Resources;
-use crate::scheduler::context::Context;
-use crate::scheduler::rollout::goal::Goal;
-use crate::scheduler::rollout::process::Process;
-use crate::scheduler::rollout::successor::Successor;
+use crate::context::Context;
+use crate::rollout::goal::Goal;
+use crate::rollout::process::Process;
+use crate::rollout::successor::Successor;
+use nodectl_model::app::App;
+use nodectl_model::ids::{InstanceId, NodeId};
+use nodectl_model::instance::{Desired, Instance, Phase};
+use nodectl_model::resources::Resources;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Tentative placements on top of a [`Pool`], which stays unchanged.

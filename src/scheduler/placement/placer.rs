@@ -9,9 +9,9 @@ use super::pool::{Pool, Score, score};
 use super::refusal::Refusal;
 use super::requirements::{Placed, PlacementRequirements};
 use super::spread::{Count, Spread};
-use crate::model::app::placement::{Attribute, Packing};
-use crate::model::cluster::node::Node;
-use crate::model::ids::{AppKey, NodeId, ProcessName, Zone};
+use nodectl_model::app::placement::{Attribute, Packing};
+use nodectl_model::cluster::node::Node;
+use nodectl_model::ids::{AppKey, NodeId, ProcessName, Zone};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,10 +3,10 @@
 use super::filter::{self, Offer};
 use super::refusal::{self, Refusal};
 use super::requirements::{Placed, PlacementRequirements};
-use crate::model::ClusterState;
-use crate::model::cluster::node::Node;
-use crate::model::ids::{AppKey, NodeId, NodeName, ProcessName, Zone};
-use crate::model::resources::Resources;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::node::Node;
+use nodectl_model::ids::{AppKey, NodeId, NodeName, ProcessName, Zone};
+use nodectl_model::resources::Resources;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,9 +3,9 @@
 
 use super::filter::{CHAIN, No, Offer, check};
 use super::requirements::PlacementRequirements;
-use crate::model::app::placement::{Extent, Pools};
-use crate::model::ids::NodeName;
-use crate::model::resources::{Bytes, Cpu, Resources};
+use nodectl_model::app::placement::{Extent, Pools};
+use nodectl_model::ids::NodeName;
+use nodectl_model::resources::{Bytes, Cpu, Resources};
 use std::collections::BTreeMap;
 use std::fmt;
 

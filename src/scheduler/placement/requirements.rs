@@ -1,14 +1,14 @@
 //! A process's placement requirements: resources, constraints and per-attribute limits. Built once
 //! per plan and updated as instances are placed.
 
-use crate::model::app::ProcessSpec;
-use crate::model::app::placement::{Affinity, Attribute, Extent, Placement};
-use crate::model::cluster::node::Node;
-use crate::model::ids::{AppKey, NodeId, ProcessName};
-use crate::model::instance::{Desired, Phase};
-use crate::model::resources::Resources;
-use crate::scheduler::context::Context;
-use crate::scheduler::extent;
+use crate::context::Context;
+use crate::extent;
+use nodectl_model::app::ProcessSpec;
+use nodectl_model::app::placement::{Affinity, Attribute, Extent, Placement};
+use nodectl_model::cluster::node::Node;
+use nodectl_model::ids::{AppKey, NodeId, ProcessName};
+use nodectl_model::instance::{Desired, Phase};
+use nodectl_model::resources::Resources;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) struct PlacementRequirements<'a> {
@@ -78,7 +78,7 @@ impl<'a> PlacementRequirements<'a> {
             .collect();
         Self {
             need: spec.need(),
-            needs_user_namespace: spec.user_namespace == crate::model::app::UserNamespace::Private,
+            needs_user_namespace: spec.user_namespace == nodectl_model::app::UserNamespace::Private,
             placement,
             limits: limits.collect(),
             relations,
@@ -92,7 +92,7 @@ impl<'a> PlacementRequirements<'a> {
         let p = self.placement;
         p.group_by.is_some()
             || !p.prefer.is_empty()
-            || p.packing == crate::model::app::placement::Packing::Binpack
+            || p.packing == nodectl_model::app::placement::Packing::Binpack
             || p.affinities.iter().any(|a| !a.required)
     }
 

@@ -1,10 +1,10 @@
 //! Tracks a process's spread over zones (or the `group_by` attribute) and nodes, and orders stops
 //! to keep it even.
 
-use crate::model::app::placement::Attribute;
-use crate::model::cluster::node::Node;
-use crate::model::ids::NodeId;
-use crate::model::instance::Instance;
+use nodectl_model::app::placement::Attribute;
+use nodectl_model::cluster::node::Node;
+use nodectl_model::ids::NodeId;
+use nodectl_model::instance::Instance;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 

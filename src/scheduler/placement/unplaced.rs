@@ -1,7 +1,7 @@
 //! Reports the instances that a plan could not place.
 
 use super::refusal::Refusal;
-use crate::model::ids::{AppKey, NodeName, ProcessName, ReleaseNumber, Zone};
+use nodectl_model::ids::{AppKey, NodeName, ProcessName, ReleaseNumber, Zone};
 use std::collections::BTreeSet;
 use std::fmt;
 

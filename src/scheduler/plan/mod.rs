@@ -17,13 +17,13 @@ use super::rollout::stage::{self, Deploying, Sorted};
 use super::rollout::starts::{Opening, Starts};
 use super::rollout::succession::Succession;
 use super::rollout::{Step, Stop, plan_dropped, plan_stops};
-use crate::model::ClusterState;
-use crate::model::app::App;
-use crate::model::cluster::node::Node;
-use crate::model::command::{Change, ChangeKind, Expect};
-use crate::model::ids::{AppKey, ReleaseNumber};
-use crate::model::instance::Instance;
-use crate::model::time::Timestamp;
+use nodectl_model::ClusterState;
+use nodectl_model::app::App;
+use nodectl_model::cluster::node::Node;
+use nodectl_model::command::{Change, ChangeKind, Expect};
+use nodectl_model::ids::{AppKey, ReleaseNumber};
+use nodectl_model::instance::Instance;
+use nodectl_model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The limit on changes per plan: about 200 KiB as a log entry, so that no entry stalls replication.
@@ -388,18 +388,18 @@ impl<'a> Planner<'_, 'a> {
 }
 
 fn recreates(goal: &Goal<'_>) -> bool {
-    use crate::model::app::Strategy;
+    use nodectl_model::app::Strategy;
     goal.place.is_some_and(|release| release.spec.deploy.strategy == Strategy::Recreate)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::app::{AppSpec, ProcessSpec};
-    use crate::model::ids::ProcessName;
-    use crate::model::instance::Exit;
-    use crate::model::resources::Resources;
-    use crate::scheduler::testing::World;
+    use crate::testing::World;
+    use nodectl_model::app::{AppSpec, ProcessSpec};
+    use nodectl_model::ids::ProcessName;
+    use nodectl_model::instance::Exit;
+    use nodectl_model::resources::Resources;
     use std::collections::BTreeMap;
 
     fn world(count: u32, apps: &[&str]) -> World {

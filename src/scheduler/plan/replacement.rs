@@ -2,15 +2,15 @@
 //! not leave the app short of capacity.
 
 use super::Planner;
-use crate::model::cluster::node::Node;
-use crate::model::ids::ProcessName;
-use crate::scheduler::placement::forecast::pool_with_reservations;
-use crate::scheduler::placement::placer::Placer;
-use crate::scheduler::placement::spread::Spread;
-use crate::scheduler::placement::unplaced::Unplaced;
-use crate::scheduler::rollout::goal::Goal;
-use crate::scheduler::rollout::process::Process;
-use crate::scheduler::rollout::starts::Opening;
+use crate::placement::forecast::pool_with_reservations;
+use crate::placement::placer::Placer;
+use crate::placement::spread::Spread;
+use crate::placement::unplaced::Unplaced;
+use crate::rollout::goal::Goal;
+use crate::rollout::process::Process;
+use crate::rollout::starts::Opening;
+use nodectl_model::cluster::node::Node;
+use nodectl_model::ids::ProcessName;
 use std::collections::BTreeSet;
 
 impl<'a> Planner<'_, 'a> {

@@ -1,17 +1,17 @@
 //! Places instances with volumes: the slot is chosen first, and often determines the node.
 
 use super::Planner;
-use crate::model::cluster::node::NodeStatus;
-use crate::model::ids::ReleaseNumber;
-use crate::model::instance::Instance;
-use crate::scheduler::placement::forecast::pool_with_reservations;
-use crate::scheduler::placement::placer::Placer;
-use crate::scheduler::placement::requirements::PlacementRequirements;
-use crate::scheduler::placement::unplaced::Unplaced;
-use crate::scheduler::rollout::Step;
-use crate::scheduler::rollout::goal::Goal;
-use crate::scheduler::rollout::process::Process;
-use crate::scheduler::rollout::starts::Starts;
+use crate::placement::forecast::pool_with_reservations;
+use crate::placement::placer::Placer;
+use crate::placement::requirements::PlacementRequirements;
+use crate::placement::unplaced::Unplaced;
+use crate::rollout::Step;
+use crate::rollout::goal::Goal;
+use crate::rollout::process::Process;
+use crate::rollout::starts::Starts;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::ids::ReleaseNumber;
+use nodectl_model::instance::Instance;
 use std::collections::BTreeSet;
 
 impl<'a> Planner<'_, 'a> {

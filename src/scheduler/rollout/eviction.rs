@@ -6,15 +6,15 @@
 use super::process::Process;
 use super::stage::Sorted;
 use super::verdict::{CRASHES_TO_FAIL, is_failing};
-use crate::model::app::placement::Extent;
-use crate::model::app::{Deployment, ProcessSpec};
-use crate::model::cluster::features::LEVEL_2;
-use crate::model::cluster::node::NodeStatus;
-use crate::model::instance::{Desired, Exit, Instance, Phase};
-use crate::model::time::Timestamp;
-use crate::scheduler::context::Context;
-use crate::scheduler::placement::forecast::pool_with_reservations;
-use crate::scheduler::placement::pool::Pool;
+use crate::context::Context;
+use crate::placement::forecast::pool_with_reservations;
+use crate::placement::pool::Pool;
+use nodectl_model::app::placement::Extent;
+use nodectl_model::app::{Deployment, ProcessSpec};
+use nodectl_model::cluster::features::LEVEL_2;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::instance::{Desired, Exit, Instance, Phase};
+use nodectl_model::time::Timestamp;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -1,16 +1,16 @@
 //! Derives an app's desired state and classifies its instances against it. Rollout progress comes
 //! entirely from the cluster state.
 
-use crate::model::ClusterState;
-use crate::model::app::canary::Split;
-use crate::model::app::placement::Extent;
-use crate::model::app::{App, Deployment, DeploymentStatus, ProcessSpec, Release, Stage};
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::ids::{ProcessName, ReleaseNumber};
-use crate::model::instance::{Desired, Instance, Phase};
-use crate::model::planted::{Bug, is_planted};
-use crate::scheduler::context::Context;
-use crate::scheduler::extent;
+use crate::context::Context;
+use crate::extent;
+use nodectl_model::ClusterState;
+use nodectl_model::app::canary::Split;
+use nodectl_model::app::placement::Extent;
+use nodectl_model::app::{App, Deployment, DeploymentStatus, ProcessSpec, Release, Stage};
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::ids::{ProcessName, ReleaseNumber};
+use nodectl_model::instance::{Desired, Instance, Phase};
+use nodectl_model::planted::{Bug, is_planted};
 use std::collections::BTreeSet;
 
 /// An app's desired state. When several releases run side by side, each has its own goal.

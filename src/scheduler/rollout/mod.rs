@@ -13,11 +13,11 @@ pub(super) mod verdict;
 
 use super::context::Context;
 use super::placement::spread::{Among, Candidate, Removal, Spread};
-use crate::model::cluster::node::Node;
-use crate::model::ids::InstanceId;
-use crate::model::instance::Instance;
-use crate::model::planted::{Bug, is_planted};
 use goal::Why;
+use nodectl_model::cluster::node::Node;
+use nodectl_model::ids::InstanceId;
+use nodectl_model::instance::Instance;
+use nodectl_model::planted::{Bug, is_planted};
 use process::Process;
 use std::collections::{BTreeMap, BTreeSet};
 use succession::Succession;
@@ -146,7 +146,7 @@ fn is_forced(ctx: &Context<'_>, instance: &Instance, succession: &Succession) ->
 
 /// Whether only per-node instances remain on the node.
 fn is_last_on(ctx: &Context<'_>, node: &Node) -> bool {
-    use crate::model::instance::Phase;
+    use nodectl_model::instance::Phase;
     ctx.state.instances_on(node.id).all(|i| i.observed.phase == Phase::Stopped || ctx.is_everywhere(i))
 }
 

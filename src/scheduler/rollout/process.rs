@@ -2,15 +2,15 @@
 
 use super::Stop;
 use super::goal::{Goal, Standing, Why, standing};
-use crate::model::app::placement::{EXCLUSIVE_DEADLINE, Extent};
-use crate::model::app::{ProcessSpec, Release, Stage, Strategy};
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber};
-use crate::model::instance::{Desired, Instance, Phase};
-use crate::model::time::Timestamp;
-use crate::scheduler::context::Context;
-use crate::scheduler::extent;
-use crate::scheduler::placement::requirements::{Placed, PlacementRequirements};
+use crate::context::Context;
+use crate::extent;
+use crate::placement::requirements::{Placed, PlacementRequirements};
+use nodectl_model::app::placement::{EXCLUSIVE_DEADLINE, Extent};
+use nodectl_model::app::{ProcessSpec, Release, Stage, Strategy};
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber};
+use nodectl_model::instance::{Desired, Instance, Phase};
+use nodectl_model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A process and its instances, grouped by [`Standing`].

@@ -5,15 +5,15 @@ use super::eviction;
 use super::goal::{Goal, Part};
 use super::process::Process;
 use super::verdict::{self, End};
-use crate::model::app::{App, Deployment, DeploymentStatus, Release, Stage, Strategy};
-use crate::model::cluster::node::NodeStatus;
-use crate::model::command::ChangeKind;
-use crate::model::instance::{Exit, Instance, Phase};
-use crate::model::planted::{Bug, is_planted};
-use crate::model::time::Timestamp;
-use crate::scheduler::context::Context;
-use crate::scheduler::placement::forecast::pool_with_reservations;
-use crate::scheduler::placement::pool::Pool;
+use crate::context::Context;
+use crate::placement::forecast::pool_with_reservations;
+use crate::placement::pool::Pool;
+use nodectl_model::app::{App, Deployment, DeploymentStatus, Release, Stage, Strategy};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::ChangeKind;
+use nodectl_model::instance::{Exit, Instance, Phase};
+use nodectl_model::planted::{Bug, is_planted};
+use nodectl_model::time::Timestamp;
 use std::time::Duration;
 
 /// A goal and its classified processes.
@@ -200,7 +200,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
         ctx: &Context<'a>,
         pool: &Pool<'a>,
         is_over: bool,
-    ) -> (String, Option<crate::scheduler::placement::refusal::Refusal>) {
+    ) -> (String, Option<crate::placement::refusal::Refusal>) {
         let key = &self.goal.app.key;
         let release = self.deployment.release;
         match self.deployment.stage {

@@ -3,11 +3,11 @@
 use super::goal::{Goal, Why};
 use super::process::Process;
 use super::{Step, Stop, old_candidates};
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::ids::{InstanceId, NodeId, ProcessKey};
-use crate::model::instance::{Desired, Instance, Phase};
-use crate::scheduler::context::Context;
-use crate::scheduler::placement::spread::{Among, Removal, Spread};
+use crate::context::Context;
+use crate::placement::spread::{Among, Removal, Spread};
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::ids::{InstanceId, NodeId, ProcessKey};
+use nodectl_model::instance::{Desired, Instance, Phase};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A slot to fill, and the reason.

@@ -8,16 +8,16 @@ use super::goal::Why;
 use super::process::Process;
 use super::successor::Successor;
 use super::verdict::is_failing;
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::ids::{InstanceId, NodeId};
-use crate::model::instance::Instance;
-use crate::model::planted::{VolumeBug, is_volume_bug_planted};
-use crate::model::resources::Resources;
-use crate::scheduler::context::Context;
-use crate::scheduler::placement::forecast::Forecast;
-use crate::scheduler::placement::pool::Pool;
-use crate::scheduler::placement::refusal::Refusal;
-use crate::scheduler::placement::unplaced::Unplaced;
+use crate::context::Context;
+use crate::placement::forecast::Forecast;
+use crate::placement::pool::Pool;
+use crate::placement::refusal::Refusal;
+use crate::placement::unplaced::Unplaced;
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::ids::{InstanceId, NodeId};
+use nodectl_model::instance::Instance;
+use nodectl_model::planted::{VolumeBug, is_volume_bug_planted};
+use nodectl_model::resources::Resources;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The verdicts on the outdated instances of one goal.

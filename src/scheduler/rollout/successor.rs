@@ -2,9 +2,9 @@
 //! `succession.rs` decides on them.
 
 use super::process::Process;
-use crate::model::ids::{InstanceId, NodeId};
-use crate::model::instance::{Desired, Instance};
-use crate::scheduler::context::Context;
+use crate::context::Context;
+use nodectl_model::ids::{InstanceId, NodeId};
+use nodectl_model::instance::{Desired, Instance};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A wanted instance of a stop-first process that does not exist yet.

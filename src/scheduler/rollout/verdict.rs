@@ -6,14 +6,14 @@ use super::goal::Goal;
 use super::process::Process;
 use super::succession::Succession;
 use super::successor::Successor;
-use crate::model::ClusterState;
-use crate::model::app::uptest;
-use crate::model::app::{Check, Deployment, DeploymentStatus};
-use crate::model::cluster::node::NodeStatus;
-use crate::model::instance::{Desired, Exit, Instance, Phase};
-use crate::scheduler::context::Context;
-use crate::scheduler::placement::pool::Pool;
-use crate::scheduler::placement::refusal::Refusal;
+use crate::context::Context;
+use crate::placement::pool::Pool;
+use crate::placement::refusal::Refusal;
+use nodectl_model::ClusterState;
+use nodectl_model::app::uptest;
+use nodectl_model::app::{Check, Deployment, DeploymentStatus};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::instance::{Desired, Exit, Instance, Phase};
 
 /// Consecutive crashes that fail a deployment, with the agent's backoff between them. Two may be bad luck;
 /// three indicate the app. An instance that stays unhealthy for its whole grace period fails the deployment

@@ -1,15 +1,15 @@
 //! Scheduler invariants under arbitrary operations and failures: random histories of a small cluster, with
 //! the real `apply` and `plan` and agents that report at random.
 
-use crate::model::app::canary::Judgement;
-use crate::model::app::{AppSpec, DeployPolicy, ProcessSpec, Share, Stage, Strategy as Rollout};
-use crate::model::cluster::node::NodeStatus;
-use crate::model::command::{Action, Change, ChangeKind};
-use crate::model::ids::{AppKey, NodeId, ProcessName, ReleaseNumber, Zone};
-use crate::model::instance::{Desired, Exit, Instance, Phase};
-use crate::model::resources::Resources;
-use crate::scheduler::plan::{Plan, plan};
-use crate::scheduler::testing::{World, key};
+use crate::plan::{Plan, plan};
+use crate::testing::{World, key};
+use nodectl_model::app::canary::Judgement;
+use nodectl_model::app::{AppSpec, DeployPolicy, ProcessSpec, Share, Stage, Strategy as Rollout};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::{Action, Change, ChangeKind};
+use nodectl_model::ids::{AppKey, NodeId, ProcessName, ReleaseNumber, Zone};
+use nodectl_model::instance::{Desired, Exit, Instance, Phase};
+use nodectl_model::resources::Resources;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -213,7 +213,7 @@ fn pick(
     world: &World,
     pick: usize,
     wanted: impl Fn(&Instance) -> bool,
-) -> Option<crate::model::ids::InstanceId> {
+) -> Option<nodectl_model::ids::InstanceId> {
     let chosen: Vec<_> = world.state.instances().filter(|i| wanted(i)).map(|i| i.id).collect();
     (!chosen.is_empty()).then(|| chosen[pick % chosen.len()])
 }

@@ -3,18 +3,18 @@
 //! of the scheduler's helpers.
 
 use super::properties::{name, step};
-use crate::model::app::placement::{
+use crate::plan::Plan;
+use crate::testing::{World, key};
+use nodectl_model::app::placement::{
     Attribute, Constraint, Extent, Packing, Pattern, Placement, Pools, Preference, Test,
 };
-use crate::model::app::volume::{Mount, Source};
-use crate::model::app::{AppSpec, DeployPolicy, ProcessSpec, Share};
-use crate::model::cluster::node::NodeStatus;
-use crate::model::command::{Action, ChangeKind};
-use crate::model::ids::{InstanceId, NodeId};
-use crate::model::instance::{Desired, Exit, Instance, Phase};
-use crate::model::resources::Resources;
-use crate::scheduler::plan::Plan;
-use crate::scheduler::testing::{World, key};
+use nodectl_model::app::volume::{Mount, Source};
+use nodectl_model::app::{AppSpec, DeployPolicy, ProcessSpec, Share};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::{Action, ChangeKind};
+use nodectl_model::ids::{InstanceId, NodeId};
+use nodectl_model::instance::{Desired, Exit, Instance, Phase};
+use nodectl_model::resources::Resources;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -195,7 +195,7 @@ pub(crate) fn act(world: &mut World, truth: &mut Truth, op: &Op) {
             let mut deploy = DeployPolicy { deadline: Duration::from_secs(100), ..DeployPolicy::default() };
             deploy.max_surge = Share::Percent(50);
             if *recreate {
-                deploy.strategy = crate::model::app::Strategy::Recreate;
+                deploy.strategy = nodectl_model::app::Strategy::Recreate;
             }
             let processes = BTreeMap::from([(name("web"), ProcessSpec::clone(spec))]);
             let spec = AppSpec { processes, deploy, ..AppSpec::default() };

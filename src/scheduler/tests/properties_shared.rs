@@ -4,16 +4,16 @@
 
 use super::properties::{self, name, step};
 use super::properties_placement as placement;
-use crate::model::app::{AppSpec, RouteSpec, TcpSpec};
-use crate::model::cluster::node::NodeStatus;
-use crate::model::command::{Action, NodeFacts};
-use crate::model::ids::{NodeId, ViewVersion, Zone};
-use crate::model::instance::Desired;
-use crate::model::project::shared::Shared;
-use crate::model::project::{self, Assignments};
-use crate::model::resources::Resources;
-use crate::model::routes::RoutingTable;
-use crate::scheduler::testing::World;
+use crate::testing::World;
+use nodectl_model::app::{AppSpec, RouteSpec, TcpSpec};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::{Action, NodeFacts};
+use nodectl_model::ids::{NodeId, ViewVersion, Zone};
+use nodectl_model::instance::Desired;
+use nodectl_model::project::shared::Shared;
+use nodectl_model::project::{self, Assignments};
+use nodectl_model::resources::Resources;
+use nodectl_model::routes::RoutingTable;
 use proptest::prelude::*;
 
 /// The test clusters' nodes, plus two that join and leave.

@@ -2,19 +2,19 @@
 //! See `testdata/README.md`.
 
 use super::script_stages;
-use crate::model::app::volume::{Mount, Source, VolumeKey};
-use crate::model::app::{AppSpec, Check, DeployPolicy, ProcessSpec, Share, Strategy};
-use crate::model::cluster::node::NodeStatus;
-use crate::model::command::{Action, ChangeKind, Outcome};
-use crate::model::ids::{InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber, Zone};
-use crate::model::instance::{Desired, Exit};
-use crate::model::resources::Resources;
-use crate::scheduler::explain;
-use crate::scheduler::placement::refusal::Amounts;
-use crate::scheduler::plan::{MAX_CHANGES, Plan};
-use crate::scheduler::simulate::{self, What};
-use crate::scheduler::testing::{World, key};
-use crate::scheduler::volume_move;
+use crate::explain;
+use crate::placement::refusal::Amounts;
+use crate::plan::{MAX_CHANGES, Plan};
+use crate::simulate::{self, What};
+use crate::testing::{World, key};
+use crate::volume_move;
+use nodectl_model::app::volume::{Mount, Source, VolumeKey};
+use nodectl_model::app::{AppSpec, Check, DeployPolicy, ProcessSpec, Share, Strategy};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::{Action, ChangeKind, Outcome};
+use nodectl_model::ids::{InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber, Zone};
+use nodectl_model::instance::{Desired, Exit};
+use nodectl_model::resources::Resources;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -400,7 +400,7 @@ impl Script {
         }
         if !placement.is_empty() {
             let text = format!("app = \"x\"\n[process.web]\n{placement}\n");
-            let manifest = crate::model::manifest::parse("nodectl.toml", &text);
+            let manifest = nodectl_model::manifest::parse("nodectl.toml", &text);
             let manifest = manifest.unwrap_or_else(|errors| panic!("{}", errors[0]));
             process.placement = manifest.spec.processes.into_values().next().expect("one").placement;
         }

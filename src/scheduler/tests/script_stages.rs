@@ -2,13 +2,13 @@
 //! release command exits), and the related deploy settings.
 
 use super::script::{Script, number};
-use crate::model::app::canary::Judgement;
-use crate::model::app::{DeployPolicy, ProcessSpec, Stage, Strategy};
-use crate::model::command::{Action, Change, ChangeKind};
-use crate::model::ids::{AppKey, ReleaseNumber};
-use crate::model::instance::{Desired, Exit, Phase};
-use crate::model::project;
-use crate::scheduler::testing::key;
+use crate::testing::key;
+use nodectl_model::app::canary::Judgement;
+use nodectl_model::app::{DeployPolicy, ProcessSpec, Stage, Strategy};
+use nodectl_model::command::{Action, Change, ChangeKind};
+use nodectl_model::ids::{AppKey, ReleaseNumber};
+use nodectl_model::instance::{Desired, Exit, Phase};
+use nodectl_model::project;
 use std::time::Duration;
 
 /// Applies a stage setting. Returns whether it was recognized.

@@ -6,13 +6,13 @@ mod response;
 
 use super::web::Principal;
 use super::{header_text, mount, presented_token};
-use crate::api::auth::{Call, table};
-use crate::api::listen::Origin;
-use crate::api::{Api, PUBLIC_SERVICES};
-use crate::mesh::Caller;
-use crate::proto::raw::{STALE_KEY, TENANT_KEY};
+use crate::auth::{Call, table};
+use crate::listen::Origin;
+use crate::{Api, PUBLIC_SERVICES};
 use http::request::Parts;
 use http::{Method, Response, StatusCode, header};
+use nodectl_pki::mesh::Caller;
+use nodectl_proto::raw::{STALE_KEY, TENANT_KEY};
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor, ServiceDescriptor};
 use response::{Error, Framing};
@@ -25,7 +25,7 @@ pub(super) const PREFIX: &str = "/api";
 const BASE: &str = "/api/v1/";
 
 static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(crate::proto::DESCRIPTORS).expect("the build has checked the descriptors")
+    DescriptorPool::decode(nodectl_proto::DESCRIPTORS).expect("the build has checked the descriptors")
 });
 
 /// `routes`, plus `/api/…`.

@@ -1,7 +1,7 @@
 //! Generates the OpenAPI 3.1 document from the proto descriptors and their comments.
 
 use super::{BASE, public_services};
-use crate::api::auth::table::is_read_only;
+use crate::auth::table::is_read_only;
 use prost_reflect::{FieldDescriptor, FileDescriptor, Kind, MessageDescriptor, MethodDescriptor};
 use serde_json::{Map, Value, json};
 

@@ -1,7 +1,7 @@
 //! Builds request messages from a JSON body or a query string.
 
 use super::response::Error;
-use crate::api::MESSAGE_BYTES_MAX;
+use crate::MESSAGE_BYTES_MAX;
 use bytes::Bytes;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, MethodDescriptor, ReflectMessage, Value};

@@ -5,18 +5,17 @@
 
 mod sessions;
 
-pub(super) use crate::api::auth::authorizer::Principal;
+pub(super) use crate::auth::authorizer::Principal;
 
 use super::mount;
-use crate::api::Api;
-use crate::api::listen::Origin;
-use crate::api::middleware::access::AccessLayer;
-use crate::dashboard::{self, Dashboard};
-use crate::model::cluster::members::{Token, TokenKind};
-use crate::model::tenant::rights::Rights;
-use crate::pki;
-use crate::proto::raw::RawClient;
+use crate::Api;
+use crate::listen::Origin;
+use crate::middleware::access::AccessLayer;
 use http::request::Parts;
+use nodectl_dashboard::Dashboard;
+use nodectl_model::cluster::members::{Token, TokenKind};
+use nodectl_model::tenant::rights::Rights;
+use nodectl_proto::raw::RawClient;
 use std::sync::Arc;
 use tonic::service::Routes;
 use tower::{Layer, ServiceExt};
@@ -25,13 +24,16 @@ use tower::{Layer, ServiceExt};
 pub(crate) fn with_web(routes: Routes, api: Api) -> Routes {
     let sessions = Arc::new(sessions::TokenSessions::new(api.clone()));
     let ui = Dashboard::new(sessions, None, api.stopping.clone());
-    let routes = mount(routes, dashboard::PREFIX, move |request, body| ui.handle(request, body));
+    let routes = mount(routes, nodectl_dashboard::PREFIX, move |request, body| ui.handle(request, body));
     super::json::with_json(routes, api)
 }
 
 impl Api {
     /// Verifies an operator token. The error is for the sender.
-    pub(super) async fn operator_token(&self, token: Option<pki::Token>) -> Result<Arc<Token>, &'static str> {
+    pub(super) async fn operator_token(
+        &self,
+        token: Option<nodectl_pki::Token>,
+    ) -> Result<Arc<Token>, &'static str> {
         const INVALID: &str = "the token is not a valid operator token; it may have expired or been \
             revoked: create one with `nodectl token create --kind operator`";
         let token = token.ok_or(INVALID)?;

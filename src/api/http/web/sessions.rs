@@ -4,14 +4,14 @@
 //! The cookie is `TOKEN_ID.EXPIRY.MAC`, which every server can verify. It never contains the token.
 
 use super::Principal;
-use crate::api::Api;
-use crate::api::auth::{Call, Requirement, Rule};
-use crate::api::listen::Origin;
-use crate::dashboard::{SESSION_LIFETIME, Sessions, Viewer};
-use crate::mesh::Caller;
-use crate::model::cluster::members::Token;
+use crate::Api;
+use crate::auth::{Call, Requirement, Rule};
+use crate::listen::Origin;
 use http::HeaderMap;
 use http::request::Parts;
+use nodectl_dashboard::{SESSION_LIFETIME, Sessions, Viewer};
+use nodectl_model::cluster::members::Token;
+use nodectl_pki::mesh::Caller;
 use std::sync::Arc;
 
 pub(super) struct TokenSessions {
@@ -76,7 +76,7 @@ impl Sessions for TokenSessions {
         // those do not open the dashboard.
         if request.extensions.get::<Caller>() == Some(&Caller::Local) {
             let client = self.api.client_for(Principal::Connection(Caller::Local), request);
-            return Some(Viewer { name: crate::api::OPERATOR.to_owned(), client });
+            return Some(Viewer { name: crate::OPERATOR.to_owned(), client });
         }
         let (id, rest) = cookie.split_once('.')?;
         let (expires_at_ms, mac) = rest.split_once('.')?;

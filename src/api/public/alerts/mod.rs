@@ -3,16 +3,16 @@
 mod receivers;
 mod silences;
 
-use crate::alert::records::{Alert, Records};
-use crate::api::Api;
-use crate::api::public::scope::Scope;
-use crate::model::ClusterState;
-use crate::model::cluster::condition::Kind;
-use crate::model::ids::AppKey;
-use crate::model::tenant::rights::Role;
-use crate::model::time::Timestamp;
-use crate::proto::v1;
-use crate::scheduler::explain::Subject;
+use crate::Api;
+use crate::public::scope::Scope;
+use nodectl_controller::alert::records::{Alert, Records};
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::condition::Kind;
+use nodectl_model::ids::AppKey;
+use nodectl_model::tenant::rights::Role;
+use nodectl_model::time::Timestamp;
+use nodectl_proto::v1;
+use nodectl_scheduler::explain::Subject;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -126,7 +126,7 @@ fn to_wire(records: &Records, scope: &Scope, alert: &Alert, now: Timestamp) -> v
         status: status(records, alert, now).into(),
         summary: alert.summary.clone(),
         details: alert.details.clone(),
-        fix: crate::alert::fix(alert),
+        fix: nodectl_controller::alert::fix(alert),
         team: alert.team.clone(),
         runbook: alert.runbook.clone(),
         started_at_ms: alert.started_ms,
@@ -189,9 +189,9 @@ pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::alert::records::Silence;
-    use crate::model::ids::{AppName, TenantName};
-    use crate::model::tenant::rights::{Grant, Rights};
+    use nodectl_controller::alert::records::Silence;
+    use nodectl_model::ids::{AppName, TenantName};
+    use nodectl_model::tenant::rights::{Grant, Rights};
 
     #[test]
     fn alerts_and_silences_stay_within_the_scope() {

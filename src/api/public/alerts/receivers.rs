@@ -1,13 +1,13 @@
 //! Adds, removes and tests alert receivers.
 
-use crate::alert::receiver::{Endpoint, Kind, Receiver, SmtpTls};
-use crate::alert::records::{Alert, RECEIVERS, Records};
-use crate::alert::{RECEIVER_FAILING, send_test};
-use crate::api::{Api, Fault};
-use crate::model::cluster::settings::SettingWrite;
-use crate::model::ids::{AppName, NameError};
-use crate::model::syntax::suggest::nearest;
-use crate::proto::v1;
+use crate::{Api, Fault};
+use nodectl_controller::alert::receiver::{Endpoint, Kind, Receiver, SmtpTls};
+use nodectl_controller::alert::records::{Alert, RECEIVERS, Records};
+use nodectl_controller::alert::{RECEIVER_FAILING, send_test};
+use nodectl_model::cluster::settings::SettingWrite;
+use nodectl_model::ids::{AppName, NameError};
+use nodectl_model::syntax::suggest::nearest;
+use nodectl_proto::v1;
 use zeroize::Zeroizing;
 
 /// Each alert records its deliveries by receiver.

@@ -1,23 +1,23 @@
 //! Adds and ends silences, and resolves their targets.
 
 use super::is_visible;
-use crate::alert::records::{Alert, RECEIVERS, Records, SILENCES, Silence};
-use crate::alert::rule_names;
-use crate::api::public::scope::Scope;
-use crate::api::public::workloads::target;
-use crate::api::{Api, Fault};
-use crate::clock;
-use crate::model::ClusterState;
-use crate::model::app::alert::APP_RULES;
-use crate::model::cluster::condition::Kind;
-use crate::model::cluster::settings::SettingChange;
-use crate::model::command::Action;
-use crate::model::ids::{AppKey, AppName, TenantName};
-use crate::model::ingress::certificates::{acme_key, manual_key};
-use crate::model::syntax::quantity::Span;
-use crate::model::syntax::suggest::nearest;
-use crate::model::tenant::rights::Role;
-use crate::proto::v1;
+use crate::public::scope::Scope;
+use crate::public::workloads::target;
+use crate::{Api, Fault};
+use nodectl_base::clock;
+use nodectl_controller::alert::records::{Alert, RECEIVERS, Records, SILENCES, Silence};
+use nodectl_controller::alert::rule_names;
+use nodectl_model::ClusterState;
+use nodectl_model::app::alert::APP_RULES;
+use nodectl_model::cluster::condition::Kind;
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::Action;
+use nodectl_model::ids::{AppKey, AppName, TenantName};
+use nodectl_model::ingress::certificates::{acme_key, manual_key};
+use nodectl_model::syntax::quantity::Span;
+use nodectl_model::syntax::suggest::nearest;
+use nodectl_model::tenant::rights::Role;
+use nodectl_proto::v1;
 use std::time::Duration;
 
 const DEFAULT_MS: u64 = 3_600_000;

@@ -1,12 +1,12 @@
 //! Builds an entry from a call and its subject, and decides who may see it.
 
 use super::subject::Subject;
-use crate::api::auth::{Call, Credential, Requirement};
-use crate::mesh::Caller;
-use crate::model::audit::{AuditEntry, AuditOutcome};
-use crate::model::ids::TenantName;
-use crate::model::tenant::rights::Rights;
-use crate::pki::Role;
+use crate::auth::{Call, Credential, Requirement};
+use nodectl_model::audit::{AuditEntry, AuditOutcome};
+use nodectl_model::ids::TenantName;
+use nodectl_model::tenant::rights::Rights;
+use nodectl_pki::Role;
+use nodectl_pki::mesh::Caller;
 use tonic::{Code, Status};
 
 const NAME_BYTES_MAX: usize = 80;

@@ -17,14 +17,14 @@ mod writer;
 
 pub(crate) use recorder::Recorder;
 
-use crate::api::auth::{self, Requirement, Rule, Rules};
-use crate::api::{Api, Fault};
-use crate::model::audit::{AuditQuery, Position};
-use crate::model::cluster::features::LEVEL_2;
-use crate::model::tenant::rights::Role;
-use crate::model::time::Timestamp;
-use crate::proto::raw::TENANT_KEY;
-use crate::proto::v1;
+use crate::auth::{self, Requirement, Rule, Rules};
+use crate::{Api, Fault};
+use nodectl_model::audit::{AuditQuery, Position};
+use nodectl_model::cluster::features::LEVEL_2;
+use nodectl_model::tenant::rights::Role;
+use nodectl_model::time::Timestamp;
+use nodectl_proto::raw::TENANT_KEY;
+use nodectl_proto::v1;
 use tonic::{Request, Response, Status};
 
 pub(crate) const RULES: Rules = &[("List", Rule::read(Requirement::Tenant(Role::Owner)))];
@@ -46,7 +46,7 @@ impl v1::audit_server::Audit for Api {
         }
         let names_tenant = has_tenant_metadata || !request.tenant.is_empty();
         let is_whole_cluster = auth::is_administrator() && (request.all_tenants || !names_tenant);
-        let tenant = if is_whole_cluster { None } else { Some(crate::api::tenant(&request.tenant)?) };
+        let tenant = if is_whole_cluster { None } else { Some(crate::tenant(&request.tenant)?) };
         let state = self.view(request.stale).await?.state;
         state.require_level(LEVEL_2, "the audit log").map_err(Fault::from)?;
         let mut since = Timestamp::from_unix_ms(request.since_ms.unwrap_or(0));

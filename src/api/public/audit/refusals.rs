@@ -1,8 +1,8 @@
 //! Aggregates refusals, so that a flood of them adds few entries to the log.
 
-use crate::model::audit::{AuditEntry, AuditOutcome};
-use crate::model::ids::TenantName;
-use crate::model::time::Timestamp;
+use nodectl_model::audit::{AuditEntry, AuditOutcome};
+use nodectl_model::ids::TenantName;
+use nodectl_model::time::Timestamp;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -3,11 +3,10 @@
 //! Only names and counts are taken. Values of variables, secrets, manifests, input and the arguments of
 //! commands are not.
 
-use crate::api::public::workloads::deploy::app_of_image;
-use crate::model::ClusterState;
-use crate::pki;
-use crate::proto::v1::{self, config_key::Owner, deploy_request::Source, task_start::Work};
+use crate::public::workloads::deploy::app_of_image;
 use bytes::Bytes;
+use nodectl_model::ClusterState;
+use nodectl_proto::v1::{self, config_key::Owner, deploy_request::Source, task_start::Work};
 use prost::Message;
 
 /// The object of a call. Fields that do not apply are empty.
@@ -104,7 +103,7 @@ fn of_deploy(request: v1::DeployRequest) -> Subject {
         Some(Source::Manifest(source)) => {
             let text = match request.environment.as_str() {
                 "" => source.text,
-                name => crate::model::manifest::flatten(&source.text, Some(name)),
+                name => nodectl_model::manifest::flatten(&source.text, Some(name)),
             };
             let manifest: Manifest = toml::from_str(&text).unwrap_or_default();
             (manifest.app, request.image_override.unwrap_or(manifest.image))
@@ -257,7 +256,8 @@ fn of_access(method: &str, message: &Bytes, state: &ClusterState) -> Option<Subj
         "Tokens/Revoke" => {
             // The request may contain the whole token, or part of it.
             let written = decode::<Name>(message)?.name;
-            let known = redeeming(&written.parse::<pki::Token>().map_or(written, |token| token.id), state);
+            let known =
+                redeeming(&written.parse::<nodectl_pki::Token>().map_or(written, |token| token.id), state);
             named(known.tenant, known.token.unwrap_or_default()).or_cluster()
         }
         "SshKeys/Add" => {

@@ -1,13 +1,13 @@
 //! The audit log through the API, and the fields that it takes from requests.
 
 use super::{recorder, subject};
-use crate::api::auth::table;
-use crate::api::tests::{World, soon};
-use crate::model::ClusterState;
-use crate::model::audit::AuditQuery;
-use crate::model::cluster::features::LEVEL_2;
-use crate::proto::v1::{self, audit_client::AuditClient};
+use crate::auth::table;
+use crate::tests::{World, soon};
 use bytes::Bytes;
+use nodectl_model::ClusterState;
+use nodectl_model::audit::AuditQuery;
+use nodectl_model::cluster::features::LEVEL_2;
+use nodectl_proto::v1::{self, audit_client::AuditClient};
 use prost::Message;
 use std::sync::atomic::Ordering::Relaxed;
 use tonic::Code;
@@ -23,14 +23,14 @@ fn stop(app: &str) -> v1::AppRequest {
 fn lines(world: &World) -> Vec<String> {
     let state = world.store.state();
     let entries = state.audit.find(&AuditQuery::default(), usize::MAX);
-    let line = |it: &&crate::model::audit::AuditEntry| {
+    let line = |it: &&nodectl_model::audit::AuditEntry| {
         format!("{} {} {} {:?} {}", it.method, it.target, it.detail, it.outcome, it.reason).trim().to_owned()
     };
     entries.iter().rev().map(line).collect()
 }
 
 async fn wait_for_lines(world: &World, expected: &[&str]) {
-    let mut views = crate::api::Store::watch(&*world.store);
+    let mut views = crate::Store::watch(&*world.store);
     soon("the entries", async {
         while lines(world) != expected {
             views.changed().await;
@@ -41,7 +41,7 @@ async fn wait_for_lines(world: &World, expected: &[&str]) {
 
 #[test]
 fn every_recorded_method_has_a_subject() {
-    let files = prost_types::FileDescriptorSet::decode(crate::proto::DESCRIPTORS).unwrap().file;
+    let files = prost_types::FileDescriptorSet::decode(nodectl_proto::DESCRIPTORS).unwrap().file;
     let mut missing = Vec::new();
     for service in files.iter().flat_map(|file| &file.service) {
         for method in &service.method {
@@ -118,9 +118,9 @@ async fn audit_entry_is_written_before_the_reply_and_amended_on_failure() {
     )
     .await;
 
-    let (view, mut snapshot) = (crate::api::Store::view(&*world.store), Vec::new());
-    crate::raft::write_view(&mut snapshot, &view).unwrap();
-    assert_eq!(crate::raft::read_view(&snapshot[..]).unwrap().state.audit, view.state.audit);
+    let (view, mut snapshot) = (crate::Store::view(&*world.store), Vec::new());
+    nodectl_raft::write_view(&mut snapshot, &view).unwrap();
+    assert_eq!(nodectl_raft::read_view(&snapshot[..]).unwrap().state.audit, view.state.audit);
 
     let mut audit = AuditClient::new(world.channel.clone());
     let request = v1::ListAuditRequest { app: "shop".into(), limit: 1, ..Default::default() };

@@ -1,11 +1,11 @@
 //! Proposes entries in batches, and keeps them while the cluster cannot store them.
 
 use super::refusals::Refusals;
-use crate::api::Store;
-use crate::clock;
-use crate::model::audit::{AuditBatch, AuditEntry, AuditOutcome};
-use crate::model::cluster::features::LEVEL_2;
-use crate::model::command::Action;
+use crate::Store;
+use nodectl_base::clock;
+use nodectl_model::audit::{AuditBatch, AuditEntry, AuditOutcome};
+use nodectl_model::cluster::features::LEVEL_2;
+use nodectl_model::command::Action;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -1,19 +1,19 @@
 //! Streams an encrypted backup of the latest quorum-confirmed state and this server's keys.
 
 use super::members::Gatekeeper;
-use crate::api::public::workloads::copy_warnings::{self, qualified};
-use crate::api::public::workloads::volume_data::check_readable;
-use crate::api::stream::Reply as Pieces;
-use crate::api::{Api, Fault, HostError, View};
-use crate::backup::{self, Recipient, pipe, sections};
-use crate::model::ClusterState;
-use crate::model::app::volume::VolumeRecord;
-use crate::model::command::Action;
-use crate::model::time::Timestamp;
-use crate::proto::v1;
-use crate::raft::write_view;
+use crate::public::workloads::copy_warnings::{self, qualified};
+use crate::public::workloads::volume_data::check_readable;
+use crate::stream::Reply as Pieces;
+use crate::{Api, Fault, HostError, View};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use nodectl_model::ClusterState;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::command::Action;
+use nodectl_model::time::Timestamp;
+use nodectl_proto::backup::{self, Recipient, pipe, sections};
+use nodectl_proto::v1;
+use nodectl_raft::write_view;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use tonic::Status;

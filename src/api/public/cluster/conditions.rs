@@ -1,17 +1,17 @@
 //! Conditions in the API: reading them, taking nodes' own findings, and the reachability check at
 //! join. The list itself is `model::cluster::condition`.
 
-use crate::api::peer::identity::member;
-use crate::api::{Api, Fault};
-use crate::mesh::probe;
-use crate::model::ClusterState;
-use crate::model::cluster::Maintenance;
-use crate::model::cluster::condition::{Condition, Findings, Kind, Observer};
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::command::Action;
-use crate::model::ids::{AppKey, NodeId};
-use crate::proto::v1;
-use crate::scheduler::explain::Subject;
+use crate::peer::identity::member;
+use crate::{Api, Fault};
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::Maintenance;
+use nodectl_model::cluster::condition::{Condition, Findings, Kind, Observer};
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::command::Action;
+use nodectl_model::ids::{AppKey, NodeId};
+use nodectl_pki::mesh::probe;
+use nodectl_proto::v1;
+use nodectl_scheduler::explain::Subject;
 use std::sync::Arc;
 
 /// Without a quorum, a status request dials at most this many workers itself.

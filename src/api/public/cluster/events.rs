@@ -1,13 +1,13 @@
 //! The event watch: resumes after any event, in order, each once.
 
-use crate::api::public::workloads::target;
-use crate::api::stream::{Reply, stopped};
-use crate::api::{Api, Fault, View, Watch, auth, tenant};
-use crate::model::event::{Event, EventRing};
-use crate::model::ids::{AppKey, TenantName};
-use crate::model::syntax::target::Target;
-use crate::model::tenant::rights::Role;
-use crate::proto::v1;
+use crate::public::workloads::target;
+use crate::stream::{Reply, stopped};
+use crate::{Api, Fault, View, Watch, auth, tenant};
+use nodectl_model::event::{Event, EventRing};
+use nodectl_model::ids::{AppKey, TenantName};
+use nodectl_model::syntax::target::Target;
+use nodectl_model::tenant::rights::Role;
+use nodectl_proto::v1;
 use prost::Message;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};

@@ -1,16 +1,16 @@
 //! Handles joins, logins and certificate renewal.
 
-use crate::api::public::workloads::volume_warnings;
-use crate::api::{Api, Fault};
-use crate::clock;
-use crate::mesh::Caller;
-use crate::model::ClusterState;
-use crate::model::cluster::node::NodeStatus;
-use crate::model::command::{Action, NodeFacts, Reply};
-use crate::model::ids::NodeId;
-use crate::pki::{Authority, ClusterKey, Identity, Role, hash_of_secret};
-use crate::proto::v1;
+use crate::public::workloads::volume_warnings;
+use crate::{Api, Fault};
 use bytes::Bytes;
+use nodectl_base::clock;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::{Action, NodeFacts, Reply};
+use nodectl_model::ids::NodeId;
+use nodectl_pki::mesh::Caller;
+use nodectl_pki::{Authority, ClusterKey, Identity, Role, hash_of_secret};
+use nodectl_proto::v1;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -104,7 +104,7 @@ impl Api {
             .map_err(|error| Fault::Invalid(error.to_string()))?;
         let state = self.view(false).await?.state;
         facts.name =
-            crate::api::peer::identity::joining_name(&state, &facts, message.replace, message.may_rename)?;
+            crate::peer::identity::joining_name(&state, &facts, message.replace, message.may_rename)?;
         let is_retry = state.nodes.contains_key(&id);
         let stranded = if is_retry { Vec::new() } else { volume_warnings::stranded(&state, &facts.name) };
         let action = Action::Join {
@@ -221,10 +221,10 @@ pub fn is_member(state: &ClusterState, identity: &Identity) -> bool {
 
 /// Returns the servers' addresses, with servers that are up first.
 pub(crate) fn servers(state: &ClusterState) -> Vec<v1::ServerHint> {
-    use crate::model::cluster::node::NodeStatus;
+    use nodectl_model::cluster::node::NodeStatus;
     let mut servers: Vec<_> = state.servers().collect();
     servers.sort_by_key(|node| (node.status != NodeStatus::Up, node.id));
-    let hint = |node: &&Arc<crate::model::cluster::node::Node>| v1::ServerHint {
+    let hint = |node: &&Arc<nodectl_model::cluster::node::Node>| v1::ServerHint {
         node_id: node.id.to_string(),
         addresses: node.addresses.clone(),
     };

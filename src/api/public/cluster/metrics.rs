@@ -1,11 +1,11 @@
 //! Serves metrics over gRPC and at `GET /metrics`, which scrapers access with a metrics-only token.
 
 use super::nodes;
-use crate::api::http::{mount, query};
-use crate::api::{Api, Fault};
-use crate::model::cluster::members::TokenKind;
+use crate::http::{mount, query};
+use crate::{Api, Fault};
 use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode, header};
+use nodectl_model::cluster::members::TokenKind;
 use tonic::body::Body;
 use tonic::service::Routes;
 

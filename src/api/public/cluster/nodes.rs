@@ -1,15 +1,15 @@
 //! The Nodes and Cluster services.
 
-use crate::api::{Api, Fault, View};
-use crate::model::ClusterState;
-use crate::model::app::placement::Attribute;
-use crate::model::cluster::node::Node;
-use crate::model::command::{Action, Reply};
-use crate::model::ids::NodeId;
-use crate::model::syntax::suggest::nearest;
-use crate::proto::v1;
-use crate::scheduler::simulate::stays_on;
-use crate::scheduler::{Unplaced, explain};
+use crate::{Api, Fault, View};
+use nodectl_model::ClusterState;
+use nodectl_model::app::placement::Attribute;
+use nodectl_model::cluster::node::Node;
+use nodectl_model::command::{Action, Reply};
+use nodectl_model::ids::NodeId;
+use nodectl_model::syntax::suggest::nearest;
+use nodectl_proto::v1;
+use nodectl_scheduler::simulate::stays_on;
+use nodectl_scheduler::{Unplaced, explain};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -103,7 +103,7 @@ impl v1::cluster_server::Cluster for Api {
         &self,
         _: Request<v1::ClusterStatusRequest>,
     ) -> Result<Response<v1::ClusterStatusReply>, Status> {
-        if !crate::api::auth::is_administrator() {
+        if !crate::auth::is_administrator() {
             return Ok(Response::new(v1::ClusterStatusReply {
                 cluster_id: format!("{:032x}", self.store.view().state.cluster_id),
                 version: env!("CARGO_PKG_VERSION").into(),
@@ -161,7 +161,7 @@ impl v1::cluster_server::Cluster for Api {
         Ok(Response::new(v1::MetricsReply { text }))
     }
 
-    type BackupStream = crate::api::stream::Reply<v1::BackupPiece>;
+    type BackupStream = crate::stream::Reply<v1::BackupPiece>;
 
     async fn backup(
         &self,

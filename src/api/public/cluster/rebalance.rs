@@ -1,11 +1,11 @@
 //! Rebalancing on request, and its policy.
 
-use crate::api::{Api, Fault, StoreError};
-use crate::model::cluster::features::LEVEL_2;
-use crate::model::cluster::settings::SettingChange;
-use crate::model::command::Action;
-use crate::proto::v1;
-use crate::scheduler::rebalance::{self, Policy};
+use crate::{Api, Fault, StoreError};
+use nodectl_model::cluster::features::LEVEL_2;
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::Action;
+use nodectl_proto::v1;
+use nodectl_scheduler::rebalance::{self, Policy};
 use tonic::{Request, Response, Status};
 
 /// Keeps the reply of a dry run within one message.

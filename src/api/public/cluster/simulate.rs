@@ -1,15 +1,15 @@
 //! Simulates node loss or addition by running the scheduler on a copy of the state.
 
 use super::nodes;
-use crate::api::{Api, Fault};
-use crate::model::ClusterState;
-use crate::model::cluster::members::Timing;
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::ids::{RaftId, Zone};
-use crate::model::resources::Resources;
-use crate::model::syntax::suggest::nearest;
-use crate::proto::v1;
-use crate::scheduler::simulate::{Survival, Survives, What, simulate, survives};
+use crate::{Api, Fault};
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::members::Timing;
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::ids::{RaftId, Zone};
+use nodectl_model::resources::Resources;
+use nodectl_model::syntax::suggest::nearest;
+use nodectl_proto::v1;
+use nodectl_scheduler::simulate::{Survival, Survives, What, simulate, survives};
 use std::collections::BTreeMap;
 use std::time::Duration;
 

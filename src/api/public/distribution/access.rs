@@ -1,19 +1,18 @@
 //! Decides the tenant of a registry request, whether the caller may make it, and its audit entry.
 
 use super::Registry;
-use crate::api::Fault;
-use crate::api::auth::{Call, Requirement, Rule};
-use crate::api::http::caller_role;
-use crate::api::listen::Origin;
-use crate::api::public::images::ImageScope;
-use crate::model::cluster::members::TokenKind;
-use crate::model::tenant::rights::Role;
-use crate::pki;
-use crate::registry::catalog::Repository;
-use crate::registry::route::{Reference, Resource};
-use crate::registry::{Code, Error};
+use crate::Fault;
+use crate::auth::{Call, Requirement, Rule};
+use crate::http::caller_role;
+use crate::listen::Origin;
+use crate::public::images::ImageScope;
 use http::Method;
 use http::request::Parts;
+use nodectl_images::registry::catalog::Repository;
+use nodectl_images::registry::route::{Reference, Resource};
+use nodectl_images::registry::{Code, Error};
+use nodectl_model::cluster::members::TokenKind;
+use nodectl_model::tenant::rights::Role;
 
 impl Registry {
     /// A server that forwards a request has authorized it, and names the tenant in a header.
@@ -23,7 +22,7 @@ impl Registry {
             Method::DELETE => ("Oci/Delete", Rule::write(Requirement::App(Role::Deployer))),
             _ => ("Oci/Push", Rule::write(Requirement::App(Role::Deployer))),
         };
-        if caller_role(request) == Some(pki::Role::Server) {
+        if caller_role(request) == Some(nodectl_pki::Role::Server) {
             let call = Call::trusted(Origin::of(&request.extensions), &request.headers, method, rule)?;
             return Ok(Call { name: "server".into(), ..call });
         }

@@ -2,18 +2,18 @@
 //! and images, never by the node's store, which all repositories share.
 
 use super::{Call, DIGEST_HEADER, Reply, error_response, response, set_header};
-use crate::api::Fault;
-use crate::api::http::header_text;
-use crate::api::public::registry::blocking;
-use crate::images::{BlobWriter, OCI_MANIFEST, Pin, digest_bytes};
-use crate::model::cluster::settings::SettingWrite;
-use crate::model::ids::Digest;
-use crate::registry::catalog::{Kind, Record, Repository};
-use crate::registry::route::download_range;
-use crate::registry::{Code, Error, OciDigest, manifest, retention};
+use crate::Fault;
+use crate::http::header_text;
+use crate::public::registry::blocking;
 use futures_util::TryStreamExt;
 use http::{Method, StatusCode, header};
 use http_body_util::StreamBody;
+use nodectl_images::registry::catalog::{Kind, Record, Repository};
+use nodectl_images::registry::route::download_range;
+use nodectl_images::registry::{Code, Error, OciDigest, manifest, retention};
+use nodectl_images::{BlobWriter, OCI_MANIFEST, Pin, digest_bytes};
+use nodectl_model::cluster::settings::SettingWrite;
+use nodectl_model::ids::Digest;
 use std::io::{Seek, SeekFrom};
 use tokio::io::AsyncReadExt;
 use tokio_util::io::ReaderStream;

@@ -1,14 +1,14 @@
 //! Lists repositories, tags and referrers (distribution-spec, "Content Discovery").
 
 use super::{Call, Reply, json_response, set_header};
-use crate::api::http::query;
-use crate::api::public::images::ImageScope;
-use crate::images::OCI_INDEX;
-use crate::model::ClusterState;
-use crate::registry::catalog::Repository;
-use crate::registry::{Code, OciDigest};
+use crate::http::query;
+use crate::public::images::ImageScope;
 use http::Response;
 use http::request::Parts;
+use nodectl_images::OCI_INDEX;
+use nodectl_images::registry::catalog::Repository;
+use nodectl_images::registry::{Code, OciDigest};
+use nodectl_model::ClusterState;
 use serde_json::{Value, json};
 use tonic::body::Body;
 

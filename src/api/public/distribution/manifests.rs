@@ -3,19 +3,19 @@
 use super::blobs::Content;
 use super::uploads::next_piece;
 use super::{Call, Reply, response, set_header};
-use crate::api::http::header_text;
-use crate::api::public::registry::blocking;
-use crate::api::{Fault, Secured};
-use crate::images::name::ImageName;
-use crate::images::{Fetched, digest_bytes};
-use crate::model::cluster::settings::SettingWrite;
-use crate::model::command::{Action, ImageRecord};
-use crate::model::ids::Digest;
-use crate::registry::catalog::{Kind, Record, Tag};
-use crate::registry::manifest::{self, MAX_MANIFEST_BYTES};
-use crate::registry::route::Reference;
-use crate::registry::{Code, Error, OciDigest};
+use crate::http::header_text;
+use crate::public::registry::blocking;
+use crate::{Fault, Secured};
 use http::{StatusCode, header};
+use nodectl_images::name::ImageName;
+use nodectl_images::registry::catalog::{Kind, Record, Tag};
+use nodectl_images::registry::manifest::{self, MAX_MANIFEST_BYTES};
+use nodectl_images::registry::route::Reference;
+use nodectl_images::registry::{Code, Error, OciDigest};
+use nodectl_images::{Fetched, digest_bytes};
+use nodectl_model::cluster::settings::SettingWrite;
+use nodectl_model::command::{Action, ImageRecord};
+use nodectl_model::ids::Digest;
 use tonic::body::Body;
 
 impl Call<'_> {

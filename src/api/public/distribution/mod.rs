@@ -1,4 +1,4 @@
-//! Serves the OCI distribution API 1.1 on the API port. The rules are in `crate::registry`.
+//! Serves the OCI distribution API 1.1 on the API port. The rules are in `nodectl_images::registry`.
 //!
 //! ```text
 //! upload ─► this server's store ─► a second server ─► replicated record ─► 201
@@ -12,19 +12,19 @@ mod manifests;
 mod replicas;
 mod uploads;
 
-use crate::api::http::{BASIC_CHALLENGE, caller_role, mount};
-use crate::api::public::images::ImageScope;
-use crate::api::{Api, Fault};
-use crate::model::ClusterState;
-use crate::model::cluster::features::LEVEL_2;
-use crate::model::cluster::settings::SettingWrite;
-use crate::pki::Role;
-use crate::registry::catalog::Repository;
-use crate::registry::retention;
-use crate::registry::route::{Resource, Route};
-use crate::registry::{Code, Error, OciDigest};
+use crate::http::{BASIC_CHALLENGE, caller_role, mount};
+use crate::public::images::ImageScope;
+use crate::{Api, Fault};
 use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode};
+use nodectl_images::registry::catalog::Repository;
+use nodectl_images::registry::retention;
+use nodectl_images::registry::route::{Resource, Route};
+use nodectl_images::registry::{Code, Error, OciDigest};
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::features::LEVEL_2;
+use nodectl_model::cluster::settings::SettingWrite;
+use nodectl_pki::Role;
 use replicas::Replicas;
 use std::sync::Arc;
 use std::time::Duration;
@@ -152,7 +152,7 @@ impl Call<'_> {
 
     async fn write(&self, writes: Vec<SettingWrite>) -> Result<(), Fault> {
         let api = &self.registry.api;
-        Ok(crate::api::write_settings(&*api.store, api.vault()?, &self.by, writes).await?)
+        Ok(crate::write_settings(&*api.store, api.vault()?, &self.by, writes).await?)
     }
 
     /// The response for a newly stored blob or manifest.

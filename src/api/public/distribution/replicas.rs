@@ -2,15 +2,15 @@
 //! local copy before a pull is served, and new copies after a server is lost.
 
 use super::PREFIX;
-use crate::api::public::registry::blocking;
-use crate::api::{Api, Fault, RemoteBlobs, Store};
-use crate::images::{self, Peer, Pin};
-use crate::mesh::Dialer;
-use crate::model::ids::{Digest, NodeId};
-use crate::registry::catalog::recorded_content;
-use crate::registry::retention::{REPLICAS, rank_servers};
+use crate::public::registry::blocking;
+use crate::{Api, Fault, RemoteBlobs, Store};
 use http::{Request, Response};
 use http_body_util::BodyExt;
+use nodectl_images::registry::catalog::recorded_content;
+use nodectl_images::registry::retention::{REPLICAS, rank_servers};
+use nodectl_images::{Peer, Pin};
+use nodectl_model::ids::{Digest, NodeId};
+use nodectl_pki::mesh::Dialer;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::body::Body;
@@ -22,7 +22,7 @@ const RECORDED_WITHIN: Duration = Duration::from_secs(600);
 #[derive(Clone)]
 pub(super) struct Replicas {
     pub node: NodeId,
-    pub images: images::Store,
+    pub images: nodectl_images::Store,
     store: Arc<dyn Store>,
     dialer: Dialer,
 }
@@ -37,7 +37,7 @@ impl Replicas {
     pub async fn fetch(&self, digest: &Digest) -> Result<Option<Pin>, Fault> {
         let (images, peers, digest) = (self.images.clone(), self.peers(digest), digest.clone());
         blocking(move || match images.fetch_blob(&digest, &peers) {
-            Err(images::Error::NoSource { .. }) => Ok(None),
+            Err(nodectl_images::Error::NoSource { .. }) => Ok(None),
             result => result.map(Some),
         })
         .await

@@ -5,18 +5,18 @@
 
 use super::blobs::Content;
 use super::{Call, PREFIX, Reply, error_response, response, unsupported};
-use crate::api::http::{header_text, query};
-use crate::api::public::registry::blocking;
-use crate::clock;
-use crate::images::{BlobWriter, Limits};
-use crate::model::ids::NodeId;
-use crate::proto::raw::TENANT_KEY;
-use crate::registry::catalog::{Kind, Record, Repository};
-use crate::registry::route::chunk_range;
-use crate::registry::{Code, Error, OciDigest};
+use crate::http::{header_text, query};
+use crate::public::registry::blocking;
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::BodyExt;
+use nodectl_base::clock;
+use nodectl_images::registry::catalog::{Kind, Record, Repository};
+use nodectl_images::registry::route::chunk_range;
+use nodectl_images::registry::{Code, Error, OciDigest};
+use nodectl_images::{BlobWriter, Limits};
+use nodectl_model::ids::NodeId;
+use nodectl_proto::raw::TENANT_KEY;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -187,9 +187,7 @@ async fn append(
         while let Some(piece) = pieces.blocking_recv() {
             writer.write(&piece)?;
             if writer.size_bytes() > limit {
-                return Err(crate::api::Fault::TooLarge(format!(
-                    "the blob exceeds the limit of {limit} bytes"
-                )));
+                return Err(crate::Fault::TooLarge(format!("the blob exceeds the limit of {limit} bytes")));
             }
         }
         *session = Session { writer: Some(writer), last_used: Instant::now() };

@@ -1,17 +1,17 @@
 //! Authorizes and records pushes, and serves the API to a push's deploy with the pusher's rights.
 
 use super::keys;
-use crate::api::auth::authorizer::Principal;
-use crate::api::auth::{Call, Credential, Requirement, Rule};
-use crate::api::listen::{self, Origin};
-use crate::api::middleware::access::AccessLayer;
-use crate::api::middleware::panics::CatchLayer;
-use crate::api::{Api, Store};
+use crate::auth::authorizer::Principal;
+use crate::auth::{Call, Credential, Requirement, Rule};
 use crate::git::{self, Error, Gate, Mode, Push};
-use crate::mesh::Caller;
-use crate::model::ids::AppKey;
-use crate::model::tenant::rights::{Rights, Role};
+use crate::listen::{self, Origin};
+use crate::middleware::access::AccessLayer;
+use crate::middleware::panics::CatchLayer;
+use crate::{Api, Store};
 use futures_util::FutureExt;
+use nodectl_model::ids::AppKey;
+use nodectl_model::tenant::rights::{Rights, Role};
+use nodectl_pki::mesh::Caller;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,17 +5,17 @@
 //! ingress/ssh-key/tenant/TENANT/FINGERPRINT   a Record
 //! ```
 
-use crate::api::auth::{self, Call, Credential};
-use crate::api::{Api, Fault, Store, tenant};
+use crate::auth::{self, Call, Credential};
 use crate::git;
-use crate::model::ClusterState;
-use crate::model::cluster::settings::{Setting, SettingWrite};
-use crate::model::ids::{AppName, TenantName};
-use crate::model::ingress::SSH_KEYS;
-use crate::model::tenant::rights::{Grant, Rights, Role};
-use crate::model::time::Timestamp;
-use crate::proto::raw::TENANT_KEY;
-use crate::proto::v1;
+use crate::{Api, Fault, Store, tenant};
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::settings::{Setting, SettingWrite};
+use nodectl_model::ids::{AppName, TenantName};
+use nodectl_model::ingress::SSH_KEYS;
+use nodectl_model::tenant::rights::{Grant, Rights, Role};
+use nodectl_model::time::Timestamp;
+use nodectl_proto::raw::TENANT_KEY;
+use nodectl_proto::v1;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};

@@ -1,18 +1,18 @@
 //! Receives an upload, imports it, and names its images, with a stream of progress.
 
 use super::{ImageScope, holders};
-use crate::api::host::{Loaded, Progress, Secured, Step};
-use crate::api::public::registry::blocking;
-use crate::api::public::upload::Upload;
-use crate::api::stream::Reply;
-use crate::api::{Api, Fault, auth};
-use crate::clock;
-use crate::images::{self, Imported, Limits, Pin, Reuse};
-use crate::model::ClusterState;
-use crate::model::command::{Action, HolderChange, ImageRecord};
-use crate::model::ids::{Digest, TenantName};
-use crate::proto::v1;
+use crate::host::{Loaded, Progress, Secured, Step};
+use crate::public::registry::blocking;
+use crate::public::upload::Upload;
+use crate::stream::Reply;
+use crate::{Api, Fault, auth};
 use futures_util::{Stream, StreamExt};
+use nodectl_base::clock;
+use nodectl_images::{Imported, Limits, Pin, Reuse};
+use nodectl_model::ClusterState;
+use nodectl_model::command::{Action, HolderChange, ImageRecord};
+use nodectl_model::ids::{Digest, TenantName};
+use nodectl_proto::v1;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -110,7 +110,7 @@ impl Api {
         let Some(store) = self.host.image_store().filter(|_| reuse != Reuse::Any) else {
             return Ok((self.host.load_image(archive, progress).await?, Vec::new()));
         };
-        let mut report = move |step: images::Progress| progress.set("unpacking", step.bytes_done);
+        let mut report = move |step: nodectl_images::Progress| progress.set("unpacking", step.bytes_done);
         let import =
             move || store.import_reusing("the archive", &archive, &Limits::default(), &reuse, &mut report);
         let split = |Imported { names, manifest, platform, size_bytes, pin, .. }: Imported| {

@@ -1,11 +1,11 @@
 //! Finds an image by name or digest, among those that the caller may know of.
 
 use super::ImageScope;
-use crate::api::{Api, Fault};
-use crate::model::ClusterState;
-use crate::model::command::ImageRecord;
-use crate::model::ids::Digest;
-use crate::model::syntax::suggest::nearest;
+use crate::{Api, Fault};
+use nodectl_model::ClusterState;
+use nodectl_model::command::ImageRecord;
+use nodectl_model::ids::Digest;
+use nodectl_model::syntax::suggest::nearest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

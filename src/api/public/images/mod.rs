@@ -7,15 +7,15 @@ mod scope;
 pub(crate) use import::{PROGRESS_EVERY, loaded_image};
 pub(crate) use scope::ImageScope;
 
-use crate::api::stream::Reply;
-use crate::api::{Api, Fault};
-use crate::model::ClusterState;
-use crate::model::app::App;
-use crate::model::command::{Action, ImageRecord};
-use crate::model::ids::Digest;
-use crate::proto::v1;
+use crate::stream::Reply;
+use crate::{Api, Fault};
 use futures_util::StreamExt;
 use import::{Chunk, Kind};
+use nodectl_model::ClusterState;
+use nodectl_model::app::App;
+use nodectl_model::command::{Action, ImageRecord};
+use nodectl_model::ids::Digest;
+use nodectl_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
@@ -79,7 +79,7 @@ impl v1::images_server::Images for Api {
         let local_name = super::registry::in_own_registry(&view.state, &request.image);
         let (name, record) = find(&request.image).or_else(|error| local_name.map_or(Err(error), find))?;
         let image = self.host.image(&record.digest).await.map_err(Fault::from)?;
-        let layer = |layer: crate::api::host::Layer| v1::LayerInfo {
+        let layer = |layer: crate::host::Layer| v1::LayerInfo {
             digest: layer.digest.to_string(),
             diff_id: layer.diff_id,
             size_bytes: layer.size_bytes,

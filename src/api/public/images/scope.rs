@@ -4,12 +4,12 @@
 //! repository names: `shop:1.4` and `ghcr.io/acme/shop:1.4` belong to `shop`. An image that is named
 //! after no app, such as a base image, can be deployed and built on by every app of the tenant.
 
-use crate::api::{Fault, auth};
-use crate::images::Reuse;
-use crate::model::ClusterState;
-use crate::model::command::ImageRecord;
-use crate::model::ids::{AppKey, AppName, TenantName};
-use crate::model::tenant::rights::{Grant, Rights, Role};
+use crate::{Fault, auth};
+use nodectl_images::Reuse;
+use nodectl_model::ClusterState;
+use nodectl_model::command::ImageRecord;
+use nodectl_model::ids::{AppKey, AppName, TenantName};
+use nodectl_model::tenant::rights::{Grant, Rights, Role};
 use std::sync::Arc;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl ImageScope {
 
     /// Resolves and authorizes the `tenant` field of a request.
     pub fn of_request(tenant: &str) -> Result<Self, Fault> {
-        crate::api::tenant(tenant).map(Self::of_caller)
+        crate::tenant(tenant).map(Self::of_caller)
     }
 
     /// A grant from which another server derives the same scope; `None` for the whole cluster.

@@ -3,15 +3,17 @@
 pub(crate) mod report;
 
 use super::scope::Scope;
-use crate::api::{Api, Fault};
-use crate::model::ClusterState;
-use crate::model::cluster::settings::SettingWrite;
-use crate::model::ids::TenantName;
-use crate::model::ingress::acme_directory;
-use crate::model::ingress::certificates::{ORDERS, OrderRecord, acme_key, manual_key, order_key, tenant_key};
-use crate::model::ingress::options::IngressOption;
-use crate::pki::public;
-use crate::proto::v1;
+use crate::{Api, Fault};
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::settings::SettingWrite;
+use nodectl_model::ids::TenantName;
+use nodectl_model::ingress::acme_directory;
+use nodectl_model::ingress::certificates::{
+    ORDERS, OrderRecord, acme_key, manual_key, order_key, tenant_key,
+};
+use nodectl_model::ingress::options::IngressOption;
+use nodectl_pki::public;
+use nodectl_proto::v1;
 use report::IngressReport;
 use std::collections::BTreeMap;
 use tonic::{Request, Response, Status};
@@ -223,11 +225,11 @@ fn option_writes(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::cluster::settings::SettingChange;
-    use crate::model::command::Action;
-    use crate::model::ingress::certificates::Certificate;
-    use crate::model::tenant::rights::Rights;
-    use crate::scheduler::testing::World;
+    use nodectl_model::cluster::settings::SettingChange;
+    use nodectl_model::command::Action;
+    use nodectl_model::ingress::certificates::Certificate;
+    use nodectl_model::tenant::rights::Rights;
+    use nodectl_scheduler::testing::World;
 
     #[test]
     fn a_tenant_lists_and_removes_only_its_own_certificates() {

@@ -1,18 +1,18 @@
 //! Describes ingress to operators: an app's URLs, and the state of certificates with its reason. Pure.
 
-use crate::api::IngressStatus;
-use crate::model::ClusterState;
-use crate::model::app::AppSpec;
-use crate::model::edge::covers;
-use crate::model::ids::{AppKey, TenantName};
-use crate::model::ingress::certificates::{Certificate, CertificateIndex, acme_key};
-use crate::model::ingress::options::IngressOption;
-use crate::model::ingress::{acme_directory, is_orderable};
-use crate::model::project::public_process;
-use crate::model::routes::options::TlsMode;
-use crate::model::tenant::hosts::LOCALHOST;
-use crate::model::time::Timestamp;
-use crate::proto::v1;
+use crate::IngressStatus;
+use nodectl_model::ClusterState;
+use nodectl_model::app::AppSpec;
+use nodectl_model::edge::covers;
+use nodectl_model::ids::{AppKey, TenantName};
+use nodectl_model::ingress::certificates::{Certificate, CertificateIndex, acme_key};
+use nodectl_model::ingress::options::IngressOption;
+use nodectl_model::ingress::{acme_directory, is_orderable};
+use nodectl_model::project::public_process;
+use nodectl_model::routes::options::TlsMode;
+use nodectl_model::tenant::hosts::LOCALHOST;
+use nodectl_model::time::Timestamp;
+use nodectl_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 

@@ -4,17 +4,17 @@ mod show;
 
 pub(crate) use show::explain;
 
-use crate::api::public::workloads::target;
-use crate::api::{Api, Fault, StoreError, tenant};
-use crate::model::ClusterState;
-use crate::model::app::job::JobSpec;
-use crate::model::app::job::schedule::Schedule;
-use crate::model::command::Rejection;
-use crate::model::ids::AppKey;
-use crate::model::syntax::suggest::nearest;
-use crate::model::task::job::{JobKey, Run, Trigger};
-use crate::proto::v1;
-use crate::scheduler::jobs::{Draft, QUEUE_MAX};
+use crate::public::workloads::target;
+use crate::{Api, Fault, StoreError, tenant};
+use nodectl_model::ClusterState;
+use nodectl_model::app::job::JobSpec;
+use nodectl_model::app::job::schedule::Schedule;
+use nodectl_model::command::Rejection;
+use nodectl_model::ids::AppKey;
+use nodectl_model::syntax::suggest::nearest;
+use nodectl_model::task::job::{JobKey, Run, Trigger};
+use nodectl_proto::v1;
+use nodectl_scheduler::jobs::{Draft, QUEUE_MAX};
 use tonic::{Request, Response, Status};
 
 /// The leader changes a busy job a few times per second.

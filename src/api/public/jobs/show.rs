@@ -1,14 +1,14 @@
 //! Presents jobs and runs as API messages and as lines for `nodectl why`.
 
-use crate::api::public::tasks::node_name;
-use crate::model::ClusterState;
-use crate::model::app::job::JobSpec;
-use crate::model::app::job::schedule::format_time;
-use crate::model::task::State;
-use crate::model::task::job::{ACTIVE_PREFIX, HISTORY_PREFIX, JobKey, Run, RunTask};
-use crate::model::time::Timestamp;
-use crate::proto::v1;
-use crate::scheduler::explain::Subject;
+use crate::public::tasks::node_name;
+use nodectl_model::ClusterState;
+use nodectl_model::app::job::JobSpec;
+use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::task::State;
+use nodectl_model::task::job::{ACTIVE_PREFIX, HISTORY_PREFIX, JobKey, Run, RunTask};
+use nodectl_model::time::Timestamp;
+use nodectl_proto::v1;
+use nodectl_scheduler::explain::Subject;
 
 pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec<String> {
     let Subject::App(app) = subject else { return Vec::new() };

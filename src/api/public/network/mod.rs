@@ -1,15 +1,15 @@
 //! The `Network` service: a tenant's network policy and CIDR groups.
 
 use super::workloads::target;
-use crate::api::auth::{self, Requirement, Rule, Rules};
-use crate::api::{Api, Fault, tenant};
-use crate::model::ClusterState;
-use crate::model::cluster::settings::SettingChange;
-use crate::model::command::Action;
-use crate::model::ids::{AppKey, TenantName};
-use crate::model::routes::policy::Source;
-use crate::model::tenant::rights::Role;
-use crate::proto::v1;
+use crate::auth::{self, Requirement, Rule, Rules};
+use crate::{Api, Fault, tenant};
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::Action;
+use nodectl_model::ids::{AppKey, TenantName};
+use nodectl_model::routes::policy::Source;
+use nodectl_model::tenant::rights::Role;
+use nodectl_proto::v1;
 use tonic::{Request, Response, Status};
 
 const OWNER: Rule = Rule::write(Requirement::Tenant(Role::Owner));

@@ -6,10 +6,9 @@ mod upstreams;
 
 pub(crate) use pull::{PullLocks, PullPolicy, in_own_registry};
 
-use crate::api::stream::Reply;
-use crate::api::{Api, Fault, HostError, tenant};
-use crate::images;
-use crate::proto::v1;
+use crate::stream::Reply;
+use crate::{Api, Fault, HostError, tenant};
+use nodectl_proto::v1;
 use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]
@@ -57,7 +56,7 @@ impl v1::registry_server::Registry for Api {
 }
 
 impl Api {
-    pub(crate) fn image_store(&self) -> Result<images::Store, Fault> {
+    pub(crate) fn image_store(&self) -> Result<nodectl_images::Store, Fault> {
         self.host.image_store().ok_or_else(|| Fault::Conflict("this node has no image store".into()))
     }
 }
@@ -70,15 +69,15 @@ pub async fn blocking<T: Send + 'static, E: Into<Fault> + Send + 'static>(
     done.map_err(|error| Fault::Internal(format!("the image store failed: {error}")))?.map_err(Into::into)
 }
 
-impl From<images::Error> for Fault {
-    fn from(error: images::Error) -> Self {
+impl From<nodectl_images::Error> for Fault {
+    fn from(error: nodectl_images::Error) -> Self {
         HostError::from(error).into()
     }
 }
 
-impl From<images::pull::Error> for Fault {
-    fn from(error: images::pull::Error) -> Self {
-        use images::pull::Error;
+impl From<nodectl_images::pull::Error> for Fault {
+    fn from(error: nodectl_images::pull::Error) -> Self {
+        use nodectl_images::pull::Error;
         match error {
             Error::Store(error) => error.into(),
             Error::NotFound(text) => Fault::NotFound(text),

@@ -2,16 +2,16 @@
 //! gets its name. All other nodes fetch it from their peers.
 
 use super::blocking;
-use crate::api::public::images::{ImageScope, PROGRESS_EVERY, loaded_image};
-use crate::api::stream::Reply;
-use crate::api::{Api, Fault, Loaded, Progress, auth};
-use crate::images::name::ImageName;
-use crate::images::{self, Fetched, Imported, Reuse};
-use crate::model::command::ImageRecord;
-use crate::model::ids::{Digest, TenantName};
-use crate::model::{ClusterState, manifest};
-use crate::proto::v1::{self, pull_request::Source};
-use crate::registry::catalog::unrunnable_reason;
+use crate::public::images::{ImageScope, PROGRESS_EVERY, loaded_image};
+use crate::stream::Reply;
+use crate::{Api, Fault, Loaded, Progress, auth};
+use nodectl_images::name::ImageName;
+use nodectl_images::registry::catalog::unrunnable_reason;
+use nodectl_images::{Fetched, Imported, Reuse};
+use nodectl_model::command::ImageRecord;
+use nodectl_model::ids::{Digest, TenantName};
+use nodectl_model::{ClusterState, manifest};
+use nodectl_proto::v1::{self, pull_request::Source};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use tokio_util::sync::CancellationToken;
@@ -208,7 +208,7 @@ impl Api {
 
     async fn download_from(
         &self,
-        endpoint: images::pull::Endpoint,
+        endpoint: nodectl_images::pull::Endpoint,
         name: &ImageName,
         reuse: Reuse,
         progress: &Progress,
@@ -216,8 +216,9 @@ impl Api {
         let (store, name, progress) = (self.image_store()?, name.clone(), progress.clone());
         let cancel = CancellationToken::new();
         let _cancel_on_drop = cancel.clone().drop_guard();
-        let mut report =
-            move |step: images::Progress| progress.set_fraction("pulling", step.bytes_done, step.bytes);
+        let mut report = move |step: nodectl_images::Progress| {
+            progress.set_fraction("pulling", step.bytes_done, step.bytes)
+        };
         blocking(move || store.pull(&name, endpoint, &reuse, &cancel, &mut report)).await
     }
 }

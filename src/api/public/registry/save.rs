@@ -1,12 +1,12 @@
 //! Streams images to a client as an archive.
 
 use super::blocking;
-use crate::api::public::images::ImageScope;
-use crate::api::stream::Reply;
-use crate::api::{Api, Fault};
-use crate::images::name::ImageName;
-use crate::proto::v1;
+use crate::public::images::ImageScope;
+use crate::stream::Reply;
+use crate::{Api, Fault};
 use nodectl_base::chunks;
+use nodectl_images::name::ImageName;
+use nodectl_proto::v1;
 use std::io::{self, Write};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

@@ -2,14 +2,14 @@
 //! Logins belong to a tenant; the rest applies to the whole cluster.
 
 use super::blocking;
-use crate::api::{Api, Fault, tenant};
-use crate::images::name::{DOCKER_HUB, ImageName, normalise_registry};
-use crate::images::pull::{self, Endpoint, Login};
-use crate::model::ClusterState;
-use crate::model::app::secret::SecretValue;
-use crate::model::cluster::settings::SettingWrite;
-use crate::model::ids::TenantName;
-use crate::proto::v1;
+use crate::{Api, Fault, tenant};
+use nodectl_images::name::{DOCKER_HUB, ImageName, normalise_registry};
+use nodectl_images::pull::{self, Endpoint, Login};
+use nodectl_model::ClusterState;
+use nodectl_model::app::secret::SecretValue;
+use nodectl_model::cluster::settings::SettingWrite;
+use nodectl_model::ids::TenantName;
+use nodectl_proto::v1;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,13 +1,13 @@
 //! Gives the leader's job loops access to the executor of each node.
 
-use crate::api::Api;
-use crate::model::ids::{Digest, NodeId};
-use crate::model::task::Outcome;
-use crate::proto::v1::{self, task_event::Event};
-use crate::task::{Run, outcome_of};
+use crate::Api;
 use futures_util::{StreamExt, stream};
+use nodectl_agent::task::{Run, outcome_of};
 use nodectl_controller::EffectError;
 use nodectl_controller::jobs::{Command, Executors, Swept};
+use nodectl_model::ids::{Digest, NodeId};
+use nodectl_model::task::Outcome;
+use nodectl_proto::v1::{self, task_event::Event};
 
 #[tonic::async_trait]
 impl Executors for Api {

@@ -1,11 +1,11 @@
 //! The task calls of the Machine service, which every node serves with its executor.
 
 use super::{open_log, read_log};
-use crate::api::Fault;
-use crate::api::stream::Reply;
-use crate::proto::v1;
-use crate::task::{Executor, Input, Runner};
+use crate::Fault;
+use crate::stream::Reply;
 use futures_util::{StreamExt, TryStreamExt};
+use nodectl_agent::task::{Executor, Input, Runner};
+use nodectl_proto::v1;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};

@@ -1,23 +1,23 @@
 //! Validates a request for a task, and derives its record, its requirements and its work.
 
-use crate::api::public::images::ImageScope;
-use crate::api::public::registry::PullPolicy;
-use crate::api::public::workloads::target;
-use crate::api::{Api, Fault, Progress, auth};
-use crate::build::executor::Failure;
-use crate::build::{buildpack, dockerfile};
-use crate::images::Pin;
-use crate::model::app::secret::{SecretId, SecretValue};
-use crate::model::app::{AppSpec, ProcessSpec};
-use crate::model::ids::{AppKey, AppName, Digest, ProcessName, SecretName, TenantName};
-use crate::model::project::main_process;
-use crate::model::syntax::quantity::{parse_bytes, parse_cpu_milli, parse_duration};
-use crate::model::task::{DEFAULT_DISK_BYTES, Kind, Limits, Task};
-use crate::model::{ClusterState, manifest};
-use crate::proto::v1::{self, build_spec, task_start};
-use crate::scheduler::task::Requirements;
-use crate::task::{Build, Method, Run};
+use crate::public::images::ImageScope;
+use crate::public::registry::PullPolicy;
+use crate::public::workloads::target;
+use crate::{Api, Fault, Progress, auth};
 use futures_util::FutureExt;
+use nodectl_agent::task::{Build, Method, Run};
+use nodectl_build::executor::Failure;
+use nodectl_build::{buildpack, dockerfile};
+use nodectl_images::Pin;
+use nodectl_model::app::secret::{SecretId, SecretValue};
+use nodectl_model::app::{AppSpec, ProcessSpec};
+use nodectl_model::ids::{AppKey, AppName, Digest, ProcessName, SecretName, TenantName};
+use nodectl_model::project::main_process;
+use nodectl_model::syntax::quantity::{parse_bytes, parse_cpu_milli, parse_duration};
+use nodectl_model::task::{DEFAULT_DISK_BYTES, Kind, Limits, Task};
+use nodectl_model::{ClusterState, manifest};
+use nodectl_proto::v1::{self, build_spec, task_start};
+use nodectl_scheduler::task::Requirements;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

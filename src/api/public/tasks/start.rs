@@ -2,18 +2,18 @@
 
 use super::prepare::{Prepared, Work};
 use super::{authorize_and_annotate, is_forwarded, view};
-use crate::api::stream::Reply;
-use crate::api::{Api, Fault, Loaded, Progress, StoreError, auth};
-use crate::build::executor::Failure;
-use crate::images::Imported;
-use crate::model::cluster::features::LEVEL_2;
-use crate::model::command::Action;
-use crate::model::ids::{NodeId, TenantName};
-use crate::model::task::{Kind, State, Task};
-use crate::proto::v1::{self, task_event::Event};
-use crate::task::{Input, Runner, Session};
-use crate::{clock, scheduler};
+use crate::stream::Reply;
+use crate::{Api, Fault, Loaded, Progress, StoreError, auth};
 use futures_util::{StreamExt, stream};
+use nodectl_agent::task::{Input, Runner, Session};
+use nodectl_base::clock;
+use nodectl_build::executor::Failure;
+use nodectl_images::Imported;
+use nodectl_model::cluster::features::LEVEL_2;
+use nodectl_model::command::Action;
+use nodectl_model::ids::{NodeId, TenantName};
+use nodectl_model::task::{Kind, State, Task};
+use nodectl_proto::v1::{self, task_event::Event};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -46,7 +46,8 @@ impl Api {
         let mut prepared = self.prepare_task(&state, scope, start.clone()).await?;
         let mut worker = None;
         while !is_forwarded() {
-            let node = scheduler::task::place(&state, &prepared.requirements).map_err(Fault::Conflict)?;
+            let node =
+                nodectl_scheduler::task::place(&state, &prepared.requirements).map_err(Fault::Conflict)?;
             if state.nodes.get(&node).is_some_and(|node| node.raft_id.is_none()) && self.node != Some(node) {
                 worker = Some(node);
                 break;

@@ -3,15 +3,15 @@
 mod tokens;
 mod users;
 
-use crate::api::auth::{self, Requirement, Rule, Rules};
-use crate::api::{Api, Fault};
-use crate::model::ClusterState;
-use crate::model::cluster::features::LEVEL_2;
-use crate::model::command::Action;
-use crate::model::ids::TenantName;
-use crate::model::tenant::change::TenantChange;
-use crate::model::tenant::rights::{Grant, Rights, Role};
-use crate::proto::v1;
+use crate::auth::{self, Requirement, Rule, Rules};
+use crate::{Api, Fault};
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::features::LEVEL_2;
+use nodectl_model::command::Action;
+use nodectl_model::ids::TenantName;
+use nodectl_model::tenant::change::TenantChange;
+use nodectl_model::tenant::rights::{Grant, Rights, Role};
+use nodectl_proto::v1;
 use tonic::{Request, Response, Status};
 
 pub(crate) const RULES: Rules = &[
@@ -115,7 +115,7 @@ impl Api {
 /// The tenant that a request for users or tokens addresses. `None` is the whole cluster: an
 /// administrator in the default tenant, unless the message itself names that tenant.
 fn addressed_tenant(field: &str) -> Result<Option<TenantName>, Fault> {
-    let tenant = crate::api::tenant(field)?;
+    let tenant = crate::tenant(field)?;
     let is_cluster = field.is_empty() && tenant.is_default() && caller_rights() == Rights::Administrator;
     Ok((!is_cluster).then_some(tenant))
 }

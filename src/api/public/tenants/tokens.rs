@@ -1,17 +1,17 @@
 //! Creates, lists and revokes tokens. Owners manage those of their tenant, and administrators all.
 
 use super::{addressed_tenant, caller_rights};
-use crate::api::public::cluster::members::servers;
-use crate::api::{Api, Fault};
-use crate::clock;
-use crate::model::ClusterState;
-use crate::model::cluster::members::{Token as Record, TokenKind};
-use crate::model::command::Action;
-use crate::model::ids::AppName;
-use crate::model::tenant::rights::{Grant, Rights, Role};
-use crate::pki::{Kind, Token};
-use crate::proto::{convert, v1};
+use crate::public::cluster::members::servers;
+use crate::{Api, Fault};
 use bytes::Bytes;
+use nodectl_base::clock;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::members::{Token as Record, TokenKind};
+use nodectl_model::command::Action;
+use nodectl_model::ids::AppName;
+use nodectl_model::tenant::rights::{Grant, Rights, Role};
+use nodectl_pki::{Kind, Token};
+use nodectl_proto::{convert, v1};
 use std::time::Duration;
 use tonic::{Request, Response, Status};
 
@@ -112,7 +112,7 @@ fn resolve_grant(kind: TokenKind, requested: Option<v1::Grant>) -> Result<Option
         return Ok(None);
     }
     let requested = requested.unwrap_or_default();
-    let tenant = crate::api::tenant(&requested.tenant)?;
+    let tenant = crate::tenant(&requested.tenant)?;
     let rights = caller_rights();
     if !rights.allows(&tenant, None, Role::Owner) {
         return Err(Fault::Denied(format!("creating a token needs the role owner in tenant {tenant}")));

@@ -1,14 +1,14 @@
 //! Lists and removes users, changes their roles, and accepts invitations.
 
 use super::{addressed_tenant, caller_rights};
-use crate::api::{Api, Fault, auth};
-use crate::model::ClusterState;
-use crate::model::cluster::members::Operator;
-use crate::model::ids::TenantName;
-use crate::model::tenant::change::TenantChange;
-use crate::model::tenant::rights::{Grant, Rights};
-use crate::pki::hash_of_secret;
-use crate::proto::{convert, v1};
+use crate::{Api, Fault, auth};
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::members::Operator;
+use nodectl_model::ids::TenantName;
+use nodectl_model::tenant::change::TenantChange;
+use nodectl_model::tenant::rights::{Grant, Rights};
+use nodectl_pki::hash_of_secret;
+use nodectl_proto::{convert, v1};
 
 /// The digits of an ID that `user ls` shows.
 const ID_DIGITS_MIN: usize = 8;
@@ -157,7 +157,7 @@ fn find_user<'a>(users: Vec<&'a Operator>, text: &str) -> Result<&'a Operator, F
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::time::Timestamp;
+    use nodectl_model::time::Timestamp;
 
     fn user(id: u128, name: &str) -> Operator {
         Operator {

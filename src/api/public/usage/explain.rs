@@ -1,11 +1,11 @@
 //! The autoscaler's lines in `nodectl why`: its policy, its last change and its current reading.
 
-use crate::api::Api;
-use crate::model::ClusterState;
-use crate::model::app::autoscale::AutoscaledProcess;
-use crate::model::syntax::quantity::Span;
-use crate::scheduler::explain::Subject;
-use crate::usage::History;
+use crate::Api;
+use nodectl_controller::usage::History;
+use nodectl_model::ClusterState;
+use nodectl_model::app::autoscale::AutoscaledProcess;
+use nodectl_model::syntax::quantity::Span;
+use nodectl_scheduler::explain::Subject;
 use std::time::Duration;
 
 impl Api {

@@ -4,14 +4,14 @@ mod explain;
 
 use super::scope::Scope;
 use super::workloads::target;
-use crate::api::{Api, Fault, auth, tenant};
-use crate::model::ClusterState;
-use crate::model::app::App;
-use crate::model::command::Action;
-use crate::model::ids::{AppKey, NodeId, ProcessKey, ProcessName};
-use crate::proto::v1;
-use crate::scheduler::explain::wanted;
-use crate::usage::{History, Query, RETENTION};
+use crate::{Api, Fault, auth, tenant};
+use nodectl_controller::usage::{History, Query, RETENTION};
+use nodectl_model::ClusterState;
+use nodectl_model::app::App;
+use nodectl_model::command::Action;
+use nodectl_model::ids::{AppKey, NodeId, ProcessKey, ProcessName};
+use nodectl_proto::v1;
+use nodectl_scheduler::explain::wanted;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
 

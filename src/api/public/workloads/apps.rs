@@ -2,12 +2,12 @@
 
 use super::watch::{Progress, Query, StatusWatch};
 use super::{capacity, privileges, show, target};
-use crate::api::stream::Reply;
-use crate::api::{Api, Fault, View, auth, tenant};
-use crate::model::command::{self, Action};
-use crate::model::ids::{AppKey, DeploymentId, ReleaseNumber};
-use crate::model::manifest::COUNT_MAX;
-use crate::proto::v1;
+use crate::stream::Reply;
+use crate::{Api, Fault, View, auth, tenant};
+use nodectl_model::command::{self, Action};
+use nodectl_model::ids::{AppKey, DeploymentId, ReleaseNumber};
+use nodectl_model::manifest::COUNT_MAX;
+use nodectl_proto::v1;
 use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]
@@ -205,7 +205,7 @@ impl v1::apps_server::Apps for Api {
             .change(Action::Restart { app: app.clone(), process: target.process, slot: target.slot })
             .await?;
 
-        let postponed = crate::scheduler::explain::postponed(&self.store.view().state, &app);
+        let postponed = nodectl_scheduler::explain::postponed(&self.store.view().state, &app);
         let note = |unplaced| {
             format!("warning: the old instance keeps running, and restarts once this is resolved: {unplaced}")
         };

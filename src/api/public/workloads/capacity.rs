@@ -2,13 +2,13 @@
 //! scheduler decides whether they fit under the current load.
 
 use super::plan;
-use crate::api::{Fault, auth};
-use crate::model::ClusterState;
-use crate::model::app::{App, AppSpec, ProcessSpec};
-use crate::model::command::Action;
-use crate::model::ids::{AppKey, ProcessName};
-use crate::model::resources::{Bytes, Cpu, Resources};
-use crate::scheduler::simulate::all_back;
+use crate::{Fault, auth};
+use nodectl_model::ClusterState;
+use nodectl_model::app::{App, AppSpec, ProcessSpec};
+use nodectl_model::command::Action;
+use nodectl_model::ids::{AppKey, ProcessName};
+use nodectl_model::resources::{Bytes, Cpu, Resources};
+use nodectl_scheduler::simulate::all_back;
 
 /// Checks a release's instance counts. If `app` is given, its `scale` counts override the spec.
 pub(crate) fn check(

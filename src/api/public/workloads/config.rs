@@ -2,15 +2,15 @@
 
 use super::redeploy::Roll;
 use super::{redact, target};
-use crate::api::{Api, Fault, auth, tenant};
-use crate::model::ClusterState;
-use crate::model::app::AppSpec;
-use crate::model::app::config::{ConfigKey, Owner};
-use crate::model::app::secret::SecretRef;
-use crate::model::command::{Action, Command, Reply};
-use crate::model::ids::{AppKey, ConfigSetName, TenantName};
-use crate::model::syntax::suggest::nearest;
-use crate::proto::v1;
+use crate::{Api, Fault, auth, tenant};
+use nodectl_model::ClusterState;
+use nodectl_model::app::AppSpec;
+use nodectl_model::app::config::{ConfigKey, Owner};
+use nodectl_model::app::secret::SecretRef;
+use nodectl_model::command::{Action, Command, Reply};
+use nodectl_model::ids::{AppKey, ConfigSetName, TenantName};
+use nodectl_model::syntax::suggest::nearest;
+use nodectl_proto::v1;
 use std::collections::BTreeMap;
 use tonic::{Request, Response, Status};
 
@@ -121,7 +121,7 @@ impl Api {
         let mut after = state.clone();
         let command = Command::new(self.store.now(), self.by(), action.clone());
         let (outcome, _) = after.apply(state.index + 1, &command);
-        outcome.into_result().map_err(crate::api::StoreError::Rejected)?;
+        outcome.into_result().map_err(crate::StoreError::Rejected)?;
         if let (Owner::App(_), [app], true) = (&key.owner, &touched[..], is_rolled) {
             roll.check_capacity(&after, app).await?;
         }

@@ -1,8 +1,8 @@
 //! Says what a copy of a volume lacks, for `volume export`, `volume move` and backups.
 
-use crate::model::ClusterState;
-use crate::model::app::volume::{Source, VolumeKey, VolumeRecord};
-use crate::model::ids::NodeId;
+use nodectl_model::ClusterState;
+use nodectl_model::app::volume::{Source, VolumeKey, VolumeRecord};
+use nodectl_model::ids::NodeId;
 use std::collections::BTreeSet;
 
 /// `APP/NAME.SLOT`, after `TENANT/` outside the default tenant.

@@ -1,17 +1,17 @@
 //! Converts a manifest or an image name to a complete spec, its content hash, and the deploy command.
 
 use super::{capacity, show, target};
-use crate::api::public::registry::PullPolicy;
-use crate::api::{Api, Fault, Progress, StoreError, View, tenant};
-use crate::model::ClusterState;
-use crate::model::Missing;
-use crate::model::app::AppSpec;
-use crate::model::cluster::node::NodeStatus;
-use crate::model::command::{Action, Rejection, Reply};
-use crate::model::ids::{AppKey, AppName, Digest};
-use crate::model::manifest::{self, ImageFacts, Manifest, Overrides, Resolved};
-use crate::proto::v1;
-use crate::proto::v1::deploy_request::Source;
+use crate::public::registry::PullPolicy;
+use crate::{Api, Fault, Progress, StoreError, View, tenant};
+use nodectl_model::ClusterState;
+use nodectl_model::Missing;
+use nodectl_model::app::AppSpec;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::{Action, Rejection, Reply};
+use nodectl_model::ids::{AppKey, AppName, Digest};
+use nodectl_model::manifest::{self, ImageFacts, Manifest, Overrides, Resolved};
+use nodectl_proto::v1;
+use nodectl_proto::v1::deploy_request::Source;
 use prost::Message;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -90,7 +90,7 @@ impl Api {
             .ok_or_else(|| Fault::Invalid("nothing to deploy: give a manifest or an image".into()))?;
         let environment = Some(request.environment.as_str()).filter(|name| !name.is_empty());
         let deploy_source = DeploySource::read(source, request.image_override, environment)?;
-        crate::api::auth::check_app(&AppKey { tenant: tenant.clone(), app: deploy_source.app.clone() })?;
+        crate::auth::check_app(&AppKey { tenant: tenant.clone(), app: deploy_source.app.clone() })?;
         let (image_name, record) = self
             .ensure_image(&tenant, &deploy_source.image, PullPolicy::IfMissing, &Progress::new().0)
             .await?;

@@ -1,16 +1,16 @@
 //! The Instances service: exec here, logs in `logs.rs`.
 
 use super::target;
-use crate::api::host::ExecSession;
-use crate::api::stream::Reply;
-use crate::api::{Api, Fault, View, exec, tenant};
-use crate::model::ClusterState;
-use crate::model::ids::TenantName;
-use crate::model::instance::{Desired, Instance, Phase};
-use crate::model::syntax::target::Target;
-use crate::proto::v1::exec_input::Input;
-use crate::proto::{INSTANCE_KEY, v1};
+use crate::host::ExecSession;
+use crate::stream::Reply;
+use crate::{Api, Fault, View, exec, tenant};
 use futures_util::StreamExt;
+use nodectl_model::ClusterState;
+use nodectl_model::ids::TenantName;
+use nodectl_model::instance::{Desired, Instance, Phase};
+use nodectl_model::syntax::target::Target;
+use nodectl_proto::v1::exec_input::Input;
+use nodectl_proto::{INSTANCE_KEY, v1};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Request, Response, Status, Streaming};

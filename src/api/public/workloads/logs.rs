@@ -8,16 +8,16 @@
 //! The client's read rate applies backpressure: at most one line per instance is read ahead.
 
 use super::target;
-use crate::api::host::{HostError, LogItem, LogLine, LogQuery, LogSource, LogStream};
-use crate::api::stream::{Reply, stopped};
-use crate::api::{Api, Fault, View, Watch, auth, tenant};
-use crate::model::ClusterState;
-use crate::model::ids::{AppKey, InstanceId};
-use crate::model::instance::Instance;
-use crate::model::syntax::target::Target;
-use crate::proto::v1;
+use crate::host::{HostError, LogItem, LogLine, LogQuery, LogSource, LogStream};
+use crate::stream::{Reply, stopped};
+use crate::{Api, Fault, View, Watch, auth, tenant};
 use futures_util::StreamExt;
 use futures_util::stream::SelectAll;
+use nodectl_model::ClusterState;
+use nodectl_model::ids::{AppKey, InstanceId};
+use nodectl_model::instance::Instance;
+use nodectl_model::syntax::target::Target;
+use nodectl_proto::v1;
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;

@@ -1,14 +1,14 @@
 //! Previews a deploy: prepares it as usual and runs the scheduler without proposing anything.
 
 use super::deploy::Prepared;
-use crate::api::{Api, Fault, auth};
-use crate::model::ClusterState;
-use crate::model::app::describe::{Difference, Line, differences};
-use crate::model::app::{AppSpec, ProcessSpec};
-use crate::model::command::{Action, Command};
-use crate::model::ids::{AppKey, Digest};
-use crate::proto::v1;
-use crate::scheduler::simulate::{self, Foreseen};
+use crate::{Api, Fault, auth};
+use nodectl_model::ClusterState;
+use nodectl_model::app::describe::{Difference, Line, differences};
+use nodectl_model::app::{AppSpec, ProcessSpec};
+use nodectl_model::command::{Action, Command};
+use nodectl_model::ids::{AppKey, Digest};
+use nodectl_proto::v1;
+use nodectl_scheduler::simulate::{self, Foreseen};
 
 /// Lists the settings of a new app that differ from the defaults.
 fn unusual(spec: &AppSpec) -> Vec<Difference> {
@@ -47,7 +47,7 @@ pub(crate) async fn foresee(state: &ClusterState, key: &AppKey, action: Action) 
     tokio::task::spawn_blocking(move || simulate::foresee(&state, &key, action))
         .await
         .map_err(|error| Fault::Internal(error.to_string()))?
-        .map_err(|refused| Fault::from(crate::api::StoreError::Rejected(refused)))
+        .map_err(|refused| Fault::from(crate::StoreError::Rejected(refused)))
 }
 
 /// The tenant's usage after a deploy, if it has a quota. [`foresee`] reports a refusal.

@@ -4,12 +4,12 @@
 //! release that omits it.
 
 use super::target;
-use crate::api::{Fault, auth};
-use crate::model::app::volume::Source;
-use crate::model::app::{AppSpec, ProcessSpec, RouteSpec, UserNamespace};
-use crate::model::ids::AppKey;
-use crate::model::tenant::rights::Role;
-use crate::model::{ClusterState, Missing};
+use crate::{Fault, auth};
+use nodectl_model::app::volume::Source;
+use nodectl_model::app::{AppSpec, ProcessSpec, RouteSpec, UserNamespace};
+use nodectl_model::ids::AppKey;
+use nodectl_model::tenant::rights::Role;
+use nodectl_model::{ClusterState, Missing};
 
 /// Checks the spec of a deploy.
 pub(crate) fn check(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
@@ -97,8 +97,8 @@ fn added_to(current: Option<&ProcessSpec>, wanted: &ProcessSpec) -> Option<Strin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::app::volume::Mount;
-    use crate::model::ids::ProcessName;
+    use nodectl_model::app::volume::Mount;
+    use nodectl_model::ids::ProcessName;
 
     fn app(name: &str, process: ProcessSpec) -> AppSpec {
         AppSpec { processes: [(ProcessName::new(name).unwrap(), process)].into(), ..AppSpec::default() }

@@ -1,12 +1,12 @@
 //! Removes from replies what a member of a tenant may not see: the details of nodes and, for
 //! viewers, the values of variables and route options, which often hold credentials.
 
-use crate::api::auth;
-use crate::model::cluster::node::Node;
-use crate::model::ids::{AppName, TenantName};
-use crate::model::routes::options::RouteOptions;
-use crate::model::tenant::rights::Role;
-use crate::proto::v1;
+use crate::auth;
+use nodectl_model::cluster::node::Node;
+use nodectl_model::ids::{AppName, TenantName};
+use nodectl_model::routes::options::RouteOptions;
+use nodectl_model::tenant::rights::Role;
+use nodectl_proto::v1;
 use std::sync::Arc;
 
 pub(super) const HIDDEN: &str = "(hidden)";

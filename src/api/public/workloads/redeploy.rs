@@ -3,13 +3,13 @@
 
 use super::deploy::{MERGE_TRIES, content_hash};
 use super::{capacity, show, target};
-use crate::api::{Api, Fault};
-use crate::model::ClusterState;
-use crate::model::app::Release;
-use crate::model::command::{Action, Reply};
-use crate::model::ids::AppKey;
-use crate::proto::v1;
-use crate::proto::v1::rolled_app::What;
+use crate::{Api, Fault};
+use nodectl_model::ClusterState;
+use nodectl_model::app::Release;
+use nodectl_model::command::{Action, Reply};
+use nodectl_model::ids::AppKey;
+use nodectl_proto::v1;
+use nodectl_proto::v1::rolled_app::What;
 use std::sync::Arc;
 
 /// Selects which of the apps affected by a change get a new release.
@@ -154,7 +154,7 @@ impl Api {
                 }
                 Ok(_) => return Err(Fault::Internal("the store returned no release for the deploy".into())),
                 Err(error) if tries < MERGE_TRIES && self.has_moved(&next.action, &error) => tries += 1,
-                Err(crate::api::StoreError::Rejected(refused)) => {
+                Err(crate::StoreError::Rejected(refused)) => {
                     return Ok(What::Refused(format!("was refused: {refused}")));
                 }
                 Err(error) => return Err(error.into()),

@@ -2,13 +2,13 @@
 
 use super::plan::{image_difference, to_plan_differences};
 use super::{privileges, redact, show, target};
-use crate::api::{Api, Fault, tenant};
-use crate::model::ClusterState;
-use crate::model::app::describe::differences;
-use crate::model::app::{App, DeploymentStatus, Release};
-use crate::model::command::{Action, Reply};
-use crate::model::ids::ReleaseNumber;
-use crate::proto::v1;
+use crate::{Api, Fault, tenant};
+use nodectl_model::ClusterState;
+use nodectl_model::app::describe::differences;
+use nodectl_model::app::{App, DeploymentStatus, Release};
+use nodectl_model::command::{Action, Reply};
+use nodectl_model::ids::ReleaseNumber;
+use nodectl_proto::v1;
 use std::sync::Arc;
 
 impl Api {
@@ -151,7 +151,7 @@ fn view(state: &ClusterState, app: &App, release: &Release) -> v1::ReleaseView {
         None => "",
     };
     v1::ReleaseView {
-        revision: crate::model::manifest::built::revision(&release.spec).to_owned(),
+        revision: nodectl_model::manifest::built::revision(&release.spec).to_owned(),
         number: release.number.0,
         hash: release.hash.clone(),
         image_digest: release.image.to_string(),

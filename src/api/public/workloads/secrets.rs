@@ -1,17 +1,17 @@
 //! The Secrets service. Values are encrypted before they are proposed and are never returned.
 
 use super::redeploy::Roll;
-use crate::api::{Api, Fault, StoreError, auth, tenant};
-use crate::model::ClusterState;
-use crate::model::app::AppSpec;
-use crate::model::app::config::check_value;
-use crate::model::app::secret::{SecretId, SecretValue, VALUE_BYTES_MAX};
-use crate::model::command::{Action, Command, Rejection};
-use crate::model::ids::{AppKey, SecretName, TenantName};
-use crate::model::syntax::suggest::nearest;
-use crate::model::tenant::rights::Role;
-use crate::proto::v1;
-use crate::vault::{Error, Vault};
+use crate::{Api, Fault, StoreError, auth, tenant};
+use nodectl_controller::vault::{Error, Vault};
+use nodectl_model::ClusterState;
+use nodectl_model::app::AppSpec;
+use nodectl_model::app::config::check_value;
+use nodectl_model::app::secret::{SecretId, SecretValue, VALUE_BYTES_MAX};
+use nodectl_model::command::{Action, Command, Rejection};
+use nodectl_model::ids::{AppKey, SecretName, TenantName};
+use nodectl_model::syntax::suggest::nearest;
+use nodectl_model::tenant::rights::Role;
+use nodectl_proto::v1;
 use tonic::{Request, Response, Status};
 
 /// Maximum attempts for a change that conflicts with concurrent ones.
@@ -34,7 +34,7 @@ impl v1::secrets_server::Secrets for Api {
     ) -> Result<Response<v1::ListSecretsReply>, Status> {
         let tenant = tenant(&request.into_inner().tenant)?;
         let state = self.view(false).await?.state;
-        let view = |secret: &std::sync::Arc<crate::model::app::secret::Secret>| {
+        let view = |secret: &std::sync::Arc<nodectl_model::app::secret::Secret>| {
             let newest = secret.versions.last_key_value();
             let user = |(app, version): (AppKey, u64)| v1::SecretUser { app: app.to_string(), version };
             let users = state.apps_with_secret(&secret.id).into_iter().filter(|(app, _)| auth::sees_app(app));

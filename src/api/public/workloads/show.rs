@@ -1,18 +1,18 @@
 //! Derives an app's status from the state: counts, URLs and problems with suggested fixes. Pure.
 
 use super::target;
-use crate::api::Fault;
-use crate::api::public::ingress::report::IngressReport;
-use crate::model::ClusterState;
-use crate::model::app::{App, AppSpec, Deployment, DeploymentStatus, ProcessSpec, Release};
-use crate::model::cluster::node::NodeStatus;
-use crate::model::ids::ProcessName;
-use crate::model::instance::{Desired, Exit, Instance, Phase};
-use crate::model::internal::tcp_services;
-use crate::model::project::main_process;
-use crate::model::routes::internal;
-use crate::proto::v1;
-use crate::scheduler::{explain, wanted};
+use crate::Fault;
+use crate::public::ingress::report::IngressReport;
+use nodectl_model::ClusterState;
+use nodectl_model::app::{App, AppSpec, Deployment, DeploymentStatus, ProcessSpec, Release};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::ids::ProcessName;
+use nodectl_model::instance::{Desired, Exit, Instance, Phase};
+use nodectl_model::internal::tcp_services;
+use nodectl_model::project::main_process;
+use nodectl_model::routes::internal;
+use nodectl_proto::v1;
+use nodectl_scheduler::{explain, wanted};
 use std::sync::Arc;
 
 /// An app as `status` and `app ls` show it. `wanted` chooses among its instances.
@@ -69,7 +69,7 @@ pub(crate) fn listing(statuses: impl Iterator<Item = v1::AppStatus>) -> Vec<v1::
 }
 
 /// The size that any gRPC client accepts, less a margin for framing.
-const DEFAULT_REPLY_BYTES: usize = crate::api::MESSAGE_BYTES_MAX - 64 * 1024;
+const DEFAULT_REPLY_BYTES: usize = crate::MESSAGE_BYTES_MAX - 64 * 1024;
 
 /// Fits a reply into one message by dropping the log tails, which `logs` also provides.
 ///
@@ -85,7 +85,7 @@ pub(crate) fn fit<M: prost::Message>(
     for observed in instances(&mut reply).into_iter().filter_map(|instance| instance.observed.as_mut()) {
         observed.log_tail.clear();
     }
-    if reply.encoded_len() <= crate::proto::STATUS_BYTES_MAX {
+    if reply.encoded_len() <= nodectl_proto::STATUS_BYTES_MAX {
         return Ok(reply);
     }
     Err(Fault::TooLarge("the response is too large: request one app or process at a time".into()))

@@ -1,12 +1,12 @@
 //! Resolves a target to an app, process or instances, and suggests similar names on a miss.
 
-use crate::api::{Fault, auth};
-use crate::model::ClusterState;
-use crate::model::app::{App, Release};
-use crate::model::ids::{AppKey, AppName, ProcessName, TenantName};
-use crate::model::instance::Instance;
-use crate::model::syntax::suggest::nearest;
-use crate::model::syntax::target::Target;
+use crate::{Fault, auth};
+use nodectl_model::ClusterState;
+use nodectl_model::app::{App, Release};
+use nodectl_model::ids::{AppKey, AppName, ProcessName, TenantName};
+use nodectl_model::instance::Instance;
+use nodectl_model::syntax::suggest::nearest;
+use nodectl_model::syntax::target::Target;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

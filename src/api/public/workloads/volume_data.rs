@@ -3,21 +3,21 @@
 
 use super::volumes::{VolumeSelector, find};
 use super::{copy_warnings, target};
-use crate::api::public::cluster::nodes;
-use crate::api::stream::Reply;
-use crate::api::{Api, Fault, StoreError, tenant};
-use crate::backup::pipe::Chunks;
-use crate::model::ClusterState;
-use crate::model::app::volume::{VolumeKey, VolumeRecord};
-use crate::model::cluster::Maintenance;
-use crate::model::cluster::features::LEVEL_2;
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::command::Action;
-use crate::model::ids::NodeId;
-use crate::model::instance::Desired;
-use crate::proto::v1;
+use crate::public::cluster::nodes;
+use crate::stream::Reply;
+use crate::{Api, Fault, StoreError, tenant};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
+use nodectl_model::ClusterState;
+use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
+use nodectl_model::cluster::Maintenance;
+use nodectl_model::cluster::features::LEVEL_2;
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::command::Action;
+use nodectl_model::ids::NodeId;
+use nodectl_model::instance::Desired;
+use nodectl_proto::backup::pipe::Chunks;
+use nodectl_proto::v1;
 use std::time::Duration;
 use tonic::{Request, Response, Status, Streaming};
 

@@ -3,17 +3,17 @@
 use super::volume_data::check_readable;
 use super::volumes::{VolumeSelector, find, shown};
 use super::{target, volume_warnings};
-use crate::api::host::HostError;
-use crate::api::public::cluster::nodes;
-use crate::api::{Api, Fault, auth, tenant};
-use crate::model::ClusterState;
-use crate::model::app::trash::{DeletedVolume, Selection, VolumeChange};
-use crate::model::app::volume::VolumeRecord;
-use crate::model::cluster::Maintenance;
-use crate::model::cluster::features::LEVEL_3;
-use crate::model::command::Action;
-use crate::model::ids::{AppKey, ReleaseNumber};
-use crate::proto::v1;
+use crate::host::HostError;
+use crate::public::cluster::nodes;
+use crate::{Api, Fault, auth, tenant};
+use nodectl_model::ClusterState;
+use nodectl_model::app::trash::{DeletedVolume, Selection, VolumeChange};
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::cluster::Maintenance;
+use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::command::Action;
+use nodectl_model::ids::{AppKey, ReleaseNumber};
+use nodectl_proto::v1;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 

@@ -2,12 +2,12 @@
 
 use super::copy_warnings;
 use super::volume_data::{check_readable, location};
-use crate::api::{Api, Fault};
-use crate::model::ClusterState;
-use crate::model::app::volume::VolumeRecord;
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::proto::v1;
-use crate::scheduler::volume_move::{companions, obstacle};
+use crate::{Api, Fault};
+use nodectl_model::ClusterState;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_proto::v1;
+use nodectl_scheduler::volume_move::{companions, obstacle};
 
 impl Api {
     /// Moves `record` and its companions one after another. Repeating an interrupted move completes it.

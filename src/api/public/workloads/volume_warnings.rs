@@ -1,10 +1,10 @@
 //! The warnings of changes that delete a volume or leave its data behind. Each names one volume.
 
-use crate::model::ClusterState;
-use crate::model::app::AppSpec;
-use crate::model::app::volume::VolumeRecord;
-use crate::model::ids::{AppKey, NodeName};
-use crate::proto::UNMOUNT_WARNING;
+use nodectl_model::ClusterState;
+use nodectl_model::app::AppSpec;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::ids::{AppKey, NodeName};
+use nodectl_proto::UNMOUNT_WARNING;
 use std::sync::Arc;
 
 /// For deploying `spec`: the volumes that the app mounts now and would no longer. A new app is compared with

@@ -1,15 +1,15 @@
 //! The Volumes service: list, inspect and delete.
 
 use super::{target, volume_warnings};
-use crate::api::host::HostError;
-use crate::api::{Api, Fault, auth, tenant};
-use crate::model::ClusterState;
-use crate::model::app::volume::{Source, VolumeRecord};
-use crate::model::cluster::node::NodeStatus;
-use crate::model::command::Action;
-use crate::model::ids::{AppKey, TenantName};
-use crate::model::syntax::suggest::nearest;
-use crate::proto::v1;
+use crate::host::HostError;
+use crate::{Api, Fault, auth, tenant};
+use nodectl_model::ClusterState;
+use nodectl_model::app::volume::{Source, VolumeRecord};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::Action;
+use nodectl_model::ids::{AppKey, TenantName};
+use nodectl_model::syntax::suggest::nearest;
+use nodectl_proto::v1;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -85,7 +85,7 @@ impl v1::volumes_server::Volumes for Api {
 
 /// `shop/data`, `shop/data.2`.
 pub(crate) struct VolumeSelector {
-    pub app: crate::model::ids::AppName,
+    pub app: nodectl_model::ids::AppName,
     pub name: String,
     pub slot: Option<u32>,
 }

@@ -1,14 +1,14 @@
 //! The replies and streams of `Apps/List`, `Apps/Status` and `Apps/WatchDeployment`.
 
 use super::{redact, show, target, why};
-use crate::api::host::Host;
-use crate::api::stream::stopped;
-use crate::api::{Api, Fault, View, Watch, auth};
-use crate::model::ClusterState;
-use crate::model::ids::{AppKey, DeploymentId, NodeId};
-use crate::model::manifest::volume_warnings;
-use crate::model::syntax::target::Target;
-use crate::proto::v1;
+use crate::host::Host;
+use crate::stream::stopped;
+use crate::{Api, Fault, View, Watch, auth};
+use nodectl_model::ClusterState;
+use nodectl_model::ids::{AppKey, DeploymentId, NodeId};
+use nodectl_model::manifest::volume_warnings;
+use nodectl_model::syntax::target::Target;
+use nodectl_proto::v1;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +34,7 @@ fn redacted(key: &AppKey, mut status: v1::AppStatus) -> v1::AppStatus {
 
 /// The selection of a status call.
 pub(super) struct Query {
-    pub tenant: crate::model::ids::TenantName,
+    pub tenant: nodectl_model::ids::TenantName,
     pub only: Option<Target>,
     pub api: Api,
 }
@@ -73,7 +73,7 @@ impl Query {
                 let app = target::app(state, &self.tenant, &only.app)?;
                 // Fails if the process or slot does not exist.
                 target::instances(state, &self.tenant, only)?;
-                let wanted = |instance: &crate::model::instance::Instance| target::matches(only, instance);
+                let wanted = |instance: &nodectl_model::instance::Instance| target::matches(only, instance);
                 let mut status = show::app_status(state, app, &ingress, wanted);
                 if let Some(process) = &only.process {
                     status.processes.retain(|p| p.process == process.as_str());

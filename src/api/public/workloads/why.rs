@@ -1,28 +1,28 @@
 //! `why`: the scheduler's own explanation of an app, a process, an instance or a node.
 
 use super::target;
-use crate::api::public::cluster::nodes;
-use crate::api::{Api, Fault, View, auth};
-use crate::model::ClusterState;
-use crate::model::app::Deployment;
-use crate::model::ids::{AppKey, ProcessKey, TenantName};
-use crate::model::syntax::target::Target;
-use crate::scheduler::explain::{Finding, Subject, why};
+use crate::public::cluster::nodes;
+use crate::{Api, Fault, View, auth};
+use nodectl_model::ClusterState;
+use nodectl_model::app::Deployment;
+use nodectl_model::ids::{AppKey, ProcessKey, TenantName};
+use nodectl_model::syntax::target::Target;
+use nodectl_scheduler::explain::{Finding, Subject, why};
 
 impl Api {
     pub(crate) fn explain(&self, view: &View, tenant: &TenantName, text: &str) -> Result<Vec<String>, Fault> {
         let subject = subject(&view.state, tenant, text)?;
         let explanation = why(&view.state, &subject, self.store.now().max(view.state.now));
         let mut lines: Vec<String> = explanation.findings.iter().map(ToString::to_string).collect();
-        lines.extend(crate::api::public::jobs::explain(&view.state, &subject, self.store.now()));
+        lines.extend(crate::public::jobs::explain(&view.state, &subject, self.store.now()));
         if let Subject::App(key) = &subject {
             lines.extend(view.state.app(key).into_iter().flat_map(|app| view.state.explain_network(app)));
         }
         lines.extend(self.explain_autoscaling(&view.state, &subject));
-        lines.extend(crate::api::public::alerts::explain(&view.state, &subject, self.store.now()));
+        lines.extend(crate::public::alerts::explain(&view.state, &subject, self.store.now()));
         let mut conditions = view.state.conditions(self.store.now());
         conditions.retain(|condition| {
-            crate::api::public::cluster::conditions::concerns(&view.state, condition, &subject)
+            crate::public::cluster::conditions::concerns(&view.state, condition, &subject)
         });
         lines.extend(conditions.iter().map(ToString::to_string));
         Ok(lines.iter().flat_map(|text| text.lines()).map(str::to_owned).collect())

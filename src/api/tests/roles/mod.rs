@@ -5,16 +5,15 @@ mod scoping;
 mod table;
 
 use super::access::{World, world};
-use crate::clock;
-use crate::model::cluster::features::LEVEL_2;
-use crate::model::cluster::members::{Token, TokenKind};
-use crate::model::command::{Action, ImageRecord};
-use crate::model::ids::{AppName, TenantName};
-use crate::model::tenant::change::TenantChange;
-use crate::model::tenant::rights::{Grant, Role};
-use crate::pki;
-use crate::proto::DESCRIPTORS;
-use crate::proto::raw::RawClient;
+use nodectl_base::clock;
+use nodectl_model::cluster::features::LEVEL_2;
+use nodectl_model::cluster::members::{Token, TokenKind};
+use nodectl_model::command::{Action, ImageRecord};
+use nodectl_model::ids::{AppName, TenantName};
+use nodectl_model::tenant::change::TenantChange;
+use nodectl_model::tenant::rights::{Grant, Role};
+use nodectl_proto::DESCRIPTORS;
+use nodectl_proto::raw::RawClient;
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
 use serde_json::{Value, json};
@@ -76,9 +75,10 @@ impl World {
     }
 
     async fn user(&self, grant: Option<Grant>) -> User {
-        let role = if grant.is_some() { pki::Role::User } else { pki::Role::Operator };
+        let role = if grant.is_some() { nodectl_pki::Role::User } else { nodectl_pki::Role::Operator };
         let certificate = self.authority.certificate();
-        let token = pki::Token::new(pki::Kind::Operator, clock::random_bytes(), certificate).unwrap();
+        let token =
+            nodectl_pki::Token::new(nodectl_pki::Kind::Operator, clock::random_bytes(), certificate).unwrap();
         let (id, secret_hash) = (clock::random_u128(), token.secret_hash());
         self.apply(Action::CreateToken(Token {
             id: token.id.clone(),
@@ -92,7 +92,8 @@ impl World {
             grant,
         }));
         self.apply(Action::Login { token: token.id.clone(), secret_hash, operator: id, name: "bob".into() });
-        let channel = self.channel(Some(&self.credentials(role, id, pki::SHORT_LIVED))).await.unwrap();
+        let channel =
+            self.channel(Some(&self.credentials(role, id, nodectl_pki::SHORT_LIVED))).await.unwrap();
         User { id, token: token.reveal(), token_id: token.id.clone(), channel, tenant: "" }
     }
 }

@@ -2,17 +2,17 @@
 //! access layer alone has to end them.
 
 use super::*;
-use crate::api::tests::soon;
-use crate::model::command::Report;
-use crate::model::instance::{Observed, Phase};
-use crate::proto::v1;
+use crate::tests::soon;
 use futures_util::{StreamExt, stream};
+use nodectl_model::command::Report;
+use nodectl_model::instance::{Observed, Phase};
+use nodectl_proto::v1;
 
 /// Deploys `shop` with one running instance.
 async fn run_shop(world: &World, deployer: &User) {
     deployer.ok("Apps/Deploy", deploying("app = 'shop'")).await;
     let state = world.store.state();
-    world.apply(Action::Apply { term: 1, changes: crate::scheduler::plan(&state, None, state.now).changes });
+    world.apply(Action::Apply { term: 1, changes: nodectl_scheduler::plan(&state, None, state.now).changes });
     let instance = world.store.state().instances().next().unwrap().clone();
     let observed = Observed { attempt: 1, step: 1, phase: Phase::Running, ..Observed::default() };
     let reports = vec![Report { instance: instance.id, observed }];

@@ -100,9 +100,9 @@ async fn failed_joins_are_aggregated_as_refusals() {
         let state = world.store.state();
         state.audit.records().map(|(entry, _)| (entry.outcome, entry.count)).collect::<Vec<_>>()
     };
-    let mut views = crate::api::Store::watch(&*world.store);
-    crate::api::tests::soon("one entry", async {
-        while entries() != [(crate::model::audit::AuditOutcome::Refused, 5)] {
+    let mut views = crate::Store::watch(&*world.store);
+    crate::tests::soon("one entry", async {
+        while entries() != [(nodectl_model::audit::AuditOutcome::Refused, 5)] {
             views.changed().await;
         }
     })

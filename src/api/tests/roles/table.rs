@@ -2,7 +2,7 @@
 //! registry and git, which need a real node.
 
 use super::*;
-use crate::api::PUBLIC_SERVICES;
+use crate::PUBLIC_SERVICES;
 use prost_reflect::MessageDescriptor;
 
 /// The callers that may use each method in the tenant `billing`, besides administrators: its viewer,
@@ -145,7 +145,7 @@ async fn no_request_field_reaches_another_tenant_or_app() {
 
 #[tokio::test]
 async fn a_server_without_an_authorizer_denies_members() {
-    let world = crate::api::tests::access::world_with(false).await;
+    let world = crate::tests::access::world_with(false).await;
     world.store.change(|state| state.feature_level = LEVEL_2);
     world.user(None).await.ok("Apps/List", json!({})).await;
     let member = world.user(grant("default", Role::Owner, None)).await;

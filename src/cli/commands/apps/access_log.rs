@@ -1,11 +1,11 @@
 //! `nodectl logs --access`: the requests that the proxies served for an app.
 
 use super::logs::LogsArguments;
-use crate::cli::client::follow::{Backoff, in_words};
-use crate::cli::client::{Client, request};
-use crate::cli::output::{Out, Tone, plain, say, units};
-use crate::proto::v1::routing_client::RoutingClient;
-use crate::proto::v1::{AccessLogEntry, AccessLogReply, AccessLogRequest};
+use crate::client::follow::{Backoff, in_words};
+use crate::client::{Client, request};
+use crate::output::{Out, Tone, plain, say, units};
+use nodectl_proto::v1::routing_client::RoutingClient;
+use nodectl_proto::v1::{AccessLogEntry, AccessLogReply, AccessLogRequest};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,16 +1,16 @@
 //! `nodectl app ls` and `app rm`.
 
-use crate::cli::client::follow::{self, Backoff};
-use crate::cli::client::{Client, request};
-use crate::cli::commands::deployments::deploy_watch::INTERRUPTED;
-use crate::cli::confirm;
-use crate::cli::failure::from_status;
-use crate::cli::output::{Out, OutputArguments, ReadArguments, Tone, say, shows_progress};
-use crate::cli::target::parse_app;
-use crate::cli::views;
-use crate::proto::v1::{AppRequest, ListAppsRequest, StatusRequest};
+use crate::client::follow::{self, Backoff};
+use crate::client::{Client, request};
+use crate::commands::deployments::deploy_watch::INTERRUPTED;
+use crate::confirm;
+use crate::failure::from_status;
+use crate::output::{Out, OutputArguments, ReadArguments, Tone, say, shows_progress};
+use crate::target::parse_app;
+use crate::views;
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
+use nodectl_proto::v1::{AppRequest, ListAppsRequest, StatusRequest};
 use std::process::ExitCode;
 use std::time::Duration;
 use tonic::{Code, Status};

@@ -1,12 +1,12 @@
 //! `nodectl events`: lists events, oldest first; `-f` follows them across node restarts.
 
-use crate::cli::client::Client;
-use crate::cli::client::follow::{Backoff, in_words};
-use crate::cli::output::{Out, OutputArguments, Tone, plain, say, units};
-use crate::cli::target::TargetArguments;
-use crate::cli::{target, views};
-use crate::proto::v1::{Event, EventBatch, WatchEventsRequest};
+use crate::client::Client;
+use crate::client::follow::{Backoff, in_words};
+use crate::output::{Out, OutputArguments, Tone, plain, say, units};
+use crate::target::TargetArguments;
+use crate::{target, views};
 use clap::Args;
+use nodectl_proto::v1::{Event, EventBatch, WatchEventsRequest};
 
 #[derive(Args, Debug)]
 pub struct EventsArguments {

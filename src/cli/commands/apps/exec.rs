@@ -7,17 +7,17 @@
 //! resizes ──────┘                                └─> exit status
 //! ```
 
-use crate::cli::client::Client;
-use crate::cli::failure::{Failure, from_status, is_broken_pipe};
-use crate::cli::output::{Tone, plain, say};
-use crate::cli::signals::Signals;
-use crate::cli::target::{Target, parse_target};
-use crate::cli::terminal::{self, RawMode};
-use crate::proto::INSTANCE_KEY;
-use crate::proto::v1::exec_input::Input;
-use crate::proto::v1::exec_output::Output;
-use crate::proto::v1::{ExecEof, ExecInput, ExecOutput, ExecStart};
+use crate::client::Client;
+use crate::failure::{Failure, from_status, is_broken_pipe};
+use crate::output::{Tone, plain, say};
+use crate::signals::Signals;
+use crate::target::{Target, parse_target};
+use crate::terminal::{self, RawMode};
 use clap::{Args, ValueHint};
+use nodectl_proto::INSTANCE_KEY;
+use nodectl_proto::v1::exec_input::Input;
+use nodectl_proto::v1::exec_output::Output;
+use nodectl_proto::v1::{ExecEof, ExecInput, ExecOutput, ExecStart};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::process::ExitCode;

@@ -3,12 +3,12 @@
 mod logs;
 mod show;
 
-use crate::cli::client::{Channel, Client, request};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Out, OutputArguments};
-use crate::cli::target::{TargetArguments, choose_app, choose_optional, parse_app};
-use crate::proto::v1::{self, jobs_client::JobsClient};
+use crate::client::{Channel, Client, request};
+use crate::failure::{Failure, from_status};
+use crate::output::{Out, OutputArguments};
+use crate::target::{TargetArguments, choose_app, choose_optional, parse_app};
 use clap::{Args, Subcommand};
+use nodectl_proto::v1::{self, jobs_client::JobsClient};
 use std::process::ExitCode;
 
 /// The exit status of timeout(1).

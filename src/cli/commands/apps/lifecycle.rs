@@ -1,11 +1,11 @@
 //! `restart`, `stop`, `start`, `abort`, `promote`, `pause`, `resume`: one request each.
 
-use crate::cli::client::{Client, request};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::Out;
-use crate::cli::target::{self, Target, TargetOnly};
-use crate::cli::views;
-use crate::proto::v1::{AppRequest, ChangeReply, RestartRequest};
+use crate::client::{Client, request};
+use crate::failure::{Failure, from_status};
+use crate::output::Out;
+use crate::target::{self, Target, TargetOnly};
+use crate::views;
+use nodectl_proto::v1::{AppRequest, ChangeReply, RestartRequest};
 
 pub async fn restart(args: TargetOnly, client: Client) -> anyhow::Result<()> {
     let (out, target) = begin(&args)?;

@@ -1,13 +1,13 @@
 //! `nodectl logs`: prints logs, prefixed by instance when there are several. `-f` resumes across
 //! node restarts without losing or repeating lines.
 
-use crate::cli::client::follow::{Backoff, in_words};
-use crate::cli::client::{Client, request};
-use crate::cli::output::{Out, OutputArguments, Tone, say, units};
-use crate::cli::target::TargetArguments;
-use crate::cli::{target, views};
-use crate::proto::v1::{LogEntry, LogsRequest, StatusRequest};
+use crate::client::follow::{Backoff, in_words};
+use crate::client::{Client, request};
+use crate::output::{Out, OutputArguments, Tone, say, units};
+use crate::target::TargetArguments;
+use crate::{target, views};
 use clap::Args;
+use nodectl_proto::v1::{LogEntry, LogsRequest, StatusRequest};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Args, Debug)]
@@ -21,8 +21,8 @@ pub struct LogsArguments {
     #[arg(short = 'n', long, value_name = "N")]
     pub tail: Option<u32>,
     /// Show only lines newer than a duration (90s, 5m, 2h, 1d) or a time (2026-11-21T13:00:00Z)
-    #[arg(long, value_name = "TIME", value_parser = crate::cli::output::units::parse_since)]
-    pub since: Option<crate::cli::output::units::Since>,
+    #[arg(long, value_name = "TIME", value_parser = crate::output::units::parse_since)]
+    pub since: Option<crate::output::units::Since>,
     /// Show the HTTP requests that the app received instead of its output
     #[arg(long, conflicts_with = "previous")]
     pub access: bool,
@@ -84,7 +84,7 @@ async fn instances_of(client: &Client, target: &str) -> anyhow::Result<BTreeSet<
         Err(_) => return Ok(BTreeSet::new()),
     };
     let instances = reply.apps.iter().flat_map(|app| &app.instances);
-    Ok(instances.map(crate::cli::output::states::instance_label).collect())
+    Ok(instances.map(crate::output::states::instance_label).collect())
 }
 
 async fn stream(

@@ -1,12 +1,12 @@
 //! `nodectl scale web=5`: how many instances of each process run.
 
-use crate::cli::client::{Client, request};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Out, OutputArguments};
-use crate::cli::target::parse_app;
-use crate::cli::{target, views};
-use crate::proto::v1::ScaleRequest;
+use crate::client::{Client, request};
+use crate::failure::{Failure, from_status};
+use crate::output::{Out, OutputArguments};
+use crate::target::parse_app;
+use crate::{target, views};
 use clap::Args;
+use nodectl_proto::v1::ScaleRequest;
 use std::collections::BTreeMap;
 
 #[derive(Args, Debug)]

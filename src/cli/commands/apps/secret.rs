@@ -1,15 +1,15 @@
 //! `nodectl secret`: manages secrets. Values come from standard input or a hidden prompt.
 
-use crate::cli::client::{Client, RESEAL_WITHIN, request, request_within};
-use crate::cli::commands::deployments::redeploy::{self, RollArguments, RolledView};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone, units};
-use crate::cli::target::parse_secret;
-use crate::cli::terminal;
-use crate::proto::v1::{
+use crate::client::{Client, RESEAL_WITHIN, request, request_within};
+use crate::commands::deployments::redeploy::{self, RollArguments, RolledView};
+use crate::failure::{Failure, from_status};
+use crate::output::{Cell, Out, OutputArguments, Table, Tone, units};
+use crate::target::parse_secret;
+use crate::terminal;
+use clap::{Args, Subcommand};
+use nodectl_proto::v1::{
     ListSecretsRequest, RemoveSecretRequest, RotateKeyRequest, SecretView, SetSecretRequest,
 };
-use clap::{Args, Subcommand};
 use serde::Serialize;
 use std::ffi::OsString;
 use std::io::{IsTerminal, Read};
@@ -201,7 +201,7 @@ struct User {
 
 impl Secret {
     fn new(view: SecretView) -> Self {
-        let user = |user: crate::proto::v1::SecretUser| User { app: user.app, version: user.version };
+        let user = |user: nodectl_proto::v1::SecretUser| User { app: user.app, version: user.version };
         Self {
             secret: view.name,
             version: view.version,
@@ -227,7 +227,7 @@ async fn list(args: ListArguments, client: Client) -> anyhow::Result<()> {
     let mut table = Table::new(&["SECRET", "VERSION", "SET BY", "AGE", "USED BY"]);
     let mut is_behind = false;
     for view in reply.secrets {
-        let user = |user: &crate::proto::v1::SecretUser| match user.version == view.version {
+        let user = |user: &nodectl_proto::v1::SecretUser| match user.version == view.version {
             true => user.app.clone(),
             false => format!("{} (version {})", user.app, user.version),
         };

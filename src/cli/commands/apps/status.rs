@@ -1,13 +1,13 @@
 //! `nodectl status`: one line per app, or one app with its instances. `--watch` refreshes on each change.
 
-use crate::cli::client::follow::Backoff;
-use crate::cli::client::{Client, request};
-use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone, states, units};
-use crate::cli::target::TargetArguments;
-use crate::cli::views::{self, NodeNames};
-use crate::cli::{failure, target};
-use crate::proto::v1;
+use crate::client::follow::Backoff;
+use crate::client::{Client, request};
+use crate::output::{Cell, Out, OutputArguments, Table, Tone, states, units};
+use crate::target::TargetArguments;
+use crate::views::{self, NodeNames};
+use crate::{failure, target};
 use clap::Args;
+use nodectl_proto::v1;
 
 #[derive(Args, Debug)]
 pub struct StatusArguments {
@@ -44,7 +44,7 @@ pub async fn run(args: StatusArguments, client: Client) -> anyhow::Result<()> {
         stale: args.stale,
     };
     if args.all_contexts {
-        return crate::cli::commands::regions::overview::run(&out, &client, &message).await;
+        return crate::commands::regions::overview::run(&out, &client, &message).await;
     }
     if args.watch {
         return watch(&out, &client, &message).await;
@@ -223,14 +223,14 @@ fn show_app(out: &Out, status: &v1::AppStatus, nodes: &NodeNames) -> anyhow::Res
     for warning in &status.warnings {
         out.line("")?;
         out.prose(
-            format!("{} {}", out.paint.paint(Tone::Warn, "warning:"), crate::cli::output::plain(warning)),
+            format!("{} {}", out.paint.paint(Tone::Warn, "warning:"), crate::output::plain(warning)),
             2,
         )?;
     }
     for problem in &status.problems {
         out.line("")?;
         let text = problem.trim_end().replace('\n', "\n  | ");
-        let text = text.split('\n').map(crate::cli::output::plain).collect::<Vec<_>>().join("\n");
+        let text = text.split('\n').map(crate::output::plain).collect::<Vec<_>>().join("\n");
         out.prose(format!("{} {text}", out.paint.paint(Tone::Bad, "problem:")), 2)?;
     }
     if !status.problems.is_empty() {
@@ -251,7 +251,7 @@ fn deployment_text(deployment: &v1::Deployment, with_message: bool) -> String {
     let mut text = format!("v{} {status}, {} ago", deployment.release, units::age(at));
     if with_message && !deployment.message.is_empty() {
         text.push_str(": ");
-        text.push_str(&crate::cli::output::plain(&deployment.message));
+        text.push_str(&crate::output::plain(&deployment.message));
     }
     text
 }

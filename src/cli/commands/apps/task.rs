@@ -1,15 +1,15 @@
 //! `nodectl run` and `nodectl task`: one-off commands, and the history that they share with builds.
 
 use super::exec;
-use crate::cli::client::{Channel, Client, request};
-use crate::cli::failure::{Failure, from_status, is_broken_pipe};
-use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone, units};
-use crate::cli::signals::Signals;
-use crate::cli::target::{choose_app, parse_app, parse_process};
-use crate::cli::terminal::{self, RawMode};
-use crate::proto::v1::tasks_client::TasksClient;
-use crate::proto::v1::{self, exec_input, task_event::Event, task_start::Work};
+use crate::client::{Channel, Client, request};
+use crate::failure::{Failure, from_status, is_broken_pipe};
+use crate::output::{Cell, Out, OutputArguments, Table, Tone, units};
+use crate::signals::Signals;
+use crate::target::{choose_app, parse_app, parse_process};
+use crate::terminal::{self, RawMode};
 use clap::{Args, Subcommand};
+use nodectl_proto::v1::tasks_client::TasksClient;
+use nodectl_proto::v1::{self, exec_input, task_event::Event, task_start::Work};
 use serde_json::json;
 use std::io;
 use std::process::ExitCode;

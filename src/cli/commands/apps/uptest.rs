@@ -1,10 +1,10 @@
 //! `nodectl uptest`: runs an app's uptests, or shows their latest results.
 
-use crate::cli::client::{Client, request};
-use crate::cli::failure::from_status;
-use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone, plain, units};
-use crate::cli::target::{self, TargetArguments};
-use crate::proto::v1::{self, uptests_client::UptestsClient};
+use crate::client::{Client, request};
+use crate::failure::from_status;
+use crate::output::{Cell, Out, OutputArguments, Table, Tone, plain, units};
+use crate::target::{self, TargetArguments};
+use nodectl_proto::v1::{self, uptests_client::UptestsClient};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 

@@ -1,12 +1,12 @@
 //! `nodectl volume`: lists and inspects volumes. `volume_trash.rs` deletes them.
 
-use crate::cli::client::{Client, request};
-use crate::cli::failure::from_status;
-use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone, units};
-use crate::cli::target::parse_app;
-use crate::cli::views;
-use crate::proto::v1::{ListVolumesRequest, VolumeRequest, VolumeView};
+use crate::client::{Client, request};
+use crate::failure::from_status;
+use crate::output::{Cell, Out, OutputArguments, Table, Tone, units};
+use crate::target::parse_app;
+use crate::views;
 use clap::{Args, Subcommand};
+use nodectl_proto::v1::{ListVolumesRequest, VolumeRequest, VolumeView};
 use std::collections::BTreeSet;
 
 #[derive(Subcommand, Debug)]

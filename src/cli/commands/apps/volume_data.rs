@@ -1,16 +1,16 @@
 //! `nodectl volume export`, `import`, `move` and `adopt`.
 
-use crate::backup::archive;
-use crate::backup::pipe::{self, Chunks};
-use crate::cli::client::{Client, request};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::partial_file::PartialFile;
-use crate::cli::output::{Out, OutputArguments, print_warnings, units};
-use crate::proto::v1;
-use crate::proto::v1::volume_data_client::VolumeDataClient;
+use crate::client::{Client, request};
+use crate::failure::{Failure, from_status};
+use crate::output::partial_file::PartialFile;
+use crate::output::{Out, OutputArguments, print_warnings, units};
 use anyhow::Context;
 use clap::{Args, Subcommand, ValueHint};
 use futures_util::{StreamExt, stream};
+use nodectl_proto::backup::archive;
+use nodectl_proto::backup::pipe::{self, Chunks};
+use nodectl_proto::v1;
+use nodectl_proto::v1::volume_data_client::VolumeDataClient;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -100,7 +100,7 @@ pub struct Target {
     force: bool,
 }
 
-type Service = VolumeDataClient<crate::cli::client::Channel>;
+type Service = VolumeDataClient<crate::client::Channel>;
 
 /// These calls have no deadline, because their duration depends on the volume's size.
 pub async fn run(verb: VolumeDataVerb, client: Client) -> anyhow::Result<()> {

@@ -1,13 +1,13 @@
 //! `nodectl volume rm`, `undelete`, `reset` and `ls --deleted`.
 
 use super::volume::{VolumeArguments, VolumeLsArguments};
-use crate::cli::client::{Client, request, request_within};
-use crate::cli::confirm;
-use crate::cli::failure::from_status;
-use crate::cli::output::{Cell, Out, Table, Tone, units};
-use crate::cli::views;
-use crate::proto::v1;
+use crate::client::{Client, request, request_within};
+use crate::confirm;
+use crate::failure::from_status;
+use crate::output::{Cell, Out, Table, Tone, units};
+use crate::views;
 use clap::Args;
+use nodectl_proto::v1;
 use serde::Serialize;
 use std::time::Duration;
 use tonic::Code;

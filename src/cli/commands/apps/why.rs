@@ -1,13 +1,13 @@
 //! `nodectl why`: the node's own explanation, most important sentence first.
 
-use crate::cli::client::{Client, request};
-use crate::cli::failure::from_status;
-use crate::cli::output::{Out, OutputArguments, plain};
-use crate::cli::target::{TargetArguments, parse_app};
-use crate::cli::{target, views};
-use crate::proto::v1::network_client::NetworkClient;
-use crate::proto::v1::{ExplainConnectionRequest, WhyRequest};
+use crate::client::{Client, request};
+use crate::failure::from_status;
+use crate::output::{Out, OutputArguments, plain};
+use crate::target::{TargetArguments, parse_app};
+use crate::{target, views};
 use clap::Args;
+use nodectl_proto::v1::network_client::NetworkClient;
+use nodectl_proto::v1::{ExplainConnectionRequest, WhyRequest};
 
 #[derive(Args, Debug)]
 pub struct WhyArguments {

@@ -1,7 +1,7 @@
 //! `nodectl import compose`: writes the manifests of a compose file and reports on every key. Needs no cluster.
 
-use crate::cli::failure::Failure;
-use crate::cli::output::{Out, OutputArguments, Tone, plain};
+use crate::failure::Failure;
+use crate::output::{Out, OutputArguments, Tone, plain};
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use nodectl_project::compose::{self, Import, KeyReport, Manifest, Outcome};

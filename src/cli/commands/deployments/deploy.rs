@@ -4,18 +4,18 @@
 use super::deploy_plan;
 use super::deploy_watch::{self, Rollout};
 use super::site::{Choice, Folder};
-use crate::cli::client::upload::{TransferBar, spawn_upload};
-use crate::cli::client::{Client, request, request_within};
-use crate::cli::commands::images::build::{self, Checkout, Project};
-use crate::cli::commands::images::image::watch_load;
-use crate::cli::commands::images::image_transfer::pull_for_deploy;
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Out, OutputArguments, Tone};
-use crate::cli::target::{MANIFEST, label_from, parse_app};
-use crate::cli::views;
-use crate::model::manifest::{environments, flatten, parse_environment};
-use crate::proto::v1::{self, BuildChunk, DeployRequest, ImageSource, ManifestSource};
+use crate::client::upload::{TransferBar, spawn_upload};
+use crate::client::{Client, request, request_within};
+use crate::commands::images::build::{self, Checkout, Project};
+use crate::commands::images::image::watch_load;
+use crate::commands::images::image_transfer::pull_for_deploy;
+use crate::failure::{Failure, from_status};
+use crate::output::{Out, OutputArguments, Tone};
+use crate::target::{MANIFEST, label_from, parse_app};
+use crate::views;
 use clap::{Args, ValueHint};
+use nodectl_model::manifest::{environments, flatten, parse_environment};
+use nodectl_proto::v1::{self, BuildChunk, DeployRequest, ImageSource, ManifestSource};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use tokio_stream::StreamExt;
@@ -54,7 +54,7 @@ pub struct SourceArguments {
     #[arg(long)]
     pub reset_scale: bool,
     #[command(flatten)]
-    pub build: crate::cli::commands::images::build::BuildOptions,
+    pub build: crate::commands::images::build::BuildOptions,
 }
 
 #[derive(Args, Debug, Default)]
@@ -310,7 +310,7 @@ async fn prepare(
 ) -> anyhow::Result<DeployRequest> {
     let mut message = DeployRequest {
         reset_scale: args.reset_scale,
-        env: crate::cli::commands::apps::exec::environment(&args.env)?,
+        env: crate::commands::apps::exec::environment(&args.env)?,
         volumes: args.volume.clone(),
         ..DeployRequest::default()
     };

@@ -1,9 +1,9 @@
 //! Prints a rollout's result: the serving release, or the reason the new one failed.
 
 use super::deploy_watch::Rollout;
-use crate::cli::failure::Failure;
-use crate::cli::output::{Out, Tone, plain, states};
-use crate::proto::v1::{Deployment, DeploymentProgress, DeploymentStatus, Desired, Instance};
+use crate::failure::Failure;
+use crate::output::{Out, Tone, plain, states};
+use nodectl_proto::v1::{Deployment, DeploymentProgress, DeploymentStatus, Desired, Instance};
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
@@ -129,13 +129,11 @@ fn failure(
 }
 
 /// A rollout's duration, if it has finished.
-fn took_ms(deployment: &crate::proto::v1::Deployment) -> Option<u64> {
+fn took_ms(deployment: &nodectl_proto::v1::Deployment) -> Option<u64> {
     deployment.finished_at_ms.map(|end| end.saturating_sub(deployment.started_at_ms))
 }
 
 /// `in 3.2 s`, or nothing if that is not known.
-fn took_text(deployment: &crate::proto::v1::Deployment) -> String {
-    took_ms(deployment)
-        .map(|ms| format!(" in {}", crate::cli::output::units::duration(ms)))
-        .unwrap_or_default()
+fn took_text(deployment: &nodectl_proto::v1::Deployment) -> String {
+    took_ms(deployment).map(|ms| format!(" in {}", crate::output::units::duration(ms))).unwrap_or_default()
 }

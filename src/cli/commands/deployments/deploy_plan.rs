@@ -1,11 +1,11 @@
 //! Previews a deploy's changes and asks for confirmation when needed.
 
-use crate::cli::confirm::is_interactive;
-use crate::cli::failure::Failure;
-use crate::cli::output::{Out, Tone, plain, say};
-use crate::cli::views::{DeployLine, Plan};
-use crate::proto::UNMOUNT_WARNING;
-use crate::proto::v1::{PlanDifference, PlanReply};
+use crate::confirm::is_interactive;
+use crate::failure::Failure;
+use crate::output::{Out, Tone, plain, say};
+use crate::views::{DeployLine, Plan};
+use nodectl_proto::UNMOUNT_WARNING;
+use nodectl_proto::v1::{PlanDifference, PlanReply};
 use std::collections::BTreeSet;
 use std::io::{self, Write};
 

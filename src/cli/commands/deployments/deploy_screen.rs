@@ -1,9 +1,9 @@
 //! Displays rollout progress: redrawn in place on a terminal, one line per event elsewhere.
 
-use crate::cli::output::{Out, Tone, plain, say, shows_progress, states};
-use crate::proto::v1::exit::Exit;
-use crate::proto::v1::{Deployment, DeploymentProgress, Instance, Phase, Stage};
+use crate::output::{Out, Tone, plain, say, shows_progress, states};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use nodectl_proto::v1::exit::Exit;
+use nodectl_proto::v1::{Deployment, DeploymentProgress, Instance, Phase, Stage};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -241,7 +241,7 @@ fn stage_text(deployment: &Deployment) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::v1::{Judgement, Node, Observed};
+    use nodectl_proto::v1::{Judgement, Node, Observed};
 
     fn progress(stage: Stage, instances: Vec<Instance>) -> DeploymentProgress {
         let node = |id: &str, zone: &str| Node {
@@ -266,7 +266,7 @@ mod tests {
     }
 
     fn instance(id: u64, process: &str, phase: Phase, ready: bool, exit: Option<i32>) -> Instance {
-        let last_exit = exit.map(|code| crate::proto::v1::Exit { exit: Some(Exit::Code(code)) });
+        let last_exit = exit.map(|code| nodectl_proto::v1::Exit { exit: Some(Exit::Code(code)) });
         let seen = Observed { phase: phase as i32, ready, last_exit, attempt: 1, ..Observed::default() };
         let node_id = if id % 2 == 1 { "1" } else { "2" }.to_owned();
         Instance {

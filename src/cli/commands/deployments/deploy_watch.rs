@@ -3,12 +3,12 @@
 
 use super::deploy_end::{PreviousInstances, finish};
 use super::deploy_screen::{Screen, zones};
-use crate::cli::client::Client;
-use crate::cli::client::follow::{self, Backoff};
-use crate::cli::failure::Failure;
-use crate::cli::output::{Out, Tone, say, states, units};
-use crate::cli::views::{self, DeployLine};
-use crate::proto::v1::{DeploymentProgress, WatchDeploymentRequest};
+use crate::client::Client;
+use crate::client::follow::{self, Backoff};
+use crate::failure::Failure;
+use crate::output::{Out, Tone, say, states, units};
+use crate::views::{self, DeployLine};
+use nodectl_proto::v1::{DeploymentProgress, WatchDeploymentRequest};
 use std::process::ExitCode;
 use std::time::Duration;
 use tonic::Status;

@@ -1,13 +1,13 @@
 //! Handles `--deploy` for config and secret changes: reports each affected app and follows the rollouts.
 
 use super::deploy_watch::{self, Rollout};
-use crate::cli::client::Client;
-use crate::cli::failure::{self, Failure};
-use crate::cli::output::{Out, Tone};
-use crate::cli::target::parse_app;
-use crate::proto::v1::rolled_app::What;
-use crate::proto::v1::{RollRequest, RollStarted, RolledApp};
+use crate::client::Client;
+use crate::failure::{self, Failure};
+use crate::output::{Out, Tone};
+use crate::target::parse_app;
 use clap::Args;
+use nodectl_proto::v1::rolled_app::What;
+use nodectl_proto::v1::{RollRequest, RollStarted, RolledApp};
 use serde::Serialize;
 use std::process::ExitCode;
 

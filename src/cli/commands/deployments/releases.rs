@@ -1,13 +1,13 @@
 //! `nodectl releases` and `nodectl rollback`.
 
 use super::deploy::follow_started;
-use crate::cli::client::{Client, request};
-use crate::cli::confirm;
-use crate::cli::failure::from_status;
-use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone, units};
-use crate::cli::target::{choose_app, parse_app};
-use crate::proto::v1::{AppRequest, ReleaseView, RollbackRequest};
+use crate::client::{Client, request};
+use crate::confirm;
+use crate::failure::from_status;
+use crate::output::{Cell, Out, OutputArguments, Table, Tone, units};
+use crate::target::{choose_app, parse_app};
 use clap::Args;
+use nodectl_proto::v1::{AppRequest, ReleaseView, RollbackRequest};
 use serde::Serialize;
 use std::process::ExitCode;
 
@@ -111,12 +111,10 @@ pub async fn list(args: ReleasesArguments, client: Client) -> anyhow::Result<()>
             short(&view.hash).into(),
             match view.revision.as_str() {
                 "" => view.image_name.clone().into(),
-                revision => format!(
-                    "{} ({})",
-                    view.image_name,
-                    crate::cli::commands::apps::task::short_revision(revision)
-                )
-                .into(),
+                revision => {
+                    format!("{} ({})", view.image_name, crate::commands::apps::task::short_revision(revision))
+                        .into()
+                }
             },
             short(view.image_digest.trim_start_matches("sha256:")).into(),
             view.created_by.clone().into(),

@@ -1,7 +1,7 @@
 //! Packs a directory into a reproducible tar. Hidden files (.git, .env) are excluded, except
 //! .well-known.
 
-use crate::cli::failure::Failure;
+use crate::failure::Failure;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -171,7 +171,7 @@ impl Scan<'_> {
         }
         let Some(last) = name.file_name() else { return false };
         let hidden = last.as_encoded_bytes().starts_with(b".") && last != ".well-known";
-        hidden || name == Path::new(crate::cli::target::MANIFEST)
+        hidden || name == Path::new(crate::target::MANIFEST)
     }
 }
 

@@ -1,13 +1,13 @@
 //! `nodectl traffic v12=90 v13=10`: how an app's requests are divided between its releases.
 
 use super::releases::parse_release;
-use crate::cli::client::{Client, request};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone};
-use crate::cli::target::{choose_app, parse_app};
-use crate::cli::views;
-use crate::proto::v1;
+use crate::client::{Client, request};
+use crate::failure::{Failure, from_status};
+use crate::output::{Cell, Out, OutputArguments, Table, Tone};
+use crate::target::{choose_app, parse_app};
+use crate::views;
 use clap::Args;
+use nodectl_proto::v1;
 use serde::Serialize;
 use std::collections::BTreeMap;
 

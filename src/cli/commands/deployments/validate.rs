@@ -2,11 +2,11 @@
 
 use super::apply::directory::Directory;
 use super::apply::order::{self, ManifestFile};
-use crate::cli::client::Client;
-use crate::cli::failure::Failure;
-use crate::cli::output::{Out, OutputArguments, plain};
-use crate::model::manifest::ManifestError;
+use crate::client::Client;
+use crate::failure::Failure;
+use crate::output::{Out, OutputArguments, plain};
 use clap::ValueHint;
+use nodectl_model::manifest::ManifestError;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -1,14 +1,14 @@
 //! `nodectl key` and `nodectl git remote`: set up deploys by `git push`.
 
-use crate::cli::client::address::Address;
-use crate::cli::client::{Client, request};
-use crate::cli::commands::routing::cert::read_pem;
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Out, OutputArguments, OutputOnly, Table};
-use crate::cli::target::{MANIFEST, choose_app, label_from, parse_app};
-use crate::proto::v1;
+use crate::client::address::Address;
+use crate::client::{Client, request};
+use crate::commands::routing::cert::read_pem;
+use crate::failure::{Failure, from_status};
+use crate::output::{Out, OutputArguments, OutputOnly, Table};
+use crate::target::{MANIFEST, choose_app, label_from, parse_app};
 use anyhow::Context;
 use clap::{Args, Subcommand, ValueHint};
+use nodectl_proto::v1;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 

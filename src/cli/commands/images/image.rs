@@ -1,13 +1,13 @@
 //! `nodectl image`: loads, lists, inspects and removes images.
 
-use crate::cli::client::upload::{TransferBar, Upload, spawn_upload};
-use crate::cli::client::{Client, request};
-use crate::cli::commands::deployments::site::{Choice, Folder};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
-use crate::cli::{target, views};
-use crate::proto::v1::{self, GcRequest, ImageRequest, ListImagesRequest, LoadChunk, LoadedImage};
+use crate::client::upload::{TransferBar, Upload, spawn_upload};
+use crate::client::{Client, request};
+use crate::commands::deployments::site::{Choice, Folder};
+use crate::failure::{Failure, from_status};
+use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
+use crate::{target, views};
 use clap::{Args, Subcommand, ValueHint};
+use nodectl_proto::v1::{self, GcRequest, ImageRequest, ListImagesRequest, LoadChunk, LoadedImage};
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -288,7 +288,7 @@ pub async fn inspect(args: ImageArguments, client: Client) -> anyhow::Result<()>
     let record = reply.image.clone().unwrap_or_default();
     let line = |label: &str, text: &str| match text {
         "" => Ok(()),
-        text => out.line(format!("{label:<13}{}", crate::cli::output::plain(text))),
+        text => out.line(format!("{label:<13}{}", crate::output::plain(text))),
     };
     line("name", &reply.name)?;
     line("digest", &record.digest)?;

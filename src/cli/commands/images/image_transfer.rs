@@ -1,13 +1,13 @@
 //! `nodectl image pull` and `nodectl image save`, and the pull that precedes a deploy.
 
 use super::image::{short_digest, show_loaded};
-use crate::cli::client::Client;
-use crate::cli::client::upload::TransferBar;
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Out, OutputArguments, units};
-use crate::proto::v1::{self, deploy_request, pull_request};
+use crate::client::Client;
+use crate::client::upload::TransferBar;
+use crate::failure::{Failure, from_status};
+use crate::output::{Out, OutputArguments, units};
 use anyhow::Context;
 use clap::{Args, ValueHint};
+use nodectl_proto::v1::{self, deploy_request, pull_request};
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};

@@ -1,12 +1,12 @@
 //! `nodectl registry`: logins, mirrors and TLS settings of the registries that the cluster pulls from.
 
-use crate::cli::client::{Client, request};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone};
-use crate::cli::terminal;
-use crate::proto::v1;
+use crate::client::{Client, request};
+use crate::failure::{Failure, from_status};
+use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone};
+use crate::terminal;
 use anyhow::Context;
 use clap::{ArgGroup, Args, Subcommand, ValueHint};
+use nodectl_proto::v1;
 use serde_json::json;
 use std::io::{self, IsTerminal, Read};
 use std::path::PathBuf;

@@ -1,14 +1,14 @@
 //! `nodectl dashboard`: serves the dashboard on loopback, with this user's credentials.
 
-use crate::cli::client::Client;
-use crate::cli::client::address::Address;
-use crate::cli::commands::deployments::deploy::{SourceArguments, request_of};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Out, OutputArguments};
-use crate::dashboard::{Builder, CODE_LIFETIME, Dashboard, LoopbackSessions, Repository};
-use crate::proto::v1;
+use crate::client::Client;
+use crate::client::address::Address;
+use crate::commands::deployments::deploy::{SourceArguments, request_of};
+use crate::failure::{Failure, from_status};
+use crate::output::{Out, OutputArguments};
 use clap::FromArgMatches;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use nodectl_dashboard::{Builder, CODE_LIFETIME, Dashboard, LoopbackSessions, Repository};
+use nodectl_proto::v1;
 use std::net::Ipv4Addr;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::Arc;

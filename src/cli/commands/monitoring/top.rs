@@ -1,11 +1,11 @@
 //! `nodectl top`: live CPU, memory and request rates by app and node.
 
-use crate::cli::client::follow::{Backoff, in_words};
-use crate::cli::client::{Client, request};
-use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone, units};
-use crate::cli::target::parse_app;
-use crate::proto::v1;
-use crate::proto::v1::usage_client::UsageClient;
+use crate::client::follow::{Backoff, in_words};
+use crate::client::{Client, request};
+use crate::output::{Cell, Out, OutputArguments, Table, Tone, units};
+use crate::target::parse_app;
+use nodectl_proto::v1;
+use nodectl_proto::v1::usage_client::UsageClient;
 use serde_json::{Value, json};
 use std::process::ExitCode;
 use std::time::Duration;

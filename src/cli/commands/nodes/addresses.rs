@@ -1,10 +1,10 @@
 //! `nodectl node address`: shows or changes the local node's addresses and known servers.
 
 use super::enrol::address_with;
-use crate::cli::client::address::PORT;
-use crate::cli::output::{Out, OutputArguments};
-use crate::model::edge::HttpsListen;
+use crate::client::address::PORT;
+use crate::output::{Out, OutputArguments};
 use clap::{Args, ValueHint};
+use nodectl_model::edge::HttpsListen;
 use serde::Serialize;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -53,7 +53,7 @@ pub struct AddressOptions {
 pub fn options(args: AddressArguments) -> anyhow::Result<AddressOptions> {
     let data_dir = match args.data_dir {
         Some(data_dir) => data_dir,
-        None => crate::cli::client::address::default_data_dir()?,
+        None => crate::client::address::default_data_dir()?,
     };
     let read = |text: Option<String>, port| text.map(|text| address_with(&text, port)).transpose();
     Ok(AddressOptions {

@@ -2,15 +2,15 @@
 
 use super::enrol::MemberArguments;
 use super::enrol::{How, MemberOptions, member};
-use crate::backup::{RecoveryKey, Sealed};
-use crate::cli::client::{Client, request};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::partial_file::PartialFile;
-use crate::cli::output::{Out, OutputArguments, print_warnings, units};
-use crate::cli::views;
-use crate::proto::v1;
+use crate::client::{Client, request};
+use crate::failure::{Failure, from_status};
+use crate::output::partial_file::PartialFile;
+use crate::output::{Out, OutputArguments, print_warnings, units};
+use crate::views;
 use anyhow::Context;
 use clap::{Args, ValueHint};
+use nodectl_proto::backup::{RecoveryKey, Sealed};
+use nodectl_proto::v1;
 use std::fs;
 use std::io::{self, Seek, Write};
 use std::path::{Path, PathBuf};
@@ -239,7 +239,7 @@ pub struct RecoverOptions {
 pub fn recover(args: RecoverArguments) -> anyhow::Result<(PathBuf, RecoverOptions)> {
     let data_dir = match args.data_dir {
         Some(data_dir) => data_dir,
-        None => crate::cli::client::address::default_data_dir()?,
+        None => crate::client::address::default_data_dir()?,
     };
     Ok((std::path::absolute(data_dir)?, RecoverOptions { yes: args.yes, output: args.output }))
 }

@@ -1,12 +1,12 @@
 //! `nodectl chaos`: injects faults into a local development cluster.
 
 use super::devcluster::default_data_dir;
-use crate::cli::client::{Client, address, request};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Out, OutputArguments, Table};
-use crate::proto::v1;
-use crate::proto::v1::chaos_request::What;
+use crate::client::{Client, address, request};
+use crate::failure::{Failure, from_status};
+use crate::output::{Out, OutputArguments, Table};
 use clap::{Args, Subcommand, ValueHint};
+use nodectl_proto::v1;
+use nodectl_proto::v1::chaos_request::What;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 

@@ -1,14 +1,14 @@
 //! `nodectl cluster status`.
 
 use super::node;
-use crate::cli::client::{Client, request};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
-use crate::cli::views;
-use crate::proto::v1::{
+use crate::client::{Client, request};
+use crate::failure::{Failure, from_status};
+use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
+use crate::views;
+use clap::{Args, Subcommand};
+use nodectl_proto::v1::{
     AddNodes, ClusterCondition, ClusterStatusRequest, MetricsRequest, Resources, SimulateRequest, Survival,
 };
-use clap::{Args, Subcommand};
 
 #[derive(Args, Debug)]
 pub struct MetricsArguments {

@@ -1,8 +1,8 @@
 //! Prints the startup messages of `nodectl dev` and deploys its directory.
 
-use crate::cli::client::Client;
-use crate::cli::commands::deployments::deploy;
-use crate::cli::commands::deployments::deploy::DeployArguments;
+use crate::client::Client;
+use crate::commands::deployments::deploy;
+use crate::commands::deployments::deploy::DeployArguments;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -30,7 +30,7 @@ pub async fn is_up(
     }
     println!("web dashboard: nodectl dashboard --addr {}", shlex::try_quote(&address)?);
     println!("ready: apps answer at http://APP.localhost:{}/, Ctrl-C stops the node", http.port());
-    let default = crate::cli::client::address::default_data_dir().map(|dir| dir.join("api.sock"));
+    let default = crate::client::address::default_data_dir().map(|dir| dir.join("api.sock"));
     if default.ok().as_deref() != Some(socket.as_path()) {
         println!("in another terminal: export NODECTL_ADDR={address}");
     }
@@ -40,7 +40,7 @@ pub async fn is_up(
 /// Prints the HTTPS port, unless HTTPS is off, and the certificate that clients need to trust.
 pub fn announce_https(port: Option<u16>, data_dir: &std::path::Path) {
     if let Some(port) = port {
-        let root = crate::pki::LocalCa::certificate_path(data_dir);
+        let root = nodectl_pki::LocalCa::certificate_path(data_dir);
         println!("HTTPS is on port {port}, with certificates from the local CA {}", root.display());
     }
 }

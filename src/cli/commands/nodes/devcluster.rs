@@ -1,13 +1,13 @@
 //! The client side of `nodectl dev --nodes`.
 
 use super::enrol::Timing;
-use crate::cli::client::{Client, address};
-use crate::cli::commands::deployments::deploy;
-use crate::cli::commands::deployments::deploy::DeployArguments;
-use crate::cli::failure::Failure;
-use crate::cli::output::{Out, Table, units};
-use crate::model::edge::HttpsListen;
+use crate::client::{Client, address};
+use crate::commands::deployments::deploy;
+use crate::commands::deployments::deploy::DeployArguments;
+use crate::failure::Failure;
+use crate::output::{Out, Table, units};
 use clap::{Args, ValueHint};
+use nodectl_model::edge::HttpsListen;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::ExitCode;

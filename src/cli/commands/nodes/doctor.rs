@@ -1,7 +1,7 @@
 //! `nodectl doctor`: its arguments and its report. The checks themselves are in `node`.
 
-use crate::cli::failure::Failure;
-use crate::cli::output::{Out, OutputArguments, Tone};
+use crate::failure::Failure;
+use crate::output::{Out, OutputArguments, Tone};
 use clap::{Args, ValueHint};
 use serde::Serialize;
 use std::net::SocketAddr;
@@ -48,7 +48,7 @@ pub struct DoctorCheck {
 pub fn options(args: DoctorArguments) -> anyhow::Result<DoctorOptions> {
     Ok(DoctorOptions {
         data_dir: std::path::absolute(
-            args.data_dir.map_or_else(crate::cli::client::address::default_data_dir, Ok)?,
+            args.data_dir.map_or_else(crate::client::address::default_data_dir, Ok)?,
         )?,
         ports: vec![args.listen, args.hop, args.http],
         server: args.server.as_deref().map(super::enrol::address).transpose()?.into_iter().collect(),

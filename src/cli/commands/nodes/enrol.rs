@@ -1,16 +1,16 @@
 //! Option parsing and startup messages for `init`, `join`, `node run` and `leave`.
 
-use crate::backup::RecoveryKey;
-use crate::cli::client::address::PORT;
-use crate::cli::client::{Client, request};
-use crate::cli::confirm;
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Out, OutputArguments};
-use crate::model::edge::HttpsListen;
-use crate::pki::Token;
-use crate::proto::v1;
-use crate::proto::v1::TokenKind;
+use crate::client::address::PORT;
+use crate::client::{Client, request};
+use crate::confirm;
+use crate::failure::{Failure, from_status};
+use crate::output::{Out, OutputArguments};
 use clap::{Args, ValueHint};
+use nodectl_model::edge::HttpsListen;
+use nodectl_pki::Token;
+use nodectl_proto::backup::RecoveryKey;
+use nodectl_proto::v1;
+use nodectl_proto::v1::TokenKind;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -242,10 +242,10 @@ pub fn run(args: RunArguments) -> anyhow::Result<MemberOptions> {
 pub(crate) fn member(args: MemberArguments, how: How) -> anyhow::Result<MemberOptions> {
     let data_dir = match args.data_dir {
         Some(data_dir) => data_dir,
-        None => crate::cli::client::address::default_data_dir()?,
+        None => crate::client::address::default_data_dir()?,
     };
     let certificate_life = match &args.certificate_life {
-        Some(text) => crate::cli::output::units::read_duration(text).map_err(Failure::usage)?,
+        Some(text) => crate::output::units::read_duration(text).map_err(Failure::usage)?,
         None => LIFE,
     };
     if certificate_life < SHORTEST_LIFE {
@@ -287,8 +287,8 @@ pub fn read_token(text: String) -> anyhow::Result<Token> {
 
 /// `node1.example.com`, `10.0.0.1`, `10.0.0.1:7400`, `[fd00::1]:7400`.
 pub fn address(text: &str) -> anyhow::Result<SocketAddr> {
-    match crate::cli::client::resolve::host_and_port(text, PORT) {
-        Some((host, port)) => crate::cli::client::resolve::server(host, port),
+    match crate::client::resolve::host_and_port(text, PORT) {
+        Some((host, port)) => crate::client::resolve::server(host, port),
         None => address_with(text, PORT),
     }
 }

@@ -1,16 +1,16 @@
 //! `nodectl login`: exchanges a token for a client certificate, and saves it as a context.
 
 use super::enrol::{address, read_token};
-use crate::cli::client::Client;
-use crate::cli::client::login::{Contexts, DEFAULT, LOCAL};
-use crate::cli::failure::Failure;
-use crate::cli::output::{Out, OutputArguments};
-use crate::cli::views;
-use crate::mesh::dial_pinned;
-use crate::pki::{Kind, Request};
-use crate::proto::v1;
+use crate::client::Client;
+use crate::client::login::{Contexts, DEFAULT, LOCAL};
+use crate::failure::Failure;
+use crate::output::{Out, OutputArguments};
+use crate::views;
 use anyhow::Context;
 use clap::Args;
+use nodectl_pki::mesh::dial_pinned;
+use nodectl_pki::{Kind, Request};
+use nodectl_proto::v1;
 
 #[derive(Args, Debug)]
 pub struct LoginArguments {
@@ -60,7 +60,7 @@ pub async fn login(args: LoginArguments, options: Client) -> anyhow::Result<()> 
         name,
     };
     let mut client = v1::access_client::AccessClient::new(channel);
-    let reply = client.login(message).await.map_err(crate::cli::failure::from_status)?.into_inner();
+    let reply = client.login(message).await.map_err(crate::failure::from_status)?.into_inner();
     let (_, authority) = pinned.found().context("the server did not identify itself")?;
     let credentials = request.into_credentials(reply.certificate.to_vec().into(), authority)?;
     let mut addresses = vec![address.to_string()];

@@ -3,15 +3,15 @@
 use super::addresses::AddressArguments;
 use super::enrol::RunArguments;
 use super::stranding::NodeVolumes;
-use crate::cli::client::{Client, request};
-use crate::cli::confirm;
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Cell, Out, OutputArguments, ReadArguments, Table, Tone, plain, states, units};
-use crate::cli::views;
-use crate::proto::v1::{
+use crate::client::{Client, request};
+use crate::confirm;
+use crate::failure::{Failure, from_status};
+use crate::output::{Cell, Out, OutputArguments, ReadArguments, Table, Tone, plain, states, units};
+use crate::views;
+use clap::{Args, Subcommand};
+use nodectl_proto::v1::{
     ClusterStatusRequest, LabelNodeRequest, ListNodesRequest, NodeView, RemoveNodeRequest, SetNodeModeRequest,
 };
-use clap::{Args, Subcommand};
 use std::process::ExitCode;
 use std::time::Duration;
 

@@ -1,11 +1,11 @@
 //! `nodectl rebalance`: evens out instances now, or sets the policy for doing so automatically.
 
-use crate::cli::client::{Client, request};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Out, OutputArguments, units};
-use crate::proto::v1;
-use crate::proto::v1::rebalancer_client::RebalancerClient;
+use crate::client::{Client, request};
+use crate::failure::{Failure, from_status};
+use crate::output::{Out, OutputArguments, units};
 use clap::Args;
+use nodectl_proto::v1;
+use nodectl_proto::v1::rebalancer_client::RebalancerClient;
 use serde_json::json;
 use std::time::{Duration, Instant};
 
@@ -31,7 +31,7 @@ pub struct RebalanceArguments {
     output: OutputArguments,
 }
 
-type Service = RebalancerClient<crate::cli::client::Channel>;
+type Service = RebalancerClient<crate::client::Channel>;
 
 pub async fn run(args: RebalanceArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);

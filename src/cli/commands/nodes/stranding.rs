@@ -1,16 +1,16 @@
 //! Guards the commands that take a node out of the cluster, and with it the only copy of its volumes:
 //! `leave`, `node rm` and `join --replace`.
 
-use crate::cli::client::{Client, request};
-use crate::cli::commands::apps::volume_trash::volumes_phrase;
-use crate::cli::confirm;
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::views;
-use crate::mesh::dial_pinned;
-use crate::model::ids::NodeName;
-use crate::pki::Token;
-use crate::proto::v1;
-use crate::proto::v1::join_preview_client::JoinPreviewClient;
+use crate::client::{Client, request};
+use crate::commands::apps::volume_trash::volumes_phrase;
+use crate::confirm;
+use crate::failure::{Failure, from_status};
+use crate::views;
+use nodectl_model::ids::NodeName;
+use nodectl_pki::Token;
+use nodectl_pki::mesh::dial_pinned;
+use nodectl_proto::v1;
+use nodectl_proto::v1::join_preview_client::JoinPreviewClient;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use tonic::Code;

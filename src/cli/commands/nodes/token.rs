@@ -1,12 +1,12 @@
 //! `nodectl token`: creates, lists, revokes and rotates tokens.
 
-use crate::cli::client::{Client, request};
-use crate::cli::commands::teams::user::RoleArgument;
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
-use crate::cli::views;
-use crate::proto::v1;
+use crate::client::{Client, request};
+use crate::commands::teams::user::RoleArgument;
+use crate::failure::{Failure, from_status};
+use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
+use crate::views;
 use clap::{Args, Subcommand};
+use nodectl_proto::v1;
 
 #[derive(Subcommand, Debug)]
 pub enum TokenVerb {
@@ -204,7 +204,7 @@ pub async fn revoke(args: TokenArguments, client: Client) -> anyhow::Result<()> 
     let out = Out::new(args.output);
     let message = v1::RevokeTokenRequest { id: args.token.clone() };
     client.tokens().await?.revoke(request(message)).await.map_err(from_status)?;
-    let id = args.token.parse::<crate::pki::Token>().map_or(args.token, |token| token.id);
+    let id = args.token.parse::<nodectl_pki::Token>().map_or(args.token, |token| token.id);
     if out.is_json() {
         return out.json(&views::RevokedToken { id });
     }
@@ -215,7 +215,7 @@ pub async fn revoke(args: TokenArguments, client: Client) -> anyhow::Result<()> 
 pub async fn rotate(args: TokenArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let mut tokens = client.tokens().await?;
-    let id = args.token.parse::<crate::pki::Token>().map_or(args.token, |token| token.id);
+    let id = args.token.parse::<nodectl_pki::Token>().map_or(args.token, |token| token.id);
     let known = tokens.list(request(v1::ListTokensRequest {})).await.map_err(from_status)?.into_inner();
     let old = known.tokens.into_iter().filter_map(|view| view.token).find(|token| token.id == id);
     let old = old.ok_or_else(|| Failure::new(format!("token {id} not found: see `nodectl token ls`")))?;

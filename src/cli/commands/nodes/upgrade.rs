@@ -1,11 +1,11 @@
 //! `nodectl upgrade`: stages a binary on every node, then restarts the nodes one at a time.
 
-use crate::cli::client::{Client, request, request_within};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Out, OutputArguments};
-use crate::proto::v1::upgrades_client::UpgradesClient;
-use crate::proto::v1::{self, UpgradeRequest, UpgradeStatus};
+use crate::client::{Client, request, request_within};
+use crate::failure::{Failure, from_status};
+use crate::output::{Out, OutputArguments};
 use bytes::Bytes;
+use nodectl_proto::v1::upgrades_client::UpgradesClient;
+use nodectl_proto::v1::{self, UpgradeRequest, UpgradeStatus};
 use sha2::{Digest, Sha256};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

@@ -1,10 +1,10 @@
 //! `nodectl context`: lists, selects and removes saved logins. No command here contacts a cluster.
 
-use crate::cli::client::Client;
-use crate::cli::client::login::{Contexts, LOCAL};
-use crate::cli::failure::Failure;
-use crate::cli::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone};
-use crate::cli::target::{parse_context, parse_tenant};
+use crate::client::Client;
+use crate::client::login::{Contexts, LOCAL};
+use crate::failure::Failure;
+use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone};
+use crate::target::{parse_context, parse_tenant};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use std::process::ExitCode;

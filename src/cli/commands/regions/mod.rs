@@ -4,7 +4,7 @@ pub(crate) mod context;
 pub(crate) mod overview;
 pub(crate) mod pipeline;
 
-use crate::cli::failure::Failure;
+use crate::failure::Failure;
 use std::time::Duration;
 
 /// Long enough for a connection across the world and one election, and short enough to wait for.

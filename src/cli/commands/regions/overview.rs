@@ -1,15 +1,15 @@
 //! `nodectl status --all-contexts`: the apps of every cluster, queried at the same time.
 
 use super::promptly;
-use crate::cli::client::Client;
-use crate::cli::client::address::Address;
-use crate::cli::client::login::{Contexts, LOCAL};
-use crate::cli::commands::apps::status::{ready_text, release_text};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Cell, Out, Table, Tone, plain, say, states};
-use crate::cli::views;
-use crate::proto::v1;
+use crate::client::Client;
+use crate::client::address::Address;
+use crate::client::login::{Contexts, LOCAL};
+use crate::commands::apps::status::{ready_text, release_text};
+use crate::failure::{Failure, from_status};
+use crate::output::{Cell, Out, Table, Tone, plain, say, states};
+use crate::views;
 use futures_util::future::join_all;
+use nodectl_proto::v1;
 use serde::Serialize;
 
 struct Report {

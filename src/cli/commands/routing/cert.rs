@@ -1,11 +1,11 @@
 //! `nodectl cert`: uploads, lists, renews and removes HTTPS certificates.
 
-use crate::cli::client::{Client, request};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, plain, units};
-use crate::proto::v1;
+use crate::client::{Client, request};
+use crate::failure::{Failure, from_status};
+use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, plain, units};
 use anyhow::Context;
 use clap::{Args, Subcommand, ValueHint};
+use nodectl_proto::v1;
 use serde::Serialize;
 use serde_json::json;
 use std::io::Read;

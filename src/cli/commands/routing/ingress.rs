@@ -1,11 +1,11 @@
 //! `nodectl ingress`: the cluster domain, trusted proxies and the ACME configuration.
 
 use super::cert::read_pem;
-use crate::cli::client::{Client, request};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Out, OutputArguments, OutputOnly, Table};
-use crate::proto::v1;
+use crate::client::{Client, request};
+use crate::failure::{Failure, from_status};
+use crate::output::{Out, OutputArguments, OutputOnly, Table};
 use clap::{Args, Subcommand, ValueHint};
+use nodectl_proto::v1;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 

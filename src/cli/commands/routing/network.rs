@@ -1,11 +1,11 @@
 //! `nodectl network`: allowances between tenants, tenant-wide options and CIDR groups.
 
-use crate::cli::client::{Client, request};
-use crate::cli::failure::from_status;
-use crate::cli::output::{Out, OutputArguments, OutputOnly, Table, plain};
-use crate::proto::v1;
-use crate::proto::v1::network_client::NetworkClient;
+use crate::client::{Client, request};
+use crate::failure::from_status;
+use crate::output::{Out, OutputArguments, OutputOnly, Table, plain};
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use nodectl_proto::v1;
+use nodectl_proto::v1::network_client::NetworkClient;
 use serde_json::{Value, json};
 use std::process::ExitCode;
 

@@ -1,11 +1,11 @@
 //! `nodectl route`: lists the routing rules, and explains which one a request would take.
 
-use crate::cli::client::{Client, request};
-use crate::cli::failure::from_status;
-use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone, plain};
-use crate::proto::v1::routing_client::RoutingClient;
-use crate::proto::v1::{ExplainRouteRequest, ListRoutesRequest, RouteStep, RouteView};
+use crate::client::{Client, request};
+use crate::failure::from_status;
+use crate::output::{Cell, Out, OutputArguments, Table, Tone, plain};
 use clap::{Args, Subcommand};
+use nodectl_proto::v1::routing_client::RoutingClient;
+use nodectl_proto::v1::{ExplainRouteRequest, ListRoutesRequest, RouteStep, RouteView};
 use serde_json::{Value, json};
 
 #[derive(Subcommand, Debug)]
@@ -23,7 +23,7 @@ pub enum RouteVerb {
 #[derive(Args, Debug)]
 pub struct ListArguments {
     /// Only the rules of this app
-    #[arg(value_parser = crate::cli::target::parse_app)]
+    #[arg(value_parser = crate::target::parse_app)]
     app: Option<String>,
     #[command(flatten)]
     output: OutputArguments,

@@ -1,11 +1,11 @@
 //! `nodectl audit`.
 
-use crate::cli::client::{Client, request};
-use crate::cli::failure::from_status;
-use crate::cli::output::units::{self, Since};
-use crate::cli::output::{Cell, Out, ReadArguments, Table, Tone};
-use crate::cli::target::parse_app;
-use crate::proto::v1::{self, AuditOutcome, audit_client::AuditClient};
+use crate::client::{Client, request};
+use crate::failure::from_status;
+use crate::output::units::{self, Since};
+use crate::output::{Cell, Out, ReadArguments, Table, Tone};
+use crate::target::parse_app;
+use nodectl_proto::v1::{self, AuditOutcome, audit_client::AuditClient};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 

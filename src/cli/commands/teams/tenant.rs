@@ -1,16 +1,16 @@
 //! `nodectl tenant`: creates and removes tenants, sets quotas, and sends and accepts invitations.
 
 use super::user::RoleArgument;
-use crate::cli::client::{Client, request};
-use crate::cli::commands::apps::volume_trash;
-use crate::cli::commands::nodes::{enrol, token};
-use crate::cli::confirm;
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
-use crate::cli::views;
-use crate::model::syntax::quantity::{parse_bytes, parse_cpu_milli};
-use crate::proto::v1::{self, tenants_client::TenantsClient};
+use crate::client::{Client, request};
+use crate::commands::apps::volume_trash;
+use crate::commands::nodes::{enrol, token};
+use crate::confirm;
+use crate::failure::{Failure, from_status};
+use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
+use crate::views;
 use clap::{Args, Subcommand};
+use nodectl_model::syntax::quantity::{parse_bytes, parse_cpu_milli};
+use nodectl_proto::v1::{self, tenants_client::TenantsClient};
 use std::process::ExitCode;
 
 #[derive(Subcommand, Debug)]

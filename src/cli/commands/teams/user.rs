@@ -1,11 +1,11 @@
 //! `nodectl user`: lists and removes users, and changes their roles.
 
-use crate::cli::client::{Client, request};
-use crate::cli::failure::from_status;
-use crate::cli::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, plain};
-use crate::cli::views;
-use crate::proto::v1::{self, tenants_client::TenantsClient};
+use crate::client::{Client, request};
+use crate::failure::from_status;
+use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, plain};
+use crate::views;
 use clap::{Args, Subcommand};
+use nodectl_proto::v1::{self, tenants_client::TenantsClient};
 use std::process::ExitCode;
 
 #[derive(Subcommand, Debug)]

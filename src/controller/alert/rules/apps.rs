@@ -3,14 +3,14 @@
 use super::cluster::{OUTAGE_WINDOW, Outages};
 use super::{ERROR_WINDOW, Inputs, Observation};
 use crate::alert::records::Alert;
-use crate::model::app::alert::{
+use crate::usage::RequestTotals;
+use nodectl_model::app::alert::{
     AlertSpec, CRASH_LOOP, DEPLOY_FAILED, ERROR_RATIO, OOM, TOO_FEW_REPLICAS, percent,
 };
-use crate::model::app::{App, DeploymentStatus, Release, Strategy};
-use crate::model::ids::ProcessName;
-use crate::model::instance::{Desired, Exit, Instance, Phase};
-use crate::model::syntax::quantity::Span;
-use crate::usage::RequestTotals;
+use nodectl_model::app::{App, DeploymentStatus, Release, Strategy};
+use nodectl_model::ids::ProcessName;
+use nodectl_model::instance::{Desired, Exit, Instance, Phase};
+use nodectl_model::syntax::quantity::Span;
 use std::time::Duration;
 
 const CRASHES_MIN: u32 = 3;
@@ -98,7 +98,7 @@ impl AppRules<'_> {
         self.app.serving?;
         let wanted = |release: &&Release| {
             let spec = release.spec.processes.get(process).filter(|spec| !spec.once);
-            spec.map_or(0, |spec| crate::scheduler::wanted(self.inputs.state, self.app, process, spec))
+            spec.map_or(0, |spec| nodectl_scheduler::wanted(self.inputs.state, self.app, process, spec))
         };
         let wanted = self.releases.iter().map(wanted).min()?;
         let policy = &self.releases.first()?.spec.deploy;

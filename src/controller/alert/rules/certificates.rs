@@ -3,11 +3,11 @@
 use super::CERTIFICATE_EXPIRY;
 use crate::alert::message::rfc3339;
 use crate::alert::records::Alert;
-use crate::model::ClusterState;
-use crate::model::cluster::settings::Setting;
-use crate::model::edge::wildcard_for;
-use crate::model::ingress::certificates::{CERTIFICATES, Certificate};
-use crate::model::time::Timestamp;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::settings::Setting;
+use nodectl_model::edge::wildcard_for;
+use nodectl_model::ingress::certificates::{CERTIFICATES, Certificate};
+use nodectl_model::time::Timestamp;
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 

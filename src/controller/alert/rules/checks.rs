@@ -3,7 +3,7 @@
 use super::cluster::{OUTAGE_WINDOW, Outages};
 use super::{Inputs, Observation};
 use crate::alert::records::Alert;
-use crate::model::app::alert::{JOB_FAILED, JOB_LATE, UPTEST_FAILED};
+use nodectl_model::app::alert::{JOB_FAILED, JOB_LATE, UPTEST_FAILED};
 use std::collections::BTreeMap;
 
 /// A job that keeps failing is one alert, so its notifications back off.

@@ -2,10 +2,10 @@
 
 use super::{Inputs, Observation, ZONE_DOWN};
 use crate::alert::records::Alert;
-use crate::model::cluster::condition::{Condition, Kind};
-use crate::model::cluster::node::{Node, NodeStatus};
-use crate::model::ids::{NodeId, Zone};
-use crate::model::time::Timestamp;
+use nodectl_model::cluster::condition::{Condition, Kind};
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::ids::{NodeId, Zone};
+use nodectl_model::time::Timestamp;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -8,16 +8,16 @@ mod cluster;
 pub(super) use certificates::Certificates;
 
 use super::records::{Alert, Records};
-use crate::model::ClusterState;
-use crate::model::app::alert::{
+use crate::usage::RequestTotals;
+use cluster::Outages;
+use nodectl_model::ClusterState;
+use nodectl_model::app::alert::{
     APP_RULES, AlertSpec, CRASH_LOOP, DEPLOY_FAILED, ERROR_RATIO, JOB_FAILED, JOB_LATE, OOM,
     TOO_FEW_REPLICAS, UPTEST_FAILED,
 };
-use crate::model::cluster::condition::Kind;
-use crate::model::ids::AppKey;
-use crate::model::time::Timestamp;
-use crate::usage::RequestTotals;
-use cluster::Outages;
+use nodectl_model::cluster::condition::Kind;
+use nodectl_model::ids::AppKey;
+use nodectl_model::time::Timestamp;
 use std::time::Duration;
 
 pub const RECEIVER_FAILING: &str = "receiver-failing";

@@ -2,7 +2,6 @@
 
 use super::TIMEOUT;
 use crate::alert::receiver::{Endpoint, Receiver, SmtpTls, mailbox};
-use crate::clock;
 use hickory_resolver::Resolver;
 use hickory_resolver::config::{LookupIpStrategy, ResolverConfig};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
@@ -13,6 +12,7 @@ use lettre::transport::smtp::authentication::{Credentials, Mechanism};
 use lettre::transport::smtp::client::{Certificate, SmtpConnection, TlsParameters};
 use lettre::transport::smtp::commands::{Data, Mail, Rcpt};
 use lettre::transport::smtp::extension::{ClientId, MailBodyParameter, MailParameter};
+use nodectl_base::clock;
 use std::net::{IpAddr, SocketAddr};
 
 /// Returns the recipients that the server refused for good, with its reasons. The others got the mail.

@@ -3,7 +3,7 @@
 use super::{Cluster, HOUR, MINUTE, NOTHING};
 use crate::alert::receiver::{Kind, Receiver};
 use crate::alert::records::Silence;
-use crate::model::cluster::node::NodeStatus::{Down, Up};
+use nodectl_model::cluster::node::NodeStatus::{Down, Up};
 
 const FIRING: &str = "ops firing node-down b2";
 const RESOLVED: &str = "ops resolved node-down b2";

@@ -1,15 +1,15 @@
 //! When each rule fires and resolves.
 
 use super::{Cluster, HOUR, MINUTE, NOTHING};
-use crate::model::app::autoscale::Autoscaled;
-use crate::model::cluster::node::NodeStatus;
-use crate::model::cluster::settings::SettingChange;
-use crate::model::ids::{Digest, InstanceId, NodeId, ProcessName};
-use crate::model::ingress::certificates::{Certificate, manual_key};
-use crate::model::instance::Exit;
-use crate::model::resources::Resources;
-use crate::scheduler::testing::key;
 use crate::usage::RequestTotals;
+use nodectl_model::app::autoscale::Autoscaled;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::ids::{Digest, InstanceId, NodeId, ProcessName};
+use nodectl_model::ingress::certificates::{Certificate, manual_key};
+use nodectl_model::instance::Exit;
+use nodectl_model::resources::Resources;
+use nodectl_scheduler::testing::key;
 use std::time::{Duration, Instant};
 
 fn first_instance(cluster: &Cluster, app: &str) -> InstanceId {

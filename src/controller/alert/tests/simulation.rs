@@ -6,7 +6,7 @@ use crate::alert::outbox::{Notification, Outcome};
 use crate::alert::receiver::Receiver;
 use crate::alert::records::Alert;
 use crate::alert::rules::Observation;
-use crate::model::command::Action;
+use nodectl_model::command::Action;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -4,8 +4,8 @@
 //! the computed times instead.
 
 use super::JobSpec;
-use crate::model::syntax::quantity::parse_duration;
-use crate::model::syntax::suggest::nearest;
+use crate::syntax::quantity::parse_duration;
+use crate::syntax::suggest::nearest;
 use croner::parser::{CronParser, FixedTimeRule};
 use croner::{CivilDateTime, Cron, CronDateTime, CronError, Resolution, Weekday};
 use jiff::tz::{AmbiguousOffset, TimeZone};

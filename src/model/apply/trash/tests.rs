@@ -1,13 +1,13 @@
 //! Deleting, undeleting, purging and resetting volumes.
 
 use super::*;
-use crate::model::app::trash::RETENTION;
-use crate::model::app::volume::VolumeKey;
-use crate::model::cluster::Maintenance;
-use crate::model::command::{Action, Command, NodeFacts};
-use crate::model::ids::{AppName, NodeId, ProcessName};
-use crate::model::project::assignments;
-use crate::model::project::shared::Shared;
+use crate::app::trash::RETENTION;
+use crate::app::volume::VolumeKey;
+use crate::cluster::Maintenance;
+use crate::command::{Action, Command, NodeFacts};
+use crate::ids::{AppName, NodeId, ProcessName};
+use crate::project::assignments;
+use crate::project::shared::Shared;
 
 const NODE: NodeId = NodeId(1);
 

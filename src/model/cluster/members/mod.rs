@@ -2,15 +2,15 @@
 //! stored.
 
 use super::node::{Node, NodeStatus};
-use crate::model::app::placement::EXCLUSIVE_DEADLINE;
-use crate::model::apply::Effects;
-use crate::model::command::{NodeFacts, Rejection, Reply};
-use crate::model::event::EventKind;
-use crate::model::ids::{NodeId, NodeName, ProcessKey, RaftId};
-use crate::model::resources::Resources;
-use crate::model::state::ClusterState;
-use crate::model::tenant::rights::{Grant, Membership};
-use crate::model::time::Timestamp;
+use crate::app::placement::EXCLUSIVE_DEADLINE;
+use crate::apply::Effects;
+use crate::command::{NodeFacts, Rejection, Reply};
+use crate::event::EventKind;
+use crate::ids::{NodeId, NodeName, ProcessKey, RaftId};
+use crate::resources::Resources;
+use crate::state::ClusterState;
+use crate::tenant::rights::{Grant, Membership};
+use crate::time::Timestamp;
 use std::sync::Arc;
 
 /// A default join creates a server until there are this many. `SERVERS_MAX` is the hard limit.
@@ -215,7 +215,7 @@ impl ClusterState {
         let joined = self.try_join(fx, token, secret_hash, requested_role, facts, may_rename);
         if joined.is_err() {
             *self = before;
-            fx.touched = crate::model::command::Touched::default();
+            fx.touched = crate::command::Touched::default();
         }
         joined
     }

@@ -1,7 +1,7 @@
 //! Tests of joins and cluster membership.
 
 use super::*;
-use crate::model::command::{Action, Command};
+use crate::command::{Action, Command};
 use std::time::Duration;
 
 struct World {

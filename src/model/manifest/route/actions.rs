@@ -2,10 +2,10 @@
 
 use super::conditions::header_name;
 use super::{as_boolean, flag};
-use crate::model::manifest::reader::{Field, Section};
-use crate::model::routes::options::RouteOptions;
-use crate::model::routes::path::{Template, expand};
-use crate::model::routes::{matcher, normal_host};
+use crate::manifest::reader::{Field, Section};
+use crate::routes::options::RouteOptions;
+use crate::routes::path::{Template, expand};
+use crate::routes::{matcher, normal_host};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use std::collections::BTreeMap;
 

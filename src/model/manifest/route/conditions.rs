@@ -1,9 +1,9 @@
 //! The keys of `[[route]]` that select requests, other than host and path prefix.
 
 use super::{either, non_empty_strings};
-use crate::model::manifest::reader::{Field, Keys, Section};
-use crate::model::routes::matcher;
-use crate::model::routes::options::{RouteOptions, ValueMatch};
+use crate::manifest::reader::{Field, Keys, Section};
+use crate::routes::matcher;
+use crate::routes::options::{RouteOptions, ValueMatch};
 use std::collections::BTreeMap;
 
 const MAX_REGEX_BYTES: usize = 1024;

@@ -5,10 +5,10 @@ mod conditions;
 mod policies;
 
 use super::reader::{Field, Keys, Section};
-use crate::model::app::RouteSpec;
-use crate::model::ids::ProcessName;
-use crate::model::routes::internal::is_internal;
-use crate::model::routes::options::{RouteOptions, TlsMode};
+use crate::app::RouteSpec;
+use crate::ids::ProcessName;
+use crate::routes::internal::is_internal;
+use crate::routes::options::{RouteOptions, TlsMode};
 use std::sync::Arc;
 
 /// Each host becomes a rule in every node's table.

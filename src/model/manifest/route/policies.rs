@@ -1,9 +1,9 @@
 //! The keys of `[[route]]` for TLS, the connection to the app, limits and access control.
 
 use super::{as_boolean, either, flag, non_empty_strings};
-use crate::model::manifest::reader::{Field, Keys, Section};
-use crate::model::routes::options::{Maintenance, Protocol, RateLimit, RouteOptions, TlsMode};
-use crate::model::syntax::quantity::{parse_bytes, parse_duration};
+use crate::manifest::reader::{Field, Keys, Section};
+use crate::routes::options::{Maintenance, Protocol, RateLimit, RouteOptions, TlsMode};
+use crate::syntax::quantity::{parse_bytes, parse_duration};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::IpAddr;

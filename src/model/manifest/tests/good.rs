@@ -1,16 +1,16 @@
 //! Valid manifests and the specs that they produce.
 
 use super::read;
-use crate::model::app::canary::{Canary, Condition};
-use crate::model::app::config::Config;
-use crate::model::app::placement::{
+use crate::app::canary::{Canary, Condition};
+use crate::app::config::Config;
+use crate::app::placement::{
     Affinity, Attribute, Constraint, Extent, Packing, Pattern, Placement, Pools, Preference, Test,
 };
-use crate::model::app::secret::{SecretFile, SecretRef};
-use crate::model::app::volume::{Mount, Source};
-use crate::model::app::*;
-use crate::model::ids::{ConfigSetName, ProcessName, SecretName};
-use crate::model::manifest::{ImageFacts, from_image};
+use crate::app::secret::{SecretFile, SecretRef};
+use crate::app::volume::{Mount, Source};
+use crate::app::*;
+use crate::ids::{ConfigSetName, ProcessName, SecretName};
+use crate::manifest::{ImageFacts, from_image};
 use std::time::Duration;
 
 fn name(text: &str) -> ProcessName {
@@ -264,8 +264,7 @@ fn product_page_example_parses_without_defaults() {
 #[test]
 fn tcp_service_resolves_its_target_process() {
     let spec = |text: &str| read(&format!("app = \"db\"\n{text}")).spec;
-    let tcp =
-        |process: &str, port| crate::model::app::TcpSpec { process: name(process), port, public_port: None };
+    let tcp = |process: &str, port| crate::app::TcpSpec { process: name(process), port, public_port: None };
     let one = spec("[process.pg]\nport = 5432\n[process.job]\n[[tcp]]");
     assert_eq!(one.tcp, [tcp("pg", None)], "the only one that has a port");
     let web = spec("[process.web]\n[[tcp]]\nport = 9000");
@@ -429,7 +428,7 @@ volumes = [{ name = "data", path = "/data/", size = "1GB" }, { tmpfs = "64MB", p
         test,
     };
     let equals = |attribute, value: &str| constraint(attribute, Test::Equals(value.into()));
-    let app = |name| crate::model::ids::AppName::new(name).expect("a name");
+    let app = |name| crate::ids::AppName::new(name).expect("a name");
     let affinity = |name, away| Affinity {
         app: app(name),
         process: None,

@@ -1,11 +1,11 @@
 //! Route options, and the rules that follow from them.
 
 use super::{faults, read};
-use crate::model::app::AppSpec;
-use crate::model::ids::{AppKey, AppName, TenantName};
-use crate::model::manifest::{ImageFacts, site};
-use crate::model::project::routing;
-use crate::model::routes::Rule;
+use crate::app::AppSpec;
+use crate::ids::{AppKey, AppName, TenantName};
+use crate::manifest::{ImageFacts, site};
+use crate::project::routing;
+use crate::routes::Rule;
 
 fn spec(rest: &str) -> AppSpec {
     let image = ImageFacts { has_command: true, is_static_site: true, ..ImageFacts::default() };

@@ -1,12 +1,12 @@
 //! Validates changes to a tenant's network policy, and turns each into a settings change.
 
 use super::{PREFIX, TenantOptions, allowance_prefix, group_key, options_key};
-use crate::model::ClusterState;
-use crate::model::app::App;
-use crate::model::cluster::settings::SettingChange;
-use crate::model::command::Rejection;
-use crate::model::ids::{AppKey, AppName, NameError, TenantName};
-use crate::model::routes::policy::Source;
+use crate::ClusterState;
+use crate::app::App;
+use crate::cluster::settings::SettingChange;
+use crate::command::Rejection;
+use crate::ids::{AppKey, AppName, NameError, TenantName};
+use crate::routes::policy::Source;
 use ipnet::Ipv4Net;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;

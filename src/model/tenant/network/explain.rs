@@ -1,12 +1,12 @@
 //! The sentences of `nodectl why` about connections and egress.
 
 use super::{caller_of, relative_name};
-use crate::model::ClusterState;
-use crate::model::app::App;
-use crate::model::app::network::NetworkSpec;
-use crate::model::ids::AppKey;
-use crate::model::project::main_process;
-use crate::model::routes::internal::{DOMAIN, qualified_host};
+use crate::ClusterState;
+use crate::app::App;
+use crate::app::network::NetworkSpec;
+use crate::ids::AppKey;
+use crate::project::main_process;
+use crate::routes::internal::{DOMAIN, qualified_host};
 
 impl ClusterState {
     /// Returns whether the newest release of `app` may connect to `callee`, and the reasons.

@@ -12,16 +12,16 @@
 mod edit;
 mod explain;
 
-use crate::model::ClusterState;
-use crate::model::app::network::NetworkSpec;
-use crate::model::app::{App, Release};
-use crate::model::apply::Effects;
-use crate::model::cluster::node::NodeStatus;
-use crate::model::cluster::settings::SettingChange;
-use crate::model::ids::{AppKey, AppName, TenantName};
-use crate::model::instance::Desired;
-use crate::model::project::common::differing;
-use crate::model::routes::policy::{Caller, CallerPolicy, Refusal, Source};
+use crate::ClusterState;
+use crate::app::network::NetworkSpec;
+use crate::app::{App, Release};
+use crate::apply::Effects;
+use crate::cluster::node::NodeStatus;
+use crate::cluster::settings::SettingChange;
+use crate::ids::{AppKey, AppName, TenantName};
+use crate::instance::Desired;
+use crate::project::common::differing;
+use crate::routes::policy::{Caller, CallerPolicy, Refusal, Source};
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

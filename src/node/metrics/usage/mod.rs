@@ -4,14 +4,13 @@
 mod sampler;
 mod wake;
 
-use crate::background::{Policy, Tasks};
 use crate::member::Cluster;
-use crate::model::ids::NodeId;
-use crate::proto::v1;
-use crate::proto::v1::agents_client::AgentsClient;
-use crate::raft;
 use crate::serve::local_host::LocalHost;
-use crate::usage::{History, INTERVAL};
+use nodectl_base::background::{Policy, Tasks};
+use nodectl_controller::usage::{History, INTERVAL};
+use nodectl_model::ids::NodeId;
+use nodectl_proto::v1;
+use nodectl_proto::v1::agents_client::AgentsClient;
 use sampler::Sampler;
 use std::time::Duration;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
@@ -39,7 +38,7 @@ pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, cluster: Option<&Cluste
 struct Servers {
     node: NodeId,
     /// On a server.
-    raft: Option<raft::Handle>,
+    raft: Option<nodectl_raft::Handle>,
     cluster: Option<Cluster>,
 }
 
@@ -82,7 +81,7 @@ async fn send_report(mut client: AgentsClient<Channel>, report: v1::UsageReport)
     }
 }
 
-async fn keep_history(raft: raft::Handle, history: History) -> anyhow::Result<()> {
+async fn keep_history(raft: nodectl_raft::Handle, history: History) -> anyhow::Result<()> {
     let (started, mut ticks) = (Instant::now(), ticks());
     loop {
         ticks.tick().await;

@@ -1,10 +1,10 @@
 //! Builds this node's usage report from its cgroups and its proxy's counters.
 
-use crate::agent::containers;
-use crate::model::ids::{ProcessKey, ReleaseNumber};
-use crate::model::routes::counted::Counted;
-use crate::proto::v1;
-use crate::proxy::{Stats, Supervisor};
+use nodectl_agent::containers;
+use nodectl_model::ids::{ProcessKey, ReleaseNumber};
+use nodectl_model::routes::counted::Counted;
+use nodectl_proto::v1;
+use nodectl_proxy::{Stats, Supervisor};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -102,9 +102,9 @@ fn increase(previous: &Counters, current: &Counters) -> Vec<v1::TrafficSample> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::ids::ProcessName;
-    use crate::proxy::ServiceStats;
-    use crate::scheduler::testing::key;
+    use nodectl_model::ids::ProcessName;
+    use nodectl_proxy::ServiceStats;
+    use nodectl_scheduler::testing::key;
 
     #[test]
     fn only_new_requests_are_reported_even_after_a_proxy_restart() {

@@ -2,13 +2,13 @@
 //! call while requests wait, so a failure needs no retry here.
 
 use super::Servers;
-use crate::controller::autoscale::AUTHOR;
-use crate::model::command::Action;
-use crate::model::ids::ProcessKey;
-use crate::proto::v1;
-use crate::proxy::Event;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use nodectl_controller::autoscale::AUTHOR;
+use nodectl_model::command::Action;
+use nodectl_model::ids::ProcessKey;
+use nodectl_proto::v1;
+use nodectl_proxy::Event;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::sync::broadcast::{self, error::RecvError};

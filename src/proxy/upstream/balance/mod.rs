@@ -11,8 +11,8 @@
 
 use super::backend::{Backend, Key};
 use super::health::{Record, WARM};
-use crate::model::ids::{InstanceId, ReleaseNumber};
-use crate::proxy::tick;
+use crate::tick;
+use nodectl_model::ids::{InstanceId, ReleaseNumber};
 use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,10 +1,10 @@
 //! Tests of backend selection and traffic shares.
 
 use super::*;
-use crate::model::ids::{InstanceId, NodeId, Zone};
-use crate::model::routes::{self, BackendLocation};
-use crate::proxy::hop::Peer;
-use crate::proxy::upstream::backend::{Lease, Way};
+use crate::hop::Peer;
+use crate::upstream::backend::{Lease, Way};
+use nodectl_model::ids::{InstanceId, NodeId, Zone};
+use nodectl_model::routes::{self, BackendLocation};
 use proptest::prelude::*;
 
 fn listed(id: u64, release: u64, place: BackendLocation) -> routes::Backend {

@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-use crate::runtime::network::links::index_of;
-use crate::runtime::network::netlink::Socket;
+use crate::network::links::index_of;
+use crate::network::netlink::Socket;
 
 pub type Mac = [u8; 6];
 

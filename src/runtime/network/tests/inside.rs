@@ -2,7 +2,7 @@
 
 use super::space::WORLD_ADDRESS;
 use super::*;
-use crate::model::routes::internal::address_of;
+use nodectl_model::routes::internal::address_of;
 use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 
 const LEAD: Inside = Inside { tcp: 7402, names: Some((7403, 7404)) };

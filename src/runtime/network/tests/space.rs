@@ -8,9 +8,9 @@ use std::thread::JoinHandle;
 
 use nix::sched::{CloneFlags, unshare};
 
-use crate::runtime::network::links;
-use crate::runtime::network::netlink::Socket;
-use crate::runtime::network::{Config, Network, Proto};
+use crate::network::links;
+use crate::network::netlink::Socket;
+use crate::network::{Config, Network, Proto};
 
 type Job = Box<dyn FnOnce() + Send>;
 

@@ -23,7 +23,7 @@ mod bpf;
 mod multiplexed;
 mod numbers;
 
-use crate::runtime::seccomp::{Filters, Program};
+use crate::seccomp::{Filters, Program};
 use bpf::{Choice, Test, Verdict};
 use oci_spec::runtime::{
     Arch, LinuxSeccomp, LinuxSeccompAction as Action, LinuxSeccompArg, LinuxSeccompFilterFlag as Flag,

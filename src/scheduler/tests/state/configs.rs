@@ -1,13 +1,13 @@
 //! The model's rules for config changes.
 
-use crate::model::app::AppSpec;
-use crate::model::app::config::{Config, ConfigKey};
-use crate::model::command::Action;
-use crate::model::command::Command;
-use crate::model::command::{Rejection, Reply};
-use crate::model::ids::{ConfigSetName, TenantName};
-use crate::model::{Configured, SETS_MAX};
-use crate::scheduler::testing::{World, key};
+use crate::testing::{World, key};
+use nodectl_model::app::AppSpec;
+use nodectl_model::app::config::{Config, ConfigKey};
+use nodectl_model::command::Action;
+use nodectl_model::command::Command;
+use nodectl_model::command::{Rejection, Reply};
+use nodectl_model::ids::{ConfigSetName, TenantName};
+use nodectl_model::{Configured, SETS_MAX};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -38,7 +38,7 @@ fn spec(sets: &[&str], env: &[(&str, &str)]) -> AppSpec {
 }
 
 fn deploy(world: &mut World, configured: Configured) -> Result<Reply, Rejection> {
-    let image = crate::model::ids::Digest::new(&format!("sha256:{:064x}", 1)).unwrap();
+    let image = nodectl_model::ids::Digest::new(&format!("sha256:{:064x}", 1)).unwrap();
     act(
         world,
         Action::Deploy {
@@ -121,8 +121,8 @@ fn set_in_use_cannot_be_removed_and_app_removal_deletes_its_config() {
     let refused = act(&mut world, remove()).expect_err("in use").to_string();
     assert!(refused.contains("in use by shop"), "{refused}");
     act(&mut world, Action::RemoveApp { app: app.clone(), volumes: false }).unwrap();
-    let kind = crate::model::command::ChangeKind::ForgetApp { app: app.clone() };
-    let changes = vec![crate::model::command::Change { expects: Vec::new(), kind }];
+    let kind = nodectl_model::command::ChangeKind::ForgetApp { app: app.clone() };
+    let changes = vec![nodectl_model::command::Change { expects: Vec::new(), kind }];
     act(&mut world, Action::Apply { term: 1, changes }).unwrap();
     assert!(world.state.config(&ConfigKey::of_app(&app)).is_none());
     act(&mut world, remove()).expect("nobody names it");

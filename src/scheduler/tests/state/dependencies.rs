@@ -1,16 +1,16 @@
 //! Dependencies, from manifests to the environment of a release.
 
-use crate::model::app::AppSpec;
-use crate::model::app::config::ConfigKey;
-use crate::model::app::secret::SecretId;
-use crate::model::app::secret::{Ciphertext, DataKey, Sealed};
-use crate::model::cluster::settings::SettingChange;
-use crate::model::command::{Action, Reply};
-use crate::model::ids::{AppKey, SecretName, TenantName};
-use crate::model::ids::{AppName, Digest};
-use crate::model::manifest::{self, ImageFacts};
-use crate::model::{Configured, Missing};
-use crate::scheduler::testing::{World, key};
+use crate::testing::{World, key};
+use nodectl_model::app::AppSpec;
+use nodectl_model::app::config::ConfigKey;
+use nodectl_model::app::secret::SecretId;
+use nodectl_model::app::secret::{Ciphertext, DataKey, Sealed};
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::{Action, Reply};
+use nodectl_model::ids::{AppKey, SecretName, TenantName};
+use nodectl_model::ids::{AppName, Digest};
+use nodectl_model::manifest::{self, ImageFacts};
+use nodectl_model::{Configured, Missing};
 use std::sync::Arc;
 
 const DB: &str = "app = \"db\"\n[process.pg]\nport = 5432\n[[tcp]]\n[publish]\nUSER = \"shop\"\n\

@@ -1,10 +1,10 @@
 //! The model's rules for deploys.
 
-use crate::model::app::DeploymentStatus;
-use crate::model::command::{Action, Rejection, Reply};
-use crate::model::ids::ReleaseNumber;
-use crate::model::state::ClusterState;
-use crate::scheduler::testing::{World, key};
+use crate::testing::{World, key};
+use nodectl_model::app::DeploymentStatus;
+use nodectl_model::command::{Action, Rejection, Reply};
+use nodectl_model::ids::ReleaseNumber;
+use nodectl_model::state::ClusterState;
 use std::sync::Arc;
 
 fn release(state: &ClusterState) -> (Option<u64>, Option<u64>) {
@@ -13,7 +13,7 @@ fn release(state: &ClusterState) -> (Option<u64>, Option<u64>) {
 }
 
 fn act(world: &mut World, action: Action) -> Result<Reply, Rejection> {
-    let command = crate::model::command::Command::new(world.now, "test", action);
+    let command = nodectl_model::command::Command::new(world.now, "test", action);
     let index = world.state.index + 1;
     world.state.apply(index, &command).0.into_result()
 }
@@ -24,7 +24,7 @@ fn back(world: &mut World, number: u64, force: bool) -> Result<Reply, Rejection>
 
 /// Creates a release without instances, and ends its deployment with `status`.
 fn deployed(world: &mut World, image: u64, status: DeploymentStatus) {
-    let image = crate::model::ids::Digest::new(&format!("sha256:{image:064x}")).expect("a digest");
+    let image = nodectl_model::ids::Digest::new(&format!("sha256:{image:064x}")).expect("a digest");
     let action = Action::Deploy {
         app: key("shop"),
         hash: image.to_string(),
@@ -41,13 +41,13 @@ fn deployed(world: &mut World, image: u64, status: DeploymentStatus) {
 
 fn end(world: &mut World, status: DeploymentStatus) {
     let deployment = world.state.app(&key("shop")).and_then(|app| app.deployment).expect("one runs");
-    let kind = crate::model::command::ChangeKind::EndDeployment {
+    let kind = nodectl_model::command::ChangeKind::EndDeployment {
         app: key("shop"),
         deployment,
         status,
         message: String::new(),
     };
-    let changes = vec![crate::model::command::Change { expects: Vec::new(), kind }];
+    let changes = vec![nodectl_model::command::Change { expects: Vec::new(), kind }];
     act(world, Action::Apply { term: 1, changes }).expect("ends");
 }
 

@@ -1,17 +1,17 @@
 //! Tests of host claims between tenants.
 
-use crate::model::app::DeploymentStatus;
-use crate::model::cluster::settings::SettingChange;
-use crate::model::command::{Action, Change, ChangeKind};
-use crate::model::ids::{AppKey, AppName, TenantName};
-use crate::model::ids::{Digest, NodeId, ReleaseNumber};
-use crate::model::ingress::certificates::{Certificate, tenant_key};
-use crate::model::ingress::options::IngressOption;
-use crate::model::manifest::{self, ImageFacts};
-use crate::model::project::routing_table;
-use crate::model::tenant::PREFIX;
-use crate::model::tenant::hosts::*;
-use crate::scheduler::testing::World;
+use crate::testing::World;
+use nodectl_model::app::DeploymentStatus;
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::{Action, Change, ChangeKind};
+use nodectl_model::ids::{AppKey, AppName, TenantName};
+use nodectl_model::ids::{Digest, NodeId, ReleaseNumber};
+use nodectl_model::ingress::certificates::{Certificate, tenant_key};
+use nodectl_model::ingress::options::IngressOption;
+use nodectl_model::manifest::{self, ImageFacts};
+use nodectl_model::project::routing_table;
+use nodectl_model::tenant::PREFIX;
+use nodectl_model::tenant::hosts::*;
 use std::sync::Arc;
 
 fn key(name: &str) -> AppKey {

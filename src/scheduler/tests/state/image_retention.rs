@@ -1,10 +1,10 @@
 //! The model's rules for the images that a node keeps.
 
-use crate::model::app::{AppSpec, ProcessSpec};
-use crate::model::command::{Action, HolderChange};
-use crate::model::ids::{Digest, NodeId, ProcessName};
-use crate::model::resources::Resources;
-use crate::scheduler::testing::{World, key};
+use crate::testing::{World, key};
+use nodectl_model::app::{AppSpec, ProcessSpec};
+use nodectl_model::command::{Action, HolderChange};
+use nodectl_model::ids::{Digest, NodeId, ProcessName};
+use nodectl_model::resources::Resources;
 use std::sync::Arc;
 
 fn digest(n: u8) -> Digest {

@@ -1,12 +1,12 @@
 //! The model's rules for internal names.
 
-use crate::model::app::{App, AppSpec};
-use crate::model::app::{ProcessSpec, TcpSpec};
-use crate::model::command::Action;
-use crate::model::ids::ProcessName;
-use crate::model::internal::*;
-use crate::model::routes::internal::NUMBER_MAX;
-use crate::scheduler::testing::{World, key};
+use crate::testing::{World, key};
+use nodectl_model::app::{App, AppSpec};
+use nodectl_model::app::{ProcessSpec, TcpSpec};
+use nodectl_model::command::Action;
+use nodectl_model::ids::ProcessName;
+use nodectl_model::internal::*;
+use nodectl_model::routes::internal::NUMBER_MAX;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -103,7 +103,7 @@ fn conflicting_tcp_services_are_rejected() {
     let deploy = |world: &mut World, spec: AppSpec| {
         world.act(Action::Deploy {
             app: key("db"),
-            image: crate::model::ids::Digest::new(&format!("sha256:{:064x}", 1)).unwrap(),
+            image: nodectl_model::ids::Digest::new(&format!("sha256:{:064x}", 1)).unwrap(),
             image_name: "db:1".into(),
             spec: Arc::new(spec),
             hash: "x".into(),

@@ -1,21 +1,21 @@
 //! The policy from its commands to the routing table.
 
-use crate::model::ClusterState;
-use crate::model::app::App;
-use crate::model::app::network::NetworkSpec;
-use crate::model::app::{AppSpec, ProcessSpec};
-use crate::model::cluster::node::NodeStatus;
-use crate::model::cluster::settings::SettingChange;
-use crate::model::command::{Action, Rejection};
-use crate::model::ids::TenantName;
-use crate::model::ids::{NodeId, ProcessName, ReleaseNumber};
-use crate::model::project::routing_table;
-use crate::model::project::shared::Shared;
-use crate::model::resources::Resources;
-use crate::model::routes::policy::{CallerPolicy, Source};
-use crate::model::tenant::network::*;
-use crate::scheduler::testing::{World, key};
+use crate::testing::{World, key};
 use ipnet::Ipv4Net;
+use nodectl_model::ClusterState;
+use nodectl_model::app::App;
+use nodectl_model::app::network::NetworkSpec;
+use nodectl_model::app::{AppSpec, ProcessSpec};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::{Action, Rejection};
+use nodectl_model::ids::TenantName;
+use nodectl_model::ids::{NodeId, ProcessName, ReleaseNumber};
+use nodectl_model::project::routing_table;
+use nodectl_model::project::shared::Shared;
+use nodectl_model::resources::Resources;
+use nodectl_model::routes::policy::{CallerPolicy, Source};
+use nodectl_model::tenant::network::*;
 use std::collections::BTreeSet;
 
 fn default_tenant() -> TenantName {

@@ -1,15 +1,15 @@
 //! The model's rules for projections.
 
-use crate::model::app::{AppSpec, ProcessSpec};
-use crate::model::cluster::node::NodeStatus;
-use crate::model::command::{Action, NodeFacts};
-use crate::model::ids::Zone;
-use crate::model::ids::{InstanceId, NodeId, ProcessKey, ProcessName};
-use crate::model::instance::{Desired, Phase};
-use crate::model::project::*;
-use crate::model::resources::Resources;
-use crate::model::routes::{BackendLocation, Peer};
-use crate::scheduler::testing::{World, key};
+use crate::testing::{World, key};
+use nodectl_model::app::{AppSpec, ProcessSpec};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::{Action, NodeFacts};
+use nodectl_model::ids::Zone;
+use nodectl_model::ids::{InstanceId, NodeId, ProcessKey, ProcessName};
+use nodectl_model::instance::{Desired, Phase};
+use nodectl_model::project::*;
+use nodectl_model::resources::Resources;
+use nodectl_model::routes::{BackendLocation, Peer};
 use std::collections::BTreeMap;
 
 /// Two nodes in two zones, and an instance of an app on each.
@@ -110,7 +110,7 @@ fn routing_table_has_addresses_only_for_local_instances() {
 #[test]
 fn exclusive_leases_go_only_to_up_nodes_for_desired_instances() {
     let (mut world, nodes) = world();
-    let placement = crate::model::app::placement::Placement { exclusive: true, ..Default::default() };
+    let placement = nodectl_model::app::placement::Placement { exclusive: true, ..Default::default() };
     let solo = ProcessSpec { placement, ..ProcessSpec::default() };
     let processes = BTreeMap::from([(ProcessName::new("solo").unwrap(), solo)]);
     world.deploy("db", AppSpec { processes, ..AppSpec::default() }, false);
@@ -122,14 +122,14 @@ fn exclusive_leases_go_only_to_up_nodes_for_desired_instances() {
     assert_eq!(of(&world, one.node), [one.id].into(), "and nothing of what may run twice");
     assert_eq!(of(&world, other), [].into());
     let mut again = world.state.clone();
-    let mut server = crate::model::cluster::node::Node::clone(&again.nodes[&one.node]);
-    server.raft_id = Some(crate::model::ids::RaftId(1));
+    let mut server = nodectl_model::cluster::node::Node::clone(&again.nodes[&one.node]);
+    server.raft_id = Some(nodectl_model::ids::RaftId(1));
     again.nodes.insert(one.node, server.into());
     let survivor = one.node;
     let action = Action::Reincarnate { survivor: Some(survivor) };
-    let command = crate::model::command::Command::new(again.now, "test", action);
+    let command = nodectl_model::command::Command::new(again.now, "test", action);
     again.apply(again.index + 1, &command);
-    let later = again.now.saturating_add(crate::model::app::placement::EXCLUSIVE_DEADLINE);
+    let later = again.now.saturating_add(nodectl_model::app::placement::EXCLUSIVE_DEADLINE);
     assert_eq!(confirmed(&again, one.node, again.now), [].into(), "another copy may live");
     assert_eq!(confirmed(&again, one.node, later), [one.id].into());
     world.act(Action::SetNodeStatus { node: one.node, status: NodeStatus::Down });

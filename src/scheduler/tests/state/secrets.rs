@@ -1,14 +1,14 @@
 //! The model's rules for secrets.
 
-use crate::model::TENANT_BYTES_MAX;
-use crate::model::app::AppSpec;
-use crate::model::app::secret::Ciphertext;
-use crate::model::app::secret::{DataKey, Sealed, SecretId, SecretRef, VALUE_BYTES_MAX};
-use crate::model::command::Action;
-use crate::model::command::{Rejection, Reply};
-use crate::model::ids::Digest;
-use crate::model::ids::{SecretName, TenantName};
-use crate::scheduler::testing::{World, key};
+use crate::testing::{World, key};
+use nodectl_model::TENANT_BYTES_MAX;
+use nodectl_model::app::AppSpec;
+use nodectl_model::app::secret::Ciphertext;
+use nodectl_model::app::secret::{DataKey, Sealed, SecretId, SecretRef, VALUE_BYTES_MAX};
+use nodectl_model::command::Action;
+use nodectl_model::command::{Rejection, Reply};
+use nodectl_model::ids::Digest;
+use nodectl_model::ids::{SecretName, TenantName};
 use std::sync::Arc;
 
 fn act(world: &mut World, action: Action) -> Result<Reply, Rejection> {
@@ -58,13 +58,13 @@ fn deploy(world: &mut World, app: &str, spec: &AppSpec) {
     };
     act(world, action).expect("deploys");
     let deployment = world.state.app(&key(app)).and_then(|app| app.deployment).unwrap();
-    let kind = crate::model::command::ChangeKind::EndDeployment {
+    let kind = nodectl_model::command::ChangeKind::EndDeployment {
         app: key(app),
         deployment,
-        status: crate::model::app::DeploymentStatus::Done,
+        status: nodectl_model::app::DeploymentStatus::Done,
         message: String::new(),
     };
-    let changes = vec![crate::model::command::Change { expects: Vec::new(), kind }];
+    let changes = vec![nodectl_model::command::Change { expects: Vec::new(), kind }];
     act(world, Action::Apply { term: 1, changes }).unwrap();
 }
 
@@ -77,7 +77,7 @@ fn release_pins_a_secret_version_and_unpinned_versions_are_dropped() {
     let mut world = World::new();
     new_key(&mut world, 7).unwrap();
     let unknown = world.state.configure(&key("shop"), &spec("db")).expect_err("not there");
-    assert_eq!(unknown, crate::model::Missing::Secret(SecretName::new("db").unwrap()));
+    assert_eq!(unknown, nodectl_model::Missing::Secret(SecretName::new("db").unwrap()));
     set(&mut world, "db", 1).unwrap();
     set(&mut world, "db", 2).unwrap();
     assert_eq!(versions(&world, "db"), [2]);
@@ -105,7 +105,7 @@ fn secret_in_use_cannot_be_removed_and_versions_are_never_reused() {
     assert!(matches!(remove(&mut world, "db"), Err(Rejection::NotFound(_))));
     // The rollback is rejected even after the secret is set again, since versions are not reused.
     let back = |world: &mut World| {
-        let release = crate::model::ids::ReleaseNumber(1);
+        let release = nodectl_model::ids::ReleaseNumber(1);
         act(world, Action::Rollback { app: key("shop"), release, force: false })
     };
     let refused = back(&mut world).expect_err("it is gone").to_string();
@@ -167,7 +167,7 @@ fn uninitialized_cluster_rejects_data_keys() {
 
 #[test]
 fn app_config_shadows_a_secret_until_unset() {
-    use crate::model::app::config::ConfigKey;
+    use nodectl_model::app::config::ConfigKey;
     let mut world = World::new();
     new_key(&mut world, 7).unwrap();
     set(&mut world, "db", 1).unwrap();

@@ -1,18 +1,18 @@
 //! Tests of tenants, memberships and quotas, on the real state machine.
 
-use crate::model::app::autoscale::ScalingDecision;
-use crate::model::app::config::ConfigKey;
-use crate::model::cluster::members::{Token, TokenKind};
-use crate::model::cluster::settings::SettingChange;
-use crate::model::command::{Action, ImageRecord, Rejection, Reply};
-use crate::model::ids::{AppKey, AppName, Digest, ProcessKey, ProcessName, ReleaseNumber, TenantName};
-use crate::model::manifest;
-use crate::model::resources::Resources;
-use crate::model::task::{Limits, Task};
-use crate::model::tenant::change::TenantChange;
-use crate::model::tenant::quota::Quota;
-use crate::model::tenant::rights::{Grant, Role};
-use crate::scheduler::testing::World;
+use crate::testing::World;
+use nodectl_model::app::autoscale::ScalingDecision;
+use nodectl_model::app::config::ConfigKey;
+use nodectl_model::cluster::members::{Token, TokenKind};
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::{Action, ImageRecord, Rejection, Reply};
+use nodectl_model::ids::{AppKey, AppName, Digest, ProcessKey, ProcessName, ReleaseNumber, TenantName};
+use nodectl_model::manifest;
+use nodectl_model::resources::Resources;
+use nodectl_model::task::{Limits, Task};
+use nodectl_model::tenant::change::TenantChange;
+use nodectl_model::tenant::quota::Quota;
+use nodectl_model::tenant::rights::{Grant, Role};
 use std::sync::Arc;
 
 type Outcome = Result<Reply, Rejection>;
@@ -103,7 +103,7 @@ impl Cluster {
 
     fn settle(&mut self) {
         for _ in 0..30 {
-            let plan = crate::scheduler::plan(&self.0.state, None, self.0.now);
+            let plan = crate::plan(&self.0.state, None, self.0.now);
             self.0.apply(&plan);
             self.0.all_ready();
             self.0.all_gone();

@@ -1,13 +1,13 @@
 //! The model's rules for uptest results.
 
-use crate::model::app::uptest::*;
-use crate::model::app::{AppSpec, ProcessSpec};
-use crate::model::cluster::settings::SettingChange;
-use crate::model::command::Action;
-use crate::model::ids::InstanceId;
-use crate::model::ids::ProcessName;
-use crate::model::resources::Resources;
-use crate::scheduler::testing::{World, key};
+use crate::testing::{World, key};
+use nodectl_model::app::uptest::*;
+use nodectl_model::app::{AppSpec, ProcessSpec};
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::Action;
+use nodectl_model::ids::InstanceId;
+use nodectl_model::ids::ProcessName;
+use nodectl_model::resources::Resources;
 use std::time::Duration;
 
 const ID: InstanceId = InstanceId(1);

@@ -2,16 +2,16 @@
 
 mod values;
 
-use crate::cli::client::{Client, request};
-use crate::cli::commands::deployments::redeploy::{self, RollArguments, RolledView};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Cell, Out, OutputArguments, Table, Tone, units};
-use crate::cli::target::{choose_app, parse_app, parse_set};
-use crate::proto::v1::{
+use crate::client::{Client, request};
+use crate::commands::deployments::redeploy::{self, RollArguments, RolledView};
+use crate::failure::{Failure, from_status};
+use crate::output::{Cell, Out, OutputArguments, Table, Tone, units};
+use crate::target::{choose_app, parse_app, parse_set};
+use clap::{Args, Subcommand};
+use nodectl_proto::v1::{
     ChangeConfigReply, ChangeConfigRequest, ConfigChanged, ConfigKey, ListConfigSetsRequest,
     RemoveConfigSetRequest, ShowConfigRequest, config_key::Owner,
 };
-use clap::{Args, Subcommand};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -293,7 +293,7 @@ async fn show(args: ShowArguments, client: Client) -> anyhow::Result<()> {
         reply.notes.iter().for_each(|note| out.note(note));
     } else {
         for value in &reply.values {
-            out.line(format!("{}={}", value.variable, crate::cli::output::plain(&value.value)))?;
+            out.line(format!("{}={}", value.variable, crate::output::plain(&value.value)))?;
         }
     }
     let pending: Vec<&str> =

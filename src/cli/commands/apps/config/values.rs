@@ -1,12 +1,12 @@
 //! `config import` and `config get`: variables from files, and for scripts.
 
 use super::{ChangeArguments, OwnerArguments, VariableView, change};
-use crate::cli::client::{Client, request};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Out, Tone, say};
-use crate::proto::v1::ShowConfigRequest;
+use crate::client::{Client, request};
+use crate::failure::{Failure, from_status};
+use crate::output::{Out, Tone, say};
 use clap::Args;
 use nodectl_project::dotenv;
+use nodectl_proto::v1::ShowConfigRequest;
 use std::path::PathBuf;
 use std::process::ExitCode;
 

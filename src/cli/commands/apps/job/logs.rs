@@ -1,8 +1,8 @@
 //! Prints the output of a run's tasks, one after another in the order of their starts.
 
 use super::Target;
-use crate::cli::failure::{Failure, from_status, may_pass};
-use crate::proto::v1::{self, task_event::Event, tasks_client::TasksClient};
+use crate::failure::{Failure, from_status, may_pass};
+use nodectl_proto::v1::{self, task_event::Event, tasks_client::TasksClient};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -143,7 +143,7 @@ async fn copy_task(
         read.bytes += new.len();
         match target.out.is_json() {
             true => read.held.extend_from_slice(new),
-            false => crate::cli::commands::apps::exec::write(&mut std::io::stdout(), new)?,
+            false => crate::commands::apps::exec::write(&mut std::io::stdout(), new)?,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Prints jobs, runs and tasks as tables or JSON.
 
-use crate::cli::output::{Cell, Out, Table, Tone, units};
-use crate::proto::v1;
+use crate::output::{Cell, Out, Table, Tone, units};
+use nodectl_proto::v1;
 use serde_json::{Value, json};
 
 pub(super) fn jobs(out: &Out, jobs: &[v1::Job]) -> anyhow::Result<()> {

@@ -1,7 +1,7 @@
 //! Finds the manifests of a directory.
 
-use crate::cli::failure::Failure;
-use crate::cli::target::MANIFEST;
+use crate::failure::Failure;
+use crate::target::MANIFEST;
 use std::path::{Path, PathBuf};
 
 /// Deep enough for `services/billing/api`, and a bound on loops of symbolic links.

@@ -9,9 +9,9 @@ mod step;
 
 use super::deploy_plan;
 use super::deploy_watch::INTERRUPTED;
-use crate::cli::client::Client;
-use crate::cli::failure::{self, Failure};
-use crate::cli::output::{Out, OutputArguments, Table, plain};
+use crate::client::Client;
+use crate::failure::{self, Failure};
+use crate::output::{Out, OutputArguments, Table, plain};
 use clap::ValueHint;
 use directory::Directory;
 use order::ManifestFile;

@@ -1,6 +1,6 @@
 //! Reads a set of manifests and orders it by `depends_on`.
 
-use crate::model::manifest::{self, Manifest, ManifestError};
+use nodectl_model::manifest::{self, Manifest, ManifestError};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

@@ -2,13 +2,13 @@
 
 use super::ApplyArguments;
 use super::order::ManifestFile;
-use crate::cli::client::{Client, request, request_within};
-use crate::cli::commands::deployments::deploy::{self, DEPLOY_WITHIN, SourceArguments};
-use crate::cli::commands::deployments::deploy_plan;
-use crate::cli::commands::deployments::deploy_watch::{self, Rollout};
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Out, plain};
-use crate::proto::v1::{App, DeployRequest, PlanReply, StatusRequest};
+use crate::client::{Client, request, request_within};
+use crate::commands::deployments::deploy::{self, DEPLOY_WITHIN, SourceArguments};
+use crate::commands::deployments::deploy_plan;
+use crate::commands::deployments::deploy_watch::{self, Rollout};
+use crate::failure::{Failure, from_status};
+use crate::output::{Out, plain};
+use nodectl_proto::v1::{App, DeployRequest, PlanReply, StatusRequest};
 use std::process::ExitCode;
 
 /// The action that brings an app to its manifest.

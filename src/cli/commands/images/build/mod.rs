@@ -7,15 +7,15 @@ mod reuse;
 pub(crate) use project::{Project, is_buildable};
 pub(crate) use repository::Checkout;
 
-use crate::cli::client::Client;
-use crate::cli::client::upload::spawn_upload;
-use crate::cli::commands::apps::task::{self, LimitArguments, TaskVerb};
-use crate::cli::failure::{Failure, from_status, is_broken_pipe};
-use crate::cli::output::{Out, OutputArguments, Tone, say, units};
-use crate::cli::target::{MANIFEST, label_from};
-use crate::proto::v1::{self, exec_input::Input, task_start::Work};
+use crate::client::Client;
+use crate::client::upload::spawn_upload;
+use crate::commands::apps::task::{self, LimitArguments, TaskVerb};
+use crate::failure::{Failure, from_status, is_broken_pipe};
+use crate::output::{Out, OutputArguments, Tone, say, units};
+use crate::target::{MANIFEST, label_from};
 use clap::{Args, Subcommand, ValueHint};
 use nodectl_project::source;
+use nodectl_proto::v1::{self, exec_input::Input, task_start::Work};
 use std::path::{Path, PathBuf};
 use tokio_stream::StreamExt;
 

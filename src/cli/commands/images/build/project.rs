@@ -1,12 +1,12 @@
 //! Combines a source directory, its manifest and the command line into a build request.
 
 use super::{BuildOptions, repository};
-use crate::cli::commands::apps::task::LimitArguments;
-use crate::cli::failure::Failure;
-use crate::model::manifest::{self, Manifest, SourceBuild};
-use crate::proto::v1::{self, build_spec::Method};
+use crate::commands::apps::task::LimitArguments;
+use crate::failure::Failure;
 use anyhow::Context as _;
+use nodectl_model::manifest::{self, Manifest, SourceBuild};
 use nodectl_project::source::{self, Context};
+use nodectl_proto::v1::{self, build_spec::Method};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 

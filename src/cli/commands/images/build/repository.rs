@@ -1,8 +1,8 @@
 //! `--repo`: clones with the client's own `git` or `hg`, so that its credentials stay on the client.
 
 use super::BuildOptions;
-use crate::cli::failure::Failure;
-use crate::cli::target::{MANIFEST, label_from};
+use crate::failure::Failure;
+use crate::target::{MANIFEST, label_from};
 use anyhow::Context;
 use nodectl_project::source::confine;
 use std::path::{Path, PathBuf};

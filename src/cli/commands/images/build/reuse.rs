@@ -4,11 +4,11 @@
 //! hash of the build's inputs: `APP:source-HASH`.
 
 use super::{BuildOptions, Project, default_name, submit};
-use crate::cli::client::{Client, request};
-use crate::cli::commands::apps::task::LimitArguments;
-use crate::cli::failure::from_status;
-use crate::cli::output::{Tone, say};
-use crate::proto::v1::{self, build_spec::Method};
+use crate::client::{Client, request};
+use crate::commands::apps::task::LimitArguments;
+use crate::failure::from_status;
+use crate::output::{Tone, say};
+use nodectl_proto::v1::{self, build_spec::Method};
 use prost::Message;
 
 /// Returns the digest of the image of the current source, and builds it if there is none.

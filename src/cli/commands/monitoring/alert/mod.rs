@@ -2,12 +2,12 @@
 
 mod receiver;
 
-use crate::cli::client::{Channel, Client, request};
-use crate::cli::failure::from_status;
-use crate::cli::output::{Cell, Out, OutputArguments, ReadArguments, Table, Tone, plain, units};
-use crate::proto::v1;
-use crate::proto::v1::alerts_client::AlertsClient;
+use crate::client::{Channel, Client, request};
+use crate::failure::from_status;
+use crate::output::{Cell, Out, OutputArguments, ReadArguments, Table, Tone, plain, units};
 use clap::{ArgGroup, Args, Subcommand};
+use nodectl_proto::v1;
+use nodectl_proto::v1::alerts_client::AlertsClient;
 use serde_json::{Value, json};
 use std::process::ExitCode;
 use std::time::Duration;

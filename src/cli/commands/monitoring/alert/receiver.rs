@@ -1,14 +1,14 @@
 //! `nodectl alert receiver` and `nodectl alert test`.
 
 use super::{Alerts, millis, or_dash, read_positive_duration};
-use crate::cli::client::request;
-use crate::cli::commands::routing::cert::read_pem;
-use crate::cli::failure::{Failure, from_status};
-use crate::cli::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, plain};
-use crate::cli::terminal;
-use crate::proto::v1;
+use crate::client::request;
+use crate::commands::routing::cert::read_pem;
+use crate::failure::{Failure, from_status};
+use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, plain};
+use crate::terminal;
 use anyhow::Context;
 use clap::{ArgGroup, Args, Subcommand, ValueHint};
+use nodectl_proto::v1;
 use serde_json::{Value, json};
 use std::io::{self, IsTerminal, Read};
 use std::path::PathBuf;

@@ -1,10 +1,10 @@
 //! `--service` of `init`, `join` and `restore`: hands an enrolled node to systemd and waits for it.
 
 use super::{Part, UNIT_PATH, check_machine, quoted, systemctl, unit, write_if_changed};
-use crate::cli::client::{Client, request};
-use crate::cli::commands::nodes::enrol::{How, MemberOptions, print_join_commands};
-use crate::cli::failure::Failure;
-use crate::proto::v1;
+use crate::client::{Client, request};
+use crate::commands::nodes::enrol::{How, MemberOptions, print_join_commands};
+use crate::failure::Failure;
+use nodectl_proto::v1;
 use std::path::Path;
 use std::time::Duration;
 

@@ -2,9 +2,9 @@
 
 pub mod enable;
 
-use crate::cli::failure::Failure;
-use crate::cli::output::{Out, OutputArguments};
-use crate::cli::views;
+use crate::failure::Failure;
+use crate::output::{Out, OutputArguments};
+use crate::views;
 use clap::{Args, Subcommand, ValueHint};
 use std::io;
 use std::net::SocketAddr;

@@ -5,10 +5,10 @@
 
 use super::image::Image;
 use super::target::Target;
-use crate::cli::client::Channel;
-use crate::cli::client::upload::TransferBar;
-use crate::cli::failure::Failure;
-use crate::cli::output::{Out, plain};
+use crate::client::Channel;
+use crate::client::upload::TransferBar;
+use crate::failure::Failure;
+use crate::output::{Out, plain};
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};

@@ -1,17 +1,17 @@
 //! Finds or builds the pipeline's image in the first step's cluster.
 
 use super::Pipeline;
-use crate::cli::commands::deployments::deploy::{build_site, site_dir};
-use crate::cli::commands::deployments::site::{Choice, Folder};
-use crate::cli::commands::images::build::{self, Project};
-use crate::cli::commands::images::image::short_digest;
-use crate::cli::commands::images::image_transfer::pull_for_deploy;
-use crate::cli::failure::Failure;
-use crate::cli::output::Out;
-use crate::cli::target::MANIFEST;
-use crate::proto::v1;
+use crate::commands::deployments::deploy::{build_site, site_dir};
+use crate::commands::deployments::site::{Choice, Folder};
+use crate::commands::images::build::{self, Project};
+use crate::commands::images::image::short_digest;
+use crate::commands::images::image_transfer::pull_for_deploy;
+use crate::failure::Failure;
+use crate::output::Out;
+use crate::target::MANIFEST;
 use nodectl_project::pipeline::fingerprint;
 use nodectl_project::pipeline::tags::IMAGE_PREFIX;
+use nodectl_proto::v1;
 use prost::Message;
 use std::path::PathBuf;
 

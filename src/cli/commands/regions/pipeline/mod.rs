@@ -16,11 +16,11 @@ mod run;
 mod status;
 mod target;
 
-use crate::cli::client::Client;
-use crate::cli::commands::images::build::{BuildOptions, Checkout};
-use crate::cli::failure::Failure;
-use crate::cli::output::{OutputArguments, units};
-use crate::cli::target::MANIFEST;
+use crate::client::Client;
+use crate::commands::images::build::{BuildOptions, Checkout};
+use crate::failure::Failure;
+use crate::output::{OutputArguments, units};
+use crate::target::MANIFEST;
 use clap::{Args, Subcommand, ValueHint};
 use nodectl_project::pipeline::Steps;
 use std::path::{Path, PathBuf};

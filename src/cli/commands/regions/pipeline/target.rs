@@ -1,12 +1,12 @@
 //! One deploy step with a client for its cluster, and the API calls that it makes.
 
-use crate::cli::client::address::Address;
-use crate::cli::client::{Client, request};
-use crate::cli::commands::regions::{overview, promptly};
-use crate::cli::failure::{Failure, from_status};
-use crate::pki::Role;
-use crate::proto::v1;
+use crate::client::address::Address;
+use crate::client::{Client, request};
+use crate::commands::regions::{overview, promptly};
+use crate::failure::{Failure, from_status};
+use nodectl_pki::Role;
 use nodectl_project::pipeline::{Deploy, Location, Progress, Releases, tags};
+use nodectl_proto::v1;
 use std::ops::Deref;
 use std::time::Duration;
 use tonic::Code;

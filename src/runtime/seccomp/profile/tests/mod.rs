@@ -3,7 +3,7 @@
 mod page;
 
 use super::*;
-use crate::runtime::seccomp::install;
+use crate::seccomp::install;
 
 const ALLOW: u32 = libc::SECCOMP_RET_ALLOW;
 const ERRNO: u32 = libc::SECCOMP_RET_ERRNO;

@@ -1,9 +1,9 @@
 //! Checks that the denied calls and the capabilities in docs/security.md match the code.
 
 use super::{ALLOW, Filters, native};
-use crate::runtime::create::spec::{CAPABILITIES, CAPABILITY_NUMBERS};
-use crate::runtime::seccomp::default_programs;
-use crate::runtime::seccomp::profile::AuditArch;
+use crate::create::spec::{CAPABILITIES, CAPABILITY_NUMBERS};
+use crate::seccomp::default_programs;
+use crate::seccomp::profile::AuditArch;
 use std::collections::BTreeSet;
 
 const PAGE: &str = include_str!("../../../../../docs/security.md");
