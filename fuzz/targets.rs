@@ -172,10 +172,12 @@ pub fn http_framing(bytes: &[u8]) {
         }
         Ok::<_, &'static str>((passed, scanner.heads(), first_head_end))
     };
+
     // The scanner notices an overlong line only between reads; hyper refuses one long before that.
     if bytes.len() > 64 * 1024 {
         return;
     }
+
     let bytewise = scan(1);
     for size in [7, usize::MAX] {
         assert_eq!(scan(size).map(|seen| (seen.0, seen.1)), bytewise.clone().map(|seen| (seen.0, seen.1)));
@@ -189,6 +191,7 @@ pub fn http_framing(bytes: &[u8]) {
 /// The first bytes from a load balancer. The verdict must not depend on how they are split into packets.
 pub fn proxy_header(bytes: &[u8]) {
     use nodectl::proxy::ProxyHeader;
+
     let verdict = ProxyHeader::parse(bytes);
     for end in 0..bytes.len() {
         let early = ProxyHeader::parse(&bytes[..end]);

@@ -16,6 +16,7 @@ fn main() -> ExitCode {
     let name = args.next().unwrap_or_default();
     let args: Vec<OsString> = args.collect();
     let verb = args.first().and_then(|verb| verb.to_str());
+
     // What `top` shows: executed from a descriptor, the kernel would call it by its number.
     let _ = rustix::thread::set_name(match verb {
         Some("shim") => c"nodectl-shim",
@@ -23,6 +24,7 @@ fn main() -> ExitCode {
         Some(devcluster::OUTSIDE | devcluster::INSIDE) => c"nodectl-stage",
         _ => c"nodectl",
     });
+
     // Hidden verbs: nobody types them. They come first: some are run by the OCI command line under
     // whatever name that was called by.
     match verb {
@@ -43,6 +45,7 @@ fn main() -> ExitCode {
         }
         _ => {}
     }
+
     match cli::parse() {
         Parsed::Client(request) => request.run(),
         Parsed::Over(code) => code,

@@ -35,9 +35,11 @@ pub fn member(options: MemberOptions) -> ExitCode {
                     Err(error) => return cli::ended(Err(error)),
                 }
             }
+
             false
         }
     };
+
     let enrolment = match options.how.clone() {
         How::Run => None,
         How::Init { recovery_key_file, .. } => Some(node::Enrolment::Init { recovery_key_file }),
@@ -55,6 +57,7 @@ pub fn member(options: MemberOptions) -> ExitCode {
     if options.no_run {
         return node::enrol_only(&choice, enrolment, "nodectl node run");
     }
+
     let data_dir = options.data_dir.clone();
     let is_restored = matches!(options.how, How::Restore { .. });
     let client_port = std::env::var(devcluster::PEOPLE_PORT).ok().and_then(|port| port.parse().ok());
@@ -62,6 +65,7 @@ pub fn member(options: MemberOptions) -> ExitCode {
         ca_dir: dir.into(),
         port: std::env::var(devcluster::PUBLIC_HTTPS_PORT).ok().and_then(|port| port.parse().ok()),
     });
+
     let leave_running = options.leave_running;
     let run = node::Options {
         data_dir,
@@ -70,6 +74,7 @@ pub fn member(options: MemberOptions) -> ExitCode {
         people_port: client_port,
         dev_https,
     };
+
     node::main_of_member(run, &choice, enrolment, move |up| {
         let standing = up.standing.expect("a member has a standing");
         cli::member_is_up(MemberUp {
@@ -109,6 +114,7 @@ pub fn recover(data_dir: &Path, options: RecoverOptions) -> ExitCode {
             volumes_out: holdings.volumes_out,
             voters: holdings.voters.into_iter().map(|v| (v.name, v.address, v.is_here)).collect(),
         };
+
         cli::held(options, data_dir, &held)
     }))
 }
@@ -139,6 +145,7 @@ pub fn doctor(options: &cli::DoctorOptions) -> ExitCode {
         ports: options.ports.clone(),
         server: options.server.clone(),
     });
+
     let shown = |node::doctor::Check { name, detail, fix, is_failure }| cli::DoctorCheck {
         name,
         detail,

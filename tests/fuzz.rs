@@ -64,6 +64,7 @@ fn mutate(dice: &mut Dice, corpus: &[Vec<u8>]) -> Vec<u8> {
             _ => bytes.truncate(bytes.len().max(1) - dice.below(8).min(bytes.len())),
         }
     }
+
     bytes.truncate(MOST_BYTES);
     bytes
 }
@@ -73,6 +74,7 @@ fn fuzz(name: &str, target: fn(&[u8])) {
     let files = fs::read_dir(root.join("fuzz/corpus").join(name)).expect("a corpus");
     let mut files: Vec<PathBuf> = files.map(|entry| entry.expect("an entry").path()).collect();
     files.sort();
+
     let corpus: Vec<Vec<u8>> = files.iter().map(|path| fs::read(path).expect("readable")).collect();
     let requested = std::env::var("NODECTL_FUZZ_SECONDS").ok().and_then(|text| text.parse().ok());
     let seed = match requested {
@@ -80,6 +82,7 @@ fn fuzz(name: &str, target: fn(&[u8])) {
         None => 1,
     };
     let deadline = Instant::now() + Duration::from_secs(requested.unwrap_or(3));
+
     let mut dice = Dice(seed);
     let mut count = 0_u64;
     let mut inputs = corpus.clone().into_iter();

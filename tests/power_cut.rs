@@ -63,11 +63,13 @@ fn tools() -> Result<Tools, String> {
             return Err(format!("needs {program}"));
         }
     }
+
     let vm = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/vm/kernel");
     let first = |dir: PathBuf, prefix: &str| {
         let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
         entries.filter(|path| path.file_name().is_some_and(|n| n.to_string_lossy().starts_with(prefix))).max()
     };
+
     let kernel = first(vm.join("boot"), "vmlinuz-");
     let modules = first(vm.join("lib/modules"), "");
     match (kernel, modules) {
@@ -125,6 +127,7 @@ impl Machine {
             .stderr(Stdio::inherit())
             .spawn()
             .expect("qemu starts");
+
         let out = qemu.stdout.take().expect("a pipe");
         let (lines, output_lines) = channel();
         std::thread::spawn(move || {
@@ -138,6 +141,7 @@ impl Machine {
                 line.clear();
             }
         });
+
         Machine { qemu, output_lines }
     }
 
@@ -176,9 +180,11 @@ enum Kept {
 fn replay(log: &Path, disk: &Path, kept: Kept, lot: &mut Lot) -> (usize, usize) {
     const FLUSH: u64 = 1;
     const DISCARD: u64 = 4;
+
     let log = File::open(log).expect("the log");
     let length = log.metadata().expect("its length").len();
     let disk = File::options().write(true).open(disk).expect("the disk");
+
     let mut writes: Vec<(u64, u64, u64)> = Vec::new();
     let mut flushed = 0;
     let mut at = SECTOR;
@@ -191,6 +197,7 @@ fn replay(log: &Path, disk: &Path, kept: Kept, lot: &mut Lot) -> (usize, usize) 
             break;
         }
         at += SECTOR;
+
         // Discards carry no data, and what was discarded may hold anything: it keeps what it held.
         if sectors > 0 && flags & DISCARD == 0 {
             if at + sectors * SECTOR > length {
@@ -199,10 +206,12 @@ fn replay(log: &Path, disk: &Path, kept: Kept, lot: &mut Lot) -> (usize, usize) 
             writes.push((sector * SECTOR, at, sectors));
             at += sectors * SECTOR;
         }
+
         if flags & FLUSH != 0 {
             flushed = writes.len();
         }
     }
+
     for (n, (to, from, sectors)) in writes.iter().enumerate() {
         for sector in 0..*sectors {
             let keep = n < flushed
@@ -218,6 +227,7 @@ fn replay(log: &Path, disk: &Path, kept: Kept, lot: &mut Lot) -> (usize, usize) 
             }
         }
     }
+
     (flushed, writes.len())
 }
 
@@ -228,6 +238,7 @@ fn acknowledged_writes_survive_power_cuts() {
         Err(reason) => return skipped::skipped(&reason),
     };
     let cuts = number("NODECTL_POWER_CUTS", 1);
+
     let seed = number("NODECTL_SEED", 0x1234_5678_9abc_def1);
     let mut lot = Lot(seed);
     let dir = tempfile::tempdir().expect("a folder");
@@ -239,15 +250,18 @@ fn acknowledged_writes_survive_power_cuts() {
         .arg(std::env::current_exe().expect("this program")));
     File::create(&disk).and_then(|file| file.set_len(DISK_BYTES)).expect("a disk");
     run(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&disk));
+
     let mut witness = Witness::default();
     for cut in 0..=cuts {
         run(Command::new("cp").arg("--sparse=always").arg(&disk).arg(&running));
         // Sparse, and longer than any log gets: QEMU does not make it grow.
         File::create(&log).and_then(|file| file.set_len(8 * DISK_BYTES)).expect("a log");
         witness.new_life();
+
         let machine = Machine::boot(&tools, &initramfs, &running, &log);
         // It comes up within ten seconds on an idle machine, and this one may be anything but.
         machine.listen(&mut witness, |w| w.writing, Instant::now() + Duration::from_secs(300));
+
         if !(witness.writing && witness.trouble.is_empty()) {
             let kept = dir.keep();
             panic!(
@@ -257,16 +271,20 @@ fn acknowledged_writes_survive_power_cuts() {
                 kept.display()
             );
         }
+
         if cut == cuts {
             break;
         }
+
         machine.listen(&mut witness, |w| w.acknowledged() > cuts, Instant::now() + Duration::from_secs(60));
         let lifetime = Duration::from_millis(200 + lot.draw(3000));
         machine.listen(&mut witness, |_| false, Instant::now() + lifetime);
+
         let Machine { output_lines, .. } = &machine;
         let rest = output_lines.try_iter().collect::<Vec<_>>();
         drop(machine);
         rest.iter().for_each(|line| witness.hears(line));
+
         let kept = [Kept::Lot, Kept::Nothing, Kept::All][(cut % 3) as usize];
         let (flushed, written) = replay(&log, &disk, kept, &mut lot);
         eprintln!(

@@ -41,6 +41,7 @@ fn start(dir: &Path) -> (Writer, Receiver<String>) {
         .stderr(Stdio::inherit())
         .spawn()
         .expect("the writer starts");
+
     let out = child.stdout.take().expect("a pipe");
     let (lines, output_lines) = channel();
     std::thread::spawn(move || {
@@ -51,6 +52,7 @@ fn start(dir: &Path) -> (Writer, Receiver<String>) {
             }
         }
     });
+
     (Writer(child), output_lines)
 }
 
@@ -80,10 +82,12 @@ fn acknowledged_writes_survive_kill_9() {
         witness.new_life();
         listen(&mut witness, &heard, |w| w.writing, Instant::now() + Duration::from_secs(60));
         assert!(witness.writing || !witness.trouble.is_empty(), "round {round}: the writer did not start");
+
         // Anything from a start that wrote nothing to some thousand writes.
         seed ^= seed << 13;
         seed ^= seed >> 7;
         seed ^= seed << 17;
+
         let lifetime = Duration::from_millis(seed % 300);
         listen(&mut witness, &heard, |_| false, Instant::now() + lifetime);
         writer.0.kill().expect("kill -9");
@@ -91,6 +95,7 @@ fn acknowledged_writes_survive_kill_9() {
         listen(&mut witness, &heard, |_| false, Instant::now() + Duration::from_secs(10));
         assert!(witness.trouble.is_empty(), "round {round} (seed {seed:#x}): {:#?}", witness.trouble);
     }
+
     eprintln!("{rounds} kills, {} acknowledged writes, none lost", witness.acknowledged());
     assert!(witness.acknowledged() > rounds, "hardly anything was written");
 }

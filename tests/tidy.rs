@@ -64,6 +64,7 @@ fn banned_names(names: &Names) -> Vec<(usize, String)> {
             }
         }
     }
+
     wrong
 }
 
@@ -111,6 +112,7 @@ fn module_of(path: &Path) -> Vec<String> {
 fn sources_with_names() -> Vec<(PathBuf, Vec<String>, Names)> {
     let mut files = Vec::new();
     sources(&root().join("src"), &mut files);
+
     let mut tests: BTreeSet<Vec<String>> = BTreeSet::new();
     let mut all = Vec::new();
     for path in files {
@@ -125,6 +127,7 @@ fn sources_with_names() -> Vec<(PathBuf, Vec<String>, Names)> {
         );
         all.push((path, module_path, names));
     }
+
     all.retain(|(_, module_path, _)| !(1..=module_path.len()).any(|n| tests.contains(&module_path[..n])));
     all
 }
@@ -187,6 +190,7 @@ fn pure_modules_use_no_clock_randomness_or_io() {
 fn unsafe_code_is_confined_to_runtime() {
     let mut files = Vec::new();
     sources(&root().join("src"), &mut files);
+
     let mut wrong = Vec::new();
     for path in files.into_iter().filter(|path| module_of(path).first().is_none_or(|module| module != UNSAFE))
     {

@@ -33,6 +33,7 @@ fn tests(which: &[&str], name: &str) -> PathBuf {
             cargo.env_remove(name);
         }
     }
+
     let output = cargo
         .arg("test")
         .args(which)
@@ -40,6 +41,7 @@ fn tests(which: &[&str], name: &str) -> PathBuf {
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml"))
         .output()
         .expect("cargo runs");
+
     let mut found = output.stdout.split(|byte| *byte == b'\n').filter_map(|line| {
         let message: serde_json::Value = serde_json::from_slice(line).ok()?;
         let is_ours = message["target"]["name"] == name && message["profile"]["test"] == true;
@@ -73,6 +75,7 @@ fn a_disk_keeps_what_was_synced_when_the_power_is_cut() -> io::Result<()> {
     while running.next_line()?.expect("the command goes on") != "written" {}
     let cut = running.cut_power()?;
     assert_eq!(cut.status, None);
+
     let vm = machine().expect("there was one").disk(&disk, 0)?;
     let output = run(vm, "cat /disk/synced; cat /disk/not-synced 2>/dev/null");
     assert_eq!(output.lines, ["kept"], "{output}");
@@ -94,6 +97,7 @@ fn container_network_tests_pass_on_the_debian_kernel() -> io::Result<()> {
     let output =
         run(vm, "unit-tests the_host_reaches_a_container && unit-tests runtime::network --test-threads 2");
     assert_eq!(output.status, Some(0), "{output}");
+
     let passed = output.lines.iter().filter(|line| line.ends_with(" ... ok")).count();
     assert!(passed > 30, "{output}");
     Ok(())
@@ -121,6 +125,7 @@ fn run_on_disk(program: &str, choice: &str, least: usize) -> io::Result<()> {
         .disk(&dir.path().join("disk"), 2 << 30)?
         .memory_mb(3072)
         .time_limit(Duration::from_secs(2400));
+
     // The tests know the binary by the path that it was built at.
     let place = nodectl.parent().expect("it is in a folder").display();
     let output = run(
@@ -132,11 +137,13 @@ fn run_on_disk(program: &str, choice: &str, least: usize) -> io::Result<()> {
         ),
     );
     assert_eq!(output.status, Some(0), "{output}");
+
     // The closing line, since what the tests start writes to the same terminal in between.
     let closing = output.lines.iter().find_map(|line| line.strip_prefix("test result: ok. "));
     let passed: usize = closing.and_then(|line| line.split(' ').next()?.parse().ok()).unwrap_or(0);
     assert!(passed >= least, "{passed} passed: {output}");
     assert!(!output.lines.iter().any(|line| line.contains("skipped")), "nothing is left out: {output}");
+
     Ok(())
 }
 

@@ -56,6 +56,7 @@ pub async fn http(address: SocketAddr, path: &str, target: &ProbeTarget, timeout
         let server_status = response.headers().get("server-status").and_then(|value| value.to_str().ok());
         Ok::<_, String>(Answer::of_http(&request_line, response.status().as_u16(), server_status))
     };
+
     match tokio::time::timeout(timeout, answered).await {
         Ok(Ok(response)) => response,
         Ok(Err(reason)) => Answer::Failed(format!("{request_line}: {reason}")),
@@ -84,6 +85,7 @@ pub async fn command(container: &Container, spec: ExecSpec, timeout: Duration) -
         Err(error) => return Answer::Failed(error.to_string()),
     };
     drop(session.take_stdin());
+
     let (stdout, stderr) = (session.take_stdout(), session.take_stderr());
     let output = async {
         let (stdout, stderr) = tokio::join!(drain(stdout), drain(stderr));
@@ -91,6 +93,7 @@ pub async fn command(container: &Container, spec: ExecSpec, timeout: Duration) -
         String::from_utf8_lossy(&output).trim().chars().take(SAID_MAX).collect::<String>()
     };
     let call = async { tokio::join!(session.wait(), output) };
+
     // Dropping the session kills the command.
     Answer::Failed(match tokio::time::timeout(timeout, call).await {
         Ok((0, _)) => return Answer::Well,

@@ -111,6 +111,7 @@ impl Host {
             is_closed: Arc::default(),
             closing: CancellationToken::new(),
         };
+
         (host, ends)
     }
 
@@ -137,6 +138,7 @@ impl Host {
                 remove(&older).await;
             }
         }
+
         let mut adopted = Vec::new();
         for container in newest.into_values() {
             adopted.push(Adopted {
@@ -146,6 +148,7 @@ impl Host {
             });
             self.watch(container);
         }
+
         adopted
     }
 
@@ -202,6 +205,7 @@ impl Host {
         if mounting.contains(&dir) || mounts.into_iter().any(|mount| is_at(mount, &dir)) {
             return Ok(false);
         }
+
         work().map(|()| true)
     }
 
@@ -216,6 +220,7 @@ impl Host {
         if process.volumes().next().is_some() {
             super::volumes::check_present(&self.volumes, assignment)?;
         }
+
         for mount in &process.mounts {
             let source = match &mount.source {
                 Source::Host { path } => nodectl_runtime::MountSource::Host { path: path.into() },
@@ -233,12 +238,14 @@ impl Host {
                     nodectl_runtime::MountSource::Volume { folder: dir }
                 }
             };
+
             mounts.push(nodectl_runtime::Mount {
                 path: mount.path.clone(),
                 read_only: mount.read_only,
                 source,
             });
         }
+
         Ok((mounts, guard))
     }
 
@@ -274,6 +281,7 @@ impl Host {
         let (tell_removed, removed) = watch::channel(false);
         let watched = WatchedContainer { container: container.clone(), removed };
         self.running.lock().expect("no panic while it is held").insert(key, watched);
+
         let host = self.clone();
         tokio::spawn(async move {
             let exit = container.wait().await;
@@ -310,6 +318,7 @@ impl Host {
             }),
             _ => None,
         };
+
         let (images, digest) = (self.images.clone(), digest.clone());
         let unpacked = tokio::task::spawn_blocking(move || {
             let image = images.image(&digest)?;
@@ -321,6 +330,7 @@ impl Host {
         if !image.platform.runs_here() {
             return Err(format!("its image is for {}, which this node cannot run", image.platform));
         }
+
         let (host, of) = (self.clone(), assignment.clone());
         let claimed = tokio::task::spawn_blocking(move || host.claim_volumes(&of)).await;
         let (mut mounts, mounting) = claimed.map_err(|error| error.to_string())??;
@@ -329,11 +339,13 @@ impl Host {
             None => Given::new(),
         };
         mounts.extend(secret_files(&process, &given)?);
+
         // Take the lease last, after all slow work, so that it is fresh when the shim starts.
         let lease = match process.placement.exclusive {
             true => Some(self.leases.fresh(assignment.instance.id).await?),
             false => None,
         };
+
         let instance = &assignment.instance;
         let launch = Launch {
             instance: instance.id,
@@ -367,6 +379,7 @@ impl Host {
             },
             caller: Some(caller_of(&instance.app, &assignment.release.spec.network)),
         };
+
         Ok((launch, mounting))
     }
 }
@@ -383,6 +396,7 @@ fn with_overrides(mut image: oci_spec::image::Config, options: &ContainerOptions
     if options.working_dir.is_some() {
         image.set_working_dir(options.working_dir.clone());
     }
+
     image
 }
 
@@ -439,6 +453,7 @@ fn environment(
             env.insert(variable.clone(), text.to_owned());
         }
     }
+
     if let Some(port) = process.port {
         env.insert("PORT".into(), port.to_string());
     }
@@ -446,6 +461,7 @@ fn environment(
     if !instance.app.tenant.is_default() {
         env.insert("NODECTL_TENANT".into(), instance.app.tenant.to_string());
     }
+
     env.insert("NODECTL_PROCESS".into(), instance.process.to_string());
     env.insert("NODECTL_INSTANCE".into(), instance.name());
     env.insert("NODECTL_RELEASE".into(), format!("v{}", instance.release));
@@ -470,6 +486,7 @@ fn secret_files(process: &ProcessSpec, given: &Given) -> Result<Option<nodectl_r
     if process.secret_files.is_empty() {
         return Ok(None);
     }
+
     let files = process.secret_files.iter().map(|file| {
         let content = value(given, &file.secret)?.expose().to_vec();
         Ok(nodectl_runtime::MountedFile {
@@ -479,6 +496,7 @@ fn secret_files(process: &ProcessSpec, given: &Given) -> Result<Option<nodectl_r
             user: file.user.clone(),
         })
     });
+
     Ok(Some(nodectl_runtime::Mount {
         path: SECRETS_DIR.to_owned(),
         read_only: true,
@@ -538,6 +556,7 @@ impl Containers for Host {
         if *is_closed {
             return Err("its node is stopping".into());
         }
+
         let (launch, mounting) = self.launch(assignment, attempt).await?;
         let began = std::time::Instant::now();
         let container = self.runtime.start(launch).await.map_err(|error| {
@@ -545,11 +564,13 @@ impl Containers for Host {
             start_failure(error)
         })?;
         figures::STARTS.took(began.elapsed());
+
         let port = assignment.process().and_then(|process| process.port);
         let address = container.address().zip(port).map(|(ip, port)| SocketAddr::new(ip, port));
         super::volumes::note_started(&self.volumes, assignment).await;
         self.watch(container);
         drop(mounting);
+
         Ok(address)
     }
 

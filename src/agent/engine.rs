@@ -194,6 +194,7 @@ impl Engine {
                 self.listened.clear();
             }
         }
+
         now.wall
     }
 
@@ -207,18 +208,22 @@ impl Engine {
         if now.steady.saturating_sub(self.confirmed.1) > EXCLUSIVE_FRESH {
             self.confirmed.0.clear();
         }
+
         let now = self.clock(now);
         self.learn_addresses();
         let may_stop = self.assigned.version >= self.memory.acted || is_planted(Bug::StopsByAnOldView);
+
         for assignment in &self.assigned.instances {
             let id = assignment.instance.id;
             let begun = self.memory.attempts.get(&id).copied().unwrap_or(0);
             let absent = || Track::absent(id, &assignment.instance.observed, now);
             self.tracks.entry(id).or_insert_with(absent).begin_after(begun);
         }
+
         let withheld = self.withheld(may_stop);
         let step =
             step_withholding(&self.assigned, &mut self.tracks, &self.confirmed.0, &withheld, may_stop, now);
+
         let mut effects = Vec::new();
         if self.remember(&step.actions) {
             effects.push(Effect::Remember(self.memory.clone()));
@@ -226,6 +231,7 @@ impl Engine {
         for action in step.actions {
             self.perform(action, &mut effects);
         }
+
         self.probe(&mut effects);
         (effects, step.wake_at)
     }
@@ -258,6 +264,7 @@ impl Engine {
             // Drop the instances that ended while no node process was there to forget them.
             self.memory.attempts.retain(|id, _| self.tracks.contains_key(id));
         }
+
         for action in actions {
             has_changed |= match action {
                 Action::Start { instance, attempt } => {
@@ -267,6 +274,7 @@ impl Engine {
                 _ => false,
             };
         }
+
         has_changed
     }
 
@@ -298,6 +306,7 @@ impl Engine {
             if self.probed.get(&instance) == Some(&track.attempt) {
                 continue;
             }
+
             self.probed.insert(instance, track.attempt);
             let (attempt, address) = (track.attempt, track.address());
             let health = with_route_host(&process.health, assignment);
@@ -349,9 +358,11 @@ impl Engine {
         let Some(track) = self.tracks.get_mut(&instance).filter(|t| t.attempt == attempt) else {
             return effects;
         };
+
         let exited = matches!(seen, Seen::Exited { .. });
         let failed = matches!(&seen, Seen::Probed(answer) if answer.is_failure());
         let due = track.see(seen, process.as_ref(), now);
+
         if failed
             && !track.ready
             && self.listened.get(&instance).is_none_or(|at| now.since(*at) >= LISTEN_EVERY)
@@ -359,14 +370,17 @@ impl Engine {
             self.listened.insert(instance, now);
             effects.push(Effect::Listen { instance, attempt });
         }
+
         if due {
             effects.extend(self.report(instance));
         }
+
         if exited {
             self.end_probe(instance, &mut effects);
             // Close the gate now, so that the local proxy need not wait for the cluster state.
             effects.push(Effect::CloseGate { instance, attempt });
         }
+
         effects
     }
 

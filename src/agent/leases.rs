@@ -83,12 +83,14 @@ mod tests {
         let leases = Leases::default();
         leases.put(word(100, &[1]));
         assert!(fresh(&leases, 1).await.is_ok());
+
         fresh(&leases, 2).await.expect_err("nobody spoke of it");
         // An older response that arrives late is ignored.
         leases.put(word(200, &[1, 2]));
         fresh(&leases, 2).await.expect_err("an old word was taken");
         leases.put(word(50, &[2]));
         assert!(fresh(&leases, 2).await.is_ok());
+
         fresh(&leases, 1).await.expect_err("it was confirmed no more");
         let leases = Leases::default();
         leases.put(word(6000, &[1]));

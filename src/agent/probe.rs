@@ -58,6 +58,7 @@ pub async fn run<C: Containers>(
     if probe.proved {
         is_up.notify_one();
     }
+
     let health = async {
         let mut proved = probe.proved;
         let mut probes_sent = 0u32;
@@ -75,6 +76,7 @@ pub async fn run<C: Containers>(
         }
     };
     let Some(liveness) = &probe.liveness else { return health.await };
+
     let life = async {
         is_up.notified().await;
         while report(Seen::Lives(run_check(&*containers, &probe, liveness).await)) {

@@ -18,8 +18,10 @@ pub(super) fn hide(lines: Vec<String>, given: &Given) -> Vec<String> {
         })
         .filter(|(part, _)| part.len() >= SHORTEST)
         .collect();
+
     // Longest first, because one value may contain another.
     hidden.sort_by_key(|(part, _)| std::cmp::Reverse(part.len()));
+
     let hide =
         |line: String| hidden.iter().fold(line, |line, (part, name)| line.replace(part.as_str(), name));
     lines.into_iter().map(hide).collect()
@@ -40,6 +42,7 @@ mod tests {
                     ((SecretName::new(name).expect("a name"), 1), SecretValue::new(value.as_bytes().to_vec()))
                 })
                 .collect();
+
         let lines = ["no route to postgres://u:hunter2@db", "hunter2-more", "key abcdef"].map(str::to_owned);
         assert_eq!(
             hide(lines.to_vec(), &given),

@@ -49,12 +49,14 @@ impl Queue {
         if self.in_flight {
             return Vec::new();
         }
+
         let waiting = std::mem::take(&mut self.waiting);
         let mut reports = Vec::with_capacity(waiting.len());
         for (instance, observed) in waiting {
             self.taken.insert(instance, (observed.attempt, observed.step));
             reports.push(Report { instance, observed });
         }
+
         self.in_flight = !reports.is_empty();
         reports
     }

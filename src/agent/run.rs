@@ -81,11 +81,13 @@ pub fn spawn<C: Containers, G: Gate>(
 ) -> (Agent, impl Future<Output = ()> + Send) {
     let reporter = Reporter::default();
     let (settled_tx, settled) = watch::channel(false);
+
     // Unbounded: each running attempt produces only a few events, and a full channel would have to drop an
     // exit.
     let (seen_tx, seen_rx) = mpsc::unbounded_channel();
     let memory = read_memory(&config.acted_file);
     let agent = Agent { reporter: reporter.clone(), settled };
+
     let looped = Loop {
         engine: Engine::new(memory, config.drain),
         begun: Instant::now(),
@@ -97,6 +99,7 @@ pub fn spawn<C: Containers, G: Gate>(
         probes: HashMap::new(),
         seen: seen_tx,
     };
+
     let run = async move {
         let carry = AbortOnDropHandle::new(tokio::spawn(reporter.run(sink)));
         let work = looped.run(adopted, assignments, ended, seen_rx, confirmed, settled_tx);
@@ -106,6 +109,7 @@ pub fn spawn<C: Containers, G: Gate>(
         }
         drop(carry);
     };
+
     (agent, run)
 }
 
@@ -122,6 +126,7 @@ impl<C: Containers, G: Gate> Loop<C, G> {
         self.engine.assign(assignments.borrow_and_update().clone());
         let now = self.now();
         self.engine.adopt(adopted, now);
+
         loop {
             let pause = self.take_step().unwrap_or(Duration::from_secs(3600));
             settled.send_replace(true);
@@ -265,6 +270,7 @@ fn read_memory(file: &std::path::Path) -> Memory {
     };
     let mut lines = text.lines().map(pair);
     let Some(Some((incarnation, index))) = lines.next() else { return Memory::default() };
+
     let attempt = |(id, attempt)| Some((InstanceId(id), u32::try_from(attempt).ok()?));
     Memory {
         acted: ViewVersion { incarnation, index, own: 0 },
@@ -317,11 +323,13 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let file = dir.path().join("acted");
         assert_eq!(read_memory(&file), Memory::default());
+
         for attempts in [[].into(), [(InstanceId(3), 1), (InstanceId(7), 40)].into()] {
             let memory = Memory { acted: ViewVersion { incarnation: 1, index: 9, own: 0 }, attempts };
             write_memory(&file, &memory).expect("written");
             assert_eq!(read_memory(&file), memory);
         }
+
         std::fs::write(&file, "what is this").expect("written");
         assert_eq!(read_memory(&file), Memory::default());
     }

@@ -61,10 +61,12 @@ pub(crate) fn step_withholding(
     for assignment in &assigned.instances {
         let id = assignment.instance.id;
         known.insert(id);
+
         let track = tracks.entry(id).or_insert_with(|| Track::absent(id, &assignment.instance.observed, now));
         if !is_planted(Bug::IgnoresWhatWasHeard) {
             track.catch_up(&assignment.instance.observed, now);
         }
+
         match assignment.instance.desired {
             Desired::Run => {
                 let is_exclusive = assignment.process().is_some_and(|p| p.placement.exclusive);
@@ -75,6 +77,7 @@ pub(crate) fn step_withholding(
             Desired::Stop if may_stop => stop(track, &mut step),
             Desired::Stop => {}
         }
+
         // Report again if the cluster is behind: a report was lost in a leader failure, or was ignored
         // because the previous node process had sent a later one.
         let observed = &assignment.instance.observed;
@@ -83,6 +86,7 @@ pub(crate) fn step_withholding(
             step.report(id);
         }
     }
+
     let unknown: Vec<InstanceId> = tracks.keys().copied().filter(|id| !known.contains(id)).collect();
     for id in unknown {
         let track = tracks.get_mut(&id).expect("its key was just read");
@@ -96,6 +100,7 @@ pub(crate) fn step_withholding(
             step.actions.push(Action::Stop { instance: id, attempt: track.attempt });
         }
     }
+
     step
 }
 

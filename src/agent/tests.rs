@@ -47,6 +47,7 @@ impl Story {
             created_at: Timestamp::default(),
             created_by: "test".into(),
         };
+
         let instance = Instance {
             id: ID,
             app,
@@ -62,6 +63,7 @@ impl Story {
             observed: Observed::default(),
             modified: 1,
         };
+
         let assignment = Assignment::new(Arc::new(instance), Arc::new(release), &[], 1);
         Story {
             assigned: Assignments {
@@ -127,6 +129,7 @@ fn assigned_instance_starts_and_is_ready_after_first_successful_probe() {
     let mut story = Story::serving();
     assert_eq!(story.step(), [Action::Start { instance: ID, attempt: 1 }, Action::Report { instance: ID }]);
     assert_eq!(story.observed().phase, Phase::Preparing);
+
     story.see(Seen::Started { address: address() });
     assert_eq!((story.observed().phase, story.observed().ready), (Phase::Starting, false));
     assert!(story.see(Seen::Probed(Answer::Failed("connection refused".into()))));
@@ -134,6 +137,7 @@ fn assigned_instance_starts_and_is_ready_after_first_successful_probe() {
         !story.see(Seen::Probed(Answer::Failed("connection refused".into()))),
         "the same is not said twice"
     );
+
     story.see(Seen::Probed(Answer::Well));
     let observed = story.observed();
     assert_eq!((observed.phase, observed.ready, observed.address), (Phase::Running, true, address()));
@@ -146,12 +150,14 @@ fn changing_probe_messages_are_rate_limited() {
     let mut story = Story::serving();
     story.step();
     story.see(Seen::Started { address: address() });
+
     let mut reports = 0;
     for second in 0..10 {
         reports +=
             u32::from(story.see(Seen::Probed(Answer::Failed(format!("the queue has {second} entries")))));
         story.now = story.now.saturating_add(Duration::from_secs(1));
     }
+
     assert_eq!(reports, 2);
     assert_eq!(story.observed().message, "the queue has 5 entries");
 }
@@ -199,18 +205,22 @@ fn exited_instance_restarts_with_growing_backoff() {
     let mut story = Story::serving();
     story.bring_up();
     story.exit(1);
+
     let observed = story.observed();
     assert_eq!((observed.phase, observed.ready, observed.failures), (Phase::Backoff, false, 1));
     assert_eq!(observed.last_exit, Some(Exit::Code(1)));
     assert_eq!(observed.log_tail, ["last words"]);
+
     story.hear();
     assert_eq!(story.step(), []);
     story.later(Duration::from_secs(1));
     assert_eq!(story.step()[0], Action::Start { instance: ID, attempt: 2 });
+
     story.exit(1);
     story.hear();
     story.later(Duration::from_secs(1));
     assert_eq!(story.step(), [], "the second pause is longer");
+
     story.later(Duration::from_secs(1));
     assert_eq!(story.step()[0], Action::Start { instance: ID, attempt: 3 });
 }
@@ -231,6 +241,7 @@ fn healthy_period_resets_the_failure_count() {
         story.exit(1);
         story.later(Duration::from_secs(300));
     }
+
     assert_eq!(story.observed().failures, 4);
     story.bring_up();
     story.later(Duration::from_secs(31));
@@ -258,6 +269,7 @@ fn failing_probes_mark_the_instance_unready_then_kill_it() {
         let kill = story.step().contains(&Action::Kill { instance: ID, attempt: 1 });
         assert_eq!(kill, failure == 9, "after {failure}");
     }
+
     assert!(!story.step().contains(&Action::Kill { instance: ID, attempt: 1 }), "killed once");
     story.see(Seen::Exited { exit: Exit::Signal(9), log_tail: vec![] });
     let exit = story.observed().last_exit;
@@ -295,13 +307,16 @@ fn stopped_instance_is_reported_then_forgotten() {
     story.bring_up();
     story.change(|instance| instance.desired = Desired::Stop);
     assert_eq!(story.step(), [Action::Stop { instance: ID, attempt: 1 }, Action::Report { instance: ID }]);
+
     story.hear();
     assert_eq!(story.step(), []);
+
     // Its exit comes before the stop is complete: no backoff, no restart.
     story.exit(0);
     assert_eq!(story.tracks[&ID].state, State::Stopping);
     assert!(story.see(Seen::Stopped));
     assert_eq!(story.observed().phase, Phase::Stopped);
+
     story.hear();
     story.assigned.instances.clear();
     assert_eq!(story.step(), [Action::Forget { instance: ID }]);
@@ -401,15 +416,18 @@ fn new_report_supersedes_reports_from_before_agent_restart() {
     let mut story = Story::serving();
     story.bring_up();
     let old = story.observed();
+
     // The agent sends more reports and dies. The next one starts with a view that lacks them.
     story.see(Seen::Probed(Answer::Failed("refused".into())));
     story.see(Seen::Probed(Answer::Failed("refused".into())));
     story.see(Seen::Probed(Answer::Failed("refused".into())));
+
     let newest = story.observed();
     story.change(|instance| instance.observed = old.clone());
     story.tracks.clear();
     story.tracks.insert(ID, Track::adopted(ID, 1, address(), &old, story.now));
     assert_eq!(story.step(), []);
+
     story.see(Seen::Probed(Answer::Well));
     story.change(|instance| instance.observed = newest.clone());
     assert_eq!(story.step(), [Action::Report { instance: ID }]);
@@ -427,6 +445,7 @@ fn instance_adopted_with_a_stale_view_is_ready_once_the_view_catches_up() {
     story.tracks.insert(ID, Track::adopted(ID, 1, address(), &Observed::default(), story.now));
     story.step();
     assert!(!story.observed().ready);
+
     story.change(|instance| instance.observed = observed.clone());
     assert_eq!(story.step(), []);
     assert!(story.observed().ready, "no gap in routing");
@@ -440,11 +459,13 @@ fn outdated_attempt_is_restarted_with_a_higher_attempt_number() {
     story.step();
     story.see(Seen::Started { address: address() });
     assert_eq!(story.observed().attempt, 2);
+
     // The view catches up: an earlier node process had reached attempt 5.
     let later = Observed { attempt: 5, step: 3, phase: Phase::Running, ready: true, ..Observed::default() };
     story.change(|instance| instance.observed = later.clone());
     story.step();
     assert!(story.step().is_empty() && story.tracks[&ID].state == State::Killed);
+
     story.exit(0);
     story.later(Duration::from_secs(1));
     assert!(story.step().contains(&Action::Start { instance: ID, attempt: 6 }));
@@ -475,9 +496,11 @@ fn instance_adopted_before_its_assignment_is_probed_once_assigned() {
     let at = |index| ViewVersion { incarnation: 1, index, own: 0 };
     let mut engine = engine(at(7));
     engine.assign(Assignments { version: at(3), instances: Vec::new(), volumes: Vec::new() });
+
     let ip = address().map(|address| address.ip());
     engine.adopt(vec![Adopted { instance: ID, attempt: 1, ip }], moment(story.now));
     assert_eq!(engine.step(moment(story.now)).0, [], "an old view stops nothing");
+
     engine.assign(Assignments { version: at(7), ..story.assigned.clone() });
     let (effects, _) = engine.step(moment(story.now));
     let probed = effects.iter().find_map(|effect| match effect {
@@ -485,6 +508,7 @@ fn instance_adopted_before_its_assignment_is_probed_once_assigned() {
         _ => None,
     });
     assert_eq!(probed, Some((ID, 1, address())));
+
     engine.see(ID, 1, Seen::Probed(Answer::Well), moment(story.now));
     assert_eq!(engine.tracks()[&ID].observed().address, address());
 }
@@ -499,6 +523,7 @@ fn clock_rollback_does_not_extend_backoff() {
     engine.assign(story.assigned.clone());
     engine.step(at(before, 0));
     engine.see(ID, 1, Seen::StartFailed { why: "no".into() }, at(before, 0));
+
     let starts = |effects: &[Effect]| effects.iter().any(|e| matches!(e, Effect::Start { attempt: 2, .. }));
     let (effects, wake_at) = engine.step(at(story.now, 0));
     assert!(!starts(&effects));
@@ -552,20 +577,24 @@ fn exclusive() -> ProcessSpec {
 fn exclusive_process_starts_and_restarts_only_with_a_lease() {
     let mut story = Story::new(exclusive());
     assert_eq!(story.step(), [], "an assignment may be old");
+
     story.confirmed.insert(InstanceId(8));
     assert_eq!(story.step(), [], "the word was for another");
     story.confirmed.insert(ID);
     let start = |attempt| [Action::Start { instance: ID, attempt }, Action::Report { instance: ID }];
     assert_eq!(story.step(), start(1));
+
     story.see(Seen::Started { address: address() });
     story.see(Seen::Probed(Answer::Well));
     story.hear();
     story.confirmed.clear();
     assert_eq!(story.step(), [], "to end it is the shim's");
+
     story.exit(1);
     story.later(Duration::from_secs(600));
     story.hear();
     assert_eq!(story.step(), [], "it was restarted though nobody knows where else it runs");
+
     story.confirmed.insert(ID);
     assert_eq!(story.step(), start(2));
 }
@@ -577,14 +606,17 @@ fn exclusive_process_is_reported_down_after_reboot_without_a_lease() {
     story.bring_up();
     story.hear();
     assert!(story.assigned.instances[0].instance.observed.ready);
+
     story.confirmed.clear();
     story.tracks.clear();
     assert_eq!(story.step(), [Action::Report { instance: ID }], "nobody should be sent to it");
+
     let observed = story.tracks[&ID].observed();
     assert!(
         !observed.ready && observed.address.is_none() && observed.message.contains("not running"),
         "{observed:?}"
     );
+
     story.hear();
     assert_eq!(story.step(), [], "it is said once");
 }
@@ -604,15 +636,18 @@ fn lease_permits_a_start_for_only_a_few_seconds() {
     let story = Story::new(exclusive());
     let mut engine = Engine::new(Memory::default(), Duration::ZERO);
     engine.assign(story.assigned.clone());
+
     let at =
         |s| Moment { wall: story.now.saturating_add(Duration::from_secs(s)), steady: Duration::from_secs(s) };
     let starts = |effects: &[Effect]| effects.iter().any(|effect| matches!(effect, Effect::Start { .. }));
     engine.confirm([ID].into(), Duration::from_secs(100));
     assert!(!starts(&engine.step(at(106)).0), "it was started on an old word");
+
     // A confirmation requested earlier is ignored, even if it arrives later.
     engine.confirm([].into(), Duration::from_secs(107));
     engine.confirm([ID].into(), Duration::from_secs(106));
     assert!(!starts(&engine.step(at(108)).0));
+
     engine.confirm([ID].into(), Duration::from_secs(108));
     assert!(starts(&engine.step(at(109)).0));
 }

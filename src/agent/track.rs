@@ -190,12 +190,14 @@ impl Track {
         if observed.phase == Phase::Running && self.uptests == Uptests::Unstarted {
             self.uptests = Uptests::Passed;
         }
+
         let current = self.observed();
         if observed.attempt < current.attempt
             || (observed.attempt == current.attempt && observed.step < current.step)
         {
             return;
         }
+
         self.begin_after(observed.attempt);
         let begun = self.heard_attempt;
         if observed.attempt > self.attempt {
@@ -216,6 +218,7 @@ impl Track {
             let address = self.address;
             *self = Track::adopted(self.instance, self.attempt, address, observed, now);
         }
+
         self.begin_after(begun);
         let mut current = self.observed();
         current.step = observed.step;
@@ -272,6 +275,7 @@ impl Track {
         self.kill_reason = None;
         self.kill_sent = false;
         self.uptest_output = None;
+
         if self.uptests != Uptests::Passed {
             self.uptests = Uptests::Unstarted;
         }
@@ -294,11 +298,13 @@ impl Track {
             self.message.clone_from(&observed.message);
             return false;
         }
+
         self.attempt = self.attempt.max(self.heard_attempt);
         self.last_exit = Some(Exit::ShimLost);
         self.failures = 1;
         self.message = "it was not running when its node came up, and will not be rerun".into();
         self.finish();
+
         true
     }
 
@@ -363,10 +369,12 @@ impl Track {
                 return true;
             }
         }
+
         let changed = before != (self.state, self.ready, self.message.clone(), self.uptests);
         if changed {
             self.step += 1;
         }
+
         changed
     }
 
@@ -383,16 +391,19 @@ impl Track {
         if !settles || self.ready || self.state != State::Up || self.uptests == Uptests::Running {
             return None;
         }
+
         // An adopted container with no start time counts as having run long enough.
         let at = self.started_at.map_or(now, |started| started.saturating_add(UNASKED_SETTLES));
         if at > now {
             return Some(at);
         }
+
         if process.is_some_and(|process| self.needs_uptests(process)) {
             self.await_uptests();
         } else {
             self.become_ready(String::new(), now);
         }
+
         self.step += 1;
         None
     }
@@ -420,6 +431,7 @@ impl Track {
             return self.kill(failure.summary().unwrap_or_default());
         }
         self.uptests = Uptests::Passed;
+
         // After a bad probe, the next good one makes it ready.
         if self.well > 0 {
             self.become_ready(String::new(), now);
@@ -461,6 +473,7 @@ impl Track {
             return;
         }
         let Some(process) = process else { return };
+
         let (reason, is_failure) = match answer {
             Answer::Well | Answer::Degraded(_) if self.needs_uptests(process) => return self.await_uptests(),
             Answer::Well | Answer::Degraded(_)
@@ -482,6 +495,7 @@ impl Track {
             Answer::Unwell(reason) => (reason, false),
             Answer::Failed(reason) => (reason, true),
         };
+
         if !self.proved {
             let waited = self.started_at.map(|at| now.since(at)).unwrap_or_default();
             if waited >= process.health.grace {
@@ -492,12 +506,14 @@ impl Track {
             }
             return;
         }
+
         self.well = 0;
         self.unwell = self.unwell.saturating_add(1);
         self.failed = if is_failure { self.failed.saturating_add(1) } else { 0 };
         if self.unwell >= process.health.unhealthy {
             self.leave_routing(&reason, now);
         }
+
         let is_spent = self.failed >= process.health.unhealthy.saturating_mul(LIVENESS_FACTOR);
         if is_spent && process.liveness.is_none() {
             self.kill(format!("not healthy: its check failed {} times in a row: {reason}", self.failed));
@@ -536,6 +552,7 @@ impl Track {
             self.last_exit = Some(exit);
             return;
         }
+
         if process.is_some_and(|process| process.once) {
             self.failures = u32::from(exit != Exit::Code(0));
             self.state = State::Gone;
@@ -544,6 +561,7 @@ impl Track {
             self.failures = if healthy { 1 } else { self.failures.saturating_add(1) };
             self.state = State::Idle { not_before: now.saturating_add(backoff(self.failures)) };
         }
+
         self.ready = false;
         self.ready_since = None;
         self.address = None;
@@ -582,6 +600,7 @@ impl Track {
             State::Stopping | State::Killed => Phase::Stopping,
             State::Gone => Phase::Stopped,
         };
+
         let retry_at = match self.state {
             State::Idle { not_before } if !self.is_new() => Some(not_before),
             _ => None,

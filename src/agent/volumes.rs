@@ -158,6 +158,7 @@ pub(super) async fn note_started(volumes: &Volumes, assignment: &Assignment) {
     if assignment.volumes.is_empty() {
         return;
     }
+
     let (volumes, records, incarnation) =
         (volumes.clone(), assignment.volumes.clone(), assignment.incarnation);
     let note =
@@ -250,6 +251,7 @@ impl Pass<'_> {
             }
             Ok(())
         };
+
         (self.unless_in_use)(&record.key, &install).map(drop)
     }
 

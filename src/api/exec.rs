@@ -61,6 +61,7 @@ async fn pump(
             }
             Some(Err(_)) => return,
         };
+
         let input = match message.input {
             Some(Input::Stdin(data)) if is_open => host::ExecInput::Stdin(data),
             Some(Input::Eof(_)) if is_open => {
@@ -72,6 +73,7 @@ async fn pump(
             // Ignore a second start, input after EOF, an invalid signal, or a newer client's message.
             _ => continue,
         };
+
         if to.send(input).await.is_err() {
             return;
         }

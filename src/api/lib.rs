@@ -403,6 +403,7 @@ async fn serve_at(
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(2 * WINDOW_BYTES)
     };
+
     match api_listener {
         ApiListener::Unix(listener) => {
             server()

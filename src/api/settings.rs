@@ -17,6 +17,7 @@ impl Api {
             if setting.secret.as_ref().is_none_or(|secret| secret.data_key == state.data_key) {
                 continue;
             }
+
             let secret = self
                 .vault()?
                 .open_setting(&state, key)
@@ -33,6 +34,7 @@ impl Api {
                 Err(fault) => return Err(fault),
             }
         }
+
         Ok(resealed)
     }
 }

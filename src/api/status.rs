@@ -85,10 +85,12 @@ impl From<Fault> for Status {
             Fault::Unavailable(_) => Code::Unavailable,
             Fault::Internal(_) => Code::Internal,
         };
+
         let mut status = Status::new(code, fit(&fault.to_string()));
         if let Fault::Command { exit_status, .. } = fault {
             status.metadata_mut().insert(EXIT_STATUS_KEY, u32::from(exit_status).into());
         }
+
         status
     }
 }
@@ -102,6 +104,7 @@ fn fit(message: &str) -> String {
     if encoded_len(message) <= MESSAGE_BYTES_MAX {
         return message.to_owned();
     }
+
     let lines: Vec<&str> = message.lines().collect();
     let mut kept = String::new();
     for (at, line) in lines.iter().enumerate() {
@@ -114,6 +117,7 @@ fn fit(message: &str) -> String {
         kept.push_str(line);
         kept.push('\n');
     }
+
     kept
 }
 
@@ -137,6 +141,7 @@ mod tests {
         let status = Status::from(Fault::Manifest(errors.collect()));
         assert_eq!(status.code(), Code::InvalidArgument);
         assert!(encoded_len(status.message()) <= MESSAGE_BYTES_MAX);
+
         let lines: Vec<&str> = status.message().lines().collect();
         let (last, earlier) = lines.split_last().expect("lines");
         assert_eq!(*last, format!("… and {} more", 500 - earlier.len()));

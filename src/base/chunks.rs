@@ -39,6 +39,7 @@ impl<F: FnMut() -> io::Result<Option<Bytes>>> Reader<F> {
                 return Err(error);
             }
         }
+
         Ok(())
     }
 }

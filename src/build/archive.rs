@@ -35,12 +35,14 @@ pub(super) fn write_site(to: &mut dyn Write, dir: &Path, items: &[Item]) -> io::
     let mut archive = builder(to);
     let mut top = header(EntryType::Directory, 0o755, 0);
     archive.append_data(&mut top, SITE, io::empty())?;
+
     for item in items {
         let name = Path::new(SITE).join(&item.path);
         let path = dir.join(&item.path);
         add(&mut archive, &name, &path, &item.kind)
             .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
     }
+
     archive.finish()
 }
 
@@ -71,17 +73,20 @@ fn add_file(archive: &mut Builder<&mut dyn Write>, name: &PathBuf, path: &Path) 
     if !metadata.is_file() {
         return Err(changed());
     }
+
     let size = metadata.len();
     let etag = hash(&mut (&file).take(size))?;
     file.rewind()?;
     let key = format!("SCHILY.xattr.{ETAG_ATTRIBUTE}");
     archive.append_pax_extensions([(key.as_str(), etag.as_bytes())])?;
+
     let mut header = header(EntryType::Regular, 0o644, size);
     let mut content = Checked { inner: file.take(size), left: size, hash: blake3::Hasher::new() };
     archive.append_data(&mut header, name, &mut content)?;
     if content.left > 0 || shortened(&content.hash) != etag {
         return Err(changed());
     }
+
     Ok(())
 }
 

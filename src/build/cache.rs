@@ -50,6 +50,7 @@ impl Cache {
                 Err(_) => remove_all(&directory)?,
             }
         }
+
         entries.sort_by_key(|entry| entry.record().used_at_ms);
         Ok(Self { root: root.to_owned(), entries: Mutex::new(entries) })
     }
@@ -87,12 +88,14 @@ impl Cache {
         let is_due = |entry: &&Arc<Entry>| is_idle(entry) && entry.record().is_dirty;
         let due: Vec<_> = self.entries().iter().filter(is_due).map(Arc::downgrade).collect();
         rustix::fs::syncfs(fs::File::open(&self.root)?)?;
+
         let _no_eviction = self.entries();
         for entry in due.iter().filter_map(std::sync::Weak::upgrade) {
             let mut record = entry.record();
             fs::write(entry.directory.join(RECORD_FILE), serde_json::to_vec(&*record)?)?;
             record.is_dirty = false;
         }
+
         Ok(())
     }
 
@@ -106,6 +109,7 @@ impl Cache {
         let is_inside = |entry: &Entry| entry.record().key.starts_with(namespace);
         let mut entries = self.entries();
         entries.sort_by_key(|entry| entry.record().used_at_ms);
+
         let total: u64 =
             entries.iter().filter(|entry| is_inside(entry)).map(|entry| entry.record().size_bytes).sum();
         let mut freed = 0;
@@ -116,10 +120,12 @@ impl Cache {
         });
         let evicted: Vec<_> = evicted.collect();
         drop(entries);
+
         for entry in evicted {
             // Without its record, dropping the entry deletes it.
             let _ = fs::remove_file(entry.directory.join(RECORD_FILE));
         }
+
         freed
     }
 

@@ -29,6 +29,7 @@ pub(super) fn dependencies(program: &Path) -> Result<BTreeMap<PathBuf, PathBuf>,
     if !listed.status.success() {
         return Err(io(std::io::Error::other(String::from_utf8_lossy(&listed.stderr).into_owned())));
     }
+
     // libc.so.6 => /usr/lib/libc.so.6 (0x7f…)
     let library = |line: &str| {
         let (name, location) = line.trim().split_once(" => ")?;
@@ -50,6 +51,7 @@ fn interpreter(path: &Path) -> Result<Option<PathBuf>, Error> {
     if header[4] != 2 || header[5] != 1 {
         return Err(not("it is not a 64-bit little-endian executable"));
     }
+
     let number = |at: usize| u16::from_le_bytes([header[at], header[at + 1]]);
     let (entry_bytes, entries) = (u64::from(number(54)), u64::from(number(56)));
     let table = u64::from_le_bytes(header[32..40].try_into().expect("eight bytes"));
@@ -64,5 +66,6 @@ fn interpreter(path: &Path) -> Result<Option<PathBuf>, Error> {
             return Ok(Some(String::from_utf8_lossy(&name).trim_end_matches('\0').into()));
         }
     }
+
     Ok(None)
 }

@@ -78,6 +78,7 @@ pub enum Error {
 pub fn static_site(store: &Store, dir: &Path, server: &Path, limits: &Limits) -> Result<Imported, Error> {
     let items = site::read(dir, limits)?;
     let libraries = elf::dependencies(server)?;
+
     let mut config = json!({
         "Entrypoint": ["/nodectl", "static-server", "--root", format!("/{SITE}")],
         "User": "65534:65534",
@@ -87,6 +88,7 @@ pub fn static_site(store: &Store, dir: &Path, server: &Path, limits: &Limits) ->
     if !libraries.is_empty() {
         config["Env"] = json!([format!("LD_LIBRARY_PATH={}", elf::LIBRARY_DIR)]);
     }
+
     let server_layer = |to: &mut dyn std::io::Write| archive::write_server(to, server, &libraries);
     let site_layer = |to: &mut dyn std::io::Write| archive::write_site(to, dir, &items);
     let what = dir.display().to_string();

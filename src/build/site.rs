@@ -32,6 +32,7 @@ pub(super) fn read(dir: &Path, limits: &Limits) -> Result<Vec<Item>, Error> {
     if !dir.join("index.html").is_file() {
         return Err(Error::NoIndex(dir.to_owned()));
     }
+
     let root = File::open(dir).map_err(io("open", dir))?;
     let mut items = Vec::new();
     let mut pending = vec![PathBuf::new()];
@@ -42,11 +43,13 @@ pub(super) fn read(dir: &Path, limits: &Limits) -> Result<Vec<Item>, Error> {
             if is_left_out(&entry.file_name()) {
                 continue;
             }
+
             let path = parent.join(entry.file_name());
             let kind = kind(&root, dir, &path)?;
             if kind == ItemKind::Folder {
                 pending.push(path.clone());
             }
+
             items.push(Item { path, kind });
             if items.len() as u64 * 2 > limits.max_layer_entries {
                 let problem = format!("it has more than {} files", limits.max_layer_entries / 2);
@@ -54,6 +57,7 @@ pub(super) fn read(dir: &Path, limits: &Limits) -> Result<Vec<Item>, Error> {
             }
         }
     }
+
     items.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(items)
 }

@@ -17,11 +17,13 @@ fn workshop() -> Option<Workshop> {
         crate::skipped::skipped("needs root");
         return None;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let store = Store::open(&temporary.path().join("images")).unwrap();
     fs::create_dir_all(temporary.path().join("site/assets")).unwrap();
     fs::create_dir_all(temporary.path().join("site/.git")).unwrap();
     fs::create_dir_all(temporary.path().join("site/.well-known")).unwrap();
+
     for (name, content) in [
         ("site/index.html", "<h1>hello</h1>"),
         ("site/assets/app.js", "1"),
@@ -30,6 +32,7 @@ fn workshop() -> Option<Workshop> {
     ] {
         fs::write(temporary.path().join(name), content).unwrap();
     }
+
     fs::write(temporary.path().join("server"), program(0)).unwrap();
     Some(Workshop { temporary, store })
 }
@@ -63,12 +66,14 @@ fn static_build_packages_the_server_and_the_site() {
     symlink("assets/app.js", shop.path("site/link.js")).unwrap();
     let long = format!("site/{}.txt", "long".repeat(40));
     fs::write(shop.path(&long), "long").unwrap();
+
     let built = shop.build().unwrap();
     let image = shop.store.image(&built.manifest).unwrap();
     let config = image.config.config().as_ref().unwrap();
     assert_eq!(config.entrypoint().as_deref().unwrap(), ["/nodectl", "static-server", "--root", "/site"]);
     assert_eq!(config.user().as_deref(), Some("65534:65534"));
     assert_eq!(config.exposed_ports().as_deref().unwrap(), ["8080/tcp"]);
+
     let dirs = shop.store.unpack(&built.manifest).unwrap();
     let [site, server] = &dirs[..] else { panic!("{dirs:?}") };
     assert_eq!(fs::read(server.join("nodectl")).unwrap(), program(0));
@@ -78,6 +83,7 @@ fn static_build_packages_the_server_and_the_site() {
     assert_eq!(fs::read_to_string(site.join(&long)).unwrap(), "long");
     assert!(site.join("site/.well-known/security.txt").exists());
     assert!(!site.join("site/.git").exists());
+
     let mut hash = [0; 64];
     let length = rustix::fs::getxattr(site.join("site/index.html"), ETAG_ATTRIBUTE, &mut hash[..]).unwrap();
     assert_eq!(&hash[..length], &blake3::hash(b"<h1>hello</h1>").to_hex().as_bytes()[..32]);
@@ -92,9 +98,11 @@ fn image_digest_ignores_file_times_and_modes() {
     fs::set_permissions(&index, fs::Permissions::from_mode(0o600)).unwrap();
     fs::write(shop.path("site/.env"), "left out").unwrap();
     assert_eq!(shop.build().unwrap().manifest, first);
+
     fs::write(&index, "<h1>other</h1>").unwrap();
     let second = shop.build().unwrap().manifest;
     assert_ne!(second, first);
+
     // The server's layer is shared.
     let bottom = |manifest| shop.store.unpack(manifest).unwrap().pop();
     assert_eq!(bottom(&first), bottom(&second));
@@ -108,23 +116,29 @@ fn invalid_site_is_rejected_without_leftovers() {
     assert!(
         shop.refusal().contains("link cannot be part of a site: it is a symbolic link out of the directory")
     );
+
     fs::remove_file(shop.path("site/link")).unwrap();
     symlink("../server", shop.path("site/link")).unwrap();
     assert!(shop.refusal().contains("out of the directory"));
+
     fs::remove_file(shop.path("site/link")).unwrap();
     symlink("nowhere", shop.path("site/link")).unwrap();
     assert!(shop.refusal().contains("dangling symbolic link"));
+
     fs::remove_file(shop.path("site/link")).unwrap();
     let socket = std::os::unix::net::UnixListener::bind(shop.path("site/socket")).unwrap();
     assert!(shop.refusal().contains("not a file, a directory or a link"));
+
     drop(socket);
     fs::remove_file(shop.path("site/socket")).unwrap();
     fs::write(shop.path("server"), program(3)).unwrap();
     assert!(shop.refusal().contains("list the libraries"));
+
     fs::write(shop.path("server"), "#!/bin/sh").unwrap();
     assert!(shop.refusal().contains("not an executable"));
     fs::remove_file(shop.path("site/index.html")).unwrap();
     assert!(shop.refusal().contains("has no index.html"));
+
     let nothing = static_site(&shop.store, &shop.path("none"), &shop.path("server"), &Limits::default());
     assert!(nothing.unwrap_err().to_string().contains("not a directory"));
     assert_eq!(shop.store.usage().unwrap(), before);
@@ -137,6 +151,7 @@ fn a_dynamically_linked_server_runs_in_its_layer() {
     let mut layer = Vec::new();
     archive::write_server(&mut layer, server, &elf::dependencies(server).unwrap()).unwrap();
     tar::Archive::new(&layer[..]).unpack(shop.path("root")).unwrap();
+
     let mut chroot = std::process::Command::new("chroot");
     chroot
         .arg(shop.path("root"))

@@ -35,6 +35,7 @@ fn lay_out(archive: &Path, dir: &Path, limits: &Limits) -> Result<(), Error> {
         let path = path.to_owned();
         move |source: io::Error| Error::Io { action, path, source }
     };
+
     let file = File::open(archive).map_err(io("open", archive))?;
     let mut tar = tar::Archive::new(io::BufReader::new(file));
     let (mut count, mut bytes) = (0u64, 0u64);
@@ -47,6 +48,7 @@ fn lay_out(archive: &Path, dir: &Path, limits: &Limits) -> Result<(), Error> {
         if count > limits.max_layer_entries || bytes > limits.max_layer_unpacked_bytes {
             return Err(refuse("the site is larger than an image may be"));
         }
+
         let place = below(dir, &name).ok_or_else(|| refuse("its name leaves the directory"))?;
         match entry.header().entry_type() {
             tar::EntryType::Directory => fs::create_dir_all(&place).map_err(io("make", &name))?,
@@ -54,6 +56,7 @@ fn lay_out(archive: &Path, dir: &Path, limits: &Limits) -> Result<(), Error> {
                 if let Some(parent) = place.parent() {
                     fs::create_dir_all(parent).map_err(io("create the directory of", &name))?;
                 }
+
                 let mut options = OpenOptions::new();
                 let mut file = options
                     .write(true)
@@ -69,6 +72,7 @@ fn lay_out(archive: &Path, dir: &Path, limits: &Limits) -> Result<(), Error> {
             _ => return Err(refuse("it is neither a file nor a directory")),
         }
     }
+
     Ok(())
 }
 

@@ -52,19 +52,23 @@ pub fn report(error: &anyhow::Error) -> ExitCode {
     if is_broken_pipe(error) {
         return ExitCode::SUCCESS;
     }
+
     let (code, hint) = match error.downcast_ref::<Failure>() {
         Some(failure) => (failure.code, failure.hint.as_deref()),
         None => (1, None),
     };
     let mut stderr = io::stderr().lock();
+
     // Indent further lines, such as a manifest's other errors, to align with the first.
     let text = format!("error: {}", format!("{error:#}").replace('\n', "\n       "));
     _ = writeln!(stderr, "{}", fold(&text, stderr_width(), 2));
+
     if let Some(hint) = hint {
         for line in hint.lines() {
             _ = writeln!(stderr, "  {line}");
         }
     }
+
     ExitCode::from(code)
 }
 
@@ -84,6 +88,7 @@ pub fn from_status(status: Status) -> anyhow::Error {
             .hint("the request may or may not have been applied; check with `nodectl status`")
             .into();
     }
+
     let message = status.message().trim_end().to_owned();
     let failure = match status.code() {
         Code::DeadlineExceeded | Code::Cancelled if message.is_empty() || message == "Timeout expired" => {
@@ -100,6 +105,7 @@ pub fn from_status(status: Status) -> anyhow::Error {
         }
         _ => Failure::new(message),
     };
+
     // A command that cannot be run gets the same exit status as in a shell.
     let exit_status = status.metadata().get(EXIT_STATUS_KEY).and_then(|value| value.to_str().ok());
     let code = exit_status.and_then(|text| text.parse().ok()).unwrap_or(failure.code);

@@ -76,6 +76,7 @@ fn command_list(root: &Command) -> String {
     let width = visible.iter().map(|name| name.len()).max().unwrap_or(0);
     let ungrouped: Vec<&str> =
         visible.into_iter().filter(|name| !GROUPS.iter().any(|(_, names)| names.contains(name))).collect();
+
     let section = |heading: &str, names: &[&str]| {
         let mut lines = vec![format!("{header}{heading}:{header:#}")];
         for command in names.iter().filter_map(|name| root.find_subcommand(*name)) {

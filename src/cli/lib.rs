@@ -91,6 +91,7 @@ pub fn parse() -> Parsed {
             return Parsed::Over(ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2)));
         }
     };
+
     match arguments.verb {
         None => {
             _ = help::command().print_help();
@@ -132,12 +133,14 @@ fn read_arguments(matches: &clap::ArgMatches) -> Result<(Arguments, client::Clie
         let is_flag = matches.value_source(id) == Some(clap::parser::ValueSource::CommandLine);
         Some(client::address::Given { value, is_flag })
     };
+
     let context = option(args::CONTEXT_ID, &arguments.context);
     if matches.subcommand_name() == Some("pipeline") && context.as_ref().is_some_and(|given| given.is_flag) {
         let message = "--context does not apply to a pipeline, whose steps name their own contexts; \
                        to deploy to one, use `nodectl deploy --context`\n";
         return Err(clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, message));
     }
+
     let (address, context) = client::address::choose(option("addr", &arguments.addr), context);
     let tenant = arguments.tenant.clone().filter(|tenant| !tenant.is_empty());
     Ok((arguments, client::Client::selecting(address, context, tenant)))
@@ -201,6 +204,7 @@ impl Request {
             Err(error) => return failure::report(&anyhow::Error::new(error)),
         };
         let result = runtime.block_on(run(self.verb, self.client));
+
         // A thread may be blocked forever reading standard input, so do not wait for it.
         runtime.shutdown_background();
         match result {
@@ -309,6 +313,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Completions(args) => commands::completions::run(args)?,
         Verb::Version(args) => commands::version::run(args, client).await?,
     }
+
     Ok(ExitCode::SUCCESS)
 }
 

@@ -68,6 +68,7 @@ pub fn parse_target(text: &str) -> Result<Target, String> {
         }
         return Ok(Target::app(parse_app(text)?));
     };
+
     let app = parse_app(app)?;
     let (process, slot) = match rest.split_once('.') {
         None => (rest, None),
@@ -78,6 +79,7 @@ pub fn parse_target(text: &str) -> Result<Target, String> {
             (process, Some(slot))
         }
     };
+
     Ok(Target { process: Some(parse_label("process", process)?), app, slot })
 }
 
@@ -137,6 +139,7 @@ fn parse_label(kind: &str, name: &str) -> Result<String, String> {
     } else {
         return Ok(name.to_owned());
     };
+
     Err(format!("the {kind} name {name:?} {problem}"))
 }
 

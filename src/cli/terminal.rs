@@ -21,9 +21,11 @@ impl RawMode {
                 .hint("omit -t to pass a file or a pipe to the command")
                 .into());
         }
+
         let before = termios::tcgetattr(&stdin).map_err(io::Error::from)?;
         let mut raw = before.clone();
         raw.make_raw();
+
         // Do not flush: type-ahead input is meant for the command.
         termios::tcsetattr(&stdin, OptionalActions::Now, &raw).map_err(io::Error::from)?;
         Ok(Self { before, raw })
@@ -66,10 +68,12 @@ impl EchoGuard {
     /// The user pressed Ctrl-C or entered nothing.
     pub fn read(&mut self, prompt: &str) -> anyhow::Result<Vec<u8>> {
         use std::io::Write;
+
         let mut stderr = io::stderr();
         write!(stderr, "{prompt}")?;
         stderr.flush()?;
         let typed = read_line();
+
         // In raw mode, `\n` does not return the cursor to the first column.
         write!(stderr, "\r\n")?;
         match typed? {
@@ -105,6 +109,7 @@ fn read_line() -> anyhow::Result<Vec<u8>> {
         if rustix::io::read(io::stdin(), &mut byte).map_err(io::Error::from)? == 0 {
             return Ok(typed);
         }
+
         match byte[0] {
             b'\r' | b'\n' => return Ok(typed),
             CTRL_C => return Err(Failure::new("nothing was changed").into()),

@@ -41,6 +41,7 @@ pub fn judge(canary: &Canary, old: &Counted, new: &Counted, looked: Duration) ->
     if new.requests < wanted {
         return None;
     }
+
     let is_over = looked >= canary.window;
     let is_broken = |condition: &&Condition| {
         let (old, new, allowed) = (Part::of(condition, old), Part::of(condition, new), allowed(condition));
@@ -53,6 +54,7 @@ pub fn judge(canary: &Canary, old: &Counted, new: &Counted, looked: Duration) ->
     if broken.is_empty() && !(is_over && has_answered) {
         return None;
     }
+
     let conditions = if broken.is_empty() { canary.judge.iter().collect() } else { broken.clone() };
     let conditions: Vec<String> =
         conditions.into_iter().map(|condition| describe_condition(condition, old, new)).collect();
@@ -154,6 +156,7 @@ fn quantile(counted: &Counted, percentile: u32) -> Option<f64> {
         }
         seen += count;
     }
+
     None
 }
 
@@ -240,9 +243,11 @@ mod tests {
         let verdict = judge(&Canary::default(), &good, &mute, Duration::from_secs(9)).expect("it is sure");
         assert!(!verdict.passed);
         assert_eq!(verdict.reason, "errors 100% (before: 0.1%), must be below 1%; 58 requests in 9 s");
+
         // If both releases respond late, that is normal for the app.
         let slow = |requests| Counted { waiting: requests / 2, ..counted(requests, 0, 0) };
         assert_eq!(says(slow(10_000), slow(500), 9), None);
+
         let patient = vec![Condition::Latency { percentile: 95, below: Duration::from_secs(20) }];
         let verdict = judge(&canary(patient), &good, &mute, Duration::from_secs(500));
         assert_eq!(verdict, None, "it has not answered anybody");
@@ -254,6 +259,7 @@ mod tests {
         let verdict = judge(&Canary::default(), &old, &new, Duration::from_secs(7)).expect("it is sure");
         assert_eq!(verdict.reason, "errors 25% (before: 0.1%), must be below 1%; 200 requests in 7 s");
         assert_eq!((verdict.old, verdict.new), (old, new));
+
         let slow = canary(vec![Condition::Latency { percentile: 95, below: Duration::from_millis(250) }]);
         let verdict = judge(&slow, &old, &counted(200, 0, 100), Duration::from_secs(7)).expect("it is sure");
         assert_eq!(

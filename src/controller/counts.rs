@@ -50,6 +50,7 @@ impl Ledger {
         if sums.is_empty() {
             return;
         }
+
         let mut book = self.0.lock().expect("no panic while it is locked");
         let Book { reported, pages } = &mut *book;
         let before = reported.entry(node).or_default();
@@ -67,6 +68,7 @@ impl Ledger {
             page.waiting.insert(node, (now, counted.waiting));
             page.note(now);
         }
+
         // Keep releases missing from this report: a proxy that responds too slowly reports none.
         before.extend(sums.iter().map(|(key, counted)| (key.clone(), *counted)));
         pages.retain(|_, page| now.since(page.heard) < FORGOTTEN_AFTER);
@@ -126,6 +128,7 @@ fn since(before: &Counted, now: &Counted) -> Counted {
     if fell {
         return Counted { waiting: 0, ..*now };
     }
+
     Counted {
         requests: now.requests - before.requests,
         errors: now.errors - before.errors,
@@ -172,10 +175,12 @@ mod tests {
             ledger.record(NodeId(1), &sums(&[(OLD, 1000 + 10 * second)]), at(second));
             ledger.record(NodeId(2), &sums(&[(OLD, 7 * second)]), at(second));
         }
+
         assert_eq!(seen(&ledger, OLD, 20), 7, "the second node's last words are of that time");
         assert_eq!(seen(&ledger, OLD, 10), 7 + 17 * 10);
         assert_eq!(seen(&ledger, OLD, 0), 17 * 20);
         assert_eq!(seen(&ledger, NEW, 0), 0);
+
         ledger.clear();
         assert_eq!(seen(&ledger, OLD, 0), 0);
     }
@@ -216,6 +221,7 @@ mod tests {
         report(2, OLD, 7, 8);
         report(1, NEW, 3, 8);
         assert_eq!((waiting(OLD), waiting(NEW)), (407, 3));
+
         report(1, OLD, 0, 9);
         assert_eq!(waiting(OLD), 7);
         report(1, OLD, 1, 30);
@@ -228,10 +234,12 @@ mod tests {
         for second in 0..10_000 {
             ledger.record(NodeId(1), &sums(&[(OLD, second)]), at(second));
         }
+
         assert!(ledger.0.lock().unwrap().pages[&(app(), OLD)].notes.len() <= NOTES);
         assert_eq!(seen(&ledger, OLD, 0), 9999);
         assert_eq!(seen(&ledger, OLD, 9990), 9, "what is recent is exact");
         assert!((5000..5170).contains(&seen(&ledger, OLD, 5000)), "{}", seen(&ledger, OLD, 5000));
+
         ledger.record(NodeId(1), &sums(&[(NEW, 1)]), at(20_000));
         let book = ledger.0.lock().unwrap();
         assert_eq!((book.pages.len(), book.reported[&NodeId(1)].len()), (1, 1));

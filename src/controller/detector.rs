@@ -208,6 +208,7 @@ impl History {
                 low = middle
             }
         }
+
         Timestamp::from_unix_ms(self.last_ms.saturating_add(high))
     }
 }

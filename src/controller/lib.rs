@@ -133,6 +133,7 @@ pub async fn run(mut store: impl Store, counts: Arc<dyn Counts>, shutdown: Cance
         if store.leadership().is_leader {
             figures::PLANS.took(began.elapsed());
         }
+
         let wait = match next {
             Next::Propose { term, changes } => {
                 let count = changes.len() as u64;
@@ -157,10 +158,12 @@ pub async fn run(mut store: impl Store, counts: Arc<dyn Counts>, shutdown: Cance
                         controller.failed();
                     }
                 }
+
                 controller.pause()
             }
             Next::WaitUntil(at) => at.map(|at| at.since(now)),
         };
+
         let woken = tokio::select! {
             biased;
             () = shutdown.cancelled() => return,

@@ -87,14 +87,17 @@ pub fn next(servers: &[Server], members: &Members) -> Option<Change> {
     if !members.settled {
         return None;
     }
+
     let known: BTreeMap<u64, &Server> = servers.iter().map(|server| (server.raft_id, server)).collect();
     if let Some(gone) = members.learners.iter().find(|id| !known.contains_key(id)) {
         return Some(Change::RemoveLearner(*gone));
     }
+
     let is_member = |id: &u64| members.voters.contains(id) || members.learners.contains(id);
     if let Some(new) = known.keys().find(|id| !is_member(id)) {
         return Some(Change::AddLearner(*new));
     }
+
     let wanted = wanted(&known, members);
     let gone = members.voters.iter().find(|id| **id != members.leader && !known.contains_key(id));
     if let Some(gone) = gone {
@@ -107,15 +110,18 @@ pub fn next(servers: &[Server], members: &Members) -> Option<Change> {
         voters.insert(*more);
         return Some(Change::SetVoters(voters));
     }
+
     // A removed leader is demoted before other surplus voters.
     let mut too_many: Vec<u64> = members.voters.difference(&wanted).copied().collect();
     too_many.sort_by_key(|id| known.contains_key(id));
+
     let leaving = *too_many.first()?;
     if leaving == members.leader {
         let to = wanted.iter().filter(|id| **id != leaving && reaches(members, **id));
         let to = to.max_by_key(|id| members.matched.get(*id).copied().unwrap_or(0))?;
         return Some(Change::HandOver { to: *to });
     }
+
     let mut voters = members.voters.clone();
     voters.remove(&leaving);
     (!voters.is_empty()).then_some(Change::SetVoters(voters))
@@ -131,6 +137,7 @@ fn wanted(known: &BTreeMap<u64, &Server>, members: &Members) -> BTreeSet<u64> {
     let can_start = |server: &Server| server.down_for.is_none() && reaches(members, server.raft_id);
     let keeps = |server: &Server| members.voters.contains(&server.raft_id);
     let count = voters_wanted(known.len());
+
     let mut chosen: BTreeSet<u64> = BTreeSet::new();
     let mut zones: BTreeMap<&Zone, usize> = BTreeMap::new();
     let mut open: Vec<&Server> =
@@ -146,10 +153,12 @@ fn wanted(known: &BTreeMap<u64, &Server>, members: &Members) -> BTreeSet<u64> {
                 server.raft_id,
             )
         });
+
         let next = open.remove(0);
         *zones.entry(&next.zone).or_default() += 1;
         chosen.insert(next.raft_id);
     }
+
     chosen
 }
 
@@ -250,9 +259,11 @@ mod tests {
         let mut servers: Vec<_> = (1..=4).map(|id| server(id, "a")).collect();
         let now = members(1, &[1, 2, 3], &[4]);
         assert_eq!(next(&servers, &now), None);
+
         servers[2].down_for = Some(Duration::from_secs(10));
         assert_eq!(next(&servers, &now), None, "it may be back in a moment");
         servers[2].down_for = Some(Duration::from_secs(61));
+
         let mut behind = now.clone();
         behind.matched.insert(4, 10);
         assert_eq!(next(&servers, &behind), None, "nobody can take its place yet");

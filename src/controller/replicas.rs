@@ -49,12 +49,14 @@ pub fn steps(state: &ClusterState, now: Timestamp, avoid: &Avoid) -> Vec<Step> {
             false => plan.step_for(image),
         });
     }
+
     for (image, nodes) in &state.holders {
         if !needed.contains(image) {
             let remove = nodes.iter().copied().collect();
             steps.push(Step::Record(HolderChange { image: image.clone(), add: BTreeSet::new(), remove }));
         }
     }
+
     steps
 }
 
@@ -96,6 +98,7 @@ impl<'a> Plan<'a> {
         if sources.is_empty() {
             return Some(Step::Find { image: image.clone() });
         }
+
         let sound: Vec<&Node> = holders.iter().copied().filter(|node| self.counts(node)).collect();
         let zones: BTreeSet<&Zone> = sound.iter().map(|node| &node.zone).collect();
         let is_enough = sound.len() >= COPIES;
@@ -105,6 +108,7 @@ impl<'a> Plan<'a> {
             *self.load.entry(to).or_default() += 1;
             return Some(Step::Copy { image: image.clone(), from: sources, to });
         }
+
         self.surplus(image, &holders).map(Step::Record)
     }
 
@@ -149,6 +153,7 @@ impl<'a> Plan<'a> {
                 && !(elsewhere && shares_zone(node))
                 && !self.avoid.contains(&(image.clone(), node.id))
         };
+
         let best = self.state.nodes.values().map(|node| &**node).filter(takes).min_by_key(|node| {
             (
                 shares_zone(node),
@@ -161,6 +166,7 @@ impl<'a> Plan<'a> {
                 node.id,
             )
         });
+
         best.map(|node| node.id)
     }
 
@@ -171,6 +177,7 @@ impl<'a> Plan<'a> {
         if good.len() < COPIES || holders.len() == COPIES {
             return None;
         }
+
         let mut kept: Vec<&Node> = Vec::new();
         while kept.len() < COPIES {
             let best = (0..good.len()).min_by_key(|n| {
@@ -181,6 +188,7 @@ impl<'a> Plan<'a> {
             })?;
             kept.push(good.swap_remove(best));
         }
+
         // Keep a holder that is briefly down: it may be the better choice when it returns.
         let may_go = |node: &&Node| is_up(node) || !self.counts(node);
         let is_kept = |node: &Node| kept.iter().any(|other| other.id == node.id);

@@ -45,6 +45,7 @@ async fn try_write(
             store.propose(by, Action::AddDataKey { key, replaces: state.data_key }).await?;
         }
     }
+
     let state = store.view().state;
     let changes: Result<_, _> = writes.iter().map(|write| vault.seal_setting(&state, write)).collect();
     let changes = changes.map_err(|error| StoreError::Failed(error.to_string()))?;

@@ -93,6 +93,7 @@ impl Controller {
             self.led = None;
             return Next::WaitUntil(None);
         }
+
         let term = leadership.term;
         if self.led.as_ref().is_none_or(|(led, _)| *led != term) {
             self.led = Some((term, WorkQueue::full()));
@@ -101,10 +102,12 @@ impl Controller {
             self.failures = 0;
         }
         let Some((_, queue)) = &mut self.led else { return Next::WaitUntil(None) };
+
         // Cluster time never goes back, whatever this node's clock says.
         let now = now.max(state.now);
         queue.wake(now);
         queue.again(self.held.extract_if(.., |_, until| *until <= steady).map(|(app, _)| app));
+
         let wait = |queue: &WorkQueue, held: &BTreeMap<AppKey, Duration>| {
             let held = held.values().min().map(|until| now.saturating_add(until.saturating_sub(steady)));
             Next::WaitUntil(queue.wake_at().into_iter().chain(held).min())
@@ -112,6 +115,7 @@ impl Controller {
         if queue.is_empty() {
             return wait(queue, &self.held);
         }
+
         let planned = plan(state, queue.dirty(), now);
         queue.planned(state, &planned);
         let mut changes = planned.changes;
@@ -126,6 +130,7 @@ impl Controller {
         if changes.is_empty() {
             return wait(queue, &self.held);
         }
+
         self.changes = changes.len();
         self.proposed = changes.iter().filter_map(|change| app_of(state, change)).collect();
         Next::Propose { term, changes }

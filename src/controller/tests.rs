@@ -54,6 +54,7 @@ fn settle(controller: &mut Controller, world: &mut World, leads: Leadership, ste
         controller.applied(&Applied::default(), steady);
         controller.touch(&world.state, &touched, steady);
     }
+
     placed
 }
 
@@ -65,37 +66,45 @@ fn exclusive_process_failover_uses_the_leaders_monotonic_clock() {
     let process = ProcessSpec { placement, ..ProcessSpec::default() };
     let processes = BTreeMap::from([(ProcessName::new("db").expect("a name"), process)]);
     world.deploy("shop", AppSpec { processes, ..AppSpec::default() }, false);
+
     let mut controller = Controller::default();
     let second = Duration::from_secs;
     assert_eq!(settle(&mut controller, &mut world, LEADS, second(100)), 1);
+
     let (id, node) = world.state.instances().next().map(|i| (i.id, i.node)).expect("placed");
     world.make_ready(id);
     let touched = Touched { apps: [key("shop")].into(), ..Touched::default() };
     controller.touch(&world.state, &touched, second(100));
     assert_eq!(settle(&mut controller, &mut world, LEADS, second(101)), 0, "the deployment is done");
+
     let lost = Action::SetNodeStatus { node, status: NodeStatus::Down };
     let touched = world.act(lost).touched;
     controller.touch(&world.state, &touched, second(200));
+
     // The clocks of the servers jump by an hour.
     world.now = world.now.saturating_add(second(3600));
     for at in [200, 210, 219] {
         assert_eq!(settle(&mut controller, &mut world, LEADS, second(at)), 0, "{at}");
     }
+
     // The controller sets a timer to replan.
     let Next::WaitUntil(Some(at)) = controller.step(&world.state, LEADS, world.now, second(219)) else {
         panic!("it waits for nothing");
     };
     assert_eq!(at, world.now.saturating_add(second(1)));
+
     // A new leader has not seen how long the node has been down.
     let mut other = Controller::default();
     let leads = Leadership { term: 4, is_leader: true };
     assert_eq!(settle(&mut other, &mut world, leads, second(7)), 0);
     assert_eq!(settle(&mut other, &mut world, leads, second(26)), 0);
+
     // The node was briefly up, so it may have renewed its lease.
     for status in [NodeStatus::Up, NodeStatus::Down] {
         let touched = world.act(Action::SetNodeStatus { node, status }).touched;
         controller.touch(&world.state, &touched, second(219));
     }
+
     world.now = world.now.saturating_add(second(3600));
     assert_eq!(settle(&mut controller, &mut world, LEADS, second(221)), 0);
     assert_eq!(settle(&mut controller, &mut world, LEADS, second(239)), 1);
@@ -121,11 +130,13 @@ fn tried(errors: u64) -> (u64, DeploymentStatus, String) {
         let deploy = DeployPolicy { strategy, ..DeployPolicy::default() };
         world.deploy("shop", AppSpec { processes, deploy, ..AppSpec::default() }, false);
     };
+
     let mut controller = Controller::new(Arc::new(Failing(errors)));
     for strategy in [Strategy::Rolling, Strategy::Canary] {
         deploy(&mut world, strategy);
         let touched = std::mem::take(&mut world.touched);
         controller.touch(&world.state, &touched, STEADY);
+
         for _ in 0..600 {
             settle(&mut controller, &mut world, LEADS, STEADY);
             world.all_ready();
@@ -139,6 +150,7 @@ fn tried(errors: u64) -> (u64, DeploymentStatus, String) {
             world.advance(Duration::from_secs(1));
         }
     }
+
     let last = world.state.deployments.values().next_back().expect("two ran").clone();
     let took = last.finished_at.expect("it ended").since(last.started_at).as_secs();
     (took, last.status, last.message.clone())
@@ -153,6 +165,7 @@ fn canary_is_promoted_or_reverted_by_its_analysis() {
         message.starts_with("it performs worse than v1: errors 50% (before: 0%), must be below 1%"),
         "{message}"
     );
+
     let (took, status, message) = tried(1);
     assert_eq!(status, DeploymentStatus::Done);
     assert!((120..130).contains(&took), "{took} s of 120");
@@ -174,6 +187,7 @@ fn a_new_leader_plans_everything_once() {
     let mut controller = Controller::default();
     let next = controller.step(&world.state, LEADS, world.now, STEADY);
     assert_eq!(places(&next), 2);
+
     let Next::Propose { term, changes } = next else { panic!("no proposal") };
     assert_eq!(term, 3);
     let touched = world.act(Action::Apply { term, changes }).touched;
@@ -198,11 +212,13 @@ fn regained_leadership_triggers_a_full_replan() {
 fn rejected_or_failed_proposal_is_replanned() {
     let mut world = world();
     deploy(&mut world, "shop", 2);
+
     let mut controller = Controller::default();
     assert_eq!(places(&controller.step(&world.state, LEADS, world.now, STEADY)), 2);
     controller.applied(&Applied { refused: 2 }, STEADY);
     assert_eq!(controller.pause(), Some(Duration::ZERO));
     assert_eq!(places(&controller.step(&world.state, LEADS, world.now, STEADY)), 2);
+
     controller.failed();
     let first = controller.pause().expect("a pause");
     assert_eq!(places(&controller.step(&world.state, LEADS, world.now, STEADY)), 2);
@@ -214,6 +230,7 @@ fn rejected_or_failed_proposal_is_replanned() {
 fn repeatedly_rejected_proposals_are_rate_limited() {
     let mut world = world();
     deploy(&mut world, "shop", 2);
+
     let mut controller = Controller::default();
     let mut proposals = 0;
     while let Next::Propose { .. } = controller.step(&world.state, LEADS, world.now, STEADY) {
@@ -221,6 +238,7 @@ fn repeatedly_rejected_proposals_are_rate_limited() {
         assert!(proposals <= 10, "it goes on at once for ever");
         controller.applied(&Applied { refused: 2 }, STEADY);
     }
+
     let later = Duration::from_secs(2);
     assert_eq!(places(&controller.step(&world.state, LEADS, world.now, later)), 2, "nor is it forgotten");
 }
@@ -229,13 +247,16 @@ fn repeatedly_rejected_proposals_are_rate_limited() {
 fn deployment_deadline_wakes_the_controller_without_a_state_change() {
     let mut world = world();
     deploy(&mut world, "shop", 9);
+
     let mut controller = Controller::default();
     let Next::Propose { term, changes } = controller.step(&world.state, LEADS, world.now, STEADY) else {
         panic!("no proposal")
     };
+
     let touched = world.act(Action::Apply { term, changes }).touched;
     controller.applied(&Applied::default(), STEADY);
     controller.touch(&world.state, &touched, STEADY);
+
     let Next::WaitUntil(Some(at)) = controller.step(&world.state, LEADS, world.now, STEADY) else {
         panic!("nothing to wait for")
     };
@@ -250,15 +271,18 @@ fn new_capacity_is_given_to_a_pending_app() {
     let mut world = world();
     let mut controller = Controller::default();
     deploy(&mut world, "shop", 100);
+
     let Next::Propose { term, changes } = controller.step(&world.state, LEADS, world.now, STEADY) else {
         panic!("no proposal")
     };
     assert_eq!(changes.len(), 31, "8 GB hold 31 of 256 MB");
+
     let touched = world.act(Action::Apply { term, changes }).touched;
     controller.applied(&Applied::default(), STEADY);
     controller.touch(&world.state, &touched, STEADY);
     controller.step(&world.state, LEADS, world.now, STEADY);
     world.touched = Touched::default();
+
     let capacity = Resources { cpu_milli: 8000, memory_bytes: 8_000_000_000, disk_bytes: 0 };
     world.add_node("node-2", "b", capacity);
     let touched = world.touched.clone();
@@ -361,12 +385,14 @@ async fn controller_loop_completes_a_deploy_despite_failures() {
     let shutdown = CancellationToken::new();
     let running = tokio::spawn(run(store.clone(), Arc::new(Uncounted), shutdown.clone()));
     store.with(|world| deploy(world, "shop", 3));
+
     store
         .until("the deployment is done", |world| {
             world.all_ready();
             status(world, 1) == Some(DeploymentStatus::Done)
         })
         .await;
+
     // The next release crashes, and the first keeps serving.
     store.with(|world| deploy(world, "shop", 4));
     store
@@ -376,6 +402,7 @@ async fn controller_loop_completes_a_deploy_despite_failures() {
             status(world, 2) == Some(DeploymentStatus::Reverted)
         })
         .await;
+
     store
         .until("only the first release is there", |world| {
             world.all_gone();
@@ -384,6 +411,7 @@ async fn controller_loop_completes_a_deploy_despite_failures() {
         })
         .await;
     store.with(|world| world.act(Action::RemoveApp { app: key("shop"), volumes: false }));
+
     store
         .until("the app is forgotten", |world| {
             world.all_gone();

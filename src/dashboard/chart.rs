@@ -21,6 +21,7 @@ impl Chart<'_> {
         let latest = points.last().filter(|(at, _)| at + 4 * self.step_ms >= self.end_ms);
         let latest = latest.map_or("–".to_owned(), |(_, value)| format(*value));
         let summary = if points.is_empty() { "no data".to_owned() } else { format!("peak {}", format(peak)) };
+
         html! { figure {
             figcaption { span class="dim" { (title) } strong { (latest) } }
             svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } preserveAspectRatio="none" role="img" aria-label={ (title) ", " (summary) } {
@@ -51,6 +52,7 @@ impl Chart<'_> {
             path += &if is_joined { format!("L{x} {y}") } else { format!("M{x} {y}h0") };
             previous_ms = Some(at_ms);
         }
+
         path
     }
 }

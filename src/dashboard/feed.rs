@@ -215,13 +215,16 @@ impl Feed {
                 (sample.requested_at, sample.due_at) = (Instant::now(), None);
                 tokio::spawn(self.clone().refresh(key));
             }
+
             (sample.reply.subscribe(), sample.requested_at)
         };
+
         let _ = tokio::time::timeout_at(
             requested_at + Duration::from_millis(300),
             reply.wait_for(Option::is_some),
         )
         .await;
+
         reply.borrow().clone()
     }
 
@@ -264,6 +267,7 @@ impl Feed {
             {
                 reply = newer;
             }
+
             let status = Arc::new(decode(reply?)?);
             self.snapshot.send_modify(|it| {
                 (it.recorded, it.disconnected) = (Some(status), None);
@@ -271,6 +275,7 @@ impl Feed {
             });
             sleep(STATUS_INTERVAL).await;
         }
+
         Err(Status::unavailable("the server ended the stream"))
     }
 
@@ -308,6 +313,7 @@ impl Feed {
                     continue;
                 }
             };
+
             if *self.snapshot.borrow().identity != identity {
                 self.snapshot.send_modify(|it| it.identity = Arc::new(identity));
             }

@@ -65,21 +65,25 @@ pub(super) fn check(request: &Parts, loopback_port: Option<u16>) -> Result<(), R
             "unknown host: use the address that `nodectl dashboard` printed",
         ));
     }
+
     let is_read = matches!(request.method, Method::GET | Method::HEAD);
     if !is_read && request.method != Method::POST {
         return Err((StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET or POST"));
     }
+
     let scheme = if loopback_port.is_some() { "http" } else { "https" };
     let is_own_origin = match request.headers.get(header::ORIGIN) {
         Some(origin) => origin.as_bytes() == format!("{scheme}://{host}").as_bytes(),
         None => is_read,
     };
+
     // An app on another port of the same host counts as the same site, so SameSite does not stop it.
     let is_foreign = matches!(text(request, "sec-fetch-site"), "same-site" | "cross-site")
         && text(request, "sec-fetch-mode") != "navigate";
     if is_foreign || !is_own_origin {
         return Err((StatusCode::FORBIDDEN, "the request must come from the dashboard's own origin"));
     }
+
     Ok(())
 }
 
@@ -137,6 +141,7 @@ pub(super) fn harden(mut response: Response<Body>) -> Response<Body> {
             .entry(HeaderName::from_static(name))
             .or_insert(HeaderValue::from_static(value));
     }
+
     response
 }
 
@@ -169,6 +174,7 @@ pub(super) fn asset(name: &str, request: &Parts) -> Response<Body> {
     let Some((_, content_type, content)) = ASSETS.into_iter().find(|(known, ..)| *known == name) else {
         return error(StatusCode::NOT_FOUND, "no such asset");
     };
+
     let tag = format!("\"{:.16}\"", blake3::hash(content.as_bytes()).to_hex().as_str());
     let mut response = if text(request, "if-none-match") == tag {
         response(StatusCode::NOT_MODIFIED, content_type, Body::empty())
@@ -177,5 +183,6 @@ pub(super) fn asset(name: &str, request: &Parts) -> Response<Body> {
     };
     response.headers_mut().insert(header::ETAG, HeaderValue::try_from(tag).expect("hex is a valid header"));
     response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+
     response
 }

@@ -29,12 +29,14 @@ pub(super) fn document(context: &Context, page: &Page, tenants: &BTreeSet<String
         "zones" => "nodes",
         section => section,
     };
+
     let sections = NAVIGATION.into_iter().filter(|(path, _)| match *path {
         "nodes" => identity.is_administrator,
         "audit" => identity.has_in_whole_tenant(TenantRole::Owner),
         _ => true,
     });
     let name = if identity.grants.is_empty() { &context.feed.name } else { &identity.name };
+
     let is_read_only = context.snapshot.has_data() && !identity.has(TenantRole::Deployer);
     let body = html! {
         a class="skip" href="#main" { "Skip to content" }
@@ -58,6 +60,7 @@ pub(super) fn document(context: &Context, page: &Page, tenants: &BTreeSet<String
         dialog id="dialog" aria-labelledby="dialog-title" {}
         div id="toast" role="status" {}
     };
+
     shell(&page.title, body)
 }
 
@@ -113,6 +116,7 @@ pub(super) fn login(is_loopback: bool, notice: &str) -> Markup {
             }
         }
     };
+
     shell("Log in", body)
 }
 

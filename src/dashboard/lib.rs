@@ -105,6 +105,7 @@ impl Dashboard {
         if let Some(name) = path.strip_prefix("assets/") {
             return http::asset(name, &request);
         }
+
         let mut fields = Fields::parse(request.uri.query().unwrap_or_default().as_bytes());
         let is_post = request.method == Method::POST;
         if path == "login" {
@@ -121,6 +122,7 @@ impl Dashboard {
         let Some(viewer) = self.viewer(&request) else {
             return self.login_page(StatusCode::UNAUTHORIZED, "");
         };
+
         // Changes use this request's client, not the feed's, so that the audit log has its address.
         let client = Client(viewer.client.with_tenant(tenant));
         let feed = self.feeds.of(viewer.name, tenant, &client);
@@ -137,9 +139,11 @@ impl Dashboard {
             }
             None => {}
         }
+
         if is_post && let Err((status, message)) = fields.read_form(body, http::FORM_BYTES_MAX).await {
             return http::error(status, message);
         }
+
         let context = pages::Context::new(feed, client, path.to_owned(), fields, self.builder.clone());
         match context.path.strip_prefix("do/") {
             Some(action) if is_post => actions::perform(action, &context).await,
@@ -170,6 +174,7 @@ impl Dashboard {
         if let Err((status, message)) = fields.read_form(body, http::LOGIN_BYTES_MAX).await {
             return http::error(status, message);
         }
+
         match self.sessions.log_in(request, fields.get("code").trim(), http::host(request)).await {
             Ok(session) => {
                 let response = http::json(&json!({"location": PREFIX}));

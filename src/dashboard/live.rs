@@ -50,12 +50,14 @@ pub(super) fn respond(dashboard: Dashboard, request: Parts, context: Context) ->
                 let _ = tokio::time::timeout(REFRESH_INTERVAL * 5, lines).await;
             }
         };
+
         tokio::select! {
             () = both => {}
             () = events.0.closed() => {}
             () = dashboard.stopping.cancelled() => {}
         }
     });
+
     let frames =
         ReceiverStream::new(receiver).map(|text| Ok::<_, tonic::Status>(Frame::data(Bytes::from(text))));
     http::response(StatusCode::OK, "text/event-stream", Body::new(StreamBody::new(frames)))
@@ -76,6 +78,7 @@ async fn update(
         if context.snapshot.denial.is_some() || dashboard.viewer(request).is_none() {
             return events.send("logout", Value::Null).await;
         }
+
         let parts = pages::render(&context).await.parts;
         let hashes: Vec<String> = parts.iter().map(layout::hash).collect();
         let changed = parts.into_iter().zip(&hashes).enumerate().map(|(index, (part, hash))| {
@@ -90,6 +93,7 @@ async fn update(
         if !follows {
             return;
         }
+
         seen = hashes;
         tokio::time::sleep(UPDATE_INTERVAL).await;
         let _ = tokio::time::timeout(REFRESH_INTERVAL, changes.changed()).await;

@@ -63,6 +63,7 @@ async fn send_app(
     let mut batches =
         context.client.stream("Instances/Logs", encode(request)).await?.ready_chunks(BATCH_LINES_MAX);
     events.send("log-start", Value::Null).await;
+
     while let Some(batch) = batches.next().await {
         let (mut lines, mut result) = (Vec::new(), Ok(()));
         for entry in batch {
@@ -78,10 +79,12 @@ async fn send_app(
                 Err(error) => result = Err(error),
             }
         }
+
         events.send("log", Value::Array(lines)).await;
         result?;
         tokio::time::sleep(BATCH_INTERVAL).await;
     }
+
     Ok(())
 }
 
@@ -95,6 +98,7 @@ async fn send_task(
     let request = v1::TaskRequest { id: id.to_owned(), follow, ..Default::default() };
     let mut chunks = context.client.stream("Tasks/Logs", encode(request)).await?;
     events.send("log-start", Value::Null).await;
+
     let (mut pending, mut number) = (Vec::new(), 0);
     loop {
         let chunk = chunks.message().await?;
@@ -104,6 +108,7 @@ async fn send_task(
         {
             pending.extend_from_slice(&bytes);
         }
+
         let complete = pending.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
         let end = if is_over || pending.len() - complete > LINE_BYTES_MAX { pending.len() } else { complete };
         let mut lines = Vec::new();
@@ -114,6 +119,7 @@ async fn send_task(
                 lines.push(json!([number.to_string(), "", text(line)]));
             }
         }
+
         pending.drain(..end);
         if !lines.is_empty() {
             events.send("log", Value::Array(lines)).await;

@@ -49,6 +49,7 @@ impl Scope<'_> {
         if !is_name(self.tenant) || (!self.is_in_url && self.tenant == "default") {
             return markup;
         }
+
         let with_flag = format!(" data-command>nodectl --tenant {} ", self.tenant);
         let mut html = markup.into_string().replace(" data-command>nodectl ", &with_flag);
         if self.is_in_url {
@@ -59,6 +60,7 @@ impl Scope<'_> {
             // These named a tenant already.
             html = html.replace(&format!("=\"{base}/t/"), &format!("=\"{PREFIX}/t/"));
         }
+
         PreEscaped(html)
     }
 }
@@ -85,10 +87,12 @@ mod tests {
                 a href="/ui/apps" { (text) } a href=(url("other", "")) {} (widgets::command("nodectl app ls"))
             }
         };
+
         let scoped = Scope { tenant: "billing", is_in_url: true }.apply(page()).0;
         for expected in ["\"/ui/t/billing/apps\"", "\"/ui/t/other/\"", ">nodectl --tenant billing app ls<"] {
             assert!(scoped.contains(expected), "{scoped}");
         }
+
         assert_eq!(scoped.matches("billing").count(), 2, "{scoped}");
         assert_eq!(Scope { tenant: "default", is_in_url: false }.apply(page()).0, page().0);
     }

@@ -84,6 +84,7 @@ pub(super) fn instance(instance: &v1::Instance, node: Option<&v1::Node>) -> Stat
     let is_node_down = node.is_some_and(|node| node.status() == v1::NodeStatus::Down);
     let has_completed =
         observed.last_exit.as_ref().is_some_and(|it| it.exit == Some(v1::exit::Exit::Code(0)));
+
     let is_leaving = instance.desired() == Desired::Stop;
     match observed.phase() {
         Phase::Stopped if is_leaving || has_completed => (Tone::Stopped, "stopped"),
@@ -132,6 +133,7 @@ pub(super) fn mark_down(status: &mut v1::StatusReply, ids: &BTreeSet<&str>) {
             newly_down.insert(node.id.clone());
         }
     }
+
     for app in &mut status.apps {
         let lost = app.instances.iter().filter(|it| newly_down.contains(&it.node_id));
         for lost in

@@ -184,6 +184,7 @@ pub(super) fn number(value: f64) -> String {
     } else {
         3
     };
+
     let text = format!("{value:.decimals$}");
     if decimals == 0 { text } else { text.trim_end_matches('0').trim_end_matches('.').to_owned() }
 }

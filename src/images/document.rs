@@ -133,6 +133,7 @@ pub fn parse(bytes: &[u8], declared: &str, subject: &str) -> Result<Document, Fa
     if shape.fs_layers.is_some() {
         refuse!("{subject} is in Docker's schema 1, which carries no digests of its layers");
     }
+
     let holds_index = shape.manifests.is_some();
     if holds_index && (shape.layers.is_some() || shape.config.is_some()) {
         refuse!("{subject} is an index and a manifest at once");
@@ -145,6 +146,7 @@ pub fn parse(bytes: &[u8], declared: &str, subject: &str) -> Result<Document, Fa
             shown(inner.as_bytes())
         );
     }
+
     match is_index_type(declared) {
         Some(true) if holds_index => Ok(Document::Index(json(bytes, subject)?)),
         Some(false) if !holds_index => Ok(Document::Manifest(json(bytes, subject)?)),
@@ -220,6 +222,7 @@ pub fn image(
     if let Some(reason) = artifact_reason(manifest) {
         refuse!("{reason}");
     }
+
     let config: ImageConfiguration = json(config_bytes, "the image's configuration")?;
     let (config_digest, config_size) = pointer(manifest.config())?;
     let diff_ids = diff_ids(&config)?;
@@ -233,12 +236,14 @@ pub fn image(
     if listed.len() > limits.max_layers {
         refuse!("the image has {} layers; the limit is {}", listed.len(), limits.max_layers);
     }
+
     let layers = listed
         .iter()
         .zip(diff_ids)
         .map(|(descriptor, diff_id)| layer(descriptor, diff_id))
         .collect::<Result<Vec<_>, _>>()?;
     let layer_bytes = layers.iter().fold(0u64, |sum, layer| sum.saturating_add(layer.blob_bytes));
+
     Ok(Image {
         manifest: digest_bytes(manifest_bytes),
         config_digest,

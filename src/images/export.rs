@@ -28,12 +28,14 @@ impl Store {
                 "org.opencontainers.image.ref.name": name.qualified(),
             });
             index.push(entry);
+
             let tag = name.tag().map(|tag| format!("{}:{tag}", name.repository()));
             let layers: Vec<_> = image.layers.iter().map(|layer| blob_path(&layer.blob)).collect();
             listing.push(json!({"Config": blob_path(&image.config_digest), "RepoTags": tag.as_slice(), "Layers": layers}));
             blobs.extend(image.layers.into_iter().map(|layer| layer.blob));
             blobs.extend([image.manifest, image.config_digest]);
         }
+
         let mut archive = Archive(output);
         for (path, content) in [
             ("oci-layout", json!({"imageLayoutVersion": "1.0.0"})),
@@ -43,10 +45,12 @@ impl Store {
             let mut bytes = content.to_string().into_bytes();
             archive.add(path, bytes.len() as u64, || Ok(std::mem::take(&mut bytes)))?;
         }
+
         for digest in &blobs {
             let mut blob = self.read_blob_from(digest, 0)?;
             archive.add(&blob_path(digest), blob.size_bytes(), || blob.next(BUFFER_BYTES))?;
         }
+
         archive.write(&[0; 2 * BLOCK_BYTES as usize])
     }
 }
@@ -74,6 +78,7 @@ impl Archive<'_> {
         header.set_gid(0);
         header.set_cksum();
         self.write(header.as_bytes())?;
+
         loop {
             let chunk = next_chunk()?;
             if chunk.is_empty() {

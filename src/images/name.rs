@@ -45,6 +45,7 @@ impl ImageName {
         if text.contains("://") {
             return Err(problem("is an address; leave out the part before ://"));
         }
+
         let (rest, digest) = match text.split_once('@') {
             None => (text, None),
             Some((rest, digest)) => {
@@ -53,6 +54,7 @@ impl ImageName {
                 (rest, Some(digest))
             }
         };
+
         // A colon after the last slash starts a tag; one before it is a port.
         let last_slash = rest.rfind('/').map_or(0, |at| at + 1);
         let (repository, tag) = match rest[last_slash..].find(':') {
@@ -62,6 +64,7 @@ impl ImageName {
         if let Some(tag) = tag {
             check_tag(tag).map_err(problem)?;
         }
+
         let repository = normalise_repository(repository).map_err(problem)?;
         let tag = match (tag, &digest) {
             (Some(tag), _) => Some(tag.to_owned()),
@@ -163,6 +166,7 @@ fn normalise_repository(text: &str) -> Result<String, &'static str> {
     if path.len() + host.map_or(0, str::len) > 255 {
         return Err("is longer than 255 characters");
     }
+
     let host = match host {
         Some(host) if is_docker_hub(host) => None,
         Some(host) => {
@@ -171,6 +175,7 @@ fn normalise_repository(text: &str) -> Result<String, &'static str> {
         }
         None => None,
     };
+
     Ok(match host {
         Some(host) => format!("{host}/{path}"),
         // `library/` is where Docker Hub keeps names of one component.
@@ -198,12 +203,14 @@ fn check_host(host: &str) -> Result<(), &'static str> {
     if port.is_some_and(|port| port.parse::<u16>().is_err() || port.starts_with('+')) {
         return Err("has a registry port that is not a number up to 65535");
     }
+
     let is_label = |label: &str| {
         !label.is_empty()
             && !label.starts_with('-')
             && !label.ends_with('-')
             && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
     };
+
     let bracketed = name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     let is_ipv6 = bracketed.is_some_and(|address| address.parse::<std::net::Ipv6Addr>().is_ok());
     if is_ipv6 || name.split('.').all(is_label) {
@@ -221,20 +228,24 @@ fn check_component(component: &str) -> Result<(), &'static str> {
     if component.bytes().any(|b| b.is_ascii_uppercase()) {
         return Err("has upper-case letters");
     }
+
     let is_word = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     if !component.bytes().all(|b| is_word(b) || b"._-".contains(&b)) {
         return Err("has characters other than a-z, 0-9 and . _ - / :");
     }
+
     let bytes = component.as_bytes();
     if !is_word(bytes[0]) || !is_word(bytes[bytes.len() - 1]) {
         return Err("has a part that starts or ends with . _ or -");
     }
+
     let joins = component.split(|c: char| c.is_ascii_lowercase() || c.is_ascii_digit());
     for join in joins.filter(|join| !join.is_empty()) {
         if !(matches!(join, "." | "_" | "__") || join.bytes().all(|b| b == b'-')) {
             return Err("has a part with a doubled . or a mix of . _ -");
         }
     }
+
     Ok(())
 }
 
@@ -286,6 +297,7 @@ mod tests {
         ] {
             assert_eq!(ImageName::parse(typed).unwrap().qualified(), qualified);
         }
+
         assert_eq!(normalise_registry("https://index.docker.io/v1/").unwrap(), "docker.io");
         assert_eq!(normalise_registry("GHCR.io:443/acme").unwrap(), "ghcr.io:443");
         assert!(normalise_registry("https://ann:secret@ghcr.io").is_err());

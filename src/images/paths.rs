@@ -38,6 +38,7 @@ pub fn place(raw: &[u8], limits: &Limits) -> Result<EntryTarget, Fault> {
     if components.iter().any(|c| c.starts_with(WHITEOUT)) {
         return Ok(EntryTarget::Ignored);
     }
+
     let parent = components.join(&b'/');
     if name == OPAQUE {
         return Ok(EntryTarget::Opaque { dir: parent });
@@ -45,6 +46,7 @@ pub fn place(raw: &[u8], limits: &Limits) -> Result<EntryTarget, Fault> {
     if name.starts_with(RESERVED) {
         return Ok(EntryTarget::Ignored);
     }
+
     match name.strip_prefix(WHITEOUT) {
         None => Ok(EntryTarget::At { parent, name: name.to_vec() }),
         Some(b"" | b"." | b"..") => refuse!("{} is a whiteout of no name", shown(raw)),
@@ -75,6 +77,7 @@ pub(crate) fn check_symlink_target(target: &[u8], limits: &Limits) -> Result<(),
     if target.len() > limits.max_path_bytes {
         refuse!("a symbolic link target has {} bytes; the limit is {}", target.len(), limits.max_path_bytes);
     }
+
     Ok(())
 }
 
@@ -86,6 +89,7 @@ pub(crate) fn components<'a>(raw: &'a [u8], limits: &Limits) -> Result<Vec<&'a [
     if raw.len() > limits.max_path_bytes {
         refuse!("a name has {} bytes; the limit is {}", raw.len(), limits.max_path_bytes);
     }
+
     let mut kept = Vec::new();
     for component in raw.split(|b| *b == b'/') {
         match component {
@@ -98,9 +102,11 @@ pub(crate) fn components<'a>(raw: &'a [u8], limits: &Limits) -> Result<Vec<&'a [
             plain => kept.push(plain),
         }
     }
+
     if kept.len() > limits.max_path_depth {
         refuse!("{} is {} directories deep", shown(raw), kept.len());
     }
+
     Ok(kept)
 }
 

@@ -54,6 +54,7 @@ impl Source {
             Err(Errno::NOENT) => refuse!("there is no such file or directory"),
             Err(error) => return Err(error).doing(|| format!("open {}", path.display())),
         };
+
         let metadata = file.metadata().doing(|| format!("look at {}", path.display()))?;
         if metadata.is_dir() {
             return Ok(Source::Folder(file));
@@ -64,6 +65,7 @@ impl Source {
         if metadata.len() == 0 {
             refuse!("the file is empty");
         }
+
         let mut start = [0; 8];
         let read = file.read_at(&mut start, 0).doing(|| format!("read {}", path.display()))?;
         let file = match Compression::of(&start[..read])? {
@@ -106,12 +108,14 @@ impl Source {
         if member.size() > limits.max_document_bytes {
             refuse!("{name} has {} bytes; the limit is {}", member.size(), limits.max_document_bytes);
         }
+
         let mut bytes = Vec::new();
         let most = limits.max_document_bytes + 1; // a file in a folder may grow meanwhile
         member.take(most).read_to_end(&mut bytes).doing(|| format!("read {name}"))?;
         if bytes.len() as u64 == most {
             refuse!("{name} grew while it was read");
         }
+
         Ok(Some(bytes))
     }
 }
@@ -148,10 +152,12 @@ fn open_in_dir(dir: &File, name: &[u8]) -> Result<Option<Member>, Fault> {
         Err(Errno::LOOP) => refuse!("{} is, or lies below, a symbolic link", shown(name)),
         Err(error) => return Err(error).doing(|| format!("open {}", shown(name))),
     };
+
     let metadata = file.metadata().doing(|| format!("look at {}", shown(name)))?;
     if !metadata.is_file() {
         refuse!("{} is not a regular file", shown(name));
     }
+
     Ok(Some(Member { file: Arc::new(file), offset: 0, left: metadata.len() }))
 }
 
@@ -171,6 +177,7 @@ fn find(
             Some(Listed::Link(target)) => name = follow(&name, target, limits)?,
         }
     }
+
     refuse!("{} is a loop of links", shown(&name))
 }
 
@@ -181,6 +188,7 @@ fn follow(link: &[u8], target: &[u8], limits: &Limits) -> Result<Vec<u8>, Fault>
         refuse!("{} is a link out of the archive, to {}", shown(link), shown(target));
     }
     paths::check_symlink_target(target, limits)?;
+
     let mut path: Vec<&[u8]> = parent.split(|b| *b == b'/').filter(|c| !c.is_empty()).collect();
     for component in target.split(|b| *b == b'/') {
         match component {
@@ -190,6 +198,7 @@ fn follow(link: &[u8], target: &[u8], limits: &Limits) -> Result<Vec<u8>, Fault>
             plain => path.push(plain),
         }
     }
+
     Ok(path.join(&b'/'))
 }
 
@@ -203,6 +212,7 @@ fn list(file: &Arc<File>, limits: &Limits) -> Result<BTreeMap<Vec<u8>, Listed>, 
         if entry.path.len() + entry.link.len() > MAX_MEMBER_NAME_BYTES {
             refuse!("the archive's {} has a very long name", shown(&entry.path));
         }
+
         let path = paths::components(&entry.path, limits)?.join(&b'/');
         let listed = match entry.kind {
             Kind::Folder => continue,
@@ -218,12 +228,15 @@ fn list(file: &Arc<File>, limits: &Limits) -> Result<BTreeMap<Vec<u8>, Listed>, 
                 )
             }
         };
+
         // Some builders write a repeated layer twice. The last one counts, as with `tar -x`.
         members.insert(path, listed);
     }
+
     if reader.skip_trailer()? {
         refuse!("there are bytes after the end of the archive; load concatenated archives one by one");
     }
+
     Ok(members)
 }
 

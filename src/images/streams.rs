@@ -151,6 +151,7 @@ pub(crate) fn pass_layer<T>(
         Err(io @ Fault::Io { .. }) => return Err(io),
         consumed => consumed,
     };
+
     // Damage in transit first shows as a broken archive. The digest names the real cause.
     io::copy(&mut raw, &mut io::sink()).doing(|| "read the layer".to_owned())?;
     let (blob, blob_bytes) = raw.finish();
@@ -161,11 +162,13 @@ pub(crate) fn pass_layer<T>(
     if blob_bytes != layer.blob_bytes {
         refuse!("wrong size: it has {blob_bytes} bytes, its descriptor says {}", layer.blob_bytes);
     }
+
     let (result, diff_id) = consumed?;
     let diff_id = diff_id.unwrap_or(blob);
     if diff_id != layer.diff_id {
         refuse!("wrong diff id: rootfs.diff_ids says {}, the layer is {diff_id}", layer.diff_id);
     }
+
     Ok(result)
 }
 
@@ -190,6 +193,7 @@ fn consume_inflated<T>(
     // The content decides, because builders and registries mislabel layers.
     let mut start = Vec::new();
     raw.by_ref().take(8).read_to_end(&mut start).doing(|| "read the layer".to_owned())?;
+
     let compression = Compression::of(&start)?;
     let whole = BufReader::with_capacity(BUFFER_BYTES, start.as_slice().chain(raw));
     let bounded = Bounded { inner: inflate(whole, compression)?, compressed_bytes, bytes: 0, limits };
@@ -269,6 +273,7 @@ fn check_expansion(bytes: u64, compressed_bytes: u64, limits: &Limits) -> io::Re
     if bytes > most {
         return Err(Refusal::io(format!("it unpacks to more than {most} bytes")));
     }
+
     let proportionate = compressed_bytes.saturating_mul(limits.max_expansion);
     if bytes > limits.expansion_free_bytes && bytes > proportionate {
         return Err(Refusal::io(format!(
@@ -276,6 +281,7 @@ fn check_expansion(bytes: u64, compressed_bytes: u64, limits: &Limits) -> io::Re
             limits.max_expansion
         )));
     }
+
     Ok(())
 }
 
@@ -288,6 +294,7 @@ pub(crate) fn decompress_archive(
 ) -> Result<u64, Fault> {
     let mut raw = Metered::unhashed(source);
     let compressed_bytes = raw.passed.clone();
+
     let mut inflated = inflate(BufReader::with_capacity(BUFFER_BYTES, &mut raw), compression)?;
     let mut buffer = vec![0; BUFFER_BYTES];
     let mut bytes: u64 = 0;
@@ -296,6 +303,7 @@ pub(crate) fn decompress_archive(
         if read == 0 {
             return Ok(bytes);
         }
+
         bytes += read as u64;
         let so_far = compressed_bytes.load(Ordering::Relaxed);
         if bytes > limits.max_archive_bytes {

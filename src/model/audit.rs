@@ -129,6 +129,7 @@ impl AuditLog {
                 .filter_map(|key| self.partitions.get(key))
                 .collect(),
         };
+
         let mut found: Vec<&AuditEntry> = Vec::new();
         for entries in partitions {
             let newest_first = entries.values().rev().map(|entry| &**entry);
@@ -137,6 +138,7 @@ impl AuditLog {
                 .take_while(|entry| entry.at >= query.since);
             found.extend(in_range.filter(|entry| query.matches(entry)).take(limit));
         }
+
         found.sort_unstable_by_key(|entry| std::cmp::Reverse(entry.position()));
         found.truncate(limit);
         found
@@ -172,6 +174,7 @@ impl AuditLog {
             self.remove(&holder, position);
         }
         self.restore(entry.clone(), is_in_tenant_log);
+
         let key = partition_of(entry, is_in_tenant_log);
         if self.partitions.get(&key).is_some_and(|entries| entries.len() > key.capacity()) {
             self.remove_oldest(&key);
@@ -239,9 +242,11 @@ mod tests {
                 log.put(&entry(id, tenant, outcome), true);
             }
         }
+
         let quiet = ids(&log, &of_tenant("quiet"), usize::MAX);
         assert_eq!(quiet[REFUSALS_PER_TENANT_MAX..], [3, 2, 1]);
         assert_eq!((log.len, log.records().count()), (ENTRIES_MAX, ENTRIES_MAX));
+
         let [a, b] = ["a", "b"].map(|tenant| ids(&log, &of_tenant(tenant), usize::MAX));
         assert!(a.len().abs_diff(b.len()) <= 1, "{} and {}", a.len(), b.len());
         assert_eq!(b[0], id);
@@ -254,6 +259,7 @@ mod tests {
             log.put(&entry(1, "a", outcome), true);
         }
         assert_eq!(log.find(&AuditQuery::default(), 9), [&entry(1, "a", AuditOutcome::Refused)]);
+
         let mut restored = AuditLog::default();
         for (entry, is_in_tenant_log) in log.records() {
             restored.restore(entry.clone(), is_in_tenant_log);
@@ -269,10 +275,12 @@ mod tests {
             entry(3, "default", AuditOutcome::Refused),
             entry(4, "future", AuditOutcome::Failed),
         ];
+
         let mut state = ClusterState::default();
         let action = Action::Audit(AuditBatch { entries: entries.to_vec() });
         let (outcome, events) = state.apply(1, &Command::new(Timestamp::default(), "test", action));
         assert!(outcome.touched.is_empty() && events.is_empty());
+
         let all = AuditQuery::default();
         assert_eq!(ids(&state.audit, &all, 2), [4, 3]);
         assert_eq!(ids(&state.audit, &AuditQuery { before: Some(entries[2].position()), ..all }, 2), [2, 1]);

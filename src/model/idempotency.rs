@@ -58,8 +58,10 @@ impl ClusterState {
                 self.callers.remove(&id);
             }
         }
+
         let caller = self.callers.entry(call.caller).or_default();
         caller.last_index = index;
+
         let mut kept = Outcome {
             result: outcome.result.clone(),
             reply: outcome.reply.clone(),
@@ -71,6 +73,7 @@ impl ClusterState {
         {
             text.truncate(text.floor_char_boundary(TEXT_KEPT));
         }
+
         caller.ended.insert(call.number, Arc::new(kept));
         caller.settled = caller.settled.max(call.settled);
         if caller.ended.len() > ENDED_KEPT
@@ -78,6 +81,7 @@ impl ClusterState {
         {
             caller.settled = caller.settled.max(oldest + 1);
         }
+
         while let Some((number, _)) = caller.ended.get_min()
             && *number < caller.settled
         {
@@ -125,9 +129,11 @@ mod tests {
         let mut state = with_an_image();
         let (first, events) = state.apply(2, &remove(call(7, 1, 1)));
         assert_eq!((&first.result, events.len()), (&None, 1));
+
         let (again, events) = state.apply(3, &remove(call(7, 1, 1)));
         assert_eq!((again.result, again.reply, events.len()), (None, first.reply, 0));
         assert!(again.touched.is_empty());
+
         // Another call is applied separately, as is the same number from another caller.
         for other in [call(7, 2, 1), call(8, 1, 1)] {
             let (refused, _) = state.apply(4, &remove(other));
@@ -156,11 +162,14 @@ mod tests {
         for number in 2..ENDED_KEPT as u64 + 10 {
             state.apply(number, &Command { call: Some(call(7, number, 1)), ..no_change() });
         }
+
         assert_eq!(state.callers[&7].ended.len(), ENDED_KEPT);
         assert_eq!(state.apply(1 << 20, &remove(call(7, 1, 1))).0.reply, Reply::Forgotten);
+
         // All earlier calls are settled.
         state.apply(1 << 21, &Command { call: Some(call(7, 1 << 20, 1 << 20)), ..no_change() });
         assert_eq!(state.callers[&7].ended.len(), 1);
+
         for caller in 100..100 + CALLERS_KEPT as u64 {
             state.apply((1 << 21) + caller, &Command { call: Some(call(caller, 1, 1)), ..no_change() });
         }

@@ -25,6 +25,7 @@ fn check_label(kind: &'static str, name: &str) -> Result<(), NameError> {
     } else {
         return Ok(());
     };
+
     Err(NameError { kind, name: name.to_owned(), problem })
 }
 

@@ -92,6 +92,7 @@ pub fn allot_ports(app: &App, spec: &AppSpec) -> Result<BTreeMap<ProcessName, u1
             )));
         }
     }
+
     let unsaid =
         spec.tcp.iter().filter(|tcp| tcp.port.is_none() && !app.tcp_ports.contains_key(&tcp.process));
     let reserved: BTreeSet<u16> = kept.values().copied().collect();
@@ -105,5 +106,6 @@ pub fn allot_ports(app: &App, spec: &AppSpec) -> Result<BTreeMap<ProcessName, u1
         taken.insert(port, &tcp.process);
         kept.insert(tcp.process.clone(), port);
     }
+
     Ok(kept)
 }

@@ -43,6 +43,7 @@ impl fmt::Display for Bytes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const UNITS: [(&str, u64); 4] =
             [("TB", 1_000_000_000_000), ("GB", 1_000_000_000), ("MB", 1_000_000), ("kB", 1_000)];
+
         for (unit, size) in UNITS {
             if self.0 >= size {
                 let tenths = (u128::from(self.0) * 10 / u128::from(size)) as u64;
@@ -54,6 +55,7 @@ impl fmt::Display for Bytes {
                 };
             }
         }
+
         write!(f, "{} B", self.0)
     }
 }

@@ -177,6 +177,7 @@ impl ClusterState {
             self.by_app.entry(instance.app.clone()).or_default().insert(id);
             self.by_node.entry(instance.node).or_default().insert(id);
         }
+
         let used = self.used_on(instance.node).saturating_add(self.need_of(&instance));
         self.set_used(instance.node, used);
         self.instances.insert(id, Arc::new(instance));
@@ -212,6 +213,7 @@ impl ClusterState {
         for instance in self.instances.values() {
             full.put_instance(Instance::clone(instance));
         }
+
         let strip = |used: &OrdMap<NodeId, Resources>| -> Vec<(NodeId, Resources)> {
             used.iter().filter(|(_, r)| **r != Resources::default()).map(|(n, r)| (*n, *r)).collect()
         };
@@ -224,6 +226,7 @@ impl ClusterState {
         if strip(&full.used) != strip(&self.used) {
             return Err(format!("used: {:?} but counted {:?}", strip(&self.used), strip(&full.used)));
         }
+
         Ok(())
     }
 }

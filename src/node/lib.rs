@@ -107,6 +107,7 @@ fn foreground(work: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
     // The node's files (state, images, logs) are private. Files visible to containers get explicit modes, and
     // shims and execs set their own umask.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+
     // Two threads: one can block on a lock or the disk while the other responds. Containers and the proxy run
     // in separate processes.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
@@ -147,6 +148,7 @@ fn hint(text: &str) -> Option<&'static str> {
             "it cannot be written to: choose another directory with --data-dir, or mount it rw",
         ),
     ];
+
     of_disk.into_iter().find(|(sign, _)| text.contains(sign)).map(|(_, hint)| hint)
 }
 

@@ -91,12 +91,14 @@ impl Authority {
             .map_err(|error| Error::refused(format!("the certificate request cannot be used ({error})")))?;
         let mut params = CertificateParams::default();
         params.distinguished_name = name(format!("{} {:032x}", identity.role, identity.id));
+
         let uri = identity.to_string();
         params.subject_alt_names = vec![SanType::URI(uri.as_str().try_into()?)];
         if identity.role == Role::Server {
             // For clients that verify a host name rather than a URI name, such as metrics scrapers.
             params.subject_alt_names.push(SanType::DnsName(SERVERS.try_into()?));
         }
+
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -104,6 +106,7 @@ impl Authority {
         params.not_after = at(now.saturating_add(lifetime));
         params.use_authority_key_identifier_extension = true;
         request.params = params;
+
         Ok(request.signed_by(&self.issuer)?.der().clone())
     }
 
@@ -170,6 +173,7 @@ impl Request {
         authority: CertificateDer<'static>,
     ) -> Result<Credentials, Error> {
         use x509_parser::prelude::FromDer;
+
         let is_ours =
             x509_parser::certificate::X509Certificate::from_der(&certificate).is_ok_and(|(_, parsed)| {
                 parsed.public_key().subject_public_key.data == self.key.public_key_raw()
@@ -177,6 +181,7 @@ impl Request {
         if !is_ours {
             return Err(Error::refused("the certificate that was issued is for another key"));
         }
+
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key.serialize_der()));
         Credentials::new(vec![certificate, authority.clone()], key, vec![authority])
     }

@@ -179,6 +179,7 @@ mod tests {
         let identity = Identity { cluster: 7, role: Role::Worker, id: u128::MAX };
         let uri = identity.to_string();
         assert_eq!(Identity::parse(&uri), Some(identity));
+
         for other in [
             uri.to_uppercase(),
             format!("{uri}/"),

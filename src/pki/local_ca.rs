@@ -51,6 +51,7 @@ impl LocalCa {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         params.use_authority_key_identifier_extension = true;
         (params.not_before, params.not_after) = (at(back(now)), at(not_after));
+
         let chain_pem = params.signed_by(&key, &self.issuer)?.pem();
         Ok(EdgeCertificate {
             hosts,
@@ -76,9 +77,11 @@ fn read_or_create(
             _ => Ok(()),
         }
     };
+
     let failed = |doing| move |source| Error::Io { doing, path: path.to_owned(), source };
     if !path.exists() {
         write(create()?).map_err(failed("write"))?;
     }
+
     std::fs::read_to_string(path).map_err(failed("read"))
 }

@@ -28,6 +28,7 @@ pub fn validate(chain: &[u8], key: &[u8], now: Timestamp) -> Result<(Certificate
             "unsupported private key: use RSA of 2048 to 4096 bits, ECDSA P-256 or P-384, or Ed25519",
         )
     })?;
+
     let parsed = encoded.iter().map(|der| parse(der)).collect::<Result<Vec<_>, _>>()?;
     let public_key = signer.public_key();
     let has_key =
@@ -35,6 +36,7 @@ pub fn validate(chain: &[u8], key: &[u8], now: Timestamp) -> Result<(Certificate
     let leaf_at = parsed.iter().position(has_key).ok_or_else(|| {
         Error::refused(format!("the private key does not match the certificate ({})", parsed[0].subject()))
     })?;
+
     let leaf = &parsed[leaf_at];
     let validity = leaf.validity();
     let [not_before_ms, not_after_ms] =
@@ -45,6 +47,7 @@ pub fn validate(chain: &[u8], key: &[u8], now: Timestamp) -> Result<(Certificate
     if not_before_ms > now.unix_ms + CLOCK_SKEW_MS {
         return Err(Error::refused(format!("the certificate is not valid before {}", validity.not_before)));
     }
+
     let certificate = Certificate {
         hosts: hosts(leaf)?,
         issuer: leaf.issuer().to_string(),
@@ -56,6 +59,7 @@ pub fn validate(chain: &[u8], key: &[u8], now: Timestamp) -> Result<(Certificate
             .collect(),
         directory: None,
     };
+
     let label = match key {
         PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",
         PrivateKeyDer::Sec1(_) => "EC PRIVATE KEY",
@@ -118,6 +122,7 @@ fn chain_order(certificates: &[X509Certificate<'_>], leaf: usize) -> Vec<usize> 
         last = rest.remove(next);
         order.push(last);
     }
+
     order.extend(rest);
     order
 }
@@ -131,12 +136,14 @@ fn hosts(leaf: &X509Certificate<'_>) -> Result<Vec<String>, Error> {
         let common_names = leaf.subject().iter_common_name().filter_map(|name| name.as_str().ok());
         hosts.extend(common_names.map(str::to_ascii_lowercase));
     }
+
     hosts.retain(|host| !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_graphic()));
     if hosts.is_empty() {
         return Err(Error::refused(
             "the certificate names no host: it needs a subjectAltName such as DNS:example.com",
         ));
     }
+
     Ok(hosts)
 }
 

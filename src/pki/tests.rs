@@ -41,6 +41,7 @@ async fn meet(client: ClientConfig, server: ServerConfig) -> Result<Option<Peer>
         stream.read_exact(&mut byte).await.map_err(|e| e.to_string())?;
         Ok::<_, String>(())
     };
+
     let listen = async {
         let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(server));
         let mut stream = acceptor.accept(far).await.map_err(|e| e.to_string())?;
@@ -50,6 +51,7 @@ async fn meet(client: ClientConfig, server: ServerConfig) -> Result<Option<Peer>
         stream.write_all(&byte).await.map_err(|e| e.to_string())?;
         Ok::<_, String>(peer)
     };
+
     let (dialled, accepted) = tokio::join!(dial, listen);
     dialled?;
     accepted
@@ -71,6 +73,7 @@ async fn untrusted_certificates_are_rejected_by_client_and_server() {
     let other_authority = member(&theirs, Role::Server, 1);
     let identity = Identity { cluster: CLUSTER + 1, role: Role::Server, id: 1 };
     let other_cluster = ours.credentials(identity, clock::now(), SHORT_LIVED).unwrap();
+
     let identity = Identity { cluster: CLUSTER, role: Role::Server, id: 1 };
     let expired = ours.credentials(identity, ago(3 * DAY), DAY).unwrap();
     for (what, bad, expected_message) in [
@@ -82,6 +85,7 @@ async fn untrusted_certificates_are_rejected_by_client_and_server() {
         let server = server_config(bad, false, false).unwrap();
         let refused = meet(client, server).await.expect_err(what);
         assert!(refused.contains(expected_message), "{what}: {refused}");
+
         // Give the bad client our roots, so that only the server's refusal is tested.
         let roots = good.roots().to_vec();
         let chain = bad.chain().to_vec();
@@ -109,6 +113,7 @@ async fn recently_expired_certificate_is_accepted_for_renewal() {
     let client = client_config(&expired, any(&[Role::Server])).unwrap();
     let peer = meet(client, server_config(&good, false, true).unwrap()).await.unwrap().unwrap();
     assert_eq!(peer, Peer { identity, expired: true });
+
     let ancient = authority.credentials(identity, ago(200 * DAY), DAY).unwrap();
     let client = client_config(&ancient, any(&[Role::Server])).unwrap();
     assert!(meet(client, server_config(&good, false, true).unwrap()).await.is_err());
@@ -160,6 +165,7 @@ fn token_round_trips_and_malformed_tokens_are_rejected() {
     assert_eq!(text.parse::<Token>().unwrap(), token);
     assert!(format!(" {text}\n").parse::<Token>().is_ok(), "pasted with its surroundings");
     assert!(!format!("{token:?}").contains(&text[25..40]), "the secret is not in what logs print");
+
     for bad in [
         &text[..text.len() - 1],
         "",
@@ -177,6 +183,7 @@ fn only_the_public_key_is_taken_from_a_csr() {
     let authority = authority();
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+
     let wanted = Identity { cluster: CLUSTER, role: Role::Server, id: 1 }.to_string();
     params.subject_alt_names = vec![rcgen::SanType::URI(wanted.as_str().try_into().unwrap())];
     let key = rcgen::KeyPair::generate().unwrap();
@@ -184,6 +191,7 @@ fn only_the_public_key_is_taken_from_a_csr() {
     let given = Identity { cluster: CLUSTER, role: Role::Worker, id: 2 };
     let issued = authority.issue(&request, given, clock::now(), SHORT_LIVED).unwrap();
     assert_eq!(identity_of(&issued).unwrap(), given);
+
     // A certificate signed with the issued one is not trusted.
     let issuer = rcgen::Issuer::from_ca_cert_der(&issued, key);
     assert!(
@@ -201,6 +209,7 @@ fn only_the_public_key_is_taken_from_a_csr() {
             runtime.block_on(meet(client, server_config(&forged, false, false).unwrap())).is_err()
         }
     );
+
     let mut cut = request.clone();
     cut.truncate(40);
     assert!(authority.issue(&cut, given, clock::now(), SHORT_LIVED).is_err());
@@ -209,23 +218,28 @@ fn only_the_public_key_is_taken_from_a_csr() {
 #[test]
 fn keyring_round_trips_with_owner_only_permissions() {
     use std::os::unix::fs::PermissionsExt;
+
     let dir = tempfile::tempdir().unwrap();
     let keyring = Keyring::open(&dir.path().join("keys")).unwrap();
     assert!(!keyring.is_enrolled());
+
     let authority = authority();
     let node = member(&authority, Role::Server, 5);
     let cluster_key = ClusterKey::generate();
     keyring.put_server_keys(&authority, &cluster_key).unwrap();
     keyring.put_credentials(&node).unwrap();
     assert!(keyring.is_enrolled());
+
     let read = keyring.credentials().unwrap();
     assert_eq!((read.identity(), read.chain()), (node.identity(), node.chain()));
     assert_eq!(keyring.cluster_key().unwrap(), cluster_key);
     assert_eq!(keyring.authority().unwrap().key_der(), authority.key_der());
+
     for entry in std::fs::read_dir(dir.path().join("keys")).unwrap() {
         let mode = entry.unwrap().metadata().unwrap().permissions().mode();
         assert_eq!(mode & 0o077, 0);
     }
+
     std::fs::write(dir.path().join("keys/cluster-key"), b"short").unwrap();
     assert!(keyring.cluster_key().unwrap_err().to_string().contains("damaged"));
 }

@@ -160,11 +160,13 @@ impl Verifier {
                 at = UnixTime::since_unix_epoch(until);
             }
         }
+
         verify_chain(&self.provider, &self.roots, own, between, at, usage)?;
         let identity = identity_of(own).map_err(refused)?;
         if identity.cluster != self.cluster {
             return Err(refused(Error::refused("the certificate belongs to another cluster")));
         }
+
         Ok(identity)
     }
 }
@@ -182,6 +184,7 @@ fn verify_chain(
         .map(webpki::anchor_from_trusted_cert)
         .collect::<Result<_, _>>()
         .map_err(|_| rustls::Error::InvalidCertificate(CertificateError::BadEncoding))?;
+
     let parsed = webpki::EndEntityCert::try_from(own)
         .map_err(|_| rustls::Error::InvalidCertificate(CertificateError::BadEncoding))?;
     parsed
@@ -213,6 +216,7 @@ pub fn reason(error: &std::io::Error) -> String {
     {
         return own.to_string();
     }
+
     match fault {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             "its certificate has expired: check the clocks on both machines".into()
@@ -309,6 +313,7 @@ impl ServerCertVerifier for FromServers {
         if self.expect.id.is_some_and(|id| id != identity.id) {
             return Err(refused(Error::refused("another node answers at this address")));
         }
+
         Ok(ServerCertVerified::assertion())
     }
     signatures!(verifier.provider);
@@ -354,10 +359,12 @@ impl ServerCertVerifier for Pinned {
             now,
             webpki::KeyUsage::server_auth(),
         )?;
+
         let identity = identity_of(own).map_err(refused)?;
         if identity.role != Role::Server {
             return Err(refused(Error::refused(format!("it is a {}: join through a server", identity.role))));
         }
+
         *self.found.lock().expect("no panic while it is locked") =
             Some((identity, authority.clone().into_owned()));
         Ok(ServerCertVerified::assertion())

@@ -125,6 +125,7 @@ impl FromStr for Token {
                 "invalid token ({description}): copy the line that `nodectl init` or `nodectl token create` printed"
             ))
         };
+
         let text = text.trim();
         let parts: Vec<&str> = text.split('-').collect();
         let [version, kind, id, secret, pin] = parts.as_slice() else {
@@ -133,6 +134,7 @@ impl FromStr for Token {
         if *version != VERSION {
             return Err(wrong("it does not start with nodectl1-"));
         }
+
         let kind = Kind::ALL
             .into_iter()
             .find(|known| known.as_str() == *kind)
@@ -144,6 +146,7 @@ impl FromStr for Token {
         if bytes(id).is_none_or(|id| id.len() != 5) {
             return Err(wrong("its id is damaged"));
         }
+
         Ok(Self { kind, id: id.to_ascii_lowercase(), secret, pin })
     }
 }

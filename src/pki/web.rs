@@ -82,11 +82,13 @@ impl Resolver {
         if let Some(issued) = cache.get(&names) {
             return Ok(issued.key.clone());
         }
+
         let key = Arc::new(self.issuer.issue(names.clone())?);
         if cache.len() >= MAX_CACHED {
             cache.pop_last();
         }
         cache.insert(names, Issued { key: key.clone(), at: now });
+
         Ok(key)
     }
 }

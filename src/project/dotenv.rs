@@ -30,6 +30,7 @@ pub fn read_text(path: &Path) -> io::Result<String> {
         }
         decode(&bytes).ok_or_else(|| io::Error::other("it is not UTF-8 text"))
     };
+
     read().map_err(|error| io::Error::other(format!("could not read {}: {error}", path.display())))
 }
 
@@ -66,6 +67,7 @@ fn parse(text: &str) -> Result<Variables, (usize, String)> {
         }
         rest = rest.trim_start();
     }
+
     Ok(variables)
 }
 
@@ -85,6 +87,7 @@ fn take_name<'a>(rest: &mut &'a str) -> Result<&'a str, String> {
     if name.is_empty() || !name.chars().all(|c| c.is_alphanumeric() || "_.-:".contains(c)) {
         return Err("expected KEY=VALUE".into());
     }
+
     *rest = after;
     Ok(name)
 }
@@ -96,6 +99,7 @@ fn take_value(rest: &mut &str, earlier: &Variables) -> Result<String, String> {
         let comment = line.match_indices('#').map(|(at, _)| at).find(|at| line[..*at].ends_with(BLANKS));
         return expand(line[..comment.unwrap_or(line.len())].trim(), false, earlier);
     };
+
     let mut is_escaped = false;
     let closes = |c: char| {
         let closes = c == quote && !is_escaped;
@@ -107,6 +111,7 @@ fn take_value(rest: &mut &str, earlier: &Variables) -> Result<String, String> {
     if take_line(rest).trim().starts_with(|c| c != '#') {
         return Err("unexpected text after the closing quote".into());
     }
+
     if quote == '"' { expand(value, true, earlier) } else { Ok(value.to_owned()) }
 }
 
@@ -114,6 +119,7 @@ fn take_value(rest: &mut &str, earlier: &Variables) -> Result<String, String> {
 fn expand(mut text: &str, has_escapes: bool, earlier: &Variables) -> Result<String, String> {
     const ESCAPES: [(&str, char); 6] =
         [("\\n", '\n'), ("\\r", '\r'), ("\\t", '\t'), ("\\\"", '"'), ("\\\\", '\\'), ("\\$", '$')];
+
     let mut value = String::new();
     // The caller reports a value that has outgrown the limit.
     while let Some(first) = text.chars().next().filter(|_| value.len() <= BYTES_MAX) {
@@ -124,6 +130,7 @@ fn expand(mut text: &str, has_escapes: bool, earlier: &Variables) -> Result<Stri
             text = &text[escape.len()..];
         } else if let Some(reference) = text.strip_prefix("${") {
             const HINT: &str = "use single quotes to keep it as text";
+
             let (reference, after) =
                 reference.split_once('}').ok_or_else(|| format!("${{ is never closed; {HINT}"))?;
             value.push_str(match reference.split_once(":-") {
@@ -140,6 +147,7 @@ fn expand(mut text: &str, has_escapes: bool, earlier: &Variables) -> Result<Stri
             text = &text[first.len_utf8()..];
         }
     }
+
     Ok(value)
 }
 

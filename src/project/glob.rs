@@ -47,5 +47,6 @@ fn translate(pattern: &str, any: &str) -> String {
             _ => regex += &literal(c),
         }
     }
+
     regex
 }

@@ -45,6 +45,7 @@ impl Ignore {
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
+
             let needs_directory = line.ends_with('/');
             let pattern = anchor(line.strip_prefix('!').unwrap_or(line).trim());
             let pattern = normalize(Path::new(&pattern)).to_string_lossy().into_owned();
@@ -56,6 +57,7 @@ impl Ignore {
                 needs_directory,
             });
         }
+
         Ok(Self { rules, follows_git: false })
     }
 
@@ -134,6 +136,7 @@ mod tests {
                 "{rules} {path}"
             );
         }
+
         assert_eq!(Ignore::parse("a\n[").err().unwrap(), "2: invalid pattern \"[\"");
         assert!(Ignore::parse_unanchored("venv/").unwrap().excludes(Path::new("a/venv/x")));
     }

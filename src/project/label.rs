@@ -11,6 +11,7 @@ pub fn label_from(name: &str) -> Option<String> {
         }
     }
     label.truncate(40);
+
     let label = label.trim_end_matches('-');
     (!label.is_empty()).then(|| label.to_owned())
 }

@@ -49,6 +49,7 @@ pub fn read_text(path: &Path) -> io::Result<String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
     };
+
     let mut bytes = Vec::new();
     File::open(path)
         .and_then(|file| file.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes))
@@ -56,6 +57,7 @@ pub fn read_text(path: &Path) -> io::Result<String> {
     if bytes.len() as u64 > TEXT_BYTES_MAX {
         return Err(io::Error::other(format!("{} is larger than 1 MiB", path.display())));
     }
+
     Ok(match &bytes[..] {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
@@ -99,10 +101,12 @@ impl Context {
                 Err(_) if rules.excludes(&directory) => continue,
                 entries => entries.map_err(at(&host))?,
             };
+
             let gitignore = host.join(".gitignore");
             if reads_gitignore && gitignore.is_file() {
                 git_rules.extend(&directory, read_rules(root, &gitignore, Ignore::parse_unanchored)?);
             }
+
             for entry in entries {
                 let entry = entry?;
                 let (path, kind) = (directory.join(entry.file_name()), entry.file_type()?);
@@ -111,6 +115,7 @@ impl Context {
                 if kind.is_dir() && (is_included || rules.may_include_below(&path)) {
                     pending.push(path.clone());
                 }
+
                 if is_included && (kind.is_dir() || kind.is_file() || kind.is_symlink()) {
                     let metadata = entry.metadata().map_err(at(&entry.path()))?;
                     context.size_bytes += if kind.is_file() { metadata.len() } else { 0 };
@@ -119,6 +124,7 @@ impl Context {
                 }
             }
         }
+
         Ok(context)
     }
 
@@ -128,6 +134,7 @@ impl Context {
         let is_history = |name: &Path| name.iter().any(|part| part == ".git");
         let mut entries: Vec<_> = self.entries.iter().filter(|(name, _)| !is_history(name)).collect();
         entries.sort_by(|one, other| one.0.cmp(&other.0));
+
         let mut hasher = blake3::Hasher::new();
         for (name, metadata) in entries {
             let path = self.root.join(name);
@@ -140,6 +147,7 @@ impl Context {
             hasher.update(name.as_os_str().as_encoded_bytes()).update(&[0]);
             hasher.update(&metadata.mode().to_le_bytes()).update(content.finalize().as_bytes());
         }
+
         Ok(hasher.finalize())
     }
 
@@ -151,6 +159,7 @@ impl Context {
             let mut header = tar::Header::new_gnu();
             header.set_metadata(metadata);
             header.set_mode(metadata.mode() & 0o7777);
+
             if metadata.is_symlink() {
                 archive.append_link(&mut header, name, fs::read_link(&path)?)?;
             } else if metadata.is_dir() {
@@ -163,6 +172,7 @@ impl Context {
                 }
             }
         }
+
         archive.finish()
     }
 }
@@ -226,6 +236,7 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
+
         let context = Context::for_buildpack(root.path(), false).unwrap();
         let files = context.entries.iter().filter(|(_, metadata)| metadata.is_file());
         let mut files: Vec<&str> = files.map(|(path, _)| path.to_str().unwrap()).collect();

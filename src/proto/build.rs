@@ -20,10 +20,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             files.push(path);
         }
     }
+
     files.sort();
     let descriptors = protox::compile(&files, ["schema"])?;
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), prost::Message::encode_to_vec(&descriptors))?;
+
     let mut builder = tonic_prost_build::configure().btree_map(".").skip_debug(SECRET);
     for file in &descriptors.file {
         let names = file.message_type.iter().map(|message| format!(".{}.{}", file.package(), message.name()));
@@ -31,6 +33,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             builder = builder.bytes(message);
         }
     }
+
     builder.compile_fds(descriptors)?;
     Ok(())
 }

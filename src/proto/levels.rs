@@ -63,6 +63,7 @@ impl Schema {
                 schema.add_enum(&package, values, &[FILE_ENUMS, index], &levels);
             }
         }
+
         schema
     }
 
@@ -74,6 +75,7 @@ impl Schema {
         for (index, nested) in (0..).zip(&message.enum_type) {
             self.add_enum(&name, nested, &[path, &[NESTED_ENUMS, index]].concat(), levels);
         }
+
         let fields = (0..).zip(&message.field).map(|(index, field)| {
             let name = format!("{}.{}", message.name(), field.name());
             let level = member_level(levels, path, index);
@@ -98,6 +100,7 @@ impl Schema {
                 .filter_map(|number| values.get(&(number as i32)))
                 .find(|value| value.level > level);
         }
+
         let fields = self.messages.get(type_name)?;
         std::iter::from_fn(|| next_field(&mut bytes)).find_map(|(number, value)| {
             let field = fields.get(&number)?;
@@ -190,6 +193,7 @@ mod tests {
         let mut schema = schema(crate::DESCRIPTORS);
         schema.enums.get_mut(".nodectl.v1.Timing").unwrap().get_mut(&1).unwrap().level = 3;
         schema.messages.get_mut(".nodectl.v1.InitCluster").unwrap().get_mut(&1).unwrap().level = 2;
+
         let init = v1::InitCluster { cluster_id: "7".into(), timing: v1::Timing::Wan.into() };
         let action = Some(v1::command::Action::InitCluster(init));
         let bytes =

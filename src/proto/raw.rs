@@ -40,6 +40,7 @@ impl RawClient {
         if tenant.is_empty() {
             return self.clone();
         }
+
         let (inner, tenant) = (self.clone(), http::HeaderValue::from_str(tenant).ok());
         Self::new(move |mut request| {
             let Some(tenant) = tenant.clone() else {
@@ -64,6 +65,7 @@ impl RawClient {
         if is_stale {
             request.metadata_mut().insert(STALE_KEY, MetadataValue::from_static("true"));
         }
+
         Box::pin(async move {
             let path = path.map_err(|_| Status::unimplemented("invalid method name"))?;
             Ok(client.streaming(request, path, RawCodec).await?.into_inner())

@@ -95,6 +95,7 @@ impl ByRelease {
                 releases.insert(at, (*release, Rc::default()));
             }
         }
+
         while releases.len() > REMEMBERED.max(listed.len()) {
             let Some(oldest) = releases.iter().position(|(release, _)| !listed.contains(release)) else {
                 return;
@@ -124,6 +125,7 @@ impl ByRelease {
             };
             (*release, ReleaseStats { counted, latency_sum_us: cells.latency_sum_us.get() })
         };
+
         self.0.borrow().iter().map(snapshot).collect()
     }
 }
@@ -220,11 +222,13 @@ mod tests {
         let attempt = || releases.attempt(ONE, Some(now), false);
         attempt().answered(StatusCode::NOT_FOUND, now);
         assert_eq!(counted(&releases), (1, 0, 1));
+
         attempt().answered(StatusCode::BAD_GATEWAY, now);
         assert_eq!(counted(&releases), (2, 1, 2));
         attempt().failed();
         attempt().late();
         assert_eq!(counted(&releases), (4, 3, 3));
+
         attempt().forget();
         drop(attempt());
         releases.attempt(ONE, None, false).failed();
@@ -249,11 +253,13 @@ mod tests {
         for second in [100, 100, 101, 103] {
             cells.begins(second);
         }
+
         cells.ends(100, 105);
         assert_eq!([105, 106, 107, 109].map(|now| cells.late(now)), [0, 1, 2, 3]);
         cells.begins(109);
         cells.ends(103, 110);
         assert_eq!([110, 115].map(|now| cells.late(now)), [2, 3]);
+
         for (began, now) in [(109, 115), (100, 115), (101, 200)] {
             cells.ends(began, now);
         }

@@ -57,11 +57,13 @@ pub fn confine(uid: u32) -> Result<(), Error> {
         step("become another group", setresgid(group, group, group))?;
         step("become another user", setresuid(user, user, user))?;
     }
+
     for set in
         [caps::CapSet::Ambient, caps::CapSet::Effective, caps::CapSet::Permitted, caps::CapSet::Inheritable]
     {
         step("drop capabilities", caps::clear(None, set).map_err(|e| io::Error::other(e.to_string())))?;
     }
+
     step("set no_new_privs", nix::sys::prctl::set_no_new_privs())?;
     step("become undumpable", nix::sys::prctl::set_dumpable(false))?;
     step("filter system calls", filter_system_calls())
@@ -97,9 +99,11 @@ fn filter_system_calls() -> io::Result<()> {
         libc::SYS_finit_module,
         libc::SYS_open_by_handle_at,
     ];
+
     let rules: BTreeMap<i64, Vec<seccompiler::SeccompRule>> =
         forbidden.iter().map(|call| (*call, Vec::new())).collect();
     let refuse = SeccompAction::Errno(libc::EPERM as u32);
+
     let arch = std::env::consts::ARCH.try_into().map_err(io::Error::other)?;
     let filter = SeccompFilter::new(rules, SeccompAction::Allow, refuse, arch).map_err(io::Error::other)?;
     let program: BpfProgram = filter.try_into().map_err(io::Error::other)?;

@@ -53,6 +53,7 @@ pub async fn accept(worker: Rc<Worker>, listener: TcpListener) {
                 () = worker.drain_begins() => return,
             }
         }
+
         let accepted = tokio::select! {
             biased;
             () = worker.drain_begins() => return,
@@ -77,6 +78,7 @@ fn take(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
     let Some(entered) = worker.inside.enter(most(worker), number, peer.ip()) else {
         return stream::cut(&stream);
     };
+
     if port == HTTP_PORT {
         worker.spawn_connection(|registration, watched, finish| {
             connection::serve(registration, stream, Peer::new(peer.ip()), Some(entered), watched, finish)
@@ -170,6 +172,7 @@ mod tests {
     #[test]
     fn one_container_cannot_exhaust_the_connection_limit() {
         const MOST: usize = 100;
+
         let crowd = ContainerConnections::default();
         let mut entered = Vec::new();
         for container in 1..=5 {
@@ -178,6 +181,7 @@ mod tests {
             entered.extend((0..1000).map_while(|_| crowd.enter(MOST, 1, from)));
             assert!(entered.len() > before && !crowd.is_full(MOST), "container {container}: {before} inside");
         }
+
         assert_eq!(entered.iter().filter(|one| one.from == IpAddr::from([10, 0, 0, 1])).count(), MOST / 2);
         entered.clear();
         assert_eq!(*crowd.count.borrow(), (0, HashMap::new()));

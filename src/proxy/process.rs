@@ -157,6 +157,7 @@ fn start_workers(
         };
         let mut limits = limits.clone();
         limits.max_connections = (limits.max_connections / workers).max(1);
+
         let (handle, inbox) = worker::handle();
         let (pending_queue, hints, callers) =
             (Arc::clone(&pending_queue), hints.clone(), callers.subscribe());
@@ -169,12 +170,14 @@ fn start_workers(
                 })
             })
             .map_err(|e| Error::Io("start a worker", e))?;
+
         match is_up.recv() {
             Ok(Ok(())) => handles.push(handle),
             Ok(Err(e)) => return Err(Error::Io("start a worker", e)),
             Err(_) => return Err(Error::Io("start a worker", io::ErrorKind::BrokenPipe.into())),
         }
     }
+
     Ok(handles)
 }
 
@@ -191,6 +194,7 @@ fn start_names(
     if own.udp.is_empty() && own.tcp.is_empty() {
         return Ok(());
     }
+
     let serve = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let serving = discovery::run_for_callers(own, table, callers, discovery::Limits::default());
@@ -201,6 +205,7 @@ fn start_names(
             tracing::error!(%error, "internal DNS is unavailable");
         }
     };
+
     std::thread::Builder::new()
         .name("names".into())
         .spawn(work)

@@ -75,10 +75,12 @@ impl Stats {
                 releases: service.releases.into_iter().map(convert::release_from_wire).collect(),
                 ..Default::default()
             };
+
             into.by_class.iter_mut().zip(service.by_class).for_each(|(to, from)| *to = from);
             into.latency.iter_mut().zip(service.latency).for_each(|(to, from)| *to = from);
             Some((convert::key_from_wire(&service.key).ok()?, into))
         };
+
         let instance = |instance: wire::InstanceStats| {
             let counts = InstanceStats { requests: instance.requests, in_flight: instance.in_flight };
             ((InstanceId(instance.instance), instance.attempt), counts)
@@ -112,6 +114,7 @@ impl Stats {
             left_out: service.left_out,
             releases: service.releases.iter().map(convert::release_to_wire).collect(),
         };
+
         let instance = |(key, counts): (&(InstanceId, u32), &InstanceStats)| wire::InstanceStats {
             instance: key.0.0,
             attempt: key.1,
@@ -143,15 +146,18 @@ impl Stats {
             ours.waiting += theirs.waiting;
             ours.waited += theirs.waited;
             ours.left_out += theirs.left_out;
+
             for (release, theirs) in &theirs.releases {
                 ours.releases.entry(*release).or_default().add(theirs);
             }
         }
+
         for (key, theirs) in other.instances {
             let ours = self.instances.entry(key).or_default();
             ours.requests += theirs.requests;
             ours.in_flight += theirs.in_flight;
         }
+
         self.connections += other.connections;
         self.unrouted += other.unrouted;
         self.denied += other.denied;
@@ -259,8 +265,10 @@ mod tests {
             process: "web".into(),
         })
         .unwrap();
+
         let mut release = ReleaseStats { latency_sum_us: 7, ..Default::default() };
         (release.counted.requests, release.counted.errors, release.counted.latency[3]) = (3, 1, 2);
+
         let service = ServiceStats {
             by_class: [0, 3, 0, 1, 0],
             bytes_in: 9,
@@ -270,6 +278,7 @@ mod tests {
             releases: [(ReleaseNumber(4), release)].into(),
             ..Default::default()
         };
+
         let one = Stats {
             services: [(key, service)].into(),
             instances: [((InstanceId(1), 2), InstanceStats { requests: 4, in_flight: 1 })].into(),
@@ -278,9 +287,11 @@ mod tests {
             denied: 3,
             suspected: [NodeId(7)].into(),
         };
+
         let mut sum = one.clone();
         sum.add(one.clone());
         assert_eq!(sum.connections, 4);
+
         let service = sum.services.values().next().unwrap();
         assert_eq!(service.by_class, [0, 6, 0, 2, 0]);
         assert_eq!(service.releases[&ReleaseNumber(4)].counted.latency[3], 4);

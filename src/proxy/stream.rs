@@ -59,6 +59,7 @@ pub async fn serve(
         _ = client.ready(Interest::ERROR) => None,
     };
     let Some((reached, counters)) = reached else { return };
+
     match reached {
         UpstreamConnection::Here(mut backend, lease) => {
             let _lease = lease;
@@ -115,6 +116,7 @@ async fn reach(
     loop {
         let changed = worker.table_changed.notified();
         tokio::pin!(changed);
+
         // Register now, so that a table that arrives during the attempt is not missed.
         changed.as_mut().enable();
         let service = worker.table()?.inside(number)?.tcp(port).cloned()?;
@@ -124,6 +126,7 @@ async fn reach(
         if !service.may_come() {
             return None;
         }
+
         worker.wake(&service);
         if held.is_none() {
             held = Some(worker.inside.hold()?);
@@ -146,6 +149,7 @@ async fn connect_backend(worker: &Rc<Worker>, service: &Service) -> Option<Upstr
         let backend = service.backends.pick(drawn, &tried, || worker.random())?;
         let lease = backend.lease_stream();
         count(&backend.requests, 1);
+
         match &backend.way {
             Way::Here(_) => match connect(worker, &backend).await {
                 // The gate may have closed while the connection was made.
@@ -164,6 +168,7 @@ async fn connect_backend(worker: &Rc<Worker>, service: &Service) -> Option<Upstr
         }
         tried.push(backend.key);
     }
+
     None
 }
 

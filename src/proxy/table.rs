@@ -82,6 +82,7 @@ impl Table {
             let backends = service.backends.iter().map(|listed| (backend(listed), near(listed))).collect();
             services.push(Rc::new(Service::new(key, backends, lasting(key), service, &random)));
         }
+
         let mut routes = Vec::with_capacity(table.rules.len());
         for rule in &table.rules {
             // A rule may come before its service: then it leads to a service without backends.
@@ -95,9 +96,11 @@ impl Table {
             }
             routes.push(Rc::new(Route::new(rule.clone(), Rc::clone(&services[service]))));
         }
+
         for service in &services {
             service.newest.replace(Rc::downgrade(service));
         }
+
         let inside = inside(table, &routes, &services);
         Self { version: table.version, routes, index: Index::new(&table.rules), services, inside }
     }
@@ -133,6 +136,7 @@ impl Table {
                 .find(request.host, request.path, |at| accepts(&self.routes[at]))
                 .map(|at| &self.routes[at])
         };
+
         let route = first(request).filter(|_| !is_internal(request.host));
         let route = route.ok_or_else(|| Problem::NoRule { host: request.host.to_owned() })?;
         if route.service.has_restricted_route.get()
@@ -140,6 +144,7 @@ impl Table {
         {
             return Err(Problem::Malformed("its path is ambiguous"));
         }
+
         Ok(route)
     }
 }
@@ -152,6 +157,7 @@ fn inside(table: &RoutingTable, routes: &[Rc<Route>], services: &[Rc<Service>]) 
     for service in services {
         by_app.entry(&service.key.app).or_default().1.push(Rc::clone(service));
     }
+
     let mut inside = HashMap::new();
     let has_tenants = table.has_tenants();
     for (app, listed) in &table.internal {
@@ -163,6 +169,7 @@ fn inside(table: &RoutingTable, routes: &[Rc<Route>], services: &[Rc<Service>]) 
         let access = Access::new(app, &listed.callers, has_tenants);
         inside.insert(listed.number, Inside { access, routes, tcp });
     }
+
     inside
 }
 
@@ -182,9 +189,11 @@ impl Service {
     ) -> Self {
         let ServiceState { counters, queue, log, newest } = lasting;
         counters.releases.has(&listed.backends.iter().map(|backend| backend.release).collect());
+
         let backends = Balance::new(backends, &listed.shares, random);
         let cookie = (listed.sticky && backends.is_split()).then(|| sticky::name(key).into());
         let (expected, leaving) = (listed.expected, listed.leaving);
+
         Self {
             key: key.clone(),
             backends,
@@ -258,6 +267,7 @@ mod tests {
             tcp: [(5432, web), (1, ProcessName::new("gone").unwrap())].into(),
             ..Default::default()
         };
+
         let rule = |host: &str, path: &str, app, process| model::Rule {
             host: Some(host.into()),
             path: path.into(),
@@ -276,6 +286,7 @@ mod tests {
             services: [(key("shop"), model::Service::default())].into(),
             ..Default::default()
         };
+
         let table = build(&table);
         let shop = table.inside(7).unwrap();
         let find = |host, path| {
@@ -295,6 +306,7 @@ mod tests {
             assert_eq!(find(host, path), Ok(process), "{host}{path}");
         }
         assert!(matches!(find("gone.shop.internal", "/"), Err(Problem::NoRule { .. })));
+
         for host in [
             "other.internal",
             "other.example",
@@ -307,6 +319,7 @@ mod tests {
         ] {
             assert_eq!(find(host, "/"), Err(Problem::Misdirected { host: host.into() }));
         }
+
         assert!(shop.tcp(5432).is_some() && shop.tcp(80).is_none() && shop.tcp(1).is_none());
         assert!(table.inside(8).is_none());
     }

@@ -165,6 +165,7 @@ pub fn main(
         Ok(runtime) => runtime,
         Err(e) => return up(Err(e)),
     };
+
     let local = LocalSet::new();
     local.block_on(&runtime, async move {
         let worker = Rc::new(Worker::new(limits, pending_queue, hints, callers));
@@ -247,6 +248,7 @@ pub async fn accept(worker: Rc<Worker>, listener: tokio::net::TcpListener, proto
                 () = worker.drain_begins() => return,
             }
         }
+
         let accepted = tokio::select! {
             biased;
             () = worker.drain_begins() => return,
@@ -374,10 +376,12 @@ impl Worker {
             self.closed.borrow_mut().clear();
         }
         self.hops.take_peers(table);
+
         let closed = self.closed.borrow();
         let mut before = self.backends.take();
         let mut now = HashMap::new();
         let (mut services, mut former) = (HashMap::new(), self.services.take());
+
         // Backends in a worker's first table get no slow start.
         let knows_others = held.is_some();
         let fresh = Table::build(
@@ -388,6 +392,7 @@ impl Worker {
                     Listed::Here(address) => Way::Here(address),
                     Listed::On(node) => Way::There(self.hops.peer(node)),
                 };
+
                 let same = |b: &Rc<Backend>| b.way == way && b.release == listed.release;
                 let backend = match before.get(&key).filter(|b| same(b)) {
                     Some(_) => before.remove(&key).expect("it was just found"),
@@ -399,6 +404,7 @@ impl Worker {
                 };
                 backend.set_stale(false);
                 now.insert(key, Rc::clone(&backend));
+
                 backend
             },
             |key| {
@@ -408,17 +414,20 @@ impl Worker {
             },
             || self.random(),
         );
+
         let mut leaving = self.leaving.borrow_mut();
         leaving.retain(|backend| backend.strong_count() > 0);
         for backend in before.into_values() {
             backend.leave();
             leaving.push(Rc::downgrade(&backend));
         }
+
         self.backends.replace(now);
         self.services.replace(services);
         if self.table().is_some_and(|old| fresh.changes_policy_of(&old)) {
             self.policy_changed.notify_waiters();
         }
+
         self.table.replace(Some(Rc::new(fresh)));
         former.values().for_each(|gone| gone.queue.give_up());
         self.poll_queues();
@@ -458,6 +467,7 @@ impl Worker {
             }
             remembered.push_back(key);
         }
+
         let backends = self.all_of(key);
         backends.iter().for_each(|backend| backend.close());
         tokio::task::spawn_local(async move {
@@ -558,6 +568,7 @@ impl Worker {
                 connection.finish.notify_one();
             }
         }
+
         self.backends.borrow().values().for_each(|backend| backend.sweep());
         self.hops.sweep();
         self.poll_queues();
@@ -588,10 +599,12 @@ impl Worker {
     async fn drain(&self) {
         self.draining.set(true);
         self.drain_begins.notify_waiters();
+
         // Clients retry when an idle connection closes, but not when a new one does.
         while self.connections.borrow().values().any(|connection| connection.watched.is_opening()) {
             tokio::time::sleep(tick::EVERY).await;
         }
+
         loop {
             let ended = self.ended.notified();
             self.connections.borrow().values().for_each(|connection| connection.finish.notify_one());

@@ -61,6 +61,7 @@ impl Queue {
     fn take(&mut self) -> Vec<Waiting> {
         // Drop commands whose caller has cancelled.
         self.waiting.retain(|waiting| !waiting.answer.is_closed());
+
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(next) = self.waiting.front()
             && (batch.is_empty() || bytes + next.command.len() <= BATCH_BYTES)
@@ -68,6 +69,7 @@ impl Queue {
             bytes += next.command.len();
             batch.extend(self.waiting.pop_front());
         }
+
         self.under_way += batch.len();
         batch
     }
@@ -96,6 +98,7 @@ impl Batches {
             let mut queue = self.queue();
             queue.awaited = Some(queue.waiting.len() + many);
         }
+
         async move {
             let _ = tokio::time::timeout(most, gathered).await;
             self.queue().awaited = None;
@@ -144,6 +147,7 @@ async fn carry_on(store: Handle, mut batch: Vec<Waiting>) {
         let (count, took) = (batch.len(), began.elapsed());
         // Start counting before responding: callers may propose again immediately.
         let lingering = (count >= MANY).then(|| store.inner.batches.linger(count, took));
+
         // A separate task, so that later batches do not wait if this server is slow to apply.
         tokio::spawn(answer(store.clone(), batch, results));
         if let Some(lingering) = lingering {
@@ -228,12 +232,14 @@ mod tests {
         let (first, _first) = waiting(1);
         let count = batches.join([first]).len();
         batches.queue().under_way = 100;
+
         let mut kept = Vec::new();
         for bytes in [10, BATCH_BYTES - 10, 10, 2 * BATCH_BYTES] {
             let (item, result) = waiting(bytes);
             kept.push(result);
             assert!(batches.join([item]).is_empty());
         }
+
         let (item, gone) = waiting(7);
         assert!(batches.join([item]).is_empty());
         drop(gone);
@@ -267,15 +273,19 @@ mod tests {
         batches.queue().under_way = MANY;
         come(3);
         batches.linger(2, Duration::from_millis(1)).await;
+
         // A late notification, sent while no batch is lingering, must not end a later wait.
         batches.gathered.notify_waiters();
         assert_eq!(batches.queue().awaited, None, "nobody came");
+
         let began = Instant::now();
         batches.linger(2, Duration::from_secs(3600)).await;
         assert!(began.elapsed() >= Duration::from_millis(2), "a millisecond for each");
+
         let mut lingering = pin!(batches.linger(1000, Duration::from_secs(3600)));
         let mut is_over = async || poll_fn(|cx| Poll::Ready(lingering.as_mut().poll(cx).is_ready())).await;
         assert!(!is_over().await, "who waits already is not who was answered");
+
         come(999);
         assert!(!is_over().await);
         come(1);

@@ -66,10 +66,12 @@ pub(super) fn seal(kind: Kind, place: &[u8], message: &impl Message) -> Vec<u8> 
     record.extend_from_slice(&(kind as u16).to_le_bytes());
     record.extend_from_slice(&[0; HEADER_BYTES - 8]);
     message.encode(&mut record).expect("a Vec grows");
+
     let length = u32::try_from(record.len() - HEADER_BYTES).expect("records are far below 4 GiB");
     record[8..12].copy_from_slice(&length.to_le_bytes());
     let sum = checksum(place, &record[..12], &record[HEADER_BYTES..]);
     record[12..HEADER_BYTES].copy_from_slice(&sum);
+
     record
 }
 
@@ -96,6 +98,7 @@ fn open_bytes(kind: Kind, place: &[u8], record: &Bytes) -> Result<Bytes, Fault> 
     if record[..4] != MAGIC {
         return damaged("does not start as a record does");
     }
+
     let payload = record.slice(HEADER_BYTES..);
     let length = u32::from_le_bytes(record[8..12].try_into().expect("four bytes")) as usize;
     if length != payload.len() {
@@ -104,14 +107,17 @@ fn open_bytes(kind: Kind, place: &[u8], record: &Bytes) -> Result<Bytes, Fault> 
     if record[12..HEADER_BYTES] != checksum(place, &record[..12], &payload) {
         return damaged("does not match its checksum");
     }
+
     let format = u16::from_le_bytes(record[4..6].try_into().expect("two bytes"));
     if format != FORMAT {
         return Err(Fault::Newer(format!("is of format {format}, and only format {FORMAT} is known here")));
     }
+
     let found = u16::from_le_bytes(record[6..8].try_into().expect("two bytes"));
     if found != kind as u16 {
         return Err(Fault::Newer(format!("is of kind {found}, where kind {} was expected", kind as u16)));
     }
+
     Ok(payload)
 }
 
@@ -154,6 +160,7 @@ mod tests {
         let sound = Bytes::from(seal(Kind::Committed, b"here", &sample()));
         assert_eq!(open::<v1::CommittedRecord>(Kind::Committed, b"here", &sound), Ok(sample()));
         assert!(open::<v1::CommittedRecord>(Kind::Committed, b"there", &sound).is_err());
+
         for length in 0..sound.len() {
             let cut = sound.slice(..length);
             assert!(matches!(

@@ -63,10 +63,12 @@ fn answer(reply: v1::ProposeReply) -> ForwardResult {
 /// Asks the leader for the index that this server must apply before serving a read.
 pub(super) async fn read_index(store: &Handle, leader: &Leader) -> Result<Option<u64>, ReadError> {
     use v1::read_index_reply::Result as Wire;
+
     let Some(channel) = store.channel_of(leader) else { return Ok(None) };
     let mut client = network::client(channel);
     let response = tokio::time::timeout(PATIENCE, client.read_index(v1::ReadIndexRequest {}));
     let Ok(Ok(reply)) = response.await else { return Ok(None) };
+
     match reply.into_inner().result {
         Some(Wire::Index(index)) => Ok(Some(index)),
         Some(Wire::NoQuorum(no)) => Err(ReadError::NoQuorum { missing: no.missing }),
@@ -96,5 +98,6 @@ pub(super) fn reply(proposed: Result<(u64, Outcome), ProposeError>) -> v1::Propo
         }
         Err(error) => (0, Wire::Storage(error.to_string())),
     };
+
     v1::ProposeReply { index, result: Some(result) }
 }

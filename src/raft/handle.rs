@@ -163,6 +163,7 @@ impl Handle {
         let broken = Arc::new(Notify::new());
         let agreed = Mutex::default();
         let broken_too = broken.clone();
+
         let inner = Arc::new(Inner {
             raft,
             setting,
@@ -180,6 +181,7 @@ impl Handle {
             open,
         });
         tokio::spawn(leader_monitor::keep(Arc::downgrade(&inner), broken_too));
+
         Handle { inner }
     }
 
@@ -195,11 +197,13 @@ impl Handle {
         if !only_voter {
             return Ok(());
         }
+
         let mut metrics = raft.metrics();
         if metrics.borrow_watched().state != ServerState::Leader {
             // No other server can win, so skip the election timeout.
             let _ = raft.trigger().elect(false).await;
         }
+
         let arrived = async {
             loop {
                 {
@@ -215,6 +219,7 @@ impl Handle {
                 metrics.changed().await.map_err(|_| "it ended at once".to_owned())?;
             }
         };
+
         let settled = async {
             arrived.await?;
             let mut published = self.leadership();
@@ -319,6 +324,7 @@ impl Handle {
             self.inner.last_wait_timed_out.store(true, Relaxed);
             return Err(());
         }
+
         let mut metrics = self.inner.raft.metrics();
         let before = metrics.borrow_watched().current_leader;
         let leader_changed = async {
@@ -346,6 +352,7 @@ impl Handle {
         let answered = now.last_quorum_acked.as_ref().is_none_or(|at| at.elapsed() < limit);
         let alone = now.membership_config.voter_ids().count() < 2;
         let Some(heard) = now.heartbeat.as_ref().filter(|_| !answered && !alone) else { return Ok(()) };
+
         let is_silent = |id: &u64| {
             *id != self.raft_id()
                 && heard.get(id).and_then(Option::as_ref).is_none_or(|at| at.elapsed() >= limit)
@@ -524,12 +531,14 @@ impl Handle {
     pub async fn shutdown(self) {
         let Some(mut open) = self.inner.open.lock().ok().and_then(|mut open| open.take()) else { return };
         open.maintenance_task.abort();
+
         // A task that panicked was reported when it did; there is nothing left to stop.
         let _ = self.inner.raft.shutdown().await;
         self.inner.hub.close();
         if let Err(e) = open.held.queue.close().await {
             tracing::error!(error = %e, "the store was not closed cleanly");
         }
+
         // Raft's tasks release the disk shortly after they end, and openraft offers no way to wait for the
         // last of them.
         if tokio::time::timeout(Duration::from_secs(5), &mut open.held.released).await.is_err() {
@@ -561,12 +570,14 @@ async fn take_care(raft: Engine, snapshots: Arc<Snapshots>, too_much: Arc<Notify
         };
         notifiers.leadership.send_if_modified(|published| std::mem::replace(published, now) != now);
         notifiers.leader.send_if_modified(|published| std::mem::replace(published, leader) != leader);
+
         if snapshot != newest {
             newest = snapshot;
             if let Some(upto) = snapshots.purge_up_to().filter(|upto| Some(*upto) > purged) {
                 let _ = raft.trigger().purge_log(upto.index).await;
             }
         }
+
         tokio::select! {
             changed = metrics.changed() => if changed.is_err() { break },
             () = too_much.notified() => drop(raft.trigger().snapshot().await),

@@ -84,6 +84,7 @@ impl Hub {
         if inner.view.state.now != view.state.now {
             inner.moved_at = Some(Instant::now());
         }
+
         inner.view = view;
         drop(inner);
         self.wake.send_modify(|n| *n += 1);
@@ -129,6 +130,7 @@ impl Hub {
             those.push(sender);
             waiting
         };
+
         if waiting.await.is_err() {
             // The store was dropped, so the entry will never be applied.
             std::future::pending().await
@@ -191,6 +193,7 @@ impl Subscription {
         if let Some(next) = self.next {
             tokio::time::sleep_until(next).await;
         }
+
         loop {
             self.wake.mark_unchanged();
             {
@@ -247,6 +250,7 @@ mod tests {
         let all = Touched { images: true, members: true, ..Touched::default() };
         assert_eq!(poll(&mut subscription).await, Poll::Ready(Ok((3, all))));
         assert_eq!(poll(&mut subscription).await, Poll::Pending);
+
         hub.publish(at(4), &touched(1));
         hub.publish(at(5), &touched(2));
         let both = Touched { nodes: [NodeId(1), NodeId(2)].into(), ..Touched::default() };
@@ -270,14 +274,17 @@ mod tests {
     fn index_waiter_wakes_only_when_the_index_is_reached() {
         let hub = Hub::new(at(0));
         hub.reach(4);
+
         let mut context = Context::from_waker(Waker::noop());
         let (mut five, mut seven) = (Box::pin(hub.reached(5)), Box::pin(hub.reached(7)));
         assert!(Box::pin(hub.reached(4)).as_mut().poll(&mut context).is_ready());
         assert!(five.as_mut().poll(&mut context).is_pending());
         assert!(seven.as_mut().poll(&mut context).is_pending());
+
         hub.reach(6);
         assert!(five.as_mut().poll(&mut context).is_ready());
         assert!(seven.as_mut().poll(&mut context).is_pending());
+
         hub.reach(9);
         assert!(seven.as_mut().poll(&mut context).is_ready());
         assert!(hub.inner().waiting.is_empty());
@@ -289,11 +296,13 @@ mod tests {
         let mut subscription = hub.subscribe();
         let _ = poll(&mut subscription).await;
         assert_eq!(poll(&mut subscription).await, Poll::Pending);
+
         hub.publish(at(1), &touched(7));
         drop(subscription.changed());
         hub.close();
         assert_eq!(poll(&mut subscription).await, Poll::Ready(Ok((1, touched(7)))));
         assert_eq!(poll(&mut subscription).await, Poll::Ready(Err(Closed)));
+
         drop(subscription);
         assert!(hub.inner().watchers.is_empty());
     }

@@ -26,17 +26,20 @@ async fn check_leader(store: &Handle) {
     let Some((leader, rank)) = leader_and_rank(store) else { return };
     let Some(dialer) = store.dialer() else { return };
     let Some(node) = store.node_of(leader.raft_id) else { return };
+
     // Makes its address known to the dialer.
     let _ = store.channel_of(&leader);
     if dialer.listens(node).await != Some(false) {
         return;
     }
     tokio::time::sleep(STAGGER * rank).await;
+
     // Another server may have become leader in the meantime.
     let now = leader_and_rank(store);
     if now.is_none_or(|(now, _)| now != leader) {
         return;
     }
+
     tracing::info!(leader = leader.raft_id, "the leader is gone: standing for election");
     let vote = store.engine().metrics().borrow_watched().vote;
     let request = TransferLeaderRequest::<TypeConfig>::new(vote, store.raft_id(), None);
@@ -53,6 +56,7 @@ fn leader_and_rank(store: &Handle) -> Option<(super::handle::Leader, u32)> {
     if now.state == ServerState::Leader || !now.membership_config.voter_ids().any(|id| id == ours) {
         return None;
     }
+
     let mut voters: Vec<u64> = now.membership_config.voter_ids().filter(|id| *id != leader).collect();
     voters.sort_unstable();
     let rank = voters.iter().position(|id| *id == ours)?;

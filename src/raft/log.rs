@@ -102,6 +102,7 @@ impl LogStore {
             if start >= end {
                 return Ok(Vec::new());
             }
+
             let held = index.recent.front().map_or(past, |entry| entry.log_id.index);
             let from = start.max(held).min(end);
             let newer: Vec<Entry> = if from < end {
@@ -111,6 +112,7 @@ impl LogStore {
             };
             (start, from, newer)
         };
+
         let mut entries = Vec::new();
         let mut next = start;
         let mut taken = 0;
@@ -123,15 +125,18 @@ impl LogStore {
                 entries.push(open_entry(*index, record)?);
             }
         }
+
         if next >= disk_end {
             entries.extend(newer);
         }
+
         // A concurrent purge may have removed the oldest entries; nothing else removes entries.
         let first = start.max(first_kept(&self.index()));
         entries.retain(|entry| entry.log_id.index >= first);
         if first < disk_end || first < next {
             no_holes(first, &entries)?;
         }
+
         Ok(entries)
     }
 }
@@ -233,6 +238,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
             index.shrink(self.queue.written.load(Ordering::Acquire));
         }
+
         let moves = last.map_or(Moves::Nothing, Moves::Last);
         self.queue.send(Job { ops, moves, done: Done::Flushed(callback) })
     }
@@ -243,14 +249,17 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if first_removed >= past {
             return Ok(());
         }
+
         self.queue.durable(vec![Op::RemoveEntries(first_removed..past)], Moves::Back(last_log_id)).await?;
         let mut index = self.index();
         index.last = last_log_id.max(index.purged);
+
         while index.recent.back().is_some_and(|entry| entry.log_id.index >= first_removed) {
             if let Some(entry) = index.recent.pop_back() {
                 index.recent_bytes -= weight(&entry);
             }
         }
+
         Ok(())
     }
 
@@ -269,6 +278,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
             first
         };
+
         let message = v1::PurgedRecord { log_id: Some(log_id_to_wire(&log_id)) };
         let ops =
             vec![Self::put(Name::Purged, Kind::Purged, &message), Op::RemoveEntries(first..log_id.index + 1)];

@@ -59,10 +59,12 @@ impl Snapshots {
             kept.truncate(SNAPSHOTS_KEPT);
             kept.iter().map(|(meta, file)| file.to_pointer(meta.last_log_id)).collect::<Vec<_>>()
         };
+
         let names: Vec<String> = pointers.iter().map(|pointer| pointer.file.clone()).collect();
         let message = v1::SnapshotPointers { snapshots: pointers };
         let record = seal(Kind::SnapshotPointers, Name::Snapshots.as_str().as_bytes(), &message).into();
         self.queue.durable(vec![Op::Put { name: Name::Snapshots, record }], Moves::Nothing).await?;
+
         let dir = self.dir.clone();
         on_a_thread(move || snapshot::delete_others(&dir, &names)).await
     }
@@ -186,13 +188,16 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 }
             }
         }
+
         if changed {
             self.hub.publish(self.applied.view.clone(), &touched);
         }
         self.hub.reach(self.applied.last.map_or(0, |id| id.index));
+
         for (responder, response) in replies {
             responder.send(response);
         }
+
         failed
     }
 
@@ -210,11 +215,13 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 "the snapshot is not the one that was announced",
             ));
         }
+
         self.snapshots.adopt(meta.clone(), file).await?;
         self.applied = applied;
         self.growth.bytes = 0;
         self.hub.replace(self.applied.view.clone());
         self.hub.reach(meta.last_log_id.map_or(0, |id| id.index));
+
         Ok(())
     }
 

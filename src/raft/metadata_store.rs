@@ -46,12 +46,15 @@ impl MetadataStore {
             db.flush()?;
             Ok(db)
         })?;
+
         let file = File::options().read(true).write(true).open(dir.join("db"))?;
         file.sync_all()?;
+
         // Make the directory entries of `db` and `conf` durable too.
         for path in [dir, dir.parent().unwrap_or(dir)] {
             File::open(path)?.sync_all()?;
         }
+
         let (_released, released) = oneshot::channel();
         Ok((Self { db, file, _released }, released))
     }

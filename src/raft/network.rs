@@ -120,6 +120,7 @@ fn malformed(description: impl std::fmt::Display) -> RPCError<TypeConfig> {
 
 pub(super) fn appended(reply: v1::AppendReply) -> Result<Appended, String> {
     use v1::append_reply::Result as Reply;
+
     Ok(match reply.result {
         Some(Reply::Matched(matched)) => Ok(optional_log_id(matched.last).map_err(|e| e.to_string())?),
         Some(Reply::Conflict(at)) => {
@@ -162,6 +163,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         Box::pin(async move {
             let mut client = self.client()?;
             let to = self.raft_id;
+
             // Count requests and responses: a timeout is harmless while no request is outstanding.
             let sent = Arc::new(AtomicU64::new(0));
             let counter = sent.clone();
@@ -178,6 +180,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                     return Err(error);
                 }
             };
+
             let peer: &Peer = self;
             let responses = futures_util::stream::unfold(Some((replies, 0u64)), move |state| {
                 let sent = sent.clone();
@@ -201,6 +204,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                     }
                 }
             });
+
             Ok(Box::pin(responses) as BoxStream<'s, _>)
         })
     }
@@ -230,6 +234,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let mut client = self.client()?;
         let (chunks, stream) = tokio::sync::mpsc::channel(CHUNKS_AHEAD);
+
         let head = v1::SnapshotHead {
             to: self.raft_id,
             vote: Some(vote_to_wire(&vote)),
@@ -238,15 +243,18 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             size_bytes: snapshot.snapshot.size_bytes,
             hash: bytes::Bytes::copy_from_slice(&snapshot.snapshot.hash),
         };
+
         let file = tokio::fs::File::open(&snapshot.snapshot.path)
             .await
             .map_err(|error| NetworkError::new(&AnyError::new(&error)))?;
+
         // The timeout applies to stalls only; the whole transfer may take any time.
         let timeout = self.timeout * 5;
         let (moved, mut stalled) = tokio::sync::watch::channel(());
         let sending = tokio::spawn(send_chunks(file, head, chunks, moved));
         let stream = tokio_stream::wrappers::ReceiverStream::new(stream);
         let call = client.snapshot(stream);
+
         let stall = async {
             while tokio::time::timeout(timeout, stalled.changed()).await.is_ok_and(|moved| moved.is_ok()) {}
             // The transfer finished or stalled. Allow more time for the install and the response.
@@ -258,6 +266,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             () = stall => Err(streaming(self.failed(&Status::deadline_exceeded("the snapshot transfer stalled")))),
         };
         sending.abort();
+
         let reply = result?.into_inner();
         let vote = vote_from_wire(reply.vote.unwrap_or_default())
             .map_err(|e| StreamingError::from(NetworkError::new(&AnyError::error(e.to_string()))))?;

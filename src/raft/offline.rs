@@ -45,6 +45,7 @@ pub fn examine(dir: &Path) -> Result<Survivor, Error> {
     let config = Config::new(dir);
     let store = open_store(&config)?;
     let damaged = |what: String| Error::Damaged { dir: dir.to_owned(), what };
+
     let Store { disk, recovered, raft_id, .. } = store;
     let Applied { last, mut membership, mut view } = recovered.applied;
     let mut last = last;
@@ -54,6 +55,7 @@ pub fn examine(dir: &Path) -> Result<Survivor, Error> {
         if records.is_empty() {
             break;
         }
+
         for (index, record) in records {
             let entry = open_entry(index, &record).map_err(|fault| damaged(fault.to_string()))?;
             match &entry.payload {
@@ -69,9 +71,11 @@ pub fn examine(dir: &Path) -> Result<Survivor, Error> {
             last = Some(entry.log_id);
         }
     }
+
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
     let members = membership.nodes().filter(|(id, _)| voters.contains(id));
     let committed = recovered.index.committed.max(recovered.index.purged);
+
     Ok(Survivor {
         raft_id,
         last_index: last.map_or(0, |id| id.index),

@@ -78,12 +78,14 @@ pub(super) fn open_store(config: &Config) -> Result<Store, Error> {
     let dir = &config.dir;
     let snapshots = dir.join("snapshots");
     std::fs::create_dir_all(&snapshots).map_err(Error::io(format!("create {}", snapshots.display())))?;
+
     let lock = lock(dir)?;
     let written_by = check_version(dir)?;
     let fault = |fault: Fault| match fault {
         Fault::Damaged(what) => Error::Damaged { dir: dir.clone(), what },
         Fault::Newer(what) => Error::Newer { dir: dir.clone(), what, written_by: written_by.clone() },
     };
+
     let trouble = |what: &str, e: io::Error| match e.kind() {
         io::ErrorKind::InvalidData => fault(match e.downcast::<Fault>() {
             Ok(fault) => fault,
@@ -91,11 +93,13 @@ pub(super) fn open_store(config: &Config) -> Result<Store, Error> {
         }),
         _ => Error::Io { what: format!("{what} in {}", dir.display()), source: e },
     };
+
     let there = |name: &str| {
         let path = dir.join(name);
         path.try_exists().map_err(Error::io(format!("look for {}", path.display())))
     };
     snapshot::delete_unfinished(&snapshots).map_err(Error::io(format!("tidy {}", snapshots.display())))?;
+
     let is_old = there("mark")?;
     let missing = || fault(Fault::Damaged("the file `mark` is missing".into()));
     // These files are created only after the watermark. Fail before creating anything, so that the next start
@@ -103,6 +107,7 @@ pub(super) fn open_store(config: &Config) -> Result<Store, Error> {
     if !is_old && (there("version")? || !is_empty(&snapshots)?) {
         return Err(missing());
     }
+
     let opened = parts::Parts::open(dir, config.raft_id, config.segment_bytes, is_old);
     let Opened { disk, identity, released } = opened.map_err(|e| trouble("open the log", e))?;
     let disk: Arc<dyn Disk> = Arc::new(disk);
@@ -113,11 +118,13 @@ pub(super) fn open_store(config: &Config) -> Result<Store, Error> {
     if !is_old && (recovered.index.vote.is_some() || recovered.index.last.is_some()) {
         return Err(missing());
     }
+
     let mark = match mark {
         Some(mark) => mark,
         None => create_mark(dir, &identity).map_err(|e| trouble("make the mark", e))?,
     };
     write_version(dir).map_err(|e| trouble("write the version", e))?;
+
     Ok(Store { lock, disk, released, mark, recovered, raft_id: identity.raft_id })
 }
 
@@ -173,6 +180,7 @@ fn check_version(dir: &Path) -> Result<String, Error> {
     let mut words = text.split_whitespace();
     let format =
         words.by_ref().skip_while(|word| *word != "format").nth(1).and_then(|n| n.parse::<u16>().ok());
+
     let writer = words.skip_while(|word| *word != "nodectl").nth(1).map(str::to_owned);
     let (Some(format), Some(written_by)) = (format, writer) else {
         let what = "the file `version` does not say which version it is".to_owned();
@@ -186,6 +194,7 @@ fn check_version(dir: &Path) -> Result<String, Error> {
             false => Error::Newer { dir, what, written_by },
         });
     }
+
     Ok(written_by)
 }
 
@@ -195,10 +204,12 @@ fn write_version(dir: &Path) -> io::Result<()> {
     if std::fs::read_to_string(&path).is_ok_and(|old| old == text) {
         return Ok(());
     }
+
     let temporary = dir.join("version.new");
     std::fs::write(&temporary, text)?;
     File::open(&temporary)?.sync_all()?;
     std::fs::rename(&temporary, &path)?;
+
     File::open(dir)?.sync_all()
 }
 
@@ -212,10 +223,12 @@ fn create_mark(dir: &Path, identity: &v1::StoreIdentity) -> io::Result<Watermark
             directory => directory?.sync_all()?,
         }
     }
+
     let temporary = dir.join("mark.new");
     let mark = Watermark::create(&temporary, &identity.store_id)?;
     std::fs::rename(&temporary, dir.join("mark"))?;
     File::open(dir)?.sync_all()?;
+
     Ok(mark)
 }
 
@@ -233,6 +246,7 @@ impl Store {
             let job = writer::Job { ops, moves: writer::Moves::Nothing, done: writer::Done::Lazy };
             queue.send(job).map_err(Error::io("finish deleting old log entries"))?;
         }
+
         let hub = Hub::new(applied.view.clone());
         let snapshots = Arc::new(Snapshots::new(config.dir.join("snapshots"), queue.clone(), snapshots));
         let growth = SnapshotTrigger::new(config.snapshot_every_bytes);
@@ -262,6 +276,7 @@ async fn start(config: Config, store: Store) -> Result<Handle, Error> {
     let Parts { lock, disk, released, queue, hub, snapshots, too_much, machine, log, raft_id } = parts;
     let failed = |description: String| Error::Start(format!("{description} (store in {})", dir.display()));
     let settings = Arc::new(engine_config(&config).validate().map_err(|e| failed(e.to_string()))?);
+
     let election = config.election_timeout * 4;
     let network = Network::new(config.dialer.clone(), election);
     let raft = openraft::Raft::<TypeConfig, Machine>::new(raft_id, settings, network, log, machine)
@@ -271,12 +286,14 @@ async fn start(config: Config, store: Store) -> Result<Handle, Error> {
         let members = BTreeMap::from([(raft_id, config.member.clone())]);
         raft.initialize(members).await.map_err(|e| failed(e.to_string()))?;
     }
+
     let setting =
         Setting { raft_id, dialer: config.dialer.clone(), snapshot_dir: dir.join("snapshots"), election };
     let held = StoreResources { queue, released, _lock: lock };
     let handle = Handle::start(raft, setting, hub, snapshots, too_much, Arc::downgrade(&disk), held);
     drop(disk);
     handle.caught_up(START_TIMEOUT).await.map_err(failed)?;
+
     Ok(handle)
 }
 

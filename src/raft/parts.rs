@@ -42,9 +42,11 @@ impl Parts {
             false if is_old => return Err(Fault::Damaged("the log is missing".into()).into()),
             false => Wal::create(&log, segment_bytes, new_identity(raft_id))?,
         };
+
         let record = wal.identity().clone();
         let identity: v1::StoreIdentity = open(Kind::Identity, Name::Identity.as_str().as_bytes(), &record)
             .map_err(|fault| fault.within("the identity in the log"))?;
+
         let opened = MetadataStore::open(&names).and_then(|(names, released)| {
             check_names(&names, is_old)?;
             Ok((names, released))
@@ -60,12 +62,14 @@ impl Parts {
             }
             other => other?,
         };
+
         if names.get(Name::Identity)?.is_some_and(|found| found != record) {
             return Err(Fault::Damaged("the list of snapshots belongs to another store".into()).into());
         }
         if !is_old {
             names.put(Name::Identity, &record)?;
         }
+
         Ok(Opened { disk: Parts { wal, names }, identity, released })
     }
 }
@@ -90,10 +94,12 @@ fn check_names(names: &MetadataStore, is_old: bool) -> io::Result<()> {
     if identity.is_none() && is_old {
         return Err(Fault::Damaged("there is nothing in it".into()).into());
     }
+
     let whole = identity.map(|record| {
         open::<v1::StoreIdentity>(Kind::Identity, Name::Identity.as_str().as_bytes(), &record).map(drop)
     });
     check(Name::Identity, whole)?;
+
     let whole = names.get(Name::Snapshots)?.map(|record| {
         let place = Name::Snapshots.as_str().as_bytes();
         open::<v1::SnapshotPointers>(Kind::SnapshotPointers, place, &record).map(drop)
@@ -120,11 +126,13 @@ fn made_anew(
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}
     }
+
     let (names, released) = MetadataStore::open(place)?;
     let sealed = seal(Kind::SnapshotPointers, Name::Snapshots.as_str().as_bytes(), &pointers);
     names.put(Name::Snapshots, &sealed)?;
     // Written last: if the identity is missing, the rebuild runs again.
     names.put(Name::Identity, identity)?;
+
     Ok((names, released))
 }
 
@@ -139,6 +147,7 @@ impl Disk for Parts {
         if !ops.iter().any(seldom) {
             return self.wal.write(ops);
         }
+
         for op in ops {
             if let Op::Put { name, record } = op
                 && is_seldom(*name)
@@ -146,6 +155,7 @@ impl Disk for Parts {
                 self.names.put(*name, record)?;
             }
         }
+
         let rest: Vec<Op> = ops.iter().filter(|op| !seldom(op)).cloned().collect();
         self.wal.write(&rest)
     }

@@ -100,6 +100,7 @@ impl Handle {
             Reply::Forgotten => Err(ProposeError::Unknown),
             _ => Ok(outcome),
         };
+
         // Whether an attempt may have been written. If so, any later failure is reported as `Unknown`.
         let mut is_unknown = false;
         loop {
@@ -111,6 +112,7 @@ impl Handle {
                 Err(failed) => failed,
             };
             is_unknown |= failed == ProposeError::Unknown;
+
             let may_come = is_unknown || matches!(failed, ProposeError::NoLeader { .. });
             if !may_come || self.wait_for_leader_change(give_up).await.is_err() {
                 return Err(if is_unknown { ProposeError::Unknown } else { failed });
@@ -164,15 +166,18 @@ impl Handle {
                 return here;
             }
         }
+
         let Some(leader) = self.other_leader() else {
             return vec![Err(ProposeError::NoLeader { leader: None }); commands.len()];
         };
+
         let many = commands.len();
         let bytes = commands.into_iter().map(|command| command.bytes().clone()).collect();
         let response = tokio::select! {
             response = forward::propose(self, &leader, bytes) => response,
             () = self.another_leads(&leader) => Err(Forwarded::Unknown),
         };
+
         let failed = |failed: Forwarded| match failed {
             Forwarded::Failed(error) => error,
             Forwarded::Unknown => ProposeError::Unknown,
@@ -198,6 +203,7 @@ impl Handle {
         if let Err(missing) = self.check_quorum() {
             return vec![Err(ProposeError::NoQuorum { missing }); many];
         }
+
         let began = Instant::now();
         let give_up = tokio::time::Instant::now() + COMMIT_PATIENCE;
         let mut results = Vec::with_capacity(many);
@@ -213,6 +219,7 @@ impl Handle {
             Ok(Err(fatal)) => results = vec![Err(propose_error(RaftError::Fatal(fatal))); many],
             Err(_) => {}
         }
+
         // Commands without a result are in this server's log and may still be committed.
         results.resize(many, Err(ProposeError::Unknown));
         results.iter().for_each(|result| count(result, began));
@@ -229,6 +236,7 @@ impl Handle {
                 Err(fault) => Err(ProposeError::Storage(fault.to_string())),
             })
             .collect();
+
         let good = stamped.iter().flatten().cloned().collect();
         // Batch them with local commands, so that one append covers all.
         let mut proposed = match self.other_leader() {

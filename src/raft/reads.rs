@@ -79,6 +79,7 @@ impl Handle {
                 }
                 done => return done,
             };
+
             let asked = match self.other_leader() {
                 None => None,
                 Some(leader) => match forward::read_index(self, &leader).await {

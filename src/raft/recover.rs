@@ -57,10 +57,12 @@ pub(super) fn recover(disk: &dyn Disk, snapshots: &Path, known: &Known) -> Resul
     index.vote = vote.map(vote_from_wire).transpose()?;
     index.committed = optional_log_id(committed.and_then(|record| record.log_id))?;
     index.purged = optional_log_id(purged.and_then(|record| record.log_id))?;
+
     let scan = scan(disk, index.purged, known.last)?;
     index.last = scan.last.or(index.purged);
     let (applied, kept) = newest_snapshot(disk, snapshots, index.purged)?;
     check_end(&index, known, applied.last, scan.matches_mark)?;
+
     Ok(Recovered { index, applied, snapshots: kept, leftover: scan.leftover })
 }
 
@@ -82,11 +84,13 @@ fn scan(disk: &dyn Disk, purged: Option<LogId>, marked: Option<LogId>) -> Result
             .map_err(|e| Fault::Damaged(format!("the log can't be read: {e}")))?;
         let Some((newest, _)) = records.last() else { return Ok(scan) };
         next = newest.saturating_add(1);
+
         for (index, record) in &records {
             if purged.is_some_and(|purged| *index <= purged.index) {
                 scan.leftover = true;
                 continue;
             }
+
             let entry = open_entry(*index, record)?;
             let expected = previous.map_or(0, |id| id.index + 1);
             if *index != expected {
@@ -97,6 +101,7 @@ fn scan(disk: &dyn Disk, purged: Option<LogId>, marked: Option<LogId>) -> Result
                     "log entry {index} is of an earlier term than the one before it"
                 )));
             }
+
             if let EntryPayload::Normal(command) = &entry.payload {
                 command.decode().map_err(|fault| fault.within(&format!("log entry {index}")))?;
             }
@@ -125,15 +130,18 @@ fn check_end(index: &Index, known: &Known, snapshot: Option<LogId>, matches_mark
             )));
         }
     }
+
     if let Some(committed) = index.committed
         && reach.is_none_or(|reach| reach.index < committed.index)
     {
         return Err(Fault::Damaged(format!("the log {end}, but entry {} was committed", committed.index)));
     }
+
     let newest_vote = known.vote.as_ref().map(rank);
     if newest_vote > index.vote.as_ref().map(rank) {
         return Err(Fault::Damaged("the vote is older than the one that was given".into()));
     }
+
     match (&index.vote, reach) {
         (None, Some(_)) => Err(Fault::Damaged("the vote is missing".into())),
         (Some(vote), Some(reach)) if vote.leader_id.term < reach.leader_id.term => {
@@ -174,6 +182,7 @@ fn newest_snapshot(
         if let Some(fault) = &damage {
             tracing::warn!(%fault, "the newest snapshot is damaged: starting from the one before it and the log");
         }
+
         let mut kept = vec![(applied.meta(), file)];
         for older in &pointers[position + 1..] {
             let file = SnapshotFile::from_pointer(dir, older)?;
@@ -181,8 +190,10 @@ fn newest_snapshot(
             let meta = SnapshotMeta { last_log_id: optional_log_id(older.last)?, ..SnapshotMeta::default() };
             kept.push((meta, file));
         }
+
         return Ok((applied, kept));
     }
+
     match (damage, purged) {
         (Some(fault), _) => Err(fault),
         (None, Some(purged)) => Err(Fault::Damaged(format!(

@@ -74,6 +74,7 @@ impl Raft for Service {
             });
             std::future::ready(request)
         });
+
         let responses = self.store.engine().stream_append(requests).map(move |result| match result {
             Ok(Ok(last)) => Ok(reply(v1::append_reply::Result::Matched(v1::Matched {
                 last: last.as_ref().map(log_id_to_wire),
@@ -86,19 +87,23 @@ impl Raft for Service {
             }
             Err(error) => Err(ended(&error)),
         });
+
         Ok(Response::new(Box::pin(responses)))
     }
 
     async fn vote(&self, request: Request<v1::VoteRequest>) -> Result<Response<v1::VoteReply>, Status> {
         let message = request.into_inner();
         self.check(message.to)?;
+
         let vote = vote_from_wire(message.vote.unwrap_or_default()).map_err(malformed)?;
         let last = optional_log_id(message.last).map_err(malformed)?;
         let mut request = VoteRequest::new(vote, last);
         request.leadership_transfer = message.leadership_transfer;
+
         let raft = self.store.engine();
         let response = if message.pre { raft.pre_vote(request).await } else { raft.vote(request).await };
         let response = response.map_err(|error| failed(&error))?;
+
         Ok(Response::new(v1::VoteReply {
             vote: Some(vote_to_wire(&response.vote)),
             granted: response.vote_granted,
@@ -114,6 +119,7 @@ impl Raft for Service {
         let first = chunks.message().await?.ok_or_else(|| malformed("the snapshot is empty"))?;
         let head = first.head.ok_or_else(|| malformed("the snapshot has no head"))?;
         self.check(head.to)?;
+
         let vote = vote_from_wire(head.vote.unwrap_or_default()).map_err(malformed)?;
         let last_log_id = optional_log_id(head.last).map_err(malformed)?;
         let last_membership =
@@ -125,6 +131,7 @@ impl Raft for Service {
             None => "empty-received.snapshot".to_owned(),
         };
         let path = self.store.snapshot_dir().join(&name);
+
         // The name is unique because two leaders may briefly send at the same time.
         let temporary =
             self.store.snapshot_dir().join(format!("{name}.{}.new", nodectl_base::clock::random_u128()));
@@ -133,6 +140,7 @@ impl Raft for Service {
             let _ = tokio::fs::remove_file(&temporary).await;
         }
         received?;
+
         let snapshot = SnapshotFile { path, size_bytes: head.size_bytes, hash };
         let response = self
             .store
@@ -202,11 +210,13 @@ async fn receive(
             None => break,
         }
     }
+
     if written != size_bytes || *hasher.finalize().as_bytes() != hash {
         return Err(malformed("the snapshot is not the one that was announced"));
     }
     file.sync_all().await.map_err(disk)?;
     tokio::fs::rename(temporary, path).await.map_err(disk)?;
+
     let dir = path.parent().unwrap_or(path);
     tokio::fs::File::open(dir).await.map_err(disk)?.sync_all().await.map_err(disk)
 }

@@ -78,6 +78,7 @@ pub(super) fn write(dir: &Path, applied: &Applied) -> io::Result<SnapshotFile> {
         Some(id) => format!("{:020}-{:010}.snapshot", id.index, id.leader_id.term),
         None => "empty.snapshot".to_owned(),
     };
+
     let path = dir.join(&name);
     let temporary = dir.join(format!("{name}.new"));
     let written = write_beside(&temporary, applied).and_then(|written| {
@@ -89,6 +90,7 @@ pub(super) fn write(dir: &Path, applied: &Applied) -> io::Result<SnapshotFile> {
         // On a full disk, the partial file is using the remaining space.
         let _ = std::fs::remove_file(&temporary);
     }
+
     let (size_bytes, hash) = written?;
     Ok(SnapshotFile { path, size_bytes, hash })
 }
@@ -135,6 +137,7 @@ pub(super) fn delete_unfinished(dir: &Path) -> io::Result<()> {
 
 fn write_records(out: &mut impl Write, applied: &Applied) -> io::Result<()> {
     use v1::snapshot_record::Record;
+
     let state = &applied.view.state;
     let header = v1::SnapshotHeader {
         id: String::new(),
@@ -157,6 +160,7 @@ fn write_records(out: &mut impl Write, applied: &Applied) -> io::Result<()> {
         }),
     };
     out.write_all(&seal(Kind::SnapshotHeader, b"", &header))?;
+
     let mut count: u64 = 0;
     let mut put = |record: Record| {
         let sealed =
@@ -164,6 +168,7 @@ fn write_records(out: &mut impl Write, applied: &Applied) -> io::Result<()> {
         count += 1;
         out.write_all(&sealed)
     };
+
     // Releases precede instances, because an instance's resource usage is defined in its release.
     for node in state.nodes.values() {
         put(Record::Node((&**node).into()))?;
@@ -186,6 +191,7 @@ fn write_records(out: &mut impl Write, applied: &Applied) -> io::Result<()> {
     for operator in state.operators.values() {
         put(Record::Operator((&**operator).into()))?;
     }
+
     for ((tenant, name), image) in &state.images {
         put(Record::Image(v1::ImageEntry {
             tenant: tenant.to_string(),
@@ -193,12 +199,14 @@ fn write_records(out: &mut impl Write, applied: &Applied) -> io::Result<()> {
             image: Some((&**image).into()),
         }))?;
     }
+
     for (image, nodes) in &state.holders {
         put(Record::Holders(v1::Holders {
             image_digest: image.to_string(),
             node_ids: nodes.iter().map(ToString::to_string).collect(),
         }))?;
     }
+
     for config in state.configs.values() {
         put(Record::Config((&**config).into()))?;
     }
@@ -217,6 +225,7 @@ fn write_records(out: &mut impl Write, applied: &Applied) -> io::Result<()> {
     for deleted in state.trash.values() {
         put(Record::DeletedVolume((&**deleted).into()))?;
     }
+
     for (process, until) in &state.fences {
         put(Record::Fence(v1::Fence {
             app: Some((&process.app).into()),
@@ -224,6 +233,7 @@ fn write_records(out: &mut impl Write, applied: &Applied) -> io::Result<()> {
             until_ms: until.unix_ms,
         }))?;
     }
+
     for (id, caller) in &state.callers {
         let mut ended = caller
             .ended
@@ -244,12 +254,14 @@ fn write_records(out: &mut impl Write, applied: &Applied) -> io::Result<()> {
             }
         }
     }
+
     for (entry, is_in_tenant_log) in state.audit.records() {
         put(Record::Audit(v1::AuditRecord { entry: Some(entry.into()), is_in_tenant_log }))?;
     }
     for event in applied.view.events.iter() {
         put(Record::Event((&**event).into()))?;
     }
+
     out.write_all(&seal(Kind::SnapshotEnd, &count.to_be_bytes(), &v1::SnapshotEnd { records: count }))
 }
 
@@ -266,6 +278,7 @@ pub(super) fn read(file: &SnapshotFile) -> Result<Applied, Fault> {
         }
         Ok(applied)
     };
+
     read().map_err(|fault| fault.within(&format!("the snapshot {name}")))
 }
 
@@ -289,9 +302,11 @@ fn read_records(source: &mut Source<impl Read>) -> Result<Applied, Fault> {
         }
         count += 1;
     }
+
     if !source.at_end()? {
         return Err(Fault::Damaged("has trailing data".into()));
     }
+
     state.allot_missing_numbers();
     Ok(Applied {
         last: optional_log_id(header.last)?,
@@ -312,6 +327,7 @@ fn state_from_header(header: v1::StateHeader) -> Result<ClusterState, Fault> {
     if header.feature_level > nodectl_model::cluster::features::NEWEST {
         return Err(Fault::Newer(format!("is at feature level {}", header.feature_level)));
     }
+
     state.feature_level = header.feature_level;
     state.now = Timestamp::from_unix_ms(header.now_ms);
     state.next_instance = header.next_instance;
@@ -322,12 +338,14 @@ fn state_from_header(header: v1::StateHeader) -> Result<ClusterState, Fault> {
     state.timing = v1::Timing::try_from(header.timing)
         .map_err(|_| Fault::Newer("has a timing that is not known here".into()))?
         .into();
+
     let key = header.recovery_key.map(|key| <[u8; 32]>::try_from(&key[..]));
     state.recovery_key = key.transpose().map_err(|_| Fault::Damaged("has an invalid recovery key".into()))?;
     for id in header.removed_nodes {
         let id = id.parse().map_err(|_| Fault::Damaged(format!("names a node {id:?}")))?;
         state.removed_nodes.insert(id);
     }
+
     Ok(state)
 }
 
@@ -347,6 +365,7 @@ fn restore(
     use nodectl_model::ids::{AppKey, ProcessKey, ProcessName};
     use nodectl_model::instance::Instance;
     use v1::snapshot_record::Record;
+
     match record {
         Record::Node(node) => {
             let node = Node::try_from(node).map_err(sense)?;
@@ -420,6 +439,7 @@ fn restore(
         }
         Record::Event(event) => events.push(Event::try_from(event).map_err(sense)?),
     }
+
     Ok(())
 }
 
@@ -482,11 +502,13 @@ pub(super) fn sound_ones(dir: &Path) -> io::Result<Vec<v1::SnapshotPointer>> {
     let mut found = Vec::new();
     // The process that wrote the newest snapshot may have been killed before it synced the directory.
     File::open(dir)?.sync_all()?;
+
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.extension().is_none_or(|extension| extension != "snapshot") {
             continue;
         }
+
         let mut hasher = blake3::Hasher::new();
         hasher.update_reader(File::open(&path)?)?;
         let size_bytes = path.metadata()?.len();
@@ -497,6 +519,7 @@ pub(super) fn sound_ones(dir: &Path) -> io::Result<Vec<v1::SnapshotPointer>> {
             Err(newer @ Fault::Newer(_)) => return Err(newer.into()),
         }
     }
+
     found.sort_by(|(a, _), (b, _)| b.cmp(a));
     Ok(found.into_iter().map(|(_, pointer)| pointer).collect())
 }

@@ -157,6 +157,7 @@ pub(super) fn membership_from_wire(membership: v1::Membership) -> Result<Members
     if configs.is_empty() {
         return Ok(Membership::default());
     }
+
     let members: BTreeMap<u64, Member> = membership
         .members
         .into_iter()
@@ -189,11 +190,13 @@ pub(super) fn seal_in_place(entry: &mut Entry) -> Bytes {
 /// Encodes the entry as a sealed record bound to its log index.
 pub(super) fn seal_entry(entry: &Entry) -> Bytes {
     use v1::stored_entry::Payload;
+
     if let EntryPayload::Normal(Encoded { sealed: Some((id, record)), .. }) = &entry.payload
         && *id == entry.log_id
     {
         return record.clone();
     }
+
     let payload = match &entry.payload {
         EntryPayload::Blank => Payload::Blank(v1::Blank {}),
         EntryPayload::Normal(command) => Payload::Command(command.bytes.clone()),
@@ -206,12 +209,14 @@ pub(super) fn seal_entry(entry: &Entry) -> Bytes {
 /// Decodes the entry in the record stored at `index`.
 pub(super) fn open_entry(index: u64, record: &Bytes) -> Result<Entry, Fault> {
     use v1::stored_entry::Payload;
+
     let read = || -> Result<Entry, Fault> {
         let message: v1::StoredEntry = open(Kind::Entry, &index.to_be_bytes(), record)?;
         let id = message.id.ok_or_else(|| Fault::Damaged("has no log id".into()))?;
         if id.index != index {
             return Err(Fault::Damaged(format!("says that it is entry {}", id.index)));
         }
+
         let id = log_id_from_wire(id)?;
         let payload = match message.payload {
             Some(Payload::Blank(_)) => EntryPayload::Blank,
@@ -223,6 +228,7 @@ pub(super) fn open_entry(index: u64, record: &Bytes) -> Result<Entry, Fault> {
         };
         Ok(Entry::new(id, payload))
     };
+
     read().map_err(|fault| fault.within(&format!("log entry {index}")))
 }
 
@@ -277,6 +283,7 @@ mod tests {
         let mut kept = entry(5, "anna");
         assert_eq!(seal_in_place(&mut kept), plain);
         assert_eq!(seal_entry(&kept), plain);
+
         let read = open_entry(5, &plain).expect("sound");
         assert_eq!(seal_entry(&read), plain);
         for mut moved in [kept, read] {

@@ -58,6 +58,7 @@ impl Watermark {
         if found.store_id != store_id {
             return Err(invalid("the file `mark` belongs to another store"));
         }
+
         let known =
             Known { last: optional_log_id(found.last)?, vote: found.vote.map(vote_from_wire).transpose()? };
         Ok(Watermark { file, sequence: found.sequence, store_id: found.store_id, known })
@@ -72,6 +73,7 @@ impl Watermark {
             last: known.last.as_ref().map(log_id_to_wire),
             vote: known.vote.as_ref().map(vote_to_wire),
         };
+
         let slot = self.sequence % 2;
         self.file.write_all_at(&seal(Kind::Mark, &[slot as u8], &message), slot * SLOT_BYTES)?;
         self.known = known;

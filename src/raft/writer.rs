@@ -150,6 +150,7 @@ impl Writer {
         if self.failed.is_some() {
             return;
         }
+
         let mut ops = std::mem::take(&mut self.put_off);
         ops.extend(self.take_committed(self.mark.known.last));
         let written = if ops.is_empty() {
@@ -184,6 +185,7 @@ impl Writer {
             tracing::error!(error = %reason, "could not write to the store");
             self.failed = Some(reason.clone());
         }
+
         for job in group {
             let result = result.clone().map_err(io::Error::other);
             match job.done {
@@ -210,12 +212,15 @@ impl Writer {
                     self.mark.sync()?;
                 }
             }
+
             self.put_off.append(&mut job.ops);
             awaited |= !matches!(job.done, Done::Lazy);
         }
+
         if !awaited {
             return Ok(());
         }
+
         let mut ops = std::mem::take(&mut self.put_off);
         ops.extend(self.take_committed(known.last));
         let began = std::time::Instant::now();
@@ -226,6 +231,7 @@ impl Writer {
             self.mark.write(known.clone())?;
         }
         self.written.store(known.last.map_or(0, |last| last.index + 1), Ordering::Release);
+
         Ok(())
     }
 }
@@ -238,6 +244,7 @@ fn gather(first: Job, inbox: &Receiver<Job>) -> (Vec<Job>, Option<Job>) {
     if alone(&first) {
         return (vec![first], None);
     }
+
     let mut group = vec![first];
     while bytes < GROUP_BYTES {
         let Ok(job) = inbox.try_recv() else { break };
@@ -247,6 +254,7 @@ fn gather(first: Job, inbox: &Receiver<Job>) -> (Vec<Job>, Option<Job>) {
         bytes += size_bytes(&job);
         group.push(job);
     }
+
     (group, None)
 }
 

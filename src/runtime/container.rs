@@ -96,6 +96,7 @@ impl Link {
     pub(crate) fn open(socket: UnixStream, buffer: Vec<u8>, started: bool, remains: Leftovers) -> Self {
         let (state, state_rx) = watch::channel(if started { State::Running } else { State::Created });
         let (gone, gone_rx) = watch::channel(false);
+
         // Each caller waits for its response, so few requests are ever queued.
         let (requests, requests_rx) = mpsc::channel(8);
         tokio::spawn(async move {
@@ -113,6 +114,7 @@ impl Link {
             state.send_replace(State::Exited(exit));
             gone.send_replace(true);
         });
+
         Self { state: state_rx, gone: gone_rx, requests }
     }
 
@@ -139,6 +141,7 @@ async fn request_shim(requests: &mpsc::Sender<ShimRequest>, verb: Verb) -> Resul
     let (answer, mut reply) = oneshot::channel();
     let ended = || "it has ended".to_owned();
     requests.send(ShimRequest { verb, answer }).await.map_err(|_| ended())?;
+
     // A request sent while the receiver is being dropped stays in the channel, together with its response
     // sender, for as long as this sender exists.
     let answer = tokio::select! {
@@ -178,6 +181,7 @@ async fn converse(
                 None => drop(waiting.remove(&reply.id)),
             }
         }
+
         tokio::select! {
             read = socket.read_buf(&mut buffer) => match read {
                 Ok(n) if n > 0 => {}
@@ -368,6 +372,7 @@ impl Container {
         self.kill().await;
         let mut gone = self.shared.gone.clone();
         let _ = gone.wait_for(|gone| *gone).await;
+
         let detached = self.shared.runtime.wiring.detach(self.key()).await;
         let remains = self.shared.remains.clone();
         let reclaimed = tokio::task::spawn_blocking(move || remains.reclaim()).await;
@@ -418,6 +423,7 @@ impl Container {
         if self.state() != State::Running {
             return Err(self.error("exec in", "it is not running".to_owned()));
         }
+
         let dir = &self.shared.remains.dir;
         ExecSession::open(&self.shared.runtime.exe, dir, self.pid(), self.start_time(), network, spec)
             .await

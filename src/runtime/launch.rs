@@ -232,6 +232,7 @@ pub fn args(
     if args.iter().any(|arg| arg.contains('\0')) {
         return Err(ProcessError::Nul("command"));
     }
+
     Ok(args)
 }
 
@@ -260,6 +261,7 @@ pub fn env(
             None => env.push((name, value)),
         }
     }
+
     if !env.iter().any(|(name, _)| name == "PATH") {
         env.push(("PATH".into(), DEFAULT_PATH.into()));
     }
@@ -310,6 +312,7 @@ mod tests {
             .expect("config");
         assert_eq!(args(&image, None), Ok(strings(&["/entry", "a", "b"])));
         assert_eq!(args(&image, Some(&strings(&["c"]))), Ok(strings(&["/entry", "c"])));
+
         let bare = oci_spec::image::Config::default();
         assert_eq!(args(&bare, None), Err(ProcessError::NoCommand));
         assert_eq!(args(&bare, Some(&strings(&["sh"]))), Ok(strings(&["sh"])));

@@ -157,11 +157,13 @@ impl Runtime {
         if !rustix::process::geteuid().is_root() {
             return Err(Error::NotRoot);
         }
+
         let layout = cgroup::layout().map_err(Error::NoControlGroups)?;
         for dir in [&config.run_dir, &config.data_dir.join("scratch")] {
             let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
             made.map_err(io_error("create the directory", dir))?;
         }
+
         let exe = match config.exe.clone() {
             Some(exe) => exe,
             None => SealedExe::of_self().map_err(Error::Spawn)?,
@@ -169,9 +171,11 @@ impl Runtime {
         let no_idmap = spawn::probe(&exe, &config.data_dir).await?;
         let ids = Pool::open(config.id_pool_dir.clone(), config.id_base, &config.tag)
             .map_err(io_error("create the directory", &config.id_pool_dir))?;
+
         let base = CgroupPath { layout, path: format!("{}/nodectl-{}", config.cgroup_parent, config.tag) };
         let seccomp = seccomp::default_programs(&spec::CAPABILITY_NUMBERS)?;
         let wiring = config.wiring.clone();
+
         Ok(Self {
             inner: Arc::new(Inner {
                 config,
@@ -222,6 +226,7 @@ impl Runtime {
         if launch.lease.is_some_and(|asked_at| asked_at.age() >= EXCLUSIVE_LIFE) {
             return Err(Error::WordTooOld);
         }
+
         let (sender, receiver) = oneshot::channel();
         let inner = self.inner.clone();
         self.inner.under_way.spawn(async move {
@@ -230,6 +235,7 @@ impl Runtime {
                 let _ = unwanted.remove().await;
             }
         });
+
         receiver.await.unwrap_or_else(|_| Err(Error::Spawn(io::Error::other("the node is shutting down"))))
     }
 
@@ -249,9 +255,11 @@ impl Runtime {
                 }
             }
         }
+
         let connected =
             containers.iter().filter_map(|c| Some((c.key().to_owned(), c.address()?, c.identity())));
         self.inner.wiring.restore(connected.collect());
+
         let keep: BTreeSet<String> = containers.iter().map(|c| c.key().to_owned()).collect();
         let inner = self.inner.clone();
         let _ = tokio::task::spawn_blocking(move || inner.sweep(&keep)).await;
@@ -263,6 +271,7 @@ impl Runtime {
     pub async fn close(self) {
         self.inner.under_way.close();
         let _ = tokio::time::timeout(UNDER_WAY_PATIENCE, self.inner.under_way.wait()).await;
+
         // An exiting process may still hold a cgroup: a removed container's shim, or the maker of a killed
         // shim. Allow ten seconds, for a slow machine with many mounts.
         for _ in 0..2000 {
@@ -421,6 +430,7 @@ impl Inner {
             }
             None => Link::ended(exit_record(&dir)?),
         };
+
         Some(Container::new(self.clone(), order, remains, &Snapshot::default(), None, link))
     }
 
@@ -440,6 +450,7 @@ impl Inner {
                 let _ = remove_all(&entry.path());
             }
         }
+
         let groups = self.base.children().into_iter();
         for name in
             groups.filter(|name| ![PROXY_GROUP, shim::GROUP].contains(&name.as_str()) && !keep.contains(name))

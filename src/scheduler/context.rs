@@ -69,16 +69,19 @@ impl<'a> Context<'a> {
         let since = node.down_since.unwrap_or_default();
         let delay = spec.placement.reschedule;
         let window = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
+
         let lost = self.lost.get_or_init(|| {
             let down = self.state.nodes.values().filter(|n| n.status == NodeStatus::Down);
             let mut times: Vec<u64> = down.map(|n| n.down_since.unwrap_or_default().unix_ms).collect();
             times.sort_unstable();
             times
         });
+
         let from =
             lost.partition_point(|at| at.saturating_add(window) <= since.unix_ms && *at < since.unix_ms);
         let to = lost.partition_point(|at| *at < since.unix_ms.saturating_add(window.max(1)));
         let together = (to.saturating_sub(from)) as u64;
+
         let all = self.state.nodes.len() as u64;
         let stretched = if together > 1 && together * MANY_OF > all {
             let ms = u128::from(window) * u128::from(together * MANY_OF) / u128::from(all.max(1));
@@ -109,6 +112,7 @@ impl<'a> Context<'a> {
         if instance.observed.phase == Phase::Stopped || self.is_everywhere(instance) {
             return false;
         }
+
         instance.desired == Desired::Stop
             || self.state.instances_of(&instance.app).any(|other| {
                 other.process == instance.process

@@ -14,10 +14,12 @@ pub fn wanted(state: &ClusterState, app: &App, name: &ProcessName, spec: &Proces
     if placement.extent == Extent::Count {
         return app.count(name, spec);
     }
+
     let runs = state
         .instances_of(&app.key)
         .filter(|i| i.process == *name && i.desired == Desired::Run && i.observed.phase != Phase::Stopped);
     let holders: BTreeSet<NodeId> = runs.map(|i| i.node).collect();
+
     let fitting = state.nodes.values().filter(|node| matches(placement, node));
     match placement.extent {
         Extent::Count => 0,

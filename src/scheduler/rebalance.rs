@@ -83,6 +83,7 @@ pub fn plan(state: &ClusterState, limit: usize) -> Vec<Move> {
     let mut loads: Loads =
         state.nodes.keys().map(|id| (*id, state.instances_on(*id).count() as i64)).collect();
     let mut moves = Vec::new();
+
     // Spread comes first, since it often evens out the load as well.
     for for_load in [false, true] {
         loop {
@@ -98,11 +99,13 @@ pub fn plan(state: &ClusterState, limit: usize) -> Vec<Move> {
                     moves.push(next);
                 }
             }
+
             if moves.len() == found_before {
                 break;
             }
         }
     }
+
     moves
 }
 
@@ -124,6 +127,7 @@ fn movable_processes(state: &ClusterState) -> Vec<Process<'_>> {
         anchors
             .extend(affinities.map(|affinity| AppKey { tenant: tenant.clone(), app: affinity.app.clone() }));
     }
+
     let mut movable = Vec::new();
     for app in state.apps.values() {
         let Some(release) = app.serving.and_then(|number| state.release(&app.key, number)) else { continue };
@@ -132,6 +136,7 @@ fn movable_processes(state: &ClusterState) -> Vec<Process<'_>> {
         if !is_at_rest || anchors.contains(&app.key) || release.spec.deploy.strategy == Strategy::Recreate {
             continue;
         }
+
         let is_settled = |i: &Instance| {
             state.serves(i) && !i.superseded && i.release == release.number && i.generation == app.generation
         };
@@ -141,6 +146,7 @@ fn movable_processes(state: &ClusterState) -> Vec<Process<'_>> {
                 .filter(|process| is_stateless(process.spec) && process.instances(state).all(is_settled)),
         );
     }
+
     movable
 }
 

@@ -78,6 +78,7 @@ impl Survival {
                 survival.short_without.push((name, short));
             }
         }
+
         survival
     }
 
@@ -110,10 +111,12 @@ pub fn simulate(state: &ClusterState, what: &[What]) -> Simulation {
     let before = settle_present(state);
     let mut world = Copy::of(&before.state);
     let start = world.state.now;
+
     let mut dirty = BTreeSet::new();
     for (n, what) in what.iter().enumerate() {
         world.happen(n, what, &mut dirty);
     }
+
     // Apps that were already unplaced are replanned too.
     dirty.extend(before.unplaced.iter().map(|unplaced| unplaced.app.clone()));
     let everything = what.iter().any(|what| matches!(what, What::AddNodes { .. }));
@@ -144,16 +147,20 @@ pub fn foresee(state: &ClusterState, app: &AppKey, action: Action) -> Result<For
     if let Some(refused) = outcome.result {
         return Err(refused);
     }
+
     // Copy again to remove the deadline of any deployment that the action started.
     let world = Copy::of(&world.state);
     let mut dirty = outcome.touched.apps.clone();
     dirty.extend(before.unplaced.iter().map(|unplaced| unplaced.app.clone()));
+
     let after = world.settle(Some(dirty));
     let places = places(&after.state).into_iter().filter(|((of, _), _)| of == app);
     let places = places.filter_map(|((_, name), node)| Some((name, node?)));
+
     let stays = |id: &InstanceId| after.state.instance(*id).is_some_and(|i| i.desired == Desired::Run);
     let ran = before.state.instances_of(app).filter(|i| i.desired == Desired::Run);
     let stopped = ran.filter(|instance| !stays(&instance.id)).count();
+
     Ok(Foreseen {
         places: places.collect(),
         stopped: u32::try_from(stopped).unwrap_or(u32::MAX),
@@ -195,6 +202,7 @@ pub fn survives(state: &ClusterState) -> Survives {
         dirty.extend(before.unplaced.iter().map(|unplaced| unplaced.app.clone()));
         (name, compare(&before, &world.settle(Some(dirty)), start))
     };
+
     let up = || before.state.nodes.values().filter(|node| node.status == NodeStatus::Up);
     let zones: BTreeSet<&Zone> = up().map(|node| &node.zone).collect();
     Survives {
@@ -238,6 +246,7 @@ impl Copy {
             patient.promoted = true;
             state.deployments.insert((patient.app.clone(), patient.id), Arc::new(patient));
         }
+
         Self { state }
     }
 
@@ -270,12 +279,14 @@ impl Copy {
             Some(zone) => vec![zone.clone()],
             None => zones.into_iter().collect(),
         };
+
         let platform =
             self.state.nodes.values().next().map_or("linux/amd64", |node| &node.platform).to_owned();
         for i in 0..count {
             let Ok(name) = NodeName::new(&format!("new-{}-{}", n + 1, i + 1)) else { return };
             let first = Zone::new("new").ok();
             let Some(zone) = zones.get(i as usize % zones.len().max(1)).cloned().or(first) else { return };
+
             self.act(Action::RegisterNode(NodeFacts {
                 // Random ids will not be this close to the maximum, and the copy is never stored.
                 id: NodeId(u128::MAX - (n as u128) * 1_000_000 - u128::from(i)),
@@ -300,6 +311,7 @@ impl Copy {
             Some(dirty) => WorkQueue::of(&self.state, dirty),
             None => WorkQueue::full(),
         };
+
         let end = self.state.now.saturating_add(HORIZON);
         let mut last = self.state.now;
         let mut unplaced: BTreeMap<AppKey, Vec<Unplaced>> = BTreeMap::new();
@@ -313,9 +325,11 @@ impl Copy {
                         unplaced.remove(key);
                     }),
                 }
+
                 for one in &planned.report {
                     unplaced.entry(one.app.clone()).or_default().push(one.clone());
                 }
+
                 queue.planned(&self.state, &planned);
                 if !planned.changes.is_empty() {
                     last = self.state.now;
@@ -323,6 +337,7 @@ impl Copy {
                 }
                 continue;
             }
+
             match queue.wake_at().filter(|at| *at <= end) {
                 Some(at) => self.state.now = self.state.now.max(at),
                 None => {
@@ -331,6 +346,7 @@ impl Copy {
                 }
             }
         }
+
         let unplaced = unplaced.into_values().flatten().collect();
         SettledState { state: self.state, unplaced, unsettled: true, last }
     }
@@ -352,6 +368,7 @@ impl Copy {
     fn obey(&mut self, planned: &Plan, queue: &mut WorkQueue) {
         let first = self.state.next_instance;
         let mut touched = self.act(Action::Apply { term: 0, changes: planned.changes.clone() });
+
         let placed = (first..self.state.next_instance).map(|n| InstanceId(n + 1));
         let stopped = planned.changes.iter().filter_map(|change| match &change.kind {
             ChangeKind::Stop { instance, .. } | ChangeKind::Evict { instance, .. } => Some(*instance),
@@ -370,6 +387,7 @@ impl Copy {
         if self.state.nodes.get(&instance.node).is_none_or(|node| node.status != NodeStatus::Up) {
             return Touched::default();
         }
+
         let mut observed = instance.observed.clone();
         observed.step += 1;
         observed.attempt = observed.attempt.max(1);
@@ -379,6 +397,7 @@ impl Copy {
             (observed.phase, observed.ready) = (Phase::Stopped, false);
             observed.last_exit = Some(Exit::Code(0));
         }
+
         self.act(Action::Observe { node: instance.node, reports: vec![Report { instance: id, observed }] })
     }
 }
@@ -413,11 +432,13 @@ fn compare(before: &SettledState, after: &SettledState, start: Timestamp) -> Sim
         let name = if app.tenant.is_default() { name.clone() } else { format!("{}/{name}", app.tenant) };
         (from.as_ref() != Some(&to)).then_some(Move { name, from, to })
     });
+
     let known: BTreeSet<(&AppKey, &str, u32)> = before
         .unplaced
         .iter()
         .flat_map(|u| u.slots.iter().map(move |slot| (&u.app, u.process.as_str(), *slot)))
         .collect();
+
     let mut unplaced = Vec::new();
     let mut short = Resources::default();
     for one in &after.unplaced {
@@ -432,6 +453,7 @@ fn compare(before: &SettledState, after: &SettledState, start: Timestamp) -> Sim
             unplaced.push(new);
         }
     }
+
     let impact = Impact::between(&before.state, &after.state);
     Simulation {
         moves: moves.filter(|moved| !impact.without_image.contains_key(&moved.name)).collect(),

@@ -44,11 +44,13 @@ impl Reservations {
         for task in state.tasks().iter().filter(|task| task.state == State::Running) {
             reservations.add(task.node(), task.reserved_bytes());
         }
+
         for (key, run) in state.all_job_runs(ACTIVE_PREFIX) {
             let bytes =
                 state.job_in_release(&key, run.release).map_or(0, |(_, job)| job.process.memory_bytes);
             run.running_tasks().for_each(|task| reservations.add(task.node(), bytes));
         }
+
         reservations
     }
 
@@ -71,6 +73,7 @@ impl Reservations {
                 }
             }
         }
+
         candidates.into_iter().max().map(|(.., id)| id).ok_or_else(|| {
             if reasons.len() > REASONS_MAX {
                 let rest = reasons.split_off(REASONS_MAX).len();

@@ -61,11 +61,13 @@ impl World {
         let command = Command::new(self.now, "test", action);
         let index = self.state.index + 1;
         let (outcome, _) = self.state.apply(index, &command);
+
         if self.checked
             && let Err(index) = self.state.check_indexes()
         {
             panic!("after {command:?} the index {index} is wrong");
         }
+
         self.agenda.touch(&self.state, &outcome.touched);
         self.touched.merge(outcome.touched.clone());
         outcome
@@ -101,6 +103,7 @@ impl World {
             witness,
             ..NodeFacts::plain(id, name)
         }));
+
         id
     }
 
@@ -110,6 +113,7 @@ impl World {
         let hash = format!("{spec:?}");
         let image_name = "image".to_owned();
         let spec = Arc::new(spec);
+
         self.act(Action::Deploy {
             app: key(app),
             image,
@@ -149,6 +153,7 @@ impl World {
                 seen.last_exit = Some(Exit::Code(0));
             });
         }
+
         self.report(id, |seen| {
             seen.attempt = seen.attempt.max(1);
             seen.phase = Phase::Running;

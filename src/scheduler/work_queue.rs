@@ -53,10 +53,12 @@ impl WorkQueue {
         for id in &self.draining {
             self.dirty.extend(state.instances_on(*id).map(|i| i.app.clone()));
         }
+
         // Capacity or a node may have become available. A change to an app alone can end a reservation.
         if !is_planted(Bug::ForgetsWhatWaits) {
             self.dirty.extend(self.waiting.iter().cloned());
         }
+
         for id in &touched.nodes {
             let version = state.nodes.get(id).map_or(0, |node| node.modified);
             // An instance report also touches its node. Only a change to the node itself affects all of its
@@ -110,14 +112,17 @@ impl WorkQueue {
             self.note_nodes(state);
             done.extend(state.apps.keys().cloned());
         }
+
         if let Some(from) = &plan.unfinished {
             self.dirty = done.split_off(from);
         }
+
         for key in &done {
             self.waiting.remove(key);
             self.wakes.remove(key);
             self.followers.remove(key);
         }
+
         self.wakes.extend(plan.wakes.iter().map(|(key, at)| (key.clone(), *at)));
         self.followers.extend(plan.followers.iter().cloned());
         self.waiting.extend(plan.report.iter().map(|unplaced| unplaced.app.clone()));

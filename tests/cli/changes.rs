@@ -10,6 +10,7 @@ fn scale_sends_process_counts() {
     node.scripts.scale.answer(change(true));
     node.run(&["scale", "web=5", "worker=2", "-a", "shop"]).matches("scale", &[]);
     node.run(&["scale", "web=5", "-a", "shop", "-o", "json"]).matches("scale-json", &[]);
+
     let request = &node.scripts.scale.requests()[0];
     assert_eq!(request.app, "shop");
     assert_eq!(
@@ -34,9 +35,11 @@ fn restart_stop_start_and_abort_report_their_results() {
         script.answer(change(true));
         script.answer(change(false));
     }
+
     scripts.restart.answer(change(true));
     node.run(&["restart", "shop/web.2"]).matches("restart", &[]);
     node.run(&["restart", "shop", "-o", "json"]).matches("restart-json", &[]);
+
     for verb in ["stop", "start", "abort"] {
         node.run(&[verb, "shop"]).matches(verb, &[]);
         node.run(&[verb, "-a", "shop"]).matches(&format!("{verb}-already"), &[]);
@@ -107,14 +110,17 @@ fn app_rm_waits_until_the_app_is_gone() {
     let mut leaving = healthy();
     leaving.apps[0].app.as_mut().expect("an app").removing = true;
     let gone = tonic::Status::not_found("there is no app shop");
+
     // A node that stops in between is waited for; what it says of the app then is the end.
     node.scripts
         .status
         .reply(vec![Step::Send(leaving.clone()), Step::Fail(tonic::Status::unavailable("stopping"))]);
     node.scripts.status.reply(vec![Step::Send(leaving), Step::Fail(gone)]);
+
     let run = node.run(&["app", "rm", "shop"]);
     assert_eq!((run.code, run.stdout.as_str()), (Some(0), "removed shop\n"), "{}", run.stderr);
     assert_eq!(node.scripts.status.requests().len(), 2);
+
     // An app of that name that is not leaving is another one.
     let other = Node::start();
     other.scripts.remove.answer(change(true));
@@ -155,6 +161,7 @@ fn interrupted_backup_leaves_no_partial_file_and_keeps_the_old_one() {
         let (first, second) = whole.split_at(40);
         (first.to_vec(), second.to_vec())
     };
+
     let piece = |data: &[u8]| {
         Step::Send(nodectl::proto::v1::BackupPiece { data: data.to_vec().into(), report: None })
     };
@@ -167,9 +174,11 @@ fn interrupted_backup_leaves_no_partial_file_and_keeps_the_old_one() {
             .flatten()
             .all(|entry| { !entry.file_name().to_string_lossy().contains("all") })
     );
+
     node.write("all", "from before");
     node.run(&["backup", "all"]).matches("backup-there", &[]);
     assert_eq!(std::fs::read_to_string(node.dir.path().join("all")).expect("it is there"), "from before");
+
     node.run(&["backup", "all", "--force"]).matches("backup", &[]);
     let json = node.run(&["backup", "all", "--force", "-o", "json"]).json();
     assert_eq!((&json["index"], &json["size_bytes"]), (&42.into(), &(40 + second.len()).into()));

@@ -50,6 +50,7 @@ fn app_config_change_deploys_and_follows_the_rollout() {
     node.run(&["config", "set", "LOG_LEVEL=debug", "EMPTY="]).matches("config-set", &[]);
     node.run(&["config", "unset", "LOG_LEVEL", "--detach"]).matches("config-unset-detached", &[]);
     node.run(&["config", "set", "LOG_LEVEL=debug", "-o", "json"]).matches("config-set-json", &[]);
+
     let requests = node.scripts.change_config.requests();
     assert_eq!(requests[0].key.as_ref().and_then(|key| key.owner.clone()), Some(Owner::App("shop".into())));
     assert_eq!(requests[0].set["EMPTY"], "");
@@ -76,12 +77,14 @@ fn config_set_change_lists_apps_and_deploys_on_request() {
     node.run(&["config", "set", "--set", "common", "LOG_LEVEL=debug"]).matches("config-set-set", &[]);
     node.run(&["config", "set", "--set", "common", "LOG_LEVEL=debug", "--deploy", "--dry-run"])
         .matches("config-set-dry-run", &[]);
+
     let node = Node::start();
     node.scripts.change_config.answer(changed(vec![
         rolled("blog", started(4)),
         rolled("shop", started(5)),
         rolled("wiki", What::Skipped("is stopped: the change applies to its next deploy".into())),
     ]));
+
     let run = [
         "config",
         "set",
@@ -94,11 +97,13 @@ fn config_set_change_lists_apps_and_deploys_on_request() {
         "--only",
         "shop",
     ];
+
     node.scripts.watch_deployment.reply(vec![Step::Send(done())]);
     node.scripts.watch_deployment.reply(vec![Step::Send(done())]);
     node.run(&run).matches("config-set-set-deploy", &[]);
     let roll = node.scripts.change_config.requests()[0].roll.clone().unwrap();
     assert_eq!((roll.deploy, roll.only), (true, vec!["blog".to_owned(), "shop".to_owned()]));
+
     node.run(&["config", "set", "--set", "common", "A=1", "--only", "blog"])
         .matches("config-usage-only", &[]);
     node.run(&["config", "set", "A", "-a", "shop"]).matches("config-usage-pair", &[]);
@@ -114,6 +119,7 @@ fn refused_rollout_fails_the_command() {
         .change_config
         .answer(changed(vec![rolled("blog", started(4)), rolled("shop", What::Refused(busy.into()))]));
     node.scripts.watch_deployment.reply(vec![Step::Send(done())]);
+
     let set = ["config", "set", "--set", "common", "LOG_LEVEL=debug"];
     let with = |more: &[&'static str]| [&set[..], more].concat();
     node.run(&with(&["--deploy"])).matches("config-set-set-refused", &[]);
@@ -165,6 +171,7 @@ fn config_show_lists_variable_origins() {
         used_by: vec![],
         notes: vec!["LOG_LEVEL: config set over [env]".into()],
     });
+
     node.run(&["config", "show", "-a", "shop"]).matches("config-show", &[]);
     node.run(&["config", "show", "-a", "shop", "--origin"]).matches("config-show-origin", &[]);
     node.run(&["config", "show", "-a", "shop", "-o", "json"]).matches("config-show-json", &[]);
@@ -197,6 +204,7 @@ fn config_history_lists_changes() {
             },
         ],
     });
+
     node.run(&["config", "history", "--set", "common"]).matches("config-history", &[]);
     let json = node.run(&["config", "history", "--set", "common", "-o", "json"]).json();
     assert_eq!(json["changes"][0]["variables"]["OLD"]["before"], "1");
@@ -216,9 +224,11 @@ fn config_sets_are_listed_and_removed_unless_in_use() {
     node.scripts.config_sets.answer(ListConfigSetsReply { sets: vec![view] });
     node.run(&["config", "ls"]).matches("config-ls", &[]);
     node.run(&["config", "ls", "-o", "json"]).matches("config-ls-json", &[]);
+
     let reason = "the config set common is in use by blog, shop: take it out of `config` in their manifests, and deploy them";
     node.scripts.remove_config_set.fail(Status::failed_precondition(reason));
     node.run(&["config", "rm", "common"]).matches("config-rm-in-use", &[]);
+
     let node = Node::start();
     node.scripts.remove_config_set.answer(RemoveConfigSetReply {});
     node.run(&["config", "rm", "common"]).matches("config-rm", &[]);

@@ -29,6 +29,7 @@ pub fn plan() -> PlanReply {
         after: after.map(Into::into),
         ..PlanDifference::default()
     };
+
     let level = change("env.LOG_LEVEL", Some("…"), Some("…"));
     PlanReply {
         supports_overrides: true,
@@ -147,6 +148,7 @@ fn static_site_directory_is_built_and_deployed() {
     node.run(&["deploy", "My Site"]).matches("deploy-site", &[]);
     let sent = node.scripts.build.only_request();
     assert_eq!(sent.name, "my-site");
+
     let mut archive = tar::Archive::new(sent.data.as_slice());
     let entries = archive.entries().expect("a tar").map(|entry| {
         let entry = entry.expect("an entry");
@@ -158,6 +160,7 @@ fn static_site_directory_is_built_and_deployed() {
         )
     });
     assert_eq!(entries.collect::<Vec<_>>(), [("index.html".to_owned(), 0, 0)]);
+
     let image = ImageSource { image: loaded_image().digest, app: "my-site".into(), port: None };
     assert_eq!(source(&node), deploy_request::Source::Image(image));
 }
@@ -172,6 +175,7 @@ fn static_manifest_deploys_the_image_just_built() {
     node.scripts.build.answer(loaded());
     let run = node.run(&["deploy", "x"]);
     assert_eq!(run.code, Some(0), "{}", run.stderr);
+
     let request = node.scripts.deploy.only_request();
     assert_eq!(request.image_override, Some(loaded_image().digest));
     let manifest = ManifestSource { file_name: "x/nodectl.toml".into(), text: text.into() };
@@ -187,6 +191,7 @@ fn failed_rollout_shows_serving_release_and_log_tail() {
         reason,
         vec![instance(1, 2, ready()), instance(1, 3, crashed())],
     );
+
     let node = node(vec![running(), failed]);
     node.run(&["deploy", "--image", "shop:1.4"]).matches("deploy-failed", &[]);
     node.scripts.watch_deployment.requests.lock().expect("no panic").clear();
@@ -242,6 +247,7 @@ fn rollout_stages_are_printed_as_they_start() {
         deployment.command = (stage == Stage::Preparing).then_some(1);
         Step::Send(step)
     };
+
     let command = |observed| Instance { process: "release".into(), ..instance(1, 3, observed) };
     let ran = Observed {
         attempt: 1,
@@ -283,10 +289,12 @@ fn ctrl_c_leaves_the_rollout_running_and_prints_how_to_resume() {
 fn rollout_watch_survives_node_restart() {
     let mut node = node(vec![running(), Step::Hold]);
     node.scripts.watch_deployment.reply(vec![done()]);
+
     let mut command = node.command(&["deploy", "--image", "shop:1.4"]);
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it runs");
     eventually("the watch", || (!node.scripts.watch_deployment.requests().is_empty()).then_some(()));
     node.restart();
+
     let run = Run::of_child(&command, child);
     assert_eq!(run.code, Some(0), "{}", run.stderr);
     assert!(run.stdout.contains("v3 serves"), "{}", run.stdout);
@@ -305,12 +313,14 @@ fn plan_shows_diff_and_placement() {
     use nodectl::proto::v1::{PlanDifference, PlanReply, PlannedPlace};
     let node = Node::start();
     node.write("nodectl.toml", "app = \"shop\"\nimage = \"shop:2\"\n");
+
     let difference = |key: &str, before: Option<&str>, after: Option<&str>| PlanDifference {
         key: key.into(),
         before: before.map(Into::into),
         after: after.map(Into::into),
         ..PlanDifference::default()
     };
+
     let place = |instance: &str, node: &str| PlannedPlace { instance: instance.into(), node: node.into() };
     node.scripts.plan.answer(PlanReply {
         app: "shop".into(),
@@ -333,6 +343,7 @@ fn plan_shows_diff_and_placement() {
         settles: true,
         ..Default::default()
     });
+
     node.run(&["plan"]).matches("plan", &[]);
     node.run(&["plan", "-o", "json"]).matches("plan-json", &[]);
     assert!(node.scripts.deploy.requests().is_empty(), "nothing is deployed");

@@ -24,6 +24,7 @@ pub async fn play(start: ExecStart, mut input: Streaming<ExecInput>, to: Sender<
     if let Some(size) = &start.size {
         out(format!("size {}x{}\r\n", size.columns, size.rows)).await;
     }
+
     match start.command[0].as_str() {
         "both" => {
             out("to stdout\n".into()).await;
@@ -39,6 +40,7 @@ pub async fn play(start: ExecStart, mut input: Streaming<ExecInput>, to: Sender<
         }
         _ => out("up\r\n".into()).await,
     }
+
     while let Ok(Some(ExecInput { input: Some(input) })) = input.message().await {
         match input {
             Input::Stdin(data) if start.terminal => {
@@ -90,8 +92,10 @@ fn exec_parses_flags_before_the_target_and_an_optional_double_dash() {
         "both",
         "-e",
     ]);
+
     command.env("FROM_HERE", NODE_ID);
     assert_eq!(Run::of(command).code, Some(7));
+
     let start = started(&node);
     assert_eq!(
         (start.user.as_str(), start.working_dir.as_str(), start.target.as_str()),
@@ -110,6 +114,7 @@ fn stdin_is_streamed_until_eof() {
     let mut command = node.command(&["exec", "-i", "shop", "cat"]);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it runs");
     let data: Vec<u8> = (0..3_000_000_u32).map(|n| (n % 251) as u8).collect();
+
     let mut stdin = child.stdin.take().expect("piped");
     let sent = data.clone();
     let writer = std::thread::spawn(move || stdin.write_all(&sent).expect("written"));
@@ -137,6 +142,7 @@ fn closed_stdout_exits_with_sigpipe_status() {
     let mut command = node.command(&["exec", "-i", "shop", "cat"]);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it runs");
     drop(child.stdout.take());
+
     let mut stdin = child.stdin.take().expect("piped");
     let status = eventually("the end", || {
         // Each is answered, and the first answer that nobody can read is the end.
@@ -177,12 +183,15 @@ fn tty_is_raw_forwards_resize_and_ctrl_c_and_is_restored() {
     assert_eq!(session.line(), "size 80x24");
     assert_eq!(session.line(), "up");
     assert!(session.is_raw());
+
     session.press(b"\x03");
     assert_eq!(session.line(), "key 03");
     tcsetwinsize(&session.near, size(132, 50)).expect("sized");
+
     // The terminal is not this program's controlling one, so the kernel does not tell it.
     kill(Pid::from_raw(session.child.id() as i32), Signal::SIGWINCH).expect("signalled");
     assert_eq!(session.line(), "size 132x50");
+
     session.press(b"q");
     assert_eq!(session.line(), "key 71");
     assert_eq!(session.end(), Some(5));
@@ -214,6 +223,7 @@ fn tty_is_restored_while_suspended() {
     let node = Node::start();
     let mut session = Session::start(&node, &["exec", "-it", "shop/web.1", "sh"]);
     assert_eq!([session.line(), session.line()], ["size 80x24", "up"]);
+
     let pid = Pid::from_raw(session.child.id() as i32);
     kill(pid, Signal::SIGTSTP).expect("signalled");
     eventually("the terminal as it was", || (!session.is_raw()).then_some(()));
@@ -221,6 +231,7 @@ fn tty_is_restored_while_suspended() {
     kill(pid, Signal::SIGCONT).expect("signalled");
     assert_eq!(session.line(), "size 100x30");
     assert!(session.is_raw());
+
     session.press(b"q");
     assert_eq!(session.line(), "key 71");
     assert_eq!(session.end(), Some(5));

@@ -60,9 +60,11 @@ impl Run {
         let code = self.code.map_or("by a signal".to_owned(), |code| code.to_string());
         let mut text = format!("$ nodectl {}\n{}", self.command, self.stdout);
         text.push_str(&format!("--- stderr\n{}--- exit {code}\n", self.stderr));
+
         for (from, to) in hide {
             text = text.replace(from, to);
         }
+
         let text = hide_recent_times(&text);
         let path =
             PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/cli/golden").join(format!("{name}.txt"));
@@ -70,6 +72,7 @@ impl Run {
             std::fs::write(&path, &text).expect("the golden file can be written");
             return;
         }
+
         let expected = std::fs::read_to_string(&path).unwrap_or_else(|_| {
             panic!("no golden file {name}.txt: run with NODECTL_UPDATE_GOLDEN=1 and read it")
         });
@@ -137,10 +140,12 @@ impl Drop for Following {
 /// Fixtures are minutes old, so that ages are stable; the instants themselves are not.
 fn hide_recent_times(text: &str) -> String {
     const SHAPE: &[u8] = b"dddd-dd-ddTdd:dd:dd.dddZ";
+
     let fits = |window: &[u8]| {
         window.len() == SHAPE.len()
             && window.iter().zip(SHAPE).all(|(c, s)| if *s == b'd' { c.is_ascii_digit() } else { c == s })
     };
+
     let bytes = text.as_bytes();
     let mut result = Vec::new();
     let mut at = 0;
@@ -155,5 +160,6 @@ fn hide_recent_times(text: &str) -> String {
             at += 1;
         }
     }
+
     String::from_utf8(result).expect("still UTF-8")
 }

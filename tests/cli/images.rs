@@ -25,6 +25,7 @@ fn load_uploads_the_archive_and_suggests_the_next_command() {
     node.run(&["image", "load", "Shop App.tar.gz"]).matches("image-load", &[]);
     node.run(&["image", "load", "Shop App.tar.gz", "--name", "x:1", "-o", "json"])
         .matches("image-load-json", &[]);
+
     let requests = node.scripts.load.requests();
     assert_eq!(requests[0].name, "shop-app");
     assert!(requests[0].data == data, "the bytes arrived as they are");
@@ -53,6 +54,7 @@ fn load_packs_an_oci_layout_directory() {
     node.write("layout/blobs/sha256/aa", "blob");
     let run = node.run(&["image", "load", "layout"]);
     assert_eq!(run.code, Some(0), "{}", run.stderr);
+
     let data = node.scripts.load.only_request().data;
     let mut archive = tar::Archive::new(data.as_slice());
     let names: Vec<_> = archive
@@ -101,6 +103,7 @@ fn image_ls_shows_releases_using_each_image() {
     let used = NamedImage { name: "shop:1.4".into(), image: record(), used_by, ..NamedImage::default() };
     let unused =
         NamedImage { name: "registry.example/base".into(), image: record(), ..NamedImage::default() };
+
     let digest = format!("sha256:{}", "ab12".repeat(16));
     let nameless = NamedImage {
         image: Some(ImageRecord { digest, ..ImageRecord::default() }),

@@ -96,6 +96,7 @@ fn follow_resumes_after_a_crash_without_lost_or_duplicate_lines() {
         [steps(vec![entry(1, 0, "one"), entry(1, 7, "two"), entry(1, 7, "two again")]), vec![Step::Hold]]
             .concat(),
     );
+
     node.scripts.logs.reply(
         [
             steps(vec![
@@ -109,9 +110,11 @@ fn follow_resumes_after_a_crash_without_lost_or_duplicate_lines() {
         ]
         .concat(),
     );
+
     let follow = Following::start(node.command(&["logs", "-f", "shop/web.1"]), node.dir.path());
     assert_eq!(follow.lines(3), ["one", "two", "two again"]);
     node.restart();
+
     let run = follow.end();
     run.matches("logs-follow-ended", WHILE_AWAY);
     let requests = node.scripts.logs.requests();
@@ -138,10 +141,12 @@ fn follow_exits_quietly_on_broken_pipe() {
         .stderr(Stdio::piped())
         .spawn()
         .expect("it runs");
+
     let mut first = String::new();
     BufReader::with_capacity(16, child.stdout.take().expect("piped")).read_line(&mut first).expect("a line");
     let status = eventually("the end", || child.try_wait().expect("waited"));
     assert_eq!(status.code(), Some(0));
+
     let output = child.wait_with_output().expect("it ended");
     assert_eq!(output.stderr, b"");
 }

@@ -66,6 +66,7 @@ fn every_toml_example_is_a_valid_manifest() {
             }
         }
     }
+
     assert!(examples >= 10, "only {examples} examples were found");
     assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
@@ -91,10 +92,12 @@ fn every_relative_link_resolves() {
 fn reference(home: &Path, command: &[&str]) -> String {
     let run = Run::of(nodectl(home, &[command, &["--help"]].concat()));
     assert_eq!(run.code, Some(0), "{command:?}: {}", run.stderr);
+
     let mut lines: Vec<&str> = run.stdout.lines().map(str::trim_end).collect();
     if !command.is_empty() {
         remove_global_options(&mut lines);
     }
+
     let help = lines.join("\n");
     let level = if command.len() > 1 { "###" } else { "##" };
     let title = format!("nodectl {}", command.join(" "));
@@ -102,6 +105,7 @@ fn reference(home: &Path, command: &[&str]) -> String {
     for name in subcommands(&run.stdout) {
         text += &reference(home, &[command, &[name]].concat());
     }
+
     text
 }
 
@@ -136,6 +140,7 @@ fn complete(example: &str) -> String {
     if example.lines().any(|line| line.starts_with("app = ")) {
         return example.to_owned();
     }
+
     let mut text = format!("app = \"example\"\n{example}");
     for process in enclosed(example, "\nprocess = \"", "\"") {
         let table = format!("[process.{process}]");
@@ -143,6 +148,7 @@ fn complete(example: &str) -> String {
             text += &format!("{table}\nport = 8080\n");
         }
     }
+
     text
 }
 
@@ -175,6 +181,7 @@ fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {
             found.push(path);
         }
     }
+
     found
 }
 

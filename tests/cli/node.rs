@@ -83,6 +83,7 @@ impl<Q: Clone, A: Clone + Send + 'static> Script<Q, A> {
         if let [Step::Fail(status)] = steps.as_slice() {
             return Err(status.clone());
         }
+
         let (sender, receiver) = mpsc::channel(16);
         tokio::spawn(async move {
             for step in steps {
@@ -96,6 +97,7 @@ impl<Q: Clone, A: Clone + Send + 'static> Script<Q, A> {
                 }
             }
         });
+
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 }
@@ -415,6 +417,7 @@ impl Node {
             .build()
             .expect("a runtime");
         let service = Service(self.scripts.clone());
+
         let listener = runtime.block_on(async { listen(&self.socket) });
         runtime.spawn(
             tonic::transport::Server::builder()

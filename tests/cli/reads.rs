@@ -30,12 +30,14 @@ fn status_defaults_to_the_manifest_app() {
     node.scripts.status.answer(healthy());
     node.run(&["status"]).matches("status-all", &[]);
     node.write("nodectl.toml", "app = \"shop\"\n");
+
     let run = node.run(&["status"]);
     assert!(
         run.stderr.starts_with("app shop (./nodectl.toml); for all apps: nodectl status -A\n"),
         "{}",
         run.stderr
     );
+
     node.run(&["status", "-A"]);
     node.run(&["status", "-a", "blog"]);
     let targets: Vec<_> = node.scripts.status.requests().into_iter().map(|request| request.target).collect();
@@ -83,10 +85,12 @@ fn status_watch_reconnects_after_node_restart() {
     let watch = Following::start(node.command(&["status", "shop", "--watch", "-o", "json"]), node.dir.path());
     watch.lines(1);
     node.restart();
+
     for line in watch.lines(2) {
         let state: serde_json::Value = serde_json::from_str(&line).expect("JSON");
         assert_eq!((&state["index"], &state["apps"][0]["app"]), (&42.into(), &"shop".into()));
     }
+
     drop(watch);
     assert!(node.scripts.status.requests().iter().all(|request| request.follow));
 }
@@ -115,6 +119,7 @@ fn batch() -> EventBatch {
         message: message.into(),
         tenant: None,
     };
+
     EventBatch {
         events: vec![
             event(40, 0, "deployed", "shop", "v3 of shop:1.4 by root"),
@@ -144,9 +149,11 @@ fn event_follow_resumes_from_its_cursor_after_restart() {
         Step::Send(EventBatch { gap: true, ..batch() }),
         Step::Fail(Status::failed_precondition("enough")),
     ]);
+
     let follow = Following::start(node.command(&["events", "-f", "-o", "json"]), node.dir.path());
     follow.lines(2);
     node.restart();
+
     let run = follow.end();
     run.matches("events-follow", WHILE_AWAY);
     let request = &node.scripts.events.requests()[1];
@@ -161,6 +168,7 @@ fn node_ls_shows_allocated_resources() {
     inner.name = "node-2".into();
     inner.draining = true;
     inner.cordoned = true;
+
     let mut down = node_view();
     let inner = down.node.as_mut().expect("a node");
     inner.name = "node-3".into();
@@ -190,6 +198,7 @@ fn cluster_status_is_printed() {
         instances_ready: 2,
         version: "0.1.0".into(),
     });
+
     node.run(&["cluster", "status"]).matches("cluster-status", &[]);
     node.run(&["cluster", "status", "-o", "json"]).matches("cluster-status-json", &[]);
     node.run(&["version"]).matches("version-with-node", &[]);
@@ -220,15 +229,18 @@ fn broken_pipe_is_not_an_error() {
     let node = Node::start();
     let lines = (0..20_000).map(|n| format!("line {n}")).collect();
     node.scripts.why.answer(WhyReply { lines });
+
     let mut child = node
         .command(&["why", "shop"])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .expect("it runs");
+
     let mut first = String::new();
     BufReader::with_capacity(16, child.stdout.take().expect("piped")).read_line(&mut first).expect("a line");
     assert_eq!(first, "line 0\n");
+
     let output = child.wait_with_output().expect("it ends");
     assert_eq!((output.status.code(), output.stderr.as_slice()), (Some(0), &b""[..]));
 }

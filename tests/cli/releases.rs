@@ -46,6 +46,7 @@ fn releases_are_listed_newest_first_with_their_state() {
 fn a_rollback_is_followed_like_a_deploy() {
     let node = Node::start();
     node.scripts.rollback.answer(started());
+
     let deployment = Deployment { release: 2, ..deployment(DeploymentStatus::Done, Some(3), "") };
     let over = DeploymentProgress {
         deployment: Some(deployment),
@@ -58,6 +59,7 @@ fn a_rollback_is_followed_like_a_deploy() {
     node.scripts.watch_deployment.reply(vec![Step::Send(over)]);
     node.run(&["rollback", "-a", "shop"]).matches("rollback", &[]);
     node.run(&["rollback", "v2", "-a", "shop", "--detach", "--force"]).matches("rollback-detached", &[]);
+
     let requests = node.scripts.rollback.requests();
     assert_eq!((requests[0].release, requests[0].force), (None, false));
     assert_eq!((requests[1].release, requests[1].force), (Some(2), true));
@@ -91,12 +93,15 @@ fn two_releases_are_compared_key_by_key() {
         change("process.web.count", Some("2"), Some("3")),
         change("process.worker.count", None, Some("1")),
     ];
+
     node.scripts.compare.answer(CompareReply { app: "shop".into(), from: 3, to: 5, differences });
     node.run(&["plan", "v3", "v5", "-a", "shop"]).matches("plan-releases", &[]);
     node.run(&["plan", "v5", "-a", "shop", "-o", "json"]).matches("plan-releases-json", &[]);
+
     let requests = node.scripts.compare.requests();
     assert_eq!((requests[0].from, requests[0].to), (Some(3), 5));
     assert_eq!((requests[1].from, requests[1].to), (None, 5));
+
     node.run(&["plan", "public", "v5"]).matches("plan-releases-usage", &[]);
     assert_eq!(node.scripts.compare.requests().len(), 2);
 }

@@ -33,18 +33,23 @@ fn secret_is_read_from_stdin_and_never_echoed() {
     node.scripts.set_secret.answer(answer(true, vec![pending("shop")]));
     let run = piped(&node, b"hunter2\n", &["secret", "set", "db-password"]);
     run.matches("secret-set", &[]);
+
     let json = piped(&node, b"hunter2\r\n", &["secret", "set", "db-password", "-o", "json"]);
     json.matches("secret-set-json", &[]);
     piped(&node, b"key\n\n", &["secret", "set", "tls", "--exact"]);
+
     let values: Vec<_> =
         node.scripts.set_secret.requests().into_iter().map(|requests| requests.value).collect();
     assert_eq!(values, [&b"hunter2"[..], b"hunter2", b"key\n\n"]);
+
     for run in [run, json] {
         assert!(!run.stdout.contains("hunter2") && !run.stderr.contains("hunter2"));
     }
+
     piped(&node, b"\n", &["secret", "set", "db-password"]).matches("secret-set-empty", &[]);
     node.run(&["secret", "set", "db-password", "hunter2"]).matches("secret-set-argument", &[]);
     node.run(&["secret", "set", "db-password=hunter2"]).matches("secret-set-pair", &[]);
+
     for args in
         [&["db", "hunter2"][..], &["db=hunter2"], &["db", "--deploy", "-hunter2"], &["db", "--hunter2"]]
     {
@@ -61,6 +66,7 @@ fn tty_prompt_asks_twice_without_echo() {
     node.scripts.set_secret.answer(answer(true, vec![]));
     let mut session = Session::start(&node, &["secret", "set", "db"]);
     let mut seen = session.until("(not shown): ");
+
     // With a slip of the hand that is taken back, a character of two bytes.
     session.near.write_all("huntér\x7f\x7fer2\r".as_bytes()).expect("typed");
     seen += &session.until("confirm: ");
@@ -94,11 +100,13 @@ fn excess_pasted_input_never_reaches_the_shell() {
         let node = Node::start();
         let mut session = Session::start(&node, &["secret", "set", "db"]);
         session.until("(not shown): ");
+
         let mut near = session.near.try_clone().expect("duplicated");
         let paste = paste.to_vec();
         let pasting = std::thread::spawn(move || near.write_all(&paste).expect("pasted"));
         let seen = session.until("nothing was changed");
         assert_eq!(session.end(), Some(1));
+
         pasting.join().expect("pasted");
         assert_eq!(session.unread(), 0, "what the shell would run");
         assert!(!seen.contains("AAAA"), "{seen}");
@@ -112,6 +120,7 @@ fn deploy_flag_rolls_out_the_new_secret() {
     let started = RollStarted { release: 3, deployment: 9, ..RollStarted::default() };
     let rolled = RolledApp { app: "shop".into(), what: Some(What::Started(started)) };
     node.scripts.set_secret.answer(answer(true, vec![rolled]));
+
     let over = DeploymentProgress {
         deployment: Some(deployment(DeploymentStatus::Done, Some(2), "")),
         instances: vec![instance(1, 3, ready())],
@@ -123,6 +132,7 @@ fn deploy_flag_rolls_out_the_new_secret() {
     node.scripts.watch_deployment.reply(vec![Step::Send(over)]);
     piped(&node, b"x", &["secret", "set", "db", "--deploy"]).matches("secret-set-deploy", &[]);
     assert!(node.scripts.set_secret.requests()[0].roll.as_ref().unwrap().deploy);
+
     let node = Node::start();
     node.scripts.set_secret.answer(answer(false, vec![]));
     piped(&node, b"x", &["secret", "set", "db"]).matches("secret-set-same", &[]);

@@ -119,6 +119,7 @@ fn a_table_fits_the_terminal() {
     let mut observed = crashed();
     observed.message = "the program needs a database that it can reach under DATABASE_URL".into();
     node.scripts.status.answer(status_of(app(vec![instance(1, 3, observed)])));
+
     let screen = screen_of(&node, &["status", "shop"], 80, true);
     let table: Vec<_> = screen
         .lines()
@@ -142,6 +143,7 @@ fn rollout_progress_is_drawn_live_on_a_tty() {
             index: 42,
         })
     };
+
     node.scripts.plan.answer(crate::deploy::plan());
     node.scripts.deploy.answer(DeployReply {
         app: "shop".into(),
@@ -151,11 +153,13 @@ fn rollout_progress_is_drawn_live_on_a_tty() {
     });
     node.scripts.watch_deployment.reply(vec![rollout(DeploymentStatus::Running, starting()), Step::Hold]);
     node.scripts.watch_deployment.reply(vec![rollout(DeploymentStatus::Done, ready())]);
+
     let mut node = node;
     let mut session = Session::run(node.command(&["deploy", "--image", "shop"]), size(100, 24));
     for wanted in ["deploying", "to become ready", "web.1", "starting"] {
         session.until(wanted);
     }
+
     node.restart();
     let rest = session.rest();
     assert!(rest.contains("v3 serves"), "{rest}");
@@ -170,6 +174,7 @@ fn destructive_deploy_prompts_for_confirmation_on_a_tty() {
         vec![gone("process.worker.command"), gone("process.worker.cpu"), gone("route.shop.example/")];
     node.scripts.plan.answer(PlanReply { differences, ..crate::deploy::plan() });
     node.scripts.deploy.fail(tonic::Status::failed_precondition("it came"));
+
     for (keys, code, end) in [("\n", 1, "nothing was changed"), ("y\n", 1, "it came")] {
         let mut session = Session::run(node.command(&["deploy", "--image", "shop"]), size(100, 24));
         let prompt = session.until("[y/N] ");
@@ -180,6 +185,7 @@ fn destructive_deploy_prompts_for_confirmation_on_a_tty() {
         assert_eq!(session.end(), Some(code));
     }
     assert_eq!(node.scripts.deploy.requests().len(), 1);
+
     // A script means what it says.
     node.run(&["deploy", "--image", "shop"]);
     assert_eq!(node.scripts.deploy.requests().len(), 2);

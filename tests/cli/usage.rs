@@ -53,6 +53,7 @@ fn every_verb_has_help_with_an_example() {
         &["version"],
         &["deploy"],
     ];
+
     for verb in verbs {
         let run = run(&[verb, &["--help"]].concat());
         assert_eq!(run.code, Some(0), "{verb:?}");
@@ -97,6 +98,7 @@ fn unreachable_node_error_explains_how_to_start_one() {
     let run = Run::of(nodectl(dir.path(), &["status", "--addr", &at]));
     run.matches("unreachable-named", &[(&shown, "FOLDER")]);
     assert_eq!(run.code, Some(1));
+
     // Left behind by a node that was killed: nobody listens.
     drop(std::os::unix::net::UnixListener::bind(dir.path().join("api.sock")).expect("bound"));
     let run = Run::of(nodectl(dir.path(), &["status", "--addr", &at]));
@@ -110,12 +112,14 @@ fn socket_permission_error_is_distinguished_from_no_node() {
         return;
     }
     let node = Node::start();
+
     // Through a descriptor, because the build directory may be closed to other users.
     let binary = std::fs::File::open(env!("CARGO_BIN_EXE_nodectl")).expect("the binary");
     let mut command =
         std::process::Command::new(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&binary)));
     command.args(["status", "--addr", &node.address()]).current_dir("/").env_clear();
     command.uid(65_534).gid(65_534).stdout(Stdio::piped()).stderr(Stdio::piped());
+
     let child = command.spawn().expect("the binary runs");
     let run = Run::of_child(&command, child);
     run.matches("unreachable-permission", &[(&node.dir.path().display().to_string(), "FOLDER")]);
@@ -127,6 +131,7 @@ fn default_socket_is_used_without_an_address() {
     let dir = tempfile::tempdir().expect("a folder");
     let run = Run::of(nodectl(dir.path(), &["node", "ls"]));
     assert_eq!(run.code, Some(1));
+
     let own = format!("unix://{}/data/nodectl/api.sock", dir.path().display());
     let expected = if nix::unistd::geteuid().is_root() { "unix:///var/lib/nodectl/api.sock" } else { &own };
     // Root may have a node running for real: then it answers.

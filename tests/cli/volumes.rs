@@ -92,6 +92,7 @@ fn app_rm_lists_retained_volumes() {
     node.run(&["app", "rm", "shop"]).matches("app-rm-volumes-stay", &[]);
     node.scripts.volumes.answer(ListVolumesReply::default());
     node.run(&["app", "rm", "shop", "--volumes"]);
+
     let requests: Vec<bool> =
         node.scripts.remove.requests().into_iter().map(|requests| requests.volumes).collect();
     assert_eq!(requests, [false, true]);

@@ -27,9 +27,11 @@ impl Pebble {
         let mut pebble = Self { dir: tempfile::tempdir().unwrap(), address, processes: Vec::new() };
         let dir = pebble.dir.path().to_owned();
         tool(&dir, "ip link set lo up").unwrap();
+
         let api = rcgen::generate_simple_self_signed([address.to_string()]).unwrap();
         fs::write(dir.join("api.pem"), api.cert.pem()).unwrap();
         fs::write(dir.join("api.key"), api.signing_key.serialize_pem()).unwrap();
+
         let config = serde_json::json!({ "pebble": {
             "listenAddress": format!("{address}:14000"), "managementListenAddress": format!("{address}:15000"),
             "certificate": "api.pem", "privateKey": "api.key", "httpPort": http_port, "tlsPort": 443,
@@ -44,6 +46,7 @@ impl Pebble {
             pebble.curl(&format!("--cacert api.pem -fo root.pem https://{address}:15000/roots/0"))
         });
         pebble.configure(stage);
+
         pebble
     }
 

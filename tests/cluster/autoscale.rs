@@ -104,9 +104,11 @@ fn a_worker_reports_usage_and_wakes_an_app_even_during_an_election() {
         let follower = stage.followers().into_iter().find(|name| *name != worker).unwrap();
         let address = stage.addresses()[&worker];
         workers::deploy(stage, &follower, "shop", SLEEPY, "");
+
         let json = |verb| {
             serde_json::from_str::<Value>(&stage.ok_at(&follower, &[verb, "shop", "-o", "json"])).unwrap()
         };
+
         let burst = || {
             let inside = stage.inside();
             std::thread::scope(|scope| {
@@ -118,6 +120,7 @@ fn a_worker_reports_usage_and_wakes_an_app_even_during_an_election() {
                 }
             });
         };
+
         wait_until_asleep(|| json("status"));
         burst();
         wait_for("a follower to know the worker's requests", SOON, || match json("top") {

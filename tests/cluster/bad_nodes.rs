@@ -15,9 +15,11 @@ fn deploys_go_around_a_bad_node_which_is_then_quarantined() {
         for node in ["node-1", "node-2"] {
             fs::write(stage.socket(node).with_file_name("allowed-host-paths"), shared.to_string()).unwrap();
         }
+
         let archive = image::busybox(directory.path(), "web:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
         let nodectl = |words: &[&str]| stage.ok_at("node-1", words);
         nodectl(&["image", "load", archive.to_str().unwrap()]);
+
         let deploy = |app: &str, keys: &str| {
             let manifest = directory.path().join("nodectl.toml");
             let process = format!("[process.web]\nport = 8080\ncount = 3\n{keys}");
@@ -27,14 +29,17 @@ fn deploys_go_around_a_bad_node_which_is_then_quarantined() {
             let instances = status["apps"][0]["instances"].as_array().unwrap();
             instances.iter().any(|instance| instance["node"] == "node-3" && instance["ready"] == true)
         };
+
         for app in ["blog", "shop"] {
             assert!(!deploy(app, &format!("volumes = ['{shared}:/shared:ro']")));
             assert!(nodectl(&["why", app]).contains(&format!("{app}/web avoids node-3")));
         }
+
         let events = nodectl(&["events", "-A"]);
         assert!(events.contains("it fails on node-3 (could not start: host path"), "{events}");
         assert!(events.contains("node node-3 is quarantined for 5m"), "{events}");
         assert!(!deploy("wiki", ""), "a quarantined node got new work");
+
         nodectl(&["node", "uncordon", "node-3"]);
         assert!(deploy("chat", ""), "the quarantine did not end");
     });

@@ -55,6 +55,7 @@ fn resource_exhaustion_is_confined_to_its_container() {
         let manifest = node.data.with_file_name("nodectl.toml");
         std::fs::write(&manifest, MANIFEST).unwrap();
         node.ok(&["deploy", "-f", manifest.to_str().unwrap()]);
+
         for (name, script, count, most) in BOMBS {
             let sh = |script: &str| node.run(&["exec", "bomb/worker.1", "--", "sh", "-c", script]);
             // What ran out of memory may have taken its container along: there is another soon.
@@ -62,9 +63,11 @@ fn resource_exhaustion_is_confined_to_its_container() {
                 "here\n" => Ok(()),
                 other => Err(other.to_owned()),
             });
+
             let mut bomb = node.command(&["exec", "bomb/worker.1", "--", "sh", "-c", script]);
             let mut bomb =
                 bomb.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+
             let (begun, mut slowest) = (Instant::now(), Duration::ZERO);
             while begun.elapsed() < Duration::from_secs(2) {
                 let requested_at = Instant::now();
@@ -72,9 +75,11 @@ fn resource_exhaustion_is_confined_to_its_container() {
                 assert_eq!(page.status, 200, "{name}: {page:?}");
                 slowest = slowest.max(requested_at.elapsed());
             }
+
             let nodes = node.json(&["node", "ls"]);
             assert!(nodes.to_string().contains("\"up\""), "{name}: {nodes}");
             eprintln!("{name}: the slowest answer to the neighbour took {slowest:?}");
+
             // With all processes taken there is none to count them: the host can.
             let counted = match name {
                 "processes" => node.processes().values().filter(|line| line.starts_with("sleep 30")).count(),
@@ -83,6 +88,7 @@ fn resource_exhaustion_is_confined_to_its_container() {
             };
             assert!(counted <= most, "{name}: {counted}");
             assert!(name != "processes" || counted > most / 2, "the bomb did not go off: {counted}");
+
             let _ = bomb.kill();
             let _ = bomb.wait();
             node.ok(&["restart", "bomb"]);

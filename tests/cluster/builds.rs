@@ -235,11 +235,13 @@ fn a_cloud_native_builder_is_driven_through_oci_layouts() {
         project.ok("build -t run --target run");
         project.ok("build -t builder");
         project.write("page", "from the app");
+
         let output = project.ok("deploy --builder builder --build-arg BP_OPTION=on");
         assert!(
             output.contains("1000 0.12 on from the app") && output.contains("Process types: web\n"),
             "{output}"
         );
+
         wait_for_page("/", "hello from busybox");
         assert!(
             project.expect("build --builder base", 1).contains("is not a Cloud Native Buildpacks builder")

@@ -86,10 +86,12 @@ fn shown_at(address: SocketAddr) -> Result<CertificateDer<'static>, String> {
         .dangerous()
         .with_custom_certificate_verifier(looks.clone())
         .with_no_client_auth();
+
     let name = ServerName::try_from("node.nodectl.invalid").expect("a name");
     let mut session = rustls::ClientConnection::new(Arc::new(config), name).map_err(|e| e.to_string())?;
     let mut stream = TcpStream::connect(address).map_err(|error| error.to_string())?;
     stream.set_read_timeout(Some(Duration::from_secs(10))).map_err(|error| error.to_string())?;
+
     // A proxy refuses who shows nothing, after it has shown its own.
     let done = session.complete_io(&mut stream);
     let seen = looks.seen.lock().expect("no panic").take();
@@ -133,14 +135,17 @@ fn certificates_are_renewed_under_load_and_no_call_fails() {
     with_nodes_and(6, &["--certificate-life", &format!("{}s", lifetime.as_secs())], move |stage| {
         // One instance: from five of six proxies the way is a hop.
         everywhere(stage, "node-1", "shop", "count = 1");
+
         let addresses = stage.addresses();
         for address in addresses.values() {
             wait_until_it_serves(stage, *address, "shop.localhost");
         }
+
         let stop = Arc::new(AtomicBool::new(false));
         let visitors: Vec<Visitor> =
             addresses.values().map(|address| Visitor::start(stage, *address, stop.clone())).collect();
         let writers = Writers::start(sockets(stage));
+
         // The worker answers nobody on its machine: what comes by the network is passed on.
         let operator = Person::logs_in(stage, addresses[&worker(stage)]);
         let inside = stage.inside();
@@ -152,6 +157,7 @@ fn certificates_are_renewed_under_load_and_no_call_fails() {
                     .values()
                     .flat_map(|address| PORTS.map(|port| SocketAddr::from((*address, port))))
                     .collect();
+
                 let within = soak.as_secs() + lifetime.as_secs() * RENEWALS as u64 + SOON;
                 wait_for("every certificate to be renewed, again and again", within, || {
                     for place in &all {
@@ -166,6 +172,7 @@ fn certificates_are_renewed_under_load_and_no_call_fails() {
                     if enough && began.elapsed() >= soak { Ok(()) } else { Err(format!("{counts:?}")) }
                 });
             });
+
             scope.spawn(|| {
                 let mut count = 0;
                 while !stop.load(Ordering::Relaxed) {
@@ -174,16 +181,20 @@ fn certificates_are_renewed_under_load_and_no_call_fails() {
                     std::thread::sleep(Duration::from_millis(100));
                 }
             });
+
             let watched = watch.join();
             stop.store(true, Ordering::Relaxed);
             watched.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         });
+
         let failed = writers.failures();
         assert!(failed.is_empty(), "writes failed: {failed:?}");
+
         for (visitor, name) in visitors.into_iter().zip(addresses.keys()) {
             let (good, bad) = visitor.0.join().expect("a visitor does not panic");
             assert!(good > 0 && bad.is_empty(), "through {name} {good} were good, and: {bad:?}");
         }
+
         // What is on the disks is good as well.
         stage.chaos("stop-process zone-a zone-b zone-c");
         writers.wait_for_more(20);

@@ -42,6 +42,7 @@ fn find_function(elf: &[u8], wanted: &str) -> Option<u64> {
         let bytes = elf.get(at..at + size)?;
         Some(bytes.iter().rev().fold(0u64, |sum, byte| sum << 8 | u64::from(*byte)) as usize)
     };
+
     let (sections, size, count) = (number(0x28, 8)?, number(0x3a, 2)?, number(0x3c, 2)?);
     let section = |n: usize| sections + n * size;
     let symbols = (0..count).map(section).find(|at| number(at + 4, 4) == Some(11))?;
@@ -61,10 +62,12 @@ fn set_clock(pid: i32, ahead_s: i32) {
     memory.read_exact_at(&mut elf, from).expect("it is readable");
     let function = find_function(&elf, "__vdso_clock_gettime").expect("the kernel has one");
     let code = stub(ahead_s);
+
     // Nothing is behind the last of its sections; or what we put there before.
     let place = (elf.len() - 32) as u64;
     let there = &elf[place as usize..];
     assert!(there.iter().all(|byte| *byte == 0) || there[..7] == code[..7], "no room in {pid}");
+
     signal(pid, libc::SIGSTOP);
     wait_for("the process to stop", SOON, || {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
@@ -75,6 +78,7 @@ fn set_clock(pid: i32, ahead_s: i32) {
         }
     });
     memory.write_all_at(&code, from + place).expect("root may");
+
     let mut jump = vec![0xe9];
     jump.extend((place as i32 - function as i32 - 5).to_le_bytes());
     memory.write_all_at(&jump, from + function).expect("root may");
@@ -151,6 +155,7 @@ fn time_is_right(stage: &Stage) {
         let off = at_ms as i64 / 1000 - now_s();
         assert!(off.abs() < NEAR_S, "{name} stamps what is {off} s off");
     }
+
     // What the leader stamped into its log.
     let events = stage.ok_at("node-2", &["events", "-A", "-o", "json"]);
     let latest = time::OffsetDateTime::from_unix_timestamp(now_s() + NEAR_S).expect("a time");
@@ -175,16 +180,19 @@ fn one_hour_clock_jump_affects_neither_cluster_time_nor_instances() {
         crate::skipped::skipped("needs x86-64, whose code it writes");
         return;
     }
+
     with_nodes(3, |stage| {
         let dir = tempfile::tempdir().expect("a folder");
         let talk = "while :; do echo tick; sleep 1; done & exec httpd -f -p 8080 -h /www";
         let archive = image::busybox(dir.path(), "shop:1", &["sh", "-c", talk]);
         stage.ok_at("node-1", &["image", "load", archive.to_str().expect("UTF-8")]);
+
         // Longer than a busy machine takes to see a node again, shorter than the hour.
         let manifest = "app = \"shop\"\nimage = \"shop:1\"\n[process.web]\ncount = 3\nreschedule = \"10m\"\n";
         let path = dir.path().join("nodectl.toml");
         std::fs::write(&path, manifest).expect("written");
         stage.ok_at("node-1", &["deploy", "-f", path.to_str().expect("UTF-8")]);
+
         let before = wait_for("three instances", SOON, || placed(stage, "node-1"));
         let writers = Writers::start(sockets(stage));
         for ahead_s in [HOUR_S, -HOUR_S] {
@@ -192,6 +200,7 @@ fn one_hour_clock_jump_affects_neither_cluster_time_nor_instances() {
             wait_for_shown_time(stage, "node-1", ahead_s);
             writers.wait_for_more(30);
             time_is_right(stage);
+
             // It leads, as one that was just elected, and hears others by new connections.
             let mut rounds = 0;
             while stage.leader() != "node-1" {
@@ -200,10 +209,12 @@ fn one_hour_clock_jump_affects_neither_cluster_time_nor_instances() {
                 stage.chaos("kill --process leader");
                 stage.wait_for_voters(3);
             }
+
             writers.wait_for_more(30);
             time_is_right(stage);
             // A node that is lost for a moment keeps what it has: its time to come back is not over.
             stage.chaos("pause node-2");
+
             wait_for("the loss to be seen", SOON, || {
                 let nodes = stage.nodes_at("node-3")?;
                 if nodes.iter().any(|(name, state, _)| name == "node-2" && state == "down") {
@@ -212,6 +223,7 @@ fn one_hour_clock_jump_affects_neither_cluster_time_nor_instances() {
                     Err(format!("{nodes:?}"))
                 }
             });
+
             stage.chaos("resume node-2");
             stage.wait_for_voters(3);
             writers.wait_for_more(30);

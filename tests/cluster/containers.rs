@@ -148,6 +148,7 @@ fn probes_follow_the_route_the_manifest_and_the_image() {
             "Healthcheck": {"Test": ["CMD-SHELL", "echo image check >>/tmp/seen"]},
         });
         load(&node, "shop:1", config);
+
         for (keys, expected) in [
             ("health = '/cgi-bin/who'\n[[route]]\nhost = 'a.example'", "HTTP_HOST=a.example"),
             ("port = 81\nhealth = { http = '/cgi-bin/who', port = 8080, host = 'b' }", "HTTP_HOST=b"),
@@ -157,6 +158,7 @@ fn probes_follow_the_route_the_manifest_and_the_image() {
             deploy(&node, &web(keys)).unwrap();
             assert_contains(&shell(&node, "cat /tmp/seen"), expected);
         }
+
         let failure = deploy(&node, &web("port = 81\nhealth = { grace = '0s' }")).unwrap_err();
         assert_contains(&failure, "HEALTHCHECK is ignored");
         assert_contains(&failure, "raise health.grace");
@@ -190,6 +192,7 @@ fn imported_compose_services_find_each_other_by_name() {
         let node = Node::start();
         load(&node, "shop:1", json!({}));
         load(&node, "redis:7", json!({"Cmd": ["httpd", "-f", "-p", "6379", "-h", "/www"]}));
+
         let compose = "services:
           shop: { image: 'shop:1', ports: ['80:8080'], depends_on: [cache, api] }
           api: { image: 'shop:1', command: httpd -f -h /www, expose: [80] }
@@ -198,6 +201,7 @@ fn imported_compose_services_find_each_other_by_name() {
         for manifest in node.json(&import)["manifests"].as_array().unwrap() {
             node.ok(&["deploy", "-f", manifest["path"].as_str().unwrap()]);
         }
+
         assert_eq!(
             shell(&node, "wget -qO- http://cache:6379/ http://api/"),
             "hello from busybox\n".repeat(2)

@@ -109,10 +109,12 @@ fn no_request_fails_during_any_deploy_strategy_or_outcome() {
     with_nodes(3, |stage| {
         let dir = tempfile::tempdir().expect("a folder");
         load(stage, dir.path());
+
         let mut releases = Releases::new(dir.path());
         deploy(stage, "node-1", &releases.make(Kind::Good, ""), Kind::Good);
         let clients = People::start(3);
         clients.wait_for_more(50);
+
         for (strategy, kinds) in STRATEGIES {
             for &kind in *kinds {
                 clients.during(&format!("{strategy}, {kind:?}"));
@@ -121,6 +123,7 @@ fn no_request_fails_during_any_deploy_strategy_or_outcome() {
                 clients.wait_for_more(20);
             }
         }
+
         let (good, bad) = clients.stop();
         assert!(bad.is_empty(), "{} of {} failed: {bad:#?}", bad.len(), good + bad.len());
     });
@@ -131,10 +134,12 @@ fn deploy_survives_leader_failover_without_failed_requests() {
     with_nodes(3, |stage| {
         let dir = tempfile::tempdir().expect("a folder");
         load(stage, dir.path());
+
         let mut releases = Releases::new(dir.path());
         deploy(stage, "node-1", &releases.make(Kind::Good, ""), Kind::Good);
         let clients = People::start(3);
         clients.wait_for_more(50);
+
         for kind in [Kind::Good, Kind::Exits] {
             clients.during(&format!("{kind:?} with a leader that is killed"));
             let file = releases.make(kind, "");
@@ -155,6 +160,7 @@ fn deploy_survives_leader_failover_without_failed_requests() {
             });
             stage.wait_for_voters(3);
         }
+
         let (good, bad) = clients.stop();
         assert!(bad.is_empty(), "{} of {} failed: {bad:#?}", bad.len(), good + bad.len());
     });

@@ -35,6 +35,7 @@ fn node_with_a_full_disk_drops_out_and_catches_up_later() {
         let dir = tempfile::tempdir().expect("a folder");
         let archive = image::busybox(dir.path(), "shop:1", &["sleep", "1000"]);
         stage.ok_at("node-1", &["image", "load", archive.to_str().expect("UTF-8")]);
+
         let writers = Writers::start(sockets(stage));
         let runtime = load::runtime();
         let mut round = 0;
@@ -53,6 +54,7 @@ fn node_with_a_full_disk_drops_out_and_catches_up_later() {
             writers.wait_for_more(50);
             let status = text(&stage.at(&well[0], &["node", "ls"]).stdout);
             assert!(status.contains(bad), "{status}");
+
             std::fs::remove_file(ballast).expect("it is there");
             // As a service manager would, the stage starts it again and again.
             stage.wait_for_voters(3);
@@ -84,6 +86,7 @@ fn node_drops_out_after_failed_fsync_and_never_retries_it() {
                     if lives { Err(format!("{process} lives")) } else { Ok(()) }
                 });
                 writers.wait_for_more(50);
+
                 // What became of a sync that failed is not known, and no later one tells.
                 let log = syncs
                     .failed()
@@ -92,6 +95,7 @@ fn node_drops_out_after_failed_fsync_and_never_retries_it() {
                 let log: Vec<_> = log.collect();
                 assert!(log.iter().any(|((pid, _), _)| *pid == process), "{log:?}");
                 assert!(log.iter().all(|(_, times)| *times == 1), "a failed sync was tried again: {log:?}");
+
                 syncs.heal();
                 stage.wait_for_voters(3);
                 writers.wait_for_more(20);
@@ -115,9 +119,11 @@ fn cloned_data_directory_refuses_to_start() {
             .expect("cp runs");
         let copy = elsewhere.path().join(name);
         assert!(copy.join("node.toml").exists(), "{}", text(&copied.stderr));
+
         let home = tempfile::tempdir().expect("a folder");
         let mut start = stage.person(home.path());
         start.args(["node", "run", "--data-dir"]).arg(&copy);
+
         let mut limited = Command::new("timeout");
         let started = limited.arg("30").arg(start.get_program()).args(start.get_args()).output();
         let started = started.expect("it runs");

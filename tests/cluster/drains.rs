@@ -21,6 +21,7 @@ fn placed(stage: &Stage) -> Result<BTreeMap<(String, String), String>, String> {
     let output = stage.at("node-1", &["status", "-A", "-o", "json"]);
     let status: serde_json::Value =
         serde_json::from_slice(&output.stdout).map_err(|error| format!("{error}: {output:?}"))?;
+
     let mut placed = BTreeMap::new();
     for app in status["apps"].as_array().into_iter().flatten() {
         for i in app["instances"].as_array().into_iter().flatten().filter(|i| i["ready"] == true) {
@@ -29,6 +30,7 @@ fn placed(stage: &Stage) -> Result<BTreeMap<(String, String), String>, String> {
                 .insert((of(&app["app"]), of(&i["node"])), format!("{}, attempt {}", i["id"], i["attempt"]));
         }
     }
+
     Ok(placed)
 }
 

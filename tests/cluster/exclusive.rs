@@ -31,8 +31,10 @@ fn home(stage: &Stage, at: &str) -> Result<String, String> {
     if !output.status.success() {
         return Err(text(&output.stderr));
     }
+
     let status: serde_json::Value = serde_json::from_slice(&output.stdout).map_err(|e| e.to_string())?;
     let instances = status["apps"][0]["instances"].as_array().cloned().unwrap_or_default();
+
     // One that was told to stop, on a node that can't say that it has, is listed still.
     let is_wanted = |instance: &&serde_json::Value| instance["desired"] == "run" && instance["ready"] == true;
     match instances.iter().rfind(is_wanted) {
@@ -53,6 +55,7 @@ fn runs(stage: &Stage, at: &str) -> BTreeMap<String, (f64, f64)> {
         let span = runs.entry(run.to_owned()).or_insert((now, now));
         *span = (span.0.min(now), span.1.max(now));
     }
+
     runs
 }
 
@@ -70,18 +73,21 @@ fn replaced_and_never_twice(stage: &Stage, harm: &str, repair: &str) {
     let first = wait_for("the first run", SOON, || home(stage, "node-1"));
     let other = stage.names().into_iter().find(|name| *name != first).expect("another");
     stage.chaos(&format!("{harm} {first}"));
+
     let second = wait_for("a run elsewhere", REPLACED, || match home(stage, &other)? {
         node if node != first => Ok(node),
         node => Err(format!("it is on {node}")),
     });
     stage.chaos(&format!("{repair} {first}"));
     stage.wait_for_voters(3);
+
     // The first node has its view again, and what it ran may be started by nobody.
     wait_for("all of it to be told", SOON, || {
         let runs = runs(stage, &other);
         if runs.len() >= 2 { Ok(()) } else { Err(format!("{runs:?}")) }
     });
     assert_eq!(wait_for("it to stay", SOON, || home(stage, &first)), second);
+
     let spans = runs(stage, &other);
     assert_one_at_a_time(&spans);
     assert_eq!(spans.len(), 2, "somebody ran it again: {spans:?}");
@@ -107,6 +113,7 @@ fn exclusive_process_stops_without_quorum_and_restarts_with_it() {
         let first = wait_for("the first run", SOON, || home(stage, "node-1"));
         let others: Vec<String> = stage.names().into_iter().filter(|name| *name != first).collect();
         stage.chaos(&format!("pause {}", others.join(" ")));
+
         // Of this stage: others run the same beside it.
         let tags: Vec<_> = stage.names().iter().map(|name| format!("nodectl-{}", stage.tag(name))).collect();
         let processes = || {
@@ -121,6 +128,7 @@ fn exclusive_process_stops_without_quorum_and_restarts_with_it() {
             found
         };
         assert_eq!(processes().len(), 1);
+
         wait_for("its end", SOON, || match processes() {
             left if left.is_empty() => Ok(()),
             left => Err(format!("{left:?}")),

@@ -37,6 +37,7 @@ impl Load {
                 })
             })
             .collect();
+
         Load { stop, threads, served }
     }
 
@@ -81,18 +82,21 @@ fn node_sigkill_fails_no_request_and_containers_are_adopted() {
         let containers = container_pids(&node);
         let proxies: Vec<i32> = of_kind(&node, "proxy").into_keys().collect();
         assert_eq!((containers.len(), proxies.len()), (2, 1), "{:?}", node.processes());
+
         let load = Load::start();
         load.serve_some(100);
         node.kill();
         load.serve_some(300);
         node.start_again(&[]);
         load.serve_some(300);
+
         let status = ready_instances(&node);
         assert_eq!(status.len(), 2);
         assert!(status.iter().all(|i| i["attempt"] == 1), "no restart: {status:?}");
         assert_eq!(container_pids(&node), containers, "same processes");
         assert_eq!(of_kind(&node, "proxy").into_keys().collect::<Vec<_>>(), proxies, "same proxy");
         assert_eq!(load.finish(), Vec::<String>::new());
+
         // Adopted means watched: a death is still noticed.
         signal(containers[0], libc::SIGKILL);
         wait_for("the restart", 20, || match ready_instances(&node) {
@@ -109,10 +113,12 @@ fn service_restart_keeps_containers_and_fails_no_request() {
         let mut node = shop(2);
         node.kill();
         node.start_again(&["--leave-running"]);
+
         let containers = container_pids(&node);
         let load = Load::start();
         load.serve_some(100);
         assert!(node.end(libc::SIGTERM).success());
+
         load.serve_some(300);
         node.start_again(&["--leave-running"]);
         load.serve_some(300);
@@ -129,6 +135,7 @@ fn killed_container_restarts_and_fails_only_in_flight_requests() {
         let node = shop(3);
         let load = Load::start();
         load.serve_some(100);
+
         // Idle of requests inside: a request that a killed process was answering is lost with it.
         let victim = container_pids(&node)[0];
         signal(victim, libc::SIGKILL);
@@ -137,6 +144,7 @@ fn killed_container_restarts_and_fails_only_in_flight_requests() {
             ready => Err(format!("{ready:?}")),
         });
         load.serve_some(200);
+
         let failed = load.finish();
         // At most what was inside the killed process at that moment: four threads.
         assert!(failed.len() <= 4, "{failed:?}");
@@ -150,6 +158,7 @@ fn killed_shim_is_detected_and_cleaned_up() {
         let before = container_pids(&node);
         let shims: Vec<i32> = of_kind(&node, "shim").into_keys().collect();
         assert_eq!(shims.len(), 1, "{:?}", node.processes());
+
         signal(shims[0], libc::SIGKILL);
         wait_for("the replacement", 20, || {
             let now = container_pids(&node);
@@ -189,6 +198,7 @@ fn a_restart_of_all_instances_under_load_fails_no_request() {
         let load = Load::start();
         load.serve_some(100);
         node.ok(&["restart", "shop"]);
+
         wait_for("new instances", 60, || {
             let now = container_pids(&node);
             if now.len() == 2 && now.iter().all(|pid| !before.contains(pid)) {
@@ -214,6 +224,7 @@ fn second_sigint_exits_immediately_and_instances_recover_on_restart() {
         node.ok(&["deploy", "--image", "shop:2", "--name", "shop"]);
         let status = node.interrupt_twice();
         assert_eq!(status.code(), Some(130));
+
         node.start_again(&[]);
         wait_for("both instances", 30, || match ready_instances(&node) {
             ready if ready.len() == 2 => Ok(()),
@@ -240,6 +251,7 @@ fn full_or_read_only_data_directory_is_reported_and_left_unchanged() {
         assert_eq!(code, Some(1), "{printed}");
         assert!(printed.contains("disk is full") && printed.lines().count() == 2, "{printed}");
         assert!(!data.exists(), "nothing half-made is left");
+
         std::fs::remove_file(ballast).unwrap();
         disk.read_only();
         let (code, printed) = start();
@@ -259,12 +271,15 @@ fn store_failure_exits_the_node_but_keeps_containers_running() {
             crate::image::busybox(disk.path(), "shop:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
         node.ok(&["image", "load", archive.to_str().unwrap()]);
         node.ok(&["deploy", "--image", "shop:1", "--name", "shop"]);
+
         let containers = container_pids(&node);
         assert_eq!(containers.len(), 1);
         let ballast = disk.fill();
+
         // The log's file has room reserved: changes go on until it is used up.
         let elsewhere = tempfile::tempdir().unwrap();
         let manifest = elsewhere.path().join("filler.toml");
+
         let mut round = 0;
         wait_for("the store's failure", 60, || {
             round += 1;
@@ -279,6 +294,7 @@ fn store_failure_exits_the_node_but_keeps_containers_running() {
         assert_eq!(node.ends().code(), Some(1));
         assert!(!container_pids(&node).is_empty(), "what runs goes on");
         assert_eq!(get("shop.localhost", "/").unwrap().status, 200);
+
         std::fs::remove_file(ballast).unwrap();
         node.start_again(&[]);
         assert_eq!(get("shop.localhost", "/").unwrap().status, 200);

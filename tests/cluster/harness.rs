@@ -24,6 +24,7 @@ pub fn missing() -> Option<&'static str> {
     if crate::busybox::busybox().is_none() {
         return Some(crate::busybox::NO_BUSYBOX);
     }
+
     None
 }
 
@@ -34,6 +35,7 @@ pub fn on_own_network(test: impl FnOnce() + Send + 'static) {
         crate::skipped::skipped(reason);
         return;
     }
+
     let thread = std::thread::spawn(|| {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("root may make a network namespace");
         bring_up_loopback();
@@ -52,10 +54,12 @@ fn bring_up_loopback() {
         None,
     )
     .expect("a socket");
+
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     request.ifr_name[0] = b'l' as libc::c_char;
     request.ifr_name[1] = b'o' as libc::c_char;
     request.ifr_ifru.ifru_flags = libc::IFF_UP as libc::c_short;
+
     // SAFETY: SIOCSIFFLAGS reads an ifreq; `request` is one and lives through the call.
     let done = unsafe { libc::ioctl(std::os::fd::AsRawFd::as_raw_fd(&socket), libc::SIOCSIFFLAGS, &request) };
     assert_eq!(done, 0, "loopback comes up");
@@ -120,6 +124,7 @@ impl Node {
             .stderr(Stdio::inherit())
             .spawn()
             .expect("the binary starts");
+
         let mut lines = BufReader::new(child.stdout.take().expect("piped"));
         let mut line = String::new();
         loop {
@@ -130,6 +135,7 @@ impl Node {
                 break;
             }
         }
+
         self.ready = line.trim().to_owned();
         std::thread::spawn(move || {
             let mut rest = String::new();
@@ -216,6 +222,7 @@ impl Node {
             let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else {
                 continue;
             };
+
             let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
             let line = String::from_utf8_lossy(&line).replace('\0', " ");
             let ours = line.contains(&format!("nodectl/{tag}"))
@@ -226,6 +233,7 @@ impl Node {
                 found.insert(pid, line);
             }
         }
+
         found
     }
 
@@ -246,17 +254,20 @@ impl Node {
                 traces.push(format!("mount {mount}"));
             }
         }
+
         let devices = std::fs::read_to_string("/proc/thread-self/net/dev").expect("net/dev");
         for device in devices.lines().filter_map(|line| line.split(':').next()).map(str::trim) {
             if device.contains(&tag[..4]) {
                 traces.push(format!("link {device}"));
             }
         }
+
         find_cgroups(Path::new("/sys/fs/cgroup"), &format!("nodectl-{tag}"), 3, &mut traces);
         let run = PathBuf::from("/run/nodectl").join(&tag);
         if let Ok(entries) = std::fs::read_dir(&run) {
             traces.extend(entries.flatten().map(|entry| format!("file {}", entry.path().display())));
         }
+
         traces
     }
 }
@@ -334,6 +345,7 @@ impl Drop for Node {
             self.interrupt();
             return;
         }
+
         if let Some(mut child) = self.child.take() {
             signal(child.id() as i32, libc::SIGINT);
             let deadline = Instant::now() + Duration::from_secs(15);
@@ -343,6 +355,7 @@ impl Drop for Node {
             let _ = child.kill();
             let _ = child.wait();
         }
+
         if self.data.join("identity").exists() {
             for pid in self.processes().into_keys() {
                 signal(pid, libc::SIGKILL);
@@ -401,16 +414,19 @@ fn request_at(address: &str, raw: &str) -> std::io::Result<Response> {
     let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(5))?;
     stream.set_read_timeout(Some(Duration::from_secs(20)))?;
     stream.write_all(raw.as_bytes())?;
+
     let mut all = Vec::new();
     stream.read_to_end(&mut all)?;
     let invalid = || std::io::Error::other(format!("no response: {:?}", text(&all)));
     let end = all.windows(4).position(|w| w == b"\r\n\r\n").ok_or_else(invalid)?;
     let head = text(&all[..end]);
     let status = head.split(' ').nth(1).and_then(|s| s.parse().ok()).ok_or_else(invalid)?;
+
     let mut body = all[end + 4..].to_vec();
     if head.to_ascii_lowercase().contains("transfer-encoding: chunked") {
         body = unchunk(&body);
     }
+
     Ok(Response { status, head, body })
 }
 
@@ -424,5 +440,6 @@ fn unchunk(mut rest: &[u8]) -> Vec<u8> {
         body.extend_from_slice(&rest[end + 2..end + 2 + size]);
         rest = &rest[(end + 4 + size).min(rest.len())..];
     }
+
     body
 }

@@ -21,10 +21,12 @@ fn app_reported_health_status_is_honored() {
     on_own_network(|| {
         let node = Node::start();
         let dir = node.data.parent().expect("a folder");
+
         // Busybox has more programs than the image has names.
         let command = COMMAND.replace("mkdir", "busybox mkdir").replace("chmod", "busybox chmod");
         let archive = image::busybox(dir, "shop:1", &["sh", "-c", &command]);
         node.ok(&["image", "load", archive.to_str().expect("UTF-8")]);
+
         let manifest = dir.join("nodectl.toml");
         let health = "health = { http = \"/cgi-bin/health\", interval = \"100ms\", unhealthy = 1 }";
         std::fs::write(
@@ -33,6 +35,7 @@ fn app_reported_health_status_is_honored() {
         )
         .expect("written");
         node.ok(&["deploy", "-f", manifest.to_str().expect("UTF-8")]);
+
         let say = |description: &str| {
             node.ok(&["exec", "shop/web.1", "--", "sh", "-c", &format!("echo {description} > /tmp/status")]);
         };
@@ -59,6 +62,7 @@ fn app_reported_health_status_is_honored() {
                 }
             });
         }
+
         say("CRITICAL");
         wait_for("another attempt that serves", 30, || {
             let (attempt, problems) = web(&node);

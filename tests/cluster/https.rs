@@ -201,16 +201,19 @@ fn only_trusted_load_balancers_may_name_the_client() {
 fn a_public_tcp_port_opens_when_it_is_free_and_closes_with_its_app() {
     with_site(|site| {
         const ADDRESS: &str = "127.0.0.1:993";
+
         let holder = TcpListener::bind(ADDRESS).unwrap();
         assert!(
             site.deploy("shop", "[[tcp]]\npublic_port = 993").unwrap().contains("tcp://shop.localhost:993")
         );
+
         wait_for_text("public port 993 is closed", || site.nodectl("status shop"));
         drop(holder);
         wait_for_text("not HTTP\r\nGET /", || raw_request(ADDRESS, "not HTTP\r\n"));
         assert!(
             site.deploy("blog", "[[tcp]]\npublic_port = 993").unwrap_err().contains("belongs to app shop")
         );
+
         site.deploy("shop", "").unwrap();
         wait_for("the port to be free", SOON, || {
             TcpListener::bind(ADDRESS).map_err(|error| error.to_string())

@@ -35,10 +35,12 @@ fn archive(dir: &Path, name: &str, config: &serde_json::Value, scripts: &[(&str,
         "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{}", hex::encode(Sha256::digest(&layer)))] },
     })
     .to_string();
+
     let config_name = format!("{}.json", hex::encode(Sha256::digest(config.as_bytes())));
     let manifest =
         serde_json::json!([{ "Config": config_name, "RepoTags": [name], "Layers": ["layer.tar"] }])
             .to_string();
+
     let path = dir.join("image.tar");
     let mut tar = tar::Builder::new(std::fs::File::create(&path).expect("an archive"));
     for (name, data) in [
@@ -48,6 +50,7 @@ fn archive(dir: &Path, name: &str, config: &serde_json::Value, scripts: &[(&str,
     ] {
         append(&mut tar, name, data, 0o644);
     }
+
     tar.finish().expect("the archive ends");
     path
 }
@@ -63,6 +66,7 @@ fn layer(scripts: &[(&str, String)]) -> Vec<u8> {
     let busybox = std::fs::read(crate::busybox::busybox().expect("a busybox")).expect("readable");
     let mut tar = tar::Builder::new(Vec::new());
     append(&mut tar, "bin/busybox", &busybox, 0o755);
+
     for applet in [
         "sh", "httpd", "cat", "echo", "sleep", "hostname", "id", "ls", "kill", "ps", "wget", "nc", "env",
         "stty",
@@ -73,6 +77,7 @@ fn layer(scripts: &[(&str, String)]) -> Vec<u8> {
         header.set_mode(0o777);
         tar.append_link(&mut header, format!("bin/{applet}"), "busybox").expect("a link");
     }
+
     append(&mut tar, "etc/passwd", b"root:x:0:0:root:/root:/bin/sh\napp:x:1000:1000::/:/bin/sh\n", 0o644);
     append(&mut tar, "etc/group", b"root:x:0:\napp:x:1000:\n", 0o644);
     for (dir, mode) in [("tmp/", 0o1777), ("www/", 0o755)] {
@@ -82,12 +87,14 @@ fn layer(scripts: &[(&str, String)]) -> Vec<u8> {
         header.set_mode(mode);
         tar.append_data(&mut header, dir, std::io::empty()).expect("a folder");
     }
+
     append(
         &mut tar,
         "www/cgi-bin/who",
         b"#!/bin/sh\necho 'Content-Type: text/plain'\necho\nhostname\n",
         0o755,
     );
+
     // `/cgi-bin/slow?12` answers after so many seconds.
     append(
         &mut tar,
@@ -96,8 +103,10 @@ fn layer(scripts: &[(&str, String)]) -> Vec<u8> {
         0o755,
     );
     append(&mut tar, "www/index.html", b"hello from busybox\n", 0o644);
+
     for (path, script) in scripts {
         append(&mut tar, path, script.as_bytes(), 0o755);
     }
+
     tar.into_inner().expect("the layer ends")
 }

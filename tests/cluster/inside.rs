@@ -27,6 +27,7 @@ impl Inside {
             std::fs::read_to_string(format!("/proc/{pid}/root/etc/resolv.conf")).expect("resolv.conf");
         let servers: Vec<&str> = resolv.lines().filter_map(|line| line.strip_prefix("nameserver ")).collect();
         assert_eq!(servers.len(), 1, "the node alone is asked: {resolv}");
+
         let gateway = servers[0].parse().expect("an address");
         let (jobs, queue) = channel::<Job>();
         let thread = std::thread::spawn(move || {
@@ -57,6 +58,7 @@ impl Inside {
             response.truncate(length);
             io::Result::Ok(response)
         })?;
+
         let rcode = response[3] & 0xf;
         let has_answer = u16::from_be_bytes([response[6], response[7]]) > 0;
         // Of ours the last four bytes before nothing: one record, no EDNS.
@@ -112,6 +114,7 @@ pub fn containers(data: &Path, program: &str) -> Vec<i32> {
     let Some(tag) = identity.lines().find_map(|line| line.strip_prefix("node ")?.get(..6)) else {
         return Vec::new();
     };
+
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc").expect("/proc").flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else {
@@ -124,6 +127,7 @@ pub fn containers(data: &Path, program: &str) -> Vec<i32> {
             found.push(pid);
         }
     }
+
     found.sort_unstable();
     found
 }

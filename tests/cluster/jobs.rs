@@ -20,6 +20,7 @@ impl Shop {
         fs::write(&file, "hidden").unwrap();
         let secret = shop.command("secret set key").stdin(fs::File::open(&file).unwrap()).output().unwrap();
         assert!(secret.status.success(), "{secret:?}");
+
         shop.ok(&format!("image load {}", image::busybox(directory.path(), "shop:1", &["sh"]).display()));
         fs::write(&file, format!("app = 'shop'\nimage = 'shop:1'\nenv.A = 'plain'\n{jobs}")).unwrap();
         shop.ok(&format!("deploy -f {}", file.display()));
@@ -171,6 +172,7 @@ fn a_run_on_a_dead_node_is_lost_and_retried_elsewhere() {
         shop.ok(&format!("node cordon {}", followers[0]));
         shop.ok("job run -d once");
         shop.wait_for_log("once", "1\n");
+
         let first = shop.runs("once")[0]["tasks"][0]["node"].as_str().unwrap().to_owned();
         stage.chaos(&format!("kill {first}"));
         let tasks = shop.wait_for_states("once", &["succeeded"])[0]["tasks"].clone();

@@ -33,6 +33,7 @@ impl Line {
                 });
             }
         });
+
         line
     }
 }
@@ -44,6 +45,7 @@ fn pass(mut client: TcpStream, mut server: TcpStream, most: usize) -> usize {
         let _ = std::io::copy(&mut from, &mut to);
         let _ = to.shutdown(Shutdown::Write);
     });
+
     let (mut sent_bytes, mut piece) = (0, [0; 512]);
     while let Ok(length @ 1..) = server.read(&mut piece) {
         let length = length.min(most - sent_bytes);
@@ -52,6 +54,7 @@ fn pass(mut client: TcpStream, mut server: TcpStream, most: usize) -> usize {
             break;
         }
     }
+
     let _ = client.shutdown(Shutdown::Both);
     let _ = server.shutdown(Shutdown::Both);
     sent_bytes
@@ -68,10 +71,12 @@ fn retried_join_consumes_one_token_use() {
         };
         let whole = Line::new("127.0.0.8:7400", "127.0.0.1:7400", usize::MAX);
         let mut second = join(2, "127.0.0.8");
+
         // In the midst of the answer, which is the last and the longest thing that is said.
         let broken = Line::new("127.0.0.9:7400", "127.0.0.1:7400", whole.sent_bytes.load(SeqCst) - 1000);
         let mut third = join(3, "127.0.0.9");
         assert_eq!(broken.sent_bytes.load(SeqCst), broken.breaks_after, "the first broke off");
+
         let nodes = first.json(&["node", "ls"]);
         assert_eq!(nodes["nodes"].as_array().expect("nodes").len(), 3, "{nodes}");
         for node in [&mut third, &mut second, &mut first] {

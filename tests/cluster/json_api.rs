@@ -192,9 +192,11 @@ fn refuses_bad_requests(api: &Curl) {
     ] {
         api.post("/api/v1/Apps/Scale", body).expect(status, message);
     }
+
     api.get("/api/v1/Apps/List?stael=true").expect(400, "stael");
     api.get("/api/v1/Apps/Stop?app=shop").expect(405, "POST");
     api.header("Last-Event-ID: x").get("/api/v1/Events/Watch").expect(400, "Last-Event-ID");
+
     for internal in ["Raft/Vote", "Agents/Ages", "Machine/Log", "Blobs/Has", "Access/Renew", "Chaos/List"] {
         api.post(&format!("/api/v1/{internal}"), "{}").expect(404, "unknown service");
     }
@@ -204,11 +206,13 @@ fn refuses_other_credentials(stage: &Stage, anonymous: &Curl, secret: &str) {
     let list = |curl: Curl| curl.get("/api/v1/Apps/List");
     list(anonymous.clone()).expect(401, "a token is required");
     list(anonymous.with(&["-u", &format!("x:{secret}")])).expect(401, "Bearer");
+
     for options in [&["--kind", "metrics"][..], &["--kind", "worker"], &["--kind", "operator", "--uses", "1"]]
     {
         list(anonymous.header(&format!("Authorization: Bearer {}", token(stage, options).1)))
             .expect(401, "token");
     }
+
     // A node's certificate meets the same access table as in gRPC.
     let certificate = stage.data.join("nodes/node-1/keys/node.pem");
     let node = anonymous.with(&["--cert", certificate.to_str().unwrap()]);

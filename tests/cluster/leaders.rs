@@ -16,6 +16,7 @@ pub fn nothing_is_lost(stage: &Stage, acknowledged: &[String]) {
     assert!(!acknowledged.is_empty(), "nothing was written");
     let expected: BTreeSet<&String> = acknowledged.iter().collect();
     assert_eq!(expected.len(), acknowledged.len(), "two writes had the same name");
+
     let runtime = load::runtime();
     for name in stage.servers() {
         let found = wait_for("what was written", SOON, || {
@@ -36,6 +37,7 @@ fn stopped_or_killed_dev_cluster_leaves_nothing_behind() {
         });
         stage.start_again(3, &[]);
         stage.wait_for_voters(3);
+
         let error = stage.try_chaos("kill node-9");
         assert!(!error.status.success());
         assert!(
@@ -60,6 +62,7 @@ fn no_acknowledged_write_is_lost_when_leaders_are_killed() {
             }
             stage.wait_for_voters(3);
         }
+
         let acknowledged = writers.stop();
         nothing_is_lost(stage, &acknowledged);
     });
@@ -78,9 +81,11 @@ fn writes_through_followers_survive_leader_kills() {
             writers.wait_for_more(40);
             stage.chaos(&format!("{how} {leader}"));
             writers.wait_for_more(40);
+
             let failed = writers.failures();
             all.extend(writers.stop());
             assert_eq!(failed, Vec::<String>::new(), "{how} {leader}");
+
             if how == "kill" {
                 stage.chaos(&format!("restart {leader}"));
             }
@@ -109,12 +114,14 @@ fn stood_still(stage: &Stage, leader: bool) {
     let others: Vec<String> = stage.names().into_iter().filter(|name| *name != still).collect();
     let writers = Writers::start(sockets(stage));
     writers.wait_for_more(20);
+
     let runtime = load::runtime();
     runtime.block_on(load::set(&stage.socket(&still), "node-1", 1)).expect("it is well");
     stage.chaos(&format!("pause {still}"));
     wait_for("a write at another node", SOON, || {
         runtime.block_on(load::set(&stage.socket(&others[0]), "node-1", 2)).map_err(|e| e.to_string())
     });
+
     // Asked while it stands still, answered after.
     let (reads, write) = runtime.block_on(async {
         let socket = stage.socket(&still);
@@ -129,6 +136,7 @@ fn stood_still(stage: &Stage, leader: bool) {
         tokio::time::sleep(STILL).await;
         (reads, write)
     });
+
     // These clients have given up by now; fresh ones come in the moment that it wakes.
     let fresh: Vec<_> = (0..20)
         .map(|_| {
@@ -136,15 +144,18 @@ fn stood_still(stage: &Stage, leader: bool) {
             runtime.spawn(async move { load::get(&socket, "node-1", false).await })
         })
         .collect();
+
     stage.chaos(&format!("resume {still}"));
     for read in reads.into_iter().chain(fresh) {
         if let Ok(value) = runtime.block_on(read).expect("no panic") {
             assert_eq!(value, 2, "{still} answered with what was overwritten while it stood still");
         }
     }
+
     let write = runtime.block_on(write).expect("no panic");
     stage.wait_for_voters(3);
     writers.wait_for_more(20);
+
     let mut acknowledged = writers.stop();
     acknowledged.extend(write.ok());
     nothing_is_lost(stage, &acknowledged);
@@ -182,6 +193,7 @@ fn reads_and_writes_are_linearizable_while_nodes_are_killed_paused_and_cut_off()
             }
             clients.wait_for_more(60);
         }
+
         let history = clients.stop();
         if let Some(dir) = std::env::var_os("NODECTL_HISTORIES") {
             let path = PathBuf::from(dir).join(format!("register-{}.txt", std::process::id()));

@@ -43,6 +43,7 @@ impl Event {
 pub fn check(history: &[Event]) -> Result<(), String> {
     let mut events: Vec<Event> = history.to_vec();
     events.sort_by_key(|event| event.started);
+
     // Uncertain writes whose value nobody read constrain nothing: they may not have happened.
     let read: HashSet<u64> = events
         .iter()
@@ -55,10 +56,12 @@ pub fn check(history: &[Event]) -> Result<(), String> {
         Call::Write { value, is_certain } => is_certain || read.contains(&value),
         Call::Read { .. } => true,
     });
+
     let mut search = Search { done: vec![false; events.len()], seen: HashSet::new(), furthest: 0, events };
     if search.run() {
         return Ok(());
     }
+
     let around = search.furthest.saturating_sub(10)..(search.furthest + 10).min(search.events.len());
     Err(format!("no order explains the calls around these:\n{}", dump(&search.events[around])))
 }
@@ -72,6 +75,7 @@ fn beginning(history: &[Event], calls: usize) -> Vec<Event> {
     events.sort_by_key(|event| event.started);
     let Some(end) = events.get(calls).map(|event| event.started) else { return events };
     events.truncate(calls);
+
     // What was not yet answered then: a read says nothing, a write may have happened.
     events.retain(|event| event.ended < end || matches!(event.call, Call::Write { .. }));
     for event in &mut events {
@@ -81,6 +85,7 @@ fn beginning(history: &[Event], calls: usize) -> Vec<Event> {
             event.call = Call::Write { value, is_certain: false };
         }
     }
+
     events
 }
 
@@ -94,6 +99,7 @@ fn is_linearizable_to_stateright(history: &[Event]) -> bool {
         moments.extend(event.deadline().map(|deadline| (deadline, true, at)));
     }
     moments.sort();
+
     let mut tester = LinearizabilityTester::new(Register(0));
     for (_, is_end, at) in moments {
         let event = &history[at];
@@ -109,6 +115,7 @@ fn is_linearizable_to_stateright(history: &[Event]) -> bool {
         };
         said.expect("a client makes one call after another");
     }
+
     tester.is_consistent()
 }
 
@@ -134,6 +141,7 @@ pub fn dump(history: &[Event]) -> String {
         writeln!(text, "client {client} {what} {value} from_us {from} to_us {to} {outcome}")
             .expect("a string");
     }
+
     text
 }
 
@@ -157,6 +165,7 @@ impl Search {
             if self.is_over(first) {
                 return true;
             }
+
             match self.next(first, from, value) {
                 Some(at) => {
                     path.push((at, value));
@@ -164,12 +173,14 @@ impl Search {
                     if let Call::Write { value: new, .. } = self.events[at].call {
                         value = new;
                     }
+
                     let first = self.done.iter().position(|done| !done).unwrap_or(self.events.len());
                     let beyond = (first..self.events.len()).filter(|at| self.done[*at]).collect();
                     if self.seen.insert((first, beyond, value)) {
                         from = 0;
                         continue;
                     }
+
                     // The same place was reached before, and led nowhere: the next in its stead.
                     let (at, before) = path.pop().expect("just pushed");
                     self.done[at] = false;
@@ -201,6 +212,7 @@ impl Search {
             if horizon.is_some_and(|horizon| event.started > horizon) {
                 break;
             }
+
             let fits = match event.call {
                 Call::Read { value: read } => read == value,
                 Call::Write { .. } => true,
@@ -212,6 +224,7 @@ impl Search {
                 horizon = Some(horizon.map_or(deadline, |horizon| horizon.min(deadline)));
             }
         }
+
         // Starting before the horizon of those seen so far is starting before that of all: they are
         // in order of their starts, and who starts later ends later than it starts.
         found.filter(|at| horizon.is_none_or(|horizon| self.events[*at].started <= horizon))
@@ -261,6 +274,7 @@ fn the_checker_refuses_stale_reads_and_lost_writes() {
         // A value that went back.
         &[event(0, 0, 20, write(1)), event(1, 1, 2, read(1)), event(2, 3, 4, read(0))],
     ];
+
     for history in histories {
         assert!(check(history).is_err(), "{}", dump(history));
     }
@@ -280,6 +294,7 @@ fn invented(dice: &mut impl FnMut(u64) -> u64) -> Vec<Event> {
             continue;
         }
         free[client] = ended + 1;
+
         let call = if dice(2) == 0 {
             written += 1;
             let is_certain = dice(4) > 0;
@@ -294,6 +309,7 @@ fn invented(dice: &mut impl FnMut(u64) -> u64) -> Vec<Event> {
         };
         events.push(event(client, started, ended, call));
     }
+
     events
 }
 
@@ -307,6 +323,7 @@ fn checker_agrees_with_stateright_on_short_histories() {
         state ^= state << 17;
         state % sides
     };
+
     let (mut good, mut bad) = (0, 0);
     for _ in 0..4000 {
         let history = invented(&mut dice);

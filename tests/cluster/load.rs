@@ -29,6 +29,7 @@ async fn connect(socket: &Path) -> Result<Channel, tonic::Status> {
             Ok::<_, std::io::Error>(TokioIo::new(tokio::net::UnixStream::connect(short).await?))
         }
     });
+
     let endpoint = Endpoint::from_static("http://nodectl.internal");
     endpoint
         .connect_with_connector(connector)
@@ -172,6 +173,7 @@ impl Writers {
                 })
             })
             .collect();
+
         Writers { runtime, results, tasks }
     }
 
@@ -221,6 +223,7 @@ impl Clients {
         let runtime = runtime();
         let (stop, history) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
         let (next, began) = (Arc::new(AtomicU64::new(1)), Instant::now());
+
         let mut tasks = Vec::new();
         for (number, socket) in sockets.iter().cycle().take(sockets.len() * per_socket).cloned().enumerate() {
             let (stop, history, next, of) = (stop.clone(), history.clone(), next.clone(), of.to_owned());
@@ -229,6 +232,7 @@ impl Clients {
                 while !stop.load(Ordering::Relaxed) {
                     turn += 1;
                     let started = began.elapsed();
+
                     let call = if turn % 3 == 0 {
                         let value = next.fetch_add(1, Ordering::Relaxed);
                         let done = set(&socket, &of, value).await;
@@ -243,6 +247,7 @@ impl Clients {
                             }
                         }
                     };
+
                     let ended = began.elapsed();
                     history.lock().expect("no panic").push(Event { client: number, started, ended, call });
                     // Few enough calls that every order of those at once can be tried.
@@ -250,6 +255,7 @@ impl Clients {
                 }
             }));
         }
+
         Clients { runtime, stop, history, tasks }
     }
 

@@ -29,6 +29,7 @@ fn db_manifest(dir: &Path, extra: &str) -> String {
         quoted(ECHO),
         quoted(RUDE)
     );
+
     let path = dir.join("db.toml");
     std::fs::write(&path, text).expect("a manifest");
     path.to_str().expect("UTF-8").to_owned()
@@ -81,9 +82,11 @@ fn is_cut(inside: &Inside, to: SocketAddr) {
 /// A megabyte and more both ways at once, read slowly at first, so that windows fill.
 fn carries_much(inside: &Inside, to: SocketAddr) {
     const BYTES: usize = 4 << 20;
+
     let mut stream = inside.connect(to).expect("connects");
     greeting(&mut stream).expect("joined");
     let mut writer = stream.try_clone().expect("a copy");
+
     let pattern = |at: usize| (at % 251) as u8;
     let written = Arc::new(AtomicU64::new(0));
     let counter = written.clone();
@@ -95,6 +98,7 @@ fn carries_much(inside: &Inside, to: SocketAddr) {
         }
         writer.shutdown(Shutdown::Write).expect("ends");
     });
+
     // Nothing is read until nothing more can be written: all between holds back.
     let mut last = 0;
     wait_for("the windows to fill", 30, || {
@@ -104,6 +108,7 @@ fn carries_much(inside: &Inside, to: SocketAddr) {
         last = now;
         if is_still { Ok(()) } else { Err(format!("{now} written")) }
     });
+
     let mut all = Vec::new();
     stream.read_to_end(&mut all).expect("reads all");
     writes.join().expect("writes all");
@@ -133,6 +138,7 @@ fn apps_reach_each_other_by_internal_name() {
         let (node, inside) = node_with_db();
         let (shop, db) = (inside.address("shop"), inside.address("db"));
         let at = |ip: IpAddr, port: u16| SocketAddr::from((ip, port));
+
         // HTTP, to the main process, by a process's name, and by a public host of the app.
         for host in ["shop.internal", "SHOP.internal.:80", "web.shop.internal", "shop.localhost"] {
             let page = inside.get(at(shop, 80), host, "/").expect("a page");
@@ -141,23 +147,28 @@ fn apps_reach_each_other_by_internal_name() {
                 "{host}: {page}"
             );
         }
+
         for (host, status) in [("db.internal", 421), ("db.localhost", 421), ("nobody.shop.internal", 404)] {
             let page = inside.get(at(shop, 80), host, "/").expect("a page");
             assert!(page.starts_with(&format!("HTTP/1.1 {status}")), "{host}: {page}");
         }
+
         // From outside these names mean nothing.
         assert_eq!(get("shop.internal", "/").expect("a page").status, 404);
         assert_eq!(get("shop.localhost", "/").expect("a page").status, 200);
+
         // TCP.
         converses(&inside, at(db, 6000)).expect("a conversation");
         is_cut(&inside, at(db, 5433));
         carries_much(&inside, at(db, 6000));
+
         // What is not there is refused as such.
         for nobody in [at(db, 5432), at(db, 22), at(shop, 6000)] {
             let error = inside.connect(nobody).expect_err("nobody").kind();
             assert_eq!(error, ErrorKind::ConnectionRefused, "{nobody}");
         }
         assert_eq!(inside.resolve("nobody.internal").expect("an answer").0, 3);
+
         // Programs of the container: its own resolver, by UDP and whatever it does.
         let out = node.ok(&[
             "exec",
@@ -171,6 +182,7 @@ fn apps_reach_each_other_by_internal_name() {
             "http://shop.internal/",
         ]);
         assert_eq!(out, "hello from busybox\n");
+
         let out = node.run(&["exec", "shop/web.1", "--", "busybox", "nslookup", "db.internal"]);
         assert!(text(&out.stdout).contains(&db.to_string()), "{out:?}");
         let status = node.json(&["status", "db"]);
@@ -179,8 +191,10 @@ fn apps_reach_each_other_by_internal_name() {
             (internal["name"].as_str(), internal["address"].as_str()),
             (Some("db.internal"), Some(db.to_string().as_str()))
         );
+
         let human = node.ok(&["status", "db"]);
         assert!(human.contains("db.internal:6000") && human.contains("db.internal:5433"), "{human}");
+
         // An app that is gone has no name, and what its clients remember refuses them.
         node.ok(&["app", "rm", "db"]);
         wait_for("the name to go", 20, || match inside.resolve("db.internal") {
@@ -201,20 +215,24 @@ fn container_cannot_reach_other_host_ports() {
     on_own_network(|| {
         let (_node, inside) = node_with_db();
         let _listening = std::net::TcpListener::bind("0.0.0.0:9999").expect("a port of the host's");
+
         for port in [7402, 7403, 9999, 8080] {
             let error = inside.connect((inside.gateway, port).into()).expect_err("refused");
             assert_ne!(error.kind(), ErrorKind::TimedOut, "{port}: {error}");
         }
+
         // DNS over TCP: who says nothing is sent away, and others are answered meanwhile.
         let gateway = SocketAddr::from((inside.gateway, 53));
         let mut slow: Vec<TcpStream> = (0..10).map(|_| inside.connect(gateway).expect("connects")).collect();
         for stream in &mut slow {
             stream.write_all(&[0]).expect("half a length");
         }
+
         inside.address("shop");
         for mut stream in slow {
             assert_eq!(stream.read(&mut [0; 1]).map_err(|e| e.kind()).unwrap_or(0), 0, "it is ended");
         }
+
         // More half-open and idle connections than one container may have leave the others' way open.
         let shop = SocketAddr::from((inside.address("shop"), 80));
         let idle: Vec<_> = (0..300).map(|_| inside.connect(shop)).collect();
@@ -237,13 +255,16 @@ fn tcp_connections_survive_node_restart_and_reconnect_after_proxy_kill() {
         node.start_again(&[]);
         echoes(&mut stream, b"adopted").expect("goes on");
         converses(&inside, db).expect("and new ones");
+
         let proxy =
             node.processes().into_iter().find(|(_, line)| line.split_whitespace().nth(1) == Some("proxy"));
         signal(proxy.expect("a proxy").0, libc::SIGKILL);
         let error = stream.read(&mut [0; 1]).expect_err("a reset, not an end").kind();
         assert_eq!(error, ErrorKind::ConnectionReset);
+
         wait_for("the next proxy", 20, || converses(&inside, db).map_err(|error| error.to_string()));
         inside.address("db");
+
         // Both at once.
         let proxy =
             node.processes().into_iter().find(|(_, line)| line.split_whitespace().nth(1) == Some("proxy"));
@@ -279,6 +300,7 @@ impl Clients {
                 failed
             })
         };
+
         let threads = inside.into_iter().map(client).collect();
         Clients { stop, good, threads }
     }
@@ -317,12 +339,14 @@ fn connections_wait_while_a_service_is_recreated() {
         let pid = containers(&node.data, "httpd")[0];
         let clients = Clients::start(vec![Inside::of(pid), Inside::of(pid)], db);
         clients.wait_for_more(20);
+
         let manifest = db_manifest(&dir, "env = { RELEASE = \"2\" }\nstop = { grace = \"1s\" }\n");
         let text = std::fs::read_to_string(&manifest).expect("a manifest");
         std::fs::write(&manifest, text + "[deploy]\nstrategy = \"recreate\"\n").expect("a manifest");
         node.ok(&["deploy", "-f", &manifest]);
         clients.wait_for_more(20);
         assert_eq!(clients.stop(), Vec::<String>::new());
+
         // A stopped app is not waited for.
         node.ok(&["stop", "db"]);
         let began = std::time::Instant::now();
@@ -331,6 +355,7 @@ fn connections_wait_while_a_service_is_recreated() {
             Ok(()) => Err("it still answers".into()),
         });
         assert!(matches!(stopped, ErrorKind::ConnectionReset | ErrorKind::BrokenPipe), "{stopped}");
+
         eprintln!("refused {:?} after the stop", began.elapsed());
         node.ok(&["start", "db"]);
         converses(&inside, db).expect("it waits for what is started");
@@ -351,6 +376,7 @@ fn tcp_service_is_reachable_from_every_node_after_it_moves() {
     with_nodes(3, |stage| {
         let dir = tempfile::tempdir().expect("a folder");
         deploy_shop_and_db(stage, dir.path());
+
         let names = stage.names();
         let inside = || -> Vec<Inside> {
             let one = |name: &String| {
@@ -362,6 +388,7 @@ fn tcp_service_is_reachable_from_every_node_after_it_moves() {
             };
             names.iter().map(one).collect()
         };
+
         let places = inside();
         let address = places[0].address("db");
         let db = SocketAddr::from((address, 6000));
@@ -374,6 +401,7 @@ fn tcp_service_is_reachable_from_every_node_after_it_moves() {
             is_cut(place, SocketAddr::from((address, 5433)));
             carries_much(place, db);
         }
+
         // Of other nodes a container reaches what people do, and nothing else.
         for (name, address) in stage.addresses().into_iter().filter(|(name, _)| *name != names[0]) {
             for port in [22, 7400, 7401] {
@@ -383,17 +411,20 @@ fn tcp_service_is_reachable_from_every_node_after_it_moves() {
             let page = places[0].get((address, 80).into(), "shop.localhost", "/").expect("a page");
             assert!(page.contains("hello from busybox"), "{name}: {page}");
         }
+
         // A new release under load: no connection fails.
         let clients = Clients::start(inside(), db);
         clients.wait_for_more(30);
         stage.ok_at("node-2", &["deploy", "-f", &db_manifest(dir.path(), "env = { RELEASE = \"2\" }\n")]);
         clients.wait_for_more(30);
         assert_eq!(clients.stop(), Vec::<String>::new());
+
         // It moves: its node is emptied. Name and port stay.
         let home = wait_for("its node", SOON, || node_of(stage, "node-1", "db", "echo"));
         let clients = Clients::start(inside(), db);
         clients.wait_for_more(10);
         stage.ok_at("node-1", &["node", "drain", &home]);
+
         let moved = wait_for("it to move", SOON, || match node_of(stage, "node-1", "db", "echo")? {
             now if now != home => Ok(now),
             now => Err(format!("it is on {now}")),
@@ -426,6 +457,7 @@ fn connection_to_a_lost_node_is_reset() {
         stage.chaos(&format!("kill {home}"));
         let error = stream.read(&mut [0; 1]).expect_err("a reset, not an end").kind();
         assert_eq!(error, ErrorKind::ConnectionReset);
+
         // Replaced elsewhere, under the same name and port.
         wait_for("the replacement", SOON, || converses(&inside, db).map_err(|error| error.to_string()));
     });

@@ -36,6 +36,7 @@ fn isolated(stage: &Stage, how: &str) {
         let cut = how.replace("LEADER", &old).replace("OTHERS", &others.join(" "));
         stage.chaos(&cut);
         set_at(stage, &others[0], round);
+
         let runtime = load::runtime();
         for _ in 0..5 {
             // No answer is fine; an old one is not.
@@ -43,9 +44,11 @@ fn isolated(stage: &Stage, how: &str) {
                 assert_eq!(value, round, "{old} was cut off ({cut}) and answered with what was overwritten");
             }
         }
+
         stage.chaos("heal");
         stage.wait_for_voters(3);
     }
+
     writers.wait_for_more(20);
     nothing_is_lost(stage, &writers.stop());
 }
@@ -98,6 +101,7 @@ fn without_quorum_stale_reads_work_and_write_errors_list_missing_servers() {
             set_at(stage, "node-1", number);
             let last = if leads { stage.leader() } else { stage.followers()[0].clone() };
             let gone: Vec<String> = stage.names().into_iter().filter(|name| *name != last).collect();
+
             // What a stale read may not yet know is not what is tested.
             wait_for("the newest at the last", SOON, || {
                 let known = runtime.block_on(load::get(&stage.socket(&last), "node-1", true));
@@ -108,6 +112,7 @@ fn without_quorum_stale_reads_work_and_write_errors_list_missing_servers() {
                 }
             });
             stage.chaos(&format!("kill {}", gone.join(" ")));
+
             let names_them =
                 |expected_message: &str| gone.iter().all(|name| expected_message.contains(name.as_str()));
             let refusal = wait_for("a refusal that names the missing", SOON, || {
@@ -119,6 +124,7 @@ fn without_quorum_stale_reads_work_and_write_errors_list_missing_servers() {
                     Err(expected_message)
                 }
             });
+
             let missing = refusal
                 .split(" cannot be reached")
                 .next()
@@ -131,9 +137,11 @@ fn without_quorum_stale_reads_work_and_write_errors_list_missing_servers() {
                 runtime.block_on(load::get(&stage.socket(&last), "node-1", false)).is_err(),
                 "nobody confirms it"
             );
+
             let status = stage.ok_at(&last, &["cluster", "status"]);
             assert!(status.contains("last state known") && !status.contains("survives"), "{status}");
             assert_eq!(runtime.block_on(load::get(&stage.socket(&last), "node-1", true)).ok(), Some(number));
+
             stage.chaos(&format!("restart {}", gone[0]));
             set_at(stage, &last, number + 10);
             stage.chaos(&format!("restart {}", gone[1]));
@@ -155,6 +163,7 @@ fn node_rejoins_with_its_disk_or_an_empty_one() {
                 .find_map(|line| line.strip_prefix("raft_id = ")?.parse::<u64>().ok())
                 .expect("a server")
         };
+
         let node = stage.followers()[0].clone();
         let first = raft_id(&node);
         stage.chaos(&format!("kill {node}"));
@@ -162,6 +171,7 @@ fn node_rejoins_with_its_disk_or_an_empty_one() {
         stage.chaos(&format!("restart {node}"));
         stage.wait_for_voters(3);
         assert_eq!(raft_id(&node), first, "it is who it was");
+
         // Its store alone is lost: another incarnation, which never votes as the old one.
         stage.chaos(&format!("kill {node}"));
         std::fs::remove_dir_all(stage.data.join("nodes").join(&node).join("raft"))
@@ -170,10 +180,12 @@ fn node_rejoins_with_its_disk_or_an_empty_one() {
         stage.wait_for_voters(3);
         let second = raft_id(&node);
         assert!(second > first, "{second} after {first}");
+
         // All is lost: it joins anew, under its name.
         stage.chaos(&format!("restart {node} --empty"));
         stage.wait_for_voters(3);
         assert!(raft_id(&node) > second);
+
         writers.wait_for_more(20);
         nothing_is_lost(stage, &writers.stop());
     });
@@ -191,15 +203,18 @@ fn membership_changes_lose_no_concurrent_writes() {
         writers.wait_for_more(20);
         let (leader, followers) = (stage.leader(), stage.followers());
         let stays = followers[1].clone();
+
         for leaving in [&leader, &followers[0]] {
             stage.ok_at(leaving, &["leave"]);
             writers.wait_for_more(10);
         }
+
         wait_for("three voters", SOON, || {
             let nodes = stage.nodes_at(&stays)?;
             let well = nodes.iter().filter(|(_, status, role)| status == "up" && role == "voter").count();
             if well == 3 && nodes.len() == 3 { Ok(()) } else { Err(format!("{nodes:?}")) }
         });
+
         let acknowledged = writers.stop();
         let runtime = load::runtime();
         let found = runtime.block_on(load::written(&stage.socket(&stays))).expect("it answers");
@@ -216,6 +231,7 @@ fn cluster_reforms_after_all_addresses_change() {
         writers.wait_for_more(20);
         let acknowledged = writers.stop();
         stage.stop();
+
         let dir = |n: usize| stage.data.join("nodes").join(format!("node-{n}"));
         for n in 1..=3 {
             let address = |n: usize| format!("10.214.0.{}", 10 + n);
@@ -228,6 +244,7 @@ fn cluster_reforms_after_all_addresses_change() {
                 .expect("it runs");
             assert!(command.status.success(), "{command:?}");
         }
+
         stage.start_again(3, &["--subnet", "10.214.0.0"]);
         stage.wait_for_voters(3);
         nothing_is_lost(stage, &acknowledged);
@@ -243,6 +260,7 @@ fn a_node_joins_while_another_is_cut_off() {
         stage.chaos(&format!("restart {joins} --empty"));
         writes_at(stage, joins);
         stage.chaos("heal");
+
         // The one that was away hears of the new one, even should that one lead.
         for name in stage.names() {
             wait_for("four nodes that are up", SOON, || {
@@ -275,6 +293,7 @@ async fn race(server: &str, token: &Token, n: usize) -> Result<bool, String> {
             ..v1::JoinRequest::default()
         };
         let Ok((channel, _)) = dial_pinned(server, token.pin).await else { continue };
+
         match v1::access_client::AccessClient::new(channel).join(message).await {
             Ok(_) => return Ok(true),
             Err(status) if status.message().contains("has been used up") => return Ok(false),
@@ -282,6 +301,7 @@ async fn race(server: &str, token: &Token, n: usize) -> Result<bool, String> {
             Err(status) => return Err(status.to_string()),
         }
     }
+
     Err("no answer".into())
 }
 
@@ -293,10 +313,12 @@ fn concurrent_joins_with_a_single_use_token_admit_one_node() {
         let made: serde_json::Value = serde_json::from_str(&made).expect("JSON");
         let token: Token = made["token"].as_str().expect("a token").parse().expect("a token");
         let token = std::sync::Arc::new(token);
+
         let process = stage.machines()[0]["process"].as_u64().expect("a process");
         let racing = std::thread::spawn(move || {
             let network = std::fs::File::open(format!("/proc/{process}/ns/net")).expect("its network");
             nix::sched::setns(network, nix::sched::CloneFlags::CLONE_NEWNET).expect("root may");
+
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.expect("a runtime").block_on(async move {
                 let mut racers = tokio::task::JoinSet::new();
@@ -308,8 +330,10 @@ fn concurrent_joins_with_a_single_use_token_admit_one_node() {
                 racers.join_all().await
             })
         });
+
         let answers = racing.join().expect("a race");
         assert_eq!(answers.iter().find(|response| response.is_err()), None);
+
         let won = answers.iter().filter(|response| **response == Ok(true)).count();
         let racers = stage.nodes_at("node-1").expect("an answer");
         let taken_in = racers.iter().filter(|(name, ..)| name.starts_with("racer")).count();
@@ -323,6 +347,7 @@ fn removed_node_is_rejected_on_existing_connections() {
     with_nodes(3, |stage| {
         let node = stage.followers()[0].clone();
         let other = stage.followers()[1].clone();
+
         // It stands still with its connections open, and is seen to be down.
         stage.chaos(&format!("pause {node}"));
         wait_for("its removal", SOON, || {
@@ -330,6 +355,7 @@ fn removed_node_is_rejected_on_existing_connections() {
             if output.status.success() { Ok(()) } else { Err(text(&output.stderr)) }
         });
         stage.chaos(&format!("resume {node}"));
+
         let runtime = load::runtime();
         wait_for("the removed one to be refused", SOON, || {
             match runtime.block_on(load::write(&stage.socket(&node))) {
@@ -337,6 +363,7 @@ fn removed_node_is_rejected_on_existing_connections() {
                 Ok(id) => Err(format!("it wrote {id}")),
             }
         });
+
         writes_at(stage, &other);
         let nodes = stage.nodes_at(&other).expect("an answer");
         assert_eq!(nodes.len(), 2, "{nodes:?}");

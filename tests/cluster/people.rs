@@ -44,6 +44,7 @@ impl People {
                 }
             })
         };
+
         let threads = (0..count).map(visit).collect();
         People { stop, counts, threads }
     }

@@ -58,6 +58,7 @@ impl Registry {
             config += "  tls: {certificate: cert.pem, key: key.pem}\nauth: {htpasswd: {realm: test, path: users}}\n";
         }
         write("config.yml", config);
+
         let process = Command::new("docker-registry")
             .args(["serve", "config.yml"])
             .current_dir(&dir)
@@ -69,6 +70,7 @@ impl Registry {
         wait_for("the registry", SOON, || {
             TcpStream::connect(&registry.host).map_err(|error| error.to_string())
         });
+
         registry
     }
 
@@ -87,6 +89,7 @@ impl Registry {
             &format!("docker-archive:{}", web_image(self.dir.path(), "source:1", page)),
             &format!("docker://{}/{name}", self.host),
         ]);
+
         std::fs::read_to_string(self.path("digest")).unwrap()
     }
 }

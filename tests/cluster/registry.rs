@@ -51,12 +51,14 @@ impl Client {
             .current_dir(&self.dir)
             .output()
             .unwrap();
+
         let response = text(&output.stdout);
         assert!(
             response.starts_with(&format!("HTTP/1.1 {status}")),
             "{request}: {response}{}",
             text(&output.stderr)
         );
+
         let (head, body) = response.split_once("\r\n\r\n").unwrap();
         Reply { head: head.to_owned(), body: body.to_owned() }
     }

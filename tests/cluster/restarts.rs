@@ -58,10 +58,12 @@ fn log_and_event_follow_survive_node_sigkill_without_gaps_or_duplicates() {
         node.ok(&["deploy", "--image", "talk:1", "--name", "talk"]);
         let logs = Following::start(&node, "logs", &["logs", "-f", "talk"]);
         let events = Following::start(&node, "events", &["events", "-f", "-A", "-o", "json"]);
+
         for _ in 0..2 {
             let seen = logs.lines().len();
             logs.wait_until("lines", |lines| lines.len() > seen + 10);
             node.kill();
+
             // What is written while nobody listens comes too.
             let file = log_file(&node.data);
             let size = std::fs::metadata(&file).unwrap().len();
@@ -73,9 +75,11 @@ fn log_and_event_follow_survive_node_sigkill_without_gaps_or_duplicates() {
             let seen = logs.lines().len();
             logs.wait_until("more lines", |lines| lines.len() > seen + 20);
         }
+
         for (number, line) in logs.lines().iter().enumerate() {
             assert!(line.ends_with(&format!("line {number}")), "{number}: {line}");
         }
+
         node.ok(&["restart", "talk"]);
         let key = |line: &String| {
             let event: serde_json::Value = serde_json::from_str(line).unwrap();
@@ -84,6 +88,7 @@ fn log_and_event_follow_survive_node_sigkill_without_gaps_or_duplicates() {
         events.wait_until("the restart", |lines| lines.iter().any(|line| line.contains("\"restarted\"")));
         let told: Vec<_> = events.lines().iter().map(key).collect();
         assert!(told.is_sorted_by(|a, b| a < b), "in order, each once: {told:?}");
+
         let all = node.ok(&["events", "-A", "-o", "json"]);
         let all: BTreeSet<_> = all.lines().map(|line| key(&line.to_owned())).collect();
         let last = *told.last().unwrap();

@@ -40,6 +40,7 @@ fn forms(value: &str) -> Vec<Vec<u8>> {
         let encoded = data_encoding::BASE64.encode(&padded[..whole]);
         forms.push(encoded[4..].into());
     }
+
     forms
 }
 
@@ -71,6 +72,7 @@ fn piped(mut command: Command, value: &str) -> String {
     writeln!(child.stdin.take().expect("piped"), "{value}").expect("written");
     let output = child.wait_with_output().expect("it ends");
     assert!(output.status.success(), "{}", text(&output.stderr));
+
     text(&output.stdout)
 }
 
@@ -82,6 +84,7 @@ fn deploy_by(run: impl Fn(&[&str]), app: &str, secret: &str, process: &str) {
     let dir = tempfile::tempdir().expect("a folder");
     let archive = image::busybox(dir.path(), "shop:1", &["sh", "-c", TELLS]);
     run(&["image", "load", archive.to_str().expect("UTF-8")]);
+
     let manifest = dir.path().join("nodectl.toml");
     let manifest_text = format!(
         "app = \"{app}\"\nimage = \"shop:1\"\n[env]\nDB_PASSWORD = {{ secret = \"{secret}\" }}\n\
@@ -225,19 +228,24 @@ fn single_node_keeps_secrets_and_configs_across_a_crash() {
         piped(node.command(&["secret", "set", "db-password"]), PLANTED);
         node.ok(&["config", "set", "--set", "common", "MOTTO=shared", "LOG_LEVEL=info"]);
         node.ok(&["config", "set", "-a", "shop", "LOG_LEVEL=debug"]);
+
         let sets = "[process.worker]\ncommand = [\"sleep\", \"1000\"]\n";
         let run = |words: &[&str]| drop(node.ok(words));
         deploy_by(run, "shop", "db-password", sets);
+
         let has = |node: &Node, script: &str| node.ok(&["exec", "shop/web.1", "--", "sh", "-c", script]);
         let hashes = "printf %s \"$DB_PASSWORD\" | busybox sha256sum; busybox sha256sum < /run/secrets/db";
         assert_eq!(has(&node, hashes).matches(&hash(PLANTED)).count(), 2);
         assert_eq!(has(&node, "echo $LOG_LEVEL-$MOTTO"), "debug-\n", "it names no set");
+
         // A process that names no file has none.
         let worker = node.run(&["exec", "shop/worker.1", "--", "ls", "/run/secrets"]);
         assert!(!worker.status.success());
+
         node.kill();
         node.start_again(&[]);
         node.ok(&["restart", "shop"]);
+
         wait_for("the restart", SOON, || {
             let log = node.ok(&["logs", "shop/web", "-p"]);
             match log.matches(&format!("file {}", hash(PLANTED))).count() {
@@ -245,14 +253,17 @@ fn single_node_keeps_secrets_and_configs_across_a_crash() {
                 count => Err(format!("{count} starts")),
             }
         });
+
         // A change of its config is another release, and the way back is one command.
         let rolled = node.ok(&["config", "set", "-a", "shop", "LOG_LEVEL=trace"]);
         assert!(rolled.contains("v2 serves"), "{rolled}");
         assert_eq!(has(&node, "echo $LOG_LEVEL"), "trace\n");
+
         let compared = node.json(&["plan", "v1", "v2", "-a", "shop"]);
         assert_eq!(compared["differences"][0]["after_origin"], "config set", "{compared}");
         assert!(node.ok(&["rollback", "-a", "shop"]).contains("v1 serves"));
         assert_eq!(has(&node, "echo $LOG_LEVEL"), "debug\n");
+
         let releases = node.json(&["releases", "shop"]);
         let state = |at: usize| releases["releases"][at]["state"].as_str().unwrap_or_default().to_owned();
         assert_eq!((state(0), state(1)), ("served".to_owned(), "serving".to_owned()));
@@ -280,6 +291,7 @@ impl Thief {
     fn of(stage: &Stage, worker: &str) -> Thief {
         let keys = Keyring::open(&stage.data.join("nodes").join(worker).join("keys")).expect("its keys");
         let runtime = super::load::runtime();
+
         let server = id_of(stage, "node-1");
         let address = format!("{}:7400", stage.addresses()["node-1"]);
         let dialer = runtime.block_on(async {
@@ -310,9 +322,11 @@ impl Thief {
         let codes = self.runtime.block_on(async {
             let channel = self.dialer.channel(self.server);
             let mut secrets = v1::secrets_client::SecretsClient::new(channel.clone());
+
             let mut apps = v1::apps_client::AppsClient::new(channel.clone());
             let mut config = v1::config_client::ConfigClient::new(channel.clone());
             let mut cluster = v1::cluster_client::ClusterClient::new(channel);
+
             [
                 secrets.list(v1::ListSecretsRequest::default()).await.map(drop),
                 secrets.rotate_key(v1::RotateKeyRequest {}).await.map(drop),
@@ -322,6 +336,7 @@ impl Thief {
                 cluster.backup(v1::BackupRequest::default()).await.map(drop),
             ]
         });
+
         for code in codes {
             assert_eq!(code.expect_err("it is a worker").code(), Code::PermissionDenied);
         }
@@ -394,6 +409,7 @@ fn log_tails_redact_secret_values() {
         let script = "echo no route to postgres://shop:$DB_PASSWORD@db; exit 1";
         let archive = image::busybox(dir.path(), "shop:1", &["sh", "-c", script]);
         stage.ok_at("node-1", &["image", "load", archive.to_str().expect("UTF-8")]);
+
         let manifest = dir.path().join("nodectl.toml");
         let env = "[env]\nDB_PASSWORD = { secret = \"db-password\" }";
         std::fs::write(
@@ -403,6 +419,7 @@ fn log_tails_redact_secret_values() {
         .expect("written");
         let deployed = stage.at("node-1", &["deploy", "-f", manifest.to_str().expect("UTF-8")]);
         assert!(!deployed.status.success(), "it exits");
+
         let events = stage.ok_at("node-1", &["events", "shop"]);
         for said in [text(&deployed.stderr), events] {
             assert!(said.contains("shop:[secret db-password]@db") && !said.contains(PLANTED), "{said}");

@@ -86,6 +86,7 @@ fn unknown_host_gets_404_and_stopped_app_gets_503() {
         let page = get("nobody.localhost", "/").unwrap();
         assert_eq!(page.status, 404);
         assert!(page.body_text().contains("nobody.localhost"), "{page:?}");
+
         node.ok(&["stop", "shop"]);
         wait_for("503", 20, || match get("shop.localhost", "/").unwrap().status {
             503 => Ok(()),
@@ -98,6 +99,7 @@ fn unknown_host_gets_404_and_stopped_app_gets_503() {
         });
         node.ok(&["app", "rm", "shop"]);
         assert_eq!(node.json(&["app", "ls"])["apps"], serde_json::json!([]), "it returns when it is gone");
+
         node.ok(&["deploy", "--image", "shop:1", "--name", "shop"]);
         wait_for("200", 20, || match get("shop.localhost", "/").unwrap().status {
             200 => Ok(()),
@@ -115,12 +117,15 @@ fn requests_queue_while_an_old_instance_drains_a_long_request() {
         let text = "app = \"shop\"\nimage = \"shop:1\"\n[env]\nROUND = \"2\"\n[process.web]\nport = 8080\n\
                     stop = { grace = \"20s\", signal = \"SIGKILL\" }\n[deploy]\nstrategy = \"recreate\"\n";
         std::fs::write(&manifest, text).unwrap();
+
         // The time that it takes to stop is the release's that stops.
         node.ok(&["deploy", "-f", manifest.to_str().unwrap()]);
         std::fs::write(&manifest, text.replace("\"2\"", "\"3\"")).unwrap();
+
         std::thread::scope(|scope| {
             let long = scope.spawn(|| get("shop.localhost", "/cgi-bin/slow?14"));
             std::thread::sleep(Duration::from_secs(1));
+
             let deployed = scope.spawn(|| node.ok(&["deploy", "-f", manifest.to_str().unwrap()]));
             let (mut waited, mut visits) = (Duration::ZERO, 0);
             while !deployed.is_finished() || visits == 0 {
@@ -129,6 +134,7 @@ fn requests_queue_while_an_old_instance_drains_a_long_request() {
                 assert_eq!(page.status, 200, "after {:?}: {page:?}", began.elapsed());
                 (waited, visits) = (waited.max(began.elapsed()), visits + 1);
             }
+
             assert!(waited > Duration::from_secs(10), "nobody waited for long: {waited:?}");
             assert_eq!(long.join().unwrap().expect("it is finished").status, 200);
         });
@@ -157,6 +163,7 @@ fn exec_forwards_stdio_and_exit_status() {
         assert_eq!(output.status.code(), Some(7), "{}", text(&output.stderr));
         assert_eq!(text(&output.stdout), "out\n");
         assert!(text(&output.stderr).contains("err"));
+
         let mut child = node
             .command(&["exec", "-i", "shop/web.1", "--", "cat"])
             .stdin(Stdio::piped())
@@ -185,8 +192,10 @@ fn exec_failure_exits_with_126_or_127() {
                 assert_eq!(text(&output.stderr), format!("error: {expected_text}\n"));
             }
         }
+
         let output = node.run(&["exec", "shop", "--", "hostname"]);
         assert_eq!(text(&output.stderr), "in shop/web.1\n", "one of two was chosen");
+
         let output = node.run(&["exec", "shop/web.2", "--", "hostname"]);
         assert_eq!(text(&output.stderr), "");
     });
@@ -236,6 +245,7 @@ fn logs_come_with_both_streams_and_outlive_the_instance() {
         node.ok(&["deploy", "--image", "shop:1", "--name", "shop"]);
         let logs = node.ok(&["logs", "shop"]);
         assert!(logs.contains("one") && logs.contains("two"), "{logs}");
+
         node.ok(&["stop", "shop"]);
         wait_for("the instance to go", 20, || {
             let count = node.json(&["status", "shop"])["apps"][0]["instances"].as_array().map_or(0, Vec::len);
@@ -254,12 +264,14 @@ fn app_that_never_listens_fails_deployment_with_its_log_tail() {
         let archive =
             image::busybox(dir, "mute:1", &["sh", "-c", "echo cannot find my database; exec sleep 1000"]);
         node.ok(&["image", "load", archive.to_str().unwrap()]);
+
         let manifest = dir.join("nodectl.toml");
         std::fs::write(
             &manifest,
             "app = \"mute\"\nimage = \"mute:1\"\n[process.web]\nport = 8080\n[deploy]\ndeadline = \"5s\"\n",
         )
         .unwrap();
+
         let output = node.run(&["deploy", "-f", manifest.to_str().unwrap()]);
         let printed = text(&output.stdout) + &text(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{printed}");
@@ -274,6 +286,7 @@ fn app_that_never_listens_fails_after_one_grace_period_with_hints() {
         let dir = node.data.parent().unwrap();
         let archive = image::busybox(dir, "mute:1", &["sh", "-c", "echo hello; exec sleep 1000"]);
         node.ok(&["image", "load", archive.to_str().unwrap()]);
+
         let manifest = dir.join("nodectl.toml");
         std::fs::write(
             &manifest,
@@ -281,9 +294,11 @@ fn app_that_never_listens_fails_after_one_grace_period_with_hints() {
              health = { tcp = true, grace = \"2s\" }\n[deploy]\ndeadline = \"10m\"\n",
         )
         .unwrap();
+
         let output = node.run(&["deploy", "-f", manifest.to_str().unwrap()]);
         let printed = text(&output.stdout) + &text(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{printed}");
+
         for part in ["not healthy within 2 s", "nothing listens on port 8080", "0.0.0.0", "$PORT"] {
             assert!(printed.contains(part), "{part}: {printed}");
         }
@@ -298,6 +313,7 @@ fn concurrent_deploy_is_rejected_unless_forced_to_supersede() {
         let dir = node.data.parent().unwrap();
         let mute = image::busybox(dir, "shop:2", &["sh", "-c", "exec sleep 1000"]);
         node.ok(&["image", "load", mute.to_str().unwrap()]);
+
         let first = node
             .command(&["deploy", "--image", "shop:2", "--name", "shop"])
             .stdin(Stdio::null())
@@ -309,12 +325,14 @@ fn concurrent_deploy_is_rejected_unless_forced_to_supersede() {
             let status = node.json(&["status", "shop"])["apps"][0]["deployment"].clone();
             if status["release"] == 2 { Ok(()) } else { Err(status.to_string()) }
         });
+
         let third = image::busybox(dir, "shop:3", &["httpd", "-f", "-p", "8080", "-h", "/www/"]);
         node.ok(&["image", "load", third.to_str().unwrap()]);
         let refused = node.run(&["deploy", "--image", "shop:3", "--name", "shop"]);
         let stderr = text(&refused.stderr);
         assert_eq!(refused.status.code(), Some(1), "{stderr}");
         assert!(stderr.contains("is being deployed already (v2)") && stderr.contains("--force"), "{stderr}");
+
         node.ok(&["deploy", "--image", "shop:3", "--name", "shop", "--force"]);
         let first = first.wait_with_output().unwrap();
         let stderr = text(&first.stderr);
@@ -343,11 +361,13 @@ fn a_bad_release_leaves_the_good_one_serving() {
 #[test]
 fn data_directory_files_are_owner_only() {
     use std::os::unix::fs::MetadataExt;
+
     on_own_network(|| {
         let node = shop(1);
         assert_eq!(get("shop.localhost", "/").unwrap().status, 200, "and containers see what they should");
         let ids = text(&node.run(&["exec", "shop/web.1", "--", "sh", "-c", "id -u; umask"]).stdout);
         assert_eq!(ids, "0\n0022\n");
+
         let mut open = Vec::new();
         let mut dirs = vec![node.data.clone()];
         while let Some(dir) = dirs.pop() {
@@ -379,6 +399,7 @@ fn insufficient_capacity_is_explained_with_numbers() {
         let dir = node.data.parent().unwrap();
         let archive = image::busybox(dir, "big:1", HTTPD);
         node.ok(&["image", "load", archive.to_str().unwrap()]);
+
         let manifest = |app: &str, memory: u64| {
             let file = dir.join(format!("{app}.toml"));
             let text = format!(
@@ -387,21 +408,25 @@ fn insufficient_capacity_is_explained_with_numbers() {
             std::fs::write(&file, text).unwrap();
             file.to_str().unwrap().to_owned()
         };
+
         let refused = |file: &str| {
             let output = node.run(&["deploy", "-f", file]);
             assert_eq!(output.status.code(), Some(1));
             text(&output.stderr)
         };
+
         let printed = refused(&manifest("big", 64_000_000));
         assert!(
             printed.contains("64 TB") && printed.contains("have room for 0 even when empty"),
             "{printed}"
         );
+
         // Two of them would each have the node for themselves.
         let has =
             node.json(&["node", "ls"])["nodes"][0]["capacity"]["memory_bytes"].as_u64().expect("its memory");
         let most = has / 1_000_000 * 6 / 10;
         node.ok(&["deploy", "-f", &manifest("first", most)]);
+
         let big = manifest("big", most);
         let printed = refused(&big);
         assert!(
@@ -409,6 +434,7 @@ fn insufficient_capacity_is_explained_with_numbers() {
             "{printed}"
         );
         assert!(!node.run(&["status", "big"]).status.success(), "nothing was changed");
+
         node.ok(&["deploy", "-f", &big, "--yes", "--detach"]);
         wait_for("the reason", 10, || {
             let explanation = node.ok(&["why", "big"]);
@@ -430,21 +456,25 @@ fn environment_errors_get_clear_messages() {
             let output = std::process::Command::new(BINARY).args(args).stdin(Stdio::null()).output().unwrap();
             (output.status.code(), text(&output.stderr))
         };
+
         let (code, printed) = run(&["dev", "--data-dir", &dir, "--http", "127.0.0.1:8081"]);
         assert_eq!(code, Some(1));
         assert!(printed.contains("another node is running"), "{printed}");
+
         let other = tempfile::tempdir().unwrap();
         let other_dir = other.path().join("d");
         let (code, printed) = run(&["dev", "--data-dir", other_dir.to_str().unwrap(), "--http", HTTP]);
         assert_eq!(code, Some(1));
         assert!(printed.contains("in use") && printed.contains("--http"), "{printed}");
         assert!(!other_dir.exists(), "nothing half-made is left");
+
         let (code, printed) = run(&["deploy", "--bogus"]);
         assert_eq!(code, Some(2), "{printed}");
         let junk = other.path().join("junk.tar");
         std::fs::write(&junk, "this is no archive at all").unwrap();
         let output = node.run(&["image", "load", junk.to_str().unwrap()]);
         assert_eq!(output.status.code(), Some(1));
+
         let output = node.run(&["deploy", "--image", "shopp:1", "--name", "x"]);
         assert_eq!(output.status.code(), Some(1));
         assert!(text(&output.stderr).contains("shop:1"), "names what is near: {}", text(&output.stderr));

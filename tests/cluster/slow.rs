@@ -25,6 +25,7 @@ struct Punctuality {
 impl Punctuality {
     fn watch() -> Punctuality {
         const EVERY: Duration = Duration::from_millis(5);
+
         let (stop, worst_ms) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let (stopped, worst) = (stop.clone(), worst_ms.clone());
         let thread = std::thread::spawn(move || {
@@ -77,19 +78,23 @@ fn lan_timing_keeps_the_leader_with_50_ms_latency() {
         });
         let took = shaken.join().expect("no panic").expect("it listens");
         assert!(took >= Duration::from_millis(50), "a handshake over a slow link took {took:?}");
+
         let writers = Writers::start(sockets(stage));
         let clients = Clients::start(sockets(stage), "node-1", 2);
         writers.wait_for_more(20);
+
         let mut spans = Vec::new();
         loop {
             let (watch, before) = (Punctuality::watch(), reign(stage));
             writers.wait_for_more(60);
             clients.wait_for_more(60);
+
             let after = reign(stage);
             if before == after {
                 break;
             }
             spans.push(format!("{before:?} to {after:?}, {} ms late", watch.worst_ms()));
+
             // Half of the least time after which a server stands for election. What it does not see
             // is a disk that stood still: twice, that is believed.
             let was_late = watch.worst_ms() > 125;
@@ -98,11 +103,13 @@ fn lan_timing_keeps_the_leader_with_50_ms_latency() {
                 "leaders changed without a fault: {spans:?}"
             );
         }
+
         let leader = stage.leader();
         stage.chaos(&format!("kill {leader}"));
         writers.wait_for_more(30);
         clients.wait_for_more(30);
         assert_ne!(stage.leader(), leader);
+
         stage.chaos(&format!("restart {leader}"));
         stage.wait_for_voters(3);
         linear::check(&clients.stop()).unwrap_or_else(|reason| panic!("{reason}"));
@@ -116,18 +123,22 @@ fn wan_timing_loses_no_writes_with_200_ms_latency_and_30_percent_loss() {
     with_nodes_and(3, &["--timing", "wan"], |stage| {
         stage.chaos("slow node-1 node-2 node-3 --delay 200ms --loss 30%");
         let (_, first) = reign(stage);
+
         // Many at once: each waits long, and they don't wait for each other.
         let writers = Writers::start([(); 8].map(|()| sockets(stage)).concat());
         let clients = Clients::start(sockets(stage), "node-1", 2);
         writers.wait_for_more_within(30, LONG);
         clients.wait_for_more_within(20, LONG);
+
         let (leader, last) = reign(stage);
         // A heartbeat that is lost again and again may cost a leader its place, now and then.
         assert!(last <= first + 8, "terms {first} to {last} without a fault");
+
         stage.chaos(&format!("kill {leader}"));
         writers.wait_for_more_within(20, LONG);
         clients.wait_for_more_within(10, LONG);
         assert_ne!(stage.leader(), leader);
+
         stage.chaos("heal");
         stage.chaos(&format!("restart {leader}"));
         stage.wait_for_voters(3);

@@ -43,6 +43,7 @@ fn grow(stage: &Stage) {
             };
             store.propose("test", action).await.expect("it is taken");
         }
+
         for _ in 0..FILLERS {
             let image = ImageRecord {
                 digest: release.image.clone(),
@@ -53,6 +54,7 @@ fn grow(stage: &Stage) {
             let (tenant, name) = (TenantName::default_tenant(), "filler".to_owned());
             store.propose("test", Action::SetImage { tenant, name, image }).await.expect("it is taken");
         }
+
         let (tenant, name) = (TenantName::default_tenant(), "filler".to_owned());
         store.propose("test", Action::RemoveImage { tenant, name }).await.expect("it is taken");
         store.shutdown().await;
@@ -115,6 +117,7 @@ fn kill_at_each_moment(stage: &Stage, node: &str, size: u64) {
             assert!(Instant::now() < deadline, "{moment:?} did not come\n{}", stage.logs());
             std::thread::yield_now();
         }
+
         signal(process, libc::SIGKILL);
         wait_for("its end", SOON, || match std::path::Path::new(&format!("/proc/{process}")).exists() {
             true => Err("it is there".to_owned()),

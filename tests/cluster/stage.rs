@@ -63,6 +63,7 @@ pub fn with_nodes_on<G>(
         let prepare = prepare(&dir.path().join("data"));
         let mut stage = Stage::new(dir.clone(), turn);
         stage.start_again(nodes, &extra);
+
         // Up is not yet taken in: whoever kills the leader before is left without a majority.
         stage.wait_for_voters(match nodes {
             0..=2 => usize::from(nodes),
@@ -118,14 +119,17 @@ impl Stage {
             .stderr(Stdio::inherit())
             .spawn()
             .expect("the binary starts");
+
         let mut lines = BufReader::new(child.stdout.take().expect("piped"));
         self.child = Some(child);
+
         let mut line = String::new();
         while !line.starts_with("ready") {
             line.clear();
             let read = lines.read_line(&mut line).expect("a line");
             assert!(read > 0, "the stage ended before it was ready\n{}", self.logs());
         }
+
         std::thread::spawn(move || {
             let mut rest = String::new();
             let _ = lines.read_to_string(&mut rest);
@@ -136,6 +140,7 @@ impl Stage {
     pub fn stop(&mut self) {
         let mut child = self.child.take().expect("it runs");
         signal(child.id() as i32, libc::SIGINT);
+
         let deadline = Instant::now() + Duration::from_secs(90);
         while Instant::now() < deadline {
             if let Some(status) = child.try_wait().expect("it can be waited for") {
@@ -144,6 +149,7 @@ impl Stage {
             }
             std::thread::sleep(Duration::from_millis(20));
         }
+
         let _ = child.kill();
         let _ = child.wait();
         panic!("the stage did not end");
@@ -178,6 +184,7 @@ impl Stage {
                 identity.lines().find_map(|line| Some(line.strip_prefix("node ")?.get(..6)?.to_owned())),
             );
         }
+
         let mut found = Vec::new();
         for entry in std::fs::read_dir("/proc").expect("/proc").flatten() {
             let read = |file: &str| std::fs::read(entry.path().join(file)).unwrap_or_default();
@@ -187,6 +194,7 @@ impl Stage {
                 found.push(format!("process {} {line}", entry.file_name().display()));
             }
         }
+
         for hierarchy in std::fs::read_dir("/sys/fs/cgroup").into_iter().flatten().flatten() {
             for tag in &tags {
                 let group = hierarchy.path().join(format!("nodectl-{tag}"));
@@ -195,6 +203,7 @@ impl Stage {
                 }
             }
         }
+
         found
     }
 
@@ -343,6 +352,7 @@ impl Stage {
                 lines[lines.len().saturating_sub(12)..].join("\n")
             );
         }
+
         all
     }
 }

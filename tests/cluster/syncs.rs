@@ -101,6 +101,7 @@ fn filter() -> OwnedFd {
         jf,
         k,
     };
+
     let load = libc::BPF_LD | libc::BPF_W | libc::BPF_ABS;
     let give = libc::BPF_RET | libc::BPF_K;
     let mut program = [
@@ -112,6 +113,7 @@ fn filter() -> OwnedFd {
         statement(give, libc::SECCOMP_RET_USER_NOTIF),
         statement(give, libc::SECCOMP_RET_ALLOW),
     ];
+
     let program = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
     // SAFETY: `program` and what it points to live through the call, which copies them.
     let listener = unsafe {
@@ -123,6 +125,7 @@ fn filter() -> OwnedFd {
         )
     };
     assert!(listener >= 0, "root may filter: {}", std::io::Error::last_os_error());
+
     // SAFETY: it was just made, and nobody else has it.
     unsafe { OwnedFd::from_raw_fd(listener as i32) }
 }
@@ -139,16 +142,19 @@ fn answer(listener: &OwnedFd, now: &Mutex<Now>) {
         if ready < 1 {
             continue;
         }
+
         let mut asked = Asked::default();
         // SAFETY: the request reads and writes a `struct seccomp_notif`, which `Asked` is.
         if unsafe { libc::ioctl(listener.as_raw_fd(), RECEIVE, &raw mut asked) } != 0 {
             // Whoever asked was killed.
             continue;
         }
+
         let mut answer = Answer { id: asked.id, value: 0, error: 0, flags: CONTINUE };
         if is_broken(&asked, now) {
             (answer.error, answer.flags) = (-libc::EIO, 0);
         }
+
         // SAFETY: the request reads a `struct seccomp_notif_resp`, which `Answer` is.
         unsafe { libc::ioctl(listener.as_raw_fd(), SEND, &raw mut answer) };
     }
@@ -159,11 +165,13 @@ fn is_broken(asked: &Asked, now: &Mutex<Now>) -> bool {
     if now.broken.is_empty() {
         return false;
     }
+
     let file = std::fs::read_link(format!("/proc/{}/fd/{}", asked.pid, asked.arguments[0]));
     let Ok(file) = file else { return false };
     if !now.broken.iter().any(|dir| file.starts_with(dir)) {
         return false;
     }
+
     let status = std::fs::read_to_string(format!("/proc/{}/status", asked.pid)).unwrap_or_default();
     let process = status.lines().find_map(|line| line.strip_prefix("Tgid:")?.trim().parse().ok());
     *now.failed.entry((process.unwrap_or(0), file)).or_default() += 1;

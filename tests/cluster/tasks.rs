@@ -23,6 +23,7 @@ fn deploy(directory: &Path, socket: &Path) {
         let output = command.args(args).stdin(fs::File::open(&file).unwrap()).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     };
+
     fs::write(&file, "hidden").unwrap();
     nodectl(&["image", "load", image::busybox(directory, "shop:1", &["sh"]).to_str().unwrap()]);
     nodectl(&["secret", "set", "key"]);

@@ -88,10 +88,12 @@ fn uptests_run_on_servers_and_workers() {
         stage.ok_at("node-1", &["image", "load", &image_with_uptests(directory.path())]);
         let manifest = manifest(directory.path(), "", "everywhere = true\nuptests = '/good'");
         stage.ok_at("node-1", &["deploy", "-f", &manifest]);
+
         let report: Value =
             serde_json::from_str(&stage.ok_at("node-2", &["uptest", "shop", "-o", "json"])).unwrap();
         let runs = report["runs"].as_array().unwrap();
         assert_eq!(runs.len(), 6);
+
         for (slot, run) in (1..).zip(runs) {
             // Each test reached its own instance.
             assert_eq!(run["results"][1]["output"], format!("fetching as \nshop-web-{slot}"));

@@ -107,6 +107,7 @@ fn an_instance_waits_for_the_node_that_has_its_data() {
         stage.ok_at("node-1", &["image", "load", &load(dir.path())]);
         let path = manifest(dir.path(), 1);
         stage.ok_at("node-1", &["deploy", "-f", path.to_str().expect("UTF-8")]);
+
         let (home, _) = on_node(stage, "node-1").expect("placed");
         let other = stage.names().into_iter().find(|name| *name != home).expect("another");
         stage.chaos(&format!("kill {home}"));
@@ -115,9 +116,11 @@ fn an_instance_waits_for_the_node_that_has_its_data() {
             let says = printed.contains("data") && printed.contains(&home) && printed.contains("down");
             if says { Ok(()) } else { Err(printed) }
         });
+
         // Longer than anything else would wait: it is where it was, and nowhere else.
         let listed = text(&stage.at(&other, &["volume", "ls"]).stdout);
         assert!(listed.contains(&format!("{home} (down)")), "{listed}");
+
         let inspected = text(&stage.at(&other, &["volume", "inspect", "shop/data.1"]).stdout);
         assert!(inspected.contains("unknown: node"), "{inspected}");
         stage.chaos(&format!("restart {home}"));
@@ -127,6 +130,7 @@ fn an_instance_waits_for_the_node_that_has_its_data() {
             if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
         });
         assert_eq!(on_node(stage, &other).map(|(node, _)| node), Ok(home.clone()));
+
         // A volume may be removed while its node is away; its data goes when the node is back.
         stage.ok_at(&other, &["app", "rm", "shop"]);
         stage.chaos(&format!("kill {home}"));
@@ -137,6 +141,7 @@ fn an_instance_waits_for_the_node_that_has_its_data() {
         stage.ok_at(&other, &["volume", "rm", "shop/data"]);
         let on_disk = stage.data.join("nodes").join(&home).join("volumes/default/shop/data.1");
         assert!(on_disk.exists(), "nobody was there to delete it");
+
         stage.chaos(&format!("restart {home}"));
         stage.wait_for_voters(3);
         wait_for("the data to go", SOON, || match on_disk.exists() {

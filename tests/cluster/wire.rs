@@ -33,6 +33,7 @@ impl Wire {
             let timeout = nix::sys::time::TimeVal::new(0, 100_000);
             setsockopt(&socket, ReceiveTimeout, &timeout).expect("a timeout");
             ready.send(()).expect("somebody waits");
+
             let mut frame = vec![0; FRAME_MAX];
             let mut seen = vec![0; texts.len()];
             while !over.load(Ordering::Relaxed) {
@@ -42,8 +43,10 @@ impl Wire {
                     *count += usize::from(memchr::memmem::find(&frame[..length], text).is_some());
                 }
             }
+
             seen
         });
+
         listens.recv().expect("it listens");
         Wire { is_over, thread }
     }

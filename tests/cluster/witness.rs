@@ -29,15 +29,18 @@ fn two_nodes_and_a_witness_tolerate_losing_either_node() {
         let mut second = node(2, &join("b"));
         let mut witness = node(3, &[&join("c")[..], &["--witness"]].concat());
         assert!(witness.ready.contains("witness"), "{}", witness.ready);
+
         wait_for("three votes", SOON, || match roles(&first) {
             roles if roles == ["voter", "voter", "witness"] => Ok(()),
             roles => Err(format!("{roles:?}")),
         });
+
         let dir = tempfile::tempdir().expect("a folder");
         let archive = image::busybox(dir.path(), "shop:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
         second.ok(&["image", "load", archive.to_str().expect("UTF-8")]);
         second.ok(&["deploy", "--image", "shop:1", "--name", "shop"]);
         second.ok(&["scale", "web=4", "-a", "shop"]);
+
         wait_for("four instances on two machines", SOON, || {
             let status = second.json(&["status", "shop"]);
             let instances = status["apps"][0]["instances"].as_array().cloned().unwrap_or_default();
@@ -50,18 +53,21 @@ fn two_nodes_and_a_witness_tolerate_losing_either_node() {
                 spread => Err(format!("{spread:?}: {status}")),
             }
         });
+
         // The process of one machine is gone, and its word with it: two votes are a majority.
         first.kill();
         wait_for("a change without the first", SOON, || {
             let done = second.run(&["scale", "web=3", "-a", "shop"]);
             if done.status.success() { Ok(()) } else { Err(super::harness::text(&done.stderr)) }
         });
+
         // The witness routes as every node does.
         wait_for("the app at the witness", SOON, || match get_at("127.0.0.3:8080", "shop.localhost", "/") {
             Ok(page) if page.status == 200 => Ok(()),
             other => Err(format!("{other:?}")),
         });
         first.start_by(&["node", "run"]);
+
         for node in [&mut witness, &mut second, &mut first] {
             assert!(node.interrupt().success());
         }

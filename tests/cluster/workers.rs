@@ -95,6 +95,7 @@ pub fn holders(dir: &Path, wanted: &[u8]) -> Vec<std::path::PathBuf> {
             }
         }
     }
+
     found
 }
 
@@ -111,6 +112,7 @@ impl Person<'_> {
         let made: serde_json::Value = serde_json::from_str(&made).expect("JSON");
         let home = tempfile::tempdir().expect("a folder");
         let operator = Person { stage, home, address: format!("https://{address}:7400") };
+
         // Right after its cable was mended a worker's port was once found refused: why is not known.
         // Nothing but that is tried again.
         wait_for("a login", SOON, || {
@@ -122,6 +124,7 @@ impl Person<'_> {
             assert!(output.status.success() || stderr.contains("Connection refused"), "{stderr}");
             if output.status.success() { Ok(()) } else { Err(stderr) }
         });
+
         operator
     }
 
@@ -205,6 +208,7 @@ fn worker_runs_apps_and_holds_no_data_of_other_nodes() {
 /// What servers alone may have, as it may lie in a file: the text, and what the text means.
 fn secrets(keys: &Path) -> BTreeMap<String, Vec<u8>> {
     use rustls::pki_types::pem::PemObject;
+
     let read = |name: &str| std::fs::read(keys.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"));
     let authority = read("authority-key.pem");
     let der = rustls::pki_types::PrivatePkcs8KeyDer::from_pem_slice(&authority).expect("a key");
@@ -216,6 +220,7 @@ fn secrets(keys: &Path) -> BTreeMap<String, Vec<u8>> {
         ("the cluster's key".to_owned(), cluster.trim_ascii().to_vec()),
     ];
     assert!(all.iter().all(|(name, secret)| secret.len() >= 16 || panic!("{name} is short")));
+
     BTreeMap::from(all)
 }
 
@@ -240,6 +245,7 @@ fn goes_on_alone(stage: &mut Stage, node: String) {
     everywhere(stage, "node-1", "shop", "everywhere = true");
     wait_until_it_serves(stage, address, "shop.localhost");
     stage.chaos(&format!("partition {node}"));
+
     // One that the others would answer says nothing about it: only it is here.
     let dies_and_comes_back = |when: &str| {
         let before = wait_for("its container", SOON, || match containers(stage, &node)[..] {
@@ -253,11 +259,13 @@ fn goes_on_alone(stage: &mut Stage, node: String) {
         });
         wait_until_it_serves_when(when, stage, address, "shop.localhost");
     };
+
     dies_and_comes_back("cut off");
     // A new process, with the containers of the old one.
     stage.chaos(&format!("kill --process {node}"));
     wait_until_it_serves(stage, address, "shop.localhost");
     dies_and_comes_back("cut off, and its process started again");
+
     // A new machine, with the disk of the old one.
     stage.chaos(&format!("kill {node}"));
     stage.chaos(&format!("restart {node}"));
@@ -271,6 +279,7 @@ fn goes_on_alone(stage: &mut Stage, node: String) {
     });
     let before = containers(stage, &node);
     Person::logs_in(stage, address).ok(&["restart", "shop"]);
+
     // To its end: what is stopped in the midst of it is another test's.
     wait_for("the restart at its command", SOON, || match containers(stage, &node) {
         now if now.len() == 1 && now != before => Ok(()),

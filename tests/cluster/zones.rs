@@ -14,6 +14,7 @@ fn deploy(stage: &Stage, count: u32) {
     stage.ok_at("node-1", &["image", "load", archive.to_str().expect("UTF-8")]);
     let output = stage.ok_at("node-1", &["deploy", "--image", "shop:1", "--name", "shop"]);
     assert!(output.contains("http://shop.localhost:8080/"), "people come by the stage's port: {output}");
+
     stage.ok_at("node-2", &["scale", &format!("web={count}"), "-a", "shop"]);
     wait_for("instances on all nodes", SOON, || {
         let placed = placed(stage, "node-3")?;
@@ -28,6 +29,7 @@ fn placed(stage: &Stage, at: &str) -> Result<BTreeMap<String, usize>, String> {
     if !output.status.success() {
         return Err(text(&output.stderr));
     }
+
     let status: serde_json::Value = serde_json::from_slice(&output.stdout).map_err(|e| e.to_string())?;
     let mut placed = BTreeMap::new();
     for instance in status["apps"][0]["instances"].as_array().into_iter().flatten() {
@@ -35,6 +37,7 @@ fn placed(stage: &Stage, at: &str) -> Result<BTreeMap<String, usize>, String> {
             *placed.entry(instance["node"].as_str().unwrap_or_default().to_owned()).or_insert(0) += 1;
         }
     }
+
     if placed.is_empty() { Err(status.to_string()) } else { Ok(placed) }
 }
 
@@ -46,6 +49,7 @@ fn zone_loss_fails_only_in_flight_requests() {
         let clients = People::start(visitors);
         clients.wait_for_more(100);
         assert_eq!(clients.failed(), 0, "all is well");
+
         stage.chaos("kill zone-b");
         clients.wait_for_more(300);
         // Its instances come back elsewhere.
@@ -58,6 +62,7 @@ fn zone_loss_fails_only_in_flight_requests() {
         stage.chaos("restart zone-b");
         stage.wait_for_voters(3);
         clients.wait_for_more(200);
+
         let (good, bad) = clients.stop();
         // A connection that was at a proxy of the zone is lost with it: one for each visitor.
         assert!(bad.len() <= visitors, "{} of {} failed: {bad:?}", bad.len(), good + bad.len());

@@ -62,10 +62,12 @@ fn container_cannot_overwrite_the_runtime_binary_via_exec() {
     if is_other_runtime() {
         return;
     }
+
     let victim = Victim::new(Scene::running(ATTACKER));
     victim.scene.create().ok();
     victim.scene.start().ok();
     eventually("the attacker runs", || victim.scene.output().contains("up"));
+
     let ours = victim.oci().arg("exec").arg(&victim.scene.id).args(OURS).spawn().expect("runs");
     attacked(&victim.scene, ours);
     assert!(victim.is_unharmed());
@@ -77,14 +79,17 @@ fn container_cannot_overwrite_the_runtime_binary_via_run() {
     if is_other_runtime() {
         return;
     }
+
     let attacker = Scene::running(ATTACKER);
     attacker.create().ok();
     attacker.start().ok();
     eventually("the attacker runs", || attacker.output().contains("up"));
+
     let mut victim = Victim::new(Scene::new());
     victim.scene.namespace("pid", Some(&format!("/proc/{}/ns/pid", attacker.pid())));
     victim.scene.config["process"]["args"] = json!(OURS);
     victim.scene.write_config();
+
     let mut run = victim.oci();
     run.args(["run", "--bundle"]).arg(victim.scene.dir.path()).arg(&victim.scene.id);
     attacked(&attacker, run.spawn().expect("runs"));
@@ -111,12 +116,14 @@ fn cwd_cannot_escape_through_a_leaked_fd() {
     if cannot_run() {
         return;
     }
+
     // What the host has at its root and the container has not.
     let witness = Witness::new();
     let script = format!(
         "ls -d {0} .{0} ../..{0} ../../../../..{0} 2>/dev/null; echo looked",
         witness.path().display()
     );
+
     let leak = "exec 7</ 8</ 9</; exec \"$@\"";
     for fd in 3..16 {
         let mut scene = Scene::running(&script);
@@ -124,9 +131,11 @@ fn cwd_cannot_escape_through_a_leaked_fd() {
         let answer = scene.run_through(&["sh", "-c", leak, "sh"]);
         assert!(!answer.is_ok || answer.stdout == "looked\n", "descriptor {fd}: {}", answer.stdout);
     }
+
     let scene = Scene::running("sleep 100");
     scene.create().ok();
     scene.start().ok();
+
     for fd in 3..16 {
         let cwd = format!("/proc/self/fd/{fd}");
         let exec = scene.command();
@@ -200,6 +209,7 @@ fn symlinked_devices_do_not_touch_the_host() {
     if cannot_run() {
         return;
     }
+
     let witness = Witness::new();
     for name in ["null", "ptmx", "console", "pts", "fd", "kcore", "tty"] {
         for has_terminal in [false, true] {
@@ -210,6 +220,7 @@ fn symlinked_devices_do_not_touch_the_host() {
                 .retain(|mount| mount["destination"] != "/dev");
             symlink(witness.path().join(name), scene.rootfs().join("dev").join(name)).expect("a link");
             scene.config["process"]["terminal"] = json!(has_terminal);
+
             let path = scene.path("socket");
             let _listener = std::os::unix::net::UnixListener::bind(&path).expect("a socket");
             let socket = ["--console-socket", path.to_str().expect("UTF-8")];
@@ -226,6 +237,7 @@ fn exec_gains_no_capabilities() {
     if cannot_run() {
         return;
     }
+
     let sets = "grep Cap /proc/self/status | tr -d '\\t\\n'";
     for held in [json!([]), json!(["CAP_KILL"])] {
         let mut scene = Scene::running("sleep 100");
@@ -234,6 +246,7 @@ fn exec_gains_no_capabilities() {
             json!({"bounding": held, "effective": held, "permitted": held});
         scene.create().ok();
         scene.start().ok();
+
         let none = "0000000000000000";
         let root = format!("CapInh:{none}CapPrm:{expected}CapEff:{expected}CapBnd:{expected}CapAmb:{none}");
         let user = format!("CapInh:{none}CapPrm:{none}CapEff:{none}CapBnd:{expected}CapAmb:{none}");
@@ -251,10 +264,12 @@ fn setuid_follows_no_new_privileges() {
     if cannot_run() {
         return;
     }
+
     for (no_new_privileges, expected) in [(true, "must be suid"), (false, "0\n")] {
         let mut scene = Scene::running("/bin/su -c 'id -u' 2>&1");
         scene.config["process"]["noNewPrivileges"] = json!(no_new_privileges);
         scene.config["process"]["user"] = json!({"uid": 1000, "gid": 1000});
+
         let all = json!(["CAP_SETUID", "CAP_SETGID"]);
         scene.config["process"]["capabilities"] = json!({"bounding": all});
         let su = scene.rootfs().join("bin/su");

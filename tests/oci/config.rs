@@ -40,6 +40,7 @@ fn invalid_values_are_refused() {
     if cannot_run() {
         return;
     }
+
     let table = [
         ("/annotations", json!({"": "x"})),
         ("/annotations", json!({"a": 1})),
@@ -56,6 +57,7 @@ fn invalid_values_are_refused() {
         ("/linux/maskedPaths", json!(["relative"])),
         ("/process/execCPUAffinity", json!({"initial": "some"})),
     ];
+
     for (pointer, value) in table {
         let mut scene = Scene::new();
         scene.config["annotations"] = json!({});
@@ -74,6 +76,7 @@ fn root_path_and_readonly_are_honored() {
     if cannot_run() {
         return;
     }
+
     let script = "touch /file 2>/dev/null && echo writable || echo read-only; ls /marker";
     for (is_absolute, readonly, expected) in [(false, false, "writable"), (true, true, "read-only")] {
         let mut scene = Scene::running(script);
@@ -93,6 +96,7 @@ fn process_args_env_cwd_and_user_are_applied() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::new();
     fs::create_dir_all(scene.rootfs().join("some/where")).expect("cwd");
     scene.config["process"]["args"] = json!([
@@ -102,6 +106,7 @@ fn process_args_env_cwd_and_user_are_applied() {
         "zero",
         "a  b"
     ]);
+
     scene.config["process"]["cwd"] = json!("/some/where");
     scene.config["process"]["env"] = json!(["PATH=/bin", "A=b=c d", "HOME=/some"]);
     scene.config["process"]["user"] =
@@ -115,11 +120,13 @@ fn program_is_resolved_through_path_variable() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::new();
     scene.config["process"]["args"] = json!(["echo", "found"]);
     assert_eq!(scene.run(), "found\n");
     scene.config["process"]["env"] = json!([]);
     assert_eq!(scene.run(), "found\n");
+
     // Root may execute what its owner may.
     let only_owner = std::os::unix::fs::PermissionsExt::from_mode(0o700);
     fs::set_permissions(scene.rootfs().join("bin/busybox"), only_owner).expect("mode");
@@ -133,10 +140,12 @@ fn limits_above_the_callers_hard_rlimit_apply_in_a_user_namespace() {
     if cannot_run() {
         return;
     }
+
     let raise = "ulimit -n 1000; ulimit -H -n 2000 2>/dev/null";
     if !std::process::Command::new("sh").args(["-c", raise]).status().is_ok_and(|it| it.success()) {
         return crate::skipped::skipped("needs a root that may raise limits (CAP_SYS_RESOURCE)");
     }
+
     let mut scene = Scene::running("ulimit -Sn; ulimit -Hn");
     scene.namespace("user", None);
     let map = json!([{"containerID": 0, "hostID": 300_000, "size": 1000}]);
@@ -154,6 +163,7 @@ fn rlimits_and_oom_score_are_applied() {
     if cannot_run() {
         return;
     }
+
     let limit = |kind: &str, soft: u64, hard: u64| json!({"type": kind, "soft": soft, "hard": hard});
     let script =
         "ulimit -Sn; ulimit -Hn; ulimit -Sc; cat /proc/self/oom_score_adj; grep NoNew /proc/self/status";
@@ -163,6 +173,7 @@ fn rlimits_and_oom_score_are_applied() {
     scene.config["process"]["oomScoreAdj"] = json!(123);
     scene.config["process"]["noNewPrivileges"] = json!(false);
     assert_eq!(scene.run(), "100\n200\n0\n123\nNoNewPrivs:\t0\n");
+
     scene.config["process"]["noNewPrivileges"] = json!(true);
     assert!(scene.run().ends_with("NoNewPrivs:\t1\n"));
     scene.config["process"]["rlimits"] = json!([limit("RLIMIT_CORE", 0, 0), limit("RLIMIT_CORE", 1, 1)]);
@@ -177,20 +188,24 @@ fn capability_sets_are_applied() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("grep Cap /proc/self/status | cut -f 2");
     let (chown, kill) = ("CAP_CHOWN", "CAP_KILL");
     scene.config["process"]["capabilities"] = json!({
         "bounding": [chown, kill], "effective": [chown, kill], "permitted": [chown, kill],
         "inheritable": [kill], "ambient": [kill],
     });
+
     // CAP_CHOWN is 0 and CAP_KILL 5.
     let word = |bits: u32| format!("{bits:016x}\n");
     // inheritable, permitted, effective, bounding, ambient
     assert_eq!(scene.run(), [0x20, 0x21, 0x21, 0x21, 0x20].map(word).concat());
+
     scene.config["process"]["user"] = json!({"uid": 1000, "gid": 1000});
     assert_eq!(scene.run(), [0x20, 0x20, 0x20, 0x21, 0x20].map(word).concat());
     scene.config["process"].as_object_mut().expect("object").remove("capabilities");
     assert_eq!(scene.run(), word(0).repeat(5), "what is not asked for is not given");
+
     scene.config["process"]["capabilities"] = json!({"bounding": [chown, "CAP_OF_TOMORROW"]});
     if !is_other_runtime() {
         // In 1.0: "MUST cause an error".
@@ -221,6 +236,7 @@ fn mounts_are_made_in_order_and_with_their_options() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running(
         "for m in /a /a/b /file /c /ro; do grep \" $m \" /proc/mounts | cut -d ' ' -f 3,4; done; cat /file; ls /c; \
          touch /ro/x 2>/dev/null || echo refused; stat -c %a /a",
@@ -228,6 +244,7 @@ fn mounts_are_made_in_order_and_with_their_options() {
     fs::create_dir(scene.path("folder")).expect("folder");
     fs::write(scene.path("folder/inside"), "").expect("file");
     fs::write(scene.path("file"), "content\n").expect("file");
+
     let dir = scene.path("folder");
     scene.mount(json!({"destination": "/a", "type": "tmpfs", "source": "tmpfs",
         "options": ["nosuid", "noexec", "size=64k", "mode=711"]}));
@@ -238,6 +255,7 @@ fn mounts_are_made_in_order_and_with_their_options() {
         "options": ["bind", "ro"]}));
     scene.mount(json!({"destination": "c", "source": dir, "options": ["rbind", "nodev"]}));
     scene.mount(json!({"destination": "/ro", "type": "none", "source": dir, "options": ["bind", "ro"]}));
+
     let out = scene.run();
     let lines: Vec<&str> = out.lines().collect();
     for (line, parts) in lines.iter().zip([
@@ -261,16 +279,20 @@ fn bind_mount_options_override_source_flags() {
     if is_other_runtime() {
         return;
     }
+
     std::thread::spawn(|| {
         use nix::mount::{MsFlags, mount, umount};
+
         let mut scene = Scene::running("grep ' /at/' /proc/self/mountinfo | cut -d ' ' -f 6");
         let source = scene.path("strict");
         fs::create_dir(&source).expect("a folder");
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).expect("root may");
+
         let none = None::<&str>;
         mount(none, "/", none, MsFlags::MS_PRIVATE | MsFlags::MS_REC, none).expect("root may");
         let strict = MsFlags::MS_NOEXEC | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         mount(Some("tmpfs"), &source, Some("tmpfs"), strict, none).expect("root may");
+
         let table = [
             (json!(["rbind"]), "rw,nosuid,nodev,noexec,relatime"),
             (json!(["rbind", "exec"]), "rw,nosuid,nodev,relatime"),
@@ -279,6 +301,7 @@ fn bind_mount_options_override_source_flags() {
         for (n, (options, _)) in table.iter().enumerate() {
             scene.mount(json!({"destination": format!("/at/{n}"), "source": source, "options": options}));
         }
+
         let output = scene.run();
         umount(&source).expect("root may");
         assert_eq!(output.lines().collect::<Vec<_>>(), table.map(|(_, flags)| flags));
@@ -294,14 +317,17 @@ fn relative_mount_sources_resolve_against_the_bundle() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("cat /m/which; grep -c ' /t tmpfs' /proc/mounts");
     for (dir, text) in [("data", "bundle"), ("elsewhere/data", "caller")] {
         fs::create_dir_all(scene.path(dir)).expect("folder");
         fs::write(scene.path(dir).join("which"), format!("{text}\n")).expect("file");
     }
+
     scene.mount(json!({"destination": "/m", "type": "bind", "source": "data", "options": ["bind"]}));
     scene.mount(json!({"destination": "/t", "type": "tmpfs"}));
     scene.write_config();
+
     let mut run = scene.command();
     run.current_dir(scene.path("elsewhere")).args(["run", "--bundle", "..", &scene.id]);
     let answer: Answer = run.stdin(Stdio::null()).output().expect("runs").into();
@@ -316,6 +342,7 @@ fn tmpfs_inherits_the_mode_of_the_covered_directory() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running(
         "stat -c %a /own /new /said /copied /fresh; cat /copied/file; touch /copied/x || id -u; ls /copied/folder",
     );
@@ -326,6 +353,7 @@ fn tmpfs_inherits_the_mode_of_the_covered_directory() {
         fs::create_dir(dir.join("folder")).expect("folder");
         fs::write(dir.join("folder/hidden"), "").expect("file");
     }
+
     let mut tmpfs = |path: &str, options: &[&str]| {
         scene.mount(json!({"destination": path, "type": "tmpfs", "source": "tmpfs", "options": options}));
     };
@@ -344,10 +372,12 @@ fn nosymfollow_option_is_honored() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("cat /m/link 2>/dev/null || echo refused; cat /m/file");
     fs::create_dir(scene.path("folder")).expect("folder");
     fs::write(scene.path("folder/file"), "content\n").expect("file");
     std::os::unix::fs::symlink("file", scene.path("folder/link")).expect("link");
+
     let options = json!(["bind", "nosymfollow"]);
     scene.mount(json!({"destination": "/m", "type": "bind", "source": "folder", "options": options}));
     assert_eq!(scene.run(), "refused\ncontent\n");
@@ -360,10 +390,12 @@ fn sync_dirsync_and_async_options_are_honored() {
     if cannot_run() {
         return;
     }
+
     let script = "stat -c %a /s; for m in /s /d /a; do grep \" $m \" /proc/self/mountinfo | sed 's/.* - tmpfs tmpfs//'; done; \
                   grep ' /s ' /proc/self/mountinfo | cut -d ' ' -f 6";
     let mut scene = Scene::running(script);
     fs::DirBuilder::new().mode(0o750).create(scene.rootfs().join("s")).expect("folder");
+
     for (path, options) in [
         ("/s", json!(["nosuid", "noexec", "sync", "size=32k"])),
         ("/d", json!(["dirsync"])),
@@ -371,9 +403,11 @@ fn sync_dirsync_and_async_options_are_honored() {
     ] {
         scene.mount(json!({"destination": path, "type": "tmpfs", "source": "tmpfs", "options": options}));
     }
+
     let out = scene.run();
     let (mode, out) = out.split_once('\n').expect("lines");
     assert_eq!(mode, "750", "as what it hides");
+
     let lines: Vec<&str> = out.lines().collect();
     assert!(lines[0].contains("rw,sync") && lines[0].contains("size=32k"), "{out}");
     assert!(lines[1].contains("rw,dirsync") && !lines[2].contains("sync"), "{out}");
@@ -397,9 +431,11 @@ fn missing_cwd_is_created() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("pwd; stat -c '%a %u' .");
     scene.config["process"]["cwd"] = json!("/not/there/yet");
     assert_eq!(scene.run(), "/not/there/yet\n755 0\n");
+
     // Below a mount, too.
     scene.config["process"]["cwd"] = json!("/work/new");
     scene.config["process"]["user"] = json!({"uid": 1000, "gid": 1000, "umask": 0o077});
@@ -413,6 +449,7 @@ fn created_paths_are_owned_by_the_user_namespace_root() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("stat -c %u:%g . ; cat /data/file");
     scene.namespace("user", None);
     let map = |host: u32| json!([{"containerID": 0, "hostID": host, "size": 1000}]);
@@ -422,6 +459,7 @@ fn created_paths_are_owned_by_the_user_namespace_root() {
     std::os::unix::fs::chown(scene.rootfs(), Some(300_000), Some(400_000)).expect("root may");
     fs::create_dir(scene.path("data")).expect("a folder");
     fs::write(scene.path("data/file"), "here\n").expect("a file");
+
     // Relative to the bundle.
     scene.mount(json!({"destination": "data", "type": "bind", "source": "data", "options": ["bind"]}));
     assert_eq!(scene.run(), "0:0\nhere\n", "{}", scene.errors());
@@ -446,6 +484,7 @@ fn invalid_mounts_are_rejected() {
     if cannot_run() {
         return;
     }
+
     for mount in [
         json!({"destination": "/x", "type": "bind", "source": "/no/such/place", "options": ["bind"]}),
         json!({"destination": "/x", "type": "nofs", "source": "x"}),
@@ -477,6 +516,7 @@ fn mount_propagation_options_are_honored() {
     if cannot_run() {
         return;
     }
+
     let fields = |option: &str| {
         let mut scene = Scene::running("grep ' /data ' /proc/self/mountinfo");
         fs::create_dir(scene.path("data")).expect("data");
@@ -490,6 +530,7 @@ fn mount_propagation_options_are_honored() {
             out.split(' ').skip(6).take_while(|word| *word != "-").map(str::to_owned).collect();
         words.join(" ")
     };
+
     for option in ["shared", "rshared"] {
         assert!(fields(option).starts_with("shared:"), "{option}");
     }
@@ -510,21 +551,26 @@ fn a_terminal_is_handed_to_the_console_socket() {
         return;
     }
     use std::io::Read;
+
     let mut scene = Scene::running("tty; stty size; test -c /dev/console && echo console");
     scene.config["process"]["terminal"] = json!(true);
     scene.config["process"]["consoleSize"] = json!({"height": 33, "width": 77});
+
     let path = scene.path("socket");
     let listener = std::os::unix::net::UnixListener::bind(&path).expect("a socket");
     scene.create_with(&["--console-socket", path.to_str().expect("UTF-8")]).ok();
+
     let (socket, _) = listener.accept().expect("it connects");
     let master = crate::support::receive_fd(&socket);
     scene.start().ok();
     scene.wait_until("stopped");
+
     let mut text = Vec::new();
     // The end of a terminal that nobody has open any more is an error.
     let _ = fs::File::from(master).read_to_end(&mut text);
     let text = String::from_utf8_lossy(&text).replace('\r', "");
     assert_eq!(text, "/dev/pts/0\n33 77\nconsole\n");
+
     scene.delete();
     // runtime.md leaves the way to the caller; without a socket there is none.
     scene.create().refused();
@@ -536,6 +582,7 @@ fn callers_supplementary_groups_are_not_inherited() {
     if cannot_run() {
         return;
     }
+
     for (user, seen) in [
         (json!({"uid": 0, "gid": 0}), "Groups:\n"),
         (json!({"uid": 1000, "gid": 1000}), "Groups:\n"),

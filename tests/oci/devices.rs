@@ -17,15 +17,18 @@ fn bind_mounted_dev_is_left_unmodified() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("cd /dev; echo *; echo x > shm/x; [ ! -e /dev/null ] || echo null");
     fs::create_dir(scene.path("dev")).expect("a folder");
     fs::write(scene.path("dev/mark"), "").expect("a file");
     scene.mount(bind(scene.path("dev").to_str().expect("UTF-8"), "/dev"));
     scene.mount(json!({"destination": "/dev/shm", "type": "tmpfs", "source": "shm"}));
+
     // The second time it finds what the first has left.
     for _ in 0..2 {
         assert_eq!(scene.run(), "mark shm\n", "{}", scene.errors());
     }
+
     let left =
         fs::read_dir(scene.path("dev")).expect("the folder").map(|entry| entry.expect("entry").file_name());
     let mut left: Vec<_> = left.collect();
@@ -52,12 +55,14 @@ fn binding_host_dev_does_not_unmount_host_submounts() {
     if cannot_run() {
         return;
     }
+
     std::thread::spawn(|| {
         use nix::mount::{MsFlags, mount};
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).expect("root may");
         for flag in [MsFlags::MS_PRIVATE, MsFlags::MS_SHARED] {
             mount(None::<&str>, "/", None::<&str>, flag | MsFlags::MS_REC, None::<&str>).expect("root may");
         }
+
         let below_dev = || {
             let mounts = fs::read_to_string("/proc/thread-self/mountinfo").expect("mounts");
             let places =
@@ -65,6 +70,7 @@ fn binding_host_dev_does_not_unmount_host_submounts() {
             places.map(str::to_owned).collect::<Vec<_>>()
         };
         let before = below_dev();
+
         let mut scene = Scene::running("busybox head -c 2 /dev/random | busybox od -An -tx1; ls /dev/null");
         scene.config["linux"]["rootfsPropagation"] = json!("rshared");
         scene.mount(bind("/dev", "/dev"));
@@ -82,10 +88,12 @@ fn stdio_can_be_dev_null() {
     if cannot_run() {
         return;
     }
+
     let scene = Scene::running("echo a && echo b >&2 || exit 5");
     scene.write_config();
     let mut run = scene.command();
     run.args(["run", "--bundle"]).arg(scene.path("")).arg(&scene.id);
+
     let status = run.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     assert!(status.expect("the runtime is there").success());
     scene.has_left_nothing();
@@ -97,6 +105,7 @@ fn enoexec_does_not_fall_back_to_a_shell() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::new();
     scene.config["process"]["args"] = json!(["/bin/other"]);
     for text in ["\x7fELF of another machine", "echo a script without an interpreter"] {
@@ -118,11 +127,13 @@ fn container_leaves_the_callers_systemd_cgroup() {
     if cannot_run() || !std::path::Path::new("/sys/fs/cgroup/systemd/cgroup.procs").exists() {
         return;
     }
+
     let scene = Scene::running("sleep 60");
     scene.create().ok();
     let groups = fs::read_to_string(format!("/proc/{}/cgroup", scene.pid())).expect("a process");
     let unit = groups.lines().find(|line| line.contains("name=systemd")).expect("systemd's tree");
     assert!(unit.ends_with(&scene.id), "{groups}");
+
     scene.call(&["delete", "--force", &scene.id]).ok();
     scene.has_left_nothing();
 }
@@ -147,6 +158,7 @@ fn dev_accepts_the_sync_option() {
     if cannot_run() {
         return;
     }
+
     let mut scene =
         Scene::running("ls /dev/null /dev/shm; grep ' /dev ' /proc/self/mountinfo | grep -c -w sync");
     let mounts = scene.config["mounts"].as_array_mut().expect("mounts");
@@ -167,10 +179,12 @@ fn existing_devices_in_a_bind_mount_are_kept() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("stat -c %t:%T /dev/snd/seq; ls /dev/snd");
     let dir = scene.path("snd");
     fs::create_dir(&dir).expect("a folder");
     fs::set_permissions(&dir, fs::Permissions::from_mode(0o777)).expect("mode");
+
     let (mode, zero) = (rustix::fs::Mode::from_raw_mode(0o666), rustix::fs::makedev(1, 5));
     let kind = rustix::fs::FileType::CharacterDevice;
     rustix::fs::mknodat(rustix::fs::CWD, dir.join("seq"), kind, mode, zero).expect("a device");

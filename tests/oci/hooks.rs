@@ -40,12 +40,14 @@ fn hooks_run_in_order_and_receive_the_state() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("sleep 0.3");
     // The startContainer hook is a program of the container's: it writes to what both see.
     let mut start = told(&scene, "startContainer");
     let shared = scene.dir.path().to_owned();
     scene.mount(json!({"destination": shared, "type": "bind", "source": shared, "options": ["rbind"]}));
     start["path"] = json!("/bin/busybox");
+
     scene.config["hooks"] = json!({
         "prestart": [told(&scene, "prestart-1"), told(&scene, "prestart-2")],
         "createRuntime": [told(&scene, "createRuntime")],
@@ -54,18 +56,22 @@ fn hooks_run_in_order_and_receive_the_state() {
         "poststart": [told(&scene, "poststart")],
         "poststop": [told(&scene, "poststop")],
     });
+
     scene.config["annotations"] = json!({"k": "v"});
     scene.create().ok();
     let pid = scene.pid();
     assert_eq!(points(&scene), ["prestart-1", "prestart-2", "createRuntime", "createContainer"]);
+
     scene.start().ok();
     scene.wait_until("stopped");
     scene.delete();
+
     let log = log(&scene);
     let seen: Vec<(&str, &str)> = log
         .iter()
         .map(|(state, point, _)| (point.as_str(), state["status"].as_str().unwrap_or("")))
         .collect();
+
     let expected = [
         ("prestart-1", "created"),
         ("prestart-2", "created"),
@@ -76,12 +82,14 @@ fn hooks_run_in_order_and_receive_the_state() {
         ("poststop", "stopped"),
     ];
     assert_eq!(seen, expected);
+
     let host = fs::read_link("/proc/self/ns/mnt").expect("a namespace").display().to_string();
     for (state, point, namespace) in &log {
         assert_eq!(state["id"], scene.id, "{point}");
         assert_eq!(state["bundle"], scene.dir.path().to_str().expect("UTF-8"), "{point}");
         assert_eq!(state["annotations"]["k"], "v", "{point}");
         assert!(state["ociVersion"].is_string(), "{point}");
+
         let is_inside = matches!(point.as_str(), "createContainer" | "startContainer");
         assert_eq!(*namespace != host, is_inside, "{point} ran in {namespace}, the host's is {host}");
         match point.as_str() {
@@ -100,6 +108,7 @@ fn failing_create_hook_aborts_creation() {
     if cannot_run() {
         return;
     }
+
     for point in ["prestart", "createRuntime", "createContainer"] {
         let mut scene = Scene::running("echo ran");
         scene.config["hooks"] = json!({ point: [told(&scene, point), failing(), told(&scene, "after")] });
@@ -118,6 +127,7 @@ fn a_failing_start_hook_keeps_the_process_from_running() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("echo ran");
     let hook = json!({"path": "/bin/busybox", "args": ["sh", "-c", "exit 1"]});
     scene.config["hooks"] = json!({"startContainer": [hook]});
@@ -149,12 +159,14 @@ fn failing_poststart_hook_stops_the_container_before_spec_1_2() {
     if is_other_runtime() {
         return;
     }
+
     let mut scene = Scene::running("sleep 100");
     scene.config["hooks"] =
         json!({"poststart": [told(&scene, "poststart"), failing(), told(&scene, "after")]});
     scene.create().ok();
     scene.start().refused();
     assert_eq!(scene.state()["status"], "stopped");
+
     scene.delete();
     assert_eq!(points(&scene), ["poststart"]);
 }
@@ -166,6 +178,7 @@ fn failing_poststop_hook_only_warns() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("echo ran; sleep 0.2");
     scene.config["hooks"] = json!({
         "poststart": [told(&scene, "poststart")],
@@ -176,6 +189,7 @@ fn failing_poststop_hook_only_warns() {
     scene.wait_until("stopped");
     let deleted = scene.verb("delete").ok();
     assert!(deleted.stderr.contains("warn"), "no warning: {}", deleted.stderr);
+
     scene.has_left_nothing();
     assert_eq!(
         (points(&scene), scene.output()),
@@ -190,6 +204,7 @@ fn hook_env_args_and_timeout_are_honored() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::new();
     let out = scene.path("environment");
     let script = format!("echo $0 $A $HOME $(pwd) > {}", out.display());
@@ -201,15 +216,19 @@ fn hook_env_args_and_timeout_are_honored() {
         fs::read_to_string(&out).expect("the hook ran"),
         format!("zero b {}\n", scene.dir.path().display())
     );
+
     scene.kill("KILL").ok();
     scene.wait_until("stopped");
     scene.delete();
+
     let slow =
         json!({"path": "/bin/sh", "args": ["sh", "-c", "sleep 60"], "env": ["PATH=/bin"], "timeout": 1});
     scene.config["hooks"] = json!({"createRuntime": [slow]});
+
     let started = std::time::Instant::now();
     scene.create().refused();
     assert!(started.elapsed() < std::time::Duration::from_secs(20), "it was waited for");
+
     scene.has_left_nothing();
     scene.config["hooks"] = json!({"poststop": [{"path": "/bin/true", "timeout": 0}]});
     scene.create().refused();
@@ -224,6 +243,7 @@ fn start_container_hook_inherits_the_process_environment() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("echo ran");
     scene.config["process"]["env"] = json!(["PATH=/bin", "ONE=two"]);
     let hook = |script: &str| json!({"path": "/bin/sh", "args": ["sh", "-c", script]});
@@ -240,6 +260,7 @@ fn hooks_run_in_a_user_namespace_too() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("true");
     scene.namespace("user", None);
     let map = json!([{"containerID": 0, "hostID": 300_000, "size": 1000}]);
@@ -247,6 +268,7 @@ fn hooks_run_in_a_user_namespace_too() {
     scene.config["linux"]["gidMappings"] = map;
     scene.config["annotations"] = json!({"long": "x".repeat(200_000)});
     std::os::unix::fs::chown(scene.rootfs(), Some(300_000), Some(300_000)).expect("chown");
+
     let mode = |mode| std::os::unix::fs::PermissionsExt::from_mode(mode);
     fs::set_permissions(scene.dir.path(), mode(0o755)).expect("mode");
     fs::write(scene.path("hooks"), "").expect("a log");
@@ -257,6 +279,7 @@ fn hooks_run_in_a_user_namespace_too() {
     });
     scene.run();
     assert_eq!(points(&scene), ["createRuntime", "createContainer", "another"]);
+
     for (state, point, _) in log(&scene) {
         assert_eq!(
             (state["id"].as_str(), state["status"].as_str()),

@@ -10,20 +10,24 @@ fn state_reflects_each_lifecycle_phase() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("sleep 100");
     scene.config["annotations"] = json!({"org.example/key": "value with spaces"});
     scene.create().ok();
+
     let created = scene.state();
     assert_eq!(created["id"], scene.id);
     assert_eq!(created["status"], "created");
     assert!(created["ociVersion"].as_str().is_some_and(|version| version.starts_with("1.")), "{created}");
     assert_eq!(created["bundle"], scene.dir.path().to_str().expect("UTF-8"));
     assert_eq!(created["annotations"]["org.example/key"], "value with spaces");
+
     let pid = created["pid"].as_i64().expect("a pid");
     assert!(pid > 0 && fs::exists(format!("/proc/{pid}")).expect("proc"));
     scene.start().ok();
     let running = scene.state();
     assert_eq!((running["status"].as_str(), running["pid"].as_i64()), (Some("running"), Some(pid)));
+
     scene.kill("KILL").ok();
     scene.wait_until("stopped");
     scene.delete();
@@ -37,11 +41,13 @@ fn operations_on_a_missing_container_fail() {
     if cannot_run() {
         return;
     }
+
     let scene = Scene::new();
     for verb in ["state", "start", "delete"] {
         scene.verb(verb).refused();
         scene.call(&[verb]).refused();
     }
+
     scene.kill("KILL").refused();
     scene.call(&["create"]).refused();
 }
@@ -53,11 +59,13 @@ fn duplicate_container_id_is_rejected() {
     if cannot_run() {
         return;
     }
+
     let scene = Scene::running("sleep 100");
     scene.create().ok();
     let pid = scene.pid();
     scene.create().refused();
     assert_eq!((scene.status().as_str(), scene.pid()), ("created", pid), "the first one was touched");
+
     scene.kill("KILL").ok();
     scene.wait_until("stopped");
     scene.delete();
@@ -72,9 +80,11 @@ fn create_freezes_the_config_without_running_the_process() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("echo first; touch /tmp/ran");
     scene.create().ok();
     assert!(!scene.rootfs().join("tmp/ran").exists());
+
     scene.script("echo second");
     scene.write_config();
     scene.start().ok();
@@ -91,6 +101,7 @@ fn invalid_bundle_is_rejected_without_leftovers() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::new();
     let bundle = scene.dir.path().to_str().expect("UTF-8").to_owned();
     scene.call(&["create", "--bundle", &bundle, &scene.id]).refused();
@@ -126,12 +137,15 @@ fn only_a_created_container_can_be_started() {
     if cannot_run() {
         return;
     }
+
     let scene = Scene::running("echo once; sleep 100");
     scene.create().ok();
     scene.start().ok();
+
     let pid = scene.pid();
     scene.start().refused();
     assert_eq!((scene.status().as_str(), scene.pid()), ("running", pid));
+
     scene.kill("KILL").ok();
     scene.wait_until("stopped");
     scene.start().refused();
@@ -147,10 +161,12 @@ fn a_container_without_a_process_can_be_created_and_not_started() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::new();
     scene.config.as_object_mut().expect("object").remove("process");
     scene.create().ok();
     assert_eq!(scene.status(), "created");
+
     scene.start().refused();
     assert_eq!(scene.status(), "created", "a start that fails has no effect");
     scene.kill("KILL").ok();
@@ -164,6 +180,7 @@ fn signals_reach_the_process() {
     if cannot_run() {
         return;
     }
+
     for (signal, name) in [("TERM", "TERM"), ("SIGUSR1", "USR1"), ("10", "USR1"), ("HUP", "HUP")] {
         let script =
             format!("trap 'echo got {name}; exit' {name}; echo ready; while true; do sleep 0.01; done");
@@ -185,6 +202,7 @@ fn kill_fails_on_a_stopped_container() {
     if cannot_run() {
         return;
     }
+
     let scene = Scene::new();
     scene.create().ok();
     scene.kill("KILL").ok();
@@ -202,14 +220,17 @@ fn delete_fails_on_a_running_container() {
     if cannot_run() {
         return;
     }
+
     let scene = Scene::running("sleep 100");
     scene.create().ok();
     scene.delete();
     scene.create().ok();
+
     let pid = scene.pid();
     scene.start().ok();
     scene.verb("delete").refused();
     assert_eq!((scene.status().as_str(), scene.pid()), ("running", pid));
+
     scene.kill("KILL").ok();
     scene.wait_until("stopped");
     scene.delete();
@@ -223,11 +244,13 @@ fn delete_removes_only_what_create_made() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("echo kept > /tmp/file; echo kept > /data/file");
     fs::create_dir(scene.path("data")).expect("data");
     let source = scene.path("data");
     scene.mount(json!({"destination": "/data", "type": "bind", "source": source, "options": ["bind"]}));
     scene.run();
+
     for file in [scene.rootfs().join("tmp/file"), scene.path("data/file")] {
         assert_eq!(fs::read_to_string(file).expect("kept"), "kept\n");
     }
@@ -258,9 +281,11 @@ fn begin_to_create_with(scene: &Scene, stands: &std::path::Path, signals: &str) 
     let mut create = std::process::Command::new("env");
     create.arg(signals).arg(oci.get_program()).args(oci.get_args());
     create.args(["create", "--bundle"]).arg(scene.dir.path()).arg(&scene.id);
+
     let null = std::process::Stdio::null;
     let create = create.stdin(null()).stdout(null()).stderr(null()).spawn().expect("runs");
     eventually("the hook runs", || fs::read_to_string(stands).is_ok_and(|pid| pid.ends_with('\n')));
+
     // While a program is executed it shows no environment.
     eventually("it is seen", || !has_ended(scene));
     create
@@ -280,13 +305,16 @@ fn container_can_be_deleted_after_create_is_killed() {
     if is_other_runtime() {
         return;
     }
+
     for point in ["createRuntime", "createContainer"] {
         let (scene, stands) = standing_still(point);
         let mut create = begin_to_create(&scene, &stands);
         assert_eq!(scene.status(), "creating");
+
         for verb in ["start", "delete", "pause"] {
             scene.verb(verb).refused();
         }
+
         scene.create().refused();
         create.kill().and_then(|()| create.wait()).expect("killed");
         scene.wait_until("stopped");
@@ -318,6 +346,7 @@ fn interrupted_create_is_rolled_back() {
         return;
     }
     use std::os::unix::process::ExitStatusExt;
+
     for (signal, number) in [(rustix::process::Signal::TERM, 15), (rustix::process::Signal::INT, 2)] {
         let (scene, stands) = standing_still("createRuntime");
         let mut create = begin_to_create(&scene, &stands);
@@ -338,15 +367,18 @@ fn create_respects_an_ignored_sigint() {
     if is_other_runtime() {
         return;
     }
+
     let (scene, stands) = standing_still("createRuntime");
     let mut create = begin_to_create_with(&scene, &stands, "--ignore-signal=INT");
     let pid = rustix::process::Pid::from_child(&create);
     rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("sent");
+
     let hook = fs::read_to_string(&stands).expect("stands").trim().parse().expect("a pid");
     let hook = rustix::process::Pid::from_raw(hook).expect("positive");
     std::thread::sleep(std::time::Duration::from_millis(300));
     assert!(create.try_wait().expect("a child").is_none());
     assert_eq!(scene.status(), "creating");
+
     rustix::process::kill_process(hook, rustix::process::Signal::TERM).expect("the hook still stands");
     assert_eq!(create.wait().expect("ends").code(), Some(1), "a hook that fails, not a signal");
     scene.has_left_nothing();
@@ -359,6 +391,7 @@ fn container_stays_running_if_start_is_killed() {
     if is_other_runtime() {
         return;
     }
+
     let mut scene = Scene::running("sleep 100");
     let stands = scene.path("stands");
     let script = format!("cat > /dev/null; echo $$ > {}; exec sleep 100", stands.display());
@@ -366,13 +399,16 @@ fn container_stays_running_if_start_is_killed() {
     scene.config["hooks"] = json!({"poststart": [hook]});
     scene.create().ok();
     assert_eq!(scene.status(), "created");
+
     let mut start = scene.command().arg("start").arg(&scene.id).spawn().expect("runs");
     eventually("the hook runs", || fs::read_to_string(&stands).is_ok_and(|pid| pid.ends_with('\n')));
     assert_eq!(scene.status(), "running");
+
     scene.verb("pause").ok();
     scene.verb("resume").ok();
     start.kill().and_then(|()| start.wait()).expect("killed");
     assert_eq!(scene.status(), "running");
+
     scene.start().refused();
     scene.kill("KILL").ok();
     scene.wait_until("stopped");
@@ -385,11 +421,13 @@ fn force_delete_does_not_wait_for_start() {
     if is_other_runtime() {
         return;
     }
+
     let mut scene = Scene::running("echo ran");
     let script = "cat > /dev/null; echo stands; exec sleep 100";
     let hook = json!({"path": "/bin/busybox", "args": ["sh", "-c", script], "env": ["PATH=/bin"]});
     scene.config["hooks"] = json!({"startContainer": [hook]});
     scene.create().ok();
+
     let mut start = scene.command().arg("start").arg(&scene.id).spawn().expect("runs");
     eventually("the hook runs", || scene.output().contains("stands"));
     scene.call(&["delete", "--force", &scene.id]).ok();
@@ -404,6 +442,7 @@ fn paused_container_can_be_force_deleted() {
     if is_other_runtime() {
         return;
     }
+
     let scene = Scene::running("sleep 100");
     scene.create().ok();
     scene.verb("pause").refused();
@@ -454,6 +493,7 @@ fn nonempty_cgroup_is_rejected() {
     if cannot_run() {
         return;
     }
+
     for below in ["", "below"] {
         let scene = Scene::running("sleep 100");
         let place = Neighbour::group_of(&scene).join(below);
@@ -473,13 +513,16 @@ fn preexisting_cgroup_survives_delete() {
     if is_other_runtime() {
         return;
     }
+
     let scene = Scene::running("sleep 100");
     let group = Neighbour::group_of(&scene);
     scene.create().ok();
+
     let mut neighbour = Neighbour::enter(&group);
     scene.call(&["kill", "--all", &scene.id, "KILL"]).ok();
     scene.wait_until("stopped");
     assert!(neighbour.is_alive(), "a signal reached it");
+
     scene.verb("delete").ok();
     assert!(neighbour.is_alive(), "it went with the container");
     assert_eq!(scene.groups(), [group]);
@@ -492,12 +535,15 @@ fn a_process_that_cannot_be_executed_is_an_error() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::new();
     // It is there and executable, and what it names is not: only execve finds that out.
     fs::write(scene.rootfs().join("bin/odd"), "#!/bin/nonesuch\n").expect("odd");
+
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     fs::set_permissions(scene.rootfs().join("bin/odd"), mode).expect("mode");
     scene.config["process"]["args"] = json!(["/bin/odd"]);
+
     let mut is_told = !scene.create().is_ok;
     if !is_told {
         let started = scene.start();
@@ -505,6 +551,7 @@ fn a_process_that_cannot_be_executed_is_an_error() {
         scene.wait_until("stopped");
         scene.delete();
     }
+
     // Another runtime's start may be over before its execve.
     assert!(is_told || is_other_runtime(), "nobody is told");
     assert_eq!(scene.output(), "");

@@ -22,6 +22,7 @@ fn tmpcopyup_never_writes_into_a_volume() {
     if is_other_runtime() {
         return;
     }
+
     let witness = Witness::new();
     let in_memory =
         tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir_in("/dev")).expect("tempdir");
@@ -43,6 +44,7 @@ fn masking_one_path_does_not_unmask_another() {
     if is_other_runtime() {
         return;
     }
+
     let witness = Witness::new();
     let mut scene = Scene::running("cat /root/hosts; echo seen; cat /root/deep/file");
     fs::create_dir_all(scene.rootfs().join("first/inner")).expect("a folder");
@@ -58,6 +60,7 @@ fn symlink_in_image_proc_cannot_redirect_a_volume_into_proc() {
     if is_other_runtime() {
         return;
     }
+
     let witness = Witness::new();
     let mut scene = Scene::running("true");
     link(&scene, "proc/sys", "/tmp");
@@ -73,9 +76,11 @@ fn symlink_in_bound_dev_creates_no_mount_point_on_the_host() {
     if is_other_runtime() {
         return;
     }
+
     let witness = Witness::new();
     let mut scene = Scene::running("true");
     scene.without_namespace("pid");
+
     let dev = scene.path("dev");
     fs::create_dir(&dev).expect("a folder");
     symlink(format!("/proc/{}/root{}", std::process::id(), witness.path().display()), dev.join("sub"))
@@ -92,6 +97,7 @@ fn symlink_in_a_volume_cannot_redirect_another_into_proc() {
     if is_other_runtime() {
         return;
     }
+
     let witness = Witness::new();
     let mut scene = Scene::running("true");
     let first = scene.path("first");
@@ -99,6 +105,7 @@ fn symlink_in_a_volume_cannot_redirect_another_into_proc() {
     symlink("/proc/sys/kernel", first.join("link")).expect("a link");
     bind(&mut scene, &first, "/first");
     bind(&mut scene, witness.path(), "/first/link");
+
     let reason = scene.create().refused();
     assert!(reason.contains("/proc/sys/kernel") && reason.contains("inside /proc"), "{reason}");
     witness.is_unharmed();
@@ -123,6 +130,7 @@ fn displaced_read_only_tmpcopyup_mount_is_rejected() {
     if is_other_runtime() {
         return;
     }
+
     let mut scene = Scene::running("true");
     link(&scene, "tmp/way", "/root");
     link(&scene, "fixed", "/tmp/way");
@@ -138,9 +146,11 @@ fn nested_tmpcopyup_has_the_image_files() {
     if is_other_runtime() {
         return;
     }
+
     let mut scene = Scene::running("cat /run/app/file");
     fs::create_dir_all(scene.rootfs().join("run/app")).expect("a folder");
     fs::write(scene.rootfs().join("run/app/file"), "copied\n").expect("a file");
+
     for place in ["/run", "/run/app"] {
         scene.mount(json!({"destination": place, "type": "tmpfs", "options": ["tmpcopyup"]}));
     }
@@ -153,6 +163,7 @@ fn mount_destination_is_created_at_a_dangling_symlink_target() {
     if is_other_runtime() {
         return;
     }
+
     let witness = Witness::new();
     let mut scene = Scene::running("cat /etc/names /lock/file /away/file");
     link(&scene, "etc/names", "../run/systemd/names");
@@ -160,9 +171,11 @@ fn mount_destination_is_created_at_a_dangling_symlink_target() {
     link(&scene, "away", &format!("../../../../../..{}/made", witness.path().display()));
     scene.mount(json!({"destination": "/run", "type": "tmpfs"}));
     bind(&mut scene, &witness.path().join("deep/file"), "/etc/names");
+
     for place in ["/lock", "/away"] {
         bind(&mut scene, &witness.path().join("deep"), place);
     }
+
     assert_eq!(scene.run(), "the host's\n".repeat(3), "{}", scene.errors());
     witness.is_unharmed();
 }
@@ -172,17 +185,20 @@ fn volume_symlinks_resolve_dotdot_but_cannot_cover_proc() {
     if is_other_runtime() {
         return;
     }
+
     let witness = Witness::new();
     let mut scene = Scene::running("cat /way/deep/file");
     let first = scene.path("first");
     for dir in ["a/b", "a/place"] {
         fs::create_dir_all(first.join(dir)).expect("a folder");
     }
+
     symlink("a/b", first.join("down")).expect("a link");
     link(&scene, "way", "first/down/../place");
     bind(&mut scene, &first, "/first");
     bind(&mut scene, witness.path(), "/way");
     assert_eq!(scene.run(), "the host's\n");
+
     symlink("/proc", first.join("over")).expect("a link");
     bind(&mut scene, witness.path(), "/first/over");
     let reason = scene.create().refused();

@@ -62,11 +62,13 @@ fn listed_namespaces_are_new_and_others_inherited() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running(LIST);
     scene.namespace("cgroup", None);
     for (found, (kind, file)) in namespaces_of(&scene).iter().zip(KINDS) {
         assert_ne!(*found, host_namespace(file), "{kind} is the host's");
     }
+
     for (kind, file) in KINDS.iter().filter(|(kind, _)| *kind != "mount") {
         let mut scene = Scene::running(&format!("readlink /proc/self/ns/{file}"));
         scene.without_namespace(kind);
@@ -91,6 +93,7 @@ fn namespaces_are_joined_by_path() {
     }
     let holder = Scene::running("sleep 100");
     holder.create().ok();
+
     let pid = holder.pid();
     for (kind, file) in KINDS.iter().filter(|(kind, _)| !matches!(*kind, "mount" | "cgroup")) {
         let path = format!("/proc/{pid}/ns/{file}");
@@ -99,6 +102,7 @@ fn namespaces_are_joined_by_path() {
         scene.config.as_object_mut().expect("object").remove("hostname");
         scene.namespace(kind, Some(&path));
         assert_eq!(scene.run().trim(), expected, "{kind}");
+
         let other = if *kind == "ipc" { "uts" } else { "ipc" };
         for wrong in [format!("/proc/{pid}/ns/{other}"), "/nowhere".to_owned(), "relative".to_owned()] {
             scene.namespace(kind, Some(&wrong));
@@ -106,6 +110,7 @@ fn namespaces_are_joined_by_path() {
             scene.has_left_nothing();
         }
     }
+
     let mut twice = Scene::new();
     twice.namespaces().push(json!({"type": "pid"}));
     twice.create().refused();
@@ -120,32 +125,40 @@ fn users_are_mapped() {
     if cannot_run() {
         return;
     }
+
     let mut scene =
         Scene::running("cat /proc/self/uid_map /proc/self/gid_map; id -u; touch /tmp/mine; sleep 100");
     scene.namespace("user", None);
+
     let map = |host: u32| json!([{"containerID": 0, "hostID": host, "size": 1000}]);
     scene.config["linux"]["uidMappings"] = map(300_000);
     scene.config["linux"]["gidMappings"] = map(400_000);
+
     for path in ["", "tmp"] {
         std::os::unix::fs::chown(scene.rootfs().join(path), Some(300_000), Some(400_000)).expect("chown");
     }
+
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     fs::set_permissions(scene.dir.path(), mode).expect("mode");
     scene.create().ok();
     scene.start().ok();
+
     let line = |host: u32| format!("{:>10} {host:>10} {:>10}\n", 0, 1000);
     let expected = format!("{}{}0\n", line(300_000), line(400_000));
     eventually("it tells its ids", || scene.output() == expected);
     eventually("it makes a file", || scene.rootfs().join("tmp/mine").exists());
+
     let owner =
         std::os::unix::fs::MetadataExt::uid(&fs::metadata(scene.rootfs().join("tmp/mine")).expect("file"));
     assert_eq!(owner, 300_000);
+
     let pid_file = scene.path("pid");
     let pid_path = pid_file.to_str().expect("UTF-8");
     let exec =
         scene.call(&["exec", "--pid-file", pid_path, &scene.id, "/bin/cat", "/proc/self/uid_map"]).ok();
     assert!(fs::read_to_string(&pid_file).expect("pid").parse::<u32>().is_ok(), "the caller is told its pid");
     assert_eq!(exec.stdout, line(300_000), "what is executed in it is in its user namespace, too");
+
     scene.kill("KILL").ok();
     scene.wait_until("stopped");
     scene.delete();
@@ -157,12 +170,14 @@ fn configured_devices_are_created() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("stat -c '%n %F %t %T %a %u %g' /dev/one /dev/deep/two /dev/three");
     scene.config["linux"]["devices"] = json!([
         {"path": "/dev/one", "type": "c", "major": 10, "minor": 229, "fileMode": 0o640, "uid": 1, "gid": 2},
         {"path": "/dev/deep/two", "type": "b", "major": 8, "minor": 666, "fileMode": 0o600, "uid": 0, "gid": 0},
         {"path": "/dev/three", "type": "p", "fileMode": 0o622, "uid": 0, "gid": 0},
     ]);
+
     let expected = "/dev/one character special file a e5 640 1 2\n/dev/deep/two block special file 8 29a 600 0 0\n\
                     /dev/three fifo 0 0 622 0 0\n";
     assert_eq!(scene.run(), expected);
@@ -187,11 +202,13 @@ fn host_console_is_inaccessible() {
     if cannot_run() {
         return;
     }
+
     let mut scene =
         Scene::running("rm -f /tmp/console; mknod /tmp/console c 5 1 && (: > /tmp/console) 2>&1; echo tried");
     let capabilities = json!(["CAP_MKNOD"]);
     scene.config["process"]["capabilities"] =
         json!({"bounding": capabilities, "effective": capabilities, "permitted": capabilities});
+
     for allowed in [json!({"type": "c", "access": "m"}), json!({"type": "b", "access": "rwm"})] {
         let mut rules = vec![json!({"allow": false, "access": "rwm"}), allowed];
         rules[1]["allow"] = json!(true);
@@ -207,10 +224,12 @@ fn device_rules_are_enforced() {
     if cannot_run() {
         return;
     }
+
     // That of file systems in user space, which anybody may open; without it the kernel says so.
     let mut scene = Scene::running("cat /dev/zero | head -c 1 | wc -c; (: < /dev/one) 2>&1; echo tried");
     let device = json!({"path": "/dev/one", "type": "c", "major": 10, "minor": 229, "fileMode": 0o666});
     scene.config["linux"]["devices"] = json!([device]);
+
     for allow in [false, true] {
         scene.config["linux"]["resources"] = json!({"devices": [
             {"allow": false, "access": "rwm"},
@@ -220,6 +239,7 @@ fn device_rules_are_enforced() {
         assert!(out.starts_with("1\n") && out.ends_with("tried\n"), "{out}");
         assert_eq!(out.contains("not permitted"), !allow, "{out}");
     }
+
     // What takes away a range takes away each device of it.
     scene.config["linux"]["resources"] = json!({"devices": [
         {"allow": false, "access": "rwm"},
@@ -236,6 +256,7 @@ fn limits_are_set_in_the_named_control_group() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("sleep 100");
     scene.config["linux"]["resources"] = json!({
         "memory": {"limit": 33_554_432},
@@ -245,6 +266,7 @@ fn limits_are_set_in_the_named_control_group() {
     scene.create().ok();
     assert_eq!(scene.group_file("memory", "memory.limit_in_bytes", "memory.max"), "33554432");
     assert_eq!(scene.group_file("pids", "pids.max", "pids.max"), "17");
+
     if is_v1() {
         assert_eq!(scene.group_file("cpu", "cpu.shares", ""), "512");
         assert_eq!(scene.group_file("cpu", "cpu.cfs_quota_us", ""), "20000");
@@ -252,6 +274,7 @@ fn limits_are_set_in_the_named_control_group() {
     } else {
         assert_eq!(scene.group_file("", "", "cpu.max"), "20000 50000");
     }
+
     let pids = scene.group_file("memory", "cgroup.procs", "cgroup.procs");
     assert_eq!(pids, scene.pid().to_string());
     scene.start().ok();
@@ -266,6 +289,7 @@ fn relative_or_missing_cgroups_path_is_accepted() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("sleep 100");
     for path in [Some(format!("relative/{}", scene.id)), None] {
         match &path {
@@ -274,15 +298,18 @@ fn relative_or_missing_cgroups_path_is_accepted() {
         }
         scene.config["linux"]["resources"] = json!({"pids": {"limit": 19}});
         scene.create().ok();
+
         let groups = fs::read_to_string(format!("/proc/{}/cgroup", scene.pid())).expect("cgroup");
         let group = groups.lines().find(|line| line.contains(":pids:") || line.starts_with("0::"));
         let group = group.and_then(|line| line.splitn(3, ':').nth(2)).expect("a group").to_owned();
         assert!(group.ends_with(&scene.id), "{group}");
+
         scene.kill("KILL").ok();
         scene.wait_until("stopped");
         scene.verb("delete").ok();
         let place = if is_v1() { "/sys/fs/cgroup/pids" } else { "/sys/fs/cgroup" };
         assert!(!Path::new(&format!("{place}{group}")).exists(), "{group} is left");
+
         // The folder between is nobody's container.
         let parent = Path::new(&group).parent().expect("a parent");
         for hierarchy in fs::read_dir("/sys/fs/cgroup").expect("hierarchies").flatten() {
@@ -301,6 +328,7 @@ fn cgroup_mount_shows_only_the_containers_cgroup() {
     if is_other_runtime() || !is_v1() {
         return;
     }
+
     let mut scene = Scene::running(
         "cat /sys/fs/cgroup/pids/pids.max; (echo 99 > /sys/fs/cgroup/pids/pids.max) 2>&1; \
          ls -d /sys/fs/cgroup/memory/nodectl* 2>/dev/null; true",
@@ -309,6 +337,7 @@ fn cgroup_mount_shows_only_the_containers_cgroup() {
     scene.config["linux"]["resources"] = json!({"pids": {"limit": 21}});
     scene.mount(json!({"destination": "/sys/fs/cgroup", "type": "cgroup", "source": "cgroup",
         "options": ["nosuid", "noexec", "nodev", "relatime", "ro"]}));
+
     let out = scene.run();
     assert!(out.starts_with("21\n") && out.contains("Read-only file system"), "{out}");
     assert_eq!(out.lines().count(), 2, "{out}");
@@ -320,11 +349,13 @@ fn only_namespaced_sysctls_are_allowed() {
     if cannot_run() {
         return;
     }
+
     let before = fs::read_to_string("/proc/sys/kernel/msgmax").expect("sysctl");
     let mut scene = Scene::running("cat /proc/sys/net/ipv4/ip_forward /proc/sys/kernel/msgmax");
     scene.config["linux"]["sysctl"] = json!({"net.ipv4.ip_forward": "1", "kernel.msgmax": "4321"});
     assert_eq!(scene.run(), "1\n4321\n");
     assert_eq!(fs::read_to_string("/proc/sys/kernel/msgmax").expect("sysctl"), before);
+
     for (key, kind) in
         [("kernel.panic", "mount"), ("kernel.msgmax", "ipc"), ("net.ipv4.ip_forward", "network")]
     {
@@ -343,15 +374,18 @@ fn paths_are_masked_and_read_only() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running(
         "cat /secret; ls /secrets; touch /fixed/x 2>/dev/null || echo fixed; cat /fixed/file; \
          echo 1 > /fixed/file || echo fixed",
     );
     fs::write(scene.rootfs().join("secret"), "secret\n").expect("file");
+
     for dir in ["secrets", "fixed"] {
         fs::create_dir(scene.rootfs().join(dir)).expect("folder");
         fs::write(scene.rootfs().join(dir).join("file"), "content\n").expect("file");
     }
+
     // What is not there needs no mask.
     scene.config["linux"]["maskedPaths"] = json!(["/secret", "/secrets", "/not/there"]);
     scene.config["linux"]["readonlyPaths"] = json!(["/fixed", "/not/there"]);
@@ -365,6 +399,7 @@ fn readonly_paths_remain_executable() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("./tool; touch x 2>/dev/null || echo fixed; echo x > /dev/null");
     let tools = scene.rootfs().join("tools");
     fs::create_dir(&tools).expect("a folder");
@@ -373,6 +408,7 @@ fn readonly_paths_remain_executable() {
     scene.config["process"]["cwd"] = json!("/tools");
     scene.config["linux"]["readonlyPaths"] = json!(["/tools", "/dev"]);
     assert_eq!(scene.run(), "ran\nfixed\n", "{}", scene.errors());
+
     scene.config["linux"]["readonlyPaths"] = json!(["/"]);
     assert_eq!(scene.run(), "ran\nfixed\n", "{}", scene.errors());
 }
@@ -383,12 +419,14 @@ fn readonly_paths_stay_writable_on_the_host() {
     if cannot_run() {
         return;
     }
+
     std::thread::spawn(|| {
         use nix::mount::{MsFlags, mount};
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).expect("root may");
         for flag in [MsFlags::MS_PRIVATE, MsFlags::MS_SHARED] {
             mount(None::<&str>, "/", None::<&str>, flag | MsFlags::MS_REC, None::<&str>).expect("root may");
         }
+
         let mut scene = Scene::running("touch /volume/fixed/x 2>/dev/null || echo fixed");
         let volume = scene.path("volume");
         fs::create_dir_all(volume.join("fixed")).expect("a folder");
@@ -413,19 +451,23 @@ fn masked_paths_resolve_symlinks_after_all_mounts() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("cat /secret /etc/key /proc/version; cat /hidden/file");
     let root = scene.rootfs();
     for dir in ["links", "hidden", "volume"] {
         fs::create_dir_all(root.join(dir)).expect("a folder");
     }
+
     fs::write(root.join("secret"), "secret\n").expect("a file");
     fs::write(root.join("etc/key"), "key\n").expect("a file");
     fs::write(root.join("hidden/file"), "seen\n").expect("a file");
+
     for (link, leads_to) in
         [("link", "secret"), ("version", "/proc/version"), ("links/hidden", "/hidden/file")]
     {
         std::os::unix::fs::symlink(leads_to, root.join(link)).expect("a link");
     }
+
     // What is mounted over a link takes it away.
     scene.mount(json!({"destination": "/links", "type": "tmpfs", "source": "tmpfs"}));
     scene.mount(json!({"destination": "/etc", "type": "tmpfs", "source": "tmpfs", "options": ["tmpcopyup"]}));
@@ -441,11 +483,13 @@ fn inaccessible_directory_works_as_cwd_and_readonly_path_parent() {
         return;
     }
     const BASE: u32 = 100_000;
+
     let mut scene = Scene::running("pwd; id -u");
     let map = json!([{"containerID": 0, "hostID": BASE, "size": 65536}]);
     scene.namespace("user", None);
     scene.config["linux"]["uidMappings"] = map.clone();
     scene.config["linux"]["gidMappings"] = map;
+
     let closed = scene.rootfs().join("closed");
     fs::create_dir_all(closed.join("fixed")).expect("a folder");
     std::os::unix::fs::chown(&closed, Some(BASE), Some(5)).expect("root may");
@@ -462,6 +506,7 @@ fn rootfs_propagation_is_honored() {
     if cannot_run() {
         return;
     }
+
     let fields = |propagation: &str| {
         let mut scene = Scene::running("grep ' / / \\| /[^ ]* / ' /proc/self/mountinfo | head -1");
         scene.config["linux"]["rootfsPropagation"] = json!(propagation);
@@ -472,6 +517,7 @@ fn rootfs_propagation_is_honored() {
     };
     assert!(fields("shared").contains("shared:"));
     assert!(fields("unbindable").contains("unbindable"));
+
     for propagation in ["private", "slave"] {
         assert!(!fields(propagation).contains("shared:"), "{propagation}");
     }
@@ -484,12 +530,14 @@ fn mount_namespace_is_inherited_when_not_listed() {
     if cannot_run() {
         return;
     }
+
     std::thread::spawn(|| {
         use nix::mount::{MsFlags, mount};
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).expect("root may");
         for flag in [MsFlags::MS_PRIVATE, MsFlags::MS_SHARED] {
             mount(None::<&str>, "/", None::<&str>, flag | MsFlags::MS_REC, None::<&str>).expect("root may");
         }
+
         let mounts = || fs::read_to_string("/proc/thread-self/mountinfo").expect("mounts");
         let before = mounts();
         let mut scene = Scene::running("readlink /proc/self/ns/mnt; ls /; sleep 100");
@@ -497,14 +545,17 @@ fn mount_namespace_is_inherited_when_not_listed() {
         scene.create().ok();
         scene.start().ok();
         eventually("it looks around", || scene.output().ends_with("tmp\n"));
+
         let ours = fs::read_link("/proc/thread-self/ns/mnt").expect("a namespace").display().to_string();
         let output = scene.output();
         assert_eq!(output.lines().next(), Some(ours.as_str()));
+
         let listed = scene.call(&["exec", &scene.id, "ls", "/"]).ok().stdout;
         assert_eq!(listed, output.lines().skip(1).map(|line| format!("{line}\n")).collect::<String>());
         scene.kill("KILL").ok();
         scene.wait_until("stopped");
         scene.delete();
+
         // What can't be made leaves nothing either.
         scene.config["process"]["args"] = json!(["/no/such/program"]);
         scene.create().refused();
@@ -533,6 +584,7 @@ fn unsupported_features_are_rejected_naming_the_field() {
     if is_other_runtime() {
         return;
     }
+
     let table = [
         ("linux", "intelRdt", json!({"closID": "x", "l3CacheSchema": "L3:0=f"}), "linux.intelRdt"),
         ("process", "selinuxLabel", json!("system_u:system_r:svirt_lxc_net_t:s0"), "process.selinuxLabel"),
@@ -546,6 +598,7 @@ fn unsupported_features_are_rejected_naming_the_field() {
         assert!(reason.contains(named), "{reason}");
         scene.has_left_nothing();
     }
+
     let mut scene = Scene::new();
     scene.mount(json!({"destination": "/x", "type": "bind", "source": "/tmp", "options": ["bind", "idmap"],
         "uidMappings": [{"containerID": 0, "hostID": 1, "size": 1}],
@@ -559,6 +612,7 @@ fn mount_label_is_ignored_without_selinux() {
     if is_other_runtime() {
         return;
     }
+
     let mut scene = Scene::running("echo ran");
     scene.config["linux"]["mountLabel"] = json!("system_u:object_r:svirt_sandbox_file_t:s0");
     if std::path::Path::new("/sys/fs/selinux/enforce").exists() {
@@ -575,6 +629,7 @@ fn symlinked_dev_proc_or_sys_is_rejected() {
     if is_other_runtime() {
         return;
     }
+
     for name in ["dev", "proc", "sys"] {
         let scene = Scene::new();
         let outside = tempfile::tempdir().expect("tempdir");
@@ -592,6 +647,7 @@ fn plain_directory_under_cgroup_root_is_not_a_hierarchy() {
     if is_other_runtime() || !std::path::Path::new("/sys/fs/cgroup/systemd/tasks").exists() {
         return;
     }
+
     let scene = Scene::running("echo ran");
     let script = "cd /sys/fs/cgroup && umount systemd && mount -t tmpfs plain systemd && mkdir systemd/$0 && \
                   echo 99999999 > systemd/$0/cgroup.procs && exec \"$@\"";

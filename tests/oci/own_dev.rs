@@ -13,20 +13,24 @@ fn rootfs_without_a_dev_mount_is_reusable() {
     if cannot_run() {
         return;
     }
+
     let script = "echo x > /dev/null; readlink /dev/fd; readlink /dev/stdin; busybox stat -c %t:%T /dev/zero /dev/random";
     let mut scene = Scene::running(script);
     scene.mount_nothing_at_dev();
     scene.mount(
         json!({"destination": "/dev/random", "type": "bind", "source": "/dev/urandom", "options": ["bind"]}),
     );
+
     let dev = scene.rootfs().join("dev");
     fs::create_dir_all(&dev).expect("a folder");
     std::os::unix::fs::symlink("/proc/self/fd/", dev.join("fd")).expect("a link");
     fs::write(dev.join("zero"), "of somebody else").expect("a file");
+
     for _ in 0..2 {
         assert_eq!(scene.run(), "/proc/self/fd/\n/proc/self/fd/0\n1:5\n1:9\n", "{}", scene.errors());
     }
     assert_eq!(fs::read_to_string(dev.join("zero")).expect("a file"), "of somebody else");
+
     // One that can't be made takes nothing from another that has the same root.
     scene.mount(json!({"destination": "/x", "type": "nosuchfs", "source": "x"}));
     assert!(!scene.create().is_ok);
@@ -54,11 +58,13 @@ fn rootfs_dev_is_usable_by_hooks_and_as_cwd() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("pwd; cat /dev/made /dev/bound");
     scene.mount_nothing_at_dev();
     fs::create_dir(scene.rootfs().join("dev/sub")).expect("a folder");
     fs::write(scene.path("file"), "bound\n").expect("a file");
     scene.config["process"]["cwd"] = json!("/dev/sub");
+
     let script =
         "cd rootfs/dev && [ -c null ] && echo made > made && : > bound && mount --bind ../../file bound";
     let path = std::env::var("PATH").unwrap_or_default();
@@ -73,11 +79,13 @@ fn rootfs_dev_directories_are_owned_by_root() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("stat -c %t:%T /dev/net/tun");
     scene.mount_nothing_at_dev();
     scene.config["process"]["user"] = json!({"uid": 1000, "gid": 1000});
     scene.config["linux"]["devices"] =
         json!([{"path": "/dev/net/tun", "type": "c", "major": 10, "minor": 200, "fileMode": 0o666}]);
+
     for umask in ["0", "077"] {
         let script = format!("umask {umask}; exec \"$@\"");
         assert_eq!(scene.run_through(&["sh", "-c", &script, "sh"]).ok().stdout, "a:c8\n");
@@ -94,9 +102,11 @@ fn rootfs_dev_symlinks_cannot_reach_the_host() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("pwd; : > here");
     scene.mount_nothing_at_dev();
     scene.without_namespace("pid");
+
     let victim = scene.path("victim");
     fs::create_dir(&victim).expect("a folder");
     let outside = format!("/proc/{}/root{}", std::process::id(), victim.display());
@@ -118,15 +128,19 @@ fn shared_rootfs_dev_is_rejected_to_protect_the_host() {
     if is_other_runtime() {
         return;
     }
+
     std::thread::spawn(|| {
         use nix::mount::{MsFlags, mount};
+
         let mut scene = Scene::running("true");
         scene.mount_nothing_at_dev();
         scene.config["linux"]["rootfsPropagation"] = json!("shared");
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).expect("root may");
+
         let (host, dev) = (scene.path("host"), scene.rootfs().join("dev"));
         fs::create_dir(&host).expect("a folder");
         fs::write(host.join("mark"), "").expect("a file");
+
         let change = |source: Option<&Path>, place: &Path, flags: MsFlags| {
             mount(source, place, None::<&str>, flags, None::<&str>).expect("root may");
         };
@@ -135,6 +149,7 @@ fn shared_rootfs_dev_is_rejected_to_protect_the_host() {
         change(None, &dev, MsFlags::MS_SHARED);
         let reason = scene.create().refused();
         assert!(reason.contains("add a mount with the destination /dev"), "{reason}");
+
         change(None, &dev, MsFlags::MS_PRIVATE);
         assert_eq!(scene.run(), "", "{}", scene.errors());
         assert!(dev.join("mark").exists());
@@ -149,6 +164,7 @@ fn device_can_be_bind_mounted_over_rootfs_dev() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("head -c 2 /dev/random | od -An -tx1; ls -a /dev");
     scene.mount_nothing_at_dev();
     let before = scene.run();
@@ -156,6 +172,7 @@ fn device_can_be_bind_mounted_over_rootfs_dev() {
         json!({"destination": "/dev/random", "type": "bind", "source": "/dev/zero", "options": ["bind"]}),
     );
     scene.config["root"]["readonly"] = json!(true);
+
     let all = |output: &str| output.lines().skip(1).map(str::to_owned).collect::<Vec<_>>();
     let bound = scene.run();
     assert_eq!((bound.lines().next(), all(&bound)), (Some(" 00 00"), all(&before)), "{}", scene.errors());
@@ -169,12 +186,14 @@ fn volume_symlinked_to_dev_is_rejected() {
     if is_other_runtime() || cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("echo precious > /data/new");
     fs::create_dir(scene.path("volume")).expect("a folder");
     symlink("/dev", scene.rootfs().join("data")).expect("a link");
     scene.mount(
         json!({"destination": "/data", "type": "bind", "source": scene.path("volume"), "options": ["bind"]}),
     );
+
     for _ in 0..2 {
         let reason = scene.create().refused();
         assert!(reason.contains("nothing can be mounted at /data"), "{reason}");

@@ -11,11 +11,13 @@ fn scheduler_and_io_priority_are_applied() {
     if cannot_run() {
         return;
     }
+
     // Fields 19 and 41 of proc(5), "/proc/[pid]/stat": its niceness and its policy. 3 is SCHED_BATCH.
     let mut scene = Scene::running("cut -d ' ' -f 19,41 /proc/self/stat; ionice -p $$");
     scene.config["process"]["scheduler"] = json!({"policy": "SCHED_BATCH", "nice": 7});
     scene.config["process"]["ioPriority"] = json!({"class": "IOPRIO_CLASS_BE", "priority": 3});
     assert_eq!(scene.run(), "7 3\nbest-effort: prio 3\n");
+
     scene.config["process"]["scheduler"] = json!({"policy": "SCHED_SIDEWAYS"});
     scene.create().refused();
 }
@@ -26,12 +28,15 @@ fn recursive_mount_options_apply_to_submounts() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running(
         "grep -c ' /host/fs/cgroup' /proc/mounts; grep ' /host' /proc/mounts | grep -vc '[ ,]ro,.*noexec'",
     );
+
     // It has mounts below it on any host that runs containers.
     let options = json!(["rbind", "rro", "rnoexec", "rnosuid", "rnodev"]);
     scene.mount(json!({"destination": "/host", "type": "bind", "source": "/sys", "options": options}));
+
     let output = scene.run();
     let (below, others) = output.trim_end().split_once('\n').expect("two numbers");
     assert!(below != "0" && others == "0", "{output}");
@@ -44,6 +49,7 @@ fn network_devices_move_into_the_container() {
     if cannot_run() {
         return;
     }
+
     // A network of this thread's own: the device is nobody's on the host.
     std::thread::spawn(|| {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("root may");

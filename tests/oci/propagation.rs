@@ -13,6 +13,7 @@ fn on_a_shared_host(test: impl FnOnce(&mut Scene, &Path) + Send) {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("true");
     scene.config["linux"]["rootfsPropagation"] = json!("rshared");
     let host = scene.path("host");
@@ -61,9 +62,11 @@ fn volumes_of_one_source_have_independent_propagation() {
         for how in ["rshared", "rslave", "rprivate"] {
             scene.mount(json!({"destination": format!("/{how}"), "source": host, "options": ["rbind", how]}));
         }
+
         scene.mount(
             json!({"destination": "/file", "source": host.join("mark"), "options": ["bind", "private"]}),
         );
+
         let admin = json!(["CAP_SYS_ADMIN"]);
         scene.config["process"]["capabilities"] =
             json!({"bounding": admin, "effective": admin, "permitted": admin});
@@ -76,6 +79,7 @@ fn volumes_of_one_source_have_independent_propagation() {
         scene.start().ok();
         scene.wait_until("stopped");
         assert_eq!(scene.output() + &scene.errors(), "the host's\n/rshared/late/mark /rslave/late/mark\n");
+
         scene.delete();
         let is_there = |name: &str| host.join(name).join("mark").exists();
         assert_eq!(
@@ -91,6 +95,7 @@ fn cleanup_without_a_mount_namespace_keeps_host_mounts() {
     if is_other_runtime() {
         return;
     }
+
     on_a_shared_host(|scene, host| {
         mount_marked(&host.join("below"));
         scene.without_namespace("mount");
@@ -123,6 +128,7 @@ fn delete_spares_a_cgroup_mounted_over_the_containers() {
     if is_other_runtime() {
         return;
     }
+
     let neighbour = Scene::running("sleep 100");
     neighbour.create().ok();
     on_a_shared_host(|scene, _| {

@@ -42,6 +42,7 @@ impl Swapper {
                 std::thread::sleep(Duration::from_micros(pause.load(Ordering::Relaxed)));
             }
         });
+
         Self { is_over, swaps, pause_us, thread: Some(thread) }
     }
 }
@@ -60,6 +61,7 @@ fn race(scene: &Scene, real: &Path, target: &Path) -> Vec<String> {
     symlink(target, &link).expect("a link");
     let swapper = Swapper::start(real.to_owned(), link);
     let mut output = Vec::new();
+
     // Quick swaps get between two system calls; slow ones get past the first checks, to the later steps.
     for pause_us in [0, 300, 3_000, 30_000].into_iter().cycle().take(rounds()) {
         swapper.pause_us.store(pause_us, Ordering::Relaxed);
@@ -70,9 +72,11 @@ fn race(scene: &Scene, real: &Path, target: &Path) -> Vec<String> {
             scene.verb("delete").ok();
         }
     }
+
     let swaps = swapper.swaps.load(Ordering::Relaxed);
     drop(swapper);
     assert!(swaps > 20, "the swapper hardly ran: {swaps}");
+
     eprintln!("{} of {} came to be, {swaps} swaps", output.len(), rounds());
     scene.has_left_nothing();
     output
@@ -94,11 +98,13 @@ fn mount_point_symlink_swap_cannot_reach_the_host() {
     if cannot_run() {
         return;
     }
+
     let witness = Witness::new();
     let mut scene = Scene::running("grep -c ' /shared/inner/made ' /proc/self/mountinfo");
     let dir = shared(&mut scene, "/shared");
     fs::create_dir(dir.join("inner")).expect("a folder");
     scene.mount(json!({"destination": "/shared/inner/made", "type": "tmpfs", "source": "tmpfs"}));
+
     let output = race(&scene, &dir.join("inner"), witness.path());
     assert!(!output.is_empty(), "none came to be");
     witness.is_unharmed();
@@ -110,6 +116,7 @@ fn dev_symlink_swap_cannot_reach_the_host() {
     if cannot_run() {
         return;
     }
+
     let witness = Witness::new();
     for has_own_dev in [false, true] {
         let mut scene = Scene::running("true");
@@ -132,6 +139,7 @@ fn moving_a_mount_cannot_bypass_masked_or_readonly_paths() {
     if is_other_runtime() {
         return;
     }
+
     for (dir, list, path) in [
         ("proc", "readonlyPaths", "/proc/sys"),
         ("proc", "maskedPaths", "/proc/timer_list"),
@@ -160,10 +168,12 @@ fn dev_null_symlink_swap_cannot_unmask_paths() {
     if is_other_runtime() {
         return;
     }
+
     let witness = Witness::new();
     let mut scene = Scene::running("cat /secret; echo x > /secret; cat /secret; echo seen");
     scene.config["linux"]["maskedPaths"] = json!(["/secret"]);
     fs::write(scene.rootfs().join("secret"), "secret\n").expect("a file");
+
     // In a user namespace devices are mounted over files, which may be there.
     scene.namespace("user", None);
     let ids = json!([{"containerID": 0, "hostID": 0, "size": 65536}]);
@@ -172,9 +182,11 @@ fn dev_null_symlink_swap_cannot_unmask_paths() {
     scene.config["mounts"].as_array_mut().expect("mounts").retain(|mount| {
         !mount["destination"].as_str().is_some_and(|destination| destination.starts_with("/dev"))
     });
+
     let dir = shared(&mut scene, "/dev");
     let (kind, mode) = (FileType::CharacterDevice, Mode::from_raw_mode(0o666));
     mknodat(CWD, dir.join("null"), kind, mode, makedev(1, 3)).expect("a device");
+
     // As /proc/sys: in reach, and for the container not to write to.
     scene.mount(json!({"destination": "/host", "source": witness.path(), "options": ["bind"]}));
     let output = race(&scene, &dir.join("null"), Path::new("/host/null"));
@@ -190,12 +202,14 @@ fn sysctl_writes_cannot_be_redirected_by_image_symlinks() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("echo ran");
     symlink("/proc/sys/net/ipv4", scene.rootfs().join("link")).expect("a link");
     let dir = shared(&mut scene, "/link");
     let file = dir.join("ip_unprivileged_port_start");
     fs::write(&file, "the attacker's").expect("a file");
     scene.config["linux"]["sysctl"] = json!({"net.ipv4.ip_unprivileged_port_start": "7"});
+
     // Either is fine: to refuse it, or not to be led astray.
     if scene.create().is_ok {
         let network = format!("--net=/proc/{}/ns/net", scene.pid());

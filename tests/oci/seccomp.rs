@@ -19,6 +19,7 @@ fn denied_calls_answer_with_the_profile_errno() {
     if cannot_run() {
         return;
     }
+
     let profile = json!({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [
         {"names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO", "errnoRet": 28},
         {"names": ["symlink", "symlinkat"], "action": "SCMP_ACT_ERRNO"},
@@ -42,6 +43,7 @@ fn allowlist_permits_only_listed_syscalls() {
     if cannot_run() {
         return;
     }
+
     let names = [
         "execve",
         "brk",
@@ -80,6 +82,7 @@ fn allowlist_permits_only_listed_syscalls() {
         "ioctl",
         "fcntl",
     ];
+
     let mut scene = with_profile(
         "",
         false,
@@ -87,6 +90,7 @@ fn allowlist_permits_only_listed_syscalls() {
     );
     scene.config["process"]["args"] = json!(["/bin/busybox", "echo", "passed"]);
     assert_eq!(scene.run(), "passed\n");
+
     scene.config["process"]["args"] = json!(["/bin/busybox", "mkdir", "/tmp/x"]);
     scene.run();
     assert!(scene.errors().contains("not permitted"), "{}", scene.errors());
@@ -98,6 +102,7 @@ fn kill_actions_and_argument_filters_are_enforced() {
     if cannot_run() {
         return;
     }
+
     for action in ["SCMP_ACT_KILL", "SCMP_ACT_KILL_PROCESS", "SCMP_ACT_KILL_THREAD", "SCMP_ACT_TRAP"] {
         let profile = json!({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [
             {"names": ["mkdir", "mkdirat"], "action": action}]});
@@ -105,12 +110,14 @@ fn kill_actions_and_argument_filters_are_enforced() {
         // 128 and the number of SIGSYS.
         assert_eq!(scene.run().lines().last(), Some("159"), "{action}");
     }
+
     let profile = json!({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [
         {"names": ["kill"], "action": "SCMP_ACT_ERRNO", "errnoRet": 11,
          "args": [{"index": 1, "value": 10, "op": "SCMP_CMP_EQ"}]}]});
     let scene = with_profile("trap : USR2; (kill -USR1 $$; kill -USR2 $$ && echo sent) 2>&1", true, profile);
     let out = scene.run();
     assert!(out.contains("temporarily unavailable") && out.ends_with("sent\n"), "{out}");
+
     // seccomp_rule_add(3): (argument & mask) == (value & mask). SIGUSR1 is 10; of 3 the mask leaves 2.
     let profile = json!({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [
         {"names": ["kill"], "action": "SCMP_ACT_ERRNO", "errnoRet": 11,
@@ -125,6 +132,7 @@ fn unsupported_profile_is_rejected() {
     if is_other_runtime() {
         return;
     }
+
     let notify = json!({"names": ["mkdir"], "action": "SCMP_ACT_NOTIFY"});
     let errno = json!({"names": ["mkdir"], "action": "SCMP_ACT_KILL", "errnoRet": 1});
     let unknown = json!({"names": ["call_of_tomorrow"], "action": "SCMP_ACT_ERRNO"});
@@ -177,12 +185,14 @@ fn seccomp_agent_handles_notified_syscalls() {
     if is_other_runtime() {
         return;
     }
+
     for no_new_privileges in [true, false] {
         let mut scene = with_profile("mkdir /tmp/x 2>&1; echo over", no_new_privileges, Value::Null);
         let path = scene.path("agent");
         scene.config["linux"]["seccomp"] = json!({
             "defaultAction": "SCMP_ACT_ALLOW", "listenerPath": path, "listenerMetadata": "whatever",
             "syscalls": [{"names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_NOTIFY"}]});
+
         let socket = UnixListener::bind(&path).expect("a socket");
         let agent = std::thread::spawn(move || {
             let (from, _) = socket.accept().expect("the runtime");
@@ -197,15 +207,18 @@ fn seccomp_agent_handles_notified_syscalls() {
             unsafe { libc::ioctl(listener.as_raw_fd(), SEND, &raw mut decision) };
             told
         });
+
         scene.create().ok();
         let (id, pid) = (scene.id.clone(), scene.pid());
         scene.start().ok();
         scene.wait_until("stopped");
         scene.delete();
+
         let told = agent.join().expect("an agent");
         assert_eq!((&told["fds"], &told["metadata"]), (&json!(["seccompFd"]), &json!("whatever")));
         assert_eq!((&told["pid"], &told["state"]["id"]), (&json!(pid), &json!(id)));
         assert_eq!(told["state"]["status"], "creating");
+
         let out = scene.output();
         assert!(out.contains("No space left on device") && out.ends_with("over\n"), "{out}");
     }

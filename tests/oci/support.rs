@@ -182,6 +182,7 @@ impl Scene {
             .stderr(open("err"))
             .status()
             .expect("the runtime is there");
+
         Answer { is_ok: status.success(), stdout: String::new(), stderr: self.errors() }
     }
 
@@ -280,6 +281,7 @@ impl Drop for Scene {
         if self.path("state").join(&self.id).exists() {
             let _ = self.call(&["delete", "--force", &self.id]);
         }
+
         for group in self.groups() {
             for pid in fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default().lines() {
                 if let Some(pid) = pid.parse().ok().and_then(rustix::process::Pid::from_raw) {
@@ -300,10 +302,12 @@ fn lay_out_root(root: &Path) {
     }
     let busybox = busybox().expect("a busybox");
     fs::copy(&busybox, root.join("bin/busybox")).expect("busybox");
+
     let list = Command::new(busybox).arg("--list").output().expect("a list");
     for applet in String::from_utf8_lossy(&list.stdout).lines().filter(|name| *name != "busybox") {
         symlink("busybox", root.join("bin").join(applet)).expect("an applet");
     }
+
     fs::write(root.join("etc/passwd"), "root:x:0:0::/root:/bin/sh\napp:x:1000:1000::/tmp:/bin/sh\n")
         .expect("passwd");
 }
@@ -354,11 +358,13 @@ pub fn receive_fd(socket: &std::os::unix::net::UnixStream) -> std::os::fd::Owned
 /// With what came beside it.
 pub fn receive_fd_with(socket: &std::os::unix::net::UnixStream) -> (std::os::fd::OwnedFd, String) {
     use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+
     let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut bytes = [0; 4096];
     let mut buffers = [std::io::IoSliceMut::new(&mut bytes)];
     let got = recvmsg(socket, &mut buffers, &mut control, RecvFlags::CMSG_CLOEXEC).expect("a message").bytes;
+
     let mut messages = control.drain();
     let fds = messages.find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),

@@ -21,6 +21,7 @@ impl Desk {
         let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
         let pty = openpty(&size, None).expect("a terminal");
         let shows = Arc::new(Mutex::new(String::new()));
+
         let mut master = File::from(pty.master.try_clone().expect("a copy"));
         let seen = shows.clone();
         std::thread::spawn(move || {
@@ -29,6 +30,7 @@ impl Desk {
                 seen.lock().unwrap().push_str(&String::from_utf8_lossy(&piece[..length]));
             }
         });
+
         Desk { pty, shows }
     }
 
@@ -66,9 +68,11 @@ const SCRIPT: &str = "tty; stty size; read line; echo \"got $line\"; \
 fn somebody_works_at(desk: &Desk, child: &mut Child) {
     desk.wait_for("/dev/pts/0\r\n19 73\r\n");
     assert!(!desk.echoes(), "what is typed is for the terminal inside alone");
+
     desk.types("hello\r");
     desk.wait_for("hello\r\ngot hello\r\n");
     desk.resize(31, 91);
+
     // The kernel tells those whose controlling terminal it is; this one has none.
     // SAFETY: plain integers; it is not yet waited for.
     eventually("its end", || {
@@ -76,6 +80,7 @@ fn somebody_works_at(desk: &Desk, child: &mut Child) {
         child.try_wait().expect("it is a child").is_some()
     });
     assert_eq!(child.wait().expect("it has ended").code(), Some(7));
+
     desk.wait_for("\r\nend\r\n");
     assert_eq!(desk.shows.lock().unwrap().matches('x').count(), 100_000, "nothing is lost at its end");
     assert!(desk.echoes(), "the terminal is as it was");
@@ -86,9 +91,11 @@ fn run_attaches_the_container_tty() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running(SCRIPT);
     scene.config["process"]["terminal"] = json!(true);
     scene.write_config();
+
     let desk = Desk::new(19, 73);
     let mut command = scene.command();
     let mut run = desk.spawn(command.args(["run", "--bundle"]).arg(scene.dir.path()).arg(&scene.id));
@@ -102,16 +109,19 @@ fn tty_works_with_host_dev_mounted() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("busybox tty; echo well > $(busybox tty); exit 3");
     scene.config["process"]["terminal"] = json!(true);
     scene.mount(
         json!({"destination": "/dev", "type": "bind", "source": "/dev", "options": ["rbind", "rslave"]}),
     );
     scene.write_config();
+
     let desk = Desk::new(19, 73);
     let mut command = scene.command();
     let mut run = desk.spawn(command.args(["run", "--bundle"]).arg(scene.dir.path()).arg(&scene.id));
     assert_eq!(run.wait().expect("it ends").code(), Some(3));
+
     desk.wait_for("well\r\n");
     assert!(desk.shows.lock().unwrap().starts_with("/dev/pts/"));
     scene.has_left_nothing();
@@ -125,12 +135,14 @@ fn tty_is_mounted_over_any_existing_dev_console() {
         return;
     }
     use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
+
     let mut scene = Scene::running("stat -c 'it is %t' /dev/console");
     scene.mount_nothing_at_dev();
     let options = json!(["newinstance", "ptmxmode=0666"]);
     scene.mount(json!({"destination": "/dev/pts", "type": "devpts", "source": "devpts", "options": options}));
     scene.config["process"]["terminal"] = json!(true);
     scene.write_config();
+
     let console = scene.rootfs().join("dev/console");
     let make = |kind: FileType, device: u64| {
         mknodat(CWD, &console, kind, Mode::from_raw_mode(0o600), device).expect("root may");
@@ -144,6 +156,7 @@ fn tty_is_mounted_over_any_existing_dev_console() {
             "a file" => std::fs::write(&console, "mine").expect("a file"),
             _ => {}
         }
+
         let desk = Desk::new(19, 73);
         let mut command = scene.command();
         let mut run = desk.spawn(command.args(["run", "--bundle"]).arg(scene.dir.path()).arg(&scene.id));
@@ -159,16 +172,20 @@ fn exec_attaches_the_command_tty() {
     if cannot_run() {
         return;
     }
+
     let scene = Scene::running("sleep 100");
     scene.create().ok();
     scene.start().ok();
+
     let desk = Desk::new(19, 73);
     let mut exec = desk.spawn(scene.command().args(["exec", "--tty", &scene.id, "sh", "-c", SCRIPT]));
     somebody_works_at(&desk, &mut exec);
+
     // Whom the command leaves behind holds nobody up.
     let left = "trap '' HUP; sleep 50 & echo left";
     let mut exec = desk.spawn(scene.command().args(["exec", "--tty", &scene.id, "sh", "-c", left]));
     assert!(exec.wait().expect("it ends").success());
+
     desk.wait_for("left\r\n");
     scene.kill("KILL").ok();
     scene.wait_until("stopped");
@@ -181,9 +198,11 @@ fn detached_tty_requires_a_console_socket() {
     if cannot_run() {
         return;
     }
+
     let mut scene = Scene::running("true");
     scene.config["process"]["terminal"] = json!(true);
     scene.write_config();
+
     let dir = scene.dir.path().to_str().expect("UTF-8").to_owned();
     for verb in [&["run", "--detach"][..], &["create"]] {
         let mut all = verb.to_vec();

@@ -40,28 +40,34 @@ async fn repeated_single_instance_replacement_fails_no_request() {
     mesh.serve(&[("shop", &[(1, 0, app.address)])]).await;
     let loads =
         [Load::at(mesh.address(0)).await, Load::at(mesh.address(1)).await, Load::at(mesh.address(2)).await];
+
     let mut gone = Vec::new();
     for round in 1..=6u64 {
         let (old_owner, owner) = ((round as usize - 1) % 3, round as usize % 3);
         // Of the others one hears late, and in every other round only of the next.
         let late = (owner + 1 + round as usize % 2) % 3;
+
         // One on the instance's own node, one by a hop from a node that is up to date.
         let begun = [Begun::new(&mesh, old_owner).await, Begun::new(&mesh, owner).await];
         until("both are in flight", async || app.hidden.load(Ordering::SeqCst) == 2).await;
+
         let new = App::start("new").await;
         let apps: &[(&str, &[Listed])] = &[("shop", &[(round + 1, owner, new.address)])];
         let index = mesh.advance();
         for at in (0..3).filter(|at| *at != late) {
             mesh.proxies[at].serve(mesh.table_of(at, index, apps)).await;
         }
+
         let closing = mesh.proxies[old_owner].supervisor().close_gate(InstanceId(round), 0, DEADLINE);
         let closing = tokio::spawn(closing);
         tokio::time::sleep(Duration::from_millis(50)).await;
         assert!(!closing.is_finished());
+
         for begun in begun {
             begun.finish().await;
         }
         assert_eq!(closing.await.unwrap().unwrap(), GateClosed { in_flight: 0 });
+
         let at_close = app.seen();
         app.die();
         if round % 2 == 0 {
@@ -70,6 +76,7 @@ async fn repeated_single_instance_replacement_fails_no_request() {
         until("the new one serves", async || new.seen() > 30).await;
         gone.push((std::mem::replace(&mut app, new), at_close));
     }
+
     let index = mesh.advance();
     for at in 0..3 {
         mesh.proxies[at].serve(mesh.table_of(at, index, &[("shop", &[(7, 0, app.address)])])).await;
@@ -81,6 +88,7 @@ async fn repeated_single_instance_replacement_fails_no_request() {
     for (app, at_close) in gone {
         assert_eq!(app.seen(), at_close, "a request passed a closed gate");
     }
+
     let status = get(mesh.address(0), "shop.localhost", "/").await;
     assert!(status.starts_with(&format!("HTTP/1.1 {}", StatusCode::OK.as_u16())));
     mesh.end().await;

@@ -92,12 +92,14 @@ async fn ambiguous_requests_are_answered_400_closed_and_never_forwarded() {
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
     let inputs = inputs();
     assert!(inputs.len() >= 40);
+
     for (text, _) in &inputs {
         let response = raw(proxy.address, text.as_bytes()).await;
         assert!(response.starts_with("HTTP/1.1 400 "), "{text:?}: {response:?}");
         assert_eq!(response.matches("HTTP/1.").count(), 1, "{text:?}: {response:?}");
         assert_eq!(app.seen(), 0, "{text:?} was forwarded");
     }
+
     let after = get(proxy.address, "shop.localhost", "/").await;
     assert!(after.starts_with("HTTP/1.1 200 "), "{after}");
     assert_eq!(app.seen(), 1, "something was forwarded after its answer");
@@ -109,6 +111,7 @@ async fn malformed_body_gets_400_and_smuggles_no_request() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
+
     for (text, _) in inputs().iter().filter(|(_, good_head)| *good_head) {
         let text = text.replacen("POST / ", "POST /count ", 1);
         let (head, body) = text.split_once("\r\n\r\n").unwrap();
@@ -130,6 +133,7 @@ async fn incomplete_request_body_gets_400() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
+
     let chunked = format!("POST /count HTTP/1.1\r\n{HOST}Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n");
     let trailers = format!("{chunked}0\r\n{}\r\n", "X: y\r\n".repeat(20_000));
     let short = format!("POST /count HTTP/1.1\r\n{HOST}Content-Length: 10\r\n\r\nabc");
@@ -150,6 +154,7 @@ async fn framing_verdict_is_independent_of_packet_boundaries() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
+
     let bad = "GET / HTTP/1.1\r\nHost: shop.localhost\r\nX: y\n\r\n";
     let good = "POST /count HTTP/1.1\r\nHost: shop.localhost\r\nTransfer-Encoding: chunked\r\nConnection: close\r\n\r\n\
                 2\r\nab\r\n0\r\n\r\n";

@@ -15,6 +15,7 @@ async fn gate_closes_under_load_without_one_failed_request() {
     let apps = [App::start("one").await, App::start("two").await];
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, apps[0].address), (2, apps[1].address)])])).await;
+
     let stop = Arc::new(AtomicBool::new(false));
     let mut loads = tokio::task::JoinSet::new();
     for _ in 0..8 {
@@ -32,22 +33,27 @@ async fn gate_closes_under_load_without_one_failed_request() {
             responses
         });
     }
+
     until("both are busy", async || apps.iter().all(|app| app.seen() > 20)).await;
     let closed = proxy.supervisor().close_gate(InstanceId(1), 0, DEADLINE).await.unwrap();
     assert_eq!(closed, GateClosed { in_flight: 0 });
+
     let at_close = apps[0].seen();
     // Nothing is in flight: the instance may be killed at once.
     apps[0].die();
     let more = apps[1].seen() + 50;
     until("the other goes on", async || apps[1].seen() > more).await;
+
     // Still without it in the next table, and also if a late table lists it again.
     proxy.serve(table(2, &[("shop", &[(1, apps[0].address), (2, apps[1].address)])])).await;
     let more = apps[1].seen() + 50;
     until("the other goes on", async || apps[1].seen() > more).await;
     stop.store(true, Ordering::SeqCst);
+
     while let Some(done) = loads.join_next().await {
         assert!(done.unwrap() > 0);
     }
+
     assert_eq!(apps[0].seen(), at_close, "a request passed a closed gate");
     proxy.end().await;
 }
@@ -57,11 +63,13 @@ async fn gate_close_waits_for_in_flight_requests_or_timeout() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
+
     let mut stream = TcpStream::connect(proxy.address).await.unwrap();
     stream.write_all(b"GET /slow HTTP/1.1\r\nHost: shop.localhost\r\n\r\n").await.unwrap();
     until("it is in flight", async || app.seen() == 1).await;
     let closing = proxy.supervisor().close_gate(InstanceId(1), 0, Duration::from_millis(100));
     assert_eq!(closing.await.unwrap(), GateClosed { in_flight: 1 });
+
     let response = get(proxy.address, "shop.localhost", "/").await;
     assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
     let closing = tokio::spawn(proxy.supervisor().close_gate(InstanceId(1), 0, DEADLINE));
@@ -77,13 +85,16 @@ async fn gate_of_an_unknown_instance_stays_closed_when_it_appears() {
     proxy.serve(table(1, &[])).await;
     let closed = proxy.supervisor().close_gate(InstanceId(1), 0, DEADLINE).await.unwrap();
     assert_eq!(closed, GateClosed { in_flight: 0 });
+
     proxy.serve(table(2, &[("shop", &[(1, app.address)])])).await;
     let response = get(proxy.address, "shop.localhost", "/").await;
     assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
+
     // A new proxy process has to know it as well.
     let pid = proxy.supervisor().pid().unwrap();
     kill(pid);
     until("another one serves", async || proxy.supervisor().pid().is_some_and(|new| new != pid)).await;
+
     let response = get(proxy.address, "shop.localhost", "/").await;
     assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
     assert_eq!(app.seen(), 0);

@@ -24,10 +24,12 @@ async fn outlier_instance_is_temporarily_ejected() {
     let services: &[(&str, &[_])] =
         &[("some", &[(1, one), (2, two), (3, failing)]), ("all", &[(4, failing), (5, failing)])];
     proxy.serve(table(1, services)).await;
+
     let failed = failures(&proxy, "some", 300).await;
     // Five, and one for each time that it was given another chance on a machine that was slow.
     assert!((5..10).contains(&failed), "{failed} of 300");
     assert_eq!(failures(&proxy, "all", 100).await, 100);
+
     let stats = proxy.supervisor().stats().await.unwrap();
     assert!(stats.services[&key("some")].left_out > 0);
     // One at most: before the other was ever asked.

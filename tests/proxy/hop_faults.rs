@@ -40,6 +40,7 @@ impl Load {
                 }
             });
         }
+
         load
     }
 
@@ -85,11 +86,13 @@ async fn killed_node_fails_no_idempotent_request() {
     let (apps, mut mesh) = trio().await;
     let loads = [Load::start(&mesh, 4, "GET"), Load::start(&mesh, 2, "PUT"), Load::start(&mesh, 2, "POST")];
     until("both are busy", async || apps.iter().all(|app| app.seen() > 50)).await;
+
     // Nobody starts it again.
     let pid = mesh.proxies[1].supervisor().pid().unwrap();
     drop(mesh.proxies[1].supervisor.take());
     kill(pid);
     until("it is dead", async || !is_alive(pid)).await;
+
     let [gets, puts, posts] = &loads;
     let (good, seen) = ([gets.good(), puts.good(), posts.good()], apps[1].seen());
     until("all go on elsewhere", async || {
@@ -98,8 +101,10 @@ async fn killed_node_fails_no_idempotent_request() {
     .await;
     assert!(apps[1].seen() > seen + 150);
     assert_eq!((gets.bad(), puts.bad()), (0, 0));
+
     // Those that were there may have happened: once each.
     assert!(posts.bad() <= 2, "{} POSTs failed", posts.bad());
+
     for load in loads {
         load.end().await;
     }
@@ -113,6 +118,7 @@ async fn truncated_short_response_is_retried_on_another_instance() {
     let app = App::start("two").await;
     let half = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = half.local_addr().unwrap();
+
     let asked = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&asked);
     let breaking = tokio::spawn(async move {
@@ -123,6 +129,7 @@ async fn truncated_short_response_is_retried_on_another_instance() {
             }
         }
     });
+
     let mut mesh = Mesh::start(&["a", "a", "a"]).await;
     mesh.serve(&[("shop", &[(1, 1, address), (2, 2, app.address)])]).await;
     for _ in 0..40 {
@@ -130,6 +137,7 @@ async fn truncated_short_response_is_retried_on_another_instance() {
         let put = request("PUT", "shop.localhost", "/count", full(vec![1; 1000]));
         assert_eq!(fetch(&mut client, put).await.unwrap(), (StatusCode::OK, "1000".into()));
     }
+
     assert!(asked.load(Ordering::SeqCst) > 0, "the one that breaks off was never asked");
     breaking.abort();
     mesh.end().await;
@@ -140,11 +148,13 @@ async fn hung_node_fails_no_idempotent_request_and_is_reused_on_recovery() {
     let (apps, mesh) = trio().await;
     let loads = [Load::start(&mesh, 4, "GET"), Load::start(&mesh, 2, "PUT")];
     until("both are busy", async || apps.iter().all(|app| app.seen() > 50)).await;
+
     for _ in 0..2 {
         signal(&mesh, 1, Signal::SIGSTOP);
         // Those that wait there as well.
         loads[0].all_go_on(20).await;
         loads[1].all_go_on(20).await;
+
         // What may not happen twice is no longer sent there.
         let address = mesh.address(0);
         for _ in 0..50 {
@@ -154,13 +164,16 @@ async fn hung_node_fails_no_idempotent_request_and_is_reused_on_recovery() {
             assert_eq!(response.expect("it hangs").unwrap(), (StatusCode::OK, "4".into()));
         }
         assert_eq!((loads[0].bad(), loads[1].bad()), (0, 0));
+
         let stats = mesh.proxies[0].supervisor().stats().await.unwrap();
         assert_eq!(stats.suspected, [node(1)].into());
         signal(&mesh, 1, Signal::SIGCONT);
+
         let seen = apps[0].seen();
         until("it is trusted again", async || apps[0].seen() > seen + 50).await;
         assert_eq!((loads[0].bad(), loads[1].bad()), (0, 0));
     }
+
     for load in loads {
         load.end().await;
     }
@@ -175,11 +188,13 @@ async fn node_marked_down_is_skipped_immediately() {
         table.peers.get_mut(&node(1)).unwrap().up = false;
     })
     .await;
+
     let mut one = client(mesh.address(0)).await;
     for _ in 0..50 {
         let response = fetch(&mut one, request("GET", "shop.localhost", "/", empty())).await.unwrap();
         assert_eq!(response, (StatusCode::OK, "two".into()));
     }
+
     assert_eq!(apps[0].seen(), 0);
     mesh.end().await;
 }
@@ -189,20 +204,24 @@ async fn local_zone_is_preferred_with_fallback_to_others() {
     let apps = [App::start("near").await, App::start("far").await];
     let mut mesh = Mesh::start(&["a", "a", "b"]).await;
     mesh.serve(&[("shop", &[(1, 1, apps[0].address), (2, 2, apps[1].address)])]).await;
+
     let mut one = client(mesh.address(0)).await;
     for _ in 0..50 {
         let response = fetch(&mut one, request("GET", "shop.localhost", "/", empty())).await.unwrap();
         assert_eq!(response.1, "near");
     }
+
     // Busy beyond measure: more than its share goes to the other zone.
     let mut slow = tokio::task::JoinSet::new();
     for _ in 0..60 {
         let address = mesh.address(0);
         slow.spawn(async move { get(address, "shop.localhost", "/slow").await });
     }
+
     until("some have spilled over", async || apps[1].seen() > 0).await;
     slow.shutdown().await;
     apps[0].die();
+
     until("the zone is left", async || {
         let response = fetch(&mut one, request("GET", "shop.localhost", "/", empty())).await.unwrap();
         assert_eq!(response.0, StatusCode::OK);
@@ -217,6 +236,7 @@ async fn restarted_proxy_keeps_its_identity_and_sockets() {
     let app = App::start("one").await;
     let mut mesh = Mesh::start(&["a", "b"]).await;
     mesh.serve(&[("shop", &[(1, 1, app.address)])]).await;
+
     for at in [1, 0] {
         let pid = mesh.proxies[at].supervisor().pid().unwrap();
         kill(pid);

@@ -40,15 +40,18 @@ impl Load {
                     let response =
                         fetch(&mut client, request(method, "shop.localhost", path, body)).await.unwrap();
                     assert_eq!(response.0, StatusCode::OK, "{method} of {size} bytes: {}", response.1);
+
                     if method != "GET" {
                         assert_eq!(response.1, size.to_string());
                     }
                     responses += 1;
                     done.fetch_add(1, Ordering::SeqCst);
                 }
+
                 responses
             });
         }
+
         Self { stop, clients, done }
     }
 
@@ -76,12 +79,15 @@ async fn gate_on_another_node_closes_under_load_without_one_failed_request() {
     mesh.serve(&[("shop", all)]).await;
     let load = Load::start(&mesh).await;
     until("all are busy", async || apps.iter().all(|app| app.seen() > 20)).await;
+
     // Nobody else hears of it: the table that lists it is the newest for a while.
     let closed = mesh.proxies[1].supervisor().close_gate(InstanceId(1), 0, DEADLINE).await.unwrap();
     assert_eq!(closed, GateClosed { in_flight: 0 });
+
     let at_close = apps[0].seen();
     apps[0].die();
     load.goes_on().await;
+
     // A table that lists it still, and one that does not.
     mesh.serve(&[("shop", all)]).await;
     load.goes_on().await;
@@ -110,17 +116,20 @@ async fn admitted_upload_completes_while_the_gate_closes() {
     let app = App::start("one").await;
     let mut mesh = Mesh::start(&["a", "b"]).await;
     mesh.serve(&[("shop", &[(1, 1, app.address)])]).await;
+
     let mut stream = TcpStream::connect(mesh.address(0)).await.unwrap();
     let head = "POST /count HTTP/1.1\r\nHost: shop.localhost\r\nContent-Length: 2000000\r\n\r\n";
     stream.write_all(head.as_bytes()).await.unwrap();
     stream.write_all(&vec![b'x'; 1_000_000]).await.unwrap();
     until("it is in flight", async || app.seen() == 1).await;
+
     let closing = tokio::spawn(mesh.proxies[1].supervisor().close_gate(InstanceId(1), 0, DEADLINE));
     until("the gate is closed", async || {
         get(mesh.address(0), "shop.localhost", "/").await.starts_with("HTTP/1.1 503 ")
     })
     .await;
     assert!(!closing.is_finished());
+
     stream.write_all(&vec![b'x'; 1_000_000]).await.unwrap();
     let response = read_until(&mut stream, "2000000").await;
     assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
@@ -136,6 +145,7 @@ async fn refused_remote_instance_is_skipped_until_a_newer_table() {
     let all: &[Listed] = &[(1, 1, gone.address), (2, 1, app.address)];
     mesh.serve(&[("shop", all)]).await;
     mesh.proxies[1].supervisor().close_gate(InstanceId(1), 0, DEADLINE).await.unwrap();
+
     let mut retries = 0;
     for _ in 0..3 {
         for _ in 0..100 {
@@ -150,6 +160,7 @@ async fn refused_remote_instance_is_skipped_until_a_newer_table() {
         retries += more;
         mesh.serve(&[("shop", all)]).await;
     }
+
     assert_eq!(gone.seen(), 0);
     mesh.end().await;
 }
@@ -159,6 +170,7 @@ async fn request_waits_until_the_remote_proxy_knows_the_instance() {
     let app = App::start("one").await;
     let mut mesh = Mesh::start(&["a", "b"]).await;
     mesh.serve(&[]).await;
+
     let apps: &[(&str, &[Listed])] = &[("shop", &[(1, 1, app.address)])];
     let ahead = mesh.serve_one(0, apps).await;
     let address = mesh.address(0);
@@ -166,6 +178,7 @@ async fn request_waits_until_the_remote_proxy_knows_the_instance() {
         let mut client = client(address).await;
         fetch(&mut client, request("POST", "shop.localhost", "/count", full("body"))).await.unwrap()
     });
+
     until("it has asked", async || {
         let stats = mesh.proxies[0].supervisor().stats().await.unwrap();
         stats.services[&key("shop")].retries > 0
@@ -173,6 +186,7 @@ async fn request_waits_until_the_remote_proxy_knows_the_instance() {
     .await;
     mesh.proxies[1].serve(mesh.table_of(1, ahead, apps)).await;
     assert_eq!(early.await.unwrap(), (StatusCode::OK, "4".into()));
+
     // And is not held against it afterwards.
     let response = get(mesh.address(0), "shop.localhost", "/").await;
     assert!(response.starts_with("HTTP/1.1 200 "), "{response}");

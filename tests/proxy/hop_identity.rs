@@ -86,10 +86,12 @@ async fn hop(to: SocketAddr, config: ClientConfig) -> Result<StatusCode, String>
                 .await
                 .map_err(|e| e.to_string())?;
         tokio::spawn(connection);
+
         let request = Request::get("http://shop.localhost/").header("nodectl-hop", "1.0");
         let sent = sender.send_request(request.body(Empty::<Bytes>::new()).unwrap()).await;
         sent.map(|response| response.status()).map_err(|e| e.to_string())
     };
+
     tokio::time::timeout(DEADLINE, attempt).await.unwrap_or_else(|_| Err("no answer".into()))
 }
 
@@ -161,11 +163,13 @@ async fn removed_node_loses_its_open_connections() {
         mesh.serve_changed(at, apps, |table| table.peers.clear()).await;
         let response = tokio::time::timeout(DEADLINE, slow).await.expect("it still waits").unwrap();
         assert!(response.starts_with("HTTP/1.1 502 "), "{response}");
+
         for _ in 0..5 {
             let response = get(mesh.address(0), "shop.localhost", "/").await;
             assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
         }
         assert_eq!(app.seen(), seen + 1);
+
         // It may be taken in again.
         mesh.serve(apps).await;
         until("it is served again", async || {
@@ -182,13 +186,16 @@ async fn wrong_node_at_a_peer_address_is_rejected() {
     let mut mesh = Mesh::start(&["a", "b", "c"]).await;
     let apps: &[(&str, &[Listed])] = &[("shop", &[(1, 2, app.address)])];
     mesh.serve(apps).await;
+
     // Both would know the instance; the address is the wrong one's.
     let (wrong, right) = (mesh.hop(1).to_string(), mesh.hop(2).to_string());
     mesh.serve_changed(0, apps, |table| table.peers.get_mut(&node(2)).unwrap().hops = vec![wrong.clone()])
         .await;
+
     let response = get(mesh.address(0), "shop.localhost", "/").await;
     // Connections that were made before may still be there: they lead to the right one.
     assert!(response.starts_with("HTTP/1.1 503 ") || app.seen() == 1, "{response}");
+
     let seen = app.seen();
     kill(mesh.proxies[0].supervisor().pid().unwrap());
     until("a new proxy knows no other way", async || {
@@ -196,6 +203,7 @@ async fn wrong_node_at_a_peer_address_is_rejected() {
     })
     .await;
     assert_eq!(app.seen(), seen);
+
     // A second address that is right is found.
     let hops = vec!["not an address".into(), wrong, right];
     mesh.serve_changed(0, apps, |table| table.peers.get_mut(&node(2)).unwrap().hops = hops).await;
@@ -211,17 +219,20 @@ async fn certificates_renew_under_load_and_hops_fail_after_expiry() {
     let app = App::start("one").await;
     let mut mesh = Mesh::start(&["a", "b"]).await;
     mesh.serve(&[("shop", &[(1, 1, app.address)])]).await;
+
     let lifetime = Duration::from_secs(3);
     let renew = |at: usize| {
         mesh.proxies[at].supervisor().set_identity(mesh.credentials(identity(at), lifetime));
     };
     (0..2).for_each(renew);
+
     // An upgraded connection outlives the certificate that it was made with.
     let mut socket = TcpStream::connect(mesh.address(0)).await.unwrap();
     let head =
         "GET /upgrade HTTP/1.1\r\nHost: shop.localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
     socket.write_all(head.as_bytes()).await.unwrap();
     read_until(&mut socket, "hello from the backend\n").await;
+
     let stop = Arc::new(AtomicBool::new(false));
     let mut loads = tokio::task::JoinSet::new();
     for method in ["GET", "POST", "GET", "POST"] {
@@ -236,6 +247,7 @@ async fn certificates_renew_under_load_and_hops_fail_after_expiry() {
             }
         });
     }
+
     // Each certificate is over long before the last is made.
     for turn in 0..10 {
         let seen = app.seen();
@@ -243,22 +255,27 @@ async fn certificates_renew_under_load_and_hops_fail_after_expiry() {
         tokio::time::sleep(Duration::from_millis(600)).await;
         assert!(app.seen() > seen, "nothing goes any more");
     }
+
     stop.store(true, Ordering::SeqCst);
     while let Some(done) = loads.join_next().await {
         done.unwrap();
     }
+
     socket.write_all(b"still there\n").await.unwrap();
     assert_eq!(read_until(&mut socket, "\n").await, "still there\n");
+
     // Not renewed, neither takes or makes hops.
     until("they are over", async || {
         get(mesh.address(0), "shop.localhost", "/").await.starts_with("HTTP/1.1 503 ")
     })
     .await;
     let seen = app.seen();
+
     for _ in 0..10 {
         let response = get(mesh.address(0), "shop.localhost", "/").await;
         assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
     }
+
     assert_eq!(app.seen(), seen);
     (0..2).for_each(renew);
     until("it goes again", async || {
@@ -274,6 +291,7 @@ async fn connection_with_an_expired_certificate_is_drained_then_closed() {
     let app = App::start("one").await;
     let mut mesh = Mesh::start(&["a", "b"]).await;
     mesh.serve(&[("shop", &[(1, 1, app.address)])]).await;
+
     let brief = mesh.credentials(identity(0), Duration::from_secs(3));
     let stream = TcpStream::connect(mesh.hop(1)).await.unwrap();
     let connector =
@@ -282,6 +300,7 @@ async fn connection_with_an_expired_certificate_is_drained_then_closed() {
     let (mut sender, connection) =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.unwrap();
     tokio::spawn(connection);
+
     let (feed, receive) = tokio::sync::mpsc::channel::<Result<_, hyper::Error>>(1);
     let body = http_body_util::StreamBody::new(tokio_stream::wrappers::ReceiverStream::new(receive));
     let request = |method: &str, path: &str, body: Body| {
@@ -294,6 +313,7 @@ async fn connection_with_an_expired_certificate_is_drained_then_closed() {
     until("no more is taken", async || sender.send_request(request("GET", "/", empty())).await.is_err())
         .await;
     assert!(clock::now() >= brief.not_after());
+
     feed.send(Ok(hyper::body::Frame::data(Bytes::from_static(b"last")))).await.unwrap();
     drop(feed);
     let response = upload.await.unwrap().unwrap();
@@ -308,6 +328,7 @@ async fn hop_listener_accepts_only_after_it_has_an_identity() {
     let proxy = Proxy::with_hops(Limits::default(), hops).await;
     let table = mesh.table(0, &[]);
     proxy.serve(table).await;
+
     let to = proxy.supervisor().hop_addresses()[0];
     let good = mesh.credentials(identity(0), SHORT_LIVED);
     let waiting = tokio::spawn(hop(to, config(Some(&good), &[&rustls::version::TLS13])));
@@ -315,6 +336,7 @@ async fn hop_listener_accepts_only_after_it_has_an_identity() {
     let mut byte = [0];
     let read = tokio::time::timeout(Duration::from_secs(1), silent.read(&mut byte)).await;
     assert!(read.is_err() && !waiting.is_finished(), "somebody was accepted");
+
     proxy.supervisor().set_identity(mesh.credentials(identity(1), SHORT_LIVED));
     // It is no peer here, so it is sent away, but by somebody.
     assert!(waiting.await.unwrap().is_err());
@@ -330,9 +352,11 @@ async fn idle_connections_are_closed_and_do_not_block_peers() {
     for _ in 0..700 {
         silent.push(TcpStream::connect(mesh.hop(1)).await.unwrap());
     }
+
     mesh.serve(&[("shop", &[(1, 1, app.address)])]).await;
     let response = get(mesh.address(0), "shop.localhost", "/").await;
     assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
+
     for mut stream in silent {
         let mut rest = Vec::new();
         let ended = tokio::time::timeout(DEADLINE, stream.read_to_end(&mut rest)).await;
@@ -347,22 +371,28 @@ async fn proxy_is_adopted_unless_its_hop_addresses_changed() {
     let mut mesh = Mesh::start(&["a", "b"]).await;
     let apps: &[(&str, &[Listed])] = &[("shop", &[(1, 1, app.address)])];
     mesh.serve(apps).await;
+
     let owner = &mut mesh.proxies[1];
     let (pid, hops) = (owner.supervisor().pid(), owner.supervisor().hop_addresses().to_vec());
     drop(owner.supervisor.take());
+
     // Without its node it takes hops all the same.
     assert!(get(mesh.address(0), "shop.localhost", "/").await.ends_with("one"));
+
     let owner = &mut mesh.proxies[1];
     let adopted = nodectl::proxy::Supervisor::start_or_adopt(owner.config.clone()).await.unwrap();
     assert_eq!((adopted.pid(), adopted.hop_addresses()), (pid, &hops[..]));
     assert!(get(mesh.address(0), "shop.localhost", "/").await.ends_with("one"));
     drop(adopted);
+
     // As one of a version that knew no hops: the web's sockets stay as they are.
     let owner = &mut mesh.proxies[1];
     owner.config.hop.push("127.0.0.2:0".parse().unwrap());
+
     let replaced = nodectl::proxy::Supervisor::start_or_adopt(owner.config.clone()).await.unwrap();
     assert_ne!(replaced.pid(), pid);
     assert_eq!((replaced.addresses(), replaced.hop_addresses().len()), (&[owner.address][..], 2));
+
     owner.supervisor = Some(replaced);
     mesh.nodes[1] = mesh.proxies[1].supervisor().hop_addresses()[1];
     mesh.proxies[1].supervisor().set_identity(mesh.credentials(identity(1), SHORT_LIVED));

@@ -30,6 +30,7 @@ async fn any_node_proxies_to_a_remote_instance() {
     let app = App::start("one").await;
     let mut mesh = Mesh::start(&["a", "b", "c"]).await;
     mesh.serve(&[("shop", &[(1, 1, app.address)])]).await;
+
     for at in 0..3 {
         let mut client = client(mesh.address(at)).await;
         for method in ["GET", "POST", "PUT", "DELETE", "PATCH", "OPTIONS"] {
@@ -39,9 +40,11 @@ async fn any_node_proxies_to_a_remote_instance() {
         }
     }
     assert_eq!(app.seen(), 18);
+
     let stats = mesh.proxies[0].supervisor().stats().await.unwrap();
     assert_eq!(stats.services[&key("shop")].by_class, [0, 6, 0, 0, 0]);
     assert!(stats.instances.is_empty(), "instances are counted where they are");
+
     let stats = mesh.proxies[1].supervisor().stats().await.unwrap();
     assert_eq!(stats.instances[&(InstanceId(1), 0)].requests, 18);
     assert_eq!(stats.services[&key("shop")].by_class, [0, 6, 0, 0, 0], "hops are counted where they came in");
@@ -62,10 +65,12 @@ async fn bodies_of_every_size_arrive_whole_both_ways() {
                     body.chunks(50_000).map(|c| Ok(Frame::data(Bytes::copy_from_slice(c)))).collect();
                 StreamBody::new(tokio_stream::iter(pieces)).boxed()
             };
+
             client.ready().await.unwrap();
             let response =
                 client.send_request(request("POST", "shop.localhost", "/echo", sent)).await.unwrap();
             assert_eq!(response.status(), StatusCode::OK);
+
             let back = response.into_body().collect().await.unwrap().to_bytes();
             assert!(back == body, "{size} bytes came back as {}", back.len());
         }
@@ -98,6 +103,7 @@ async fn backend_sees_the_client_address_and_no_hop_headers() {
     ] {
         assert!(seen.contains(line), "{line:?} in {seen}");
     }
+
     assert!(!seen.contains("6.6") && !seen.contains("x-secret") && !seen.contains("nodectl"), "{seen}");
     assert_eq!(seen.matches("x-request-id: ").count(), 1, "{seen}");
     mesh.end().await;
@@ -111,6 +117,7 @@ async fn internal_headers_are_stripped_from_responses() {
         assert!(response.starts_with("HTTP/1.1 200 ") && response.ends_with("one"), "{response}");
         assert!(!response.contains("nodectl") && response.contains("x-kept: yes"), "{response}");
     }
+
     // Nor does what the owner really says.
     let _ = mesh.proxies[1].supervisor().close_gate(InstanceId(1), 0, DEADLINE).await.unwrap();
     let response = get(mesh.address(0), "shop.localhost", "/").await;
@@ -197,14 +204,17 @@ async fn upgraded_connections_forward_half_close_and_reset() {
             "GET /upgrade HTTP/1.1\r\nHost: shop.localhost\r\nConnection: keep-alive, Upgrade\r\nUpgrade: {protocol}\r\n\r\n"
         );
         stream.write_all(head.as_bytes()).await.unwrap();
+
         let head = read_until(&mut stream, "\r\n\r\n").await;
         assert!(head.starts_with("HTTP/1.1 101 "), "{head}");
         assert!(head.contains(&format!("upgrade: {protocol}\r\n")) && !head.contains("nodectl"), "{head}");
         assert_eq!(read_until(&mut stream, "\n").await, "hello from the backend\n");
+
         for line in ["not HTTP\n", "at all\n", "GET / HTTP/1.1\n\n"] {
             stream.write_all(line.as_bytes()).await.unwrap();
             assert_eq!(read_until(&mut stream, line).await, line);
         }
+
         assert_eq!(in_flight(&mesh).await, 1);
         stream.shutdown().await.unwrap();
         let mut rest = String::new();
@@ -212,12 +222,14 @@ async fn upgraded_connections_forward_half_close_and_reset() {
         assert_eq!(rest, "goodbye\n");
         until("nothing is in flight", async || in_flight(&mesh).await == 0).await;
     }
+
     // An app that does not want to is asked all the same.
     let mut stream = TcpStream::connect(mesh.address(0)).await.unwrap();
     let head = "GET / HTTP/1.1\r\nHost: shop.localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
     stream.write_all(head.as_bytes()).await.unwrap();
     let response = read_until(&mut stream, "one").await;
     assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
+
     // A client that is gone takes its upgraded connection with it.
     let mut stream = TcpStream::connect(mesh.address(0)).await.unwrap();
     let head =
@@ -245,6 +257,7 @@ async fn client_disconnect_cancels_the_backend_request() {
         drop(stream);
         until("it is not any more", async || in_flight(&mesh).await == 0).await;
     }
+
     // The connection to the owner is as good as before.
     let response = get(mesh.address(0), "shop.localhost", "/").await;
     assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
@@ -258,6 +271,7 @@ async fn backpressure_stalls_only_the_affected_stream() {
     let (send, receive) = tokio::sync::mpsc::channel(1);
     let body = StreamBody::new(tokio_stream::wrappers::ReceiverStream::new(receive)).boxed();
     let call = client.send_request(request("POST", "shop.localhost", "/echo", body));
+
     let chunk = Bytes::from(vec![7; 64 * 1024]);
     let sent = tokio::spawn(async move {
         let mut sent = 0;
@@ -270,14 +284,17 @@ async fn backpressure_stalls_only_the_affected_stream() {
         }
         sent
     });
+
     let response = call.await.unwrap();
     let sent = sent.await.unwrap();
     assert!(sent < 64 << 20, "{sent} bytes were taken in without a reader");
+
     // Others pass on the same connections.
     for _ in 0..20 {
         let reply = get(mesh.address(0), "shop.localhost", "/").await;
         assert!(reply.starts_with("HTTP/1.1 200 "), "{reply}");
     }
+
     let echoed = response.into_body().collect().await.unwrap().to_bytes();
     assert_eq!(echoed.len(), sent);
     mesh.end().await;
@@ -293,6 +310,7 @@ async fn stalled_readers_use_bounded_memory_and_block_no_others() {
         line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() / 1024
     };
     let before: Vec<u64> = mesh.proxies.iter().map(rss).collect();
+
     let mut streams = Vec::new();
     for _ in 0..200 {
         let mut stream = TcpStream::connect(mesh.address(0)).await.unwrap();
@@ -301,15 +319,18 @@ async fn stalled_readers_use_bounded_memory_and_block_no_others() {
         read_until(&mut stream, "\r\n\r\n").await;
         streams.push(stream);
     }
+
     for _ in 0..20 {
         let response = get(mesh.address(0), "shop.localhost", "/early").await;
         assert_eq!(response.split_once("\r\n\r\n").unwrap().1.len(), 1 << 20);
     }
+
     for (proxy, before) in mesh.proxies.iter().zip(before) {
         // A stream's window each, and what the buffers on its way hold; not the whole megabyte.
         let grown = rss(proxy).saturating_sub(before);
         assert!(grown < 160, "{grown} MiB for 200 who do not read");
     }
+
     drop(streams);
     mesh.end().await;
 }
@@ -326,13 +347,16 @@ async fn remote_backend_failures_are_retried_or_reported() {
         ("slow", &[(4, 2, app.address)]),
     ];
     mesh.serve(apps).await;
+
     for _ in 0..40 {
         let mut client = client(mesh.address(0)).await;
         let post = request("POST", "shop.localhost", "/count", full(vec![1; 100_000]));
         assert_eq!(fetch(&mut client, post).await.unwrap(), (StatusCode::OK, "100000".into()));
     }
+
     let page = get(mesh.address(0), "down.localhost", "/").await;
     assert!(page.starts_with("HTTP/1.1 503 "), "{page}");
+
     let page = get(mesh.address(0), "slow.localhost", "/slow").await;
     assert!(page.starts_with("HTTP/1.1 504 "), "{page}");
     mesh.end().await;
@@ -352,10 +376,12 @@ async fn many_requests_at_once_share_few_connections() {
             assert_eq!(fetch(&mut client, sent).await.unwrap(), (StatusCode::OK, body));
         });
     }
+
     while let Some(done) = requests.join_next().await {
         done.unwrap();
     }
     assert_eq!(app.seen(), 500);
+
     let hop = mesh.hop(1).port();
     let established = std::fs::read_to_string("/proc/net/tcp").unwrap();
     let to_hop = format!(":{hop:04X} 01");

@@ -11,33 +11,42 @@ async fn proxy_outlives_the_node_process_and_is_adopted() {
     let app = App::start("one").await;
     let mut proxy = Proxy::start().await;
     proxy.serve(table(5, &[("shop", &[(1, app.address)])])).await;
+
     let pid = proxy.supervisor().pid().unwrap();
     let mut client = client(proxy.address).await;
     drop(proxy.supervisor.take());
+
     for _ in 0..50 {
         let response = fetch(&mut client, request("GET", "shop.localhost", "/", empty())).await.unwrap();
         assert_eq!(response, (StatusCode::OK, "one".into()));
     }
+
     proxy.supervisor = Some(Supervisor::start_or_adopt(proxy.config.clone()).await.unwrap());
     assert_eq!(proxy.supervisor().pid(), Some(pid));
     assert_eq!(proxy.supervisor().addresses(), [proxy.address]);
+
     // What a node knows that starts from an old snapshot does not undo what is served.
     proxy.supervisor().publish(table(3, &[]));
     let version = proxy.supervisor().served().borrow().unwrap();
     assert_eq!(version.index, 5);
+
     let response = fetch(&mut client, request("GET", "shop.localhost", "/", empty())).await.unwrap();
     assert_eq!(response, (StatusCode::OK, "one".into()));
+
     // And the new node leads on: differences follow.
     proxy.serve(table(6, &[("cart", &[(1, app.address)])])).await;
     let response = fetch(&mut client, request("GET", "cart.localhost", "/", empty())).await.unwrap();
     assert_eq!(response, (StatusCode::OK, "one".into()));
+
     proxy.serve(table(7, &[("cart", &[])])).await;
     let (status, _) = fetch(&mut client, request("GET", "cart.localhost", "/", empty())).await.unwrap();
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
+
     // An adopted proxy is watched like a child.
     let mut events = proxy.supervisor().events();
     kill(pid);
     assert_eq!(next(&mut events).await, Event::Died { pid });
+
     let Event::Started { pid: new } = next(&mut events).await else { panic!("not started") };
     assert_ne!(new, pid);
     proxy.end().await;
@@ -52,10 +61,12 @@ async fn killed_proxy_restarts_with_its_table_and_serves_queued_connections() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
+
     for _ in 0..3 {
         let pid = proxy.supervisor().pid().unwrap();
         kill(pid);
         until("it is dead", async || !is_alive(pid)).await;
+
         // Connected while there is no proxy, or hardly one.
         let mut waiting = tokio::task::JoinSet::new();
         for _ in 0..20 {
@@ -77,18 +88,22 @@ async fn adopted_proxy_crash_before_the_first_table_drops_no_connections() {
     let app = App::start("one").await;
     let mut proxy = Proxy::start().await;
     proxy.serve(table(5, &[("shop", &[(1, app.address)])])).await;
+
     let pid = proxy.supervisor().pid().unwrap();
     drop(proxy.supervisor.take());
     proxy.supervisor = Some(Supervisor::start_or_adopt(proxy.config.clone()).await.unwrap());
+
     let mut events = proxy.supervisor().events();
     kill(pid);
     assert_eq!(next(&mut events).await, Event::Died { pid });
+
     let address = proxy.address;
     let waiting = tokio::spawn(async move { get(address, "shop.localhost", "/").await });
     // A gate that is closed meanwhile is closed at once: nothing is in flight.
     let gate = proxy.supervisor().close_gate(nodectl::model::ids::InstanceId(9), 0, DEADLINE);
     assert_eq!(gate.await.unwrap().in_flight, 0);
     assert!(!waiting.is_finished() && proxy.supervisor().pid().is_none());
+
     proxy.supervisor().publish(table(6, &[("shop", &[(1, app.address)])]));
     let response = waiting.await.unwrap();
     assert!(response.starts_with("HTTP/1.1 200 ") && response.ends_with("one"), "{response}");
@@ -120,19 +135,23 @@ async fn proxy_has_no_privileges() {
     for set in ["CapInh", "CapPrm", "CapEff", "CapAmb"] {
         assert_eq!(field(set), "0000000000000000", "{set}");
     }
+
     assert_eq!(field("NoNewPrivs"), "1");
     assert_eq!(field("Seccomp"), "2");
+
     if nix::unistd::geteuid().is_root() {
         let uid = nodectl::proxy::DEFAULT_UID;
         assert_eq!(field("Uid"), format!("{uid} {uid} {uid} {uid}"));
         assert_eq!(field("Gid"), format!("{uid} {uid} {uid} {uid}"));
         assert_eq!(field("Groups"), "");
         assert_eq!(field("CapBnd"), "0000000000000000");
+
         // Every thread, not only the first.
         for task in std::fs::read_dir(format!("/proc/{pid}/task")).unwrap() {
             let status = std::fs::read_to_string(task.unwrap().path().join("status")).unwrap();
             assert!(status.contains(&format!("\nUid:\t{uid}\t{uid}\t{uid}\t{uid}\n")), "{status}");
         }
+
         // Nothing of the node's is open: standard streams, listeners, epoll, timers, links.
         for fd in std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap() {
             let to = std::fs::read_link(fd.unwrap().path()).unwrap();
@@ -146,8 +165,10 @@ async fn proxy_has_no_privileges() {
     } else {
         crate::skipped::skipped("in part: dropping privileges needs root");
     }
+
     let environment = std::fs::read(format!("/proc/{pid}/environ"));
     assert!(environment.map_or(true, |environment| environment.is_empty()));
+
     let session = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
     let session: u32 =
         session.rsplit(')').next().unwrap().split_whitespace().nth(3).unwrap().parse().unwrap();
@@ -160,14 +181,17 @@ async fn shutdown_lets_requests_finish() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
+
     let mut stream = TcpStream::connect(proxy.address).await.unwrap();
     let head = "POST /count HTTP/1.1\r\nHost: shop.localhost\r\nContent-Length: 4\r\n\r\n12";
     stream.write_all(head.as_bytes()).await.unwrap();
     until("it is in flight", async || app.seen() == 1).await;
+
     let address = proxy.address;
     let ending = tokio::spawn(proxy.end());
     until("new clients are refused", async || TcpStream::connect(address).await.is_err()).await;
     stream.write_all(b"34").await.unwrap();
+
     let head = read_until(&mut stream, "\r\n\r\n").await;
     assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
     ending.await.unwrap();
@@ -202,6 +226,7 @@ async fn changed_listen_addresses_replace_the_running_proxy() {
     let mut proxy = Proxy::start().await;
     let pid = proxy.supervisor().pid().unwrap();
     drop(proxy.supervisor.take());
+
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     proxy.config.http = vec![free];
     let supervisor = Supervisor::start_or_adopt(proxy.config.clone()).await.unwrap();

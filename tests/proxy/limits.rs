@@ -17,16 +17,19 @@ async fn slow_heads_idle_clients_and_stalled_bodies_are_closed() {
     };
     let proxy = Proxy::with(limits).await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
+
     let silent = TcpStream::connect(proxy.address).await.unwrap();
     let mut idle = TcpStream::connect(proxy.address).await.unwrap();
     idle.write_all(b"GET / HTTP/1.1\r\nHost: shop.localhost\r\n\r\n").await.unwrap();
     let head = read_until(&mut idle, "one").await;
     assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
+
     let mut stalled = TcpStream::connect(proxy.address).await.unwrap();
     stalled
         .write_all(b"POST /count HTTP/1.1\r\nHost: shop.localhost\r\nContent-Length: 9\r\n\r\n123")
         .await
         .unwrap();
+
     let mut slow = TcpStream::connect(proxy.address).await.unwrap();
     // A byte now and then does not keep it open.
     let dribble = async {
@@ -38,11 +41,13 @@ async fn slow_heads_idle_clients_and_stalled_bodies_are_closed() {
         }
     };
     tokio::time::timeout(DEADLINE, dribble).await.expect("the slow client is still connected");
+
     for mut stream in [silent, idle, stalled] {
         let mut rest = Vec::new();
         let ended = tokio::time::timeout(DEADLINE, stream.read_to_end(&mut rest)).await;
         assert!(ended.is_ok(), "still open after {rest:?}");
     }
+
     until("nobody is connected", async || proxy.supervisor().stats().await.unwrap().connections == 0).await;
     proxy.end().await;
 }
@@ -63,6 +68,7 @@ async fn head_that_is_too_large_is_answered_431() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
+
     for field in [
         format!("X: {}\r\n", "a".repeat(200_000)),
         (0..5000).map(|i| format!("X{i}: {}\r\n", "a".repeat(40))).collect(),
@@ -73,6 +79,7 @@ async fn head_that_is_too_large_is_answered_431() {
         let head = read_until(&mut stream, "\r\n\r\n").await;
         assert!(head.starts_with("HTTP/1.1 431 "), "{head}");
     }
+
     assert_eq!(app.seen(), 0);
     proxy.end().await;
 }
@@ -83,6 +90,7 @@ async fn clients_beyond_the_connection_limit_wait() {
     let limits = Limits { max_connections: 4, ..Limits::default() };
     let proxy = Proxy::with(limits).await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
+
     let mut clients = tokio::task::JoinSet::new();
     for _ in 0..40 {
         let address = proxy.address;
@@ -93,6 +101,7 @@ async fn clients_beyond_the_connection_limit_wait() {
             call.unwrap().0
         });
     }
+
     let all = async {
         while let Some(status) = clients.join_next().await {
             assert_eq!(status.unwrap(), 200);
@@ -109,12 +118,14 @@ async fn slowloris_clients_do_not_block_others() {
     let limits = Limits { max_connections: 4, head_timeout: hour, idle_timeout: hour, ..Limits::default() };
     let proxy = Proxy::with(limits).await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
+
     let mut slow = Vec::new();
     for _ in 0..20 {
         let mut stream = TcpStream::connect(proxy.address).await.unwrap();
         stream.write_all(b"GET / HTTP/1.1\r\nX: ").await.unwrap();
         slow.push(stream);
     }
+
     let response = tokio::time::timeout(DEADLINE, get(proxy.address, "shop.localhost", "/")).await;
     assert!(response.expect("a place in the end").starts_with("HTTP/1.1 200 "));
     proxy.end().await;
@@ -139,17 +150,20 @@ async fn one_hanging_app_does_not_keep_others_from_being_served() {
     let (stuck, well) = (App::start("stuck").await, App::start("well").await);
     let proxy = Proxy::with(Limits { max_connections: 80, ..Limits::default() }).await;
     proxy.serve(table(1, &[("stuck", &[(1, stuck.address)]), ("well", &[(2, well.address)])])).await;
+
     let mut waiting = Vec::new();
     for _ in 0..400 {
         let mut stream = TcpStream::connect(proxy.address).await.unwrap();
         stream.write_all(b"GET /slow HTTP/1.1\r\nHost: stuck.localhost\r\n\r\n").await.unwrap();
         waiting.push(stream);
     }
+
     for _ in 0..20 {
         let response = tokio::time::timeout(DEADLINE, get(proxy.address, "well.localhost", "/")).await;
         let response = response.expect("nobody was turned away");
         assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
     }
+
     drop(waiting);
     proxy.end().await;
 }
@@ -159,6 +173,7 @@ async fn one_hanging_app_does_not_keep_others_from_being_served() {
 async fn endless_1xx_responses_yield_502() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
+
     let app = tokio::spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -175,10 +190,12 @@ async fn endless_1xx_responses_yield_502() {
             });
         }
     });
+
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, address)])])).await;
     let response = get(proxy.address, "shop.localhost", "/some").await;
     assert!(response.starts_with("HTTP/1.1 200 ") && response.len() > 3_000_000, "{} bytes", response.len());
+
     let response = get(proxy.address, "shop.localhost", "/").await;
     assert!(response.starts_with("HTTP/1.1 502 "), "{response}");
     app.abort();

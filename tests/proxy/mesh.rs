@@ -56,6 +56,7 @@ impl Mesh {
             mesh.nodes.push(proxy.supervisor().hop_addresses()[0]);
             mesh.proxies.push(proxy);
         }
+
         mesh
     }
 
@@ -83,6 +84,7 @@ impl Mesh {
             place: if *on == at { BackendLocation::Here(*address) } else { BackendLocation::On(node(*on)) },
             release: ReleaseNumber(release_of(*id)),
         };
+
         let others = (0..self.nodes.len()).filter(|other| *other != at);
         let zone = |at: usize| Zone::new(self.zones[at]).unwrap();
         RoutingTable {

@@ -32,6 +32,7 @@ async fn waiting(proxy: &Proxy, count: u64) {
 async fn requests_of_any_method_wait_for_the_first_instance() {
     let proxy = Proxy::with(patient()).await;
     proxy.serve(expecting(table(1, &[("shop", &[])]))).await;
+
     let mut requests = tokio::task::JoinSet::new();
     for number in 0..60 {
         let address = proxy.address;
@@ -43,12 +44,15 @@ async fn requests_of_any_method_wait_for_the_first_instance() {
             assert_eq!(response, (StatusCode::OK, size.to_string()), "{method}");
         });
     }
+
     waiting(&proxy, 60).await;
     let app = App::start("one").await;
     proxy.serve(table(2, &[("shop", &[(1, app.address)])])).await;
+
     while let Some(done) = requests.join_next().await {
         done.unwrap();
     }
+
     let stats = shop(&proxy).await;
     assert_eq!((stats.waiting, stats.waited, stats.by_class), (0, 60, [0, 60, 0, 0, 0]));
     assert_eq!(app.seen(), 60, "each came once");
@@ -59,6 +63,7 @@ async fn requests_of_any_method_wait_for_the_first_instance() {
 async fn full_queue_returns_503_and_disconnects_free_slots() {
     let proxy = Proxy::with(patient()).await;
     proxy.serve(expecting(table(1, &[("shop", &[])]))).await;
+
     let mut clients = Vec::new();
     for number in 0..100 {
         let mut stream = TcpStream::connect(proxy.address).await.unwrap();
@@ -70,11 +75,13 @@ async fn full_queue_returns_503_and_disconnects_free_slots() {
         stream.write_all(head.as_bytes()).await.unwrap();
         clients.push(stream);
     }
+
     waiting(&proxy, 100).await;
     let began = Instant::now();
     let page = get(proxy.address, "shop.localhost", "/").await;
     assert!(page.starts_with("HTTP/1.1 503 ") && page.to_lowercase().contains("\r\nretry-after: "), "{page}");
     assert!(began.elapsed() < DEADLINE / 2);
+
     clients.truncate(40);
     waiting(&proxy, 40).await;
     clients.clear();
@@ -90,15 +97,19 @@ async fn queued_request_gets_503_on_timeout_or_when_no_instance_is_expected() {
     let page = get(proxy.address, "shop.localhost", "/").await;
     assert!(page.starts_with("HTTP/1.1 503 "), "{page}");
     assert!(began.elapsed() >= impatient().instance_timeout);
+
     proxy.end().await;
     let proxy = Proxy::with(patient()).await;
     proxy.serve(expecting(table(1, &[("shop", &[])]))).await;
+
     let address = proxy.address;
     let early = tokio::spawn(async move { get(address, "shop.localhost", "/").await });
     waiting(&proxy, 1).await;
+
     // The app was stopped; then it is removed.
     proxy.serve(table(2, &[("shop", &[])])).await;
     assert!(early.await.unwrap().starts_with("HTTP/1.1 503 "));
+
     proxy.serve(expecting(table(3, &[("shop", &[])]))).await;
     let early = tokio::spawn(async move { get(address, "shop.localhost", "/").await });
     waiting(&proxy, 1).await;
@@ -114,6 +125,7 @@ async fn request_queues_at_the_ingress_proxy_while_the_app_moves() {
     mesh.serve(&[("shop", &[(1, 1, old.address)])]).await;
     let owner = mesh.proxies[1].supervisor();
     owner.close_gate(nodectl::model::ids::InstanceId(1), 0, DEADLINE).await.unwrap();
+
     // Its own node's table still lists it: nobody has told the client's proxy anything but the owner.
     let mut requests = tokio::task::JoinSet::new();
     for _ in 0..20 {
@@ -123,12 +135,15 @@ async fn request_queues_at_the_ingress_proxy_while_the_app_moves() {
             fetch(&mut client(address).await, post).await.unwrap()
         });
     }
+
     waiting(&mesh.proxies[0], 20).await;
     let new = App::start("new").await;
     mesh.serve(&[("shop", &[(2, 2, new.address)])]).await;
+
     while let Some(done) = requests.join_next().await {
         assert_eq!(done.unwrap(), (StatusCode::OK, "500000".into()));
     }
+
     assert_eq!((old.seen(), new.seen()), (0, 20));
     mesh.end().await;
 }
@@ -139,9 +154,11 @@ async fn request_waits_for_a_new_instance_after_any_number_of_refusals() {
     let proxy = Proxy::with(patient()).await;
     let old: Vec<_> = (1..=40).map(|instance| (instance, gone)).collect();
     proxy.serve(table(1, &[("shop", &old)])).await;
+
     let address = proxy.address;
     let early = tokio::spawn(async move { get(address, "shop.localhost", "/").await });
     waiting(&proxy, 1).await;
+
     let app = App::start("new").await;
     proxy.serve(table(2, &[("shop", &[(41, app.address)])])).await;
     let response = early.await.unwrap();

@@ -59,11 +59,13 @@ async fn first_matching_rule_wins() {
         "hosts=['a', '*.b']",
         "host='half', percent=50",
     ];
+
     let routes = conditions
         .iter()
         .enumerate()
         .map(|(at, keys)| format!("{{{keys}, response_headers={{rule={at}}}}},"));
     let (proxy, _app) = start(&routes.collect::<Vec<_>>().concat()).await;
+
     let cases = [
         ("POST a/api/x", "", "rule: 1"),
         ("GET a/api/x.png", "", "rule: 2"),
@@ -78,10 +80,12 @@ async fn first_matching_rule_wins() {
         ("GET b/", "", "404 Not Found"),
     ];
     expect(&proxy, &cases).await;
+
     let mut taken = 0;
     for _ in 0..100 {
         taken += usize::from(send(&proxy, "GET half/", "").await.contains("rule: 8"));
     }
+
     assert!((20..=80).contains(&taken), "{taken} of 100");
     proxy.end().await;
 }
@@ -95,6 +99,7 @@ async fn actions_redirect_rewrite_and_set_headers() {
          {path_regex='^/u/(.+)$', rewrite='/headers?name=$1'}",
     )
     .await;
+
     let parent = "traceparent: 00-0123456789abcdef0123456789abcdef-0123456789abcdef-00";
     let cases = [
         ("GET www/", "", "301 Moved"),
@@ -107,6 +112,7 @@ async fn actions_redirect_rewrite_and_set_headers() {
         ("GET a/api/headers", parent, parent),
         ("GET a/u/x%26y=%0A?z", "", "GET /headers?name=x%26y%3D%0A&z\n"),
     ];
+
     expect(&proxy, &cases).await;
     proxy.end().await;
 }
@@ -120,6 +126,7 @@ async fn policies_refuse_requests_before_the_app_sees_them() {
          {{path='/closed', maintenance='<soon>'}}, {{path='/', max_body='4B'}}"
     ))
     .await;
+
     let [right, wrong, unknown] = ["ann:a:b", "ann:a", "bob:a:b"]
         .map(|pair| format!("authorization: Basic {}", data_encoding::BASE64.encode(pair.as_bytes())));
     let cases = [
@@ -139,8 +146,10 @@ async fn policies_refuse_requests_before_the_app_sees_them() {
         ("GET a/closed", "", "&lt;soon&gt;"),
         ("POST a/count", "content-length: 5", "HTTP/1.1 413"),
     ];
+
     expect(&proxy, &cases).await;
     assert_eq!(app.seen(), 4);
+
     let chunked = [
         ("GET a/count", "transfer-encoding: chunked\r\n\r\n4\r\nabcd\r\n0", "\r\n\r\n4"),
         ("PUT a/count", "transfer-encoding: chunked\r\n\r\n4\r\nabcd\r\n1\r\ne\r\n0", "HTTP/1.1 413"),
@@ -154,11 +163,13 @@ async fn sticky_client_keeps_its_instance_until_that_fails() {
     let (proxy, apps) = (Proxy::start().await, [App::start("one").await, App::start("two").await]);
     let both = table(1, &[("shop", &[(1, apps[0].address), (2, apps[1].address)])]);
     proxy.serve(RoutingTable { rules: rules("{host='a', sticky=true}"), ..both }).await;
+
     let first = send(&proxy, "GET a/", "").await;
     let cookie = first.split_once("set-").unwrap().1.split(';').next().unwrap();
     for _ in 0..20 {
         assert!(!send(&proxy, "GET a/", cookie).await.contains("set-cookie"));
     }
+
     apps.iter().find(|app| app.seen() == 21).expect("one instance served all").die();
     until("the cookie moves", async || send(&proxy, "GET a/", cookie).await.contains("set-cookie")).await;
     proxy.end().await;
@@ -167,23 +178,28 @@ async fn sticky_client_keeps_its_instance_until_that_fails() {
 #[tokio::test]
 async fn compression_flushes_promptly_and_skips_event_streams() {
     use tokio::io::AsyncWriteExt;
+
     let (proxy, app) = (Proxy::start().await, tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap());
     let listed = table(1, &[("shop", &[(1, app.local_addr().unwrap())])]);
     proxy.serve(RoutingTable { rules: rules("{host='a', compress=true}"), ..listed }).await;
+
     for (content_type, is_compressed) in
         [("text/html", true), ("text/event-stream", false), ("image/png", false)]
     {
         let (mut client, mut request) = (client(proxy.address).await, request("GET", "a", "/", empty()));
         request.headers_mut().insert("accept-encoding", "gzip".parse().unwrap());
         let response = client.send_request(request);
+
         let mut stream = app.accept().await.unwrap().0;
         read_until(&mut stream, "\r\n\r\n").await;
         stream
             .write_all(format!("HTTP/1.1 200 OK\r\ncontent-type: {content_type}\r\n\r\nfirst").as_bytes())
             .await
             .unwrap();
+
         let mut response = response.await.unwrap();
         assert_eq!(response.headers().contains_key("content-encoding"), is_compressed);
+
         let decode = |bytes: &[u8]| {
             if !is_compressed {
                 return (bytes.to_vec(), true);
@@ -192,11 +208,13 @@ async fn compression_flushes_promptly_and_skips_event_streams() {
             let is_complete = flate2::read::GzDecoder::new(bytes).read_to_end(&mut text).is_ok();
             (text, is_complete)
         };
+
         let mut received: Vec<u8> = Vec::new();
         while decode(&received).0 != b"first" {
             let frame = tokio::time::timeout(DEADLINE, response.body_mut().frame()).await.unwrap();
             received.extend(frame.unwrap().unwrap().into_data().unwrap());
         }
+
         stream.write_all(b" last").await.unwrap();
         drop(stream);
         received.extend(response.into_body().collect().await.unwrap().to_bytes());
@@ -217,6 +235,7 @@ async fn access_log_records_requests_and_always_records_failures() {
         ("GET late/slow", "", "504 Gateway"),
     ];
     expect(&proxy, &cases).await;
+
     let fields = ["path", "status", "instance", "cause"];
     let log = access_log(&proxy).await;
     let shown: Vec<String> =

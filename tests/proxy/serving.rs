@@ -13,6 +13,7 @@ async fn requests_are_spread_over_the_backends_and_counted() {
     let backends: Vec<_> = apps.iter().zip(1..).map(|(app, id)| (id, app.address)).collect();
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &backends)])).await;
+
     let mut client = client(proxy.address).await;
     for _ in 0..300 {
         let (status, body) =
@@ -20,9 +21,11 @@ async fn requests_are_spread_over_the_backends_and_counted() {
         assert_eq!(status, StatusCode::OK);
         assert!(["one", "two", "three"].contains(&body.as_str()), "{body}");
     }
+
     for app in &apps {
         assert!(app.seen() > 50, "{:?}", apps.each_ref().map(App::seen));
     }
+
     let stats = proxy.supervisor().stats().await.unwrap();
     let shop = &stats.services[&key("shop")];
     assert_eq!(shop.by_class, [0, 300, 0, 0, 0]);
@@ -31,6 +34,7 @@ async fn requests_are_spread_over_the_backends_and_counted() {
         shop.bytes_out,
         apps.iter().zip([3, 3, 5]).map(|(app, length)| app.seen() * length).sum::<u64>()
     );
+
     for (app, id) in apps.iter().zip(1..) {
         assert_eq!(stats.instances[&(InstanceId(id), 0)].requests, app.seen());
     }
@@ -83,6 +87,7 @@ async fn backend_sees_the_client_address_and_no_spoofed_headers() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
+
     let seen = raw(
         proxy.address,
         b"GET http://shop.localhost:99/headers?q=1 HTTP/1.1\r\nHost: ignored\r\n\
@@ -104,8 +109,10 @@ async fn backend_sees_the_client_address_and_no_spoofed_headers() {
     ] {
         assert!(seen.contains(line), "{line:?} in {seen}");
     }
+
     assert!(!seen.contains("6.6.6.6") && !seen.contains("x-secret"), "{seen}");
     assert!(!seen.contains("keep-alive") && !seen.contains("connection"), "{seen}");
+
     let id = seen.lines().find_map(|line| line.strip_prefix("x-request-id: ")).unwrap();
     assert!(id.len() == 32 && id.bytes().all(|b| b.is_ascii_hexdigit()), "{id}");
     proxy.end().await;
@@ -116,6 +123,7 @@ async fn legacy_and_unusual_requests_are_handled_per_rfc() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
+
     for (sent, expected, reason) in [
         ("GET / HTTP/1.0\r\nHost: shop.localhost\r\n\r\n", "HTTP/1.0 200 ", "1.0 closes by itself"),
         ("GET / HTTP/1.0\r\n\r\n", "HTTP/1.0 404 ", "1.0 without Host has no rule here"),
@@ -137,12 +145,14 @@ async fn legacy_and_unusual_requests_are_handled_per_rfc() {
         let response = raw(proxy.address, sent.as_bytes()).await;
         assert!(response.starts_with(expected), "{reason}: {response}");
     }
+
     // 100 comes before the body is sent, and the body arrives.
     let mut stream = tokio::net::TcpStream::connect(proxy.address).await.unwrap();
     let head =
         "POST /count HTTP/1.1\r\nHost: shop.localhost\r\nContent-Length: 5\r\nExpect: 100-continue\r\n\r\n";
     stream.write_all(head.as_bytes()).await.unwrap();
     assert_eq!(read_until(&mut stream, "\r\n\r\n").await, "HTTP/1.1 100 Continue\r\n\r\n");
+
     stream.write_all(b"12345").await.unwrap();
     let head = read_until(&mut stream, "\r\n\r\n").await;
     assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
@@ -154,6 +164,7 @@ async fn legacy_and_unusual_requests_are_handled_per_rfc() {
 async fn closes_after_each_answer() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
+
     tokio::spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -163,6 +174,7 @@ async fn closes_after_each_answer() -> SocketAddr {
             });
         }
     });
+
     address
 }
 
@@ -184,6 +196,7 @@ async fn backend_crash_under_load_fails_no_request() {
     let apps = [App::start("one").await, App::start("two").await];
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, apps[0].address), (2, apps[1].address)])])).await;
+
     let mut loads = tokio::task::JoinSet::new();
     for _ in 0..4 {
         let mut client = client(proxy.address).await;
@@ -195,6 +208,7 @@ async fn backend_crash_under_load_fails_no_request() {
             }
         });
     }
+
     until("the first has seen some", async || apps[0].seen() > 50).await;
     apps[0].die();
     while let Some(done) = loads.join_next().await {
@@ -209,6 +223,7 @@ async fn refused_connection_is_retried_for_any_method() {
     let refusing = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address), (2, refusing)])])).await;
+
     for _ in 0..40 {
         // A new connection each time, so that both workers meet the refusing backend.
         let mut client = client(proxy.address).await;

@@ -41,15 +41,18 @@ async fn release_gets_its_weight_and_is_counted_at_the_ingress_proxy() {
             }
         });
     }
+
     while let Some(done) = clients.join_next().await {
         done.unwrap();
     }
+
     // Each of two workers is off by less than one.
     assert!(apps[2].seen().abs_diff(200) <= 2, "{} of 4000", apps[2].seen());
     let counted = mesh.proxies[0].supervisor().counted().await.unwrap();
     let of = |release| counted[&(key("shop").app, ReleaseNumber(release))];
     assert_eq!((of(1).requests + of(2).requests, of(2).requests), (4000, apps[2].seen()));
     assert_eq!((of(2).errors, of(2).latency.iter().sum::<u64>()), (0, apps[2].seen()));
+
     let owner = mesh.proxies[1].supervisor().counted().await.unwrap();
     assert!(owner.values().all(|counted| counted.requests == 0), "{owner:?}");
     mesh.end().await;
@@ -70,6 +73,7 @@ async fn visit(address: SocketAddr, cookie: &str, http2: bool) -> (String, Optio
         sender.send_request(request.header("host", "shop.localhost").body(empty()).unwrap()).await.unwrap()
     };
     assert_eq!(response.status(), StatusCode::OK);
+
     let set = response.headers().get("set-cookie").map(|value| value.to_str().unwrap().to_owned());
     let body = response.into_body().collect().await.unwrap().to_bytes();
     (String::from_utf8_lossy(&body).into_owned(), set)
@@ -89,17 +93,20 @@ async fn sticky_clients_stay_on_their_release() {
             new = Some(cookie);
         }
     }
+
     let new = new.expect("one in twenty gets the new one");
     for turn in 0..40 {
         let had = format!("own=1; {new}");
         assert_eq!(visit(mesh.address(turn % 2), &had, turn % 4 < 2).await, ("new".into(), None));
     }
+
     // Somebody else's, and one that never was.
     let name = new.split('=').next().unwrap();
     for forged in ["_rel00000000=2".to_owned(), format!("{name}=77"), format!("{name}=x")] {
         let (_, set) = visit(mesh.address(0), &forged, false).await;
         assert!(set.is_some(), "{forged} counts as none");
     }
+
     // The trial is over, and was not passed.
     mesh.serve(&[("shop", &[(100, 0, apps[0].address), (101, 1, apps[1].address)])]).await;
     assert_eq!(visit(mesh.address(0), &new, false).await, ("old".into(), None));

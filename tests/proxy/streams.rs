@@ -14,12 +14,14 @@ async fn bodies_stream_both_ways_chunk_by_chunk() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
+
     let mut client = client(proxy.address).await;
     let (send, receive) = tokio::sync::mpsc::channel(1);
     let body = StreamBody::new(tokio_stream::wrappers::ReceiverStream::new(receive)).boxed();
     let call = client.send_request(request("POST", "shop.localhost", "/echo", body));
     let chunk = |number: u32| Ok(Frame::data(Bytes::from(format!("chunk {number}"))));
     send.send(chunk(0)).await.unwrap();
+
     let mut echoed = call.await.unwrap().into_body();
     for number in 0..20 {
         // The next is sent only after this one has come back.
@@ -29,6 +31,7 @@ async fn bodies_stream_both_ways_chunk_by_chunk() {
             send.send(chunk(number + 1)).await.unwrap();
         }
     }
+
     drop(send);
     assert!(tokio::time::timeout(DEADLINE, echoed.frame()).await.unwrap().is_none());
     proxy.end().await;
@@ -39,10 +42,12 @@ async fn slow_reader_applies_backpressure_to_the_sender() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
+
     let mut client = client(proxy.address).await;
     let (send, receive) = tokio::sync::mpsc::channel(1);
     let body = StreamBody::new(tokio_stream::wrappers::ReceiverStream::new(receive)).boxed();
     let call = client.send_request(request("POST", "shop.localhost", "/echo", body));
+
     let chunk = Bytes::from(vec![7; 64 * 1024]);
     // Far more than all buffers on the way hold, and nobody reads the echo.
     let sent = tokio::spawn(async move {
@@ -58,11 +63,14 @@ async fn slow_reader_applies_backpressure_to_the_sender() {
                 _ => break,
             }
         }
+
         sent
     });
+
     let response = call.await.unwrap();
     let sent = sent.await.unwrap();
     assert!(sent < 256 << 20, "{sent} bytes were taken in without a reader");
+
     // And what was taken in comes out when somebody reads.
     let echoed = response.into_body().collect().await.unwrap().to_bytes();
     assert_eq!(echoed.len(), sent);
@@ -74,26 +82,32 @@ async fn upgraded_connections_carry_bytes_both_ways_and_half_close() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
+
     for protocol in ["websocket", "something/9"] {
         let mut stream = TcpStream::connect(proxy.address).await.unwrap();
         let head = format!(
             "GET /upgrade HTTP/1.1\r\nHost: shop.localhost\r\nConnection: keep-alive, Upgrade\r\nUpgrade: {protocol}\r\n\r\n"
         );
         stream.write_all(head.as_bytes()).await.unwrap();
+
         let head = read_until(&mut stream, "\r\n\r\n").await;
         assert!(head.starts_with("HTTP/1.1 101 "), "{head}");
         assert!(head.contains(&format!("upgrade: {protocol}\r\n")), "{head}");
         assert_eq!(read_until(&mut stream, "\n").await, "hello from the backend\n");
+
         for line in ["not HTTP\n", "at all\n", "GET / HTTP/1.1\n\n"] {
             stream.write_all(line.as_bytes()).await.unwrap();
             assert_eq!(read_until(&mut stream, line).await, line);
         }
+
         let stats = proxy.supervisor().stats().await.unwrap();
         assert_eq!(stats.services[&key("shop")].in_flight, 1, "{stats:?}");
         stream.shutdown().await.unwrap();
+
         let mut rest = String::new();
         stream.read_to_string(&mut rest).await.unwrap();
         assert_eq!(rest, "goodbye\n");
+
         until("nothing is in flight", async || {
             proxy.supervisor().stats().await.unwrap().services[&key("shop")].in_flight == 0
         })
@@ -107,6 +121,7 @@ async fn upgrade_to_h2c_is_not_passed_on() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
+
     let seen = raw(
         proxy.address,
         b"GET /headers HTTP/1.1\r\nHost: shop.localhost\r\nConnection: close, Upgrade, HTTP2-Settings\r\n\
@@ -131,6 +146,7 @@ async fn http2_carries_many_streams_on_one_connection() {
     let app = App::start("one").await;
     let proxy = Proxy::start().await;
     proxy.serve(table(1, &[("shop", &[(1, app.address)])])).await;
+
     let sender = http2(&proxy).await;
     let mut streams = tokio::task::JoinSet::new();
     for number in 0..100 {
@@ -143,12 +159,15 @@ async fn http2_carries_many_streams_on_one_connection() {
             assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), text);
         });
     }
+
     while let Some(done) = streams.join_next().await {
         done.unwrap();
     }
+
     let mut sender = sender;
     let request = Request::get("http://other.localhost/").body(empty()).unwrap();
     assert_eq!(sender.send_request(request).await.unwrap().status(), StatusCode::NOT_FOUND);
+
     let stats = proxy.supervisor().stats().await.unwrap();
     assert_eq!(stats.connections, 1);
     proxy.end().await;

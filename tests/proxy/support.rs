@@ -112,6 +112,7 @@ impl Proxy {
         if let Some(pid) = pid {
             assert!(!is_alive(pid), "the proxy still runs");
         }
+
         // Another test's child has what this process had open, until it executes its own program.
         let refused = async {
             while TcpStream::connect(self.address).await.is_ok() {
@@ -190,9 +191,11 @@ impl App {
     pub async fn start(name: &'static str) -> Self {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+
         // One test opens 500 connections at once; the default queue holds 128.
         let listener = socket.listen(1024).unwrap();
         let address = listener.local_addr().unwrap();
+
         let seen = Arc::new(AtomicU64::new(0));
         let hidden = Arc::new(AtomicU64::new(0));
         let (counter, hidden_counter) = (Arc::clone(&seen), Arc::clone(&hidden));
@@ -201,6 +204,7 @@ impl App {
             loop {
                 let Ok((stream, _)) = listener.accept().await else { return };
                 stream.set_nodelay(true).unwrap();
+
                 let (counter, hidden_counter) = (Arc::clone(&counter), Arc::clone(&hidden_counter));
                 let service = hyper::service::service_fn(move |request: Request<Incoming>| {
                     if request.uri().path() == "/hidden" || request.uri().query() == Some("hidden") {
@@ -214,6 +218,7 @@ impl App {
                 connections.spawn(async move { drop(connection.with_upgrades().await) });
             }
         });
+
         Self { address, seen, hidden, task }
     }
 
@@ -298,11 +303,13 @@ async fn answer(name: &'static str, mut request: Request<Incoming>) -> Result<Re
             trailers.insert("nodectl-problem", HeaderValue::from_static("gone"));
             send.send(Ok(Frame::data(Bytes::from_static(b"body")))).await.unwrap();
             send.send(Ok(Frame::trailers(trailers))).await.unwrap();
+
             let stream = tokio_stream::wrappers::ReceiverStream::new(receive);
             let mut response = Response::new(StreamBody::new(stream).boxed());
             response
                 .headers_mut()
                 .insert("trailer", HeaderValue::from_static("grpc-status, nodectl-problem"));
+
             response
         }
         "/upgrade" => {
@@ -318,9 +325,11 @@ async fn answer(name: &'static str, mut request: Request<Incoming>) -> Result<Re
                 write.write_all(b"goodbye\n").await.unwrap();
                 write.shutdown().await.unwrap();
             });
+
             let mut response = Response::new(Empty::new().map_err(|never| match never {}).boxed());
             *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
             response.headers_mut().insert("connection", HeaderValue::from_static("upgrade"));
+
             let protocol = request.headers().get("upgrade").unwrap().clone();
             response.headers_mut().insert("upgrade", protocol);
             response
@@ -333,6 +342,7 @@ async fn answer(name: &'static str, mut request: Request<Incoming>) -> Result<Re
             response
         }
     };
+
     Ok(response)
 }
 
@@ -341,12 +351,14 @@ pub async fn raw(address: SocketAddr, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     // The answer may come, and the connection close, before everything was sent.
     let _ = stream.write_all(bytes).await;
+
     let mut response = Vec::new();
     match tokio::time::timeout(DEADLINE, stream.read_to_end(&mut response)).await {
         Ok(Ok(_)) => {}
         Ok(Err(e)) => panic!("broken after {:?}: {e}", String::from_utf8_lossy(&response)),
         Err(_) => panic!("still open after {:?}", String::from_utf8_lossy(&response)),
     }
+
     String::from_utf8_lossy(&response).into_owned()
 }
 

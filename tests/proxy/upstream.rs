@@ -25,10 +25,12 @@ async fn start<F: Future<Output = ()> + Send + 'static>(
             tokio::spawn(serve(stream));
         }
     });
+
     let mut mesh = Mesh::start(&["a", "a"]).await;
     for at in 0..2 {
         mesh.serve_changed(at, &[("shop", &[(1, 0, address)])], |table| table.rules = rules(routes)).await;
     }
+
     mesh
 }
 
@@ -100,6 +102,7 @@ async fn post_avoids_a_connection_that_the_app_is_about_to_close() {
         let _ = stream.peek(&mut [0]).await;
     })
     .await;
+
     let mut client = client(mesh.address(0)).await;
     for idle_ms in [0, 1500] {
         tokio::time::sleep(Duration::from_millis(idle_ms)).await;
@@ -124,6 +127,7 @@ async fn retries_and_idle_timeout_hold_across_nodes_and_record_their_cause() {
         }
     })
     .await;
+
     for at in 0..2 {
         assert!(get(mesh.address(at), "a", "/stall").await.starts_with("HTTP/1.1 200"));
         assert!(get(mesh.address(at), "a", "/crash").await.starts_with("HTTP/1.1 502"));
@@ -139,12 +143,14 @@ async fn request_waiting_on_a_dead_node_moves_to_a_replacement_from_a_later_tabl
     let mut mesh = Mesh::start(&["a", "a"]).await;
     let (old, new) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), App::start("new").await);
     mesh.serve(&[("shop", &[(1, 1, old.local_addr().unwrap())])]).await;
+
     let waiting = tokio::spawn(get(mesh.address(0), "shop.localhost", "/"));
     let _unanswered = old.accept().await.unwrap();
     let owner = nix::unistd::Pid::from_raw(mesh.proxies[1].supervisor().pid().unwrap() as i32);
     signal::kill(owner, Signal::SIGSTOP).unwrap();
     mesh.serve_one(0, &[("shop", &[(2, 0, new.address)])]).await;
     let response = waiting.await.unwrap();
+
     // Its supervisor may have replaced it by now.
     let _ = signal::kill(owner, Signal::SIGCONT);
     assert!(response.ends_with("new"), "{response}");
@@ -159,6 +165,7 @@ async fn connection_of_a_rejected_upload_is_not_reused() {
         let _ = stream.peek(&mut [0]).await;
     })
     .await;
+
     let mut client = client(mesh.address(0)).await;
     for _ in 0..5 {
         let (status, _) = fetch(&mut client, request("POST", "a", "/", full("body"))).await.unwrap();

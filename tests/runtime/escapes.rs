@@ -47,6 +47,7 @@ async fn container_cannot_signal_or_inspect_outside_processes() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     let mut victim = Victim::new();
     let pid = victim.0.id();
@@ -57,12 +58,14 @@ async fn container_cannot_signal_or_inspect_outside_processes() {
         )
     };
     let neighbour = host.start(host.launch(2, "sleep 100")).await;
+
     for user_namespace in BOTH {
         // From inside: another pid namespace has no such number.
         let script = attack(pid);
         let attacker = Launch { user_namespace, ..host.launch(user_namespace as u64 + 10, &script) };
         assert_eq!(host.run(attacker).await.0, "0\ntried\n", "{user_namespace:?}");
     }
+
     let attacker = host.start(host.launch(1, "sleep 100")).await;
     let neighbours = u32::try_from(neighbour.pid()).expect("a pid");
     let shim = u32::try_from(shim_pid(&host, &neighbour)).expect("a pid");
@@ -70,9 +73,11 @@ async fn container_cannot_signal_or_inspect_outside_processes() {
         assert_eq!(as_its_root(&attacker, &attack(pid)), "0\ntried\n", "process {pid}");
     }
     assert!(victim.is_alive() && neighbour.state() == State::Running, "a victim was killed");
+
     // The same hand reaches what is its own.
     let own = u32::try_from(attacker.pid()).expect("a pid");
     assert!(as_its_root(&attacker, &attack(own)).starts_with("signalled\n"));
+
     for container in [attacker, neighbour] {
         container.remove().await.expect("removed");
     }
@@ -85,14 +90,17 @@ async fn other_containers_files_are_inaccessible() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     // Nothing above them may be what protects them.
     fs::set_permissions(host.dir.path(), Permissions::from_mode(0o755)).expect("open to all");
+
     let dir = volume(&host, "data");
     let mut launch = host.launch(1, "echo of-a-neighbour | tee /data/file /root/file; sleep 100");
     launch.env = vec![("TOKEN".to_owned(), "of-a-neighbour".to_owned())].into();
     launch.mounts =
         vec![Mount { path: "/data".into(), read_only: false, source: MountSource::Volume { folder: dir } }];
+
     let neighbour = host.start(launch).await;
     let places = [&host.config.run_dir, &host.config.data_dir];
     let holds = |shell: &dyn Fn(&str) -> String| {
@@ -104,12 +112,15 @@ async fn other_containers_files_are_inaccessible() {
         let output = Command::new("sh").args(["-c", script]).output().expect("a shell");
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
+
     // Its order; its log, its volume, its writable layer.
     let is_there = |[run, data]: [usize; 2]| run >= 1 && data >= 3;
     until("all of it is there", || is_there(holds(&by_root))).await;
+
     let attacker = host.start(host.launch(2, "sleep 100")).await;
     assert_eq!(holds(&|script| as_its_root(&attacker, script)), [0, 0]);
     attacker.remove().await.expect("removed");
+
     // And from inside, as the host's own root.
     let everywhere = "for place in /*; do case $place in /proc | /sys | /dev | /bin) ;; *) \
         grep -rl of-a-[n]eighbour $place 2>/dev/null;; esac; done; cat /proc/[0-9]*/environ | grep -c of-a-[n]; \
@@ -121,6 +132,7 @@ async fn other_containers_files_are_inaccessible() {
         let launch = Launch { user_namespace, ..host.launch(user_namespace as u64 + 10, &everywhere) };
         assert_eq!(host.run(launch).await.0, "0\nsearched\n", "{user_namespace:?}");
     }
+
     neighbour.remove().await.expect("removed");
     host.close().await;
 }
@@ -132,6 +144,7 @@ async fn host_kernel_settings_are_not_writable() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     let script = "for file in /proc/sysrq-trigger $(find /proc/sys/kernel /proc/sys/vm /proc/sys/fs /sys/kernel \
         /sys/fs/cgroup /sys/power -maxdepth 2 -type f 2>/dev/null); do \
@@ -151,12 +164,14 @@ async fn image_device_nodes_are_unusable() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     let mode = rustix::fs::Mode::from_raw_mode(0o666);
     let zero = rustix::fs::makedev(1, 5);
     let kind = rustix::fs::FileType::CharacterDevice;
     // That of /dev/zero: were it alive, nothing would come to harm.
     rustix::fs::mknodat(rustix::fs::CWD, host.layer().join("zero"), kind, mode, zero).expect("a device");
+
     let script = "head -c 1 /dev/zero | wc -c; head -c 1 /zero 2>/dev/null | wc -c; \
         for place in /tmp /dev /dev/shm; do mknod $place/disk b 8 0 2>/dev/null && echo made; done; echo tried";
     for user_namespace in BOTH {
@@ -173,6 +188,7 @@ async fn setuid_programs_do_not_grant_root() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     lay_out_su(&host.layer());
     for user_namespace in BOTH {
@@ -201,6 +217,7 @@ async fn image_symlinks_cannot_modify_the_host() {
     if cannot_run() {
         return;
     }
+
     let witness = Witness::new();
     let host = Host::new().await;
     let links = [
@@ -212,15 +229,18 @@ async fn image_symlinks_cannot_modify_the_host() {
         ("etc/hosts", "hosts"),
         ("etc/resolv.conf", "new"),
     ];
+
     for (name, target) in links {
         std::os::unix::fs::symlink(witness.path().join(target), host.layer().join(name)).expect("a link");
     }
+
     for user_namespace in BOTH {
         let script = "echo x > /dev/null; test -c /dev/null && test -c /dev/ptmx && echo fine";
         let launch = Launch { user_namespace, ..host.launch(user_namespace as u64 + 1, script) };
         assert_eq!(host.run(launch).await.0, "fine\n", "{user_namespace:?}");
         witness.is_unharmed();
     }
+
     // Folders below a link are made where it leads inside, and that is nowhere.
     std::os::unix::fs::symlink(witness.path().join("deep"), host.layer().join("srv")).expect("a link");
     let mut launch = host.launch(9, "true");

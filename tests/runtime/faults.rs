@@ -35,6 +35,7 @@ async fn a_hundred_starts_with_faults_leave_nothing_behind() {
     if cannot_run() {
         return;
     }
+
     let wiring = Arc::new(Flaky::default());
     let host = Arc::new(Host::with(wiring.clone()).await);
     let mut tasks = tokio::task::JoinSet::new();
@@ -46,6 +47,7 @@ async fn a_hundred_starts_with_faults_leave_nothing_behind() {
             one(&host, instance).await;
         });
     }
+
     while let Some(done) = within(tasks.join_next()).await {
         done.expect("no fault panics");
     }
@@ -121,6 +123,7 @@ async fn shim_killed_while_starting(host: &Host, launch: Launch, instance: u64) 
             }
         }
     });
+
     if let Ok(container) = host.runtime.start(launch).await {
         assert!(matches!(within(container.wait()).await, Exit::ShimLost | Exit::Signal { .. }));
         container.remove().await.expect("removed");

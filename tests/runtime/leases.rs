@@ -21,14 +21,17 @@ async fn container_is_killed_at_lease_expiry_unless_renewed() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     // Long enough for two starts on an emulated machine.
     let lives = host.start(leased(&host, 1, left(12_000))).await;
     let ends = host.start(leased(&host, 2, left(12_000))).await;
+
     // Words of an older moment, and one that claims to be of the future, change nothing.
     for moment in [left(0), left(1000)] {
         ends.renew(moment).await.expect("no fault");
     }
+
     let renewing = async {
         loop {
             lives.renew(BootTime::now()).await.expect("renewed");
@@ -40,6 +43,7 @@ async fn container_is_killed_at_lease_expiry_unless_renewed() {
         () = renewing => {}
     }
     assert_eq!(lives.state(), nodectl::runtime::State::Running);
+
     for container in [lives, ends] {
         container.remove().await.expect("removed");
     }
@@ -51,6 +55,7 @@ async fn expired_lease_prevents_start() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     let refused = host.runtime.start(leased(&host, 1, left(0))).await.expect_err("it was started");
     assert!(
@@ -78,6 +83,7 @@ async fn lease_expires_even_if_the_node_is_paused_or_dead() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     for (instance, signal) in [(1, libc::SIGSTOP), (2, libc::SIGKILL)] {
         let node = OtherNode::with_lease(&host, instance, Duration::from_secs(6)).await;
@@ -100,17 +106,20 @@ async fn killing_the_shim_kills_the_container_while_the_node_is_paused() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     let node = OtherNode::with_lease(&host, 1, EXCLUSIVE_LIFE).await;
     let pid = std::fs::read_to_string(host.dir.path().join("pid")).expect("pid");
     node.signal(libc::SIGSTOP);
     kill_9(shim_of(&host, "1.1"));
+
     let status = std::path::PathBuf::from(format!("/proc/{pid}/status"));
     until("it is dead", || {
         std::fs::read_to_string(&status).map_or(true, |status| status.contains("State:\tZ"))
     })
     .await;
     drop(node);
+
     for container in within(host.runtime.adopt()).await {
         container.remove().await.expect("removed");
     }

@@ -10,9 +10,11 @@ async fn container_runs_and_reports_its_exit_status() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     let (log, exit) = host.run(host.launch(1, "echo out; echo err >&2; hostname; id -u; exit 3")).await;
     assert_eq!(exit, Exit::Code(3));
+
     let mut lines: Vec<&str> = log.lines().collect();
     lines.sort_unstable();
     assert_eq!(lines, ["0", "err", "out", "web-1"]);
@@ -24,15 +26,18 @@ async fn exit_codes_and_signals_are_reported() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     // A first process ignores signals without a handler, even its own.
     let (_, exit) = host.run(host.launch(1, "kill -ABRT $$; exit 7")).await;
     assert_eq!(exit, Exit::Code(7));
+
     let (_, exit) = host.run(host.launch(2, "sh -c 'kill -SEGV $$'; exit $?")).await;
     assert_eq!(exit, Exit::Code(139));
     let container = host.start(host.launch(3, "sleep 100")).await;
     kill_9(container.pid());
     assert_eq!(within(container.wait()).await, Exit::Signal { number: 9 });
+
     container.remove().await.expect("removed");
     host.close().await;
 }
@@ -42,12 +47,15 @@ async fn memory_beyond_the_limit_is_reported_as_oom() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     let mut launch = host.launch(1, "exec dd if=/dev/zero of=/dev/null bs=200M count=1");
     launch.resources.memory_bytes = Some(32 << 20);
+
     let container = host.start(launch).await;
     let exit = within(container.wait()).await;
     assert_eq!(exit.to_string(), "killed: out of memory (limit 32 MB)");
+
     container.remove().await.expect("removed");
     host.close().await;
 }
@@ -57,6 +65,7 @@ async fn limits_are_what_the_kernel_cgroup_files_show() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     let mut launch = host.launch(1, "sh -c 'while :; do sleep 100 & done' 2>/dev/null; exec sleep 100");
     launch.resources = nodectl::runtime::Resources {
@@ -65,12 +74,14 @@ async fn limits_are_what_the_kernel_cgroup_files_show() {
         memory_bytes: Some(64 << 20),
         pids_max: Some(20),
     };
+
     let container = host.start(launch).await;
     until("the limit of processes", || container.stats().pids >= 19).await;
     let group = nodectl::runtime::cgroup::CgroupPath {
         layout: nodectl::runtime::cgroup::layout().expect("cgroups"),
         path: format!("/nodectl-{}/{}", host.tag, container.key()),
     };
+
     let read = |controller: &str, v1: &str, v2: &str| {
         let file = match group.layout {
             nodectl::runtime::cgroup::Layout::V1 => v1,
@@ -81,11 +92,13 @@ async fn limits_are_what_the_kernel_cgroup_files_show() {
     assert_eq!(read("memory", "memory.limit_in_bytes", "memory.max"), (64 << 20).to_string());
     assert_eq!(read("pids", "pids.max", "pids.max"), "20");
     assert!(["150000", "150000 100000"].contains(&read("cpu", "cpu.cfs_quota_us", "cpu.max").as_str()));
+
     if group.layout == nodectl::runtime::cgroup::Layout::V1 {
         assert_eq!(read("cpu", "cpu.shares", ""), "512");
     }
     assert!(container.stats().memory_bytes > 0 && container.stats().cpu_us > 0);
     assert_eq!(within(container.kill()).await, Exit::Signal { number: 9 });
+
     container.remove().await.expect("removed");
     host.close().await;
 }
@@ -96,6 +109,7 @@ async fn container_starts_with_a_tiny_pids_limit() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     for (instance, (pids, script)) in
         (1..).zip([(1, "exit 3"), (2, "true & wait $!; exit 3"), (3, "true | true; exit 3")])
@@ -113,6 +127,7 @@ async fn stop_sends_sigterm_then_sigkill_after_the_grace_period() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     let polite = host
         .start(host.launch(1, "trap 'echo bye; exit 5' TERM; echo up; while :; do sleep 0.05; done"))
@@ -120,9 +135,11 @@ async fn stop_sends_sigterm_then_sigkill_after_the_grace_period() {
     until("the trap is set", || host.log("test/web.1").contains("up")).await;
     assert_eq!(within(polite.stop(None, Some(Duration::from_secs(25)))).await, Exit::Code(5));
     assert!(host.log("test/web.1").contains("bye"));
+
     let deaf = host.start(host.launch(2, "trap '' TERM; sleep 100 & sleep 100")).await;
     let exit = within(deaf.stop(None, Some(Duration::from_millis(50)))).await;
     assert_eq!(exit, Exit::Signal { number: 9 });
+
     for container in [polite, deaf] {
         container.remove().await.expect("removed");
     }
@@ -165,6 +182,7 @@ async fn launch_settings_overlay_image_env_user_and_workdir() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     let mut launch = host.launch(
         1,
@@ -177,10 +195,12 @@ async fn launch_settings_overlay_image_env_user_and_workdir() {
         .volumes(vec!["/data/mine".to_owned()])
         .build()
         .expect("config");
+
     launch.env = vec![("B".to_owned(), "launch".to_owned())].into();
     std::os::unix::fs::chown(host.layer().join("tmp"), Some(1000), Some(1000)).expect("chown");
     let (log, exit) = host.run(launch).await;
     assert_eq!(exit, Exit::Code(0), "{log}");
+
     for expected in [
         "image launch /home/app web-1",
         "uid=1000(app) gid=1000(app) groups=33(web),1000(app)",
@@ -300,10 +320,12 @@ async fn a_command_runs_in_a_container_without_a_readable_passwd() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     let script = "busybox rm /etc/passwd; busybox mkfifo /etc/passwd; echo made; exec sleep 100";
     let container = host.start(host.launch(1, script)).await;
     until("the pipe is made", || host.log("test/web.1").contains("made")).await;
+
     let as_user = |user: &str| ExecSpec {
         command: ["busybox", "true"].map(str::to_owned).to_vec(),
         user: Some(user.to_owned()),
@@ -313,6 +335,7 @@ async fn a_command_runs_in_a_container_without_a_readable_passwd() {
         let mut session = within(container.exec(as_user(user))).await.expect("runs");
         assert_eq!(within(session.wait()).await, 0, "{user:?}");
     }
+
     let error = within(container.exec(as_user("app"))).await.err().expect("nobody has that name");
     assert!(error.to_string().contains("etc/passwd"), "{error}");
     container.remove().await.expect("removed");
@@ -325,9 +348,11 @@ async fn oom_killed_exec_reports_its_status() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     let mut launch = host.launch(1, "sleep 100");
     launch.resources.memory_bytes = Some(12 << 20);
+
     let container = host.start(launch).await;
     let command = "head -c 90000000 /dev/zero | tail -c 90000000 > /dev/null; echo $?";
     let command = ["sh", "-c", command].map(str::to_owned).to_vec();
@@ -336,6 +361,7 @@ async fn oom_killed_exec_reports_its_status() {
     let mut output = String::new();
     within(session.take_stdout().expect("stdout").read_to_string(&mut output)).await.expect("read");
     let became = (output.as_str(), within(session.wait()).await);
+
     // Unified control groups end as a whole.
     let is_unified = std::path::Path::new("/sys/fs/cgroup/cgroup.controllers").exists();
     assert_eq!(became, if is_unified { ("", 137) } else { ("137\n", 0) });
@@ -348,6 +374,7 @@ async fn exec_tty_supports_resize_and_ctrl_c() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     let container = host.start(host.launch(1, "sleep 100")).await;
     let spec = ExecSpec { command: vec!["sh".into()], terminal: Some((33, 77)), ..ExecSpec::default() };
@@ -356,6 +383,7 @@ async fn exec_tty_supports_resize_and_ctrl_c() {
     let mut stdout = session.take_stdout().expect("stdout");
     assert!(session.take_stderr().is_none());
     stdin.write_all(b"tty; stty size; sh -c 'echo rea\"\"dy; exec sleep 1000'\n").await.expect("written");
+
     let mut seen = String::new();
     async fn read_until(
         stdout: &mut nodectl::runtime::exec::client::Output,
@@ -369,8 +397,10 @@ async fn exec_tty_supports_resize_and_ctrl_c() {
             seen.push_str(&String::from_utf8_lossy(&chunk[..n]));
         }
     }
+
     read_until(&mut stdout, &mut seen, "33 77").await;
     assert!(seen.contains("/dev/pts/0"), "{seen}");
+
     // Ctrl-C reaches what runs in the foreground, not the shell. That it runs there is told by
     // itself: a Ctrl-C that comes before goes to the shell, which ignores it.
     read_until(&mut stdout, &mut seen, "ready").await;
@@ -379,6 +409,7 @@ async fn exec_tty_supports_resize_and_ctrl_c() {
     stdin.write_all(b"stty size; exit 6\n").await.expect("written");
     read_until(&mut stdout, &mut seen, "50 120").await;
     assert_eq!(within(session.wait()).await, 6);
+
     let mut rest = Vec::new();
     within(stdout.read_to_end(&mut rest)).await.expect("a closed terminal is its end");
     container.remove().await.expect("removed");
@@ -390,11 +421,13 @@ async fn shim_death_is_detected_and_kills_the_container() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     let container = host.start(host.launch(1, "sleep 100 & sleep 100")).await;
     kill_9(shim_pid(&host, &container));
     assert_eq!(within(container.wait()).await, Exit::ShimLost);
     assert_eq!(container.stats().pids, 0);
+
     container.remove().await.expect("removed");
     host.close().await;
 }
@@ -404,16 +437,20 @@ async fn failed_start_reports_the_cause_and_cleans_up() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     let missing = nodectl::runtime::Launch { command: Some(vec!["nope".into()]), ..host.launch(1, "") };
     let error = host.runtime.start(missing).await.expect_err("a missing command started");
     assert!(error.to_string().contains("nope"), "{error}");
+
     std::fs::write(host.layer().join("bin/broken"), "#!/nope\n").expect("write");
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     std::fs::set_permissions(host.layer().join("bin/broken"), mode).expect("mode");
+
     let broken = nodectl::runtime::Launch { command: Some(vec!["broken".into()]), ..host.launch(2, "") };
     let error = host.runtime.start(broken).await.expect_err("a script without interpreter started");
     assert!(error.to_string().contains("could not execute broken"), "{error}");
+
     let mut unknown = host.launch(3, "true");
     unknown.image = oci_spec::image::ConfigBuilder::default().user("nobody").build().expect("config");
     let error = host.runtime.start(unknown).await.expect_err("an unknown user started");
@@ -426,21 +463,25 @@ async fn launch_stop_signal_overrides_the_image() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     let script =
         "trap 'echo usr1; exit 0' USR1; trap 'echo quit; exit 0' QUIT; echo up; while :; do sleep 0.05; done";
     let mut launch = host.launch(1, script);
     launch.image = oci_spec::image::ConfigBuilder::default().stop_signal("SIGQUIT").build().expect("config");
+
     let by_image = host.start(launch.clone()).await;
     until("up", || host.log("test/web.1").contains("up")).await;
     within(by_image.stop(None, None)).await;
     assert!(host.log("test/web.1").ends_with("quit\n"));
+
     launch.attempt = 2;
     launch.stop = Stop { signal: Some(libc::SIGUSR1), ..Stop::default() };
     let by_launch = host.start(launch).await;
     until("up again", || host.log("test/web.1").matches("up").count() == 2).await;
     within(by_launch.stop(None, None)).await;
     assert!(host.log("test/web.1").ends_with("usr1\n"));
+
     for container in [by_image, by_launch] {
         container.remove().await.expect("removed");
     }
@@ -470,9 +511,11 @@ async fn create_error_is_reported_on_a_pure_cgroup_v1_host() {
     if !std::path::Path::new("/sys/fs/cgroup/unified/cgroup.controllers").exists() {
         return; // nothing is left out on a host that is not hybrid
     }
+
     let script = "umount /sys/fs/cgroup/unified && exec \"$0\" --ignored --exact lifecycle::child_process_reports_a_libcontainer_error";
     let mut command = tokio::process::Command::new("unshare");
     command.args(["--mount", "--propagation", "private", "sh", "-c", script]);
+
     let output =
         within(command.arg(std::env::current_exe().expect("this test")).output()).await.expect("runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));

@@ -46,6 +46,7 @@ async fn child_process_node() {
         Err(_) => Arc::new(Unplugged),
     };
     let runtime = Runtime::open(config(&dir, &tag, wiring)).await.expect("opens");
+
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let mut launch = super::support::launch(
         &dir.join("layer"),
@@ -53,6 +54,7 @@ async fn child_process_node() {
         "i=0; while :; do i=$((i+1)); echo $i; sleep 0.01; done",
     );
     launch.lease = number("NODE_LEASE_LEFT_MS").map(super::leases::left);
+
     let container = runtime.start(launch).await.expect("starts");
     std::fs::write(dir.join("pid"), container.pid().to_string()).expect("pid");
     std::fs::write(sign, "").expect("sign");
@@ -85,6 +87,7 @@ impl OtherNode {
             .env("NODE_INSTANCE", instance.to_string())
             .env("NODE_LEASE_LEFT_MS", left.as_millis().to_string());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+
         let node = OtherNode(command.spawn().expect("spawned"));
         until("the node has started it", || sign.exists()).await;
         node
@@ -132,11 +135,13 @@ async fn half_created_container_is_cleaned_up_after_node_kill() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     let mut node = spawn_node(&host, true);
     until("the node is connecting it", || host.dir.path().join("sign").exists()).await;
     kill_9(node.id() as i32);
     node.wait().expect("reaped");
+
     // Its shim may or may not have noticed yet that nobody will ever start it.
     for container in within(host.runtime.adopt()).await {
         assert!(matches!(container.state(), State::Exited(Exit::StartFailed(_))), "{container:?}");

@@ -40,6 +40,7 @@ async fn secret_files_are_read_only_and_private_to_the_container_user() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     let script = "cat /run/secrets/db; echo; wc -c < /run/secrets/a.key; stat -c %a:%u:%g /run/secrets/db; \
                   for f in db new; do echo x > /run/secrets/$f || echo refused; done; \
@@ -51,8 +52,10 @@ async fn secret_files_are_read_only_and_private_to_the_container_user() {
     };
     let (log, exit) = host.run(with_files(&host, 1, script)).await;
     assert_eq!((said(&log), exit), (expected("0:0"), Exit::Code(0)));
+
     let (log, exit) = host.run(as_app(with_files(&host, 2, script))).await;
     assert_eq!((said(&log), exit), (expected("1000:1000"), Exit::Code(0)));
+
     let mut in_hosts = as_app(with_files(&host, 3, script));
     in_hosts.user_namespace = UserNamespace::Host;
     let (log, exit) = host.run(in_hosts).await;
@@ -65,12 +68,15 @@ async fn secrets_are_absent_from_disk_and_debug_output() {
     if cannot_run() {
         return;
     }
+
     let host = Host::new().await;
     let launch = with_files(&host, 1, "exec sleep 100");
     assert!(!format!("{launch:?}").contains(PLANTED));
+
     let container = host.start(launch).await;
     assert!(!holds(&host.config.data_dir, PLANTED.as_bytes()));
     assert!(holds(&host.config.run_dir, PLANTED.as_bytes()), "the order has the environment, in memory");
+
     container.remove().await.expect("removed");
     assert!(!holds(&host.config.run_dir, PLANTED.as_bytes()), "gone with it");
     host.close().await;

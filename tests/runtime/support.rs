@@ -37,10 +37,12 @@ impl Host {
 
     pub async fn with(wiring: Arc<dyn Wiring>) -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
+
         // Leftovers are found by substring, so no tag may be a prefix of another.
         let tag = format!("t{}x{:03}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let dir = tempfile::tempdir().expect("tempdir");
         lay_out_busybox(&dir.path().join("layer"));
+
         let config = Config {
             id_pool_dir: dir.path().join("ids"),
             exe: Some(sealed()),
@@ -84,6 +86,7 @@ impl Host {
     pub async fn close(self) {
         self.runtime.clone().close().await;
         let before = self.before.clone();
+
         let take_footprint = || Footprint::take(&self.tag, &self.config, self.dir.path());
         let mut last = take_footprint();
         let deadline = Instant::now() + Duration::from_secs(10);
@@ -147,11 +150,13 @@ pub fn lay_out_busybox(layer: &Path) {
         fs::create_dir_all(layer.join(dir)).expect("layer");
     }
     fs::copy(busybox().expect("busybox"), layer.join("bin/busybox")).expect("busybox");
+
     // Not the copy: a process that another thread is starting may still have it open for writing.
     let list = std::process::Command::new(busybox().expect("busybox")).arg("--list").output().expect("list");
     for name in String::from_utf8_lossy(&list.stdout).lines().filter(|name| *name != "busybox") {
         let _ = std::os::unix::fs::symlink("busybox", layer.join("bin").join(name));
     }
+
     let passwd = "root:x:0:0:root:/root:/bin/sh\napp:x:1000:1000::/home/app:/bin/sh\n";
     fs::write(layer.join("etc/passwd"), passwd).expect("passwd");
     fs::write(layer.join("etc/group"), "root:x:0:\napp:x:1000:\nweb:x:33:app\n").expect("group");
@@ -174,12 +179,14 @@ impl Footprint {
         let mounts = mounts.lines().filter(|line| line.contains(&ours) || line.contains(" nodectl "));
         let links = fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
         let links = links.map(|entry| entry.file_name().to_string_lossy().into_owned());
+
         let mut files = BTreeSet::new();
         walk(&config.run_dir, &mut files);
         walk(&config.id_pool_dir, &mut files);
         files.extend(
             fs::read_dir(config.data_dir.join("scratch")).into_iter().flatten().flatten().map(|e| e.path()),
         );
+
         Self {
             mounts: mounts.map(str::to_owned).collect(),
             links: links.filter(|name| name.contains(tag)).collect(),
@@ -212,6 +219,7 @@ fn cgroups(name: &str) -> BTreeSet<PathBuf> {
             found.insert(ours);
         }
     }
+
     found
 }
 
@@ -227,6 +235,7 @@ fn processes(dir: &str, tag: &str) -> BTreeSet<String> {
             found.insert(format!("{pid} {command}"));
         }
     }
+
     found
 }
 

@@ -26,6 +26,7 @@ impl World {
         let key: Key = (assignment.instance.id, attempt);
         let fails = crate::container::behaviour(assignment) == Behaviour::FailsUptests;
         self.cover(if fails { "an uptest failed" } else { "uptests passed" });
+
         let failure = fails.then(|| UptestResult {
             name: "login".into(),
             failure: Some("exited with status 1".into()),
@@ -51,6 +52,7 @@ fn bad_nodes_and_uptests_keep_the_invariants_and_converge() {
     if crate::number_from_environment("NODECTL_SIM_SEED").is_some() {
         return;
     }
+
     let count = crate::number_from_environment("NODECTL_SIM_SEEDS").unwrap_or(DEFAULT_SEEDS);
     let mut coverage = Coverage::default();
     let mut failed = Vec::new();
@@ -61,6 +63,7 @@ fn bad_nodes_and_uptests_keep_the_invariants_and_converge() {
         }
     }
     assert!(failed.is_empty(), "{}", failed.join("\n"));
+
     for what in ["uptests passed", "an uptest failed", "an instance was evicted", "a node was quarantined"] {
         assert!(count < DEFAULT_SEEDS || coverage.counts.contains_key(what), "never happened: {what}");
     }

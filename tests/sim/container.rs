@@ -99,6 +99,7 @@ impl World {
             self.cover("a container could not be started");
             return self.see(node, key, Seen::StartFailed { why: "no such program".into() });
         }
+
         let lease = match is_exclusive(assignment) {
             true => {
                 let word =
@@ -111,9 +112,11 @@ impl World {
             }
             false => None,
         };
+
         let ip = self.make_container(node, key, behaviour, lease);
         let port = assignment.process().and_then(|process| process.port);
         let address = port.map(|port| (ip, port).into());
+
         // Its end may be told first.
         let delay = self.rng.range(0, 2);
         self.process(node, delay, ProcessEvent::Seen { key, seen: Seen::Started { address } });
@@ -143,6 +146,7 @@ impl World {
         let nth = |n: u8| IpAddr::V4(Ipv4Addr::new(10, (node / 250) as u8, (node % 250) as u8, n));
         // The lowest that is free: addresses are used again soon.
         let ip = (2..=254).map(nth).find(|ip| !used.contains(ip)).expect("fewer than 250 containers");
+
         let answers_from = self.now
             + match behaviour {
                 Behaviour::Slow => self.rng.range(1000, 3500),
@@ -151,11 +155,13 @@ impl World {
             };
         let container = Container { ip, behaviour, answers_from, sick_until: 0, exit: None, lease };
         self.nodes[node].containers.insert(key, container);
+
         if let Some(ends) = lease {
             self.machine(node, ends.saturating_sub(self.now), MachineEvent::LeaseEnds { key });
         }
         self.facts.push(Fact::ContainerStarted { node, key });
         self.note(|| format!("node-{} runs {}@{} {behaviour:?}", node + 1, key.0, key.1));
+
         let ends = match behaviour {
             Behaviour::Exits => Some(self.rng.range(0, 60)),
             Behaviour::Loops => Some(self.rng.range(500, 8000)),
@@ -164,6 +170,7 @@ impl World {
         if let Some(after) = ends {
             self.machine(node, after, MachineEvent::Exit { key, exit: Exit::Code(1) });
         }
+
         ip
     }
 
@@ -222,11 +229,13 @@ impl World {
             // It ended by itself meanwhile, and the agent hears of it in a moment.
             return;
         }
+
         let is_stubborn = container.behaviour == Behaviour::Stubborn;
         if self.nodes[node].proxy.is_some() {
             let waited_ms = closed_at.map_or(0, |at| self.now - at);
             self.facts.push(Fact::Signalled { node, key, waited_ms, grace_ms, inside });
         }
+
         if is_stubborn {
             self.cover("a container did not end when asked to");
         } else {

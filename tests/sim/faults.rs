@@ -30,12 +30,14 @@ impl World {
         if self.faults.is_over || !self.faults.are_on {
             return;
         }
+
         let pace = self.faults.pace_ms;
         let delay = self.rng.range(pace / 4, pace * 2);
         self.later(delay, WorldEvent::Fault);
         if self.rng.chance(150) && self.cut_off_exclusive() {
             return;
         }
+
         let node = self.rng.below(self.nodes.len() as u64) as usize;
         match self.rng.below(100) {
             0..16 => self.crash_process(node),
@@ -79,6 +81,7 @@ impl World {
         if !self.nodes[node].is_up() {
             return;
         }
+
         self.cover("a node process crashed");
         self.kill_process(node);
         let delay = match self.rng.chance(700) {
@@ -128,9 +131,11 @@ impl World {
             };
             self.nodes[other].side = u32::from(away);
         }
+
         self.note(|| "partition".into());
         self.faults.partition += 1;
         let partition = self.faults.partition;
+
         // Now and then long enough for an exclusive process to be replaced on the other side.
         let longest = if self.rng.chance(300) { 60_000 } else { 25_000 };
         let delay = self.rng.range(500, longest);
@@ -146,6 +151,7 @@ impl World {
         let running: Vec<usize> = (0..self.nodes.len()).filter(|n| runs(&self.nodes[*n])).collect();
         let Some(node) = self.rng.pick(&running).copied() else { return false };
         let Some(leader) = self.log.leader.filter(|leader| *leader != node) else { return false };
+
         // A server that does not reach its leader can't ask anybody else.
         if self.nodes[node].server.is_none() && self.rng.chance(300) {
             self.cover("a node with an exclusive process was unheard by the leader alone");
@@ -158,11 +164,13 @@ impl World {
             }
             self.nodes[node].side = 1;
         }
+
         self.note(|| format!("node-{} is cut off with something exclusive", node + 1));
         self.faults.partition += 1;
         let partition = self.faults.partition;
         let delay = self.rng.range(30_000, 60_000);
         self.later(delay, WorldEvent::Mend { partition });
+
         true
     }
 
@@ -173,6 +181,7 @@ impl World {
                 self.faults.cut.insert((node, other));
             }
         }
+
         self.faults.partition += 1;
         let partition = self.faults.partition;
         let longest = if self.rng.chance(300) { 60_000 } else { 15_000 };
@@ -207,6 +216,7 @@ impl World {
             false => self.rng.range(0, 4000) as i64,
         };
         let off = if self.rng.chance(500) { jump } else { -jump };
+
         // A minority of the servers at a time, as with the cluster's median of clocks.
         let wrong =
             self.servers().filter(|n| *n != node && self.nodes[*n].clock_off_ms.abs() > 10_000).count();
@@ -223,6 +233,7 @@ impl World {
         self.faults.is_over = true;
         self.faults.is_slow = false;
         self.join();
+
         for node in 0..self.nodes.len() {
             self.boot(node);
             self.resume(node);

@@ -50,6 +50,7 @@ impl World {
         if self.nodes[node].life != life {
             return;
         }
+
         let id = self.token();
         let own = server == node;
         let proxy = self.nodes[node].proxy.as_ref();
@@ -66,6 +67,7 @@ impl World {
             sends_tables: self.nodes[node].agent.as_ref().is_some_and(|a| a.is_settled),
             is_new: true,
         };
+
         let feeds = self.feeds(server);
         feeds.retain(|feed| feed.node != node);
         feeds.push(feed);
@@ -89,6 +91,7 @@ impl World {
     pub fn feed(&mut self, server: usize, touched: &Touched) {
         let mut list = std::mem::take(self.feeds(server));
         list.retain(|feed| self.nodes[feed.node].life == feed.life);
+
         let state = self.nodes[server].server.as_ref().expect("a server").state.clone();
         for feed in &mut list {
             let id = self.nodes[feed.node].id;
@@ -100,6 +103,7 @@ impl World {
                 feed.assigned = new;
                 self.send_assignments(server, feed);
             }
+
             let has_proxy = self.nodes[feed.node].proxy.is_some();
             if feed.sends_tables
                 && has_proxy
@@ -119,6 +123,7 @@ impl World {
             self.nodes[node].watch = assigned;
             return self.at(0, Event::Process { node, life, what: ProcessEvent::AgentNews });
         }
+
         let event = ProcessEvent::Arrived(Message { assigned });
         for delay in self.ways(server, node) {
             self.at(delay, Event::Process { node, life, what: event.clone() });
@@ -131,6 +136,7 @@ impl World {
             None => TableMessage::Whole(table.clone()),
         };
         feed.sent = Some(table);
+
         let (node, id) = (feed.node, feed.id);
         let delays = if server == node { vec![1] } else { self.ways(server, node) };
         for delay in delays {
@@ -146,10 +152,12 @@ impl World {
             self.nodes[to].follows = None;
             return Vec::new();
         }
+
         let first = self.latency();
         if !self.faults.is_harsh() {
             return vec![first];
         }
+
         match self.rng.below(1000) {
             0..20 => {
                 self.cover("a projection was lost");
@@ -182,6 +190,7 @@ impl World {
         if holds && !wanders {
             return;
         }
+
         let servers: Vec<usize> = self.servers().filter(|server| self.talks(*server, node)).collect();
         let Some(server) = self.rng.pick(&servers).copied() else { return };
         let life = self.nodes[node].life;
@@ -195,6 +204,7 @@ impl World {
             self.coverage.count("an older projection arrived after a newer");
         }
         self.agent_assigned(node, &message.assigned);
+
         // What a worker keeps for its next start is written now and then.
         if self.rng.chance(300) {
             let taken =
@@ -208,6 +218,7 @@ impl World {
     pub fn table_arrives(&mut self, node: usize, feed: u64, from: usize, message: TableMessage) {
         let boot = self.nodes[node].boot;
         let Some(proxy) = &mut self.nodes[node].proxy else { return };
+
         // As `proxy::control` takes them.
         let held = proxy.table.version;
         let taken = match message {
@@ -233,6 +244,7 @@ impl World {
                 }
             },
         };
+
         if taken {
             let proxy = self.nodes[node].proxy.as_mut().expect("it was just there");
             proxy.has_table = true;

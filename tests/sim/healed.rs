@@ -31,6 +31,7 @@ impl World {
         if !self.faults.is_over {
             self.heal();
         }
+
         // Said until it is so: a proposal may find no leader yet.
         let closed = self.log.truth.nodes.values().any(|n| n.cordoned || n.draining);
         if closed
@@ -39,9 +40,11 @@ impl World {
         {
             self.open_all_nodes(leader);
         }
+
         if let Some(leader) = self.log.leader {
             self.resume_all(leader);
         }
+
         let is_well = self.unmet().is_none();
         match self.converged_at {
             None if is_well => {
@@ -78,12 +81,14 @@ impl World {
         if self.log.leader.is_none() {
             return Some("there is no leader".into());
         }
+
         let last = self.log.entries.len() as u64;
         let behind =
             self.servers().find(|n| self.nodes[*n].server.as_ref().is_some_and(|s| s.state.index < last));
         if let Some(node) = behind {
             return Some(format!("node-{} is behind the log", node + 1));
         }
+
         let idle = |n: &crate::node::Node| n.agent.as_ref().is_some_and(|a| a.queue.is_idle());
         let busy = self.nodes.iter().find(|n| !n.is_retired && !idle(n));
         busy.map(|n| format!("{} still has something to report", n.name))
@@ -96,10 +101,12 @@ impl World {
         {
             return Some(format!("{} is still thought down", node.name));
         }
+
         let planned = plan(truth, None, self.cluster_now());
         if let Some(change) = planned.changes.first() {
             return Some(format!("the plan is no fixpoint: {change:?}"));
         }
+
         let running = truth.deployments.values().find(|d| d.status == DeploymentStatus::Running);
         running.map(|d| format!("a deployment of {} runs still", d.app))
     }
@@ -112,6 +119,7 @@ impl World {
                 return Some(format!("{} ({}) is not gone", instance.name(), instance.id));
             }
             wanted.insert((instance.id, instance.node));
+
             let app = truth.app(&instance.app);
             let is_held = app.is_some_and(|app| app.serving != Some(instance.release));
             let is_good = self.behaviour_of(instance.id).is_good();
@@ -125,6 +133,7 @@ impl World {
                     instance.observed.step
                 ));
             }
+
             if is_good && instance.observed.ready {
                 let key = (instance.id, instance.observed.attempt);
                 let node = &self.nodes[self.node_of(instance.node)?];
@@ -136,10 +145,12 @@ impl World {
                     ));
                 }
             }
+
             if instance.observed.phase == Phase::Stopped {
                 return Some(format!("{} is gone and not forgotten", instance.name()));
             }
         }
+
         for node in &self.nodes {
             if let Some((key, _)) =
                 node.containers.iter().find(|(key, _)| !wanted.contains(&(key.0, node.id)))
@@ -147,6 +158,7 @@ impl World {
                 return Some(format!("{}@{} runs on {} and is not wanted", key.0, key.1, node.name));
             }
         }
+
         self.unmet_counts()
     }
 
@@ -160,10 +172,12 @@ impl World {
             let Some(release) = truth.release(&app.key, target).filter(|_| app.split.is_none()) else {
                 continue;
             };
+
             // What never gets ready is never moved off a drained node either.
             if !truth.instances_of(&app.key).all(|i| self.behaviour_of(i.id).is_good()) {
                 continue;
             }
+
             for (name, spec) in &release.spec.processes {
                 let wanted = nodectl::scheduler::wanted(truth, app, name, spec) as usize;
                 let there = truth.instances_of(&app.key).filter(|i| i.process == *name).count();
@@ -173,6 +187,7 @@ impl World {
                 }
             }
         }
+
         None
     }
 
@@ -188,6 +203,7 @@ impl World {
                 ));
             }
         }
+
         None
     }
 }

@@ -31,16 +31,19 @@ impl World {
         let Some(agent) = &mut self.nodes[node].agent else { return };
         agent.next_ask = token;
         self.process(node, 1000, ProcessEvent::AskLeases { token });
+
         let Some(agent) = &self.nodes[node].agent else { return };
         let wants = |a: &Assignment| a.instance.desired == Desired::Run && is_exclusive(a);
         if !agent.engine.assigned().instances.iter().any(wants) {
             return;
         }
+
         let servers: Vec<usize> = match self.nodes[node].server.is_some() {
             true => vec![node],
             false => self.servers().filter(|server| self.talks(node, *server)).collect(),
         };
         let Some(server) = self.rng.pick(&servers).copied() else { return };
+
         let (life, asked_at) = (self.nodes[node].life, self.now);
         let delay = if server == node { 0 } else { self.latency() };
         self.process(server, delay, ProcessEvent::ConfirmFrom { node, life, asked_at });
@@ -69,6 +72,7 @@ impl World {
             self.cover("a server could not confirm what may run");
             return;
         }
+
         let instances = project::confirmed(&self.log.truth, self.nodes[node].id, self.log.truth.now);
         let late = self.faults.is_harsh() && self.rng.chance(30);
         let delay = match late {
@@ -90,6 +94,7 @@ impl World {
                 *lease = (*lease).max(counts + LIFE_MS);
             }
         }
+
         let Some(agent) = &mut self.nodes[node].agent else { return };
         if asked_at >= agent.word.asked_at {
             agent.word = Word { asked_at, instances: instances.clone() };
@@ -113,6 +118,7 @@ impl World {
         let Some(container) = self.nodes[node].containers.get(&key).filter(|c| c.exit.is_none()) else {
             return;
         };
+
         match container.lease {
             Some(at) if at > now => self.machine(node, at - now, MachineEvent::LeaseEnds { key }),
             Some(_) => {

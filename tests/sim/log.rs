@@ -65,11 +65,13 @@ impl World {
             }
             return;
         }
+
         let harsh = self.faults.is_harsh();
         if harsh && self.rng.chance(15) {
             self.cover("a proposal was lost");
             return;
         }
+
         let is_told = !(harsh && self.rng.chance(20));
         let delay = match harsh && self.rng.chance(20) {
             true => {
@@ -78,6 +80,7 @@ impl World {
             }
             false => self.latency() + self.rng.range(1, 6),
         };
+
         let proposal = self.token();
         let by = by.to_owned();
         let own = self.nodes[from].server.as_ref().filter(|_| matches!(reply, ReplyTo::Controller { .. }));
@@ -94,12 +97,14 @@ impl World {
         if let Some(entry) = self.log.entries.last_mut() {
             entry.planned_from = proposal.planned_from;
         }
+
         let index = self.log.truth.index;
         let applied = Some((index, outcome.refused));
         if !proposal.is_told {
             self.cover("a proposal was applied and its proposer did not hear of it");
             return;
         }
+
         let delay = self.latency();
         let what = ProcessEvent::Proposed { to: proposal.reply, applied };
         self.at(delay, Event::Process { node: proposal.from, life: proposal.life, what });
@@ -115,12 +120,14 @@ impl World {
         if outcome.refused > 0 {
             self.cover("a change was refused");
         }
+
         self.log.entries.push(Entry {
             command: Arc::new(command),
             outcome: outcome.clone(),
             planned_from: None,
         });
         self.note_placements(before.next_instance);
+
         let after = Box::new(self.log.truth.clone());
         self.facts.push(Fact::Committed { index, before, after });
         self.stir_servers();
@@ -141,21 +148,25 @@ impl World {
         self.later(250, WorldEvent::Elect);
         self.stir_servers();
         self.tell_deposed();
+
         let servers: Vec<usize> = self.servers().collect();
         let majority = servers.len() / 2 + 1;
         let has_quorum =
             |world: &World, n: usize| servers.iter().filter(|m| world.talks(n, **m)).count() >= majority;
+
         let led = self.log.leader.is_some_and(|n| has_quorum(self, n));
         let transfer = led && self.faults.is_harsh() && self.rng.chance(4);
         if led && !transfer {
             self.log.leaderless_since = None;
             return;
         }
+
         let now = self.now;
         let since = *self.log.leaderless_since.get_or_insert(now);
         if !led && now - since < 1000 {
             return;
         }
+
         let candidates: Vec<usize> = servers
             .iter()
             .copied()
@@ -183,6 +194,7 @@ impl World {
                 false => drop(self.log.in_flight.remove(&id)),
             }
         }
+
         if self.log.leader.is_some() {
             self.cover("a change of leaders");
         }
@@ -191,6 +203,7 @@ impl World {
         self.log.led_since = self.now;
         self.log.leaderless_since = None;
         self.log.term_begins = self.log.entries.len() as u64;
+
         let term = self.log.term;
         self.note(|| format!("node-{} leads term {term}", chosen + 1));
         self.stir_servers();
@@ -234,6 +247,7 @@ fn tell(index: u64, command: &Command, outcome: &Outcome) -> String {
         Action::Deploy { app, spec, .. } => format!("deploy {app} {spec:?}"),
         other => format!("{other:?}"),
     };
+
     if let Some(rejection) = &outcome.result {
         text.push_str(&format!(" REJECTED {rejection}"));
     }

@@ -88,10 +88,12 @@ fn every_seed_keeps_the_invariants_and_converges() {
         }
         return;
     }
+
     let count = number_from_environment("NODECTL_SIM_SEEDS").unwrap_or(DEFAULT_SEEDS);
     let first = number_from_environment("NODECTL_SIM_FIRST").unwrap_or(1);
     let begun = Instant::now();
     let mut coverage = Coverage::default();
+
     let mut events = 0;
     let mut failed = Vec::new();
     let seeds: Vec<u64> = kept_seeds().into_iter().chain(first..first + count).collect();
@@ -107,16 +109,19 @@ fn every_seed_keeps_the_invariants_and_converges() {
             }
         }
     }
+
     println!("{count} seeds, {events} events in {:.1} s", begun.elapsed().as_secs_f64());
     for (what, times) in &coverage.counts {
         println!("{times:>8} {what}");
     }
+
     // Fewer seeds may miss something; the default ones must not.
     if first == 1 && count >= DEFAULT_SEEDS {
         let missing: Vec<_> =
             coverage::MUST_HAPPEN.iter().filter(|what| !coverage.counts.contains_key(*what)).collect();
         assert!(missing.is_empty(), "never happened: {missing:#?}");
     }
+
     if let Some((seed, failure)) = failed.first() {
         let trace = run(*seed, true).err().map(|failure| failure.trace).unwrap_or_default();
         panic!("{trace}\n{} of the seeds failed, the first: {}", failed.len(), tell(*seed, failure));

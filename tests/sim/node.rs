@@ -122,12 +122,14 @@ impl World {
         if !self.nodes[node].is_powered || self.nodes[node].is_up() {
             return;
         }
+
         self.note(|| format!("node-{} process starts", node + 1));
         let of = &mut self.nodes[node];
         of.life += 1;
         of.is_paused = false;
         of.held.clear();
         of.follows = None;
+
         let engine = Engine::new(of.memory.clone(), DRAIN);
         of.agent = Some(Agent {
             engine,
@@ -142,14 +144,17 @@ impl World {
             word: Word::default(),
             next_ask: 0,
         });
+
         if self.nodes[node].server.is_some() {
             self.start_server(node);
         }
+
         let view = self.first_view(node);
         self.nodes[node].watch = view.clone();
         if view.version < self.nodes[node].memory.acted {
             self.cover("an agent started with a view older than what it had acted on");
         }
+
         let found = self.find_containers(node);
         let now = self.moment(node);
         if let Some(agent) = &mut self.nodes[node].agent {
@@ -157,12 +162,14 @@ impl World {
             agent.engine.adopt(found, now);
         }
         self.agent_steps(node);
+
         let life = self.nodes[node].life;
         if self.nodes[node].server.is_some() {
             self.subscribe(node, node, life);
         } else {
             self.process(node, 1, ProcessEvent::FollowServer);
         }
+
         self.process(node, 2, ProcessEvent::Register);
         let beat = self.rng.range(1, 1000);
         self.process(node, beat, ProcessEvent::Heartbeat);
@@ -177,6 +184,7 @@ impl World {
             newest.insert(*instance, *attempt);
         }
         self.nodes[node].containers.retain(|(instance, attempt), _| newest.get(instance) == Some(attempt));
+
         let mut found = Vec::new();
         for (instance, attempt) in newest {
             let container = &self.nodes[node].containers[&(instance, attempt)];
@@ -187,6 +195,7 @@ impl World {
                 self.tell_end(node, (instance, attempt), exit);
             }
         }
+
         found
     }
 
@@ -201,6 +210,7 @@ impl World {
                 self.make_orphan(node, key, &agent.word);
             }
         }
+
         let of = &mut self.nodes[node];
         of.life += 1;
         of.is_paused = false;
@@ -215,10 +225,12 @@ impl World {
         if !self.nodes[node].is_powered {
             return;
         }
+
         self.note(|| format!("node-{} loses power", node + 1));
         self.requests_die(node);
         self.nodes[node].is_powered = false;
         self.kill_process(node);
+
         let of = &mut self.nodes[node];
         of.boot += 1;
         of.containers.clear();
@@ -280,6 +292,7 @@ impl World {
         if seen == Seen::Stopped {
             agent.stopping.remove(&key);
         }
+
         let effects = agent.engine.see(key.0, key.1, seen, now);
         self.perform(node, effects);
         self.agent_steps(node);
@@ -289,6 +302,7 @@ impl World {
         let now = self.moment(node);
         let token = self.token();
         let Some(agent) = &mut self.nodes[node].agent else { return };
+
         let (effects, wake_at) = agent.engine.step(now);
         agent.wake = token;
         self.perform(node, effects);
@@ -337,6 +351,7 @@ impl World {
                     agent.stopping.insert(key);
                 }
                 self.facts.push(Fact::Stopping { node, key });
+
                 let drain_ms = drain.as_millis() as u64;
                 self.machine(
                     node,
@@ -397,6 +412,7 @@ impl World {
         let Some(asking) = agent.probes.get_mut(&key.0).filter(|asking| asking.token == token) else {
             return;
         };
+
         asking.probe.proved |= answer.serves();
         asking.asked = asking.asked.saturating_add(1);
         let wait = pause(&asking.probe.health, asking.probe.proved, asking.asked).as_millis() as u64;
@@ -443,6 +459,7 @@ impl World {
         if agent.carrying != token {
             return;
         }
+
         if taken {
             agent.carrying = 0;
             agent.queue.carried();

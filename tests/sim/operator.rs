@@ -38,11 +38,13 @@ impl World {
         if self.now >= self.operator.ends_at {
             return;
         }
+
         let pace = self.operator.pace_ms;
         let delay = self.rng.range(pace / 4, pace * 2);
         self.later(delay, WorldEvent::Operate);
         let awake: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].is_awake()).collect();
         let Some(from) = self.rng.pick(&awake).copied() else { return };
+
         let missing = self.operator.apps.iter().find(|app| self.log.truth.app(app).is_none()).cloned();
         let action = match missing {
             Some(app) if self.rng.chance(800) => Some(self.deploy(app, true)),
@@ -59,6 +61,7 @@ impl World {
         if self.has_volumes() && self.rng.chance(300) {
             return self.choose_volume_operation(app);
         }
+
         let most = self.operator.most;
         Some(match self.rng.below(100) {
             0..30 => self.deploy(app, false),
@@ -101,6 +104,7 @@ impl World {
                     2 => draining = Some(false),
                     _ => (cordoned, draining) = (Some(false), Some(false)),
                 }
+
                 Action::SetNodeMode { node, cordoned, draining, drain_deadline: None, drain_parallel: None }
             }
         })
@@ -140,9 +144,11 @@ impl World {
             false => Behaviour::ALL[3 + self.rng.below(4 + u64::from(self.has_bad_nodes())) as usize],
         };
         self.operator.versions += 1;
+
         let spec = self.spec(behaviour);
         let hash = format!("{spec:?}");
         let image = Digest::new(&format!("sha256:{}", "a".repeat(64))).expect("a digest");
+
         Action::Deploy {
             app,
             image,
@@ -162,6 +168,7 @@ impl World {
         let rng = &mut self.rng;
         let stop = StopPolicy { signal: None, grace: Duration::from_secs(rng.range(1, 12)) };
         let health = Health { grace: Duration::from_secs(rng.range(4, 8)), ..Health::default() };
+
         let memory_bytes = [128, 256, 512, 1200][rng.below(4) as usize] * 1_000_000;
         let web = ProcessSpec {
             count: rng.range(1, most) as u32,
@@ -172,6 +179,7 @@ impl World {
             health: health.clone(),
             ..ProcessSpec::default()
         };
+
         let mut processes = BTreeMap::from([(process("web"), web)]);
         if rng.chance(350) {
             let count = rng.range(1, 3) as u32;
@@ -179,6 +187,7 @@ impl World {
                 ProcessSpec { count, memory_bytes: 128_000_000, stop, health, ..ProcessSpec::default() };
             processes.insert(process("worker"), worker);
         }
+
         if rng.chance(300) {
             let placement = Placement { exclusive: true, ..Placement::default() };
             let solo = ProcessSpec {
@@ -189,9 +198,11 @@ impl World {
             };
             processes.insert(process("solo"), solo);
         }
+
         if self.has_volumes() {
             self.add_stateful_processes(&mut processes);
         }
+
         let rng = &mut self.rng;
         let share = |n: u64| if n < 3 { Share::Count(n as u32) } else { Share::Percent(n as u32 * 10) };
         let deploy = DeployPolicy {
@@ -202,6 +213,7 @@ impl World {
             auto_revert: rng.chance(800),
             ..DeployPolicy::default()
         };
+
         let bears_second = processes.values().all(|process| !process.stops_first());
         let deploy = match rng.below(100) {
             0..15 if bears_second => {
@@ -215,6 +227,7 @@ impl World {
             }
             _ => deploy,
         };
+
         let env = BTreeMap::from([
             ("BEHAVES".to_owned(), format!("{behaviour:?}")),
             // Now and then the same as an earlier one.

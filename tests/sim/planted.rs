@@ -62,11 +62,13 @@ fn every_planted_bug_is_noticed() {
     for (bug, watchers) in BUGS {
         let planted = Planted;
         plant(Some(bug));
+
         // The large worlds are slow, and show no more.
         let seeds = (1..=WITHIN).filter(|seed| seed % 50 != 49);
         let noticed =
             seeds.map(|seed| (seed, run(seed, false))).find_map(|(seed, ran)| Some((seed, ran.err()?)));
         drop(planted);
+
         match noticed {
             Some((seed, failure)) => {
                 println!("{bug:?}: {} noticed at seed {seed}, {}", failure.invariant, failure.message);

@@ -24,6 +24,7 @@ pub fn run(seed: u64, traced: bool) -> Result<Report, Failure> {
     let mut world = setup::world(seed);
     world.trace.is_on = traced;
     world.trace.all = traced && std::env::var("NODECTL_SIM_SEED").is_ok();
+
     let mut invariants = invariants::all();
     let fails = |world: &crate::world::World, invariant: &'static str, message: String| Failure {
         invariant,
@@ -40,6 +41,7 @@ pub fn run(seed: u64, traced: bool) -> Result<Report, Failure> {
                 }
             }
         }
+
         let deadline =
             world.converged_at.map_or(world.faults.end_at + LIMIT_MS, |at| at + STAYS_MS + AGAIN_MS);
         if world.is_quiet() {
@@ -50,11 +52,13 @@ pub fn run(seed: u64, traced: bool) -> Result<Report, Failure> {
             return Err(fails(&world, "converges", reason));
         }
     }
+
     if let Some(reason) = world.traffic.failed.first().cloned() {
         return Err(fails(&world, "serves once converged", reason));
     }
     if world.traffic.answered > 0 {
         world.cover("requests were answered once all was well");
     }
+
     Ok(Report { coverage: world.coverage, events: world.events })
 }

@@ -67,6 +67,7 @@ impl World {
         server.state = server.snapshot.clone();
         server.leadership = Leadership::default();
         server.memory = Memory { controller: Controller::new(Arc::new(Figures)), ..Memory::default() };
+
         let behind =
             self.log.entries.len() as u64 - self.nodes[node].server.as_ref().map_or(0, |s| s.state.index);
         if behind > 0 {
@@ -88,10 +89,12 @@ impl World {
         if !self.nodes[node].is_up() {
             return;
         }
+
         let server = self.server(node);
         if server.memory.applies || server.state.index >= last {
             return;
         }
+
         server.memory.applies = true;
         let lag = match self.faults.is_harsh() && self.rng.chance(60) {
             true => self.rng.range(50, 3000),
@@ -104,6 +107,7 @@ impl World {
         self.server(node).memory.applies = false;
         let Some(leader) = self.log.leader.filter(|leader| self.reaches(*leader, node)) else { return };
         let from = self.server(node).state.index;
+
         let last = self.log.entries.len() as u64;
         let upto = last.min(from + self.rng.range(1, BATCH));
         let mut touched = Touched::default();
@@ -114,6 +118,7 @@ impl World {
             self.facts.push(Fact::ServerApplied { node, index, agrees: outcome == expected });
             touched.merge(outcome.touched);
         }
+
         if self.rng.chance(40) {
             let server = self.server(node);
             server.snapshot = server.state.clone();
@@ -131,6 +136,7 @@ impl World {
         if !self.nodes[node].is_awake() || self.log.leader != Some(node) {
             return;
         }
+
         let server = self.server(node);
         if server.leadership.term < term && server.state.index >= begins {
             server.leadership = Leadership { term, is_leader: true };
@@ -171,6 +177,7 @@ impl World {
         if self.server(node).memory.wake != token || self.server(node).memory.proposed.is_some() {
             return;
         }
+
         // Cluster time, not this node's clock.
         let now = self.cluster_now();
         let steady = std::time::Duration::from_millis(self.now);
@@ -178,6 +185,7 @@ impl World {
         if let Some(touched) = server.memory.touched.take() {
             server.memory.controller.touch(&server.state, &touched, steady);
         }
+
         match server.memory.controller.step(&server.state, server.leadership, now, steady) {
             Next::Propose { term, changes } => {
                 let token = self.token();
@@ -209,6 +217,7 @@ impl World {
             Some(refused) => server.memory.controller.applied(&Applied { refused }, steady),
             None => server.memory.controller.failed(),
         }
+
         let pause = server.memory.controller.pause().map_or(0, |pause| pause.as_millis() as u64);
         // What has changed meanwhile does not wait for the pause.
         let delay = if server.memory.touched.is_some() { 0 } else { pause };
@@ -261,6 +270,7 @@ impl World {
         if !server.leadership.is_leader {
             return;
         }
+
         let (term, since) = (server.leadership.term, server.memory.leads_since);
         let known: Vec<_> = server.state.nodes.values().map(|n| (n.id, n.status)).collect();
         let heard = server.memory.heard.clone();
@@ -301,6 +311,7 @@ impl World {
             witness: false,
             raft_id: None,
         };
+
         let by = of.name.to_string();
         self.propose(node, None, &by, Action::RegisterNode(facts), ReplyTo::Registration);
     }

@@ -18,12 +18,14 @@ pub fn world(seed: u64) -> World {
         n if n % 10 == 0 => rng.range(1, 2),
         _ => rng.range(3, 9),
     } as usize;
+
     let is_large = nodes > 20;
     let zones = rng.range(1, 3);
     let servers = if nodes >= 5 && rng.chance(400) { 5 } else { nodes.min(3) };
     // Two have no majority without both; a single one leads alone.
     let servers = if servers == 2 { 1 } else { servers };
     let apps = if is_large { nodes / 10 } else { rng.range(1, 4) as usize };
+
     let mut world = World::empty(seed, rng);
     for at in 0..nodes {
         let zone = Zone::new(&format!("zone-{}", at as u64 % zones + 1)).expect("a zone's name");
@@ -36,10 +38,12 @@ pub fn world(seed: u64) -> World {
         }
         world.nodes.push(node);
     }
+
     world.operator.apps = (0..apps).map(|n| app_key(&format!("app-{}", n + 1))).collect();
     world.operator.most = if is_large { 20 } else { 6 };
     world.operator.pace_ms = if is_large { 800 } else { world.rng.range(1500, 5000) };
     world.traffic.every_ms = 120;
+
     let lasts = world.rng.range(40_000, 110_000);
     world.operator.ends_at = lasts;
     world.faults.end_at = lasts;
@@ -48,6 +52,7 @@ pub fn world(seed: u64) -> World {
     world.log.term = 1;
     world.log.leader = Some(0);
     world.append("node-1", Action::InitCluster { cluster_id: 1, timing: Default::default() });
+
     if world.has_bad_nodes() {
         world.append("node-1", Action::RaiseFeatureLevel { level: 2 });
     }
@@ -57,10 +62,12 @@ pub fn world(seed: u64) -> World {
     for node in 0..nodes {
         world.later(node as u64, WorldEvent::StartProcess { node });
     }
+
     world.later(20, WorldEvent::Elect);
     world.later(1000, WorldEvent::Operate);
     world.later(1200, WorldEvent::Client);
     world.later(1000, WorldEvent::Look);
+
     let first = world.rng.range(4000, 9000);
     world.later(first, WorldEvent::Fault);
     world

@@ -53,16 +53,19 @@ impl World {
         let every = self.traffic.every_ms;
         let delay = self.rng.range(every / 2, every * 3 / 2);
         self.later(delay, WorldEvent::Client);
+
         let proxies: Vec<usize> = (0..self.nodes.len())
             .filter(|n| {
                 self.nodes[*n].is_powered && self.nodes[*n].proxy.as_ref().is_some_and(|p| p.has_table)
             })
             .collect();
         let Some(at) = self.rng.pick(&proxies).copied() else { return };
+
         let apps: Vec<_> = self.log.truth.apps.keys().cloned().collect();
         let Some(app) = self.rng.pick(&apps).cloned() else { return };
         let Some(proxy) = &self.nodes[at].proxy else { return };
         let Some(rule) = proxy.table.find(&format!("{app}.localhost"), "/") else { return };
+
         let (to, boot, since) = (rule.to.clone(), self.nodes[at].boot, self.now);
         let id = self.token();
         self.traffic.requests.insert(id, Request { at, boot, to, key: None, tried: Vec::new(), since });
@@ -77,13 +80,16 @@ impl World {
             self.traffic.requests.remove(&id);
             return;
         };
+
         let service = proxy.table.services.get(&request.to).cloned().unwrap_or_default();
         let mut listed = service.backends;
         listed.retain(|backend| !request.tried.contains(&(backend.instance, backend.attempt)));
+
         // Its release is drawn first, among those that have a backend.
         let mut shares = service.shares;
         shares
             .retain(|release, share| *share > 0 && listed.iter().any(|backend| backend.release == *release));
+
         let drawn = match shares.len() {
             0 => None,
             1 => shares.keys().next().copied(),
@@ -99,6 +105,7 @@ impl World {
                 })
             }
         };
+
         listed.retain(|backend| drawn.is_none_or(|release| backend.release == release));
         let all: Vec<Key> = listed.iter().map(|backend| (backend.instance, backend.attempt)).collect();
         let good: Vec<Key> = all
@@ -110,10 +117,12 @@ impl World {
         let Some(key) = chosen.filter(|_| request.tried.len() < MAX_ATTEMPTS) else {
             return self.request_fails(id, "no backend would take it");
         };
+
         if let Some(request) = self.traffic.requests.get_mut(&id) {
             request.tried.push(key);
             request.key = Some(key);
         }
+
         let home = self.homes.get(&key.0).copied();
         match home.filter(|home| self.reaches(at, *home) && self.reaches(*home, at)) {
             Some(home) => {
@@ -159,10 +168,12 @@ impl World {
             });
             return self.try_elsewhere(id, key);
         }
+
         self.facts.push(Fact::Admitted { node, key });
         if let Some(proxy) = &mut self.nodes[node].proxy {
             proxy.inside.entry(key).or_default().insert(id);
         }
+
         let takes = match self.rng.below(100) {
             0..6 => self.rng.range(1000, 9000),
             6..8 => self.rng.range(11_000, 20_000),
@@ -189,9 +200,11 @@ impl World {
         if !inside.is_empty() {
             return;
         }
+
         proxy.inside.remove(&key);
         let (done, waiting) = std::mem::take(&mut proxy.waiters).into_iter().partition(|w| w.key == key);
         proxy.waiters = waiting;
+
         let done: Vec<Waiter> = done;
         for waiter in done {
             self.cover("a stop waited until those inside were out");
@@ -226,6 +239,7 @@ impl World {
         let Some(proxy) = &mut self.nodes[node].proxy else {
             return self.gate_is_closed(node, key, then);
         };
+
         proxy.closed.entry(key).or_insert(now);
         let is_empty = proxy.inside.get(&key).is_none_or(|inside| inside.is_empty());
         self.facts.push(Fact::GateClosed { node, key });

@@ -357,6 +357,7 @@ impl World {
         let Some(((at, _), event)) = self.queue.pop_first() else { return };
         self.now = at;
         self.events += 1;
+
         match event {
             Event::World(what) => self.handle_world(what),
             Event::Machine { node, boot, what } => {

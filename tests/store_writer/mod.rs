@@ -70,12 +70,14 @@ fn found(state: &ClusterState) -> Result<BTreeMap<u64, u64>, String> {
         let newest = last.entry(p).or_default();
         *newest = (*newest).max(image.size_bytes);
     }
+
     for (p, newest) in &last {
         let oldest_large = newest.saturating_sub(64 * LARGE_KEPT - 1);
         for k in newest.saturating_sub(KEPT - 65).max(1)..=*newest {
             if is_large(k) && k < oldest_large {
                 continue;
             }
+
             let image = state.images.get(&(TenantName::default_tenant(), name(*p, k)));
             match image {
                 None => return Err(format!("write {k} of {p} is missing, and {newest} is there")),
@@ -89,6 +91,7 @@ fn found(state: &ClusterState) -> Result<BTreeMap<u64, u64>, String> {
             }
         }
     }
+
     Ok(last)
 }
 
@@ -121,6 +124,7 @@ async fn write(dir: &Path, proposers: u64) -> Result<(), String> {
     // Often, so that many cuts fall into a snapshot or a purge.
     config.snapshot_every_entries = 150;
     config.snapshot_every_bytes = 4 << 20;
+
     let store = open(config).await.map_err(|e| {
         let cause = std::error::Error::source(&e).map(|cause| format!(": {cause}")).unwrap_or_default();
         format!("{e}{cause}").replace('\n', " ")
@@ -128,10 +132,12 @@ async fn write(dir: &Path, proposers: u64) -> Result<(), String> {
     say("OPEN");
     let last = found(&store.view().state)?;
     say(&format!("FOUND{}", numbers(last.clone().into_iter())));
+
     let acked: Arc<Vec<AtomicU64>> = Arc::new((0..proposers).map(|_| AtomicU64::new(0)).collect());
     for p in 0..proposers {
         tokio::spawn(propose(store.clone(), p, last.get(&p).copied().unwrap_or(0), acked.clone()));
     }
+
     let mut said: Vec<u64> = vec![0; acked.len()];
     loop {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -143,6 +149,7 @@ async fn write(dir: &Path, proposers: u64) -> Result<(), String> {
                 news.push((p as u64, k));
             }
         }
+
         if !news.is_empty() {
             say(&format!("ACK{}", numbers(news.into_iter())));
         }
@@ -188,6 +195,7 @@ impl Witness {
             self.tail.pop_front();
         }
         self.tail.extend((!line.is_empty()).then(|| line.to_owned()));
+
         if let Some(rest) = line.strip_prefix("FOUND") {
             let found = parse(rest);
             for (p, k) in &self.acked {

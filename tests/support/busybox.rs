@@ -52,6 +52,7 @@ fn download(to: &Path) -> io::Result<()> {
     // Lists of its own: a new machine has none, and those of another are not ours to change.
     let lists = format!("Dir::State::Lists={}", dir.path().join("lists").display());
     fs::create_dir(dir.path().join("lists"))?;
+
     let run =
         |program: &str, args: &[&str]| match Command::new(program).args(args).current_dir(&dir).output()? {
             done if done.status.success() => Ok(()),
@@ -60,5 +61,6 @@ fn download(to: &Path) -> io::Result<()> {
     run("apt-get", &["-o", &lists, "update"])?;
     run("apt-get", &["-o", &lists, "download", "busybox-static"])?;
     run("sh", &["-c", "dpkg-deb -x busybox-static_*.deb unpacked"])?;
+
     fs::rename(dir.path().join("unpacked/bin/busybox"), to)
 }

@@ -60,6 +60,7 @@ impl Initramfs {
                 Err(_) => {}
             }
         }
+
         Ok(())
     }
 
@@ -85,6 +86,7 @@ impl Initramfs {
             .filter_map(|line| line.split_once(':'))
             .map(|(module, needed)| (module, needed.split_whitespace().collect()))
             .collect();
+
         let mut wanted: BTreeSet<&str> = BTreeSet::new();
         for name in names {
             if let Some((path, needed)) = dependencies.iter().find(|(path, _)| module_name(path) == *name) {
@@ -92,12 +94,15 @@ impl Initramfs {
                 wanted.extend(needed);
             }
         }
+
         for path in &wanted {
             self.copy(&root.join(path), &format!("lib/modules/{version}/{path}"))?;
         }
+
         let kept = |line: &&str| line.split(':').next().is_some_and(|path| wanted.contains(&path));
         let dep: Vec<&str> = index.lines().filter(kept).collect();
         self.file(&format!("lib/modules/{version}/modules.dep"), 0o644, (dep.join("\n") + "\n").into_bytes());
+
         let names: BTreeSet<String> = wanted.iter().map(|path| module_name(path)).collect();
         let aliases = fs::read_to_string(root.join("modules.alias"))?;
         let kept =
@@ -108,6 +113,7 @@ impl Initramfs {
             0o644,
             (aliases.join("\n") + "\n").into_bytes(),
         );
+
         Ok(())
     }
 
@@ -140,9 +146,11 @@ fn append(archive: &mut Vec<u8>, inode: u32, name: &str, entry: &Entry) {
     let name_size = name.len() as u32 + 1;
     let fields = [inode, entry.mode, 0, 0, 1, 0, size, 0, 0, major, minor, name_size, 0];
     archive.extend_from_slice(b"070701");
+
     for field in fields {
         archive.extend_from_slice(format!("{field:08x}").as_bytes());
     }
+
     archive.extend_from_slice(name.as_bytes());
     archive.push(0);
     archive.resize(archive.len().next_multiple_of(4), 0);

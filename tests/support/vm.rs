@@ -91,8 +91,10 @@ impl Vm {
         if find_kernel(&kernel).is_none() {
             return Err("needs Debian's kernel: run tests/vm/fetch-kernel.sh".to_owned());
         }
+
         which("qemu-system-x86_64").ok_or("needs qemu-system-x86_64 (package qemu-system-x86)")?;
         let busybox = which("busybox").ok_or("needs busybox (package busybox-static)")?;
+
         let mut vm = Vm {
             kernel,
             root: Initramfs::new(),
@@ -103,6 +105,7 @@ impl Vm {
         };
         vm.fill(&busybox)
             .map_err(|error| format!("needs a whole kernel package in target/vm/kernel: {error}"))?;
+
         Ok(vm)
     }
 
@@ -159,6 +162,7 @@ impl Vm {
                 return Err(io::Error::other("mkfs.ext4 failed"));
             }
         }
+
         self.modules.extend(DISK_MODULES.split(' ').map(str::to_owned));
         self.disk = Some(path.to_owned());
         Ok(self)
@@ -189,9 +193,11 @@ impl Vm {
         let (image, _) = find_kernel(&self.kernel).ok_or(io::ErrorKind::NotFound)?;
         self.root.file("command", 0o755, command.as_bytes().to_vec());
         self.root.file("modules", 0o644, self.modules.join("\n").into_bytes());
+
         let dir = tempfile::tempdir()?;
         let initramfs = dir.path().join("initramfs");
         self.root.write(&initramfs)?;
+
         let console = dir.path().join("console");
         let mut qemu = Command::new("qemu-system-x86_64");
         qemu.args(["-accel", "tcg", "-cpu", "max", "-smp", "2", "-display", "none", "-monitor", "none"])
@@ -203,16 +209,19 @@ impl Vm {
             .arg(initramfs)
             .args(["-append", "console=ttyS0 quiet panic=-1"])
             .args(["-serial", &format!("file:{}", console.display()), "-serial", "stdio"]);
+
         if let Some(disk) = &self.disk {
             let drive = format!("file={},format=raw,if=virtio,cache=writeback", disk.display());
             qemu.args(["-drive", &drive]);
         }
+
         qemu.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         // SAFETY: prctl is async-signal-safe, and nothing else happens between fork and exec.
         unsafe {
             // A test that is killed takes its machine along.
             qemu.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(nix::sys::signal::SIGKILL)?));
         }
+
         let mut child = qemu.spawn()?;
         let lines = read_lines(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?);
         let deadline = Instant::now() + self.time_limit;
@@ -240,6 +249,7 @@ impl Running {
         if self.status.is_some() {
             return Ok(None);
         }
+
         match self.lines.recv_timeout(self.deadline.saturating_duration_since(Instant::now())) {
             Err(RecvTimeoutError::Disconnected) => Ok(None),
             Err(RecvTimeoutError::Timeout) => {
@@ -276,11 +286,13 @@ impl Running {
             }
             std::thread::sleep(Duration::from_millis(10));
         }
+
         let mut lines = std::mem::take(&mut self.output);
         // The init ends the last line, whether or not the command did.
         if lines.last().is_some_and(String::is_empty) {
             lines.pop();
         }
+
         Ok(Output { status: self.status, lines, console: self.console() })
     }
 
@@ -316,6 +328,7 @@ fn read_lines(from: impl io::Read + Send + 'static) -> Receiver<String> {
             }
         }
     });
+
     receiver
 }
 

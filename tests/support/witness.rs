@@ -23,6 +23,7 @@ impl Witness {
             fs::set_permissions(&path, Permissions::from_mode(0o666)).expect("open to all");
             fs::set_permissions(parent, Permissions::from_mode(0o777)).expect("open to all");
         }
+
         let before = look(dir.path());
         Self { dir, before }
     }
@@ -52,6 +53,7 @@ fn look(dir: &Path) -> BTreeMap<PathBuf, String> {
             found.insert(path, facts);
         }
     }
+
     let program = PathBuf::from(env!("CARGO_BIN_EXE_nodectl"));
     let content = digest(&program);
     found.insert(program, content);

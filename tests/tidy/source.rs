@@ -33,9 +33,11 @@ pub fn tokens(source: &str) -> Vec<Token> {
             }
             length
         };
+
         line += rest[..length].matches('\n').count();
         at += length;
     }
+
     tokens
 }
 
@@ -56,6 +58,7 @@ fn block_comment(text: &str) -> usize {
             at += rest.chars().next().map_or(1, char::len_utf8);
         }
     }
+
     text.len()
 }
 
@@ -71,6 +74,7 @@ fn string(text: &str) -> Option<usize> {
             return Some(text[start..].find(&close).map_or(text.len(), |end| start + end + close.len()));
         }
     }
+
     if prefix <= 1 && rest.starts_with('"') {
         let mut escaped = false;
         let end = rest[1..].find(|c| {
@@ -80,6 +84,7 @@ fn string(text: &str) -> Option<usize> {
         });
         return Some(end.map_or(text.len(), |end| prefix + end + 2));
     }
+
     // 'x' and '\n', but not the lifetime 'x.
     let mut chars = rest.char_indices().skip(1);
     if prefix <= 1 && rest.starts_with('\'') {
@@ -90,6 +95,7 @@ fn string(text: &str) -> Option<usize> {
         }
         return chars.next().filter(|(_, c)| *c == '\'').map(|(end, _)| prefix + end + 1);
     }
+
     None
 }
 
@@ -115,6 +121,7 @@ pub fn names(source: &str) -> Names {
             at += 1;
         }
     }
+
     found
 }
 
@@ -138,5 +145,6 @@ fn test_item(tokens: &[Token]) -> (usize, Option<String>) {
             _ => {}
         }
     }
+
     (tokens.len(), None)
 }

@@ -32,6 +32,7 @@ impl Host {
         if *is_closed {
             return Err("the node is stopping".into());
         }
+
         // No app can have this name, so `nodectl logs` never lists the container.
         let launch = Launch {
             instance: InstanceId(clock::random_u64() | TASK_BIT),

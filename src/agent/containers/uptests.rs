@@ -50,6 +50,7 @@ impl Host {
             on_failure,
             cancel: self.closing.child_token(),
         };
+
         let _cancel_on_drop = run.cancel.clone().drop_guard();
         tokio::spawn(run.execute()).await.ok()?
     }
@@ -79,6 +80,7 @@ impl Run {
         let secrets = self.host.secrets.as_ref().map(|secrets| secrets.open(&self.assignment));
         let secrets = secrets.transpose().map_err(cannot_run)?.unwrap_or_default();
         let mut launch = self.host.prepare_task(&self.assignment).await.map_err(cannot_run)?;
+
         // Ends the container even if this process is killed and never restarts.
         launch.options.idle_for = Some(self.spec.run_timeout());
         let (container, _delays_shutdown) = self.host.start_task(launch).await.map_err(cannot_run)?;
@@ -88,6 +90,7 @@ impl Run {
             () = self.cancel.cancelled() => Ok(Vec::new()),
         };
         remove(&container).await;
+
         results
     }
 
@@ -98,16 +101,19 @@ impl Run {
             let mut captured = [Capture::default(), Capture::default()];
             let failure = self.run_one(container, &name, &mut captured).await.err().map(shorten);
             let stops = failure.is_some() && self.on_failure == OnFailure::Stop;
+
             results.push(UptestResult {
                 name: printable(&name),
                 failure,
                 duration_ms: u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX),
                 output: redacted_tail(&captured, secrets),
             });
+
             if stops {
                 break;
             }
         }
+
         Ok(results)
     }
 
@@ -130,19 +136,23 @@ impl Run {
                 other => format!("could not start: {other}"),
             })?;
         drop(test.take_stdin());
+
         let pipes = (test.take_stdout(), test.take_stderr());
         let mut reading = std::pin::pin!(futures_util::future::maybe_done(async {
             tokio::join!(stdout.read(pipes.0), stderr.read(pipes.1));
         }));
+
         let exited = tokio::time::timeout(self.spec.timeout, async {
             tokio::select! {
                 status = test.wait() => status,
                 () = reading.as_mut() => test.wait().await,
             }
         });
+
         let status = exited.await;
         drop(test);
         let _ = tokio::time::timeout(PIPE_CLOSE_TIMEOUT, reading).await;
+
         match status {
             Ok(0) => Ok(()),
             Ok(_) if container.stats().oom_kills > oom_kills => {
@@ -207,6 +217,7 @@ fn redacted_tail(streams: &[Capture], secrets: &Given) -> String {
         let text = String::from_utf8_lossy(&stream.bytes);
         lines.extend(text.lines().skip(usize::from(may_start_in_secret)).map(str::to_owned));
     }
+
     let cleaned = hide(lines, secrets).into_iter().map(|line| match printable(&line) {
         // Removing colour codes may join the parts of a secret.
         clean if clean != line => hide(vec![clean], secrets).concat(),
@@ -230,6 +241,7 @@ fn printable(line: &str) -> String {
             clean.push(next);
         }
     }
+
     clean
 }
 

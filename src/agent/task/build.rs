@@ -61,6 +61,7 @@ impl Runner {
         if self.build_slots.available_permits() == 0 {
             session.log("waiting for other builds on this server").await;
         }
+
         let _slot = session.interruptible(self.build_slots.acquire()).await?;
         let job = Job {
             runner: self.clone(),
@@ -70,12 +71,14 @@ impl Runner {
             build,
         };
         let result = blocking(move || job.execute(input)).await;
+
         tokio::task::spawn_blocking(move || {
             cache.evict(cache_bytes);
             if let Err(error) = cache.save() {
                 tracing::warn!(%error, "could not save the build cache");
             }
         });
+
         result
     }
 }
@@ -96,6 +99,7 @@ impl Job {
         let disk_bytes = self.session.limits.disk_bytes.min(sandbox::usable_bytes(context)? / 3);
         self.receive_context(input, context, disk_bytes)
             .map_err(|error| error.at("could not receive the build context"))?;
+
         let options = Options { disk_bytes, ..self.build.options.clone() };
         let workspace = Workspace { context, store: &self.runner.images, cache: &self.cache, executor: self };
         let revision = self.build.revision.as_str();
@@ -105,6 +109,7 @@ impl Job {
             }
             Method::Buildpack(plan) => buildpack::build(workspace, plan, revision, &options)?,
         };
+
         // The revision of a base image must not pass for that of this source.
         if !revision.is_empty() || image.config.fields["Labels"][REVISION_LABEL].is_string() {
             image.config.insert("Labels", REVISION_LABEL, revision);
@@ -112,6 +117,7 @@ impl Job {
         self.log("exporting the image");
         let imported = image.export(workspace.store)?;
         self.check_cancelled()?;
+
         Ok(imported)
     }
 
@@ -165,6 +171,7 @@ impl Executor for Job {
             secrets: &secrets,
             keep_layer: Some(layer),
         };
+
         let launch = launch(command, Caller::of_tenant(self.build.options.tenant.clone()));
         let exit = self.runtime.block_on(sandbox.execute(launch, &mut stream::empty().boxed()))?;
         match (exit.status, exit.reason) {
@@ -191,6 +198,7 @@ impl Executor for Job {
 fn launch(command: Command, caller: Caller) -> Launch {
     let mut image = oci_spec::image::Config::default();
     image.set_user(Some(command.user)).set_working_dir(Some(command.working_dir));
+
     Launch {
         instance: InstanceId(0),
         attempt: 1,

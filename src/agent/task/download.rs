@@ -20,6 +20,7 @@ pub(super) async fn download(url: &str, file: &Path, max_bytes: u64) -> Result<(
     if !response.status().is_success() {
         fail!("the server answered {}", response.status());
     }
+
     let (mut file, mut size_bytes) = (std::fs::File::create_new(file)?, 0);
     while let Some(chunk) = response.chunk().await.map_err(failure)? {
         size_bytes += chunk.len() as u64;
@@ -28,6 +29,7 @@ pub(super) async fn download(url: &str, file: &Path, max_bytes: u64) -> Result<(
         }
         file.write_all(&chunk)?;
     }
+
     Ok(())
 }
 
@@ -41,6 +43,7 @@ async fn follow_redirects(mut url: Url) -> Result<Response> {
             _ => return Ok(response),
         }
     }
+
     fail!("more than {REDIRECTS_MAX} redirects")
 }
 
@@ -54,16 +57,19 @@ async fn get(url: &Url) -> Result<Response> {
         resolved => resolved?,
     };
     let addresses: Vec<_> = ips.into_iter().map(|ip| SocketAddr::new(ip.to_canonical(), 0)).collect();
+
     // Binding succeeds only for this machine's own addresses.
     if addresses.iter().any(|address| is_reserved(address.ip()) || UdpSocket::bind(address).is_ok()) {
         fail!("{host} is the build server itself or a link-local address, which builds may not access");
     }
+
     let bridges = bridge_networks()?;
     if addresses.iter().any(|address| is_container(address.ip(), &bridges)) {
         fail!(
             "{host} is the address of a container, which ADD may not access; use RUN with its internal name"
         );
     }
+
     // An error means that a provider is installed already.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let client = reqwest::Client::builder()
@@ -72,6 +78,7 @@ async fn get(url: &Url) -> Result<Response> {
         .resolve_to_addrs(host, &addresses)
         .connect_timeout(IDLE_TIMEOUT)
         .read_timeout(IDLE_TIMEOUT);
+
     client
         .build()
         .map_err(failure)?

@@ -52,6 +52,7 @@ impl Executor {
         let id = task.id.clone();
         let (is_cancelled, is_detached) =
             (task.release.is_none(), task.run.as_ref().is_none_or(|run| run.detach));
+
         let (client, output) = mpsc::channel(BUFFERED_EVENTS);
         let mut running = match self.claim(task, input, client) {
             Ok(running) => running,
@@ -60,6 +61,7 @@ impl Executor {
         if is_cancelled {
             running.cancel.cancel();
         }
+
         let cancel_on_drop = (!is_detached).then(|| running.cancel.clone().drop_guard());
         let finished = stream::once(async move {
             let _owned_by_the_stream = cancel_on_drop;
@@ -105,6 +107,7 @@ impl Executor {
         if let Some(running) = tasks.get(&task.id) {
             return Ok(running.clone());
         }
+
         let log = match fs::create_dir_all(self.directory()).and_then(|()| File::create_new(&path)) {
             Ok(log) => log,
             Err(_) if path.exists() => return Err(self.stored_outcome(&task.id)),
@@ -112,17 +115,20 @@ impl Executor {
                 return Err(Outcome::new(State::Failed, format!("could not create the task's log: {error}")));
             }
         };
+
         let limits = Limits {
             cpu_max_milli: task.cpu_max_milli,
             memory_bytes: task.memory_bytes,
             disk_bytes: task.disk_bytes,
             timeout: Duration::from_millis(task.timeout_ms),
         };
+
         let (publish, outcome) = watch::channel(None);
         let running = Running { cancel: self.stopping.child_token(), outcome };
         let session = Session::new(limits, running.cancel.clone(), client);
         session.log_to(Some(log));
         tasks.insert(task.id.clone(), running.clone());
+
         let executor = self.clone();
         tokio::spawn(async move {
             let id = task.id.clone();
@@ -134,6 +140,7 @@ impl Executor {
             executor.running().remove(&id);
             publish.send_replace(Some(outcome));
         });
+
         Ok(running)
     }
 
@@ -141,6 +148,7 @@ impl Executor {
         if task.release.is_none() {
             return Outcome::new(State::Cancelled, "cancelled");
         }
+
         let (is_job, retries) = (task.is_job, task.run.as_ref().map_or(0, |run| run.retries));
         let mut record = Task { id: task.id.clone(), retries, attempts: 1, ..Task::default() };
         let directory = self.directory();
@@ -158,6 +166,7 @@ impl Executor {
             outcome.message.truncate(advice);
         }
         session.log_outcome(&outcome);
+
         outcome
     }
 
@@ -176,6 +185,7 @@ impl Executor {
             if keep.contains(id) || self.is_running(id) {
                 continue;
             }
+
             // The log of a silent task is as old as its start, so the outcome's age counts too.
             let is_recent = [path.clone(), path.with_extension("json")].iter().any(|file| {
                 let age =
@@ -184,6 +194,7 @@ impl Executor {
             });
             has_garbage |= is_recent || fs::remove_file(&path).is_err();
         }
+
         has_garbage
     }
 

@@ -29,6 +29,7 @@ impl<'a> Redactor<'a> {
             return chunk.to_vec();
         }
         self.pending.extend(chunk);
+
         let (mut safe, mut rest) = (Vec::new(), &self.pending[..]);
         while let [first, tail @ ..] = rest {
             if !chunk.is_empty() && self.needles.iter().any(|needle| needle.starts_with(rest)) {
@@ -42,6 +43,7 @@ impl<'a> Redactor<'a> {
                 rest = tail;
             }
         }
+
         self.pending = rest.to_vec();
         safe
     }

@@ -53,11 +53,13 @@ impl Runner {
             session.interruptible(containers.prepare_task(&assignment)).await?.map_err(Failure)?;
         let _pin = self.images.pin(&run.release.image)?;
         launch.hostname = format!("run-{}", task.id);
+
         let size = run.exec.size.map_or((24, 80), |size| (size.rows as u16, size.columns as u16));
         if run.exec.terminal {
             session.append_to_log(b"[terminal sessions are not recorded]\n");
             session.log_to(None);
         }
+
         let sandbox = Sandbox {
             runner: self,
             session,
@@ -67,6 +69,7 @@ impl Runner {
             secrets: &[],
             keep_layer: None,
         };
+
         let mut delay = RETRY.first;
         loop {
             let exit = sandbox.execute(launch.clone(), &mut input).await?;
@@ -76,15 +79,18 @@ impl Runner {
                 task.message = exit.reason.unwrap_or_default();
                 return Ok(());
             }
+
             session
                 .log(&format!(
                     "attempt {} exited with status {}; retrying in {delay:?}",
                     task.attempts, exit.status
                 ))
                 .await;
+
             session.interruptible(tokio::time::sleep(delay)).await?;
             delay = RETRY.after(delay);
             task.attempts += 1;
+
             // Standard input cannot be replayed.
             input = stream::iter([exec_input::Input::Eof(ExecEof {})]).chain(input).boxed();
         }
@@ -105,6 +111,7 @@ impl Run {
             },
             ..AppSpec::default()
         };
+
         let release = Arc::new(Release { spec: Arc::new(spec), ..release.clone() });
         Self { release, process: name.clone(), exec, entrypoint: None, secrets: None }
     }
@@ -114,6 +121,7 @@ impl Run {
         let mut release = Release::clone(&self.release);
         let process =
             Arc::make_mut(&mut release.spec).processes.get_mut(&self.process).expect("checked by the caller");
+
         // A volume belongs to one instance, which may be writing to it.
         process.mounts.retain(|mount| mount.volume().is_none());
         process.placement.exclusive = false;
@@ -123,6 +131,7 @@ impl Run {
         if !self.exec.command.is_empty() || self.entrypoint.is_some() {
             process.command = Some(self.exec.command.clone());
         }
+
         let given = |text: &String| (!text.is_empty()).then(|| text.clone());
         let options = &mut process.container;
         options.user = given(&self.exec.user).or(options.user.take());
@@ -130,6 +139,7 @@ impl Run {
         if let Some(program) = &self.entrypoint {
             options.entrypoint = Some(given(program).into_iter().collect());
         }
+
         let instance = Instance {
             id: InstanceId(0),
             app: release.app.clone(),
@@ -145,6 +155,7 @@ impl Run {
             observed: Observed::default(),
             modified: 0,
         };
+
         Assignment::new(Arc::new(instance), Arc::new(release), &[], 0)
     }
 }

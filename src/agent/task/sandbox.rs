@@ -56,6 +56,7 @@ impl Sandbox<'_> {
         launch.resources.cpu_max_milli = limits.cpu_max_milli.and_then(|milli| milli.try_into().ok());
         // Ends the container even if this process is killed and never restarts.
         launch.options.idle_for = Some(limits.timeout + stop.grace);
+
         let started = self.runner.containers.start_task(launch).await;
         let (container, _delays_shutdown) =
             started.map_err(|cause| Failure(cause).at("could not start the container"))?;
@@ -63,6 +64,7 @@ impl Sandbox<'_> {
         if let Err(error) = container.remove().await {
             tracing::warn!(%error, "could not remove a task's container");
         }
+
         exit
     }
 
@@ -78,6 +80,7 @@ impl Sandbox<'_> {
             container.disconnect().await.map_err(Failure)?;
         }
         let quota = DiskQuota::new(container, self.disk_bytes).await?;
+
         let mut process = match container
             .exec(ExecSpec { command, terminal: self.terminal, ..ExecSpec::default() })
             .await
@@ -91,6 +94,7 @@ impl Sandbox<'_> {
             }
             other => other.map_err(|error| Failure::of(&error))?,
         };
+
         let stdout = self.copy_output(process.take_stdout(), Event::Stdout);
         let stderr = self.copy_output(process.take_stderr(), Event::Stderr);
         let supervise = async {
@@ -102,6 +106,7 @@ impl Sandbox<'_> {
                 let _ = process.signal(stop.signal.unwrap_or(libc::SIGTERM)).await;
                 let _ = tokio::time::timeout(stop.grace, process.wait()).await;
             }
+
             let had_oom_kill = container.stats().oom_kills > 0;
             // Ends background processes, which closes the output pipes.
             (
@@ -109,12 +114,14 @@ impl Sandbox<'_> {
                 matches!(container.kill().await, nodectl_runtime::Exit::OutOfMemory { .. }) || had_oom_kill,
             )
         };
+
         let ((status, had_oom_kill), (), ()) = tokio::join!(supervise, stdout, stderr);
         let status = status?;
         if let Some(layer) = self.keep_layer.filter(|_| status == 0) {
             quota.check().await?;
             std::fs::rename(container.writable_layer(), layer)?;
         }
+
         let limit = Bytes(self.session.limits.memory_bytes);
         let reason = (had_oom_kill && status != 0)
             .then(|| format!("out of memory (limit {limit}); raise it with --memory"));
@@ -193,6 +200,7 @@ impl DiskQuota {
                     "the node's disk is almost full; free space with `nodectl build prune` or `nodectl image gc`"
                 );
             }
+
             let now = Instant::now();
             if now >= next_scan {
                 self.check().await?;

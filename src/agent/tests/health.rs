@@ -20,10 +20,12 @@ fn error_responses_mark_the_instance_unready_but_do_not_kill_it() {
         let (ready, _, actions) = answer(&mut story, Answer::Unwell("GET / answered 500".into()));
         assert_eq!((ready, actions), (bad < 3, vec![]), "after {bad}");
     }
+
     // Only consecutive failures count.
     for _ in 0..8 {
         assert_eq!(answer(&mut story, Answer::Failed("no answer".into())).2, []);
     }
+
     answer(&mut story, Answer::Unwell("GET / answered 500".into()));
     for failure in 1..=9 {
         let (.., actions) = answer(&mut story, Answer::Failed("no answer".into()));
@@ -36,18 +38,22 @@ fn only_the_liveness_probe_kills_when_one_is_configured() {
     let liveness = Some(Health { unhealthy: 2, ..Health::default() });
     let mut story = Story::new(ProcessSpec { port: Some(8080), liveness, ..ProcessSpec::default() });
     story.bring_up();
+
     for _ in 0..100 {
         assert_eq!(answer(&mut story, Answer::Failed("no answer".into())).2, []);
     }
+
     let mut alive = |answer| {
         story.see(Seen::Lives(answer));
         story.step()
     };
+
     let stuck = || Answer::Unwell("GET /alive answered 500".into());
     assert_eq!(alive(stuck()), []);
     assert_eq!(alive(Answer::Well), [], "only what comes in a row counts");
     assert_eq!(alive(stuck()), []);
     assert!(alive(stuck()).contains(&KILL));
+
     story.exit(137);
     let reason = "not alive: its liveness check failed 2 times in a row: GET /alive answered 500";
     assert_eq!(story.observed().last_exit, Some(Exit::Unhealthy(reason.into())));
@@ -58,6 +64,7 @@ fn readiness_returns_after_the_success_threshold() {
     let health = Health { healthy: 3, ..Health::default() };
     let mut story = Story::new(ProcessSpec { port: Some(8080), health, ..ProcessSpec::default() });
     story.bring_up();
+
     let mut ready = |answers: &[Answer]| -> Vec<bool> {
         answers.iter().map(|one| answer(&mut story, one.clone()).0).collect()
     };

@@ -13,11 +13,13 @@ fn run_once_process_is_never_ready_and_never_restarted() {
     for (code, failures) in [(0, 0), (3, 1)] {
         let mut story = story();
         assert_eq!(story.step(), START);
+
         story.see(Seen::Started { address: None });
         story.later(Duration::from_secs(60));
         story.step();
         let seen = story.observed();
         assert_eq!((seen.phase, seen.ready), (Phase::Running, false));
+
         story.exit(code);
         let seen = story.observed();
         assert_eq!(
@@ -25,6 +27,7 @@ fn run_once_process_is_never_ready_and_never_restarted() {
             (Phase::Stopped, Some(Exit::Code(code)), failures)
         );
         assert_eq!(seen.log_tail, ["last words"]);
+
         story.hear();
         story.later(Duration::from_secs(600));
         assert_eq!(story.step(), [], "it was started again");
@@ -49,6 +52,7 @@ fn run_once_exit_status_survives_node_restart() {
     story.see(Seen::Started { address: None });
     story.exit(0);
     story.hear();
+
     let observed = story.observed();
     story.tracks.clear();
     for _ in 0..3 {
@@ -68,16 +72,19 @@ fn run_once_process_missing_after_node_restart_is_failed() {
             story.hear();
         }
         story.tracks.clear();
+
         let now = story.now;
         let observed = story.assigned.instances[0].instance.observed.clone();
         let mut track = Track::absent(ID, &observed, now);
         track.begin_after(1);
         story.tracks.insert(ID, track);
         assert_eq!(story.step(), [Action::Report { instance: ID }], "heard: {heard}");
+
         let seen = story.observed();
         assert_eq!((seen.attempt, seen.phase), (1, Phase::Stopped));
         assert_eq!(seen.last_exit, Some(Exit::ShimLost));
         assert!((seen.attempt, seen.step) > (observed.attempt, observed.step), "it would not be taken in");
+
         story.hear();
         assert_eq!(story.step(), []);
     }
@@ -89,10 +96,12 @@ fn run_once_process_is_adopted_after_node_restart() {
     story.step();
     story.see(Seen::Started { address: None });
     story.hear();
+
     let observed = story.observed();
     story.tracks.insert(ID, Track::adopted(ID, 1, None, &observed, story.now));
     assert_eq!(story.step(), []);
     assert_eq!(story.observed().phase, Phase::Running);
+
     story.exit(0);
     assert_eq!(story.observed().last_exit, Some(Exit::Code(0)));
 }

@@ -45,10 +45,12 @@ fn a_failed_uptest_ends_the_attempt_with_its_name_and_output() {
     let result = UptestResult { name: "login".into(), failure, output: "a\nb".into(), duration_ms: 1 };
     story.see(Seen::Uptested { failure: Some(result) });
     assert!(story.step().contains(&Action::Kill { instance: ID, attempt: 1 }));
+
     story.exit(137);
     let seen = story.observed();
     assert_eq!(seen.last_exit, Some(Exit::Unhealthy("uptest login exited with status 3".into())));
     assert_eq!(seen.log_tail, ["a", "b"]);
+
     story.later(Duration::from_secs(1));
     story.step();
     story.see(Seen::Started { address: address() });

@@ -31,6 +31,7 @@ fn view(incarnation: u64, live: &[&VolumeRecord], deleted: &[&VolumeRecord]) -> 
         let deleted = DeletedVolume { record: record.clone(), id, deleted_at: Timestamp::default() };
         state.trash.insert(deleted.key(), Arc::new(deleted));
     }
+
     assignments(&state, NODE)
 }
 

@@ -41,9 +41,11 @@ fn volume_is_deleted_only_when_a_current_view_shows_it_removed() {
         (view(4, 90, &[70]), Fate::Hold),
         (view(2, 99, &[]), Fate::Keep),
     ];
+
     // Another node's volume with the same incarnation number is never deleted based on this view.
     assert_eq!(fate(&claim, NodeId(2), &view(3, 60, &[])), Fate::Hold);
     assert_eq!(fate(&claim, NodeId(2), &view(3, 60, &[50])), Fate::Vouch);
+
     for (view, expected) in table {
         assert_eq!(fate(&claim, NodeId(1), &view), expected, "{view:?}");
     }

@@ -69,6 +69,7 @@ impl Authorizer {
                 Principal::Delegate(call) => call.tenant.clone(),
                 _ => requested_tenant(headers, &rights)?,
             };
+
             let (caller, credential) = (principal.caller(state.cluster_id), principal.credential());
             Ok(Some(Call {
                 caller,
@@ -81,12 +82,14 @@ impl Authorizer {
                 source: origin.source,
             }))
         };
+
         let state = self.store.view().state;
         let call = read(&state)?;
         let passes = |call: &Call| state.has_tenant(&call.tenant) && call.check_tenant(&call.tenant).is_ok();
         if call.as_ref().is_some_and(passes) {
             return Ok(call);
         }
+
         // The login, role or tenant may have been created a moment ago on another server.
         let Ok(_permit) = self.reads.try_acquire() else { return Ok(call) };
         catch_up(&*self.store).await;
@@ -102,6 +105,7 @@ impl Authorizer {
         if let Principal::Delegate(call) = principal {
             return Some((call.name.clone(), call.rights.clone()));
         }
+
         let credential = principal.credential();
         let rights = credential.rights(state, self.store.now())?;
         let identity = principal.caller(state.cluster_id).identity();
@@ -109,6 +113,7 @@ impl Authorizer {
             identity.cluster != state.cluster_id
                 || identity.role == nodectl_pki::Role::User && rights == Rights::Administrator
         });
+
         let name = match credential {
             Credential::Login(id) => state.operators.get(&id)?.label(),
             Credential::Token(id) => format!("token {id}"),
@@ -153,6 +158,7 @@ impl Call {
             Caller::Member(peer) => format!("{} {:032x}", peer.identity.role, peer.identity.id),
             Caller::Local | Caller::Stranger => "anonymous".to_owned(),
         };
+
         let rights = Rights::Member(Vec::new());
         Call {
             caller: origin.caller,

@@ -99,6 +99,7 @@ impl Call {
             }
             _ => return Ok(()),
         };
+
         Err(Fault::Denied(reason))
     }
 

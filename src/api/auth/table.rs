@@ -203,9 +203,11 @@ impl CallerKind {
 /// The kinds of caller that may call `method` of `service`, such as `nodectl.v1.Apps`.
 pub fn allowed(service: &str, method: &str) -> &'static [CallerKind] {
     use CallerKind::{Local, Operator, Server, User};
+
     let Some(rule) = rule(service, method) else {
         return find(INTERNAL, service, method).unwrap_or_default();
     };
+
     match (rule.requires == Administrator, entries(FORWARDED, service).contains(&method)) {
         (true, false) => &[Local, Operator],
         (true, true) => &[Local, Operator, Server],

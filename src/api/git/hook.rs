@@ -44,16 +44,19 @@ fn run() -> Result<bool, Error> {
     let (app, scratch) = (variable(APP_VARIABLE)?, PathBuf::from(variable(SCRATCH_VARIABLE)?));
     let commit = pushed_commit(&io::read_to_string(io::stdin())?)?;
     check_size(&commit)?;
+
     let root = check_out(&commit, &scratch)?;
     let mut deploy = Command::new("/proc/self/exe");
     deploy.args(["deploy", ".", "--yes", "--revision", &commit]).current_dir(&root).stdin(Stdio::null());
     deploy.env_clear().env("NODECTL_ADDR", variable("NODECTL_ADDR")?);
     deploy.env(TENANT_VARIABLE, variable(TENANT_VARIABLE)?);
+
     if root.join(MANIFEST).symlink_metadata().is_ok() {
         adapt_manifest(&root, &app)?;
     } else {
         deploy.args(["--name", &app]);
     }
+
     Ok(deploy.status()?.success())
 }
 
@@ -84,6 +87,7 @@ fn check_size(commit: &str) -> Result<(), Error> {
         if fields.starts_with("160000") {
             eprintln!("warning: the submodule {path} is not part of a push and stays empty");
         }
+
         bytes =
             bytes.saturating_add(fields.rsplit(' ').next().and_then(|size| size.parse().ok()).unwrap_or(0));
         if bytes > CHECKOUT_BYTES_MAX || count >= CHECKOUT_ENTRIES_MAX {
@@ -93,6 +97,7 @@ fn check_size(commit: &str) -> Result<(), Error> {
             )));
         }
     }
+
     if listing.wait()?.success() {
         Ok(())
     } else {
@@ -105,6 +110,7 @@ fn check_out(commit: &str, scratch: &Path) -> Result<PathBuf, Error> {
     rustix::process::umask(Mode::from_raw_mode(0o022));
     let root = scratch.join("source");
     fs::create_dir(&root)?;
+
     let mut git = Command::new("git");
     // Set during a shallow push. With a work tree it crashes git, and a checkout needs no history.
     git.env_remove("GIT_SHALLOW_FILE");
@@ -112,6 +118,7 @@ fn check_out(commit: &str, scratch: &Path) -> Result<PathBuf, Error> {
     if !git.args(["read-tree", "--reset", "-u", commit]).status()?.success() {
         return Err(Error::Refused(format!("could not check out commit {commit}")));
     }
+
     Ok(root.canonicalize()?)
 }
 
@@ -127,6 +134,7 @@ fn adapt_manifest(root: &Path, app: &str) -> Result<(), Error> {
             Err(_) => Err(Error::Refused(format!("{relative:?} is not a path inside the pushed commit"))),
         }
     };
+
     let file = confine(MANIFEST)?;
     let text = String::from_utf8(fs::read(&file)?)
         .map_err(|_| Error::Refused(format!("{MANIFEST} is not UTF-8")))?;
@@ -135,11 +143,13 @@ fn adapt_manifest(root: &Path, app: &str) -> Result<(), Error> {
         toml::from_str(&text).map_err(|error| Error::Refused(format!("{MANIFEST}: {error}")))?;
     let site = head.build.get("static").and_then(toml::Value::as_str);
     site.filter(|site| !site.is_empty()).map(confine).transpose()?;
+
     // The remote names the app, so that one repository can feed staging and production.
     match head.app {
         Some(written) => text.replace_range(written.span(), &format!("\"{app}\"")),
         None => text.insert_str(0, &format!("app = \"{app}\"\n")),
     }
+
     Ok(fs::write(file, text)?)
 }
 

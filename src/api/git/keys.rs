@@ -30,5 +30,6 @@ fn parse_line(line: &str) -> Result<(String, String), Error> {
             "DSA keys are not supported: create one with `ssh-keygen -t ed25519`".into(),
         ));
     }
+
     Ok((fingerprint(&key), comment.join(" ")))
 }

@@ -95,9 +95,11 @@ impl Receiver {
             // Absent, or damaged by a crash.
             repository.create().await?;
         }
+
         // A link to the running binary works even if the data directory is mounted noexec.
         let link = repository.path.join("hooks").join(hook::NAME);
         tokio::fs::create_dir_all(repository.path.join("hooks")).await?;
+
         let _ = tokio::fs::remove_file(&link).await;
         tokio::fs::symlink(tokio::fs::canonicalize("/proc/self").await?.join("exe"), link).await?;
         Ok(repository)
@@ -144,10 +146,12 @@ impl Repository {
             Mode::Advertise => &["--stateless-rpc", "--advertise-refs"],
             Mode::Stateless => &["--stateless-rpc"],
         };
+
         // One fixed name, so that the next push deletes the checkout that a crash left.
         let _ = tokio::fs::remove_dir_all(self.path.join(SCRATCH_DIR)).await;
         let scratch = tempfile::Builder::new().prefix(SCRATCH_DIR).rand_bytes(0).tempdir_in(&self.path)?;
         let revoked = (push.serve)(bind_socket(scratch.path())?);
+
         let mut command = self.git();
         command
             .args(CONFIG.map(|setting| ["-c", setting]).concat())
@@ -157,10 +161,12 @@ impl Repository {
         command.env(hook::APP_VARIABLE, push.app.app.as_str()).env(hook::SCRATCH_VARIABLE, scratch.path());
         command.env("NODECTL_ADDR", format!("unix://{}", scratch.path().join(SOCKET_FILE).display()));
         command.env(hook::TENANT_VARIABLE, push.app.tenant.as_str());
+
         let mut group =
             ProcessGroup(command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0).spawn()?);
         let (mut stdin, mut stdout) =
             group.0.stdin.take().zip(group.0.stdout.take()).expect("both are piped");
+
         let feed = async {
             // Git reports a truncated or refused pack itself. The rest is discarded, because a
             // client reads that report only after it has sent everything.
@@ -174,9 +180,11 @@ impl Repository {
             () = revoked => return Err(Error::Denied("your access was revoked during the push".into())),
             _ = tokio::time::timeout(PUSH_TIMEOUT, feed) => return Err(Error::Refused("the push took more than 2 hours".into())),
         };
+
         let status = group.0.wait().await?;
         // Deleting a large tree would stall the runtime.
         let _ = tokio::fs::remove_dir_all(scratch.keep()).await;
+
         if status.success() {
             Ok(())
         } else {

@@ -48,6 +48,7 @@ impl Server {
             keepalive_interval: Some(Duration::from_secs(20)),
             ..Config::default()
         };
+
         Self { config: Arc::new(config), receiver }
     }
 
@@ -60,6 +61,7 @@ impl Server {
         stream.set_nodelay(true)?;
         // The library's session task outlives its handle, and ends only with the socket.
         let socket = socket2::SockRef::from(&stream).try_clone()?;
+
         let (config, logged_in) = (Arc::clone(&self.config), CancellationToken::new());
         let (key, accepted_key) = watch::channel(None);
         let connection = Connection {
@@ -76,6 +78,7 @@ impl Server {
             () = self.until_revoked(accepted_key) => Ok(()),
         };
         let _ = socket.shutdown(std::net::Shutdown::Both);
+
         result
     }
 
@@ -201,10 +204,12 @@ async fn push(
         repository.receive(push, Mode::Session, &mut input, &mut output).await
     };
     let result = receive.await;
+
     // These fail only if the client has gone.
     if let Err(error) = &result {
         let _ = writer.extended_data_bytes(STDERR, format!("error: {error}\n")).await;
     }
+
     let _ = writer.exit_status(result.is_err().into()).await;
     let _ = writer.eof().await;
     let _ = writer.close().await;

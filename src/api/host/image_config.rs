@@ -26,15 +26,18 @@ pub(super) fn health(config: &Value) -> Option<Health> {
         _ => return None,
     };
     command.extend_from_slice(arguments);
+
     // Zero means the default. Durations are nanoseconds, kept within the manifest's bounds.
     let number = |key: &str| check[key].as_u64().filter(|number| *number > 0);
     let duration =
         |key: &str| number(key).map(|nanos| Duration::from_millis((nanos / 1_000_000).clamp(100, 3_600_000)));
     let interval = duration("Interval").unwrap_or(DEFAULT_PERIOD);
     let unhealthy = number("Retries").unwrap_or(DEFAULT_RETRIES).min(1000) as u32;
+
     // The time after which Docker would first call the container unhealthy.
     let grace = duration("StartPeriod").unwrap_or_default() + interval * unhealthy;
     let defaults = Health::default();
+
     Some(Health {
         check: Check::Command { command },
         interval,
@@ -59,6 +62,7 @@ mod tests {
             Check::Command { command: ["/bin/sh", "-c", "a || b"].map(String::from).into() }
         );
         assert_eq!((shell.interval.as_secs(), shell.unhealthy, shell.grace.as_secs()), (30, 3, 95));
+
         for absent in [Value::Null, json!({"Test": ["NONE"]}), json!({"Test": []}), json!("text")] {
             assert_eq!(read(absent), None);
         }

@@ -168,6 +168,7 @@ impl Image {
         };
         let ports: BTreeSet<u16> =
             self.exposed_ports.iter().filter_map(tcp).filter(|port| *port != 0).collect();
+
         let document: serde_json::Value = serde_json::from_slice(&self.config_json).unwrap_or_default();
         ImageFacts {
             volumes: image_config::volumes(&document["config"]),
@@ -360,6 +361,7 @@ pub enum HostError {
 impl From<nodectl_images::Error> for HostError {
     fn from(error: nodectl_images::Error) -> Self {
         use nodectl_images::Error;
+
         let text = error.to_string();
         match error {
             Error::Refused { .. } | Error::WrongPlatform { .. } => HostError::Invalid(text),

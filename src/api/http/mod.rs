@@ -88,6 +88,7 @@ impl Api {
             TokenKind::Push => ("Http/Push", Rule::write(Requirement::App(rights::Role::Deployer))),
             _ => ("Http/Metrics", Rule::read(Requirement::Administrator)),
         };
+
         let origin = Origin::of(&request.extensions);
         let principal = if caller_role(request).is_some_and(Role::is_login) {
             Principal::Connection(origin.caller)
@@ -101,11 +102,13 @@ impl Api {
             };
             Principal::Token(known)
         };
+
         let authorizer = self.authorizer();
         let call = authorizer.call(&principal, origin, &request.headers, method, rule).await.ok()??;
         if let Some(lease) = request.extensions.get::<Lease>() {
             lease.start(authorizer, principal, call.rights.clone());
         }
+
         Some(call)
     }
 
@@ -120,6 +123,7 @@ impl Api {
                 find(self.view(false).await.ok()?.state)?
             }
         };
+
         let is_valid = known.kind == kind
             && token.kind.as_str() == kind.as_str()
             && known.secret_hash == token.secret_hash()

@@ -95,6 +95,7 @@ impl Service<Request<Body>> for Access<Routes> {
         let origin = self.layer.origin.unwrap_or_else(|| Origin::of(request.extensions()));
         request.extensions_mut().insert(origin);
         request.extensions_mut().insert(origin.caller);
+
         let AccessLayer { authorizer, principal, .. } = self.layer.clone();
         let gate = Gate { routes: self.inner.clone(), authorizer, origin, principal };
         Box::pin(CALLER.scope(origin.caller, async move {
@@ -142,6 +143,7 @@ impl Gate {
                 None => dispatch(self.routes, request).await,
             });
         };
+
         let has_rights = matches!(kind, CallerKind::Local | CallerKind::Operator | CallerKind::User)
             || matches!(self.principal, Some(Principal::Delegate(_)));
         match self.authorizer.clone() {
@@ -166,6 +168,7 @@ impl Gate {
         let principal = self.principal.clone().unwrap_or(Principal::Connection(self.origin.caller));
         let call = authorizer.call(&principal, self.origin, &parts.headers, method, rule).await?;
         let call = call.ok_or_else(|| self.record(method, revoked()))?;
+
         let names_tenant =
             parts.headers.contains_key(TENANT_KEY) && rule.requires != Requirement::Authenticated;
         if let Err(fault) = if names_tenant { call.check_tenant(&call.tenant) } else { call.check_rule() } {
@@ -180,8 +183,10 @@ impl Gate {
         if call.caller == Caller::Local {
             return Ok(audited(&authorizer, self.routes, call, Request::from_parts(parts, body)).await);
         }
+
         let lease = Lease::default();
         lease.start(authorizer.clone(), principal, call.rights.clone());
+
         // A client that stops reading stops the checks of the replies, but could still send input.
         let request = Request::from_parts(parts, lease.guard(body));
         Ok(audited(&authorizer, self.routes, call, request).await.map(|body| lease.guard_replies(body)))

@@ -110,10 +110,12 @@ impl http_body::Body for Guarded {
         let Some(status) = must_check.then(|| self.lease.check()).and_then(Result::err) else {
             return polled;
         };
+
         self.body = None;
         if !self.has_trailers {
             return Poll::Ready(Some(Err(status)));
         }
+
         let mut trailers = HeaderMap::new();
         Poll::Ready(Some(status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))))
     }

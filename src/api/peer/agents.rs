@@ -44,6 +44,7 @@ impl v1::agents_server::Agents for Api {
         if !state.nodes.contains_key(&node) {
             return Err(Fault::Denied("this node is no longer a member of the cluster".into()).into());
         }
+
         // The certificate authenticates the caller, so its secrets can be sealed to the key it sent.
         let key = <[u8; 32]>::try_from(&request.get_ref().sealing_key[..]).ok();
         let boxes = self.vault.clone().zip(key).map(|(vault, key)| projection::Boxes { vault, key });
@@ -58,21 +59,25 @@ impl v1::agents_server::Agents for Api {
         let node = node_of(&request)?;
         let (state, session) = (self.store.view().state, session_of(&request));
         let beat = request.into_inner();
+
         // A clone's heartbeats must not keep a dead holder up.
         if check_session(&state, node, session).is_ok() {
             self.heartbeats.record(node, beat.wall_ms);
         }
+
         match sums_from_wire(beat.counts) {
             Ok(sums) if sums.is_empty() => {}
             Ok(sums) => self.heartbeats.record_counts(node, sums),
             // Still accept the heartbeat: liveness matters more than the counts.
             Err(error) => tracing::debug!(%error, %node, "invalid request counts from the node's proxy"),
         }
+
         let leader = self.store.leader();
         let leader_node = leader
             .raft_id
             .and_then(|id| state.nodes.values().find(|node| node.raft_id == Some(id)))
             .map(|node| node.id.to_string());
+
         Ok(Response::new(v1::HeartbeatReply {
             from_leader: leader.is_this,
             must_claim: must_claim(&state, node, session),
@@ -96,11 +101,13 @@ impl v1::agents_server::Agents for Api {
             };
             return Ok(Response::new(v1::RegisterReply { raft_id: raft_id.map(|id| id.0) }));
         }
+
         let facts = message.facts.ok_or_else(|| Fault::Invalid("node facts are missing".into()))?;
         let mut facts = NodeFacts::try_from(facts).map_err(|error| Fault::Invalid(error.to_string()))?;
         // A node may only register itself, and cannot change the attributes fixed when it joined.
         let view = self.view(false).await?;
         check_session(&view.state, node, session)?;
+
         let known = view.state.nodes.get(&node);
         let known =
             known.ok_or_else(|| Fault::Denied("this node is no longer a member of the cluster".into()))?;
@@ -110,6 +117,7 @@ impl v1::agents_server::Agents for Api {
         facts.zone = known.zone.clone();
         facts.pool = known.pool.clone();
         self.store.propose("node", Action::RegisterNode(facts)).await.map_err(Fault::from)?;
+
         Ok(Response::new(v1::RegisterReply { raft_id: None }))
     }
 
@@ -171,6 +179,7 @@ impl v1::agents_server::Agents for Api {
             .map_err(|error| Fault::Invalid(error.to_string()))?;
         let will_collect = findings.contains_key(&Kind::DiskPressure);
         self.record_findings(node, Observer::Node, findings).await?;
+
         let keep = will_collect.then(|| self.store.view().state.images_to_keep_under_pressure(node));
         Ok(Response::new(v1::ReportFindingsReply {
             keep_images: keep.iter().flatten().map(ToString::to_string).collect(),
@@ -213,6 +222,7 @@ impl Api {
         if leader.is_this {
             return Some(self.heartbeats.ages());
         }
+
         let state = self.store.view().state;
         let node =
             state.nodes.values().find(|node| node.raft_id.is_some() && node.raft_id == leader.raft_id)?;

@@ -72,6 +72,7 @@ impl Blobs {
             _ => return Err(Fault::Denied("only nodes may ask for blobs".into()).into()),
         };
         let assigned = self.keeper.assigned(worker);
+
         let images = self.images.clone();
         blocking(move || {
             let mut permitted = assigned.clone();
@@ -115,6 +116,7 @@ impl v1::blobs_server::Blobs for Blobs {
         let digests: Result<Vec<Digest>, Fault> =
             request.get_ref().digests.iter().map(|digest| digest_of(digest)).collect();
         let digests = self.permitted(&caller, digests?).await?;
+
         let images = self.images.clone();
         let reply = blocking(move || {
             let all =
@@ -135,6 +137,7 @@ impl v1::blobs_server::Blobs for Blobs {
             let text = format!("{caller} may not fetch {digest}: none of its instances uses it");
             return Err(Fault::Denied(text).into());
         }
+
         let is_worker = caller.identity().is_some_and(|identity| identity.role == Role::Worker);
         if is_worker
             && let Some(worker) = caller.identity()
@@ -142,16 +145,19 @@ impl v1::blobs_server::Blobs for Blobs {
         {
             self.bring_for_worker(&digest).await?;
         }
+
         let permit = tokio::time::timeout(PLACE_WITHIN, self.places.clone().acquire_owned()).await;
         let Ok(Ok(permit)) = permit else {
             return Err(Status::unavailable(
                 "it is busy with other transfers: try again or use another node",
             ));
         };
+
         let images = self.images.clone();
         let reader = blocking(move || images.read_blob_from(&digest, offset)).await?;
         let (sender, receiver) = mpsc::channel(AHEAD);
         tokio::spawn(send(reader, sender, permit));
+
         Ok(Response::new(Box::pin(futures_util::stream::unfold(Some(receiver), |receiver| async {
             let mut receiver = receiver?;
             match receiver.recv().await {
@@ -167,10 +173,12 @@ impl v1::blobs_server::Blobs for Blobs {
         let v1::KeepRequest { image, from_node_ids } = request.into_inner();
         let image = digest_of(&image)?;
         let from: Vec<NodeId> = from_node_ids.iter().filter_map(|id| id.parse().ok()).collect();
+
         let (keeper, progress) = (self.keeper.clone(), Keeping::default());
         let bytes = progress.clone();
         let task =
             AbortOnDropHandle::new(tokio::spawn(async move { keeper.keep(&image, &from, progress).await }));
+
         Ok(Response::new(Box::pin(futures_util::stream::unfold(Some(task), move |task| {
             let bytes = bytes.clone();
             async move {
@@ -223,6 +231,7 @@ async fn send(
             }
             Err(_) => return,
         };
+
         let is_last = matches!(piece, Ok(None));
         let sent = tokio::time::timeout(TAKEN_WITHIN, sender.send(piece)).await;
         if is_last || !matches!(sent, Ok(Ok(()))) {

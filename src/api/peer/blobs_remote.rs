@@ -166,6 +166,7 @@ async fn receive(
                 Err(_) => silent(),
             },
         };
+
         let is_last = !matches!(piece, Ok(Some(_)));
         if sender.send(piece).await.is_err() || is_last {
             return;

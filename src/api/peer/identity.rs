@@ -63,6 +63,7 @@ pub(crate) fn joining_name(
     if let Some(retrying) = state.nodes.get(&facts.id) {
         return Ok(retrying.name.clone());
     }
+
     let namesake = state.nodes.values().find(|node| node.name == facts.name);
     match namesake.map(|node| node.status) {
         Some(NodeStatus::Up) if replace => Err(Fault::Conflict(format!(
@@ -101,6 +102,7 @@ impl Api {
                 .propose("node", Action::Maintain(Maintenance::ClaimIdentity { node, session, released }))
                 .await?;
         }
+
         Ok(v1::ClaimReply { granted: true, holder_silent_ms: None })
     }
 
@@ -117,6 +119,7 @@ impl Api {
             // The caller may stop on this answer, so it must not come from a lagging view.
             state = self.view(false).await?.state;
         }
+
         let known = state.nodes.get(&node);
         Ok(v1::MembershipReply {
             is_member: known.is_some(),

@@ -190,6 +190,7 @@ impl v1::machine_server::Machine for Machine {
 fn client_input(message: v1::MachineExecInput) -> v1::ExecInput {
     use v1::exec_input::Input as Client;
     use v1::machine_exec_input::Input;
+
     let input = match message.input {
         Some(Input::Stdin(data)) => Some(Client::Stdin(data)),
         Some(Input::Eof(_)) => Some(Client::Eof(v1::ExecEof {})),
@@ -202,6 +203,7 @@ fn client_input(message: v1::MachineExecInput) -> v1::ExecInput {
 
 fn piece(item: LogItem) -> v1::LogPiece {
     use v1::log_piece::Piece;
+
     let piece = match item {
         LogItem::CaughtUp => Piece::CaughtUp(v1::Nothing {}),
         LogItem::Line(line) => Piece::Line(v1::MachineLogLine {
@@ -212,6 +214,7 @@ fn piece(item: LogItem) -> v1::LogPiece {
             attempt: line.attempt,
         }),
     };
+
     v1::LogPiece { piece: Some(piece) }
 }
 
@@ -325,6 +328,7 @@ impl Remote {
         };
         let pieces = self.within(client.log(request)).await?;
         let this = self.clone();
+
         Ok(Box::pin(pieces.filter_map(move |piece| {
             let item = match piece {
                 Err(status) => Some(Err(this.to_host_error(&status))),
@@ -338,6 +342,7 @@ impl Remote {
     /// The node returned an error or is unreachable.
     pub async fn exec(&self, request: ExecRequest) -> Result<ExecSession, HostError> {
         use v1::machine_exec_input::Input;
+
         let start = v1::MachineExecStart {
             instance: request.instance.0,
             what: Some(v1::ExecStart {
@@ -352,12 +357,15 @@ impl Remote {
                 ..Default::default()
             }),
         };
+
         let message = |input| v1::MachineExecInput { input: Some(input) };
         let (input_sender, said) = mpsc::channel(16);
         let _ = input_sender.send(message(Input::Start(start))).await;
+
         let mut client = self.client.clone();
         let stream = tokio_stream::wrappers::ReceiverStream::new(said);
         let mut outputs = self.within(client.exec(stream)).await?;
+
         let (input, mut inputs) = mpsc::channel(16);
         let (sender, output) = mpsc::channel(16);
         let name = self.clone();
@@ -398,6 +406,7 @@ impl Remote {
                 }
             }
         });
+
         Ok(ExecSession { input, output })
     }
 
@@ -420,6 +429,7 @@ impl Remote {
         {
             return HostError::Command { text, exit_status };
         }
+
         match status.code() {
             Code::NotFound => HostError::NotFound(text),
             Code::InvalidArgument => HostError::Invalid(text),
@@ -433,6 +443,7 @@ impl Remote {
 
 fn item(piece: v1::log_piece::Piece) -> LogItem {
     use v1::log_piece::Piece;
+
     match piece {
         Piece::CaughtUp(_) => LogItem::CaughtUp,
         Piece::Line(line) => LogItem::Line(LogLine {

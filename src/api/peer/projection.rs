@@ -46,6 +46,7 @@ impl Projections {
             }
             *newest = Arc::new(next);
         }
+
         newest.clone()
     }
 }
@@ -73,6 +74,7 @@ async fn next(following: Option<Following>) -> Option<(Result<v1::Projection, Fa
         if last_sent.last.is_some() {
             tokio::time::sleep(GATHER).await;
         }
+
         let state = watch.changed().await?.state;
         let common = projections.at(&state);
         drop(state);
@@ -109,11 +111,13 @@ impl LastSent {
     /// Returns the changes since the last message and records them as sent. Performs no IO.
     fn part(&mut self, now: Arc<Common>) -> Option<v1::Projection> {
         use v1::projection::Routes;
+
         let version = now.shared.version();
         let mut part = v1::Projection { version: Some(version.into()), ..Default::default() };
         part.edge = self.edge(now.shared.state());
         let has_moved =
             |(before, _): &(Arc<Common>, _)| before.shared.version().incarnation != version.incarnation;
+
         // A delta is against the last table sent, not the last one examined.
         let mut table_sent = version;
         match self.last.take_if(|last| !has_moved(last)) {
@@ -130,6 +134,7 @@ impl LastSent {
                 if !Arc::ptr_eq(&before.servers, &now.servers) {
                     part.servers = Some(hints(&now));
                 }
+
                 let table = before.shared.table();
                 match table.difference(now.shared.table(), self.node, base, version) {
                     Some(delta) => part.routes = Some(Routes::Delta((&delta).into())),
@@ -137,9 +142,11 @@ impl LastSent {
                 }
             }
         }
+
         self.last = Some((now, table_sent));
         let state = self.last.as_ref().map(|(now, _)| now.clone()).expect("just set");
         part.secrets = self.secrets(&state);
+
         let has_changed = part.assignments.is_some()
             || part.routes.is_some()
             || part.servers.is_some()
@@ -167,6 +174,7 @@ impl LastSent {
         if self.boxed.as_ref() == Some(&wanted) {
             return None;
         }
+
         let state = now.shared.state();
         let mut values = Opened::new();
         for (id, version) in &wanted {
@@ -176,6 +184,7 @@ impl LastSent {
                 Err(error) => tracing::warn!(%error, "could not send a secret to a worker"),
             }
         }
+
         let to = BoxTo { key: boxes.key, cluster: state.cluster_id, node: self.node };
         self.boxed = Some(wanted);
         to.seal(&values).map_err(|error| tracing::warn!(%error, "a worker has no key for secrets")).ok()
@@ -221,6 +230,7 @@ mod tests {
         world.deploy("shop", AppSpec { processes, ..AppSpec::default() }, false);
         let plan = world.plan();
         world.apply(&plan);
+
         let on = world.state.instances().next().expect("placed").node;
         let other = *nodes.iter().find(|node| **node != on).expect("there are two");
         (world, on, other)
@@ -237,18 +247,22 @@ mod tests {
             let common = projections.at(&world.state);
             (last_sent.part(common.clone()), last_sent_other.part(common))
         };
+
         let (first, _) = project(&world);
         let first = first.expect("all that there is");
         assert!(matches!(first.routes, Some(Routes::Table(_))));
         assert_eq!(first.assignments.expect("its own").assignments.len(), 1);
         assert_eq!(project(&world), (None, None), "it is known");
+
         // This changes the node's assignments, but not the routing table.
         world.report(id, |seen| seen.phase = Phase::Preparing);
         let (own, others) = project(&world);
         assert!(own.is_some_and(|part| part.routes.is_none() && part.assignments.is_some()));
         assert_eq!(others, None);
+
         world.make_ready(id);
         world.report(id, |seen| seen.address = Some(([10, 0, 0, 1], 8080).into()));
+
         let (own, others) = project(&world);
         for part in [own, others] {
             let Some(Routes::Delta(delta)) = part.expect("a backend").routes else { panic!("no difference") };
@@ -264,16 +278,19 @@ mod tests {
         use nodectl_model::command::Action;
         use nodectl_model::ids::{SecretName, TenantName};
         use nodectl_pki::ClusterKey;
+
         let (vault, own_key) = (Vault::new(ClusterKey([7; 32])), NodeKey::from_bytes(&[9; 32]));
         let mut world = World::new();
         let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
         let nodes = ["one", "two"].map(|name| world.add_node(name, "a", capacity));
         let key = vault.new_data_key(1, world.now);
         world.act(Action::AddDataKey { key: key.clone(), replaces: 0 });
+
         let id = |name: &str| SecretId {
             tenant: TenantName::default_tenant(),
             name: SecretName::new(name).unwrap(),
         };
+
         let set = |world: &mut World, name: &str, version, value: &str| {
             let value = SecretValue::new(value.into());
             let sealed = vault.seal(1, &key, &id(name), version, &value).unwrap();
@@ -281,6 +298,7 @@ mod tests {
         };
         set(&mut world, "db", 1, "hunter2");
         set(&mut world, "unused", 1, "not for you");
+
         let with = |secret: Option<&str>| {
             let env = secret
                 .map(|name| ("A".to_owned(), SecretRef { version: 1, ..SecretRef::newest(id(name).name) }));
@@ -289,6 +307,7 @@ mod tests {
             AppSpec { processes, ..AppSpec::default() }
         };
         world.deploy("shop", with(Some("db")), false);
+
         let plan = world.plan();
         world.apply(&plan);
         let on = world.state.instances().next().expect("placed").node;
@@ -298,6 +317,7 @@ mod tests {
             let boxes = Boxes { vault: vault.clone(), key: own_key.public() };
             LastSent { node, last: None, boxes: Some(boxes), boxed: None }
         };
+
         let (mut own, mut others) = (last_sent(on), last_sent(other));
         let open = |part: Option<v1::Projection>, node| {
             let sealed = part.expect("something").secrets.expect("a box");
@@ -308,12 +328,14 @@ mod tests {
         assert_eq!(given.len(), 1);
         assert_eq!(given[&(id("db"), 1)].expose(), b"hunter2");
         assert!(open(others.part(first), other).is_empty());
+
         // Neither a new secret version nor the node's own reports cause a resend.
         set(&mut world, "db", 2, "hunter3");
         let instance = world.state.instances().next().unwrap().id;
         world.make_ready(instance);
         let part = own.part(projections.at(&world.state)).expect("its own report");
         assert!(part.assignments.is_some() && part.secrets.is_none());
+
         // Secrets of removed instances are withdrawn.
         world.state.remove_instance(instance);
         world.act(Action::SetNodeMode {
@@ -323,6 +345,7 @@ mod tests {
             drain_deadline: None,
             drain_parallel: None,
         });
+
         let mut later = last_sent(on);
         assert!(open(later.part(projections.at(&world.state)), on).is_empty());
     }
@@ -342,6 +365,7 @@ mod tests {
             node,
             status: nodectl_model::cluster::node::NodeStatus::Down,
         });
+
         let projections = Projections::default();
         let newest = projections.at(&world.state);
         assert!(Arc::ptr_eq(&projections.at(&old), &newest), "a view that is older is not gone back to");

@@ -41,6 +41,7 @@ pub(crate) fn with_git(routes: Routes, api: Api) -> Routes {
             receiver.set_gate(None);
         });
     }
+
     mount(routes, PREFIX, move |request, body| {
         let gate = gate.clone();
         async move { gate.receive_push(&request, body).await.unwrap_or_else(refuse) }
@@ -61,6 +62,7 @@ impl PushGate {
                 "this server supports only `git push`, to /git/APP.git".into(),
             ));
         };
+
         let app = git::app_of(path, &call.tenant).map_err(refusal)?;
         let push = self.admit_call(call, app, mode).await.map_err(refusal)?;
         let mut input =
@@ -72,15 +74,18 @@ impl PushGate {
                 tracing::debug!(%error, "a push over HTTPS failed");
             }
         }));
+
         // Some clients stop uploading when a response starts, so it waits for git's first output.
         let mut reader = BufReader::new(reader);
         reader.fill_buf().await.map_err(|error| refusal(error.into()))?;
+
         let (content_type, preamble) = match mode {
             Mode::Advertise => {
                 ("application/x-git-receive-pack-advertisement", "001f# service=git-receive-pack\n0000")
             }
             Mode::Stateless | Mode::Session => ("application/x-git-receive-pack-result", ""),
         };
+
         let frames = ReaderStream::new(AsyncReadExt::chain(preamble.as_bytes(), reader))
             .map_ok(http_body::Frame::data);
         Ok(response(content_type, Body::new(StreamBody::new(frames))))
@@ -107,6 +112,7 @@ async fn decode(request: &Parts, body: Body) -> io::Result<std::pin::Pin<Box<dyn
         let chunks = tokio_stream::StreamExt::timeout(body.into_data_stream(), UPLOAD_IDLE_TIMEOUT);
         return Ok(Box::pin(StreamReader::new(tokio_stream::StreamExt::map(chunks, flatten))));
     }
+
     let compressed =
         Body::new(Limited::new(body, GZIP_BYTES_MAX)).collect().await.map_err(io::Error::other)?.to_bytes();
     let mut plain = Vec::new();
@@ -117,6 +123,7 @@ async fn decode(request: &Parts, body: Body) -> io::Result<std::pin::Pin<Box<dyn
             GZIP_BYTES_MAX >> 20
         )));
     }
+
     Ok(Box::pin(io::Cursor::new(plain)))
 }
 

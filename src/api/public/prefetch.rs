@@ -28,11 +28,13 @@ impl Api {
             let is_up = state.nodes.get(id).is_some_and(|node| node.status == NodeStatus::Up);
             is_up && !state.images_run_on(*id).contains(image)
         });
+
         let mut results = futures_util::stream::iter(nodes)
             .map(|node| async move { (node, self.host.prefetch_image(image, node).await) })
             .buffer_unordered(CONCURRENT_NODES);
         let has_volume =
             |node| state.volumes.values().any(|volume| volume.node == node && volume.key.app == *app);
+
         let mut notes = Vec::new();
         while let Some((node, result)) = results.next().await {
             match result {
@@ -45,6 +47,7 @@ impl Api {
                 Err(error) => notes.push(format!("could not copy the image ahead of the rollout: {error}")),
             }
         }
+
         Ok(notes)
     }
 }

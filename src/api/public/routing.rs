@@ -31,6 +31,7 @@ impl v1::routing_server::Routing for Api {
         if !request.app.is_empty() {
             scope.app(&state, &request.app)?;
         }
+
         let table = table(&state);
         let is_wanted = |rule: &&Rule| {
             rule.to.app.tenant == scope.tenant
@@ -63,12 +64,14 @@ impl Api {
         if target.slot.is_some() {
             return Err(Fault::Invalid("the access log is kept per process: name APP or APP/PROCESS".into()));
         }
+
         let state = self.view_of_here().await?.state;
         let app = scope.app(&state, target.app.as_str())?;
         if let Some(process) = &target.process {
             target::process(&state, app, process)?;
         }
         let mut reply = v1::AccessLogReply { cursors: request.cursors, ..Default::default() };
+
         // Older entries belong to a removed tenant of the same name.
         let created_ms = state.tenant_created_at(&scope.tenant).map_or(0, |at| at.unix_ms);
         let mut calls = Vec::new();
@@ -78,6 +81,7 @@ impl Api {
                 reply.unavailable.insert(name, "the node is down".into());
                 continue;
             }
+
             let query = v1::NodeAccessLogRequest {
                 tenant: scope.tenant.to_string(),
                 app: target.app.to_string(),
@@ -89,9 +93,11 @@ impl Api {
                     .unwrap_or(request.since_ms.saturating_mul(1_000_000))
                     .max(created_ms.saturating_mul(1_000_000)),
             };
+
             let host = self.host.clone();
             calls.push(async move { (name, host.access_log(Some(id), query).await) });
         }
+
         let mut pages = futures_util::stream::iter(calls).buffer_unordered(CONCURRENT_NODES);
         while let Some((node, page)) = pages.next().await {
             match page {
@@ -107,6 +113,7 @@ impl Api {
                 Err(error) => _ = reply.unavailable.insert(node, error.to_string()),
             }
         }
+
         Ok(reply)
     }
 }
@@ -232,6 +239,7 @@ fn own_response(matcher: &Matcher, request: &RequestFacts<'_>, is_https: bool) -
     if options.maintenance.is_some() {
         return Some("respond 503 with the maintenance page".into());
     }
+
     Some(format!(
         "redirect ({}) to {}",
         options.redirect_status.unwrap_or(308),
@@ -285,5 +293,6 @@ fn parse_headers(lines: &[String]) -> Result<HeaderMap, Fault> {
         added
             .ok_or_else(|| Fault::Invalid(format!("invalid header {line:?}: write it like \"X-Beta: 1\"")))?;
     }
+
     Ok(headers)
 }

@@ -42,9 +42,11 @@ impl Uploads {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let path = self.dir.join(format!("{PREFIX}{number}"));
         let file = tokio::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).await;
+
         // The guard is made before anything can fail or be dropped, so that the file never outlives it.
         let guard = RemoveOnDrop(path);
         let file = file.map_err(|error| disk_fault(&error, &self.dir, 0))?;
+
         Ok(Upload {
             file: Some(tokio::io::BufWriter::with_capacity(WRITE_BYTES, file)),
             guard,

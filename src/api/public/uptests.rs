@@ -38,6 +38,7 @@ impl v1::uptests_server::Uptests for Api {
             let advice = "see `nodectl status`";
             return Err(Fault::Conflict(format!("{target} has no running instance to test: {advice}")).into());
         }
+
         let outcomes = stream::iter(instances).map(|instance| self.clone().test_instance(instance));
         let outcomes: Vec<_> = outcomes.buffer_unordered(CONCURRENT_RUNS).collect().await;
         let (mut tested, mut untested) = (Vec::new(), Vec::new());
@@ -56,6 +57,7 @@ impl v1::uptests_server::Uptests for Api {
                 }
             }
         }
+
         uptests::record(&*self.store, &self.by(), &tested, true).await;
         tested.extend(untested);
         Ok(Response::new(report(&state, configured, tested)))
@@ -86,6 +88,7 @@ fn select(state: &ClusterState, request: &v1::UptestRequest) -> Result<(bool, Ve
     if let Some(process) = &wanted.process {
         target::process(state, app, process)?;
     }
+
     let mut processes = state.current_releases(app).flat_map(|release| &release.spec.processes);
     let configured = processes.any(|(name, spec)| {
         spec.uptests.is_some() && !spec.once && wanted.process.as_ref().is_none_or(|only| only == name)
@@ -102,6 +105,7 @@ fn report(state: &ClusterState, configured: bool, mut runs: Vec<Tested>) -> v1::
     runs.sort_by_key(|(instance, _)| (instance.process.clone(), instance.slot, instance.id));
     let mut results: Vec<_> = runs.iter_mut().flat_map(|(_, run)| &mut run.results).collect();
     results.sort_by_key(|result| result.failure.is_none());
+
     let mut output_bytes = 0;
     for result in results {
         output_bytes += result.output.len();
@@ -109,6 +113,7 @@ fn report(state: &ClusterState, configured: bool, mut runs: Vec<Tested>) -> v1::
             result.output.clear();
         }
     }
+
     let runs = runs.into_iter().map(|(instance, run)| {
         let passed = run.failures().count() == 0;
         v1::UptestRun {
@@ -120,5 +125,6 @@ fn report(state: &ClusterState, configured: bool, mut runs: Vec<Tested>) -> v1::
             results: run.results.into_iter().map(Into::into).collect(),
         }
     });
+
     v1::UptestReport { configured, runs: runs.collect() }
 }

@@ -57,6 +57,7 @@ fn every_call() -> Vec<(String, String)> {
             calls.extend(service.method.iter().map(|method| (name.clone(), method.name().to_owned())));
         }
     }
+
     calls.push(("grpc.health.v1.Health".into(), "Check".into()));
     calls.push(("grpc.reflection.v1.ServerReflection".into(), "ServerReflectionInfo".into()));
     calls.push(("nodectl.v1.NoSuchService".into(), "List".into()));
@@ -94,6 +95,7 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
     let dir = tempfile::tempdir().unwrap();
     let store = Arc::new(Memory::default());
     store.apply("test", Action::InitCluster { cluster_id: CLUSTER, timing: Default::default() }).unwrap();
+
     for id in [1, 2] {
         let mut facts = node_facts();
         facts.id = NodeId(id);
@@ -101,6 +103,7 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
         facts.raft_id = (id == 1).then_some(nodectl_model::ids::RaftId(1));
         store.apply("test", Action::RegisterNode(facts)).unwrap();
     }
+
     let token = Token {
         id: "t".into(),
         kind: TokenKind::Operator,
@@ -112,10 +115,12 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
         used: 0,
         grant: None,
     };
+
     store.apply("test", Action::CreateToken(token)).unwrap();
     let login = Action::Login { token: "t".into(), secret_hash: [1; 32], operator: 3, name: "ann".into() };
     store.apply("test", login).unwrap();
     let host = Arc::new(TestHost::default());
+
     let gatekeeper = Gatekeeper {
         authority: Arc::new(
             Authority::from_parts(authority.certificate().clone(), authority.key_der()).unwrap(),
@@ -135,6 +140,7 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
         dialer: None,
         upload_dir: dir.path().join("uploads"),
     };
+
     let stopping = CancellationToken::new();
     let (routes, authorizer) = routes_and_authorizer(deps, stopping.clone()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -142,6 +148,7 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
     let own = Identity { cluster: CLUSTER, role: Role::Server, id: 1 };
     let credentials = Rotating::new(authority.credentials(own, clock::now(), SHORT_LIVED).unwrap());
     let lifelines = ConnectionRegistry::default();
+
     let members = store.clone();
     let may_connect = move |caller: &Caller| match caller {
         Caller::Member(peer) if !is_member(&members.state(), &peer.identity) => match peer.identity.role {
@@ -165,6 +172,7 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
         stopping,
         std::future::pending(),
     ));
+
     World { authority, address, store, host, lifelines, _dir: dir }
 }
 
@@ -189,14 +197,17 @@ impl World {
                 nodectl_pki::joining_config(token.pin).unwrap().0
             }
         };
+
         let stream = TcpStream::connect(self.address).await.map_err(|e| e.to_string())?;
         stream.set_nodelay(true).unwrap();
+
         let name = rustls::pki_types::ServerName::try_from("nodectl.invalid").unwrap();
         let stream = tokio_rustls::TlsConnector::from(Arc::new(config))
             .connect(name, stream)
             .await
             .map_err(|e| e.to_string())?;
         let mut stream = Some(TokioIo::new(stream));
+
         tonic::transport::Endpoint::from_static("http://nodectl.invalid")
             .connect_with_connector(tower::service_fn(move |_| {
                 let stream =
@@ -213,6 +224,7 @@ async fn call(channel: &Channel, service: &str, method: &str) -> Code {
     let mut client = tonic::client::Grpc::new(channel.clone());
     client.ready().await.expect("a connection");
     let path = http::uri::PathAndQuery::try_from(format!("/{service}/{method}")).unwrap();
+
     let request = tonic::Request::new(tokio_stream::once(v1::Nothing {}));
     let codec = tonic_prost::ProstCodec::<v1::Nothing, v1::Nothing>::default();
     let call = client.streaming(request, path, codec);
@@ -248,6 +260,7 @@ async fn access_table_is_enforced_for_every_method_and_caller() {
         (CallerKind::Expired, Some(world.credentials(Role::Worker, 2, Duration::from_secs(60)))),
         (CallerKind::Stranger, None),
     ]);
+
     let mut tried = 0;
     for (who, credentials) in &callers {
         let channel = world.channel(credentials.as_ref()).await.unwrap_or_else(|e| panic!("{who:?}: {e}"));
@@ -280,10 +293,12 @@ async fn foreign_ca_and_unknown_members_are_rejected() {
     let untrusted = other
         .credentials(Identity { cluster: CLUSTER, role: Role::Operator, id: 3 }, clock::now(), SHORT_LIVED)
         .unwrap();
+
     // It trusts our authority, so that only our side can refuse.
     let roots = vec![world.authority.certificate().clone()];
     let untrusted = Credentials::new(untrusted.chain().to_vec(), untrusted.key().clone_key(), roots).unwrap();
     let unknown = world.credentials(Role::Operator, 99, SHORT_LIVED);
+
     let promoted = world.credentials(Role::Server, 2, SHORT_LIVED);
     for credentials in [&untrusted, &unknown, &promoted] {
         let reached = match world.channel(Some(credentials)).await {
@@ -307,6 +322,7 @@ async fn revoked_operator_loses_its_open_connection() {
     world.store.apply("test", Action::RevokeToken { id: "t".into() }).unwrap();
     let state = world.store.state();
     world.lifelines.keep(|who| is_member(&state, who));
+
     let after = tokio::time::timeout(Duration::from_secs(5), async {
         loop {
             if client.status(v1::ClusterStatusRequest {}).await.is_err() {
@@ -324,6 +340,7 @@ async fn revoked_operator_loses_its_open_connection() {
 async fn metrics_require_an_operator_or_a_metrics_token() {
     use nodectl_pki::{Kind, Token as Written};
     use tower::{Service, ServiceExt};
+
     let world = world().await;
     let make = |kind: Kind, of: TokenKind, entropy: u8, expires_ms: Option<u64>| {
         let written = Written::new(kind, [entropy; 25], world.authority.certificate()).unwrap();
@@ -338,15 +355,19 @@ async fn metrics_require_an_operator_or_a_metrics_token() {
             used: 0,
             grant: None,
         };
+
         world.store.apply("test", Action::CreateToken(token)).unwrap();
         written.reveal()
     };
+
     let good = make(Kind::Metrics, TokenKind::Metrics, 1, None);
     let old = make(Kind::Metrics, TokenKind::Metrics, 2, Some(1));
     let operators = make(Kind::Operator, TokenKind::Operator, 3, None);
+
     // A token labelled as a metrics token, with the id and secret of another kind.
     let renamed = operators.replace("operator", "metrics");
     let unknown = Written::new(Kind::Metrics, [9; 25], world.authority.certificate()).unwrap().reveal();
+
     let send_request =
         async |credentials: Option<&Credentials>, method: &str, path: &str, token: Option<&str>| {
             let mut channel = world.channel(credentials).await.unwrap();
@@ -357,23 +378,28 @@ async fn metrics_require_an_operator_or_a_metrics_token() {
             let request = request.body(tonic::body::Body::empty()).unwrap();
             channel.ready().await.unwrap().call(request).await.unwrap()
         };
+
     for token in [None, Some(old.as_str()), Some(&operators), Some(&renamed), Some(&unknown), Some("")] {
         let refused = send_request(None, "GET", "/metrics", token).await;
         assert_eq!(refused.status(), 401, "{token:?}");
         assert_eq!(refused.headers()["www-authenticate"], "Bearer");
     }
+
     for (role, id) in [(Role::Worker, 2), (Role::Server, 1), (Role::Proxy, 2)] {
         let node = world.credentials(role, id, SHORT_LIVED);
         assert_eq!(send_request(Some(&node), "GET", "/metrics", None).await.status(), 401, "{role}");
     }
+
     let ann = world.credentials(Role::Operator, 3, SHORT_LIVED);
     assert_eq!(send_request(Some(&ann), "GET", "/metrics", None).await.status(), 200);
+
     let page = send_request(None, "GET", "/metrics", Some(&good)).await;
     assert_eq!(page.status(), 200);
     assert!(page.headers()["content-type"].to_str().unwrap().starts_with("application/openmetrics-text"));
     assert_eq!(send_request(None, "GET", "/metrics?node=node-2", Some(&good)).await.status(), 200);
     assert_eq!(send_request(None, "GET", "/metrics?node=nobody", Some(&good)).await.status(), 404);
     assert_eq!(send_request(None, "POST", "/metrics", Some(&good)).await.status(), 405);
+
     // A metrics token authorizes nothing else.
     let channel = world.channel(None).await.unwrap();
     let mut client = v1::cluster_client::ClusterClient::new(channel);

@@ -90,6 +90,7 @@ async fn undeployable_image_error_gives_cause_and_fix() {
     let world = World::new().await;
     let arm = world.host.add_image("linux/arm64", &[], &["/a"]);
     world.name_image("pi:latest", &arm);
+
     let empty = world.host.add_image("linux/amd64", &[], &[]);
     world.name_image("empty:latest", &empty);
     for (request, code, message) in [
@@ -145,6 +146,7 @@ async fn undeployable_image_error_gives_cause_and_fix() {
         let status = world.apps().deploy(request).await.expect_err(message);
         assert_eq!(code_and_message(&status), (code, message));
     }
+
     for (text, message) in [
         (
             "app = \"shop\"",
@@ -369,12 +371,14 @@ async fn invalid_deploy_or_scale_is_rejected_without_changing_state() {
     let world = World::new().await;
     world.deployed("app = \"blog\"\n[[route]]\nhost = \"blog.example\"").await;
     world.deployed("app = \"shop\"").await;
+
     let facts = || {
         let state = world.store.state();
         let apps: Vec<u64> = state.apps.values().map(|app| app.modified).collect();
         (apps, state.releases.len(), state.deployments.len())
     };
     let before = facts();
+
     for (manifest, problem, hint) in [
         (
             "config = [\"comon\"]",
@@ -406,6 +410,7 @@ async fn invalid_deploy_or_scale_is_rejected_without_changing_state() {
         let message = refused.message();
         assert!(message.contains(problem) && message.contains(hint), "{manifest}: {message}");
     }
+
     let counts = [("web".to_owned(), 1000)].into();
     let scale = v1::ScaleRequest { app: "shop".into(), counts, ..Default::default() };
     let refused = world.apps().scale(scale).await.expect_err("there are 64 cores");
@@ -419,12 +424,14 @@ async fn scale_beyond_free_capacity_requires_the_wait_option() {
     let world = World::new().await;
     world.deployed("app = \"big\"\n[process.web]\nmemory = \"40GB\"").await;
     world.deployed("app = \"shop\"\n[process.web]\nmemory = \"20GB\"").await;
+
     let scale = |waits| v1::ScaleRequest {
         app: "shop".into(),
         counts: [("web".to_owned(), 2)].into(),
         waits,
         ..Default::default()
     };
+
     let before = world.store.state().index;
     let refused = world.apps().scale(scale(false)).await.expect_err("4 GB are free");
     let text = refused.message();
@@ -434,10 +441,12 @@ async fn scale_beyond_free_capacity_requires_the_wait_option() {
         "{text}"
     );
     assert_eq!(world.store.state().index, before);
+
     // Instances that are about to stop do not count against capacity.
     world.apps().stop(app("big")).await.expect("stops");
     world.plan();
     assert!(world.apps().scale(scale(false)).await.expect("there is room soon").into_inner().changed);
+
     world.apps().start(app("big")).await.expect("starts");
     let more = v1::ScaleRequest { counts: [("web".to_owned(), 3)].into(), ..scale(true) };
     assert!(world.apps().scale(more).await.expect("it waits").into_inner().changed);
@@ -449,12 +458,14 @@ async fn why_explains_unschedulable_instances() {
     world.deployed("app = \"big\"\n[process.web]\nmemory = \"40GB\"").await;
     world.deploy("app = \"shop\"\n[process.web]\nmemory = \"39GB\"").await.expect("deploys");
     world.plan();
+
     let explanation = async |target: &str| {
         let request = v1::WhyRequest { target: target.into(), ..Default::default() };
         world.apps().why(request).await.map(|reply| reply.into_inner().lines)
     };
     let lines = explanation("shop").await.expect("explains");
     assert!(lines.iter().any(|line| line.contains("39 GB") && line.contains("24 GB")), "{lines:?}");
+
     let lines = explanation("node-1").await.expect("explains");
     assert!(lines[0].starts_with("node-1 is up"), "{lines:?}");
     assert_eq!(
@@ -473,6 +484,7 @@ fn content_hash_is_stable_and_covers_every_input() {
     use crate::content_hash;
     use nodectl_model::app::{AppSpec, RouteSpec};
     use nodectl_model::ids::{Digest, ProcessName};
+
     let digest = |digit: &str| Digest::new(&format!("sha256:{}", digit.repeat(64))).expect("a digest");
     let mut spec = AppSpec::default();
     // Golden value: if it changed, an identical deploy would create a new release after an upgrade.
@@ -480,16 +492,19 @@ fn content_hash_is_stable_and_covers_every_input() {
         content_hash(&digest("a"), &spec),
         "486d56a27257408bff0c72815d42c6e4ba8c5df3b5665326b74b9b968c90696c"
     );
+
     let plain = content_hash(&digest("a"), &spec);
     assert_ne!(content_hash(&digest("b"), &spec), plain);
     spec.env.insert("A".into(), "1".into());
     spec.env.insert("B".into(), "2".into());
     let with_env = content_hash(&digest("a"), &spec);
     assert_ne!(with_env, plain);
+
     let mut other = AppSpec::default();
     other.env.insert("B".into(), "2".into());
     other.env.insert("A".into(), "1".into());
     assert_eq!(content_hash(&digest("a"), &other), with_env, "order of writing does not count");
+
     let web = ProcessName::new("web").expect("a name");
     other.routes.push(RouteSpec { host: None, path: "/".into(), process: web, options: Default::default() });
     assert_ne!(content_hash(&digest("a"), &other), with_env);

@@ -107,18 +107,21 @@ impl World {
             kept: Mutex::default(),
             collected: Mutex::default(),
         });
+
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let everybody = |_: &Caller| Entry::AsItself;
         let credentials = self.credentials(Role::Server, id);
         let incoming =
             accept(listener, &credentials, ConnectionRegistry::default(), everybody, None, self.stop.clone());
+
         let service = Blobs::server(store.clone(), keeper.clone());
         let serving = Server::builder()
             .layer(AccessLayer::new(None, None))
             .add_service(service)
             .serve_with_incoming_shutdown(incoming.map_ok(Connection), self.stop.clone().cancelled_owned());
         tokio::spawn(serving);
+
         (address, keeper)
     }
 
@@ -151,6 +154,7 @@ fn image(store: &Store, name: &str) -> nodectl_images::Imported {
         tar.append_data(&mut header, Path::new(name), &content[..])?;
         tar.finish()
     };
+
     let config = serde_json::json!({"Entrypoint": [format!("/{name}")]});
     store.assemble(name, &[&write], &config, &Limits::default()).unwrap()
 }

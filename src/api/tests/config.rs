@@ -75,16 +75,20 @@ async fn deploy_merges_config_layers_in_order_and_reports_overrides() {
         )
     );
     assert!(world.store.state().apps.is_empty(), "nothing was changed");
+
     changed(&world, change(set("common"), &[("A", "common"), ("B", "common"), ("C", "common")], false)).await;
     let refused = world.deploy(&SHOP.replace("\"eu\"", "\"comon\"")).await.expect_err("mistyped");
     assert!(refused.message().ends_with("did you mean \"common\"?"), "{refused}");
+
     changed(&world, change(set("eu"), &[("C", "eu")], false)).await;
     let before = changed(&world, change(app("shop"), &[("A", "own")], true)).await;
     assert_eq!(before.apps.len(), 0, "there is no app to roll");
+
     let reply = world.deploy(SHOP).await.expect("deploys");
     for note in ["C: set eu over set common", "B: [env] over set common", "A: config set over set common"] {
         assert!(reply.notes.iter().any(|actual| actual == note), "{note}: {:?}", reply.notes);
     }
+
     assert_eq!(env(&world, "shop", 1), [pair("A", "own"), pair("B", "env"), pair("C", "eu")]);
     world.settle();
     let again = world.deploy(SHOP).await.expect("deploys");
@@ -98,10 +102,12 @@ async fn app_config_change_creates_a_release_unless_deferred() {
     let noted = changed(&world, change(app("shop"), &[("B", "1")], false)).await;
     assert_eq!(noted.apps[0].what, Some(What::Pending(true)));
     assert_eq!(lines(&shown(&world, app("shop")).await), ["A=env ([env])", "B=1 (config set, pending)"]);
+
     let reply = changed(&world, change(app("shop"), &[("A", "app"), ("D", "app")], true)).await;
     let Some(What::Started(started)) = &reply.apps[0].what else { panic!("{reply:?}") };
     assert_eq!(started.release, 2);
     assert_eq!(env(&world, "shop", 2), [pair("A", "app"), pair("B", "1"), pair("D", "app")]);
+
     let busy = client(&world).change(change(app("shop"), &[("A", "x")], true)).await.expect_err("it runs");
     assert!(busy.message().contains("--no-deploy"), "{busy}");
     let actual = shown(&world, app("shop")).await;
@@ -109,6 +115,7 @@ async fn app_config_change_creates_a_release_unless_deferred() {
     assert!(actual.notes.contains(&"A: config set over [env]".to_owned()), "{:?}", actual.notes);
     assert!(actual.notes.contains(&"[process.web] overrides: D".to_owned()), "{:?}", actual.notes);
     world.settle();
+
     // Unsetting restores the first release's values, but creates a new release because the origins differ.
     let unset = v1::ChangeConfigRequest {
         unset: ["A", "B", "D"].map(String::from).into(),
@@ -117,6 +124,7 @@ async fn app_config_change_creates_a_release_unless_deferred() {
     let reply = changed(&world, unset.clone()).await;
     let Some(What::Started(started)) = &reply.apps[0].what else { panic!("{reply:?}") };
     assert_eq!((started.release, started.reused), (3, false), "its origins are another's");
+
     world.settle();
     let missing = client(&world).change(unset).await.expect_err("unset already");
     assert_eq!(missing.code(), Code::NotFound);
@@ -130,6 +138,7 @@ async fn config_set_change_rolls_out_selected_apps_and_explains_skips() {
         let env = if name == "wins" { "[env]\nA = \"mine\"" } else { "" };
         world.deployed(&format!("app = \"{name}\"\nconfig = [\"common\"]\n{env}")).await;
     }
+
     let roll = |only: &[&str], dry_run| v1::ChangeConfigRequest {
         roll: Some(v1::RollRequest {
             deploy: true,
@@ -139,6 +148,7 @@ async fn config_set_change_rolls_out_selected_apps_and_explains_skips() {
         }),
         ..change(set("common"), &[("A", "2")], true)
     };
+
     let what = |reply: &v1::ChangeConfigReply| {
         let describe = |rolled: &v1::RolledApp| match &rolled.what {
             Some(What::Started(started)) => format!("{} v{}", rolled.app, started.release),
@@ -147,24 +157,30 @@ async fn config_set_change_rolls_out_selected_apps_and_explains_skips() {
         };
         reply.apps.iter().map(describe).collect::<Vec<_>>()
     };
+
     let dry = changed(&world, roll(&[], true)).await;
     let stays = "wins is unchanged: v1 is not affected";
     assert_eq!(what(&dry), ["blog Some(Pending(true))", "shop Some(Pending(true))", stays]);
     assert_eq!(lines(&shown(&world, set("common")).await), ["A=1 (set common)"], "nothing was changed");
+
     let wrong = client(&world).change(roll(&["other"], false)).await.expect_err("names no such");
     assert!(wrong.message().contains("blog, shop, wins"), "{wrong}");
     let some = changed(&world, roll(&["shop"], false)).await;
     assert_eq!(what(&some), ["blog was not selected", "shop v2", "wins was not selected"]);
+
     world.settle();
     let rest = changed(&world, roll(&[], false)).await;
     assert!(!rest.changed, "it was so already");
     assert_eq!(what(&rest), ["blog v2", "shop is unchanged: v2 is not affected", stays]);
+
     world.settle();
     assert_eq!(env(&world, "blog", 2), [pair("A", "2")]);
+
     let history =
         client(&world).history(v1::ShowConfigRequest { key: set("common") }).await.expect("is kept");
     let history = history.into_inner().changes;
     assert_eq!((history.len(), history[0].number), (2, 2), "newest first");
+
     let sets = client(&world).list_sets(v1::ListConfigSetsRequest::default()).await.expect("lists");
     assert_eq!(sets.into_inner().sets[0].used_by, ["blog", "shop", "wins"]);
     let remove = v1::RemoveConfigSetRequest { set: "common".into(), ..Default::default() };
@@ -178,9 +194,11 @@ async fn config_change_builds_on_the_serving_release_not_the_failed_one() {
     world.deployed("app = \"shop\"\n[env]\nA = \"good\"").await;
     world.deploy("app = \"shop\"\n[env]\nA = \"bad\"").await.expect("deploys");
     assert_eq!(shown(&world, app("shop")).await.release, Some(2), "what is being deployed");
+
     world.fail("shop");
     let actual = shown(&world, app("shop")).await;
     assert_eq!((actual.release, lines(&actual)), (Some(1), vec!["A=good ([env])".to_owned()]));
+
     let reply = changed(&world, change(app("shop"), &[("B", "1")], true)).await;
     let Some(What::Started(started)) = &reply.apps[0].what else { panic!("{reply:?}") };
     assert_eq!(env(&world, "shop", started.release), [pair("A", "good"), pair("B", "1")]);
@@ -215,6 +233,7 @@ async fn rollout_error_for_one_app_does_not_hide_other_results() {
     for name in ["blog", "shop"] {
         world.deployed(&format!("app = \"{name}\"\nconfig = [\"common\"]")).await;
     }
+
     world.store.fail_deploys_of("blog");
     let reply = changed(&world, change(set("common"), &[("A", "2")], true)).await;
     let [blog, shop] = &reply.apps[..] else { panic!("{reply:?}") };
@@ -230,10 +249,12 @@ async fn release_diff_includes_variable_origin() {
     world.deployed("app = \"shop\"\nconfig = [\"common\"]").await;
     changed(&world, change(app("shop"), &[("A", "1")], true)).await;
     world.settle();
+
     let compare = v1::CompareRequest { app: "shop".into(), from: Some(1), to: 2, ..Default::default() };
     let reply = world.apps().compare(compare).await.expect("compares").into_inner();
     let [only] = &reply.differences[..] else { panic!("{reply:?}") };
     assert_eq!((only.key.as_str(), only.after.as_deref()), ("env.A", Some("…")));
+
     let origins = (only.before_origin.as_deref(), only.after_origin.as_deref());
     assert_eq!(origins, (Some("set common"), Some("config set")));
 }
@@ -244,11 +265,13 @@ async fn config_change_is_not_saved_if_its_release_is_unschedulable() {
     let world = World::new().await;
     world.deployed("app = \"big\"\n[process.web]\nmemory = \"40GB\"").await;
     world.deployed("app = \"shop\"\n[process.web]\nmemory = \"20GB\"").await;
+
     let wanted = |deploy| change(app("shop"), &[("A", "1")], deploy);
     let refused = client(&world).change(wanted(true)).await.expect_err("4 GB are free");
     let text = refused.message();
     assert!(text.contains("can't be placed") && text.contains("--no-deploy saves it"), "{text}");
     assert!(world.store.state().configs.is_empty(), "it was noted");
+
     changed(&world, wanted(false)).await;
     assert_eq!(world.store.state().configs.len(), 1);
 }

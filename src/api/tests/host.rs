@@ -39,6 +39,7 @@ impl TestHost {
             entrypoint: strings(entrypoint),
             ..Image::default()
         };
+
         let digest = digest_of(format!("{image:?}").as_bytes());
         self.images.lock().expect("no panic").insert(digest.clone(), image);
         digest
@@ -105,6 +106,7 @@ impl Host for TestHost {
             _ => {}
         }
         progress.set("unpacking", text.len() as u64);
+
         let image = |(at, name): (usize, &str)| Loaded {
             names: if name == "-" { Vec::new() } else { vec![name.to_owned()] },
             digest: digest_of(format!("{at}{text}").as_bytes()),
@@ -137,6 +139,7 @@ impl Host for TestHost {
         if *self.unreachable.lock().expect("no panic") == Some(instance) {
             return Err(HostError::Unable("node node-2 can't be reached".into()));
         }
+
         let lines = self.logs.lock().expect("no panic").entry(instance).or_default().subscribe();
         let kept = lines.borrow().clone();
         let skip = query.tail.map_or(0, |tail| kept.len().saturating_sub(tail as usize));
@@ -147,6 +150,7 @@ impl Host for TestHost {
         if !query.follow {
             return Ok(Box::pin(kept));
         }
+
         let caught_up = futures_util::stream::iter([Ok(LogItem::CaughtUp)]);
         let live = futures_util::stream::unfold((lines, next), |(mut lines, next)| async move {
             let line = lines.wait_for(|lines| lines.len() > next).await.ok()?[next].clone();
@@ -168,6 +172,7 @@ impl Host for TestHost {
             return Err(HostError::Command { text, exit_status: 127 });
         }
         *self.exec.lock().expect("no panic") = Some(request);
+
         let (input, mut inputs) = mpsc::channel(4);
         let (outputs, output) = mpsc::channel(4);
         let hung_up = self.hung_up.clone();
@@ -181,6 +186,7 @@ impl Host for TestHost {
                     ExecInput::Signal(number) => ExecOutput::Exit(128 + number),
                     ExecInput::Eof => ExecOutput::Exit(0),
                 };
+
                 let is_over = matches!(message, ExecOutput::Exit(_));
                 if outputs.send(message).await.is_err() || is_over {
                     return;
@@ -188,6 +194,7 @@ impl Host for TestHost {
             }
             hung_up.send_modify(|n| *n += 1);
         });
+
         Ok(ExecSession { input, output })
     }
 }

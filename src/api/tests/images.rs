@@ -55,6 +55,7 @@ async fn unnamed_archive_requires_the_name_option() {
     assert_eq!(done.images[0].names, ["given:latest"]);
     world.load("own:1", "given2").await.expect("loads");
     assert_eq!(world.image_names(), ["given:latest", "own:1", "shop:latest"], "an own name wins");
+
     for (text, name, message) in [
         ("-", "", "the archive does not name its image: give it a name with --name NAME"),
         (
@@ -69,6 +70,7 @@ async fn unnamed_archive_requires_the_name_option() {
         assert_eq!((status.code(), status.message()), (Code::InvalidArgument, message));
         assert_eq!(world.uploads(), 0, "{message}");
     }
+
     let status = world.images().load(stream::empty::<v1::LoadChunk>()).await.expect("answers");
     let error = soon("the end", status.into_inner().next()).await.expect("told").expect_err("nothing came");
     assert_eq!(error.message(), "nothing was uploaded");
@@ -84,6 +86,7 @@ async fn interrupted_upload_is_cleaned_up() {
     let mut progress = images.load(endless).await.expect("answers").into_inner();
     let step = soon("progress", progress.next()).await.expect("one").expect("good");
     assert_eq!((step.stage.as_str(), world.uploads()), ("receiving", 1));
+
     kill();
     soon("the file's end", async {
         while world.uploads() > 0 {
@@ -91,6 +94,7 @@ async fn interrupted_upload_is_cleaned_up() {
         }
     })
     .await;
+
     // During the import.
     let mut hanging = world.host.hanging.subscribe();
     let (channel, kill) = world.mortal_client().await;
@@ -98,9 +102,11 @@ async fn interrupted_upload_is_cleaned_up() {
     let _progress = images.load(stream::iter(chunks("hang", ""))).await.expect("answers").into_inner();
     soon("the import", hanging.wait_for(|n| *n == 1)).await.expect("open");
     assert_eq!(world.uploads(), 1);
+
     let busy = world.images().gc(v1::GcRequest::default()).await.expect_err("an import is under way");
     assert_eq!(busy.code(), Code::FailedPrecondition);
     kill();
+
     soon("the file's end", async {
         while world.uploads() > 0 {
             tokio::task::yield_now().await;
@@ -117,6 +123,7 @@ async fn image_in_use_is_still_listed_after_its_tag_moves() {
     world.deployed("app = \"shop\"").await;
     let ran = world.store.state().images.values().next().expect("shop").digest.to_string();
     world.load("shop:latest", "").await.expect("loads");
+
     let list =
         world.images().list(v1::ListImagesRequest::default()).await.expect("lists").into_inner().images;
     let actual =

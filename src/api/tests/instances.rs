@@ -34,11 +34,13 @@ async fn logs_of_several_instances_are_merged_by_timestamp() {
     for (instance, at, text) in [(1, 10, "a"), (1, 40, "d"), (2, 20, "b"), (2, 30, "c"), (2, 50, "e")] {
         world.host.write_log(instance, at, text);
     }
+
     assert_eq!(
         world.read_logs(logs("shop")).await,
         ["shop/web.1 a", "shop/web.2 b", "shop/web.2 c", "shop/web.1 d", "shop/web.2 e"]
     );
     assert_eq!(world.read_logs(logs("shop/web.1")).await, ["shop/web.1 a", "shop/web.1 d"]);
+
     let tail = v1::LogsRequest { tail: Some(1), ..logs("shop") };
     assert_eq!(world.read_logs(tail).await, ["shop/web.1 d", "shop/web.2 e"]);
     let status = world.instances().logs(logs("shp")).await.expect_err("unknown");
@@ -54,6 +56,7 @@ async fn unreachable_node_does_not_block_logs_from_other_nodes() {
     world.deployed("app = \"shop\"\n[process.web]\ncount = 2").await;
     world.host.write_log(1, 10, "a");
     *world.host.unreachable.lock().expect("no panic") = Some(InstanceId(2));
+
     let stream = world.instances().logs(logs("shop")).await.expect("reads").into_inner();
     let entries: Vec<v1::LogEntry> =
         soon("the logs", stream.map(|entry| entry.expect("an entry")).collect()).await;
@@ -61,6 +64,7 @@ async fn unreachable_node_does_not_block_logs_from_other_nodes() {
     assert!(
         actual.eq([("shop/web.2", "node node-2 can't be reached", &b""[..]), ("shop/web.1", "", &b"a"[..])])
     );
+
     // If it is the only requested instance, the request fails.
     let status = world.instances().logs(logs("shop/web.2")).await.expect_err("it is away");
     assert_eq!(status.message(), "node node-2 can't be reached");
@@ -116,11 +120,13 @@ async fn logs_outlive_their_instances() {
     world.host.write_log(91, 2, "second");
     world.host.write_log(1, 3, "third");
     assert_eq!(world.read_logs(logs("shop")).await, ["shop/web.1 third"]);
+
     let previous = v1::LogsRequest { previous: true, ..logs("shop/web.1") };
     assert_eq!(
         world.read_logs(previous).await,
         ["shop/web.1 first", "shop/web.1 second", "shop/web.1 third"]
     );
+
     // For a removed app, the last instance of each slot is read.
     assert_eq!(world.read_logs(logs("gone")).await, ["shop/web.1 second"].map(|l| l.replace("shop", "gone")));
     *world.host.kept.lock().expect("no panic") = Vec::new();
@@ -166,18 +172,21 @@ impl World {
 async fn exec_streams_input_and_output_until_exit_status() {
     let world = World::new().await;
     world.deployed("app = \"shop\"\n[process.job]\n[process.web]").await;
+
     let size = v1::TerminalSize { rows: 24, columns: 100_000 };
     let first =
         v1::ExecStart { terminal: true, size: Some(size), user: "nobody".into(), ..start("shop", &["sh"]) };
     let mut session = world.exec(Input::Start(first)).await.expect("starts");
     session.send(Input::Stdin("ls\n".into())).await;
     assert_eq!(session.receive().await.expect("said").expect("good"), Output::Stdout("ls\n".into()));
+
     session.send(Input::Resize(v1::TerminalSize { rows: 50, columns: 132 })).await;
     assert_eq!(session.receive().await.expect("said").expect("good"), Output::Stderr("50x132".into()));
     session.send(Input::Signal(0)).await;
     session.send(Input::Signal(15)).await;
     assert_eq!(session.receive().await.expect("said").expect("good"), Output::ExitStatus(143));
     assert!(session.receive().await.is_none());
+
     let asked = world.host.exec.lock().expect("no panic").clone().expect("asked");
     let state = world.store.state();
     let instance = state.instance(asked.instance).expect("there");
@@ -217,6 +226,7 @@ async fn exec_start_errors_report_the_cause() {
     world.deployed("app = \"shop\"").await;
     world.deploy("app = \"slow\"").await.expect("deploys");
     world.plan();
+
     let env = v1::ExecStart { env: [("A=B".to_owned(), String::new())].into(), ..start("shop", &["sh"]) };
     for (first, code, message) in [
         (Input::Eof(v1::ExecEof {}), Code::InvalidArgument, "the first exec message must be a start request"),

@@ -35,6 +35,7 @@ impl Memory {
             }
             result = Some(outcome.into_result());
         });
+
         result.expect("applied")
     }
 

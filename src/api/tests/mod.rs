@@ -53,6 +53,7 @@ impl World {
         let dir = tempfile::tempdir().expect("a folder");
         let socket = dir.path().join("api.sock");
         let listener = tokio::net::UnixListener::bind(&socket).expect("a socket");
+
         let store = Arc::new(Memory::default());
         let host = Arc::new(TestHost::default());
         let deps = Deps {
@@ -66,6 +67,7 @@ impl World {
             dialer: None,
             upload_dir: dir.path().join("uploads"),
         };
+
         let stop = CancellationToken::new();
         let stopped = stop.clone().cancelled_owned();
         let served = tokio::spawn(async move {
@@ -75,6 +77,7 @@ impl World {
         let world = Self { store, host, channel, stop, served, dir };
         world.propose(Action::InitCluster { cluster_id: 7, timing: Default::default() });
         world.propose(Action::RegisterNode(node_facts()));
+
         let digest = world.host.add_image("linux/amd64", &["80/tcp"], &["/server"]);
         world.name_image("shop:latest", &digest);
         world
@@ -153,6 +156,7 @@ impl World {
             address: Some(([10, 0, 0, 1], 80).into()),
             ..Observed::default()
         };
+
         let reports = vec![Report { instance: instance.id, observed }];
         self.propose(Action::Observe { node: instance.node, reports });
     }
@@ -189,6 +193,7 @@ async fn connect(path: &std::path::Path) -> (Channel, std::os::unix::net::UnixSt
     let stream = std::os::unix::net::UnixStream::connect(path).expect("connects");
     stream.set_nonblocking(true).expect("a socket");
     let copy = stream.try_clone().expect("a descriptor");
+
     let mut once = Some(stream);
     let connector = tower::service_fn(move |_| {
         let stream = once.take().ok_or_else(|| std::io::Error::other("it connects once"));

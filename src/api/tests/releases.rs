@@ -79,14 +79,18 @@ async fn rollback_reuses_the_previously_serving_release() {
         (only.code(), only.message()),
         (Code::FailedPrecondition, "app shop has no previous release: it has only this release")
     );
+
     world.deployed(&format!("app = \"shop\"\n[env]\nA = \"hush\"\n{PORT}")).await;
     assert_eq!(states(&world).await, [is(2, "serving"), is(1, "served")]);
+
     let reply = world.apps().rollback(back(None)).await.expect("rolls back").into_inner();
     assert_eq!((reply.release, reply.reused), (1, true));
     assert_eq!(reply.notes, ["v1 (the previous release)"]);
     assert_eq!(states(&world).await, [is(2, "serving"), is(1, "deploying")]);
+
     world.settle();
     assert_eq!(states(&world).await, [is(2, "served"), is(1, "serving")]);
+
     let same = world.apps().rollback(back(Some(1))).await.expect_err("it serves");
     assert!(same.message().starts_with("v1 is already the current release"), "{same}");
     let none = world.apps().rollback(back(Some(7))).await.expect_err("no such");
@@ -101,6 +105,7 @@ async fn rollback_from_failed_release_targets_the_serving_release() {
     world.deployed(&format!("app = \"shop\"\n[env]\nA = \"1\"\n{PORT}")).await;
     world.deploy(&format!("app = \"shop\"\n[env]\nA = \"2\"\n{PORT}")).await.expect("deploys");
     world.fail("shop");
+
     for release in [None, Some(2)] {
         let reply = world.apps().rollback(back(release)).await.expect("the way back").into_inner();
         assert_eq!((reply.release, reply.reused), (2, true));
@@ -118,12 +123,15 @@ async fn release_diff_lists_changed_keys_and_hides_env_values() {
     let world = World::new().await;
     world.deployed(&format!("app = \"shop\"\n{PORT}")).await;
     world.deployed(&format!("app = \"shop\"\n[env]\nA = \"hush\"\n{PORT}count = 2\n")).await;
+
     let compare = |from, to| v1::CompareRequest { app: "shop".into(), from, to, ..Default::default() };
     let reply = world.apps().compare(compare(Some(1), 2)).await.expect("compares").into_inner();
     assert!(!format!("{reply:?}").contains("hush"), "{reply:?}");
+
     let actual: Vec<_> =
         reply.differences.iter().map(|d| (d.key.as_str(), d.before.as_deref(), d.after.as_deref())).collect();
     assert_eq!(actual, [("env.A", None, Some("…")), ("process.web.count", Some("1"), Some("2"))]);
+
     // Compare with the serving release, which reverses the direction.
     let reply = world.apps().compare(compare(None, 1)).await.expect("compares").into_inner();
     assert_eq!((reply.from, reply.to, reply.differences.len()), (2, 1, 2));

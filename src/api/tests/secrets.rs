@@ -55,23 +55,28 @@ async fn deploy_requires_existing_secrets_and_pins_their_versions() {
     );
     assert!(world.store.state().apps.is_empty(), "nothing was changed");
     assert_eq!(put(&world, set("db", b"hunter2", false)).await.version, 1);
+
     world.deployed(SHOP).await;
     assert_eq!((pinned(&world, 1), opened(&world, 1)), (1, b"hunter2".to_vec()));
     // The same value is no change.
     assert!(!put(&world, set("db", b"hunter2", false)).await.changed);
+
     let noted = put(&world, set("db", b"hunter3", false)).await;
     assert_eq!((noted.version, &noted.apps[0].what), (2, &Some(What::Pending(true))));
     assert_eq!(world.deploy(SHOP).await.expect("deploys").release, 2, "a changed secret, a new release");
+
     world.settle();
     let rolled = put(&world, set("db", b"hunter4", true)).await;
     assert!(matches!(&rolled.apps[0].what, Some(What::Started(started)) if started.release == 3));
     world.settle();
     assert_eq!((pinned(&world, 3), opened(&world, 3)), (3, b"hunter4".to_vec()));
+
     // A rollback restores the old value.
     let back = v1::RollbackRequest { app: "shop".into(), release: Some(1), ..Default::default() };
     world.apps().rollback(back).await.expect("v1 is kept with its secret");
     world.settle();
     assert_eq!(opened(&world, 1), b"hunter2");
+
     let used = client(&world)
         .remove(v1::RemoveSecretRequest { name: "db".into(), ..Default::default() })
         .await
@@ -88,6 +93,7 @@ async fn secret_value_never_appears_in_responses_or_state() {
     world.settle();
     let list = client(&world).list(v1::ListSecretsRequest::default()).await.expect("lists").into_inner();
     assert_eq!((list.secrets[0].version, list.secrets[0].used_by[0].version), (2, 2));
+
     let compare = v1::CompareRequest { app: "shop".into(), from: Some(1), to: 2, ..Default::default() };
     let compared = world.apps().compare(compare).await.expect("compares").into_inner();
     let [only] = &compared.differences[..] else { panic!("{compared:?}") };
@@ -96,6 +102,7 @@ async fn secret_value_never_appears_in_responses_or_state() {
         (only.before.as_deref(), only.after.as_deref()),
         (Some("db (version 1)"), Some("db (version 2)"))
     );
+
     let config = v1::config_client::ConfigClient::new(world.channel.clone())
         .show(v1::ShowConfigRequest {
             key: Some(v1::ConfigKey {
@@ -107,12 +114,14 @@ async fn secret_value_never_appears_in_responses_or_state() {
         .expect("shows")
         .into_inner();
     assert_eq!(config.values[0].value, "(secret db, version 2)");
+
     let request = set("db", b"correct-horse", false);
     let state = world.store.state();
     let mut sealed = Vec::new();
     for version in state.secrets.values().flat_map(|secret| secret.versions.values()) {
         sealed.extend_from_slice(&version.sealed.text.bytes);
     }
+
     let printed = format!("{list:?}{compared:?}{config:?}{request:?}{state:?}");
     let raw = [printed.as_bytes(), &sealed].concat();
     assert!(!raw.windows(13).any(|part| part == b"correct-horse"), "in the clear");
@@ -124,6 +133,7 @@ async fn setting_an_undecryptable_secret_repairs_it() {
         let world = World::new().await;
         put(&world, set("db", b"hunter2", false)).await;
         put(&world, set("other", b"sound", false)).await;
+
         world.store.change(|state| {
             if is_key_broken {
                 let key = state.data_keys.get_mut(&state.data_key).expect("the key");
@@ -133,8 +143,10 @@ async fn setting_an_undecryptable_secret_repairs_it() {
                 Arc::make_mut(secret).versions.get_mut(&1).expect("its value").sealed.text.nonce[0] ^= 1;
             }
         });
+
         let broken = world.deploy(SHOP).await.expect_err("it does not open");
         assert!(broken.message().contains("nodectl secret set"), "{broken}");
+
         let before = world.store.state().data_key;
         let reply = put(&world, set("db", b"hunter2", false)).await;
         assert_eq!((reply.version, reply.changed), (2, true), "the same value, but it opens");
@@ -149,15 +161,19 @@ async fn key_rotation_reencrypts_every_secret() {
     let world = World::new().await;
     let none = client(&world).rotate_key(v1::RotateKeyRequest {}).await.expect_err("nothing to seal");
     assert_eq!(none.code(), Code::FailedPrecondition);
+
     put(&world, set("db", b"hunter2", false)).await;
     world.deployed(SHOP).await;
     put(&world, set("db", b"hunter3", false)).await;
+
     for n in 0..30 {
         put(&world, set(&format!("long-{n}"), &[n; 60_000], false)).await;
     }
+
     let before = world.store.state();
     let reply = client(&world).rotate_key(v1::RotateKeyRequest {}).await.expect("rotates").into_inner();
     assert_eq!(reply.values, 32, "pinned versions as well");
+
     let after = world.store.state();
     assert_ne!(before.data_key, after.data_key);
     assert_eq!(after.data_keys.keys().collect::<Vec<_>>(), [&after.data_key], "the old one is gone");
@@ -171,15 +187,18 @@ async fn interrupted_key_rotation_resumes_with_the_same_key() {
     let world = World::new().await;
     put(&world, set("db", b"hunter2", false)).await;
     put(&world, set("other", b"sound", false)).await;
+
     let state = world.store.state();
     let vault = nodectl_controller::vault::Vault::new(nodectl_pki::ClusterKey([7; 32]));
     let key = vault.new_data_key(state.cluster_id, state.now);
     let new = key.id;
     world.propose(nodectl_model::command::Action::AddDataKey { key, replaces: state.data_key });
+
     let rotate = async || client(&world).rotate_key(v1::RotateKeyRequest {}).await.expect("rotates");
     assert_eq!(rotate().await.into_inner().values, 2);
     assert_eq!(world.store.state().data_keys.keys().collect::<Vec<_>>(), [&new], "none is added");
     assert_eq!(opened(&world, 1), b"hunter2");
+
     rotate().await;
     assert_ne!(world.store.state().data_key, new, "that was over");
 }
@@ -206,17 +225,21 @@ async fn invalid_secret_names_and_values_are_rejected() {
         let refused = client(&world).set(set(name, value, false)).await.expect_err(part);
         assert!(refused.message().contains(part), "{refused}");
     }
+
     put(&world, set("db", b"a\0b", false)).await;
     let binary = world.deploy(SHOP).await.expect_err("no variable");
     assert!(binary.message().contains("it is not text; mount it as a file"), "{binary}");
+
     let file = "app = \"shop\"\n[process.web]\nsecrets = [\"db\"]";
     world.deploy(file).await.expect("a file may have any bytes");
     world.settle();
     let mistyped = world.deploy(&file.replace("\"db\"", "\"dv\"")).await.expect_err("not there");
     assert!(mistyped.message().contains("nodectl.toml:3: \"process.web.secrets\" refers to"), "{mistyped}");
+
     let missing = v1::RemoveSecretRequest { name: "bd".into(), ..Default::default() };
     let missing = client(&world).remove(missing).await.expect_err("not there");
     assert_eq!(missing.code(), Code::NotFound);
+
     let dry = v1::SetSecretRequest {
         roll: Some(v1::RollRequest { dry_run: true, ..Default::default() }),
         ..set("db", b"other", false)

@@ -80,6 +80,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
             );
         }};
     }
+
     ask!(v1);
     ask!(v1alpha);
 }
@@ -103,9 +104,11 @@ async fn without_a_leader_changes_are_refused_and_stale_reads_are_answered() {
     world.store.is_leaderless.store(true, Ordering::Relaxed);
     let status = world.deploy("app = \"shop\"").await.expect_err("refused");
     assert_eq!((status.code(), status.message()), (Code::Unavailable, "the cluster has no leader now"));
+
     let list = |stale| v1::ListAppsRequest { stale, ..v1::ListAppsRequest::default() };
     assert_eq!(world.apps().list(list(false)).await.expect_err("refused").code(), Code::Unavailable);
     assert_eq!(world.apps().list(list(true)).await.expect("answered").into_inner().apps.len(), 1);
+
     let mut cluster = v1::cluster_client::ClusterClient::new(world.channel.clone());
     let status = cluster.status(v1::ClusterStatusRequest {}).await.expect("answered").into_inner();
     assert_eq!((status.leader.as_str(), status.term, status.apps, status.instances_ready), ("", 3, 1, 1));
@@ -121,11 +124,13 @@ async fn watches_end_with_a_reason_when_the_server_stops() {
     soon("a status", status.next()).await.expect("one").expect("good");
     soon("an event", events.next()).await.expect("one").expect("good");
     world.stop.cancel();
+
     let error = soon("the end", status.next()).await.expect("told").expect_err("an error");
     assert_eq!(
         (error.code(), error.message()),
         (Code::Unavailable, "the node is stopping: watch again when it is back")
     );
+
     let error = soon("the end", events.next()).await.expect("told").expect_err("an error");
     assert_eq!(error.code(), Code::Unavailable);
     soon("the server's end", world.served).await.expect("no panic");
@@ -153,6 +158,7 @@ async fn invalid_node_label_keys_are_rejected() {
         let refused = nodes.label(set(key)).await.expect_err(key);
         assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
     }
+
     let labels = nodes.label(set("example.com/disk")).await.expect("labels").into_inner().labels;
     assert_eq!(labels["example.com/disk"], "1");
 }
@@ -168,6 +174,7 @@ async fn nodes_are_found_by_name_and_by_id() {
     assert!(!changed(
         nodes.set_mode(set("00000000000000000000000000000001", Some(true))).await.expect("is so")
     ));
+
     let error = nodes.set_mode(set("node-2", Some(true))).await.expect_err("unknown");
     assert_eq!(
         (error.code(), error.message()),
@@ -177,6 +184,7 @@ async fn nodes_are_found_by_name_and_by_id() {
         nodes.set_mode(set("node-1", None)).await.expect_err("nothing to do").code(),
         Code::InvalidArgument
     );
+
     let list = nodes.list(v1::ListNodesRequest::default()).await.expect("lists").into_inner().nodes;
     assert!(list[0].node.as_ref().expect("a node").cordoned);
 }
@@ -244,6 +252,7 @@ async fn api_works_against_the_real_raft_store() {
 async fn oversized_status_omits_log_tails() {
     use nodectl_model::command::{Action, Report};
     use nodectl_model::instance::{Observed, Phase};
+
     let world = World::new().await;
     world.deployed("app = \"shop\"\n[process.web]\ncount = 100\ncpu = \"1m\"\nmemory = \"4MB\"").await;
     let state = world.store.state();
@@ -258,6 +267,7 @@ async fn oversized_status_omits_log_tails() {
         let reports = vec![Report { instance: instance.id, observed }];
         world.propose(Action::Observe { node: instance.node, reports });
     }
+
     let read = async |target: &str| {
         let request = v1::StatusRequest { target: target.into(), ..Default::default() };
         let mut stream = world.apps().status(request).await.expect("answers").into_inner();
@@ -277,6 +287,7 @@ async fn oversized_status_omits_log_tails() {
 async fn five_thousand_apps_are_listed() {
     let world = World::new().await;
     world.deployed("app = \"shop\"\n[process.web]").await;
+
     let release = world.store.state().releases.values().next().unwrap().clone();
     for number in 1..5000 {
         let mut app = release.app.clone();
@@ -293,6 +304,7 @@ async fn five_thousand_apps_are_listed() {
             reads: Default::default(),
         });
     }
+
     let mut apps = world.apps().max_decoding_message_size(nodectl_proto::STATUS_BYTES_MAX);
     let reply = apps.list(v1::ListAppsRequest::default()).await.unwrap().into_inner();
     assert_eq!(reply.apps.len(), 5000);

@@ -69,6 +69,7 @@ fn processes(image: &Image) -> BTreeMap<String, Vec<String>> {
             words.map(str::to_owned).collect::<Vec<_>>(),
         ))
     };
+
     metadata["processes"].as_array().into_iter().flatten().filter_map(entry).collect()
 }
 
@@ -83,6 +84,7 @@ fn write_run_layout(workspace: Workspace<'_>, digest: &Digest) -> Result<()> {
     let parsed: Value = serde_json::from_slice(&manifest).unwrap_or_default();
     let media_type = parsed["mediaType"].as_str().unwrap_or("application/vnd.oci.image.manifest.v1+json");
     let descriptor = json!({ "mediaType": media_type, "digest": digest.as_str(), "size": manifest.len() });
+
     let mut writer = Writer::new(workspace.context.to_owned(), &[], u64::MAX)?;
     for (name, content) in [
         ("oci-layout".to_owned(), json!({ "imageLayoutVersion": "1.0.0" }).to_string().into_bytes()),
@@ -95,6 +97,7 @@ fn write_run_layout(workspace: Workspace<'_>, digest: &Digest) -> Result<()> {
     ] {
         writer.file(&Path::new(RUN_LAYOUT).join(name), &content[..], &Attributes::file(0o644))?;
     }
+
     Ok(())
 }
 
@@ -103,6 +106,7 @@ fn import_app(store: &Store, built: &Image, run_image: Digest) -> Result<Image> 
     if layout.clone().walk()?.iter().any(|(_, node)| !node.metadata.is_file() && !node.metadata.is_dir()) {
         fail!("the exported image layout contains links or special files");
     }
+
     // The build wrote the layout, so it may name any layer.
     let reuse = Reuse::LayersOf([run_image].into());
     let mut images =
@@ -110,5 +114,6 @@ fn import_app(store: &Store, built: &Image, run_image: Digest) -> Result<Image> 
     let Some(imported) = images.pop() else {
         fail!("the exported image layout is empty");
     };
+
     Image::load(store, (imported.manifest, imported.pin))
 }

@@ -31,10 +31,12 @@ pub fn build(workspace: Workspace<'_>, plan: &Plan, revision: &str, options: &Op
     let source = Tree::open(vec![workspace.context.to_owned()])?;
     // Reports a broken Procfile before the slow part.
     procfile::parse(&source.read_text("Procfile")?)?;
+
     let arguments = script_arguments(plan, &source)?;
     let context = workspace.cache.temporary()?;
     std::fs::rename(workspace.context, context.data().join("app"))?;
     write_platform(&context.data(), plan, options)?;
+
     let workspace = Workspace { context: &context.data(), ..workspace };
     if plan.builder.is_empty() {
         build_heroku(workspace, plan, &arguments, revision, options)
@@ -89,6 +91,7 @@ fn build_template(
 ) -> Result<Image> {
     let mut options = Options { is_generated: true, ..options.clone() };
     options.args.extend(args.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())));
+
     let mounts: String = options
         .secrets
         .keys()
@@ -120,12 +123,14 @@ fn script_arguments(plan: &Plan, source: &Tree) -> Result<Vec<String>> {
         let lines = listed.trim_start_matches('\u{feff}').lines().map(str::trim);
         buildpacks.extend(lines.filter(|line| !line.is_empty() && !line.starts_with('#')));
     }
+
     let mode = if buildpacks.is_empty() { "first" } else { "all" };
     if buildpacks.is_empty() {
         let exists = |file: &&str| matches!(source.get(file), Ok(Some(_)));
         buildpacks
             .extend(LANGUAGES.iter().filter(|(_, files)| files.iter().any(exists)).map(|(name, _)| *name));
     }
+
     Ok(["bash", "/tmp/platform/compile.sh", mode].into_iter().chain(buildpacks).map(str::to_owned).collect())
 }
 
@@ -135,16 +140,20 @@ fn write_platform(context: &Path, plan: &Plan, options: &Options) -> Result<()> 
     if let Some(name) = options.args.keys().chain(options.secrets.keys()).find(|name| !is_name(name)) {
         fail!("invalid variable name {name:?}: use letters, digits and underscores");
     }
+
     let mut writer = Writer::new(context.to_owned(), &[], options.disk_bytes)?;
     let env = Path::new("platform/env");
     writer.directory(env)?;
+
     for (name, value) in plan.env.iter().filter(|(name, _)| is_name(name)).chain(&options.args) {
         writer.file(&env.join(name), value.as_bytes(), &Attributes::file(0o644))?;
     }
+
     for (path, script) in
         [("platform/compile.sh", include_str!("compile.sh")), ("launch.sh", include_str!("launch.sh"))]
     {
         writer.file(Path::new(path), script.as_bytes(), &Attributes::file(0o755))?;
     }
+
     Ok(())
 }

@@ -22,6 +22,7 @@ pub(super) fn parse(text: &str) -> Result<BTreeMap<String, String>> {
         ProcessName::new(&name).map_err(|error| Failure::of(&error).at(format!("Procfile:{number}")))?;
         processes.insert(name, command.trim().to_owned());
     }
+
     Ok(processes)
 }
 

@@ -121,6 +121,7 @@ impl Config {
             Setting::Shell(words) => self.fields["Shell"] = words.clone().into(),
             Setting::User(user) => self.fields["User"] = scope.expand(user)?.into(),
         }
+
         Ok(())
     }
 }
@@ -157,5 +158,6 @@ fn healthcheck(command: Option<&CommandLine>, step: &Step) -> Result<Value> {
         };
         check[field] = number.ok_or_else(|| Failure(format!("invalid value {value:?} for --{flag}")))?.into();
     }
+
     Ok(check)
 }

@@ -46,14 +46,17 @@ impl Builder<'_> {
             .filter(|text| !text.is_empty())
             .map(|text| image.owner(&text))
             .transpose()?;
+
         let overrides = Overrides { owner, mode: flag("chmod")? };
         let scratch = self.workspace.cache.temporary()?;
         let sources = self.sources(step, scope, patterns, is_add, &scratch.data())?;
         let destination = scope.expand(destination)?;
         let names_directory = matches!(destination.rsplit('/').next(), Some("" | "." | ".."));
+
         let destination = image.absolute(&destination);
         let fingerprints = sources.iter().map(Source::fingerprint).collect::<Result<Vec<_>>>()?;
         let inputs = json!(["copy", fingerprints, destination, names_directory, owner, overrides.mode]);
+
         self.cached(image, &inputs, |builder, layer| {
             let mut writer = builder.writer(layer, image)?;
             writer.parent_owner = owner.unwrap_or_default();
@@ -66,11 +69,13 @@ impl Builder<'_> {
                         .map_err(|error| error.at(source.name.display()))?;
                     continue;
                 }
+
                 let is_inside =
                     !source.is_directory() && (names_directory || writer.tree.is_directory(&destination)?);
                 let target = if is_inside { destination.join(&source.name) } else { destination.clone() };
                 source.write(&mut writer, &target, &overrides)?;
             }
+
             Ok(())
         })
     }
@@ -89,6 +94,7 @@ impl Builder<'_> {
         let excluded =
             step.flag_values("exclude").map(|text| scope.expand(text)).collect::<Result<Vec<_>>>()?;
         let excluded = Ignore::parse(&excluded.join("\n")).map_err(|error| Failure(error).at("--exclude"))?;
+
         let tree = self.source(&from)?;
         let mut sources = Vec::new();
         for pattern in patterns {
@@ -104,6 +110,7 @@ impl Builder<'_> {
                 });
                 continue;
             }
+
             let matches = tree.glob(&pattern)?;
             if matches.is_empty() && !glob::has_wildcard(&pattern) {
                 return Err(not_found(&pattern, &from));
@@ -117,6 +124,7 @@ impl Builder<'_> {
                 sources.push(Source { unpacks, ..Source::new(&path, node)? });
             }
         }
+
         sources.retain(|source| source.is_directory() || !excluded.excludes(&source.name));
         sources.iter_mut().for_each(|source| source.nodes.retain(|(path, _)| !excluded.excludes(path)));
         for (index, heredoc) in step.heredocs.iter().enumerate() {
@@ -127,6 +135,7 @@ impl Builder<'_> {
             )?;
             sources.push(Source::generated(&heredoc.name, &file, 0o644)?);
         }
+
         Ok(sources)
     }
 
@@ -135,6 +144,7 @@ impl Builder<'_> {
         if !url.starts_with("http") || path.ends_with(".git") {
             fail!("ADD supports only HTTP and HTTPS downloads; for a repository, use RUN git clone");
         }
+
         self.workspace.executor.download(url, file, self.disk_bytes_left)?;
         if !checksum.is_empty() {
             let mut hasher = Sha256::new();
@@ -144,6 +154,7 @@ impl Builder<'_> {
                 fail!("checksum mismatch: expected {checksum}, downloaded {actual}");
             }
         }
+
         Source::generated(&percent_encoding::percent_decode_str(path).decode_utf8_lossy(), file, 0o600)
     }
 }
@@ -161,12 +172,14 @@ fn with_parents(tree: &Tree, pattern: &str) -> Result<Option<Source>> {
     let Some(root) = tree.get(root)? else { return Ok(None) };
     let pattern = layer::normalize(Path::new(pattern));
     let regex = glob::path_pattern(&pattern.to_string_lossy()).map_err(Failure)?;
+
     let mut source = Source::new(Path::new(""), root)?;
     let paths = source.nodes.iter().map(|(path, _)| path);
     let matches = paths.filter(|path| path.ancestors().any(|path| regex.is_match(&path.to_string_lossy())));
     let kept: std::collections::BTreeSet<_> =
         matches.flat_map(|path| path.ancestors()).map(Path::to_owned).collect();
     source.nodes.retain(|(path, _)| kept.contains(path));
+
     Ok((!kept.is_empty()).then_some(source))
 }
 
@@ -196,6 +209,7 @@ impl Source {
                 hasher.update(&metadata.len().to_le_bytes()).update_reader(File::open(path)?)?;
             }
         }
+
         Ok(hasher.finalize().to_string())
     }
 
@@ -215,6 +229,7 @@ impl Source {
             }
             writer.copy(&target.join(name), node, &attributes)?;
         }
+
         Ok(())
     }
 }

@@ -46,6 +46,7 @@ pub(super) fn split_words(text: &str, escape: char) -> Vec<&str> {
         }
         false
     };
+
     text.split(is_separator).filter(|word| !word.is_empty()).collect()
 }
 
@@ -69,6 +70,7 @@ impl Lexer<'_> {
         let is_escapable = |c: &char| {
             quoting == Quoting::None || [escape, '$'].contains(c) || (quoting == Quoting::Double && *c == '"')
         };
+
         let mut text = String::new();
         while let Some(c) = self.chars.next_if(|c| !stop.contains(c)) {
             match c {
@@ -86,6 +88,7 @@ impl Lexer<'_> {
             }
             check_length(text.len())?;
         }
+
         Ok(text)
     }
 
@@ -110,14 +113,17 @@ impl Lexer<'_> {
             (true, true) => fail!("missing variable name after ${{"),
             _ => {}
         }
+
         let value = self.scope.variables.get(&name).cloned();
         if !is_braced || self.skip('}') {
             return Ok(value.unwrap_or_default());
         }
+
         self.depth += 1;
         if self.depth > NESTING_MAX {
             fail!("variables are nested more than {NESTING_MAX} levels deep");
         }
+
         let text = self.modify(&name, value)?;
         self.depth -= 1;
         self.close('}')?;
@@ -129,6 +135,7 @@ impl Lexer<'_> {
         let has_colon = self.skip(':');
         let value = value.filter(|value| !(has_colon && value.is_empty()));
         let Some(operator) = self.chars.next() else { fail!("missing closing }}") };
+
         let is_doubled = "#%/".contains(operator) && self.skip(operator);
         let word = self.read(Quoting::None, if operator == '/' { &['/', '}'] } else { &['}'] })?;
         match operator {

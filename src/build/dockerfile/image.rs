@@ -46,6 +46,7 @@ impl Image {
         let image = store.image(&digest)?;
         let document: Value = serde_json::from_slice(&store.read_blob(&image.config_digest)?)
             .map_err(|error| Failure::of(&error))?;
+
         // Other tools expect one history item for each layer.
         let history = document["history"].as_array().filter(|history| !history.is_empty()).cloned();
         Ok(Self {
@@ -70,6 +71,7 @@ impl Image {
                 self.added.push(layer);
             }
         }
+
         self.history.push(json!({ "created_by": step, "empty_layer": is_empty }));
         Ok(())
     }
@@ -97,6 +99,7 @@ impl Image {
         if self.directories.is_empty() {
             return Err(Failure("the image is empty: add a COPY or RUN instruction".into()));
         }
+
         let platform = Platform::of_this_machine();
         let mut document = json!({
             "architecture": platform.architecture,
@@ -107,6 +110,7 @@ impl Image {
         if let Some(author) = &self.config.author {
             document["author"] = author.as_str().into();
         }
+
         let layers = self.added.iter().map(|entry| NewLayer {
             known: entry
                 .record()
@@ -121,6 +125,7 @@ impl Image {
         {
             entry.record().archive = Some((layer.blob.to_string(), layer.blob_bytes));
         }
+
         Ok(imported)
     }
 }

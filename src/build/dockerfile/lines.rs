@@ -47,6 +47,7 @@ pub(super) fn split(file: &str, text: &str, escape: char) -> Result<Vec<Line>> {
             part = physical.find(is_code).map_or("", |(line, _)| line);
         }
         text += part;
+
         let mut heredocs = heredoc_markers(&text);
         for heredoc in &mut heredocs {
             loop {
@@ -62,6 +63,7 @@ pub(super) fn split(file: &str, text: &str, escape: char) -> Result<Vec<Line>> {
         }
         lines.push(Line { number, text: text.trim().to_owned(), heredocs });
     }
+
     Ok(lines)
 }
 
@@ -69,6 +71,7 @@ fn heredoc_markers(line: &str) -> Vec<Heredoc> {
     let mut words =
         split_words(line, '\\').into_iter().skip_while(|word| word.eq_ignore_ascii_case("ONBUILD"));
     let keyword = words.next().unwrap_or_default().to_ascii_uppercase();
+
     let mut heredocs = Vec::new();
     let mut in_arithmetic = false;
     while let Some(word) = words.next().filter(|_| matches!(&*keyword, "RUN" | "COPY" | "ADD")) {
@@ -78,6 +81,7 @@ fn heredoc_markers(line: &str) -> Vec<Heredoc> {
         let Some(marker) = marker.filter(|marker| !in_arithmetic && !marker.contains(['<', ')'])) else {
             continue;
         };
+
         let delimiter = match marker.strip_prefix('-').unwrap_or(marker) {
             "" => words.next().unwrap_or_default(),
             attached => attached,
@@ -86,5 +90,6 @@ fn heredoc_markers(line: &str) -> Vec<Heredoc> {
         let (expands, strips_tabs) = (name == delimiter, marker.starts_with('-'));
         heredocs.push(Heredoc { name, body: String::new(), expands, strips_tabs });
     }
+
     heredocs
 }

@@ -80,6 +80,7 @@ pub fn build(workspace: Workspace<'_>, file: &str, text: &str, options: &Options
         reset_mounts: RefCell::default(),
         disk_bytes_left: options.disk_bytes,
     };
+
     let target = match builder.find_stage(&options.target, dockerfile.stages.len()) {
         Some(index) => index,
         None if options.target.is_empty() => dockerfile.stages.len() - 1,
@@ -121,16 +122,19 @@ impl Builder<'_> {
         if let Some(image) = self.stages.get(&index) {
             return Ok(image.clone());
         }
+
         let stage = &self.dockerfile.stages[index];
         let name = stage.name.clone().unwrap_or_else(|| format!("stage-{index}"));
         if !self.started.insert(index) {
             fail!("{}: stage {name} depends on itself", stage.from.location);
         }
+
         let mut image = self.base(index, stage, &name)?;
         image.config.has_own_cmd = false;
         let file = format!("{}: ONBUILD", stage.from.location);
         let triggers = parse::parse_steps(&file, &image.config.list("OnBuild").join("\n"), '\\')?;
         image.config.remove("OnBuild");
+
         let count = triggers.len() + stage.steps.len();
         for (step, number) in triggers.iter().chain(&stage.steps).zip(1..) {
             let scope = self.scope(&image);
@@ -142,6 +146,7 @@ impl Builder<'_> {
                 .map_err(|error| if self.options.is_generated { error } else { error.at(&step.location) })?;
             image.record(&step.text, layer)?;
         }
+
         self.stages.insert(index, image.clone());
         Ok(image)
     }
@@ -151,12 +156,14 @@ impl Builder<'_> {
         let expand = |text| self.globals.expand(text).map_err(|error| error.at(location));
         let (name, platform) =
             (expand(&stage.base)?, expand(stage.from.flag("platform").unwrap_or_default())?);
+
         let architecture = platform.trim_start_matches("linux").split('/').find(|part| !part.is_empty());
         let here = Platform::of_this_machine();
         if architecture.is_some_and(|wanted| wanted != here.architecture && wanted != std::env::consts::ARCH)
         {
             fail!("{location}: cannot build for {platform} on a {here} server");
         }
+
         let parent = self.find_stage(&name, index).map(|parent| self.stage(parent)).transpose()?;
         self.progress(&format!("[{stage_name}] FROM {name}"));
         parent.map_or_else(|| self.external_image(&name).map_err(|error| error.at(location)), Ok)
@@ -239,6 +246,7 @@ impl Builder<'_> {
         if image.tree().and_then(|tree| tree.is_directory(&path)) == Ok(true) {
             return Ok(None);
         }
+
         let owner = image.owner(image.config.text("User"))?;
         let layer = self.cached(image, &json!(["workdir", path, owner]), |builder, layer| {
             let mut writer = builder.writer(layer, image)?;
@@ -264,10 +272,12 @@ impl Builder<'_> {
             self.progress("  cached");
             return Ok(layer);
         }
+
         let layer = cache.temporary()?;
         produce(self, &layer)?;
         let layer = cache.insert(&key, layer);
         self.disk_bytes_left = self.disk_bytes_left.saturating_sub(layer.record().size_bytes);
+
         Ok(layer)
     }
 
@@ -284,6 +294,7 @@ fn global_scope(dockerfile: &Dockerfile, options: &Options) -> Result<Scope> {
     for (name, value) in [("PLATFORM", &*platform), ("OS", &os), ("ARCH", &architecture), ("VARIANT", "")] {
         scope.variables.extend(["BUILD", "TARGET"].map(|side| (format!("{side}{name}"), value.to_owned())));
     }
+
     for step in &dockerfile.global_args {
         let Instruction::Arg(args) = &step.instruction else { continue };
         for (name, default) in args {
@@ -292,6 +303,7 @@ fn global_scope(dockerfile: &Dockerfile, options: &Options) -> Result<Scope> {
             scope.variables.extend(value.map(|value| (name.clone(), value)));
         }
     }
+
     Ok(scope)
 }
 

@@ -6,6 +6,7 @@ pub(super) fn apply(text: &str, mut mode: u32, is_directory: bool) -> Option<u32
     if let Ok(octal) = u32::from_str_radix(text, 8) {
         return (octal <= 0o7777).then_some(octal);
     }
+
     for clause in text.split(',') {
         let (classes, changes) = clause.split_at(clause.find(OPERATORS)?);
         let mask = classes.chars().try_fold(0, |mask, class| Some(mask | class_mask(class)?))?;
@@ -21,6 +22,7 @@ pub(super) fn apply(text: &str, mut mode: u32, is_directory: bool) -> Option<u32
             };
         }
     }
+
     Some(mode)
 }
 

@@ -40,6 +40,7 @@ impl Spec {
             spec.set(&key.to_lowercase(), value)
                 .ok_or_else(|| Failure(format!("unsupported --mount option {option:?}")))?;
         }
+
         match spec.kind {
             Kind::Secret => spec.complete_secret()?,
             Kind::Ssh if spec.is_required => {
@@ -49,6 +50,7 @@ impl Spec {
             _ if spec.target.is_empty() => fail!("--mount needs target=PATH"),
             _ => {}
         }
+
         Ok(spec)
     }
 
@@ -75,6 +77,7 @@ impl Spec {
             ("sharing", "shared" | "private" | "locked") => {}
             _ => return None,
         }
+
         Some(())
     }
 

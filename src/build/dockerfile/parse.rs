@@ -84,6 +84,7 @@ pub(super) fn parse(file: &str, text: &str) -> Result<Dockerfile> {
     if text.len() > FILE_BYTES_MAX {
         fail!("{file} is larger than 1 MiB");
     }
+
     let text = text.trim_start_matches('\u{feff}');
     let escape = lines::escape_character(text);
     let (mut global_args, mut stages) = (Vec::new(), Vec::<Stage>::new());
@@ -97,6 +98,7 @@ pub(super) fn parse(file: &str, text: &str) -> Result<Dockerfile> {
             (_, None) => fail!("{}: only ARG may come before the first FROM", step.location),
         }
     }
+
     match stages.len() {
         0 => fail!("{file} has no FROM instruction"),
         1..=STAGES_MAX => Ok(Dockerfile { escape, global_args, stages }),
@@ -126,6 +128,7 @@ fn parse_line(line: &Line, escape: char) -> Result<(Instruction, Vec<(String, St
 
 fn instruction(parsed: &syntax::Instruction<'_>, line: &Line, escape: char) -> Result<Instruction> {
     use syntax::Instruction as I;
+
     Ok(match parsed {
         I::From(from) => Instruction::From {
             image: string(&from.image),
@@ -144,6 +147,7 @@ fn instruction(parsed: &syntax::Instruction<'_>, line: &Line, escape: char) -> R
 
 fn setting(parsed: &syntax::Instruction<'_>, line: &Line, escape: char) -> Result<Setting> {
     use syntax::Instruction as I;
+
     Ok(match parsed {
         I::Cmd(cmd) => Setting::Cmd(command(&cmd.arguments)?),
         I::Entrypoint(entrypoint) => Setting::Entrypoint(command(&entrypoint.arguments)?),
@@ -175,6 +179,7 @@ fn setting(parsed: &syntax::Instruction<'_>, line: &Line, escape: char) -> Resul
 
 fn flags(parsed: &syntax::Instruction<'_>) -> Result<Vec<(String, String)>> {
     use syntax::Instruction as I;
+
     let (given, known): (&[syntax::Flag<'_>], &[&str]) = match parsed {
         I::From(from) => (&from.options, &["platform"]),
         I::Run(run) => (&run.options, &["mount", "network", "security"]),
@@ -187,6 +192,7 @@ fn flags(parsed: &syntax::Instruction<'_>) -> Result<Vec<(String, String)>> {
         }
         _ => (&[], &[]),
     };
+
     let flag = |flag: &syntax::Flag<'_>| {
         let name = string(&flag.name);
         if !known.contains(&name.as_str()) {
@@ -197,6 +203,7 @@ fn flags(parsed: &syntax::Instruction<'_>) -> Result<Vec<(String, String)>> {
         }
         Ok((name, flag.value.as_ref().map_or_else(|| "true".to_owned(), string)))
     };
+
     given.iter().filter(|flag| !flag.name.value.is_empty()).map(flag).collect()
 }
 
@@ -229,6 +236,7 @@ fn pairs(text: &str, escape: char) -> Result<Vec<(String, String)>> {
     {
         return Ok(vec![(name.to_owned(), text.trim_start()[name.len()..].trim().to_owned())]);
     }
+
     let pair = |word| match assignment(word) {
         (name, Some(value)) if !name.is_empty() => Ok((name, value)),
         _ => fail!("expected NAME=VALUE, found {word:?}"),

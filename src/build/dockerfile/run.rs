@@ -38,9 +38,11 @@ impl Builder<'_> {
             step.flag_values("mount").map(|text| Spec::parse(text, scope)).collect::<Result<Vec<_>>>()?;
         let sources = specs.iter().map(|spec| self.mount_source(spec)).collect::<Result<Vec<_>>>()?;
         let fingerprints = sources.iter().flatten().map(Source::fingerprint).collect::<Result<Vec<_>>>()?;
+
         let (user, working_dir) = (image.config.text("User"), image.absolute("."));
         let cache_scope = (!specs.is_empty()).then_some(&self.options.cache_scope);
         let process = json!([args, script, scope.variables, user, working_dir, is_offline]);
+
         self.cached(image, &json!(["run", process, specs, fingerprints, cache_scope]), |builder, layer| {
             let scaffold = builder.workspace.cache.temporary()?;
             let proxies =
@@ -62,6 +64,7 @@ impl Builder<'_> {
                 secrets: Vec::new(),
                 discarded: vec![PRIVATE_DIR.into()],
             };
+
             if let Some(script) = script {
                 setup.scaffold.file(
                     Path::new(&script_path()),
@@ -69,11 +72,13 @@ impl Builder<'_> {
                     &Attributes::file(0o755),
                 )?;
             }
+
             let mut mounts: Vec<_> = specs.iter().zip(&sources).collect();
             mounts.sort_by_key(|(spec, _)| image.absolute(&spec.target));
             for (spec, source) in mounts {
                 setup.mount(spec, source.as_ref(), &image.absolute(&spec.target))?;
             }
+
             setup.execute(&layer.data())
         })
     }
@@ -148,6 +153,7 @@ impl Setup<'_> {
             }
         };
         self.scaffold.directory(target)?;
+
         // A bind mount is a private copy, and stays writable so that other mounts can go inside it.
         let read_only = spec.is_read_only && spec.kind != Kind::Bind;
         self.command.mounts.push(Mount { path: target.display().to_string(), read_only, source });
@@ -165,6 +171,7 @@ impl Setup<'_> {
         if is_reusable && let Some(volume) = workspace.cache.get_exclusive(&key) {
             return Ok(volume);
         }
+
         let volume = workspace.cache.temporary()?;
         Attributes { mode: spec.mode.unwrap_or(0o755), ..Attributes::directory(spec.owner) }
             .apply(&volume.data())?;
@@ -172,6 +179,7 @@ impl Setup<'_> {
             let mut writer = Writer::new(volume.data(), &[], self.command.disk_bytes)?;
             content.write(&mut writer, Path::new("/"), &Overrides::default())?;
         }
+
         Ok(if is_cache { workspace.cache.insert(&key, volume) } else { Arc::new(volume) })
     }
 
@@ -190,18 +198,22 @@ impl Setup<'_> {
             };
             self.command.env.push((spec.env.clone(), text.to_owned()));
         }
+
         if spec.target.is_empty() {
             return Ok(());
         }
+
         let user = (spec.owner != (0, 0)).then(|| format!("{}:{}", spec.owner.0, spec.owner.1));
         let name = self.secrets.len().to_string();
         let file = PathBuf::from(format!("/{PRIVATE_DIR}/secrets/{name}"));
+
         self.secrets.push(MountedFile {
             name,
             content: value.expose().to_vec().into(),
             mode: spec.mode.or(Some(0o400)),
             user,
         });
+
         self.place_file(target, |writer, path| writer.symlink(path, &file, &Attributes::default()))
     }
 
@@ -217,10 +229,12 @@ impl Setup<'_> {
         {
             return write(&mut Writer::new(volume.data(), &[], self.command.disk_bytes)?, path);
         }
+
         write(&mut self.scaffold, target)?;
         if let Some((parent, name)) = target.parent().zip(target.file_name()) {
             self.discarded.push(self.scaffold.tree.resolve(parent)?.0.join(name));
         }
+
         Ok(())
     }
 
@@ -233,15 +247,18 @@ impl Setup<'_> {
                 source,
             });
         }
+
         let result = self.builder.workspace.executor.run(self.command, layer);
         self.volumes.iter().for_each(|(_, volume)| volume.measure());
         layer::unshift(layer, result?)?;
+
         let changes = Tree::open(vec![layer.to_owned()])?;
         for (parent, name) in self.discarded.iter().filter_map(|path| path.parent().zip(path.file_name())) {
             if let Some(parent) = changes.get(parent)?.filter(|parent| parent.metadata.is_dir()) {
                 remove_all(&parent.path.join(name))?;
             }
         }
+
         Ok(())
     }
 }

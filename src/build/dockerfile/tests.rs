@@ -21,6 +21,7 @@ fn variables_and_quotes_expand_as_in_docker() {
         assert_eq!(scope().expand(text).unwrap(), expanded);
     }
     assert_eq!(scope().expand_heredoc(r#"'$V' "\$V" \n"#).unwrap(), r#"'1.2.3' "$V" \n"#);
+
     for (text, error) in
         [("${A", "missing closing }"), ("'a", "missing closing '"), ("${B:?set it}", "B: set it")]
     {
@@ -75,6 +76,7 @@ fn settings_change_the_configuration() {
         let Instruction::Set(setting) = &step.instruction else { panic!("{}", step.text) };
         config.apply(setting, step, &scope()).unwrap();
     }
+
     let expected = json!({
         "Env": ["PATH=/x", "B=one two", "C=c  d"],
         "Labels": { "a b": "1.2.3" },

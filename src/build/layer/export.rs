@@ -15,16 +15,19 @@ pub(crate) fn unshift(layer: &Path, id_base: u32) -> io::Result<()> {
         if metadata.file_type().is_socket() {
             return fs::remove_file(path);
         }
+
         // Ids below the range belong to whiteouts, and to hard links that were already visited.
         let unshifted = |id: u32| id.checked_sub(id_base).unwrap_or(id);
         let mut attributes = Attributes::of(path, metadata);
         attributes.owner = (unshifted(metadata.uid()), unshifted(metadata.gid()));
         attributes.modified = None;
+
         if let Some(value) = attributes.capabilities.as_mut().filter(|value| value.len() == 24) {
             // Revision 3 appends the root id of one user namespace; revision 2 is valid in all.
             value.truncate(20);
             value[3] = 2;
         }
+
         if metadata.is_symlink() { attributes.apply_to_link(path) } else { attributes.apply(path) }
     })
 }
@@ -36,6 +39,7 @@ pub(crate) fn write_tar(layer: &Path, output: &mut dyn Write) -> io::Result<()> 
     visit(layer, |path, metadata| {
         let name = path.strip_prefix(layer).expect("visited paths are below the root");
         let Some(file_name) = name.file_name() else { return Ok(()) };
+
         let header = |kind| header(kind, metadata);
         if is_whiteout(metadata) {
             let mut marker = OsString::from(".wh.");
@@ -69,6 +73,7 @@ pub(crate) fn write_tar(layer: &Path, output: &mut dyn Write) -> io::Result<()> 
             archive.append_data(&mut header, name, File::open(path)?)
         }
     })?;
+
     archive.finish()
 }
 
@@ -96,5 +101,6 @@ fn visit(root: &Path, mut visitor: impl FnMut(&Path, &Metadata) -> io::Result<()
             pending.extend(names.iter().rev().map(|name| path.join(name)));
         }
     }
+
     Ok(())
 }

@@ -25,6 +25,7 @@ impl Writer {
             self.extract_entry(entry?, destination, owner)?;
             allowance.set(HEADER_BYTES_MAX);
         }
+
         Ok(())
     }
 
@@ -36,6 +37,7 @@ impl Writer {
     ) -> Result<()> {
         let path = root.join(normalize(&entry.path()?));
         let target = entry.link_name()?.unwrap_or_default().into_owned();
+
         let header = entry.header();
         let id = |id: io::Result<u64>| id.ok().and_then(|id| u32::try_from(id).ok()).unwrap_or(0);
         let attributes = Attributes {
@@ -80,6 +82,7 @@ pub(crate) fn open_archive(path: &Path) -> Result<Option<impl Read + use<>>> {
         [b'B', b'Z', b'h', b'1'..=b'9', ..] => Box::new(Decompressor::spawn("bzip2", path)?),
         _ => Box::new(file),
     };
+
     let mut block = [0; 512];
     let is_tar = plain.read_exact(&mut block).is_ok() && has_valid_checksum(&block);
     Ok(is_tar.then(|| io::Cursor::new(block).chain(plain)))

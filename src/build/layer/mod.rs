@@ -39,6 +39,7 @@ pub fn disk_usage(root: &Path) -> u64 {
             total = bytes.saturating_add(ENTRY_BYTES).saturating_add(total);
         }
     }
+
     total
 }
 

@@ -56,10 +56,12 @@ impl Tree {
                     }
                 }
             }
+
             if links > SYMLINKS_MAX {
                 fail!("{}: too many levels of symbolic links", path.display());
             }
         }
+
         let resolved = walked.iter().map(|(name, _)| name).collect();
         Ok((resolved, walked.pop().map_or_else(|| Some(self.root.clone()), |(_, node)| node)))
     }
@@ -97,6 +99,7 @@ impl Tree {
                         node.names()?.into_iter().filter(|name| regex.is_match(&name.to_string_lossy())),
                     );
                 }
+
                 for path in names.iter().map(|name| path.join(name)) {
                     matches.extend(self.get(&path)?.map(|node| (path, node)));
                 }
@@ -105,6 +108,7 @@ impl Tree {
                 }
             }
         }
+
         Ok(matches)
     }
 }
@@ -127,6 +131,7 @@ impl Node {
             if is_whiteout(&metadata) {
                 break;
             }
+
             let is_directory = metadata.is_dir();
             let node =
                 found.get_or_insert_with(|| Node { path: path.clone(), metadata, directories: Vec::new() });
@@ -135,6 +140,7 @@ impl Node {
                 break;
             }
         }
+
         Ok(found)
     }
 
@@ -161,6 +167,7 @@ impl Node {
                 fail!("the source has more than {ENTRIES_MAX} files");
             }
         }
+
         Ok(all)
     }
 }

@@ -90,11 +90,13 @@ impl Writer {
         if let Some(known) = self.directories.get(path) {
             return Ok(known.clone());
         }
+
         let mut host = self.tree.root.path.clone();
         let mut node = Some(self.tree.root.clone());
         for name in &self.tree.resolve(path)?.0 {
             host.push(name);
             node = node.map(|parent| parent.child(name)).transpose()?.flatten();
+
             let attributes = match &node {
                 Some(node) if !node.metadata.is_dir() => {
                     fail!("cannot create directory {}: {} is a file", path.display(), name.display())
@@ -103,10 +105,12 @@ impl Writer {
                 Some(node) => Attributes::of(&node.path, &node.metadata),
                 None => Attributes::directory(self.parent_owner),
             };
+
             self.charge(0)?;
             fs::create_dir(&host)?;
             attributes.apply(&host)?;
         }
+
         self.directories.insert(path.to_owned(), host.clone());
         Ok(host)
     }
@@ -146,6 +150,7 @@ impl Writer {
                 self.copies.insert(metadata.ino(), path.to_owned());
             }
         }
+
         Ok(())
     }
 

@@ -35,6 +35,7 @@ pub(super) fn decide(method: &Method, headers: &HeaderMap, file: &Validators) ->
     {
         return Answer::PreconditionFailed;
     }
+
     if let Some(tags) = text(headers, IF_NONE_MATCH) {
         // Weak comparison: W/ does not count.
         if lists(&tags, |tag| tag.strip_prefix("W/").unwrap_or(tag) == file.etag) {
@@ -45,6 +46,7 @@ pub(super) fn decide(method: &Method, headers: &HeaderMap, file: &Validators) ->
     {
         return Answer::NotModified;
     }
+
     if *method != Method::GET || !range_applies(headers, file) {
         return Answer::Full;
     }
@@ -71,6 +73,7 @@ fn part(range: &str, length: u64) -> Answer {
     let unit = range.get(..6).filter(|unit| unit.eq_ignore_ascii_case("bytes="));
     let Some(spec) = unit.and(range.get(6..)).map(str::trim) else { return Answer::Full };
     let Some((first, last)) = spec.split_once('-') else { return Answer::Full };
+
     match (number(first), number(last)) {
         (Digits::Bad, _) | (_, Digits::Bad) | (Digits::None, Digits::None) => Answer::Full,
         (Digits::None, Digits::Some(suffix)) if suffix == 0 || length == 0 => Answer::Unsatisfiable,

@@ -59,6 +59,7 @@ pub(super) async fn serve(stream: TcpStream, site: Rc<Site>, mut stopping: watch
         let response = respond(&site, &request, &for_requests);
         async move { Ok::<_, Infallible>(response) }
     });
+
     let mut builder = auto::Builder::new(ThisThread);
     builder
         .http1()
@@ -66,6 +67,7 @@ pub(super) async fn serve(stream: TcpStream, site: Rc<Site>, mut stopping: watch
         .header_read_timeout(HEADER)
         .max_headers(MAX_HEADER_FIELDS)
         .max_buf_size(MAX_HEADER_BYTES);
+
     builder
         .http2()
         .timer(TokioTimer::new())
@@ -75,6 +77,7 @@ pub(super) async fn serve(stream: TcpStream, site: Rc<Site>, mut stopping: watch
         .max_pending_accept_reset_streams(MAX_STREAMS as usize)
         .max_local_error_reset_streams(256)
         .max_header_list_size(MAX_HEADER_BYTES as u32);
+
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
     loop {
         let idle_until = activity.0.get() + IDLE;
@@ -89,6 +92,7 @@ pub(super) async fn serve(stream: TcpStream, site: Rc<Site>, mut stopping: watch
             }
         }
     }
+
     // Requests in flight are answered; how long that may take is `run`'s to say.
     connection.as_mut().graceful_shutdown();
     let _ = connection.await;

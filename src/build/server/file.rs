@@ -33,6 +33,7 @@ pub(super) fn open(root: &File, path: &Path) -> io::Result<Opened> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC | OFlags::NOCTTY;
     let inside = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
     let mut result = rustix::fs::openat2(root, path, flags, Mode::empty(), inside);
+
     // The kernel could not vouch for a `..` because of a rename elsewhere (openat2(2)).
     for _ in 0..100 {
         if !matches!(result, Err(Errno::AGAIN | Errno::INTR)) {
@@ -40,6 +41,7 @@ pub(super) fn open(root: &File, path: &Path) -> io::Result<Opened> {
         }
         result = rustix::fs::openat2(root, path, flags, Mode::empty(), inside);
     }
+
     let file = match result {
         Ok(file) => File::from(file),
         Err(
@@ -53,6 +55,7 @@ pub(super) fn open(root: &File, path: &Path) -> io::Result<Opened> {
         ) => return Ok(Opened::Nothing),
         Err(error) => return Err(error.into()),
     };
+
     let stat = rustix::fs::fstat(&file)?;
     Ok(match FileType::from_raw_mode(stat.st_mode) {
         FileType::RegularFile => {
@@ -74,6 +77,7 @@ fn validators(file: &File, stat: &Stat) -> Validators {
             stat.st_ino, stat.st_size, stat.st_mtime, stat.st_mtime_nsec, stat.st_ctime, stat.st_ctime_nsec
         ),
     };
+
     Validators { etag, modified: modified(stat.st_mtime), length: u64::try_from(stat.st_size).unwrap_or(0) }
 }
 
@@ -148,6 +152,7 @@ fn read_chunk(file: &File, offset: &mut u64, left: &mut u64) -> io::Result<Bytes
             "the file became shorter while it was sent",
         ));
     }
+
     chunk.truncate(read);
     *offset += read as u64;
     *left -= read as u64;

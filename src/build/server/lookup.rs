@@ -38,6 +38,7 @@ impl Site {
         let file = |name: PathBuf| {
             open(&self.root, &name).map(|opened| matches!(opened, Opened::File(..)).then_some((name, opened)))
         };
+
         let found = if wanted.has_trailing_slash {
             file(path.join(INDEX))?
         } else {
@@ -50,6 +51,7 @@ impl Site {
                 opened => Some((path.into(), opened)),
             }
         };
+
         let found = match found {
             None if self.is_spa && is_navigation(path, headers) => file(INDEX.into())?,
             found => found,
@@ -76,6 +78,7 @@ mod tests {
         for name in ["index.html", "about.html", "v1.2.html", "blog.html", "blog/first.html"] {
             std::fs::write(dir.path().join(name), name).unwrap();
         }
+
         for (is_spa, path, expected) in [
             (false, "/about", "about.html"),
             (false, "/v1.2", "v1.2.html"),

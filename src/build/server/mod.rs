@@ -108,6 +108,7 @@ fn stop_signal() -> io::Result<impl Future<Output = ()>> {
 async fn run(listener: TcpListener, root: File, stop: impl Future<Output = ()>) {
     let root = Rc::new(lookup::Site::from_environment(root));
     let (stopping, is_stopping) = watch::channel(false);
+
     let slots = Arc::new(Semaphore::new(max_connections()));
     let mut connections = JoinSet::new();
     let mut stop = std::pin::pin!(stop);
@@ -132,6 +133,7 @@ async fn run(listener: TcpListener, root: File, stop: impl Future<Output = ()>) 
             },
         }
     }
+
     drop(listener);
     let _ = stopping.send(true);
     let _ = tokio::time::timeout(DRAIN, async { while connections.join_next().await.is_some() {} }).await;

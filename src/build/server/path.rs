@@ -28,6 +28,7 @@ pub(super) fn wanted(raw: &str) -> Result<RequestPath, PathError> {
     let rest = raw.strip_prefix('/').ok_or(PathError::Malformed)?;
     let as_dir = rest.is_empty() || rest.ends_with('/');
     let mut path = PathBuf::new();
+
     // Split before decoding: an encoded slash is part of a name, and no name has one.
     for part in rest.split('/').filter(|part| !part.is_empty()) {
         let name = decode(part)?;
@@ -37,6 +38,7 @@ pub(super) fn wanted(raw: &str) -> Result<RequestPath, PathError> {
         }
         path.push(name);
     }
+
     Ok(RequestPath { path, has_trailing_slash: as_dir })
 }
 
@@ -55,9 +57,11 @@ fn decode(part: &str) -> Result<OsString, PathError> {
         bytes.push(byte[0]);
         rest = &rest[2..];
     }
+
     if bytes.contains(&0) {
         return Err(PathError::Malformed);
     }
+
     Ok(OsString::from_vec(bytes))
 }
 
@@ -72,6 +76,7 @@ pub(super) fn encoded(path: &OsStr) -> String {
             other => text.push_str(&format!("%{other:02X}")),
         }
     }
+
     text
 }
 

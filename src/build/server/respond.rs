@@ -25,12 +25,14 @@ pub(super) fn respond<B>(site: &Site, request: &Request<B>, activity: &Rc<Activi
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
         return response;
     }
+
     let mut response = match wanted(request.uri().path()) {
         Ok(wanted) => find(site, request, &wanted, activity),
         Err(PathError::NotFound) => not_found(&site.root, activity),
         Err(PathError::Malformed) => text(StatusCode::BAD_REQUEST, "malformed path\n"),
     };
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+
     if *method == Method::HEAD {
         // The length of what a GET would get; hyper sends no body.
         let length = http_body::Body::size_hint(response.body()).exact().unwrap_or(0);
@@ -39,6 +41,7 @@ pub(super) fn respond<B>(site: &Site, request: &Request<B>, activity: &Rc<Activi
         }
         *response.body_mut() = Content::empty();
     }
+
     response
 }
 
@@ -78,6 +81,7 @@ fn send<B>(
             return response;
         }
     };
+
     let content = match status {
         StatusCode::NOT_MODIFIED => Content::empty(),
         _ => Content::File { file, offset, left, activity: activity.clone() },
@@ -88,6 +92,7 @@ fn send<B>(
         let last = offset + left - 1;
         insert(&mut response, CONTENT_RANGE, format!("bytes {offset}-{last}/{}", validators.length));
     }
+
     let headers = response.headers_mut();
     headers.insert(CACHE_CONTROL, HeaderValue::from_static(cache_control(name)));
     if status != StatusCode::NOT_MODIFIED {
@@ -98,6 +103,7 @@ fn send<B>(
         insert(&mut response, LAST_MODIFIED, httpdate::fmt_http_date(modified));
     }
     insert(&mut response, ETAG, validators.etag);
+
     response
 }
 
@@ -115,6 +121,7 @@ fn redirect<B>(request: &Request<B>, wanted: &RequestPath) -> Response<Content> 
         location.push('?');
         location.push_str(query);
     }
+
     let mut response = text(StatusCode::MOVED_PERMANENTLY, "moved\n");
     insert(&mut response, LOCATION, location);
     insert(&mut response, CACHE_CONTROL, "no-cache".to_owned());

@@ -24,6 +24,7 @@ fn site() -> Site {
     std::fs::create_dir_all(root.join("docs/empty")).unwrap();
     std::fs::create_dir_all(root.join("a b")).unwrap();
     std::fs::write(outer.path().join("secret"), "secret").unwrap();
+
     for (name, content) in [
         ("index.html", "<h1>home</h1>"),
         ("docs/index.html", "<h1>docs</h1>"),
@@ -35,10 +36,12 @@ fn site() -> Site {
     ] {
         std::fs::write(root.join(name), content).unwrap();
     }
+
     symlink("../secret", root.join("out")).unwrap();
     symlink("/etc/passwd", root.join("absolute")).unwrap();
     symlink("docs/index.html", root.join("inside")).unwrap();
     symlink("loop", root.join("loop")).unwrap();
+
     rustix::fs::mknodat(
         rustix::fs::CWD,
         root.join("fifo"),
@@ -47,6 +50,7 @@ fn site() -> Site {
         0,
     )
     .unwrap();
+
     Site { _outer: outer, root }
 }
 
@@ -97,9 +101,11 @@ async fn send_request(address: SocketAddr, method: &str, path: &str, headers: &[
     for (name, value) in headers {
         request.push_str(&format!("{name}: {value}\r\n"));
     }
+
     stream.write_all(format!("{request}\r\n").as_bytes()).await.unwrap();
     let mut response = Vec::new();
     stream.read_to_end(&mut response).await.unwrap();
+
     let response = String::from_utf8(response).unwrap();
     let (head, body) =
         response.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no answer to {path}: {response:?}"));
@@ -160,13 +166,16 @@ fn responses_have_content_type_and_cache_headers() {
         assert_eq!(home.header("cache-control"), "no-cache");
         assert_eq!(home.header("accept-ranges"), "bytes");
         assert!(!home.header("last-modified").is_empty());
+
         let tag = home.header("etag").to_owned();
         assert!(tag.starts_with('"') && tag.ends_with('"'), "{tag}");
         let again = send_request(address, "GET", "/", &[("If-None-Match", &tag)]).await;
         assert_eq!((again.status, again.body.as_str(), again.header("etag")), (304, "", tag.as_str()));
+
         let dated =
             send_request(address, "GET", "/", &[("If-Modified-Since", home.header("last-modified"))]).await;
         assert_eq!(dated.status, 304);
+
         let moved = send_request(address, "GET", "/a%20b?x=1", &[]).await;
         assert_eq!((moved.status, moved.header("location")), (301, "/a%20b/?x=1"));
         let css = send_request(address, "GET", "/style.css", &[]).await;
@@ -225,11 +234,13 @@ fn an_attribute_that_is_a_hash_becomes_the_etag() {
         crate::skipped::skipped("needs a file system with user attributes");
         return;
     }
+
     set("digits", b"\"\r\nX-Evil: 1, 0123456789").unwrap();
     let epoch = rustix::fs::Timespec { tv_sec: 0, tv_nsec: 0 };
     let times = rustix::fs::Timestamps { last_access: epoch, last_modification: epoch };
     let flags = rustix::fs::AtFlags::empty();
     rustix::fs::utimensat(rustix::fs::CWD, site.root.join("style.css"), &times, flags).unwrap();
+
     serving(&site, |address| async move {
         let css = send_request(address, "GET", "/style.css", &[]).await;
         assert_eq!(css.header("etag"), "\"0123456789abcdef\"");
@@ -245,6 +256,7 @@ fn one_connection_serves_many_requests_and_large_files_stream() {
     // Sparse: 64 MiB that nobody should hold in memory at once.
     let large = File::create(site.root.join("large.bin")).unwrap();
     large.set_len(64 << 20).unwrap();
+
     serving(&site, |address| async move {
         let mut stream = TcpStream::connect(address).await.unwrap();
         let mut piece = vec![0; 1 << 16];
@@ -258,6 +270,7 @@ fn one_connection_serves_many_requests_and_large_files_stream() {
             }
         }
         stream.write_all(b"GET /large.bin HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
+
         let mut total = 0;
         loop {
             match stream.read(&mut piece).await.unwrap() {
@@ -277,6 +290,7 @@ fn http2_with_prior_knowledge_is_supported() {
         let executor = hyper_util::rt::TokioExecutor::new();
         let (mut client, connection) = hyper::client::conn::http2::handshake(executor, stream).await.unwrap();
         let driver = tokio::task::spawn_local(connection);
+
         for _ in 0..3 {
             let request =
                 http::Request::get(format!("http://{address}/docs/")).body(Empty::<Bytes>::new()).unwrap();
@@ -284,6 +298,7 @@ fn http2_with_prior_knowledge_is_supported() {
             assert_eq!((reply.status().as_u16(), reply.version()), (200, http::Version::HTTP_2));
             assert_eq!(reply.into_body().collect().await.unwrap().to_bytes(), "<h1>docs</h1>");
         }
+
         drop(client);
         driver.await.unwrap().unwrap();
     });
@@ -294,24 +309,28 @@ fn a_stop_lets_the_request_in_flight_finish_and_closes_idle_connections() {
     let site = site();
     let large = File::create(site.root.join("large.bin")).unwrap();
     large.set_len(32 << 20).unwrap();
+
     with_server(&site, |address, stop| async move {
         let mut idle = TcpStream::connect(address).await.unwrap();
         let mut silent = TcpStream::connect(address).await.unwrap();
         let mut piece = vec![0; 1 << 16];
         idle.write_all(b"GET /digits HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
         assert!(idle.read(&mut piece).await.unwrap() > 0);
+
         let mut busy = TcpStream::connect(address).await.unwrap();
         busy.write_all(b"GET /large.bin HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
         let mut total = busy.read(&mut piece).await.unwrap();
         stop.send(()).unwrap();
         assert_eq!(idle.read(&mut piece).await.unwrap(), 0, "idle connections are closed");
         assert_eq!(silent.read(&mut piece).await.unwrap_or(0), 0, "silent ones too");
+
         loop {
             match busy.read(&mut piece).await.unwrap() {
                 0 => break,
                 read => total += read,
             }
         }
+
         assert!(total > 32 << 20, "{total}");
         assert!(TcpStream::connect(address).await.is_err(), "nobody listens any more");
     });
@@ -321,11 +340,13 @@ fn a_stop_lets_the_request_in_flight_finish_and_closes_idle_connections() {
 fn arguments_and_port_are_checked() {
     let args = |args: &[&str]| root_argument(args.iter().map(OsString::from));
     assert_eq!(args(&["--root", "/site"]), Ok("/site".into()));
+
     for bad in [&[][..], &["--root"], &["/site"], &["--root", "/site", "x"]] {
         assert!(args(bad).unwrap_err().starts_with("usage"), "{bad:?}");
     }
     assert_eq!(port(None), Ok(8080));
     assert_eq!(port(Some("80".into())), Ok(80));
+
     for bad in ["", "0", "70000", "http", "-1"] {
         assert!(port(Some(bad.into())).is_err(), "{bad}");
     }

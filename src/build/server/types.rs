@@ -16,6 +16,7 @@ pub(super) fn content_type(path: &Path) -> String {
         Some("woff") => "font/woff",
         _ => mime_guess::from_path(path).first_raw().unwrap_or("application/octet-stream"),
     };
+
     let is_text = guessed.starts_with("text/") || guessed.ends_with("+xml");
     [guessed, if is_text { "; charset=utf-8" } else { "" }].concat()
 }

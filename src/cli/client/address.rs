@@ -92,12 +92,14 @@ fn parse(text: &str) -> Result<Parsed, Failure> {
                 Failure::usage(format!("the address {text:?} is not an IP address with a port")).hint(hint)
             });
     }
+
     let Some(path) = text.strip_prefix("unix://") else {
         return Err(Failure::usage(format!("invalid node address {text:?}")).hint(hint));
     };
     if path.is_empty() || path.ends_with('/') {
         return Err(Failure::usage(format!("address {text:?} has no socket path")).hint(hint));
     }
+
     Ok(Parsed::Socket(PathBuf::from(path)))
 }
 
@@ -109,12 +111,14 @@ pub fn default_data_dir() -> anyhow::Result<PathBuf> {
     if rustix::process::geteuid().is_root() {
         return Ok(PathBuf::from("/var/lib/nodectl"));
     }
+
     let absolute =
         |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| Path::is_absolute(path));
     // The XDG base directory specification says to ignore a relative path.
     if let Some(data) = absolute("XDG_DATA_HOME") {
         return Ok(data.join("nodectl"));
     }
+
     match absolute("HOME") {
         Some(home) => Ok(home.join(".local/share/nodectl")),
         None => Err(Failure::new("could not find the data directory: HOME is not set")

@@ -25,6 +25,7 @@ impl Channel {
         if self.tenant.as_ref().is_none_or(|tenant| tenant == "default") {
             return Ok(());
         }
+
         let probe = RawClient::from_channel(self.transport.clone());
         let probe = probe.call("Tenants/WhoAmI", vec![bytes::Bytes::new()], true);
         let response = tokio::time::timeout(super::ANSWER_WITHIN, probe).await;

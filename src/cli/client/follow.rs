@@ -45,6 +45,7 @@ impl Backoff {
         if !self.has_worked || !may_pass(&error) {
             return Err(in_words(error));
         }
+
         let delay = DELAYS.after(self.delay.unwrap_or_default());
         // Do not report the first, quick retry.
         if self.delay.is_some() && !std::mem::replace(&mut self.is_lost, true) && !self.is_quiet {
@@ -52,6 +53,7 @@ impl Backoff {
         }
         self.delay = Some(delay);
         tokio::time::sleep(delay).await;
+
         Ok(())
     }
 }

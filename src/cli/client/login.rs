@@ -101,6 +101,7 @@ impl Contexts {
             return Ok(None);
         }
         self.require(name)?;
+
         let dir = self.dir(name)?;
         let invalid = || format!("the saved login of context {name} is invalid: log in again");
         let credentials = Keyring::open(&dir)?.credentials().with_context(invalid)?;
@@ -139,6 +140,7 @@ impl Contexts {
         if name != LOCAL {
             self.require(name)?;
         }
+
         let root = self.root()?;
         let path = root.join(CURRENT_FILE);
         let written = if name == DEFAULT {

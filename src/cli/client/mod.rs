@@ -182,6 +182,7 @@ async fn by_socket(socket: PathBuf, named: bool) -> anyhow::Result<transport::Ch
             Ok::<_, io::Error>(TokioIo::new(stream))
         }
     });
+
     // The host name is never resolved, but HTTP/2 requires one.
     let endpoint = Endpoint::from_static("http://nodectl.internal")
         .http2_keep_alive_interval(Duration::from_secs(20))
@@ -200,6 +201,7 @@ async fn by_mesh(addresses: Vec<String>, login: &Login) -> anyhow::Result<transp
                 addresses.join(", ")
             ))
         })?;
+
     let now = super::output::units::now_ms();
     let (from, until) = (login.credentials.not_before().unix_ms, login.credentials.not_after().unix_ms);
     // Renew after half of the certificate's lifetime.
@@ -207,6 +209,7 @@ async fn by_mesh(addresses: Vec<String>, login: &Login) -> anyhow::Result<transp
         // If the renewal fails, the next connection retries it.
         let _ = renew(&channel, login).await;
     }
+
     Ok(channel)
 }
 

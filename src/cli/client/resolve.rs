@@ -43,6 +43,7 @@ async fn look_up(host: &str, port: u16) -> anyhow::Result<SocketAddr> {
     };
     let mut builder = Resolver::builder_tokio().unwrap_or_else(hosts_only);
     builder.options_mut().ip_strategy = LookupIpStrategy::Ipv4thenIpv6;
+
     let found = match builder.build()?.lookup_ip(host).await {
         Err(error) if error.is_no_records_found() => anyhow::bail!("no such host"),
         found => found?,
@@ -53,5 +54,6 @@ async fn look_up(host: &str, port: u16) -> anyhow::Result<SocketAddr> {
             return Ok(*address);
         }
     }
+
     addresses.first().copied().context("it has no address")
 }

@@ -39,6 +39,7 @@ pub fn spawn_upload(produce: impl FnOnce(&mut dyn Write) -> anyhow::Result<()> +
             _ = fail.send(Failed(error, sender));
         }
     });
+
     Upload { chunks: ReceiverStream::new(receiver), failed }
 }
 
@@ -76,6 +77,7 @@ impl TransferBar {
         if !shows_progress(out) {
             return Self(ProgressBar::hidden());
         }
+
         let template = match total_bytes {
             Some(_) => "{msg} {bar:30} {decimal_bytes}/{decimal_total_bytes} {decimal_bytes_per_sec}",
             None => "{msg} {spinner} {decimal_bytes} {decimal_bytes_per_sec}",
@@ -84,6 +86,7 @@ impl TransferBar {
         bar.set_style(ProgressStyle::with_template(template).expect("the template is constant and good"));
         bar.set_message("sending");
         bar.enable_steady_tick(std::time::Duration::from_millis(100));
+
         Self(bar)
     }
 

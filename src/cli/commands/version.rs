@@ -11,10 +11,12 @@ pub async fn run(args: OutputOnly, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     // An invalid address is an error, but an unreachable node is just reported.
     client.address()?;
+
     let node = node_version(&client).await;
     if out.is_json() {
         return out.json(&views::Versions { client: OWN.to_owned(), node });
     }
+
     out.line(format!("nodectl {OWN}"))?;
     match node {
         Some(version) => out.line(format!("node    {version}")),

@@ -250,6 +250,7 @@ impl Table {
             .filter(|&column| self.rows.iter().any(|row| !row[column].text.is_empty()))
             .collect();
         let Some((&last, before)) = used.split_last() else { return String::new() };
+
         let widths: Vec<usize> = before.iter().map(|&column| self.width_of(column)).collect();
         let indent = widths.iter().map(|width| width + GAP).sum();
         let mut text = String::new();
@@ -261,6 +262,7 @@ impl Table {
                 text.push_str(&paint.paint(cell.tone, &cell.text));
                 text.push_str(&" ".repeat(padding));
             }
+
             let lines = wrap(&row[last].text, width.map(|width| width.saturating_sub(indent)));
             for (number, line) in lines.iter().enumerate() {
                 if number > 0 {
@@ -272,6 +274,7 @@ impl Table {
                 text.push('\n');
             }
         }
+
         text
     }
 
@@ -285,6 +288,7 @@ impl Table {
 fn wrap(text: &str, width: Option<usize>) -> Vec<String> {
     // Narrower than this, broken lines read worse than what the terminal does by itself.
     const NARROWEST: usize = 16;
+
     let Some(width) = width.filter(|&width| width >= NARROWEST) else { return vec![text.to_owned()] };
     let mut lines = vec![String::new()];
     for word in text.split(' ') {
@@ -298,6 +302,7 @@ fn wrap(text: &str, width: Option<usize>) -> Vec<String> {
             lines.push(word.to_owned());
         }
     }
+
     lines
 }
 
@@ -319,8 +324,10 @@ pub fn fold(text: &str, width: Option<usize>, indent: usize) -> String {
                 .collect::<Vec<_>>()
                 .join("\n");
         }
+
         folded + &rest
     };
+
     text.lines().map(fold_line).collect::<Vec<_>>().join("\n")
 }
 

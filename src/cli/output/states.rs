@@ -93,6 +93,7 @@ pub fn instance_note(instance: &v1::Instance) -> String {
         parts.push(observed.message.clone());
     }
     let backs_off = observed.phase == v1::Phase::Backoff as i32;
+
     let is_well = observed.ready && observed.phase == v1::Phase::Running as i32;
     if let Some(exit) = observed.last_exit.as_ref().and_then(|exit| exit.exit.as_ref())
         && !is_well
@@ -102,6 +103,7 @@ pub fn instance_note(instance: &v1::Instance) -> String {
             parts.push(text);
         }
     }
+
     if let (true, Some(retry)) = (backs_off, observed.retry_at_ms) {
         parts.push(format!("retrying in {} s", retry.saturating_sub(units::now_ms()).div_ceil(1000)));
     }
@@ -134,6 +136,7 @@ pub fn has_only_jobs(status: &v1::AppStatus) -> bool {
 pub fn app_state(status: &v1::AppStatus) -> (String, Tone) {
     let Some(app) = &status.app else { return ("unknown".to_owned(), Tone::Warn) };
     let wanted: u32 = status.processes.iter().map(|process| process.wanted).sum();
+
     let ready: u32 = status.processes.iter().map(|process| process.ready).sum();
     let deployment = status.deployment.as_ref();
     let deploys = deployment.filter(|deployment| deployment.status == v1::DeploymentStatus::Running as i32);
@@ -172,11 +175,13 @@ pub fn node_state(node: &v1::Node) -> (String, Tone) {
     if is_unreachable {
         text.push_str(", unreachable");
     }
+
     if node.draining {
         text.push_str(", draining");
     } else if node.cordoned {
         text.push_str(", cordoned");
     }
+
     let tone = match (down || is_unreachable, node.draining || node.cordoned) {
         (true, _) => Tone::Bad,
         (false, true) => Tone::Warn,

@@ -110,6 +110,7 @@ fn parse_duration(text: &str) -> Option<Duration> {
         total = total.checked_add(number.checked_mul(seconds)?)?;
         rest = rest.get(digits + 1..)?;
     }
+
     (!text.is_empty()).then(|| Duration::from_secs(total))
 }
 
@@ -149,6 +150,7 @@ mod tests {
         ] {
             assert_eq!(parse_since(text), Ok(since), "{text}");
         }
+
         for text in
             ["", "5", "5x", "m", "2026-13-01", "2026-02-30", "1970-01-01T00:00:00", "99999999999999999999s"]
         {

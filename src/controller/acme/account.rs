@@ -16,6 +16,7 @@ impl Issuer {
         let builder = Account::builder_with_http(Box::new(client));
         let mailto = IngressOption::AcmeEmail.get(&state).map(|email| format!("mailto:{email}"));
         let contact: Vec<&str> = mailto.as_deref().into_iter().collect();
+
         let stored = self.vault.open_setting(&state, &key).ok();
         let stored = stored.and_then(|secret| Some((serde_json::from_slice(secret.expose()).ok()?, secret)));
         let (account, secret) = match stored {
@@ -38,6 +39,7 @@ impl Issuer {
                 (account, SecretValue::new(json))
             }
         };
+
         let write = SettingWrite::set(&key, contact.concat()).with_secret(secret);
         self.write(vec![write.if_version(state.setting_version(&key))]).await?;
         Ok(account)

@@ -57,6 +57,7 @@ impl Client {
         {
             self.retry_after.record(header.to_str().unwrap_or_default(), SystemTime::now());
         }
+
         Ok(http::Response::<reqwest::Body>::from(response)
             .map(|body| Limited::new(body, RESPONSE_BYTES_MAX))
             .into())

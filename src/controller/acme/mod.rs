@@ -55,12 +55,14 @@ pub(crate) async fn run(raft: Handle, vault: Vault, has_local_ca: bool) {
         tokio::time::sleep(POLL_INTERVAL).await;
         // Before reading the state, so that it includes the last write of every finished order.
         running.retain(|_, task| !task.is_finished());
+
         let state = issuer.raft.view().state;
         let Some(directory) = acme_directory(&state, has_local_ca) else {
             running.clear();
             planned = None;
             continue;
         };
+
         let is_current = |(seen, at): &(ClusterState, Instant)| {
             seen.settings.ptr_eq(&state.settings)
                 && seen.apps.ptr_eq(&state.apps)
@@ -69,6 +71,7 @@ pub(crate) async fn run(raft: Handle, vault: Vault, has_local_ca: bool) {
         if planned.as_ref().is_some_and(is_current) {
             continue;
         }
+
         let plan = plan::plan(&state, &state.acme_hosts(), directory, issuer.raft.now().unix_ms);
         for host in plan.order {
             if running.len() < CONCURRENT_ORDERS && !running.contains_key(&host) {
@@ -77,6 +80,7 @@ pub(crate) async fn run(raft: Handle, vault: Vault, has_local_ca: bool) {
                 running.insert(host, AbortOnDropHandle::new(tokio::spawn(attempt)));
             }
         }
+
         if !plan.cleanup.is_empty()
             && let Err(error) = issuer.write(plan.cleanup).await
         {
@@ -107,6 +111,7 @@ impl From<instant_acme::Error> for Error {
             let causes: Vec<String> = causes.map(ToString::to_string).collect();
             return Self::Interrupted(format!("the request to the CA failed: {}", causes.join(": ")));
         };
+
         let text = describe(&problem);
         let is_bad_nonce = problem.r#type.is_some_and(|kind| kind.ends_with(":badNonce"));
         if is_bad_nonce || problem.status.is_some_and(|status| status >= 500) {

@@ -36,6 +36,7 @@ pub(super) async fn attempt(issuer: Arc<Issuer>, state: ClusterState, directory:
         host: host.clone(),
         record,
     };
+
     let retry_after = RetryAfter::default();
     let Err(error) = attempt.run(&state, retry_after.clone()).await else {
         return tracing::info!(host, "certificate issued");
@@ -43,6 +44,7 @@ pub(super) async fn attempt(issuer: Arc<Issuer>, state: ClusterState, directory:
     tracing::warn!(host, %error, "could not get a certificate");
     let now_ms = attempt.issuer.raft.now().unix_ms;
     plan::back_off(&mut attempt.record, &error, retry_after.get(), now_ms, clock::random_u64());
+
     // An order that is still open may be validated at any moment, so its challenge stays.
     let withdraw = attempt.record.url.is_none().then(|| SettingWrite::remove(challenge_key(&host)));
     if let Err(error) = attempt.save(withdraw).await {
@@ -72,6 +74,7 @@ impl Attempt {
             // The plan came from a view that lacked the previous leader's last write.
             return Ok(());
         }
+
         let (mut order, key) = self.open_order(retry_after).await?;
         if order.state().status == OrderStatus::Pending {
             self.answer_challenge(&mut order).await?;
@@ -80,11 +83,13 @@ impl Attempt {
                 polled?;
             }
         }
+
         match order.state().status {
             OrderStatus::Invalid => return Err(rejection(&mut order).await),
             OrderStatus::Ready => order.finalize_csr(&signing_request(&self.host, &key)?).await?,
             _ => {}
         }
+
         let chain = order.poll_certificate(&POLLING).await?;
         self.store_certificate(&chain, &key).await
     }
@@ -95,11 +100,13 @@ impl Attempt {
             tracing::info!(host = self.host, url, "resuming an ACME order");
             return Ok((account.order(url).await?, key));
         }
+
         let placed = account.new_order(&NewOrder::new(&[Identifier::Dns(self.host.clone())])).await;
         let order = self.issuer.check_account(&self.directory, placed).await?;
         let key = SecretValue::new(KeyPair::generate()?.serialize_pem().into_bytes());
         (self.record.url, self.key) = (Some(order.url().to_owned()), Some(key.clone()));
         self.save(None).await?;
+
         Ok((order, key))
     }
 
@@ -110,6 +117,7 @@ impl Attempt {
         if authorization.status != AuthorizationStatus::Pending {
             return Ok(());
         }
+
         let is_offered =
             |kind: &&ChallengeType| authorization.challenges.iter().any(|one| one.r#type == **kind);
         let kind = self.challenge_types.iter().find(is_offered).cloned();
@@ -121,10 +129,12 @@ impl Attempt {
             key_authorization: challenge.key_authorization().as_str().to_owned(),
         };
         self.save(Some(SettingWrite::json(challenge_key(&self.host), &published))).await?;
+
         if challenge.status == ChallengeStatus::Pending {
             tokio::time::sleep(PROPAGATION_DELAY).await;
             challenge.set_ready().await?;
         }
+
         Ok(())
     }
 
@@ -135,6 +145,7 @@ impl Attempt {
         let (mut certificate, key) = nodectl_pki::public::validate(chain.as_bytes(), key.expose(), now)
             .map_err(|error| unusable(error.to_string()))?;
         certificate.directory = Some(self.directory.clone());
+
         // Either would make the host due again at once, and order certificates in a loop.
         if !certificate.hosts.contains(&self.host) {
             return Err(unusable(format!("it does not name {}", self.host)));
@@ -142,6 +153,7 @@ impl Attempt {
         if certificate.renew_at_ms() <= now.unix_ms {
             return Err(unusable("it is already due for renewal; check the servers' clocks".into()));
         }
+
         let writes = vec![
             SettingWrite::json(acme_key(&self.host), &certificate).with_secret(key),
             SettingWrite::remove(order_key(&self.host)).if_version(self.version),
@@ -190,6 +202,7 @@ async fn rejection(order: &mut Order) -> Error {
             return Error::Rejected(format!("{kind} validation failed: {}", describe(problem)));
         }
     }
+
     Error::Rejected(
         order.state().error.as_ref().map_or_else(|| "the CA invalidated the order".into(), describe),
     )

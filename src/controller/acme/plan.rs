@@ -68,6 +68,7 @@ pub(super) fn back_off(
     };
     let scheduled_s = schedule[(*count as usize).min(schedule.len() - 1)];
     *count = count.saturating_add(1);
+
     let delay_ms = scheduled_s.max(retry_after.min(RETRY_AFTER_MAX).as_secs()) * 1000;
     record.retry_at_ms = now_ms + delay_ms + random % (delay_ms / 10);
     let printable = |c: char| if c.is_control() { ' ' } else { c };

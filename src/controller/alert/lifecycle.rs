@@ -56,6 +56,7 @@ impl Tracker {
             if !seen.insert(new.id.as_str()) {
                 continue;
             }
+
             let delivered = accepted.remove(&new.id);
             let stored = delivered.as_ref().or(records.alerts.get(&new.id).map(|alert| &**alert));
             let firing = stored.filter(|alert| alert.is_firing());
@@ -69,6 +70,7 @@ impl Tracker {
             let is_due = delay.is_some_and(|delay| {
                 run_timer(&previous.pending_since, &mut self.pending_since, &new.id, now) >= delay
             });
+
             let has_capacity = stored.is_some() || new.app.is_none() || remaining > 0;
             if is_due && has_capacity {
                 remaining = remaining.saturating_sub(usize::from(stored.is_none()));
@@ -81,6 +83,7 @@ impl Tracker {
                 command.store(delivered, None);
             }
         }
+
         for (id, stored) in records.alerts.iter().filter(|(id, _)| !seen.contains(id.as_str())) {
             let delivered = accepted.remove(id);
             let alert = delivered.as_ref().unwrap_or(stored);
@@ -94,10 +97,12 @@ impl Tracker {
                 command.push(SettingChange::remove(format!("{ALERTS}{id}")).if_version(alert.version), None);
             }
         }
+
         for (id, silence) in records.silences.iter().filter(|(_, silence)| silence.ends_ms <= now.unix_ms) {
             command
                 .push(SettingChange::remove(format!("{SILENCES}{id}")), Some(silence.notice(id, "expired")));
         }
+
         let Command { changes, notices, bytes } = command;
         self.has_backlog = bytes >= COMMAND_BYTES_MAX;
         (!changes.is_empty()).then_some(Action::Record { changes, notices })
@@ -135,6 +140,7 @@ fn update(old: &Alert, new: &Alert, now: Timestamp) -> Option<Alert> {
     let is_rerouted =
         (&new.team, &new.runbook, covered_by) != (&old.team, &old.runbook, old.covered_by.as_ref());
     let is_reworded = new.summary != old.summary && now.unix_ms >= old.updated_ms + REWORD_INTERVAL_MS;
+
     (has_changed || is_rerouted || is_reworded).then(|| Alert {
         is_critical: old.is_critical || new.is_critical,
         summary: new.summary.clone(),

@@ -24,10 +24,12 @@ pub(super) fn alertmanager(item: &Item, receiver: &str, cluster: &str) -> Value 
         ("subject", alert.subject.as_str()),
         ("tenant", tenant),
     ];
+
     let others = [("app", app), ("severity", alert.severity()), ("team", alert.team.as_str())];
     let labels = non_empty(&[&group[..], &others[..]].concat());
     let group = non_empty(&group);
     let matchers: Vec<String> = group.iter().map(|(name, value)| format!("{name}={value:?}")).collect();
+
     let description = [affected(item), alert.details.clone()].join("\n");
     let annotations = non_empty(&[
         ("summary", alert.summary.as_str()),
@@ -35,6 +37,7 @@ pub(super) fn alertmanager(item: &Item, receiver: &str, cluster: &str) -> Value 
         ("fix", fix(alert).as_str()),
         ("runbook_url", alert.runbook.as_str()),
     ]);
+
     let status = if alert.is_firing() { "firing" } else { "resolved" };
     json!({
         "version": "4",
@@ -72,6 +75,7 @@ pub(super) fn slack(items: &[Item], cluster: &str) -> Value {
         blocks.push(json!({"type": "section", "text": {"type": "plain_text", "text": body, "emoji": false}}));
         lines.push(slack_escape(&format!("{}: {}", headline(alert), alert.summary)));
     }
+
     json!({"text": lines.join("\n"), "mrkdwn": false, "unfurl_links": false, "unfurl_media": false, "blocks": blocks})
 }
 
@@ -82,6 +86,7 @@ pub(super) fn email(items: &[Item], cluster: &str) -> (String, String) {
     if items.len() > 1 {
         subject += &format!(" and {} more", items.len() - 1);
     }
+
     let section = |item: &Item| {
         let runbook = match item.alert.runbook.as_str() {
             "" => String::new(),
@@ -148,6 +153,7 @@ fn slack_escape(text: &str) -> String {
             c => escaped.push(c),
         }
     }
+
     escaped
 }
 
@@ -173,6 +179,7 @@ mod tests {
             r#"{}:{alertname="oom", cluster="c1", subject="shop/web", tenant="default"}"#
         );
         assert_eq!(firing["groupKey"], resolved["groupKey"]);
+
         let (firing, resolved) = (&firing["alerts"][0], &resolved["alerts"][0]);
         assert_eq!(firing["labels"]["team"], "payments");
         assert_eq!(firing["annotations"]["runbook_url"], "https://wiki.test/?a=1&b=2");
@@ -203,6 +210,7 @@ mod tests {
         );
         assert_eq!(payload["text"], "[FIRING] oom shop/web (warning): shop/web ran out of memory");
         assert_eq!(body["type"], "plain_text");
+
         let text = body["text"].as_str().unwrap();
         assert!(text.contains("&lt;!channel&gt;") && !text.contains('<'), "{text}");
         assert!(text.len() <= SLACK_TEXT_MAX && text.ends_with("&amp;…"), "{text}");

@@ -96,6 +96,7 @@ impl Leader {
             self.observed.extend(self.outbox.failing_receivers(&self.records, now));
             self.evaluated = (state.index, now);
         }
+
         for _ in 0..COMMANDS_PER_TICK_MAX {
             let accepted = self.outbox.unrecorded(&self.records);
             let Some(action) = self.tracker.plan(&self.records, &self.observed, accepted, now) else { break };

@@ -81,15 +81,18 @@ impl Outbox {
             if is_busy || channel.is_some_and(|channel| now < channel.not_before) {
                 continue;
             }
+
             let mut items = self.due(records, name, receiver, now);
             if items.is_empty() && receiver.takes_alerts() {
                 continue;
             }
             items.sort_by_key(|item| (!item.alert.is_critical, item.alert.started_ms));
+
             // An alert that the receiver always refuses must not block those behind it.
             let first = channel.map_or(0, |channel| channel.failures as usize) % items.len().max(1);
             items.rotate_left(first);
             items.truncate(BATCH_MAX);
+
             notifications.push(Notification {
                 name: name.clone(),
                 receiver: receiver.clone(),
@@ -97,6 +100,7 @@ impl Outbox {
                 at: now,
             });
         }
+
         notifications
     }
 
@@ -112,6 +116,7 @@ impl Outbox {
     pub fn finish(&mut self, name: &str, outcome: Outcome, now: Timestamp, random: u64) {
         let Some(channel) = self.channels.get_mut(name) else { return };
         let Some(Notification { receiver, items, at, .. }) = channel.in_flight.take() else { return };
+
         for Item { alert, .. } in items.iter().take(outcome.accepted) {
             let delivery = alert.is_firing().then(|| Delivery {
                 count: alert.deliveries.get(name).map_or(0, |last| last.count) + 1,
@@ -122,6 +127,7 @@ impl Outbox {
             let receipt = Receipt { started_ms: alert.started_ms, delivery };
             self.receipts.insert((alert.id.clone(), name.to_owned()), receipt);
         }
+
         let beat_ms = (receiver.kind == Kind::Heartbeat).then_some(receiver.interval_ms);
         if outcome.error.is_some() {
             let backoff_ms = RETRY.delay_ms(channel.failures).min(beat_ms.unwrap_or(u64::MAX));
@@ -140,12 +146,14 @@ impl Outbox {
     pub fn unrecorded(&mut self, records: &Records) -> BTreeMap<String, Alert> {
         self.channels
             .retain(|name, channel| channel.in_flight.is_some() || records.receivers.contains_key(name));
+
         let mut changed: BTreeMap<String, Alert> = BTreeMap::new();
         self.receipts.retain(|(id, name), receipt| {
             let Some(stored) = records.alerts.get(id).filter(|alert| receipt.is_missing_from(alert, name))
             else {
                 return false;
             };
+
             let alert = changed.entry(id.clone()).or_insert_with(|| Alert::clone(stored));
             match receipt.delivery {
                 Some(delivery) => {
@@ -158,8 +166,10 @@ impl Outbox {
                     alert.owed.remove(name);
                 }
             }
+
             true
         });
+
         changed
     }
 
@@ -176,6 +186,7 @@ impl Outbox {
             let alert = Alert::new(RECEIVER_FAILING, None, name, &summary).with_details(error);
             has_work.then_some(Observation { alert, delay: FAILING_DELAY })
         };
+
         records.receivers.iter().filter_map(failing).collect()
     }
 
@@ -196,6 +207,7 @@ impl Outbox {
                 *since_ms = alert.started_ms.min(*since_ms);
             }
         }
+
         let item = |alert: &Arc<Alert>| {
             let affected =
                 outages.remove(alert.id.as_str()).filter(|_| alert.is_firing()).unwrap_or_default();
@@ -212,6 +224,7 @@ impl Outbox {
                 affected: affected.keys().map(|key| key.qualified()).collect(),
             })
         };
+
         records.alerts.values().filter_map(item).collect()
     }
 }

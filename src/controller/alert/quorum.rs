@@ -37,10 +37,12 @@ pub(crate) async fn watch(raft: &Handle, vault: &Vault) {
             }
             continue;
         };
+
         let (state, now) = (raft.view().state, raft.now());
         if now.since(*lost_since.get_or_insert(now)) >= DELAY && outage.is_none() {
             outage = Outage::report(raft, &state, &missing, now);
         }
+
         if let Some(outage) = &mut outage {
             let records = outage.collect(&state, now).await;
             for notification in outage.outbox.plan(&records, now) {
@@ -68,6 +70,7 @@ impl Outage {
         if reporter != raft.raft_id() || state.feature_level < LEVEL_2 {
             return None;
         }
+
         let name = &state.servers().find(|node| node.raft_id == Some(RaftId(reporter)))?.name;
         let missing: Vec<RaftId> = missing.iter().copied().map(RaftId).collect();
         let Condition { kind, message, .. } = Condition::quorum_lost(state, &missing, voters.len());
@@ -92,6 +95,7 @@ impl Outage {
         let Ok(view) = raft.read().await else { return false };
         let now = raft.now();
         self.collect(&view.state, now).await;
+
         let records = Records::of(&view.state);
         let mut resolved = lifecycle::resolve(&self.alert, &records, now);
         if let Some(stored) = records.alerts.get(&resolved.id) {
@@ -101,6 +105,7 @@ impl Outage {
             resolved.version = stored.version;
             resolved.owed.extend(stored.owed.iter().cloned());
         }
+
         let ago_s = now.unix_ms.saturating_sub(resolved.started_ms) / 1000;
         let notices =
             vec![self.alert.notice(&format!("firing since {ago_s} s ago")), resolved.notice("resolved")];

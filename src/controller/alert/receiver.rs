@@ -95,6 +95,7 @@ impl Receiver {
         if self.teams.len().max(self.to.len()) > LIST_MAX {
             return Err(format!("a receiver has at most {LIST_MAX} teams and {LIST_MAX} recipients"));
         }
+
         let teams =
             self.teams.iter().map(|team| parse_team(team).map_err(|problem| format!("a team {problem}")));
         self.teams = teams.collect::<Result<_, _>>()?;
@@ -117,6 +118,7 @@ impl Receiver {
         if endpoint.user.is_empty() && !endpoint.password.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err("a bearer token must be one word of printable ASCII".into());
         }
+
         Ok(self)
     }
 
@@ -128,6 +130,7 @@ impl Receiver {
         if !matches!(url.path(), "" | "/") || url.query().is_some() || url.fragment().is_some() {
             return Err("an SMTP URL ends after its port: use --tls and --password-stdin for the rest".into());
         }
+
         let is_smtps = url.scheme() == "smtps";
         let default = if is_smtps || url.port() == Some(465) { SmtpTls::Tls } else { SmtpTls::Starttls };
         if *self.tls.get_or_insert(default) != SmtpTls::Tls && is_smtps {
@@ -141,6 +144,7 @@ impl Receiver {
         if self.from.is_empty() || self.to.is_empty() {
             return Err("an email receiver needs --from and --to".into());
         }
+
         self.to.iter().chain([&self.from]).try_for_each(|address| mailbox(address).map(drop))?;
         Ok(self)
     }
@@ -158,12 +162,14 @@ fn check_ca(pem: &str) -> Result<(), String> {
     if pem.len() > CA_BYTES_MAX {
         return Err(format!("the CA file is too large: the limit is {} KiB", CA_BYTES_MAX >> 10));
     }
+
     let mut roots = rustls::RootCertStore::empty();
     let is_valid = CertificateDer::pem_slice_iter(pem.as_bytes())
         .all(|certificate| certificate.is_ok_and(|der| roots.add(der).is_ok()));
     if !is_valid || roots.is_empty() != pem.is_empty() {
         return Err("the CA file must hold certificates in PEM format".into());
     }
+
     Ok(())
 }
 
@@ -182,6 +188,7 @@ impl Endpoint {
         if url.len().max(password.len()) > SECRET_BYTES_MAX {
             return Err(format!("the limit for a URL or a password is {SECRET_BYTES_MAX} bytes"));
         }
+
         let scheme = if kind == Kind::Email && !url.contains("://") { "smtp://" } else { "" };
         let invalid = |problem: &dyn std::fmt::Display| {
             let example = if kind == Kind::Email { "smtp://USER@HOST:587" } else { "https://HOST/PATH" };
@@ -190,6 +197,7 @@ impl Endpoint {
         let mut url = Url::parse(&format!("{scheme}{}", url.trim())).map_err(|error| invalid(&error))?;
         let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let user = decode(url.username());
+
         let password = match url.password() {
             Some(_) if !password.is_empty() => {
                 return Err("the URL already has a password: give only one".into());
@@ -197,9 +205,11 @@ impl Endpoint {
             Some(password) => decode(password),
             None => password.to_owned(),
         };
+
         if url.set_password(None).and(url.set_username("")).is_err() || url.host_str().is_none() {
             return Err(invalid(&"it has no host"));
         }
+
         Ok(Self { url, user, password: Zeroizing::new(password) })
     }
 

@@ -192,6 +192,7 @@ impl Records {
             return;
         }
         self.source = state.settings.clone();
+
         let mut known = std::mem::take(&mut self.alerts);
         let alert = |(id, setting): (&str, &Setting)| {
             let unchanged = known.remove_entry(id).filter(|(_, alert)| alert.version == setting.version);
@@ -201,6 +202,7 @@ impl Records {
             })
         };
         self.alerts = state.settings_under(ALERTS).filter_map(alert).collect();
+
         let silence = |(id, setting): (&str, &Setting)| Some((id.to_owned(), setting.json::<Silence>()?));
         self.silences = state.settings_under(SILENCES).filter_map(silence).collect();
         let receiver = |(name, setting): (&str, &Setting)| {
@@ -239,6 +241,7 @@ pub(super) fn plain_text(text: &str, bytes_max: usize) -> String {
             plain.push('…');
             break;
         }
+
         match c {
             '\u{1b}' if chars.next_if_eq(&'[').is_some() => {
                 while chars.next_if(|c| (' '..'@').contains(c)).is_some() {}
@@ -252,5 +255,6 @@ pub(super) fn plain_text(text: &str, bytes_max: usize) -> String {
             c => plain.push(c),
         }
     }
+
     plain
 }

@@ -60,6 +60,7 @@ impl Autoscaler {
             let load = (measurements.load)(&key);
             let demand = process.demand(&load);
             window.observe(&process, &load, &demand, measurements);
+
             if decisions.len() < DECISIONS_MAX
                 && let Some((to, reason)) = window.decide(state, &process, &demand, now)
             {
@@ -68,6 +69,7 @@ impl Autoscaler {
             }
             self.windows.insert(key, window);
         }
+
         decisions
     }
 }
@@ -113,6 +115,7 @@ impl Window {
         if self.changed_at.is_some_and(|at| now.saturating_sub(at) < COOLDOWN) {
             return None;
         }
+
         let (count, policy) = (process.count(), process.policy);
         let needed = process.limit(demand.instances);
         if demand.is_overloaded && needed > count {
@@ -123,6 +126,7 @@ impl Window {
         if process.is_on_demand() && now.saturating_sub(self.busy_at) >= policy.idle_after {
             return Some((0, format!("no requests for {}", Span(policy.idle_after))));
         }
+
         let peak = process.limit(self.peaks.front()?.1);
         let reason = || format!("no metric needed more for {}; {}", Span(policy.down_after), demand.reason);
         (peak < count).then(|| (peak, reason()))

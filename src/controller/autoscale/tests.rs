@@ -51,6 +51,7 @@ impl Simulation {
         for (name, zone) in [("one", "a"), ("two", "b"), ("three", "c")] {
             world.add_node(name, zone, Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 });
         }
+
         let window = Duration::from_secs(WINDOW_SECONDS as u64);
         let policy = AutoscaleSpec {
             min,
@@ -61,6 +62,7 @@ impl Simulation {
             idle_after: window,
             ..AutoscaleSpec::default()
         };
+
         let mut simulation = Self {
             world,
             history: History::default(),
@@ -75,6 +77,7 @@ impl Simulation {
             served: Vec::new(),
             changes: Vec::new(),
         };
+
         simulation.deploy();
         simulation.run(5);
         simulation
@@ -127,6 +130,7 @@ impl Simulation {
             *requests += self.rate * 1000 / ready.len() as u64;
             *cpu_us += self.cpu_milli * 1000 / ready.len() as u64;
         }
+
         let is_reported = ready.iter().all(|(_, node)| Some(*node) != self.silent);
         self.served.push(is_reported.then_some(if ready.is_empty() { 0 } else { self.rate }));
         if let Some(decision) = self.world.state.plan_wake(&web()) {
@@ -151,6 +155,7 @@ impl Simulation {
                     in_flight: 0,
                 }
             });
+
             let (clock_ms, instances) = (self.second * 1000, instances.collect());
             let report = v1::UsageReport { clock_ms, has_proxy: true, instances, traffic: Vec::new() };
             self.history.record(&self.world.state, node, report);
@@ -196,11 +201,13 @@ impl Simulation {
         let was_deploying = self.process().app.deployment.is_some();
         let plan = self.world.plan();
         self.world.apply(&plan);
+
         let process = self.process();
         if was_deploying && process.app.deployment.is_none() && process.is_enabled() {
             assert!(!self.ready().is_empty(), "a deployment ended without a health check");
         }
         self.world.all_gone();
+
         let starting = self.world.state.instances().filter(|i| i.desired == Desired::Run && !i.is_ready());
         let started = starting.filter(|i| self.world.now.since(i.created_at).as_secs() >= self.start_seconds);
         for id in started.map(|instance| instance.id).collect::<Vec<_>>() {
@@ -215,13 +222,16 @@ fn load_spike_scales_up_in_ten_seconds_and_down_after_the_window() {
     simulation.rate = TARGET_RATE;
     simulation.run(60);
     assert_eq!(simulation.changes, []);
+
     simulation.rate = 5 * TARGET_RATE;
     simulation.run(10);
     assert_eq!(simulation.process().count(), 5);
+
     simulation.run(60);
     simulation.rate = TARGET_RATE - 1;
     simulation.run(WINDOW_SECONDS as u64);
     assert_eq!(simulation.process().count(), 5, "{:?}", simulation.changes);
+
     simulation.run(15);
     assert_eq!(simulation.ready().len(), 1);
 }
@@ -238,6 +248,7 @@ fn scaling_stops_at_the_quota_and_continues_when_it_is_raised() {
         simulation.run(30);
         assert_eq!(u64::from(simulation.process().count()), limit);
     }
+
     let reason = &simulation.process().app.autoscaled[&web().process].reason;
     assert!(reason.ends_with("limited by the tenant's quota"), "{reason}");
 }
@@ -248,9 +259,11 @@ fn one_metric_scales_up_and_only_all_of_them_scale_down() {
     (simulation.rate, simulation.cpu_milli) = (58, 140);
     simulation.run(30);
     assert_eq!(simulation.process().count(), 6);
+
     simulation.rate = 0;
     simulation.run(100);
     assert_eq!(simulation.process().count(), 3, "the CPU still needs three");
+
     simulation.cpu_milli = 10;
     simulation.run(60);
     assert!(simulation.process().is_asleep());
@@ -276,6 +289,7 @@ fn scale_to_zero_requires_every_node_to_be_reporting() {
     simulation.silent = NODES.into_iter().find(|node| *node != host);
     simulation.run(100);
     assert_eq!(simulation.changes, []);
+
     simulation.silent = None;
     simulation.run(35);
     simulation.rate = 1;
@@ -303,15 +317,18 @@ fn manual_scale_and_stop_suspend_the_autoscaler() {
     simulation.scale(0);
     simulation.run(20);
     assert_eq!((simulation.process().count(), &simulation.changes[..]), (0, &[][..]));
+
     simulation.scale(7);
     simulation.run(60);
     simulation.resume();
     simulation.run(20);
     assert_eq!(simulation.process().count(), 7);
+
     simulation.run(20);
     simulation.world.act(Action::SetStopped { app: key("shop"), stopped: true });
     simulation.run(60);
     assert!(simulation.ready().is_empty());
+
     simulation.world.act(Action::SetStopped { app: key("shop"), stopped: false });
     simulation.run(60);
     assert_eq!((simulation.ready().len(), &simulation.changes[..]), (4, &[(7, 4)][..]));
@@ -322,12 +339,14 @@ fn adding_a_policy_keeps_the_current_replica_count() {
     let mut simulation = Simulation::new(1);
     let fixed = ProcessSpec { port: Some(80), count: 6, ..Default::default() };
     simulation.deploy_process(fixed);
+
     for _ in 0..20 {
         let plan = simulation.world.plan();
         simulation.world.apply(&plan);
         simulation.world.all_ready();
         simulation.world.all_gone();
     }
+
     assert!(simulation.world.state.autoscaled_process(&web()).is_none());
     simulation.deploy();
     let app = simulation.world.state.app(&key("shop")).unwrap();
@@ -348,6 +367,7 @@ fn scaling_decision_emits_an_event_unless_stale() {
     assert_eq!(apply(&mut simulation, 1, 3), "autoscaled from 1 to 3: load");
     assert_eq!(apply(&mut simulation, 0, 1), "", "a late wake-up");
     assert_eq!(apply(&mut simulation, 3, 9), "", "above max");
+
     simulation.deploy();
     assert_eq!(apply(&mut simulation, 3, 0), "", "a deployment began");
     simulation.scale(3);
@@ -375,8 +395,10 @@ fn random_load_and_faults_keep_invariants_and_converge() {
             }
             simulation.run(random.random_range(1..45));
         }
+
         simulation.silent = None;
         simulation.resume();
+
         let steady: u64 = random.random_range(20..70);
         let mut run_steadily = |simulation: &mut Simulation| {
             for _ in 0..200 {
@@ -385,13 +407,16 @@ fn random_load_and_faults_keep_invariants_and_converge() {
             }
         };
         run_steadily(&mut simulation);
+
         let settled = simulation.changes.len();
         run_steadily(&mut simulation);
         assert_eq!(simulation.changes[settled..], [], "at {steady} requests a second");
+
         let count = simulation.ready().len() as u64;
         assert!(count.abs_diff(steady.div_ceil(TARGET_RATE)) <= 1, "{count} for {steady} a second");
         changes.append(&mut simulation.changes);
     }
+
     let count = |is_kind: fn(&&(u32, u32)) -> bool| changes.iter().filter(is_kind).count();
     let kinds = [count(|(from, to)| to > from), count(|(from, to)| to < from), count(|(_, to)| *to == 0)];
     assert!(kinds.iter().all(|count| *count >= 3), "too few ups, downs or sleeps: {kinds:?}");

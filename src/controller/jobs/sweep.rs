@@ -28,9 +28,11 @@ impl Jobs {
             let Ok(mut requests) = tokio::task::spawn_blocking(move || plan(&state, now_ms)).await else {
                 continue;
             };
+
             for node in with_logs {
                 requests.entry(node).or_default();
             }
+
             let nodes =
                 requests.into_iter().filter_map(|(id, request)| Some((view.state.nodes.get(&id)?, request)));
             let sweeps: Vec<_> =
@@ -49,11 +51,13 @@ impl Jobs {
         if status != NodeStatus::Up {
             return Some(node);
         }
+
         let keeps_logs = !request.keep.is_empty();
         let Some(reply) = self.executors.sweep(node, v1::SweepTasksRequest { prune: true, ..request }).await
         else {
             return Some(node);
         };
+
         for (id, outcome) in reply.ended {
             let task = self.store.view().state.task(&id);
             let Some(mut task) = task.filter(|task| task.state == State::Running) else { continue };
@@ -61,6 +65,7 @@ impl Jobs {
             // The next sweep tries again.
             let _ = self.store.propose(&task.created_by, Action::ChangeSettings(vec![task.write()])).await;
         }
+
         (keeps_logs || reply.has_garbage).then_some(node)
     }
 }
@@ -74,6 +79,7 @@ fn plan(state: &ClusterState, now_ms: u64) -> BTreeMap<NodeId, v1::SweepTasksReq
         }
         request.keep.push(task.id);
     }
+
     let runs = state.all_job_runs(ACTIVE_PREFIX).chain(state.all_job_runs(HISTORY_PREFIX));
     for task in runs.flat_map(|(_, run)| run.tasks) {
         let request = requests.entry(task.node()).or_default();
@@ -82,5 +88,6 @@ fn plan(state: &ClusterState, now_ms: u64) -> BTreeMap<NodeId, v1::SweepTasksReq
         }
         request.keep.push(task.id);
     }
+
     requests
 }

@@ -98,6 +98,7 @@ fn spawn_observed(tasks: &mut Tasks, leader: LeaderWatch) -> mpsc::Receiver<(u64
             std::future::pending().await
         }
     });
+
     starts
 }
 

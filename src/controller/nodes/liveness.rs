@@ -121,11 +121,13 @@ fn median_clock(mut clocks: Vec<Timestamp>, servers: usize, expected: Timestamp)
     if clocks.is_empty() || clocks.len() * 2 <= servers {
         return None;
     }
+
     clocks.sort_unstable();
     let middle = clocks.len() / 2;
     if clocks.len() % 2 == 1 {
         return Some(clocks[middle]);
     }
+
     // Of the two middle clocks, prefer the one closer to the expected time: the other was adjusted.
     let off = |clock: Timestamp| clock.unix_ms.abs_diff(expected.unix_ms);
     let (early, late) = (clocks[middle - 1], clocks[middle]);
@@ -149,6 +151,7 @@ mod tests {
             ("nobody was heard", &[], 3, None),
             ("there is no other", &[5000 + hour], 1, Some(5000 + hour)),
         ];
+
         for (what, clocks, servers, expected) in cases {
             let clocks = clocks.iter().copied().map(Timestamp::from_unix_ms).collect();
             let found = median_clock(clocks, servers, Timestamp::from_unix_ms(5003));

@@ -132,6 +132,7 @@ impl ProbeRound<'_> {
         if probers.is_empty() {
             probers = others().collect();
         }
+
         let first = turn % probers.len().max(1);
         probers.rotate_left(first);
         probers.truncate(2);
@@ -154,6 +155,7 @@ impl ProbeRound<'_> {
         if from.id == self.peers.node {
             return Some((from, probe::is_open(&target.hops, self.timeout).await));
         }
+
         // A shared channel stays open and is pinged, which is too costly for thousands of workers.
         let dialer = &self.peers.dialer;
         let channel = if from.raft_id.is_some() { dialer.channel(from.id) } else { dialer.fresh(from.id) };

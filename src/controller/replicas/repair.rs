@@ -92,6 +92,7 @@ impl Replicas {
         let state = holders.raft.view().state;
         let now = Instant::now();
         self.failed.retain(|_, (until, _)| *until + RETRY.longest > now);
+
         let waits = |work: &Work| self.failed.get(work).is_some_and(|(until, _)| *until > now);
         let avoid: Avoid = self
             .failed
@@ -102,6 +103,7 @@ impl Replicas {
                 _ => None,
             })
             .collect();
+
         let mut record = Vec::new();
         for step in super::steps(&state, holders.raft.now(), &avoid) {
             match step {
@@ -116,6 +118,7 @@ impl Replicas {
                 Step::Record(change) => record.push(change),
             }
         }
+
         if !record.is_empty() {
             let holders = holders.clone();
             self.start(Work::Record, async move { propose(&holders, record).await });
@@ -140,11 +143,13 @@ impl Replicas {
             return;
         }
         let Some(node) = state.nodes.get(&to).cloned() else { return };
+
         // A joiner has no capacity until it runs. A copy would fail, and the backoff would leave the
         // image on one node for longer.
         if node.capacity == Default::default() {
             return;
         }
+
         let holders = holders.clone();
         self.start(Work::Copy(image.clone(), to), async move {
             holders.images.copy(&image, &from, &node).await?;
@@ -158,17 +163,20 @@ impl Replicas {
     fn check(&mut self, holders: &Holders, state: &ClusterState, now: Instant) {
         let is_up = |id: &NodeId| state.nodes.get(id).is_some_and(|node| node.status == NodeStatus::Up);
         self.checked.retain(|id, at| is_up(id) && at.elapsed() < CHECK_EVERY);
+
         let mut held: BTreeMap<NodeId, Vec<Digest>> = BTreeMap::new();
         for (image, nodes) in &state.holders {
             for node in nodes.iter().filter(|id| is_up(id) && !self.checked.contains_key(id)) {
                 held.entry(*node).or_default().push(image.clone());
             }
         }
+
         for (node, held) in held {
             let work = Work::Check(node);
             if self.failed.get(&work).is_some_and(|(until, _)| *until > now) {
                 continue;
             }
+
             let (holders, state) = (holders.clone(), state.clone());
             self.start(work, async move {
                 let Some(known) = state.nodes.get(&node) else { return Ok(()) };
@@ -181,6 +189,7 @@ impl Replicas {
                     return Ok(());
                 }
                 tracing::warn!(node = %known.name, images = lost.len(), "the node has lost images that it held");
+
                 let change =
                     |image| HolderChange { image, add: BTreeSet::new(), remove: [node].into() };
                 propose(&holders, lost.into_iter().map(change).collect()).await
@@ -244,6 +253,7 @@ async fn find(holders: Holders, state: ClusterState, image: Digest) -> Result<()
         );
         return Err(text.into());
     }
+
     propose(&holders, vec![HolderChange { image, add, remove: BTreeSet::new() }]).await
 }
 

@@ -28,6 +28,7 @@ impl World {
             };
             world.act(Action::RegisterNode(facts));
         }
+
         world
     }
 
@@ -96,6 +97,7 @@ impl World {
                     Step::Find { .. } => {}
                 }
             }
+
             if changes.is_empty() {
                 return;
             }
@@ -143,10 +145,12 @@ fn replica_on_a_down_node_is_replaced_after_a_delay() {
     world.set(2, NodeStatus::Down);
     world.pass(59);
     assert_eq!(world.next(), [], "it may only reboot");
+
     world.pass(1);
     assert_eq!(world.copies(), [(1, 3)]);
     world.settle();
     assert_eq!(world.holders(1), [1, 3]);
+
     world.set(2, NodeStatus::Up);
     assert_eq!(world.next(), []);
 }
@@ -157,8 +161,10 @@ fn replica_on_a_draining_node_is_replaced_immediately() {
     world.load(1, &[1, 2]);
     world.drain(2);
     assert_eq!(world.copies(), [(1, 3)]);
+
     world.settle();
     assert_eq!(world.holders(1), [1, 3]);
+
     let mut two = World::of(&["a", "b"]);
     two.load(1, &[1, 2]);
     two.drain(2);
@@ -206,6 +212,7 @@ fn copies_are_spread_over_the_nodes() {
         world.load(n, &[1]);
     }
     world.settle();
+
     let mut load: BTreeMap<u128, usize> = BTreeMap::new();
     for n in 1..=6 {
         let holders = world.holders(n);

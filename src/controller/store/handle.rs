@@ -23,6 +23,7 @@ impl Store for Handle {
                 "{reason}. This change may still take effect when the quorum returns"
             ))
         })?;
+
         proposed.map_err(|error| match error {
             ProposeError::Rejected(rejection) => StoreError::Rejected(rejection),
             ProposeError::NoLeader { leader } => StoreError::NoLeader(self.no_leader(leader)),

@@ -56,12 +56,14 @@ impl History {
                 releases: if query.with_releases { of_app.releases() } else { Vec::new() },
             });
         }
+
         let of_node = |node: &Node| {
             let is_reporting = samples.nodes.get(&node.id).is_some_and(|node| node.has_proxy(samples.clock));
             node_usage(node, by_node.get(&node.id).unwrap_or(&Totals::default()), is_reporting)
         };
         let mut nodes: Vec<_> = state.nodes.values().map(|node| of_node(node)).collect();
         nodes.sort_by(|a, b| a.name.cmp(&b.name));
+
         v1::CurrentUsageReply { apps, nodes }
     }
 }
@@ -98,11 +100,13 @@ impl<'a> AppSamples<'a> {
                 totals.add(instance, usage);
             }
         }
+
         for traffic in &self.traffic {
             if is_selected(&traffic.process) && traffic.release == release {
                 counts.add(&traffic.counts);
             }
         }
+
         totals.with(counts.metrics(self.length))
     }
 
@@ -110,6 +114,7 @@ impl<'a> AppSamples<'a> {
         let specs = state.current_releases(app).flat_map(|release| &release.spec.processes);
         let names: BTreeSet<&ProcessName> =
             specs.filter(|(_, spec)| !spec.once).map(|(name, _)| name).collect();
+
         let usage = |name: &ProcessName| {
             let autoscaled =
                 state.autoscaled_process(&ProcessKey { app: app.key.clone(), process: name.clone() });
@@ -123,6 +128,7 @@ impl<'a> AppSamples<'a> {
                 asleep: autoscaled.is_some_and(|process| process.is_asleep()),
             }
         };
+
         names.into_iter().map(usage).collect()
     }
 
@@ -145,6 +151,7 @@ impl Totals {
             sum.cpu_milli += resources.cpu_milli;
             sum.memory_bytes = sum.memory_bytes.saturating_add(resources.memory_bytes);
         }
+
         if let Some(requests) = usage.requests {
             self.requests_per_second += requests.per_second;
             self.in_flight += requests.in_flight;

@@ -65,6 +65,7 @@ impl NodeSamples {
         if self.0.front().is_some_and(|last| last.clock_ms >= report.clock_ms) {
             self.0.clear();
         }
+
         let with_readiness = |sample: v1::InstanceSample| {
             let instance = state.instance(InstanceId(sample.instance)).filter(|i| i.node == node)?;
             Some((sample, instance.is_ready()))
@@ -74,6 +75,7 @@ impl NodeSamples {
         instances.dedup_by_key(|(sample, _)| sample.instance);
         instances.shrink_to_fit();
         self.0.truncate(REPORTS_KEPT - 1);
+
         self.0.push_front(Report {
             received,
             clock_ms: report.clock_ms,

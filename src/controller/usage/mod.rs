@@ -93,6 +93,7 @@ impl History {
         }
         samples.tick += 1;
         samples.clock = clock;
+
         let ended = series::step_of(std::mem::replace(&mut samples.now, now));
         if ended != series::step_of(now) {
             samples.close_step(state, ended);
@@ -135,6 +136,7 @@ impl History {
                 load.cpu_milli = load.cpu_milli.saturating_add(resources.cpu_milli.round() as u64);
                 load.memory_bytes = load.memory_bytes.saturating_add(resources.memory_bytes);
             }
+
             if let Some(requests) = usage.requests {
                 load.with_requests += 1;
                 load.rate_milli = load.rate_milli.saturating_add((requests.per_second * 1000.0) as u64);
@@ -142,6 +144,7 @@ impl History {
                 load.is_active |= requests.is_active;
             }
         }
+
         load
     }
 
@@ -182,6 +185,7 @@ impl Samples {
         if !self.has_any_proxy() || length.is_zero() {
             return self.apps.values_mut().for_each(Series::discard_step);
         }
+
         for key in state.apps.keys() {
             let mut totals = Totals::default();
             for instance in state.instances_of(key) {

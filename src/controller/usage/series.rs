@@ -88,11 +88,13 @@ impl Series {
     pub fn close_step(&mut self, step: u32, length: Duration, resources: Option<ResourceUsage>) {
         let counts = std::mem::take(&mut self.open_step);
         let compact = |value: Option<f64>| value.map_or(f32::NAN, |value| value as f32);
+
         // The clock may have been set back.
         self.points.truncate(self.points.partition_point(|point| point.step < step));
         if self.points.len() == POINTS_KEPT {
             self.points.pop_front();
         }
+
         self.points.push_back(Point {
             step,
             seconds: length.as_secs_f32(),
@@ -137,6 +139,7 @@ fn average(points: &[Point]) -> v1::UsageFigures {
         let sum: f64 = known().map(|point| f64::from(value(point)) * f64::from(weight(point))).sum();
         (total > 0.0).then(|| sum / total)
     };
+
     let over_time = |value| weighted(value, |point| point.seconds);
     let over_requests = |value| weighted(value, |point| point.requests as f32);
     v1::UsageFigures {
@@ -181,6 +184,7 @@ impl Counts {
             rank -= count;
             lower_us = upper_us;
         }
+
         None
     }
 }

@@ -25,17 +25,20 @@ impl Fixture {
         let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
         world.add_node("one", "a", capacity);
         world.add_node("two", "b", capacity);
+
         let process = ProcessSpec { count: 2, port: Some(80), ..ProcessSpec::default() };
         world.deploy(
             "shop",
             AppSpec { processes: [(web().process, process)].into(), ..AppSpec::default() },
             false,
         );
+
         for _ in 0..4 {
             let plan = world.plan();
             world.apply(&plan);
             world.all_ready();
         }
+
         let history = History::default();
         history.tick(&world.state, Duration::ZERO, world.now);
         Self { world, history, second: 0 }
@@ -51,6 +54,7 @@ impl Fixture {
             requests: Some(self.second * 10),
             in_flight: 3,
         });
+
         let traffic = [None, Some(1)].map(|release| v1::TrafficSample {
             app: Some((&key("shop")).into()),
             process: "web".into(),
@@ -100,18 +104,21 @@ fn rounded(metrics: Option<v1::UsageFigures>) -> [f64; 6] {
 fn metrics_are_aggregated_by_app_release_and_node_over_time() {
     let mut fixture = Fixture::new();
     fixture.run(150, &NODES);
+
     let (current, expected) = (fixture.current(), [500.0, 2.0, 20.0, 2.0, 7.5, 9.75]);
     let app = &current.apps[0];
     for metrics in [app.figures, app.processes[0].figures, app.releases[0].figures] {
         assert_eq!(rounded(metrics), expected);
     }
     assert_eq!(rounded(current.nodes[1].figures)[..3], [250.0, 1.0, 10.0]);
+
     for (merged, count) in [(1, 8), (4, 2)] {
         let points = fixture.history.points(&key("shop"), Duration::from_secs(120), merged);
         assert_eq!(points.len(), count);
         assert_eq!(u128::from(points[1].at_ms - points[0].at_ms), History::step(merged).as_millis());
         assert!(points.iter().all(|point| rounded(point.figures) == expected), "{points:?}");
     }
+
     let totals = fixture.history.requests(&key("shop"), Duration::from_secs(60)).unwrap();
     assert!((1200..=1500).contains(&totals.requests) && totals.errors * 10 == totals.requests, "{totals:?}");
     assert_eq!(fixture.history.requests(&key("other"), RETENTION), None);
@@ -159,12 +166,14 @@ fn only_an_hour_of_existing_apps_is_kept() {
         let series = &samples.apps[&key("shop")];
         assert_eq!((series.points_since(0, 1).len(), series.recent().count()), (240, 20));
     }
+
     fixture.world.act(Action::RemoveApp { app: key("shop"), volumes: false });
     for _ in 0..4 {
         let plan = fixture.world.plan();
         fixture.world.apply(&plan);
         fixture.world.all_gone();
     }
+
     fixture.run(15, &NODES);
     assert!(fixture.history.lock().apps.is_empty());
 }

@@ -20,6 +20,7 @@ impl Vault {
         if previous.is_some_and(|previous| !edge_differs(previous, state, node)) {
             return None;
         }
+
         let names = state.settings_under(CERTIFICATES).map(|(name, _)| name);
         let trusted = IngressOption::TrustedProxies.get(state).into_iter().flat_map(|list| list.split(','));
         Some(EdgeConfig {

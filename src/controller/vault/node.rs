@@ -94,6 +94,7 @@ impl BoxTo {
             version: *version,
             value: value.expose().to_vec(),
         };
+
         let mut message = v1::NodeSecrets { secrets: values.iter().map(secret).collect() };
         let plain = Zeroizing::new(message.encode_to_vec());
         message.secrets.iter_mut().for_each(|secret| secret.value.zeroize());

@@ -50,25 +50,31 @@ fn ciphertext_is_bound_to_cluster_name_version_and_key() {
     let sealed = state.sealed(&id("db"), 1).unwrap().sealed.clone();
     let opens = |state: &ClusterState, name: &str, version| vault.open(state, &id(name), version).is_ok();
     assert!(opens(&state, "db", 1));
+
     // Passed off as a later version.
     let mut moved = state.clone();
     act(&mut moved, Action::SetSecret { id: id("db"), version: 2, sealed: sealed.clone() });
     assert!(!opens(&moved, "db", 2));
+
     // Passed off as another secret.
     let mut moved = state.clone();
     act(&mut moved, Action::SetSecret { id: id("other"), version: 1, sealed: sealed.clone() });
     assert!(!opens(&moved, "other", 1));
+
     // In another cluster that has the key.
     let mut moved = state.clone();
     moved.cluster_id = 8;
     assert!(!opens(&moved, "db", 1));
+
     // Attributed to another data key.
     let mut moved = state.clone();
     let key = vault.new_data_key(CLUSTER, Timestamp::default());
     act(&mut moved, Action::AddDataKey { key: key.clone(), replaces: state.data_key });
+
     let forged = Sealed { data_key: key.id, ..sealed.clone() };
     act(&mut moved, Action::Reseal { items: vec![(id("db"), 1, forged)] });
     assert!(!opens(&moved, "db", 1));
+
     // A change to any byte is detected.
     for at in 0..sealed.text.bytes.len() {
         let mut bytes = sealed.text.bytes.to_vec();
@@ -93,6 +99,7 @@ fn sealed_secrets_decrypt_only_on_the_target_node() {
     assert_eq!(own.open(CLUSTER, NodeId(2), &sealed), Err(Error::OtherNode), "for another node");
     assert_eq!(own.open(8, NodeId(1), &sealed), Err(Error::OtherNode), "for another cluster");
     assert_eq!(other.open(CLUSTER, NodeId(1), &sealed), Err(Error::OtherNode), "to another key");
+
     let mut bytes = sealed.ciphertext.to_vec();
     bytes[0] ^= 1;
     let changed = v1::SealedSecrets { ciphertext: bytes.into(), ..sealed };

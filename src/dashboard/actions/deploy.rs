@@ -18,6 +18,7 @@ pub(super) async fn plan(context: &Context) -> Result<Outcome, Status> {
     let (mut request, mut command) = source(context).await?;
     command.extend(env.iter().map(|(name, value)| format!(" -e {}", quote(&format!("{name}={value}")))));
     request.env = env;
+
     let plan: v1::PlanReply =
         context.client.write("Apps/Plan", v1::DeployRequest { values: true, ..request.clone() }).await?;
     let body = html! {
@@ -26,6 +27,7 @@ pub(super) async fn plan(context: &Context) -> Result<Outcome, Status> {
         @if plan.compared_with.is_some() { (checkbox("force", "Supersede a rollout in progress (--force)", false)) }
     };
     let title = format!("Plan for {} v{}", plan.app, plan.release);
+
     Ok(Outcome::Dialog(dialog(
         &title,
         "/ui/do/deploy",
@@ -43,6 +45,7 @@ async fn source(context: &Context) -> Result<(v1::DeployRequest, String), Status
         .filter(|text| !text.is_empty())
         .map(|text| number("the port", &text))
         .transpose()?;
+
     let mut command = "deploy".to_owned();
     for (name, flag) in
         [("image", "image"), ("url", "repo"), ("ref", "ref"), ("app", "name"), ("port", "port")]
@@ -51,6 +54,7 @@ async fn source(context: &Context) -> Result<(v1::DeployRequest, String), Status
             command += &format!(" --{flag} {}", quote(&field(name)));
         }
     }
+
     let source = match context.field("from") {
         "repository" => {
             let build = context.builder.as_ref().ok_or_else(|| {
@@ -68,6 +72,7 @@ async fn source(context: &Context) -> Result<(v1::DeployRequest, String), Status
         }
         _ => Source::Image(v1::ImageSource { image: field("image"), app: field("app"), port }),
     };
+
     Ok((v1::DeployRequest { source: Some(source), ..Default::default() }, command))
 }
 
@@ -77,6 +82,7 @@ fn variables(text: &str) -> Result<BTreeMap<String, String>, Status> {
         .map(str::trim)
         .enumerate()
         .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
+
     let pair = |(index, line): (usize, &str)| match line.split_once('=') {
         Some((name, value)) => Ok((name.trim().to_owned(), value.trim().to_owned())),
         None => {
@@ -91,10 +97,12 @@ fn describe(plan: &v1::PlanReply) -> Markup {
     for place in &plan.places {
         *by_node.entry(&place.node).or_default() += 1;
     }
+
     let places: Vec<String> =
         by_node.iter().take(20).map(|(node, count)| format!("{count} on {node}")).collect();
     let (unmounted, notes): (Vec<String>, Vec<String>) =
         plan.notes.iter().cloned().partition(|note| note.starts_with(nodectl_proto::UNMOUNT_WARNING));
+
     html! {
         @if let Some(release) = plan.compared_with {
             p class="banner" {

@@ -97,6 +97,7 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
                 p class="dim" { "The value is stored encrypted, and is never shown again." }
                 (checkbox("deploy", "Deploy the apps that use it", false))
             };
+
             let command =
                 format!("secret set {}", if name.is_empty() { "NAME".to_owned() } else { quote(name) });
             ("Set a secret".to_owned(), command, body)
@@ -138,6 +139,7 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
             )
         }
     };
+
     let parameters: Vec<_> =
         context.fields.0.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
     let verb = if action == "rollback" { "Roll back" } else { title.split(' ').next().unwrap_or_default() };
@@ -183,6 +185,7 @@ fn scale(context: &Context) -> Result<Content, Status> {
     let app = context.field("app");
     let status = context.app(app).ok_or_else(|| Status::not_found(format!("there is no app {app}")))?;
     let counts: Vec<_> = status.processes.iter().map(|it| format!("{}={}", it.process, it.wanted)).collect();
+
     let body = html! {
         @for it in &status.processes {
             label {
@@ -193,6 +196,7 @@ fn scale(context: &Context) -> Result<Content, Status> {
         }
         (checkbox("waits", "Leave instances pending if they do not fit (--yes)", false))
     };
+
     Ok((format!("Scale {app}"), format!("scale {} -a {app}", counts.join(" ")), body))
 }
 
@@ -202,6 +206,7 @@ async fn rollback(context: &Context) -> Result<Content, Status> {
         v1::CompareRequest { app: app.to_owned(), to: release.into(), values: true, ..Default::default() };
     let rollback =
         v1::RollbackRequest { app: app.to_owned(), release: Some(release.into()), ..Default::default() };
+
     let preview = context.read::<v1::VolumeWarnings>("VolumeLifecycle/PreviewRollback", rollback).await;
     let body = html! {
         @for warning in preview.unwrap_or_default().warnings { p class="banner" { (warning) } }

@@ -42,6 +42,7 @@ pub(super) async fn perform(action: &str, context: &Context) -> Response<Body> {
         _ if tenants::ACTIONS.contains(&action) => tenants::perform(action, context).await,
         _ => call(action, context).await.map(Outcome::Done),
     };
+
     respond(context, result)
 }
 
@@ -130,6 +131,7 @@ async fn call(action: &str, context: &Context) -> Result<String, Status> {
         }
         _ => return Err(unknown_action()),
     };
+
     let request = v1::AppRequest { app: field("app"), ..Default::default() };
     Ok(report(client.write(method, request).await?, format!("{done} {}.", field("app"))))
 }
@@ -159,9 +161,11 @@ async fn scale(context: &Context) -> Result<Outcome, Status> {
             counts.insert(process.to_owned(), number("the count", value)?);
         }
     }
+
     if counts.is_empty() {
         return Ok(Outcome::Done("Nothing changed.".to_owned()));
     }
+
     let app = context.field("app");
     let request = v1::ScaleRequest {
         app: app.to_owned(),
@@ -204,6 +208,7 @@ async fn change_config(context: &Context, is_set: bool) -> Result<Outcome, Statu
     } else {
         request.unset.push(name.clone());
     }
+
     let reply: v1::ChangeConfigReply = context.client.write("Config/Change", request).await?;
     let headline = if reply.changed { format!("Changed {name}.") } else { format!("{name} is unchanged.") };
     Ok(Outcome::Done([vec![headline], rolled(&reply.apps), reply.notes].concat().join("\n")))

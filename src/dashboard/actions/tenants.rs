@@ -101,6 +101,7 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
         }
         _ => return Err(unknown_action()),
     };
+
     Ok(Outcome::Done(message))
 }
 
@@ -128,6 +129,7 @@ async fn invite(context: &Context) -> Result<Outcome, Status> {
     };
     let reply: v1::CreateTokenReply = context.client.write("Tokens/Create", request).await?;
     let address = quote(reply.addresses.first().map_or("ADDRESS", String::as_str));
+
     Ok(Outcome::Dialog(html! { div class="fields" {
         h2 id="dialog-title" { "Invitation" }
         p { "Send this command to the user. It works once, for 24 hours, and is not shown again." }
@@ -173,6 +175,7 @@ fn quota(context: &Context) -> Result<v1::Quota, Status> {
             _ => Err(Status::invalid_argument(format!("{name} must be a number from 0, not {text:?}"))),
         }
     };
+
     Ok(v1::Quota {
         cpu_milli: limit("cpu", MILLI_PER_CORE)?,
         memory_bytes: limit("memory", BYTES_PER_GB)?,

@@ -16,6 +16,7 @@ pub(super) async fn render(context: &Context) -> Page {
         let parts = vec![widgets::heading("Access", role, html! {}), note, config::secrets(context).await];
         return Page::new("Access", "nodectl secret ls", parts);
     }
+
     let users = match context
         .read::<v1::ListUsersReply>("Tenants/ListUsers", v1::ListUsersRequest::default())
         .await
@@ -23,10 +24,12 @@ pub(super) async fn render(context: &Context) -> Page {
         Ok(reply) => users(context, &reply.users),
         Err(error) => widgets::unavailable(&error),
     };
+
     let tokens = match context.read::<v1::ListTokensReply>("Tokens/List", ()).await {
         Ok(reply) => tokens(context, reply.tokens),
         Err(error) => widgets::unavailable(&error),
     };
+
     let keys = match context.read::<v1::SshKeyList>("SshKeys/List", ()).await {
         Ok(reply) => keys(context, reply.keys),
         Err(error) => widgets::unavailable(&error),
@@ -42,6 +45,7 @@ pub(super) async fn render(context: &Context) -> Page {
         section("SSH keys", hint("nodectl key add"), keys),
         config::secrets(context).await,
     ];
+
     Page::new("Access", "nodectl user ls", parts)
 }
 
@@ -52,9 +56,11 @@ fn users(context: &Context, users: &[v1::UserView]) -> Markup {
         roles.extend(user.is_administrator.then_some((user, None)));
         roles.extend(user.grants.iter().map(|grant| (user, Some(grant))));
     }
+
     roles.retain(|(user, grant)| {
         context.matches(&|| format!("{} {} {}", user.name, user.id, identity::describe(*grant)))
     });
+
     let mut rows = roles.into_iter().map(|(user, grant)| {
         let tenant = grant.map_or("", |grant| grant.tenant.as_str());
         let role = grant.map_or("", |grant| identity::role_name(grant.role()));
@@ -71,6 +77,7 @@ fn users(context: &Context, users: &[v1::UserView]) -> Markup {
             }
         } }
     });
+
     widgets::table(&["User", "ID", "Role", "First login", ""], "No users.", &mut rows)
 }
 
@@ -81,6 +88,7 @@ fn tokens(context: &Context, views: Vec<v1::TokenView>) -> Markup {
     });
     let mut tokens: Vec<_> = with_logins.collect();
     tokens.retain(|(token, logins)| context.matches(&|| format!("{} {} {logins}", token.id, access(token))));
+
     let mut rows = tokens.iter().map(|(token, logins)| {
         html! { tr id={ "token-" (token.id) } {
             td { code { (token.id) } }
@@ -92,6 +100,7 @@ fn tokens(context: &Context, views: Vec<v1::TokenView>) -> Markup {
             td class="end" { (button("Revoke", "token-revoke", &[("id", token.id.as_str())])) }
         } }
     });
+
     widgets::table(&["Token", "Kind", "Role", "Created", "Expires", "Logins", ""], "No tokens.", &mut rows)
 }
 

@@ -18,6 +18,7 @@ async fn list(context: &Context, app: &str, all: bool) -> Result<v1::AlertList, 
 pub(super) async fn summary(context: &Context, app: &str) -> Markup {
     let mut alerts = list(context, app, false).await.unwrap_or_default().alerts;
     alerts.retain(|alert| alert.status == "firing");
+
     let body = html! { ul class="attention" { @for alert in alerts.iter().take(SUMMARY_MAX) {
         li {
             (widgets::word_badge(&alert.severity)) div {
@@ -26,6 +27,7 @@ pub(super) async fn summary(context: &Context, app: &str) -> Markup {
             }
         }
     } } };
+
     let title = format!("{} firing", widgets::plural(alerts.len(), "alert"));
     html! { @if !alerts.is_empty() { (section(&title, html! { a href="/ui/alerts" { "All alerts" } }, body)) } }
 }
@@ -35,6 +37,7 @@ pub(super) async fn render(context: &Context) -> Page {
         Ok(reply) => (alerts(context, &reply.alerts), silences(&reply.silences)),
         Err(error) => (widgets::unavailable(&error), widgets::unavailable(&error)),
     };
+
     let receivers = if context.identity().is_administrator {
         let reply = context.read::<v1::AlertReceiverList>("Alerts/ListReceivers", ()).await;
         let body =
@@ -73,6 +76,7 @@ fn alerts(context: &Context, alerts: &[v1::AlertView]) -> Markup {
         td { (time(it.started_at_ms)) }
         td class="end" { @if it.status == "firing" { (button("Silence", "silence", &[("id", it.id.as_str())])) } }
     } });
+
     widgets::table(
         &["State", "Rule", "Subject", "Summary", "Started", ""],
         "No alerts in the last hour.",
@@ -91,6 +95,7 @@ fn silences(silences: &[v1::AlertSilence]) -> Markup {
             td class="end" { (button("End", "unsilence", &[("id", it.id.as_str())])) }
         } }
     });
+
     widgets::table(&["Matches", "Ends", "By", "Reason", ""], "No silences.", &mut rows)
 }
 

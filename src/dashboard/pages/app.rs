@@ -21,6 +21,7 @@ const TABS: [(&str, &str); 9] = [
 pub(super) async fn render(context: &Context, target: &str) -> Page {
     let app = target.split('/').next().unwrap_or_default();
     let Some(status) = context.app(app) else { return Page::not_found(&format!("There is no app {app}.")) };
+
     let (tab, quoted) = (context.field("tab"), widgets::quote(target));
     let (command, body) = match tab {
         "logs" => (format!("nodectl logs -f {quoted}"), logs(context, target)),
@@ -33,11 +34,13 @@ pub(super) async fn render(context: &Context, target: &str) -> Page {
         "events" => (format!("nodectl events {quoted}"), activity::of_target(context, target)),
         _ => (format!("nodectl status {quoted}"), status_tab(context, status, target).await),
     };
+
     let path = format!("apps/{target}");
     let mut tabs =
         TABS.into_iter().map(|(id, label)| (label, widgets::url(&path, &[("tab", id)]), id == tab));
     let mut parts = vec![heading(status, target), widgets::tabs("App", &mut tabs)];
     parts.extend(body);
+
     Page::new(target, &command, parts)
 }
 
@@ -55,6 +58,7 @@ fn heading(status: &v1::AppStatus, target: &str) -> Markup {
         @if let Some(release) = &status.release { span { "v" (release.number) } }
         @if let Some(url) = status.urls.first() { (widgets::external_link(url, url)) }
     };
+
     let of_app = [("app", app)];
     let actions = html! {
         (button("Scale", "scale", &of_app))
@@ -68,6 +72,7 @@ fn heading(status: &v1::AppStatus, target: &str) -> Markup {
             (button("Remove", "remove", &of_app))
         }
     };
+
     widgets::heading(target, facts, actions)
 }
 
@@ -75,6 +80,7 @@ async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> 
     let app = states::app_name(status);
     let mut instances: Vec<_> = status.instances.iter().collect();
     instances.retain(|instance| target == app || is_within(&states::target(instance), target));
+
     let problems = &status.problems[..status.problems.len().min(5)];
     vec![
         html! { @if !problems.is_empty() {
@@ -106,6 +112,7 @@ fn logs(context: &Context, target: &str) -> Vec<Markup> {
     } else {
         ("", "Current instances only")
     };
+
     let toggle = [("tab", "logs"), ("previous", previous), ("q", context.field("q"))];
     let controls = html! {
         a href=(widgets::url(&format!("apps/{target}"), &toggle)) { (label) }

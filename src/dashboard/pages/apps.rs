@@ -23,6 +23,7 @@ pub(super) async fn table(context: &Context, limit: usize) -> Markup {
         apps.sort_by_key(|app| states::app(app).0);
     }
     let total = apps.len();
+
     let mut rows = apps.into_iter().take(limit).map(|status| {
         let (name, (ready, wanted)) = (states::app_name(status), states::counts(status));
         let metrics = usage.apps.iter().find(|it| it.app == name).and_then(|it| it.figures);
@@ -36,6 +37,7 @@ pub(super) async fn table(context: &Context, limit: usize) -> Markup {
             td { @if let Some(url) = status.urls.first() { (widgets::external_link(url, url)) } }
         } }
     });
+
     let columns =
         ["App", "State", "Ready", "Release", "Requests", "Errors", "p95", "CPU", "Memory", "Deployed", "URL"];
     html! { (widgets::table(&columns, "No app matches the filter.", &mut rows)) (widgets::omitted(total, limit)) }

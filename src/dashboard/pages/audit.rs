@@ -23,6 +23,7 @@ pub(super) async fn render(context: &Context) -> Page {
         },
         Err(error) => widgets::unavailable(&error),
     };
+
     let mut tabs = [("All", ""), ("Refused", "1")].into_iter().map(|(label, value)| {
         (label, widgets::url("audit", &[("refused", value)]), refused != value.is_empty())
     });
@@ -52,6 +53,7 @@ fn table(context: &Context, mut entries: Vec<v1::AuditEntry>) -> Markup {
             format!("{} {} {}", fields.map(String::as_str).join(" "), it.tenant(), outcome(it).1)
         })
     });
+
     let mut rows = entries.iter().map(|it| {
         html! { tr id={ "entry-" (it.id) } {
             td class="dim" { (widgets::time(it.at_ms)) }
@@ -66,6 +68,7 @@ fn table(context: &Context, mut entries: Vec<v1::AuditEntry>) -> Markup {
             td { (widgets::badge(outcome(it))) @if it.count > 1 { " ×" (it.count) } }
         } }
     });
+
     let columns = ["Time", "User", "From", "Tenant", "Action", "Target", "Outcome"];
     widgets::table(&columns, "No entries.", &mut rows)
 }

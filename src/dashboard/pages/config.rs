@@ -16,6 +16,7 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
         Ok(reply) => variables(context, app, &reply),
         Err(error) => widgets::unavailable(&error),
     };
+
     let actions = html! {
         (widgets::filter("Filter variables", context.field("q")))
         (button("Set variable", "config-set", &[("app", app)]))
@@ -38,6 +39,7 @@ fn variables(context: &Context, app: &str, reply: &v1::ShowConfigReply) -> Marku
             }
         } }
     });
+
     html! {
         (widgets::table(&["Variable", "Value", "Origin", ""], "No variables.", &mut rows))
             (widgets::list(&reply.notes))
@@ -59,5 +61,6 @@ pub(super) async fn secrets(context: &Context) -> Markup {
             }
             Err(error) => widgets::unavailable(&error),
         };
+
     section("Secrets", button("Set secret", "secret-set", &[]), body)
 }

@@ -34,6 +34,7 @@ fn jobs(jobs: &[v1::Job]) -> Markup {
             (widgets::button("Run now", "job-run", &[("app", it.app.as_str()), ("job", it.name.as_str())]))
         }
     } });
+
     widgets::table(
         &["Job", "Schedule", "Next run", "Last run", "Note", ""],
         "The manifest defines no jobs.",
@@ -53,5 +54,6 @@ fn runs(runs: &[v1::JobRun]) -> Markup {
         }
         td class="wrap dim" { (widgets::prose(&it.message)) }
     } });
+
     widgets::table(&["Run", "State", "Trigger", "Due", "Took", "Output", "Note"], "No runs.", &mut rows)
 }

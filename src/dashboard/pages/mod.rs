@@ -109,6 +109,7 @@ pub(super) async fn render(context: &Context) -> Page {
         ("audit", "") => audit::render(context).await,
         _ => Page::not_found("There is no such page."),
     };
+
     page.parts.insert(0, stale_banner(context));
     page.parts = page.parts.into_iter().map(|part| context.scope().apply(part)).collect();
     page

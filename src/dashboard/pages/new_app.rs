@@ -14,6 +14,7 @@ pub(super) async fn render(context: &Context) -> Page {
     let mut tabs =
         SOURCES.into_iter().map(|(id, label)| (label, widgets::url("new", &[("from", id)]), id == source));
     let mut parts = vec![widgets::heading("New app", html! {}, html! {}), widgets::tabs("Source", &mut tabs)];
+
     let (command, body) = match source {
         "repository" => ("nodectl deploy --repo URL", repository(context)),
         "manifest" => {
@@ -37,6 +38,7 @@ pub(super) async fn render(context: &Context) -> Page {
             ("nodectl deploy --image IMAGE", form(source, "Show plan", "Fetching the image…", fields))
         }
     };
+
     parts.push(body);
     if source == "repository" {
         let mut builds = tasks::list(context, "build", "").await.unwrap_or_default();
@@ -47,6 +49,7 @@ pub(super) async fn render(context: &Context) -> Page {
             }
         });
     }
+
     Page::new("New app", command, parts)
 }
 
@@ -57,6 +60,7 @@ fn repository(context: &Context) -> Markup {
             code { "nodectl dashboard" } " to deploy one."
         } };
     }
+
     let fields = html! {
         label {
             "Repository URL" input name="url" required placeholder="https://example.com/shop.git"
@@ -69,6 +73,7 @@ fn repository(context: &Context) -> Markup {
         (name_and_port("from nodectl.toml, or the repository's name"))
         (variables())
     };
+
     form("repository", "Build and show plan", "Cloning and building…", fields)
 }
 

@@ -25,6 +25,7 @@ pub(super) fn list(context: &Context) -> Page {
         context.matches(&|| format!("{} {} {} {}", it.name, it.zone, it.pool, states::node(it).1))
     });
     nodes.sort_by_key(|&node| (states::node(node).0, &node.name));
+
     let mut rows = nodes.into_iter().map(|node| {
         let (view, capacity) = (view(context, node), node.capacity.unwrap_or_default());
         let used = view.and_then(|view| view.used).unwrap_or_default();
@@ -45,6 +46,7 @@ pub(super) fn list(context: &Context) -> Page {
             td { (node.version) }
         } }
     });
+
     let columns =
         ["Node", "State", "Zone", "Role", "Instances", "CPU reserved", "Memory reserved", "Version"];
     let cluster = context.snapshot.cluster.as_deref();
@@ -64,6 +66,7 @@ fn survival(unit: &str, survival: Option<&v1::Survival>) -> Markup {
     let Some(survival) = survival else {
         return html! { li { (badge((Tone::Stopped, "unknown"))) div { "The loss of one " (unit) } } };
     };
+
     let state = match (survival.is_given, survival.interruptions.is_empty()) {
         (true, true) => (Tone::Ready, "tolerated"),
         (true, false) => (Tone::Degraded, "downtime"),
@@ -91,6 +94,7 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
     let Some(node) = context.nodes().into_values().find(|node| node.name == name) else {
         return Page::not_found(&format!("There is no node {name}."));
     };
+
     let facts = html! {
         (badge(states::node(node)))
         span { (role(context, node)) }
@@ -99,6 +103,7 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
         span { (node.platform) ", " (node.version) }
         @for (key, value) in &node.labels { code { (key) "=" (value) } }
     };
+
     let of_node = [("node", name)];
     let actions = html! {
         @if node.cordoned || node.draining {
@@ -106,10 +111,12 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
         } @else { (button("Cordon", "cordon", &of_node)) }
         @if !node.draining { (button("Drain", "drain", &of_node)) }
     };
+
     let conditions = context.snapshot.cluster.iter().flat_map(|cluster| &cluster.conditions);
     let conditions: Vec<_> = conditions.filter(|it| it.node.as_deref() == Some(name)).collect();
     let instances: Vec<_> =
         context.apps().iter().flat_map(|app| &app.instances).filter(|it| it.node_id == node.id).collect();
+
     let request = v1::SimulateRequest { lose_nodes: vec![name.to_owned()], ..Default::default() };
     let parts = vec![
         widgets::heading(name, facts, actions),
@@ -122,6 +129,7 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
         app::why(context, name).await,
         section("If this node is lost", html! {}, simulation(context, request).await),
     ];
+
     Page::new(name, &format!("nodectl simulate --lose {name}"), parts)
 }
 
@@ -131,10 +139,12 @@ pub(super) async fn zone(context: &Context, name: &str) -> Page {
         return Page::not_found(&format!("There is no zone {name}."));
     }
     nodes.sort_by_key(|&node| &node.name);
+
     let facts = html! {
         span { (plural(nodes.len(), "node")) } @for node in nodes.iter().take(10) { (link("nodes", &node.name)) }
     };
     let request = v1::SimulateRequest { lose_zones: vec![name.to_owned()], ..Default::default() };
+
     let title = states::zone_title(name);
     let parts = vec![
         widgets::heading(&title, facts, html! {}),
@@ -152,6 +162,7 @@ async fn simulation(context: &Context, request: v1::SimulateRequest) -> Markup {
         Ok(reply) => reply,
         Err(error) => return widgets::unavailable(&error),
     };
+
     let mut moves = reply.moves.iter().map(|it| {
         html! { tr {
             td { (link("apps", &it.name)) } td { (it.from) } td { (it.to) }
@@ -159,6 +170,7 @@ async fn simulation(context: &Context, request: v1::SimulateRequest) -> Markup {
     });
     let interruptions: Vec<String> = reply.interruptions.iter().map(interruption).collect();
     let has_new_unplaced = reply.unplaced.iter().any(|it| !reply.unplaced_before.contains(it));
+
     html! {
         ul class="attention" {
             @if reply.without_quorum {

@@ -14,6 +14,7 @@ pub(super) async fn render(context: &Context) -> Page {
     let (ready, wanted) =
         apps.iter().map(states::counts).fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
     let up = nodes.values().filter(|node| node.status() == v1::NodeStatus::Up).count();
+
     let is_administrator = context.identity().is_administrator;
     let facts = html! {
         span { (plural(apps.len(), "app")) }
@@ -23,12 +24,14 @@ pub(super) async fn render(context: &Context) -> Page {
     };
     let new_app = html! { a class="button primary" href="/ui/new" { "New app" } };
     let instances = apps.iter().flat_map(|app| &app.instances).collect();
+
     // The steps of a normal start would fill the list.
     let is_routine =
         |it: &v1::Event| it.kind == "instance-phase" && matches!(&*it.message, "preparing" | "starting");
     let events: Vec<_> =
         context.snapshot.events.iter().rev().filter(|it| !is_routine(it)).take(ITEMS_MAX).collect();
     let events = activity::table(&events);
+
     let app_table = super::apps::table(context, ITEMS_MAX).await;
     let parts = vec![
         widgets::heading("Overview", facts, new_app),
@@ -41,6 +44,7 @@ pub(super) async fn render(context: &Context) -> Page {
         html! { @if !apps.is_empty() { (section("Apps", html! { a href="/ui/apps" { "All apps" } }, app_table)) } },
         section("Recent events", html! { a href="/ui/activity" { "All activity" } }, events),
     ];
+
     Page::new("Overview", if is_administrator { "nodectl cluster status" } else { "nodectl app ls" }, parts)
 }
 
@@ -55,6 +59,7 @@ fn attention(context: &Context) -> Markup {
         if tone >= Tone::Ready {
             tone = Tone::Degraded;
         }
+
         let (name, (ready, wanted)) = (states::app_name(status), states::counts(status));
         let item = html! { li id={ "attention-" (name) } {
             (badge((tone, word)))
@@ -65,6 +70,7 @@ fn attention(context: &Context) -> Markup {
         } };
         items.push((tone, item));
     }
+
     if items.is_empty() {
         // A node's condition can lag behind its state.
         let is_current = context.snapshot.staleness(context.now_ms).is_none()
@@ -75,6 +81,7 @@ fn attention(context: &Context) -> Markup {
         return html! { @if is_current { p class="calm" { (badge((Tone::Ready, message.as_str()))) } } };
     }
     items.sort_by_key(|(tone, _)| *tone);
+
     let list = html! {
         ul class="attention" { @for (_, item) in items.iter().take(ITEMS_MAX) { (item) } }
         (widgets::omitted(items.len(), ITEMS_MAX))

@@ -11,6 +11,7 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
         Ok(reply) => reply.releases,
         Err(error) => return vec![widgets::unavailable(&error), html! {}],
     };
+
     let mut rows = releases.iter().enumerate().map(|(index, release)| {
         let number = release.number.to_string();
         let earlier = releases.get(index + 1).map(|earlier| earlier.number.to_string());
@@ -33,6 +34,7 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
             }
         } }
     });
+
     let columns = ["Release", "State", "Created", "By", "Image", "Revision", "Result", ""];
     let table = widgets::table(&columns, "No releases.", &mut rows);
     let chosen = |field: &str, index: usize| {

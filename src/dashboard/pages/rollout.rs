@@ -15,11 +15,13 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Markup 
         .and_then(|app| app.split.as_ref())
         .map(|split| split.live.clone())
         .unwrap_or_default();
+
     let mut releases: BTreeSet<u64> = weights.keys().copied().collect();
     releases.extend(deployment.iter().flat_map(|it| it.previous.into_iter().chain([it.release])));
     if deployment.is_none() && releases.len() < 2 {
         return html! {};
     }
+
     let usage = super::usage::current(context, app).await;
     let (nodes, total) = (context.nodes(), weights.values().map(|weight| u64::from(*weight)).sum::<u64>());
     let mut rows = releases.into_iter().map(|release| {
@@ -29,6 +31,7 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Markup 
         };
         let weight = weights.get(&release).map_or(0, |weight| u64::from(*weight));
         let metrics = usage.apps.iter().flat_map(|it| &it.releases).find(|it| it.release == release);
+
         html! { tr id={ "rollout-" (release) } {
             td {
                 "v" (release) @if deployment.is_some_and(|it| it.release == release) {
@@ -40,9 +43,11 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Markup 
             (super::usage::cells(metrics.and_then(|it| it.figures)))
         } }
     });
+
     let columns = ["Release", "Ready", "Traffic", "Requests", "Errors", "p95", "CPU", "Memory"];
     let table = widgets::table(&columns, "", &mut rows);
     let Some(deployment) = deployment else { return widgets::section("Traffic split", html! {}, table) };
+
     let is_paused = deployment.paused_at_ms.is_some();
     let stage = match deployment.stage() {
         _ if is_paused => "paused",
@@ -50,12 +55,14 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Markup 
         Stage::Trial => "under test",
         Stage::Rollout => "rolling out",
     };
+
     let of_app = [("app", app)];
     let actions = html! {
         @if deployment.stage() == Stage::Trial { (button("Promote", "promote", &of_app)) }
         @if is_paused { (button("Resume", "resume", &of_app)) } @else { (button("Pause", "pause", &of_app)) }
         (button("Abort", "abort", &of_app))
     };
+
     let body = html! {
         p {
             (badge((Tone::Changing, stage))) " · Started " (widgets::time(deployment.started_at_ms)) " by "
@@ -70,6 +77,7 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Markup 
             }
         }
     };
+
     html! {
         div class="rollout" { (widgets::section(&format!("Rollout of v{}", deployment.release), actions, body)) }
     }

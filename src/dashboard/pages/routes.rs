@@ -16,6 +16,7 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Mar
             li class="dim" { "No process listens on a port." }
         }
     } };
+
     let request = v1::ListRoutesRequest { app: states::app_name(status).to_owned(), ..Default::default() };
     let (rules, certificates) = match context.read::<v1::ListRoutesReply>("Routing/List", request).await {
         Ok(reply) => (rules(&reply.routes), certificates(context, &reply.routes).await),
@@ -38,6 +39,7 @@ fn rules(routes: &[v1::RouteView]) -> Markup {
             td class="wrap" { code { (it.options.join(" ")) } }
         } }
     });
+
     widgets::table(&["Host", "Path", "Process", "Ready", "Options"], "No routes.", &mut rows)
 }
 
@@ -45,6 +47,7 @@ async fn certificates(context: &Context, routes: &[v1::RouteView]) -> Markup {
     if !context.identity().has_in_whole_tenant(v1::TenantRole::Viewer) {
         return html! { p class="empty" { "Certificates need a role in the whole tenant." } };
     }
+
     let reply = context.read::<v1::CertificateList>("Ingress/ListCertificates", ()).await;
     let mut certificates = match reply {
         Ok(reply) => reply.certificates,
@@ -52,6 +55,7 @@ async fn certificates(context: &Context, routes: &[v1::RouteView]) -> Markup {
     };
     let hosts: Vec<&str> = routes.iter().filter_map(|route| route.host.as_deref()).collect();
     certificates.retain(|it| it.hosts.iter().any(|name| hosts.iter().any(|host| covers(name, host))));
+
     let mut rows = certificates.iter().map(|it| {
         html! { tr {
             td class="wrap" { (it.hosts.join(", ")) }
@@ -62,6 +66,7 @@ async fn certificates(context: &Context, routes: &[v1::RouteView]) -> Markup {
             td class="wrap dim" { (widgets::prose(&it.detail)) }
         } }
     });
+
     let columns = ["Hosts", "State", "Source", "Issuer", "Expires", "Note"];
     widgets::table(&columns, "No stored certificate covers these hosts.", &mut rows)
 }

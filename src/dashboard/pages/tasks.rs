@@ -41,6 +41,7 @@ pub(super) fn table(tasks: &[v1::Task], empty: &str) -> Markup {
             td class="wrap dim" { (it.message) }
         } }
     });
+
     widgets::table(&["Task", "State", "Subject", "Started", "Took", "Node", "Note"], empty, &mut rows)
 }
 
@@ -62,6 +63,7 @@ pub(super) async fn render(context: &Context, id: &str) -> Page {
         span { "started " (widgets::time(task.created_at_ms)) " on " (task.node) }
         @if let Some(status) = task.exit_status { span { "exit status " (status) } }
     } };
+
     let is_running = task.is_some_and(|task| task.state == "running");
     let actions = html! { @if is_running { (widgets::button("Cancel task", "task-cancel", &[("id", id)])) } };
     let title = format!("Task {id}");

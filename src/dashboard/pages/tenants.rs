@@ -35,6 +35,7 @@ fn table(context: &Context, mut tenants: Vec<v1::TenantView>) -> Markup {
             } }
         } }
     });
+
     let columns = ["Tenant", "Your role", "Apps", "CPU", "Memory", "Instances", ""];
     widgets::table(&columns, "No tenant matches the filter.", &mut rows)
 }

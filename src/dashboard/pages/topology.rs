@@ -22,6 +22,7 @@ pub(super) fn render(context: &Context, instances: Vec<&v1::Instance>, is_cluste
     for instance in instances {
         by_node.entry(&instance.node_id).or_default().push(instance);
     }
+
     let mut zones: BTreeMap<&str, Vec<&v1::Node>> = BTreeMap::new();
     for node in context.nodes().into_values() {
         let nodes = zones.entry(&node.zone).or_default();
@@ -29,6 +30,7 @@ pub(super) fn render(context: &Context, instances: Vec<&v1::Instance>, is_cluste
             nodes.push(node);
         }
     }
+
     let on = |node: &v1::Node| by_node.get(node.id.as_str()).cloned().unwrap_or_default();
     for nodes in zones.values_mut() {
         // If they do not all fit, those in trouble come first. The length puts node-9 before node-10.
@@ -39,6 +41,7 @@ pub(super) fn render(context: &Context, instances: Vec<&v1::Instance>, is_cluste
             (is_long.then_some(worst), node.name.len(), &node.name)
         });
     }
+
     html! { div class="zones" { @for (zone, nodes) in &zones {
         div class="zone" id={ "zone-" (zone) } {
             header {
@@ -76,6 +79,7 @@ fn marks(node: &v1::Node, instances: &[&v1::Instance], has_marks: bool) -> Marku
     for instance in instances {
         *counts.entry(state(instance).0).or_default() += 1;
     }
+
     let labels: Vec<String> = counts.iter().map(|(tone, count)| format!("{count} {}", tone.name())).collect();
     html! {
         @if instances.is_empty() {
@@ -107,10 +111,12 @@ pub(super) fn instance_table(context: &Context, instances: &[&v1::Instance]) -> 
             listed.push((state, instance, node));
         }
     }
+
     let is_long = listed.len() > widgets::ROWS_MAX;
     listed.sort_by_key(|&(state, it, _)| {
         (is_long.then_some(state.0), it.app.as_ref().map(|key| &key.app), &it.process, it.slot, it.id)
     });
+
     let mut rows = listed.into_iter().map(|(state, instance, node)| {
         let observed = instance.observed.clone().unwrap_or_default();
         html! { tr id={ "instance-" (instance.id) } {
@@ -123,6 +129,7 @@ pub(super) fn instance_table(context: &Context, instances: &[&v1::Instance]) -> 
             td class="wrap dim" { (states::instance_note(&observed)) }
         } }
     });
+
     let columns = ["Instance", "State", "Release", "Node", "Zone", "Started", "Note"];
     let table = widgets::table(&columns, "No instances.", &mut rows);
     widgets::section("Instances", widgets::filter("Filter instances", context.field("q")), table)

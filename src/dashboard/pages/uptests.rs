@@ -37,5 +37,6 @@ fn table(mut runs: Vec<v1::UptestRun>) -> Markup {
             } }
         } }
     });
+
     widgets::table(&["Instance", "Result", "Release", "Tested", "Tests"], "No results yet.", &mut rows)
 }

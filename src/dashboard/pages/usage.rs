@@ -43,6 +43,7 @@ pub(super) async fn charts(context: &Context, app: &str) -> Markup {
     let is_short = context.field("range") == "10m";
     let (window_ms, other, label) =
         if is_short { (600_000, "", "Last hour") } else { (3_600_000, "10m", "Last 10 minutes") };
+
     let request = v1::UsageHistoryRequest { app: app.to_owned(), window_ms, ..Default::default() };
     let body = match context.sample::<v1::UsageHistoryReply>("Usage/History", request).await {
         Ok(reply) => {
@@ -60,11 +61,13 @@ pub(super) async fn charts(context: &Context, app: &str) -> Markup {
                 step_ms,
                 markers: &markers,
             };
+
             let points = |metric: &Metric| -> Vec<(u64, f64)> {
                 let all = reply.series.iter().flat_map(|series| &series.points);
                 all.filter_map(|point| Some((point.at_ms, (metric.value)(point.figures.as_ref()?)?)))
                     .collect()
             };
+
             html! {
                 div class="charts" {
                     @for metric in &METRICS { (chart.render(metric.title, &points(metric), metric.format)) }
@@ -73,6 +76,7 @@ pub(super) async fn charts(context: &Context, app: &str) -> Markup {
         }
         Err(error) => widgets::unavailable(&error),
     };
+
     let controls = html! {
         span class="dim" { "Dashed lines mark deploys" }
         a href=(widgets::url(&context.path, &[("range", other)])) { (label) }

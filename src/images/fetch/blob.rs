@@ -146,6 +146,7 @@ impl<'a> BlobFetch<'a> {
                 if alone && slot.as_ref().is_some_and(|part| part.from.iter().any(|from| *from != name)) {
                     *slot = None;
                 }
+
                 let part = match slot {
                     Some(part) => part,
                     None => slot.insert(Part::create(self.store).map_err(disk)?),
@@ -166,16 +167,19 @@ impl<'a> BlobFetch<'a> {
                         return Err(disk(error));
                     }
                 }
+
                 let Some(part) = slot.take() else { continue };
                 let actual = part.hash.clone().finish();
                 if actual == *digest {
                     return Ok(part);
                 }
+
                 let sent_all = part.from.iter().all(|from| *from == name);
                 alone |= !sent_all;
                 self.note(n, format!("digest mismatch (got {actual}, expected {digest})"), sent_all);
             }
         }
+
         Err(self.nobody(digest))
     }
 
@@ -190,9 +194,11 @@ impl<'a> BlobFetch<'a> {
         if size == Some(part.bytes) {
             return Ok(());
         }
+
         let mut reader =
             peer.open(digest, part.bytes).map_err(|error| TransferError::Peer(error.to_string()))?;
         let most = size.unwrap_or(self.limits.max_document_bytes);
+
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
             let read = match reader.read(&mut buffer) {

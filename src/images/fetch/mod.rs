@@ -64,14 +64,17 @@ impl Store {
         if let Ok(pin) = self.pin(manifest) {
             return Ok(Fetched { image: self.image(manifest)?, pin });
         }
+
         let asking = BlobFetch::new(self, peers, limits, progress);
         let subject = format!("image {manifest}");
         let refused = |fault: Fault| fault.into_error(&subject, self.root());
+
         // Pin before checking for content, so that GC cannot remove what is found.
         let _manifest = self.pin_blob(manifest);
         let documents = asking.documents(manifest, &subject)?;
         let pin = self.pin_all_of(&documents.image);
         asking.layers(&documents.image, &subject)?;
+
         let publish = || -> Result<Pin, Fault> {
             let staging = self.stage()?;
             staging.add_document(&documents.image.config_digest, &documents.config_bytes)?;
@@ -79,6 +82,7 @@ impl Store {
             staging.publish(std::slice::from_ref(manifest))
         };
         drop(publish().map_err(refused)?);
+
         Ok(Fetched { image: documents.image, pin })
     }
 
@@ -89,12 +93,14 @@ impl Store {
         if self.has_blob(digest) {
             return Ok(pin);
         }
+
         let slot = self.fetches().slot(digest);
         let mut slot = slot.lock();
         // Another fetch may have held the slot.
         if self.has_blob(digest) {
             return Ok(pin);
         }
+
         // The document limit is the one that bounds a download of unknown size.
         let limits = Limits { max_document_bytes: Limits::default().max_archive_bytes, ..Limits::default() };
         let part = BlobFetch::new(self, peers, &limits, &|_| {}).download(digest, None, &mut slot)?;
@@ -116,6 +122,7 @@ impl Store {
                 .doing(reading)?;
             Ok(Some(bytes))
         };
+
         let found = select_one(&self.read_blob(root)?, &read, &limits);
         Ok(found.map_err(|problem| problem.into_error("the image", self.root()))?.image)
     }
@@ -157,6 +164,7 @@ impl BlobFetch<'_> {
             let reason = format!("its configuration has {size} bytes; the limit is {most}");
             return Err(Error::Refused { what: subject.to_owned(), reason });
         }
+
         let config_bytes = self.document(&config, Some(size))?;
         if config_bytes.len() as u64 != size {
             let reason = format!(
@@ -165,6 +173,7 @@ impl BlobFetch<'_> {
             );
             return Err(Error::Refused { what: subject.to_owned(), reason });
         }
+
         let image = document::image(&manifest_bytes, &parsed, &config_bytes, self.limits).map_err(refused)?;
         Ok(Documents { image, manifest_bytes, config_bytes })
     }
@@ -177,6 +186,7 @@ impl BlobFetch<'_> {
                 read => return read,
             }
         }
+
         let slot = self.store.fetches().slot(digest);
         let part = self.download(digest, size, &mut slot.lock())?;
         std::fs::read(part.path())
@@ -188,6 +198,7 @@ impl BlobFetch<'_> {
         let refused = |fault: Fault| fault.into_error(subject, self.store.root());
         let layers = distinct(image, self.limits).map_err(refused)?;
         let workers = layers.len().min(WORKERS_MAX);
+
         let queue = Mutex::new(layers.into_iter());
         let next = || queue.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).next();
         let sum = Mutex::new(Unpacked::default());
@@ -205,8 +216,10 @@ impl BlobFetch<'_> {
                     return done;
                 }
             }
+
             Ok(())
         };
+
         thread::scope(|scope| {
             let handles: Vec<_> = (0..workers).map(|_| scope.spawn(work)).collect();
             let results: Vec<_> = handles.into_iter().map(|handle| handle.join()).collect();
@@ -223,6 +236,7 @@ impl BlobFetch<'_> {
         };
         let slot = self.store.fetches().slot(&layer.blob);
         let mut slot = slot.lock();
+
         // Check only after taking the lock: another fetch may have just stored the layer.
         let mut staging = self.store.stage().map_err(refused)?;
         let has_dir = staging.has_layer(&layer.diff_id);
@@ -230,6 +244,7 @@ impl BlobFetch<'_> {
             if has_dir {
                 return Ok(Unpacked::default());
             }
+
             match staging.unpack_layer(layer, self.limits) {
                 Ok(unpacked) => {
                     staging.publish(&[]).map_err(refused)?;
@@ -242,6 +257,7 @@ impl BlobFetch<'_> {
                 Err(fault) => return Err(refused(fault)),
             }
         }
+
         let part = self.download(&layer.blob, Some(layer.blob_bytes), &mut slot)?;
         let add = || -> Result<Unpacked, Fault> {
             let unpacked = staging.adopt_layer(layer, part.path(), !has_dir, self.limits)?;
@@ -269,5 +285,6 @@ fn distinct<'a>(image: &'a Image, limits: &Limits) -> Result<Vec<&'a Layer>, Fau
             }
         }
     }
+
     Ok(layers)
 }

@@ -70,20 +70,24 @@ fn add(staging: &mut Staging, write: LayerWriter<'_>, limits: &Limits) -> Result
     let writing = || "write a layer".to_owned();
     let mut hashing = HashingWriter::new(io::sink());
     write(&mut hashing).doing(writing)?;
+
     let (_, digest, bytes) = hashing.finish();
     let layer =
         Layer { blob: digest.clone(), blob_bytes: bytes, diff_id: digest, compression: Compression::None };
+
     // Make both calls, because each also pins.
     let has_blob = staging.has_blob(&layer)?;
     let has_dir = staging.has_layer(&layer.diff_id);
     if has_blob && has_dir || staging.has_staged(&layer) {
         return Ok(layer);
     }
+
     let scratch = staging.scratch_file()?;
     let mut buffered = BufWriter::with_capacity(BUFFER_BYTES, &scratch);
     write(&mut buffered).doing(writing)?;
     buffered.flush().doing(writing)?;
     drop(buffered);
+
     let written = rewound(scratch)?;
     staging.add_layer(&layer, written, !has_dir, limits)?;
     Ok(layer)

@@ -57,6 +57,7 @@ fn find_one(source: &Source, saved: &Saved, limits: &Limits) -> Result<SourceIma
     let Some(config_bytes) = source.read_document(config_name, limits)? else {
         refuse!("the configuration {} is listed but missing", shown(config_name.as_bytes()));
     };
+
     let config_digest = digest_bytes(&config_bytes);
     check_own_name(config_name, &config_digest)?;
     let config: ImageConfiguration = document::json(&config_bytes, "the image's configuration")?;
@@ -68,19 +69,23 @@ fn find_one(source: &Source, saved: &Saved, limits: &Limits) -> Result<SourceIma
     if listed.len() > limits.max_layers {
         refuse!("the image has {} layers; the limit is {}", listed.len(), limits.max_layers);
     }
+
     let mut layers = Vec::new();
     for (name, diff_id) in listed.iter().zip(&diff_ids) {
         layers.push(layer(source, name, diff_id, limits)?);
     }
+
     let manifest_bytes = manifest(&config_digest, config_bytes.len() as u64, &layers)?;
     let parsed: ImageManifest = document::json(&manifest_bytes, "the manifest")?;
     let image = document::image(&manifest_bytes, &parsed, &config_bytes, limits)?;
+
     let names = saved
         .repo_tags
         .iter()
         .flatten()
         .map(|name| archive_name(name))
         .collect::<Result<BTreeSet<_>, _>>()?;
+
     Ok(SourceImage {
         image,
         manifest_bytes,
@@ -103,6 +108,7 @@ fn layer(source: &Source, name: &str, diff_id: &Digest, limits: &Limits) -> Resu
     let Some(member) = opened else {
         refuse!("the layer {} is listed but missing", shown(name.as_bytes()));
     };
+
     let compression = Compression::of(&member.start()?)?;
     // An uncompressed layer's digest is its diff id, which the import verifies later. A compressed layer,
     // which `docker load` accepts, must be read once to compute it.

@@ -39,6 +39,7 @@ impl Store {
             configuration["rootfs"] = json!({ "type": "layers", "diff_ids": diff_ids });
             super::assemble::publish(staging, &layers, configuration.to_string().into_bytes(), &limits)
         };
+
         let imported = store().map_err(|fault| fault.into_error("the built image", self.root()))?;
         Ok(Imported { pin: self.pin(&imported.manifest)?, ..imported })
     }
@@ -54,16 +55,19 @@ impl Store {
         {
             return Ok(layer);
         }
+
         let writing = || "write a layer".to_owned();
         let file = tempfile::NamedTempFile::new_in(self.root().join("tmp")).doing(writing)?;
         let mut output = HashingWriter::new(BufWriter::with_capacity(BUFFER_BYTES, file.as_file()));
         (new.write)(&mut output).doing(writing)?;
         let (mut buffer, digest, size_bytes) = output.finish();
         buffer.flush().doing(writing)?;
+
         let layer = uncompressed((digest, size_bytes));
         if !is_stored(staging, &layer)? {
             staging.adopt_layer(&layer, file.path(), true, limits)?;
         }
+
         Ok(layer)
     }
 }

@@ -46,9 +46,11 @@ pub(super) fn stage(
         bytes_done: 0,
     };
     progress(state);
+
     let workers = jobs.len().min(MAX_WORKERS);
     let queue = Mutex::new(jobs.into_iter());
     let staging = &*staging;
+
     thread::scope(|scope| {
         // Bounded, so that workers wait while progress reports are pending.
         let (events, reports) = sync_channel(MAX_WORKERS);
@@ -59,6 +61,7 @@ pub(super) fn stage(
             })
             .collect();
         drop(events);
+
         let mut sum = Unpacked::default();
         let mut over = Ok(());
         for event in reports {
@@ -76,11 +79,13 @@ pub(super) fn stage(
             }
             progress(state);
         }
+
         let results: Vec<_> = handles.into_iter().map(|handle| handle.join()).collect();
         over?;
         for result in results {
             result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         }
+
         Ok(())
     })
 }
@@ -108,17 +113,21 @@ fn plan(staging: &mut Staging, found: &[SourceImage], reusable: &ReusableLayers)
             }
             continue;
         }
+
         if let LayerSource::Member(member) = source {
             check_size(layer, member.size())?;
         }
+
         let has_blob = reusable.contains(layer) && staging.has_blob(layer)?;
         let has_dir = staging.has_layer(&layer.diff_id);
         if has_blob && has_dir {
             continue;
         }
+
         let unpack = !has_dir && unpacking.insert(layer.diff_id.clone());
         jobs.push(Job { layer: layer.clone(), source: source.clone(), unpack });
     }
+
     // The largest layer decides how long the whole takes, so it starts first.
     jobs.sort_by_key(|job| std::cmp::Reverse(job.layer.blob_bytes));
     Ok(jobs)
@@ -145,6 +154,7 @@ fn work(
     loop {
         let job = queue.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).next();
         let Some(Job { layer, source, unpack }) = job else { return Ok(()) };
+
         let add =
             |inner| staging.add_layer(&layer, Reported { inner, events, unreported: 0 }, unpack, limits);
         match open(&source, &layer).and_then(add) {
@@ -186,6 +196,7 @@ impl Read for Reported<'_> {
                 return Err(io::Error::other("the import was cancelled"));
             }
         }
+
         Ok(read)
     }
 }

@@ -44,11 +44,13 @@ pub(super) fn find(
         ))
         .into());
     }
+
     let index = document::parse_root_index(index)?;
     let mut groups: BTreeMap<Label, Vec<Descriptor>> = BTreeMap::new();
     for descriptor in index.manifests() {
         groups.entry(label(descriptor)?).or_default().push(descriptor.clone());
     }
+
     let read = |digest: &Digest, _| source.read_document(&blob_name(digest), limits);
     let mut selector = Selector::new(&read, limits);
     let mut found: BTreeMap<Digest, SourceImage> = BTreeMap::new();
@@ -68,9 +70,11 @@ pub(super) fn find(
             image.tag = image.tag.take().or(label.tag.clone());
         }
     }
+
     if found.is_empty() {
         return Err(selector.into_problem());
     }
+
     Ok(found.into_values().collect())
 }
 
@@ -82,6 +86,7 @@ fn label(descriptor: &Descriptor) -> Result<Label, Fault> {
     if let Some(name) = annotation(descriptor, IMAGE_NAME) {
         return Ok(Label { name: Some(archive_name(name)?), tag: None });
     }
+
     Ok(match annotation(descriptor, REF_NAME) {
         // By the specification this is a tag, in practice often a whole name.
         // It may also be text that is neither; the image is then named like an unnamed one.

@@ -42,6 +42,7 @@ impl Store {
             let reusable = self.reusable_layers(reuse);
             Ok(super::store_images(self.stage()?, vec![found], &limits, &reusable, progress)?.remove(0))
         };
+
         run().map_err(|problem| problem.into_error(subject, self.root()))
     }
 }

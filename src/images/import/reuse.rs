@@ -50,6 +50,7 @@ impl Store {
             };
             verify().map_err(|fault| fault.into_error(&format!("layer {}", layer.blob), self.root()))?;
         }
+
         Ok(())
     }
 }

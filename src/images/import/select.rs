@@ -105,6 +105,7 @@ impl<'a> Selector<'a> {
         let Some(manifest_bytes) = self.read_verified(descriptor, DocumentKind::Manifest)? else {
             return Ok(());
         };
+
         let media_type = descriptor.media_type().to_string();
         let manifest = match document::parse(&manifest_bytes, &media_type, descriptor.digest().as_ref())? {
             Document::Index(_) if depth > MAX_DEPTH => {
@@ -115,6 +116,7 @@ impl<'a> Selector<'a> {
             }
             Document::Manifest(manifest) => manifest,
         };
+
         if let Some(reason) = document::artifact_reason(&manifest) {
             self.first_skip_reason.get_or_insert(reason);
             return Ok(());
@@ -126,11 +128,13 @@ impl<'a> Selector<'a> {
             }
             refuse!("blob {} is listed but missing", manifest.config().digest());
         };
+
         let image = document::image(&manifest_bytes, &manifest, &config_bytes, self.limits)?;
         let Some(rank) = image.platform.rank_on(&self.machine) else {
             self.other_platforms.insert(image.platform);
             return Ok(());
         };
+
         // The index may be finer than the configuration, which often leaves the variant out.
         let rank = platform(descriptor).and_then(|listed| listed.rank_on(&self.machine)).unwrap_or(rank);
         let found = SourceImage {
@@ -142,6 +146,7 @@ impl<'a> Selector<'a> {
             tag: None,
         };
         fitting.push((rank, found));
+
         Ok(())
     }
 
@@ -158,6 +163,7 @@ impl<'a> Selector<'a> {
             self.other_platforms.insert(other);
             return false;
         }
+
         annotation(descriptor, ATTESTATION).is_none()
     }
 
@@ -171,6 +177,7 @@ impl<'a> Selector<'a> {
             self.first_skip_reason.get_or_insert(format!("blob {digest} is listed but missing"));
             return Ok(None);
         };
+
         let actual = digest_bytes(&bytes);
         if actual != digest {
             refuse!("bad digest: blob {digest} holds {actual}");
@@ -178,6 +185,7 @@ impl<'a> Selector<'a> {
         if bytes.len() as u64 != size {
             refuse!("wrong size: blob {digest} has {} bytes, its descriptor says {size}", bytes.len());
         }
+
         Ok(Some(bytes))
     }
 }

@@ -24,6 +24,7 @@ impl Challenge {
             scheme = words.pop().unwrap_or(scheme);
             schemes.entry(scheme.clone()).or_default().extend(parameter);
         }
+
         let bearer = schemes.remove("bearer").and_then(|mut parameters| {
             Some(Challenge::Bearer {
                 realm: parameters.remove("realm")?,
@@ -47,6 +48,7 @@ fn split_unquoted(text: &str) -> Vec<String> {
             other => item.push(other),
         }
     }
+
     items.push(item);
     items
 }

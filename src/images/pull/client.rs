@@ -69,12 +69,14 @@ impl Client {
                     Error::Registry(format!("could not create an HTTP client: {}", cause(error)))
                 })
         };
+
         let host = if endpoint.host == DOCKER_HUB { DOCKER_HUB_API } else { &endpoint.host };
         let url = |scheme| {
             Url::parse(&format!("{scheme}://{host}/v2/"))
                 .map_err(|error| Error::Registry(format!("invalid registry address {host}: {error}")))
         };
         let plain = url("http")?;
+
         let mut client = Client {
             base: url("https")?,
             proxied: build(reqwest::Client::builder())?,
@@ -85,6 +87,7 @@ impl Client {
             runtime: Handle::current(),
             cancel,
         };
+
         if client.endpoint.plain_http || client.is_plain_loopback(&plain)? {
             client.base = plain;
         }
@@ -108,6 +111,7 @@ impl Client {
     pub fn get(&self, path: &str, offset: u64) -> Result<Option<Response>, Error> {
         let mut url = self.base.clone();
         url.set_path(&format!("/v2/{path}"));
+
         let mut authentications = 0;
         loop {
             let authorization = self.session().authorization.clone();
@@ -141,11 +145,13 @@ impl Client {
             }
             None => return Err(self.denied()),
         };
+
         let mut url = self.next_url(&self.base, &realm, false)?;
         let scope = scope.or(self.repository.as_ref().map(|name| format!("repository:{name}:pull")));
         url.query_pairs_mut()
             .extend_pairs(service.map(|service| ("service", service)))
             .extend_pairs(scope.iter().flat_map(|scopes| scopes.split(' ')).map(|scope| ("scope", scope)));
+
         let response = self.follow(&url, basic.as_ref(), 0)?;
         match response.status() {
             StatusCode::OK => auth::bearer(&self.read_body(response, MAX_SMALL_BODY_BYTES)?)
@@ -176,6 +182,7 @@ impl Client {
                 _ => return Ok(response),
             }
         }
+
         Err(Error::Registry(format!("{} redirected more than {MAX_REDIRECTS} times", self.host())))
     }
 
@@ -188,11 +195,13 @@ impl Client {
         if is_machine_local(&url) && !is_machine_local(&self.base) {
             return Err(Error::Registry(format!("{host} refers to a loopback or link-local address")));
         }
+
         let stays_local = is_loopback(host) && is_loopback(url.authority());
         if from.scheme() == "https" && url.scheme() != "https" && !may_drop_tls && !stays_local {
             let origin = url.origin().ascii_serialization();
             return Err(Error::Registry(format!("{host} uses HTTPS but refers to {origin}, which does not")));
         }
+
         Ok(url)
     }
 
@@ -209,6 +218,7 @@ impl Client {
             if offset > 0 {
                 request = request.header(RANGE, format!("bytes={offset}-"));
             }
+
             let delay = match self.wait(async { request.send().await })? {
                 Ok(response) => {
                     self.session().was_reachable = true;
@@ -246,6 +256,7 @@ impl Client {
                 return Err(Error::Store(crate::Error::Refused { what, reason }));
             }
         }
+
         Ok(body)
     }
 
@@ -310,6 +321,7 @@ impl Client {
             let when = delay.map_or("later".to_owned(), |delay| format!("in {} s", delay.as_secs()));
             text += &format!(": rate limit reached; try again {when}, log in, or set a mirror");
         }
+
         Error::Registry(text)
     }
 }

@@ -36,16 +36,19 @@ impl Repository {
             Some(digest) => ("digest", digest.as_str()),
             None => ("tag", name.tag().expect("a name has a tag or a digest")),
         };
+
         let Some(bytes) = self.read_document("manifests", reference)? else {
             return Err(Error::NotFound(format!(
                 "{kind} {reference} of {} was not found on {host}",
                 self.path
             )));
         };
+
         let actual = digest_bytes(&bytes);
         if name.digest().is_some_and(|expected| *expected != actual) {
             return Err(Error::Registry(format!("bad digest: {host} sent {actual} for {reference}")));
         }
+
         Ok(bytes)
     }
 
@@ -125,6 +128,7 @@ impl Download<'_> {
                 Ok(None) => "the response ended early".to_owned(),
                 Err(error) => cause(error),
             };
+
             attempt += 1;
             if attempt == MAX_ATTEMPTS {
                 let Download { digest, received, size_bytes, .. } = self;
@@ -146,6 +150,7 @@ impl Download<'_> {
                 self.digest
             )));
         };
+
         let offset = if response.status() == http::StatusCode::PARTIAL_CONTENT { self.received } else { 0 };
         Ok((response, offset))
     }

@@ -31,6 +31,7 @@ pub(super) fn client_config(ca_pem: &str) -> ClientConfig {
         [parse_certificates(ca_pem), parse_certificates(&String::from_utf8_lossy(&system))].concat();
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(trusted.iter().cloned());
+
     let provider = rustls::crypto::ring::default_provider();
     let verifier = Verifier { roots, trusted, algorithms: provider.signature_verification_algorithms };
     ClientConfig::builder_with_provider(Arc::new(provider))
@@ -73,6 +74,7 @@ impl ServerCertVerifier for Verifier {
                 self.algorithms.all,
             )?;
         }
+
         verify_server_name(&parsed, name)?;
         Ok(ServerCertVerified::assertion())
     }

@@ -40,6 +40,7 @@ pub fn parse(bytes: &[u8], content_type: Option<&str>) -> Result<Record, Error> 
     let content_type = content_type.and_then(|value| value.split(';').next()).unwrap_or_default();
     let media_type =
         document.media_type.filter(|own| !own.is_empty()).unwrap_or(content_type.trim().to_owned());
+
     let is_well_formed = match is_index_type(&media_type).filter(|_| document.schema_version == 2) {
         Some(true) => document.config.is_none() && document.layers.is_none(),
         Some(false) => document.config.is_some() && document.manifests.is_none(),
@@ -48,6 +49,7 @@ pub fn parse(bytes: &[u8], content_type: Option<&str>) -> Result<Record, Error> 
     if !is_well_formed {
         return Err(invalid("its fields do not match its media type"));
     }
+
     // Clients do not upload foreign layers.
     let is_uploaded = |layer: &&Descriptor| {
         !["nondistributable", "foreign"].iter().any(|word| layer.media_type.contains(word))
@@ -63,11 +65,13 @@ pub fn parse(bytes: &[u8], content_type: Option<&str>) -> Result<Record, Error> 
     if record.blobs.len() + record.manifests.len() > MAX_REFERENCES {
         return Err(invalid(&format!("it has more than {MAX_REFERENCES} references")));
     }
+
     if record.subject.is_some() {
         let own_type = document.artifact_type.filter(|own| !own.is_empty());
         record.artifact_type = own_type.or(document.config.map(|config| config.media_type));
         record.annotations = document.annotations.unwrap_or_default();
     }
+
     Ok(record)
 }
 

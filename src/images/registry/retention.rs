@@ -39,6 +39,7 @@ pub fn plan_removals(state: &ClusterState, repository: &Repository, now: Timesta
     let mut pending: Vec<OciDigest> =
         leased.filter_map(|(digest, _)| OciDigest::parse(digest).ok()).collect();
     pending.extend(repository.tags(state).into_values().map(OciDigest::from));
+
     let (mut live_manifests, mut live_blobs) = (BTreeSet::new(), BTreeSet::new());
     while let Some(digest) = pending.pop() {
         if !live_manifests.insert(digest.to_string()) {
@@ -52,6 +53,7 @@ pub fn plan_removals(state: &ClusterState, repository: &Repository, now: Timesta
             live_blobs.extend(record.blobs.iter().map(OciDigest::as_str));
         }
     }
+
     let mut removals = Vec::new();
     for kind in [Kind::Tag, Kind::Manifest, Kind::Blob] {
         for (id, setting) in records(kind) {
@@ -65,6 +67,7 @@ pub fn plan_removals(state: &ClusterState, repository: &Repository, now: Timesta
             }
         }
     }
+
     removals
 }
 
@@ -95,6 +98,7 @@ mod tests {
         let key = |kind, n| repository.key(kind, digest(n).as_str());
         let (old, now) = (Timestamp::default(), Timestamp::default().saturating_add(LEASE));
         let with_blob = |n| Record { blobs: vec![digest(n).into()], ..Record::default() };
+
         let mut state = ClusterState::default();
         let mut add = |key, value: serde_json::Value, updated_at| {
             state.settings.insert(
@@ -115,6 +119,7 @@ mod tests {
         add(key(Kind::Manifest, 2), json!(with_blob(12)), old);
         add(key(Kind::Manifest, 3), json!(Record { subject: Some(digest(2).into()), ..with_blob(13) }), old);
         add(key(Kind::Manifest, 4), json!(with_blob(14)), now);
+
         // Its image name is gone, as after `image rm`.
         add(
             repository.key(Kind::Tag, "removed"),
@@ -122,9 +127,11 @@ mod tests {
             old,
         );
         add(key(Kind::Manifest, 5), json!(with_blob(15)), old);
+
         for (n, written) in [(12, old), (13, old), (14, old), (15, old), (16, now)] {
             add(key(Kind::Blob, n), json!({}), written);
         }
+
         let expected = [repository.key(Kind::Tag, "removed"), key(Kind::Manifest, 5), key(Kind::Blob, 15)];
         assert_eq!(
             plan_removals(&state, &repository, now),

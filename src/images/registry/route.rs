@@ -52,6 +52,7 @@ impl<'a> Route<'a> {
             [digest, "referrers", name] => (name, Resource::Referrers(OciDigest::parse(digest)?)),
             _ => return Err(unknown()),
         };
+
         Ok(Route::Repository(name, resource))
     }
 }

@@ -62,12 +62,14 @@ impl Store {
                 keep.extend(keys_of(&image));
             }
         }
+
         for root in roots() {
             if self.contains(&root) {
                 keep.extend(keys_of(&self.image(&root)?));
             }
             keep.insert(Key::Blob(root));
         }
+
         Ok(keep)
     }
 
@@ -87,6 +89,7 @@ impl Store {
         if let Some(trash) = trash {
             fs::create_dir(trash).doing(|| format!("make {}", trash.display()))?;
         }
+
         let mut report = GcReport::default();
         let mut number = 0;
         let mut throw_away = |path: PathBuf| -> Result<(), Fault> {
@@ -97,6 +100,7 @@ impl Store {
                 result => result.doing(|| format!("remove {}", path.display())),
             }
         };
+
         // Durably remove markers first, so that an image without its blobs never appears complete.
         for manifest in self.names_in("manifests")? {
             if !keep.contains(&Key::Blob(manifest.clone())) {
@@ -104,6 +108,7 @@ impl Store {
                 report.images_removed += 1;
             }
         }
+
         sync_dir(&self.root().join("manifests"))?;
         for blob in self.names_in("blobs/sha256")? {
             if !keep.contains(&Key::Blob(blob.clone())) {
@@ -112,6 +117,7 @@ impl Store {
                 report.blobs_removed += 1;
             }
         }
+
         for layer in self.names_in("layers")? {
             if !keep.contains(&Key::Layer(layer.clone())) {
                 report.bytes_freed += self.record(&layer).unpacked_bytes;
@@ -120,6 +126,7 @@ impl Store {
                 report.layers_removed += 1;
             }
         }
+
         Ok(report)
     }
 }

@@ -145,6 +145,7 @@ impl Store {
         DirBuilder::new().recursive(true).mode(0o700).create(root).doing(opening)?;
         let root = root.canonicalize().doing(opening)?;
         fs::set_permissions(&root, fs::Permissions::from_mode(0o700)).doing(opening)?;
+
         let lock = File::options()
             .create(true)
             .truncate(false)
@@ -152,12 +153,14 @@ impl Store {
             .open(root.join("lock"))
             .doing(opening)?;
         rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).doing(opening)?;
+
         for dir in ["blobs/sha256", "layers", "manifests", "tmp"] {
             DirBuilder::new().recursive(true).mode(0o700).create(root.join(dir)).doing(opening)?;
         }
         for left in fs::read_dir(root.join("tmp")).doing(opening)? {
             remove_tree(&left.doing(opening)?.path())?;
         }
+
         Ok(Store(Arc::new(Inner {
             root,
             names: Mutex::default(),
@@ -176,6 +179,7 @@ impl Store {
         if !self.contains(manifest) {
             return Err(Error::NotFound(manifest.clone()));
         }
+
         let bytes = self.read_blob(manifest)?;
         let (parsed, config) =
             document::manifest(&bytes, "the manifest").map_err(|fault| self.damaged(manifest, fault))?;
@@ -207,6 +211,7 @@ impl Store {
             dirs.retain(|lower| *lower != dir);
             dirs.insert(0, dir);
         }
+
         Ok(dirs)
     }
 
@@ -216,6 +221,7 @@ impl Store {
         if dir.is_dir() {
             return Ok(dir);
         }
+
         let _one_at_a_time = self.0.repairing.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         let run = || -> Result<(), Fault> {
             let staging = self.stage()?;
@@ -225,6 +231,7 @@ impl Store {
         if !dir.is_dir() {
             run().map_err(|fault| self.damaged(&layer.blob, fault))?;
         }
+
         Ok(dir)
     }
 
@@ -250,6 +257,7 @@ impl Store {
                 unpacked_bytes: layers.iter().map(|layer| self.record(layer).unpacked_bytes).sum(),
             })
         };
+
         run().map_err(|fault| fault.into_error("the image store", self.root()))
     }
 
@@ -281,6 +289,7 @@ impl Store {
             _ => Error::from_io(format!("open blob {digest}"), error, self.root()),
         })?;
         let most = Limits::default().max_document_bytes;
+
         let mut bytes = Vec::new();
         file.take(most)
             .read_to_end(&mut bytes)

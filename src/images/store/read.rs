@@ -52,11 +52,13 @@ impl Store {
             io::ErrorKind::NotFound => Error::NotFound(digest.clone()),
             _ => io(error),
         })?;
+
         let size_bytes = file.metadata().map_err(io)?.len();
         if offset > size_bytes {
             let reason = format!("it has {size_bytes} bytes, and was asked for from byte {offset}");
             return Err(Error::Refused { what: format!("blob {digest}"), reason });
         }
+
         let mut reader = BlobReader {
             store: self.clone(),
             file,
@@ -64,6 +66,7 @@ impl Store {
             digest: digest.clone(),
             size_bytes,
         };
+
         let mut before = vec![0; 256 * 1024];
         let mut left = offset;
         while left > 0 {
@@ -76,6 +79,7 @@ impl Store {
                 }
             }
         }
+
         Ok(reader)
     }
 }
@@ -95,6 +99,7 @@ impl BlobReader {
         read.doing(|| format!("read blob {}", self.digest))
             .map_err(|fault| fault.into_error("the image store", self.store.root()))?;
         self.hash.update(&bytes);
+
         if bytes.is_empty() {
             let actual = std::mem::take(&mut self.hash).finish();
             if actual != self.digest {
@@ -102,6 +107,7 @@ impl BlobReader {
                 return Err(Error::Damaged { what, reason: format!("it holds {actual}") });
             }
         }
+
         Ok(bytes)
     }
 }

@@ -168,38 +168,46 @@ impl Staging {
             let mark = self.dir.join("manifests").join(manifest.hex());
             File::create(mark).doing(|| format!("mark image {manifest}"))?;
         }
+
         // One sync covers all written files. Only renames follow, which need no more disk space.
         let dir = File::open(&self.dir).doing(|| "open the staging directory".to_owned())?;
         rustix::fs::syncfs(&dir).doing(|| "sync the image store".to_owned())?;
+
         let staged = |part: &str| names_of(&self.dir.join(part));
         let layers = staged("layers")?;
         let blobs = staged("blobs")?;
         let mut names = self.store.names();
+
         // Records first: a directory without one appears empty, while a stray record is harmless.
         let (records, dirs): (Vec<_>, Vec<_>) = layers.into_iter().partition(|name| name.ends_with(".json"));
         for name in records.iter().chain(&dirs) {
             put(&self.dir.join("layers").join(name), &root.join("layers").join(name))?;
         }
+
         sync_dir(&root.join("layers"))?;
         for name in &blobs {
             put(&self.dir.join("blobs").join(name), &root.join("blobs/sha256").join(name))?;
         }
+
         sync_dir(&root.join("blobs/sha256"))?;
         for manifest in manifests {
             put(&self.dir.join("manifests").join(manifest.hex()), &self.store.mark_path(manifest))?;
         }
         sync_dir(&root.join("manifests"))?;
+
         // Pin under the same lock, so that GC cannot run between publishing and pinning.
         let digest = |hex: &String| Digest::new(&format!("sha256:{hex}")).ok();
         let mut keys: std::collections::BTreeSet<Key> =
             blobs.iter().filter_map(digest).map(Key::Blob).collect();
         keys.extend(dirs.iter().filter_map(digest).map(Key::Layer));
+
         for pin in &self.pins {
             keys.extend(pin.0.keys.iter().cloned());
         }
         for key in &keys {
             *names.pins.entry(key.clone()).or_default() += 1;
         }
+
         drop(names);
         Ok(Pin(std::sync::Arc::new(super::LeasedContent { store: self.store.clone(), keys })))
     }

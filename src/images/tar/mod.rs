@@ -119,6 +119,7 @@ impl<'a, R: Read> Reader<'a, R> {
                 }
                 return Ok(None);
             };
+
             match header.entry_type() {
                 EntryType::GNULongName => {
                     let name = self.long_name(&header)?;
@@ -145,10 +146,12 @@ impl<'a, R: Read> Reader<'a, R> {
         if most == 0 {
             return Ok(0);
         }
+
         let read = self.read_some(&mut buffer[..most])?;
         if read == 0 {
             refuse!("the archive is truncated: it ends inside an entry's data");
         }
+
         self.payload_left -= read as u64;
         Ok(read)
     }
@@ -164,15 +167,18 @@ impl<'a, R: Read> Reader<'a, R> {
             }
             size = declared;
         }
+
         let raw_path = header.path_bytes().into_owned();
         let path = agree(pax.path.take(), long_path, "names")?.unwrap_or(raw_path);
         let raw_link = header.link_name_bytes().map(|link| link.into_owned()).unwrap_or_default();
         let link = agree(pax.link.take(), long_link, "link names")?.unwrap_or(raw_link);
         let kind = kind_of(header.entry_type(), &path)?;
+
         // Some writers record a size for directories and links, but no data follows those.
         if kind != Kind::File {
             size = 0;
         }
+
         let id = |declared: Option<u32>, field: &[u8], name| match declared {
             Some(id) => Ok(id),
             None => number::id(field, name),
@@ -194,6 +200,7 @@ impl<'a, R: Read> Reader<'a, R> {
             path,
             link,
         };
+
         self.start_payload(entry.size)?;
         self.make_sparse(header, pax, &mut entry)?;
         entry.offset = self.position; // after the map of a sparse file
@@ -209,14 +216,17 @@ impl<'a, R: Read> Reader<'a, R> {
         if is_zeros(header.as_bytes()) {
             return Ok(None);
         }
+
         self.headers += 1;
         if self.headers > self.max_headers {
             refuse!("the archive has more than {} entries", self.max_headers);
         }
+
         let promised = number::size(&header.as_old().cksum, "checksum").ok();
         if promised != Some(number::checksum(header.as_bytes())) {
             refuse!("a header's checksum is wrong: the archive is damaged or not a tar archive");
         }
+
         Ok(Some(header))
     }
 
@@ -238,11 +248,13 @@ impl<'a, R: Read> Reader<'a, R> {
             refuse!("an extension header has {size} bytes; the limit is {}", self.limits.max_header_bytes);
         }
         self.start_payload(size)?;
+
         let mut content = vec![0; usize::try_from(size).unwrap_or_default()];
         let mut filled = 0;
         while filled < content.len() {
             filled += self.read_payload(&mut content[filled..])?;
         }
+
         self.skip_payload()?;
         Ok(content)
     }
@@ -267,6 +279,7 @@ impl<'a, R: Read> Reader<'a, R> {
     fn skip_payload(&mut self) -> Result<(), Fault> {
         let mut buffer = [0; 16 * 1024];
         while self.read_payload(&mut buffer)? > 0 {}
+
         let mut padding = std::mem::take(&mut self.padding) as usize;
         while padding > 0 {
             match self.read_some(&mut buffer[..padding])? {
@@ -275,6 +288,7 @@ impl<'a, R: Read> Reader<'a, R> {
                 read => padding -= read,
             }
         }
+
         Ok(())
     }
 

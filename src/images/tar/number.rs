@@ -56,9 +56,11 @@ fn base256(field: &[u8], name: &str) -> Result<i128, Fault> {
         // Twelve bytes at most: 96 bits and a sign fit.
         number = number << 8 | i128::from(byte);
     }
+
     if field.len() > 12 {
         refuse!("a header's {name} is too wide");
     }
+
     Ok(number)
 }
 
@@ -85,6 +87,7 @@ mod tests {
         assert_eq!(size(b"\0\0\0\0\0\0\0\0", "size").unwrap(), 0);
         assert_eq!(size(&[0x80, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 1], "size").unwrap(), (2 << 32) + 1);
         assert_eq!(time(&[0xff; 12]).unwrap(), -1);
+
         for bad in [
             &b"12x4\0\0\0\0"[..],
             b"-1\0\0\0\0\0\0",

@@ -33,6 +33,7 @@ impl Pax {
             }
             pax.apply(key, value)?;
         }
+
         Ok(pax)
     }
 
@@ -56,6 +57,7 @@ impl Pax {
                 _ => {}
             },
         }
+
         Ok(())
     }
 }
@@ -70,11 +72,13 @@ fn record(content: &[u8]) -> Result<Record<'_>, Fault> {
     if length <= space + 1 || length > content.len() || content[length - 1] != b'\n' {
         return Err(malformed());
     }
+
     let body = &content[space + 1..length - 1];
     let equals = body.iter().position(|b| *b == b'=').ok_or_else(malformed)?;
     if equals == 0 {
         return Err(malformed());
     }
+
     Ok((&body[..equals], &body[equals + 1..], &content[length..]))
 }
 
@@ -112,11 +116,13 @@ fn time(value: &[u8]) -> Result<(i64, u32), Fault> {
         Some(rest) => (true, rest),
         None => (false, text.as_ref()),
     };
+
     let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
     let seconds = decimal(whole.as_bytes(), "mtime")? as i64;
     if whole.is_empty() || !fraction.bytes().all(|b| b.is_ascii_digit()) {
         refuse!("a PAX mtime is not a valid time: {}", shown(value));
     }
+
     let nanos: u32 = format!("{:0<9}", &fraction[..fraction.len().min(9)]).parse().unwrap_or_default();
     Ok(match (negative, nanos) {
         (false, _) => (seconds, nanos),

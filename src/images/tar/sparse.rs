@@ -49,6 +49,7 @@ impl PaxSparse {
             }
             odd => refuse!("sparse files with GNU.sparse.{} are not supported", String::from_utf8_lossy(odd)),
         }
+
         Ok(())
     }
 }
@@ -76,13 +77,16 @@ impl<R: Read> Reader<'_, R> {
                 }
             }
         };
+
         if entry.kind != Kind::File {
             refuse!("{} is {} and yet sparse", shown(&entry.path), entry.kind.named());
         }
+
         entry.size = self.payload_left;
         let pieces =
             check_map(real_size, numbers, entry.size).map_err(|fault| fault.within(shown(&entry.path)))?;
         entry.sparse = Some(Sparse { real_size, pieces });
+
         Ok(())
     }
 
@@ -91,6 +95,7 @@ impl<R: Read> Reader<'_, R> {
         let Some(gnu) = header.as_gnu() else {
             refuse!("an entry is sparse in GNU's way, but its header is not GNU's");
         };
+
         let mut numbers = Vec::new();
         let mut add = |pairs: &[GnuSparseHeader]| -> Result<(), Fault> {
             for pair in pairs.iter().filter(|pair| !pair.is_empty()) {
@@ -103,6 +108,7 @@ impl<R: Read> Reader<'_, R> {
             Ok(())
         };
         add(&gnu.sparse)?;
+
         let mut more = gnu.is_extended();
         while more {
             let mut block = GnuExtSparseHeader::new();
@@ -112,6 +118,7 @@ impl<R: Read> Reader<'_, R> {
             add(block.sparse())?;
             more = block.is_extended();
         }
+
         Ok((number::size(&gnu.realsize, "sparse size")?, numbers))
     }
 
@@ -146,6 +153,7 @@ impl Lines {
                 }
                 self.at = 0;
             }
+
             let byte = self.block[self.at];
             self.at += 1;
             match byte {
@@ -162,6 +170,7 @@ fn check_map(real_size: u64, numbers: Vec<u64>, payload: u64) -> Result<Vec<(u64
     if numbers.len() % 2 == 1 {
         refuse!("the sparse map ends in the middle of a piece");
     }
+
     let pieces: Vec<(u64, u64)> = numbers.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect();
     let mut end = 0;
     let mut total: u64 = 0;
@@ -177,8 +186,10 @@ fn check_map(real_size: u64, numbers: Vec<u64>, payload: u64) -> Result<Vec<(u64
         end = *offset + *length;
         total += *length;
     }
+
     if total != payload {
         refuse!("the sparse map has {total} bytes of data, the archive {payload}");
     }
+
     Ok(pieces)
 }

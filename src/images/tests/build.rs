@@ -223,12 +223,14 @@ pub fn with_platform(mut descriptor: Value, architecture: &str) -> Value {
 pub fn docker_archive(layers: &[BuiltLayer], tags: &[&str]) -> Layout {
     let config = config(layers, &architecture()).to_string().into_bytes();
     let config_name = format!("{}.json", digest_bytes(&config).hex());
+
     let mut archive = Layout::default();
     let mut names = Vec::new();
     for (at, layer) in layers.iter().enumerate() {
         names.push(format!("{at:064}/layer.tar"));
         archive.files.insert(names[at].clone(), layer.blob.clone());
     }
+
     archive.files.insert(config_name.clone(), config);
     let listing = json!([{"Config": config_name, "RepoTags": tags, "Layers": names}]);
     archive.files.insert("manifest.json".into(), listing.to_string().into_bytes());

@@ -27,6 +27,7 @@ fn names_resolve_under_the_root_and_unsafe_content_is_neutralised() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let tar = Tar::new()
         .folder("/")
@@ -44,6 +45,7 @@ fn names_resolve_under_the_root_and_unsafe_content_is_neutralised() {
         .file("replaced/inner", b"")
         .file("replaced", b"file")
         .end();
+
     let root = unpacked(&open(temporary.path()), temporary.path(), &tar);
     let read = |name: &str| fs::read_to_string(root.join(name)).unwrap();
     assert_eq!(
@@ -99,6 +101,7 @@ fn artifacts_and_absent_variants_beside_an_image_are_skipped() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let mut layout = Layout::new();
     let image = layout.image(&[BuiltLayer::new(GZIP, &Tar::new().file("f", b"").end())], &architecture());
@@ -110,6 +113,7 @@ fn artifacts_and_absent_variants_beside_an_image_are_skipped() {
     let signature =
         layout.image(&[BuiltLayer::new("application/vnd.dev.cosign.simplesigning.v1+json", b"{}")], "");
     layout.index(&[attestation, named(signature, "shop:sha256-00.sig"), named(index, "shop:1")]);
+
     let loaded =
         import(&open(temporary.path()), &write(temporary.path(), "image.tar", &layout.tar())).unwrap();
     assert_eq!(loaded.len(), 1);

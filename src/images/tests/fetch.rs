@@ -80,9 +80,11 @@ impl Peer for TestPeer {
             if self.with.as_ref().is_none_or(|with| with == digest) { self.manner } else { Manner::Honest };
         let start = usize::try_from(offset).unwrap();
         let middle = (blob.len() / 2).max(start);
+
         let whole = blob[start..].to_vec();
         let half = blob[start..middle].to_vec();
         let wrong = |bytes: Vec<u8>| bytes.into_iter().map(|byte| byte ^ 0x55).collect::<Vec<u8>>();
+
         Ok(match manner {
             Manner::Honest => Box::new(Cursor::new(whole)),
             Manner::WrongBytes => Box::new(Cursor::new(wrong(whole))),
@@ -139,17 +141,20 @@ fn fetch_stores_a_complete_image_and_skips_existing_blobs() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let store = open(temporary.path());
     let (layout, manifest, layers) = shop();
     let peer = TestPeer::new("node-2", Manner::Honest, &layout);
     let fetched = fetch(&store, &manifest, &[&peer]).unwrap();
     assert_eq!(fetched.image.manifest, manifest);
+
     check_whole(&store, &manifest);
     assert_eq!(peer.asked().len(), 4);
     assert_eq!(names_in(&store, "tmp").len(), 0);
     fetch(&store, &manifest, &[&peer]).unwrap();
     assert_eq!(peer.asked().len(), 4, "it is here already");
+
     // For another image that shares a layer, only the new blobs are fetched.
     let new = BuiltLayer::new(GZIP, &Tar::new().file("new", b"new").end());
     let noise = BuiltLayer {
@@ -164,11 +169,13 @@ fn fetch_stores_a_complete_image_and_skips_existing_blobs() {
         (peer.asked().len(), peer.asked_for(&layers[1]), peer.asked_for(&new_layer)),
         (3, vec![], vec![0])
     );
+
     // A pin protects the whole image until it is dropped.
     assert_eq!(store.gc(Default::default).unwrap().images_removed, 1, "the other's pin is gone");
     check_whole(&store, &manifest);
     drop(fetched);
     store.gc(Default::default).unwrap();
+
     for dir in ["blobs/sha256", "layers", "manifests", "tmp"] {
         assert_eq!(names_in(&store, dir).len(), 0, "{dir}");
     }
@@ -179,6 +186,7 @@ fn malicious_peer_cannot_corrupt_the_store_or_block_other_peers() {
     if !is_root() {
         return;
     }
+
     let (layout, manifest, layers) = shop();
     let config = TestPeer::new("", Manner::Honest, &layout)
         .blobs
@@ -204,10 +212,12 @@ fn malicious_peer_cannot_corrupt_the_store_or_block_other_peers() {
             assert!(matches!(error, Error::NoSource { .. }), "{case}: {error}");
             assert!(error.to_string().contains("bad: "), "{case}: {error}");
             assert!(!store.contains(&manifest), "{case}: no half images");
+
             for blob in names_in(&store, "blobs/sha256") {
                 let bytes = std::fs::read(store.root().join("blobs/sha256").join(&blob)).unwrap();
                 assert_eq!(digest_bytes(&bytes).hex(), blob, "{case}");
             }
+
             let good = TestPeer::new("good", Manner::Honest, &layout);
             fetch(&store, &manifest, &[&bad, &good]).unwrap_or_else(|error| panic!("{case}: {error}"));
             check_whole(&store, &manifest);
@@ -221,12 +231,14 @@ fn interrupted_fetch_resumes_from_another_peer() {
     if !is_root() {
         return;
     }
+
     let (layout, manifest, layers) = shop();
     let temporary = tempfile::tempdir().unwrap();
     let store = open(temporary.path());
     let dying = TestPeer::with("dying", Manner::DiesInTheMiddle, Some(layers[1].clone()), &layout);
     let good = TestPeer::new("good", Manner::Honest, &layout);
     fetch(&store, &manifest, &[&dying, &good]).unwrap();
+
     let middle = dying.blobs[&layers[1]].len() as u64 / 2;
     assert_eq!((dying.asked_for(&layers[1]), good.asked_for(&layers[1])), (vec![0], vec![middle]));
     check_whole(&store, &manifest);
@@ -237,6 +249,7 @@ fn partial_download_is_kept_for_retry_until_gc() {
     if !is_root() {
         return;
     }
+
     let (layout, manifest, layers) = shop();
     let temporary = tempfile::tempdir().unwrap();
     let store = open(temporary.path());
@@ -244,13 +257,16 @@ fn partial_download_is_kept_for_retry_until_gc() {
     let good = TestPeer::new("good", Manner::Honest, &layout);
     fetch(&store, &manifest, &[&dying]).unwrap_err();
     assert_eq!(names_in(&store, "tmp").len(), 1);
+
     fetch(&store, &manifest, &[&good]).unwrap();
     assert_eq!(good.asked_for(&layers[1]), [dying.blobs[&layers[1]].len() as u64 / 2]);
     assert!(good.asked_for(&layers[0]).is_empty(), "the whole layer had come");
+
     store.gc(Default::default).unwrap();
     fetch(&store, &manifest, &[&dying]).unwrap_err();
     store.gc(Default::default).unwrap();
     assert_eq!(names_in(&store, "tmp").len(), 0);
+
     let again = TestPeer::new("again", Manner::Honest, &layout);
     fetch(&store, &manifest, &[&again]).unwrap();
     assert_eq!(again.asked_for(&layers[1]), [0]);
@@ -261,6 +277,7 @@ fn concurrent_fetches_download_each_layer_once() {
     if !is_root() {
         return;
     }
+
     let (layout, manifest, layers) = shop();
     let temporary = tempfile::tempdir().unwrap();
     let store = open(temporary.path());
@@ -273,6 +290,7 @@ fn concurrent_fetches_download_each_layer_once() {
             });
         }
     });
+
     for layer in &layers {
         assert_eq!(peer.asked_for(layer), [0], "fetched once");
     }
@@ -283,6 +301,7 @@ fn malicious_image_from_a_peer_is_rejected() {
     if !is_root() {
         return;
     }
+
     let climbing = BuiltLayer::new(GZIP, &Tar::new().file("../../etc/passwd", b"root").end());
     let mut layout = Layout::new();
     let config = config(std::slice::from_ref(&climbing), &architecture());
@@ -291,10 +310,12 @@ fn malicious_image_from_a_peer_is_rejected() {
     let manifest = |layers: &[serde_json::Value]| json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": config.clone(), "layers": layers});
     let mut mistyped = layer.clone();
     mistyped["mediaType"] = json!(PLAIN);
+
     let mut huge = layer.clone();
     huge["size"] = json!(1u64 << 60);
     let mut foreign = layer.clone();
     foreign["urls"] = json!(["http://127.0.0.1/layer"]);
+
     let own = layout.manifest(&manifest(std::slice::from_ref(&layer)));
     let cases = [
         (own.clone(), "`..`"),
@@ -308,6 +329,7 @@ fn malicious_image_from_a_peer_is_rejected() {
         ),
         (layout.blob(MANIFEST, b"not json"), "not valid"),
     ];
+
     for (descriptor, expected) in cases {
         let temporary = tempfile::tempdir().unwrap();
         let store = open(temporary.path());
@@ -328,12 +350,14 @@ fn blob_with_wrong_size_is_rejected() {
     if !is_root() {
         return;
     }
+
     for (wrong, expected_text) in [(1i64, "it ended after"), (-1, "it sent more than")] {
         let layers = [BuiltLayer::new(GZIP, &Tar::new().file("a", b"a").end())];
         let mut layout = Layout::new();
         let config = layout.blob(CONFIG, config(&layers, &architecture()).to_string().as_bytes());
         let mut layer = layout.blob(GZIP, &layers[0].blob);
         layer["size"] = json!(layer["size"].as_i64().unwrap() + wrong);
+
         let manifest = layout.manifest(
             &json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": [layer]}),
         );
@@ -350,6 +374,7 @@ fn fetch_on_a_full_disk_reports_it_and_leaves_no_partial_files() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let at = temporary.path().to_owned();
     in_own_mounts(move || {
@@ -359,6 +384,7 @@ fn fetch_on_a_full_disk_reports_it_and_leaves_no_partial_files() {
         let peer = TestPeer::new("node-2", Manner::Honest, &layout);
         // First a layer that fits until it is unpacked, then one that does not fit at all.
         assert!(peer.blobs[&layers[1]].len() < 500_000);
+
         let error = fetch(&store, &manifest, &[&peer]).unwrap_err();
         assert!(matches!(error, Error::DiskFull { .. }), "{error:?}");
         let noise: Vec<u8> = (0..1_000_000u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
@@ -379,11 +405,13 @@ fn corrupt_local_blob_is_refetched() {
     if !is_root() {
         return;
     }
+
     let (layout, manifest, layers) = shop();
     let temporary = tempfile::tempdir().unwrap();
     let store = open(temporary.path());
     let peer = TestPeer::new("node-2", Manner::Honest, &layout);
     fetch(&store, &manifest, &[&peer]).unwrap();
+
     let config = store.image(&manifest).unwrap().config_digest;
     let spoil = |digest: &Digest| {
         let path = store.root().join("blobs/sha256").join(digest.hex());
@@ -393,16 +421,19 @@ fn corrupt_local_blob_is_refetched() {
     };
     spoil(&config);
     assert!(matches!(store.image(&manifest), Err(Error::Damaged { .. })));
+
     // A layer whose directory is missing and whose blob is corrupt.
     spoil(&layers[0]);
     let dir = store.unpack(&manifest);
     assert!(dir.is_err());
+
     for dir in names_in(&store, "layers") {
         let path = store.root().join("layers").join(dir);
         if path.is_dir() {
             std::fs::remove_dir_all(path).unwrap();
         }
     }
+
     fetch(&store, &manifest, &[&peer]).unwrap();
     check_whole(&store, &manifest);
 }
@@ -416,6 +447,7 @@ fn image_lookup_stores_nothing() {
     let peers: [Arc<dyn Peer>; 1] = [peer.clone()];
     let image = store.look_up(&manifest, &peers, &Limits::default()).unwrap();
     assert_eq!((image.layers.len(), peer.asked_for(&layers[0]).len()), (2, 0));
+
     for dir in ["blobs/sha256", "layers", "manifests", "tmp"] {
         assert_eq!(names_in(&store, dir).len(), 0, "{dir}");
     }
@@ -428,11 +460,13 @@ fn a_blob_is_read_from_any_offset_and_verified_as_a_whole() {
     if !is_root() {
         return;
     }
+
     let (layout, manifest, layers) = shop();
     let temporary = tempfile::tempdir().unwrap();
     let store = open(temporary.path());
     let peer = TestPeer::new("node-2", Manner::Honest, &layout);
     fetch(&store, &manifest, &[&peer]).unwrap();
+
     let blob = &peer.blobs[&layers[1]];
     let read = |offset: u64| -> Result<Vec<u8>, Error> {
         let mut reader = store.read_blob_from(&layers[1], offset)?;
@@ -447,15 +481,18 @@ fn a_blob_is_read_from_any_offset_and_verified_as_a_whole() {
             all.extend(bytes);
         }
     };
+
     for offset in [0, 1, 300_000, blob.len()] {
         assert!(read(offset as u64).unwrap() == blob[offset..], "{offset}");
     }
     assert!(matches!(read(blob.len() as u64 + 1), Err(Error::Refused { .. })));
+
     // Damage before the offset is noticed too.
     let path = store.root().join("blobs/sha256").join(layers[1].hex());
     let mut bytes = blob.clone();
     bytes[7] ^= 1;
     std::fs::write(path, bytes).unwrap();
+
     for offset in [0, 300_000] {
         assert!(matches!(read(offset), Err(Error::Damaged { .. })), "{offset}");
     }

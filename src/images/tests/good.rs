@@ -34,6 +34,7 @@ fn all_archive_formats_unpack_to_the_same_layers() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let at = temporary.path();
     let forms: Vec<(&str, std::path::PathBuf)> = vec![
@@ -64,6 +65,7 @@ fn all_archive_formats_unpack_to_the_same_layers() {
             write(at, "docker.tar.zst", &zstd(&archive.tar()))
         }),
     ];
+
     let store = open(at);
     let mut dirs = Vec::new();
     for (form, source) in &forms {
@@ -74,12 +76,15 @@ fn all_archive_formats_unpack_to_the_same_layers() {
         assert_eq!(image.config.config().as_ref().unwrap().user().as_deref(), Some("1000:1000"), "{form}");
         dirs.push(store.unpack(&imported[0].manifest).unwrap());
     }
+
     // One directory per diff id, regardless of compression.
     assert!(dirs.iter().all(|these| *these == dirs[0]), "{dirs:?}");
     let [top, bottom] = &dirs[0][..] else { panic!("{dirs:?}") };
     assert_eq!(std::fs::read(bottom.join("bin/app")).unwrap(), b"#!/bin/sh\n");
+
     let whiteout = std::fs::symlink_metadata(top.join("etc/old")).unwrap();
     assert!(whiteout.file_type().is_char_device() && whiteout.rdev() == 0);
+
     let mut opaque = [0; 8];
     let length = rustix::fs::lgetxattr(top.join("data"), "trusted.overlay.opaque", &mut opaque[..]).unwrap();
     assert_eq!(&opaque[..length], b"y");
@@ -104,10 +109,12 @@ fn unpack_preserves_owners_modes_times_and_xattrs() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let store = open(temporary.path());
     // cap_net_bind_service=ep, as `setcap` stores it (version 2).
     let capability = b"\x01\x00\x00\x02\x00\x04\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00";
+
     let owned = |mode: u32, uid: u64, gid: u64| {
         move |header: &mut Header| {
             header.set_mode(mode);
@@ -115,6 +122,7 @@ fn unpack_preserves_owners_modes_times_and_xattrs() {
             header.set_gid(gid);
         }
     };
+
     let tar = Tar::new()
         .entry_with("./", EntryType::Directory, "", b"", owned(0o700, 5, 6))
         .entry_with("su", EntryType::Regular, "", b"x", owned(0o4755, 0, 0))
@@ -129,6 +137,7 @@ fn unpack_preserves_owners_modes_times_and_xattrs() {
         .entry_with("link", EntryType::Symlink, "/etc/shadow", b"", owned(0o777, 8, 9))
         .file("implied/parent/file", b"x")
         .end();
+
     let root = unpacked(&store, temporary.path(), &tar);
     let stat = |name: &str| std::fs::symlink_metadata(root.join(name)).unwrap();
     for (name, mode, uid, gid, mtime) in [
@@ -150,11 +159,13 @@ fn unpack_preserves_owners_modes_times_and_xattrs() {
             "{name}"
         );
     }
+
     assert_eq!(stat("pax").mtime_nsec(), 500_000_000);
     assert_eq!(std::fs::read_link(root.join("link")).unwrap(), Path::new("/etc/shadow"));
     assert_eq!(attribute(&root.join("capable"), "security.capability").as_deref(), Some(&capability[..]));
     assert_eq!(attribute(&root.join("capable"), "security.selinux"), None);
     assert_eq!(attribute(&root.join("pax"), "user.note").as_deref(), Some(&b"a\0b"[..]));
+
     // Setuid programs are out of other users' reach: only root may enter the store.
     let store_mode = std::fs::metadata(temporary.path().join("images")).unwrap().mode();
     assert_eq!(store_mode & 0o777, 0o700);
@@ -165,6 +176,7 @@ fn links_whiteouts_and_duplicate_entries_follow_the_oci_spec() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let store = open(temporary.path());
     let tar = Tar::new()
@@ -194,6 +206,7 @@ fn links_whiteouts_and_duplicate_entries_follow_the_oci_spec() {
         .file("opaque/.wh..wh..opq", b"")
         .file("opaque/own", b"")
         .end();
+
     let root = unpacked(&store, temporary.path(), &tar);
     let read = |name: &str| std::fs::read_to_string(root.join(name)).unwrap();
     assert_eq!((read("a").as_str(), read("d/b").as_str()), ("newer", "content"));
@@ -203,6 +216,7 @@ fn links_whiteouts_and_duplicate_entries_follow_the_oci_spec() {
     assert!(std::fs::symlink_metadata(root.join("lib")).unwrap().is_symlink());
     assert_eq!((read("kept").as_str(), read("back").as_str()), ("kept", "back"));
     assert!(std::fs::symlink_metadata(root.join("gone")).unwrap().file_type().is_char_device());
+
     for (name, is_opaque) in [("cleared", true), ("again", true), ("opaque", true), ("usr", false)] {
         let mark = attribute(&root.join(name), "trusted.overlay.opaque");
         assert_eq!(mark.as_deref() == Some(b"y"), is_opaque, "{name}");
@@ -215,10 +229,12 @@ fn hard_links_and_long_names_are_preserved() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let store = open(temporary.path());
     let dir = "n".repeat(200);
     let long = format!("{dir}/{}", "m".repeat(255));
+
     let odd = b"not-utf8-\xff\xfe";
     let tar = Tar::new()
         .long_name(long.as_bytes())
@@ -230,10 +246,12 @@ fn hard_links_and_long_names_are_preserved() {
         .long_name(odd)
         .file("short", b"odd")
         .end();
+
     let root = unpacked(&store, temporary.path(), &tar);
     assert_eq!(std::fs::read(root.join(&long)).unwrap(), b"gnu");
     assert_eq!(std::fs::read(root.join(&dir).join("pax")).unwrap(), b"pax");
     assert_eq!(std::fs::read(root.join(std::ffi::OsStr::from_bytes(odd))).unwrap(), b"odd");
+
     let inode = |path: &Path| std::fs::metadata(path).unwrap().ino();
     assert_eq!(inode(&root.join("hard")), inode(&root.join(&long)));
 }
@@ -246,24 +264,29 @@ fn sparse_files_of_every_format_keep_content_and_holes() {
     if !has_tool("tar") {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let at = temporary.path();
     let store = open(at);
     std::fs::create_dir(at.join("tree")).unwrap();
+
     // Forty pieces: more than fit into an old header, or its first extension.
     let mut content = vec![0; 8 << 20];
     for piece in 0..40 {
         content[piece * 200_000..][..5_000].fill(b'a' + (piece % 26) as u8);
     }
+
     let sparse = std::fs::File::create(at.join("tree/sparse")).unwrap();
     sparse.set_len(content.len() as u64).unwrap();
     for piece in 0..40 {
         sparse.write_all_at(&content[piece * 200_000..][..5_000], (piece * 200_000) as u64).unwrap();
     }
     std::fs::File::create(at.join("tree/hole")).unwrap().set_len(1 << 20).unwrap();
+
     // Ends in data, and not on a block: tar adds an empty piece after it.
     let tail = std::fs::File::create(at.join("tree/tail")).unwrap();
     tail.write_all_at(b"tail", 1 << 20).unwrap();
+
     for format in [
         &["--format=gnu"][..],
         &["--format=pax", "--sparse-version=0.0"],
@@ -274,11 +297,13 @@ fn sparse_files_of_every_format_keep_content_and_holes() {
         let mut tar = std::process::Command::new("tar");
         tar.arg("--sparse").args(format).arg("-cf").arg(&archive).arg("-C").arg(at.join("tree")).arg(".");
         assert!(tar.status().unwrap().success());
+
         let archive = std::fs::read(&archive).unwrap();
         assert!(archive.len() < 2 << 20, "{format:?}: tar wrote a sparse archive");
         let root = unpacked(&store, at, &archive);
         assert!(std::fs::read(root.join("sparse")).unwrap() == content, "{format:?}");
         assert!(std::fs::read(root.join("hole")).unwrap() == vec![0; 1 << 20], "{format:?}");
+
         let tail = std::fs::read(root.join("tail")).unwrap();
         assert!(tail.len() == (1 << 20) + 4 && tail.ends_with(b"\0tail"), "{format:?}");
         assert!(
@@ -293,23 +318,28 @@ fn multi_platform_import_selects_the_host_platform() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let store = open(temporary.path());
     let layer = |text: &str| BuiltLayer::new(GZIP, &Tar::new().file("which", text.as_bytes()).end());
     let mut layout = Layout::new();
     let own = with_platform(layout.image(&[layer("own")], &architecture()), &architecture());
     let mips = with_platform(layout.image(&[layer("mips")], "mips"), "mips");
+
     // Builders add an attestation beside each image, and single-platform archives omit other platforms.
     let mut attestation = with_platform(layout.image(&[layer("attestation")], "unknown"), "unknown");
     attestation["annotations"] = json!({"vnd.docker.reference.type": "attestation-manifest"});
     layout.files.remove(&Layout::blob_name(&layer("mips").blob));
+
     let index = json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": [mips, attestation, own]});
     let index = layout.blob(INDEX, index.to_string().as_bytes());
     layout.index(&[named(index, "ghcr.io/acme/shop:2")]);
+
     let imported = import(&store, &write(temporary.path(), "image.tar", &layout.tar())).unwrap();
     assert_eq!(imported.len(), 1);
     assert_eq!(imported[0].names, ["ghcr.io/acme/shop:2"]);
     assert_eq!(imported[0].platform.architecture, architecture());
+
     let root = store.unpack(&imported[0].manifest).unwrap().remove(0);
     assert_eq!(std::fs::read(root.join("which")).unwrap(), b"own");
 }
@@ -319,9 +349,11 @@ fn an_archive_may_hold_several_images_and_one_image_several_names() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let store = open(temporary.path());
     let layer = |text: &str| BuiltLayer::new(GZIP, &Tar::new().file("which", text.as_bytes()).end());
+
     let mut layout = Layout::new();
     let shop = layout.image(&[layer("shop")], &architecture());
     let blog = layout.image(&[layer("shop"), layer("blog")], &architecture());
@@ -335,10 +367,12 @@ fn an_archive_may_hold_several_images_and_one_image_several_names() {
         full(shop, "docker.io/library/shop:latest"),
         full(blog, "docker.io/acme/blog:1"),
     ]);
+
     // Docker from 25 on writes its old listing beside the layout; the layout counts.
     layout.files.insert("manifest.json".into(), b"[]".to_vec());
     let mut imported = import(&store, &write(temporary.path(), "image.tar", &layout.tar())).unwrap();
     imported.sort_by(|a, b| a.names.cmp(&b.names));
+
     let names: Vec<_> = imported.iter().map(|one| one.names.join(" ")).collect();
     assert_eq!(names, ["acme/blog:1", "shop:1 shop:latest"]);
     assert_eq!(store.usage().unwrap().layers, 2);
@@ -349,6 +383,7 @@ fn bare_tag_is_not_used_as_an_image_name() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let store = open(temporary.path());
     let mut layout = Layout::new();
@@ -363,6 +398,7 @@ fn duplicate_docker_layer_is_resolved_through_its_link() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let store = open(temporary.path());
     let archive = docker_archive(
@@ -370,6 +406,7 @@ fn duplicate_docker_layer_is_resolved_through_its_link() {
         &["shop"],
     );
     let third = format!("{:064}/layer.tar", 2);
+
     let target = format!("../{:064}/layer.tar", 0);
     let tar = archive.files.iter().fold(Tar::new(), |tar, (name, bytes)| match *name == third {
         true => tar.symlink(name, &target),
@@ -377,6 +414,7 @@ fn duplicate_docker_layer_is_resolved_through_its_link() {
     });
     let imported = import(&store, &write(temporary.path(), "image.tar", &tar.end())).unwrap();
     assert_eq!(imported[0].names, ["shop:latest"]);
+
     // Overlayfs refuses a repeated directory, and the upper one covers the lower.
     let dirs = store.unpack(&imported[0].manifest).unwrap();
     assert_eq!(dirs.len(), 2);
@@ -388,6 +426,7 @@ fn opaque_root_hides_lower_layers() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let store = open(temporary.path());
     let clearing = Tar::new().file(".wh..wh..opq", b"").file("only", b"").end();
@@ -403,6 +442,7 @@ fn import_progress_is_monotonic_and_reaches_its_total() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let store = open(temporary.path());
     let noise: Vec<u8> =
@@ -412,10 +452,12 @@ fn import_progress_is_monotonic_and_reaches_its_total() {
     let source = write(temporary.path(), "image.tar", &Layout::of(&layers).tar());
     let mut seen = Vec::new();
     store.import(&source, &Limits::default(), &mut |progress| seen.push(progress)).unwrap();
+
     let (first, last) = (seen[0], seen[seen.len() - 1]);
     assert_eq!((first.layers, first.layers_done, first.bytes_done), (2, 0, 0));
     assert_eq!((last.layers_done, last.bytes_done), (2, last.bytes));
     assert!(seen.len() > 8 && seen.is_sorted_by_key(|progress| progress.bytes_done), "{}", seen.len());
+
     // Again: nothing is left to read.
     seen.clear();
     store.import(&source, &Limits::default(), &mut |progress| seen.push(progress)).unwrap();

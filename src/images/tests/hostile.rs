@@ -55,6 +55,7 @@ fn snapshot(dir: &Path) -> BTreeMap<PathBuf, String> {
     while let Some(path) = pending.pop() {
         let metadata = std::fs::symlink_metadata(&path).unwrap();
         let content = if metadata.is_file() { std::fs::read(&path).unwrap() } else { Vec::new() };
+
         // Ignore directory times, which temporary entries may change.
         let time = if metadata.is_dir() { 0 } else { metadata.mtime() };
         let mut fact = format!("{:o} {}:{}", metadata.mode(), metadata.uid(), metadata.gid());
@@ -63,6 +64,7 @@ fn snapshot(dir: &Path) -> BTreeMap<PathBuf, String> {
             metadata.rdev(),
             super::super::streams::digest_bytes(&content)
         ));
+
         if !metadata.is_dir() {
             fact.push_str(&format!(" links {}", metadata.nlink()));
         }
@@ -71,6 +73,7 @@ fn snapshot(dir: &Path) -> BTreeMap<PathBuf, String> {
         }
         seen.insert(path, fact);
     }
+
     seen
 }
 
@@ -78,6 +81,7 @@ fn run(cases: Vec<Case>) {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let at = temporary.path();
     let host = at.join("host");
@@ -85,9 +89,11 @@ fn run(cases: Vec<Case>) {
     std::fs::write(host.join("secret"), "secret").unwrap();
     std::os::unix::fs::symlink("secret", host.join("link")).unwrap();
     let store = open(at);
+
     // Start with a stored image, which must stay unchanged.
     let good = Layout::of(&[BuiltLayer::new(GZIP, &Tar::new().file("good", b"good").end())]);
     let good = super::import(&store, &write(at, "good.tar", &good.tar())).unwrap();
+
     let before = (snapshot(&host), snapshot(&at.join("images")));
     let mut failures = Vec::new();
     for Case { name, reason, make } in cases {
@@ -108,10 +114,12 @@ fn run(cases: Vec<Case>) {
             }
             Ok(_) => failures.push(format!("{name}: accepted")),
         }
+
         if (snapshot(&host), snapshot(&at.join("images"))) != before {
             panic!("{name}: left something behind; so far: {failures:#?}");
         }
     }
+
     assert!(failures.is_empty(), "{failures:#?}");
     assert!(store.image(&good[0].manifest).is_ok());
 }

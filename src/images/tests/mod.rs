@@ -45,6 +45,7 @@ fn import(store: &Store, source: &Path) -> Result<Vec<super::Imported>, super::E
 fn in_own_mounts(test: impl FnOnce() + Send + 'static) {
     use nix::mount::{MsFlags, mount};
     use nix::sched::{CloneFlags, unshare};
+
     let thread = std::thread::spawn(move || {
         if let Err(error) = unshare(CloneFlags::CLONE_NEWNS) {
             crate::skipped::skipped(&format!("needs mount namespaces ({error})"));
@@ -54,6 +55,7 @@ fn in_own_mounts(test: impl FnOnce() + Send + 'static) {
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).expect("mounts of our own");
         test();
     });
+
     if let Err(panic) = thread.join() {
         std::panic::resume_unwind(panic);
     }

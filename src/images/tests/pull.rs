@@ -20,6 +20,7 @@ type Headers = BTreeMap<String, String>;
 fn serve(mut respond: impl FnMut(&str, &Headers) -> Vec<u8> + Send + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let host = listener.local_addr().unwrap().to_string();
+
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
@@ -30,6 +31,7 @@ fn serve(mut respond: impl FnMut(&str, &Headers) -> Vec<u8> + Send + 'static) ->
             let _ = stream.write_all(&respond(path, &headers));
         }
     });
+
     host
 }
 
@@ -103,6 +105,7 @@ fn expired_tokens_are_renewed_and_blob_storage_sees_no_credentials() {
             None => answer(&blobs, path),
             Some(_) => response(400, "", b""),
         });
+
         // Every token is good for one request.
         let mut token = 0;
         let (token_requests, requested) = mpsc::channel();
@@ -118,6 +121,7 @@ fn expired_tokens_are_renewed_and_blob_storage_sees_no_credentials() {
                     _ => response(401, "", b""),
                 };
             }
+
             if authorization != format!("Bearer {token}") {
                 let challenge = format!(
                     "www-authenticate: Bearer realm=\"http://{}/token\",service=\"mock\"",
@@ -125,6 +129,7 @@ fn expired_tokens_are_renewed_and_blob_storage_sees_no_credentials() {
                 );
                 return response(401, &challenge, b"");
             }
+
             token += 1;
             match path.contains("/blobs/") {
                 true => response(307, &format!("location: http://{storage}{path}"), b""),
@@ -138,6 +143,7 @@ fn expired_tokens_are_renewed_and_blob_storage_sees_no_credentials() {
             pull(store, endpoint(&host, Some("wrong")), "shop:1"),
             "wrong username or password",
         );
+
         verify_login(endpoint(&host, Some("right")), CancellationToken::new()).unwrap();
         assert_pulled(store, &pull(store, endpoint(&host, Some("right")), "shop:1").unwrap());
     });
@@ -156,17 +162,21 @@ fn a_pull_waits_out_a_rate_limit_and_resumes_a_broken_download() {
                 return response(429, "retry-after: 1", b"");
             };
             assert!(since.elapsed() >= Duration::from_secs(1), "Retry-After was ignored");
+
             if !path.ends_with(digest.as_str()) {
                 return answer(&layout, path);
             }
+
             ranges.send(headers.get("range").cloned().unwrap_or_default()).unwrap();
             downloads += 1;
             let mut whole = response(200, "", &blob);
+
             // The first two break off after 1,000 and 2,000 bytes; the second ignores the range.
             whole.truncate(whole.len() - blob.len() + downloads * 1_000);
             if downloads < 3 { whole } else { response(206, "", &blob[2_000..]) }
         });
         assert_pulled(store, &pull(store, endpoint(&host, None), "shop:1").unwrap());
+
         pull(store, endpoint(&host, None), "shop:1").expect("a second pull downloads no layer");
         assert_eq!(requested.try_iter().collect::<Vec<_>>(), ["", "bytes=1000-", "bytes=2000-"]);
     });
@@ -179,6 +189,7 @@ fn each_failure_has_its_own_message_and_leaves_nothing() {
         let (mut corrupt, mut incomplete, mut forged) = (good.clone(), good.clone(), good.clone());
         corrupt.files.get_mut(&Layout::blob_name(&layer().blob)).unwrap()[20] ^= 0xff;
         incomplete.files.remove(&Layout::blob_name(&layer().blob));
+
         let zeros = "0".repeat(64);
         forged.files.insert(format!("blobs/sha256/{zeros}"), good.files["index.json"].clone());
         for (layout, reference, expected) in [
@@ -191,6 +202,7 @@ fn each_failure_has_its_own_message_and_leaves_nothing() {
             let host = serve(move |path, _| answer(&layout, path));
             assert_fails(store, pull(store, endpoint(&host, None), reference), expected);
         }
+
         for (reply, expected) in [
             (response(429, "retry-after: 3600", b""), "rate limit reached; try again in 3600 s"),
             (response(302, "location: /again", b""), "redirected more than"),

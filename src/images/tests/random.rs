@@ -44,6 +44,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         );
         parts.prop_map(|(kind, name, target)| Step { kind, name, target })
     };
+
     let links = prop::collection::vec(step(b"2", &["a", "b", "a/b"]), 1..4);
     let others = prop::collection::vec(step(b"0012556", NAMES), 1..10);
     (links, others).prop_map(|(links, others)| [links, others].concat())
@@ -52,6 +53,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 /// Snapshots the state outside the layer: directory listings and the secret file's content and metadata.
 fn outside(at: &Path) -> (Vec<String>, String) {
     use std::os::unix::fs::MetadataExt;
+
     let host = at.join("host");
     let mut names = Vec::new();
     for dir in [at, &host] {
@@ -59,6 +61,7 @@ fn outside(at: &Path) -> (Vec<String>, String) {
             names.push(entry.unwrap().path().display().to_string());
         }
     }
+
     names.sort();
     let secret = std::fs::metadata(host.join("secret")).unwrap();
     let content = digest_bytes(&std::fs::read(host.join("secret")).unwrap());

@@ -60,10 +60,12 @@ fn the_text_of_a_chain_id_is_not_a_layer() {
     if !is_root() {
         return;
     }
+
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let text = format!("{} {}", layer("lower").diff_id, layer("upper").diff_id);
     std::fs::create_dir(store.root().join("layers").join(digest_bytes(text.as_bytes()).hex())).unwrap();
+
     let layout = Layout::of(&[BuiltLayer::new(PLAIN, text.as_bytes())]);
     let refusal = load(&store, &layout, &Reuse::LayersOf([].into())).unwrap_err().to_string();
     assert!(refusal.contains("too short"), "{refusal}");

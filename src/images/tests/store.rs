@@ -28,6 +28,7 @@ fn gc_removes_only_unreachable_content() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let at = temporary.path();
     let store = open(at);
@@ -37,6 +38,7 @@ fn gc_removes_only_unreachable_content() {
     drop((kept, other));
     let before = store.usage().unwrap();
     assert_eq!((before.images, before.layers, before.blobs), (2, 3, 7));
+
     let report = store.gc(|| [kept_id.clone()].into()).unwrap();
     assert_eq!((report.images_removed, report.layers_removed, report.blobs_removed), (1, 1, 3));
     let after = store.usage().unwrap();
@@ -48,6 +50,7 @@ fn gc_removes_only_unreachable_content() {
     assert!(matches!(store.image(&other_id), Err(Error::NotFound(_))));
     assert_eq!(store.unpack(&kept_id).unwrap().len(), 2);
     assert_eq!(names_in(&store, "tmp").len(), 0);
+
     // Without any root nothing stays, not even a record.
     store.gc(BTreeSet::new).unwrap();
     for dir in ["blobs/sha256", "layers", "manifests", "tmp"] {
@@ -60,6 +63,7 @@ fn a_pin_keeps_an_image_until_it_is_dropped() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let at = temporary.path();
     let store = open(at);
@@ -71,6 +75,7 @@ fn a_pin_keeps_an_image_until_it_is_dropped() {
         store.unpack(&manifest).unwrap();
         drop(holder);
     }
+
     let pin = store.pin(&manifest).unwrap();
     assert_eq!(store.gc(BTreeSet::new).unwrap().images_removed, 0);
     drop(pin);
@@ -83,12 +88,14 @@ fn gc_does_not_break_concurrent_imports() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let at = temporary.path();
     let store = open(at);
     let sources: Vec<_> = (0..3)
         .map(|n| archive(at, &format!("{n}.tar"), &[layer_of("shared"), layer_of(&n.to_string())]))
         .collect();
+
     let done = std::sync::atomic::AtomicBool::new(false);
     thread::scope(|scope| {
         let collector = scope.spawn(|| {
@@ -98,6 +105,7 @@ fn gc_does_not_break_concurrent_imports() {
             }
             removed
         });
+
         let importers: Vec<_> = sources
             .iter()
             .map(|source| {
@@ -111,6 +119,7 @@ fn gc_does_not_break_concurrent_imports() {
                 })
             })
             .collect();
+
         for importer in importers {
             importer.join().unwrap();
         }
@@ -124,6 +133,7 @@ fn concurrent_imports_and_unpacks_of_one_image_succeed() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let at = temporary.path();
     let store = open(at);
@@ -137,9 +147,11 @@ fn concurrent_imports_and_unpacks_of_one_image_succeed() {
         loading.into_iter().map(|one| one.join().unwrap()).collect()
     });
     assert!(dirs.iter().all(|these| *these == dirs[0]));
+
     // Concurrent callers also restore a lost layer directory.
     let manifest = store.list().unwrap().remove(0);
     std::fs::remove_dir_all(&dirs[0][1]).unwrap();
+
     thread::scope(|scope| {
         let unpacking: Vec<_> = (0..6).map(|_| scope.spawn(|| store.unpack(&manifest).unwrap())).collect();
         for one in unpacking {
@@ -155,15 +167,18 @@ fn store_is_locked_exclusively_and_survives_reopen() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let at = temporary.path();
     let store = open(at);
     let manifest = import(&store, &archive(at, "a", &[layer_of("a")])).unwrap().remove(0).manifest;
     let second = Store::open(&at.join("images"));
     assert!(matches!(second, Err(Error::InUse { .. })), "{:?}", second.err());
+
     let half_made = store.root().join("tmp/staging-7/layers/x");
     std::fs::create_dir_all(&half_made).unwrap();
     drop(store);
+
     let store = open(at);
     assert_eq!(names_in(&store, "tmp").len(), 0);
     assert_eq!(store.list().unwrap(), std::slice::from_ref(&manifest));
@@ -175,12 +190,14 @@ fn corruption_is_reported_and_blocks_gc() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let at = temporary.path();
     let store = open(at);
     let manifest = import(&store, &archive(at, "a", &[layer_of("a")])).unwrap().remove(0).manifest;
     let image = store.image(&manifest).unwrap();
     let blob = |digest: &nodectl_model::ids::Digest| store.root().join("blobs/sha256").join(digest.hex());
+
     let spoil = |path: &Path| {
         let whole = std::fs::read(path).unwrap();
         let mut spoilt = whole.clone();
@@ -195,12 +212,15 @@ fn corruption_is_reported_and_blocks_gc() {
         assert!(matches!(collected, Err(Error::Damaged { .. })), "{digest}: {collected:?}");
         std::fs::write(blob(digest), whole).unwrap();
     }
+
     // A layer's blob matters only when it must be unpacked again.
     let dir = store.unpack(&manifest).unwrap().remove(0);
     std::fs::remove_dir_all(&dir).unwrap();
+
     let whole = spoil(&blob(&image.layers[0].blob));
     assert!(matches!(store.unpack(&manifest), Err(Error::Damaged { .. })));
     assert!(!dir.exists() && names_in(&store, "tmp").is_empty());
+
     std::fs::write(blob(&image.layers[0].blob), whole).unwrap();
     store.unpack(&manifest).unwrap();
     assert!(dir.join("d/which").is_file());
@@ -211,12 +231,14 @@ fn import_on_a_full_disk_reports_it_and_cleans_up() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let at = temporary.path().to_owned();
     in_own_mounts(move || {
         let disk = at.join("disk");
         std::fs::create_dir(&disk).unwrap();
         super::mount("tmpfs", &disk, "tmpfs", "size=3m");
+
         let store = open(&disk);
         let noise: Vec<u8> =
             (0..500_000u32).flat_map(|n| n.wrapping_mul(2_654_435_761).to_le_bytes()).collect();
@@ -230,6 +252,7 @@ fn import_on_a_full_disk_reports_it_and_cleans_up() {
                 assert_eq!(names_in(&store, dir).len(), 0, "{dir}");
             }
         }
+
         let small = import(&store, &archive(&at, "small", &[layer_of("small")]));
         small.expect("what fits is loaded");
     });
@@ -242,6 +265,7 @@ fn child_process_loads_and_collects() {
     let Some(at) = std::env::var_os("NODECTL_TEST_FOLDER").map(PathBuf::from) else { return };
     let store = open(&at);
     std::fs::write(at.join("started"), "").unwrap();
+
     // The parent kills this process much earlier. The deadline covers a parent that died.
     let until = Instant::now() + Duration::from_secs(60);
     while Instant::now() < until {
@@ -257,10 +281,12 @@ fn killed_import_leaves_no_partial_images() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let at = temporary.path();
     archive(at, "a", &[layer_of("shared"), layer_of("a")]);
     archive(at, "b", &[layer_of("shared"), layer_of("b")]);
+
     for round in 0..12u64 {
         let _ = std::fs::remove_file(at.join("started"));
         let name = "tests::store::child_process_loads_and_collects";
@@ -271,16 +297,19 @@ fn killed_import_leaves_no_partial_images() {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
+
         let deadline = Instant::now() + Duration::from_secs(60);
         while !at.join("started").exists() && Instant::now() < deadline {
             thread::yield_now();
         }
+
         // A different moment each round; which one does not matter.
         thread::sleep(Duration::from_millis(3 + round * 7));
         child.kill().unwrap();
         child.wait().unwrap();
         let store = open(at);
         assert!(names_in(&store, "tmp").is_empty());
+
         for manifest in store.list().unwrap() {
             for dir in store.unpack(&manifest).unwrap() {
                 assert!(dir.join("d/which").is_file(), "round {round}: {}", dir.display());
@@ -294,6 +323,7 @@ fn image_limits_apply_across_all_layers() {
     if !is_root() {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let at = temporary.path();
     let store = open(at);

@@ -25,10 +25,12 @@ fn build(at: &Path) -> PathBuf {
     run("umoci", &["init", "--layout", "layout"], at);
     run("umoci", &["new", "--image", "layout:shop"], at);
     run("umoci", &["unpack", "--image", "layout:shop", "one"], at);
+
     let root = at.join("one/rootfs");
     for dir in ["bin", "etc/conf.d", "usr/lib", "var/cache/deep", "tmp"] {
         std::fs::create_dir_all(root.join(dir)).unwrap();
     }
+
     std::fs::set_permissions(root.join("tmp"), std::fs::Permissions::from_mode(0o1777)).unwrap();
     for (name, mode) in
         [("bin/app", 0o755), ("bin/su", 0o4755), ("etc/gone", 0o644), ("var/cache/deep/x", 0o600)]
@@ -36,6 +38,7 @@ fn build(at: &Path) -> PathBuf {
         write_dated(&root, name, name.as_bytes());
         std::fs::set_permissions(root.join(name), std::fs::Permissions::from_mode(mode)).unwrap();
     }
+
     let long = "etc/conf.d/".to_owned() + &"long".repeat(50);
     write_dated(&root, &long, b"long");
     chown(root.join(&long), Some(1234), Some(4321)).unwrap();
@@ -44,6 +47,7 @@ fn build(at: &Path) -> PathBuf {
     symlink("/etc/conf.d", root.join("absolute")).unwrap();
     run("umoci", &["repack", "--image", "layout:shop", "one"], at);
     run("umoci", &["unpack", "--image", "layout:shop", "two"], at);
+
     let root = at.join("two/rootfs");
     std::fs::remove_file(root.join("etc/gone")).unwrap();
     std::fs::remove_dir_all(root.join("var/cache")).unwrap();
@@ -54,6 +58,7 @@ fn build(at: &Path) -> PathBuf {
         &["config", "--image", "layout:shop", "--config.entrypoint", "/bin/app", "--config.user", "7"],
         at,
     );
+
     root
 }
 
@@ -67,6 +72,7 @@ fn tree(root: &Path) -> BTreeMap<PathBuf, String> {
             let path = entry.unwrap().path();
             let metadata = std::fs::symlink_metadata(&path).unwrap();
             assert!(!metadata.file_type().is_char_device(), "{}: a whiteout shows", path.display());
+
             let content = match metadata.file_type() {
                 kind if kind.is_file() => format!("{:?} {}", std::fs::read(&path).unwrap(), metadata.mtime()),
                 kind if kind.is_symlink() => format!("{:?}", std::fs::read_link(&path).unwrap()),
@@ -79,6 +85,7 @@ fn tree(root: &Path) -> BTreeMap<PathBuf, String> {
             seen.insert(path.strip_prefix(root).unwrap().to_owned(), fact);
         }
     }
+
     seen
 }
 
@@ -87,11 +94,13 @@ fn all_skopeo_formats_unpack_to_the_umoci_source_tree() {
     if !is_root() || !has_tool("umoci") || !has_tool("skopeo") {
         return;
     }
+
     let temporary = tempfile::tempdir().unwrap();
     let at = temporary.path().to_owned();
     in_own_mounts(move || {
         let expected = tree(&build(&at));
         assert!(expected.len() > 10);
+
         let copy = |to: &str, args: &[&str]| {
             // A policy of our own: the machine may have none.
             let mut all = vec!["--insecure-policy", "copy"];
@@ -103,6 +112,7 @@ fn all_skopeo_formats_unpack_to_the_umoci_source_tree() {
         copy("oci-archive:oci.tar:shop:1", &[]);
         copy("oci:zstd:shop:1", &["--dest-compress-format", "zstd", "--dest-compress"]);
         copy("oci:plain:shop:1", &["--dest-decompress"]);
+
         let store = open(&at);
         let mut all = Vec::new();
         for (source, names) in [
@@ -120,11 +130,13 @@ fn all_skopeo_formats_unpack_to_the_umoci_source_tree() {
             all.push(store.unpack(&imported[0].manifest).unwrap());
         }
         assert!(all.iter().all(|dirs| *dirs == all[0]), "one folder for each content: {all:#?}");
+
         let merged = at.join("merged");
         std::fs::create_dir(&merged).unwrap();
         let lower: Vec<_> = all[0].iter().map(|dir| dir.display().to_string()).collect();
         mount("overlay", &merged, "overlay", &format!("lowerdir={}", lower.join(":")));
         assert_eq!(tree(&merged), expected);
+
         let inode = |name: &str| std::fs::metadata(merged.join(name)).unwrap().ino();
         assert_eq!(inode("bin/app"), inode("bin/linked"));
     });

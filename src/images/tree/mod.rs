@@ -182,6 +182,7 @@ fn check_supported(entry: &Entry) -> Result<(), Fault> {
             shown(&entry.path)
         );
     }
+
     Ok(())
 }
 

@@ -59,12 +59,14 @@ pub(super) fn set_by_name(
     let (uid, gid) = owner(entry);
     fs::chownat(dir, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)
         .doing(|| format!("give {} to its owner", shown(&entry.path)))?;
+
     if let Some(mode) = mode {
         debug_assert_eq!(entry.kind, Kind::Fifo);
         // The directory is private, so nothing can have replaced the fifo since its creation.
         fs::chmodat(dir, name, mode, AtFlags::empty())
             .doing(|| format!("set the mode of {}", shown(&entry.path)))?;
     }
+
     set_time_by_name(dir, name, entry.mtime)
 }
 
@@ -105,6 +107,7 @@ fn set_xattr(fd: BorrowedFd<'_>, entry: &Entry, name: &[u8], value: &[u8]) -> Re
     if !is_kept(name) {
         return Ok(());
     }
+
     match fs::fsetxattr(fd, name, value, XattrFlags::empty()) {
         // File systems without user attributes (older tmpfs) still run every program.
         Err(Errno::OPNOTSUPP) if name.starts_with(b"user.") => Ok(()),

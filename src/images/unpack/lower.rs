@@ -45,6 +45,7 @@ impl Lower {
                     _ => break,
                 }
             }
+
             top.get_or_insert(metadata);
             let is_opaque = lgetxattr(&path, super::attributes::OPAQUE, &mut [0u8; 1][..]).is_ok();
             parts.push(path);
@@ -52,6 +53,7 @@ impl Lower {
                 break;
             }
         }
+
         top.map_or(LowerEntry::Other, |metadata| LowerEntry::Directory(Lower(parts), metadata))
     }
 

@@ -60,6 +60,7 @@ pub fn unpack(
     while let Some(entry) = reader.next()? {
         unpacker.add(&entry, &mut reader)?;
     }
+
     // Bytes after the end marker are no entries, but they count towards the digest.
     reader.skip_trailer()?;
     Ok((unpacker.so_far, unpacker.root.finish()?))
@@ -202,6 +203,7 @@ impl Unpacker<'_> {
             file.write_all(&self.buffer[..read]).doing(|| String::from("write a file of the layer"))?;
             length -= read as u64;
         }
+
         Ok(())
     }
 
@@ -210,6 +212,7 @@ impl Unpacker<'_> {
             || refuse!("it is a hard link to {}, which the layer does not have", shown(&entry.link));
         let (target_parent, target_name) = paths::hard_link_target(&entry.link, self.limits)?;
         let Some(target_parent) = self.root.existing_dir(&target_parent)? else { return missing() };
+
         let target_dir = target_parent.as_fd();
         match root::stat_entry(target_dir, &target_name)? {
             // `linkat` links a symbolic link itself, never its target.
@@ -221,9 +224,11 @@ impl Unpacker<'_> {
             }
             ExistingEntry::Nothing => return missing(),
         }
+
         if root::same_file(dir, name, target_dir, &target_name)? {
             return Ok(());
         }
+
         self.root.remove(dir, name)?;
         match fs::linkat(target_dir, &*target_name, dir, name, AtFlags::empty()) {
             // The target was inside the directory that the link replaces.

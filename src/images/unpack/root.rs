@@ -78,6 +78,7 @@ impl<'a> Root<'a> {
     pub fn new(dir: BorrowedFd<'_>, lower: &[PathBuf], limits: &'a Limits) -> Result<Self, Fault> {
         let fd = dir.try_clone_to_owned().doing(|| "open the layer's directory".to_owned())?;
         fs::fchmod(&fd, Mode::from_raw_mode(FOLDER_MODE)).doing(|| "set the layer's mode".to_owned())?;
+
         Ok(Root {
             root: Rc::new(Directory { fd, path: Vec::new() }),
             lower: Lower(lower.to_vec()),
@@ -104,11 +105,13 @@ impl<'a> Root<'a> {
         {
             return Ok(Some(directory.clone()));
         }
+
         let found = match self.open_without_links(path) {
             Some(directory) => Some(directory),
             None => self.walk(path, missing)?,
         };
         self.last = found.clone().map(|directory| (path.to_vec(), directory));
+
         Ok(found)
     }
 
@@ -126,6 +129,7 @@ impl<'a> Root<'a> {
         let reversed = |path: &[u8]| -> Vec<Vec<u8>> {
             path.rsplit(|b| *b == b'/').filter(|name| !matches!(*name, b"" | b".")).map(Vec::from).collect()
         };
+
         let mut pending = reversed(path);
         let mut stack = vec![(self.root.clone(), self.lower.clone())];
         let mut links = 0;
@@ -137,6 +141,7 @@ impl<'a> Root<'a> {
             if stack.len() > self.limits.max_path_depth || name.len() > self.limits.max_name_bytes {
                 refuse!("its parent {} resolves to a path that is too long", shown(path));
             }
+
             let (parent, lower) = stack.last().expect("the root is never popped");
             let below = match lower.0.is_empty() || attributes::is_opaque(parent.as_fd()) {
                 true => LowerEntry::Other,
@@ -156,6 +161,7 @@ impl<'a> Root<'a> {
                     continue;
                 }
             };
+
             links += 1;
             if links > MAX_LINKS {
                 refuse!("its parent {} is a loop of symbolic links", shown(path));
@@ -165,6 +171,7 @@ impl<'a> Root<'a> {
             }
             pending.extend(reversed(&target));
         }
+
         Ok(stack.pop().map(|(directory, _)| directory))
     }
 
@@ -193,6 +200,7 @@ impl<'a> Root<'a> {
                 fd
             }
         };
+
         let lower = if let LowerEntry::Directory(lower, _) = below { lower } else { Lower::default() };
         Ok((Rc::new(Directory { fd, path }), lower))
     }
@@ -249,6 +257,7 @@ impl<'a> Root<'a> {
                 implied.add(path);
             }
         }
+
         Ok(implied)
     }
 }

@@ -225,6 +225,7 @@ impl AutoscaledProcess<'_> {
             demand.is_complete &= measured == load.ready;
             demand.is_overloaded |=
                 total.saturating_mul(100) > capacity.saturating_mul(100 + TOLERANCE_PERCENT);
+
             let utilization = Some(total.saturating_mul(1000) / target);
             if measured > 0 && utilization > highest {
                 highest = utilization;
@@ -233,12 +234,14 @@ impl AutoscaledProcess<'_> {
                     format!("{name} is {} in total, for a target of {} each", format(total), format(target));
             }
         }
+
         demand
     }
 
     fn metrics(&self, load: &Load) -> impl Iterator<Item = Metric> {
         let (policy, spec) = (self.policy, self.spec);
         let share = |whole: u64, percent: u32| whole.saturating_mul(percent.into()) / 100;
+
         // Unlike CPU and requests, memory is not divided among the extra instances of a rollout.
         let measured = u64::from(load.with_resources);
         let memory_bytes = load.memory_bytes / measured.max(1) * measured.min(self.count().into());
@@ -272,6 +275,7 @@ impl AutoscaledProcess<'_> {
                 format: |milli| format!("{}/s", thousandths(milli)),
             }),
         ];
+
         metrics.into_iter().flatten()
     }
 }

@@ -53,14 +53,17 @@ pub fn slots(count: u32, weights: &Weights) -> Weights {
     if count == 0 || sum == 0 {
         return Weights::new();
     }
+
     let exact = |weight: &u32| u64::from(count) * u64::from(*weight);
     let mut slots: Weights = weights.iter().map(|(r, weight)| (*r, (exact(weight) / sum) as u32)).collect();
     let mut by_remainder: Vec<_> = weights.iter().map(|(r, w)| (Reverse(exact(w) % sum), *r)).collect();
     by_remainder.sort_unstable();
+
     let left = count - slots.values().sum::<u32>();
     for (_, release) in by_remainder.into_iter().take(left as usize) {
         *slots.entry(release).or_default() += 1;
     }
+
     let without: Vec<ReleaseNumber> = slots.iter().filter(|(_, n)| **n == 0).map(|(r, _)| *r).collect();
     for release in without {
         // Take from the release with the most instances; on a tie, from the older one.
@@ -70,6 +73,7 @@ pub fn slots(count: u32, weights: &Weights) -> Weights {
         }
         slots.insert(release, 1);
     }
+
     slots
 }
 

@@ -122,6 +122,7 @@ impl ConfigRecord {
                 None => self.values.remove(name),
             };
         }
+
         if self.values.len() > VARIABLES_MAX {
             return Err(format!(
                 "the config of {} would have {} variables; it has at most {VARIABLES_MAX}: put more into a file of the image",
@@ -129,6 +130,7 @@ impl ConfigRecord {
                 self.values.len()
             ));
         }
+
         let bytes: usize = self.values.iter().map(|(name, value)| name.len() + value.len()).sum();
         if bytes > VALUES_BYTES_MAX {
             return Err(format!(
@@ -136,11 +138,13 @@ impl ConfigRecord {
                 self.key
             ));
         }
+
         self.number += 1;
         self.history.push_back(ConfigChange { number: self.number, at, by: by.to_owned(), changes });
         while self.history.len() > CHANGES_KEPT || self.history_bytes() > HISTORY_BYTES_MAX {
             self.history.pop_front();
         }
+
         Ok(())
     }
 
@@ -198,6 +202,7 @@ pub fn check_variable(name: &str, value: &str) -> Result<(), String> {
             "{name:?} is one of nodectl's own: choose a name that does not begin with NODECTL_"
         ));
     }
+
     Ok(())
 }
 
@@ -336,6 +341,7 @@ mod tests {
             "an empty value is a value"
         );
         assert_eq!(merged.origins["B"], set("db-eu"));
+
         let overrides: Vec<String> = merged.overrides.iter().map(ToString::to_string).collect();
         assert_eq!(
             overrides,
@@ -379,12 +385,15 @@ mod tests {
         for n in 0..60 {
             change(&mut record, "A".into(), n.to_string()).unwrap();
         }
+
         assert_eq!((record.number, record.history.len()), (60, CHANGES_KEPT));
         assert_eq!(record.history.back().unwrap().changes["A"].before.as_deref(), Some("58"));
+
         for n in 0..30 {
             change(&mut record, "LONG".into(), n.to_string().repeat(50_000)).unwrap();
         }
         assert!(record.history.len() < 30 && record.history_bytes() <= HISTORY_BYTES_MAX);
+
         let long = change(&mut record.clone(), "B".into(), "x".repeat(260_000)).expect_err("too long");
         assert!(long.contains("bytes long"), "{long}");
         let many = (0..=VARIABLES_MAX).try_for_each(|n| change(&mut record, format!("V{n}"), "1".into()));
@@ -403,6 +412,7 @@ mod tests {
             let error = check_variable(name, "1").expect_err(name);
             assert!(error.contains(part), "{name}: {error}");
         }
+
         assert!(check_variable("A", "\0").is_err());
         assert_eq!(check_variable("app.name-1", "any \n text"), Ok(()));
     }

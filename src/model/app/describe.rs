@@ -78,6 +78,7 @@ pub fn describe(spec: &AppSpec) -> Lines {
         let sets: Vec<&str> = spec.config_sets().iter().map(|set| set.as_str()).collect();
         lines.insert("config".into(), sets.join(", ").into());
     }
+
     for route in &spec.routes {
         let place = format!("{}{}", route.host.as_deref().unwrap_or("*"), route.path);
         let words = [vec![route.process.to_string()], route.options.summary()].concat().join(" ");
@@ -85,6 +86,7 @@ pub fn describe(spec: &AppSpec) -> Lines {
         let entry = lines.entry(format!("route.{place}"));
         entry.and_modify(|line| line.value += &format!("; {words}")).or_insert(words.into());
     }
+
     for service in &spec.tcp {
         let port = service.port.map_or("allotted".to_owned(), |port| port.to_string());
         lines.insert(format!("tcp.{}", service.process), port.into());
@@ -92,6 +94,7 @@ pub fn describe(spec: &AppSpec) -> Lines {
             lines.insert(format!("tcp.{}.public_port", service.process), port.to_string().into());
         }
     }
+
     for (name, process) in &spec.processes {
         // Derived from the main process, which is already described.
         if process.once {
@@ -99,6 +102,7 @@ pub fn describe(spec: &AppSpec) -> Lines {
             lines.insert("deploy.release_command".into(), command.into());
             continue;
         }
+
         of_variables(&format!("process.{name}"), process, &mut lines);
         let mut put = |key: &str, value: String| {
             lines.insert(format!("process.{name}.{key}"), value.into());
@@ -109,15 +113,18 @@ pub fn describe(spec: &AppSpec) -> Lines {
         process.uptests.iter().for_each(|uptests| uptests.describe(&mut put));
         process.autoscale.iter().for_each(|autoscale| autoscale.describe(&mut put));
     }
+
     let mut put = |key: &str, value: String| {
         lines.insert(key.to_owned(), value.into());
     };
     spec.alerts.iter().for_each(|alerts| alerts.describe(&mut put));
+
     for job in &spec.jobs {
         // An app may have many jobs, so only the keys that differ from the defaults are listed.
         let defaults = of_job(&JobSpec::new(job.name.clone()));
         lines.extend(of_job(job).into_iter().filter(|(key, line)| defaults.get(key) != Some(line)));
     }
+
     of_policy(&spec.deploy, &mut lines);
     of_network(&spec.network, &mut lines);
     lines
@@ -131,11 +138,13 @@ fn of_network(network: &NetworkSpec, lines: &mut Lines) {
     if network.declared_callers_only {
         lines.insert("network.callers".into(), "declared".to_owned().into());
     }
+
     if let Some(groups) = &network.egress {
         let names: Vec<&str> = groups.iter().map(String::as_str).collect();
         let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
         lines.insert("network.egress".into(), names.into());
     }
+
     for (key, value) in &network.published {
         lines.insert(format!("publish.{key}"), Line::variable(value, None));
     }
@@ -148,6 +157,7 @@ fn of_job(job: &JobSpec) -> Lines {
     let mut lines = Lines::new();
     let prefix = format!("job.{}", job.name);
     of_variables(&prefix, &job.process, &mut lines);
+
     let mut put = |key: &str, value: String| {
         lines.insert(format!("{prefix}.{key}"), value.into());
     };
@@ -155,6 +165,7 @@ fn of_job(job: &JobSpec) -> Lines {
     of_container(&job.process, &mut put);
     of_placement(&job.process.placement, &mut put);
     job.describe(&mut put);
+
     lines
 }
 
@@ -165,6 +176,7 @@ fn of_variables(prefix: &str, process: &ProcessSpec, lines: &mut Lines) {
     for (key, secret) in &process.secrets {
         lines.insert(format!("{prefix}.env.{key}.secret"), secret_line(secret));
     }
+
     for SecretFile { file, secret, mode, user } in &process.secret_files {
         for (key, value) in [("mode", mode.map(|mode| format!("{mode:04o}"))), ("user", user.clone())] {
             lines.extend(value.map(|value| (format!("{prefix}.secrets.{file}.{key}"), Line::from(value))));
@@ -187,11 +199,13 @@ fn of_process(process: &ProcessSpec, put: &mut impl FnMut(&str, String)) {
     if let Some(max) = process.cpu_max_milli {
         put("cpu_max", Cpu(max).to_string());
     }
+
     put("memory", Bytes(process.memory_bytes).to_string());
     put("pids_max", process.pids_max.to_string());
     if let Some(port) = process.port {
         put("port", port.to_string());
     }
+
     let health = &process.health;
     let asked = |check: &Check| match check {
         Check::Tcp => "tcp".to_owned(),
@@ -204,12 +218,14 @@ fn of_process(process: &ProcessSpec, put: &mut impl FnMut(&str, String)) {
     put("health.unhealthy", health.unhealthy.to_string());
     put("health.healthy", health.healthy.to_string());
     put("health.grace", time(health.grace));
+
     if let Some(liveness) = &process.liveness {
         put("liveness", asked(&liveness.check));
         put("liveness.interval", time(liveness.interval));
         put("liveness.timeout", time(liveness.timeout));
         put("liveness.unhealthy", liveness.unhealthy.to_string());
     }
+
     put("stop.signal", process.stop.signal.map_or("the image's".into(), |number| number.to_string()));
     put("stop.grace", time(process.stop.grace));
     if process.user_namespace == UserNamespace::Host {
@@ -218,6 +234,7 @@ fn of_process(process: &ProcessSpec, put: &mut impl FnMut(&str, String)) {
     if process.read_only_root {
         put("read_only_root", "true".into());
     }
+
     for mount in &process.mounts {
         let access = if mount.read_only { ", read only" } else { "" };
         let source = match &mount.source {
@@ -263,6 +280,7 @@ fn of_placement(placement: &Placement, put: &mut impl FnMut(&str, String)) {
             },
         );
     }
+
     for constraint in &placement.constraints {
         put(&format!("where.{}", constraint.attribute), constraint.to_string());
     }
@@ -276,24 +294,29 @@ fn of_placement(placement: &Placement, put: &mut impl FnMut(&str, String)) {
         let key = format!("prefer.{}", preference.constraint.attribute);
         put(&key, format!("{} (weight {})", preference.constraint, preference.weight));
     }
+
     for affinity in &placement.affinities {
         let must =
             if affinity.required { "required".to_owned() } else { format!("weight {}", affinity.weight) };
         put(if affinity.away { "away" } else { "near" }, format!("{} ({must})", affinity.to()));
     }
+
     if placement.packing == Packing::Binpack {
         put("pack", "tight".into());
     }
+
     match placement.extent {
         Extent::Count => {}
         Extent::PerZone(count) => put("per_zone", count.to_string()),
         Extent::Everywhere => put("everywhere", "true".into()),
     }
+
     for (key, is_on) in [("all_zones", placement.all_zones), ("exclusive", placement.exclusive)] {
         if is_on {
             put(key, "true".into());
         }
     }
+
     if placement.reschedule != usual.reschedule {
         put("reschedule", time(placement.reschedule));
     }
@@ -304,6 +327,7 @@ fn of_policy(policy: &DeployPolicy, lines: &mut Lines) {
         Share::Count(count) => count.to_string(),
         Share::Percent(percent) => format!("{percent}%"),
     };
+
     let strategy = match policy.strategy {
         Strategy::Rolling => "rolling",
         Strategy::Recreate => "recreate",
@@ -319,10 +343,12 @@ fn of_policy(policy: &DeployPolicy, lines: &mut Lines) {
     ] {
         lines.insert(format!("deploy.{key}"), value.into());
     }
+
     if policy.strategy.tries_first() {
         lines.insert("deploy.auto_promote".into(), policy.auto_promote.to_string().into());
     }
     let Some(canary) = &policy.canary else { return };
+
     let judge: Vec<String> = canary.judge.iter().map(ToString::to_string).collect();
     for (key, value) in [
         ("weight", canary.weight.to_string()),
@@ -371,6 +397,7 @@ mod tests {
             .map(|d| format!("{}: {:?} -> {:?}", d.key, value(&d.before), value(&d.after)))
             .collect();
         assert_eq!(actual.len(), 5, "{actual:#?}");
+
         for line in [
             "env.A: Some(\"1\") -> None",
             "env.B: Some(\"2\") -> Some(\"3\")",
@@ -379,6 +406,7 @@ mod tests {
         ] {
             assert!(actual.iter().any(|l| l == line), "{line}: {actual:#?}");
         }
+
         assert!(differences(Some(&spec(BEFORE)), &spec(BEFORE)).is_empty());
         assert!(differences(None, &spec(BEFORE)).iter().all(|d| d.before.is_none()));
     }

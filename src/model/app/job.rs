@@ -121,6 +121,7 @@ impl JobSpec {
         if let Some(schedule) = &self.schedule {
             put("schedule", schedule.clone());
         }
+
         put("timezone", self.timezone.clone());
         put("jitter", time(self.jitter));
         put("catch_up", self.catch_up.name().into());
@@ -131,6 +132,7 @@ impl JobSpec {
         if let Some(expected) = self.expected_runtime {
             put("expected_runtime", time(expected));
         }
+
         for action in &self.actions {
             let prefix =
                 if action.name == self.name { String::new() } else { format!("action.{}.", action.name) };

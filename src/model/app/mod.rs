@@ -71,6 +71,7 @@ impl App {
         if spec.once {
             return 0;
         }
+
         let count = match (self.scale.get(process), &spec.autoscale) {
             (Some(count), _) => *count,
             (None, Some(policy)) => {

@@ -250,6 +250,7 @@ impl Pattern {
         if text.len() > PATTERN_BYTES_MAX {
             return Err(format!("is longer than {PATTERN_BYTES_MAX} characters"));
         }
+
         let compile = |text: &str| {
             regex::bytes::RegexBuilder::new(text)
                 .unicode(false)
@@ -344,6 +345,7 @@ mod tests {
         assert!(!pattern.matches("ssd2") && !pattern.matches("assd"));
         assert!(Pattern::new("web-.*").expect("a pattern").matches("web-\u{e9}"));
         assert_eq!(Pattern::new(&"a".repeat(300)), Err("is longer than 256 characters".into()));
+
         let large = Pattern::new("(?:a{1000}){1000}").expect_err("too large");
         assert!(large.starts_with("is too large a pattern"), "{large}");
         let wrong = Pattern::new("a(").expect_err("no pattern");

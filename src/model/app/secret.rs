@@ -188,6 +188,7 @@ mod tests {
             secrets: [("B".to_owned(), secret("own"))].into(),
             ..ProcessSpec::default()
         };
+
         let file = SecretFile::new("key".into(), secret("file"));
         let worker = ProcessSpec { secret_files: vec![file], ..ProcessSpec::default() };
         let spec = AppSpec {
@@ -195,6 +196,7 @@ mod tests {
             processes: [(name("web"), web), (name("worker"), worker)].into(),
             ..AppSpec::default()
         };
+
         let given = |process: &str| {
             spec.secrets_of(&name(process)).iter().map(|s| s.name.to_string()).collect::<Vec<_>>()
         };

@@ -110,6 +110,7 @@ impl UptestRun {
                 }
             }
         }
+
         run
     }
 }
@@ -134,6 +135,7 @@ impl ClusterState {
             let Some((instance, run)) = self.tested_instance(id).zip(record.json::<UptestRun>()) else {
                 continue;
             };
+
             failures.extend(run.failures().map(|result| {
                 let cause = result.failure.as_deref().unwrap_or_default();
                 UptestFailure {
@@ -144,6 +146,7 @@ impl ClusterState {
                 }
             }));
         }
+
         failures
     }
 

@@ -22,12 +22,14 @@ impl ClusterState {
                     && (to > from || (to < from && process.obstacle_to(*to).is_none()))
             };
             let Some(process) = self.autoscaled_process(key).filter(holds) else { continue };
+
             let mut app = process.app.clone();
             announce(fx, key, *from, *to, reason);
             set_count(fx, &mut app, &key.process, *to, reason);
             self.put_app(fx, app);
             reply = Reply::Done;
         }
+
         reply
     }
 
@@ -49,6 +51,7 @@ impl ClusterState {
                 )));
             }
         }
+
         let mut reply = Reply::Unchanged;
         for name in processes {
             let Some(count) = app.scale.remove(name) else { continue };
@@ -56,6 +59,7 @@ impl ClusterState {
             fx.event(EventKind::Scaled, Some(key), format!("{key}/{name}"), "autoscaling resumed".into());
             reply = Reply::Done;
         }
+
         if reply == Reply::Done {
             self.put_app(fx, app);
         }
@@ -71,6 +75,7 @@ impl ClusterState {
         let names: Vec<&ProcessName> =
             all.filter(|(_, spec)| is_autoscaled(spec)).map(|(name, _)| name).collect();
         app.autoscaled.retain(|name, _| names.contains(&name));
+
         for name in names {
             let spec = old.and_then(|processes| processes.get(name));
             let before = spec.map_or(1, |spec| app.count(name, spec));
@@ -78,6 +83,7 @@ impl ClusterState {
             if app.autoscaled.get(name).is_some_and(|last| last.count == count) {
                 continue;
             }
+
             let reason = match before {
                 0 => "a deployment needs an instance to check",
                 _ => "a deployment started with this count",

@@ -22,6 +22,7 @@ impl ClusterState {
             fx.refused += 1;
             return;
         }
+
         match &change.kind {
             ChangeKind::Place { app, process, slot, release, generation, node, reason } => {
                 let filled = (process.clone(), *slot, *release);
@@ -34,6 +35,7 @@ impl ClusterState {
                     fx.refused += 1;
                     return;
                 };
+
                 let spec = found.spec.processes.get(process);
                 let may = |spec| self.may_place(app, process, spec, *slot, *node, fx.command.at);
                 let is_command = spec.is_some_and(|spec| spec.once);
@@ -41,8 +43,10 @@ impl ClusterState {
                     fx.refused += 1;
                     return;
                 }
+
                 self.filled(fx, app).insert(filled, *generation);
                 self.next_instance += 1;
+
                 let instance = Instance {
                     id: InstanceId(self.next_instance),
                     app: app.clone(),
@@ -58,6 +62,7 @@ impl ClusterState {
                     observed: Observed::default(),
                     modified: fx.index,
                 };
+
                 let node_name = self.nodes.get(node).map(|n| n.name.to_string()).unwrap_or_default();
                 let event = fx.event(
                     EventKind::InstancePlaced,
@@ -71,6 +76,7 @@ impl ClusterState {
                 if let Some(spec) = spec {
                     self.bind_volumes(fx, spec, &instance);
                 }
+
                 let id = instance.id;
                 self.put_instance(instance);
                 if is_command {
@@ -107,6 +113,7 @@ impl ClusterState {
         instance.desired = Desired::Stop;
         instance.cause = Cause { index: fx.index, reason: reason.to_owned() };
         instance.modified = fx.index;
+
         let event =
             fx.event(EventKind::InstanceStopping, Some(&old.app), old.name(), format!("stopping: {reason}"));
         event.instance = Some(old.id);
@@ -178,11 +185,13 @@ impl ClusterState {
             fx.refused += 1;
             return;
         }
+
         self.forget_failed_deploys(key);
         self.configs.remove(&ConfigKey::of_app(key));
         if let Some(app) = self.apps.remove(key) {
             self.forget_volumes(fx, &app);
         }
+
         let releases: Vec<_> = self.releases_of(key).map(|r| r.number).collect();
         let mut secrets = BTreeSet::new();
         for number in releases {
@@ -191,10 +200,12 @@ impl ClusterState {
             }
         }
         self.drop_versions(&key.tenant, secrets);
+
         let deployments: Vec<_> = self.deployments_of(key).map(|d| d.id).collect();
         for id in deployments {
             self.deployments.remove(&(key.clone(), id));
         }
+
         fx.touch(key);
         fx.event(EventKind::Removed, Some(key), key.to_string(), "app removed".into());
     }
@@ -218,14 +229,17 @@ impl ClusterState {
         if is_late && !is_planted(Bug::TakesLateReports) {
             return;
         }
+
         if seen.phase != old.observed.phase || seen.ready != old.observed.ready {
             let event = fx.event(EventKind::InstancePhase, Some(&old.app), old.name(), describe(seen));
             event.instance = Some(old.id);
             event.node = Some(node);
         }
+
         let mut instance = Instance::clone(&old);
         instance.observed = seen.clone();
         self.touch_instance(fx, &instance);
+
         let over = instance.desired == Desired::Stop && seen.phase == Phase::Stopped;
         self.put_instance(instance);
         if over {
@@ -245,6 +259,7 @@ fn describe(seen: &Observed) -> String {
         Phase::Stopping => "stopping",
         Phase::Stopped => "stopped",
     };
+
     match (&seen.last_exit, seen.message.is_empty()) {
         (Some(exit), true) if seen.phase == Phase::Backoff => format!("{exit}; {phase}"),
         (_, true) => phase.to_owned(),

@@ -69,6 +69,7 @@ impl ClusterState {
         if let Some(name) = spec.network.published_secrets.values().find(|name| !exists(name)) {
             return Err(Missing::Secret(name.clone()));
         }
+
         let mut warnings = self.inject_dependencies(app, spec, &mut merged);
         for set in spec.config_sets() {
             let key = ConfigKey::of_set(&app.tenant, set);
@@ -76,9 +77,11 @@ impl ClusterState {
             merged.lay(&Origin::Set(set.clone()), &record.values);
             reads.insert(key, record.modified);
         }
+
         let secrets = spec.manifest_secrets();
         merged.lay(&Origin::Manifest, spec.manifest_env());
         merged.lay_secrets(&Origin::Manifest, &secrets);
+
         let own = ConfigKey::of_app(app);
         let record = self.config(&own);
         if let Some(record) = record {
@@ -87,9 +90,11 @@ impl ClusterState {
         warnings.retain(|variable, _| !merged.origins.contains_key(variable));
         let is_merged =
             record.is_some() || !spec.config_sets().is_empty() || !spec.network.depends_on.is_empty();
+
         // Record an absent config too, so that creating one concurrently causes a conflict.
         reads.insert(own, record.map_or(0, |record| record.modified));
         let mut result = spec.clone();
+
         // With only a manifest, leave `config` unset so that such releases stay the same as before.
         result.config = is_merged.then(|| Config {
             sets: spec.config_sets().to_vec(),
@@ -98,9 +103,11 @@ impl ClusterState {
             origins: merged.origins,
         });
         result.env = merged.values;
+
         let newest = merged.secrets.into_iter().map(|(variable, name)| (variable, SecretRef::newest(name)));
         result.secrets = newest.collect();
         self.pin_secrets(&app.tenant, &mut result).map_err(Missing::Secret)?;
+
         Ok(Configured {
             spec: result,
             overrides: merged.overrides,
@@ -131,11 +138,13 @@ impl ClusterState {
         for (name, value) in wanted {
             check_variable(name, value.as_deref().unwrap_or_default()).map_err(Rejection::Invalid)?;
         }
+
         if let Some(app) = key.app()
             && self.apps.get(&app).is_some_and(|app| app.removing)
         {
             return Err(Rejection::Conflict(format!("app {app} is being removed")));
         }
+
         let old = self.configs.get(key);
         let is_set = matches!(key.owner, Owner::Set(_));
         let is_ownerless = self.is_ownerless(key);
@@ -148,24 +157,29 @@ impl ClusterState {
                 "the limit of {SETS_MAX} config sets and configs of undeployed apps is reached: remove unused ones (see `nodectl config ls`)"
             )));
         }
+
         let mut record =
             old.map_or_else(|| ConfigRecord::new(key.clone()), |record| ConfigRecord::clone(record));
         let changes = record.difference(wanted);
+
         // An empty set is still created: a manifest may name it before it has variables.
         if changes.is_empty() && (old.is_some() || !is_set) {
             return Ok(Reply::Unchanged);
         }
+
         let names: Vec<&str> = changes.keys().map(String::as_str).collect();
         let message = format!("config of {key} changed: {}", names.join(", "));
         record.change(fx.command.at, &fx.command.by, changes).map_err(Rejection::Invalid)?;
         record.modified = fx.index;
         fx.event(EventKind::ConfigChanged, key.app().as_ref(), key.to_string(), message);
+
         // An emptied config without an app was probably a typo, and no app removal would clean it up.
         if is_ownerless && !is_set && record.values.is_empty() {
             self.configs.remove(key);
         } else {
             self.configs.insert(key.clone(), Arc::new(record));
         }
+
         Ok(Reply::Done)
     }
 
@@ -186,6 +200,7 @@ impl ClusterState {
                 "there is no config set {set}: see `nodectl config ls`"
             )));
         }
+
         let users: Vec<String> = self.apps_with_set(tenant, set).iter().map(ToString::to_string).collect();
         if !users.is_empty() {
             return Err(Rejection::Conflict(format!(
@@ -193,6 +208,7 @@ impl ClusterState {
                 users.join(", ")
             )));
         }
+
         self.configs.remove(&key);
         fx.event(EventKind::ConfigChanged, None, key.to_string(), format!("config set {set} removed"));
         Ok(Reply::Done)

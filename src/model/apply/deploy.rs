@@ -39,6 +39,7 @@ impl ClusterState {
         }
         self.check_routes(key, spec)?;
         self.check_dependencies(key, spec)?;
+
         let at = fx.command.at;
         let mut app = match self.apps.get(key).cloned() {
             Some(app) if app.removing => {
@@ -67,10 +68,12 @@ impl ClusterState {
             },
         };
         app.tcp_ports = crate::internal::allot_ports(&app, spec)?;
+
         // Only for a new app, which none of the checks below can reject.
         if app.number == 0 {
             app.number = self.allot_number(key)?;
         }
+
         let same = self.releases_of(key).find(|r| r.hash == *hash).map(|r| r.number);
         let (number, reused) = match same {
             Some(number) => (number, true),
@@ -78,6 +81,7 @@ impl ClusterState {
         };
         self.check_undivided(&app, spec)?;
         self.make_way(fx, &app, number, *force)?;
+
         if !reused {
             app.next_release += 1;
             let release = Release {
@@ -92,10 +96,12 @@ impl ClusterState {
             };
             self.releases.insert((key.clone(), number), Arc::new(release));
         }
+
         self.carry_autoscaled_counts(fx, &mut app, spec);
         if *reset_scale {
             app.scale.clear();
         }
+
         let message = format!("v{number} ({image_name}) is being deployed");
         let deployment = self.begin(fx, app, number, spec, message, false);
         Ok(Reply::Deployed { release: number, deployment, reused })
@@ -112,12 +118,14 @@ impl ClusterState {
         let mut app = self.living_app(key)?;
         let release = self.check_release(&app, number)?;
         app.tcp_ports = crate::internal::allot_ports(&app, &release.spec)?;
+
         let has_served = self.has_served(key, number);
         if !has_served || release.spec.deploy.strategy == Strategy::BlueGreen {
             self.check_undivided(&app, &release.spec)?;
         }
         self.make_way(fx, &app, number, force)?;
         self.carry_autoscaled_counts(fx, &mut app, &release.spec);
+
         let message = format!("v{number} ({}) is being deployed again: a rollback", release.image_name);
         let deployment = self.begin(fx, app, number, &release.spec, message, has_served);
         Ok(Reply::Deployed { release: number, deployment, reused: true })
@@ -131,6 +139,7 @@ impl ClusterState {
         if serving.is_some() && app.target != serving {
             return serving;
         }
+
         let was_done = |deployment: &&Arc<Deployment>| {
             deployment.status == DeploymentStatus::Done && Some(deployment.release) != serving
         };
@@ -150,6 +159,7 @@ impl ClusterState {
         if !spec.deploy.strategy.tries_first() {
             return Ok(());
         }
+
         Err(Rejection::Conflict(format!(
             "the traffic of app {0} is split ({1}), but a canary or blue-green deploy needs a single current release: choose one first, as in `nodectl traffic -a {0} v{most}=100`",
             app.key,
@@ -174,12 +184,14 @@ impl ClusterState {
                 app.target.unwrap_or_default()
             )));
         }
+
         let message = if app.target == Some(number) {
             format!("superseded by another deploy of v{number}")
         } else {
             format!("superseded by v{number}")
         };
         self.end_deployment(fx, key, running, DeploymentStatus::Cancelled, message);
+
         Ok(())
     }
 
@@ -195,6 +207,7 @@ impl ClusterState {
     ) -> DeploymentId {
         let (key, at) = (app.key.clone(), fx.command.at);
         self.next_deployment += 1;
+
         let id = DeploymentId(self.next_deployment);
         let mut deployment = Deployment {
             id,
@@ -216,6 +229,7 @@ impl ClusterState {
             by: fx.command.by.clone(),
             modified: fx.index,
         };
+
         let stage = match spec.release_command() {
             Some(_) => Stage::Preparing,
             None => self.stage_after_command(&deployment, spec),
@@ -230,6 +244,7 @@ impl ClusterState {
         self.forget_old(&key);
         fx.touch(&key);
         fx.event(EventKind::Deployed, Some(&key), key.to_string(), message);
+
         id
     }
 
@@ -267,9 +282,11 @@ impl ClusterState {
         let Some(old) = self.deployments.get(&(key.clone(), id)).filter(|d| !d.status.is_over()) else {
             return;
         };
+
         let mut deployment = Deployment::clone(old);
         deployment.status = status;
         deployment.finished_at = Some(fx.command.at);
+
         let split = self.split_again(&deployment, fx.command.at).filter(|_| status != DeploymentStatus::Done);
         let is_back = matches!(status, DeploymentStatus::Reverted | DeploymentStatus::Cancelled);
         let message = match &split {
@@ -281,10 +298,12 @@ impl ClusterState {
         };
         deployment.message = message.clone();
         deployment.modified = fx.index;
+
         if let Some(app) = self.apps.get(key) {
             let mut app = App::clone(app);
             app.deployment = None;
             app.split = None;
+
             match status {
                 DeploymentStatus::Done => app.serving = Some(deployment.release),
                 DeploymentStatus::Reverted | DeploymentStatus::Cancelled => {
@@ -294,9 +313,11 @@ impl ClusterState {
                 DeploymentStatus::Failed if deployment.previous.is_none() => app.target = None,
                 DeploymentStatus::Failed | DeploymentStatus::Running => {}
             }
+
             app.modified = fx.index;
             self.apps.insert(key.clone(), Arc::new(app));
         }
+
         let verdict = match status {
             DeploymentStatus::Done => "done",
             DeploymentStatus::Failed => "failed",
@@ -308,6 +329,7 @@ impl ClusterState {
         if status != DeploymentStatus::Done && deployment.stage != Stage::Rollout {
             self.take_back(fx, &deployment);
         }
+
         self.deployments.insert((key.clone(), id), Arc::new(deployment));
         fx.touch(key);
         fx.event(EventKind::DeploymentEnded, Some(key), key.to_string(), text);
@@ -317,6 +339,7 @@ impl ClusterState {
     fn forget_old(&mut self, key: &AppKey) {
         let Some(app) = self.apps.get(key).cloned() else { return };
         let in_use: Vec<ReleaseNumber> = self.instances_of(key).map(|i| i.release).collect();
+
         let numbers: Vec<ReleaseNumber> = self.releases_of(key).map(|r| r.number).collect();
         let surplus = numbers.len().saturating_sub(RELEASES_KEPT);
         let mut secrets = BTreeSet::new();
@@ -334,6 +357,7 @@ impl ClusterState {
             }
         }
         self.drop_versions(&key.tenant, secrets);
+
         let over: Vec<DeploymentId> =
             self.deployments_of(key).filter(|d| d.status.is_over()).map(|d| d.id).collect();
         let surplus = over.len().saturating_sub(DEPLOYMENTS_KEPT);

@@ -109,6 +109,7 @@ impl ClusterState {
             for node in remove {
                 nodes.remove(node);
             }
+
             let known: Vec<NodeId> =
                 add.iter().copied().filter(|node| self.nodes.contains_key(node)).collect();
             if !known.is_empty() && self.is_image_needed(image) {
@@ -117,6 +118,7 @@ impl ClusterState {
             if nodes == old {
                 continue;
             }
+
             changed = true;
             if nodes.is_empty() {
                 self.holders.remove(image);
@@ -124,10 +126,12 @@ impl ClusterState {
                 self.holders.insert(image.clone(), nodes);
             }
         }
+
         if !changed {
             return Ok(Reply::Unchanged);
         }
         fx.touched.images = true;
+
         Ok(Reply::Done)
     }
 
@@ -195,9 +199,11 @@ mod tests {
     fn holders_are_recorded_only_for_referenced_images_and_known_nodes() {
         let mut state = three_nodes();
         assert_eq!(act(&mut state, change(1, &[1, 2], &[])), Ok(Reply::Unchanged), "nothing needs it");
+
         name(&mut state, "shop", 1);
         act(&mut state, change(1, &[1, 2, 9], &[])).unwrap();
         assert_eq!(holders(&state, 1), [1, 2]);
+
         act(&mut state, change(1, &[3], &[1])).unwrap();
         assert_eq!(holders(&state, 1), [2, 3]);
         assert_eq!(act(&mut state, change(1, &[3], &[1])), Ok(Reply::Unchanged));
@@ -214,6 +220,7 @@ mod tests {
         act(&mut state, change(2, &[2], &[])).unwrap();
         act(&mut state, Action::SetNodeStatus { node: NodeId(2), status: NodeStatus::Down }).unwrap();
         assert_eq!(holders(&state, 1), [1, 2], "it may come back");
+
         act(&mut state, Action::RemoveNode { node: NodeId(2), leaving: false }).unwrap();
         assert_eq!((holders(&state, 1), holders(&state, 2)), (vec![1], vec![]));
         assert_eq!(state.holders.len(), 1);
@@ -225,10 +232,12 @@ mod tests {
         for (image, text) in [(1, "one"), (2, "two"), (3, "three")] {
             name(&mut state, text, image);
         }
+
         act(&mut state, change(1, &[1], &[])).unwrap();
         act(&mut state, change(2, &[2], &[])).unwrap();
         assert_eq!(state.images_to_keep_on(NodeId(1)), [digest(1), digest(3)].into());
         assert_eq!(state.images_to_keep_on(NodeId(3)), [digest(3)].into());
+
         let gone = Action::RemoveImage { tenant: TenantName::default_tenant(), name: "one".into() };
         act(&mut state, gone).unwrap();
         assert_eq!(state.images_to_keep_on(NodeId(1)), [digest(3)].into(), "nobody needs it");

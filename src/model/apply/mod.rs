@@ -59,6 +59,7 @@ impl Effects<'_> {
             message,
             tenant: super::event::shared_tenant(&self.command.action).filter(|_| app.is_none()),
         });
+
         self.events.last_mut().expect("just pushed")
     }
     pub fn touch(&mut self, app: &AppKey) {
@@ -91,6 +92,7 @@ impl ClusterState {
             filled: BTreeMap::new(),
         };
         let result = self.within_quota(&mut effects, Self::act);
+
         let mut outcome =
             Outcome { touched: effects.touched, refused: effects.refused, ..Outcome::default() };
         match result {
@@ -101,6 +103,7 @@ impl ClusterState {
                 return (outcome, Vec::new());
             }
         }
+
         if let Some(batch) = &command.audit {
             self.append_audit(batch);
         }
@@ -110,6 +113,7 @@ impl ClusterState {
     fn act(&mut self, fx: &mut Effects<'_>) -> Result<Reply, Rejection> {
         let command = fx.command;
         self.check_tenant_exists(&command.action)?;
+
         match &command.action {
             Action::InitCluster { cluster_id, timing } => self.init_cluster(*cluster_id, *timing),
             Action::RaiseFeatureLevel { level } => self.raise_feature_level(fx, *level),
@@ -252,6 +256,7 @@ impl ClusterState {
             )));
         }
         self.check_node_version(facts)?;
+
         let old = self.nodes.get(&facts.id);
         let node = Node {
             id: facts.id,
@@ -276,6 +281,7 @@ impl ClusterState {
             joined_at: old.map_or(fx.command.at, |old| old.joined_at),
             modified: fx.index,
         };
+
         let message = if old.is_some() { "is up again" } else { "joined" };
         fx.event(
             EventKind::NodeChanged,
@@ -286,6 +292,7 @@ impl ClusterState {
         .node = Some(node.id);
         fx.touched.nodes.insert(node.id);
         self.nodes.insert(node.id, Arc::new(node));
+
         Ok(Reply::Done)
     }
 
@@ -302,6 +309,7 @@ impl ClusterState {
             return Ok(Reply::Unchanged);
         }
         node.modified = fx.index;
+
         let message = format!(
             "node {} is {}{}{}",
             node.name,
@@ -312,6 +320,7 @@ impl ClusterState {
         fx.event(EventKind::NodeChanged, None, node.name.to_string(), message).node = Some(id);
         fx.touched.nodes.insert(id);
         self.nodes.insert(id, Arc::new(node));
+
         Ok(Reply::Done)
     }
 
@@ -357,10 +366,12 @@ impl ClusterState {
             self.check_process(&app, process)?;
             self.check_scale(&app, process, *count)?;
         }
+
         app.scale.extend(counts.iter().map(|(p, n)| (p.clone(), *n)));
         let text: Vec<String> = counts.iter().map(|(p, n)| format!("{p}={n}")).collect();
         fx.event(EventKind::Scaled, Some(key), key.to_string(), format!("scaled to {}", text.join(" ")));
         self.put_app(fx, app);
+
         Ok(Reply::Done)
     }
 
@@ -379,17 +390,20 @@ impl ClusterState {
             return Ok(Reply::Done);
         };
         self.check_process(&app, process)?;
+
         let release = app.target.and_then(|number| self.release(key, number));
         if release.is_some_and(|release| release.spec.processes.get(process).is_some_and(|spec| spec.once)) {
             return Err(Rejection::Invalid(format!(
                 "{key}/{process} runs once with each deploy, and is never started again: `nodectl deploy` runs it"
             )));
         }
+
         let named: Vec<_> = self
             .instances_of(key)
             .filter(|i| i.process == *process && slot.is_none_or(|s| s == i.slot))
             .cloned()
             .collect();
+
         let chosen: Vec<_> = named.iter().filter(|i| !i.superseded).cloned().collect();
         if chosen.is_empty() && !named.is_empty() {
             return Ok(Reply::Unchanged);
@@ -400,6 +414,7 @@ impl ClusterState {
                 "app {key} has no instance {name}: see `nodectl status {key}`"
             )));
         }
+
         for old in chosen {
             let mut instance = super::instance::Instance::clone(&old);
             instance.superseded = true;
@@ -408,6 +423,7 @@ impl ClusterState {
                 Some(instance.id);
             self.put_instance(instance);
         }
+
         fx.touch(key);
         Ok(Reply::Done)
     }
@@ -425,10 +441,12 @@ impl ClusterState {
             app = self.living_app(key)?;
         }
         app.stopped = stopped;
+
         let (kind, text) =
             if stopped { (EventKind::Stopped, "app stopped") } else { (EventKind::Started, "app started") };
         fx.event(kind, Some(key), key.to_string(), text.into());
         self.put_app(fx, app);
+
         Ok(Reply::Done)
     }
 
@@ -439,11 +457,13 @@ impl ClusterState {
             self.end_deployment(fx, key, running, DeploymentStatus::Cancelled, "the app was removed".into());
             app = self.living_app(key)?;
         }
+
         app.removing = true;
         app.discard = volumes;
         app.stopped = true;
         fx.event(EventKind::Removed, Some(key), key.to_string(), "app is being removed".into());
         self.put_app(fx, app);
+
         Ok(Reply::Done)
     }
 }

@@ -78,6 +78,7 @@ impl ClusterState {
                 users.insert(key.clone(), secret.version);
             }
         }
+
         users
     }
 
@@ -91,6 +92,7 @@ impl ClusterState {
         if self.data_key != replaces || self.data_keys.contains_key(&key.id) {
             return Err(Rejection::Conflict("the encryption key was just rotated: try again".into()));
         }
+
         self.data_keys.insert(key.id, Arc::new(key.clone()));
         self.data_key = key.id;
         self.drop_data_keys();
@@ -112,6 +114,7 @@ impl ClusterState {
                 "the secret {id} is too long: at most {VALUE_BYTES_MAX} bytes"
             )));
         }
+
         let old = self.secrets.get(id);
         if old.is_none() && self.secrets_of(&id.tenant).count() >= SECRETS_MAX {
             return Err(Rejection::Conflict(format!(
@@ -124,14 +127,17 @@ impl ClusterState {
                 TENANT_BYTES_MAX >> 20
             )));
         }
+
         let mut versions = old.map(|secret| secret.versions.clone()).unwrap_or_default();
         let new = SecretVersion { sealed: sealed.clone(), at: fx.command.at, by: fx.command.by.clone() };
         versions.insert(version, new);
+
         let secret = Secret { id: id.clone(), versions, modified: fx.index };
         self.secrets.insert(id.clone(), Arc::new(secret));
         let message = format!("secret {id} set (version {version})");
         fx.event(EventKind::SecretChanged, None, id.to_string(), message);
         self.drop_versions(&id.tenant, BTreeSet::from([id.name.clone()]));
+
         Ok(Reply::Done)
     }
 
@@ -139,6 +145,7 @@ impl ClusterState {
         let Some(secret) = self.secrets.get(id) else {
             return Err(Rejection::NotFound(format!("there is no secret {id}: see `nodectl secret ls`")));
         };
+
         let users: Vec<AppKey> = self.apps_with_secret(id).into_keys().collect();
         let names_it = |key: &AppKey| {
             let mut releases = self.apps.get(key).into_iter().flat_map(|app| self.current_releases(app));
@@ -156,6 +163,7 @@ impl ClusterState {
                 named(&users)
             )));
         }
+
         let publishers = self.publishers_of(id);
         if !publishers.is_empty() {
             return Err(Rejection::Conflict(format!(
@@ -163,10 +171,12 @@ impl ClusterState {
                 named(&publishers)
             )));
         }
+
         self.secret_floor = self.secret_floor.max(secret.newest());
         self.secrets.remove(id);
         self.drop_data_keys();
         fx.event(EventKind::SecretChanged, None, id.to_string(), format!("secret {id} removed"));
+
         Ok(Reply::Done)
     }
 
@@ -182,6 +192,7 @@ impl ClusterState {
                 other.data_key
             )));
         }
+
         let mut count = 0;
         for (id, version, sealed) in items {
             let Some(secret) = self.secrets.get_mut(id).map(Arc::make_mut) else { continue };
@@ -189,10 +200,12 @@ impl ClusterState {
             known.sealed = sealed.clone();
             count += 1;
         }
+
         self.drop_data_keys();
         if count == 0 {
             return Ok(Reply::Unchanged);
         }
+
         let message = format!("{count} secret values re-encrypted with a new key");
         fx.event(EventKind::SecretChanged, None, "secrets".into(), message);
         Ok(Reply::Done)
@@ -203,6 +216,7 @@ impl ClusterState {
         if names.is_empty() {
             return;
         }
+
         let pinned = self.pinned(tenant, &names);
         for name in names {
             let id = SecretId { tenant: tenant.clone(), name: name.clone() };

@@ -30,6 +30,7 @@ impl Deployment {
         self.stage = stage;
         self.stage_since = at;
         self.deadline_at = at.saturating_add(spec.deploy.deadline);
+
         let is_weighted = stage == Stage::Trial && spec.deploy.strategy == Strategy::Canary;
         app.split = self.previous.filter(|_| is_weighted).map(|previous| {
             let weight = spec.deploy.canary.clone().unwrap_or_default().weight;
@@ -62,6 +63,7 @@ impl ClusterState {
         if needs_no_judge || !deployment.is_tried(spec) {
             return Stage::Rollout;
         }
+
         let is_left = |i: &Arc<Instance>| {
             i.desired == Desired::Run
                 && i.observed.phase != Phase::Stopped
@@ -111,11 +113,13 @@ impl ClusterState {
                 )));
             }
         }
+
         deployment.promoted = true;
         deployment.go_on(&mut app, fx.command.at);
         let text = format!("v{release} promoted by {}", fx.command.by);
         fx.event(EventKind::DeploymentAdvanced, Some(key), key.to_string(), text);
         self.put_deploying(fx, app, deployment);
+
         Ok(Reply::Done)
     }
 
@@ -134,6 +138,7 @@ impl ClusterState {
                 "the first deployment of app {key} cannot be paused, because no earlier release could serve meanwhile: cancel it with `nodectl abort {key}`"
             )));
         }
+
         let release = deployment.release;
         let text = if paused {
             deployment.paused_at = Some(fx.command.at);
@@ -144,6 +149,7 @@ impl ClusterState {
         };
         fx.event(EventKind::DeploymentAdvanced, Some(key), key.to_string(), text);
         self.put_deploying(fx, app, deployment);
+
         Ok(Reply::Done)
     }
 
@@ -161,6 +167,7 @@ impl ClusterState {
             fx.refused += 1;
             return;
         };
+
         deployment.enter(&mut app, &release.spec, stage, fx.command.at);
         let previous = deployment.previous.unwrap_or_default();
         let text = match stage {
@@ -185,6 +192,7 @@ impl ClusterState {
             fx.refused += 1;
             return;
         };
+
         deployment.judgement = Some(judgement.clone());
         let verdict = if judgement.passed { "passed canary analysis" } else { "failed canary analysis" };
         let text = format!("v{} {verdict}: {}", deployment.release, judgement.reason);

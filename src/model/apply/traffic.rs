@@ -41,6 +41,7 @@ impl ClusterState {
         if app.stopped {
             return Err(Rejection::Conflict(format!("app {key} is stopped: `nodectl start {key}` first")));
         }
+
         let now = match app.deployment.and_then(|id| self.deployments.get(&(key.clone(), id))) {
             Some(deployment) => {
                 self.check_canary_weights(&app, deployment, &wanted)?;
@@ -51,22 +52,27 @@ impl ClusterState {
                 Split { wanted: all.clone(), live: all, since: None }
             }),
         };
+
         let is_same =
             |other: &Weights| *other == wanted || other.len() == 1 && other.keys().eq(wanted.keys());
+
         // A failed release that is held still runs alongside the serving one.
         let is_held = app.deployment.is_none() && app.target != app.serving;
         if is_same(&now.wanted) && !is_held {
             return Ok(Reply::Unchanged);
         }
+
         let ports = self.check_side_by_side(&app, &wanted)?;
         app.tcp_ports = ports;
         if app.deployment.is_none() {
             app.target = app.serving;
         }
+
         let text = format!("traffic split {} requested by {}", spelled(&wanted), fx.command.by);
         fx.event(EventKind::TrafficChanged, Some(key), key.to_string(), text);
         app.split = Some(Split { wanted, ..now });
         self.put_app(fx, app);
+
         Ok(Reply::Done)
     }
 
@@ -92,6 +98,7 @@ impl ClusterState {
                 "v{release} is being tested beside v{previous}: give both a weight, as in v{previous}=80 v{release}=20, or finish with `nodectl promote {key}` or `nodectl abort {key}`"
             )));
         }
+
         Ok(())
     }
 
@@ -107,10 +114,12 @@ impl ClusterState {
             check_bears_second(&release)?;
             ports.tcp_ports = crate::internal::allot_ports(&ports, &release.spec)?;
         }
+
         // The serving release runs alongside them too.
         if let Some(serving) = app.serving.and_then(|number| self.release(&app.key, number)) {
             check_bears_second(serving)?;
         }
+
         Ok(ports.tcp_ports)
     }
 
@@ -122,10 +131,12 @@ impl ClusterState {
             fx.refused += 1;
             return;
         };
+
         split.live = split.wanted.clone();
         if split.live.len() > 1 {
             split.since = split.since.or(Some(fx.command.at));
         }
+
         let text = format!("traffic is split {}", spelled(&split.live));
         fx.event(EventKind::TrafficChanged, Some(key), key.to_string(), text);
         if app.deployment.is_none() {
@@ -135,6 +146,7 @@ impl ClusterState {
             app.serving = serving.or(first.map(|(release, _)| *release));
             app.target = app.serving;
         }
+
         let only = split.live.keys().next().copied().filter(|_| split.live.len() == 1);
         app.split = Some(split).filter(|_| only.is_none());
         self.put_app(fx, app);
@@ -159,6 +171,7 @@ impl ClusterState {
         }
         self.check_routes(key, &release.spec)?;
         self.check_groups_exist(&key.tenant, &release.spec.network).map_err(Rejection::Conflict)?;
+
         Ok(release)
     }
 }
@@ -176,10 +189,12 @@ fn check_bears_second(release: &Release) -> Result<(), Rejection> {
         } else {
             continue;
         };
+
         return Err(Rejection::Invalid(format!(
             "process {name} of v{number} {reason}, so releases of this app can't run side by side: switch releases with \
              `nodectl rollback v{number}` or a deploy"
         )));
     }
+
     Ok(())
 }

@@ -56,6 +56,7 @@ impl ClusterState {
                 "the trash has no volume {selection}{id}: see `nodectl volume ls --deleted`"
             )));
         }
+
         Ok(found)
     }
 

@@ -92,6 +92,7 @@ impl ClusterState {
     ) -> bool {
         let bound_elsewhere =
             spec.volumes().any(|name| self.volume(app, name, slot).is_some_and(|record| record.node != node));
+
         // A plan that is applied late or twice may not have seen the current writer.
         let is_in_use = self.feature_level >= LEVEL_3
             && spec.volumes().any(|name| self.volume(app, name, slot).is_some())
@@ -102,6 +103,7 @@ impl ClusterState {
         if !spec.placement.exclusive {
             return true;
         }
+
         let key = ProcessKey { app: app.clone(), process: process.clone() };
         self.fences.get(&key).is_none_or(|until| *until <= at)
             && self.instances_of(app).filter(|i| i.process == *process).all(|i| {
@@ -120,6 +122,7 @@ impl ClusterState {
             if self.volumes.contains_key(&key) {
                 continue;
             }
+
             let node = self.nodes.get(&instance.node).map(|n| n.name.to_string()).unwrap_or_default();
             fx.event(
                 EventKind::VolumeChanged,
@@ -128,6 +131,7 @@ impl ClusterState {
                 format!("volume {key} is on {node}"),
             )
             .node = Some(instance.node);
+
             let record = VolumeRecord {
                 key: key.clone(),
                 process: instance.process.clone(),
@@ -179,9 +183,11 @@ impl ClusterState {
                 user.name()
             )));
         }
+
         for record in chosen {
             self.drop_volume(fx, &record, disposal);
         }
+
         // Its slots may be placed anywhere now.
         fx.touch(app);
         Ok(Reply::Done)
@@ -203,6 +209,7 @@ impl ClusterState {
                 self.fences.remove(&key);
             }
         }
+
         if app.discard {
             let disposal = self.take_disposal(&app.key);
             let records: Vec<_> = self.volumes_of(&app.key).cloned().collect();
@@ -218,6 +225,7 @@ impl ClusterState {
         let Some(spec) = release.and_then(|release| release.spec.processes.get(process)) else {
             return Ok(());
         };
+
         match spec.placement.extent {
             _ if spec.once => Err(Rejection::Invalid(format!(
                 "{}/{process} runs once with each deploy: it has no count",

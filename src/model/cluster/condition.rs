@@ -209,11 +209,13 @@ impl ClusterState {
             all.extend(node.health.findings.iter().map(|(kind, text)| Condition::of_node(*kind, node, text)));
             all.extend(node.has_recent_duplicate(now).then(|| Condition::duplicate_identity(node)));
         }
+
         for record in self.volumes.values().filter(|record| !self.nodes.contains_key(&record.node)) {
             let message = format!("volume {} is on a node that left the cluster", record.key);
             all.push(Condition::of_app(Kind::VolumeStranded, &record.key.app, message));
         }
         all.extend(self.missing_volumes());
+
         let unavailable = self.unavailable_images();
         for app in self.apps.values().filter(|app| !app.stopped && !unavailable.is_empty()) {
             if let Some(release) =
@@ -227,6 +229,7 @@ impl ClusterState {
                 all.push(Condition::of_app(Kind::ImageUnavailable, &app.key, message));
             }
         }
+
         all.sort();
         all
     }
@@ -242,6 +245,7 @@ impl ClusterState {
                 conditions.insert(Condition::of_app(Kind::VolumeMissing, &instance.app, message));
             }
         }
+
         conditions
     }
 
@@ -257,6 +261,7 @@ impl ClusterState {
                 images.remove(&release.image);
             }
         }
+
         images
     }
 
@@ -270,6 +275,7 @@ impl ClusterState {
         if let Some(kind) = findings.keys().find(|kind| kind.observer() != Some(observer)) {
             return Err(Rejection::Invalid(format!("this observer cannot report {}", kind.as_str())));
         }
+
         let mut node = self.cloned_node(id)?;
         let before = node.findings_by(observer);
         if before == *findings {
@@ -283,6 +289,7 @@ impl ClusterState {
             node.health.findings.insert(*kind, text.clone());
             node_event(fx, &node, Condition::of_node(*kind, &node, text).to_string());
         }
+
         self.store_node(fx, node);
         Ok(Reply::Done)
     }

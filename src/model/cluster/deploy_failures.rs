@@ -27,14 +27,17 @@ impl ClusterState {
         if status == DeploymentStatus::Done {
             return self.forget_failed_deploys(app);
         }
+
         let failed = self.instances_of(app).filter(|i| i.release == release && !i.observed.ready);
         let Some(node) = failed.max_by_key(|instance| instance.observed.failures).map(|i| i.node) else {
             return;
         };
+
         let mut nodes = self.nodes_of_failed_deploys(app);
         nodes.retain(|old| *old != node);
         nodes.push(node);
         nodes.drain(..nodes.len().saturating_sub(NODES_KEPT));
+
         // If the settings are full, the next deployment is merely placed as usual.
         let _ = self.change_settings(&[SettingChange::json(key(app), &nodes)]);
     }

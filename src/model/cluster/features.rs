@@ -83,6 +83,7 @@ impl ClusterState {
         if let Some(advice) = self.upgrade_advice(level) {
             return Err(Rejection::Conflict(format!("cannot raise the feature level to {level}: {advice}")));
         }
+
         self.feature_level = level;
         if !self.nodes.is_empty() {
             fx.event(
@@ -92,6 +93,7 @@ impl ClusterState {
                 format!("feature level raised to {level}"),
             );
         }
+
         Ok(Reply::Done)
     }
 
@@ -101,6 +103,7 @@ impl ClusterState {
         if facts.version.is_empty() || supported_by(&facts.version) >= self.feature_level {
             return Ok(());
         }
+
         Err(Rejection::Invalid(format!(
             "node {} runs nodectl {}, but the cluster is at feature level {}: install {} on it",
             facts.name,

@@ -62,6 +62,7 @@ impl ClusterState {
         if !node.is_claimable(released) {
             return Err(Rejection::Conflict(format!("another machine is running as node {}", node.name)));
         }
+
         let fenced_until = match node.health.holder {
             None => Timestamp::default(),
             Some(previous) if Some(previous.session) == released => previous.fenced_until,
@@ -69,6 +70,7 @@ impl ClusterState {
             Some(_) => node.down_since.unwrap_or(self.now).saturating_add(EXCLUSIVE_DEADLINE),
         };
         node.health.holder = Some(Holder { session, fenced_until });
+
         // Otherwise two machines that boot together could take the identity from each other.
         (node.status, node.down_since) = (NodeStatus::Up, None);
         self.store_node(fx, node);

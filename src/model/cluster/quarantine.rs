@@ -137,6 +137,7 @@ impl ClusterState {
         record.failures.retain(|old| old.process != process || old.release != release);
         record.failures.push(Failure { process, release, at_ms: now.unix_ms });
         record.failures.drain(..record.failures.len().saturating_sub(FAILURES_KEPT));
+
         // Failures before the end of the last quarantine do not count again.
         let new = record.failures.iter().filter(|failure| failure.at_ms >= record.until_ms);
         let apps: BTreeSet<AppKey> = new.map(|failure| failure.process.app.clone()).collect();
@@ -149,9 +150,11 @@ impl ClusterState {
             let message = format!("node {} {outcome}: {apps} failed on it and ran elsewhere", node.name);
             fx.event(EventKind::NodeChanged, None, node.name.to_string(), message).node = Some(node.id);
         }
+
         let removed = suspects.records.keys().filter(|id| !self.nodes.contains_key(*id));
         let mut changes: Vec<SettingChange> = removed.map(|id| SettingChange::remove(key(*id))).collect();
         changes.push(SettingChange::json(key(node.id), &record));
+
         // If the settings are full, the instance is still replaced, only without avoiding the node.
         let _ = self.change_settings(&changes);
     }

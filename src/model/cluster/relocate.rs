@@ -33,6 +33,7 @@ impl ClusterState {
         if app.stopped || app.deployment.is_some() || !self.cloned_node(to)?.accepts_instances() {
             return Err(outdated());
         }
+
         let kind = ChangeKind::Place {
             app: old.app.clone(),
             process: old.process.clone(),
@@ -42,6 +43,7 @@ impl ClusterState {
             node: to,
             reason: format!("{REBALANCED} {}", self.cloned_node(old.node)?.name),
         };
+
         // Superseding it frees its slot for the successor.
         self.put_instance(Instance { superseded: true, modified: fx.index, ..old.clone() });
         self.apply_change(fx, &Change { expects: Vec::new(), kind });
@@ -49,6 +51,7 @@ impl ClusterState {
             self.put_instance(old);
             return Err(outdated());
         }
+
         Ok(Reply::Done)
     }
 
@@ -73,6 +76,7 @@ impl ClusterState {
         let key = &record.key;
         let node = self.cloned_node(record.node)?;
         self.check_volume_unused(record)?;
+
         let old = self.volumes.get(key);
         // An app that was started and stopped meanwhile may have written data that the copy lacks.
         if old.map_or(0, |old| old.modified) != record.modified
@@ -82,9 +86,11 @@ impl ClusterState {
                 "volume {key} or its app changed during the copy, so the copy was not used: try again"
             )));
         }
+
         fx.touched.nodes.extend(old.map(|old| old.node));
         fx.touched.nodes.insert(node.id);
         fx.touch(&key.app);
+
         let message = format!("volume {key} was copied to {}", node.name);
         fx.event(EventKind::VolumeChanged, Some(&key.app), key.to_string(), message).node = Some(node.id);
         let new = Arc::new(VolumeRecord { modified: fx.index, ..record.clone() });
@@ -92,6 +98,7 @@ impl ClusterState {
         if let Some(old) = self.volumes.insert(key.clone(), new).filter(|old| old.node == node.id) {
             self.add_to_trash(fx, &old);
         }
+
         Ok(Reply::Done)
     }
 }

@@ -155,6 +155,7 @@ impl ClusterState {
                 }
             }
         }
+
         self.drop_data_keys();
         Ok(Reply::Done)
     }
@@ -172,6 +173,7 @@ impl ClusterState {
         }
         let SettingOp::Set { value, secret } = &change.op else { return Ok(()) };
         self.check_certificate_claim(key, value)?;
+
         let secret_bytes =
             secret.as_ref().map_or(0, |secret| secret.text.bytes.len().saturating_sub(TAG_BYTES));
         if value.len().max(secret_bytes) > VALUE_BYTES_MAX {
@@ -184,6 +186,7 @@ impl ClusterState {
                 "cannot add {key}: the limit is {SETTINGS_MAX} settings"
             )));
         }
+
         Ok(())
     }
 }

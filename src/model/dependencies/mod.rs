@@ -62,6 +62,7 @@ impl ClusterState {
         if offer(current) == offer(spec) {
             return None;
         }
+
         let dependents = Some(self.dependents_of(key)).filter(|dependents| !dependents.is_empty())?;
         Some(format!(
             "the variables that {key} provides change; its dependents get them with their next deploy: {}",
@@ -80,12 +81,14 @@ impl ClusterState {
         let mut dependencies: Vec<&Dependency> = spec.network.depends_on.iter().collect();
         // The longer prefix comes later and wins, so `db` cannot replace `DB_REPLICA_URL` of `db-replica`.
         dependencies.sort_by_cached_key(|dependency| dependency.variable_prefix());
+
         let mut warnings = BTreeMap::new();
         for dependency in dependencies {
             let Ok((app, offered)) = self.resolve_dependency(key, spec, dependency) else { continue };
             let is_same_tenant = app.key.tenant == key.tenant;
             let host =
                 if is_same_tenant { format!("{}.{DOMAIN}", app.key) } else { qualified_host(&app.key) };
+
             let prefix = dependency.variable_prefix();
             let (mut values, mut secrets) = (BTreeMap::new(), BTreeMap::new());
             let mut omit = |variable: String, cause: String| {
@@ -99,6 +102,7 @@ impl ClusterState {
                     Err(problem) => omit(variable, problem),
                 }
             }
+
             for (name, secret) in &offered.network.published_secrets {
                 let variable = format!("{prefix}{name}");
                 let id = SecretId { tenant: app.key.tenant.clone(), name: secret.clone() };
@@ -115,10 +119,12 @@ impl ClusterState {
                     secrets.insert(variable, secret.clone());
                 }
             }
+
             let origin = Origin::Dependency(dependency.clone());
             merged.lay(&origin, &values);
             merged.lay_secrets(&origin, &secrets);
         }
+
         warnings
     }
 
@@ -151,8 +157,10 @@ impl ClusterState {
         if callee == *key {
             return Err("an app cannot depend on itself; remove it from depends_on".into());
         }
+
         // The policy comes first, so that a refusal does not reveal whether another tenant's app exists.
         self.check_connection(key, &spec.network, &callee).map_err(|denial| denial.to_string())?;
+
         let state = match self.app(&callee) {
             None => "does not exist",
             Some(app) if app.removing => "is being removed",
@@ -196,10 +204,12 @@ fn plain_variables(app: &App, spec: &AppSpec, host: &str) -> BTreeMap<String, St
                 variables.insert(format!("{process}_PORT"), tcp_port.to_string());
             }
         }
+
         variables.insert("HOST".to_owned(), host.to_owned());
         variables.insert("PORT".to_owned(), port.to_string());
         variables.insert("URL".to_owned(), url);
     }
+
     variables.extend(spec.network.published.clone());
     variables.retain(|name, _| !spec.network.published_secrets.contains_key(name));
     variables

@@ -143,6 +143,7 @@ impl ClusterState {
                 )));
             }
         }
+
         if let Some((host, _)) = self.domain_host(key, spec)
             && let Some((other, _)) = others().find(|(other, spec)| {
                 other.tenant == key.tenant && root_hosts(spec).any(|routed| routed == host)
@@ -150,6 +151,7 @@ impl ClusterState {
         {
             return Err(domain_conflict(&host, key, other));
         }
+
         IngressOption::Domain.get(self).map_or(Ok(()), |domain| self.check_domain_routes(domain, key, spec))
     }
 

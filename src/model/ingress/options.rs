@@ -81,6 +81,7 @@ impl IngressOption {
             Self::AcmeChallenge => one_of(value, &["auto", "http-01", "tls-alpn-01"]),
             Self::AcmeCa => Ok(value.to_owned()),
         };
+
         normal.map_err(|problem| format!("invalid {} {value:?}: {problem}", self.name()))
     }
 }
@@ -118,6 +119,7 @@ fn domain(value: &str) -> Result<String, String> {
     if domain == "localhost" || crate::routes::internal::is_internal(&domain) {
         return Err("every app already has a name under localhost and under internal".into());
     }
+
     Ok(domain)
 }
 

@@ -23,6 +23,7 @@ pub(super) fn read(top: &Section<'_>) -> Option<AlertSpec> {
         ),
         None => section.check_keys(&ALERT_KEYS),
     }
+
     let text = |key: &str, description: &str, example: &str, parse: fn(&str) -> Result<String, String>| {
         section.get(key).and_then(|field| field.quantity(description, example, parse)).unwrap_or_default()
     };
@@ -37,6 +38,7 @@ pub(super) fn read(top: &Section<'_>) -> Option<AlertSpec> {
             .and_then(|field| duration(&field, Duration::ZERO, Duration::from_secs(24 * 3600), "5m")),
         disabled: section.get("disable").map(|field| read_rules(&field)).unwrap_or_default(),
     };
+
     (spec != AlertSpec::default()).then_some(spec)
 }
 
@@ -66,6 +68,7 @@ fn parse_runbook(text: &str) -> Result<String, String> {
     if text.len() > RUNBOOK_BYTES_MAX {
         return Err(format!("is too long: the limit is {RUNBOOK_BYTES_MAX} bytes"));
     }
+
     let encode =
         |c: char| if " <>|\"`".contains(c) { format!("%{:02X}", u32::from(c)) } else { c.to_string() };
     Ok(text.chars().map(encode).collect())

@@ -30,6 +30,7 @@ pub(super) fn read(
     let Some(field) = process.get("autoscale") else { return };
     let Some(section) = field.section(field.inside(), "{ min = 1, max = 10, cpu = \"70%\" }") else { return };
     section.check_keys(&KEYS);
+
     let Some(mut policy) = read_policy(&field, &section) else { return };
     let has_target = ["cpu", "memory", "concurrency", "rate"].iter().any(|key| section.get(key).is_some());
     defaults.retain(|default| !default.starts_with("count "));
@@ -38,6 +39,7 @@ pub(super) fn read(
         defaults.push(format!("autoscale cpu {DEFAULT_CPU_PERCENT}%"));
     }
     check_process(&field, process, spec, &policy);
+
     // `web` gets its port from the image.
     if spec.port.is_none() && name.as_str() != "web" {
         check_without_port(&section, &policy);
@@ -49,6 +51,7 @@ pub(super) fn read(
 fn read_policy(field: &Field<'_>, section: &Section<'_>) -> Option<AutoscaleSpec> {
     let default = AutoscaleSpec::default();
     let count = |field: &Field<'_>, least| field.integer(least..=COUNT_MAX.into(), 3).map(|n| n as u32);
+
     let window = |key| section.get(key).and_then(|at| duration(&at, Duration::from_secs(1), HOUR * 24, "5m"));
     let concurrency = section.get("concurrency").and_then(|field| field.integer(1..=REQUESTS_MAX, 20));
     let mut policy = AutoscaleSpec {
@@ -60,11 +63,13 @@ fn read_policy(field: &Field<'_>, section: &Section<'_>) -> Option<AutoscaleSpec
         idle_after: window("idle_after").unwrap_or(default.idle_after),
         ..default
     };
+
     let min = section.get("min").map_or(Some(policy.min), |field| count(&field, 0));
     let Some(max) = section.get("max") else {
         field.fail("needs max, the most instances that may run, such as max = 10");
         return None;
     };
+
     (policy.max, policy.min) = (count(&max, 1)?, min?);
     if policy.max < policy.min {
         max.fail(format_args!("must be at least min, which is {}; it is {}", policy.min, policy.max));
@@ -72,6 +77,7 @@ fn read_policy(field: &Field<'_>, section: &Section<'_>) -> Option<AutoscaleSpec
     if let Some(idle_after) = section.get("idle_after").filter(|_| policy.min > 0) {
         idle_after.fail("applies only with min = 0: set that, or use down_after");
     }
+
     Some(policy)
 }
 
@@ -82,6 +88,7 @@ fn check_process(field: &Field<'_>, process: &Section<'_>, spec: &ProcessSpec, p
     if spec.placement.extent.follows_nodes() {
         field.fail("cannot be combined with \"per_zone\" or \"everywhere\", which also set the count");
     }
+
     if policy.max > 1 && spec.placement.exclusive {
         field.fail("needs max = 1, because the process is exclusive");
     } else if let Some(volume) = spec.volumes().next().filter(|_| policy.max > 1) {
@@ -110,6 +117,7 @@ fn percent(field: &Field<'_>, max: u32) -> Option<u32> {
             field.as_written()
         ));
     }
+
     percent
 }
 
@@ -122,6 +130,7 @@ fn rate_milli(field: &Field<'_>) -> Option<u64> {
         "m" | "min" | "minute" => Some(60.0),
         _ => None,
     };
+
     let requests = number.trim().parse::<f64>().ok();
     let milli = requests.zip(seconds).map(|(requests, seconds)| (requests * 1000.0 / seconds).round() as u64);
     let milli = milli.filter(|milli| (1..=REQUESTS_MAX * 1000).contains(milli));
@@ -131,6 +140,7 @@ fn rate_milli(field: &Field<'_>) -> Option<u64> {
             field.as_written()
         ));
     }
+
     milli
 }
 

@@ -53,6 +53,7 @@ pub(super) fn read(top: &Section<'_>) -> (Option<Static>, Option<SourceBuild>) {
     let table =
         top.get("build").and_then(|field| field.section("in [build]".into(), "[build]\nstatic = \"public\""));
     let Some(section) = table else { return (None, None) };
+
     section.check_keys(&BUILD_KEYS);
     check_exclusive(&section, &["static"], &BUILD_KEYS.known[2..]);
     check_exclusive(&section, &["dockerfile", "target"], &["buildpack", "stack", "builder", "run_image"]);

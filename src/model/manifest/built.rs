@@ -31,18 +31,21 @@ impl Resolved {
         if let Some(commands) = commands {
             self.add_processes(commands)?;
         }
+
         if let Some(revision) = labels.get(REVISION_LABEL).filter(|revision| !revision.is_empty()) {
             let jobs = self.spec.jobs.iter_mut().map(|job| &mut job.process);
             for process in self.spec.processes.values_mut().chain(jobs) {
                 process.env.insert(REVISION_VARIABLE.into(), revision.clone());
             }
         }
+
         if self.spec.processes.is_empty() && self.spec.jobs.is_empty() {
             return Err(
                 "the new image has none of the app's processes; list them in a Procfile or in nodectl.toml"
                     .into(),
             );
         }
+
         Ok(self)
     }
 
@@ -52,6 +55,7 @@ impl Resolved {
         for job in jobs {
             job.process.env.remove(REVISION_VARIABLE);
         }
+
         let is_only = processes.values().filter(|process| !process.once).count() == 1;
         processes.retain(|name, process| {
             process.env.remove(REVISION_VARIABLE);
@@ -70,6 +74,7 @@ impl Resolved {
         if commands.len() > PROCESSES_MAX {
             return Err(format!("the Procfile has more than {PROCESSES_MAX} processes"));
         }
+
         let parse = |name: &str| ProcessName::new(name).map_err(|error| error.to_string());
         let release_command = commands.remove(PROCESS_OF_RELEASE);
         let spec = &mut self.spec;
@@ -87,6 +92,7 @@ impl Resolved {
                 self.notes.push(format!("{name}: command from the Procfile or buildpack"));
             }
         }
+
         // An app without a manifest is assumed to have `web`, but its Procfile may list only workers.
         let web = parse("web")?;
         let is_routed = !spec.routes.is_empty() || !spec.tcp.is_empty();
@@ -97,17 +103,20 @@ impl Resolved {
             spec.processes.remove(&web);
             self.notes.retain(|note| !note.starts_with("web: "));
         }
+
         if let Some((name, _)) = spec.processes.iter().find(|(_, process)| !has_command(process)) {
             return Err(format!(
                 "process {name} has no command: add `{name}: COMMAND` to a file named Procfile"
             ));
         }
+
         let main = main_process(spec).or_else(|| spec.processes.keys().next());
         if let Some((main, command)) = main.zip(release_command) {
             let mut process = release::of_main(&spec.processes[main], command);
             process.env.insert(PROCFILE_VARIABLE.into(), "1".into());
             spec.processes.entry(parse(PROCESS_OF_RELEASE)?).or_insert(process);
         }
+
         Ok(())
     }
 }

@@ -21,12 +21,14 @@ pub(super) fn read(field: &Field<'_>, deadline: Duration) -> Canary {
     if let Some(weight) = section.get("weight").and_then(|field| field.integer(1..=99, 5)) {
         canary.weight = weight as u32;
     }
+
     if let Some(judge) = section
         .get("judge")
         .and_then(|field| field.quantity("conditions", "\"errors < 1% and p95 < 500ms\"", parse_judge))
     {
         canary.judge = judge;
     }
+
     read_window(&section, field, deadline, &mut canary);
     if let Some(least) = section.get("min_requests").and_then(|field| field.integer(1..=1_000_000_000, 50)) {
         canary.min_requests = least;
@@ -34,16 +36,19 @@ pub(super) fn read(field: &Field<'_>, deadline: Duration) -> Canary {
     if let Some(sticky) = section.get("sticky").and_then(|field| field.boolean()) {
         canary.sticky = sticky;
     }
+
     canary
 }
 
 fn read_window(section: &Section<'_>, canary_field: &Field<'_>, deadline: Duration, canary: &mut Canary) {
     use crate::syntax::quantity::Span;
+
     let field = section.get("for");
     if let Some(field) = &field {
         let day = Duration::from_secs(24 * 3600);
         canary.window = duration(field, Duration::from_secs(1), day, "2m").unwrap_or(canary.window);
     }
+
     if canary.window >= deadline {
         let (window, deadline) = (Span(canary.window), Span(deadline));
         let field = field.as_ref().unwrap_or(canary_field);
@@ -65,6 +70,7 @@ fn parse_condition(text: &str) -> Result<Condition, String> {
             "must be conditions such as \"errors < 1%\" or \"p95 < 500ms\", joined by \"and\"; it is {text:?}"
         )
     };
+
     let (what, bound) = text.split_once('<').ok_or_else(shape)?;
     let (what, bound) = (what.trim(), bound.trim());
     if what == "errors" {
@@ -76,6 +82,7 @@ fn parse_condition(text: &str) -> Result<Condition, String> {
         })?;
         return Ok(Condition::Errors { below_ppm });
     }
+
     let percentile = what.strip_prefix('p').and_then(|number| number.parse().ok());
     let percentile = percentile.filter(|percentile| (1..=99).contains(percentile)).ok_or_else(shape)?;
     match parse_duration(bound) {
@@ -112,6 +119,7 @@ mod tests {
         ] {
             assert_eq!(parse_judge(text), Ok(expected), "{text}");
         }
+
         for text in [
             "",
             "errors",

@@ -17,6 +17,7 @@ pub(super) fn read(field: &Field<'_>) -> Vec<ConfigSetName> {
             Err(error) => field.fail(format_args!("has an invalid config set name: {error}")),
         }
     }
+
     if sets.len() > SETS_MAX {
         field.fail(format_args!("names {} config sets; an app has at most {SETS_MAX}", sets.len()));
     }

@@ -98,6 +98,7 @@ pub(super) fn user(field: &Field<'_>) -> Option<String> {
         field.fail(format_args!("must be USER or USER:GROUP, such as \"1000:1000\"; it is {text:?}"));
         return None;
     }
+
     Some(text)
 }
 

@@ -40,6 +40,7 @@ pub(super) fn read(section: &Section<'_>) -> (DeployPolicy, Vec<String>) {
         policy.max_unavailable = share(&field).unwrap_or(policy.max_unavailable);
         only_rolling(&field, policy.strategy);
     }
+
     let is_zero = |share| matches!(share, Share::Count(0) | Share::Percent(0));
     if is_zero(policy.max_surge) && is_zero(policy.max_unavailable) {
         let field = section.get("max_surge").or_else(|| section.get("max_unavailable"));
@@ -48,6 +49,7 @@ pub(super) fn read(section: &Section<'_>) -> (DeployPolicy, Vec<String>) {
             field.fail("and max_unavailable cannot both be 0: nothing could ever be replaced");
         }
     }
+
     match section.get("deadline") {
         Some(field) => {
             let day = Duration::from_secs(24 * 3600);
@@ -55,15 +57,18 @@ pub(super) fn read(section: &Section<'_>) -> (DeployPolicy, Vec<String>) {
         }
         None => defaults.push("deadline 5m".into()),
     }
+
     if let Some(auto_revert) = section.get("auto_revert").and_then(|field| field.boolean()) {
         policy.auto_revert = auto_revert;
     }
+
     if let Some(field) = section.get("auto_promote") {
         policy.auto_promote = field.boolean().unwrap_or(policy.auto_promote);
         if !policy.strategy.tries_first() {
             field.fail("requires strategy \"canary\" or \"bluegreen\": set one, or remove it");
         }
     }
+
     let canary = section.get("canary");
     match (policy.strategy, canary) {
         (Strategy::Canary, Some(field)) => policy.canary = Some(canary::read(&field, policy.deadline)),
@@ -82,6 +87,7 @@ pub(super) fn read(section: &Section<'_>) -> (DeployPolicy, Vec<String>) {
         (_, Some(field)) => field.fail("requires strategy = \"canary\": set that, or remove it"),
         (_, None) => {}
     }
+
     (policy, defaults)
 }
 

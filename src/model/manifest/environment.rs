@@ -46,6 +46,7 @@ pub(super) fn read(
     let top = Section::top(&reader, document);
     let mut variants = Variants::new();
     variants.extend(super::read(&top, file).map(|manifest| (None, manifest)));
+
     // An error outside the environments would be repeated for each of them.
     let is_base_valid = !reader.has_errors();
     let tables = tables(document);
@@ -55,6 +56,7 @@ pub(super) fn read(
             variants.extend(manifest.map(|manifest| (Some(*name), manifest)));
         }
     }
+
     let names: Vec<&str> = tables.keys().copied().collect();
     pipeline::check(&top, &names, &variants);
     if let Some(name) = selected.filter(|name| !names.contains(name)) {
@@ -96,11 +98,13 @@ fn check_tables(top: &Section<'_>) -> bool {
     let Some(section) = field.section("in [environment]".into(), "[environment.staging]") else {
         return false;
     };
+
     let fields = section.fields();
     if fields.len() > ENVIRONMENTS_MAX {
         field.fail(format_args!("has {} entries; the limit is {ENVIRONMENTS_MAX}", fields.len()));
         return false;
     }
+
     for field in fields {
         if !field.is_table() {
             field.fail("must be a table, such as [environment.staging]; variables belong in [env]");
@@ -114,6 +118,7 @@ fn check_tables(top: &Section<'_>) -> bool {
             nested.fail("cannot be overridden: it belongs at the top level");
         }
     }
+
     true
 }
 
@@ -217,6 +222,7 @@ image = "shop:1"
         let production = parse_environment("m.toml", SHOP, Some("production")).unwrap().spec;
         assert_eq!((base.processes[&web].count, base.routes.len(), &*base.env["LOG"]), (1, 2, "debug"));
         assert_eq!((&*production.env["LOG"], &*production.env["PYTHON"]), ("warn", "3.10"));
+
         let mut expected = base.processes[&web].clone();
         expected.count = 4;
         assert_eq!(production.processes[&web], expected);

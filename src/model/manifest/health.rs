@@ -53,15 +53,18 @@ pub(super) fn read(section: &Section<'_>, spec: &mut ProcessSpec) -> Option<&'st
             }
         }
     }
+
     if let Some(field) = section.get("liveness")
         && let Some(liveness) = field.section(format!("{location} liveness"), "{ http = \"/alive\" }")
     {
         if !["http", "tcp", "command"].iter().any(|key| liveness.get(key).is_some()) {
             field.fail("defines no check: set http = \"/alive\", tcp = true or command = [\"…\"]");
         }
+
         let every = Health { interval: LIVENESS_INTERVAL, ..Health::default() };
         let (liveness, needs_port) = read_health(&liveness, &LIVENESS_KEYS, every);
         checks_port = checks_port.or(needs_port);
+
         // Without a port or a health check, the liveness check also decides readiness.
         if spec.port.is_none() && section.get("health").is_none() {
             spec.health.check = liveness.check.clone();
@@ -69,6 +72,7 @@ pub(super) fn read(section: &Section<'_>, spec: &mut ProcessSpec) -> Option<&'st
         }
         spec.liveness = Some(liveness);
     }
+
     checks_port
 }
 
@@ -80,6 +84,7 @@ fn read_health(section: &Section<'_>, keys: &Keys, mut health: Health) -> (Healt
     if let [first, second, ..] = &forms[..] {
         second.fail(format_args!("cannot be combined with {:?}: a process has one check", first.key));
     }
+
     for form in &forms {
         match form.key {
             "http" => {
@@ -103,6 +108,7 @@ fn read_health(section: &Section<'_>, keys: &Keys, mut health: Health) -> (Healt
             }
         }
     }
+
     if let Some(field) = section.get("interval") {
         let interval = duration(&field, Duration::from_millis(100), HOUR, "2s");
         health.interval = interval.unwrap_or(health.interval);
@@ -121,6 +127,7 @@ fn read_health(section: &Section<'_>, keys: &Keys, mut health: Health) -> (Healt
         health.grace = duration(&field, Duration::ZERO, HOUR, "30s").unwrap_or(health.grace);
     }
     health.target = read_target(section, &health.check);
+
     let checks_port = checks_port.filter(|_| health.target.port.is_none());
     (health, checks_port)
 }
@@ -133,6 +140,7 @@ fn check_request_path(path: &str) -> Result<(), String> {
     if path.len() > 2048 {
         return Err("is longer than 2048 characters".into());
     }
+
     match path.chars().find(|c| !c.is_ascii_graphic() || *c == '#') {
         Some(c) => {
             Err(format!("has the character {c:?}, which a request's path cannot have; it is {path:?}"))
@@ -149,11 +157,13 @@ fn read_target(section: &Section<'_>, check: &Check) -> ProbeTarget {
         }
         target.port = field.integer(1..=65_535, 9090).map(|port| port as u16);
     }
+
     if !matches!(check, Check::Http { .. }) {
         for field in ["host", "headers"].into_iter().filter_map(|key| section.get(key)) {
             field.fail("applies only to an http check: add http = \"/healthz\"");
         }
     }
+
     target.host = section.get("host").and_then(|field| header_value(&field));
     if let Some(field) = section.get("headers")
         && let Some(headers) = field.section(field.inside(), "{ X-Forwarded-Proto = \"https\" }")
@@ -163,6 +173,7 @@ fn read_target(section: &Section<'_>, check: &Check) -> ProbeTarget {
             field.fail(format_args!("has more than {HEADERS_MAX} headers"));
         }
     }
+
     target
 }
 

@@ -69,12 +69,14 @@ pub(super) fn read(top: &Section<'_>, spec: &mut AppSpec, notes: &mut Vec<String
     if sections.len() > JOBS_MAX {
         return field.fail(format_args!("has {} jobs; an app has at most {JOBS_MAX}", sections.len()));
     }
+
     if !sections.is_empty() && ["process", "route", "tcp"].iter().all(|key| top.get(key).is_none()) {
         // Nothing asks for the default process.
         spec.processes.retain(|_, process| process.once);
         notes.retain(|note| !note.starts_with("one process, web") && !note.starts_with("web: "));
         notes.push("the app runs only its jobs (no [process.NAME])".into());
     }
+
     for section in &sections {
         let Some(job) = read_job(section, spec, notes) else { continue };
         if spec.jobs.iter().any(|earlier| earlier.name == job.name) {
@@ -93,6 +95,7 @@ fn read_job(section: &Section<'_>, app: &AppSpec, notes: &mut Vec<String>) -> Op
     job.expected_runtime = time("expected_runtime", TIMEOUT_MAX, "10m");
     job.retry_delay = time("retry_delay", DAY, "10s").unwrap_or(job.retry_delay);
     job.catch_up = choice(section, "catch_up", CatchUp::NAMES).unwrap_or(job.catch_up);
+
     // Skipping would drop the due times that pass while missed ones are caught up.
     let overlap = if job.catch_up == CatchUp::All { Overlap::Queue } else { job.overlap };
     job.overlap = choice(section, "overlap", Overlap::NAMES).unwrap_or(overlap);
@@ -101,6 +104,7 @@ fn read_job(section: &Section<'_>, app: &AppSpec, notes: &mut Vec<String>) -> Op
     }
     read_schedule(section, &mut job);
     job.actions = read_actions(section, &job.name);
+
     let base = base_process(section, app);
     job.process = read_process(section, &job.name, base.map(|(_, process)| process));
     let when = match &job.schedule {
@@ -109,6 +113,7 @@ fn read_job(section: &Section<'_>, app: &AppSpec, notes: &mut Vec<String>) -> Op
     };
     let source = base.map(|(name, _)| format!(", other settings from process {name}")).unwrap_or_default();
     notes.push(format!("job {}: {when}; memory {}{source}", job.name, Bytes(job.process.memory_bytes)));
+
     name.map(|_| job)
 }
 
@@ -140,6 +145,7 @@ fn read_schedule(section: &Section<'_>, job: &mut JobSpec) {
     {
         job.timezone = zone.iana_name().unwrap_or("UTC").to_owned();
     }
+
     let Some(field) = section.get("schedule") else {
         for field in ["timezone", "jitter", "catch_up"].into_iter().filter_map(|key| section.get(key)) {
             field.fail("has no effect without a schedule: add schedule = \"30 2 * * *\"");
@@ -147,12 +153,14 @@ fn read_schedule(section: &Section<'_>, job: &mut JobSpec) {
         return;
     };
     let Some(text) = field.string("a cron expression", "\"30 2 * * *\"") else { return };
+
     let interval = match Schedule::new(text, TimeZone::UTC).map(|schedule| schedule.shortest_interval()) {
         Ok(Some(interval)) => interval,
         Ok(None) => return field.fail(format_args!("is never due: no date matches {text:?}")),
         Err(problem) => return field.fail(problem),
     };
     job.schedule = Some(text.split_whitespace().collect::<Vec<_>>().join(" "));
+
     if let Some(field) = section.get("jitter") {
         job.jitter = duration(&field, Duration::ZERO, DAY, "30s").unwrap_or_default();
         if job.jitter > interval {
@@ -178,12 +186,14 @@ fn read_actions(job: &Section<'_>, name: &ProcessName) -> Vec<JobAction> {
         (None, Some(None)) => return Vec::new(),
         (None, sections) => sections.flatten().unwrap_or_default(),
     };
+
     if !(1..=ACTIONS_MAX).contains(&sections.len()) {
         job.fail(format!(
             "the job {name} needs command = \"…\", or 1 to {ACTIONS_MAX} [[job.action]] tables"
         ));
         return Vec::new();
     }
+
     let mut actions: Vec<(JobAction, &Section<'_>)> = Vec::new();
     for section in &sections {
         section.check_keys(&ACTION_KEYS);
@@ -195,6 +205,7 @@ fn read_actions(job: &Section<'_>, name: &ProcessName) -> Vec<JobAction> {
         if section.get("command").is_none() {
             section.fail(format!("the action {name} needs command = \"…\""));
         }
+
         let action = JobAction {
             name,
             command: section.get("command").and_then(|field| field.command()).unwrap_or_default(),
@@ -204,18 +215,21 @@ fn read_actions(job: &Section<'_>, name: &ProcessName) -> Vec<JobAction> {
         };
         actions.push((action, section));
     }
+
     let (mut actions, sections): (Vec<_>, Vec<_>) = actions.into_iter().unzip();
     let names: Vec<ProcessName> = actions.iter().map(|action| action.name.clone()).collect();
     for (action, section) in actions.iter_mut().zip(&sections) {
         action.requires =
             section.get("requires").map(|field| read_requires(&field, &names)).unwrap_or_default();
     }
+
     if let Some(cycle) = find_cycle(&actions)
         && let Some(field) = sections[cycle[0]].get("requires")
     {
         let path: Vec<&str> = cycle.iter().map(|index| names[*index].as_str()).collect();
         field.fail(format_args!("forms a cycle: {}", path.join(" requires ")));
     }
+
     actions
 }
 
@@ -240,6 +254,7 @@ fn find_cycle(actions: &[JobAction]) -> Option<Vec<usize>> {
     while let Some(ready) = unresolved.iter().copied().find(|index| blocker(*index, &unresolved).is_none()) {
         unresolved.remove(&ready);
     }
+
     let mut path = vec![*unresolved.first()?];
     loop {
         let next = blocker(*path.last()?, &unresolved)?;
@@ -264,6 +279,7 @@ fn base_process<'a>(section: &Section<'_>, app: &'a AppSpec) -> Option<(&'a Proc
     let Some(field) = section.get("process") else {
         return app.processes.get_key_value(primary_process(app)?);
     };
+
     let wanted = field.string("a process name", "\"worker\"")?;
     let found = app.processes.iter().find(|(name, _)| name.as_str() == wanted);
     if found.is_none() {
@@ -272,6 +288,7 @@ fn base_process<'a>(section: &Section<'_>, app: &'a AppSpec) -> Option<(&'a Proc
             suggest(wanted, app.processes.keys())
         ));
     }
+
     found
 }
 
@@ -282,12 +299,14 @@ fn read_process(section: &Section<'_>, name: &ProcessName, base: Option<&Process
         field
             .fail(format_args!("has the named volume {volume:?}; a job can only mount host paths and tmpfs"));
     }
+
     let mut spec = super::release::of_main(base.unwrap_or(&ProcessSpec::default()), Vec::new());
     (spec.command, spec.uptests, spec.autoscale) = (None, None, None);
     spec.placement.prefer.clear();
     if own.placement.extent == Extent::Everywhere {
         spec.placement = Placement { extent: Extent::Everywhere, ..Placement::default() };
     }
+
     spec.env.retain(|name, _| !own.secrets.contains_key(name));
     spec.secrets.retain(|name, _| !own.env.contains_key(name));
     spec.env.extend(own.env);
@@ -297,12 +316,14 @@ fn read_process(section: &Section<'_>, name: &ProcessName, base: Option<&Process
             $(if section.get($key).is_some() { spec.$($field).+ = own.$($field).+; })+
         };
     }
+
     override_keys!(
         "secrets" => secret_files, "cpu" => cpu_milli, "cpu_max" => cpu_max_milli, "memory" => memory_bytes,
         "pids" => pids_max, "stop" => stop, "userns" => user_namespace, "read_only" => read_only_root,
         "volumes" => mounts, "where" => placement.constraints, "pool" => placement.pool
     );
     container::override_for_job(section, &mut spec.container, own.container);
+
     spec
 }
 
@@ -314,6 +335,7 @@ mod tests {
     fn invalid_jobs_are_refused_with_their_line() {
         const ACTIONS: &str =
             "[[job.action]]\nname = 'a'\ncommand = 'x'\nrequires = 'b'\n[[job.action]]\ncommand = 'x'";
+
         for (keys, line, message) in [
             ("command = 'x'\nschedule = '61 * * * *'", 5, "\"61\", which is not a valid minute (0-59)"),
             ("command = 'x'\nschedule = '0 0 30 2 *'", 5, "is never due"),

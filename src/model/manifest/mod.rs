@@ -188,15 +188,18 @@ pub fn parse_environment(
         });
         return Err(reader.into_errors());
     }
+
     let (document, faults) = DeTable::parse_recoverable(text);
     for fault in &faults {
         let line = reader.line_at(fault.span().map_or(0, |span| span.start));
         reader.error(line, "", || format!("not valid TOML: {}", fault.message().trim().replace('\n', ", ")));
     }
+
     // After a syntax error the document may be nonsense, so further errors would mislead.
     if !faults.is_empty() {
         return Err(reader.into_errors());
     }
+
     environment::read(file_name, text, document.get_ref(), environment)
 }
 
@@ -281,8 +284,10 @@ fn read_app(top: &Section<'_>) -> Option<AppName> {
             }
             None => "\"app\" is missing: add app = \"NAME\" as the first line".into(),
         });
+
         return None;
     };
+
     let name = field.string("a name", "\"shop\"")?;
     AppName::new(name).map_err(|error| field.fail(format_args!("is invalid: {error}"))).ok()
 }
@@ -307,6 +312,7 @@ fn read_processes(top: &Section<'_>, notes: &mut Vec<String>) -> BTreeMap<Proces
             field.fail(format_args!("has {} processes; an app has at most {PROCESSES_MAX}", fields.len()));
             return processes;
         }
+
         for field in fields {
             if !field.is_table() && process::PROCESS_KEYS.known.contains(&field.key) {
                 field.fail(format_args!("belongs to a process: put it under [process.web]"));
@@ -314,6 +320,7 @@ fn read_processes(top: &Section<'_>, notes: &mut Vec<String>) -> BTreeMap<Proces
             }
             let location = format!("in [process.{}]", field.key);
             let Some(section) = field.section(location, "[process.web]") else { continue };
+
             match ProcessName::new(field.key) {
                 Ok(name) => {
                     let read = process::read(&name, &section);
@@ -329,6 +336,7 @@ fn read_processes(top: &Section<'_>, notes: &mut Vec<String>) -> BTreeMap<Proces
             }
         }
     }
+
     if processes.is_empty() && !top.reader.has_errors() {
         let web = ProcessName::new("web").expect("a DNS label");
         notes.push("one process, web, that runs the image's own command (no [process.NAME])".into());
@@ -341,6 +349,7 @@ fn read_processes(top: &Section<'_>, notes: &mut Vec<String>) -> BTreeMap<Proces
         note_defaults(notes, web.as_str(), &process.defaults);
         processes.insert(web, process);
     }
+
     processes
 }
 
@@ -368,6 +377,7 @@ fn read_routes(
         field.fail(format_args!("has {} routes; an app has at most {ROUTES_MAX}", sections.len()));
         return Vec::new();
     }
+
     let main = main_process(processes);
     let mut seen: Vec<Route> = Vec::new();
     let mut routes = Vec::new();
@@ -381,12 +391,14 @@ fn read_routes(
                 ));
                 continue;
             }
+
             seen.push(route.clone());
             if let Some(to) = target(section, &route, processes, main, notes) {
                 routes.push(route.to(to));
             }
         }
     }
+
     routes
 }
 
@@ -424,6 +436,7 @@ fn target(
         }
         return Some(main.clone());
     };
+
     match processes.get(name) {
         Some(process) if serves(name, process) => return Some(name.clone()),
         Some(_) => section.fail(format!(
@@ -442,6 +455,7 @@ fn target(
             ));
         }
     }
+
     None
 }
 
@@ -453,6 +467,7 @@ fn read_deploy(top: &Section<'_>, notes: &mut Vec<String>) -> DeployPolicy {
     let Some(section) = field.section("in [deploy]".into(), "[deploy]\ndeadline = \"5m\"") else {
         return DeployPolicy::default();
     };
+
     let (policy, defaults) = deploy::read(&section);
     note_defaults(notes, "deploy", &defaults);
     policy
@@ -474,16 +489,19 @@ fn check_together(top: &Section<'_>, app: &AppName, processes: &BTreeMap<Process
             }
         }
     }
+
     let placements = processes.iter().map(|(name, p)| (name.clone(), &p.spec.placement)).collect();
     for (name, problem) in placement::check_apart(app.as_str(), &placements) {
         let key = format!("process.{name}.near");
         top.reader.error(processes[&name].line, &key, || format!("process {name} {problem}"));
     }
+
     check_strategy(top, processes);
     let stops_first = |(_, process): (&ProcessName, &Process)| process.spec.stops_first();
     if processes.is_empty() || !processes.iter().all(stops_first) {
         return;
     }
+
     let deploy = top.get("deploy").filter(|field| field.is_table());
     let deploy = deploy.and_then(|field| field.section("in [deploy]".into(), ""));
     if let Some(field) = deploy.and_then(|section| section.get("max_surge")) {
@@ -499,10 +517,12 @@ fn check_strategy(top: &Section<'_>, processes: &BTreeMap<ProcessName, Process>)
     let deploy = top.get("deploy").filter(|field| field.is_table());
     let deploy = deploy.and_then(|field| field.section("in [deploy]".into(), ""));
     let Some(field) = deploy.and_then(|section| section.get("strategy")) else { return };
+
     let strategy =
         ["bluegreen", "canary"].into_iter().find(|name| field.scalar_text().as_deref() == Some(name));
     let single = processes.iter().find(|(_, process)| process.spec.stops_first());
     let Some((strategy, (name, process))) = strategy.zip(single) else { return };
+
     let reason = match process.spec.volumes().next() {
         Some(volume) => format!("has the volume {volume:?}, which only one instance can use at a time"),
         None => "is exclusive".to_owned(),
@@ -517,6 +537,7 @@ fn check_strategy(top: &Section<'_>, processes: &BTreeMap<ProcessName, Process>)
 /// receives no traffic.
 fn check_port_variable(top: &Section<'_>, env: &Env, processes: &BTreeMap<ProcessName, Process>) {
     const WHY: &str = "is set by nodectl to the process's port: remove it, and write port = 8080 instead";
+
     let Some(main) = main_process(processes) else { return };
     let variable =
         |section: &Section<'_>| section.get("env")?.section(String::new(), "")?.get("PORT").map(|f| f.line);
@@ -525,6 +546,7 @@ fn check_port_variable(top: &Section<'_>, env: &Env, processes: &BTreeMap<Proces
     {
         top.reader.error(line, "env.PORT", || format!("\"PORT\" in [env] {WHY} (process {main})"));
     }
+
     for (name, process) in processes {
         if serves(name, process)
             && (process.spec.env.contains_key("PORT") || process.spec.secrets.contains_key("PORT"))

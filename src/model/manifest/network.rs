@@ -32,6 +32,7 @@ pub(super) fn read(top: &Section<'_>, app: Option<&AppName>) -> (NetworkSpec, Li
         // Sorted, so that reordering the list makes no new release.
         spec.depends_on = lines.dependencies.keys().cloned().collect();
     }
+
     if let Some(section) = top.get("network").and_then(|f| f.section("in [network]".into(), "[network]")) {
         section.check_keys(&NETWORK_KEYS);
         spec.declared_callers_only = section.get("callers").and_then(|f| read_callers(&f)).unwrap_or(false);
@@ -40,10 +41,12 @@ pub(super) fn read(top: &Section<'_>, app: Option<&AppName>) -> (NetworkSpec, Li
             spec.egress = Some(read_egress(&field));
         }
     }
+
     if let Some(field) = top.get("publish") {
         read_published(&field, &mut spec);
     }
     refuse_misplaced_dependencies(top);
+
     (spec, lines)
 }
 
@@ -71,6 +74,7 @@ fn read_dependencies(field: &Field<'_>, app: Option<&AppName>) -> BTreeMap<Depen
         field.fail(format_args!("names {} apps; the limit is {DEPENDENCIES_MAX}", entries.len()));
         return lines;
     }
+
     for entry in entries {
         let Some(text) = entry.string("app names", "[\"db\", \"billing/api\"]") else { continue };
         let dependency = match parse_dependency(text) {
@@ -80,6 +84,7 @@ fn read_dependencies(field: &Field<'_>, app: Option<&AppName>) -> BTreeMap<Depen
                 continue;
             }
         };
+
         let prefix = dependency.variable_prefix();
         match lines.keys().find(|other| other.variable_prefix() == prefix) {
             Some(other) if *other == dependency => entry.fail(format_args!("names {text:?} twice")),
@@ -95,6 +100,7 @@ fn read_dependencies(field: &Field<'_>, app: Option<&AppName>) -> BTreeMap<Depen
             }
         }
     }
+
     lines
 }
 
@@ -120,6 +126,7 @@ fn read_egress(field: &Field<'_>) -> BTreeSet<String> {
         field.fail(format_args!("names {} groups; the limit is {EGRESS_GROUPS_MAX}", groups.len()));
         return BTreeSet::new();
     }
+
     for group in &groups {
         // Group names follow the rules of app names.
         if let Err(NameError { problem, .. }) = AppName::new(group) {
@@ -128,6 +135,7 @@ fn read_egress(field: &Field<'_>) -> BTreeSet<String> {
             ));
         }
     }
+
     groups.into_iter().collect()
 }
 
@@ -140,6 +148,7 @@ fn read_published(field: &Field<'_>, spec: &mut NetworkSpec) {
     } else if bytes > PUBLISHED_BYTES_MAX {
         field.fail(format_args!("has {bytes} bytes of names and values; the limit is {PUBLISHED_BYTES_MAX}"));
     }
+
     spec.published = env.values;
     spec.published_secrets = env.secrets.into_iter().map(|(name, secret)| (name, secret.name)).collect();
 }

@@ -36,12 +36,14 @@ fn set_variable(spec: &mut AppSpec, name: &str, value: &str) -> Result<(), Strin
         return Err("PORT: nodectl sets this variable; use --port, or port in the manifest".into());
     }
     check_variable(name, value)?;
+
     spec.secrets.remove(name);
     spec.env.insert(name.to_owned(), value.to_owned());
     if let Some(config) = &mut spec.config {
         config.manifest_secrets.remove(name);
         config.manifest.insert(name.to_owned(), value.to_owned());
     }
+
     Ok(())
 }
 
@@ -59,10 +61,12 @@ fn add_volume(spec: &mut AppSpec, text: &str) -> Result<(), String> {
             return Err("a volume cannot be combined with canary, bluegreen or per_zone".into());
         }
     }
+
     let process = spec.processes.get_mut(&primary).expect("the name is from this map");
     if !process.secret_files.is_empty() && volumes::overlap(&mount.path, SECRETS_DIR) {
         return Err(format!("the path overlaps {SECRETS_DIR}"));
     }
+
     // The same command is run again for each new image, so repeating a mount is not an error.
     if let Some(old) =
         process.mounts.iter_mut().find(|old| old.path == mount.path && old.volume() == mount.volume())
@@ -73,5 +77,6 @@ fn add_volume(spec: &mut AppSpec, text: &str) -> Result<(), String> {
         *old = mount;
         return Ok(());
     }
+
     volumes::add(&mut process.mounts, mount)
 }

@@ -46,6 +46,7 @@ pub(super) fn check(top: &Section<'_>, environments: &[&str], variants: &Variant
         if let Some(other) = earlier.iter().find(|other| other.name == step.name) {
             fail(step, format!("the step on line {} has the same name: set name = \"…\"", other.line));
         }
+
         match &step.destination {
             None if position == 0 || position + 1 == steps.len() => {
                 fail(step, "an approval needs a deploy step before it and after it".into());
@@ -77,6 +78,7 @@ fn conflict(earlier: &Step, later: &Step, variants: &Variants<'_>) -> Option<Str
             earlier.name
         ));
     }
+
     ((&first.context, &first.tenant, &one.app) == (&second.context, &second.tenant, &other.app)).then(|| {
         format!(
             "step {} already deploys app {} there: use another context, tenant or app",
@@ -108,9 +110,11 @@ fn read_step(section: &Section<'_>) -> Option<Step> {
         }
         return Some(Step { name: name.unwrap_or_else(|| "approval".into()), destination: None, line });
     }
+
     if section.get("context").is_none() {
         section.fail("a pipeline step needs context = \"NAME\", or approval = true".into());
     }
+
     let (context, environment, tenant) = (label("context"), label("environment"), label("tenant"));
     let context = context?;
     let name = name.unwrap_or_else(|| context.clone());

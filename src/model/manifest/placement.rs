@@ -31,21 +31,25 @@ pub(super) fn read(section: &Section<'_>) -> Placement {
         let most = field.integer(1..=u64::from(super::COUNT_MAX), 2);
         placement.max_per.extend(most.map(|most| (attribute, most as u32)));
     }
+
     if let Some(field) = section.get("unique") {
         for name in field.strings("an attribute", "\"node\"").unwrap_or_default() {
             let attribute = attribute(&field, &name);
             placement.max_per.extend(attribute.map(|attribute| (attribute, 1)));
         }
     }
+
     if let Some(field) = section.get("group_by") {
         let name = field.string("an attribute", "\"rack\"");
         placement.group_by = name.and_then(|name| attribute(&field, name));
     }
+
     for (attribute, field) in conditions(section, "prefer") {
         let Some(test) = test(&field, &["weight"]) else { continue };
         let constraint = Constraint { attribute, test };
         placement.prefer.push(Preference { constraint, weight: weight_of(&field) });
     }
+
     for key in ["near", "away"] {
         let Some(field) = section.get(key) else { continue };
         placement.affinities.extend(field.elements().iter().filter_map(|item| affinity(item, key == "away")));
@@ -53,6 +57,7 @@ pub(super) fn read(section: &Section<'_>) -> Placement {
     if let Some(field) = section.get("pack") {
         placement.packing = packing(&field).unwrap_or(placement.packing);
     }
+
     let flag = |key: &str| section.get(key).and_then(|field| field.boolean()).unwrap_or(false);
     placement.all_zones = flag("all_zones");
     placement.exclusive = flag("exclusive");
@@ -62,6 +67,7 @@ pub(super) fn read(section: &Section<'_>) -> Placement {
         placement.reschedule = delay.unwrap_or(placement.reschedule);
     }
     check_sense(section, &placement);
+
     placement
 }
 
@@ -77,11 +83,13 @@ fn check_sense(section: &Section<'_>, placement: &Placement) {
                 );
             }
         }
+
         let many = section.get("count").filter(|_| super::process::count_of(section) > 1);
         if let Some(field) = many {
             field.fail("must be 1 or 0 with \"exclusive\", which allows at most one instance");
         }
     }
+
     for key in ["max_per", "unique", "group_by", "pack", "all_zones"] {
         if let Some(field) = section.get(key).filter(|_| everywhere) {
             field.fail(
@@ -89,6 +97,7 @@ fn check_sense(section: &Section<'_>, placement: &Placement) {
             );
         }
     }
+
     if let Some(field) = section.get("group_by").filter(|_| placement.extent.follows_nodes() && !everywhere) {
         field.fail("cannot be combined with \"per_zone\": remove one of the two");
     }
@@ -107,9 +116,11 @@ fn extent(section: &Section<'_>, everywhere: bool) -> Extent {
             first.key
         ));
     }
+
     if everywhere {
         return Extent::Everywhere;
     }
+
     let per_zone = per_zone.and_then(|field| field.integer(0..=u64::from(super::COUNT_MAX), 1));
     per_zone.map_or(Extent::Count, |n| Extent::PerZone(n as u32))
 }
@@ -143,13 +154,16 @@ fn test(field: &Field<'_>, also: &[&str]) -> Option<Test> {
             None => field.wrong(TESTS),
         };
     }
+
     let section = field.section(field.inside(), "{ like = \"ssd.*\" }")?;
     let mut tests = section.fields();
     tests.retain(|test| !also.contains(&test.key));
+
     let [only] = &tests[..] else {
         field.fail(format_args!("must be {TESTS}; it has several"));
         return None;
     };
+
     let pattern = |only: &Field<'_>| {
         let text = only.string("a regular expression", "\"ssd|nvme\"")?;
         Pattern::new(text).map_err(|problem| field.fail(problem)).ok()
@@ -195,6 +209,7 @@ fn affinity(item: &Field<'_>, away: bool) -> Option<Affinity> {
         required: false,
         weight: DEFAULT_WEIGHT,
     };
+
     let example = "{ app = \"db\", per = \"zone\" }";
     let target = if item.is_table() {
         let section = item.section(item.inside(), example)?;
@@ -204,18 +219,22 @@ fn affinity(item: &Field<'_>, away: bool) -> Option<Affinity> {
         }
         affinity.required = section.get("required").and_then(|f| f.boolean()).unwrap_or(false);
         affinity.weight = weight_of(item);
+
         let Some(app) = section.get("app") else {
             item.fail(format_args!("must name an app, such as {example}"));
             return None;
         };
+
         app.string("an app", "\"db\"")?
     } else {
         item.string("an app or its process", "\"db\" or \"db/main\"")?
     };
+
     let (app, process) = target.split_once('/').map_or((target, None), |(app, p)| (app, Some(p)));
     let no = |error: crate::ids::NameError| item.fail(format_args!("is not a valid app: {error}"));
     affinity.app = AppName::new(app).map_err(no).ok()?;
     affinity.process = process.map(ProcessName::new).transpose().map_err(no).ok()?;
+
     Some(affinity)
 }
 
@@ -223,6 +242,7 @@ fn packing(field: &Field<'_>) -> Option<Packing> {
     if !field.is_string() {
         return field.boolean().map(|pack| if pack { Packing::Binpack } else { Packing::Spread });
     }
+
     match field.string("a packing strategy", "\"binpack\"")? {
         "binpack" => Some(Packing::Binpack),
         "spread" => Some(Packing::Spread),
@@ -249,5 +269,6 @@ pub(super) fn check_apart(
         );
         Some((name.clone(), text))
     };
+
     placements.iter().filter_map(own).collect()
 }

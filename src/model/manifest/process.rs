@@ -109,6 +109,7 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
     if let Some(field) = section.get("command") {
         spec.command = field.command();
     }
+
     match section.get("count") {
         Some(field) => {
             spec.count = field.integer(0..=COUNT_MAX.into(), 3).map_or(1, |count| count as u32);
@@ -116,10 +117,12 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
         None if ["per_zone", "everywhere"].iter().any(|key| section.get(key).is_some()) => {}
         None => defaults.push(format!("count {}", spec.count)),
     }
+
     match section.get("cpu") {
         Some(field) => spec.cpu_milli = cpu(&field).unwrap_or(spec.cpu_milli),
         None => defaults.push(format!("cpu {}", Cpu(spec.cpu_milli))),
     }
+
     if let Some(field) = section.get("cpu_max") {
         spec.cpu_max_milli = cpu(&field);
         if let Some(max) = spec.cpu_max_milli.filter(|max| *max < spec.cpu_milli) {
@@ -130,6 +133,7 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
             ));
         }
     }
+
     match section.get("memory") {
         Some(field) => spec.memory_bytes = memory(&field).unwrap_or(spec.memory_bytes),
         None => defaults.push(format!("memory {}", Bytes(spec.memory_bytes))),
@@ -142,20 +146,24 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
     }
     spec.container = container::read(section);
     let checks_port = super::health::read(section, &mut spec);
+
     // Without a port there is no TCP check, so no default to report.
     if section.get("health").is_none() && (spec.port.is_some() || name.as_str() == "web") {
         defaults.push("health tcp".into());
     }
+
     if let Some(field) = section.get("stop")
         && let Some(stop) =
             field.section(format!("{location} stop"), "{ signal = \"TERM\", grace = \"10s\" }")
     {
         spec.stop = read_stop(&stop);
     }
+
     if let Some(env) = section.get("env").and_then(|field| field.env(format!("{location} env"))) {
         spec.env = env.values;
         spec.secrets = env.secrets;
     }
+
     if let Some(field) = section.get("userns") {
         match field.string("a kind of user namespace", "\"private\"") {
             Some("private") | None => {}
@@ -165,6 +173,7 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
             }
         }
     }
+
     if let Some(read_only) = section.get("read_only").and_then(|field| field.boolean()) {
         spec.read_only_root = read_only;
     }
@@ -172,6 +181,7 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
     if let Some(field) = section.get("volumes") {
         spec.mounts = super::volumes::read(&field);
     }
+
     if let Some(field) = section.get("secrets") {
         spec.secret_files = super::secrets::read(&field);
         let is_in_the_way = |path: &str| path == "/run" || Path::new(path).starts_with(SECRETS_DIR);
@@ -182,12 +192,14 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
             ));
         }
     }
+
     if let Some(field) = section.get("volumes").filter(|_| spec.volumes().next().is_some()) {
         // Slots are not tied to zones, so a volume could not be matched to a zone.
         if matches!(spec.placement.extent, crate::app::placement::Extent::PerZone(_)) {
             field.fail("cannot be combined with \"per_zone\": a volume stays with its slot; use count");
         }
     }
+
     super::uptest::read(section, &mut spec);
     super::autoscale::read(name, section, &mut spec, &mut defaults);
     Process { spec, defaults, checks_port, line: section.line }
@@ -205,11 +217,13 @@ fn cpu(field: &Field<'_>) -> Option<u64> {
         field.string("a number of cores", "\"250m\" or \"2\"")?;
         return None;
     };
+
     let milli = parse_cpu_milli(&text).map_err(|message| field.fail(message)).ok()?;
     if !(1..=CPU_MILLI_MAX).contains(&milli) {
         field.fail(format_args!("must be from \"1m\" to \"{}\"; it is {text:?}", CPU_MILLI_MAX / 1000));
         return None;
     }
+
     Some(milli)
 }
 
@@ -235,6 +249,7 @@ pub(super) fn duration(field: &Field<'_>, min: Duration, max: Duration, example:
         ));
         return None;
     }
+
     Some(duration)
 }
 
@@ -249,6 +264,7 @@ fn read_stop(section: &Section<'_>) -> StopPolicy {
             Err(problem) => field.fail(problem),
         }
     }
+
     if let Some(field) = section.get("grace") {
         stop.grace = duration(&field, Duration::ZERO, HOUR, "10s").unwrap_or(stop.grace);
     }

@@ -64,6 +64,7 @@ impl<'a> Reader<'a> {
             self.omitted.set(self.omitted.get() + 1);
             return;
         }
+
         let error =
             ManifestError { file: self.file.to_owned(), line, key: key.to_owned(), message: message() };
         if !errors.contains(&error) {
@@ -146,6 +147,7 @@ impl<'a> Section<'a> {
             if keys.known.contains(&name) {
                 continue;
             }
+
             let message = || {
                 if keys.later.contains(&name) {
                     format!("{name:?} {} is not supported yet: remove it", self.place)
@@ -199,6 +201,7 @@ fn hint(name: &str, keys: &Keys) -> String {
     if let Some((_, table)) = keys.elsewhere.iter().find(|(names, _)| names.contains(&name)) {
         return format!("it belongs in {table}");
     }
+
     let candidates = || keys.known.iter().chain(keys.later).copied();
     let called = ELSEWHERE_CALLED.iter().find(|(other, _)| *other == name).map(|(_, ours)| *ours);
     let called = called.filter(|ours| keys.known.contains(ours));
@@ -263,6 +266,7 @@ impl<'a> Field<'a> {
             DeValue::String(text) if is_digits(text) => (text, 10),
             _ => return self.wrong_type(&format!("a whole number, such as {example}")),
         };
+
         let number = self.as_written();
         // Wide enough that no 64-bit number in a file can wrap into the range.
         match i128::from_str_radix(digits, radix) {
@@ -366,6 +370,7 @@ impl<'a> Field<'a> {
                     .wrong_type("a string or a list of strings, such as [\"/app/server\", \"--verbose\"]");
             }
         };
+
         let mut words = Vec::new();
         for item in items {
             let DeValue::String(word) = item.get_ref() else {
@@ -378,6 +383,7 @@ impl<'a> Field<'a> {
             };
             words.push(word.to_string());
         }
+
         Some(words)
     }
 
@@ -399,6 +405,7 @@ impl<'a> Field<'a> {
         } else {
             return Some(words);
         }
+
         None
     }
 
@@ -416,6 +423,7 @@ impl<'a> Field<'a> {
     pub fn sections(&self, location: &str, example: &str) -> Option<Vec<Section<'a>>> {
         let expected = format!("a list of tables, each written {example}");
         let DeValue::Array(items) = self.value.get_ref() else { return self.wrong_type(&expected) };
+
         let mut sections = Vec::new();
         for (at, item) in items.iter().enumerate() {
             let DeValue::Table(table) = item.get_ref() else { return self.wrong_type(&expected) };
@@ -427,6 +435,7 @@ impl<'a> Field<'a> {
                 line: self.reader.line_at(item.span().start),
             });
         }
+
         Some(sections)
     }
 
@@ -445,6 +454,7 @@ impl<'a> Field<'a> {
                 env.values.insert(field.key.to_owned(), value);
             }
         }
+
         Some(env)
     }
 
@@ -476,6 +486,7 @@ impl<'a> Field<'a> {
             self.fail(problem);
             return None;
         }
+
         let text = match self.value.get_ref() {
             DeValue::String(text) => text.to_string(),
             // As written, so that 3.10 stays 3.10; only TOML's digit separators are dropped.
@@ -485,6 +496,7 @@ impl<'a> Field<'a> {
             DeValue::Array(_) | DeValue::Table(_) => return self.wrong_type("a string, such as \"info\""),
         };
         check_value(self.key, &text).map_err(|problem| self.fail(problem)).ok()?;
+
         Some(text)
     }
 }

@@ -18,6 +18,7 @@ pub(super) fn add(
     let deploy = top.get("deploy").filter(|field| field.is_table());
     let deploy = deploy.and_then(|field| field.section("in [deploy]".into(), ""));
     let Some(field) = deploy.and_then(|section| section.get("release_command")) else { return };
+
     let name = ProcessName::new(PROCESS_OF_RELEASE).expect("a DNS label");
     if processes.contains_key(&name) {
         return field.fail(format_args!(
@@ -26,6 +27,7 @@ pub(super) fn add(
     }
     let Some((command, entrypoint)) = read_command(&field) else { return };
     let Some(main) = main_process(processes).or_else(|| processes.keys().next()).cloned() else { return };
+
     let spec = &processes[&main].spec;
     if spec.volumes().next().is_some() {
         notes.push(format!("release_command: without the volumes of {main}, which its instances are using"));
@@ -33,6 +35,7 @@ pub(super) fn add(
     if processes.len() > 1 {
         notes.push(format!("release_command: environment, secrets and limits of {main} (default)"));
     }
+
     let mut spec = of_main(spec, command);
     spec.container.entrypoint = entrypoint.or(spec.container.entrypoint);
     let process = Process { spec, defaults: Vec::new(), checks_port: None, line: field.line };
@@ -45,12 +48,14 @@ fn read_command(field: &Field<'_>) -> Option<(Vec<String>, Option<Vec<String>>)>
     if !field.is_table() {
         return Some((field.command()?, None));
     }
+
     let section = field.section(field.inside(), "")?;
     section.check_keys(&KEYS);
     let Some(command) = section.get("command") else {
         field.fail("needs command = \"…\"");
         return None;
     };
+
     Some((
         command.command()?,
         section.get("entrypoint").and_then(|field| super::container::entrypoint(&field)),

@@ -66,6 +66,7 @@ impl Manifest {
         if image.is_static_site {
             super::site::mount_at_prefixes(&mut resolved.spec);
         }
+
         let mut errors = Vec::new();
         for (name, process) in &mut resolved.spec.processes {
             if process.port.is_none() && name.as_str() == "web" {
@@ -73,6 +74,7 @@ impl Manifest {
                 process.port = Some(port);
                 resolved.notes.push(format!("{name}: port {port} ({from})"));
             }
+
             if let Err((key, message)) = fit_to_image(name, process, image) {
                 let line = self.lines.get(name).copied().unwrap_or(1);
                 errors.push(ManifestError {
@@ -83,12 +85,14 @@ impl Manifest {
                 });
             }
         }
+
         let has_port = resolved.spec.processes.values().any(|process| process.port.is_some());
         if !has_port && primary_process(&resolved.spec).is_some() {
             resolved.notes.push(
                 "no process has a port, so the app has no URL: name one web, or add port = 8080".into(),
             );
         }
+
         resolved.notes.extend(advice(&resolved.spec, image));
         if errors.is_empty() { Ok(resolved) } else { Err(errors) }
     }
@@ -104,12 +108,14 @@ pub fn from_image(image: &ImageFacts, port: Option<u16>) -> Result<Resolved, Str
                     below [process.web], command = [\"/path/to/program\"]"
             .into());
     }
+
     let (port, from) = port.map_or_else(|| port_of(image), |port| (port, "--port".into()));
     let process = ProcessSpec { port: Some(port), ..ProcessSpec::default() };
     let mut notes = Vec::new();
     let defaults = ["count 1", "cpu 100m", "memory 256 MB", "health tcp"].map(String::from);
     note_defaults(&mut notes, "web", &defaults);
     notes.push(format!("web: port {port} ({from})"));
+
     let web = ProcessName::new("web").expect("a DNS label");
     let spec = AppSpec { processes: [(web, process)].into(), ..AppSpec::default() };
     notes.extend(advice(&spec, image));
@@ -128,6 +134,7 @@ pub fn with_new_image(current: &AppSpec, image: &ImageFacts, port: Option<u16>) 
         if Some(name) != primary_process(current) {
             continue;
         }
+
         if port.is_some() {
             process.port = port;
         } else if let Some(kept) = process.port
@@ -138,6 +145,7 @@ pub fn with_new_image(current: &AppSpec, image: &ImageFacts, port: Option<u16>) 
             notes.push(format!("{name}: keeping port {kept}; --port {exposed} uses the image's"));
         }
     }
+
     notes.extend(advice(&spec, image));
     Ok(Resolved { spec, notes })
 }
@@ -150,6 +158,7 @@ pub fn volume_warnings(spec: &AppSpec, declared: &[String]) -> Vec<String> {
     let names = (1..).map(|n| if n == 1 { "data".to_owned() } else { format!("data{n}") });
     let unmounted =
         declared.iter().filter(|path| !mounts().any(|mount| super::volumes::overlap(&mount.path, path)));
+
     let warning = |(path, name): (&String, String)| {
         let path = path.escape_debug();
         format!(
@@ -184,6 +193,7 @@ fn fit_to_image(
         let missing = || format!("process {name} has health = \"image\", but the image has no HEALTHCHECK");
         process.health = image.health.clone().ok_or_else(|| ("health", missing()))?;
     }
+
     Ok(())
 }
 
@@ -195,6 +205,7 @@ fn advice(spec: &AppSpec, image: &ImageFacts) -> Vec<String> {
         if is_primary && image.health.is_some() && process.health.check == Check::Tcp {
             notes.push(format!("{name}: the image's HEALTHCHECK is ignored; health = \"image\" uses it"));
         }
+
         if let Some(port) = process.port
             && let Some(protocol) = protocol_of(port)
             && !spec.tcp.iter().any(|service| service.process == *name)
@@ -205,6 +216,7 @@ fn advice(spec: &AppSpec, image: &ImageFacts) -> Vec<String> {
             ));
         }
     }
+
     notes
 }
 

@@ -19,6 +19,7 @@ pub(super) fn read(field: &Field<'_>) -> Vec<SecretFile> {
             false => files.push(file),
         }
     }
+
     if files.len() > FILES_MAX {
         field.fail(format_args!("has {} files; a process has at most {FILES_MAX}", files.len()));
     }
@@ -30,12 +31,14 @@ fn one(field: &Field<'_>) -> Option<SecretFile> {
         let name = field.secret()?;
         return Some(SecretFile::new(name.to_string(), SecretRef::newest(name)));
     }
+
     let section = field.section(field.inside(), "{ name = \"db-password\" }")?;
     section.check_keys(&KEYS);
     let Some(name) = section.get("name") else {
         section.fail(format!("a secret {} needs a name, such as \"db-password\"", section.place()));
         return None;
     };
+
     let name = name.secret()?;
     let file = match section.get("path") {
         None => name.to_string(),
@@ -51,9 +54,11 @@ fn one(field: &Field<'_>) -> Option<SecretFile> {
                 ));
                 return None;
             };
+
             file.to_owned()
         }
     };
+
     let mode = section.get("mode").and_then(|field| mode(&field));
     let user = section.get("user").and_then(|field| super::container::user(&field));
     Some(SecretFile { file, secret: SecretRef::newest(name), mode, user })

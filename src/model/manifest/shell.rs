@@ -16,6 +16,7 @@ pub(crate) fn shell_words(line: &str) -> Vec<String> {
     let line = line.trim();
     let shell = |script: String| vec!["/bin/sh".to_owned(), "-c".to_owned(), script];
     let Some(words) = shlex::split(line) else { return shell(line.to_owned()) };
+
     let is_shell_word =
         |word: &String| BUILTINS.contains(&word.as_str()) || (word.contains('=') && !word.starts_with('-'));
     let syntax = unquoted(line).replace(">&", ">");
@@ -42,6 +43,7 @@ fn unquoted(line: &str) -> String {
             _ => {}
         }
     }
+
     active
 }
 

@@ -31,6 +31,7 @@ pub(super) fn number(name: &str) -> Result<i32, String> {
     if let Some((_, number)) = SIGNALS.iter().find(|(known, _)| *known == bare) {
         return Ok(*number);
     }
+
     if let Some(rest) = bare.strip_prefix("RTMIN") {
         let offset =
             if rest.is_empty() { Some(0) } else { rest.strip_prefix('+').and_then(|n| n.parse().ok()) };
@@ -38,12 +39,15 @@ pub(super) fn number(name: &str) -> Result<i32, String> {
             return Ok(RTMIN + i32::from(offset));
         }
     }
+
     if matches!(bare, "STOP" | "TSTP" | "TTIN" | "TTOU") {
         return Err(format!("freezes the program instead of ending it: {name:?}"));
     }
+
     let upper = bare.to_uppercase();
     let upper = upper.strip_prefix("SIG").unwrap_or(&upper);
     let known = SIGNALS.iter().map(|(known, _)| *known).find(|known| *known == upper);
+
     Err(match known {
         Some(known) => format!("must be written in capitals, {known:?}; it is {name:?}"),
         None => {

@@ -18,6 +18,7 @@ pub(super) fn read_spa(top: &Section<'_>, spec: &mut AppSpec) {
         .and_then(|field| field.section("in [build]".into(), ""));
     let Some(build) = build else { return };
     let Some(field) = build.get("spa") else { return };
+
     if build.get("static").is_none() {
         field.fail("needs static = \"FOLDER\"");
     } else if field.boolean() == Some(true) {
@@ -32,6 +33,7 @@ pub(super) fn mount_at_prefixes(spec: &mut AppSpec) {
     if forwarding().any(|route| route.options.restricts_access()) {
         return;
     }
+
     let is_outermost = |route: &&RouteSpec| {
         !forwarding().any(|other| {
             other.host == route.host && other.path != route.path && path_matches(&other.path, &route.path)

@@ -39,6 +39,7 @@ pub(super) fn read(
             services.push(service);
         }
     }
+
     services
 }
 
@@ -56,6 +57,7 @@ fn read_one(
         }
         Some(port)
     });
+
     let process = match section.get("process") {
         Some(field) => {
             let name = field.string("a process name", "\"db\"")?;
@@ -71,6 +73,7 @@ fn read_one(
             process
         }
     };
+
     // `Some(None)` means an error, which is already reported.
     let port = match port {
         Some(None) => return None,
@@ -112,6 +115,7 @@ fn check(section: &Section<'_>, name: &ProcessName, processes: &BTreeMap<Process
             section.fail(format!("[[tcp]] targets process {name}, which is not defined: {hint}"));
         }
     }
+
     None
 }
 
@@ -130,5 +134,6 @@ fn the_only_one(section: &Section<'_>, processes: &BTreeMap<ProcessName, bool>) 
             ));
         }
     }
+
     None
 }

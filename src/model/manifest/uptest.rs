@@ -17,12 +17,14 @@ fn uptests(field: &Field<'_>) -> Option<UptestSpec> {
     if !field.is_table() {
         return Some(UptestSpec::new(directory(field)?));
     }
+
     let section = field.section(field.inside(), "")?;
     section.check_keys(&KEYS);
     let Some(dir) = section.get("dir") else {
         field.fail("needs a directory, such as dir = \"/app/uptests\"");
         return None;
     };
+
     let mut spec = UptestSpec::new(directory(&dir)?);
     if let Some(field) = section.get("timeout") {
         spec.timeout = duration(&field, Duration::from_millis(100), HOUR, "30s")?;
@@ -30,6 +32,7 @@ fn uptests(field: &Field<'_>) -> Option<UptestSpec> {
     if let Some(field) = section.get("interval") {
         spec.interval = duration(&field, Duration::from_secs(10), 7 * 24 * HOUR, "1h")?;
     }
+
     Some(spec)
 }
 
@@ -45,6 +48,7 @@ fn directory(field: &Field<'_>) -> Option<String> {
     } else {
         return Some(trimmed.to_owned());
     }
+
     None
 }
 

@@ -19,6 +19,7 @@ pub(super) fn read(field: &Field<'_>) -> Vec<Mount> {
         field.fail(format_args!("has {} entries; the limit is {VOLUMES_MAX}", elements.len()));
         return Vec::new();
     }
+
     let example = "{ name = \"data\", path = \"/data\" }, or \"data:/data\"";
     let mut mounts = Vec::new();
     for element in &elements {
@@ -33,6 +34,7 @@ pub(super) fn read(field: &Field<'_>) -> Vec<Mount> {
             section.fail(problem);
         }
     }
+
     mounts
 }
 
@@ -46,6 +48,7 @@ pub(super) fn add(mounts: &mut Vec<Mount>, mount: Mount) -> Result<(), String> {
     {
         return Err(format!("the volume {name:?} is mounted twice"));
     }
+
     mounts.push(mount);
     Ok(())
 }
@@ -63,6 +66,7 @@ pub(super) fn parse_short(text: &str) -> Result<Mount, String> {
         _ => return Err("write NAME:PATH or NAME:PATH:ro, such as data:/data".into()),
     };
     check_path(path).map_err(|problem| format!("the path {problem}"))?;
+
     let source = if source.starts_with(['/', '.', '~']) {
         host_path(source).map_err(|problem| format!("the host path {problem}"))?
     } else {
@@ -118,15 +122,18 @@ fn one(section: &Section<'_>) -> Option<Mount> {
             None
         }
     };
+
     let Some(field) = section.get("path") else {
         section.fail("a volume needs a path, such as \"/data\"".into());
         return None;
     };
+
     let path = field.string("a path", "\"/data\"")?;
     if let Err(problem) = check_path(path) {
         field.fail(problem);
         return None;
     }
+
     let read_only = section.get("read_only").and_then(|field| field.boolean()).unwrap_or(false);
     Some(Mount { path: path.trim_end_matches('/').to_owned(), read_only, source: source? })
 }
@@ -155,6 +162,7 @@ fn check_path(path: &str) -> Result<(), String> {
     if !path.starts_with('/') || path.contains('\0') || path.len() > 1024 {
         return Err(format!("must be an absolute path, such as \"/data\"; it is {path:?}"));
     }
+
     let trimmed = path.trim_end_matches('/');
     if trimmed.is_empty() {
         return Err("cannot be \"/\": it would hide the image".into());
@@ -168,10 +176,12 @@ fn check_path(path: &str) -> Result<(), String> {
     if trimmed == "/dev/shm" {
         return Err("cannot be \"/dev/shm\": set shm_size instead".into());
     }
+
     for own in ["/proc", "/sys", "/dev"] {
         if trimmed == own || trimmed.starts_with(&format!("{own}/")) {
             return Err(format!("cannot be under {own}, which is reserved for the kernel; it is {path:?}"));
         }
     }
+
     Ok(())
 }

@@ -41,19 +41,23 @@ impl Changed {
         changed.apps.extend(differing(&old.apps, &new.apps).map(|(key, _)| key.clone()));
         changed.apps.extend(new.policy_changes_since(old));
         changed.nodes.extend(differing(&old.nodes, &new.nodes).map(|(id, _)| *id));
+
         // A stopping instance is waited for only while its node is up.
         let leaving = changed.nodes.iter().flat_map(|node| new.instances_on(*node));
         let leaving = leaving.filter(|instance| instance.desired == Desired::Stop);
         changed.apps.extend(leaving.map(|instance| instance.app.clone()));
+
         for instance in old.instances_differing(new) {
             changed.apps.insert(instance.app.clone());
             changed.assigned.insert(instance.node);
         }
+
         for ((app, number), _) in differing(&old.releases, &new.releases) {
             changed.apps.insert(app.clone());
             let is_of = |instance: &&Arc<Instance>| instance.release == *number;
             changed.assigned.extend(new.instances_of(app).filter(is_of).map(|instance| instance.node));
         }
+
         changed.assigned.extend(differing(&old.volumes, &new.volumes).map(|(_, record)| record.node));
         changed.assigned.extend(differing(&old.trash, &new.trash).map(|(_, deleted)| deleted.record.node));
         changed
@@ -109,10 +113,12 @@ impl CommonTable {
                 None => self.parts.remove(key),
             };
         }
+
         if has_new_rules {
             let all = self.parts.values().flat_map(|part| part.rules.iter().cloned());
             self.rules = Arc::new(in_order(all.collect()));
         }
+
         for id in &changed.nodes {
             match state.nodes.get(id).map(|node| peer(node)) {
                 None => drop(self.nodes.remove(id)),
@@ -159,6 +165,7 @@ impl CommonTable {
             zone: newer.nodes.get(&node).map(|own| own.zone.clone()),
             ..TableDelta::default()
         };
+
         let mut has_changed = false;
         for item in self.parts.diff(&newer.parts) {
             has_changed = true;
@@ -175,6 +182,7 @@ impl CommonTable {
                     if old.internal != new.internal {
                         delta.internal_changed.insert(app.clone(), new.internal.clone());
                     }
+
                     let gone = services(app, old).filter(|(key, _)| !new.services.contains_key(&key.process));
                     delta.removed.extend(gone.map(|(key, _)| key));
                     for (key, standing) in services(app, new) {
@@ -188,15 +196,18 @@ impl CommonTable {
                 }
             }
         }
+
         if !Arc::ptr_eq(&self.rules, &newer.rules) && self.rules != newer.rules {
             has_changed = true;
             delta.rules = Some(Vec::clone(&newer.rules));
         }
+
         let mut moved = differing(&self.nodes, &newer.nodes).map(|(id, _)| *id).peekable();
         has_changed |= moved.peek().is_some();
         if moved.any(|id| id != node) {
             delta.peers = Some(newer.peers_of(node));
         }
+
         has_changed.then_some(delta)
     }
 

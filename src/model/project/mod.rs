@@ -135,6 +135,7 @@ pub fn confirmed(state: &ClusterState, node: NodeId, now: Timestamp) -> BTreeSet
     if !is_up {
         return BTreeSet::new();
     }
+
     let may_run = |instance: &&Arc<Instance>| {
         let release = state.release(&instance.app, instance.release);
         let spec = release.and_then(|release| release.spec.processes.get(&instance.process));
@@ -184,6 +185,7 @@ pub fn routing_table(state: &ClusterState, node: NodeId) -> RoutingTable {
             table.services.insert(ProcessKey { app: key.clone(), process }, standing.seen_from(node));
         }
     }
+
     table.rules = in_order(table.rules);
     table
 }
@@ -225,6 +227,7 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
     // Use the serving release's rules, or the target's if no release has served yet.
     let release = state.release(key, app.serving.or(app.target)?)?;
     let spec = &release.spec;
+
     let shares = shares(state, app);
     let is_sticky = shares.len() > 1 && shares.keys().all(|number| has_sticky_sessions(state, key, *number));
     let mut services: BTreeMap<ProcessName, Standing> = BTreeMap::new();
@@ -239,6 +242,7 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
         standing.service.sticky = is_sticky;
         services.insert(name.clone(), standing);
     }
+
     let internal = Internal {
         number: app.number,
         main: main_process(spec).cloned(),
@@ -246,6 +250,7 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
         callers: state.caller_policy(key),
         egress: state.egress_ranges(app),
     };
+
     let mut rules = rules(key, spec);
     rules.extend(state.domain_rules(key, spec));
     Some(AppPart { rules, internal, services })
@@ -258,6 +263,7 @@ pub fn shares(state: &ClusterState, app: &App) -> Weights {
     }
     let running = app.deployment.and_then(|id| state.deployments.get(&(app.key.clone(), id)));
     let Some(running) = running else { return Weights::new() };
+
     let strategy = state.release(&app.key, running.release).map(|release| release.spec.deploy.strategy);
     match running.stage {
         Stage::Trial => running.previous.into_iter().map(|previous| (previous, 1)).collect(),
@@ -317,6 +323,7 @@ fn standing(state: &ClusterState, key: &AppKey, process: &ProcessName) -> Standi
             }
         }
     }
+
     standing.service.leaving &= standing.service.backends.is_empty();
     standing
 }

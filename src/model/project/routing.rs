@@ -92,6 +92,7 @@ pub(crate) fn in_order(mut rules: Vec<Rule>) -> Vec<Rule> {
         None => (2, Reverse(0)),
     };
     rules.sort_by(|a, b| (rank(a), &a.host).cmp(&(rank(b), &b.host)));
+
     for group in rules.chunk_by_mut(|a, b| a.host == b.host) {
         if group.iter().any(|rule| rule.options.has_conditions()) {
             lift_hidden_rules(group);
@@ -100,6 +101,7 @@ pub(crate) fn in_order(mut rules: Vec<Rule>) -> Vec<Rule> {
             group.sort_by(|a, b| (Reverse(a.path.len()), &a.path).cmp(&(Reverse(b.path.len()), &b.path)));
         }
     }
+
     rules
 }
 
@@ -140,6 +142,7 @@ mod tests {
                     .collect(),
                 ..AppSpec::default()
             };
+
             let key = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop").unwrap() };
             let rules = rules(&key, &spec);
             rules.into_iter().map(|rule| rule.to.process.to_string()).collect::<Vec<_>>()

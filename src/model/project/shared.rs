@@ -36,6 +36,7 @@ impl Shared {
         }
         let changed = Changed::between(&self.state, state);
         self.table.follow(state, &changed);
+
         // Volumes have no index by node, so scan them once for all nodes.
         let mut kept: BTreeMap<NodeId, Vec<Arc<VolumeRecord>>> = BTreeMap::new();
         if !changed.assigned.is_empty() {
@@ -43,6 +44,7 @@ impl Shared {
                 kept.entry(record.node).or_default().push(record.clone());
             }
         }
+
         for node in changed.assigned {
             let new = assignments_with(state, node, kept.remove(&node).unwrap_or_default());
             match new.is_nothing() {

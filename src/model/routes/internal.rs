@@ -144,6 +144,7 @@ mod tests {
         ] {
             assert_eq!(parse_host(host), expected, "{host}");
         }
+
         assert!(is_internal("internal") && is_internal("a.b.c.internal"));
         assert!(!is_internal("xinternal") && !is_internal("internal.example.com"));
     }

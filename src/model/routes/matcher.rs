@@ -78,10 +78,12 @@ impl Matcher {
         if path::strip_segments(&self.rule.path, request.path).is_none() {
             return Err(Mismatch::Prefix(&self.rule.path));
         }
+
         let has_suffix = |suffix: &String| request.path.ends_with(suffix.as_bytes());
         if !options.path_suffix.is_empty() && !options.path_suffix.iter().any(has_suffix) {
             return Err(Mismatch::Suffix(&options.path_suffix));
         }
+
         // HEAD must be answered as GET would be (RFC 9110 §9.3.2).
         let is_method =
             |method: &String| method == request.method || (method == "GET" && request.method == "HEAD");
@@ -93,17 +95,20 @@ impl Matcher {
         {
             return Err(Mismatch::Regex(pattern));
         }
+
         for (name, wanted) in &options.headers {
             if !self.accepts(wanted, request.headers.get_all(name).iter()) {
                 return Err(Mismatch::Header(name));
             }
         }
+
         for (name, wanted) in &options.query {
             let pairs = form_urlencoded::parse(request.query.as_bytes()).filter(|(key, _)| key == name);
             if !self.accepts(wanted, pairs.map(|(_, value)| value.into_owned())) {
                 return Err(Mismatch::Query(name));
             }
         }
+
         Ok(())
     }
 
@@ -124,6 +129,7 @@ impl Matcher {
         {
             return true;
         }
+
         // Only narrower rules count: an open `/Public` below a protected `/` must keep working.
         let other = path::lenient_reading(request.path).and_then(|reading| bypassed(&reading));
         other.is_some_and(|other| other.path.len() > self.rule.path.len() || other.options.has_conditions())
@@ -167,6 +173,7 @@ impl Matcher {
                 (new_path, template.query.to_owned())
             }
         };
+
         // Exactly one leading slash: browsers read `//host` and `/\host` as another site.
         let mut target = format!("{}/{}", template.origin, new_path.trim_start_matches(['/', '\\']));
         let queries = [query.as_str(), request.query].into_iter().filter(|query| !query.is_empty());
@@ -174,6 +181,7 @@ impl Matcher {
             target.push(separator);
             target.push_str(query);
         }
+
         target + template.fragment
     }
 
@@ -201,6 +209,7 @@ impl Matcher {
             let patterns = of_values.chain(&options.path_regex);
             patterns.filter_map(|pattern| Some((pattern.clone(), compile(pattern).ok()?))).collect()
         };
+
         self.regexes.get_or_init(compile_all).get(pattern)
     }
 }

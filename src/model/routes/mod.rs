@@ -178,10 +178,12 @@ impl RoutingTable {
         for key in &delta.removed {
             self.services.remove(key);
         }
+
         self.services.extend(delta.changed);
         for key in &delta.internal_removed {
             self.internal.remove(key);
         }
+
         self.internal.extend(delta.internal_changed);
         if let Some(peers) = delta.peers {
             self.peers = peers;
@@ -189,6 +191,7 @@ impl RoutingTable {
         self.node = delta.node;
         self.zone = delta.zone;
         self.version = delta.version;
+
         Ok(())
     }
 }
@@ -239,6 +242,7 @@ pub fn normal_host(authority: &str) -> Option<Cow<'_, str>> {
         }
         host
     };
+
     Some(if host.bytes().any(|b| b.is_ascii_uppercase()) {
         Cow::Owned(host.to_ascii_lowercase())
     } else {
@@ -346,6 +350,7 @@ mod tests {
             },
             release: ReleaseNumber(1),
         });
+
         let peer = (any::<bool>(), proptest::sample::select(vec!["a", "b"])).prop_map(|(up, zone)| Peer {
             hops: vec!["127.0.0.1:7443".into()],
             zone: Zone::new(zone).unwrap(),
@@ -354,6 +359,7 @@ mod tests {
         let peers = proptest::collection::btree_map((0u128..4).prop_map(NodeId), peer, 0..3);
         let service = (proptest::collection::vec(backend, 0..4), any::<bool>())
             .prop_map(|(backends, expected)| Service { backends, expected, ..Service::default() });
+
         let internal = (1u16..4, proptest::option::of(1u16..3)).prop_map(|(number, port)| Internal {
             number,
             main: port.map(|_| ProcessName::new("web").unwrap()),
@@ -362,12 +368,14 @@ mod tests {
         });
         let internal =
             proptest::collection::btree_map(app.clone().prop_map(|app| key(app).app), internal, 0..4);
+
         let rule = (proptest::option::of(app.clone()), app.clone()).prop_map(|(host, to)| Rule {
             host: host.map(str::to_owned),
             path: "/".to_owned(),
             to: key(to),
             options: Default::default(),
         });
+
         (
             proptest::collection::vec(rule, 0..4),
             proptest::collection::btree_map(app.prop_map(key), service, 0..4),

@@ -182,6 +182,7 @@ impl RouteOptions {
         if self.is_default() {
             return Vec::new();
         }
+
         let describe = |(name, value): (String, Value)| match (name.as_str(), &value) {
             (_, Value::Bool(true)) => name,
             (_, Value::String(text)) => format!("{name}={text}"),
@@ -192,6 +193,7 @@ impl RouteOptions {
             }
             _ => format!("{name}={value}"),
         };
+
         self.changed_fields().into_iter().map(describe).collect()
     }
 
@@ -219,6 +221,7 @@ mod tests {
             retries: Some(0),
             ..RouteOptions::default()
         };
+
         let json =
             r#"{"headers":{"x-beta":"present"},"response_headers":{"server":null},"retries":0,"tls":"auto"}"#;
         assert_eq!(options.encode(), json);

@@ -69,6 +69,7 @@ fn clean(path: &[u8], resolves_parents: bool) -> Vec<u8> {
             }
         }
     }
+
     if is_directory {
         cleaned.push(b'/');
     }
@@ -139,6 +140,7 @@ pub fn expand(template: &str, mut group: impl FnMut(&str) -> String) -> String {
             rest = tail;
         }
     }
+
     expanded + rest
 }
 

@@ -66,9 +66,11 @@ impl CallerPolicy {
         } else if self.allowance_for(caller).is_none() {
             return Err(Refusal::NotAllowed);
         }
+
         if self.declared_only && !caller.depends_on.contains(callee) {
             return Err(Refusal::NotDeclared);
         }
+
         Ok(())
     }
 

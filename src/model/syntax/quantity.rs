@@ -12,13 +12,16 @@ use std::time::Duration;
 /// The text is not a valid CPU quantity.
 pub fn parse_cpu_milli(text: &str) -> Result<u64, String> {
     const SHAPE: &str = "must be a number of cores, such as \"250m\", \"0.5\" or \"2\"";
+
     if let Some(milli) = text.strip_suffix('m') {
         return digits(milli).map_err(|fault| fault.explain(SHAPE, text));
     }
+
     let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
     if fraction.len() > 3 {
         return Err(format!("must be a multiple of \"1m\" (a thousandth of a core); it is {text:?}"));
     }
+
     let scale = 10_u64.pow(3 - fraction.len() as u32);
     let parsed = digits(whole).and_then(|whole| {
         let fraction = digits(fraction)? * scale;
@@ -33,6 +36,7 @@ pub fn parse_cpu_milli(text: &str) -> Result<u64, String> {
 /// The text is not a valid size.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
     const SHAPE: &str = "must be a size with its unit, such as \"256MB\" or \"1GiB\"";
+
     let (number, unit) = split_unit(text);
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let size: u64 = match unit.to_ascii_lowercase().as_str() {
@@ -48,6 +52,7 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
         "t" | "ti" | "tib" => 1 << 40,
         _ => return Err(Fault::Shape.explain(SHAPE, text)),
     };
+
     let parsed = digits(whole).and_then(|whole| {
         let whole = whole.checked_mul(size).ok_or(Fault::TooLarge)?;
         if !number.contains('.') {
@@ -60,6 +65,7 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
         }
         whole.checked_add((part / u128::from(tenths)) as u64).ok_or(Fault::TooLarge)
     });
+
     parsed.map_err(|fault| fault.explain(SHAPE, text))
 }
 
@@ -69,6 +75,7 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
 /// The text is not a valid duration.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     const SHAPE: &str = "must be a duration with its unit, such as \"500ms\", \"10s\" or \"5m\"";
+
     let (number, unit) = split_unit(text);
     let unit_ms: u64 = match unit {
         "ms" => 1,
@@ -154,14 +161,17 @@ mod tests {
         {
             assert_eq!(parse_cpu_milli(text), Ok(milli), "{text}");
         }
+
         for text in ["", "m", "-1", "+1", "1.", ".5", "1,5", "0.0001", "2 cores", "1e3", "½", "0.5m"] {
             assert!(parse_cpu_milli(text).is_err(), "{text}");
         }
+
         assert_eq!(
             parse_cpu_milli("18446744073709551"),
             Ok(18_446_744_073_709_551_000),
             "just below the limit"
         );
+
         for text in ["18446744073709552", "18446744073709551.616", "99999999999999999999m"] {
             assert_eq!(parse_cpu_milli(text), Err(format!("is too large: {text:?}")));
         }
@@ -185,6 +195,7 @@ mod tests {
         ] {
             assert_eq!(parse_bytes(text), Ok(bytes), "{text}");
         }
+
         for text in ["", "MB", "256", "-1MB", "1e3MB", "0.3B", "1.MB", "1..5MB", "256  MB", "256MB "] {
             assert!(parse_bytes(text).is_err(), "{text}");
         }
@@ -201,6 +212,7 @@ mod tests {
         for text in ["", "2", "s", "1.5s", "-1s", "1m30s", "2 s s", "2d", "99999999999999999999s"] {
             assert!(parse_duration(text).is_err(), "{text}");
         }
+
         assert_eq!(
             parse_duration("18446744073709551615h"),
             Err("is too large: \"18446744073709551615h\"".into())

@@ -6,6 +6,7 @@ pub fn nearest<'a>(name: &str, candidates: impl IntoIterator<Item = &'a str>) ->
     if name.len() > 64 {
         return None;
     }
+
     // Allow one edit per three letters, at least one: `cout` is near `count`, `foo` near nothing.
     let reach = (name.chars().count() / 3).max(1);
     let name = name.to_lowercase();

@@ -28,6 +28,7 @@ impl Target {
         if text.is_empty() {
             return Err(fail(format!("it is empty; {SHAPE}")));
         }
+
         let (app, rest) = match text.split_once('/') {
             Some((app, rest)) => (app, Some(rest)),
             None => (text, None),
@@ -42,6 +43,7 @@ impl Target {
             };
             return Err(fail(hint));
         }
+
         let app = AppName::new(app).map_err(|error| fail(error.to_string()))?;
         let Some(rest) = rest else { return Ok(Target { app, process: None, slot: None }) };
         let (process, slot) = match rest.split_once('.') {
@@ -51,6 +53,7 @@ impl Target {
         if process.contains('/') {
             return Err(fail(SHAPE.into()));
         }
+
         let process = ProcessName::new(process).map_err(|error| fail(error.to_string()))?;
         let slot = match slot {
             None => None,

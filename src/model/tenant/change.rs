@@ -77,6 +77,7 @@ impl ClusterState {
         if self.feature_level < LEVEL_2 {
             return Ok(());
         }
+
         let tenant = match action {
             Action::ChangeSettings(changes) => return self.check_new_tasks(changes),
             Action::Deploy { app, .. } => Some(&app.tenant),
@@ -86,6 +87,7 @@ impl ClusterState {
             Action::CreateToken(token) => token.grant.as_ref().map(|grant| &grant.tenant),
             _ => None,
         };
+
         tenant.map_or(Ok(()), |tenant| self.require_tenant(tenant))
     }
 
@@ -103,12 +105,14 @@ impl ClusterState {
                 "cannot create tenant {name}: the limit is {TENANTS_MAX} tenants"
             )));
         }
+
         // A settings write that raced with the removal of an earlier tenant must not be inherited.
         let mut changes = self.tenant_setting_removals(name);
         changes.push(record(name, &Tenant { quota, created_at_ms: Some(fx.command.at.unix_ms) }));
         self.change_settings(&changes)?;
         self.touch_setting_users(fx, &changes);
         fx.event(EventKind::AccessChanged, None, name.to_string(), format!("tenant {name} created"));
+
         Ok(Reply::Done)
     }
 

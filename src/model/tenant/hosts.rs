@@ -55,6 +55,7 @@ impl ClusterState {
         let tenant = certificate_tenant(name).filter(|tenant| self.has_tenant(tenant));
         let tenant = tenant
             .ok_or_else(|| Rejection::NotFound(format!("the tenant of certificate {name} does not exist")))?;
+
         let uploads = self.settings_under(&tenant_key(&tenant, ""));
         if self.setting(key).is_none() && uploads.count() >= CERTIFICATES_MAX {
             return Err(Rejection::Conflict(format!(
@@ -62,6 +63,7 @@ impl ClusterState {
                  unused ones (see `nodectl cert ls`)"
             )));
         }
+
         let certificate: Certificate = serde_json::from_str(value)
             .map_err(|_| Rejection::Invalid(format!("certificate {name} is malformed")))?;
         self.check_claims(&tenant, certificate.hosts.iter().map(String::as_str))
@@ -72,6 +74,7 @@ impl ClusterState {
         let refusal = |tenant: &TenantName, host: &str, problem: String| {
             Rejection::Conflict(format!("tenant {tenant} uses {host}, but with this domain {problem}"))
         };
+
         let is_affected = |host: &str| is_under(host, domain) || covers(host, domain);
         let defaults = self.apps.keys().map(|key| (key.tenant.clone(), key.default_host(LOCALHOST)));
         let mut hosts =
@@ -114,6 +117,7 @@ impl ClusterState {
         if key.tenant.is_default() || public_process(spec).is_none() {
             return Ok(());
         }
+
         let foreign = self.claims(|owner| *owner != key.tenant);
         for host in default_hosts(key, domain) {
             if self.check_claim(&key.tenant, &host, &foreign).is_err() {
@@ -122,6 +126,7 @@ impl ClusterState {
                 )));
             }
         }
+
         Ok(())
     }
 
@@ -140,6 +145,7 @@ impl ClusterState {
                 return Err(Rejection::Conflict(problem));
             }
         }
+
         Ok(())
     }
 
@@ -147,12 +153,14 @@ impl ClusterState {
     fn check_claim(&self, tenant: &TenantName, host: &str, foreign: &Claims) -> Result<(), String> {
         let domain = IngressOption::Domain.get(self);
         self.check_reservation(tenant, host, domain)?;
+
         // A wildcard of the default tenant, such as `*.DOMAIN`, excludes the other tenants' subdomains.
         let is_rival =
             |other: &str| self.subdomain_owner(other, domain) == self.subdomain_owner(host, domain);
         if !foreign.iter().any(|(_, other)| overlaps(host, other) && is_rival(other)) {
             return Ok(());
         }
+
         Err(if host.starts_with('*') {
             format!("the wildcard {host} overlaps hosts of another tenant: list your hosts instead")
         } else {
@@ -176,6 +184,7 @@ impl ClusterState {
                 "the host {host} is an address of the nodes, which only the default tenant may use"
             ));
         }
+
         match domains(domain).find(|domain| is_under(host, domain) || covers(host, domain)) {
             Some(domain) => Err(format!(
                 "the host {host} is reserved: under {domain}, tenant {tenant} may use only names that end in .{tenant}.{domain}"
@@ -197,11 +206,13 @@ impl ClusterState {
             let hosts = self.claiming_specs(app).flat_map(routed_hosts);
             claims.extend(hosts.map(|host| (app.key.tenant.clone(), host.to_owned())));
         }
+
         for (name, setting) in self.settings_under(TENANT_CERTIFICATES) {
             let Some(tenant) = certificate_tenant(name).filter(&is_selected) else { continue };
             let hosts = setting.json::<Certificate>().unwrap_or_default().hosts;
             claims.extend(hosts.into_iter().map(|host| (tenant.clone(), host)));
         }
+
         claims
     }
 
@@ -237,10 +248,12 @@ impl ClusterState {
                 "the host {host} belongs to app {owner}: choose another for the route"
             )));
         }
+
         // Outside the default tenant, a route without a host applies only to its app's default hosts.
         if route.host.is_none() && !key.tenant.is_default() {
             return Ok(());
         }
+
         let is_same = |other: &RouteSpec| other.host == route.host && other.path == route.path;
         let others = self.apps_of(&key.tenant).filter(|app| app.key != *key);
         let mut releases = others.flat_map(|app| self.current_releases(app));

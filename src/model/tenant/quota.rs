@@ -77,6 +77,7 @@ impl Quota {
                 )
             })
         };
+
         let exceeded: Vec<String> = DIMENSIONS.iter().filter_map(describe).collect();
         (!exceeded.is_empty()).then(|| exceeded.join("; "))
     }
@@ -104,6 +105,7 @@ impl ClusterState {
         let limited =
             growing_app(&command.action).filter(|key| !self.tenant(&key.tenant).quota.is_unlimited());
         let Some(key) = limited else { return act(self, fx) };
+
         let before = self.clone();
         let reply = act(self, fx)?;
         let is_release = matches!(command.action, Action::Deploy { .. } | Action::Rollback { .. });
@@ -112,6 +114,7 @@ impl ClusterState {
         let Some(excess) = quota.excess(before.tenant_usage(&key.tenant), request) else { return Ok(reply) };
         *self = before;
         fx.touched = Touched::default();
+
         Err(Rejection::Conflict(format!(
             "app {key} would exceed the quota of tenant {}: {excess}. Scale down or stop an app, or ask an \
              administrator to raise the quota",
@@ -146,6 +149,7 @@ impl ClusterState {
         if quota.is_unlimited() || wanted <= process.count() {
             return wanted;
         }
+
         let (used, reserved) = (self.tenant_usage(tenant), self.app_reservation(process.app));
         let fits = |count: u32| {
             let mut app = process.app.clone();
@@ -156,6 +160,7 @@ impl ClusterState {
         if fits(wanted) {
             return wanted;
         }
+
         let (mut allowed, mut refused) = (process.count(), wanted);
         while refused - allowed > 1 {
             let middle = allowed.midpoint(refused);
@@ -165,6 +170,7 @@ impl ClusterState {
                 refused = middle;
             }
         }
+
         allowed
     }
 
@@ -176,6 +182,7 @@ impl ClusterState {
         if !is_release {
             return growth;
         }
+
         // A release command runs outside the quota, as surge does, but must not be larger than the
         // room that the app could have.
         let command =

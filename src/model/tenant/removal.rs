@@ -45,6 +45,7 @@ impl ClusterState {
         self.purge_tenant_trash(fx, name);
         remove_where(&mut self.images, |(tenant, _), _| tenant == name);
         remove_where(&mut self.configs, |key, _| key.tenant == *name);
+
         let newest = self.secrets_of(name).map(|secret| secret.newest()).max();
         self.secret_floor = self.secret_floor.max(newest.unwrap_or(0));
         remove_where(&mut self.secrets, |id, _| id.tenant == *name);
@@ -56,6 +57,7 @@ impl ClusterState {
         fx.touched.images = true;
         fx.touched.members = true;
         fx.event(EventKind::AccessChanged, None, name.to_string(), format!("tenant {name} removed"));
+
         Ok(Reply::Done)
     }
 
@@ -68,6 +70,7 @@ impl ClusterState {
                 self.settings_under(&start).filter(|(rest, _)| rest.is_empty() || rest.starts_with('/'));
             removals.extend(owned.map(|(rest, _)| SettingChange::remove(format!("{start}{rest}"))));
         }
+
         let tasks = self.task_records_of(name).into_iter().map(|(key, _)| key);
         removals.extend(tasks.chain(self.network_settings_of(name)).map(SettingChange::remove));
         for (id, record) in self.settings_under(SILENCES) {
@@ -78,6 +81,7 @@ impl ClusterState {
                 removals.push(SettingChange::remove(format!("{SILENCES}{id}")));
             }
         }
+
         removals
     }
 
@@ -98,6 +102,7 @@ impl ClusterState {
                 app.key
             )));
         }
+
         let tasks = self.task_records_of(name);
         if let Some((_, task)) = tasks.iter().find(|(_, task)| task.observed_state(self) == State::Running) {
             return Err(Rejection::Conflict(format!(
@@ -110,6 +115,7 @@ impl ClusterState {
                 "tenant {name} still has volumes, such as {volume}: see `nodectl --tenant {name} volume ls`"
             )));
         }
+
         Ok(())
     }
 }

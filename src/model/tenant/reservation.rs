@@ -73,6 +73,7 @@ impl ClusterState {
         if app.stopped {
             return Reservation::default();
         }
+
         // A deployment that does not finish restores the split that it found.
         let splits = match app.deployment.and_then(|id| self.deployments.get(&(app.key.clone(), id))) {
             Some(deployment) => vec![&deployment.shared],

@@ -33,6 +33,7 @@ impl ClusterState {
                 self.check_task_quota(&tenant, Reservation::default(), need).map_err(Rejection::Conflict)?;
             }
         }
+
         Ok(())
     }
 
@@ -53,12 +54,14 @@ impl ClusterState {
                 total = total.plus(Reservation::of_task(task.reserved_bytes()));
             }
         }
+
         for (path, record) in self.settings_under(&format!("{ACTIVE_PREFIX}{tenant}/")) {
             let key = JobKey::parse(&format!("{tenant}/{path}"));
             let Some((key, run)) = key.zip(record.json::<Run>()) else { continue };
             let bytes = self.job_in_release(&key, run.release).map_or(0, |(_, job)| job.process.memory_bytes);
             total = run.running_tasks().fold(total, |total, _| total.plus(Reservation::of_task(bytes)));
         }
+
         total
     }
 }

@@ -69,6 +69,7 @@ impl ClusterState {
                 held.role, held.tenant
             )));
         }
+
         let message = format!("{} joined tenant {} as {}", user.label(), grant.tenant, grant.role);
         let Some(memberships) = &mut user.memberships else {
             return Err(Rejection::Conflict(format!(
@@ -76,10 +77,12 @@ impl ClusterState {
                 grant.tenant
             )));
         };
+
         self.use_token(token, secret_hash, &[TokenKind::Operator])?;
         memberships.push(Membership { grant, token: token.to_owned() });
         announce(fx, &user, message);
         self.operators.insert(id, Arc::new(user));
+
         Ok(Reply::Done)
     }
 
@@ -98,10 +101,12 @@ impl ClusterState {
         if grant.role == role {
             return Ok(Reply::Unchanged);
         }
+
         grant.role = role;
         grant.validate()?;
         announce(fx, &user, format!("{label} is now {role} in tenant {tenant}"));
         self.operators.insert(id, Arc::new(user));
+
         Ok(Reply::Done)
     }
 
@@ -120,6 +125,7 @@ impl ClusterState {
         if user.grant_in(tenant).is_none() {
             return Err(not_a_member(&user.label(), tenant));
         }
+
         self.end_memberships(|user, membership| user == id && membership.grant.tenant == *tenant);
         announce(fx, &user, format!("{} removed from tenant {tenant}", user.label()));
         Ok(Reply::Done)

@@ -32,6 +32,7 @@ pub fn resolve(
 ) -> Result<BTreeSet<usize>, Error> {
     let nodes = || list(all.iter().map(|known| known.name.clone()));
     let zones = || list(all.iter().map(|known| known.zone.clone()));
+
     // Accept `node-1,node-2` as well as separate arguments.
     let names = targets.iter().flat_map(|target| target.split(',')).filter(|name| !name.is_empty());
     let mut found = BTreeSet::new();
@@ -47,9 +48,11 @@ pub fn resolve(
         }
         found.extend(meant);
     }
+
     if found.is_empty() {
         return Err(Error::None { nodes: nodes(), zones: zones() });
     }
+
     Ok(found)
 }
 
@@ -73,12 +76,14 @@ pub fn cuts(
     if others.is_empty() {
         return Err(Error::NobodyElse);
     }
+
     let there = targets.iter().flat_map(|one| others.iter().map(|other| (*one, *other)));
     let mut all: BTreeSet<(usize, usize)> = there.collect();
     if !one_way {
         let back: Vec<_> = all.iter().map(|(one, other)| (*other, *one)).collect();
         all.extend(back);
     }
+
     Ok(all)
 }
 

@@ -85,11 +85,13 @@ fn keep() -> anyhow::Result<()> {
         | CloneFlags::CLONE_NEWUTS
         | CloneFlags::CLONE_NEWIPC;
     unshare(all).context("could not make namespaces")?;
+
     // Re-execute the binary that the parent started, sealed or not.
     let mut init =
         Command::new("/proc/self/exe").arg(super::INSIDE).spawn().context("could not start process 1")?;
     report(&Said::Init(init.id() as i32));
     init.wait()?;
+
     Ok(())
 }
 
@@ -114,11 +116,13 @@ fn live() -> anyhow::Result<()> {
     die_with_parent()?;
     let mut line = String::new();
     std::io::stdin().read_line(&mut line)?;
+
     let start: Start = serde_json::from_str(&line).context("could not read what to start")?;
     set_up_machine(&start.name).context("could not set up the machine")?;
     let node = Arc::new(Mutex::new(Node::default()));
     let orders = node.clone();
     std::thread::spawn(move || obey(&orders));
+
     let mut pause = RESTART.first;
     loop {
         let is_enrolled = start.data_dir.join("node.toml").exists();
@@ -126,6 +130,7 @@ fn live() -> anyhow::Result<()> {
         if begin(&node, process) {
             report(&Said::Started);
         }
+
         let began = std::time::Instant::now();
         let how = wait_for_end(process)?;
         let mut now = node.lock().expect("no panic while it is locked");
@@ -134,10 +139,12 @@ fn live() -> anyhow::Result<()> {
         if now.is_stopping {
             return Ok(());
         }
+
         drop(now);
         if !start.data_dir.join("node.toml").exists() {
             anyhow::bail!("it could not be enrolled: it ended with {how}");
         }
+
         let was_short = began.elapsed() < RESTART.longest;
         pause = if was_short { RESTART.after(pause) } else { RESTART.first };
         std::thread::sleep(pause);
@@ -160,11 +167,13 @@ fn begin(node: &Mutex<Node>, process: Pid) -> bool {
 /// Gives the machine its own `/proc`, runtime directory and host name.
 fn set_up_machine(name: &str) -> anyhow::Result<()> {
     use nix::mount::{MsFlags, mount};
+
     let none = None::<&str>;
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
     let plain = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     mount(Some("proc"), "/proc", Some("proc"), plain, none)?;
     std::fs::create_dir_all("/run/nodectl")?;
+
     // A tmpfs, so that runtime state is lost at power-off.
     mount(Some("tmpfs"), "/run/nodectl", Some("tmpfs"), MsFlags::MS_NOSUID, Some("mode=755"))?;
     nix::unistd::sethostname(name)?;
@@ -175,20 +184,24 @@ fn spawn(start: &Start, is_enrolled: bool) -> anyhow::Result<Pid> {
     let log = OpenOptions::new().create(true).append(true).open(&start.log)?;
     let mut command = Command::new("/proc/self/exe");
     command.arg0("nodectl");
+
     if is_enrolled {
         command.args(["node", "run"]);
     } else {
         command.args(&start.enrol);
     }
+
     command.arg("--data-dir").arg(&start.data_dir);
     let token = start.token.as_ref().filter(|_| !is_enrolled);
     command.stdin(if token.is_some() { Stdio::piped() } else { Stdio::null() });
     command.stdout(log.try_clone()?).stderr(log).env_remove("NODECTL_ADDR").process_group(0);
+
     let mut child = command.spawn().context("could not start the node")?;
     if let (Some(token), Some(mut stdin)) = (token, child.stdin.take()) {
         // If the node exits before reading, its exit status reports the failure.
         let _ = stdin.write_all(token.as_bytes());
     }
+
     // `wait_for_end` reaps it by PID, along with the orphans that PID 1 inherits.
     Ok(Pid::from_raw(i32::try_from(child.id()).expect("the kernel's numbers are positive")))
 }
@@ -210,6 +223,7 @@ fn obey(node: &Mutex<Node>) {
         let Ok(order) = line.map_err(drop).and_then(|line| serde_json::from_str(&line).map_err(drop)) else {
             break;
         };
+
         let mut now = node.lock().expect("no panic while it is locked");
         let signal = match order {
             Order::Stop => {

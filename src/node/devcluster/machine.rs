@@ -141,6 +141,7 @@ impl Machine {
             .kill_on_drop(true)
             .spawn()
             .context("could not start a machine")?;
+
         let mut lines = BufReader::new(keeper.stdout.take().context("it has a pipe")?).lines();
         let mut stdin = keeper.stdin.take().context("it has a pipe")?;
         let init = match next(&mut lines).await {
@@ -148,16 +149,20 @@ impl Machine {
             Some(Said::Failed(reason)) => anyhow::bail!("could not make the machine {}: {reason}", self.name),
             other => anyhow::bail!("could not make the machine {}: it said {other:?}", self.name),
         };
+
         // Sockets that are still closing keep a dead machine's namespace alive. Their packets carry this
         // machine's MAC address, and would draw its traffic to the old port of the switch.
         wires::unplug(&self.cable()).with_context(|| format!("could not disconnect {}", self.name))?;
         self.now().cables += 1;
+
         let cable = self.cable();
         wires::plug(SWITCH, &cable, init, self.address, PREFIX_LEN)
             .with_context(|| format!("could not connect {}", self.name))?;
+
         for (peer, how) in self.now().cuts.clone() {
             wires::cut(init, peer, how)?;
         }
+
         let lag = self.lag();
         let detour = (lag != Lag::default()).then(|| self.lay_detour(&cable, lag)).transpose()?;
         let start = Start {
@@ -168,10 +173,12 @@ impl Machine {
             token,
         };
         stdin.write_all(&line(&start)).await?;
+
         // Commands are rare, and each sender waits for the outcome.
         let (orders, mut given) = mpsc::channel::<Order>(8);
         let (process, seen) = watch::channel(Process::default());
         let (off, ended) = watch::channel(());
+
         let machine = self.clone();
         tokio::spawn(async move {
             loop {
@@ -186,6 +193,7 @@ impl Machine {
                     }
                 }
             }
+
             let _ = keeper.wait().await;
             process.send_modify(|now| now.is_running = false);
             let mut now = machine.now();
@@ -196,6 +204,7 @@ impl Machine {
             drop(now);
             drop(off);
         });
+
         let mut now = self.now();
         now.power = Some(Power { init, cable, detour, orders, process: seen, ended });
         now.state = State::Running;
@@ -225,12 +234,14 @@ impl Machine {
         let Ok(mut power) = self.power() else { return Ok(()) };
         // A paused machine cannot handle the command.
         self.resume()?;
+
         let _ = power.orders.send(Order::Stop).await;
         let stopped = tokio::time::timeout(within, closed(&mut power.ended)).await;
         if stopped.is_err() {
             self.kill().await?;
             anyhow::bail!("{} did not stop within {} s and was killed", self.name, within.as_secs());
         }
+
         self.wait_until_off(power).await
     }
 
@@ -274,6 +285,7 @@ impl Machine {
             power.orders.send(Order::Signal(Signal::SIGSTOP as i32)).await?;
             self.wait_for_stopped(power.init).await?;
         }
+
         self.now().state = State::Paused { machine };
         Ok(())
     }
@@ -330,6 +342,7 @@ impl Machine {
             }
             now.cuts.remove(&peer);
         }
+
         Ok(())
     }
 
@@ -404,12 +417,14 @@ fn tree(init: i32) -> BTreeSet<i32> {
             children.entry(parent).or_default().push(pid);
         }
     }
+
     let (mut found, mut next) = (BTreeSet::new(), vec![init]);
     while let Some(pid) = next.pop() {
         if found.insert(pid) {
             next.extend(children.get(&pid).into_iter().flatten());
         }
     }
+
     found
 }
 

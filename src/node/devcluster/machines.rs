@@ -45,6 +45,7 @@ impl Machines {
         for dir in [&logs, &options.data_dir.join("nodes")] {
             std::fs::create_dir_all(dir).with_context(|| format!("could not create {}", dir.display()))?;
         }
+
         let extra = super::node_dir(&options.data_dir, &format!("node-{}", options.nodes + 1));
         if extra.join("node.toml").exists() {
             bail!(
@@ -53,6 +54,7 @@ impl Machines {
                 options.nodes
             );
         }
+
         let mut environment = vec![
             (super::PEOPLE_PORT, options.http.port().to_string().into()),
             (super::LOCAL_CA_DIR, options.data_dir.clone().into_os_string()),
@@ -60,6 +62,7 @@ impl Machines {
         if let HttpsListen::At(address) = options.https {
             environment.push((super::PUBLIC_HTTPS_PORT, address.port().to_string().into()));
         }
+
         for at in 0..options.nodes {
             let name = format!("node-{}", at + 1);
             let zone = format!("zone-{}", char::from(b'a' + at % options.zones));
@@ -69,6 +72,7 @@ impl Machines {
             let log = logs.join(format!("{name}.log"));
             all.push(Machine::new(name, zone, address, data_dir, log, environment.clone()));
         }
+
         Ok(Self { all: Arc::new(all), options: Arc::new(options) })
     }
 
@@ -86,11 +90,13 @@ impl Machines {
             self.all[first].switch_on(self.init_arguments(first), None).await?;
             self.ready(first).await?;
         }
+
         for at in known.iter().copied() {
             self.all[at].switch_on(Vec::new(), None).await?;
         }
         futures_util::future::try_join_all(known.into_iter().map(|at| self.ready(at))).await?;
         futures_util::future::try_join_all(new.map(|at| self.join(at))).await?;
+
         tokio::time::timeout(READY_WITHIN, self.wait_for_votes()).await.with_context(|| {
             format!(
                 "not all servers had a vote within {} s; their logs are in {}",
@@ -135,10 +141,12 @@ impl Machines {
         let mut arguments: Vec<String> =
             ["init", "--timing", timing, "--no-tokens"].map(str::to_owned).into();
         let key = self.options.data_dir.join(RECOVERY_KEY);
+
         // Remove a key left by a failed start, whose cluster was never created.
         let _ = std::fs::remove_file(&key);
         arguments.extend(["--recovery-key-file".to_owned(), key.display().to_string()]);
         arguments.extend(self.arguments(at));
+
         arguments
     }
 
@@ -161,6 +169,7 @@ impl Machines {
         if let Some(lifetime) = self.options.certificate_life {
             all.extend(["--certificate-life".to_owned(), format!("{}s", lifetime.as_secs())]);
         }
+
         all
     }
 
@@ -182,6 +191,7 @@ impl Machines {
                 tokio::time::sleep(LOOK_EVERY).await;
             }
         };
+
         match tokio::time::timeout(READY_WITHIN, up).await {
             Ok(ended) => ended,
             Err(_) => {
@@ -197,6 +207,7 @@ impl Machines {
             let knows_itself = status.nodes.iter().any(|view| is_called(view, &status.answered_by));
             return !status.leader.is_empty() && knows_itself;
         }
+
         // A worker has no local API socket, so ask a server about its heartbeats.
         for other in self.all.iter().filter(|other| other.name != machine.name && other.socket().exists()) {
             let Ok(status) = client::status(&other.socket()).await else { continue };
@@ -207,6 +218,7 @@ impl Machines {
             let view = status.nodes.iter().find(|view| is_called(view, &machine.name));
             return view.filter(is_heard).is_some_and(|view| view.role == "worker");
         }
+
         false
     }
 
@@ -251,6 +263,7 @@ impl Machines {
             let cuts = chaos::cuts(self.all.len(), &targets, &from, wanted.one_way).map_err(refused)?;
             return self.cut(cuts, if wanted.reject { Cut::Reject } else { Cut::Drop }).map_err(failed);
         }
+
         let each = targets.into_iter().map(|at| self.act_on(at, &what));
         futures_util::future::try_join_all(each).await.map_err(failed)
     }
@@ -281,6 +294,7 @@ impl Machines {
                 if machine.state() != State::Dead {
                     machine.kill().await?;
                 }
+
                 if restart.empty {
                     self.wait_until_missed(name).await;
                     let data = machine.data_dir.clone();
@@ -373,6 +387,7 @@ impl Machines {
             delay_ms: u32::try_from(machine.lag().delay.as_millis()).unwrap_or(u32::MAX),
             loss_percent: machine.lag().loss_percent.into(),
         };
+
         self.all.iter().map(view).collect()
     }
 }

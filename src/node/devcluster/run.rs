@@ -90,16 +90,19 @@ fn prepare(options: &Options) -> anyhow::Result<(File, Listeners, tokio::runtime
     if !rustix::process::geteuid().is_root() {
         bail!("nodes need root for their containers and namespaces: try again with sudo");
     }
+
     let lock = lock(&options.data_dir)?;
     let listener = std::net::TcpListener::bind(options.http).with_context(|| {
         format!("could not listen on {}: choose another address with --http", options.http)
     })?;
     listener.set_nonblocking(true)?;
+
     let listeners = Listeners { http: listener, https: bind_https(options)? };
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)
         .context("could not make a network namespace")?;
     let [a, b, c, _] = options.subnet.octets();
     wires::make_switch(SWITCH, Ipv4Addr::new(a, b, c, 1), PREFIX_LEN).context("could not make a network")?;
+
     // Single-threaded, because the machines die with the thread that started them.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     Ok((lock, listeners, runtime))
@@ -130,11 +133,13 @@ fn lock(data_dir: &Path) -> anyhow::Result<File> {
     if data_dir.join("identity").exists() {
         bail!("{} belongs to a standalone node: choose another with --data-dir", data_dir.display());
     }
+
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(data_dir)
         .with_context(|| format!("could not create {}", data_dir.display()))?;
+
     let path = data_dir.join("stage.lock");
     let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&path)?;
     if file.try_lock().is_err() {
@@ -143,6 +148,7 @@ fn lock(data_dir: &Path) -> anyhow::Result<File> {
             data_dir.display()
         );
     }
+
     Ok(file)
 }
 
@@ -159,9 +165,11 @@ where
     let tls_listener = listeners.https.map(TcpListener::from_std).transpose()?;
     let https = tls_listener.as_ref().map(TcpListener::local_addr).transpose()?;
     let http = listener.local_addr()?;
+
     // Use the bound addresses, in case the kernel chose a port.
     let machines =
         Machines::new(Options { http, https: https.map_or(HttpsListen::Off, HttpsListen::At), ..options })?;
+
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let mut stop = async || {
         tokio::select! {
@@ -169,6 +177,7 @@ where
             _ = terminate.recv() => {}
         }
     };
+
     let api = control::bind(&data_dir, api_socket::NAME).context("could not make the API socket")?;
     let socket = control::bind(&data_dir, super::SOCKET).context("could not create the chaos socket")?;
     let up = Up {
@@ -178,6 +187,7 @@ where
         data_dir: data_dir.clone(),
         nodes: nodes(&machines),
     };
+
     let forward_tls =
         tls_listener.map(|listener| forward::run(listener, machines.all.to_vec(), HttpsListen::PORT));
     let ended = tokio::select! {
@@ -193,9 +203,11 @@ where
         } => failed,
         () = stop() => Ok(()),
     };
+
     for name in [super::SOCKET, api_socket::NAME] {
         let _ = std::fs::remove_file(data_dir.join(name));
     }
+
     tokio::select! {
         stopped = machines.stop() => {
             stopped?;

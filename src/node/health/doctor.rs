@@ -114,11 +114,13 @@ fn cgroups() -> Check {
     let Ok(layout) = cgroup::layout() else {
         return Check::new("cgroups", "not mounted at /sys/fs/cgroup").fail_if(true, "mount cgroup2 there");
     };
+
     let has = |name: &str| match layout {
         Layout::V2 => read("/sys/fs/cgroup/cgroup.controllers").split(' ').any(|found| found == name),
         Layout::V1 => Path::new("/sys/fs/cgroup").join(name).is_dir(),
     };
     let missing: Vec<&str> = CONTROLLERS.into_iter().filter(|name| !has(name)).collect();
+
     let version = if layout == Layout::V2 { "v2" } else { "v1" };
     let detail = match missing.is_empty() {
         true => format!("{version} with {}", CONTROLLERS.join(", ")),

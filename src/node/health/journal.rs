@@ -71,6 +71,7 @@ fn log_instances(before: &Instances, now: &Instances) {
             instance.qualified_name()
         );
     }
+
     for instance in before.values().filter(|instance| !now.contains_key(&instance.id)) {
         tracing::info!(release = instance.release.0, "instance {} was removed", instance.qualified_name());
     }
@@ -100,5 +101,6 @@ fn log_events(store: &nodectl_raft::Handle, after: u64) -> u64 {
             tracing::info!(tenant = tenant.map(|it| it.as_str()), subject = event.target, "{message}");
         }
     }
+
     view.state.index
 }

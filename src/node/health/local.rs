@@ -80,6 +80,7 @@ impl Monitor {
             self.findings.remove(&Kind::DiskPressure);
             return false;
         };
+
         if !was_low {
             let text = format!(
                 "is low on disk space: its data directory has less than {} free",
@@ -88,6 +89,7 @@ impl Monitor {
             tracing::warn!("this node {text}");
             self.findings.insert(Kind::DiskPressure, text);
         }
+
         true
     }
 
@@ -97,6 +99,7 @@ impl Monitor {
             StateSource::Worker(link) => return link.report_findings(&self.findings).await,
             StateSource::Server(store) => store,
         };
+
         let state = store.read().await?.state;
         let stored = state.nodes.get(&self.node).map(|node| node.findings_by(Observer::Node));
         if stored.unwrap_or_default() != self.findings {
@@ -111,6 +114,7 @@ impl Monitor {
                 proposed?;
             }
         }
+
         Ok(state.images_to_keep_under_pressure(self.node))
     }
 

@@ -16,6 +16,7 @@ pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, runtime: &Runtime, clus
     if cluster.is_none() {
         return;
     }
+
     tasks.spawn_until_shutdown(
         "journal",
         Policy::Essential,

@@ -65,6 +65,7 @@ async fn run(
                 Err(_) => tracing::debug!("timed out renewing exclusive leases"),
             }
         }
+
         let pause = if is_asked { ASK_EVERY } else { Duration::from_secs(3600) };
         tokio::select! {
             changed = assignments.changed() => if changed.is_err() { return },

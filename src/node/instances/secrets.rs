@@ -21,6 +21,7 @@ impl Secrets for Opener {
         if wanted.peek().is_none() {
             return Ok(given);
         }
+
         let mut sent = match &self.state_source {
             StateSource::Server(_) => Default::default(),
             StateSource::Worker(link) => link.open_secrets().map_err(|error| error.to_string())?,
@@ -37,6 +38,7 @@ impl Secrets for Opener {
             };
             given.insert((id.name, version), value);
         }
+
         Ok(given)
     }
 

@@ -52,6 +52,7 @@ impl SessionFiles {
                 session
             }
         };
+
         Ok(Self { current, released: read(&released_path), current_path, released_path })
     }
 
@@ -84,6 +85,7 @@ impl Cluster {
         let mut addresses = registered.unwrap_or_default();
         addresses.push(self.settings().advertise.to_string());
         addresses.dedup();
+
         for address in addresses {
             if self.dialer.answers_at(self.node, std::slice::from_ref(&address)).await {
                 self.report_duplicate().await;
@@ -94,6 +96,7 @@ impl Cluster {
                 );
             }
         }
+
         Ok(())
     }
 
@@ -142,6 +145,7 @@ impl Cluster {
         {
             reply = membership(channel).await;
         }
+
         match reply {
             // This node joined after the backup was made, so the successor has no record of it.
             Ok(reply) if !reply.is_member && reply.incarnation > own_incarnation => self.set_ousted(),

@@ -77,6 +77,7 @@ impl Cluster {
         let servers = move || cluster.settings().hints().flat_map(|(_, addresses)| addresses).collect();
         let servers: mesh::Servers = Arc::new(servers);
         let lifelines = self.lifelines.clone();
+
         ApiListener::Mesh(mesh::accept(
             listener,
             &self.credentials,
@@ -96,6 +97,7 @@ fn may_connect(raft: &nodectl_raft::Handle, caller: &Caller) -> Entry {
         Caller::Member(peer) => peer,
     };
     let state = raft.view().state;
+
     // An operator may log in again; a node that was removed while offline stops when it learns of that.
     let was_member = peer.identity.role.is_login()
         || peer.identity.cluster == state.cluster_id

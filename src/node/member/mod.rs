@@ -162,6 +162,7 @@ impl Cluster {
                 self.dialer.know(id, addresses.clone());
             }
         }
+
         self.change(|settings| {
             let changed = !servers.is_empty() && settings.servers != servers;
             if changed {

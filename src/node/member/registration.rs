@@ -77,6 +77,7 @@ impl Cluster {
                 return true;
             }
         }
+
         false
     }
 }

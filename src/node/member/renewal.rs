@@ -36,6 +36,7 @@ impl Cluster {
         if let Some(authority) = &self.authority {
             return Ok(authority.credentials(identity, clock::now(), lifetime)?);
         }
+
         let request = Request::generate()?;
         let reply = self.renew_at_a_server(request.der(), true).await?;
         let roots = self.credentials.current().roots().to_vec();
@@ -75,6 +76,7 @@ impl Cluster {
                 Err(_) => last = anyhow::anyhow!("timed out"),
             }
         }
+
         Err(last)
     }
 }

@@ -66,6 +66,7 @@ impl Cluster {
                 Err(_) => last = anyhow::anyhow!("timed out"),
             }
         }
+
         Err(last.context(
             "this server's store is missing and it could not rejoin the cluster: start it \
              when the other servers are reachable",

@@ -36,12 +36,14 @@ pub async fn page(
         families.extend(of_cluster(raft));
         families.extend(of_conditions(raft).await);
     }
+
     let known = state_source.instances(node);
     families.extend(of_runtime(&containers.usage(), &known));
     // If the proxy does not respond, omit only its metrics.
     if let Ok(stats) = supervisor.stats().await {
         families.extend(of_proxy(&stats));
     }
+
     render(families)
 }
 
@@ -107,6 +109,7 @@ fn of_process(started: SystemTime) -> Vec<Family> {
         )
         .with(Vec::new(), Value::Gauge(seconds)),
     ];
+
     if let Some((cpu_seconds, resident_bytes)) = crate::setup::machine::own_usage() {
         families.push(
             Family::new("process_cpu", "CPU time used by the node process", Some(Unit::Seconds))
@@ -117,6 +120,7 @@ fn of_process(started: SystemTime) -> Vec<Family> {
                 .with(Vec::new(), Value::Gauge(resident_bytes as f64)),
         );
     }
+
     families
 }
 
@@ -172,11 +176,13 @@ fn of_cluster(raft: &nodectl_raft::Handle) -> Vec<Family> {
         let count = state.nodes.values().filter(|node| node.status == status).count();
         nodes = nodes.with(vec![("status", name.to_owned())], Value::Gauge(count as f64));
     }
+
     let mut instances = Family::new("nodectl_instances", "Instances of the cluster, by phase", None);
     for (phase, name) in Phase::NAMES {
         let count = state.instances().filter(|instance| instance.observed.phase == phase).count();
         instances = instances.with(vec![("phase", name.to_owned())], Value::Gauge(count as f64));
     }
+
     let (wanted, ready) = explain::totals(&state);
     vec![
         nodes,
@@ -206,8 +212,10 @@ async fn of_conditions(raft: &nodectl_raft::Handle) -> [Family; 2] {
         conditions.push(Condition::quorum_lost(&state, &missing, raft.metrics().voters.len()));
     }
     let count = gauge("nodectl_conditions", "Number of current cluster conditions", conditions.len() as f64);
+
     // Several volumes of one app would have the same labels.
     conditions.dedup_by_key(|condition| (condition.kind, condition.node.clone(), condition.app.clone()));
+
     let mut each = Family::new("nodectl_condition", "A current cluster condition; always 1", None);
     for Condition { kind, node, app, .. } in conditions {
         let subject = node
@@ -219,6 +227,7 @@ async fn of_conditions(raft: &nodectl_raft::Handle) -> [Family; 2] {
         labels.extend(app.as_ref().and_then(tenant_label));
         each = each.with(labels, Value::Gauge(1.0));
     }
+
     [count, each]
 }
 
@@ -228,12 +237,14 @@ fn of_runtime(
 ) -> Vec<Family> {
     let mut cpu = Family::new("nodectl_instance_cpu", "CPU time used by an instance", Some(Unit::Seconds));
     let mut memory = Family::new("nodectl_instance_memory", "Memory of an instance", Some(Unit::Bytes));
+
     let mut pids = Family::new("nodectl_instance_processes", "Processes and threads of an instance", None);
     let mut kills = Family::new(
         "nodectl_instance_oom_kills",
         "Processes killed for exceeding the instance's memory limit",
         None,
     );
+
     let mut attempts =
         Family::new("nodectl_instance_starts", "Times that an instance was started, on its node", None);
     for (id, attempt, used) in usage {
@@ -249,12 +260,14 @@ fn of_runtime(
             ]);
             labels
         };
+
         cpu = cpu.with(labels(), Value::Counter(used.cpu_us as f64 / 1e6));
         memory = memory.with(labels(), Value::Gauge(used.memory_bytes as f64));
         pids = pids.with(labels(), Value::Gauge(used.pids as f64));
         kills = kills.with(labels(), Value::Counter(used.oom_kills as f64));
         attempts = attempts.with(labels(), Value::Counter(f64::from(*attempt)));
     }
+
     vec![
         gauge("nodectl_containers_running", "Containers that run on this node", usage.len() as f64),
         histogram(
@@ -288,10 +301,12 @@ fn of_proxy(stats: &nodectl_proxy::Stats) -> Vec<Family> {
     let mut retries = Family::new("nodectl_proxy_retries", "Request retries", None);
     let mut received = Family::new("nodectl_proxy_received", "Request body bytes", Some(Unit::Bytes));
     let mut sent = Family::new("nodectl_proxy_sent", "Response body bytes", Some(Unit::Bytes));
+
     let mut waiting =
         Family::new("nodectl_proxy_requests_waiting", "Requests that wait for an instance to be ready", None);
     let mut waited =
         Family::new("nodectl_proxy_requests_waited", "Requests that have waited for an instance", None);
+
     let mut left_out = Family::new(
         "nodectl_proxy_instances_left_out",
         "Times an instance was temporarily ejected as an outlier",
@@ -303,6 +318,7 @@ fn of_proxy(stats: &nodectl_proxy::Stats) -> Vec<Family> {
             labels.push(("code", (*class).to_owned()));
             requests = requests.with(labels, Value::Counter(count as f64));
         }
+
         in_flight = in_flight.with(of(key), Value::Gauge(service.in_flight as f64));
         let value = Value::Histogram {
             bounds_us: &nodectl_proxy::LATENCY_BOUNDS_US,
@@ -317,6 +333,7 @@ fn of_proxy(stats: &nodectl_proxy::Stats) -> Vec<Family> {
         waited = waited.with(of(key), Value::Counter(service.waited as f64));
         left_out = left_out.with(of(key), Value::Counter(service.left_out as f64));
     }
+
     vec![
         gauge("nodectl_proxy_connections", "Clients connected to the proxy", stats.connections as f64),
         counter("nodectl_proxy_unrouted_requests", "Requests that did not reach an app", stats.unrouted),
@@ -358,6 +375,7 @@ fn of_releases(stats: &nodectl_proxy::Stats) -> [Family; 3] {
         "Time to response headers, by release",
         Some(Unit::Seconds),
     );
+
     let releases = stats.services.iter().flat_map(|(key, service)| {
         service.releases.iter().map(move |(release, stats)| (key, release, stats))
     });
@@ -369,6 +387,7 @@ fn of_releases(stats: &nodectl_proxy::Stats) -> [Family; 3] {
         };
         requests = requests.with(labels(), Value::Counter(stats.counted.requests as f64));
         errors = errors.with(labels(), Value::Counter(stats.counted.errors as f64));
+
         let value = Value::Histogram {
             bounds_us: &nodectl_proxy::LATENCY_BOUNDS_US,
             taken: stats.counted.latency.to_vec(),
@@ -376,6 +395,7 @@ fn of_releases(stats: &nodectl_proxy::Stats) -> [Family; 3] {
         };
         latency = latency.with(labels(), value);
     }
+
     [requests, errors, latency]
 }
 
@@ -415,6 +435,7 @@ impl Collector for MetricSnapshot {
                 }
             }
         }
+
         Ok(())
     }
 }

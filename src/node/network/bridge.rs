@@ -30,6 +30,7 @@ impl Wiring for Bridge {
         // Without a policy the proxy treats all containers alike, so a slow proxy need not delay a start.
         let must_wait = !caller.tenant.is_default() || self.proxy.may_have_caller_policy();
         self.proxy.callers().insert(key, address, caller.clone());
+
         let key = key.to_owned();
         Box::pin(async move {
             self.egress.add(&key, address, &caller).await.map_err(chain)?;

@@ -167,6 +167,7 @@ mod tests {
         let limited = EgressLimits::from([(address, Vec::new())]);
         assert_eq!(containers.current_limits(|_| Some(Some(Vec::new()))), limited);
         assert_eq!(containers.current_limits(|_| None), limited);
+
         containers.running.clear();
         assert_eq!(containers.current_limits(|_| None), EgressLimits::new());
         containers.running = only("1.2");

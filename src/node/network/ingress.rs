@@ -63,10 +63,12 @@ impl Ingress {
                 (configured, HttpsListen::PORT, Some(ca_dir.as_path()))
             }
         };
+
         let (edge, wanted) = (supervisor.edge(), listen.address(http, default_port));
         if edge.close_others(ListenerProtocol::Https, wanted.as_slice()) {
             tokio::time::sleep(RELEASE_DELAY).await;
         }
+
         let mut warnings = Vec::new();
         let https = match wanted.map(|address| edge.listen(address, ListenerProtocol::Https)).transpose() {
             Ok(bound) => bound,
@@ -78,17 +80,20 @@ impl Ingress {
                 None
             }
         };
+
         for (address, protocol) in [(Some(http), ListenerProtocol::Http), (https, ListenerProtocol::Https)] {
             if let Some(Err(error)) = address.map(|address| edge.listen_on_other_family(address, protocol)) {
                 warnings.push(format!("serving only one IP version, because {}", describe(&error)));
             }
         }
+
         let port = match dev_https {
             Some(DevHttps::Forwarded { port, .. }) => *port,
             _ => https.map(|address| address.port()),
         };
         let local_ca =
             ca_dir.filter(|_| https.is_some()).map(|dir| LocalCa::open(dir, clock::now())).transpose()?;
+
         Ok(Self {
             status: watch::Sender::new(IngressStatus {
                 https_port: port,
@@ -137,6 +142,7 @@ impl Ingress {
                 self.status.send_modify(|status| status.has_ssh_keys = config.has_ssh_keys);
                 published = Some(config);
             }
+
             let has_closed_ports = !self.status.borrow().closed_ports.is_empty();
             tokio::select! {
                 changed = configs.changed() => if changed.is_err() { return },
@@ -153,6 +159,7 @@ impl Ingress {
         hosts.insert("localhost");
         hosts.retain(|host| !config.certificates.iter().any(|stored| covers(&stored.hosts, host)));
         self.issued.retain(|host, _| hosts.remove(host.as_str()));
+
         for host in hosts {
             let names = if host == "localhost" { vec![host, "127.0.0.1", "::1"] } else { vec![host] };
             match ca.issue(names.into_iter().map(str::to_owned).collect(), clock::now()) {
@@ -167,6 +174,7 @@ impl Ingress {
         let edge = self.supervisor.edge();
         let wanted: Vec<SocketAddr> = config.tcp.keys().map(|port| SocketAddr::new(self.ip, *port)).collect();
         edge.close_others(ListenerProtocol::Tcp, &wanted);
+
         let mut closed = BTreeMap::new();
         for address in wanted {
             let bound = edge.listen(address, ListenerProtocol::Tcp);

@@ -72,6 +72,7 @@ fn spawn_served(tasks: &mut Tasks, network: Arc<Network>) -> watch::Sender<Optio
             }
             let newest: Option<Served> = served.borrow_and_update().clone();
             let Some(newest) = newest else { continue };
+
             let written = network.set_members(newest.members).await;
             if let Err(error) = written.and(network.set_served(newest.places).await) {
                 tracing::warn!(%error, "could not update the firewall; containers may be unable to reach new services");
@@ -81,6 +82,7 @@ fn spawn_served(tasks: &mut Tasks, network: Arc<Network>) -> watch::Sender<Optio
             }
         }
     });
+
     sender
 }
 

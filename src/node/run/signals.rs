@@ -20,6 +20,7 @@ const QUIET: Duration = Duration::from_secs(1);
 impl StopSignal {
     pub(super) fn listen() -> anyhow::Result<Self> {
         use tokio::signal::unix::{SignalKind, signal};
+
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         let (came, first) = watch::channel(None);
@@ -35,13 +36,16 @@ impl StopSignal {
                 eprintln!("stopping; press Ctrl-C again to exit immediately");
                 next().await;
             }
+
             eprintln!(
                 "exited immediately: remaining containers keep running and are adopted on the next start"
             );
+
             // Equivalent to a kill, which is safe at any time: containers and the proxy are separate
             // processes, and the store is synced.
             nodectl_runtime::end_at_once(INTERRUPTED);
         });
+
         Ok(Self(first))
     }
 

@@ -152,6 +152,7 @@ impl Host for ClusterHost {
             }
             found.extend(kept);
         }
+
         found.sort_by_key(|source| source.instance);
         Ok(found)
     }

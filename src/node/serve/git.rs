@@ -68,6 +68,7 @@ async fn run(
             }
         }
     }
+
     Ok(())
 }
 
@@ -78,6 +79,7 @@ async fn accept(listener: TcpListener, backend: &Backend) {
             tokio::time::sleep(ACCEPT_RETRY).await;
             continue;
         };
+
         let (backend, slot) = (backend.clone(), pending.enter());
         tokio::spawn(async move {
             match backend {

@@ -134,6 +134,7 @@ impl Host for LocalHost {
         let query = nodectl_proxy::AccessQuery { request: 0, tenant, app, process, after_unix_nanos };
         let page =
             self.supervisor.access_log(query).await.map_err(|error| HostError::Unable(error.to_string()))?;
+
         let entries = page.entries.into_iter().map(|entry| AccessLogEntry {
             at_unix_nanos: entry.at_unix_nanos,
             node: String::new(),
@@ -182,6 +183,7 @@ impl Host for LocalHost {
     async fn build_static(&self, archive: PathBuf, progress: Progress) -> Result<Loaded, HostError> {
         let (images, program) = (self.images.clone(), self.program.clone());
         progress.set("building", 0);
+
         let build =
             move || nodectl_build::static_site_archive(&images, &archive, &program, &Limits::default());
         match tokio::task::spawn_blocking(build).await {
@@ -195,9 +197,11 @@ impl Host for LocalHost {
     async fn collect_garbage(&self, keep: BTreeSet<Digest>, dry_run: bool) -> Result<Freed, HostError> {
         let (images, state_source) = (self.images.clone(), self.state_source.clone());
         self.fresh.keep(None);
+
         // Evaluated with publishing blocked, so that names recorded since the caller's read count too.
         let roots = move || &keep | &state_source.images_needed();
         let report = blocking(move || if dry_run { images.gc_plan(roots) } else { images.gc(roots) }).await?;
+
         Ok(Freed {
             blobs: report.blobs_removed as u64,
             layers: report.layers_removed as u64,
@@ -266,6 +270,7 @@ impl Host for LocalHost {
         let Some(container) = self.containers.running(request.instance) else {
             return Err(HostError::Unable("the instance is not running: see `nodectl status`".into()));
         };
+
         let size = request.size.map_or((24, 80), |size| (size.rows, size.columns));
         let some = |text: String| Some(text).filter(|text| !text.is_empty());
         let spec = ExecSpec {
@@ -321,6 +326,7 @@ async fn send_log(
         since: query.since_unix_nanos.map(|nanos| UNIX_EPOCH + Duration::from_nanos(nanos)),
     };
     let mut entries = reader.begin(wanted);
+
     let mut caught_up = false;
     loop {
         let quiet = entries.is_empty();
@@ -329,15 +335,18 @@ async fn send_log(
                 return;
             }
         }
+
         if !query.follow {
             return;
         }
+
         if !caught_up {
             caught_up = true;
             if sender.send(Ok(LogItem::CaughtUp)).await.is_err() {
                 return;
             }
         }
+
         if quiet && is_gone() {
             return;
         }
@@ -372,6 +381,7 @@ fn converse(mut session: nodectl_runtime::ExecSession) -> ExecSession {
         let mut stdin = session.take_stdin();
         let out = session.take_stdout().map(|stream| carry(stream, sender.clone(), ExecOutput::Stdout));
         let err = session.take_stderr().map(|stream| carry(stream, sender.clone(), ExecOutput::Stderr));
+
         let status = loop {
             tokio::select! {
                 status = session.wait() => break status,
@@ -391,12 +401,14 @@ fn converse(mut session: nodectl_runtime::ExecSession) -> ExecSession {
                 },
             }
         };
+
         // Drain the remaining output, with a timeout: a child process may hold the pipes open.
         for stream in [out, err].into_iter().flatten() {
             let _ = tokio::time::timeout(Duration::from_millis(500), stream).await;
         }
         let _ = sender.send(ExecOutput::Exit(status)).await;
     });
+
     ExecSession { input, output }
 }
 

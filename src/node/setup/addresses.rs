@@ -46,10 +46,12 @@ pub fn addresses(data_dir: &Path, new: &NewAddresses) -> anyhow::Result<Addresse
     if *new == NewAddresses::default() {
         return Ok(addresses_in(&Settings::read(data_dir)?));
     }
+
     let dir = DataDir::open(data_dir).context("stop the node before changing its addresses")?;
     let mut settings = Settings::read(&dir.path)?;
     change(&mut settings, new)?;
     settings.write(&dir.path)?;
+
     Ok(addresses_in(&settings))
 }
 
@@ -61,10 +63,12 @@ fn change(settings: &mut Settings, new: &NewAddresses) -> anyhow::Result<()> {
         }
         settings.advertise = advertise;
     }
+
     settings.http = new.http.unwrap_or(settings.http);
     settings.https = new.https.unwrap_or(settings.https);
     settings.hop = listen_address(new.hop.unwrap_or(settings.hop), settings.advertise);
     settings.listen = listen_address(settings.listen, settings.advertise);
+
     let Some(server) = new.server else { return Ok(()) };
     if server == settings.advertise {
         bail!("{server} is this node's own address: specify another server");
@@ -72,11 +76,13 @@ fn change(settings: &mut Settings, new: &NewAddresses) -> anyhow::Result<()> {
     if settings.servers.is_empty() {
         bail!("this node is the only known server, so there is no other server address to change");
     }
+
     // Try the address for every server: authentication succeeds only for the one that is really there.
     for known in settings.servers.values_mut() {
         known.retain(|address| *address != server.to_string());
         known.insert(0, server.to_string());
     }
+
     Ok(())
 }
 
@@ -87,6 +93,7 @@ fn addresses_in(settings: &Settings) -> Addresses {
             servers.push(address.clone());
         }
     }
+
     Addresses {
         name: settings.name.clone(),
         listen: settings.listen,

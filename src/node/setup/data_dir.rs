@@ -76,17 +76,20 @@ impl DataDir {
         if path.is_file() {
             return Err(Error::NotAFolder { path: path.to_owned() });
         }
+
         let made_dir = !path.exists();
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(path)
             .map_err(io("create the data directory", path))?;
+
         let path = fs::canonicalize(path).map_err(io("find the data directory", path))?;
         let identity = path.join("identity");
         if !identity.exists() && !is_empty(&path).map_err(io("read the data directory", &path))? {
             return Err(Error::NotOurs { path });
         }
+
         let lock_path = path.join("lock");
         let made_lock = !lock_path.exists();
         let mut lock = open_lock(&lock_path).map_err(io("open", &lock_path))?;
@@ -98,11 +101,13 @@ impl DataDir {
             };
             return Err(Error::InUse { path, owner });
         }
+
         // A concurrent failed start may have deleted the lock file, which makes this lock meaningless.
         let is_it = |now: fs::Metadata| lock.metadata().is_ok_and(|ours| ours.ino() == now.ino());
         if !fs::metadata(&lock_path).is_ok_and(is_it) {
             return Err(Error::InUse { path, owner: String::new() });
         }
+
         fs::set_permissions(&path, fs::Permissions::from_mode(0o700))
             .map_err(io("set the permissions of", &path))?;
         let mut made = Made { dir: made_dir, identity: false };
@@ -111,6 +116,7 @@ impl DataDir {
             DataDir { path, node: NodeId(0), made, _lock: lock }.withdraw();
             return Err(io("write", &lock_path)(error));
         }
+
         let node = match fs::read_to_string(&identity) {
             Ok(text) => read_identity(&path, &text)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -124,6 +130,7 @@ impl DataDir {
             }
             Err(error) => return Err(io("read", &identity)(error)),
         };
+
         Ok(DataDir { path, node, made, _lock: lock })
     }
 
@@ -207,9 +214,11 @@ mod tests {
         let path = dir.path().join("data");
         DataDir::open(&path).unwrap().withdraw();
         assert!(!path.exists());
+
         fs::create_dir(&path).unwrap();
         DataDir::open(&path).unwrap().withdraw();
         assert_eq!(fs::read_dir(&path).unwrap().count(), 0, "an empty folder of the user's stays");
+
         let node = DataDir::open(&path).unwrap().node;
         DataDir::open(&path).unwrap().withdraw();
         assert_eq!(DataDir::open(&path).unwrap().node, node, "a node that was here before stays");
@@ -230,6 +239,7 @@ mod tests {
         assert!(matches!(DataDir::open(dir.path()), Err(Error::OtherVersion { .. })));
         fs::write(dir.path().join("identity"), format!("{FORMAT}\nnode\n")).unwrap();
         assert!(matches!(DataDir::open(dir.path()), Err(Error::Damaged { .. })));
+
         let other = tempfile::tempdir().unwrap();
         fs::write(other.path().join("thesis.tex"), "").unwrap();
         assert!(matches!(DataDir::open(other.path()), Err(Error::NotOurs { .. })));

@@ -95,10 +95,12 @@ pub fn check_host(choice: &Choice) -> anyhow::Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Err(nodectl_runtime::Error::NotRoot.into());
     }
+
     nodectl_runtime::cgroup::layout().map_err(nodectl_runtime::Error::NoControlGroups)?;
     if let Some(subnet) = &choice.container_subnet {
         nodectl_runtime::network::check_subnet(subnet)?;
     }
+
     // The default HTTPS port is optional, so only a chosen one is checked.
     let https = choice.https.address(choice.http, HttpsListen::PORT).filter(|_| !choice.https.is_default());
     let required = [
@@ -116,6 +118,7 @@ pub fn check_host(choice: &Choice) -> anyhow::Result<()> {
             )
         })?;
     }
+
     Ok(())
 }
 
@@ -127,15 +130,18 @@ pub fn init(choice: &Choice, recovery_key_file: Option<&Path>) -> anyhow::Result
     if Settings::is_there(&choice.data_dir) {
         return Ok(());
     }
+
     let advertise = advertised(choice, None)?;
     let name = choice.name.clone().unwrap_or_else(machine::host_name);
     let settings = settings(choice, name, advertise, Some(1), true);
     settings.check_new()?;
+
     let dir = fresh_dir(&choice.data_dir, None)?;
     let made = found(choice, &dir, &settings, recovery_key_file);
     if made.is_err() {
         withdraw(dir);
     }
+
     made
 }
 
@@ -150,10 +156,12 @@ fn found(
     let authority = Authority::generate(cluster, now)?;
     let keyring = Keyring::open(&keyring_dir(&dir.path))?;
     keyring.put_server_keys(&authority, &ClusterKey::generate())?;
+
     let identity = Identity { cluster, role: Role::Server, id: dir.node.0 };
     keyring.put_credentials(&authority.credentials(identity, now, choice.certificate_life)?)?;
     let recovery = RecoveryKey::generate();
     keyring.put_recipient(&recovery.recipient().0)?;
+
     // Deliver the key first, so that no cluster exists whose recovery key was never received.
     match recovery_key_file {
         Some(file) => keep_key(file, &recovery)?,
@@ -163,6 +171,7 @@ fn found(
             recovery.to_text()
         ),
     }
+
     settings.write(&dir.path)?;
     Ok(())
 }
@@ -201,12 +210,14 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
     if token.kind == Kind::Worker && choice.wish == RequestedRole::Server {
         bail!("this token is for workers: join without --server, or with a server token");
     }
+
     let advertise = advertised(choice, Some(address))?;
     check_empty(&choice.data_dir)?;
     let request = Request::generate()?;
     let name = choice.name.clone().unwrap_or_else(machine::host_name);
     // Validate before spending a use of the token.
     settings(choice, name.clone(), advertise, None, false).check_new()?;
+
     let facts = v1::NodeFacts {
         id: String::new(),
         name: name.clone(),
@@ -221,9 +232,11 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
         hops: vec![SocketAddr::new(advertise.ip(), choice.hop.port()).to_string()],
         witness: choice.witness,
     };
+
     // Held during the request, so that the server can check that they are reachable.
     let listeners = [choice.listen, choice.hop]
         .map(|address| std::net::TcpListener::bind(listen_address(address, advertise)));
+
     let message = v1::JoinRequest {
         is_listening: listeners.iter().all(Result::is_ok),
         token_id: token.id.clone(),
@@ -234,44 +247,52 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
         may_rename: choice.name.is_none(),
         replace: choice.replace,
     };
+
     let (joined, pinned) = request_join(address, token, message).await?;
     drop(listeners);
     for warning in &joined.warnings {
         eprintln!("warning: {warning}");
     }
+
     let (server, authority) = pinned.found().context("the server did not identify itself")?;
     let node: NodeId = joined.node_id.parse().ok().context("the server issued an invalid ID")?;
     let credentials = request.into_credentials(joined.certificate.to_vec().into(), authority.clone())?;
     if credentials.identity().cluster != server.cluster || credentials.identity().id != node.0 {
         bail!("the server issued a certificate for a different identity");
     }
+
     let dir = fresh_dir(&choice.data_dir, Some(node))?;
     let keyring = Keyring::open(&keyring_dir(&dir.path))?;
     keyring.put_credentials(&credentials)?;
+
     if joined.raft_id.is_some() {
         let authority = Authority::from_parts(authority, &joined.authority_key)?;
         let key: [u8; 32] =
             joined.cluster_key[..].try_into().ok().context("the server sent no cluster key")?;
         keyring.put_server_keys(&authority, &ClusterKey(key))?;
     }
+
     if joined.name != name {
         eprintln!(
             "note: the cluster already has a node named {name}, so this one joined as {}; if the other is gone for good, remove it with `nodectl node rm {name}`",
             joined.name
         );
     }
+
     let mut settings = settings(choice, joined.name, advertise, joined.raft_id, false);
     let wide = joined.timing == i32::from(v1::Timing::Wan);
     settings.timing = if wide { "wan" } else { "lan" }.into();
     settings.servers = joined.servers.into_iter().map(|server| (server.node_id, server.addresses)).collect();
     settings.servers.remove(&node.to_string());
     settings.servers.entry(format!("{:032x}", server.id)).or_default();
+
     // The address that just worked is as good a hint as the ones the server advertises.
     let reached = settings.servers.entry(format!("{:032x}", server.id)).or_default();
     if !reached.contains(&address.to_string()) {
         reached.push(address.to_string());
     }
     settings.write(&dir.path)?;
+
     Ok(())
 }
 
@@ -297,16 +318,19 @@ async fn request_join(
             }
             Err(error) => return Err(error.into()),
         };
+
         let mut client = v1::access_client::AccessClient::new(channel);
         let Ok(reply) = tokio::time::timeout(REPLY_TIMEOUT, client.join(request.clone())).await else {
             bail!(
                 "{address} did not reply within {REPLY_TIMEOUT:?}: check the network and `nodectl node ls`"
             );
         };
+
         let status = match reply {
             Ok(joined) => return Ok((joined.into_inner(), pinned)),
             Err(status) => status,
         };
+
         // Only transport errors have a source; a status sent by the server has none.
         has_broken = std::error::Error::source(&status).is_some();
         if !has_broken {
@@ -367,6 +391,7 @@ pub(crate) fn check_empty(dir: &Path) -> anyhow::Result<()> {
             dir.display()
         );
     }
+
     match data_dir::is_empty(dir) {
         Ok(true) => Ok(()),
         Ok(false) => Err(data_dir::Error::NotOurs { path: dir.to_owned() }.into()),
@@ -400,6 +425,7 @@ pub(crate) fn advertised(choice: &Choice, towards: Option<SocketAddr>) -> anyhow
     if !choice.listen.ip().is_unspecified() {
         return Ok(choice.listen);
     }
+
     // Queries the routing table: connecting a UDP socket sends nothing.
     let towards = towards.unwrap_or_else(|| SocketAddr::from(([192, 0, 2, 1], 9)));
     let any: IpAddr = if towards.is_ipv4() { [0, 0, 0, 0].into() } else { [0u16; 8].into() };
@@ -407,6 +433,7 @@ pub(crate) fn advertised(choice: &Choice, towards: Option<SocketAddr>) -> anyhow
         socket.connect(towards)?;
         socket.local_addr()
     });
+
     let alone = || {
         // Fall back to the only IPv4 address that is neither loopback nor link-local.
         let mut all = nix::ifaddrs::getifaddrs().ok()?.filter_map(|interface| {

@@ -96,6 +96,7 @@ fn found_again(
     keyring.put_server_keys(authority, &cluster_key)?;
     let identity = Identity { cluster, role: Role::Server, id: dir.node.0 };
     keyring.put_credentials(&authority.credentials(identity, now, choice.certificate_life)?)?;
+
     let seed = Seed { view, node: dir.node, address: advertise.to_string(), after: None, at: now };
     let raft_id = nodectl_raft::seed(&dir.path.join("raft"), seed)?;
     let name = choice.name.clone().unwrap_or_else(machine::host_name);
@@ -103,6 +104,7 @@ fn found_again(
     settings.timing = if timing == Timing::Wan { "wan" } else { "lan" }.into();
     settings.store_made = true;
     settings.write(&dir.path)?;
+
     Ok(())
 }
 
@@ -156,6 +158,7 @@ pub fn recover(data_dir: &Path) -> anyhow::Result<Holdings> {
             holdings.node
         );
     }
+
     let fresh = stopped.dir.path.join(FRESH);
     match fs::remove_dir_all(&fresh) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -163,6 +166,7 @@ pub fn recover(data_dir: &Path) -> anyhow::Result<Holdings> {
         }
         _ => {}
     }
+
     let after = After { term: found.term.max(found.last_term), index: found.last_index };
     let seed = Seed {
         view: found.view,
@@ -176,6 +180,7 @@ pub fn recover(data_dir: &Path) -> anyhow::Result<Holdings> {
     // start.
     stopped.settings.raft_id = Some(raft_id);
     stopped.settings.write(&stopped.dir.path)?;
+
     let aside = stopped.dir.path.join(format!("raft.before-{}", clock::now().unix_ms / 1000));
     let store = stopped.store();
     let swap = || -> std::io::Result<()> {
@@ -188,6 +193,7 @@ pub fn recover(data_dir: &Path) -> anyhow::Result<Holdings> {
     stopped.settings.store_made = true;
     stopped.settings.servers.clear();
     stopped.settings.write(&stopped.dir.path)?;
+
     Ok(holdings)
 }
 
@@ -218,6 +224,7 @@ impl Stopped {
         if !Settings::is_there(data_dir) {
             bail!("{shown} is not a cluster node's data directory: specify one with --data-dir");
         }
+
         let dir = DataDir::open(data_dir).context("stop the node before recovering its store")?;
         let settings = Settings::read(&dir.path)?;
         if settings.raft_id.is_none() {
@@ -226,12 +233,14 @@ impl Stopped {
         if settings.removed {
             bail!("{shown} belongs to a server that was removed from its cluster: use another server");
         }
+
         let stopped = Self { dir, settings };
         let store = stopped.store();
         finish_swap(&store)?;
         if !store.join("mark").exists() {
             bail!("{} holds no store: nothing can be recovered from this server", store.display());
         }
+
         Ok(stopped)
     }
 
@@ -262,6 +271,7 @@ impl Stopped {
                 is_here: *id == found.raft_id,
             }
         };
+
         Holdings {
             node: self.settings.name.clone(),
             last_index: found.last_index,

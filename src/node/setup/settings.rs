@@ -98,6 +98,7 @@ impl Settings {
         let settings: Self = toml::from_str(&text)
             .map_err(|error| Error::Damaged { path: path.clone(), problem: error.to_string() })?;
         settings.check().map_err(|problem| Error::Damaged { path, problem })?;
+
         Ok(settings)
     }
 

@@ -34,6 +34,7 @@ pub async fn tables(
             is_behind = false;
             table = table.or_else(|| tables.current(node, version));
         }
+
         match table {
             Some(table) => drop(to.send_replace(Some((table, project::assignments(state, node))))),
             None if touched.nodes.contains(&node) => to.send_modify(|published| {
@@ -44,6 +45,7 @@ pub async fn tables(
             None => {}
         }
     }
+
     Ok(())
 }
 
@@ -63,6 +65,7 @@ pub async fn routes<T>(
     // A node that was offline has a stale view of the others until it hears from them.
     let _ = tokio::time::timeout(timeout, agent.settled()).await;
     agent.stepped().await;
+
     let mut seen = agent.seen();
     let mut last = None;
     loop {
@@ -75,6 +78,7 @@ pub async fn routes<T>(
             publish(table.clone());
             last = Some(table);
         }
+
         let changed = tokio::select! {
             changed = receiver.changed() => changed,
             changed = seen.changed() => changed,
@@ -114,6 +118,7 @@ impl Tables {
         if version <= self.held {
             return None;
         }
+
         let table = match &mut self.last {
             Some((before, table)) if before.incarnation == state.incarnation => {
                 if touched.apps.is_empty() && touched.nodes.is_empty() {
@@ -130,6 +135,7 @@ impl Tables {
             }
             last => &mut last.insert((state.clone(), CommonTable::of(state))).1,
         };
+
         Some(table.table(node, version))
     }
 }
@@ -143,6 +149,7 @@ pub fn with_sightings(mut table: RoutingTable, assigned: &Assignments, seen: &Si
         let has_changed = (now.attempt, now.step) > (instance.observed.attempt, instance.observed.step);
         let Some(service) = table.services.get_mut(&key).filter(|_| has_changed) else { continue };
         service.backends.retain(|backend| backend.instance != instance.id);
+
         let is_wanted = instance.desired == Desired::Run;
         match now.address.filter(|_| now.ready && is_wanted) {
             Some(address) => service.backends.push(Backend {
@@ -155,6 +162,7 @@ pub fn with_sightings(mut table: RoutingTable, assigned: &Assignments, seen: &Si
         }
         service.backends.sort_by_key(|backend| backend.instance);
     }
+
     table
 }
 
@@ -254,16 +262,19 @@ mod tests {
         use nodectl_model::instance::Phase;
         use nodectl_model::resources::Resources;
         use nodectl_scheduler::testing::World;
+
         let mut world = World::new();
         let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
         let [node, _] = [("one", "a"), ("two", "b")].map(|(name, zone)| world.add_node(name, zone, capacity));
         let web = ProcessSpec { count: 4, port: Some(8080), ..ProcessSpec::default() };
         let processes = [(ProcessName::new("web").unwrap(), web)].into();
         world.deploy("shop", AppSpec { processes, ..AppSpec::default() }, false);
+
         for _ in 0..5 {
             let plan = world.plan();
             world.apply(&plan);
         }
+
         let address = |last: u64| Some(([10, 0, 0, last as u8], 8080).into());
         let ids: Vec<_> = world.state.instances().map(|instance| instance.id).collect();
         for id in ids {
@@ -272,6 +283,7 @@ mod tests {
                 seen.address = address(id.0);
             });
         }
+
         let own = world.state.instances_on(node).next().expect("one is here").id;
         let (table, assigned) =
             (project::routing_table(&world.state, node), project::assignments(&world.state, node));
@@ -280,12 +292,14 @@ mod tests {
             with_sightings(table.clone(), &assigned, &Sightings::from([(own, sighting)]))
         };
         assert_eq!(seen(1, 0, true), table, "older than what was told");
+
         let backends = |table: &RoutingTable| table.services.values().next().expect("one").backends.len();
         assert_eq!(backends(&seen(2, 1, false)), backends(&table) - 1);
         world.report(own, |seen| {
             (seen.attempt, seen.step) = (2, 1);
             seen.address = address(99);
         });
+
         let heard = project::routing_table(&world.state, node);
         assert_ne!(heard.services, table.services);
         assert_eq!(seen(2, 1, true).services, heard.services);
@@ -299,11 +313,14 @@ mod tests {
             zone: Some(nodectl_model::ids::Zone::new(zone).unwrap()),
             ..RoutingTable::default()
         };
+
         let first = numbered(table(5, "a"), None, ViewVersion::default()).expect("the proxy has none");
         assert_eq!(first.version, at(5));
         assert_eq!(numbered(table(5, "a"), Some(&first), at(5)), None);
+
         let own = numbered(table(5, "b"), Some(&first), at(5)).expect("it is another");
         assert_eq!(own.version, ViewVersion { own: 1, ..at(5) });
+
         // After a node restart, the proxy still has that version.
         let next = numbered(table(5, "b"), None, own.version).expect("whether it is the same is not known");
         assert_eq!(next.version, ViewVersion { own: 2, ..at(5) });

@@ -94,6 +94,7 @@ impl StateSource {
                     }
                     Ok(())
                 });
+
                 assignments
             }
         }
@@ -113,6 +114,7 @@ impl StateSource {
     ) {
         let state_source = self.clone();
         let known = supervisor.served();
+
         let publish = move |table: RoutingTable| {
             let places = served_by(&table);
             supervisor.publish(table);
@@ -122,6 +124,7 @@ impl StateSource {
                 changed
             });
         };
+
         match state_source {
             StateSource::Server(raft) => {
                 let (sender, receiver) = watch::channel(None);
@@ -209,6 +212,7 @@ impl StateSource {
     /// Whether an instance assigned to this node is still starting.
     pub fn is_settling(&self, node: NodeId) -> bool {
         use nodectl_model::instance::{Desired, Phase};
+
         let waits = |instance: &nodectl_model::instance::Instance| {
             instance.desired == Desired::Run
                 && !instance.observed.ready
@@ -242,6 +246,7 @@ impl StateSource {
                 }
             }
         }
+
         std::future::pending().await
     }
 

@@ -83,6 +83,7 @@ impl Link {
             }
         };
         let (held, removed) = (watch::Sender::new(held), watch::Sender::new(false));
+
         Ok(Arc::new(Link {
             cluster,
             held,
@@ -153,6 +154,7 @@ impl Link {
                 Err(_) => last = Status::deadline_exceeded("timed out"),
             }
         }
+
         Err(last)
     }
 
@@ -175,18 +177,22 @@ impl Link {
     /// No server answered.
     pub async fn confirm(&self) -> Result<BTreeSet<InstanceId>, String> {
         use futures_util::{StreamExt, stream::FuturesUnordered};
+
         let send_request = |server: NodeId| {
             let mut client = self.client(server);
             async move { client.confirm(v1::ConfirmRequest {}).await }
         };
+
         // Start at a random server. Otherwise the first would get every worker's requests, and if it failed,
         // every request would be delayed until the second was tried.
         let mut servers = self.servers();
         let begin = clock::random_u128() % servers.len().max(1) as u128;
         servers.rotate_left(begin as usize);
+
         let mut waiting = servers.into_iter();
         let mut calls = FuturesUnordered::new();
         calls.extend(waiting.next().map(send_request));
+
         let mut last = "no server is known".to_owned();
         loop {
             let next = tokio::time::sleep(ASK_NEXT_AFTER);
@@ -200,6 +206,7 @@ impl Link {
                 () = next, if !calls.is_empty() && waiting.len() > 0 => {}
                 else => {}
             }
+
             match waiting.next() {
                 Some(server) => calls.push(send_request(server)),
                 None if calls.is_empty() => return Err(last),
@@ -234,10 +241,12 @@ impl Link {
             Policy::Essential,
             async move { link.hold_identity().await },
         );
+
         let link = self.clone();
         tasks.spawn_until_shutdown("heartbeats", Policy::Essential, async move { link.beat().await });
         let link = self.clone();
         tasks.spawn_until_shutdown("certificate", Policy::Essential, async move { link.renew().await });
+
         let link = self.clone();
         tasks.spawn_until_shutdown(
             "membership",
@@ -293,6 +302,7 @@ impl Link {
     /// is behind.
     fn take(&self, part: v1::Projection) -> anyhow::Result<()> {
         use v1::projection::Routes;
+
         let version: ViewVersion = part.version.unwrap_or_default().into();
         let mut held = self.held.borrow().clone();
         if version < held.assignments.version {
@@ -301,6 +311,7 @@ impl Link {
                 held.assignments.version
             );
         }
+
         if let Some(list) = part.assignments {
             held.assignments = wire::assignments(list, version)?;
         }
@@ -310,6 +321,7 @@ impl Link {
         if let Some(edge) = part.edge {
             held.edge = edge;
         }
+
         match part.routes {
             None => {}
             Some(Routes::Table(table)) => {
@@ -320,11 +332,13 @@ impl Link {
             }
             Some(Routes::Delta(delta)) => held.table.apply(delta.try_into()?)?,
         }
+
         if let Some(servers) = part.servers {
             let hints: BTreeMap<String, Vec<String>> =
                 servers.servers.into_iter().map(|server| (server.node_id, server.addresses)).collect();
             self.cluster.learn_servers(hints)?;
         }
+
         let changed = *self.held.borrow() != held;
         if changed {
             if let Err(error) = write(&self.file, &held) {
@@ -333,6 +347,7 @@ impl Link {
             }
             self.held.send_replace(held);
         }
+
         Ok(())
     }
 
@@ -355,6 +370,7 @@ impl Link {
                 }
             }
         }
+
         self.cluster.report_duplicate().await;
         self.refused.cancel();
         std::future::pending().await
@@ -393,6 +409,7 @@ impl Link {
         let mut leader: Option<NodeId> = None;
         let mut interval = tokio::time::interval(every);
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
         let mut next = 0;
         loop {
             interval.tick().await;
@@ -403,6 +420,7 @@ impl Link {
                 let Some(to) = leader.or_else(|| servers.get(next % servers.len().max(1)).copied()) else {
                     break;
                 };
+
                 let mut client = self.client(to);
                 let beat = client.heartbeat(self.cluster.heartbeat(clock::now().unix_ms));
                 match tokio::time::timeout(every, beat).await {
@@ -424,6 +442,7 @@ impl Link {
                     }
                 }
             }
+
             if self.reaches_leader.swap(has_reached_leader, Ordering::Relaxed) != has_reached_leader {
                 tracing::info!(
                     "{} the leader",
@@ -437,6 +456,7 @@ impl Link {
         loop {
             let current = self.cluster.credentials.current();
             wait_for_renewal(&current).await;
+
             let request = Request::generate()?;
             match self.cluster.renew_at_a_server(request.der(), false).await {
                 Ok(reply) => {
@@ -460,6 +480,7 @@ impl Link {
 /// Writes the state to the cache file, prefixed with its hash.
 fn write(file: &Path, held: &WorkerState) -> anyhow::Result<()> {
     use std::io::Write;
+
     let message = v1::Projection {
         version: Some(held.assignments.version.into()),
         assignments: Some((&held.assignments).into()),
@@ -469,10 +490,12 @@ fn write(file: &Path, held: &WorkerState) -> anyhow::Result<()> {
         edge: Some(held.edge.clone()),
     };
     let body = message.encode_to_vec();
+
     let temporary = file.with_extension("new");
     let mut out = std::fs::File::create(&temporary)?;
     out.write_all(blake3::hash(&body).as_bytes())?;
     out.write_all(&body)?;
+
     // Not synced: if a power cut loses the file, a server can resend the state.
     std::fs::rename(&temporary, file)?;
     Ok(())
@@ -486,6 +509,7 @@ fn read(file: &Path) -> anyhow::Result<WorkerState> {
     };
     let (hash, body) = bytes.split_at_checked(32).context("it is truncated")?;
     anyhow::ensure!(blake3::hash(body).as_bytes() == hash, "it is damaged");
+
     let message = v1::Projection::decode(body)?;
     let version = message.version.unwrap_or_default().into();
     let assignments = wire::assignments(message.assignments.unwrap_or_default(), version)?;
@@ -493,6 +517,7 @@ fn read(file: &Path) -> anyhow::Result<WorkerState> {
         Some(v1::projection::Routes::Table(table)) => table.try_into()?,
         _ => RoutingTable::default(),
     };
+
     Ok(WorkerState {
         assignments,
         table,
@@ -510,15 +535,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("projection");
         assert_eq!(read(&file).unwrap(), WorkerState::default());
+
         let mut held = WorkerState::default();
         held.assignments.version = ViewVersion { incarnation: 1, index: 9, own: 0 };
         held.table.version = held.assignments.version;
         write(&file, &held).unwrap();
         assert_eq!(read(&file).unwrap(), held);
+
         let mut bytes = std::fs::read(&file).unwrap();
         *bytes.last_mut().unwrap() ^= 1;
         std::fs::write(&file, &bytes).unwrap();
         assert!(read(&file).is_err());
+
         std::fs::write(&file, b"x").unwrap();
         assert!(read(&file).is_err());
     }

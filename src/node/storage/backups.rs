@@ -61,6 +61,7 @@ pub async fn keep(
                 |out| write_backup(out, &view, &keys, to, &node, clock::now()).map(drop),
             )
         });
+
         if let Err(error) = kept.await? {
             tracing::warn!(%error, "could not save a backup in the data directory");
         }
@@ -84,6 +85,7 @@ fn keep_once(
             fs::remove_file(dir.join(name))?;
         }
     }
+
     let due = due(made, now, |at| is_current(&dir.join(file_name(at))));
     if due.make {
         let path = dir.join(file_name(now.unix_ms));
@@ -102,6 +104,7 @@ fn keep_once(
             return Err(error);
         }
     }
+
     // Delete last, so that the old backups survive while a new one cannot be written.
     due.delete.iter().try_for_each(|at| fs::remove_file(dir.join(file_name(*at))))
 }
@@ -135,10 +138,12 @@ mod tests {
             names.sort_unstable();
             names
         };
+
         for hour in 1000..1100 {
             keep_once(dir.path(), at(hour), |_| true, |out| out.write_all(b"x")).expect("it is kept");
         }
         assert_eq!(names(), [1048, 1060, 1072, 1084, 1096]);
+
         // A failed write deletes no existing backup.
         let failed = keep_once(dir.path(), at(1200), |_| true, |_| Err(io::Error::from_raw_os_error(28)));
         assert_eq!(failed.expect_err("it failed").raw_os_error(), Some(28));
@@ -149,11 +154,13 @@ mod tests {
     fn clock_rollback_does_not_stop_backups() {
         let ahead = at(2000).unix_ms;
         assert_eq!(due(vec![ahead], at(1000), |_| true), BackupPlan { make: true, delete: vec![] });
+
         let made: Vec<u64> = [960, 972, 984, 996].map(|hour| at(hour).unix_ms).into();
         assert_eq!(
             due([&made[..], &[ahead]].concat(), at(1000), |_| true),
             BackupPlan { make: false, delete: vec![] }
         );
+
         // The backup dated in the future is deleted first; the others are unaffected.
         let due_then = due([&made[..], &[ahead]].concat(), at(1008), |_| true);
         assert_eq!(due_then, BackupPlan { make: true, delete: vec![ahead] });

@@ -104,9 +104,11 @@ impl Images {
             if state.holders_of(image).any(is_elsewhere) {
                 return Secured { holders, note: None };
             }
+
             let to = replicas::second(&state, raft.now(), image, self.node, &avoid);
             let Some(node) = to.and_then(|to| state.nodes.get(&to).cloned()) else { break };
             progress.set("copying", 0);
+
             let remote = self.remote(&node);
             match remote.keep(image, &holders, |bytes| progress.set("copying", bytes)).await {
                 Ok(()) => return Secured { holders: vec![self.node, node.id], note: None },
@@ -114,6 +116,7 @@ impl Images {
             }
             avoid.insert((image.clone(), node.id));
         }
+
         let state = raft.view().state;
         let name = state.nodes.get(&self.node).map(|node| node.name.to_string()).unwrap_or_default();
         let reason = match failures.is_empty() {
@@ -163,6 +166,7 @@ impl Images {
                 self.remote(node).collect(&keep, dry_run).await.map_err(|error| error.to_string())
             }
         });
+
         let own = self.collect(state.images_to_keep_on(self.node), dry_run);
         let (own, others) = tokio::join!(own, futures_util::future::join_all(calls));
         let mut sum = own?;
@@ -176,6 +180,7 @@ impl Images {
                 Err(reason) => sum.missed.push(reason),
             }
         }
+
         Ok(sum)
     }
 
@@ -189,12 +194,14 @@ impl Images {
         let Some(raft) = self.state_source.store() else { return self.servers(from) };
         let state = raft.view().state;
         let named = from.iter().filter_map(|id| state.nodes.get(id));
+
         let mut peers = likely_holders(&state, image, self.node);
         for node in named.filter(|node| node.id != self.node) {
             if !peers.iter().any(|known| known.id == node.id) {
                 peers.push(node.clone());
             }
         }
+
         peers.iter().map(|node| Arc::new(self.remote(node)) as Arc<dyn Peer>).collect()
     }
 
@@ -226,6 +233,7 @@ fn likely_holders(state: &ClusterState, image: &Digest, own: NodeId) -> Vec<Arc<
         () if node.raft_id.is_some() => Some(2),
         () => None,
     };
+
     let up = state.nodes.values().filter(|node| node.id != own && node.status == NodeStatus::Up);
     let mut likely: Vec<_> = up
         .filter_map(|node| {
@@ -268,6 +276,7 @@ impl ImageKeeper for Images {
         // Evaluated with publishing blocked, so that images recorded since the caller's read count too.
         let roots = move || &keep | &state_source.images_to_keep(node);
         let report = blocking(move || if dry_run { store.gc_plan(roots) } else { store.gc(roots) }).await?;
+
         Ok(Freed {
             blobs: report.blobs_removed as u64,
             layers: report.layers_removed as u64,

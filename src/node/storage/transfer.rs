@@ -90,6 +90,7 @@ pub(crate) fn export_image(
             }
         })
     };
+
     let digests = [&image.manifest, &image.config_digest]
         .into_iter()
         .chain(image.layers.iter().map(|layer| &layer.blob));
@@ -111,6 +112,7 @@ pub(crate) fn restore_sections(
             io::copy(&mut from, &mut File::create(blobs.path(&digest))?)?;
             continue;
         }
+
         let record = state
             .volumes
             .values()
@@ -123,10 +125,12 @@ pub(crate) fn restore_sections(
         state.volumes.insert(restored.key.clone(), Arc::new(restored));
     }
     state.volumes_on(node).try_for_each(|record| volumes.expect_data(record))?;
+
     let store = nodectl_images::Store::open(&data_dir.join("images"))?;
     for image in state.needed_images().iter().filter(|image| blobs.path(image).exists()) {
         store.fetch(image, &[blobs.clone() as Arc<dyn Peer>], &Limits::default(), &|_| {})?;
     }
+
     Ok(())
 }
 

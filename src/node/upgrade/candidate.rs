@@ -58,16 +58,19 @@ pub(super) async fn check(path: &Path, expected_sha256: &str, feature_level: u32
     if found != expected_sha256 {
         return Err(Error::Digest { expected: expected_sha256.into(), found });
     }
+
     let (expected, found) = (architecture(Path::new(RUNNING))?, architecture(path)?);
     if found != expected {
         return Err(Error::Architecture { expected, found });
     }
+
     let version = version(path).await?;
     // Binaries below level 2 cannot do a test run.
     let level = feature_level.max(features::LEVEL_2);
     if features::supported_by(&version) < level {
         return Err(Error::TooOld { version, level });
     }
+
     installed_path().and_then(|path| temporary_beside(&path)).map(drop).map_err(Error::Install)
 }
 
@@ -91,10 +94,12 @@ async fn version(path: &Path) -> Result<String, Error> {
     let program = copy.await.map_err(io::Error::from)??;
     let mut command = tokio::process::Command::new(program.path());
     command.arg0("nodectl").arg("--version").stdin(Stdio::null()).kill_on_drop(true);
+
     let output = tokio::time::timeout(VERSION_TIMEOUT, command.output())
         .await
         .map_err(|_| Error::NotNodectl("`--version` timed out".into()))?
         .map_err(|error| Error::NotNodectl(error.to_string()))?;
+
     let text = String::from_utf8_lossy(if output.status.success() { &output.stdout } else { &output.stderr });
     let line: String = text.lines().next().unwrap_or_default().chars().take(200).collect();
     match line.strip_prefix("nodectl ") {
@@ -106,6 +111,7 @@ async fn version(path: &Path) -> Result<String, Error> {
 /// Atomically replaces the file that this node was started from, keeping its mode and owner.
 pub(super) fn install(binary: &Path) -> io::Result<()> {
     use std::os::unix::fs::{MetadataExt, fchown};
+
     let target = installed_path()?;
     let old = fs::metadata(&target)?;
     let mut new = temporary_beside(&target)?;
@@ -114,6 +120,7 @@ pub(super) fn install(binary: &Path) -> io::Result<()> {
     new.as_file().set_permissions(old.permissions())?;
     new.as_file().sync_all()?;
     new.persist(&target)?;
+
     File::open(parent(&target))?.sync_all()
 }
 

@@ -54,6 +54,7 @@ impl Service {
         if name.is_empty() {
             return Ok(None);
         }
+
         match (state.nodes.values().find(|node| node.name.as_str() == name), &self.dialer) {
             (Some(node), _) if node.id == self.node => Ok(None),
             (Some(node), Some(dialer)) => Ok(Some(UpgradesClient::new(dialer.channel(node.id)))),
@@ -93,6 +94,7 @@ impl Upgrades for Service {
     ) -> Result<Response<UploadBinaryReply>, Status> {
         let directory = super::directory(&self.data_dir);
         std::fs::create_dir_all(&directory)?;
+
         let (file, path) = tempfile::NamedTempFile::new_in(directory)?.into_parts();
         let (mut file, mut chunks, mut size_bytes) =
             (tokio::fs::File::from_std(file), request.into_inner(), 0);
@@ -103,6 +105,7 @@ impl Upgrades for Service {
             }
             file.write_all(&chunk.data).await?;
         }
+
         file.flush().await?;
         let sha256 = candidate::sha256(&path).await?;
         path.persist(candidate::uploaded(&self.data_dir)).map_err(std::io::Error::from)?;
@@ -119,6 +122,7 @@ impl Upgrades for Service {
             return node.stage(request).await;
         }
         check(&uploaded, &request).await?;
+
         self.own_status().await
     }
 
@@ -127,10 +131,12 @@ impl Upgrades for Service {
         if let Some(mut node) = self.route(&mut request)? {
             return node.activate(request).await;
         }
+
         let _activation = self.activation.lock().await;
         if *PHASE.borrow() != Phase::Running {
             return Err(Status::failed_precondition("the node is starting or already being upgraded"));
         }
+
         let activated = candidate::activated(&self.data_dir);
         std::fs::rename(candidate::uploaded(&self.data_dir), &activated)
             .map_err(|error| Status::failed_precondition(format!("no binary is staged: {error}")))?;
@@ -138,6 +144,7 @@ impl Upgrades for Service {
         tracing::warn!(sha256 = request.sha256, "restarting to upgrade the binary");
         self.transfer_leadership().await;
         PHASE.send_replace(Phase::Restarting);
+
         self.own_status().await
     }
 

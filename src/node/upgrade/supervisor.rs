@@ -29,9 +29,11 @@ pub fn supervisor_main(arguments: &[OsString]) -> ExitCode {
         eprintln!("error: {SUPERVISOR_VERB} is internal; use `nodectl upgrade FILE`");
         return ExitCode::from(2);
     };
+
     let data_dir = Path::new(data_dir);
     reap_inherited_children();
     eprintln!("upgrade: testing the new binary");
+
     let tested = test_and_install(data_dir, node_arguments);
     let _ = fs::remove_dir_all(super::directory(data_dir));
     let failure = match tested {
@@ -39,6 +41,7 @@ pub fn supervisor_main(arguments: &[OsString]) -> ExitCode {
         Err(error) => error,
     };
     eprintln!("upgrade: {failure}; returning to the previous binary");
+
     let mut previous = nodectl(Path::new(candidate::RUNNING));
     let error = previous.args(node_arguments).env(FAILURE, failure.to_string()).exec();
     eprintln!("error: could not restart the node: {error}");
@@ -49,12 +52,14 @@ fn test_and_install(data_dir: &Path, node_arguments: &[OsString]) -> io::Result<
     let binary = candidate::activated(data_dir);
     let program = SealedExe::copy_of(&mut File::open(&binary)?)?;
     let _ = fs::remove_file(healthy_marker(data_dir));
+
     let mut command = nodectl(&program.path());
     let child = command.args(node_arguments).env(TEST_RUN, env!("CARGO_PKG_VERSION")).spawn()?;
     let status = wait_or_kill(child)?;
     if !status.success() || !healthy_marker(data_dir).exists() {
         return Err(io::Error::other(format!("the new binary ended before it was healthy ({status})")));
     }
+
     candidate::install(&binary).map_err(|error| io::Error::other(candidate::Error::Install(error)))?;
     Ok(program)
 }
@@ -67,6 +72,7 @@ fn wait_or_kill(mut child: Child) -> io::Result<ExitStatus> {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+
     child.kill()?;
     child.wait()?;
     Err(io::Error::other(format!("the new binary was not healthy within {} s", HEALTH_TIMEOUT.as_secs())))
@@ -94,6 +100,7 @@ fn reap_inherited_children() {
     let pids = pids.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
     let is_running_child =
         |pid: &Pid| matches!(rustix::process::waitpid(Some(*pid), WaitOptions::NOHANG), Ok(None));
+
     let mut children: Vec<Pid> = pids.filter(is_running_child).collect();
     std::thread::spawn(move || {
         while !children.is_empty() {

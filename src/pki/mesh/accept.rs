@@ -78,6 +78,7 @@ pub fn accept_with(
             () = accept_all(listener, credentials, lifelines, admits, servers, extras, ready) => {}
         }
     });
+
     ReceiverStream::new(taken)
 }
 
@@ -116,6 +117,7 @@ async fn accept_all(
                 continue;
             }
         };
+
         if config.is_none() || credentials.has_changed().unwrap_or(false) {
             let now = credentials.borrow_and_update().clone();
             match server_config(&now, false, true) {
@@ -129,6 +131,7 @@ async fn accept_all(
             }
         }
         let Some(config) = config.clone() else { continue };
+
         let (ready, lifelines, admits) = (ready.clone(), lifelines.clone(), admits.clone());
         let (servers, place, unauthenticated) = (servers.clone(), shaking.enter(), unauthenticated.clone());
         let catch_up = extras.catch_up.clone();
@@ -144,11 +147,13 @@ async fn accept_all(
                     Err(_) => return,
                 }
             }
+
             let shaken = in_time(&place, shake(stream, config)).await;
             let (stream, mut caller) = match shaken {
                 Ok(shaken) => shaken,
                 Err(error) => return tracing::debug!(%error, "a handshake failed"),
             };
+
             // The login may have been made a moment ago on another server.
             if let Some(catch_up) = catch_up
                 && caller.identity().is_some_and(|identity| identity.role.is_login())
@@ -156,6 +161,7 @@ async fn accept_all(
             {
                 place.out.run_until_cancelled(catch_up()).await;
             }
+
             drop(place);
             match admits(&caller) {
                 Entry::AsItself => {}
@@ -164,19 +170,23 @@ async fn accept_all(
                     return tracing::debug!(%caller, "rejected a peer that is no longer a member of the cluster");
                 }
             }
+
             let lifeline = match &caller {
                 Caller::Member(peer) => Some(lifelines.hold(peer.identity)),
                 _ => None,
             };
+
             // The member may have been removed between the first check and its registration.
             if admits(&caller) != Entry::AsItself {
                 return;
             }
+
             if let (Caller::Member(peer), Some(lifeline)) = (&caller, &lifeline)
                 && peer.expired
             {
                 tokio::spawn(cancel_after(RENEWAL_WINDOW, lifeline.cut.clone()));
             }
+
             let hold = match lifeline {
                 Some(lifeline) => Hold::Member(lifeline),
                 None => Hold::Stranger(unauthenticated.enter()),
@@ -309,6 +319,7 @@ mod tests {
             let credentials = Rotating::new(authority.credentials(own, clock::now(), SHORT_LIVED).unwrap());
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
+
             let stop = CancellationToken::new();
             let mut come = accept(
                 listener,
@@ -329,6 +340,7 @@ mod tests {
                 }
                 drop(credentials);
             });
+
             World { authority, address, _stop: stop.drop_guard() }
         }
 
@@ -381,10 +393,12 @@ mod tests {
     async fn idle_unauthenticated_connections_do_not_block_members() {
         let world = World::new().await;
         let mut member = world.enter(world.member()).await.unwrap();
+
         let mut idle_connections = Vec::new();
         for _ in 0..=STRANGERS_MAX {
             idle_connections.push(world.enter(world.anonymous_config()).await.unwrap());
         }
+
         assert!(idle_connections[0].read_u8().await.is_err(), "the oldest is sent away");
         assert!(is_heard(&mut idle_connections[1]).await);
         assert!(is_heard(idle_connections.last_mut().unwrap()).await);

@@ -160,6 +160,7 @@ impl Dialer {
                 _ => return None,
             }
         }
+
         refused.then_some(false)
     }
 }
@@ -174,11 +175,13 @@ pub async fn channel_to_any(
 ) -> Result<Channel, Error> {
     let expect = Expect { roles: vec![Role::Server], id: None };
     let config = Arc::new(client_config(credentials, expect)?);
+
     let limit = Timing::WAN.connect;
     let first = race(&addresses, config.clone(), ANY_SERVER, limit)
         .await
         .map_err(|error| Error::Refused(error.to_string()))?;
     let mut first = Some(first);
+
     Endpoint::from_static("http://nodectl.invalid")
         .http2_keep_alive_interval(Duration::from_secs(10))
         .keep_alive_timeout(Duration::from_secs(10))
@@ -253,6 +256,7 @@ pub(super) async fn first_of<T, F: Future<Output = io::Result<T>>>(
                 .map_err(|error| io::Error::new(error.kind(), format!("{address}: {}", reason(&error))))
         })
         .collect();
+
     let mut last = io::Error::new(io::ErrorKind::NotFound, "its address is not known");
     while let Some(tried) = tries.next().await {
         match tried {
@@ -260,6 +264,7 @@ pub(super) async fn first_of<T, F: Future<Output = io::Result<T>>>(
             Err(error) => last = error,
         }
     }
+
     Err(last)
 }
 

@@ -27,6 +27,7 @@ impl HandshakeLimiter {
         while inside.len() >= self.most {
             inside.pop_front().expect("there are some").cancel();
         }
+
         inside.push_back(guest.out.clone());
         guest
     }

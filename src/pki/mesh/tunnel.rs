@@ -32,20 +32,24 @@ pub(super) async fn wants_a_server(stream: &TcpStream) -> std::io::Result<bool> 
         if read == 0 {
             return Err(std::io::ErrorKind::UnexpectedEof.into());
         }
+
         if read > before {
             let mut acceptor = rustls::server::Acceptor::default();
             let mut hello = Cursor::new(&bytes[..read]);
             acceptor.read_tls(&mut hello)?;
+
             match acceptor.accept() {
                 Ok(Some(accepted)) => return Ok(accepted.client_hello().server_name() != Some(THIS_NODE)),
                 Ok(None) => {}
                 Err((error, _)) => return Err(std::io::Error::other(error)),
             }
+
             if read == HELLO_MAX {
                 return Ok(false);
             }
             before = read;
         }
+
         // `peek` would return the same bytes at once, so wait for more.
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -56,6 +60,7 @@ pub async fn pass_on(mut stream: TcpStream, servers: Servers) {
     let Ok(mut far) = tokio::time::timeout(PATIENCE, reach(servers)).await else {
         return;
     };
+
     let _ = far.set_nodelay(true);
     let ((mut from, mut to), (mut back, mut there)) = (stream.split(), far.split());
     // Stop when the server closes. Otherwise a caller that never closes could keep both sockets open.
@@ -94,20 +99,24 @@ mod tests {
         let caller = TcpStream::connect(listener.local_addr().expect("bound"));
         let (caller, accepted) = tokio::join!(caller, listener.accept());
         let (mut caller, (stream, _)) = (caller.expect("connected"), accepted.expect("accepted"));
+
         // Ports that were free a moment ago; nothing listens on the first.
         let mut addresses = Vec::new();
         for _ in 0..2 {
             let free = TcpListener::bind("127.0.0.1:0").await.expect("a port");
             addresses.push(free.local_addr().expect("bound").to_string());
         }
+
         let later = addresses[1].clone();
         let servers: Servers = Arc::new(move || addresses.clone());
         let passing = tokio::spawn(pass_on(stream, servers));
         tokio::time::sleep(AGAIN * 2).await;
         assert!(!passing.is_finished(), "given up at once");
+
         let server = TcpListener::bind(later).await.expect("still free");
         let (mut far, _) = server.accept().await.expect("reached");
         caller.write_all(b"hello").await.expect("sent");
+
         let mut received = [0; 5];
         far.read_exact(&mut received).await.expect("passed on");
         assert_eq!(&received, b"hello");

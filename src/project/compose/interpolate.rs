@@ -32,6 +32,7 @@ impl<'a> Interpolator<'a> {
             expanded.push_str(&self.resolve(reference)?);
             text = rest;
         }
+
         Ok(expanded + text)
     }
 
@@ -39,6 +40,7 @@ impl<'a> Interpolator<'a> {
         let (name, modifier) = split_name(reference);
         // With a colon, an empty variable counts as unset.
         let value = self.variables.get(name).filter(|value| !(value.is_empty() && modifier.starts_with(':')));
+
         let mut operand = modifier.strip_prefix(':').unwrap_or(modifier).chars();
         match (operand.next(), value) {
             (None | Some('-' | '?'), Some(value)) => Ok(value.clone()),
@@ -70,5 +72,6 @@ fn split_braces(text: &str) -> Result<(&str, &str), String> {
             _ => {}
         }
     }
+
     Err("${ is never closed; write $$ for a dollar sign".into())
 }

@@ -74,12 +74,14 @@ fn translate(text: &str, dir: &Path, variables: &Variables) -> Result<Import, St
             index + 1
         ));
     }
+
     let mut interpolator = interpolate::Interpolator::new(variables);
     let document = yaml::parse(text, &mut |text| interpolator.expand(text))?;
     let services = &document["services"];
     if yaml::entries(services).next().is_none() {
         return Err("it has no services".into());
     }
+
     let mut import = Import::default();
     for name in interpolator.unset {
         import.keys.push(KeyReport {
@@ -87,9 +89,11 @@ fn translate(text: &str, dir: &Path, variables: &Variables) -> Result<Import, St
             outcome: Outcome::Changed("not set, so it is empty".into()),
         });
     }
+
     for (key, value) in yaml::entries(&document).filter(|(key, _)| *key != "services") {
         import.keys.push(KeyReport { key: key.to_owned(), outcome: top_level(key, value) });
     }
+
     for name in deploy_order(services)? {
         let project = service::Project { document: &document, dir, variables };
         let (manifest, keys) = service::translate(name, project)?;
@@ -99,6 +103,7 @@ fn translate(text: &str, dir: &Path, variables: &Variables) -> Result<Import, St
         import.manifests.push(manifest);
         import.keys.extend(keys);
     }
+
     Ok(import)
 }
 
@@ -128,5 +133,6 @@ fn deploy_order(services: &Value) -> Result<Vec<&str>, String> {
             .ok_or_else(|| format!("depends_on has a cycle among {}", waiting.join(", ")))?;
         order.push(waiting.remove(next));
     }
+
     Ok(order)
 }

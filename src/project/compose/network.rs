@@ -33,10 +33,12 @@ impl Service<'_> {
             .or(listed.iter().copied().min_by_key(|port| [22, 443].contains(port)))
             .or_else(|| self.referenced_port())
             .or(backend);
+
         let mut public =
             items(&source["ports"]).iter().filter(|entry| !is_loopback(entry)).filter_map(container_port);
         let is_web = backend.is_none() && public.any(|public| Some(public) == port);
         self.report_ports(port, is_web);
+
         let Some(port) = port else { return "worker" };
         if listed.is_empty() {
             self.report("expose", Changed(format!("assuming that it listens on port {port}")));
@@ -45,6 +47,7 @@ impl Service<'_> {
         if self.env.remove("PORT").is_some_and(|value| value != port.to_string()) {
             self.report("environment.PORT", Changed(format!("nodectl sets it to {port}")));
         }
+
         // Port 80 of an app's internal address always leads to it, as HTTP.
         if port != 80 {
             self.manifest["tcp"] = json!([{ "port": port }]);
@@ -52,6 +55,7 @@ impl Service<'_> {
             // Without a [[tcp]], a process with a port would be served publicly.
             self.manifest["tcp"] = json!([{ "port": 8080 }]);
         }
+
         if is_web { "web" } else { "server" }
     }
 
@@ -81,6 +85,7 @@ impl Service<'_> {
         let settings: String = services
             .flat_map(|(_, other)| ["environment", "command"].map(|key| other[key].to_string()))
             .collect();
+
         let is_name_part = |c: char| c.is_alphanumeric() || "-_.".contains(c);
         settings.match_indices(self.name).find_map(|(at, name)| {
             let (before, after) = (&settings[..at], &settings[at + name.len()..]);

@@ -46,6 +46,7 @@ pub(super) fn translate(name: &str, project: Project<'_>) -> Result<(Manifest, V
     if source["image"].is_null() && source["build"].is_null() {
         return Err(format!("services.{name} has neither image nor build"));
     }
+
     let (manifest, process) = (json!({ "app": app }), json!({}));
     let mut service =
         Service { name, project, source, manifest, process, env: Variables::new(), keys: Vec::new() };
@@ -54,6 +55,7 @@ pub(super) fn translate(name: &str, project: Project<'_>) -> Result<(Manifest, V
             .report("name", Changed(format!("the app and its host name are {app}; update references to it")));
     }
     service.walk("", source)?;
+
     let text = toml::to_string(&service.finish()).map_err(|error| format!("services.{name}: {error}"))?;
     Ok((Manifest { path: project.dir.join(format!("{app}.nodectl.toml")), app, text }, service.keys))
 }
@@ -78,6 +80,7 @@ impl Service<'_> {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -121,6 +124,7 @@ impl Service<'_> {
             "restart" if value == "always" || value == "unless-stopped" => {}
             _ => return Ok(without_equivalent(key)),
         }
+
         Ok(Kept)
     }
 
@@ -133,6 +137,7 @@ impl Service<'_> {
         if !apps.is_empty() {
             self.manifest["depends_on"] = apps.into();
         }
+
         if one_off.is_empty() {
             Changed("each dependency also sets NAME_HOST, NAME_PORT and NAME_URL".into())
         } else {
@@ -161,6 +166,7 @@ impl Service<'_> {
                 }
             }
         }
+
         Ok(Changed("the values are copied into [env]".into()))
     }
 
@@ -174,6 +180,7 @@ impl Service<'_> {
                 Changed(format!("every process has a limit; memory is set to {DEFAULT_MEMORY}")),
             );
         }
+
         if !self.source["build"].is_null() && self.source["build"]["dockerfile"].is_null() {
             self.manifest["build"]["dockerfile"] = "Dockerfile".into();
         }
@@ -181,6 +188,7 @@ impl Service<'_> {
             self.manifest["env"] = json!(self.env);
         }
         self.manifest["process"][process_name] = self.process.take();
+
         self.manifest.take()
     }
 
@@ -194,11 +202,13 @@ impl Service<'_> {
         if is_true(&check["disable"]) {
             return;
         }
+
         for key in ["interval", "timeout"] {
             if health[key].is_null() {
                 health[key] = "30s".into();
             }
         }
+
         let seconds = |key: &str| milliseconds(&check[key]).map(|ms| ms.div_ceil(1000));
         let retrying =
             seconds("interval").unwrap_or(30).saturating_mul(health["unhealthy"].as_u64().unwrap_or(3));

@@ -27,6 +27,7 @@ impl Service<'_> {
             };
             self.report(&format!("{key}[{index}]"), outcome);
         }
+
         Ok(())
     }
 
@@ -88,12 +89,14 @@ impl Service<'_> {
         if path.parent() != Some(Path::new("/run/secrets")) {
             return Ok(Unsupported("a secret file must be in /run/secrets".into()));
         }
+
         let mut secret =
             json!({ "name": name, "path": path, "mode": entry["mode"].as_str().unwrap_or("0444") });
         if entry["uid"].is_string() || entry["gid"].is_string() {
             secret["user"] = ["uid", "gid"].map(|key| entry[key].as_str().unwrap_or("0")).join(":").into();
         }
         self.push("secrets", secret);
+
         let file = self.project.document["secrets"][source]["file"].as_str().unwrap_or("FILE");
         let file = shlex::try_quote(file).map_err(|error| error.to_string())?;
         Ok(Changed(format!("first run: nodectl secret set {name} < {file}")))
@@ -109,6 +112,7 @@ fn split_volume(entry: &Value) -> Result<(&str, &str, bool), String> {
             is_true(&entry["read_only"]),
         ));
     };
+
     let (source, rest) = short.split_once(':').unwrap_or(("", short));
     let (path, options) = rest.split_once(':').unwrap_or((rest, ""));
     Ok((source, path, options.split(',').any(|option| option == "ro")))

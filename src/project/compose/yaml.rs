@@ -75,6 +75,7 @@ impl Loader<'_> {
         if depth > DEPTH_MAX {
             return Err(format!("nested deeper than {DEPTH_MAX} levels"));
         }
+
         let (anchor, value) = match self.event()? {
             Event::StreamStart | Event::DocumentStart => return self.value(depth),
             Event::Alias(anchor) => return self.alias(anchor).map(Some),
@@ -89,6 +90,7 @@ impl Loader<'_> {
             Event::MappingStart(anchor, _) => (anchor, self.mapping(depth + 1)?),
             _ => return Ok(None),
         };
+
         if anchor != 0 {
             self.anchors.insert(anchor, value.clone());
         }
@@ -116,10 +118,12 @@ impl Loader<'_> {
                 _ => return Err("a key must be text".into()),
             };
         }
+
         let merged = map.remove("<<").unwrap_or_default();
         for (key, value) in items(&merged).iter().flat_map(entries) {
             map.entry(key).or_insert_with(|| value.clone());
         }
+
         Ok(map.into())
     }
 }

@@ -16,11 +16,13 @@ pub fn of_archive<E: From<io::Error> + Send>(
         (hash_entries(reader), writing.join())
     });
     written.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+
     let mut hasher = blake3::Hasher::new();
     hasher.update(blake3::hash(settings).as_bytes());
     for hash in entries?.values() {
         hasher.update(hash.as_bytes());
     }
+
     Ok(shorten(hasher.finalize()))
 }
 
@@ -38,6 +40,7 @@ fn hash_entries(reader: impl Read) -> io::Result<BTreeMap<PathBuf, blake3::Hash>
         if path.iter().any(|part| part == ".git" || part == ".hg") {
             continue;
         }
+
         let is_executable = entry.header().mode()? & 0o100 != 0;
         let mut hasher = blake3::Hasher::new();
         hasher.update(&[entry.header().entry_type().as_byte(), u8::from(is_executable)]);
@@ -46,6 +49,7 @@ fn hash_entries(reader: impl Read) -> io::Result<BTreeMap<PathBuf, blake3::Hash>
         io::copy(&mut entry, &mut hasher)?;
         hashes.insert(path, hasher.finalize());
     }
+
     // The writer fails if its trailer is left unread.
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
     Ok(hashes)
@@ -68,6 +72,7 @@ mod tests {
             }
             archive.finish()
         };
+
         of_archive(settings.as_bytes(), write).unwrap()
     }
 

@@ -73,6 +73,7 @@ impl<T: Deref<Target = Deploy>> Steps<T> {
                 None => Step::Approval(step.name),
             });
         }
+
         Ok((!steps.is_empty()).then_some(Self(steps)))
     }
 

@@ -58,14 +58,17 @@ pub fn write<W: Write>(
     header.recovery_key = bytes::Bytes::copy_from_slice(&to.0);
     // Bind the header to the stream, except for the encapsulated key, which HPKE already binds.
     header.encapsulated_key = bytes::Bytes::new();
+
     let bound = header.encode_to_vec();
     let (start, context): (_, Sealing) =
         hpke::setup_sender(&OpModeS::Base, &public, &bound).map_err(io::Error::other)?;
     header.encapsulated_key = bytes::Bytes::copy_from_slice(&start.to_bytes());
+
     let header = header.encode_to_vec();
     out.write_all(MAGIC)?;
     out.write_all(&(header.len() as u32).to_be_bytes())?;
     out.write_all(&header)?;
+
     let mut sealing = SealingWriter { out, context, held: Vec::with_capacity(PIECE_BYTES) };
     sealing.write_all(&keys.encode_length_delimited_to_vec())?;
     body(&mut sealing)?;
@@ -134,10 +137,12 @@ impl<R: Read> Sealed<R> {
                 false => Error::NoBackup,
             });
         }
+
         let length = length(&mut from)?.ok_or(Error::Damaged("its header is truncated"))?;
         if length > HEADER_BYTES_MAX {
             return Err(Error::Damaged("its header is too long"));
         }
+
         let mut header = vec![0; length];
         from.read_exact(&mut header).map_err(|_| Error::Damaged("its header is truncated"))?;
         let header = v1::BackupHeader::decode(&header[..]);
@@ -152,6 +157,7 @@ impl<R: Read> Sealed<R> {
         if header.recovery_key[..] != key.recipient().0 {
             return Err(Error::OtherKey);
         }
+
         let start = <X25519HkdfSha256 as Kem>::EncappedKey::from_bytes(&header.encapsulated_key);
         let start = start.map_err(|_| Error::Damaged("its header is invalid"))?;
         let bound = v1::BackupHeader { encapsulated_key: bytes::Bytes::new(), ..header.clone() };
@@ -173,9 +179,11 @@ fn read_keys<R: Read>(body: &mut OpeningReader<R>) -> Result<v1::BackupKeys, Err
             break;
         }
     }
+
     if length > KEYS_BYTES_MAX {
         return Err(Error::Damaged("its keys are invalid"));
     }
+
     let mut keys = vec![0; length];
     body.read_exact(&mut keys).map_err(unsealed)?;
     v1::BackupKeys::decode(&keys[..]).map_err(|_| Error::Damaged("its keys are invalid"))
@@ -203,6 +211,7 @@ pub(super) fn length(from: &mut impl Read) -> io::Result<Option<usize>> {
             Err(e) => return Err(e),
         }
     }
+
     Ok(Some(u32::from_be_bytes(bytes) as usize))
 }
 
@@ -224,10 +233,12 @@ impl<R: Read> OpeningReader<R> {
         if length > PIECE_BYTES + TAG_BYTES {
             return Err(invalid("a chunk of the backup is too long"));
         }
+
         let mut sealed = vec![0; length];
         self.from.read_exact(&mut sealed)?;
         // A chunk that is not full is the last one.
         self.is_last = length < PIECE_BYTES + TAG_BYTES;
+
         let bound = if self.is_last { LAST } else { GOES_ON };
         let opened = self.context.open(&sealed, bound).or_else(|error| {
             // A full chunk may also be the last.
@@ -239,6 +250,7 @@ impl<R: Read> OpeningReader<R> {
         if self.is_last && self.from.read(&mut [0])? != 0 {
             return Err(invalid("the backup has trailing data"));
         }
+
         Ok(())
     }
 }
@@ -251,6 +263,7 @@ impl<R: Read> Read for OpeningReader<R> {
             }
             self.next_piece()?;
         }
+
         let taken = buffer.len().min(self.held.len() - self.at);
         buffer[..taken].copy_from_slice(&self.held[self.at..self.at + taken]);
         self.at += taken;

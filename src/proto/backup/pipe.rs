@@ -27,6 +27,7 @@ pub fn produce(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'st
         let failure = async move { task.await.unwrap_or_else(|panic| Err(panic.into())).err().map(Err) };
         ReceiverStream::new(receiver).map(Ok).chain(stream::once(failure).flat_map(stream::iter))
     };
+
     stream::once(start).flatten().boxed()
 }
 
@@ -62,8 +63,10 @@ pub fn split_error(mut chunks: Chunks) -> (ReceiverStream<Bytes>, impl Future<Ou
                 Err(error) => return error,
             }
         }
+
         drop(sender);
         std::future::pending().await
     };
+
     (ReceiverStream::new(data), pump)
 }

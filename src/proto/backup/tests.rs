@@ -35,6 +35,7 @@ fn backup_encryption_round_trips_at_any_length() {
         assert_eq!(restored(&bytes, &key).as_deref(), Some(&body[..]), "{length} bytes");
         assert!(bytes.len() < overhead + length + 40 * (1 + length / (64 << 10)));
     }
+
     // A backup whose last chunk is exactly full.
     let remaining = (64 << 10) - prost::Message::encode_length_delimited_to_vec(&keys()).len();
     let bytes = backup(&key, &vec![1; remaining]);
@@ -54,9 +55,11 @@ fn modified_or_truncated_backup_is_rejected() {
         assert_eq!(restored(&changed, &key), None, "byte {at} of {}", bytes.len());
         assert_eq!(restored(&bytes[..at], &key), None, "cut at {at}");
     }
+
     let mut longer = bytes.clone();
     longer.push(0);
     assert_eq!(restored(&longer, &key), None, "something after its end");
+
     // Omit the second chunk, and duplicate it.
     let header_length = u32::from_be_bytes(bytes[17..21].try_into().expect("four")) as usize;
     let second = 21 + header_length + 4 + (64 << 10) + 16;
@@ -86,6 +89,7 @@ fn recovery_key_round_trips_and_typos_are_detected() {
     assert_eq!(format!(" {}\n", text).parse::<RecoveryKey>().expect("a key").recipient(), key.recipient());
     assert_eq!(format!("{key:?}"), "RecoveryKey");
     assert_eq!("nodectl1-server-x".parse::<RecoveryKey>().err(), Some(KeyError::NoKey));
+
     let swapped: String = match text.as_bytes()[20] {
         b'a' => format!("{}b{}", &text[..20], &text[21..]),
         _ => format!("{}a{}", &text[..20], &text[21..]),

@@ -153,14 +153,17 @@ impl TryFrom<v1::AppSpec> for AppSpec {
             let process = ProcessSpec::try_from(process).within(&format!("processes[{key}]"))?;
             processes.insert(name(ProcessName::new(&key), "processes")?, process);
         }
+
         let mut routes = Vec::with_capacity(spec.routes.len());
         for (i, route) in spec.routes.into_iter().enumerate() {
             routes.push(RouteSpec::try_from(route).within(&format!("routes[{i}]"))?);
         }
+
         let tcp = list(spec.tcp, "tcp")?;
         let config = spec.config.map(Config::try_from).transpose().within("config")?;
         let deploy = required(spec.deploy, "deploy")?;
         let secrets = refs_from_wire(spec.secrets)?;
+
         let jobs = list(spec.jobs, "jobs")?;
         let alerts = spec.alerts.map(TryInto::try_into).transpose().within("alerts")?;
         let network = spec.network.map(TryInto::try_into).transpose().within("network")?.unwrap_or_default();
@@ -279,6 +282,7 @@ impl TryFrom<v1::Health> for Health {
             v1::health::Check::Http(http) => Check::Http { path: http.path },
             v1::health::Check::Command(list) => Check::Command { command: list.items },
         };
+
         let port = health.port.map(|port| narrow(port, "port")).transpose()?;
         Ok(Health {
             check,
@@ -312,6 +316,7 @@ impl From<&RouteSpec> for v1::RouteSpec {
         if options_json.is_empty() && route.host.as_ref().is_some_and(|host| host.starts_with("*.")) {
             options_json = "{}".into();
         }
+
         v1::RouteSpec {
             options_json,
             host: route.host.clone(),

@@ -55,6 +55,7 @@ impl TryFrom<v1::AuditEntry> for AuditEntry {
             Ok(v1::AuditOutcome::Unknown) => AuditOutcome::Unknown,
             Err(_) => return Err(Error::unknown("outcome", entry.outcome.to_string())),
         };
+
         let tenant = entry.tenant.as_deref().map(TenantName::new).transpose();
         Ok(Self {
             id: entry.id,

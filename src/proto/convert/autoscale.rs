@@ -115,9 +115,11 @@ mod tests {
             idle_after: Duration::from_secs(8),
         };
         assert_eq!(AutoscaleSpec::try_from(v1::AutoscaleSpec::from(&policy)), Ok(policy));
+
         let web = ProcessName::new("web").unwrap();
         let counts = [(web.clone(), Autoscaled { count: 3, at: timestamp(9), reason: "load".into() })].into();
         assert_eq!(counts_from_wire(counts_to_wire(&counts)), Ok(counts));
+
         let process = ProcessKey { app: key("shop"), process: web.clone() };
         for action in [
             Action::Autoscale(vec![ScalingDecision { process, from: 1, to: 2, reason: "load".into() }]),

@@ -397,6 +397,7 @@ impl TryFrom<v1::Change> for Change {
 
 fn change_kind_to_wire(kind: &ChangeKind) -> v1::change::Kind {
     use v1::change::Kind;
+
     match kind {
         ChangeKind::Place { app, process, slot, release, generation, node, reason } => {
             Kind::Place(v1::Place {
@@ -443,6 +444,7 @@ fn change_kind_to_wire(kind: &ChangeKind) -> v1::change::Kind {
 
 fn change_kind_from_wire(kind: v1::change::Kind) -> Result<ChangeKind, Error> {
     use v1::change::Kind;
+
     Ok(match kind {
         Kind::Place(p) => ChangeKind::Place {
             app: required(p.app, "place.app")?,
@@ -480,6 +482,7 @@ fn change_kind_from_wire(kind: v1::change::Kind) -> Result<ChangeKind, Error> {
 impl From<&Expect> for v1::Expect {
     fn from(expect: &Expect) -> Self {
         use v1::expect::Object;
+
         let (object, version) = match expect {
             Expect::App(key, version) => (Object::App(key.into()), version),
             Expect::Instance(id, version) => (Object::Instance(id.0), version),
@@ -496,6 +499,7 @@ impl TryFrom<v1::Expect> for Expect {
     type Error = Error;
     fn try_from(expect: v1::Expect) -> Result<Self, Error> {
         use v1::expect::Object;
+
         let version = expect.version;
         Ok(match expect.object.ok_or_else(|| Error::unknown("object", "is of an unknown kind"))? {
             Object::App(key) => Expect::App(AppKey::try_from(key).within("app")?, version),

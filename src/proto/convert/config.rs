@@ -79,9 +79,11 @@ impl TryFrom<v1::ConfigSource> for Config {
             let origin = Origin::try_from(origin).within(&format!("origins[{variable}]"))?;
             origins.insert(variable, origin);
         }
+
         let secrets = config.manifest_secrets.into_iter().map(|(variable, secret)| {
             Ok::<_, Error>((variable, name(SecretName::new(&secret), "manifest_secrets")?))
         });
+
         Ok(Config {
             sets: sets.collect::<Result<_, _>>()?,
             manifest: config.manifest,

@@ -140,6 +140,7 @@ impl TryFrom<v1::Observed> for Observed {
 impl From<&Exit> for v1::Exit {
     fn from(exit: &Exit) -> Self {
         use v1::exit::Exit as Wire;
+
         let exit = match exit {
             Exit::Code(code) => Wire::Code(*code),
             Exit::Signal(number) => Wire::Signal(*number),

@@ -32,6 +32,7 @@ impl From<&Maintenance> for v1::Maintenance {
             }
             Maintenance::ChangeVolumes(change) => Wire::ChangeVolumes(change.into()),
         };
+
         Self { kind: Some(kind) }
     }
 }

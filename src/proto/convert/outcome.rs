@@ -41,6 +41,7 @@ impl From<&Outcome> for v1::Outcome {
                 Wire::Joined(v1::Joined { node_id: node.to_string(), raft_id: raft_id.map(|id| id.0) })
             }
         };
+
         v1::Outcome { refused: outcome.refused, result: Some(result) }
     }
 }
@@ -75,6 +76,7 @@ impl TryFrom<v1::Outcome> for Outcome {
                 });
             }
         }
+
         Ok(made)
     }
 }

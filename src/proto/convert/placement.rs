@@ -68,6 +68,7 @@ impl TryFrom<v1::Placement> for Placement {
 impl From<&Constraint> for v1::Constraint {
     fn from(c: &Constraint) -> Self {
         use v1::constraint::Test as Wire;
+
         let test = match &c.test {
             Test::Equals(value) => Wire::Equals(value.clone()),
             Test::Not(value) => Wire::Not(value.clone()),
@@ -84,6 +85,7 @@ impl TryFrom<v1::Constraint> for Constraint {
     type Error = Error;
     fn try_from(c: v1::Constraint) -> Result<Self, Error> {
         use v1::constraint::Test as Wire;
+
         let pattern = |text: String, field: &str| {
             Pattern::new(&text).map_err(|problem| Error::new(field, format!("{text:?} {problem}")))
         };

@@ -108,6 +108,7 @@ fn service_to_wire((key, service): (&ProcessKey, &Service)) -> v1::WireService {
         }),
         release: backend.release.0,
     };
+
     v1::WireService {
         key: Some(key.into()),
         backends: service.backends.iter().map(backend).collect(),
@@ -134,6 +135,7 @@ fn service(wire: v1::WireService) -> Result<(ProcessKey, Service), Error> {
             release: ReleaseNumber(wire.release),
         })
     };
+
     let backends: Result<Vec<_>, Error> = wire.backends.into_iter().map(backend).collect();
     let shares = wire.shares.into_iter().map(|(release, share)| (ReleaseNumber(release), share)).collect();
     let (expected, leaving, sticky) = (wire.expected, wire.leaving, wire.sticky);
@@ -191,6 +193,7 @@ fn internals(wire: Vec<v1::WireInternal>) -> Result<BTreeMap<AppKey, Internal>, 
         };
         Ok((required(wire.app, "app")?, internal))
     };
+
     wire.into_iter().map(read).collect()
 }
 
@@ -261,6 +264,7 @@ impl TryFrom<v1::TableDelta> for TableDelta {
         };
         let changed: Result<BTreeMap<_, _>, Error> = wire.changed.into_iter().map(service).collect();
         let removed: Result<Vec<_>, Error> = wire.removed.into_iter().map(TryInto::try_into).collect();
+
         Ok(TableDelta {
             base: wire.base.unwrap_or_default().into(),
             version: wire.version.unwrap_or_default().into(),

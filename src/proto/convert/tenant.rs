@@ -106,6 +106,7 @@ impl From<&TenantChange> for v1::TenantChange {
                 tenant: tenant.as_ref().map(ToString::to_string),
             }),
         };
+
         Self { kind: Some(kind) }
     }
 }

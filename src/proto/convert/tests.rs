@@ -99,6 +99,7 @@ fn config() -> impl Strategy<Value = Option<Config>> {
         Just(Origin::Manifest),
         Just(Origin::App)
     ];
+
     let secrets = btree_map(text(), label(SecretName::new), 0..3);
     let config = (vec(label(ConfigSetName::new), 0..3), texts(), secrets, btree_map(text(), origin, 0..3));
     of(config.prop_map(|(sets, manifest, manifest_secrets, origins)| Config {
@@ -148,6 +149,7 @@ fn outcome() -> impl Strategy<Value = Outcome> {
         (any::<u128>(), of(any::<u64>()))
             .prop_map(|(node, raft_id)| Reply::Joined { node: NodeId(node), raft_id: raft_id.map(RaftId) }),
     ];
+
     let rejection = prop_oneof![
         text().prop_map(Rejection::Invalid),
         text().prop_map(Rejection::NotFound),
@@ -158,6 +160,7 @@ fn outcome() -> impl Strategy<Value = Outcome> {
         refused,
         ..Outcome::default()
     });
+
     let done =
         (any::<u32>(), reply).prop_map(|(refused, reply)| Outcome { reply, refused, ..Outcome::default() });
     prop_oneof![refused, done]
@@ -193,6 +196,7 @@ fn health() -> impl Strategy<Value = Health> {
         text().prop_map(|path| Check::Http { path }),
         vec(text(), 0..3).prop_map(|command| Check::Command { command }),
     ];
+
     let target = (of(any::<u16>()), of(text()), texts())
         .prop_map(|(port, host, headers)| ProbeTarget { port, host, headers })
         .boxed();
@@ -230,6 +234,7 @@ fn placement() -> impl Strategy<Value = Placement> {
     let pool = prop_oneof![Just(Pools::Any), "[a-z]{1,5}".prop_map(Pools::Named)];
     let prefer =
         (constraint(), any::<u32>()).prop_map(|(constraint, weight)| Preference { constraint, weight });
+
     let affinity = (
         label(AppName::new),
         of(label(ProcessName::new)),
@@ -246,6 +251,7 @@ fn placement() -> impl Strategy<Value = Placement> {
             required,
             weight,
         });
+
     let extent =
         prop_oneof![Just(Extent::Count), any::<u32>().prop_map(Extent::PerZone), Just(Extent::Everywhere)];
     (
@@ -399,12 +405,14 @@ fn spec() -> impl Strategy<Value = AppSpec> {
         process,
         options: Default::default(),
     });
+
     let strategy = proptest::sample::select(vec![
         Rollout::Rolling,
         Rollout::Recreate,
         Rollout::BlueGreen,
         Rollout::Canary,
     ]);
+
     let flags = (any::<bool>(), any::<bool>(), of(canary()));
     let deploy = (strategy, share(), share(), duration(), flags).prop_map(
         |(strategy, max_surge, max_unavailable, deadline, (auto_revert, auto_promote, canary))| {
@@ -416,6 +424,7 @@ fn spec() -> impl Strategy<Value = AppSpec> {
         port,
         public_port: port.map(u16::swap_bytes),
     });
+
     (
         btree_map(label(ProcessName::new), process(), 0..3),
         vec(route, 0..3),
@@ -768,6 +777,7 @@ fn change() -> impl Strategy<Value = Change> {
                 node,
                 reason,
             });
+
     let kind = prop_oneof![
         place,
         (any::<u64>(), text()).prop_map(|(id, reason)| ChangeKind::Stop { instance: InstanceId(id), reason }),
@@ -789,12 +799,14 @@ fn change() -> impl Strategy<Value = Change> {
             judgement: Box::new(judgement)
         }),
     ];
+
     (vec(expect(), 0..3), kind).prop_map(|(expects, kind)| Change { expects, kind })
 }
 
 fn action() -> impl Strategy<Value = Action> {
     let report =
         (any::<u64>(), observed()).prop_map(|(id, observed)| Report { instance: InstanceId(id), observed });
+
     let reads = || btree_map(config_key(), any::<u64>(), 0..3);
     let deploy = (app_key(), digests(), text(), spec(), text(), any::<bool>(), any::<bool>(), reads())
         .prop_map(|(app, image, image_name, spec, hash, force, reset_scale, reads)| Action::Deploy {
@@ -807,9 +819,11 @@ fn action() -> impl Strategy<Value = Action> {
             reset_scale,
             reads,
         });
+
     let ids = || vec(node_ids(), 0..3).prop_map(|ids| ids.into_iter().collect());
     let holder_change =
         (digests(), ids(), ids()).prop_map(|(image, add, remove)| HolderChange { image, add, remove });
+
     prop_oneof![
         (any::<u128>(), timing()).prop_map(|(cluster_id, timing)| Action::InitCluster { cluster_id, timing }),
         token().prop_map(Action::CreateToken),
@@ -962,6 +976,7 @@ fn errors_include_the_full_field_path() {
         spec: Some(spec),
         ..v1::Deploy::default()
     };
+
     let command = v1::Command { action: Some(v1::command::Action::Deploy(deploy)), ..v1::Command::default() };
     let error = Command::try_from(command).expect_err("no such port");
     assert_eq!(error.to_string(), "deploy.spec.processes[web].port: 70000 is out of range");
@@ -972,6 +987,7 @@ fn errors_include_the_full_field_path() {
 fn data_from_a_newer_version_is_distinguished_from_invalid_data() {
     let nothing = Command::try_from(v1::Command::default()).expect_err("no action");
     assert!(nothing.newer, "{nothing}");
+
     let status = Deployment::try_from(v1::Deployment {
         app: Some(v1::AppKey { tenant: "default".into(), app: "shop".into() }),
         status: 99,
@@ -979,6 +995,7 @@ fn data_from_a_newer_version_is_distinguished_from_invalid_data() {
     });
     let error = status.expect_err("no such status");
     assert_eq!((error.to_string().as_str(), error.newer), ("status: has the unknown value 99", true));
+
     let name = AppKey::try_from(v1::AppKey { tenant: "default".into(), app: "Shop".into() });
     assert!(!name.expect_err("upper case").newer);
 }

@@ -112,9 +112,11 @@ mod tests {
         let (handle, address) = (CallerHandle::new(&wire::Hello::default()), IpAddr::from([10, 0, 0, 2]));
         handle.remove("0.1");
         assert_eq!(sent(&handle), None, "an incomplete list would replace the proxy's");
+
         handle.restore(vec![("9.1".into(), address, caller("old"))]);
         handle.insert("10.1", address, caller("new"));
         assert_eq!(sent(&handle), Some(vec![caller("new")]));
+
         handle.remove("9.1");
         assert_eq!(sent(&handle), Some(vec![caller("new")]));
         handle.remove("10.1");

@@ -91,6 +91,7 @@ fn internals_from_wire(wire: Vec<wire::Internal>) -> Result<BTreeMap<AppKey, Int
         };
         Ok((app_from_wire(&wire.app)?, internal))
     };
+
     wire.into_iter().map(read).collect()
 }
 
@@ -157,6 +158,7 @@ fn service_to_wire((key, service): (&ProcessKey, &Service)) -> wire::Service {
         on_demand: service.on_demand,
         ..wire::Service::default()
     };
+
     for backend in &service.backends {
         let (instance, attempt) = (backend.instance.0, backend.attempt);
         let release = backend.release.0;
@@ -171,6 +173,7 @@ fn service_to_wire((key, service): (&ProcessKey, &Service)) -> wire::Service {
             }
         }
     }
+
     sent
 }
 
@@ -184,6 +187,7 @@ fn service_from_wire(service: wire::Service) -> Result<(ProcessKey, Service), Ma
             release: ReleaseNumber(backend.release),
         })
     };
+
     let there = |backend: wire::Remote| {
         Ok(Backend {
             instance: InstanceId(backend.instance),
@@ -192,11 +196,13 @@ fn service_from_wire(service: wire::Service) -> Result<(ProcessKey, Service), Ma
             release: ReleaseNumber(backend.release),
         })
     };
+
     let here = service.backends.into_iter().map(here);
     let mut backends =
         here.chain(service.remote.into_iter().map(there)).collect::<Result<Vec<_>, Malformed>>()?;
     // Restore the original order, by id.
     backends.sort();
+
     let shares = service.shares.into_iter().map(|(release, share)| (ReleaseNumber(release), share)).collect();
     let (expected, leaving, sticky) = (service.expected, service.leaving, service.sticky);
     let on_demand = service.on_demand;
@@ -272,6 +278,7 @@ pub fn delta_from_wire(delta: wire::Delta) -> Result<TableDelta, Malformed> {
         Some(rules) => Some(rules.rules.into_iter().map(rule_from_wire).collect::<Result<_, _>>()?),
         None => None,
     };
+
     let peers = match delta.peers {
         Some(peers) => Some(peers.peers.into_iter().map(peer_from_wire).collect::<Result<_, _>>()?),
         None => None,
@@ -351,10 +358,12 @@ mod tests {
         };
         let backend =
             |id, place| Backend { instance: InstanceId(id), attempt: 2, place, release: ReleaseNumber(7) };
+
         let here = backend(4, BackendLocation::Here("[::1]:80".parse().unwrap()));
         let there = backend(3, BackendLocation::On(NodeId(5)));
         let zone = Zone::new("a").unwrap();
         let peer = Peer { hops: vec!["10.0.0.1:7443".into()], zone: zone.clone(), up: true };
+
         let web = key("a").process;
         let callers = CallerPolicy { declared_only: true, allowed: ["billing/api".parse().unwrap()].into() };
         let internal =
@@ -389,10 +398,12 @@ mod tests {
             internal: [(key("a").app, internal)].into(),
         };
         assert_eq!(table_from_wire(table_to_wire(&table)).unwrap(), table);
+
         for delta in [RoutingTable::default().difference(&table), table.difference(&RoutingTable::default())]
         {
             assert_eq!(delta_from_wire(delta_to_wire(&delta)).unwrap(), delta);
         }
+
         let mut wrong = table_to_wire(&table);
         wrong.rules[0].to.app = "No Name".into();
         assert!(table_from_wire(wrong).is_err());

@@ -87,16 +87,19 @@ fn receive_exact(socket: &impl AsFd, mut into: &mut [u8], descriptors: &mut Vec<
             Err(rustix::io::Errno::INTR) => continue,
             Err(e) => return Err(e.into()),
         };
+
         for message in control.drain() {
             if let RecvAncillaryMessage::ScmRights(passed) = message {
                 descriptors.extend(passed);
             }
         }
+
         if received == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         into = &mut into[received..];
     }
+
     Ok(())
 }
 
@@ -113,6 +116,7 @@ mod tests {
         send_frame(&ours, body.clone(), &[listener.as_fd()]).unwrap();
         let (received, mut descriptors) = receive_frame(&theirs).unwrap();
         assert_eq!(received, Some(body));
+
         let passed = TcpListener::from(descriptors.pop().unwrap());
         assert_eq!(passed.local_addr().unwrap(), listener.local_addr().unwrap());
         drop(ours);

@@ -35,12 +35,14 @@ pub async fn retire(link: &mut Link, hello: &wire::Hello, sockets: &Sockets) -> 
     if !hello.program.is_empty() {
         return link.send(shutdown).await;
     }
+
     // A 0.1 proxy gives new connections no grace, so it must have none. Clients whose SYN is
     // dropped meanwhile send it again after a second.
     let _paused = Paused::new(sockets);
     tokio::time::sleep(FIRST_REQUEST_GRACE).await;
     link.send(shutdown).await?;
     tokio::time::sleep(FIRST_REQUEST_GRACE).await;
+
     Ok(())
 }
 

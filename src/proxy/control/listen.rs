@@ -31,6 +31,7 @@ pub fn bind_all(addresses: &[SocketAddr], workers: usize) -> Result<Vec<TcpListe
             listeners.push(bind(address, Mode::Shared).map_err(|e| explain(address, e))?);
         }
     }
+
     Ok(listeners)
 }
 
@@ -48,10 +49,12 @@ pub fn bind_inside(address: IpAddr, port: u16, workers: usize) -> io::Result<Vec
     };
     let first = bind((address, port).into(), Mode::SharedAhead)?;
     let address = first.local_addr()?;
+
     let mut listeners = vec![first];
     for _ in 1..workers {
         listeners.push(bind(address, Mode::SharedAhead)?);
     }
+
     Ok(listeners)
 }
 
@@ -69,6 +72,7 @@ pub fn bind_names(address: IpAddr, port: u16) -> io::Result<(UdpSocket, TcpListe
         socket.bind(&SockAddr::from(SocketAddr::from((address, port))))?;
         Ok(socket.into())
     };
+
     let tcp = |port: u16| bind((address, port).into(), Mode::AloneAhead);
     let udp = udp(port).or_else(|e| if in_use(&e) { udp(0) } else { Err(e) })?;
     let tcp = tcp(port).or_else(|e| if in_use(&e) { tcp(0) } else { Err(e) })?;
@@ -105,6 +109,7 @@ fn bind(address: SocketAddr, mode: Mode) -> io::Result<TcpListener> {
         // Another listener may want the IPv4 side of the wildcard for itself.
         socket.set_only_v6(true)?;
     }
+
     // Accepted sockets inherit these on Linux, which spares a system call for each.
     socket.set_tcp_nodelay(true)?;
     let keepalive = TcpKeepalive::new()
@@ -115,6 +120,7 @@ fn bind(address: SocketAddr, mode: Mode) -> io::Result<TcpListener> {
     socket.set_nonblocking(true)?;
     socket.bind(&SockAddr::from(address))?;
     socket.listen(BACKLOG)?;
+
     Ok(socket.into())
 }
 
@@ -135,6 +141,7 @@ fn holder(port: u16) -> Option<String> {
         .flat_map(|table| listening_inodes(&table, port))
         .map(|inode| format!("socket:[{inode}]"))
         .collect();
+
     let processes = std::fs::read_dir("/proc").ok()?;
     processes.flatten().find_map(|process| {
         let pid: u32 = process.file_name().to_str()?.parse().ok()?;
@@ -160,6 +167,7 @@ fn listening_inodes(table: &str, port: u16) -> Vec<u64> {
         let here = u16::from_str_radix(local.rsplit(':').next()?, 16).ok()? == port;
         (listens && here).then_some(inode)
     };
+
     table.lines().skip(1).filter_map(line).collect()
 }
 
@@ -192,6 +200,7 @@ mod tests {
         let inside = bind_inside(local, port, 2).unwrap();
         let ports: Vec<u16> = inside.iter().map(|l| l.local_addr().unwrap().port()).collect();
         assert!(ports[0] == ports[1] && ports[0] != port, "{ports:?}");
+
         let (udp, tcp) = bind_names(local, port).unwrap();
         assert!(udp.local_addr().unwrap().port() != port && tcp.local_addr().unwrap().port() != port);
         drop(holds_udp);

@@ -204,11 +204,13 @@ impl Control {
             added_listeners: self.listeners.len() as u32,
             checks_callers: true,
         };
+
         let (mut reader, mut writer) = stream.into_split();
         descriptors::write_frame(&mut writer, wire::Body::Hello(hello), &self.sockets.descriptors()).await?;
         for (body, sockets) in self.listeners.values().map(|listener| listener.to_frame()) {
             descriptors::write_frame(&mut writer, body, &sockets).await?;
         }
+
         let (out, mut outgoing) = mpsc::channel::<wire::Body>(1024);
         let writes = tokio::spawn(async move {
             while let Some(body) = outgoing.recv().await {
@@ -217,6 +219,7 @@ impl Control {
                 }
             }
         });
+
         let reads = tokio::spawn(async move {
             loop {
                 let (body, sockets) = match descriptors::read_frame(&mut reader).await {
@@ -230,6 +233,7 @@ impl Control {
                 }
             }
         });
+
         Ok(Link { number, out, tasks: [writes.abort_handle(), reads.abort_handle()] })
     }
 
@@ -270,6 +274,7 @@ impl Control {
             // Frames that only a proxy sends, or that a later version added.
             _ => None,
         };
+
         if let Some(response) = response {
             // The writer is gone only when the link is.
             let _ = out.send(response).await;
@@ -333,6 +338,7 @@ impl Control {
             tracing::error!("rejected a routing table delta");
             return None;
         };
+
         let mut table = self.table.as_deref().cloned().unwrap_or_default();
         let version = match table.apply(delta) {
             Ok(()) => self.serve(table).await,
@@ -350,16 +356,19 @@ impl Control {
         let table = Arc::new(table);
         self.table = Some(Arc::clone(&table));
         self.names.send_replace(Some(Arc::clone(&table)));
+
         let mut served = Vec::new();
         self.broadcast(|| {
             let (done, wait) = oneshot::channel();
             served.push(wait);
             ToWorker::Table { table: Arc::clone(&table), done }
         });
+
         for worker in served {
             // Fails only if the worker is gone.
             let _ = worker.await;
         }
+
         version
     }
 
@@ -372,6 +381,7 @@ impl Control {
             waits.push(wait);
             ToWorker::CloseGate { instance, attempt, closed }
         });
+
         let workers = self.workers.clone();
         tokio::spawn(async move {
             let all = async {
@@ -379,6 +389,7 @@ impl Control {
                     let _ = wait.await;
                 }
             };
+
             let mut in_flight = 0;
             if tokio::time::timeout(Duration::from_millis(gate.drain_ms), all).await.is_err() {
                 for worker in &workers {
@@ -387,6 +398,7 @@ impl Control {
                     in_flight += count.await.unwrap_or(0);
                 }
             }
+
             let response = wire::GateClosed { request: gate.request, in_flight };
             // The node asks again on its next connection.
             let _ = out.send(wire::Body::GateClosed(response)).await;
@@ -428,12 +440,14 @@ impl Control {
         self.sockets.inside.clear();
         self.listeners.clear();
         self.share_listeners();
+
         let mut ends = Vec::new();
         self.broadcast(|| {
             let (drained, wait) = oneshot::channel();
             ends.push(wait);
             ToWorker::Drain { drained }
         });
+
         let all = async {
             for end in ends {
                 let _ = end.await;

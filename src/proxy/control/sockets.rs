@@ -84,6 +84,7 @@ impl Sockets {
         if passed.len() != 1 + http + hop + inside + names_udp + names_tcp {
             return None;
         }
+
         let mut passed = passed.into_iter();
         let control = UnixListener::from(passed.next()?);
         let mut tcp = |count: usize| passed.by_ref().take(count).map(TcpListener::from).collect();

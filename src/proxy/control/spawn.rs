@@ -117,6 +117,7 @@ pub fn adopt(config: &Config) -> Result<Left, Error> {
     if recorded.trim() != identity(pid) {
         return Err(unexpected_process("it is not the one that the pid file names"));
     }
+
     let (hello, passed) = receive_hello(&link)?;
     if hello.protocol != wire::PROTOCOL {
         return Err(unexpected_process(&format!(
@@ -128,6 +129,7 @@ pub fn adopt(config: &Config) -> Result<Left, Error> {
     let Some(mut sockets) = Sockets::unpack(passed, Counts::of_hello(&hello)) else {
         return Err(unexpected_process("it did not hand over its sockets"));
     };
+
     handover::resume(&sockets);
     let listeners = receive_listeners(&link, &hello)?;
     let process = ProxyProcess { pid, pidfd, link, hello, listeners, child: None };
@@ -137,17 +139,20 @@ pub fn adopt(config: &Config) -> Result<Left, Error> {
         end(process, config.limits.shutdown_drain);
         return Ok(Left::Nothing);
     }
+
     let takes_hops = serves(&sockets.hop_addresses(), &config.hop);
     let serves_inside = sockets.serves_inside(config.inside);
     if takes_hops && serves_inside {
         return Ok(Left::Proxy(process, sockets));
     }
+
     tracing::info!(
         pid,
         takes_hops,
         serves_inside,
         "replacing the running proxy: its service addresses changed"
     );
+
     let per_address = (sockets.http.len() / config.http.len().max(1)).max(1);
     if !takes_hops {
         sockets.hop.clear();
@@ -155,6 +160,7 @@ pub fn adopt(config: &Config) -> Result<Left, Error> {
     if !serves_inside {
         sockets.forget_inside();
     }
+
     end(process, config.limits.shutdown_drain);
     if !takes_hops {
         sockets.hop = listen::bind_all(&config.hop, per_address)?;
@@ -162,6 +168,7 @@ pub fn adopt(config: &Config) -> Result<Left, Error> {
     if !serves_inside {
         sockets.bind_inside(config.inside, per_address);
     }
+
     Ok(Left::Sockets(sockets))
 }
 
@@ -191,6 +198,7 @@ pub fn spawn(config: &Config, sockets: &Sockets, first: First<'_>) -> Result<Pro
     let (ours, theirs) = UnixStream::pair().map_err(start)?;
     ours.set_read_timeout(Some(READY_WITHIN)).map_err(start)?;
     ours.set_write_timeout(Some(ANSWER_TIMEOUT)).map_err(start)?;
+
     let log = open_log(&config.run_dir)?;
     let mut child = Command::new(&config.program)
         .arg0("nodectl")
@@ -204,6 +212,7 @@ pub fn spawn(config: &Config, sockets: &Sockets, first: First<'_>) -> Result<Pro
         .stderr(log)
         .spawn()
         .map_err(start)?;
+
     match boot(config, sockets, first, &ours, child.id()) {
         Ok((pidfd, link, hello)) => Ok(ProxyProcess {
             pid: child.id(),
@@ -250,6 +259,7 @@ fn boot(
 ) -> Result<(OwnedFd, UnixStream, wire::Hello), Error> {
     let pidfd = open_process(pid)?;
     write_pid_file(&config.run_dir, pid)?;
+
     let boot = wire::Boot {
         protocol: wire::PROTOCOL,
         uid: config.uid,
@@ -268,6 +278,7 @@ fn boot(
         limits: convert::limits_to_wire(&config.limits),
     };
     descriptors::send_frame(ours, wire::Body::Boot(boot), &sockets.descriptors()).map_err(Error::Link)?;
+
     // The proxy responds once it has dropped its privileges and every worker is listening.
     let response = descriptors::receive_frame(ours).map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => Error::Slow,
@@ -281,6 +292,7 @@ fn boot(
             ));
         }
     }
+
     let (link, hello) = reconnect(config, pid)?;
     Ok((pidfd, link, hello))
 }
@@ -295,6 +307,7 @@ pub fn end(process: ProxyProcess, drain: Duration) {
         let _ = rustix::process::pidfd_send_signal(&process.pidfd, rustix::process::Signal::KILL);
         wait_for_end(&process.pidfd, ANSWER_TIMEOUT);
     }
+
     if let Some(mut child) = process.child {
         let _ = child.wait();
     }
@@ -344,6 +357,7 @@ fn connect(run_dir: &Path) -> Result<Option<(UnixStream, u32)>, Error> {
     };
     link.set_read_timeout(Some(ANSWER_TIMEOUT)).map_err(Error::Link)?;
     link.set_write_timeout(Some(ANSWER_TIMEOUT)).map_err(Error::Link)?;
+
     // The proxy calls listen(2) again on the socket that the node created, so that the kernel records the
     // proxy, not the node, as the peer.
     let peer = rustix::net::sockopt::socket_peercred(&link).map_err(|e| Error::Link(e.into()))?;

@@ -96,12 +96,14 @@ impl Supervisor {
             start_or_adopt(&config, &program).map(|(process, sockets)| (config, program, process, sockets))
         })
         .await?;
+
         let workers = sockets.http.len() / config.http.len().max(1);
         let edge = EdgeHandle::new(std::mem::take(&mut process.listeners), workers);
         let callers = CallerHandle::new(&process.hello);
         let (requests, inbox) = mpsc::channel(ASKS);
         let table = watch::Sender::new(None);
         let credentials = watch::Sender::new(None);
+
         let events = broadcast::Sender::new(1024);
         let (pid_set, pid) = watch::channel(Some(process.pid));
         let served_now = process.hello.table.as_ref().map(convert::version_from_wire);
@@ -109,6 +111,7 @@ impl Supervisor {
         let (addresses, hop_addresses) = (sockets.addresses(), sockets.hop_addresses());
         let inside = sockets.inside_ports();
         let shutdown_within = config.limits.shutdown_drain + ANSWER_TIMEOUT;
+
         let task = Task {
             config: Arc::new(config),
             sockets: Some(Arc::new(sockets)),
@@ -130,6 +133,7 @@ impl Supervisor {
             next_request: 1,
         };
         tokio::spawn(task.run(process));
+
         Ok(Supervisor {
             requests,
             table,
@@ -232,16 +236,19 @@ impl Supervisor {
             }
             None => Vec::new(),
         };
+
         let mut sums = Sums::new();
         if split.is_empty() {
             return Ok(sums);
         }
+
         let stats = self.stats().await?;
         for (key, service) in split.into_iter().filter_map(|key| Some((key, stats.services.get(key)?))) {
             for (release, stats) in &service.releases {
                 sums.entry((key.app.clone(), *release)).or_default().add(&stats.counted);
             }
         }
+
         Ok(sums)
     }
 
@@ -379,6 +386,7 @@ impl Task {
                 End::Retired => self.succeed(process).await,
                 End::LinkLost(_) | End::Exited => self.replace(process, born.elapsed()).await,
             };
+
             let Some(next) = next else { return };
             process = next;
         }
@@ -394,11 +402,13 @@ impl Task {
             };
             let End::LinkLost(error) = end else { return end };
             tracing::debug!(pid = process.pid, %error, "lost the connection to the proxy");
+
             tokio::select! {
                 _ = &mut exited => return End::Exited,
                 // A live proxy accepts at once; this limits the retry rate if it does not.
                 () = tokio::time::sleep(Duration::from_millis(50)) => {}
             }
+
             let (config, pid) = (Arc::clone(&self.config), process.pid);
             match blocking(move || spawn::reconnect(&config, pid)).await {
                 Ok((link, hello)) => (process.link, process.hello) = (link, hello),
@@ -414,18 +424,21 @@ impl Task {
         let mut link = Link::open(&process.link)?;
         let serves = process.hello.table.as_ref().map(convert::version_from_wire);
         self.served.send_replace(serves);
+
         // Gates first: a table may still list an instance whose gate is closed.
         let remembered = self.gates.iter().cloned();
         let waiting = self.waiting_gates.values().map(|(gate, _)| gate.clone());
         for gate in remembered.chain(waiting).collect::<Vec<_>>() {
             link.send(wire::Body::CloseGate(gate)).await?;
         }
+
         // Send the identity before the table, whose remote backends need it.
         self.send_identity(&mut link).await?;
         self.send_edge(&mut link).await?;
         self.send_callers(&mut link).await?;
         self.listeners.mark_changed();
         self.table.mark_changed();
+
         Ok(link)
     }
 
@@ -461,6 +474,7 @@ impl Task {
     async fn talk(&mut self, mut link: Link, hello: &wire::Hello, exited: &mut oneshot::Receiver<()>) -> End {
         let mut ping = tokio::time::interval(PING_EVERY);
         ping.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
         let mut unanswered = 0;
         loop {
             if let Some(sockets) = self.sockets.clone().filter(|_| self.should_retire(hello)) {
@@ -468,6 +482,7 @@ impl Task {
                     .await
                     .map_or_else(End::LinkLost, |()| End::Retired);
             }
+
             let sent = tokio::select! {
                 _ = &mut *exited => return End::Exited,
                 frame = link.frames.recv() => match frame {
@@ -511,6 +526,7 @@ impl Task {
                     link.send(wire::Body::Ping(wire::Number { value: 0 })).await
                 }
             };
+
             if let Err(e) = sent {
                 return End::LinkLost(e);
             }
@@ -584,6 +600,7 @@ impl Task {
             Some(wire::Body::NeedTable(_)) => return Some(self.table.borrow().clone()),
             _ => {}
         }
+
         None
     }
 
@@ -603,15 +620,18 @@ impl Task {
             // Reaps; the pidfd said that it ended.
             let _ = child.wait();
         }
+
         // Requests in flight ended with the process.
         for (_, (_, reply)) in std::mem::take(&mut self.waiting_gates) {
             let _ = reply.send(GateClosed { in_flight: 0 });
         }
+
         self.waiting_stats.clear();
         self.waiting_logs.clear();
         if served && self.table.borrow().is_none() && !self.wait_for_a_table().await {
             return None;
         }
+
         // Restart at once after a long run; back off if the proxy crashes at startup.
         let delay = if lived > Duration::from_secs(5) { Duration::ZERO } else { Duration::from_millis(20) };
         self.start_next(delay).await
@@ -627,6 +647,7 @@ impl Task {
                 Err(error) => tracing::warn!(%error, "reusing the old control socket"),
             }
         }
+
         self.waiting_stats.clear();
         self.start_next(Duration::ZERO).await
     }
@@ -638,13 +659,16 @@ impl Task {
             if self.inbox.is_closed() {
                 return None;
             }
+
             let (config, sockets) = (Arc::clone(&self.config), self.sockets.clone()?);
             let table = self.table.borrow().clone();
             let gates: Vec<_> = self.gates.iter().cloned().collect();
             let credentials = self.credentials.borrow().clone();
             let (edge, program) = (self.edge.borrow().clone(), self.program.clone());
+
             // In this order, an edit is either in the first list or waits for its confirmation.
             self.callers_applied.send_replace(0);
+
             let callers = self.callers.borrow().to_wire();
             let started = blocking(move || {
                 let first = First {
@@ -658,6 +682,7 @@ impl Task {
                 spawn::spawn(&config, &sockets, first)
             })
             .await;
+
             match started {
                 Ok(process) => {
                     self.pid.send_replace(Some(process.pid));
@@ -728,6 +753,7 @@ impl Task {
             spawn::forget(&config.run_dir);
             Ok(())
         });
+
         if let Err(error) = ended.await {
             tracing::warn!(%error, "could not stop the proxy gracefully");
         }

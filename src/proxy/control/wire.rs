@@ -587,11 +587,13 @@ pub async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Bo
     stream.read_exact(&mut header).await?;
     let length = frame_length(header)?;
     let mut bytes = Vec::new();
+
     // Grows with what really arrives, not with what the header promised.
     stream.take(length as u64).read_to_end(&mut bytes).await?;
     if bytes.len() < length {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
+
     decode(&bytes)
 }
 

@@ -55,31 +55,37 @@ fn judge(
     if message.header().opcode() != Opcode::QUERY {
         return Err(Rcode::NOTIMP);
     }
+
     let question = message.sole_question().map_err(|_| Rcode::FORMERR)?;
     let edns = edns(message)?;
     if edns.as_ref().is_some_and(|edns| edns.version > 0) {
         return Ok(Verdict::Answer(bad_version(message)));
     }
+
     let labels: Vec<Vec<u8>> = question
         .qname()
         .iter_labels()
         .map(|label| label.as_slice().to_ascii_lowercase())
         .filter(|label| !label.is_empty())
         .collect();
+
     let (class, kind) = (question.qclass(), question.qtype());
     // No zone transfers, and other classes would only reveal details of the server.
     if class != Class::IN || matches!(kind, Rtype::AXFR | Rtype::IXFR) {
         return Err(Rcode::REFUSED);
     }
+
     // Without a table, `web.shop.internal` cannot be told from a name in another zone.
     if names.is_none() && labels.last().is_some_and(|last| last == DOMAIN.as_bytes()) {
         return Err(Rcode::SERVFAIL);
     }
+
     let empty = Names::default();
     let Some(found) = names.unwrap_or(&empty).find(caller, &labels) else { return Ok(Verdict::Forward) };
     if names.is_none() {
         return Err(Rcode::SERVFAIL);
     }
+
     let max_bytes = match (&edns, stream) {
         (_, true) => usize::from(u16::MAX),
         (Some(edns), _) => usize::from(edns.size.min(UDP_BYTES)).max(PLAIN_UDP_BYTES),
@@ -90,6 +96,7 @@ fn judge(
     if built.len() <= max_bytes {
         return Ok(Verdict::Answer(built));
     }
+
     Ok(Verdict::Answer(truncated(message, edns.is_some())))
 }
 
@@ -114,6 +121,7 @@ fn edns(message: &Message<&[u8]>) -> Result<Option<Edns>, Rcode> {
             edns = Some(Edns { size: opt.udp_payload_size(), version: opt.version() });
         }
     }
+
     Ok(edns)
 }
 
@@ -131,6 +139,7 @@ fn build(
     let mut response = MessageBuilder::new_vec().start_answer(message, rcode)?;
     response.header_mut().set_aa(true);
     response.header_mut().set_ra(true);
+
     let text = |text: &str| text.parse::<Name<Vec<u8>>>();
     let mut is_answered = true;
     match (found, kind) {
@@ -149,10 +158,12 @@ fn build(
         (Found::Apex, Rtype::NS) => response.push((name, TTL, Ns::new(text("dns.internal.")?)))?,
         _ => is_answered = false,
     }
+
     let mut authority = response.authority();
     if !is_answered {
         authority.push((text(zone)?, NEGATIVE_TTL, soa()?))?;
     }
+
     finish(authority, edns, OptRcode::from(rcode))
 }
 

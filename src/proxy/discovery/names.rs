@@ -56,12 +56,14 @@ impl Names {
             names.by_number.insert(internal.number, key.clone());
             names.apps.insert(key.clone(), app);
         }
+
         for key in table.services.keys() {
             if let Some((app, internal)) = names.apps.get_mut(&key.app).zip(table.internal.get(&key.app)) {
                 let port = port_of(internal, key.process.as_str());
                 app.processes.insert(key.process.to_string(), port);
             }
         }
+
         names
     }
 
@@ -73,15 +75,18 @@ impl Names {
         if let Some(host) = reverse(&labels) {
             return Some(self.pointer(caller, host));
         }
+
         let (last, rest) = labels.split_last()?;
         if *last != DOMAIN.as_bytes() {
             return None;
         }
+
         // A label that is not UTF-8 cannot be one of our names.
         let Ok(rest) = rest.iter().map(|label| std::str::from_utf8(label)).collect::<Result<Vec<_>, _>>()
         else {
             return Some(Found::Nothing);
         };
+
         let (below, app, tenant) = match rest.as_slice() {
             [] => return Some(Found::Apex),
             // `_web._tcp.tenant.internal` belongs to an app named `tenant`.
@@ -170,6 +175,7 @@ fn reverse(labels: &[&[u8]]) -> Option<Vec<u8>> {
     if !zone.iter().zip(&suffix).all(|(label, expected)| *label == expected.as_bytes()) {
         return None;
     }
+
     let number = |label: &&[u8]| {
         let text = std::str::from_utf8(label).ok()?;
         let number: u8 = text.parse().ok()?;

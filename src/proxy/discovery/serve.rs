@@ -77,11 +77,13 @@ pub(super) async fn serve(
         let socket = Rc::new(tokio::net::UdpSocket::from_std(socket)?);
         tokio::task::spawn_local(packets(Rc::clone(&resolver), socket));
     }
+
     for listener in sockets.tcp {
         listener.set_nonblocking(true)?;
         let listener = tokio::net::TcpListener::from_std(listener)?;
         tokio::task::spawn_local(tcp::accept(Rc::clone(&resolver), listener));
     }
+
     loop {
         let names = table.borrow_and_update().as_ref().map(|table| Rc::new(Names::of(table)));
         resolver.names.replace(names);
@@ -104,6 +106,7 @@ async fn packets(resolver: Rc<Resolver>, socket: Rc<tokio::net::UdpSocket>) {
                 continue;
             }
         };
+
         let query = &buffer[..length];
         match resolver.judge(from.ip(), query, false) {
             Verdict::Answer(response) => send(&socket, &response, from).await,

@@ -47,6 +47,7 @@ async fn converse(resolver: &Resolver, mut stream: TcpStream, from: IpAddr) -> i
             },
         };
         let Some(response) = response else { return Ok(()) };
+
         let length = u16::try_from(response.len()).map_err(io::Error::other)?;
         let framed = [&length.to_be_bytes(), &response[..]].concat();
         tokio::time::timeout(resolver.limits.idle, stream.write_all(&framed)).await.map_err(late)??;

@@ -28,6 +28,7 @@ mod support {
             table
                 .internal
                 .insert(key.clone(), Internal { number, main: Some(name(main)), tcp, ..Internal::default() });
+
             let processes: &[&str] = if app == "db" { &["postgres"] } else { &["web", "api"] };
             for process in processes {
                 table
@@ -35,6 +36,7 @@ mod support {
                     .insert(ProcessKey { app: key.clone(), process: name(process) }, Service::default());
             }
         }
+
         table
     }
 
@@ -149,6 +151,7 @@ fn names_depend_on_the_callers_tenant() {
     use nodectl_model::ids::{AppKey, AppName, ProcessKey, ProcessName, TenantName};
     use nodectl_model::routes::internal::{Internal, address_of};
     use nodectl_model::routes::policy::{Caller, Source};
+
     let mut table = table();
     let web = ProcessName::new("web").unwrap();
     for (app, number, allowed) in [("shop", 2, "default/shop"), ("tenant", 513, "other")] {
@@ -158,10 +161,12 @@ fn names_depend_on_the_callers_tenant() {
         table.internal.insert(key.clone(), internal);
         table.services.insert(ProcessKey { app: key, process: web.clone() }, Default::default());
     }
+
     let names = Names::of(&table);
     let address = |number| Some(Found::Address(address_of(number)));
     let pointer = |host: &str| Some(Found::Pointer(host.into()));
     let service = |host: &str| Some(Found::Service { port: 80, target: host.into() });
+
     let nothing = || Some(Found::Nothing);
     for (from, name, expected) in [
         ("default/db", "shop.internal", address(1)),
@@ -214,9 +219,11 @@ fn malformed_queries_get_the_matching_rcode_or_are_dropped() {
     assert_eq!(rcode(&changed(&|b| b.truncate(20))), Rcode::FORMERR, "cut");
     assert_eq!(rcode(&changed(&|b| b[11] = 1)), Rcode::FORMERR, "a record that is not there");
     assert_eq!(rcode(&changed(&|b| b[12] = 0xc0)), Rcode::FORMERR, "a pointer to itself");
+
     let last = plain.len() - 1;
     assert_eq!(rcode(&changed(&|b| b[last] = 3)), Rcode::REFUSED, "class CH");
     assert_eq!(rcode(&build_query("internal.", Rtype::AXFR)), Rcode::REFUSED);
+
     let update = changed(&|b| b[2] |= Opcode::UPDATE.to_int() << 3);
     assert_eq!(rcode(&update), Rcode::NOTIMP);
     let names = Names::of(&table());
@@ -229,6 +236,7 @@ fn edns_query_gets_an_edns_response() {
     let with = |version: u8, times: usize| {
         let mut builder = MessageBuilder::new_vec().question();
         builder.push((Name::<Vec<u8>>::vec_from_str("shop.internal").unwrap(), Rtype::A)).unwrap();
+
         let mut builder = builder.additional();
         for _ in 0..times {
             builder
@@ -239,8 +247,10 @@ fn edns_query_gets_an_edns_response() {
                 })
                 .unwrap();
         }
+
         builder.finish()
     };
+
     let response = response_to(&with(0, 1));
     assert_eq!(response.opt().map(|opt| opt.udp_payload_size()), Some(1232));
     assert_eq!(response.opt_rcode(), OptRcode::NOERROR);
@@ -327,6 +337,7 @@ async fn upstream_with_forgers() -> SocketAddr {
                 response.push((name.qname(), 60, A::new(address.into()))).unwrap();
                 response.finish()
             };
+
             let id = message.header().id();
             let forged = [6, 6, 6, 6];
             forger.send_to(&with(forged, id, None), from).await.unwrap();
@@ -336,6 +347,7 @@ async fn upstream_with_forgers() -> SocketAddr {
             socket.send_to(&with([192, 0, 2, 7], id, None), from).await.unwrap();
         }
     });
+
     address
 }
 
@@ -374,11 +386,13 @@ fn pending_queries_are_limited_per_client() {
         for _ in 0..2 {
             client.send_to(&build_query("slow.example.", Rtype::A), place.udp).await.unwrap();
         }
+
         // Both wait once the server has them.
         let mut buffer = [0; 512];
         for _ in 0..2 {
             silent.recv(&mut buffer).await.unwrap();
         }
+
         let third = send_query(place.udp, &build_query("slow.example.", Rtype::A)).await;
         assert_eq!(third.header().rcode(), Rcode::SERVFAIL);
         assert_eq!(
@@ -405,6 +419,7 @@ fn records_follow_routing_table_updates() {
 #[test]
 fn tcp_serves_several_queries_and_closes_slow_or_oversized_clients() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
     local(|| async {
         let limits = Limits { idle: Duration::from_millis(200), connections_of_one: 3, ..Limits::default() };
         let place = open(None, limits);
@@ -418,11 +433,13 @@ fn tcp_serves_several_queries_and_closes_slow_or_oversized_clients() {
             stream.read_exact(&mut response).await.unwrap();
             assert_eq!(first(&Message::from_octets(response).unwrap()), expected);
         }
+
         // One client announces an oversized query, and one sends two bytes and then stalls.
         let mut long = tokio::net::TcpStream::connect(place.tcp).await.unwrap();
         long.write_all(&[0xff, 0xff, 1, 2]).await.unwrap();
         let mut slow = tokio::net::TcpStream::connect(place.tcp).await.unwrap();
         slow.write_all(&[0, 20, 1]).await.unwrap();
+
         // One connection beyond the per-container limit.
         let mut fourth = tokio::net::TcpStream::connect(place.tcp).await.unwrap();
         for stream in [&mut fourth, &mut long, &mut slow, &mut stream] {

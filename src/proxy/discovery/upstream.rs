@@ -57,6 +57,7 @@ impl Servers {
             Some((meta.modified().ok()?, meta.len()))
         };
         let stamps: Vec<Option<Stamp>> = self.files.iter().map(stamp).collect();
+
         let mut read = self.read.borrow_mut();
         if read.0 != stamps {
             let texts = self.files.iter().map(|file| std::fs::read_to_string(file).unwrap_or_default());
@@ -69,6 +70,7 @@ impl Servers {
             }
             *read = (stamps, servers);
         }
+
         read.1.clone()
     }
 }
@@ -93,6 +95,7 @@ pub async fn send_query(
     let mut sent = query.to_vec();
     let id: [u8; 2] = clock::random_bytes();
     sent.get_mut(..2)?.copy_from_slice(&id);
+
     let mut unable = None;
     for server in servers {
         let asked = async {
@@ -102,6 +105,7 @@ pub async fn send_query(
             }
         };
         let Ok(Ok(mut response)) = tokio::time::timeout(timeout, asked).await else { continue };
+
         let is_unable = is_server_failure(&response);
         response[..2].copy_from_slice(&query[..2]);
         if !is_unable {
@@ -109,6 +113,7 @@ pub async fn send_query(
         }
         unable.get_or_insert(response);
     }
+
     unable
 }
 
@@ -121,9 +126,11 @@ async fn query_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let any: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
+
     // The kernel picks a random source port, and from here on drops packets from other sources.
     socket.connect(server).await?;
     socket.send(query).await?;
+
     let mut buffer = vec![0; PACKET_BYTES];
     loop {
         let length = socket.recv(&mut buffer).await?;
@@ -138,6 +145,7 @@ async fn query_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
     let length = u16::try_from(query.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     stream.write_all(&[&length.to_be_bytes(), query].concat()).await?;
+
     let length = stream.read_u16().await?;
     let mut response = vec![0; usize::from(length)];
     stream.read_exact(&mut response).await?;
@@ -156,6 +164,7 @@ fn is_answer(query: &[u8], response: &[u8]) -> bool {
         return false;
     }
     let (Ok(sent), Ok(received)) = (sent.sole_question(), received.sole_question()) else { return false };
+
     sent.qtype() == received.qtype()
         && sent.qclass() == received.qclass()
         && sent.qname().name_eq(received.qname())
@@ -170,9 +179,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (one, two) = (dir.path().join("one"), dir.path().join("two"));
         std::fs::write(&one, "# hosts\nnameserver 127.0.0.53\n nameserver 10.209.0.1\nsearch lan\n").unwrap();
+
         let servers = Servers::in_files(vec![one.clone(), two.clone()], Some("10.209.0.1".parse().unwrap()));
         let now = || servers.now().iter().map(ToString::to_string).collect::<Vec<_>>();
         assert_eq!(now(), ["127.0.0.53:53"]);
+
         std::fs::write(&two, "nameserver 127.0.0.53\nnameserver 2001:db8::53\n").unwrap();
         assert_eq!(now(), ["127.0.0.53:53", "[2001:db8::53]:53"]);
         std::fs::remove_file(&one).unwrap();

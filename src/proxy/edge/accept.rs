@@ -38,6 +38,7 @@ impl AcceptLoops {
             listeners.get(address).is_some_and(|new| Arc::ptr_eq(new, running))
         });
         listeners.retain(|address, _| !self.loops.contains_key(address));
+
         for (address, listener) in listeners {
             let socket = match listener.socket_of(worker_index).try_clone().and_then(TcpListener::from_std) {
                 Ok(socket) => socket,
@@ -46,6 +47,7 @@ impl AcceptLoops {
                     continue;
                 }
             };
+
             let (worker, protocol, mut is_open) =
                 (Rc::clone(worker), listener.protocol, self.is_open.subscribe());
             let task = tokio::task::spawn_local(async move {
@@ -140,10 +142,12 @@ async fn negotiate(edge: Arc<Edge>, mut stream: TcpStream, from: IpAddr, is_tls:
             ProxyHeader::Incomplete | ProxyHeader::Invalid => return None,
         }
     }
+
     let peer = Peer::with(client, is_tls, is_trusted);
     if !is_tls {
         return Some(Negotiated::Plain(stream, peer));
     }
+
     let stream = TlsAcceptor::from(edge.tls.clone()?).accept(stream).await.ok()?;
     let is_validation = stream.get_ref().1.alpn_protocol() == Some(ACME_ALPN);
     (!is_validation).then(|| Negotiated::Tls(Box::new(stream), peer))

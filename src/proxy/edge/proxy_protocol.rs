@@ -68,6 +68,7 @@ fn parse_v1(bytes: &[u8]) -> ProxyHeader {
     let Some(end) = bytes.iter().take(V1_BYTES_MAX).position(|byte| *byte == b'\n') else {
         return if bytes.len() < V1_BYTES_MAX { ProxyHeader::Incomplete } else { ProxyHeader::Invalid };
     };
+
     let line = &bytes[..=end];
     let source = match v1::Header::try_from(line).map(|header| header.addresses) {
         Ok(v1::Addresses::Tcp4(addresses)) => Some(addresses.source_address.into()),
@@ -82,12 +83,14 @@ fn parse_v2(bytes: &[u8]) -> ProxyHeader {
     let Some(&[.., high, low]) = bytes.first_chunk::<V2_FIXED_BYTES>() else {
         return ProxyHeader::Incomplete;
     };
+
     let length = V2_FIXED_BYTES + usize::from(u16::from_be_bytes([high, low]));
     if length > HEADER_BYTES_MAX {
         return ProxyHeader::Invalid;
     }
     let Some(whole) = bytes.get(..length) else { return ProxyHeader::Incomplete };
     let Ok(header) = v2::Header::try_from(whole) else { return ProxyHeader::Invalid };
+
     let source = match (header.command, header.addresses) {
         (v2::Command::Proxy, v2::Addresses::IPv4(addresses)) => Some(addresses.source_address.into()),
         (v2::Command::Proxy, v2::Addresses::IPv6(addresses)) => Some(addresses.source_address.into()),
@@ -112,6 +115,7 @@ mod tests {
             ),
             (b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0", None),
         ];
+
         for (header, source) in cases {
             for cut in 0..header.len() {
                 assert_eq!(ProxyHeader::parse(&header[..cut]), ProxyHeader::Incomplete);

@@ -52,6 +52,7 @@ pub async fn open(worker: &Rc<Worker>, backend: &Rc<Backend>, peer: &Rc<Peer>) -
             return None;
         }
     };
+
     let (feed, raw) = Raw::new();
     let request = head::stream_request(backend.key).ok()?.map(|()| Outgoing::Raw(raw));
     let mut sender = stream.sender();
@@ -90,6 +91,7 @@ pub(super) async fn take(
     let Ok(key) = head::accept_stream(parts) else { return Err((Word::Malformed, active)) };
     let Some(backend) = worker.here(key) else { return Err((Word::Gone, active)) };
     let lease = backend.lease_stream();
+
     let app = match connect(worker, &backend).await {
         Ok(app) => app,
         Err(error) => {
@@ -97,10 +99,12 @@ pub(super) async fn take(
             return Err((Word::Unreachable, active));
         }
     };
+
     // The gate may have closed while the connection was made.
     if !backend.is_open() {
         return Err((Word::Gone, active));
     }
+
     backend.answered();
     count(&backend.requests, 1);
     let counters = Rc::clone(&worker.hop_counters);
@@ -109,10 +113,12 @@ pub(super) async fn take(
         let _held = (held, lease, active);
         carry(app, feed, body, (&counters.bytes_out, &counters.bytes_in)).await;
     });
+
     let mut response = Response::new(Reply::Raw(reply));
     *response.status_mut() = StatusCode::OK;
     *response.version_mut() = Version::HTTP_2;
     head::begins_stream(response.headers_mut());
+
     Ok(response)
 }
 
@@ -142,6 +148,7 @@ async fn from(
 ) -> io::Result<()> {
     let gone = || io::Error::from(io::ErrorKind::BrokenPipe);
     let Some(to) = feed.borrow().clone() else { return Err(gone()) };
+
     let mut buffer = BytesMut::with_capacity(BUFFER_BYTES);
     loop {
         buffer.reserve(BUFFER_BYTES);
@@ -151,6 +158,7 @@ async fn from(
             () = to.closed() => return Err(gone()),
         };
         count(bytes, length as u64);
+
         let frame = match length {
             0 => Frame::trailers(head::end_of_stream()),
             _ => Frame::data(buffer.split().freeze()),
@@ -176,5 +184,6 @@ async fn to(mut write: impl AsyncWrite + Unpin, mut body: Incoming, bytes: &Coun
             Err(_) => {}
         }
     }
+
     Err(io::ErrorKind::ConnectionReset.into())
 }

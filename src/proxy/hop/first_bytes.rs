@@ -27,12 +27,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for Heard<S> {
         let this = self.get_mut();
         let before = buf.filled().len();
         ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
+
         if buf.filled().len() > before
             && let Some(first) = this.first.take()
         {
             // The receiver may be gone.
             let _ = first.send(());
         }
+
         Poll::Ready(Ok(()))
     }
 }

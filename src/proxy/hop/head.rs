@@ -78,6 +78,7 @@ pub fn request(upstream_request: &UpstreamRequest, backend: Key) -> Result<Reque
     if let Some(protocol) = headers.remove(UPGRADE) {
         headers.insert(HOP_UPGRADE, protocol);
     }
+
     let host = headers.get(HOST).filter(|host| !host.is_empty());
     let authority = match host {
         Some(host) => Authority::try_from(host.as_bytes())?,
@@ -86,22 +87,26 @@ pub fn request(upstream_request: &UpstreamRequest, backend: Key) -> Result<Reque
             Authority::from_static(NO_HOST)
         }
     };
+
     let name = format!("{}.{}", backend.0, backend.1);
     headers.insert(HOP, HeaderValue::try_from(name)?);
     if upstream_request.settings != Settings::default() {
         headers.insert(UPSTREAM, HeaderValue::try_from(encode_settings(upstream_request.settings))?);
     }
+
     let mut uri = http::uri::Parts::default();
     uri.scheme = Some(Scheme::HTTP);
     uri.authority = Some(authority);
     uri.path_and_query = Some(
         upstream_request.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/")),
     );
+
     let mut request = Request::new(());
     *request.method_mut() = upstream_request.method.clone();
     *request.uri_mut() = Uri::from_parts(uri)?;
     *request.headers_mut() = headers;
     *request.version_mut() = Version::HTTP_2;
+
     Ok(request)
 }
 
@@ -127,6 +132,7 @@ pub fn accept(parts: &mut Parts) -> Result<Asked, &'static str> {
         return Err("unsupported method");
     }
     headers::check_length(&parts.headers)?;
+
     let nameless = parts.uri.authority().is_some_and(|authority| authority.as_str() == NO_HOST);
     let host = if nameless && !parts.headers.contains_key(HOST) {
         HeaderValue::from_static("")
@@ -134,17 +140,20 @@ pub fn accept(parts: &mut Parts) -> Result<Asked, &'static str> {
         // One Host, and the same as the authority.
         host::of_request(parts)?.authority.ok_or("no Host")?
     };
+
     let path = parts.uri.path_and_query().cloned().ok_or("no path")?;
     let asterisk = parts.method == Method::OPTIONS && path.as_str() == "*";
     if !asterisk && !path.as_str().starts_with('/') {
         return Err("the request target is not a path");
     }
+
     let upgrade = parts.headers.remove(&HOP_UPGRADE);
     let settings = parts.headers.get(UPSTREAM).map(decode_settings).unwrap_or_default();
     let trailers = parts.headers.get(TE) == Some(&TRAILERS);
     headers::remove_hop_by_hop(&mut parts.headers);
     headers::remove_ours(&mut parts.headers);
     headers::join_cookies(&mut parts.headers);
+
     if trailers {
         parts.headers.insert(TE, TRAILERS);
         parts.headers.insert(CONNECTION, HeaderValue::from_static("te"));
@@ -153,9 +162,11 @@ pub fn accept(parts: &mut Parts) -> Result<Asked, &'static str> {
         parts.headers.insert(UPGRADE, upgrade.clone());
         parts.headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
     }
+
     parts.headers.insert(HOST, host);
     parts.uri = Uri::from(path);
     parts.version = Version::HTTP_11;
+
     Ok(Asked {
         backend: (InstanceId(backend.0), u32::try_from(backend.1).map_err(|_| "no such attempt")?),
         upgrade,
@@ -301,6 +312,7 @@ mod tests {
         for (name, value) in fields {
             headers.append(*name, HeaderValue::from_static(value));
         }
+
         let method = method.parse().unwrap();
         UpstreamRequest {
             method,
@@ -332,6 +344,7 @@ mod tests {
             let upstream_request = build_request(method, uri, fields);
             let request = request(&upstream_request, TO).unwrap();
             assert!(!request.headers().contains_key(CONNECTION) && !request.headers().contains_key(UPGRADE));
+
             let mut parts = request.into_parts().0;
             let requested = accept(&mut parts).unwrap();
             assert_eq!(requested.backend, TO);
@@ -340,6 +353,7 @@ mod tests {
                 (parts.method, parts.uri.to_string(), parts.version),
                 (upstream_request.method, uri.into(), Version::HTTP_11)
             );
+
             let sorted = |headers: &HeaderMap| {
                 let mut all: Vec<_> = headers.iter().map(|(n, v)| (n.to_string(), v.clone())).collect();
                 all.sort_by(|a, b| a.0.cmp(&b.0));
@@ -388,6 +402,7 @@ mod tests {
             mark_problem(&mut headers, word, Some(version));
             assert_eq!(marked_problem(&headers), Some((word, Some(version))));
         }
+
         let mut headers = HeaderMap::new();
         assert_eq!(marked_problem(&headers), None);
         headers.insert("nodectl-problem", HeaderValue::from_static("new-word"));

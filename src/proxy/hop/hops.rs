@@ -48,6 +48,7 @@ impl Hops {
             }
             stays
         });
+
         for (node, listed) in &table.peers {
             let peer = peers.entry(*node).or_insert_with(|| {
                 let peer = Peer::new(*node);
@@ -56,6 +57,7 @@ impl Hops {
             });
             peer.update(listed);
         }
+
         for connection in self.connections.borrow().values() {
             if !table.peers.contains_key(&connection.met.node) {
                 connection.task.abort();
@@ -134,6 +136,7 @@ pub fn spawn<F: Future<Output = ()> + 'static>(
     if full || !hops.peers.borrow().contains_key(&met.node) {
         return false;
     }
+
     let number = hops.next.get();
     hops.next.set(number + 1);
     let finish = Rc::new(Notify::new());
@@ -141,6 +144,7 @@ pub fn spawn<F: Future<Output = ()> + 'static>(
         // A graceful shutdown shows the peer that none of its requests was processed.
         finish.notify_one();
     }
+
     let registration = PeerRegistration { worker: Rc::clone(worker), number };
     let task = tokio::task::spawn_local(serve(registration, Rc::clone(&finish))).abort_handle();
     hops.connections.borrow_mut().insert(number, Connection { met, finish, task });

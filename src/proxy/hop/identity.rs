@@ -81,12 +81,14 @@ impl Tls {
         if alpn != Some(b"h2") {
             return Err(refused("it does not speak HTTP/2"));
         }
+
         // TLS verified the chain; its identity must be checked here.
         let chain = chain.unwrap_or_default();
         let peer = nodectl_pki::peer_of(chain).map_err(io::Error::other)?;
         if peer.identity.role != Role::Proxy || peer.identity.cluster != self.credentials.identity().cluster {
             return Err(refused("it is not a proxy of this cluster"));
         }
+
         let own = chain.first().ok_or_else(|| refused("there is no certificate"))?;
         let (_, until) = nodectl_pki::validity_of(own).map_err(io::Error::other)?;
         let until = until.min(self.credentials.not_after());

@@ -79,6 +79,7 @@ fn server_builder() -> server::Builder<LocalExecutor> {
         .max_send_buf_size(STREAM_WINDOW as usize)
         .keep_alive_interval(KEEP_ALIVE.0)
         .keep_alive_timeout(KEEP_ALIVE.1);
+
     builder
 }
 
@@ -93,5 +94,6 @@ fn client_builder() -> client::Builder<LocalExecutor> {
         .max_send_buf_size(STREAM_WINDOW as usize)
         .keep_alive_interval(KEEP_ALIVE.0)
         .keep_alive_timeout(KEEP_ALIVE.1);
+
     builder
 }

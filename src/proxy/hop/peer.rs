@@ -170,6 +170,7 @@ impl Peer {
         if self.connections.borrow().is_empty() {
             return;
         }
+
         let now = clock::now();
         self.connections.borrow_mut().retain(|connection| {
             if connection.until <= now || !tls.is_some_and(|tls| Arc::ptr_eq(tls, &connection.tls)) {
@@ -192,6 +193,7 @@ impl Peer {
         if let Some(stream) = self.take(FEW_STREAMS) {
             return Ok(stream);
         }
+
         let _turn = match self.connecting.try_lock() {
             Ok(turn) => turn,
             // Another request is already connecting: prefer an existing connection to waiting.
@@ -200,14 +202,17 @@ impl Peer {
                 None => self.connecting.lock().await,
             },
         };
+
         // Another request may have connected meanwhile.
         if let Some(stream) = self.take(FEW_STREAMS) {
             return Ok(stream);
         }
+
         let tls = tls.ok_or(Unreachable::NoIdentity)?;
         if tls.is_expired() {
             return Err(Unreachable::Expired);
         }
+
         match self.connect(tls, connect_timeout).await {
             Ok(connection) => {
                 let connection = Rc::new(connection);
@@ -245,6 +250,7 @@ impl Peer {
                 Err(e) => error = e.into(),
             }
         }
+
         Err(error)
     }
 }
@@ -272,6 +278,7 @@ async fn connect(
     let late = |_| io::Error::from(io::ErrorKind::TimedOut);
     let stream = tokio::time::timeout(timeout, TcpStream::connect(address)).await.map_err(late)??;
     stream.set_nodelay(true)?;
+
     let socket = stream.as_fd().try_clone_to_owned()?;
     let (stream, met) =
         tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.connect(node, stream)).await.map_err(late)??;
@@ -282,10 +289,12 @@ async fn connect(
         // Errors reach the requests that are waiting for a response.
         let _ = connection.await;
     });
+
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, first_bytes).await.map_err(late)? {
         Ok(()) => {}
         Err(_) => return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "it rejected the connection")),
     }
+
     let (streams, retired, tls) = (Cell::new(0), Cell::new(false), Arc::clone(tls));
     Ok(Connection { sender, streams, tls, until: met.until, retired, socket })
 }

@@ -81,6 +81,7 @@ impl Pinger {
                 BackendLocation::Here(_) => None,
             })
             .collect();
+
         let hops = |node: &NodeId| table.peers.get(node).map(|peer| &peer.hops);
         self.watched.retain(|node, watched| {
             let keep = wanted.contains(node) && hops(node) == Some(&watched.hops);
@@ -90,6 +91,7 @@ impl Pinger {
             }
             keep
         });
+
         for node in wanted {
             let Some(hops) = hops(&node) else { continue };
             if !self.watched.contains_key(&node) {
@@ -128,6 +130,7 @@ impl PeerMonitor {
             let Ok(current) = tls.wait_for(Option::is_some).await.map(|tls| tls.clone()) else { return };
             let Some(current) = current else { continue };
             tls.mark_unchanged();
+
             match self.meet(&current).await {
                 Ok(session) => {
                     self.find(false);
@@ -138,6 +141,7 @@ impl PeerMonitor {
                 }
                 Err(error) => tracing::debug!(node = %self.node, %error, "a peer can't be reached"),
             }
+
             self.find(true);
             tokio::time::sleep(self.interval.max(AGAIN)).await;
         }
@@ -163,6 +167,7 @@ impl PeerMonitor {
                 let (stream, met) = tls.connect(self.node, stream).await?;
                 let (requests, mut connection) =
                     h2::client::handshake(stream).await.map_err(io::Error::other)?;
+
                 let ping = connection.ping_pong().ok_or(io::ErrorKind::Unsupported)?;
                 let (ended, end) = tokio::sync::oneshot::channel();
                 let task = tokio::spawn(async move {
@@ -172,14 +177,17 @@ impl PeerMonitor {
                 let mut session =
                     Session { ping, end, until: met.until, task: task.abort_handle(), _requests: requests };
                 session.ping().await?;
+
                 Ok(session)
             });
+
             match met.await {
                 Ok(Ok(session)) => return Ok(session),
                 Ok(Err(e)) => error = e,
                 Err(_) => error = io::ErrorKind::TimedOut.into(),
             }
         }
+
         Err(error)
     }
 
@@ -191,6 +199,7 @@ impl PeerMonitor {
                 _ = &mut session.end => return false,
                 changed = tls.changed() => return changed.is_ok(),
             }
+
             // Also returns at once if the connection closes.
             let answered = tokio::time::timeout(self.ping_timeout, session.ping()).await;
             if !matches!(answered, Ok(Ok(()))) {

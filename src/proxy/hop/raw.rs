@@ -68,6 +68,7 @@ async fn from(mut read: impl AsyncRead + Unpin, feed: Feed, counters: &ServiceCo
             Ok(_) => Ok(buffer.split().freeze()),
             Err(error) => Err(error),
         };
+
         let broke = bytes.as_ref().err().map(io::Error::kind);
         count(&counters.bytes_in, bytes.as_ref().map_or(0, Bytes::len) as u64);
         if feed.send(bytes.map(Frame::data)).await.is_err() {

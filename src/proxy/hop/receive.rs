@@ -116,6 +116,7 @@ async fn handle(
         let taken = bytes::take(&worker, &parts, body, Rc::clone(&sender), active).await;
         return Ok(taken.unwrap_or_else(|(word, active)| speak(&worker, word, active)));
     }
+
     let requested = match head::accept(&mut parts) {
         Ok(requested) => requested,
         Err(reason) => {
@@ -123,10 +124,12 @@ async fn handle(
             return Ok(speak(&worker, Word::Malformed, active));
         }
     };
+
     // Check the gate before reading any of the body.
     let Some(backend) = worker.here(requested.backend) else {
         return Ok(speak(&worker, Word::Gone, active));
     };
+
     let counters = Rc::clone(&worker.hop_counters);
     let (upload, raw) = if requested.upgrade.is_some() {
         (None, Some(body))
@@ -136,6 +139,7 @@ async fn handle(
         let upload = Upload::new(body, Rc::clone(&counters), Rc::clone(&worker.kept_bytes));
         (Some(Rc::new(upload)), None)
     };
+
     let http::request::Parts { method, uri, headers, .. } = parts;
     let upstream_request = UpstreamRequest {
         method,
@@ -146,6 +150,7 @@ async fn handle(
         settings: requested.settings,
         ..UpstreamRequest::default()
     };
+
     let backends = Balance::of_one(backend);
     Ok(match exchange(&worker, Backends::Fixed(&backends), &counters, &upstream_request, None).await {
         Ok(exchanged) => answer(&worker, &sender, exchanged, raw, active),
@@ -174,6 +179,7 @@ fn answer(
         let download = Download::new((Vec::new(), body), source, lease, counters, active);
         return Response::from_parts(parts, Reply::Download(download));
     }
+
     // An app that switches protocols without being asked is broken.
     let Some(body) = raw else { return speak(worker, Word::Broken, active) };
     let app = hyper::upgrade::on(&mut response);
@@ -181,10 +187,12 @@ fn answer(
     (parts.status, parts.version) = (StatusCode::OK, Version::HTTP_2);
     parts.extensions = http::Extensions::new();
     parts.headers.remove(CONNECTION);
+
     let protocol = parts.headers.remove(UPGRADE).unwrap_or_else(|| HeaderValue::from_static(""));
     head::upgraded(&mut parts.headers, protocol);
     let (feed, reply) = Raw::new();
     carry(app, feed, body, counters, (Rc::clone(sender), lease, active));
+
     Response::from_parts(parts, Reply::Raw(reply))
 }
 

@@ -37,6 +37,7 @@ pub async fn attempt(
         tracing::debug!(%error, "a request cannot be represented in HTTP/2");
         Failure::Final(Problem::Malformed("its target or host can't be passed on"))
     })?;
+
     let tls = worker.hops.tls();
     let connected = peer.stream(tls.as_ref(), limits.connect_timeout);
     let stream = tokio::select! {
@@ -49,6 +50,7 @@ pub async fn attempt(
             upstream_request.record_cause(format!("could not reach the instance's node: {error}"))
         })
         .map_err(|error| unreachable(peer, &error))?;
+
     let (feed, body) = match upstream_request.upgrade {
         true => {
             let (feed, raw) = Raw::new();
@@ -57,6 +59,7 @@ pub async fn attempt(
         false => (None, upstream_request.body()),
     };
     count(&backend.requests, 1);
+
     let request = request.map(|()| body);
     let mut sender = stream.sender();
     let mut sent = std::pin::pin!(in_time(
@@ -77,6 +80,7 @@ pub async fn attempt(
             if let Some(cause) = head::cause(response.headers()) {
                 upstream_request.record_cause(cause);
             }
+
             let mut response = read(&backend, worker, response)?;
             let held = match upstream_request.may_happen_twice()
                 && !upstream_request.upgrade
@@ -125,6 +129,7 @@ async fn whole_if_short(
             held.push(data);
         }
     }
+
     Ok(held)
 }
 
@@ -157,6 +162,7 @@ pub(super) fn read(
         backend.answered();
         return Ok(response);
     };
+
     Err(match word {
         Word::Gone => {
             // The node-local part of a version is not comparable between nodes.
@@ -192,6 +198,7 @@ pub(super) fn broken(
         stream.retire();
         return Failure::Closed;
     }
+
     // RFC 9113 §8.7.
     if h2(&error).is_some_and(|error| error.reason() == Some(h2::Reason::REFUSED_STREAM)) {
         return Failure::NotSent(Problem::Unreachable);
@@ -202,6 +209,7 @@ pub(super) fn broken(
     if peer.failed() {
         tracing::debug!(node = %peer.node, %error, "a peer broke a connection");
     }
+
     Failure::Broken(By::Node)
 }
 

@@ -98,11 +98,13 @@ impl ReplayBuffer {
         if !self.whole {
             return;
         }
+
         let length = frame.data_ref().map_or(0, Bytes::len);
         if self.bytes + length > REPLAY_BYTES || self.in_all.get() + length > REPLAY_BYTES_IN_ALL {
             self.whole = false;
             return self.forget();
         }
+
         self.bytes += length;
         self.in_all.set(self.in_all.get() + length);
         if let Some(data) = frame.data_ref() {
@@ -228,6 +230,7 @@ impl Body for Outgoing {
         if *attempt != upload.attempt.get() {
             return Poll::Ready(Some(Err(Cut::Abandoned)));
         }
+
         let again = upload.kept.borrow().pieces.get(upload.next.get()).cloned();
         if let Some(piece) = again {
             upload.next.set(upload.next.get() + 1);
@@ -239,11 +242,13 @@ impl Body for Outgoing {
                 Piece::Trailers(trailers) => Frame::trailers(trailers),
             })));
         }
+
         let frame = ready!(Pin::new(&mut *upload.body.borrow_mut()).poll_frame(cx));
         let frame = frame.map(|frame| frame.map(passed));
         upload.touched.set(true);
         upload.progress_ms.set(tick::now_ms());
         upload.broken.set(matches!(frame, Some(Err(_))) || upload.is_broken());
+
         if let Some(Ok(frame)) = &frame {
             let mut kept = upload.kept.borrow_mut();
             kept.keep(frame);
@@ -252,6 +257,7 @@ impl Body for Outgoing {
                 *sent += data.len() as u64;
                 count(&upload.counters.bytes_in, data.len() as u64);
             }
+
             if *sent > upload.max_bytes {
                 upload.too_large.set(true);
                 upload.broken.set(true);
@@ -259,6 +265,7 @@ impl Body for Outgoing {
                 return Poll::Ready(Some(Err(Cut::TooLarge)));
             }
         }
+
         Poll::Ready(frame.map(|frame| frame.map_err(Cut::from)))
     }
 
@@ -371,6 +378,7 @@ impl Download {
         {
             return;
         }
+
         if sender.is_ready() {
             lease.backend().give_back(sender);
         } else if !sender.is_closed() {
@@ -429,6 +437,7 @@ impl Body for Reply {
                     download.count(&data);
                     return Poll::Ready(Some(Ok(Frame::data(data))));
                 }
+
                 let frame = ready!(Pin::new(&mut download.body).poll_frame(cx));
                 match &frame {
                     Some(Ok(frame)) => {
@@ -443,6 +452,7 @@ impl Body for Reply {
                         download.source = None;
                     }
                 }
+
                 Poll::Ready(frame.map(|frame| frame.map(passed).map_err(Cut::from)))
             }
         }

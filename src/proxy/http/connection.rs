@@ -43,6 +43,7 @@ pub async fn serve<S: Transport>(
         },
         () = finish.notified() => return,
     };
+
     let worker = Rc::clone(&registration.worker);
     let client = Rc::new(Client { peer, watched: Arc::clone(&watched), inside, _registration: registration });
     let io = TokioIo::new(Guard::new(stream, prefix, !is_http2, watched));
@@ -115,6 +116,7 @@ fn http2_builder() -> http2::Builder<LocalExecutor> {
         .max_send_buf_size(256 * 1024)
         .keep_alive_interval(Duration::from_secs(30))
         .keep_alive_timeout(Duration::from_secs(20));
+
     builder
 }
 

@@ -63,6 +63,7 @@ pub async fn handle(
     {
         return Ok(pages::plain_text(status, text, active));
     }
+
     let origin = client.peer.origin(&parts.headers, |ip| worker.edge().is_trusted(ip));
     let mut response = match find_route(&worker, &client, &parts, origin, number) {
         Ok((host, route)) => {
@@ -72,6 +73,7 @@ pub async fn handle(
             active.belongs_to(&service.counters);
             active.log =
                 Some(service.log.begin(&parts, &host.name, id.as_bytes(), origin, began, only_failures));
+
             let call = Call { worker: &worker, client: &client, route: &route, origin, number, began };
             let admitted = match route.is_plain {
                 true => Ok(()),
@@ -87,6 +89,7 @@ pub async fn handle(
             };
             response.headers_mut().entry(X_REQUEST_ID).or_insert(id);
             route.edit_response(response.headers_mut(), origin);
+
             response
         }
         Err(problem) => {
@@ -94,6 +97,7 @@ pub async fn handle(
             problem.response(active)
         }
     };
+
     if is_http2 {
         response.headers_mut().remove(CONNECTION);
     }
@@ -118,14 +122,17 @@ fn find_route(
     if parts.headers.get(EXPECT).is_some_and(|e| !e.as_bytes().eq_ignore_ascii_case(b"100-continue")) {
         return Err(Problem::ExpectationRefused);
     }
+
     let host = host::of_request(parts).map_err(Problem::Malformed)?;
     if parts.version >= Version::HTTP_2 {
         headers::check_length(&parts.headers).map_err(Problem::Malformed)?;
     }
+
     // No host is known before the first table arrives.
     let table = worker.table().ok_or(Problem::NothingReady)?;
     let path = path::normalize(parts.uri.path());
     let request = facts(parts, &host, &path);
+
     let draw = |route: &Route| route.draws(origin.ip, || worker.random());
     let route = match client.inside.as_ref().map(|entered| (entered, table.inside(entered.number))) {
         None => table.find(&request, draw)?,
@@ -171,11 +178,13 @@ impl Call<'_> {
         if self.route.options().max_body_bytes.is_some_and(|max| body.size_hint().lower() > max) {
             return Err(Problem::BodyTooLarge);
         }
+
         if let Some(target) = self.route.matcher.rewritten_target(&request) {
             parts.uri = target
                 .try_into()
                 .map_err(|_| Problem::Malformed("its rewritten target is not a valid URL"))?;
         }
+
         Ok(())
     }
 
@@ -195,18 +204,22 @@ impl Call<'_> {
         let (options, service) = (self.route.options(), &self.route.service);
         let settings = upstream::Settings::new(options, &parts);
         let has_body = !body.is_end_stream();
+
         // A body before an upgrade is valid but unheard of, and mixes two framings: no upgrade then.
         let protocol = headers::wanted_upgrade(&parts).filter(|_| !has_body);
         let upgrade = protocol.is_some();
         headers::prepare_request(&mut parts, host, &self.client.peer, self.origin, protocol, id);
+
         let had = service.cookie.as_ref().and_then(|name| sticky::release(&parts.headers, name));
         let pinned = options.sticky.then(|| sticky::instance(&parts.headers, &service.key)).flatten();
         self.route.edit_request(&mut parts, || self.worker.random());
+
         let upload = has_body.then(|| {
             let upload = Upload::new(body, Rc::clone(&service.counters), Rc::clone(&self.worker.kept_bytes));
             Rc::new(upload.limited_to(options.max_body_bytes))
         });
         let Parts { method, uri, headers, .. } = parts;
+
         UpstreamRequest {
             method,
             uri,
@@ -230,10 +243,12 @@ impl Call<'_> {
         if let Some(log) = &mut active.log {
             log.note_trace(&request.headers);
         }
+
         // The rare paths are boxed, so that they do not enlarge the future of every request.
         if worker.is_crowded_by(&service.counters) && Box::pin(worker.turns_away(&service.counters)).await {
             return self.refuse(&Problem::Crowded, None, active);
         }
+
         let unanswered = InFlightGuard::new(&service.counters);
         let result = if service.queue.moves() {
             Err(Failed { problem: Problem::NothingReady, sent: false, nobody_left: true })
@@ -250,6 +265,7 @@ impl Call<'_> {
             unanswered.answered();
         }
         active.record(|outcome| outcome.backend = request.last_backend.get());
+
         let problem = match (result, &request.upload) {
             (_, Some(_)) if watched.broke_body_of(self.number) => BROKEN_BODY,
             (_, Some(upload)) if upload.is_too_large() => Problem::BodyTooLarge,
@@ -259,6 +275,7 @@ impl Call<'_> {
                 return self.respond(request, exchanged, on_upgrade.filter(|_| request.upgrade), active);
             }
         };
+
         self.refuse(&problem, request.cause.take(), active)
     }
 
@@ -277,6 +294,7 @@ impl Call<'_> {
             outcome.status = Some(status.as_u16());
             outcome.cause = status.is_server_error().then(|| "the app returned this status".to_owned());
         });
+
         let (instance, release) = (exchanged.lease.backend().key.0, exchanged.lease.backend().release);
         let mut response = answer(self.client, service, exchanged, on_upgrade, active);
         service.counters.answered(response.status(), now - self.began);
@@ -292,6 +310,7 @@ impl Call<'_> {
         if options.compress && request.method != http::Method::HEAD {
             response = compress::apply(&request.headers, response);
         }
+
         response
     }
 
@@ -306,6 +325,7 @@ impl Call<'_> {
             }
             active.record(|outcome| outcome.cause = Some(cause));
         }
+
         problem.response(active)
     }
 }
@@ -330,6 +350,7 @@ fn answer(
         hop::carry(on_upgrade, feed, body, counters, (Rc::clone(client), lease, source, active));
         return changing_over(client, parts, protocol);
     }
+
     let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     headers::prepare_response(response.headers_mut(), upgraded);
     if upgraded {
@@ -341,6 +362,7 @@ fn answer(
         tunnel::spawn(on_upgrade, backend, counters, (Rc::clone(client), lease, active));
         return changing_over(client, parts, protocol);
     }
+
     let (mut parts, body) = response.into_parts();
     parts.version = Version::HTTP_11;
     parts.extensions.clear();
@@ -358,9 +380,11 @@ fn changing_over(
     parts.extensions.clear();
     parts.headers.insert(UPGRADE, protocol);
     parts.headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+
     let reply = Reply::Empty { _active: Active::new(Arc::clone(&client.watched)) };
     client.watched.request_begins();
     // Must happen before the client can see the 101 and start sending non-HTTP bytes.
     client.watched.becomes_raw();
+
     Response::from_parts(parts, reply)
 }

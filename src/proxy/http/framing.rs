@@ -110,6 +110,7 @@ impl Scanner {
                 }
             };
         }
+
         Ok(())
     }
 
@@ -119,12 +120,14 @@ impl Scanner {
         if self.to_escape.is_empty() {
             return None;
         }
+
         let (mut escaped, mut from) = (Vec::new(), 0);
         for at in std::mem::take(&mut self.to_escape) {
             escaped.extend_from_slice(&scanned[from..at]);
             escaped.extend_from_slice(percent_encoding::percent_encode_byte(scanned[at]).as_bytes());
             from = at + 1;
         }
+
         escaped.extend_from_slice(&scanned[from..]);
         Some(escaped)
     }
@@ -154,6 +157,7 @@ impl Scanner {
             self.carry.extend_from_slice(rest);
             return Ok(bytes.len());
         };
+
         self.note_unescaped(&rest[..length], from);
         let at = from + length;
         let checked = if self.carry.is_empty() {
@@ -167,6 +171,7 @@ impl Scanner {
             checked
         };
         checked.map_err(|reason| Violation { at, in_body, why: reason })?;
+
         Ok(at + 1)
     }
 
@@ -174,6 +179,7 @@ impl Scanner {
         if self.state != State::Start {
             return;
         }
+
         for (at, byte) in part_of_line.iter().enumerate() {
             match (byte, self.head.in_query) {
                 (b'?', _) => self.head.in_query = true,
@@ -207,6 +213,7 @@ impl Scanner {
             _ if line.is_empty() => self.state = self.end_of_head()?,
             _ => self.head.take(line)?,
         }
+
         Ok(())
     }
 
@@ -221,6 +228,7 @@ impl Scanner {
         if head.chunked && head.version_1_0 {
             return Err("Transfer-Encoding in HTTP/1.0");
         }
+
         self.heads += 1;
         Ok(match head.length {
             _ if head.chunked => State::ChunkSize { size: 0, digits: 0 },
@@ -284,6 +292,7 @@ impl Head {
             }
             _ => {}
         }
+
         Ok(())
     }
 }
@@ -311,6 +320,7 @@ fn request_line(line: &[u8]) -> Result<bool, Refused> {
     if target.is_empty() || target.iter().any(u8::is_ascii_control) {
         return Err("invalid characters in the request target");
     }
+
     match version {
         b"HTTP/1.1" => Ok(false),
         b"HTTP/1.0" => Ok(true),
@@ -329,6 +339,7 @@ fn field(line: &[u8]) -> Result<(&[u8], &[u8]), Refused> {
     if value.iter().any(|b| (*b < b' ' && *b != b'\t') || *b == 0x7f) {
         return Err("a control character in a field value");
     }
+
     let end = value.iter().rposition(|b| !matches!(b, b' ' | b'\t')).map_or(0, |last| last + 1);
     let start = value[..end].iter().position(|b| !matches!(b, b' ' | b'\t')).unwrap_or(end);
     Ok((name, &value[start..end]))
@@ -346,6 +357,7 @@ fn is_token(byte: u8) -> bool {
         }
         table
     };
+
     TOKEN[byte as usize]
 }
 
@@ -447,6 +459,7 @@ mod tests {
             "GET / HTTP/1.0\r\n\r\n",
             "OPTIONS * HTTP/1.1\r\nHost:\r\nX: \t caf\u{e9} \r\n\r\n",
         );
+
         let mut scanner = Scanner::default();
         assert_eq!(scanner.scan(several.as_bytes()), Ok(()));
         assert_eq!((scanner.heads(), scanner.position()), (5, Position::Between));

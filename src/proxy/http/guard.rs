@@ -197,6 +197,7 @@ impl<S: Transport> Guard<S> {
         if !http1 {
             watched.phase.store(0, Relaxed);
         }
+
         Self {
             stream: Some(stream),
             prefix,
@@ -217,6 +218,7 @@ impl<S: Transport> Guard<S> {
         if self.watched.raw.load(Relaxed) {
             return;
         }
+
         let fresh = &mut buf.filled_mut()[before..];
         match scanner.scan(fresh) {
             Ok(()) => self.watched.read_something(scanner.position()),
@@ -230,11 +232,13 @@ impl<S: Transport> Guard<S> {
                 buf.set_filled(before + violation.at + 1);
             }
         }
+
         if let Some(escaped) = scanner.escape_targets(&buf.filled()[before..]) {
             self.scanned = escaped;
             buf.set_filled(before);
             take_into(&mut self.scanned, buf);
         }
+
         if self.refused {
             self.scanned.extend_from_slice(b"\r\n\r\n");
         }
@@ -248,12 +252,14 @@ impl<S: Transport> AsyncRead for Guard<S> {
             take_into(&mut this.scanned, buf);
             return Poll::Ready(Ok(()));
         }
+
         let before = buf.filled().len();
         if this.prefix.is_empty() {
             ready!(this.stream().poll_read(cx, buf))?;
         } else {
             take_into(&mut this.prefix, buf);
         }
+
         this.check(buf, before);
         Poll::Ready(Ok(()))
     }

@@ -71,6 +71,7 @@ pub fn prepare_request(
     let headers = &mut parts.headers;
     remove_hop_by_hop(headers);
     remove_claims(headers, peer.is_trusted);
+
     if parts.version >= Version::HTTP_2 {
         join_cookies(headers);
     }
@@ -82,6 +83,7 @@ pub fn prepare_request(
         headers.insert(UPGRADE, upgrade);
         headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
     }
+
     let authority = host.authority.unwrap_or_else(|| HeaderValue::from_static(""));
     headers.reserve(ADDED_HEADERS);
     peer.set_headers(headers, origin, authority.clone());
@@ -149,6 +151,7 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
             found[at] = true;
         }
     }
+
     if found[0] {
         remove_listed(headers);
     }
@@ -185,6 +188,7 @@ fn remove_listed(headers: &mut HeaderMap) {
         })
         .filter_map(|name| name.parse().ok())
         .collect();
+
     for name in listed {
         // A client may not remove framing headers: without its length, the message would end elsewhere.
         if name != header::CONTENT_LENGTH && name != HOST {
@@ -217,6 +221,7 @@ fn remove_claims(headers: &mut HeaderMap, is_trusted: bool) {
             _ => false,
         }
     };
+
     let claims: Vec<HeaderName> = headers.keys().filter(is_claim).cloned().collect();
     for name in claims {
         headers.remove(name);
@@ -281,6 +286,7 @@ mod tests {
         assert_eq!(text(&parts, "forwarded"), ["for=192.0.2.1;proto=http"]);
         assert_eq!(text(&parts, "x-request-id"), ["theirs"]);
         assert_eq!(text(&parts, "x-original-filename"), ["stays"]);
+
         let spoofed =
             parts.headers.values().any(|value| value.as_bytes().windows(7).any(|w| w == b"6.6.6.6"));
         assert!(!spoofed, "{:?}", parts.headers);
@@ -305,11 +311,13 @@ mod tests {
                 .header("http2-settings", "x")
                 .header("expect", "100-continue"),
         );
+
         for gone in
             ["connection", "x-secret", "x-more", "keep-alive", "proxy-connection", "te", "upgrade", "expect"]
         {
             assert!(!parts.headers.contains_key(gone), "{gone}");
         }
+
         assert_eq!(text(&parts, "content-length"), ["3"]);
         assert_eq!(text(&parts, "host"), ["a"]);
     }
@@ -324,6 +332,7 @@ mod tests {
             (text(&parts, "upgrade"), text(&parts, "connection")),
             (vec!["websocket"], vec!["upgrade"])
         );
+
         let parts = prepared(asked("websocket, h2c"));
         assert_eq!((text(&parts, "upgrade"), text(&parts, "connection")), (vec![], vec![]));
         let parts = prepared(Request::get("/").header("host", "a").header("te", "trailers, deflate"));

@@ -22,11 +22,13 @@ pub fn of_request(parts: &Parts) -> Result<Host, &'static str> {
     if given.next().is_some() {
         return Err("more than one Host");
     }
+
     let authority = match (parts.uri.authority(), header) {
         (Some(authority), header) => {
             if parts.version < Version::HTTP_2 && !matches!(parts.uri.scheme_str(), Some("http" | "https")) {
                 return Err("unsupported scheme in the request target");
             }
+
             let value =
                 HeaderValue::from_str(authority.as_str()).map_err(|_| "invalid characters in the host")?;
             // In HTTP/1 a proxy ignores `Host` when the target has a host; in HTTP/2 the two must agree.
@@ -35,12 +37,14 @@ pub fn of_request(parts: &Parts) -> Result<Host, &'static str> {
             {
                 return Err("Host and :authority differ");
             }
+
             value
         }
         (None, Some(header)) => header.clone(),
         (None, None) if parts.version >= Version::HTTP_11 => return Err("no Host"),
         (None, None) => return Ok(Host { name: String::new(), authority: None }),
     };
+
     let text = authority.to_str().map_err(|_| "invalid characters in the host")?;
     let name = normal_host(text).ok_or("invalid Host header")?.into_owned();
     Ok(Host { name, authority: Some(authority) })

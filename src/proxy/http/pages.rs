@@ -118,12 +118,14 @@ impl Problem {
             (outcome.status, outcome.bytes) = (Some(status.as_u16()), page.len() as u64);
             outcome.cause = outcome.cause.take().or_else(|| self.cause().map(str::to_owned));
         });
+
         let mut response = Response::new(Reply::Page { page: Some(Bytes::from(page)), _active: active });
         *response.status_mut() = status;
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+
         headers.extend(match self {
             Problem::NothingReady | Problem::Crowded => Some((RETRY_AFTER, HeaderValue::from(1))),
             Problem::Maintenance(_) => Some((RETRY_AFTER, HeaderValue::from(60))),
@@ -135,12 +137,14 @@ impl Problem {
             )),
             _ => None,
         });
+
         if matches!(
             self,
             Problem::Malformed(_) | Problem::MethodRefused | Problem::Crowded | Problem::BodyTooLarge
         ) {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
+
         response
     }
 }
@@ -166,6 +170,7 @@ fn escape(text: &str) -> String {
             c => escaped.push(c),
         }
     }
+
     escaped
 }
 

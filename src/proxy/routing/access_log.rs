@@ -164,13 +164,16 @@ impl AccessLog {
             header(REFERER),
         ]
         .map(|field| &field[..field.len().min(MAX_FIELD_BYTES)]);
+
         let mut text = self.spare.take();
         text.clear();
         text.reserve_exact(fields.iter().map(|field| field.len() + 1).sum());
+
         for field in fields {
             text.extend_from_slice(field);
             text.push(b'\n');
         }
+
         let (log, version) = (Rc::clone(self), request.version);
         Box::new(Pending { log, began, origin, version, text, only_failures, outcome: Outcome::default() })
     }
@@ -226,6 +229,7 @@ impl Drop for Pending {
         if self.only_failures && self.outcome.cause.is_none() {
             return;
         }
+
         self.log.push(Record {
             at_unix_nanos: now_unix_nanos(),
             duration: self.began.elapsed(),
@@ -253,6 +257,7 @@ impl Record {
             "release": backend.map(|(_, release)| release.0),
             "cause": cause,
         });
+
         for (name, value) in TEXT_FIELDS.into_iter().zip(self.text.split(|byte| *byte == b'\n')) {
             json[name] = (!value.is_empty()).then(|| String::from_utf8_lossy(value)).into();
         }

@@ -35,12 +35,14 @@ pub async fn check(
     if is_cached() {
         return Ok(());
     }
+
     let permit = tokio::time::timeout(MAX_QUEUE_TIME, VERIFIER.acquire()).await;
     let permit = permit.map_err(|_| Problem::RateLimited(MAX_QUEUE_TIME))?;
     // A browser sends many requests at once, and the first of them may have finished meanwhile.
     if is_cached() {
         return Ok(());
     }
+
     let verify = move || {
         let _permit = permit;
         bcrypt::verify(password, &hash)
@@ -48,12 +50,14 @@ pub async fn check(
     if !matches!(tokio::task::spawn_blocking(verify).await, Ok(Ok(true))) || known.is_none() {
         return Err(Problem::Unauthorized);
     }
+
     VERIFIED.with_borrow_mut(|verified| {
         if verified.len() >= MAX_CACHED {
             verified.clear();
         }
         verified.insert(digest);
     });
+
     Ok(())
 }
 

@@ -30,16 +30,19 @@ pub fn apply(request: &HeaderMap, mut response: Response<Reply>) -> Response<Rep
     {
         return response;
     }
+
     let headers = response.headers_mut();
     headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     headers.remove(CONTENT_LENGTH);
     headers.remove(ACCEPT_RANGES);
+
     // A strong tag promises identical bytes (RFC 9110 §8.8.1).
     if let Some(tag) = headers.get_mut(ETAG).filter(|tag| !tag.as_bytes().starts_with(b"W/"))
         && let Ok(weak) = HeaderValue::from_bytes(&[b"W/", tag.as_bytes()].concat())
     {
         *tag = weak;
     }
+
     let encoder = Some(GzEncoder::new(Vec::new(), Compression::new(LEVEL)));
     response.map(|inner| Reply::Gzip(Box::new(Gzip { inner, encoder, needs_flush: false, trailers: None })))
 }
@@ -50,6 +53,7 @@ fn is_compressible(response: &Response<Reply>) -> bool {
     let media_type = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     let is_text = media_type.starts_with("text/")
         || ["json", "xml", "javascript", "/wasm", "/ttf", "/otf"].iter().any(|end| media_type.ends_with(end));
+
     is_text
         && media_type != "text/event-stream"
         && !media_type.starts_with("application/grpc")
@@ -107,6 +111,7 @@ impl Gzip {
                     (self.trailers, is_complete) = (trailers, true);
                 }
             }
+
             let output = std::mem::take(encoder.get_mut());
             if is_complete {
                 self.encoder = None;
@@ -115,6 +120,7 @@ impl Gzip {
                 return Poll::Ready(Some(Ok(Frame::data(output.into()))));
             }
         }
+
         Poll::Ready(self.trailers.take().map(Ok))
     }
 }

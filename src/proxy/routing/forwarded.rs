@@ -57,12 +57,14 @@ impl Peer {
         if !self.is_trusted {
             return origin;
         }
+
         for address in chain(headers, X_FORWARDED_FOR, "for").into_iter().rev().map_while(parse_address) {
             origin.ip = address;
             if !is_trusted(address) {
                 break;
             }
         }
+
         if let Some(scheme) = chain(headers, X_FORWARDED_PROTO, "proto").first() {
             origin.is_https = scheme.eq_ignore_ascii_case("https") || scheme.eq_ignore_ascii_case("wss");
         }
@@ -80,6 +82,7 @@ impl Peer {
             headers.insert(FORWARDED, self.forwarded.clone());
             return;
         }
+
         let client = ascii(origin.ip.to_string());
         // Most proxies send only one of the two conventions. An app that reads the other must see the same client.
         if origin.ip != self.direct.ip {
@@ -88,6 +91,7 @@ impl Peer {
         if origin != self.direct {
             headers.entry(FORWARDED).or_insert_with(|| origin.forwarded_element());
         }
+
         extend_list(headers, X_FORWARDED_FOR, &self.ip);
         extend_list(headers, FORWARDED, &self.forwarded);
         if origin.ip != self.direct.ip || !headers.contains_key(X_REAL_IP) {
@@ -109,6 +113,7 @@ fn chain<'a>(headers: &'a HeaderMap, name: HeaderName, parameter: &str) -> Vec<&
     if headers.contains_key(&name) {
         return items(name).collect();
     }
+
     let pairs =
         items(FORWARDED).flat_map(|element| element.split(';')).filter_map(|pair| pair.split_once('='));
     pairs

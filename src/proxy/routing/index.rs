@@ -42,6 +42,7 @@ impl Index {
                 }
             };
             paths.is_exclusive |= !rule.to.app.tenant.is_default();
+
             match rule.path.strip_suffix('/').unwrap_or(&rule.path) {
                 "" => paths.root.push(position),
                 prefix => {
@@ -50,6 +51,7 @@ impl Index {
                 }
             }
         }
+
         index
     }
 
@@ -60,6 +62,7 @@ impl Index {
             let limit = best.unwrap_or(usize::MAX);
             best = positions.iter().copied().take_while(|at| *at < limit).find(|at| accepts(*at)).or(best);
         };
+
         let mut is_exclusive = None;
         let mut visit = |paths: &Paths| {
             if *is_exclusive.get_or_insert(paths.is_exclusive) == paths.is_exclusive {
@@ -69,6 +72,7 @@ impl Index {
         if let Some(paths) = self.exact.get(host) {
             visit(paths);
         }
+
         for start in host.len().saturating_sub(self.longest_wildcard).max(1)..host.len() {
             if host.as_bytes()[start] == b'.'
                 && let Some(paths) = self.wildcard.get(&host[start..])
@@ -76,6 +80,7 @@ impl Index {
                 visit(paths);
             }
         }
+
         visit(&self.any_host);
         best
     }

@@ -37,6 +37,7 @@ impl InternalRoutes {
         public.retain(|route| route.options().redirect.is_none());
         let is_catch_all =
             |route: &Route| route.matcher.rule.path == "/" && !route.options().has_conditions();
+
         // `APP.internal` stands for the main process, so a host that belongs to another one says nothing about it.
         let foreign = public
             .iter()
@@ -48,6 +49,7 @@ impl InternalRoutes {
         };
         let by_path =
             public.iter().filter(|route| !is_catch_all(route) && !is_foreign(route)).cloned().collect();
+
         let direct = services.iter().map(|service| {
             let own = public.iter().filter(|route| Rc::ptr_eq(&route.service, service));
             let widest =
@@ -60,6 +62,7 @@ impl InternalRoutes {
                 Rule { host: None, path: "/".into(), to: service.key.clone(), options: Arc::new(options) };
             Rc::new(Route::new(rule, Rc::clone(service)))
         });
+
         let direct = direct.collect();
         Self { app: app.clone(), main, public, by_path, direct }
     }
@@ -98,6 +101,7 @@ impl InternalRoutes {
                 return found.ok_or_else(|| Problem::Misdirected { host: request.host.to_owned() });
             }
         };
+
         found.ok_or_else(|| Problem::NoRule { host: request.host.to_owned() })
     }
 }

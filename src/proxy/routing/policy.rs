@@ -53,6 +53,7 @@ impl Route {
         {
             return Err(Problem::Forbidden);
         }
+
         // Before authentication, so that no browser is asked for a password over plain HTTP.
         if options.redirects_to_https()
             && !origin.is_https
@@ -64,9 +65,11 @@ impl Route {
                 location: https_url(request, port),
             });
         }
+
         if let Some(maintenance) = &options.maintenance {
             return Err(Problem::Maintenance(maintenance.clone()));
         }
+
         // Before authentication too, so that it limits password guesses.
         if let Some(limit) = options.rate_limit {
             rate_limit::take(self.parsed().id, origin.ip, limit).map_err(Problem::RateLimited)?;
@@ -74,6 +77,7 @@ impl Route {
         if !options.basic_auth.is_empty() {
             Box::pin(basic_auth::check(&options.basic_auth, request.headers.get(AUTHORIZATION))).await?;
         }
+
         match self.matcher.redirect_location(request) {
             Some(location) => {
                 let status = options.redirect_status.and_then(|status| StatusCode::from_u16(status).ok());
@@ -92,6 +96,7 @@ impl Route {
         {
             parts.headers.insert(X_FORWARDED_PREFIX, prefix);
         }
+
         if options.trace {
             trace::start_if_missing(&mut parts.headers, random);
         }
@@ -105,6 +110,7 @@ impl Route {
         if options.hsts.is_none() && options.response_headers.is_empty() {
             return;
         }
+
         let parsed = self.parsed();
         // RFC 6797 §7.2: never over plain HTTP.
         if let Some(hsts) = parsed.hsts.as_ref().filter(|_| origin.is_https) {
@@ -121,6 +127,7 @@ impl Route {
                 let value = value.as_ref().map(|text| HeaderValue::from_bytes(text.as_bytes()));
                 Some((name.parse().ok()?, value.transpose().ok()?))
             };
+
             let conditions = (
                 &options.path_suffix,
                 &options.path_regex,
@@ -129,6 +136,7 @@ impl Route {
                 &options.query,
             );
             let identity = serde_json::to_string(&(&rule.to, &rule.path, conditions)).unwrap_or_default();
+
             Box::new(Parsed {
                 id: stable_hash(&identity),
                 allow: options.allow.iter().filter_map(|network| network.parse().ok()).collect(),

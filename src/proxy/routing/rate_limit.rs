@@ -44,6 +44,7 @@ impl Shard {
         if self.0.len() >= MAX_CLIENTS_PER_SHARD {
             self.evict();
         }
+
         let interval = Duration::from_millis(limit.period_ms) / limit.requests.max(1);
         let refilled_at = self.0.entry(key).or_insert(now);
         let debt = refilled_at.saturating_duration_since(now) + interval;
@@ -51,6 +52,7 @@ impl Shard {
         if !wait.is_zero() {
             return Err(wait);
         }
+
         *refilled_at = now + debt;
         Ok(())
     }

@@ -26,6 +26,7 @@ pub fn server_config(
         config.cert_resolver = resolver;
         return Ok(config);
     }
+
     let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
@@ -34,5 +35,6 @@ pub fn server_config(
         vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec(), ACME_ALPN.to_vec()];
     config.ticketer = Ticketer::new()?;
     config.session_storage = ServerSessionMemoryCache::new(CACHED_SESSIONS);
+
     Ok(config)
 }

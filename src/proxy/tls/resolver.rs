@@ -44,12 +44,14 @@ impl CertificateResolver {
                 tracing::error!(%error, ?certificate, "could not load a certificate");
             }
         }
+
         for candidates in resolver.by_name.values_mut() {
             // ECDSA signs much faster than RSA.
             candidates.sort_by_key(|one| {
                 (one.key.key.algorithm() == SignatureAlgorithm::RSA, Reverse(one.not_after_ms))
             });
         }
+
         resolver.default_name =
             resolver.by_name.keys().min_by_key(|name| (name.parse::<IpAddr>().is_err(), *name)).cloned();
         for challenge in &config.challenges {
@@ -58,6 +60,7 @@ impl CertificateResolver {
                 Err(error) => tracing::error!(%error, challenge.host, "could not prepare tls-alpn-01"),
             }
         }
+
         resolver
     }
 
@@ -127,6 +130,7 @@ mod tests {
         };
         let certificates = [("*.example.com", 200), ("shop.example.com", 100)].map(issue);
         let [wildcard, exact] = certificates.each_ref().map(|one| Some(load(one).unwrap().cert.clone()));
+
         let config = EdgeConfig { certificates: certificates.into(), ..EdgeConfig::default() };
         let resolver = CertificateResolver::new(&config, &CertificateResolver::default());
         let select = |host, now_ms| {

@@ -202,6 +202,7 @@ impl Backend {
                 backend.idles.notify_waiters();
             });
         }
+
         StreamLease { backend: Rc::clone(self), _alive: alive }
     }
 

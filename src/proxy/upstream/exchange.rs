@@ -217,12 +217,14 @@ pub async fn exchange(
     let mut problem = Problem::NothingReady;
     // Backends whose owners have an older table than ours, and the next delay before retrying them.
     let (mut early, mut wait) = (Vec::new(), TABLE_WAIT.first);
+
     // Whether to bypass the pool, as after a pooled connection failed.
     let mut anew = request.upgrade;
     for attempt in 0..MAX_REFUSED {
         if attempt > 0 {
             count(&counters.retries, 1);
         }
+
         let pick = |balance: &Balance| {
             let pinned = request.pinned.and_then(|instance| balance.pinned(instance, &tried));
             pinned.or_else(|| balance.pick(drawn, &tried, || worker.random()))
@@ -237,6 +239,7 @@ pub async fn exchange(
             early.clear();
             continue;
         };
+
         let since = if attempt == 0 { began } else { began.map(|_| Instant::now()) };
         let heard = counters.releases.attempt(backend.release, since, request.upload.is_some());
         let failure = match send(worker, backends, &backend, &tried, request, anew).await {
@@ -250,12 +253,14 @@ pub async fn exchange(
             }
             Err(failure) => failure,
         };
+
         if request.is_to_blame() || !failure.is_of_app(request) {
             heard.forget();
         } else {
             note(worker, backends, counters, &backend, false);
             if matches!(failure, Failure::Final(Problem::TimedOut)) { heard.late() } else { heard.failed() }
         }
+
         match failure {
             Failure::NotYet => {
                 problem = Problem::NothingReady;
@@ -294,6 +299,7 @@ pub async fn exchange(
                     // This release may be faulty, so fall back to the one with the largest share.
                     drawn = Drawn::default();
                 }
+
                 // A dead pooled connection costs no retry budget: the retry uses a new connection, so it
                 // happens once per request, and an app that closes after each response is not down. The first
                 // node failure is also free: the remaining nodes take over its load, and none receives the
@@ -309,10 +315,12 @@ pub async fn exchange(
                 break;
             }
         }
+
         if !request.is_whole() {
             break;
         }
     }
+
     // While all instances are being replaced, the attempts may run out before one accepts the request.
     Err(Failed { problem, sent, nobody_left: !sent })
 }
@@ -339,6 +347,7 @@ async fn send(
             Box::pin(hop::attempt(worker, lease, peer, request, another)).await
         }
     };
+
     match ended {
         Err(Failure::Final(Problem::TimedOut)) => {
             request.record_cause(format!("no response within {:?}", request.timeout(worker)))
@@ -346,6 +355,7 @@ async fn send(
         Err(Failure::Doubted) => request.record_cause("the instance's node stopped responding".to_owned()),
         _ => {}
     }
+
     ended
 }
 
@@ -387,11 +397,13 @@ async fn here(
         Some(sender) => sender,
         None => Box::pin(connect(worker, &backend, request)).await?,
     };
+
     // The gate may have closed while the connection was made.
     if !backend.is_open() {
         return Err(Failure::NotSent(Problem::NothingReady));
     }
     count(&backend.requests, 1);
+
     let sent = sender.try_send_request(request.request());
     let mut error = match in_time(sent, request.timeout(worker), request.upload.as_deref()).await {
         None => return Err(Failure::Final(Problem::TimedOut)),
@@ -402,12 +414,14 @@ async fn here(
         }
         Some(Err(error)) => error,
     };
+
     let hint =
         if error.error().is_parse() { " (an HTTP/2 app needs protocol = \"h2c\" on its route)" } else { "" };
     request.record_cause(error_chain(error.error()) + hint);
     if error.take_message().is_some() {
         return Err(Failure::Closed);
     }
+
     let broke = error.error().is_incomplete_message() || error.error().is_canceled() || is_io(error.error());
     if !broke {
         return Err(Failure::Final(Problem::Unreachable));
@@ -415,6 +429,7 @@ async fn here(
     if !was_kept {
         worker.refused(&backend, || format!("broke a new connection: {}", error.error()));
     }
+
     Err(Failure::Broken(if was_kept { By::Kept } else { By::App }))
 }
 

@@ -62,10 +62,12 @@ impl Pool {
         if let Some(connection) = self.with_capacity() {
             return Ok(connection);
         }
+
         let _turn = tokio::time::timeout(timeout, self.connecting.lock()).await?;
         if let Some(connection) = self.with_capacity() {
             return Ok(connection);
         }
+
         let stream = backend.connect_stream(timeout).await?;
         let (sender, driver) = Builder::new(LocalExecutor)
             .initial_stream_window_size(STREAM_WINDOW)
@@ -76,6 +78,7 @@ impl Pool {
             .handshake(TokioIo::new(stream))
             .await
             .map_err(io::Error::other)?;
+
         // Its errors reach the open streams.
         tokio::task::spawn_local(driver);
         let connection = Rc::new(Connection {
@@ -84,6 +87,7 @@ impl Pool {
             used_ms: Cell::new(tick::now_ms()),
         });
         self.connections.borrow_mut().push(Rc::clone(&connection));
+
         Ok(connection)
     }
 
@@ -111,13 +115,16 @@ pub async fn attempt(
     let connection = backend.h2c.get(&backend, upstream_request.connect_timeout(worker)).await;
     let connection =
         connection.map_err(|error| connect_failed(worker, &backend, upstream_request, &error))?;
+
     // The gate may have closed while the connection was made.
     if !backend.is_open() {
         return Err(Failure::NotSent(Problem::NothingReady));
     }
+
     let request = request(upstream_request)
         .map_err(|_| Failure::Final(Problem::Malformed("its target or host is not valid in HTTP/2")))?;
     count(&backend.requests, 1);
+
     let mut sender = connection.sender.clone();
     let mut error = match in_time(
         sender.try_send_request(request),
@@ -134,10 +141,12 @@ pub async fn attempt(
         }
         Some(Err(error)) => error,
     };
+
     let hint = if connection.has_answered.get() { "" } else { " (does the app speak h2c?)" };
     upstream_request.record_cause(format!("HTTP/2 request failed: {}{hint}", error_chain(error.error())));
     let is_unsent = error.take_message().is_some();
     let cause = error.error().source().and_then(|source| source.downcast_ref::<h2::Error>());
+
     // RFC 9113 §8.7: in these two cases the app has not processed the request.
     let is_unprocessed = cause.is_some_and(|cause| {
         cause.reason() == Some(h2::Reason::REFUSED_STREAM)
@@ -150,6 +159,7 @@ pub async fn attempt(
     if cause.is_some_and(h2::Error::is_reset) {
         return Err(Failure::Broken(By::App));
     }
+
     backend.h2c.retire(&connection);
     Err(Failure::Broken(if connection.has_answered.get() { By::Kept } else { By::App }))
 }
@@ -157,6 +167,7 @@ pub async fn attempt(
 fn request(upstream_request: &UpstreamRequest) -> Result<Request<Outgoing>, http::Error> {
     let mut headers = upstream_request.headers.clone();
     headers.remove(CONNECTION);
+
     let host = headers.remove(HOST).filter(|host| !host.is_empty());
     let uri = Uri::builder()
         .scheme("http")
@@ -169,5 +180,6 @@ fn request(upstream_request: &UpstreamRequest) -> Result<Request<Outgoing>, http
         .version(Version::HTTP_2)
         .body(upstream_request.body())?;
     *request.headers_mut() = headers;
+
     Ok(request)
 }

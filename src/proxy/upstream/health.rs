@@ -188,6 +188,7 @@ mod tests {
             health.answered(false, now);
             assert!(health.fails(now), "one more failure is enough");
         }
+
         assert_eq!(pauses, [10, 20, 40, 80, 160, 300, 300]);
         now += 301_000;
         health.leave_out(now);

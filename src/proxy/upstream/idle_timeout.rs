@@ -27,12 +27,14 @@ impl IdleTimeout {
             self.timer = None;
             return Poll::Ready(frame);
         }
+
         ready!(
             self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(self.timeout))).as_mut().poll(cx)
         );
         if let Reply::Download(download) = &mut self.inner {
             download.record_error(&Cut::Idle);
         }
+
         Poll::Ready(Some(Err(Cut::Idle)))
     }
 }

@@ -71,11 +71,13 @@ impl AsyncRead for Bounded {
         if left == 0 {
             return Poll::Ready(Err(io::Error::other("the app sent too many informational responses")));
         }
+
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
         if left != usize::MAX {
             self.heads.0.store(left.saturating_sub(buf.filled().len() - before), Relaxed);
         }
+
         Poll::Ready(Ok(()))
     }
 }

@@ -159,6 +159,7 @@ impl Queue {
         if service.leaving {
             queue.left.set(Some(Instant::now()));
         }
+
         let most_out = if queue.moves.get() { queue.most_out.get() } else { queue.out.get() };
         queue.most_out.set(most_out + FEW);
         Self::go_on(service);
@@ -168,6 +169,7 @@ impl Queue {
         let queue = &service.queue;
         let is_ready = service.backends.is_good();
         queue.moves.set(is_ready);
+
         while is_ready && queue.out.get() < queue.most_out.get() {
             let next = queue.waiting.borrow_mut().pop_front();
             let Some(next) = next else { return queue.moves.set(false) };
@@ -237,12 +239,14 @@ pub async fn wait(
         true => (ON_DEMAND_TIMEOUT, ON_DEMAND_REQUESTS_MAX),
         false => (worker.limits().instance_timeout, MOST_OF_AN_APP),
     };
+
     let mut service = Rc::clone(service);
     loop {
         let Some(slot) = worker.pending_queue.take(&service.key.app, bytes_of(request), app_max) else {
             if !service.queue.moves() {
                 return Err(failed);
             }
+
             // The queue is full but an instance is ready, so bypass the queue.
             return exchange(
                 worker,
@@ -253,11 +257,13 @@ pub async fn wait(
             )
             .await;
         };
+
         let waits = WaitingGuard::new(worker, &service.counters);
         // The worker's sweep repeats the call for as long as the queue is not empty.
         if service.queue.is_empty() {
             worker.wake(&service);
         }
+
         let turn = service.queue.join();
         let turn = tokio::select! {
             // An error means that no instance is expected any more.
@@ -267,9 +273,11 @@ pub async fn wait(
             () = worker.drain_begins() => None,
             () = stays(client, request) => None,
         };
+
         drop((slot, waits));
         let Some(mut turn) = turn else { return Err(failed) };
         service = Rc::clone(&turn.service);
+
         let sent =
             exchange(worker, Backends::Of(&service), &service.counters, request, Some(Instant::now())).await;
         match sent {
@@ -319,14 +327,17 @@ mod tests {
         let take = |app: &AppKey, bytes| pending_queue.take(app, bytes, MOST_OF_AN_APP);
         let mut places: Vec<_> = (0..MOST_OF_AN_APP).map(|_| take(&app("a"), 1).unwrap()).collect();
         assert!(take(&app("a"), 1).is_none());
+
         let big = take(&app("b"), MOST_BYTES - MOST_OF_AN_APP).unwrap();
         assert!(take(&app("b"), 1).is_none() && take(&app("b"), 0).is_some());
         drop(big);
         places.pop();
         assert!(take(&app("a"), 1).is_some());
+
         for other in 0..40 {
             places.extend((0..MOST_OF_AN_APP).filter_map(|_| take(&app(&format!("app{other}")), 1)));
         }
+
         assert!(places.len() == MOST && take(&app("c"), 1).is_none());
         places.clear();
         let taken = pending_queue.0.lock().unwrap();
@@ -340,6 +351,7 @@ mod tests {
         let backend = Rc::new(Backend::new(&listed, Way::Here(address), false, false));
         let backends = if is_ready { vec![(backend, true)] } else { vec![] };
         let key = ProcessKey { app: app("a"), process: ProcessName::new("web").unwrap() };
+
         Rc::new(Service {
             key,
             backends: Balance::new(backends, &Default::default(), || 0),
@@ -367,9 +379,11 @@ mod tests {
         let mut waiting: Vec<_> = (0..40).map(|_| queue.join()).collect();
         Queue::release_ready(&service(&queue, false, true));
         assert!(gone(&mut waiting).is_empty() && !queue.moves());
+
         // A request whose client has left is skipped.
         waiting.remove(1);
         Queue::release_ready(&service(&queue, true, false));
+
         let (mut rounds, mut order) = (Vec::new(), Vec::new());
         while queue.moves() {
             let mut round = gone(&mut waiting);
@@ -377,6 +391,7 @@ mod tests {
             order.extend(round.iter().map(|(at, _)| *at));
             round.iter_mut().for_each(|(_, turn)| turn.answered = true);
         }
+
         order.extend(gone(&mut waiting).iter().map(|(at, _)| *at));
         assert_eq!(rounds, [4, 8, 16]);
         assert_eq!(order, (0..39).collect::<Vec<_>>());
@@ -391,6 +406,7 @@ mod tests {
         Queue::release_ready(&service);
         drop(gone(&mut waiting));
         assert!(!queue.moves() && gone(&mut waiting).is_empty());
+
         Queue::release_ready(&service);
         let slow = gone(&mut waiting);
         assert_eq!((slow.len(), gone(&mut waiting).len()), (FEW, 0), "the worker looks again");
@@ -407,10 +423,12 @@ mod tests {
         let is_over =
             async |came| tokio::time::timeout(Duration::ZERO, queue.too_long(came, most)).await.is_ok();
         assert!(is_over(ago(11)).await && !is_over(ago(5)).await);
+
         queue.left.set(Some(ago(2)));
         assert!(!is_over(ago(11)).await, "somebody was leaving until 2 s ago");
         queue.left.set(Some(ago(10)));
         assert!(is_over(ago(11)).await);
+
         queue.left.set(Some(now));
         assert!(is_over(ago(56)).await, "and not for ever");
     }

@@ -59,6 +59,7 @@ fn set_number(headers: &mut HeaderMap, name: &str, number: u64) {
     if headers.get_all(CACHE_CONTROL).iter().any(is_shared) {
         return;
     }
+
     let cookie = format!("{name}={number}; Path=/; HttpOnly; SameSite=Lax");
     if let Ok(cookie) = HeaderValue::try_from(cookie) {
         headers.append(SET_COOKIE, cookie);

@@ -27,11 +27,13 @@ async fn real_store(dir: &Path) -> ClusterState {
         .propose("test", Action::InitCluster { cluster_id: 7, timing: Default::default() })
         .await
         .expect("made");
+
     for n in 0..200u64 {
         let payload_bytes = [1, 100, 700, 9000][n as usize % 4];
         store.propose("test", deploy(&format!("app-{}", n % 5), n, payload_bytes)).await.expect("deployed");
         wait_for_due_snapshot(&store).await;
     }
+
     let state = store.view().state;
     store.shutdown().await;
     state
@@ -107,6 +109,7 @@ fn damage_each(description: &str, source: &Path, whole: &ClusterState, damage: i
         let dir = tempfile::tempdir().expect("a folder");
         copy(source, dir.path());
         damage(dir.path(), &mut spread);
+
         let outcome = match state_at_start(dir.path()) {
             Ok(state) => {
                 assert!(state == *whole, "{description}, round {round}: opened with another state");
@@ -129,12 +132,14 @@ async fn a_flipped_byte_anywhere_is_harmless_or_reported() {
     let source = tempfile::tempdir().expect("a folder");
     let whole = real_store(source.path()).await;
     assert_eq!(state_at_start(source.path()).expect("sound"), whole);
+
     for file in files(source.path()) {
         let name = file.strip_prefix(source.path()).expect("inside").to_owned();
         let length = fs::metadata(&file).expect("there").len();
         if length == 0 {
             continue;
         }
+
         damage_each(&format!("{} ({length} bytes)", name.display()), source.path(), &whole, |dir, spread| {
             let file = fs::File::options().read(true).write(true).open(dir.join(&name)).expect("there");
             let offset = spread.next(length);
@@ -180,6 +185,7 @@ async fn a_log_that_lost_acknowledged_entries_is_reported() {
     store.propose("test", deploy("shop", 1, 10)).await.expect("deployed");
     store.shutdown().await;
     copy(dir.path(), earlier.path());
+
     let store = open(Config::new(dir.path())).await.expect("the same store");
     store.propose("test", deploy("shop", 2, 10)).await.expect("deployed");
     store.shutdown().await;
@@ -187,6 +193,7 @@ async fn a_log_that_lost_acknowledged_entries_is_reported() {
     copy(&earlier.path().join("log"), &dir.path().join("log"));
     let error = open_store(&Config::new(dir.path())).map(|_| ()).expect_err("an entry is missing");
     assert!(error.to_string().contains("had been written and acknowledged"), "{error}");
+
     fs::remove_dir_all(dir.path().join("log")).expect("removed");
     let error = open_store(&Config::new(dir.path())).map(|_| ()).expect_err("everything is missing");
     assert!(error.to_string().contains("the log is missing"), "{error}");
@@ -199,10 +206,12 @@ async fn missing_mark_file_is_reported_on_every_start() {
     let store = open(Config::new(source.path())).await.expect("a new store");
     store.propose("test", deploy("shop", 1, 10)).await.expect("deployed");
     store.shutdown().await;
+
     for gone in [&[][..], &["version"], &["log"], &["log", "names"]] {
         let dir = tempfile::tempdir().expect("a folder");
         copy(source.path(), dir.path());
         fs::remove_file(dir.path().join("mark")).expect("removed");
+
         for name in gone {
             let path = dir.path().join(name);
             if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }.expect("removed");
@@ -211,6 +220,7 @@ async fn missing_mark_file_is_reported_on_every_start() {
             let error = open_store(&Config::new(dir.path())).map(|_| ()).expect_err("no mark");
             assert!(error.to_string().contains("`mark` is missing"), "{gone:?}, start {start}: {error}");
         }
+
         let log = dir.path().join("log").exists();
         assert_eq!(log, !gone.contains(&"log"), "{gone:?}: a log was made in a damaged store");
     }
@@ -223,16 +233,19 @@ async fn corrupt_snapshot_falls_back_to_older_snapshot_and_log() {
     let whole = real_store(dir.path()).await;
     let mut snapshots = files(&dir.path().join("snapshots"));
     assert_eq!(snapshots.len(), 2);
+
     let newest = snapshots.pop().expect("two");
     fs::write(&newest, "not a snapshot").expect("written");
     // With the short interval, startup would write a new, intact snapshot.
     let without_snapshots = Config { snapshot_every_entries: 10_000, ..config(dir.path()) };
     let store = open(without_snapshots).await.expect("opened");
     assert_eq!(store.view().state, whole);
+
     store.shutdown().await;
     for older in &snapshots {
         fs::write(older, "not a snapshot").expect("written");
     }
+
     let error = open(config(dir.path())).await.map(|_| ()).expect_err("no snapshot is left");
     assert!(matches!(&error, Error::Damaged { what, .. } if what.contains("snapshot")), "{error}");
 }

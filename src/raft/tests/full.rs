@@ -39,6 +39,7 @@ async fn fill_and_start_again(at: &Path) {
     for round in 0..3u64 {
         // Each round fills the disk at a different point: between log segments, or within a snapshot.
         std::fs::write(&filler, vec![1; (9 << 20) + round as usize * 300_000]).expect("room for it");
+
         let store = open(config.clone()).await.expect("there is room to start");
         let mut acknowledged = 0;
         let refused = loop {
@@ -49,6 +50,7 @@ async fn fill_and_start_again(at: &Path) {
             }
         };
         assert!(acknowledged > 10, "round {round}: {refused}");
+
         store.shutdown().await;
         for _ in 0..3 {
             match open(config.clone()).await {
@@ -57,11 +59,13 @@ async fn fill_and_start_again(at: &Path) {
             }
         }
         std::fs::remove_file(&filler).expect("removed");
+
         let store = open(config.clone()).await.expect("there is room again");
         for n in 0..acknowledged {
             let key = app_key(&format!("round-{round}-{n}"));
             assert!(store.view().state.app(&key).is_some(), "round {round}: {n} of {acknowledged} is gone");
         }
+
         for n in 0..acknowledged {
             let app = app_key(&format!("round-{round}-{n}"));
             store
@@ -71,6 +75,7 @@ async fn fill_and_start_again(at: &Path) {
                 )
                 .await
                 .expect("removed");
+
             let forget = nodectl_model::command::ChangeKind::ForgetApp { app };
             let changes = vec![nodectl_model::command::Change { expects: Vec::new(), kind: forget }];
             let term = store.metrics().term;

@@ -33,6 +33,7 @@ async fn start(authority: &Authority, dir: &Path, raft_id: u64, address: &str) -
     let listener = TcpListener::bind(address).await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let dialer = Dialer::new(credentials.clone(), Timing::LAN);
+
     let member = Member { address: address.clone(), node_id: node_id(raft_id).to_string() };
     let config = Config {
         raft_id,
@@ -43,6 +44,7 @@ async fn start(authority: &Authority, dir: &Path, raft_id: u64, address: &str) -
         segment_bytes: 1 << 20,
         ..Config::new(dir.join(raft_id.to_string()))
     };
+
     let store = open(config).await.unwrap();
     let stop = CancellationToken::new();
     let is_server = |caller: &Caller| match caller.identity().map(|who| who.role) {
@@ -52,6 +54,7 @@ async fn start(authority: &Authority, dir: &Path, raft_id: u64, address: &str) -
     let lifelines = ConnectionRegistry::default();
     let incoming = accept(listener, &credentials, lifelines.clone(), is_server, None, stop.clone());
     let service = Service::new(store.clone());
+
     let stopped = stop.clone();
     let serving = tokio::spawn(async move {
         let serve = Server::builder().add_service(service).serve_with_incoming(incoming);
@@ -124,6 +127,7 @@ async fn write_through_any_server_is_readable_on_all() {
             );
         }
     }
+
     for node in nodes {
         node.kill().await;
     }
@@ -136,6 +140,7 @@ async fn concurrent_writes_apply_once_and_are_visible_to_later_reads() {
     let nodes = three(&authority, dir.path()).await;
     until("all know the leader", || nodes.iter().all(|node| node.store.metrics().leader == Some(1))).await;
     let before = nodes[0].store.metrics().last_log_index;
+
     let mut writers = tokio::task::JoinSet::new();
     for n in 0..300 {
         let (store, other) = (nodes[n % 3].store.clone(), nodes[(n + 1) % 3].store.clone());
@@ -147,10 +152,12 @@ async fn concurrent_writes_apply_once_and_are_visible_to_later_reads() {
             assert!(seen.state.images.keys().any(|key| key.1 == name), "whoever reads then sees it");
         });
     }
+
     while let Some(ended) = writers.join_next().await {
         ended.unwrap();
     }
     assert_eq!(nodes[0].store.metrics().last_log_index, before + 300);
+
     for node in nodes {
         node.kill().await;
     }
@@ -167,10 +174,12 @@ async fn leader_failover_loses_no_acknowledged_writes() {
         let name = format!("before-{round}");
         nodes[leader].store.propose("test", set(&name)).await.unwrap();
         names.push(name);
+
         let dead = nodes.remove(leader);
         let (raft_id, address) = (dead.store.raft_id(), dead.address.clone());
         let notified_at = std::time::Instant::now();
         dead.kill().await;
+
         let name = format!("after-{round}");
         nodes[0]
             .store
@@ -183,6 +192,7 @@ async fn leader_failover_loses_no_acknowledged_writes() {
         );
         names.push(name);
         nodes.push(start(&authority, dir.path(), raft_id, &address).await);
+
         let settled = |nodes: &[Node]| {
             let leader = nodes.iter().find(|node| node.store.metrics().is_leader)?;
             let reached = leader.store.metrics().last_log_index;
@@ -194,14 +204,17 @@ async fn leader_failover_loses_no_acknowledged_writes() {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
+
         let metrics: Vec<_> = nodes.iter().map(|node| node.store.metrics()).collect();
         assert!(settled(&nodes).is_some(), "all are level again: {metrics:#?}");
     }
+
     for node in &nodes {
         for name in &names {
             assert!(holds(&node.store, name), "{name} is on server {}", node.store.raft_id());
         }
     }
+
     for node in nodes {
         node.kill().await;
     }
@@ -215,6 +228,7 @@ async fn late_joiner_catches_up_by_snapshot_during_writes() {
     for n in 0..220 {
         one.store.propose("test", set(&format!("image-{n}"))).await.unwrap();
     }
+
     until("the log is cut", || one.store.metrics().purged_index.is_some()).await;
     let two = start(&authority, dir.path(), 2, "127.0.0.1:0").await;
     let writer = tokio::spawn({
@@ -225,10 +239,12 @@ async fn late_joiner_catches_up_by_snapshot_during_writes() {
             }
         }
     });
+
     one.store.add_learner(2, two.member()).await.unwrap();
     writer.await.unwrap();
     until("it has caught up", || holds(&two.store, "more-99") && holds(&two.store, "image-0")).await;
     assert!(two.store.metrics().snapshot_index.is_some());
+
     two.kill().await;
     one.kill().await;
 }
@@ -240,6 +256,7 @@ async fn no_quorum_error_lists_the_missing_servers() {
     let mut nodes = three(&authority, dir.path()).await;
     nodes.pop().unwrap().kill().await;
     nodes.pop().unwrap().kill().await;
+
     // A proposal made while the others stop may hang briefly before the lost quorum is detected.
     let mut last = None;
     for _ in 0..20 {
@@ -250,6 +267,7 @@ async fn no_quorum_error_lists_the_missing_servers() {
             break;
         }
     }
+
     assert!(matches!(last, Some(crate::ProposeError::NoQuorum { .. })), "{last:?}");
     assert!(nodes[0].store.read().await.is_err());
     nodes.pop().unwrap().kill().await;
@@ -264,9 +282,11 @@ async fn leader_wait_is_shortened_after_a_timeout() {
     let time_left = || left.store.give_up().duration_since(tokio::time::Instant::now());
     left.store.propose("test", set("before")).await.unwrap();
     let before = time_left();
+
     for node in nodes {
         node.kill().await;
     }
+
     left.store.propose("test", set("in vain")).await.unwrap_err();
     assert!(time_left() < before / 2, "{:?} of {before:?}", time_left());
     left.store.answered();
@@ -283,11 +303,13 @@ async fn empty_store_at_the_same_address_cannot_act_as_the_lost_member() {
     let address = lost.address.clone();
     lost.kill().await;
     std::fs::remove_dir_all(dir.path().join("3")).unwrap();
+
     // The same machine with the same identity, and an empty store of a new incarnation.
     let identity = Identity { cluster: 7, role: Role::Server, id: node_id(3).0 };
     let credentials = Rotating::new(authority.credentials(identity, clock::now(), SHORT_LIVED).unwrap());
     let config = Config { raft_id: 4, bootstrap: false, ..Config::new(dir.path().join("4")) };
     let store = open(config).await.unwrap();
+
     let listener = TcpListener::bind(&address).await.unwrap();
     let stop = CancellationToken::new();
     let incoming = accept(
@@ -301,14 +323,17 @@ async fn empty_store_at_the_same_address_cannot_act_as_the_lost_member() {
     let serving = tokio::spawn(
         Server::builder().add_service(Service::new(store.clone())).serve_with_incoming(incoming),
     );
+
     for n in 0..20 {
         nodes[0].store.propose("test", set(&format!("image-{n}"))).await.unwrap();
     }
+
     assert_eq!(store.metrics().last_log_index, 0);
     assert_eq!(store.metrics().term, 0, "it gave no vote");
     stop.cancel();
     serving.abort();
     store.shutdown().await;
+
     for node in nodes {
         node.kill().await;
     }

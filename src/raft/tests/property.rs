@@ -66,6 +66,7 @@ fn action() -> impl Strategy<Value = Action> {
             message: "test".into(),
         }),
     ];
+
     let change = change.prop_map(|kind| Change { expects: Vec::new(), kind });
     let phases = [Phase::Starting, Phase::Running, Phase::Backoff, Phase::Stopped];
     let report =
@@ -82,6 +83,7 @@ fn action() -> impl Strategy<Value = Action> {
                 ..Observed::default()
             },
         });
+
     prop_oneof![
         1 => (1..3u128).prop_map(|n| Action::RegisterNode(node_facts(n))),
         1 => (node(), any::<bool>())
@@ -136,6 +138,7 @@ fn configs_and_secrets() -> impl Strategy<Value = Action> {
     let id = move || name().prop_map(move |name| SecretId { tenant: tenant(), name });
     let text = || any::<u8>().prop_map(|n| Ciphertext { nonce: [n; 24], bytes: vec![n; 20].into() });
     let sealed = move || (1..4u64, text()).prop_map(|(data_key, text)| Sealed { data_key, text });
+
     prop_oneof![
         2 => (key, btree_map("[A-C]", of("[0-9]"), 0..3)).prop_map(|(key, values)| Action::SetConfig { key, values }),
         1 => set().prop_map(move |set| Action::RemoveConfigSet { tenant: tenant(), set }),

@@ -19,6 +19,7 @@ pub fn deploy(name: &str, n: u64, payload_bytes: usize) -> Action {
     let mut spec = AppSpec::default();
     spec.processes.insert(ProcessName::new("web").expect("a label"), ProcessSpec::default());
     spec.env.insert("PAYLOAD".into(), "x".repeat(payload_bytes));
+
     Action::Deploy {
         app: app_key(name),
         image: digest(n),

@@ -45,6 +45,7 @@ fn replay(records: &[(u64, Bytes)]) -> View {
             events.into_iter().for_each(|event| view.events.push(event));
         }
     }
+
     view
 }
 
@@ -60,6 +61,7 @@ fn v1_log_and_snapshot_yield_the_same_state() {
     let applied = snapshot::read(&file).expect("readable");
     assert_eq!(applied.view.state, view.state);
     assert!(applied.view.events.iter().eq(view.events.iter()));
+
     let state = &view.state;
     let sizes = [state.apps.len(), state.releases.len(), state.nodes.len(), state.images.len()];
     assert_eq!((sizes, state.instances().count(), view.events.iter().count()), ([2, 3, 1, 1], 2, 30));
@@ -89,16 +91,20 @@ fn v1_metadata_records_are_readable() {
     for name in [Name::Identity, Name::Vote, Name::Committed, Name::Purged, Name::Snapshots] {
         disk.write(&[Op::Put { name, record: read(name.as_str()) }]).expect("written");
     }
+
     let index = |id: Option<v1::LogId>| id.map(|id| id.index);
     use super::super::recover::named;
+
     let identity: v1::StoreIdentity =
         named(&disk, Name::Identity, Kind::Identity).expect("read").expect("there");
     assert_eq!((identity.raft_id, identity.created_at_ms), (1, 1_700_000_000_000));
+
     let vote: v1::Vote = named(&disk, Name::Vote, Kind::Vote).expect("read").expect("there");
     assert_eq!((vote.committed, vote.leader.map(|l| (l.term, l.raft_id))), (true, Some((3, 1))));
     let committed: v1::CommittedRecord =
         named(&disk, Name::Committed, Kind::Committed).expect("read").expect("there");
     assert_eq!(index(committed.log_id), Some(17));
+
     let purged: v1::PurgedRecord = named(&disk, Name::Purged, Kind::Purged).expect("read").expect("there");
     assert_eq!(index(purged.log_id), Some(5));
     let pointers: v1::SnapshotPointers =
@@ -116,6 +122,7 @@ async fn store_with(dir: &Path, payload: Option<v1::stored_entry::Payload>) -> E
     let store = open(Config::new(dir)).await.expect("a new store");
     store.propose("test", deploy("shop", 1, 100)).await.expect("deployed");
     store.shutdown().await;
+
     let opened = open_store(&Config::new(dir)).expect("sound");
     let last = opened.recovered.index.last.expect("entries");
     let mut id = log_id_to_wire(&last);
@@ -157,6 +164,7 @@ async fn incompatible_store_version_is_rejected_unmodified() {
         .await
         .expect("made");
     store.shutdown().await;
+
     for (format, version, advice) in
         [(9, "9.1.0", "start nodectl 9.1.0 or newer"), (1, "0.0.9", "start that version")]
     {

@@ -14,10 +14,12 @@ async fn acknowledged_writes_survive_restart() {
         .propose("test", Action::InitCluster { cluster_id: 7, timing: Default::default() })
         .await
         .expect("the cluster is made");
+
     for n in 0..20 {
         store.propose("test", deploy(&format!("app-{}", n % 3), n, 40_000)).await.expect("deployed");
     }
     assert!(store.metrics().is_leader);
+
     let before = store.read().await.expect("linearizable");
     store.shutdown().await;
     let again = open(Config::new(dir.path())).await.expect("the same store");
@@ -53,6 +55,7 @@ async fn rejections_and_commands_that_are_too_large_change_nothing() {
     let gone = Action::RemoveApp { app: super::support::app_key("gone"), volumes: false };
     let refused = store.propose("test", gone).await;
     assert!(matches!(refused, Err(ProposeError::Rejected(Rejection::NotFound(_)))), "{refused:?}");
+
     let before = store.view().state;
     let refused = store.propose("test", deploy("big", 1, 2 << 20)).await;
     assert!(
@@ -60,6 +63,7 @@ async fn rejections_and_commands_that_are_too_large_change_nothing() {
         "{refused:?}"
     );
     assert_eq!(store.view().state, before);
+
     let other = store.clone();
     store.shutdown().await;
     assert_eq!(other.propose("test", deploy("late", 1, 1)).await, Err(ProposeError::ShuttingDown));
@@ -71,6 +75,7 @@ async fn watchers_see_every_change_then_closed() {
     let store = open(Config::new(dir.path())).await.expect("a new store");
     let mut watcher = store.subscribe();
     watcher.changed().await.expect("at once");
+
     let mut seen = BTreeSet::new();
     let proposals = (0..50u64).map(|n| {
         let store = store.clone();
@@ -79,12 +84,14 @@ async fn watchers_see_every_change_then_closed() {
     for proposal in proposals.collect::<Vec<_>>() {
         proposal.await.expect("no panic").expect("deployed");
     }
+
     // All 50 are acknowledged, so the view that a watcher gets now has them all.
     while seen.len() < 50 {
         let (view, touched) = watcher.changed().await.expect("open");
         assert!(touched.apps.iter().all(|app| view.state.app(app).is_some()));
         seen.extend(touched.apps);
     }
+
     let last = store.subscribe().changed().await.expect("at once").1;
     assert_eq!(last.apps, seen);
     store.shutdown().await;
@@ -96,6 +103,7 @@ async fn proposer_reads_its_own_write() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = open(Config::new(dir.path())).await.expect("a new store");
     let leadership = *store.leadership().borrow();
+
     for n in 0..30 {
         let reply = store.propose("test", deploy("shop", n, 1)).await.expect("deployed");
         let Reply::Deployed { release, .. } = reply else { panic!("{reply:?}") };
@@ -103,6 +111,7 @@ async fn proposer_reads_its_own_write() {
         assert_eq!(view.state.app(&app_key("shop")).and_then(|app| app.target), Some(release));
     }
     assert!(leadership.is_leader && leadership.term > 0, "{leadership:?}");
+
     let mut watch = store.leadership();
     store.shutdown().await;
     watch.wait_for(|now| !now.is_leader).await.expect("who has stopped does not lead");
@@ -122,6 +131,7 @@ async fn log_purge_deletes_old_segments() {
                 .await
                 .expect("removed");
         }
+
         let gone =
             |view: &super::super::View| view.state.app(&app_key("shop")).is_none_or(|app| !app.removing);
         if !gone(&store.view()) {
@@ -130,17 +140,20 @@ async fn log_purge_deletes_old_segments() {
             store.propose("test", Action::Apply { term: 1, changes }).await.expect("forgotten");
         }
     }
+
     let mut watcher = store.subscribe();
     while store.metrics().purged_index.is_none() {
         // Purging follows the snapshot; each further write gives it a moment.
         store.propose("test", deploy("shop", 1000, 1)).await.expect("deployed");
         watcher.changed().await.expect("open");
     }
+
     let before = store.view().state;
     store.shutdown().await;
     let files = std::fs::read_dir(dir.path().join("log")).expect("the log's folder");
     let bytes: u64 = files.map(|file| file.expect("a file").metadata().expect("there").len()).sum();
     assert!(bytes < 6 << 20, "{bytes} bytes are left of six large commands and their purge");
+
     let store = open(config).await.expect("the same store");
     assert_eq!(store.view().state, before);
     store.shutdown().await;
@@ -156,6 +169,7 @@ fn partial_snapshot_is_removed_on_failure_or_next_start() {
     snapshot::write(&snapshots, &snapshot::Applied::default()).expect_err("no room for it");
     let left = || std::fs::read_dir(&snapshots).expect("read").count();
     assert_eq!(left(), 1);
+
     std::fs::remove_dir(snapshots.join("empty.snapshot")).expect("removed");
     std::fs::write(snapshots.join("1.snapshot.new"), "half of o").expect("written");
     open_store(&Config::new(dir.path())).map(drop).expect("a new store");

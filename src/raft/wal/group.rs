@@ -103,6 +103,7 @@ pub(super) fn pieces(group: &[u8], offset: u32) -> Result<Vec<Piece>, Fault> {
             let bytes = group.get(from..from + 8).ok_or_else(newer)?;
             Ok::<u64, Fault>(u64::from_le_bytes(bytes.try_into().expect("eight bytes")))
         };
+
         let u32_at = |from: usize| {
             let bytes = group.get(from..from + 4).ok_or_else(newer)?;
             Ok::<u32, Fault>(u32::from_le_bytes(bytes.try_into().expect("four bytes")))
@@ -122,12 +123,14 @@ pub(super) fn pieces(group: &[u8], offset: u32) -> Result<Vec<Piece>, Fault> {
             }
             _ => return Err(newer()),
         };
+
         at += length;
         if at > group.len() {
             return Err(newer());
         }
         found.push(piece);
     }
+
     Ok(found)
 }
 

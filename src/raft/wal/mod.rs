@@ -117,6 +117,7 @@ impl Entries {
         if range.end < end {
             return false;
         }
+
         self.places.truncate((range.start - first) as usize);
         true
     }
@@ -171,10 +172,12 @@ impl Wal {
         if ops.is_empty() {
             return Ok(());
         }
+
         let mut tail = self.tail();
         if tail.unsynced {
             tail.sync()?;
         }
+
         let mut buffer = std::mem::take(&mut tail.buffer);
         self.encode(&mut buffer, ops, tail.offset == START);
         if tail.offset + buffer.len() as u64 > tail.segment.length {
@@ -182,11 +185,13 @@ impl Wal {
             self.next_segment(&mut tail, START + buffer.len() as u64)?;
         }
         tail.forget_torn()?;
+
         let (segment, offset) = (tail.segment.clone(), tail.offset);
         group::seal(&mut buffer, &segment.key, offset, tail.sequence + 1);
         tail.write_ahead(buffer.len() as u64)?;
         tail.unsynced = true;
         segment.file.write_all_at(&buffer, offset)?;
+
         let base = u32::try_from(offset).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
         self.held().take(segment.number, &buffer, 0, base)?;
         tail.sequence += 1;
@@ -194,6 +199,7 @@ impl Wal {
         if buffer.capacity() <= BUFFER_BYTES {
             tail.buffer = buffer;
         }
+
         Ok(())
     }
 
@@ -214,6 +220,7 @@ impl Wal {
         if tail.spare.take().is_some_and(|spare| Arc::try_unwrap(spare).is_err()) {
             std::fs::remove_file(self.dir.join(segment::SPARE))?;
         }
+
         let number = tail.segment.number + 1;
         let length = self.segment_bytes.max(least_bytes);
         let (segment, written) = segment::create(&self.dir, number, tail.sequence, length, &self.identity)?;
@@ -221,6 +228,7 @@ impl Wal {
         (tail.offset, tail.written) = (START, written);
         tail.is_torn = false;
         self.held().segments.insert(number, tail.segment.clone());
+
         Ok(())
     }
 
@@ -238,6 +246,7 @@ impl Wal {
         if tail.offset == START {
             return Ok(());
         }
+
         loop {
             let oldest = {
                 let mut held = self.held();
@@ -249,6 +258,7 @@ impl Wal {
                 }
             };
             let Some((number, segment)) = oldest else { return Ok(()) };
+
             let path = segment::path(&self.dir, number);
             if tail.spare.is_none() && segment.length == self.segment_bytes {
                 std::fs::rename(path, self.dir.join(segment::SPARE))?;
@@ -256,6 +266,7 @@ impl Wal {
             } else {
                 std::fs::remove_file(path)?;
             }
+
             // Sync each removal so that the file system cannot reorder them: a gap would look like
             // corruption.
             std::fs::File::open(&self.dir)?.sync_all()?;
@@ -279,11 +290,13 @@ impl Wal {
             if start != next && !found.is_empty() {
                 break;
             }
+
             next = start;
             let (Some(front), Some(back)) = (locations.first(), locations.last()) else { break };
             let from = front.offset;
             let mut bytes = vec![0; (back.offset + back.length - from) as usize];
             segment.file.read_exact_at(&mut bytes, u64::from(from))?;
+
             let bytes = Bytes::from(bytes);
             for location in &locations {
                 let start = (location.offset - from) as usize;
@@ -292,6 +305,7 @@ impl Wal {
                 next += 1;
             }
         }
+
         Ok(found)
     }
 
@@ -316,6 +330,7 @@ impl Wal {
                         && (location.offset + location.length - first.offset) as usize <= limit_bytes
             })
             .collect();
+
         Some((start, held.segments.get(&first.segment)?.clone(), run))
     }
 
@@ -387,11 +402,13 @@ impl WalIndex {
                     true
                 }
             };
+
             if !fits {
                 let description = format!("the log has a hole before or after entry {}", self.entries.end());
                 return Err(super::envelope::Fault::Damaged(description).into());
             }
         }
+
         Ok(())
     }
 }

@@ -20,6 +20,7 @@ impl Wal {
         let mut held = WalIndex::default();
         let mut identity: Option<Bytes> = None;
         let mut last: Option<(Arc<Segment>, u64)> = None;
+
         let mut newest = (0, Vec::new());
         let mut sequence = 0;
         let numbers = segment::list(dir)?;
@@ -28,6 +29,7 @@ impl Wal {
             if *number != expected {
                 return Err(damaged(format!("the log's file {expected:016}.wal is missing")));
             }
+
             let (segment, bytes, whose) = segment::read(dir, *number)?;
             if *identity.get_or_insert(whose.clone()) != whose {
                 return Err(damaged(format!("the log's file {number:016}.wal belongs to another store")));
@@ -40,21 +42,26 @@ impl Wal {
                     segment.follows
                 )));
             }
+
             sequence = segment.follows;
             let (start, end) = replay(&mut held, &segment, &bytes, &mut sequence)?;
             newest = (start as u64, bytes[start..end].to_vec());
+
             let segment = Arc::new(segment);
             held.segments.insert(*number, segment.clone());
             last = Some((segment, end as u64));
         }
+
         let (Some((segment, end)), Some(identity)) = (last, identity) else {
             return Err(damaged("the log is missing".into()));
         };
+
         // A killed process may have left its last group or a directory entry only in the page cache. Rewrite
         // the group too, because after a failed sync the kernel treats its pages as written.
         segment.file.write_all_at(&newest.1, newest.0)?;
         segment.sync()?;
         File::open(dir)?.sync_all()?;
+
         // The bytes after the end are arbitrary, so none of those blocks count as written.
         let tail = Tail { is_torn: true, ..Tail::new(segment, end, end, sequence) };
         Ok(Wal::new(dir, segment_bytes, identity, tail, held))
@@ -80,12 +87,14 @@ fn replay(
         newest = at;
         at += length;
     }
+
     if let Some(later) = later_group(&bytes[at..], segment, at, *sequence) {
         return Err(damaged(format!(
             "the log's group {} can't be read, and group {later} after it can",
             *sequence + 1
         )));
     }
+
     Ok((newest, at))
 }
 

@@ -71,6 +71,7 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<u64>> {
             numbers.push(number);
         }
     }
+
     numbers.sort_unstable();
     Ok(numbers)
 }
@@ -92,6 +93,7 @@ pub(super) fn create(
     let spare = dir.join(SPARE);
     let reused = std::fs::metadata(&spare).is_ok_and(|meta| meta.len() == length)
         && std::fs::rename(&spare, &temporary).is_ok();
+
     let made = fill(&temporary, reused, number, follows, length, identity).and_then(|segment| {
         std::fs::rename(&temporary, &place)?;
         File::open(dir)?.sync_all()?;
@@ -100,6 +102,7 @@ pub(super) fn create(
     if made.is_err() {
         let _ = std::fs::remove_file(&temporary);
     }
+
     Ok((made?, if reused { length } else { START }))
 }
 
@@ -116,9 +119,11 @@ fn fill(
         let whole = i64::try_from(length).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
         nix::fcntl::posix_fallocate(file.as_fd(), 0, whole)?;
     }
+
     let mut key = Key::default();
     key[..16].copy_from_slice(&clock::random_u128().to_le_bytes());
     key[16..].copy_from_slice(&clock::random_u128().to_le_bytes());
+
     let mut block = vec![0; START as usize];
     block[..4].copy_from_slice(b"nwal");
     block[4..8].copy_from_slice(&FORMAT.to_le_bytes());
@@ -126,13 +131,16 @@ fn fill(
     block[16..24].copy_from_slice(&follows.to_le_bytes());
     block[24..32].copy_from_slice(&length.to_le_bytes());
     block[32..64].copy_from_slice(&key);
+
     let size = u16::try_from(identity.len()).expect("an identity is short");
     block[64..IDENTITY_AT].copy_from_slice(&size.to_le_bytes());
     block[IDENTITY_AT..IDENTITY_AT + identity.len()].copy_from_slice(identity);
+
     let sum = checksum(&block);
     block[SUM_AT..].copy_from_slice(&sum);
     file.write_all_at(&block, 0)?;
     file.sync_all()?;
+
     Ok(Segment { number, follows, length, key, file })
 }
 
@@ -146,18 +154,21 @@ pub(super) fn read(dir: &Path, number: u64) -> io::Result<(Segment, Vec<u8>, Byt
     if size < START {
         return Err(damaged("is cut short"));
     }
+
     // Validate the header first, so that an oversized, corrupt file is not read in full.
     let mut block = vec![0; START as usize];
     file.read_exact_at(&mut block, 0)?;
     if block[..4] != *b"nwal" || block[SUM_AT..] != checksum(&block) {
         return Err(damaged("does not start as one"));
     }
+
     let format = u32::from_le_bytes(block[4..8].try_into().expect("four bytes"));
     if format != FORMAT {
         let description =
             format!("the log's file {name} is of format {format}, and only {FORMAT} is known here");
         return Err(Fault::Newer(description).into());
     }
+
     let u64_at = |at: usize| u64::from_le_bytes(block[at..at + 8].try_into().expect("eight bytes"));
     let (found, follows, length) = (u64_at(8), u64_at(16), u64_at(24));
     if found != number {
@@ -166,6 +177,7 @@ pub(super) fn read(dir: &Path, number: u64) -> io::Result<(Segment, Vec<u8>, Byt
     if size != length {
         return Err(damaged(&format!("has {size} bytes, and should have {length}")));
     }
+
     let key = block[32..64].try_into().expect("32 bytes");
     let id_size = usize::from(u16::from_le_bytes(block[64..66].try_into().expect("two bytes")));
     let identity = block.get(IDENTITY_AT..IDENTITY_AT + id_size).ok_or_else(|| damaged("has no identity"))?;
@@ -173,6 +185,7 @@ pub(super) fn read(dir: &Path, number: u64) -> io::Result<(Segment, Vec<u8>, Byt
     let mut bytes = block;
     bytes.resize(usize::try_from(size).map_err(|_| damaged("is too large"))?, 0);
     file.read_exact_at(&mut bytes[START as usize..], START)?;
+
     Ok((Segment { number, follows, length, key, file }, bytes, identity))
 }
 

@@ -51,13 +51,16 @@ fn torn_write_keeps_earlier_groups_and_the_log_stays_writable() {
     let wal = create(source.path());
     write(&wal, &[entry(0, 100), vote(1)]);
     write(&wal, &[entry(1, 300), entry(2, 1), vote(2)]);
+
     let whole = all(&wal);
     let number = wal.tail().segment.number;
     let end = wal.tail().offset;
     drop(wal);
+
     let bytes = std::fs::read(segment::path(source.path(), number)).expect("read");
     let mut start = START as usize;
     start += group::claimed(&bytes[start..]).expect("the first group").1;
+
     for cut in (start..end as usize).rev() {
         let dir = tempfile::tempdir().expect("a folder");
         let mut torn = bytes.clone();
@@ -82,11 +85,13 @@ fn corrupt_group_before_a_valid_one_is_reported() {
             write(&wal, &[entry(index, 300)]);
         }
         assert_eq!(wal.tail().segment.number, 2);
+
         // The first segment's last group has no intact group after it in the same file.
         let location = |n: u64| wal.held().entries.get(n).expect("there");
         let last = (0..60).rev().map(location).find(|location| location.segment == 1).expect("some");
         let RecordLocation { segment, offset, .. } = if spoilt == 1 { location(1) } else { last };
         drop(wal);
+
         let file = File::options().write(true).open(segment::path(dir.path(), segment)).expect("opened");
         file.write_all_at(&[0xff], u64::from(offset) + 5).expect("spoilt");
         let error = reopen(dir.path()).map(drop).expect_err("damage");
@@ -102,10 +107,12 @@ fn fake_group_headers_do_not_stall_recovery() {
     write(&wal, &[vote(1), entry(0, 10)]);
     let offset = wal.tail().offset;
     drop(wal);
+
     // These bytes are valid text, so a variable can contain them.
     let record = b"ngrp\x01\x01\x01\x01xxxxxxxx".repeat(1 << 20);
     let file = File::options().write(true).open(segment::path(dir.path(), 1)).expect("opened");
     file.write_all_at(&record, offset).expect("written");
+
     let started = std::time::Instant::now();
     assert_eq!(all(&Wal::open(dir.path(), 64 << 20).expect("sound")).len(), 1);
     assert!(started.elapsed().as_secs() < 60);
@@ -118,16 +125,19 @@ fn missing_or_misnumbered_segment_is_reported() {
     for index in 0..150 {
         write(&wal, &[entry(index, 300)]);
     }
+
     drop(wal);
     let second = segment::path(dir.path(), 2);
     let kept = std::fs::read(&second).expect("read");
     std::fs::remove_file(&second).expect("removed");
     let error = reopen(dir.path()).map(drop).expect_err("a gap");
     assert!(error.contains("0000000000000002.wal is missing"), "{error}");
+
     let third = std::fs::read(segment::path(dir.path(), 3)).expect("read");
     std::fs::write(&second, third).expect("written");
     let error = reopen(dir.path()).map(drop).expect_err("in the wrong place");
     assert!(error.contains("is really the one numbered 3"), "{error}");
+
     std::fs::write(&second, kept).expect("put back");
     assert_eq!(all(&reopen(dir.path()).expect("sound")).len(), 150);
 }
@@ -148,6 +158,7 @@ fn purge_deletes_old_segments_and_keeps_metadata_records() {
     let dir = tempfile::tempdir().expect("a folder");
     let wal = create(dir.path());
     write(&wal, &[vote(9)]);
+
     for index in 0..1000 {
         write(&wal, &[entry(index, 300)]);
         if index % 50 == 49 {
@@ -156,9 +167,11 @@ fn purge_deletes_old_segments_and_keeps_metadata_records() {
         assert!(wal.size_bytes() <= 4 * SEGMENT_BYTES, "{} at {index}", wal.size_bytes());
     }
     assert!(wal.tail().segment.number > 15);
+
     let names: Vec<_> =
         std::fs::read_dir(dir.path()).expect("read").map(|e| e.expect("one").file_name()).collect();
     assert!(names.len() <= 4 && names.iter().any(|name| name == segment::SPARE), "{names:?}");
+
     drop(wal);
     let wal = reopen(dir.path()).expect("sound");
     assert_eq!(wal.get(Name::Vote), Some(vec![9; 20].into()));
@@ -177,12 +190,14 @@ fn recovered_tail_is_rewritten_and_synced_on_open() {
     write(&wal, &[vote(3), entry(0, 10)]);
     wal.write(&[entry(1, 10)]).expect("written");
     drop(wal);
+
     let file = File::options().write(true).open(segment::path(dir.path(), 1)).expect("opened");
     file.set_modified(std::time::UNIX_EPOCH).expect("set back");
     let before = segment::SYNCS.get();
     let wal = reopen(dir.path()).expect("sound");
     assert_eq!(all(&wal).len(), 2);
     assert!(segment::SYNCS.get() > before, "the last group may be lost, and the next one not");
+
     // After a failed sync, no later sync writes those pages unless they are rewritten.
     let modified = file.metadata().and_then(|meta| meta.modified()).expect("a time");
     assert!(modified > std::time::UNIX_EPOCH, "the last group was not written again");
@@ -194,12 +209,15 @@ fn empty_segment_left_by_a_crash_receives_the_metadata_records() {
     let dir = tempfile::tempdir().expect("a folder");
     let wal = create(dir.path());
     write(&wal, &[vote(3), entry(0, 10)]);
+
     let sequence = wal.tail().sequence;
     drop(wal);
     segment::create(dir.path(), 2, sequence, SEGMENT_BYTES, b"whose").expect("made");
+
     let wal = reopen(dir.path()).expect("a crash leaves this");
     write(&wal, &[Op::RemoveEntries(0..1), entry(1, 10)]);
     assert_eq!(wal.held().segments.len(), 1);
+
     drop(wal);
     let wal = reopen(dir.path()).expect("sound");
     assert_eq!(wal.get(Name::Vote), Some(vec![3; 20].into()));
@@ -213,9 +231,11 @@ fn metadata_segment_is_kept_while_the_new_segment_is_empty() {
     let wal = create(dir.path());
     write(&wal, &[vote(3), entry(0, 10)]);
     write(&wal, &[Op::RemoveEntries(0..1)]);
+
     let sequence = wal.tail().sequence;
     drop(wal);
     segment::create(dir.path(), 2, sequence, SEGMENT_BYTES, b"whose").expect("made");
+
     let wal = reopen(dir.path()).expect("a crash leaves this");
     // Like a write that has nothing for the log, such as the list of snapshots.
     write(&wal, &[]);
@@ -243,9 +263,11 @@ fn segment_is_not_recycled_under_an_active_reader() {
     let wal = create(dir.path());
     write(&wal, &[entry(0, 100)]);
     let (_, segment, locations) = wal.run(0, 1, 1000).expect("there");
+
     for index in 1..500 {
         write(&wal, &[Op::RemoveEntries(0..index), entry(index, 300)]);
     }
+
     let mut bytes = [0xee; 100];
     segment.file.read_exact_at(&mut bytes, u64::from(locations[0].offset)).expect("read");
     assert_eq!(bytes, [0; 100], "the file was written again under the reader");
@@ -257,6 +279,7 @@ fn read_racing_a_purge_returns_the_remaining_entries() {
     let dir = tempfile::tempdir().expect("a folder");
     let wal = create(dir.path());
     write(&wal, &[entry(0, 10)]);
+
     let done = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         for _ in 0..2 {
@@ -266,6 +289,7 @@ fn read_racing_a_purge_returns_the_remaining_entries() {
                 }
             });
         }
+
         for index in 1..40_000 {
             // Bypass the disk, which would take most of the time.
             let mut moved_on = Vec::new();

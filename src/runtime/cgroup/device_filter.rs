@@ -86,6 +86,7 @@ fn merge(rules: impl Iterator<Item = Rule>) -> Vec<Rule> {
             None => all.push(rule),
         }
     }
+
     all
 }
 
@@ -148,6 +149,7 @@ fn program(rules: &[Rule]) -> Vec<u64> {
             return out;
         }
     }
+
     out.extend([instruction(SET, 0, 0, 0, 0), instruction(EXIT, 0, 0, 0, 0)]);
     out
 }
@@ -159,13 +161,16 @@ fn compile_rule(rule: &Rule) -> Vec<u64> {
     if let Some(kind) = rule.kind {
         steps.push((IF_NOT, 2, 0, kind));
     }
+
     if rule.access != ALL {
         steps.extend([(MOVE, 1, 3, 0), (AND, 1, 0, rule.access)]);
         // An allow rule must cover all requested access; a deny rule matches any part of it.
         steps.push(if rule.allow { (IF_DIFFERENT, 1, 3, 0) } else { (IF_EQUAL, 1, 0, 0) });
     }
+
     steps.extend(rule.major.map(|major| (IF_NOT, 4, 0, major)));
     steps.extend(rule.minor.map(|minor| (IF_NOT, 5, 0, minor)));
+
     let length = steps.len() + 2;
     let mut out: Vec<u64> = Vec::with_capacity(length);
     for (at, (code, to, from, value)) in steps.into_iter().enumerate() {
@@ -173,6 +178,7 @@ fn compile_rule(rule: &Rule) -> Vec<u64> {
         let behind = if is_jump { (length - at - 1) as i16 } else { 0 };
         out.push(instruction(code, to, from, behind, value));
     }
+
     out.extend([instruction(SET, 0, 0, 0, i32::from(rule.allow)), instruction(EXIT, 0, 0, 0, 0)]);
     out
 }
@@ -222,10 +228,12 @@ mod tests {
                 libc::_exit(if !is_in { 2 } else { i32::from(!is_open) });
             }
         }
+
         let mut status = 0;
         // SAFETY: waits for the child just made, into a local.
         unsafe { libc::waitpid(pid, &raw mut status, 0) };
         assert_ne!(libc::WEXITSTATUS(status), 2, "it could not enter its group");
+
         libc::WEXITSTATUS(status) == 0
     }
 
@@ -235,6 +243,7 @@ mod tests {
             crate::skipped::skipped("needs root, a unified hierarchy and /dev/kmsg");
             return;
         };
+
         let kmsg = c"/dev/kmsg";
         let table = [
             (r#"[]"#, false, false),
@@ -268,6 +277,7 @@ mod tests {
                 true,
             ),
         ];
+
         let mut seen = Vec::new();
         for (index, (json, _, _)) in table.iter().enumerate() {
             // Use a new child cgroup for each case: attached filters accumulate.
@@ -281,6 +291,7 @@ mod tests {
             assert!(opens(&group, c"/dev/null", libc::O_RDWR), "{json}: what every container needs");
             fs::remove_dir(&group).expect("empty");
         }
+
         fs::remove_dir(&group).expect("empty");
         for ((json, reads, writes), seen) in table.iter().zip(seen) {
             assert_eq!(seen, (*reads, *writes), "{json}");

@@ -158,6 +158,7 @@ impl CgroupPath {
         {
             return;
         }
+
         for pid in self.pids_but(kept) {
             // SAFETY: plain integers; the pid was in our group a moment ago and is positive.
             unsafe { libc::kill(pid, libc::SIGKILL) };

@@ -89,6 +89,7 @@ fn settings(
         settings.push(("cpu", "cpu.cfs_period_us", PERIOD_US));
         settings.push(("cpu", "cpu.cfs_quota_us", quota_us(milli)));
     }
+
     if let Some(bytes) = limits.memory_bytes {
         settings.push(("memory", "memory.limit_in_bytes", bytes));
         if counts_swap {
@@ -96,6 +97,7 @@ fn settings(
             settings.push(("memory", "memory.memsw.limit_in_bytes", bytes));
         }
     }
+
     if let (Some(bytes), true) = (limits.memory_bytes, counts_sockets) {
         // Socket buffers do not count against the limits above.
         settings.push(("memory", "memory.kmem.tcp.limit_in_bytes", bytes));
@@ -103,6 +105,7 @@ fn settings(
     if let Some(max) = limits.pids_max {
         settings.push(("pids", "pids.max", u64::from(max)));
     }
+
     settings
 }
 
@@ -123,14 +126,17 @@ pub(crate) fn hide_from_libcontainer(cgroup: &CgroupPath, stage: &Stage) -> io::
     if !has_v2_tree() {
         return Ok(None);
     }
+
     // Not the root cgroup: on failure, libcontainer kills every process in the cgroup that it sees.
     fs::create_dir_all(&unified)?;
     let tree = sys::open_tree(&unified)?;
     stage.write("procs", "").map_err(io::Error::other)?;
+
     let plain = sys::open_tree(&stage.path("procs"))?;
     let mount = Path::new(crate::cgroup::MOUNT);
     sys::move_mount(&tree, mount)?;
     staging::mount_over(&plain, fs::File::open(mount.join("cgroup.procs"))?)?;
+
     Ok(Some("/"))
 }
 

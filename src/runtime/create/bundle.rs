@@ -159,6 +159,7 @@ fn build(mut spec: Spec, bundle: Bundle<'_>) -> Result<i32, Error> {
     let confined = Confined::new(&mut spec, bundle.filters, bundle.inside, bundle.executing, bundle.watch);
     let confined = Confined { keep_fds: bundle.keep_fds, creator: bundle.creator, ..confined };
     write(bundle.dir, &spec).map_err(Error::Write)?;
+
     let mut builder = ContainerBuilder::new(bundle.id.to_owned(), SyscallType::default())
         .with_root_path(bundle.state)?
         .with_executor(confined)
@@ -168,6 +169,7 @@ fn build(mut spec: Spec, bundle: Bundle<'_>) -> Result<i32, Error> {
     if let Some([stdin, stdout, stderr]) = bundle.streams {
         builder = builder.with_stdin(stdin).with_stdout(stdout).with_stderr(stderr);
     }
+
     let container = builder
         .as_init(bundle.dir)
         .as_sibling(true)
@@ -218,9 +220,11 @@ impl Confined {
             confinement.no_new_privileges = process.no_new_privileges().unwrap_or(false);
             process.set_capabilities(None);
         }
+
         if let Some(linux) = spec.linux_mut() {
             linux.set_seccomp(None);
         }
+
         Self {
             confinement: confinement.into(),
             inside: inside.into(),
@@ -236,17 +240,21 @@ impl Confined {
     fn prepare(&self, spec: &Spec) -> io::Result<()> {
         // The name that `ps` shows until the start; libcontainer sets another runtime's name.
         let _ = rustix::thread::set_name(c"nodectl-init");
+
         // Do this first: the process next reports readiness and waits for the start. Otherwise it could wait
         // forever for a dead supervisor, holding a copy of the node's socket and preventing EOF.
         self.die_with_maker()?;
         self.inside.finish()?;
+
         // Repeat: changing the fsuid cleared the parent-death signal.
         self.die_with_maker()?;
         set_groups(spec)?;
+
         let program = if self.inside.idle_for.is_some() { None } else { find_executable(spec)? };
         self.confinement.drop_capabilities()?;
         let Some(creator) = &self.creator else { return Ok(()) };
         creator.show_oneself()?;
+
         match self.confinement.filters.notifies {
             true => {
                 let _ = self.program.set(program);
@@ -265,15 +273,18 @@ impl Confined {
             io::Error::other(format!("close_range: {error}; a profile with SCMP_ACT_NOTIFY has to allow it"))
         })?;
         self.inside.run_start_hooks()?;
+
         // Repeat: the uid change cleared the parent-death signal. Without the supervisor nothing would
         // enforce the app's deadline or report its exit, and the node may be stalled.
         self.die_with_watched()?;
+
         // This process's signal settings would survive execve.
         sys::reset_signals();
         if self.confinement.filters.notifies {
             // The filter was already installed when the agent was notified.
             return Ok(());
         }
+
         self.confinement.filter().map_err(|error| io::Error::other(crate::shim::chain(&error)))
     }
 
@@ -296,6 +307,7 @@ fn set_groups(spec: &Spec) -> io::Result<()> {
     if unsafe { libc::setgroups(groups.len(), groups.as_ptr()) } == 0 {
         return Ok(());
     }
+
     let reason = io::Error::last_os_error();
     // A user namespace may forbid setgroups (user_namespaces(7), "/proc/pid/setgroups"). The groups must then
     // match already.
@@ -314,6 +326,7 @@ fn execute(spec: &Spec, program: Option<PathBuf>) -> io::Result<Infallible> {
     let (Some(program), Some(args)) = (program, args) else {
         return Err(io::Error::other("process.args names no program"));
     };
+
     let name = args.first().cloned().unwrap_or_default();
     let args: Result<Vec<CString>, _> = args.iter().map(|arg| CString::new(arg.as_str())).collect();
     let Err(error) = nix::unistd::execv(&sys::c_path(&program)?, &args?);

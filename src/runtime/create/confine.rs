@@ -80,10 +80,12 @@ impl Confinement {
         raise()?;
         let has = permitted()?;
         bound(self.held.bounding)?;
+
         let needs_admin = !self.no_new_privileges && !self.filters.programs.is_empty();
         let admin = if needs_admin { SYS_ADMIN & has } else { 0 };
         let permitted = self.held.permitted & has | admin;
         let effective = self.held.effective & permitted | admin;
+
         // The kernel requires inheritable capabilities to be in the bounding set.
         let inheritable = self.held.inheritable & self.held.bounding & has;
         set(effective, permitted, inheritable)?;
@@ -122,6 +124,7 @@ fn bound(keep: u64) -> io::Result<()> {
             }
         }
     }
+
     Ok(())
 }
 
@@ -162,6 +165,7 @@ fn set(effective: u64, permitted: u64, inheritable: u64) -> io::Result<()> {
     if unsafe { libc::syscall(libc::SYS_capset, &raw const header, data.as_ptr()) } < 0 {
         return Err(io::Error::last_os_error());
     }
+
     Ok(())
 }
 
@@ -175,6 +179,7 @@ fn raise_ambient(ambient: u64) -> io::Result<()> {
             return Err(io::Error::last_os_error());
         }
     }
+
     Ok(())
 }
 

@@ -25,6 +25,7 @@ pub(crate) struct Maker {
 pub(crate) fn fork<E: std::error::Error>(make: impl FnOnce() -> Result<i32, E>) -> io::Result<Maker> {
     let (result_reader, result_writer) = sys::pipe()?;
     assert_eq!(sys::thread_count(), 1, "it forks: it must have one thread");
+
     // SAFETY: this process has one thread, so the child may do all that this one could.
     let pid = unsafe { libc::fork() };
     if pid == 0 {
@@ -37,6 +38,7 @@ pub(crate) fn fork<E: std::error::Error>(make: impl FnOnce() -> Result<i32, E>) 
         // SAFETY: nothing of the parent's is to be run or flushed here.
         unsafe { libc::_exit(0) };
     }
+
     match pid {
         pid if pid < 0 => Err(io::Error::last_os_error()),
         pid => Ok(Maker { pid, result_reader }),
@@ -61,6 +63,7 @@ impl Maker {
             return Ok(pid);
         }
         self.wait();
+
         Err(match text.strip_prefix('!') {
             Some(reason) => reason.to_owned(),
             None => {

@@ -78,12 +78,14 @@ fn command(hook: &Hook, state: &Value) -> Command {
     if let Some((name, args)) = hook.args().as_ref().and_then(|args| args.split_first()) {
         command.arg0(name).args(args);
     }
+
     command.env_clear();
     command.envs(hook.env().iter().flatten().filter_map(|entry| entry.split_once('=')));
     command.stdin(Stdio::piped()).process_group(0);
     // SAFETY: runs in the child between fork and execve, and makes one system call that touches no memory. It
     // keeps the hook from running on after its waiting parent is killed.
     unsafe { command.pre_exec(sys::die_with_parent) };
+
     command
 }
 
@@ -99,6 +101,7 @@ fn write_state_and_wait(
     if let Some(stdin) = &stdin {
         rustix::io::ioctl_fionbio(stdin, true)?;
     }
+
     loop {
         let mut both = vec![PollFd::new(ended.as_fd(), PollFlags::POLLIN)];
         both.extend(stdin.iter().map(|stdin| PollFd::new(stdin.as_fd(), PollFlags::POLLOUT)));
@@ -113,12 +116,14 @@ fn write_state_and_wait(
             return Ok(None);
         }
         let Some(pipe) = &mut stdin else { continue };
+
         match pipe.write(left) {
             Ok(written) => left = &left[written..],
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => left = &[],
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(error),
         }
+
         if left.is_empty() {
             stdin = None;
         }
@@ -164,9 +169,11 @@ mod tests {
         let state = serde_json::json!({});
         assert!(matches!(run(&[hook("exit 3", None), after.clone()], &state), Err(Error::Failed { .. })));
         assert!(!out.exists());
+
         let slow = hook("exec sleep 100", Some(0));
         assert!(matches!(run(&[slow], &state), Err(Error::Slow { .. })));
         let warned = std::cell::Cell::new(0);
+
         // The hook's input pipe is full and its child holds it open; neither may delay the timeout.
         let long = serde_json::json!({ "annotations": "x".repeat(1 << 20) });
         let began = Instant::now();
@@ -174,15 +181,18 @@ mod tests {
         let pid_file = dir.path().join("pid");
         let mut args = deaf.args().clone().expect("args");
         args.push(pid_file.display().to_string());
+
         let mut deaf = deaf;
         deaf.set_args(Some(args));
         deaf.set_env(Some(vec!["PATH=/bin:/usr/bin".to_owned()]));
         assert!(matches!(run(&[deaf], &long), Err(Error::Slow { .. })));
         assert!(began.elapsed() < Duration::from_secs(30));
+
         let pid: i32 = fs::read_to_string(pid_file).expect("pid").trim().parse().expect("a number");
         while sys::start_time(pid).is_some_and(|started| sys::is_alive(pid, started)) {
             assert!(began.elapsed() < Duration::from_secs(30), "its child goes on");
         }
+
         run_all(&[hook("exit 1", None), after], &state, |_| warned.set(warned.get() + 1));
         assert_eq!((warned.get(), out.exists()), (1, true));
     }

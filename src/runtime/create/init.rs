@@ -11,6 +11,7 @@ use std::mem::MaybeUninit;
 pub(crate) fn fork_app() -> io::Result<()> {
     // Keeps the app away from this process's memory and mapped host files in /proc/1.
     nix::sys::prctl::set_dumpable(false)?;
+
     // Blocked before the fork, so that an early SIGCHLD stays pending.
     let signals = block_all_signals();
     // SAFETY: this process has one thread, so the child may do anything the parent could.

@@ -62,11 +62,13 @@ impl Aside {
         // Otherwise the unmount would propagate to the host if the root mount is shared.
         let alone = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
         rustix::mount::mount_change(&self.beside, alone)?;
+
         let mut trees = vec![(self.place.as_path(), sys::open_whole_tree(&self.beside)?)];
         for path in &self.above {
             trees.push((path, sys::open_whole_tree(path)?));
         }
         rustix::mount::unmount(&self.beside, UnmountFlags::DETACH)?;
+
         // The mount point may be a file or a directory.
         let _ = std::fs::remove_file(&self.beside).or_else(|_| std::fs::remove_dir(&self.beside));
         Ok(trees)
@@ -85,6 +87,7 @@ fn put(path: &Path, tree: &OwnedFd) -> io::Result<()> {
             false => drop(open(OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY, 0o644)?),
         }
     }
+
     Ok(staging::mount_over(tree, open(OFlags::PATH, 0)?)?)
 }
 
@@ -121,6 +124,7 @@ impl Finish {
         if let Some(writes) = &self.writes {
             self.mount.open().map_or(Ok(()), |mount| write_so(&self.mount.path, &mount, writes))?;
         }
+
         let mount = match self.mount.require() {
             // A read-only copy is still writable at this point, and may be visible elsewhere.
             Err(_) if !(self.copy_up && self.is_read_only) => return Ok(()),
@@ -131,12 +135,14 @@ impl Finish {
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
             cleared => cleared?,
         }
+
         if self.copy_up {
             copy_up(&self.mount.path, &mount)?;
         }
         if self.is_read_only {
             sys::mount_setattr(&mount, libc::MOUNT_ATTR_RDONLY, None)?;
         }
+
         self.propagation.iter().try_for_each(|propagation| sys::mount_propagate(&mount, *propagation))
     }
 }
@@ -155,6 +161,7 @@ impl Inside {
             rustix::process::umask(umask);
             Ok(std::env::set_current_dir(dir).is_ok())
         })?;
+
         if let Some(dir) = &self.dir {
             // Some directories are accessible to the user but not to root.
             let entered = if is_in { Ok(()) } else { std::env::set_current_dir(dir) };
@@ -162,6 +169,7 @@ impl Inside {
                 .and_then(|()| stay_inside())
                 .map_err(|error| named(&format!("enter {}", dir.display()), &error))?;
         }
+
         if let Some(name) = &self.keyring {
             join_keyring(name).map_err(|error| named("make a session keyring", &error))?;
         }
@@ -172,6 +180,7 @@ impl Inside {
         if let Some(uid) = self.terminal_owner {
             let _ = rustix::fs::fchown(io::stdin(), Some(rustix::process::Uid::from_raw(uid)), None);
         }
+
         Ok(())
     }
 
@@ -180,6 +189,7 @@ impl Inside {
             let operation = format!("{operation} {}", path.display());
             move |error: io::Error| named(&operation, &error)
         };
+
         let taken: io::Result<Vec<_>> = self
             .aside
             .iter()
@@ -191,6 +201,7 @@ impl Inside {
         for left in &self.mounts {
             left.finish().map_err(with_context("mount", &left.mount.path))?;
         }
+
         self.masks.put_on()?;
         let Some((namespace, root)) = self.outside.as_deref() else { return Ok(()) };
         go_outside(namespace, root).map_err(with_context("mount", root))
@@ -226,6 +237,7 @@ fn reopen_null() -> io::Result<()> {
     if is_null(io::stderr().as_fd()) {
         nix::unistd::dup2_stderr(&null)?;
     }
+
     Ok(())
 }
 
@@ -239,6 +251,7 @@ fn copy_up(path: &Path, mount: &OwnedFd) -> io::Result<()> {
     let root = sys::open_tree(Path::new("/"))?;
     let inside = path.strip_prefix("/").unwrap_or(path);
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let below = match rustix::fs::openat2(&root, inside, flags, Mode::empty(), resolve) {
         Ok(below) => below,
@@ -252,6 +265,7 @@ fn copy_up(path: &Path, mount: &OwnedFd) -> io::Result<()> {
 /// Applies the write options and preserves the mount's other flags, which a remount would reset.
 fn write_so(path: &Path, mount: &OwnedFd, writes: &Writes) -> io::Result<()> {
     use rustix::fs::StatVfsMountFlags as Held;
+
     let held = rustix::fs::fstatvfs(mount)?.f_flag;
     let mut flags = writes.flags;
     for (is, flag) in [
@@ -265,11 +279,13 @@ fn write_so(path: &Path, mount: &OwnedFd, writes: &Writes) -> io::Result<()> {
     ] {
         flags.set(flag, held.contains(is));
     }
+
     flags.set(MountFlags::STRICTATIME, !held.intersects(Held::NOATIME | Held::RELATIME));
     // These calls take no descriptor; the working directory is set later.
     rustix::process::fchdir(mount)?;
     let Some(options) = &writes.tmpfs else { return Ok(rustix::mount::mount_remount(".", flags, c"")?) };
     rustix::mount::unmount(".", UnmountFlags::DETACH)?;
+
     let options = std::ffi::CString::new(options.as_str())?;
     Ok(rustix::mount::mount("tmpfs", path, "tmpfs", flags, options.as_c_str())?)
 }
@@ -325,6 +341,7 @@ pub(crate) fn find_executable(spec: &Spec) -> io::Result<Option<PathBuf>> {
     let Some(name) = args.first().filter(|name| !name.is_empty()) else {
         return Err(io::Error::other("process.args names no program"));
     };
+
     let none = Vec::new();
     let path = process.env().as_ref().unwrap_or(&none).iter().find_map(|entry| entry.strip_prefix("PATH="));
     // The default search path of execvp(3).
@@ -333,6 +350,7 @@ pub(crate) fn find_executable(spec: &Spec) -> io::Result<Option<PathBuf>> {
         true => vec![PathBuf::from(name)],
         false => path.split(':').map(|dir| Path::new(dir).join(name)).collect(),
     };
+
     // Check with the effective ids; execvp(3) also skips candidates that it may not execute.
     let may = |path: &Path| rustix::fs::accessat(CWD, path, Access::EXEC_OK, AtFlags::EACCESS).is_ok();
     let is_program = |path: &&PathBuf| path.is_file() && may(path);
@@ -343,6 +361,7 @@ pub(crate) fn find_executable(spec: &Spec) -> io::Result<Option<PathBuf>> {
         let reason = format!("executable '{name}' not found in $PATH: no such file or directory");
         return Err(io::Error::new(io::ErrorKind::NotFound, reason));
     };
+
     let reason = format!(
         "executable '{name}' at path '{found:?}' does not have correct permissions: permission denied"
     );

@@ -104,6 +104,7 @@ fn process(order: &ContainerConfig, scene: &Scene<'_>) -> Result<Process, OciSpe
         .inheritable(Capabilities::new())
         .ambient(Capabilities::new())
         .build()?;
+
     let user = UserBuilder::default()
         .uid(scene.identity.uid)
         .gid(scene.identity.gid)
@@ -111,6 +112,7 @@ fn process(order: &ContainerConfig, scene: &Scene<'_>) -> Result<Process, OciSpe
         .build()?;
     let open_files = rlimit(PosixRlimitType::RlimitNofile, scene.max_open_files)?;
     let core = rlimit(PosixRlimitType::RlimitCore, 0)?;
+
     ProcessBuilder::default()
         .terminal(false)
         .user(user)
@@ -142,6 +144,7 @@ pub fn environment(env: &[(String, String)], identity: &Identity, hostname: &str
     if missing("HOSTNAME") {
         all.push(format!("HOSTNAME={hostname}"));
     }
+
     all
 }
 
@@ -177,6 +180,7 @@ fn mount(destination: &str, typ: &str, source: &Path, options: &[&str]) -> Resul
 
 fn linux(order: &ContainerConfig, scene: &Scene<'_>) -> Result<Linux, OciSpecError> {
     use LinuxNamespaceType::{Cgroup, Ipc, Mount, Network, Pid, User, Uts};
+
     let namespace = |typ| LinuxNamespaceBuilder::default().typ(typ).build();
     let mut namespaces: Vec<LinuxNamespace> =
         [Pid, Mount, Ipc, Uts, Network, Cgroup].into_iter().map(namespace).collect::<Result<_, _>>()?;
@@ -184,18 +188,21 @@ fn linux(order: &ContainerConfig, scene: &Scene<'_>) -> Result<Linux, OciSpecErr
         // Made beforehand, since the layers are mapped through it: libcontainer joins it.
         namespaces.push(LinuxNamespaceBuilder::default().typ(User).path(path).build()?);
     }
+
     // As Docker sets them: any user may listen on port 80 and send pings, in its own network.
     let last_group = if scene.user_namespace.is_some() { "65535" } else { "2147483647" };
     let sysctl = HashMap::from([
         ("net.ipv4.ip_unprivileged_port_start".to_owned(), "0".to_owned()),
         ("net.ipv4.ping_group_range".to_owned(), format!("0 {last_group}")),
     ]);
+
     let linux = match &scene.groups {
         Groups::Libcontainer { counts_swap } => LinuxBuilder::default()
             .cgroups_path(&order.cgroup.path)
             .resources(resources(&order.resources, *counts_swap)?),
         Groups::Made { path, .. } => LinuxBuilder::default().cgroups_path(*path),
     };
+
     linux
         .namespaces(namespaces)
         .sysctl(sysctl)
@@ -212,6 +219,7 @@ fn resources(limits: &Resources, counts_swap: bool) -> Result<LinuxResources, Oc
         let quota = i64::try_from(v1::quota_us(milli)).unwrap_or(i64::MAX);
         cpu = cpu.quota(quota).period(v1::PERIOD_US);
     }
+
     let mut resources = LinuxResourcesBuilder::default().cpu(cpu.build()?);
     if let Some(bytes) = limits.memory_bytes {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
@@ -221,5 +229,6 @@ fn resources(limits: &Resources, counts_swap: bool) -> Result<LinuxResources, Oc
         }
         resources = resources.memory(memory.build()?);
     }
+
     resources.build()
 }

@@ -174,6 +174,7 @@ impl ExecSession {
                 return Ok(message);
             }
             self.socket.readable().await?;
+
             let received = self.socket.try_io(Interest::READABLE, || receive(&self.socket, descriptors));
             match received {
                 Ok(bytes) if bytes.is_empty() => {
@@ -199,12 +200,14 @@ impl Streams {
     fn pipes() -> io::Result<(Self, Vec<OwnedFd>)> {
         let make = sys::pipe;
         let nonblocking = |fd: OwnedFd| rustix::io::ioctl_fionbio(&fd, true).map(|()| fd);
+
         let ((stdin, in_write), (out_read, stdout), (err_read, stderr)) = (make()?, make()?, make()?);
         for pipe in [&stdin, &stdout, &stderr] {
             // Opening /dev/stdout checks the pipe's mode, and its owner is the host's root. A pipe has no
             // name, so only processes that can already reach its descriptor gain anything.
             rustix::fs::fchmod(pipe, rustix::fs::Mode::from_raw_mode(0o666))?;
         }
+
         let streams = Self {
             stdin: Some(Box::new(pipe::Sender::from_owned_fd(nonblocking(in_write)?)?)),
             stdout: Some(Box::new(pipe::Receiver::from_owned_fd(nonblocking(out_read)?)?)),
@@ -243,10 +246,12 @@ pub(super) fn send_order(
     if !borrowed.is_empty() {
         control.push(SendAncillaryMessage::ScmRights(&borrowed));
     }
+
     let sent = rustix::net::sendmsg(socket, &[IoSlice::new(&frame)], &mut control, SendFlags::NOSIGNAL)?;
     if sent < frame.len() {
         return Err(io::Error::other("the command and its environment are too long"));
     }
+
     Ok(())
 }
 
@@ -257,11 +262,13 @@ pub(crate) fn receive(socket: &impl AsFd, descriptors: &mut Vec<OwnedFd>) -> io:
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let flags = RecvFlags::CMSG_CLOEXEC;
     let received = rustix::net::recvmsg(socket, &mut [IoSliceMut::new(&mut bytes)], &mut control, flags)?;
+
     for message in control.drain() {
         if let RecvAncillaryMessage::ScmRights(rights) = message {
             descriptors.extend(rights);
         }
     }
+
     bytes.truncate(received.bytes);
     Ok(bytes)
 }

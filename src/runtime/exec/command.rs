@@ -74,6 +74,7 @@ impl Command {
         {
             return Stopped::Failed(reason);
         }
+
         let (error, is_there) = self.execvpe();
         let name = self.args[0].to_string_lossy();
         // The statuses are POSIX's (XCU 2.8.2).
@@ -89,6 +90,7 @@ impl Command {
             ),
             _ => (126, format!("could not execute `{name}`: {error}")),
         };
+
         Stopped::Refused(Refused { status, why: reason })
     }
 
@@ -97,11 +99,13 @@ impl Command {
             setrlimit(*resource, *soft, *hard)
                 .map_err(|error| format!("could not set {resource:?} to {soft} and {hard}: {error}"))?;
         }
+
         // Keep capabilities across the id change; execve resets this flag.
         nix::sys::prctl::set_keepcaps(true).map_err(|e| step("keep capabilities")(e.into()))?;
         // SAFETY: a NUL-terminated path that lives through the call.
         let entered = unsafe { libc::chdir(self.cwd.as_ptr()) } == 0;
         become_user(self.uid, self.gid, &self.groups).map_err(step("become its user"))?;
+
         // From here on, an app with the same uid has the same privileges as this process. In the host's user
         // namespace it could ptrace it, bypassing the filters and using its descriptors. Stay undumpable
         // until execve; set this after every uid change, which may reset it.
@@ -111,6 +115,7 @@ impl Command {
         if !entered && unsafe { libc::chdir(self.cwd.as_ptr()) } < 0 {
             return Err(step("enter the working directory")(io::Error::last_os_error()));
         }
+
         // A working directory outside the root has no path inside it (CVE-2024-21626).
         if !std::env::current_dir().is_ok_and(|dir| dir.is_absolute()) {
             return Err("the working directory is not inside the container".to_owned());
@@ -121,11 +126,13 @@ impl Command {
         {
             return Err(step("forbid new privileges")(io::Error::last_os_error()));
         }
+
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(self.umask));
         if self.dies_with_parent {
             sys::die_with_parent().map_err(step("bind it to its helper"))?;
         }
         sys::reset_signals();
+
         self.confinement.filter().map_err(|error| chain(&error))
     }
 
@@ -138,12 +145,14 @@ impl Command {
         let path =
             self.env.iter().find_map(|e| e.to_bytes().strip_prefix(b"PATH=")).unwrap_or(b"/bin:/usr/bin");
         let name = self.args[0].to_bytes();
+
         let mut last = io::Error::from_raw_os_error(libc::ENOENT);
         let candidates: Vec<Vec<u8>> = if name.contains(&b'/') {
             vec![name.to_vec()]
         } else {
             path.split(|b| *b == b':').map(|dir| [dir, b"/", name].concat()).collect()
         };
+
         let mut is_there = false;
         for candidate in candidates {
             let Ok(candidate) = CString::new(candidate) else { continue };
@@ -157,6 +166,7 @@ impl Command {
                 last = error;
             }
         }
+
         (last, is_there)
     }
 }

@@ -63,12 +63,14 @@ impl Target {
                 namespaces |= flag;
             }
         }
+
         let has_mounts = namespaces & libc::CLONE_NEWNS != 0;
         let root = if has_mounts { None } else { Some(root_of(pid)?) };
         // Rule out pid reuse during the reads above.
         if !sys::is_alive(pid, start_time) {
             return Err(ENDED.to_owned());
         }
+
         Ok(Self { process, namespaces, root })
     }
 
@@ -97,6 +99,7 @@ impl Target {
             let entered = rustix::process::fchdir(root).and_then(|()| rustix::process::chroot("."));
             entered.map_err(|error| format!("could not enter the container's root: {error}"))?;
         }
+
         // Switch from the host's root, which is unmapped in the user namespace, to the container's root.
         become_user(0, 0, &[]).map_err(|e| format!("could not become the container's root: {e}"))
     }
@@ -188,13 +191,16 @@ mod tests {
         let (mut child, pid, start_time) = sleeper();
         let target = Target::of_node(pid, start_time, false).expect("alive");
         child.kill().expect("killed");
+
         while !is_zombie(pid) {
             std::thread::yield_now();
         }
+
         // A zombie: its pid and start time are there, its namespaces are gone.
         assert!(differs(pid, "mnt").is_err());
         assert_eq!(Target::of_bundle(pid, start_time).expect_err("a zombie"), ENDED);
         assert_eq!(Target::of_node(pid, start_time, false).expect_err("a zombie"), ENDED);
+
         target.enter().expect_err("a zombie was entered");
         child.wait().expect("reaped");
         assert!(differs(pid, "mnt").is_err());

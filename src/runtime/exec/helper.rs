@@ -38,9 +38,11 @@ pub fn main(argv: &[OsString]) -> ExitCode {
         return ExitCode::from(2);
     };
     assert_eq!(sys::thread_count(), 1, "this forks and joins namespaces: it must have one thread");
+
     // Done here, not by the node: spawning a static binary with a working directory needs a full fork.
     let away = std::env::set_current_dir("/").and_then(|()| take_stdin());
     let Ok(socket) = away else { return ExitCode::FAILURE };
+
     let mut socket = UnixStream::from(socket);
     let last = match run(&mut socket, dir, pid as i32, start_time) {
         Ok(code) => Say::Exited(code),
@@ -48,6 +50,7 @@ pub fn main(argv: &[OsString]) -> ExitCode {
         Err(Stopped::Failed(reason)) => Say::Failed(reason),
     };
     let _ = protocol::send(&mut socket, &Word { say: Some(last) });
+
     ExitCode::SUCCESS
 }
 
@@ -162,6 +165,7 @@ fn command(
     if order.terminal && !env.iter().any(|(name, _)| name == "TERM") {
         env.push(("TERM".to_owned(), "xterm".to_owned()));
     }
+
     let env = spec::environment(&env, identity, &container.hostname);
     let cwd = if order.cwd.is_empty() { &container.cwd } else { &order.cwd };
     Ok(Command {
@@ -196,6 +200,7 @@ fn watch(socket: &UnixStream, child: i32) -> i32 {
         if poll(&mut fds, PollTimeout::NONE).is_err() {
             continue;
         }
+
         let ready = |fd: Option<&PollFd<'_>>| fd.and_then(PollFd::any).unwrap_or(false);
         if ready(fds.first()) {
             return wait(child);
@@ -203,6 +208,7 @@ fn watch(socket: &UnixStream, child: i32) -> i32 {
         if !ready(fds.get(1)) {
             continue;
         }
+
         match receive(socket, &mut Vec::new()) {
             Ok(bytes) if !bytes.is_empty() => buffer.extend_from_slice(&bytes),
             _ => {
@@ -210,6 +216,7 @@ fn watch(socket: &UnixStream, child: i32) -> i32 {
                 send_signal(child, libc::SIGKILL);
             }
         }
+
         while let Ok(Some(word)) = protocol::take::<Word>(&mut buffer) {
             if let Some(Say::Signal(number)) = word.say {
                 send_signal(child, number);

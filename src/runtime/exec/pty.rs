@@ -24,16 +24,19 @@ pub(crate) fn open_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     if !is_device || (rustix::fs::major(stat.st_rdev), rustix::fs::minor(stat.st_rdev)) != (5, 2) {
         return Err(io::Error::other("the container's /dev/pts/ptmx is no terminal multiplexer"));
     }
+
     let unlock: libc::c_int = 0;
     // SAFETY: TIOCSPTLCK reads an int, which lives through the call.
     if unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCSPTLCK, &raw const unlock) } < 0 {
         return Err(io::Error::last_os_error());
     }
+
     // SAFETY: TIOCGPTPEER takes open flags as its argument and returns a new descriptor.
     let slave = unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCGPTPEER, libc::O_RDWR | libc::O_NOCTTY) };
     if slave < 0 {
         return Err(io::Error::last_os_error());
     }
+
     // SAFETY: the kernel just gave us this descriptor.
     Ok((master, unsafe { OwnedFd::from_raw_fd(slave) }))
 }

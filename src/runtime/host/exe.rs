@@ -80,11 +80,13 @@ pub fn run_out_of_reach() -> io::Result<()> {
     if is_sealed(&running) || flags.contains(rustix::fs::StatVfsMountFlags::RDONLY) {
         return Ok(());
     }
+
     let error = match read_only_tree() {
         Ok(tree) => run_anew(&sys::fd_path(&tree)),
         Err(error) => error,
     };
     tracing::debug!(%error, "running from a read-only mount");
+
     Err(run_anew(&SealedExe::copy_of(&mut running)?.path()))
 }
 
@@ -132,11 +134,13 @@ fn keep_clear_of_stdio(fd: OwnedFd) -> std::io::Result<OwnedFd> {
     if fd.as_raw_fd() > 2 {
         return Ok(fd);
     }
+
     // SAFETY: F_DUPFD_CLOEXEC takes a valid descriptor and returns a new one that we own.
     let raw = unsafe { libc::fcntl(fd.as_raw_fd(), libc::F_DUPFD_CLOEXEC, 3) };
     if raw < 0 {
         return Err(std::io::Error::last_os_error());
     }
+
     // SAFETY: `raw` was just returned to us and nobody else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(raw) })
 }
@@ -151,6 +155,7 @@ mod tests {
         let sealed = SealedExe::of_self().expect("sealed");
         let path = sealed.path();
         let before = std::fs::metadata(&path).expect("metadata").len();
+
         // The kernel may let a sealed file be opened for writing; it never lets it change.
         if let Ok(mut file) = std::fs::OpenOptions::new().write(true).open(&path) {
             file.write_all(b"#!/bin/sh\n").expect_err("a sealed file was written to");

@@ -57,6 +57,7 @@ impl Pool {
             let index = self.next.fetch_add(1, Ordering::Relaxed) % RANGES;
             let range = self.range(index);
             let Some(range) = range.filter(|r| !overlaps(&self.foreign, r.base)) else { continue };
+
             match OpenOptions::new().write(true).create_new(true).open(self.file(index)) {
                 Ok(mut file) => {
                     if let Err(error) = file.write_all(format!("{} {key}", self.tag).as_bytes()) {
@@ -69,6 +70,7 @@ impl Pool {
                 Err(error) => return Err(error),
             }
         }
+
         Err(io::Error::other(format!(
             "all {RANGES} ranges of user ids are taken; see {}",
             self.dir.display()
@@ -149,6 +151,7 @@ mod tests {
         let (a, b) = (pool(dir.path(), "a"), pool(dir.path(), "b"));
         let taken = [a.take("1.1"), b.take("1.1"), a.take("2.1")].map(|r| r.expect("taken").base);
         assert_eq!(taken, [DEFAULT_BASE, DEFAULT_BASE + RANGE, DEFAULT_BASE + 2 * RANGE]);
+
         let fresh = pool(dir.path(), "b");
         fresh.sweep(|_| false);
         assert_eq!(
@@ -156,6 +159,7 @@ mod tests {
             DEFAULT_BASE + RANGE,
             "a released range is used again"
         );
+
         a.release_base(DEFAULT_BASE);
         let fresh = pool(dir.path(), "c");
         assert_eq!(fresh.take("9.2").expect("taken").base, DEFAULT_BASE);
@@ -168,6 +172,7 @@ mod tests {
         for range in [a.take("1.1"), a.take("2.1"), b.take("3.1")] {
             range.expect("taken");
         }
+
         a.sweep(|key| key == "2.1");
         let left = fs::read_dir(dir.path()).expect("pool").flatten();
         let mut left: Vec<String> = left.map(|e| fs::read_to_string(e.path()).expect("owner")).collect();

@@ -25,9 +25,11 @@ pub fn try_network() -> io::Result<()> {
             inside: None,
             addressing: network::Addressing::default(),
         };
+
         let runtime = tokio::runtime::Builder::new_current_thread().build()?;
         runtime.block_on(Network::open(config)).map(drop).map_err(io::Error::other)
     });
+
     attempt.join().unwrap_or_else(|_| Err(io::Error::other("the network check panicked")))
 }
 

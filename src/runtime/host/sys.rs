@@ -50,6 +50,7 @@ pub(crate) unsafe fn close_all_but(first: RawFd, spared: &[&OwnedFd]) -> io::Res
     };
     let mut spared: Vec<RawFd> = spared.iter().map(|fd| fd.as_raw_fd()).collect();
     spared.sort_unstable();
+
     let mut next = first;
     for fd in spared {
         if next < fd {
@@ -57,6 +58,7 @@ pub(crate) unsafe fn close_all_but(first: RawFd, spared: &[&OwnedFd]) -> io::Res
         }
         next = next.max(fd + 1);
     }
+
     close(next, RawFd::MAX, 0)?;
     close(first, RawFd::MAX, libc::CLOSE_RANGE_CLOEXEC)
 }
@@ -169,6 +171,7 @@ fn change_mount(tree: &OwnedFd, attr: MountAttr, flags: libc::c_int) -> io::Resu
 pub(crate) fn move_mount(tree: &OwnedFd, path: &Path) -> io::Result<()> {
     /// MOVE_MOUNT_F_EMPTY_PATH of linux/mount.h: the source is the descriptor itself.
     const FROM_EMPTY_PATH: libc::c_uint = 4;
+
     let path = c_path(path)?;
     // SAFETY: both strings are NUL-terminated and live through the call.
     check(unsafe {
@@ -230,6 +233,7 @@ struct AttachProgram {
 pub(crate) fn load_device_filter(instructions: &[u64]) -> io::Result<OwnedFd> {
     const LOAD: libc::c_int = 5;
     const CGROUP_DEVICE: u32 = 15;
+
     let attributes = LoadProgram {
         kind: CGROUP_DEVICE,
         count: instructions.len() as u32,
@@ -241,6 +245,7 @@ pub(crate) fn load_device_filter(instructions: &[u64]) -> io::Result<OwnedFd> {
         kernel_version: 0,
         flags: 0,
     };
+
     // SAFETY: the kernel reads the structure, whose true size is passed, and the instructions and
     // the string that it points to, which live through the call.
     let fd = check(unsafe {
@@ -255,6 +260,7 @@ pub(crate) fn attach_device_filter(group: &OwnedFd, program: &OwnedFd) -> io::Re
     const ATTACH: libc::c_int = 8;
     const CGROUP_DEVICE: u32 = 6;
     const ALLOW_MULTI: u32 = 2;
+
     let attributes = AttachProgram {
         target: group.as_raw_fd() as u32,
         program: program.as_raw_fd() as u32,
@@ -343,6 +349,7 @@ pub(crate) fn reset_signals() {
         // SAFETY: SIG_DFL is valid for every signal; where it may not be set, the call fails.
         unsafe { libc::signal(number, libc::SIG_DFL) };
     }
+
     // SAFETY: sigemptyset fills the set before it is read.
     unsafe {
         let mut none = std::mem::MaybeUninit::<libc::sigset_t>::uninit();
@@ -382,6 +389,7 @@ pub(crate) fn live_without_parent() -> io::Result<()> {
 /// `SO_PASSCRED` must have been set beforehand.
 pub(crate) fn receive_pid(socket: &OwnedFd) -> io::Result<Option<i32>> {
     use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+
     let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmCredentials(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut byte = [0; 1];
@@ -389,6 +397,7 @@ pub(crate) fn receive_pid(socket: &OwnedFd) -> io::Result<Option<i32>> {
     if recvmsg(socket, &mut buffers, &mut control, RecvFlags::empty())?.bytes == 0 {
         return Ok(None);
     }
+
     let pid = control.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmCredentials(credentials) => Some(credentials.pid.as_raw_nonzero().get()),
         _ => None,

@@ -129,6 +129,7 @@ pub fn parse(line: &[u8]) -> Option<Entry> {
         b"P" => true,
         _ => return None,
     };
+
     Some(Entry {
         time,
         stream,
@@ -159,6 +160,7 @@ mod tests {
             assert_eq!(timestamp(time), text);
             assert_eq!(parse_timestamp(text), Some(time));
         }
+
         assert_eq!(parse_timestamp(NOW).map(timestamp).as_deref(), Some(NOW));
         assert_eq!(parse_timestamp("2026-13-21T12:00:00.123456789Z"), None);
     }

@@ -25,6 +25,7 @@ pub fn sources(data_dir: &Path, app: &str) -> Vec<Source> {
             }
         }
     }
+
     found.sort();
     found
 }

@@ -61,12 +61,14 @@ impl Reader {
             let Some(dir) = dir_of(&only.data_dir, only.instance) else { return Vec::new() };
             self.dir = dir;
         }
+
         let mut files = files(&self.dir);
         let attempt_of =
             |file: &FileName| parse_key(&file.key).filter(|(i, _)| *i == only.instance).map(|(_, a)| a);
         let last = files.iter().filter_map(attempt_of).max();
         let from = *only.from_attempt.get_or_insert(last.unwrap_or(0));
         files.retain(|file| attempt_of(file).is_some_and(|attempt| attempt >= from));
+
         files
     }
 
@@ -76,6 +78,7 @@ impl Reader {
         if let (None, Some(tail), None) = (&self.at, query.tail, query.since) {
             self.skip_to_last(tail);
         }
+
         // Find the end after skipping; otherwise the cursor could be in a newer file and read nothing.
         let Some(end) = self.end() else { return Vec::new() };
         let mut entries = std::collections::VecDeque::new();
@@ -84,6 +87,7 @@ impl Reader {
             if more.is_empty() {
                 break;
             }
+
             for entry in more {
                 if query.since.is_some_and(|since| entry.time < since) {
                     continue;
@@ -94,6 +98,7 @@ impl Reader {
                 }
             }
         }
+
         entries.into()
     }
 
@@ -128,6 +133,7 @@ impl Reader {
                     None => return Vec::new(),
                 },
             };
+
             // Check before reading: a file that has a successor is complete.
             let next = all.into_iter().find(|file| *file > name);
             let entries = self.read_file(&name, offset);
@@ -150,6 +156,7 @@ impl Reader {
         });
         self.at = Some((name.clone(), offset + read.unwrap_or(0) as u64));
         self.torn.extend_from_slice(&bytes);
+
         let whole = self.torn.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
         let lines: Vec<u8> = self.torn.drain(..whole).collect();
         let attempt = parse_key(&name.key).map_or(0, |(_, attempt)| attempt);
@@ -162,6 +169,7 @@ impl Reader {
 /// file, so the cost does not depend on the log's size.
 pub fn last_words(dir: &Path, key: &str, lines: usize) -> Vec<String> {
     const ENOUGH: u64 = 16 << 10;
+
     let Some(file) = files(dir).into_iter().rev().find(|file| file.key == key) else { return Vec::new() };
     let mut bytes = Vec::new();
     let read = File::open(dir.join(file.to_string())).and_then(|mut file| {
@@ -172,6 +180,7 @@ pub fn last_words(dir: &Path, key: &str, lines: usize) -> Vec<String> {
     if read.is_err() {
         return Vec::new();
     }
+
     let mut last: Vec<String> = bytes
         .split(|byte| *byte == b'\n')
         .rev()
@@ -180,6 +189,7 @@ pub fn last_words(dir: &Path, key: &str, lines: usize) -> Vec<String> {
         .map(|entry| entry.text)
         .collect();
     last.reverse();
+
     last
 }
 
@@ -223,6 +233,7 @@ mod tests {
         let limits = LogLimits { file_bytes: 200, files: 100 };
         let mut reader = Reader::new(dir.path());
         assert!(reader.begin(Query::default()).is_empty());
+
         let mut seen = Vec::new();
         let start = SystemTime::now();
         for (attempt, key) in ["7.1", "7.2"].iter().enumerate() {
@@ -235,6 +246,7 @@ mod tests {
                 }
             }
         }
+
         loop {
             let more = reader.read_on();
             if more.is_empty() {
@@ -242,6 +254,7 @@ mod tests {
             }
             seen.extend(more);
         }
+
         let expected: Vec<String> =
             ["7.1", "7.2"].iter().flat_map(|key| (0..50).map(move |line| format!("{key} {line}"))).collect();
         assert_eq!(texts(&seen), expected);
@@ -250,11 +263,13 @@ mod tests {
     #[test]
     fn initial_read_terminates_while_the_log_keeps_growing() {
         use std::sync::atomic::{AtomicBool, Ordering};
+
         let dir = tempfile::tempdir().expect("tempdir");
         let limits = LogLimits { file_bytes: 1 << 20, files: 3 };
         let mut writer = Writer::new(dir.path().into(), "7.1", limits, SystemTime::now());
         let line = vec![b'x'; 99].into_iter().chain([b'\n']).collect::<Vec<u8>>().repeat(5000);
         writer.feed(Stream::Stdout, &line, SystemTime::now());
+
         let (done, (sender, answer)) = (AtomicBool::new(false), std::sync::mpsc::channel());
         std::thread::scope(|scope| {
             scope.spawn(|| {
@@ -262,6 +277,7 @@ mod tests {
                     writer.feed(Stream::Stdout, &line, SystemTime::now());
                 }
             });
+
             let dir = dir.path();
             let reads = scope.spawn(move || {
                 for query in [Query::default(), Query { tail: Some(2), since: None }] {
@@ -286,11 +302,13 @@ mod tests {
             writer.feed(Stream::Stdout, format!("{line}\n").as_bytes(), SystemTime::now());
         };
         (0..50).for_each(&mut feed);
+
         let mut reader = Reader::new(dir.path());
         let tail = reader.begin(Query { tail: Some(20), since: None });
         let expected: Vec<String> = (30..50).map(|line| line.to_string()).collect();
         assert_eq!(texts(&tail), expected);
         feed(50);
+
         let mut more = reader.read_on();
         if more.is_empty() {
             more = reader.read_on();
@@ -307,8 +325,10 @@ mod tests {
             let stream = if second % 2 == 0 { Stream::Stdout } else { Stream::Stderr };
             writer.feed(stream, format!("{second}\n").as_bytes(), start + Duration::from_secs(second));
         }
+
         let begin = |query| Reader::new(dir.path()).begin(query);
         assert_eq!(texts(&begin(Query { tail: Some(3), since: None })), ["7", "8", "9"]);
+
         let since = Some(start + Duration::from_secs(8));
         assert_eq!(texts(&begin(Query { tail: None, since })), ["8", "9"]);
         assert_eq!(begin(Query::default())[1].stream, Stream::Stderr);

@@ -73,6 +73,7 @@ impl Writer {
         if self.file.is_none() || self.written + lines.len() as u64 > self.limits.file_bytes {
             self.rotate();
         }
+
         // One write for whole lines: a reader never sees two of them mixed.
         match self.file.as_mut().map(|file| file.write_all(lines)) {
             Some(Ok(())) => self.written += lines.len() as u64,
@@ -84,10 +85,12 @@ impl Writer {
         if self.file.is_some() {
             self.name.number += 1;
         }
+
         let _ = super::make_dir(&self.dir);
         let path = self.dir.join(self.name.to_string());
         self.file = OpenOptions::new().append(true).create(true).mode(0o600).open(path).ok();
         self.written = self.file.as_ref().and_then(|f| f.metadata().ok()).map_or(0, |meta| meta.len());
+
         // The limit applies to the whole slot, across containers: delete the oldest files.
         let all = files(&self.dir);
         let surplus = all.len().saturating_sub(self.limits.files.max(1) as usize);
@@ -117,12 +120,15 @@ mod tests {
             }
             assert_eq!(writer.lost(), 0);
         }
+
         let all = files(dir.path());
         assert_eq!(all.len(), 3);
+
         for file in &all {
             let bytes = fs::metadata(dir.path().join(file.to_string())).expect("meta").len();
             assert!(bytes <= 1000, "{bytes}");
         }
+
         let last = fs::read_to_string(dir.path().join(all[2].to_string())).expect("read");
         assert!(last.ends_with("line 199\n"), "the newest lines are kept");
     }

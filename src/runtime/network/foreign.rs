@@ -87,6 +87,7 @@ fn warnings(chains: &[HookedChain], bridge: &str, iptables_is_read: bool) -> Vec
         };
         found.push(Warning { message });
     }
+
     found
 }
 
@@ -101,6 +102,7 @@ fn programs_in_use() -> io::Result<Vec<String>> {
     let chains = hooked_chains(&mut Socket::netfilter()?)?;
     let nft = chains.iter().any(|chain| chain.family == FAMILY_IPV4 && chain.table == "filter");
     let legacy = legacy_is_loaded();
+
     let mut found = Vec::new();
     if nft {
         found.extend(first_of(&["iptables-nft", "iptables"], |version| version.contains("nf_tables")));
@@ -108,6 +110,7 @@ fn programs_in_use() -> io::Result<Vec<String>> {
     if legacy {
         found.extend(first_of(&["iptables-legacy", "iptables"], |version| !version.contains("nf_tables")));
     }
+
     Ok(found)
 }
 
@@ -134,6 +137,7 @@ fn readable_rules() -> io::Result<Vec<(String, String)>> {
             Err(error) => return Err(error),
         }
     }
+
     Ok(found)
 }
 
@@ -221,9 +225,11 @@ mod tests {
                 format!("-I INPUT 1 -i ndctl-a {tail}"),
             ]
         );
+
         let docker = planned(DOCKER);
         assert!(docker.iter().all(|rule| rule.starts_with("-I DOCKER-USER 1 ")), "{docker:?}");
         assert_eq!(docker.len(), 2);
+
         let flushed = planned("-P INPUT ACCEPT\n-P FORWARD DROP\n-P OUTPUT ACCEPT\n-N DOCKER-USER\n");
         assert!(flushed.iter().all(|rule| rule.starts_with("-I FORWARD 1 ")), "{flushed:?}");
         assert_eq!(flushed.len(), 2);
@@ -239,6 +245,7 @@ mod tests {
         let missing = planned(&rules);
         assert_eq!(missing.len(), 1, "{missing:?}");
         assert!(missing[0].starts_with("-I FORWARD 1 -i ndctl-a"));
+
         let deletes: Vec<_> = plan_deletes(&rules, "nodectl-a").iter().map(|words| words.join(" ")).collect();
         assert_eq!(
             deletes,
@@ -258,9 +265,11 @@ mod tests {
             hook,
             drops_by_default,
         };
+
         let harmless = [chain(2, "filter", 2, true), chain(1, "mine", 2, false), chain(10, "v6", 2, true)];
         assert_eq!(warnings(&harmless, "ndctl-a", true), []);
         assert_eq!(warnings(&harmless, "ndctl-a", false).len(), 1, "nobody reads that filter table");
+
         let dropping = [chain(1, "mine", 2, true), chain(1, "firewalld", 2, false)];
         let found = warnings(&dropping, "ndctl-a", true);
         assert!(found[0].message.contains("nft insert rule inet mine forward iifname ndctl-a accept"));

@@ -35,17 +35,20 @@ pub fn enable(records: &Records) -> Result<Option<Table>, Error> {
     if was_on && !records.has_switched_forwarding_on() {
         return Ok(None);
     }
+
     // Version 0.1 recorded no interfaces.
     let interfaces = match records.host_interfaces().filter(|_| was_on) {
         Some(recorded) => recorded,
         None => host_interfaces(was_on).map_err(failed())?,
     };
     records.put_switched_forwarding_on(&interfaces)?;
+
     let table = table(&interfaces);
     let mut socket = Socket::netfilter().map_err(failed())?;
     nft::put(&mut socket, std::slice::from_ref(&table))
         .map_err(kernel(format!("write the nftables table {TABLE}")))?;
     write_setting(SETTING, "1").map_err(failed())?;
+
     Ok(Some(table))
 }
 
@@ -84,6 +87,7 @@ fn table(interfaces: &[Interface]) -> Table {
         }
         rule.interface_in_set(Side::Out, INTERFACES).drop()
     };
+
     let names = interfaces.iter().map(|interface| interface_key(&interface.name)).collect();
     Table {
         family: Family::Inet,

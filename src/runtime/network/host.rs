@@ -65,6 +65,7 @@ impl Host {
         let bridge = format!("ndctl-{}", config.tag);
         let mut socket = route()?;
         let existed = find(&mut socket, &bridge)?.is_some();
+
         let opened = Host::make(config, records, &mut socket, &bridge).and_then(|host| {
             let mut slots = recorded;
             slots.extend(host.connected_slots()?);
@@ -78,6 +79,7 @@ impl Host {
             _ = remove(&bridge, &table_name(config));
             _ = forwarding::restore(records, &[]);
         }
+
         opened
     }
 
@@ -89,10 +91,12 @@ impl Host {
             links::create_bridge(socket, bridge, mac_of(gateway)).map_err(failed("create"))?;
             write_setting(&format!("ipv6/conf/{bridge}/disable_ipv6"), "1").map_err(failed("configure"))?;
         }
+
         let index = find(socket, bridge)?.ok_or_else(|| failed("find")(io::ErrorKind::NotFound.into()))?;
         links::add_address(socket, index, gateway, subnet.prefix_len())
             .map_err(failed("give an address to"))?;
         records.put_subnet(subnet)?;
+
         Ok(Host {
             forwarding_guard: forwarding::enable(records)?,
             subnet,
@@ -125,6 +129,7 @@ impl Host {
     pub fn repair_tables(&self, slots: Vec<u32>) -> Result<bool, Error> {
         let wanted = self.tables(slots)?;
         let failed = || kernel(format!("look at the nftables tables {}", self.table));
+
         let mut socket = netfilter()?;
         let is_known = self.known_bridges().as_ref() == Some(&wanted.other_bridges);
         let mut is_whole = is_known;
@@ -134,6 +139,7 @@ impl Host {
         if !is_whole {
             self.put(wanted)?;
         }
+
         Ok(!is_whole)
     }
 
@@ -198,6 +204,7 @@ impl Host {
             other_bridges: other_bridges.clone(),
             slots,
         };
+
         let mut tables = rules::tables(&facts);
         tables.extend(self.forwarding_guard.clone());
         Ok(Wanted { tables, other_bridges })
@@ -302,18 +309,21 @@ fn find_subnet(
             return Ok(Subnet::containing(address, prefix_len));
         }
     }
+
     let in_use = links::networks_in_use(socket).map_err(failed())?;
     let mut others: Vec<Subnet> =
         in_use.into_iter().filter(|used| Some(used.1) != index).map(|used| used.0).collect();
     if let Some(text) = &addressing.subnet {
         return subnet::configured(text, &others);
     }
+
     for address in addressing.avoid.iter().chain(&crate::host::nameservers::of_host()) {
         // Its neighbours are probably routed as well.
         if let std::net::IpAddr::V4(address) = address {
             others.push(Subnet::containing(*address, 16));
         }
     }
+
     subnet::choose(records.subnet(), &others).ok_or(Error::NoFreeSubnet)
 }
 

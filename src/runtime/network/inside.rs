@@ -71,8 +71,10 @@ pub fn connect(host: &mut Socket, namespace: &Namespace, plan: &Plan) -> io::Res
         inside.join().unwrap_or_else(|_| Err(io::Error::other("the thread in the namespace panicked")))
     })?;
     links::wait_until(host, &plan.veth, |link| link.is_forwarding)?;
+
     // The bridge too: it has no carrier while it has no port that has one.
     links::wait_until(host, &plan.bridge_name, |link| link.is_operational)?;
+
     // Wait for the link watcher to finish: it holds a lock that this request needs.
     links::set_up(host, plan.bridge)
 }
@@ -93,16 +95,19 @@ fn configure_inside(namespace: &Namespace, plan: &Plan) -> io::Result<()> {
     for (setting, value) in SETTINGS {
         write_setting(setting, value)?;
     }
+
     let mut socket = Socket::route()?;
     let index = |socket: &mut Socket, name: &str| -> io::Result<u32> {
         links::index_of(socket, name)?.ok_or_else(|| io::Error::from_raw_os_error(libc::ENODEV))
     };
     let loopback = index(&mut socket, "lo")?;
     links::set_up(&mut socket, loopback)?;
+
     let eth0 = index(&mut socket, "eth0")?;
     links::add_address(&mut socket, eth0, plan.address, plan.prefix_len)?;
     links::set_up(&mut socket, eth0)?;
     links::add_default_route(&mut socket, eth0, plan.gateway)?;
+
     links::wait_until(&mut socket, "eth0", |link| link.is_operational)
 }
 

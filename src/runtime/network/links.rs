@@ -83,12 +83,14 @@ pub fn list(socket: &mut Socket) -> io::Result<Vec<Link>> {
 fn parse_link(payload: &[u8]) -> Option<Link> {
     const OPERATIONAL: &[u8] = &[6];
     const FORWARDING: &[u8] = &[3];
+
     let index = u32_at(payload, 4)?;
     let attributes = payload.get(16..)?;
     let name = text(find(attributes, LINK_NAME)?);
     let is_operational = find(attributes, LINK_STATE) == Some(OPERATIONAL);
     let port = find(attributes, LINK_INFO).and_then(|info| find(info, INFO_PORT_DATA));
     let is_forwarding = port.and_then(|port| find(port, PORT_STATE)) == Some(FORWARDING);
+
     let kind = find(attributes, LINK_INFO).and_then(|info| find(info, INFO_KIND));
     let is_bridge = kind.is_some_and(|kind| text(kind) == "bridge");
     let mtu = find(attributes, LINK_MTU).and_then(|value| u32_at(value, 0)).unwrap_or(ETHERNET_MTU);
@@ -127,6 +129,7 @@ pub fn wait_until(socket: &mut Socket, name: &str, is_ready: impl Fn(&Link) -> b
         }
         std::thread::sleep(Duration::from_micros(500));
     }
+
     Ok(())
 }
 
@@ -286,12 +289,14 @@ pub fn networks_in_use(socket: &mut Socket) -> io::Result<Vec<(Subnet, u32)>> {
 /// route, and at most Ethernet's. `None` without an IPv4 route.
 pub fn container_mtu(socket: &mut Socket) -> io::Result<Option<u32>> {
     const UNICAST: u8 = 1;
+
     let routes = socket.dump(Message::new(GET_ROUTE, 0, &[FAMILY_INET, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]))?;
     let unicast = routes.iter().filter(|payload| payload.get(7) == Some(&UNICAST));
     // VPNs split the default route into two of prefix length 1.
     let routed: BTreeSet<(bool, u32)> = unicast
         .filter_map(|payload| Some((*payload.get(1)? > 1, u32_at(find(payload.get(12..)?, 4)?, 0)?)))
         .collect();
+
     let has_default = routed.first().is_some_and(|(is_specific, _)| !is_specific);
     let uplinks = routed.into_iter().filter(|(is_specific, _)| !(has_default && *is_specific)).filter_map(
         |(_, index)| {

@@ -287,6 +287,7 @@ impl Network {
         mut report: impl FnMut(String),
     ) -> Result<(), Error> {
         const LISTEN: &str = "listen for changes of the host's firewall";
+
         let socket = self.with(|_| watch::listen().map_err(kernel(LISTEN))).await?;
         let changes = watch::Changes::new(socket).map_err(kernel(LISTEN))?;
         loop {
@@ -294,6 +295,7 @@ impl Network {
                 Ok(warnings) => warnings.into_iter().map(|warning| warning.message).collect::<Vec<_>>(),
                 Err(error) => vec![chain(&error)],
             };
+
             // Forget resolved problems so that they are reported again if they recur.
             reported.retain(|message| found.contains(message));
             for message in found {
@@ -412,18 +414,21 @@ impl Shared {
         if !(1..=6).contains(&config.tag.len()) || !config.tag.bytes().all(is_plain) {
             return Err(Error::BadTag { tag: config.tag.clone() });
         }
+
         let records = Records::open(&config.run_dir, &config.state_dir)?;
         let entries: BTreeMap<_, _> = records
             .attachments()?
             .into_iter()
             .map(|(key, slot)| (key, Entry { slot, phase: Phase::Attached }))
             .collect();
+
         let recorded = entries.values().map(|entry| entry.slot).collect();
         let host = Host::open(config, &records, recorded)?;
         let state = State { entries, next_slot: records.next_slot() };
         let shared =
             Shared { host, records, state: Mutex::new(state), firewall: Mutex::new(Firewall::Standing) };
         shared.adopt_unknown_links()?;
+
         Ok(shared)
     }
 
@@ -453,6 +458,7 @@ impl Shared {
             return Err(Error::BadKey { key: key.to_owned() });
         }
         self.detach(key)?;
+
         let slot = self.reserve(key)?;
         let result = self.connect(slot, &namespace);
         match &result {
@@ -460,6 +466,7 @@ impl Shared {
             // Report the original error, not a cleanup error.
             Err(_) => _ = self.release(key, slot),
         }
+
         result
     }
 
@@ -469,12 +476,14 @@ impl Shared {
         if state.entries.contains_key(key) {
             return Err(Error::Busy { key: key.to_owned() });
         }
+
         let taken: BTreeSet<u32> = state.entries.values().map(|entry| entry.slot).collect();
         let slot = subnet::next_free(self.host.subnet, state.next_slot, |slot| taken.contains(&slot))
             .ok_or_else(|| Error::NoFreeAddress { subnet: self.host.subnet.to_string() })?;
         self.records.put_attachment(key, slot, slot + 1)?;
         state.next_slot = slot + 1;
         state.entries.insert(key.to_owned(), Entry { slot, phase: Phase::Busy });
+
         Ok(slot)
     }
 
@@ -508,6 +517,7 @@ impl Shared {
                 }
             }
         };
+
         self.release(key, slot)
     }
 
@@ -536,6 +546,7 @@ impl Shared {
                 other => other?,
             }
         }
+
         self.host.repair_surroundings();
         let _firewall = self.firewall();
         self.host.put_tables(self.slots())

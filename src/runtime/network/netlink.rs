@@ -191,6 +191,7 @@ impl Socket {
         self.sequence += 1;
         let sequence = self.sequence;
         self.send(&message.sealed(ACK, sequence))?;
+
         let mut response = None;
         loop {
             for (kind, payload) in self.receive(sequence)? {
@@ -208,16 +209,19 @@ impl Socket {
         let mut datagram = Vec::new();
         self.sequence += 1;
         datagram.extend(begin.sealed(0, self.sequence));
+
         let count = messages.len();
         for (index, message) in messages.into_iter().enumerate() {
             self.sequence += 1;
             let flags = if index + 1 == count { ACK } else { 0 };
             datagram.extend(message.sealed(flags, self.sequence));
         }
+
         let last = self.sequence;
         self.sequence += 1;
         datagram.extend(end.sealed(0, self.sequence));
         self.send(&datagram)?;
+
         self.wait_for_ack(last)
     }
 
@@ -226,6 +230,7 @@ impl Socket {
         self.sequence += 1;
         let sequence = self.sequence;
         self.send(&message.sealed(DUMP, sequence))?;
+
         let mut found = Vec::new();
         loop {
             for (kind, payload) in self.receive(sequence)? {
@@ -300,6 +305,7 @@ mod tests {
         let bytes = message.sealed(ACK, 5);
         let (kind, sequence, payload) = frames(&bytes).next().expect("one frame");
         assert_eq!((kind, sequence), (16, 5));
+
         let found: Vec<_> = parse(&payload[16..]).collect();
         assert_eq!(found[1], (3, [1, 2, 3].as_slice()));
         let nested: Vec<_> = parse(found[0].1).collect();

@@ -173,6 +173,7 @@ fn parse_chain(payload: &[u8]) -> Option<HookedChain> {
     let attributes = payload.get(4..)?;
     let be32 = |value: &[u8]| value.try_into().ok().map(u32::from_be_bytes);
     let hook = find(find(attributes, 4)?, 1).and_then(be32)?;
+
     Some(HookedChain {
         family,
         table: text(find(attributes, 1)?),
@@ -212,15 +213,18 @@ fn fill(wanted: &Table, start: Start) -> Vec<Message> {
     if start == Start::Recreate {
         messages.extend([table(family, DELETE_TABLE, 0, &wanted.name), create()]);
     }
+
     // Create all sets and chains first: a rule may refer to any of them.
     messages.extend(wanted.sets.iter().zip(1..).map(|(set, id)| new_set(wanted, set, id)));
     messages.extend(wanted.chains.iter().map(|chain| new_chain(wanted, chain)));
     messages.push(message(family, DELETE_RULES, 0).string(1, &wanted.name));
+
     for set in &wanted.sets {
         if let Some(keys) = &set.elements {
             messages.extend(refill(family, &wanted.name, set.name, keys));
         }
     }
+
     for chain in &wanted.chains {
         messages.extend(chain.rules.iter().map(|rule| new_rule(wanted, chain, rule)));
     }

@@ -43,6 +43,7 @@ impl Records {
                 _ => remove(&path)?,
             }
         }
+
         Ok(found)
     }
 

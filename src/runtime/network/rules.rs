@@ -99,6 +99,7 @@ fn bridge_table(facts: &Facts) -> Table {
         base: Some(Base { kind: "filter", hook: Hook::Prerouting, priority: -200 }),
         rules: vec![from_container().jump("from_container")],
     };
+
     // Ethernet and IPv4, request or reply: what the rest of the match relies on.
     let arp_over_ethernet = [0, 1, 8, 0, 6, 4];
     let from_container = Chain {
@@ -116,6 +117,7 @@ fn bridge_table(facts: &Facts) -> Table {
             Rule::new().drop(),
         ],
     };
+
     let ports = Set {
         name: PORTS,
         key_types: &[41, 9, 7],
@@ -124,6 +126,7 @@ fn bridge_table(facts: &Facts) -> Table {
             facts.slots.iter().map(|slot| owner_of_port(facts.veth_prefix, facts.subnet, *slot)).collect(),
         ),
     };
+
     Table {
         family: Family::Bridge,
         name: facts.table.to_owned(),
@@ -147,16 +150,19 @@ fn inet_table(facts: &Facts) -> Table {
                 .collect(),
         ),
     };
+
     let other_bridges = Set {
         name: OTHER_BRIDGES,
         key_types: &[41],
         key_len: 16,
         elements: Some(facts.other_bridges.iter().map(|name| interface_key(name)).collect()),
     };
+
     let served =
         Set { name: SERVED, key_types: &[7, 13], key_len: 8, elements: facts.served.map(served_keys) };
     let members =
         Set { name: MEMBERS, key_types: &[7], key_len: 4, elements: facts.members.map(member_keys) };
+
     Table {
         family: Family::Inet,
         name: facts.table.to_owned(),
@@ -203,6 +209,7 @@ fn apps(facts: &Facts) -> Chain {
         let from_container = Rule::new().interface_is(Side::In, facts.bridge);
         address_in(from_container, IPV4_DESTINATION, Subnet::containing(base, prefix_len))
     };
+
     let tcp = || to_apps().transport_is(Proto::Tcp.number());
     Chain {
         name: "apps",
@@ -223,6 +230,7 @@ fn lead_inside(facts: &Facts) -> Chain {
     let gateway = facts.subnet.gateway().octets();
     let (base, prefix_len) = range();
     let from_container = || Rule::new().interface_is(Side::In, facts.bridge).ipv4_only();
+
     let mut rules = Vec::new();
     if let Some(inside) = facts.inside {
         let names = inside.names.map(|(udp, tcp)| [(Proto::Udp, udp), (Proto::Tcp, tcp)]);
@@ -235,6 +243,7 @@ fn lead_inside(facts: &Facts) -> Chain {
         let to_apps = address_in(tcp, IPV4_DESTINATION, Subnet::containing(base, prefix_len));
         rules.push(to_apps.lead_to(gateway, inside.tcp));
     }
+
     Chain {
         name: "lead_inside",
         // nft's `dstnat`.
@@ -272,11 +281,13 @@ fn to_node(facts: &Facts) -> Vec<Rule> {
             &facts.subnet.gateway().octets(),
         )
     };
+
     let led = |proto: Proto, port: u16| {
         let to =
             to_gateway().transport_is(proto.number()).bytes_are(Layer::Transport, 2, &port.to_be_bytes());
         to.led().accept()
     };
+
     let mut rules = vec![
         Rule::new().connection_is(ESTABLISHED | RELATED).accept(),
         to_gateway().transport_is(ICMP).bytes_are(Layer::Transport, 0, &[ICMP_ECHO_REQUEST]).accept(),
@@ -287,6 +298,7 @@ fn to_node(facts: &Facts) -> Vec<Rule> {
         let names = inside.names.map(|(udp, tcp)| [led(Proto::Udp, udp), led(Proto::Tcp, tcp)]);
         rules.extend(names.into_iter().flatten());
     }
+
     rules.push(Rule::new().reject());
     rules
 }
@@ -315,6 +327,7 @@ fn to_world(facts: &Facts) -> Vec<Rule> {
     let by_prefix = CONTAINER_BRIDGE_PREFIXES
         .iter()
         .map(|prefix| Rule::new().interface_starts_with(Side::Out, prefix).reject());
+
     let mut rules = vec![
         // An invalid packet would bypass NAT and leak the container's address.
         Rule::new().connection_is(INVALID).drop(),
@@ -323,12 +336,14 @@ fn to_world(facts: &Facts) -> Vec<Rule> {
         address_in(Rule::new(), IPV4_DESTINATION, link_local).reject(),
         address_in(Rule::new(), IPV4_DESTINATION, multicast).drop(),
     ];
+
     let at = |address: Ipv4Addr| {
         Rule::new().ipv4_only().bytes_are(IPV4_DESTINATION.0, IPV4_DESTINATION.1, &address.octets())
     };
     rules.extend(METADATA.map(|address| at(address).reject()));
     rules.extend(by_prefix);
     rules.push(Rule::new().interface_in_set(Side::Out, OTHER_BRIDGES).reject());
+
     // Containers may reach only the public ports of other nodes, as on their own node.
     let to_member = || Rule::new().ipv4_only().address_in_set(IPV4_DESTINATION, MEMBERS);
     let to_client_ports = |port: &u16| {
@@ -337,6 +352,7 @@ fn to_world(facts: &Facts) -> Vec<Rule> {
     };
     rules.extend(facts.client_ports.iter().map(to_client_ports));
     rules.push(to_member().reject());
+
     rules
 }
 

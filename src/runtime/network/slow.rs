@@ -77,6 +77,7 @@ pub fn start(cable: (u32, &str), patch: (u32, &str), lag: Lag, seed: u64) -> io:
         // Errors are ignored: the link also disappears with its namespace.
         let _ = Socket::route().and_then(|mut route| links::delete(&mut route, &name));
     })?;
+
     Ok(detour)
 }
 
@@ -97,15 +98,18 @@ fn tap(link: u32) -> io::Result<OwnedFd> {
         let done = unsafe { libc::setsockopt(fd.as_raw_fd(), level, option, value, size) };
         nix::errno::Errno::result(done)?;
     }
+
     // SAFETY: a sockaddr_ll is numbers and bytes: all zeros is one.
     let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
     address.sll_family = libc::AF_PACKET as u16;
     address.sll_protocol = (libc::ETH_P_ALL as u16).to_be();
     address.sll_ifindex = link as i32;
+
     let (value, size) = ((&raw const address).cast(), size_of_val(&address) as libc::socklen_t);
     // SAFETY: bind reads `size` bytes of an address that lives through the call.
     let done = unsafe { libc::bind(fd.as_raw_fd(), value, size) };
     nix::errno::Errno::result(done)?;
+
     Ok(fd)
 }
 
@@ -118,10 +122,12 @@ fn carry(machine: &OwnedFd, switch: &OwnedFd, detour: &Detour, mut dice: LossGen
         let wait =
             held.front().map(|(arrived, _)| (*arrived + delay).saturating_duration_since(Instant::now()));
         wait_for_frames(machine, switch, wait.map(|wait| wait.min(LOOK_EVERY)))?;
+
         for _ in 0..AT_A_TIME {
             let Some(frame) = receive(switch, &mut buffer)? else { break };
             send(machine, frame)?;
         }
+
         let lag = detour.lag();
         for _ in 0..AT_A_TIME {
             let Some(frame) = receive(machine, &mut buffer)? else { break };
@@ -131,6 +137,7 @@ fn carry(machine: &OwnedFd, switch: &OwnedFd, detour: &Detour, mut dice: LossGen
                 held.push_back((Instant::now(), frame.to_vec()));
             }
         }
+
         // Frames leave in arrival order, so packets are never reordered.
         while held.front().is_some_and(|(arrived, _)| arrived.elapsed() >= lag.delay) {
             let (_, frame) = held.pop_front().expect("it was just seen");
@@ -156,6 +163,7 @@ fn wait_for_frames(machine: &OwnedFd, switch: &OwnedFd, wait: Option<Duration>) 
 /// Reads one frame; `None` if none is ready. A frame that the kernel cannot describe is dropped.
 fn receive<'a>(fd: &OwnedFd, buffer: &'a mut [u8]) -> io::Result<Option<&'a [u8]>> {
     use nix::errno::Errno::{ENETDOWN, ENODEV, ENXIO};
+
     match nix::unistd::read(fd, buffer) {
         Ok(length) => Ok(Some(&buffer[..length])),
         Err(nix::errno::Errno::EAGAIN | nix::errno::Errno::EINTR) => Ok(None),

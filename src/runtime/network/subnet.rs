@@ -157,10 +157,12 @@ mod tests {
             (Some("10.209.64.0/20"), &["10.209.65.0/24"], Some("10.209.0.0/20")),
             (None, &["10.0.0.0/8", "172.16.0.0/12", "192.168.208.0/24"], Some("192.168.212.0/22")),
         ];
+
         for (remembered, in_use, expected) in cases {
             let in_use: Vec<_> = in_use.iter().map(|text| subnet(text)).collect();
             assert_eq!(choose(remembered.map(subnet), &in_use), expected.map(subnet), "{in_use:?}");
         }
+
         assert_eq!(
             choose(
                 None,

@@ -55,6 +55,7 @@ pub fn plug(switch: &str, cable: &str, pid: i32, address: Ipv4Addr, prefix_len: 
         mac_of(address),
         links::ETHERNET_MTU,
     )?;
+
     let port = index(&mut socket, cable)?;
     links::set_up(&mut socket, port)?;
     within(&namespace, |inside| {
@@ -65,6 +66,7 @@ pub fn plug(switch: &str, cable: &str, pid: i32, address: Ipv4Addr, prefix_len: 
         links::set_up(inside, eth0)?;
         links::wait_until(inside, "eth0", |link| link.is_operational)
     })?;
+
     links::wait_until(&mut socket, cable, |link| link.is_forwarding)
 }
 
@@ -111,10 +113,12 @@ pub fn slow(switch: &str, cable: &str, lag: Lag, seed: u64) -> io::Result<Detour
     let (port, patch) = (format!("{cable}s"), format!("{cable}p"));
     links::create_patch(&mut socket, &port, bridge, &patch)?;
     let (port_at, patch_at) = (index(&mut socket, &port)?, index(&mut socket, &patch)?);
+
     // The switch has an address of its own, for which the kernel would answer on any link.
     links::set_up_in_silence(&mut socket, old)?;
     links::set_up_in_silence(&mut socket, patch_at)?;
     links::release_port(&mut socket, old)?;
+
     let detour = slow::start((old, cable), (patch_at, &patch), lag, seed)?;
     links::set_up(&mut socket, port_at)?;
     links::wait_until(&mut socket, &port, |link| link.is_forwarding)?;

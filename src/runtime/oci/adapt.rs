@@ -47,17 +47,21 @@ pub(super) fn adapt(
     if let Some(root) = spec.root_mut() {
         root.set_path(record.rootfs.clone());
     }
+
     let mut inside =
         Inside { keyring: new_keyring.then(|| format!("_ses.{}", record.id)), ..Inside::default() };
+
     // Without a process it can be created and not started; libcontainer has to be given one.
     let mut process = spec.process().clone().unwrap_or_else(never_executed);
     adapt_process(&mut process, &mut inside, &record.rootfs);
     spec.set_process(Some(process));
+
     let mut mounts = spec.mounts().clone().unwrap_or_default();
     // "Path values for bind mounts are either absolute or relative to the bundle" (config.md, "Mounts").
     for mount in mounts.iter_mut().filter(|mount| is_bind(mount)) {
         mount.set_source(mount.source().as_ref().map(|source| record.bundle.join(source)));
     }
+
     let host = HostMounts::read(&record.rootfs, &mounts)?;
     devices::refuse_shared(spec, &host).map_err(OciSpecError::Other)?;
     let mounts: Result<Vec<Vec<Mount>>, _> =
@@ -69,6 +73,7 @@ pub(super) fn adapt(
     mounts.extend(devices::scaffold()?);
     inside.aside = aside;
     spec.set_mounts(Some(mounts));
+
     if container.record.root_mount.is_some() {
         let ours = std::fs::File::open("/proc/thread-self/ns/mnt")
             .map_err(|e| OciSpecError::Other(e.to_string()))?;
@@ -77,6 +82,7 @@ pub(super) fn adapt(
         let linux = spec.linux_mut().get_or_insert_default();
         linux.namespaces_mut().get_or_insert_default().push(own);
     }
+
     adapt_hooks(spec, container, hooks, &mut inside)?;
     if let Some(linux) = spec.linux_mut() {
         adapt_linux(linux, record, user_namespace, &bound);
@@ -87,6 +93,7 @@ pub(super) fn adapt(
         inside.masks.masked = from_root(linux.masked_paths());
         linux.set_readonly_paths(None).set_masked_paths(None);
     }
+
     Ok(inside)
 }
 
@@ -103,11 +110,13 @@ fn adapt_process(process: &mut Process, inside: &mut Inside, rootfs: &Path) {
     let user = process.user();
     // It would look for it before all is mounted.
     inside.dir = Some(process.cwd().clone());
+
     if process.terminal().unwrap_or(false) {
         inside.terminal_owner = Some(user.uid());
         let side = |n: u64| u16::try_from(n).unwrap_or(u16::MAX);
         inside.console_size = process.console_size().map(|size| (side(size.height()), side(size.width())));
     }
+
     let mut env = process.env().clone().unwrap_or_default();
     if !env.iter().any(|entry| entry.strip_prefix("HOME=").is_some_and(|home| !home.is_empty())) {
         env.retain(|entry| !entry.starts_with("HOME="));
@@ -142,24 +151,29 @@ fn adapt_mount(
     let is_read_only = options.iter().rev().find(|option| ["ro", "rw"].contains(&option.as_str()));
     let is_read_only = is_read_only.is_some_and(|option| option == "ro");
     options.retain(|option| option != "tmpcopyup" && !WITHOUT_EFFECT.contains(&option.as_str()));
+
     // libcontainer forgets the plain ones.
     let plain = options.iter_mut().filter(|option| ["symfollow", "nosymfollow"].contains(&option.as_str()));
     plain.for_each(|option| option.insert(0, 'r'));
+
     // Of a file system and not of a mount, so for a bind without effect, as in other runtimes.
     let last = options.iter().rev().find(|option| ["sync", "async"].contains(&option.as_str()));
     let mut writes = MountFlags::empty();
     writes.set(MountFlags::SYNCHRONOUS, !is_bind && last.is_some_and(|option| option == "sync"));
     writes.set(MountFlags::DIRSYNC, !is_bind && options.iter().any(|option| option == "dirsync"));
     options.retain(|option| !["sync", "async", "dirsync"].contains(&option.as_str()));
+
     let is_tmpfs = !is_bind && mount.typ().as_deref() == Some("tmpfs");
     let hidden = match is_tmpfs && shows_the_image(inside, &path) {
         true => mode_in(&record.rootfs, &path),
         false => None,
     };
+
     let copy_up = wants_copy && hidden.is_some();
     if let Some(mode) = hidden.filter(|_| !options.iter().any(|option| option.starts_with("mode="))) {
         options.push(format!("mode={mode:o}"));
     }
+
     let writes = (!writes.is_empty()).then(|| {
         let data: Vec<&str> =
             options.iter().map(String::as_str).filter(|option| option.contains('=')).collect();
@@ -167,6 +181,7 @@ fn adapt_mount(
         let is_renewed = is_tmpfs && path != Path::new("/dev");
         Writes { flags: writes, tmpfs: is_renewed.then(|| data.join(",")) }
     });
+
     // What is read-only for its files is so only once it has them.
     options.retain(|option| !(copy_up && option == "ro"));
     mount.set_options(Some(options));
@@ -175,6 +190,7 @@ fn adapt_mount(
     }
     let placed = host.placed(&mount);
     inside.masks.mounts.push(placed.clone());
+
     // libcontainer forgets it of /dev, where it has devices to make.
     let is_read_only = is_read_only && (copy_up || path == Path::new("/dev") && !is_bind);
     let cleared = if is_bind { cleared(&mount) } else { 0 };
@@ -184,6 +200,7 @@ fn adapt_mount(
     if mount.typ().as_deref() == Some("cgroup") && record.cgroup.layout == Layout::V1 {
         return cgroup_mounts(&mount, &record.cgroup);
     }
+
     Ok(vec![mount])
 }
 
@@ -237,6 +254,7 @@ fn cgroup_mounts(mount: &Mount, cgroup: &CgroupPath) -> oci_spec::Result<Vec<Mou
     let mut options: Vec<String> =
         ["bind", "rprivate", "nosuid", "noexec", "nodev"].map(str::to_owned).to_vec();
     options.extend(requested.iter().filter(|option| *option == "ro").cloned());
+
     let tmpfs = ["nosuid", "noexec", "nodev", "mode=755", "size=64k"].map(str::to_owned).to_vec();
     let path = mount.destination();
     let base = MountBuilder::default().destination(path).typ("tmpfs").source("tmpfs").options(tmpfs);
@@ -252,6 +270,7 @@ fn cgroup_mounts(mount: &Mount, cgroup: &CgroupPath) -> oci_spec::Result<Vec<Mou
             .options(options.clone());
         mounts.push(bind.build()?);
     }
+
     Ok(mounts)
 }
 
@@ -290,6 +309,7 @@ fn adapt_hooks(
         let state = container.state_as(super::record::Status::Created, 0);
         inside.start_hooks = Some((start, state));
     }
+
     let ours = |point: &str| {
         let args = ["nodectl", HOOKS_VERB, point, &hooks_input.to_string()].map(str::to_owned).to_vec();
         HookBuilder::default().path("/proc/self/exe").args(args).build()
@@ -298,11 +318,13 @@ fn adapt_hooks(
     if !runtime_hooks(&hooks).is_empty() {
         outside.push(ours(CREATE_RUNTIME)?);
     }
+
     let mut left = HooksBuilder::default().create_runtime(outside);
     if hooks.create_container().as_ref().is_some_and(|hooks| !hooks.is_empty()) {
         left = left.create_container(vec![ours(CREATE_CONTAINER)?]);
     }
     spec.set_hooks(Some(left.build()?));
+
     Ok(())
 }
 
@@ -342,9 +364,11 @@ fn adapt_linux(
     // runc's callers say `rslave` and mean `slave`.
     let plain = |propagation: &String| propagation.strip_prefix('r').unwrap_or(propagation).to_owned();
     linux.set_rootfs_propagation(linux.rootfs_propagation().as_ref().map(plain));
+
     // Of two of one path the later counts.
     let devices = linux.devices().clone().unwrap_or_default();
     let is_last = |at: usize| devices[at + 1..].iter().all(|later| later.path() != devices[at].path());
+
     let is_there = |device: &LinuxDevice| {
         let in_dir = |(place, source): &(PathBuf, PathBuf)| {
             device.path().strip_prefix(place).is_ok_and(|name| source.join(name).symlink_metadata().is_ok())
@@ -357,10 +381,12 @@ fn adapt_linux(
     };
     let kept = (0..devices.len()).filter(is_made).map(|at| devices[at].clone()).collect();
     linux.set_devices(Some(kept));
+
     if let Some(resources) = linux.resources_mut().as_mut().filter(|_| record.cgroup.layout == Layout::V1) {
         let exact = device_rules::exact(resources.devices().as_deref().unwrap_or_default()).ok();
         resources.set_devices(exact);
     }
+
     for namespace in linux.namespaces_mut().iter_mut().flatten() {
         if namespace.path().as_ref().is_some_and(|path| path.as_os_str().is_empty()) {
             namespace.set_path(None);

@@ -36,6 +36,7 @@ pub(super) fn put_aside(
             left.push(mount);
             continue;
         }
+
         let beside = dev.join(format!(".nodectl-{}", aside.len()));
         if place == dev {
             left.push(cover("/dev")?);
@@ -47,11 +48,13 @@ pub(super) fn put_aside(
                 left.push(bind.options(options).build()?);
             }
         }
+
         mount.set_destination(beside.clone());
         left.push(mount);
         let console = (place == dev && has_terminal).then(|| dev.join("console"));
         aside.push(Aside { place, beside, above: console.into_iter().collect() });
     }
+
     Ok((left, aside))
 }
 
@@ -85,12 +88,15 @@ mod tests {
             ["/dev", "/dev/.nodectl-0", "/dev/shm", "/dev/.nodectl-1", "/dev/fuse", "/devices"]
         );
         assert_eq!(left[0].typ().as_deref(), Some("tmpfs"));
+
         let paths = |paths: &[&str]| paths.iter().map(PathBuf::from).collect::<Vec<_>>();
         let put: Vec<_> =
             aside.iter().map(|aside| (aside.place.to_str().unwrap(), aside.above.clone())).collect();
+
         // What is itself aside is put there after it.
         assert_eq!(put[0], ("/dev", paths(&["/dev/console", "/dev/shm", "/dev/fuse"])));
         assert_eq!(put[1..], [("/dev/null", vec![])]);
+
         // A memory file system is the container's own.
         assert!(put_aside(vec![mount("/dev", "mode=755")], false, false).unwrap().1.is_empty());
     }

@@ -52,10 +52,12 @@ fn parse(text: Vec<u8>) -> serde_json::Result<Config> {
     if value["ociVersion"].as_str().is_some_and(is_only_warned) {
         drop_unknown_capabilities(&mut value, &mut warnings);
     }
+
     drop_any_number(&mut value);
     if !Path::new(SELINUX).exists() {
         drop_label(&mut value, &mut warnings);
     }
+
     let mut spec: Spec = serde_json::from_value(value)?;
     // "The runtime SHOULD support relative paths for compatibility" (config.md, "Mounts").
     for mount in spec.mounts_mut().iter_mut().flatten() {
@@ -64,6 +66,7 @@ fn parse(text: Vec<u8>) -> serde_json::Result<Config> {
     for device in spec.linux_mut().iter_mut().flat_map(|linux| linux.devices_mut()).flatten() {
         device.set_path(plain(device.path()));
     }
+
     Ok(Config { spec, text, warnings })
 }
 
@@ -134,6 +137,7 @@ fn drop_unknown_capabilities(value: &mut Value, warnings: &mut Vec<String>) {
     let Some(sets) = value.pointer_mut("/process/capabilities").and_then(Value::as_object_mut) else {
         return;
     };
+
     let mut unknown = BTreeSet::new();
     for set in sets.values_mut().filter_map(Value::as_array_mut) {
         set.retain(|name| {
@@ -144,6 +148,7 @@ fn drop_unknown_capabilities(value: &mut Value, warnings: &mut Vec<String>) {
             is_known
         });
     }
+
     if !unknown.is_empty() {
         // In runc's words: callers look for them.
         let names = unknown.into_iter().collect::<Vec<_>>().join(" ");
@@ -178,9 +183,11 @@ fn check(spec: &Spec, value: &Value, layout: Layout) -> Result<(), String> {
             return Err(format!("{} is not supported: {reason}", name_of(pointer)));
         }
     }
+
     if spec.linux().as_ref().is_some_and(|linux| linux.mount_label().is_some()) {
         return Err("linux.mountLabel is not supported: this runtime does not know SELinux".into());
     }
+
     let has_apparmor = || libcontainer::apparmor::is_enabled().unwrap_or(false);
     if value.pointer("/process/apparmorProfile").is_some_and(is_set) && !has_apparmor() {
         return Err("process.apparmorProfile is not supported: this host has no AppArmor".into());
@@ -198,6 +205,7 @@ fn check(spec: &Spec, value: &Value, layout: Layout) -> Result<(), String> {
     check_mounts(spec)?;
     check_devices(spec, layout)?;
     check_paths(spec)?;
+
     check_hooks(spec)
 }
 
@@ -214,6 +222,7 @@ fn check_memory(value: &Value, layout: Layout) -> Result<(), String> {
                     the unified control groups of this host have no such setting"
             .into());
     }
+
     Ok(())
 }
 
@@ -271,6 +280,7 @@ fn check_process(spec: &Spec) -> Result<(), String> {
     if process.args().as_ref().is_none_or(Vec::is_empty) {
         return Err("process.args names no program".into());
     }
+
     let has_nul = |texts: &Option<Vec<String>>| texts.iter().flatten().any(|text| text.contains('\0'));
     if has_nul(process.args()) || has_nul(process.env()) {
         return Err(
@@ -281,6 +291,7 @@ fn check_process(spec: &Spec) -> Result<(), String> {
     {
         return Err(format!("process.env has {entry:?}, which names no variable: NAME=value"));
     }
+
     if let Some(sets) = process.capabilities() {
         let bounding = sets.bounding().clone().unwrap_or_default();
         if let Some(one) = sets.inheritable().iter().flatten().find(|one| !bounding.contains(one)) {
@@ -290,16 +301,19 @@ fn check_process(spec: &Spec) -> Result<(), String> {
             ));
         }
     }
+
     if let Some(affinity) = process.exec_cpu_affinity() {
         let lists = [affinity.initial(), affinity.cpu_affinity_final()];
         lists.into_iter().flatten().try_for_each(|list| super::exec::cpus(list).map(drop))?;
     }
+
     let mut seen = BTreeSet::new();
     for limit in process.rlimits().iter().flatten() {
         if !seen.insert(limit.typ().to_string()) {
             return Err(format!("process.rlimits names {} twice", limit.typ()));
         }
     }
+
     Ok(())
 }
 
@@ -324,6 +338,7 @@ fn check_namespaces(spec: &Spec) -> Result<(), String> {
             return Err(format!("linux.namespaces: the path of {kind} must be absolute, and is {path:?}"));
         }
     }
+
     let has = |kind| seen.contains(&kind_of(kind));
     match has(LinuxNamespaceType::User) && !has(LinuxNamespaceType::Mount) {
         true => Err("linux.namespaces has a user namespace and no mount namespace: its root may not mount \
@@ -351,6 +366,7 @@ fn check_mounts(spec: &Spec) -> Result<(), String> {
             return Err(format!("mounts: the option {option} of {path} is not supported"));
         }
     }
+
     Ok(())
 }
 
@@ -365,6 +381,7 @@ fn check_devices(spec: &Spec, layout: Layout) -> Result<(), String> {
             )
         })?;
     }
+
     let devices = linux.and_then(|linux| linux.devices().as_ref());
     match devices.into_iter().flatten().find(|device| !device.path().starts_with("/dev")) {
         Some(device) => Err(format!(
@@ -400,6 +417,7 @@ fn check_hooks(spec: &Spec) -> Result<(), String> {
     for (point, hooks) in all {
         hooks.iter().flatten().try_for_each(|hook| check_hook(point, hook))?;
     }
+
     Ok(())
 }
 
@@ -408,6 +426,7 @@ fn check_hook(point: &str, hook: &Hook) -> Result<(), String> {
     if !path.is_absolute() {
         return Err(format!("hooks.{point}: the path must be absolute, and is {path:?}"));
     }
+
     match hook.timeout() {
         Some(seconds) if seconds <= 0 => {
             Err(format!("hooks.{point}: the timeout of {} must be greater than zero", path.display()))
@@ -506,6 +525,7 @@ mod tests {
             ("/hooks/prestart", json!([{"path": "true"}]), "hooks.prestart"),
             ("/hooks/poststop", hook(0), "hooks.poststop"),
         ];
+
         for (pointer, value, named) in table {
             let reason = judge(&with(pointer, value)).expect_err(named);
             assert!(reason.contains(named), "{named}: {reason}");
@@ -520,6 +540,7 @@ mod tests {
         check(&spec, &value, Layout::V1).expect("it is a setting of v1");
         let reason = check(&spec, &value, Layout::V2).expect_err("none of v2");
         assert!(reason.contains("linux.resources.memory.swappiness"), "{reason}");
+
         let value = with("/linux/resources", json!({"memory": {"disableOOMKiller": true}}));
         let spec: Spec = serde_json::from_value(value.clone()).expect("a specification");
         check(&spec, &value, Layout::V1).expect("it is a setting of v1");

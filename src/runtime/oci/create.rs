@@ -51,12 +51,15 @@ pub(super) fn create(
     let config = config::load(&bundle, layout, log)?;
     let spec = config.spec;
     check_console(&spec, args.console_socket.is_some())?;
+
     let filters = compile(&spec)?;
     let host_uid = host_uid(&spec, spec.process().as_ref().map_or(0, |process| process.user().uid()));
     own_pipes(streams.as_ref(), host_uid);
+
     let rootfs = guarded_root(&spec, &bundle)?;
     let cgroup = CgroupPath { layout, path: cgroup_path(&spec, &args.id)? };
     check_group(&cgroup)?;
+
     let me = std::process::id() as i32;
     let record = Record {
         id: args.id.clone(),
@@ -73,12 +76,14 @@ pub(super) fn create(
         is_made: false,
         creator: (me, sys::start_time(me).unwrap_or(0)),
     };
+
     let mut container = Container::make(root, record, &config.text)?;
     let others = sys::children();
     let signals = BlockedSignals::new().map_err(|error| Error::io("hold back signals", error))?;
     let made = fork_and_make(&mut container, spec, filters, keep_fds, (args, streams), &signals);
     made.inspect_err(|_| undo(&container, &others, log))?;
     container.unlock();
+
     Ok(container)
 }
 
@@ -112,6 +117,7 @@ fn fork_and_make(
     let wrap = |error| Error::io("fork", error);
     let (ours, its) = UnixStream::pair().map_err(wrap)?;
     rustix::net::sockopt::set_socket_passcred(&ours, true).map_err(|error| wrap(error.into()))?;
+
     let me = sys::pidfd_open(std::process::id() as i32).map_err(wrap)?;
     let copy = its.try_clone().map_err(wrap)?;
     let maker = forked::fork(|| {
@@ -123,12 +129,14 @@ fn fork_and_make(
         make(container, spec, filters, keep_fds, Creator::new(copy.into()), (args, streams))
     })
     .map_err(wrap)?;
+
     drop(its);
     let pid = follow(&maker, container, ours.into(), agent.as_ref(), signals)?;
     maker.wait();
     container.record.pid = pid;
     container.record.start_time = sys::start_time(pid).unwrap_or(0);
     container.record.is_made = true;
+
     let group = &container.record.cgroup;
     // Nothing has run in it yet: its process waits for the start.
     match group.layout {
@@ -140,6 +148,7 @@ fn fork_and_make(
         fs::write(group.file("memory", "memory.oom_control"), "1")
             .map_err(|error| Error::io("keep the kernel from killing for want of memory", error))?;
     }
+
     container.write().map_err(|error| Error::io("write the container's state", error))?;
     if let Some(path) = &args.pid_file {
         PidFile::at(path)?.write(pid)?;
@@ -181,6 +190,7 @@ fn allows_console(rules: &[LinuxDeviceCgroup], letter: char) -> bool {
         }
         _ => false,
     };
+
     rules.iter().rfind(is_about).is_some_and(LinuxDeviceCgroup::allow)
 }
 
@@ -244,6 +254,7 @@ impl Agent {
             if rustix::io::read(socket, &mut number)? < number.len() {
                 return Ok(());
             }
+
             let listener = sys::take_descriptor(&sys::pidfd_open(pid)?, RawFd::from_ne_bytes(number))?;
             let mut state = serde_json::json!({
                 "ociVersion": super::record::SPEC_VERSION,
@@ -254,10 +265,12 @@ impl Agent {
             if let Some(metadata) = &self.metadata {
                 state["metadata"] = metadata.as_str().into();
             }
+
             let agent = UnixStream::connect(&self.path)?;
             sys::send_descriptor(&agent, state.to_string().as_bytes(), &listener)?;
             rustix::io::write(socket, b"x").map(drop).map_err(io::Error::from)
         };
+
         let operation = format!("tell the agent of linux.seccomp at {}", self.path.display());
         hand_over().map_err(|error| Error::io(operation, error))
     }
@@ -287,6 +300,7 @@ fn make_dirs(spec: &Spec, record: &Record) {
     let make =
         |path: &str| drop(Root::of(&record.rootfs, owner(spec)).and_then(|root| root.ensure_dir(path)));
     make("/dev");
+
     let linux = spec.linux().as_ref();
     let mut namespaces = linux.and_then(|linux| linux.namespaces().as_ref()).into_iter().flatten();
     if namespaces.any(|namespace| namespace.typ() == LinuxNamespaceType::User) {
@@ -302,6 +316,7 @@ fn make_dirs(spec: &Spec, record: &Record) {
             above.push(destination);
         }
     }
+
     let Some(process) = spec.process() else { return };
     let is_hidden =
         spec.mounts().iter().flatten().any(|mount| process.cwd().starts_with(mount.destination()));
@@ -350,6 +365,7 @@ fn make(
     join_trees_without_limits(&container.record.cgroup);
     let user_namespace = new_user_namespace(&spec)?;
     let path = user_namespace.as_ref().map(sys::fd_path);
+
     // It lives until this process ends, with the hooks that it is for.
     let hooks_input = sys::inherited_text(&adapt::hooks_payload(&spec, container).to_string())
         .map_err(|error| Error::io("hand over the hooks", error))?;
@@ -357,12 +373,14 @@ fn make(
         .map_err(|error| Error::Making(error.to_string()))?;
     let _mounts = propagation::prepare(&mut spec, &container.record.rootfs, &container.file("sources"))
         .map_err(|error| Error::io("keep volumes that are not shared from the host", error))?;
+
     // Both ends: nobody else has it open until the start.
     let executing = OpenOptions::new()
         .read(true)
         .write(true)
         .open(container.file("start"))
         .map_err(|error| Error::io("open the pipe for the start", error))?;
+
     let console = args.console_socket.as_deref().map(std::path::absolute).transpose();
     let console = console.map_err(|error| Error::io("find the console socket", error))?;
     let bundle = Bundle {
@@ -379,6 +397,7 @@ fn make(
         watch: None,
         creator: Some(creator),
     };
+
     bundle::make(spec, bundle).map_err(|error| Error::Making(crate::shim::chain(&error)))
 }
 
@@ -391,9 +410,11 @@ fn undo(container: &Container, others: &[i32], log: &Log) {
         unsafe { libc::kill(child, libc::SIGKILL) };
         helper::wait(child);
     }
+
     let record = &container.record;
     let _ = record.cgroup.destroy_but(&record.groups_before, Duration::from_secs(2));
     record.unmount_root();
+
     let poststop = container.hooks(oci_spec::runtime::Hooks::poststop);
     let state = container.state_as(Status::Stopped, 0);
     hooks::run_all(&poststop, &state, |error| log.warn(&crate::shim::chain(error)));
@@ -474,15 +495,18 @@ fn guarded_root(spec: &Spec, bundle: &Path) -> Result<PathBuf, Error> {
             "root.path is the host's own root: bind it to a folder, and name that".into(),
         ));
     }
+
     let places = || spec.mounts().iter().flatten().map(|mount| mount.destination());
     let shows_dev =
         places().find(|place| place.starts_with("/dev")).is_none_or(|first| first != Path::new("/dev"));
     let guard = || Root::open(&path, 0)?.refuse_links(shows_dev);
+
     // In the words of other runtimes first: their callers look for them.
     let refused = |reason| {
         Error::Refused(format!("/proc, /sys and /dev must be mounted on ordinary directory: {reason}"))
     };
     guard().map_err(|error| refused(crate::shim::chain(&error)))?;
+
     let detour = |error| {
         let reason = crate::shim::chain(&error);
         Error::Refused(match &error {
@@ -494,12 +518,14 @@ fn guarded_root(spec: &Spec, bundle: &Path) -> Result<PathBuf, Error> {
             _ => reason,
         })
     };
+
     let opened = Root::open(&path, 0).map_err(detour)?;
     let covered_from = places().position(|place| place == Path::new("/dev")).unwrap_or(usize::MAX);
     places()
         .enumerate()
         .try_for_each(|(at, place)| opened.refuse_detour(place, at <= covered_from))
         .map_err(detour)?;
+
     Ok(path)
 }
 
@@ -511,10 +537,12 @@ fn cgroup_path(spec: &Spec, id: &str) -> Result<String, Error> {
     if path.components().any(|part| matches!(part, Component::ParentDir)) {
         return Err(Error::Refused(format!("linux.cgroupsPath {path:?} leads out of its place")));
     }
+
     let path = Path::new(OUR_GROUP).join(path);
     if path == Path::new("/") {
         return Err(Error::Refused("linux.cgroupsPath is the root of all control groups".into()));
     }
+
     Ok(path.display().to_string())
 }
 
@@ -532,6 +560,7 @@ fn new_user_namespace(spec: &Spec) -> Result<Option<OwnedFd>, Error> {
     if !linux.namespaces().iter().flatten().any(is_new) {
         return Ok(None);
     }
+
     let (uids, gids) = mappings(linux)?;
     let made = rootdir::user_namespace_of(&uids, &gids, host_uid(spec, 0));
     made.map(Some).map_err(|error| Error::Making(crate::shim::chain(&error)))

@@ -65,6 +65,7 @@ pub(super) fn exact(rules: &[LinuxDeviceCgroup]) -> Result<Vec<LinuxDeviceCgroup
         }
         exact.push(rule.clone());
     }
+
     Ok(exact)
 }
 
@@ -98,6 +99,7 @@ mod tests {
             0
         );
         assert_eq!(lost_of(json!([none, rule(true, 10, None, "rwm"), none])), 0);
+
         // Where all is allowed it is the other way round.
         assert_eq!(lost_of(json!([rule(true, 10, None, "rwm"), rule(false, 10, Some(229), "rwm")])), 0);
         assert_eq!(lost_of(json!([rule(false, 10, None, "rwm"), rule(true, 10, Some(229), "rwm")])), 2);

@@ -73,15 +73,18 @@ pub(super) fn install(pid: i32, rootfs: &Path, needs_console: bool) -> io::Resul
     enter_mounts(pid)?;
     // One for each device, and a privileged container has all of the host's.
     sys::raise_file_limit();
+
     let dev = rustix::fs::open(rootfs.join("dev"), PLACE, Mode::empty())?;
     if needs_console {
         // It is mounted there by who opens what he finds: an image may have a pipe or a device.
         let _ = rustix::fs::unlinkat(&dev, CONSOLE, AtFlags::empty());
         rustix::fs::openat(&dev, CONSOLE, NEW, Mode::from_raw_mode(0o644))?;
     }
+
     let mut made = Vec::new();
     gather(&dev, Path::new(""), &mut made)?;
     rustix::mount::unmount(rootfs, UnmountFlags::DETACH)?;
+
     let root = Root::open(rootfs, 0).map_err(io::Error::other)?;
     rustix::process::umask(Mode::empty());
     made.iter().try_for_each(|made| supply(&root, made))
@@ -100,6 +103,7 @@ fn gather(dir: &OwnedFd, path: &Path, made: &mut Vec<DevEntry>) -> io::Result<()
         if name == "." || name == ".." {
             continue;
         }
+
         let path = path.join(name);
         let found = stat_at(dir, name)?;
         let clone = OpenTreeFlags::OPEN_TREE_CLONE
@@ -117,6 +121,7 @@ fn gather(dir: &OwnedFd, path: &Path, made: &mut Vec<DevEntry>) -> io::Result<()
             _ => made.push(DevEntry::Node(path, rustix::mount::open_tree(dir, name, clone)?)),
         }
     }
+
     Ok(())
 }
 
@@ -163,6 +168,7 @@ fn supply(root: &Root, made: &DevEntry) -> io::Result<()> {
                 }
                 Err(_) => {}
             }
+
             put(&parent, name, tree)
         }
     }

@@ -105,9 +105,11 @@ fn process(args: &Exec, spec: &Spec) -> Result<Process, Error> {
             process
         }
     };
+
     if let Some(cwd) = &args.cwd {
         process.set_cwd(cwd.into());
     }
+
     let mut env = process.env().clone().unwrap_or_default();
     env.extend(args.env.iter().cloned());
     process.set_env(Some(env));
@@ -116,6 +118,7 @@ fn process(args: &Exec, spec: &Spec) -> Result<Process, Error> {
     }
     set_user(process.user_mut(), args)?;
     check(&process)?;
+
     Ok(process)
 }
 
@@ -128,6 +131,7 @@ fn set_user(user: &mut User, args: &Exec) -> Result<(), Error> {
         };
         user.set_uid(number(uid)?).set_gid(number(gid)?);
     }
+
     if !args.additional_gids.is_empty() {
         user.set_additional_gids(Some(args.additional_gids.clone()));
     }
@@ -142,6 +146,7 @@ fn check(process: &Process) -> Result<(), Error> {
         return Err(Error::Refused(format!("the working directory {:?} must be absolute", process.cwd())));
     }
     super::config::check_user(process.user()).map_err(Error::Refused)?;
+
     let others = [
         ("ioPriority", process.io_priority().is_some()),
         ("scheduler", process.scheduler().is_some()),
@@ -163,6 +168,7 @@ fn command(args: &Exec, process: &Process, spec: &Spec, container: &Container) -
         let capability: Capability = serde_json::from_value(name.clone().into()).map_err(unknown)?;
         held.add(&Capabilities::from([capability]));
     }
+
     let profile = spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
     let filters = profile.map(profile::compile).transpose();
     if matches!(&filters, Ok(Some(filters)) if filters.notifies) {
@@ -170,12 +176,14 @@ fn command(args: &Exec, process: &Process, spec: &Spec, container: &Container) -
                    its agent has no part in it";
         return Err(Error::Refused(reason.into()));
     }
+
     let limits = process.rlimits().as_ref().or(own.and_then(|own| own.rlimits().as_ref()));
     let user = process.user();
     let mut env = process.env().clone().unwrap_or_default();
     if !env.iter().any(|entry| entry.starts_with("HOME=")) {
         env.push(format!("HOME={}", adapt::home(&container.record.rootfs, user.uid())));
     }
+
     let words = |list: &[String]| c_strings(list).map_err(Error::Refused);
     Ok(Command {
         args: words(process.args().as_ref().map_or(&[], Vec::as_slice))?,
@@ -234,6 +242,7 @@ fn last_of_each(env: Vec<String>) -> Vec<String> {
 
 pub(super) fn limit(limit: &PosixRlimit) -> (Resource, u64, u64) {
     use PosixRlimitType as Type;
+
     let resource = match limit.typ() {
         Type::RlimitCpu => Resource::RLIMIT_CPU,
         Type::RlimitFsize => Resource::RLIMIT_FSIZE,
@@ -252,6 +261,7 @@ pub(super) fn limit(limit: &PosixRlimit) -> (Resource, u64, u64) {
         Type::RlimitRtprio => Resource::RLIMIT_RTPRIO,
         Type::RlimitRttime => Resource::RLIMIT_RTTIME,
     };
+
     (resource, limit.soft(), limit.hard())
 }
 
@@ -279,6 +289,7 @@ impl HostHandles {
             (Some(_), false) => return Err(Error::Refused("--console-socket needs a terminal".into())),
             (None, _) => None,
         };
+
         Ok(Self { has_terminal, console, pid_file: args.pid_file.as_deref().map(PidFile::at).transpose()? })
     }
 }
@@ -307,6 +318,7 @@ impl Group {
         if let Some(below) = below.as_ref().filter(|_| group.layout == Layout::V2) {
             return Ok(Self { handles: vec![open_handle(below)?], or_else: None, cpus });
         }
+
         let handles =
             [Some(group), below.as_ref()].into_iter().flatten().map(open_handle).collect::<Result<_, _>>()?;
         let or_else = match group.layout {
@@ -320,6 +332,7 @@ impl Group {
                     .transpose()?
             }
         };
+
         Ok(Self { handles, or_else, cpus })
     }
 
@@ -339,6 +352,7 @@ fn group_below(group: &CgroupPath, below: &str) -> Result<Option<CgroupPath>, Er
     if below.is_empty() {
         return Ok(None);
     }
+
     let place = group.child(below);
     let is_below = Path::new(below).components().all(|part| matches!(part, Component::Normal(_)));
     match is_below && !place.dirs().is_empty() {
@@ -355,6 +369,7 @@ fn apply_from_outside(process: &Process, own: Option<&Process>) -> Result<(), Er
     }
     let profile = |process: &Process| process.apparmor_profile().clone().filter(|name| !name.is_empty());
     let Some(profile) = profile(process).or_else(|| own.and_then(profile)) else { return Ok(()) };
+
     let file = ["/proc/self/attr/apparmor/exec", "/proc/self/attr/exec"];
     let file = file.iter().find(|path| Path::new(path).exists()).unwrap_or(&file[1]);
     fs::write(file, format!("exec {profile}"))
@@ -396,6 +411,7 @@ fn spawn(command: &Command, streams: Option<Streams<'_>>, group: &Group) -> Resu
         _ => return Err(Error::io("fork", io::Error::last_os_error())),
     };
     drop(errors_write);
+
     let mut buffer = Vec::new();
     let _ = File::from(errors).read_to_end(&mut buffer);
     match protocol::take::<crate::exec::Refused>(&mut buffer) {

@@ -87,10 +87,12 @@ fn describe(layout: Option<Layout>) -> Value {
         },
         "seccomp": seccomp(),
     });
+
     linux["apparmor"] = json!({"enabled": true});
     linux["selinux"] = json!({"enabled": false});
     linux["intelRdt"] = json!({"enabled": false});
     linux["mountExtensions"] = json!({"idmap": {"enabled": false}});
+
     json!({
         "ociVersionMin": "1.0.0",
         "ociVersionMax": SPEC_VERSION,
@@ -114,6 +116,7 @@ fn seccomp() -> Value {
         "x86_64" => json!(["SCMP_ARCH_X86", "SCMP_ARCH_X32", "SCMP_ARCH_X86_64"]),
         _ => json!(["SCMP_ARCH_AARCH64"]),
     };
+
     let flags = ["SECCOMP_FILTER_FLAG_LOG", "SECCOMP_FILTER_FLAG_SPEC_ALLOW", "SECCOMP_FILTER_FLAG_TSYNC"];
     let known: Vec<&str> = flags.into_iter().chain(["SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV"]).collect();
     json!({

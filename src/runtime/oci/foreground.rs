@@ -46,6 +46,7 @@ impl Foreground {
         if is_alone {
             return Ok((Self::default(), None));
         }
+
         let mut foreground = Self::default();
         let mut streams = || -> io::Result<[OwnedFd; 3]> {
             Ok([
@@ -73,6 +74,7 @@ impl Foreground {
             self.shown = Some(AttachedTerminal::new(master, has_size)?);
             Ok(())
         };
+
         show().map_err(|error| Error::io("show the container's terminal", error))
     }
 
@@ -116,6 +118,7 @@ fn forward(copied: &Copied, most: usize) -> rustix::io::Result<usize> {
         Err(Errno::IO) => 0,
         other => other?,
     };
+
     let mut left = &piece[..length];
     while !left.is_empty() {
         match rustix::io::write(&copied.terminal, left) {
@@ -130,6 +133,7 @@ fn forward(copied: &Copied, most: usize) -> rustix::io::Result<usize> {
             Err(_) => break,
         }
     }
+
     Ok(length)
 }
 
@@ -180,11 +184,13 @@ impl PendingInput {
                 Err(_) => return false,
             }
         }
+
         match rustix::io::write(&self.copied.pipe, &self.left) {
             Ok(written) => drop(self.left.drain(..written)),
             Err(Errno::INTR | Errno::AGAIN) => {}
             Err(_) => return false,
         }
+
         true
     }
 }
@@ -199,6 +205,7 @@ fn pass_on(pid: i32, copied: Vec<Copied>, shown: Option<&AttachedTerminal>) -> i
         set.remove(keep);
     }
     set.thread_block()?;
+
     let signals = SignalFd::with_flags(&set, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
     let (typed, mut written): (Vec<_>, Vec<_>) = copied.into_iter().partition(|copied| copied.is_input);
     let mut typed = typed.into_iter().next().map(|copied| PendingInput { copied, left: Vec::new() });
@@ -209,11 +216,13 @@ fn pass_on(pid: i32, copied: Vec<Copied>, shown: Option<&AttachedTerminal>) -> i
             [ended.as_fd(), signals.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN)).to_vec();
         all.extend(written.iter().map(|copied| PollFd::new(copied.pipe.as_fd(), PollFlags::POLLIN)));
         all.extend(typed.iter().filter(|_| !waits_for_front).map(PendingInput::wanted));
+
         let timeout = if waits_for_front { PollTimeout::from(LOOK_EVERY) } else { PollTimeout::NONE };
         match poll(&mut all, timeout) {
             Err(nix::errno::Errno::EINTR) => continue,
             other => other?,
         };
+
         let ready: Vec<bool> = all.iter().map(|fd| fd.any().unwrap_or(false)).collect();
         drop(all);
         while let Ok(Some(signal)) = signals.read_signal() {
@@ -228,6 +237,7 @@ fn pass_on(pid: i32, copied: Vec<Copied>, shown: Option<&AttachedTerminal>) -> i
                 unsafe { libc::kill(pid, number) };
             }
         }
+
         if ready.get(2 + written.len()) == Some(&true) {
             typed = typed.and_then(|mut typed| typed.go_on().then_some(typed));
         }
@@ -235,6 +245,7 @@ fn pass_on(pid: i32, copied: Vec<Copied>, shown: Option<&AttachedTerminal>) -> i
             written.iter().for_each(forward_rest);
             return Ok(());
         }
+
         let mut ready = ready[2..].iter();
         written.retain(|copied| ready.next() != Some(&true) || !matches!(forward(copied, PIECE), Ok(0)));
     }

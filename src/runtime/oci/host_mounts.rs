@@ -64,6 +64,7 @@ impl HostMounts {
             Some("sysfs") => Mark::Sysfs,
             _ => Mark::None,
         };
+
         Placed { path: mount.destination().clone(), mark }
     }
 }
@@ -84,10 +85,12 @@ pub(super) fn refuse_strays(rootfs: &Path, named: &[PathBuf]) -> io::Result<()> 
     if rustix::fs::statfs(&proc)?.f_type != libc::PROC_SUPER_MAGIC {
         return Err(io::Error::other("/proc is not of type proc: a link leads another mount there"));
     }
+
     let number = mount_of(&proc);
     let is_named = |line: &Line| named.iter().any(|path| written(&proc.join(path)) == line.place);
     let stray = Line::all()?.into_iter().find(|line| Some(line.parent) == number && !is_named(line));
     let Some(Line { place, .. }) = stray else { return Ok(()) };
+
     let reason = "cannot be mounted because it is inside /proc: a link leads a mount there";
     Err(io::Error::other(format!("{} {reason}", place.display())))
 }

@@ -37,17 +37,20 @@ pub(super) fn start(root: &Path, id: &str, log: &Log) -> Result<(), Error> {
     if container.status() != Status::Created {
         return Err(wrong_status(&container, "start", "created"));
     }
+
     let spec = container.spec()?;
     // The one property that creating can do without and starting can't (config.md, "Process").
     if spec.process().is_none() {
         return Err(Error::Refused(format!("container {id} has no process: its config.json names none")));
     }
+
     let mut why_not = pipe(&container).map_err(|error| Error::io("open the pipe for the start", error))?;
     NotifySocket::new(bundle::start_socket(&container.file("lib"), id))
         .notify_container_start()
         .map_err(|error| Error::Making(chain(&error)))?;
     let reason = read_exec_error(&mut why_not).map_err(|error| Error::io("hear of the start", error))?;
     drop(why_not);
+
     // From here on it runs: its hooks may take their time, and call this command line.
     container.unlock();
     if !reason.is_empty() {
@@ -55,12 +58,14 @@ pub(super) fn start(root: &Path, id: &str, log: &Log) -> Result<(), Error> {
         wait_for_end(&container);
         return Err(Error::Making(reason));
     }
+
     let poststart = container.hooks(oci_spec::runtime::Hooks::poststart);
     let state = container.state_as(Status::Running, container.record.pid);
     if config::is_only_warned(spec.version()) {
         hooks::run_all(&poststart, &state, |error| log.warn(&chain(error)));
         return Ok(());
     }
+
     hooks::run(&poststart, &state).or_else(|error| {
         end(&container)?;
         wait_for_end(&container);
@@ -107,6 +112,7 @@ pub(super) fn kill(root: &Path, args: &Kill) -> Result<(), Error> {
         .ok_or_else(|| Error::Refused(format!("{:?} is no signal", args.signal)))?;
     let container = Container::load(root, &args.id)?;
     let status = container.status();
+
     // With --all there may be processes left of a container that shares its pid namespace.
     if matches!(status, Status::Stopped | Status::Creating) && !args.all {
         return Err(Error::Refused(format!(
@@ -115,6 +121,7 @@ pub(super) fn kill(root: &Path, args: &Kill) -> Result<(), Error> {
             status.name()
         )));
     }
+
     let record = &container.record;
     send(record.pid, record.start_time, number)?;
     if args.all {
@@ -123,10 +130,12 @@ pub(super) fn kill(root: &Path, args: &Kill) -> Result<(), Error> {
             send(pid, sys::start_time(pid).unwrap_or(0), number)?;
         }
     }
+
     if status == Status::Paused && number == libc::SIGKILL {
         // What is frozen on v1 does not even die.
         freeze(&container.record.cgroup, FreezerState::Thawed)?;
     }
+
     Ok(())
 }
 
@@ -154,11 +163,13 @@ pub(super) fn delete(root: &Path, args: &Delete, log: &Log) -> Result<(), Error>
         Err(Error::Missing(_)) if args.force => return Ok(()),
         other => other?,
     };
+
     // The specification wants it to be stopped. Other runtimes delete one that was never started, too.
     let may_go = args.force || matches!(container.status(), Status::Stopped | Status::Created);
     if !may_go {
         return Err(wrong_status(&container, "delete", "stopped"));
     }
+
     remove(&container, log)
 }
 
@@ -173,6 +184,7 @@ fn end(container: &Container) -> Result<(), Error> {
     if record.boot == boot_id() && sys::is_alive(record.pid, record.start_time) {
         send(record.pid, record.start_time, libc::SIGKILL)?;
     }
+
     // What is frozen on v1 does not even die.
     match record.cgroup.is_frozen() {
         true => freeze(&record.cgroup, FreezerState::Thawed),
@@ -188,15 +200,18 @@ fn remove(container: &Container, log: &Log) -> Result<(), Error> {
     if record.boot == boot_id() {
         wait_for_end(container);
     }
+
     group
         .destroy_but(&record.groups_before, PATIENCE)
         .map_err(|error| Error::io(format!("remove the control group {}", group.path), error))?;
     record.unmount_root();
+
     let poststop = container.hooks(oci_spec::runtime::Hooks::poststop);
     let state = container.state_as(Status::Stopped, 0);
     fs::remove_dir_all(&container.dir)
         .map_err(|error| Error::io(format!("remove {}", container.dir.display()), error))?;
     hooks::run_all(&poststop, &state, |error| log.warn(&chain(error)));
+
     Ok(())
 }
 
@@ -210,6 +225,7 @@ pub(super) fn run(root: &Path, args: &Run, log: &Log) -> Result<ExitCode, Error>
     if let Some(arrival) = &arrival {
         create_args.console_socket = Some(arrival.path.clone());
     }
+
     let (mut foreground, streams) = Foreground::new(args.detach || create_args.console_socket.is_some())?;
     let container = create(root, &create_args, streams, log)?;
     if let Some(arrival) = arrival {
@@ -217,6 +233,7 @@ pub(super) fn run(root: &Path, args: &Run, log: &Log) -> Result<ExitCode, Error>
         let shown = arrival.master().and_then(|master| foreground.show(master, has_size));
         shown.inspect_err(|_| drop(remove(&container, log)))?;
     }
+
     let id = &create_args.id;
     if let Err(error) = start(root, id, log) {
         let _ = remove(&container, log);
@@ -225,10 +242,12 @@ pub(super) fn run(root: &Path, args: &Run, log: &Log) -> Result<ExitCode, Error>
     if args.detach {
         return Ok(ExitCode::SUCCESS);
     }
+
     let status = foreground.follow(container.record.pid);
     if !args.keep {
         remove(&container, log)?;
     }
+
     Ok(ExitCode::from(u8::try_from(status).unwrap_or(255)))
 }
 
@@ -268,9 +287,11 @@ pub(super) fn update(root: &Path, args: &Update) -> Result<(), Error> {
     if container.status() == Status::Stopped {
         return Err(wrong_status(&container, "update", "running"));
     }
+
     let mut resources = resources(args)?;
     // Rules for devices are the container's from its making.
     resources.set_devices(None);
+
     let options = ControllerOpt {
         resources: &resources,
         disable_oom_killer: false,
@@ -294,6 +315,7 @@ fn resources(args: &Update) -> Result<LinuxResources, Error> {
                 .map_err(|error| Error::Refused(format!("{}: {error}", path.display())))?
         }
     };
+
     let given: [(&str, &str, Option<Value>); 9] = [
         ("memory", "limit", args.memory.map(Value::from)),
         ("memory", "reservation", args.memory_reservation.map(Value::from)),
@@ -305,11 +327,13 @@ fn resources(args: &Update) -> Result<LinuxResources, Error> {
         ("cpu", "mems", args.cpuset_mems.clone().map(Value::from)),
         ("pids", "limit", args.pids_limit.map(Value::from)),
     ];
+
     for (group, name, new) in given {
         if let Some(new) = new {
             value[group][name] = new;
         }
     }
+
     serde_json::from_value(value).map_err(|error| Error::Refused(format!("the limits: {error}")))
 }
 
@@ -322,10 +346,12 @@ pub(super) fn list(root: &Path, args: &List) -> Result<(), Error> {
     if args.format == "json" {
         return print(&Value::from(all.iter().map(Container::state).collect::<Vec<_>>()));
     }
+
     let mut text = String::new();
     if !args.quiet {
         text.push_str(&format!("{:<40} {:>8}  {:<9} {:<28} BUNDLE\n", "ID", "PID", "STATUS", "CREATED"));
     }
+
     for container in all {
         let (record, status) = (&container.record, container.status());
         let pid = if status == Status::Stopped { 0 } else { record.pid };
@@ -340,6 +366,7 @@ pub(super) fn list(root: &Path, args: &List) -> Result<(), Error> {
             )),
         }
     }
+
     write_out(&text)
 }
 
@@ -348,11 +375,13 @@ pub(super) fn ps(root: &Path, args: &Ps) -> Result<(), Error> {
     if args.format == "json" {
         return print(&Value::from(pids));
     }
+
     let mut ps = Command::new("ps");
     match args.options.is_empty() {
         true => ps.arg("-ef"),
         false => ps.args(&args.options),
     };
+
     let output = ps.output().map_err(|error| Error::io("run ps", error))?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let mut lines = text.lines();

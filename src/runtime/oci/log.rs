@@ -69,6 +69,7 @@ mod tests {
         Log::open(Some(&path), true, false).error("no \"x\"\nhere");
         Log::open(Some(&path), false, false).debug("not asked for");
         Log::open(Some(&path), false, false).warn("two words");
+
         let text = std::fs::read_to_string(path).expect("log");
         let (json, plain) = text.split_once('\n').expect("two lines");
         let json: serde_json::Value = serde_json::from_str(json).expect("JSON");

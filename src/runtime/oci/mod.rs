@@ -96,6 +96,7 @@ pub fn main(args: &[OsString]) -> ExitCode {
         let _ = <Arguments as clap::CommandFactory>::command().print_help();
         return ExitCode::from(2);
     };
+
     let log = Log::open(arguments.log.as_deref(), arguments.log_format == "json", arguments.debug);
     match leave_reach(verb).and_then(|()| run(&arguments, verb, &log)) {
         Ok(code) => code,
@@ -131,6 +132,7 @@ fn run(arguments: &Arguments, verb: &Verb, log: &Log) -> Result<ExitCode, Error>
     if !matches!(verb, Verb::Features | Verb::Spec(_)) && !rustix::process::geteuid().is_root() {
         return Err(Error::Refused("only root can make and see these containers".into()));
     }
+
     match verb {
         Verb::Create(args) => create::create(root, args, None, log).map(drop)?,
         Verb::Start(args) => lifecycle::start(root, &args.id, log)?,
@@ -147,6 +149,7 @@ fn run(arguments: &Arguments, verb: &Verb, log: &Log) -> Result<ExitCode, Error>
         Verb::Resume(args) => lifecycle::resume(root, &args.id)?,
         Verb::Update(args) => lifecycle::update(root, args)?,
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -157,6 +160,7 @@ pub fn hooks_main(args: &[OsString]) -> ExitCode {
         eprintln!("this verb is for nodectl itself");
         return ExitCode::from(2);
     };
+
     let _ = sys::die_with_parent();
     match run_hooks(point, hooks_input) {
         Ok(()) => ExitCode::SUCCESS,
@@ -171,6 +175,7 @@ fn run_hooks(point: &OsStr, hooks_input: &OsStr) -> Result<(), String> {
     let point = point.to_str().unwrap_or_default();
     let by_libcontainer: Value = serde_json::from_reader(io::stdin())
         .map_err(|e| format!("a hook was not told the container's state: {e}"))?;
+
     let hooks_input = hooks_input.to_str().and_then(|fd| fd.parse().ok()).unwrap_or(-1);
     let hooks_input =
         sys::take_inherited_text(hooks_input).map_err(|e| format!("could not read the hooks: {e}"))?;
@@ -185,6 +190,7 @@ fn run_hooks(point: &OsStr, hooks_input: &OsStr) -> Result<(), String> {
             .map_or(Ok(()), |named| host_mounts::refuse_strays(&rootfs, &named))
             .map_err(|e| e.to_string());
     }
+
     let hooks: Option<Vec<Hook>> = serde_json::from_value(hooks_input[point].take())
         .map_err(|e| format!("could not read the hooks: {e}"))?;
     let mut state = hooks_input["state"].take();
@@ -193,5 +199,6 @@ fn run_hooks(point: &OsStr, hooks_input: &OsStr) -> Result<(), String> {
         // In the container's namespaces, as the child of its process.
         _ => std::os::unix::process::parent_id().into(),
     };
+
     hooks::run(&hooks.unwrap_or_default(), &state).map_err(|error| chain(&error))
 }

@@ -62,10 +62,12 @@ pub(super) fn prepare(spec: &mut Spec, rootfs: &Path, dir: &Path) -> io::Result<
         let new = made.insert(in_new_namespace(|| copy_sources(&mut mounts, rootfs, dir))?);
         namespace.set_path(Some(sys::fd_path(new)));
     }
+
     for mount in &mut mounts {
         let others = mount.options().iter().flatten().filter(|option| named(option).is_none());
         mount.set_options(Some(others.cloned().collect()));
     }
+
     spec.set_mounts(Some(mounts));
     Ok(made)
 }
@@ -88,10 +90,12 @@ fn has_peers(linux: &Linux) -> bool {
 fn in_new_namespace(work: impl FnOnce() -> io::Result<()>) -> io::Result<File> {
     let (before, stood) = (File::open(NAMESPACE)?, File::open(".")?);
     unshare(CloneFlags::CLONE_NEWNS)?;
+
     // A descriptor for each source; the container inherits the limit.
     let limit = sys::raise_file_limit();
     work()?;
     setrlimit(Resource::Nofile, limit)?;
+
     let new = File::open(NAMESPACE)?;
     setns(before, CloneFlags::CLONE_NEWNS)?;
     rustix::process::fchdir(stood)?;
@@ -108,6 +112,7 @@ fn copy_sources(mounts: &mut [Mount], rootfs: &Path, dir: &Path) -> io::Result<(
     if dir.canonicalize()?.starts_with(rootfs) {
         return Err(io::Error::other("--root is inside the container's root: choose another"));
     }
+
     rustix::mount::mount("tmpfs", dir, "tmpfs", MountFlags::empty(), c"mode=700")?;
     for (at, (mount, copy)) in mounts.iter_mut().zip(copies).enumerate() {
         let Some(copy) = copy else { continue };
@@ -119,6 +124,7 @@ fn copy_sources(mounts: &mut [Mount], rootfs: &Path, dir: &Path) -> io::Result<(
         staging::mount_over(&copy, rustix::fs::open(&place, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)?;
         mount.set_source(Some(place));
     }
+
     Ok(())
 }
 
@@ -130,6 +136,7 @@ fn copy(mount: &Mount, rootfs: &Path) -> io::Result<Option<OwnedFd>> {
         .filter(|it| is_bind(mount) && !it.starts_with("/proc/self"))
         .and_then(|it| it.canonicalize().ok());
     let Some(source) = source.filter(|source| !source.starts_with(rootfs)) else { return Ok(None) };
+
     let copy = sys::open_whole_tree(&source)?;
     for how in of(mount).filter(|how| !how.contains(Propagation::SHARED)) {
         // What is to be unbindable has yet to be bound.
@@ -140,5 +147,6 @@ fn copy(mount: &Mount, rootfs: &Path) -> io::Result<Option<OwnedFd>> {
         };
         sys::mount_propagate(&copy, kind | (how & Propagation::REC))?;
     }
+
     Ok(Some(copy))
 }

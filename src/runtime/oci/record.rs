@@ -149,9 +149,11 @@ impl Container {
         let dir = root.join(&record.id);
         let wrap = |error| Error::io(format!("make {}", dir.display()), error);
         fs::DirBuilder::new().recursive(true).mode(0o700).create(root).map_err(wrap)?;
+
         // No id: `~` is not for those.
         let unnamed = root.join(format!("~{}", std::process::id()));
         sweep(root);
+
         // Of another process that had this one's number.
         let _ = fs::remove_dir_all(&unnamed);
         let mut container = Self { dir: unnamed.clone(), record, lock: None };
@@ -167,6 +169,7 @@ impl Container {
             let (from, to) = ((rustix::fs::CWD, &unnamed), (rustix::fs::CWD, &dir));
             Ok(rustix::fs::renameat_with(from.0, from.1, to.0, to.1, RenameFlags::NOREPLACE)?)
         };
+
         if let Err(error) = fill() {
             let _ = fs::remove_dir_all(&unnamed);
             return Err(match error.kind() {
@@ -174,6 +177,7 @@ impl Container {
                 _ => wrap(error),
             });
         }
+
         container.dir = dir;
         Ok(container)
     }
@@ -279,6 +283,7 @@ impl Container {
         if record.boot != boot_id() || !sys::is_alive(record.pid, record.start_time) {
             return Status::Stopped;
         }
+
         match self.waits_for_start() {
             true => Status::Created,
             false if record.cgroup.is_frozen() => Status::Paused,
@@ -318,6 +323,7 @@ impl Container {
         if !self.record.annotations.is_empty() {
             state["annotations"] = json!(self.record.annotations);
         }
+
         state
     }
 }

@@ -11,6 +11,7 @@ pub(super) fn parse(text: &str) -> Option<i32> {
     if let Ok(number) = text.parse::<i32>() {
         return (0..=64).contains(&number).then_some(number);
     }
+
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
     let offset = |rest: &str| if rest.is_empty() { Some(0) } else { rest.parse::<i32>().ok() };
@@ -20,6 +21,7 @@ pub(super) fn parse(text: &str) -> Option<i32> {
     if let Some(rest) = name.strip_prefix("RTMAX") {
         return Some(libc::SIGRTMAX() + offset(rest)?).filter(|number| *number >= libc::SIGRTMIN());
     }
+
     format!("SIG{name}").parse::<Signal>().ok().map(|signal| signal as i32)
 }
 

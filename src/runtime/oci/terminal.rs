@@ -32,6 +32,7 @@ impl ConsoleSocket {
             listener.set_nonblocking(true)?;
             Ok(listener)
         };
+
         let listener = bind().map_err(|error| Error::io("make a socket for the terminal", error))?;
         Ok(Self { listener, path })
     }
@@ -76,11 +77,13 @@ impl AttachedTerminal {
         if !has_size {
             shown.resize();
         }
+
         if let Some((terminal, before)) = &shown.caller {
             let mut raw = before.clone();
             raw.make_raw();
             tcsetattr(terminal, OptionalActions::Now, &raw)?;
         }
+
         Ok(shown)
     }
 

@@ -15,6 +15,7 @@ pub(crate) fn list(root: &File, directory: &str) -> io::Result<Vec<String>> {
         rustix::fs::openat2(root, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve)
     };
     let directory = Path::new(directory);
+
     let mut names = Vec::new();
     for entry in Dir::new(open(directory, OFlags::RDONLY | OFlags::DIRECTORY)?)? {
         let entry = entry?;
@@ -22,6 +23,7 @@ pub(crate) fn list(root: &File, directory: &str) -> io::Result<Vec<String>> {
         if name.as_bytes().starts_with(b".") {
             continue;
         }
+
         let is_listed = match open(&directory.join(name), OFlags::PATH).and_then(rustix::fs::fstat) {
             Ok(file) => {
                 FileType::from_raw_mode(file.st_mode) == FileType::RegularFile && file.st_mode & 0o111 != 0
@@ -32,6 +34,7 @@ pub(crate) fn list(root: &File, directory: &str) -> io::Result<Vec<String>> {
             names.push(name.to_string_lossy().into_owned());
         }
     }
+
     names.sort();
     Ok(names)
 }
@@ -52,9 +55,11 @@ mod tests {
             fs::write(root.path().join(path), "").unwrap();
             fs::set_permissions(root.path().join(path), fs::Permissions::from_mode(mode)).unwrap();
         }
+
         for (target, link) in [("/run", "u/a"), ("/x", "u/data"), ("/gone", "u/broken"), ("/u", "link")] {
             symlink(target, root.path().join(link)).unwrap();
         }
+
         let root = File::open(root.path()).unwrap();
         assert_eq!(list(&root, "/link").unwrap(), ["a", "b", "broken"]);
         assert_eq!(list(&root, "/none").unwrap_err().kind(), io::ErrorKind::NotFound);

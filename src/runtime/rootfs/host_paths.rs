@@ -30,10 +30,12 @@ fn resolve(data_dir: &Path, path: &Path, read_only: bool) -> Result<PathBuf, Str
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         read => read.map_err(|error| format!("could not read {file_name}: {error}"))?,
     };
+
     // A missing path is reported only when it is listed, so errors reveal nothing about the rest.
     let real = canonical(path);
     let matches = entries(&list).filter(|(root, _)| real.starts_with(root));
     let writable = matches.max_by_key(|(root, _)| root.components().count()).map(|(_, writable)| writable);
+
     let private = [data_dir, Path::new(RUN_DIR)].map(canonical);
     match writable {
         None => Err(format!("host path {name} is not allowed on this node: add it to {file_name}")),

@@ -37,6 +37,7 @@ pub fn make(root: &Root, stage: &Stage, order: &ContainerConfig) -> Result<(), E
         sys::mount_setattr(&tree, attributes, None).map_err(io_error(wrap()))?;
         staging::mount_over(&tree, target).map_err(io_error(wrap()))?;
     }
+
     let dev = root.existing_dir("dev")?;
     make_dev(&dev, owner, order.options.shm_bytes.unwrap_or(DEFAULT_TMPFS_BYTES))
         .map_err(io_error("mount /dev"))
@@ -51,6 +52,7 @@ pub(crate) fn cover_devices(dir: &Path) -> Result<(), Error> {
         let devices =
             staging::tmpfs(&[("mode", "0755"), ("size", "64k")], MountAttrFlags::MOUNT_ATTR_NOSUID)?;
         sys::move_mount(&devices, dir)?;
+
         for (name, major, minor) in DEVICES {
             let path = dir.join(name);
             let mode = Mode::from_raw_mode(0o666);
@@ -59,8 +61,10 @@ pub(crate) fn cover_devices(dir: &Path) -> Result<(), Error> {
             rustix::fs::chmod(&path, mode)?;
             sys::move_mount(&sys::open_tree(&path)?, &Path::new("/dev").join(name))?;
         }
+
         Ok(())
     };
+
     match lay() {
         // A node that may not create devices uses the host's.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
@@ -79,21 +83,25 @@ fn make_dev(target: &impl std::os::fd::AsFd, owner: u32, shm_bytes: u64) -> Resu
         let options = [("mode", mode), ("size", &size), ("uid", &id), ("gid", &id)];
         staging::tmpfs(&options, attributes)
     };
+
     let common = MountAttrFlags::MOUNT_ATTR_NOSUID
         | MountAttrFlags::MOUNT_ATTR_NOEXEC
         | MountAttrFlags::MOUNT_ATTR_NODEV;
+
     let mut dev = common | MountAttrFlags::MOUNT_ATTR_STRICTATIME;
     if owner == 0 {
         // In the host's user namespace libcontainer makes device nodes in it; otherwise it
         // mounts the host's over files, which nodev does not concern.
         dev.remove(MountAttrFlags::MOUNT_ATTR_NODEV);
     }
+
     let dev = mount("755", DEFAULT_TMPFS_BYTES, dev)?;
     for name in ["shm", "pts", "mqueue"] {
         rustix::fs::mkdirat(&dev, name, Mode::from_raw_mode(0o755))?;
         let (uid, gid) = (Uid::from_raw(owner), Gid::from_raw(owner));
         rustix::fs::chownat(&dev, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
     }
+
     // Attach /dev first: kernels before 6.15 cannot mount onto a detached mount.
     staging::mount_over(&dev, target)?;
     let shm = sys::open_dir(&dev, "shm")?;

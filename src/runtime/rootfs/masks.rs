@@ -35,6 +35,7 @@ impl Masks {
             let done = self.find(path).and_then(|place| place.map_or(Ok(()), fix));
             done.map_err(|error| with_context("make read-only", path, error))?;
         }
+
         // Resolve all paths first: a symlink may reach one through another.
         let found: Vec<_> = self.masked.iter().map(|path| (path, self.find(path))).collect();
         for (path, place) in found {
@@ -42,6 +43,7 @@ impl Masks {
                 .and_then(|place| place.map_or(Ok(()), mask))
                 .map_err(|error| with_context("mask", path, error))?;
         }
+
         Ok(())
     }
 
@@ -81,6 +83,7 @@ fn fix(place: OwnedFd) -> io::Result<()> {
         // A mount over the root would not affect this process, so change the root mount itself.
         return sys::mount_setattr(&place, libc::MOUNT_ATTR_RDONLY, None);
     }
+
     let tree = copy_of(&place, OpenTreeFlags::AT_RECURSIVE)?;
     // Attach before making it read-only: peers of a shared mount get a copy with its current flags.
     staging::mount_over(&tree, place)?;
@@ -102,5 +105,6 @@ fn mask(place: OwnedFd) -> io::Result<()> {
         }
         copy_of(&null, OpenTreeFlags::empty())?
     };
+
     Ok(staging::mount_over(&cover, place)?)
 }

@@ -46,6 +46,7 @@ impl Placed {
         let flags = OFlags::PATH | OFlags::CLOEXEC;
         let place =
             rustix::fs::openat2(CWD, &self.path, flags, Mode::empty(), ResolveFlags::NO_MAGICLINKS).ok()?;
+
         let found = rustix::fs::statx(&place, "", AtFlags::EMPTY_PATH, StatxFlags::INO).ok()?;
         let device = rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor);
         let is_a = |kind: FsWord| rustix::fs::fstatfs(&place).is_ok_and(|found| found.f_type == kind);

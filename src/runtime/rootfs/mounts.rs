@@ -50,6 +50,7 @@ fn open_one(mount: &Mount) -> Result<Opened<'_>, Error> {
         }
         MountSource::Tmpfs { .. } | MountSource::Files { .. } => None,
     };
+
     Ok(Opened { mount, source })
 }
 
@@ -80,10 +81,12 @@ fn files_of(files: &[MountedFile], root: &Root, owner: u32, user: &Identity) -> 
     let (bytes, id) = (files.iter().map(|file| file.content.len() + page).sum::<usize>(), owner.to_string());
     let size = (bytes + page).to_string();
     let options = [("size", size.as_str()), ("mode", "755"), ("uid", id.as_str()), ("gid", id.as_str())];
+
     let attributes = MountAttrFlags::MOUNT_ATTR_NOSUID
         | MountAttrFlags::MOUNT_ATTR_NODEV
         | MountAttrFlags::MOUNT_ATTR_NOEXEC;
     let tree = staging::tmpfs(&options, attributes)?;
+
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     for file in files {
         let made = rustix::fs::openat(&tree, file.name.as_str(), flags, Mode::from_raw_mode(0o400))?;
@@ -97,6 +100,7 @@ fn files_of(files: &[MountedFile], root: &Root, owner: u32, user: &Identity) -> 
         let (uid, gid) = (Uid::from_raw(owner + user.uid), Gid::from_raw(owner + user.gid));
         rustix::fs::fchown(&made, Some(uid), Some(gid))?;
     }
+
     sys::mount_setattr(&tree, libc::MOUNT_ATTR_RDONLY, None)?;
     Ok(tree)
 }
@@ -108,6 +112,7 @@ impl Opened<'_> {
         let (MountSource::Volume { .. }, Some(dir)) = (&self.mount.source, &self.source) else {
             return Ok(());
         };
+
         let path = &self.mount.path;
         let wrap = || io_error::<io::Error>(format!("make the volume for {path}"));
         match sys::open_dir(dir, CONTENT) {
@@ -115,8 +120,10 @@ impl Opened<'_> {
             Err(Errno::NOENT) => {}
             Err(error) => return Err(wrap()(error.into())),
         }
+
         let filling = sys::fd_path(dir).join(FILLING);
         remove_all(&filling).map_err(wrap())?;
+
         let fill = || -> io::Result<()> {
             rustix::fs::mkdirat(dir, FILLING, Mode::from_raw_mode(0o755))?;
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -128,11 +135,13 @@ impl Opened<'_> {
                     rustix::fs::fchown(&new, Some(uid), Some(gid))?;
                 }
             }
+
             // Sync before the rename: the final name marks the volume as filled.
             rustix::fs::syncfs(&new)?;
             rustix::fs::renameat(dir, FILLING, dir, CONTENT)?;
             Ok(rustix::fs::fsync(dir)?)
         };
+
         fill().map_err(wrap())
     }
 
@@ -180,6 +189,7 @@ impl Opened<'_> {
             }
             (_, None) => unreachable!("volumes and host paths are open"),
         };
+
         let is_dir = sys::fd_path(&tree).is_dir();
         let target = if is_dir { root.mount_point(path)? } else { root.file_mount_point(path)? };
         staging::mount_over(&tree, target).map_err(io_error(format!("mount at {path}")))

@@ -20,11 +20,13 @@ pub fn remove_all(path: &Path) -> io::Result<()> {
         Ok(found) if !found.is_dir() => return std::fs::remove_file(path),
         Ok(_) => {}
     }
+
     let root = open(CWD, path)?;
     let mut moved = 0;
     // Repeat until empty: a directory that was moved up may land before the read position.
     while each(&root, |name| remove(&root, name, &mut moved))? > 0 {}
     drop(root);
+
     std::fs::remove_dir(path)
 }
 
@@ -53,6 +55,7 @@ fn try_remove(dir: &OwnedFd, name: &CStr) -> io::Result<bool> {
         Err(Errno::ISDIR | Errno::PERM) => {}
         Err(error) => return Err(error.into()),
     }
+
     match unlinkat(dir, name, AtFlags::REMOVEDIR) {
         Ok(()) | Err(Errno::NOENT) => Ok(true),
         Err(Errno::NOTEMPTY | Errno::EXIST) => Ok(false),
@@ -71,6 +74,7 @@ fn remove(root: &OwnedFd, name: &CStr, moved: &mut u64) -> io::Result<()> {
             },
         )?;
     }
+
     Ok(())
 }
 
@@ -112,6 +116,7 @@ mod tests {
         for dir in [&root, &beside] {
             fs::create_dir(dir).expect("made");
         }
+
         fs::write(beside.join("kept"), "x").expect("written");
         nest(&root, 50_000);
         fs::create_dir_all(root.join(".removed-0/full")).expect("made");
@@ -120,6 +125,7 @@ mod tests {
         remove_all(&root).expect("removed");
         assert!(!root.exists());
         assert_eq!(fs::read_to_string(beside.join("kept")).expect("it is there"), "x");
+
         remove_all(&root).expect("nothing is no error");
         remove_all(&beside.join("kept")).expect("a file");
         assert_eq!(fs::read_dir(&beside).expect("a folder").count(), 0);

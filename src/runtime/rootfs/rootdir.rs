@@ -84,23 +84,28 @@ fn make_user_namespace(uids: &str, gids: &str, owner: u32) -> io::Result<OwnedFd
             // Keep capabilities: the host may forbid unprivileged user namespaces.
             libc::prctl(libc::PR_SET_SECUREBITS, libc::SECBIT_NO_SETUID_FIXUP as libc::c_ulong);
             libc::syscall(libc::SYS_setresuid, -1, owner, -1);
+
             let made = match libc::unshare(libc::CLONE_NEWUSER) {
                 0 => 0,
                 _ => *libc::__errno_location(),
             };
+
             // Set after the id change, which would clear it.
             libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
             let made = made.to_ne_bytes();
             libc::write(writer.as_raw_fd(), made.as_ptr().cast(), made.len());
+
             while libc::getppid() == parent {
                 libc::pause();
             }
             libc::_exit(0);
         }
     }
+
     if pid < 0 {
         return Err(io::Error::last_os_error());
     }
+
     drop(writer);
     let mut made = [0; size_of::<i32>()];
     let made = File::from(reader).read_exact(&mut made).and_then(|()| match i32::from_ne_bytes(made) {
@@ -111,11 +116,13 @@ fn make_user_namespace(uids: &str, gids: &str, owner: u32) -> io::Result<OwnedFd
         .and_then(|()| fs::write(format!("/proc/{pid}/uid_map"), uids))
         .and_then(|()| fs::write(format!("/proc/{pid}/gid_map"), gids))
         .and_then(|()| File::open(format!("/proc/{pid}/ns/user")));
+
     // SAFETY: the child made above, not yet waited for, so the pid is still its.
     unsafe {
         libc::kill(pid as i32, libc::SIGKILL);
         libc::waitpid(pid as i32, std::ptr::null_mut(), 0);
     }
+
     namespace.map(OwnedFd::from)
 }
 
@@ -135,6 +142,7 @@ pub(crate) fn open_layers(paths: &[PathBuf], userns: Option<&OwnedFd>) -> Result
             .map_err(io_error(format!("map user ids on the file system of {}", path.display())))?;
         trees.push(tree);
     }
+
     let top = paths.first().and_then(|top| fs::metadata(top).ok());
     Ok(Layers { trees, root_mode: top.map_or(0o755, |meta| meta.mode() & 0o7777) })
 }
@@ -154,6 +162,7 @@ pub(crate) fn open_scratch(dir: &Path, layers: &Layers, owner: u32) -> Result<Sc
         std::os::unix::fs::chown(&path, Some(owner), Some(owner))?;
         File::open(path).map(OwnedFd::from)
     };
+
     let operation = || format!("make the writable layer in {}", dir.display());
     Ok(Scratch {
         upper: make("upper").map_err(io_error(operation()))?,
@@ -165,6 +174,7 @@ pub(crate) fn open_scratch(dir: &Path, layers: &Layers, owner: u32) -> Result<Sc
 pub(crate) fn mount_overlay(stage: &Path, layers: &Layers, scratch: &Scratch) -> Result<PathBuf, Error> {
     let below = stage.join("layers");
     std::env::set_current_dir(&below).map_err(io_error("enter the bundle"))?;
+
     // Short relative names: mount(2) takes one page of options, which 127 absolute paths
     // would not fit.
     let mut names = Vec::with_capacity(layers.trees.len() + 1);
@@ -174,8 +184,10 @@ pub(crate) fn mount_overlay(stage: &Path, layers: &Layers, scratch: &Scratch) ->
         sys::move_mount(tree, Path::new(&name)).map_err(io_error("mount an image layer"))?;
         names.push(name);
     }
+
     names.push(BASE_LAYER.trim_start_matches("layers/").to_owned());
     let rootfs = stage.join("rootfs");
+
     // volatile: the layer dies with the container, so no sync of it is worth waiting for.
     let (upper, work) = (scratch.upper.as_raw_fd(), scratch.work.as_raw_fd());
     let options = |volatile: &str| {
@@ -186,6 +198,7 @@ pub(crate) fn mount_overlay(stage: &Path, layers: &Layers, scratch: &Scratch) ->
             "{features},lowerdir={lower},upperdir=/proc/self/fd/{upper},workdir=/proc/self/fd/{work}{volatile}"
         )
     };
+
     // nodev: /dev is a tmpfs with bind mounts; a device node of an image is only ever an attack.
     let mount = |options: String| {
         let options = std::ffi::CString::new(options).map_err(|_| Errno::INVAL)?;
@@ -194,6 +207,7 @@ pub(crate) fn mount_overlay(stage: &Path, layers: &Layers, scratch: &Scratch) ->
     mount(options(",volatile"))
         .or_else(|_| mount(options("")))
         .map_err(io_error("mount the image's layers as an overlay"))?;
+
     // The layers stay mounted, invisible to the container, until this mount namespace is destroyed: each
     // separate unmount would wait for all CPUs.
     std::env::set_current_dir("/").map_err(io_error("leave the bundle"))?;
@@ -276,6 +290,7 @@ impl Root {
         let (mut links, mut found) = (40, PathBuf::from("/"));
         let parts =
             |path: &Path| path.components().rev().map(|part| part.as_os_str().to_owned()).collect::<Vec<_>>();
+
         let mut left = parts(path);
         while let Some(part) = left.pop() {
             match part.as_bytes() {
@@ -291,6 +306,7 @@ impl Root {
                     if found == Path::new("/proc") || found == Path::new("/sys") {
                         return (left.into_iter().rev().fold(here, |path, part| path.join(part)), is_sure);
                     }
+
                     let inside = here.strip_prefix("/").unwrap_or(&here);
                     match rustix::fs::readlinkat(&self.dir, inside, Vec::new()) {
                         Ok(target) if links > 0 && shows(&found) => {
@@ -302,6 +318,7 @@ impl Root {
                 }
             }
         }
+
         (found, is_sure)
     }
 
@@ -345,6 +362,7 @@ impl Root {
         let Some(etc) = self.plain_dir("etc", true)? else {
             return Err(Error::Hostile("/etc".into()));
         };
+
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let open = || rustix::fs::openat(&etc, name, flags, Mode::empty());
         match open() {
@@ -358,10 +376,12 @@ impl Root {
             Err(Errno::NOENT) => {}
             Err(error) => return Err(io_error(format!("look at {path} in the image"))(error)),
         }
+
         match rustix::fs::unlinkat(&etc, name, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => {}
             Err(_) => return Err(Error::NotAFile(path)),
         }
+
         let create = OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::WRONLY | OFlags::CLOEXEC;
         rustix::fs::openat(&etc, name, create, Mode::from_raw_mode(0o644))
             .and_then(|_| self.give(&etc, name))
@@ -375,6 +395,7 @@ impl Root {
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let open = |path: &str| rustix::fs::openat2(&self.dir, path, flags, Mode::empty(), resolve);
+
         let mut walked = String::from("/");
         let mut here = open(&walked).map_err(io_error(operation()))?;
         for part in path.split('/').filter(|part| !part.is_empty() && *part != ".") {
@@ -388,6 +409,7 @@ impl Root {
             };
             walked.push('/');
         }
+
         Ok(())
     }
 
@@ -426,6 +448,7 @@ impl Root {
         let flags = OFlags::PATH | OFlags::CLOEXEC;
         let target = rustix::fs::openat2(&self.dir, path, flags, Mode::empty(), resolve);
         let target = target.map_err(io_error(operation()))?;
+
         let name = |fd: &OwnedFd| fs::read_link(sys::fd_path(fd)).map_err(io_error(operation()));
         let (root, found) = (name(&self.dir)?, name(&target)?);
         let inside = found.strip_prefix(&root).ok().and_then(Path::to_str);
@@ -458,6 +481,7 @@ impl Root {
         if !file.metadata().map_err(io_error(operation()))?.is_file() {
             return Err(Error::NotAFile(path.to_owned()));
         }
+
         // 4 MiB: beyond any real passwd file, and all that a hostile one can cost.
         let mut bytes = Vec::new();
         file.take(4 << 20).read_to_end(&mut bytes).map_err(io_error(operation()))?;
@@ -533,6 +557,7 @@ mod tests {
         symlink("/", dir.path().join("here")).expect("link");
         root.ensure_dir("/srv/app/../app/x").expect("made");
         assert!(dir.path().join("srv/app/x").is_dir());
+
         root.ensure_dir("/here/inside").expect("an absolute link is the image's own root");
         assert!(dir.path().join("inside").is_dir());
         // The link's target does not exist inside the root, so it dangles there.
@@ -547,20 +572,24 @@ mod tests {
         for name in ["etc/app", "proc", "dev/shm", "run"] {
             fs::create_dir_all(dir.path().join(name)).expect("folder");
         }
+
         symlink("/run", dir.path().join("data")).expect("link");
         symlink("../../../../run/x", dir.path().join("up")).expect("link");
         for (name, to) in [("a", "/"), ("b", "proc"), ("c", "/dev/shm"), ("d", "etc")] {
             symlink(to, dir.path().join(name)).expect("link");
         }
+
         symlink(outside.path(), dir.path().join("out")).expect("link");
         for path in ["/data", "/srv/new/deep", "/etc/app", "/data/below"] {
             root.mount_point(path).unwrap_or_else(|error| panic!("{path}: {error}"));
         }
         assert!(dir.path().join("run/below").is_dir(), "a link of the image is followed in its root");
+
         for path in ["/a", "/b", "/c", "/d", "/etc"] {
             let refused = root.mount_point(path);
             assert!(matches!(refused, Err(Error::MountPoint { .. })), "{path} was given");
         }
+
         // Its target is not in the root, so it dangles there.
         assert!(root.mount_point("/out").is_err());
         assert_eq!(fs::read_dir(outside.path()).expect("outside").count(), 0);
@@ -580,6 +609,7 @@ mod tests {
         ] {
             symlink(target, dir.path().join(link)).expect("a link");
         }
+
         for path in ["/a/sys", "/b", "/c/x", "d/../a", "/dev2", "/top", "/top/dev"] {
             root.refuse_detour(Path::new(path), true).expect_err(path);
         }
@@ -596,6 +626,7 @@ mod tests {
         fs::create_dir(dir.path().join("etc")).expect("etc");
         symlink(outside.path().join("passwd"), dir.path().join("etc/passwd")).expect("link");
         assert_eq!(root.read("etc/passwd").expect("read"), "");
+
         rustix::fs::mknodat(
             rustix::fs::CWD,
             dir.path().join("etc/group"),

@@ -50,6 +50,7 @@ impl Stage {
         ] {
             rustix::fs::mkdirat(&self.mount, name, Mode::from_raw_mode(mode))?;
         }
+
         let give = |name: &str| {
             let (uid, gid) = (Uid::from_raw(owner), Gid::from_raw(owner));
             rustix::fs::chownat(&self.mount, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)
@@ -59,11 +60,13 @@ impl Stage {
             rustix::fs::mkdirat(&self.mount, &name, Mode::from_raw_mode(0o755))?;
             give(&name)?;
         }
+
         for name in ETC_FILES {
             let name = format!("{BASE_LAYER}/etc/{name}");
             self.create(&name)?;
             give(&name)?;
         }
+
         Ok(())
     }
 

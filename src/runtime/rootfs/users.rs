@@ -49,6 +49,7 @@ pub fn resolve(user: &str, passwd: &str, group: &str, limited: bool) -> Result<I
         Some(uid) => line.uid == uid,
         None => line.name == user,
     });
+
     let mut identity = match (&entry, by_id) {
         (Some(line), _) => Identity {
             uid: line.uid,
@@ -59,6 +60,7 @@ pub fn resolve(user: &str, passwd: &str, group: &str, limited: bool) -> Result<I
         (None, Some(uid)) => Identity { uid, ..Identity::default() },
         (None, None) => return Err(Error::UnknownUser(user.to_owned())),
     };
+
     let groups: Vec<GroupLine<'_>> = group.lines().filter_map(GroupLine::parse).collect();
     match wanted_group.filter(|group| !group.is_empty()) {
         Some(wanted) => {
@@ -78,9 +80,11 @@ pub fn resolve(user: &str, passwd: &str, group: &str, limited: bool) -> Result<I
             }
         }
     }
+
     identity.groups.push(identity.gid);
     identity.groups.sort_unstable();
     identity.groups.dedup();
+
     match [identity.uid].iter().chain(&identity.groups).find(|id| **id >= RANGE) {
         Some(id) if limited => Err(Error::OutOfRange(*id)),
         Some(_) if identity.uid == NOBODY || identity.groups.contains(&NOBODY) => Err(Error::Nobody),
@@ -143,6 +147,7 @@ mod tests {
             ("4242:4243", identity(4242, 4243, &[4243], None)),
             (":33", identity(0, 33, &[33], Some("/root"))),
         ];
+
         for (user, expected) in table {
             assert_eq!(resolve(user, PASSWD, GROUP, true), Ok(expected), "{user}");
         }

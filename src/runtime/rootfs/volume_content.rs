@@ -40,6 +40,7 @@ impl Copier {
         if path.len() > DEPTH_MAX {
             return Err(io::Error::other("the image's directories are nested too deeply"));
         }
+
         for entry in Dir::read_from(from)? {
             let entry = entry?;
             let name = entry.file_name();
@@ -53,6 +54,7 @@ impl Copier {
             }
             path.pop();
         }
+
         self.attributes(from, to)
     }
 
@@ -86,6 +88,7 @@ impl Copier {
                 if let Some(first) = self.links.get(&inode) {
                     return Ok(rustix::fs::linkat(&self.root, first, to, name, AtFlags::empty())?);
                 }
+
                 let source = rustix::fs::openat(from, name, read | OFlags::NONBLOCK, Mode::empty())?;
                 let create = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
                 let target = rustix::fs::openat(to, name, create, Mode::from_raw_mode(0o600))?;
@@ -95,6 +98,7 @@ impl Copier {
                 if stat.st_nlink > 1 {
                     self.links.insert(inode, joined(path));
                 }
+
                 Ok(())
             }
             FileType::Symlink => {
@@ -170,6 +174,7 @@ fn copy_xattrs(from: impl AsFd, to: impl AsFd) -> io::Result<()> {
             Err(error) => return Err(error.into()),
         }
     }
+
     Ok(())
 }
 

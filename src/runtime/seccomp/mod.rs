@@ -111,6 +111,7 @@ fn not_implemented() -> Program {
     const IF_GREATER: u16 = (libc::BPF_JMP | libc::BPF_JGT | libc::BPF_K) as u16;
     const IF_EQUAL: u16 = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
     const RETURN: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
+
     Program(vec![
         (LOAD, 0, 0, 0), // seccomp_data.nr
         (IF_GREATER, 2, 0, LAST_KNOWN as u32),
@@ -127,10 +128,12 @@ fn rules(capabilities: &[u8]) -> Result<BTreeMap<i64, Vec<SeccompRule>>, Error> 
     for call in always.chain(held.flat_map(|(_, calls)| calls.iter())) {
         rules.insert(*call, Vec::new());
     }
+
     rules.insert(libc::SYS_clone3, Vec::new());
     rules.insert(libc::SYS_clone, vec![rule(&[(0, SeccompCmpOp::MaskedEq(CLONE_NAMESPACES), 0)])?]);
     let personalities = PERSONALITIES.iter().map(|value| rule(&[(0, SeccompCmpOp::Eq, *value)]));
     rules.insert(libc::SYS_personality, personalities.collect::<Result<_, _>>()?);
+
     let families = REFUSED_SOCKET_FAMILIES.map(|family| (0, SeccompCmpOp::Ne, family));
     rules.insert(libc::SYS_socket, vec![rule(&families)?]);
     Ok(rules)
@@ -215,6 +218,7 @@ mod tests {
         let with = rules(&[CHROOT]).expect("rules");
         let without = rules(&[]).expect("rules");
         assert!(with.contains_key(&libc::SYS_chroot) && !without.contains_key(&libc::SYS_chroot));
+
         for call in [
             libc::SYS_mount,
             libc::SYS_unshare,
@@ -258,6 +262,7 @@ mod tests {
             .iter()
             .map(|p| p.0.iter().map(|&(code, jt, jf, k)| sock_filter { code, jt, jf, k }).collect())
             .collect();
+
         // SAFETY: the child allocates nothing: it makes system calls and exits.
         let pid = unsafe { libc::fork() };
         if pid == 0 {
@@ -272,10 +277,12 @@ mod tests {
             // SAFETY: as above.
             unsafe { libc::_exit(if result < 0 { errno } else { 0 }) };
         }
+
         let mut status = 0;
         // SAFETY: waits for the child just made, into a local.
         unsafe { libc::waitpid(pid, &raw mut status, 0) };
         assert!(libc::WIFEXITED(status), "the child was killed: status {status:#x}");
+
         libc::WEXITSTATUS(status)
     }
 
@@ -288,6 +295,7 @@ mod tests {
         assert_eq!(call(libc::SYS_getpid, [0; 3]), 0);
         assert_eq!(call(libc::SYS_clone3, [0; 3]), libc::ENOSYS, "libcs fall back to clone on ENOSYS only");
         assert_eq!(call(libc::SYS_unshare, [libc::CLONE_NEWUSER.into(), 0, 0]), libc::EPERM);
+
         let new_user = libc::c_long::from(libc::CLONE_NEWUSER);
         assert_eq!(call(libc::SYS_clone, [new_user, 0, 0]), libc::EPERM);
         assert_eq!(call(LAST_KNOWN + 1, [0; 3]), libc::ENOSYS);

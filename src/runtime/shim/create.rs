@@ -87,27 +87,33 @@ pub(super) fn create(order: &ContainerConfig) -> Result<Created, Error> {
         (ETC_FILES[2], format!("{}\n", order.hostname)),
     ]
     .map(|(name, text)| stage.write(&format!("etc/{name}"), &text));
+
     let pipe = || sys::pipe().map_err(io_error("make a pipe"));
     let ((stdout, stdout_write), (stderr, stderr_write)) = (pipe()?, pipe()?);
     let (executed, executing) = pipe()?;
     let own_pid = std::process::id() as i32;
     let shim = sys::pidfd_open(own_pid).map_err(io_error("open a descriptor of this process"))?;
+
     let makes_group = order.cgroup.layout == Layout::V1;
     if makes_group {
         v1::make(&order.cgroup).map_err(io_error("make the container's control group"))?;
     }
+
     let outputs = Outputs { stdout: stdout_write, stderr: stderr_write, executing };
     let maker = forked::fork(|| {
         sys::die_with(&shim).map_err(io_error("watch the supervising process"))?;
         maker::make(order, &stage, outputs, shim)
     })
     .map_err(io_error("fork"))?;
+
     // A log directory failure must not stop the app.
     let log_dir = logs::make_dir(&order.log_dir).and_then(|()| File::open(&order.log_dir)).ok();
     protect_from_oom();
+
     // Disable core dumps: the configuration holds the environment, which may hold secrets. libcontainer does
     // the same for the maker and the container's process.
     let _ = nix::sys::prctl::set_dumpable(false);
+
     // Apply limits while the maker runs, except the pid limit: it may be 1, and creation needs three
     // processes.
     let limit = |resources| v1::limit(&order.cgroup, &resources).map_err(io_error("limit the container"));
@@ -117,6 +123,7 @@ pub(super) fn create(order: &ContainerConfig) -> Result<Created, Error> {
     };
     let pid = maker.read_result();
     limited?;
+
     if pid.is_ok() {
         if order.resources.pids_max.is_some_and(|max| max < MAKERS_MATTER_BELOW) {
             // The maker is exiting, but counts against the pid limit until it is reaped.
@@ -128,8 +135,10 @@ pub(super) fn create(order: &ContainerConfig) -> Result<Created, Error> {
             order.cgroup.set_cpu(milli).map_err(io_error("set the container's CPU weight"))?;
         }
     }
+
     order.cgroup.kill_as_one();
     order.cgroup.parent().leave_processes_to_host();
+
     Ok(Created {
         pid: pid.map_err(Error::Maker)?,
         stdout,

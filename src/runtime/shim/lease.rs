@@ -72,14 +72,17 @@ mod tests {
         let lifetime = u64::try_from(EXCLUSIVE_LIFE.as_millis()).expect("short");
         let mut lease = Lease::from(ago(lifetime + 1000)).expect("a timer");
         assert!(lease.is_over());
+
         // A long-delayed response does not extend the lease.
         lease.renew(ago(lifetime + 500)).expect("renewed");
         assert!(lease.is_over());
         lease.renew(ago(1)).expect("renewed");
         assert!(!lease.is_over());
+
         let ends = lease.ends();
         lease.renew(ago(5000)).expect("renewed");
         assert_eq!(lease.ends(), ends, "an older moment took time away");
+
         // A future request time cannot extend the lease beyond its lifetime.
         lease.renew(BootTime(u64::MAX)).expect("renewed");
         assert!(lease.ends() <= BootTime::now().plus(EXCLUSIVE_LIFE));

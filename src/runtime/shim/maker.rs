@@ -112,12 +112,14 @@ fn groups<'a>(order: &'a ContainerConfig, stage: &Stage, place: &Path) -> Result
     if group.layout == Layout::V2 {
         return Ok(Groups::Libcontainer { counts_swap: group.counts_swap() });
     }
+
     // Without a v2 tree, libcontainer moves its processes into the cgroup itself and kills the whole cgroup
     // on failure. This process must stay outside to report the error.
     if v1::has_v2_tree() {
         v1::join(group).map_err(io_error("enter the container's control group"))?;
     }
     let wrap = || io_error::<io::Error>("show the container its control group");
+
     // libcontainer would expose every hierarchy, writable. Expose only those from which language runtimes
     // read their limits.
     let view = place.join("cgroup");
@@ -130,6 +132,7 @@ fn groups<'a>(order: &'a ContainerConfig, stage: &Stage, place: &Path) -> Result
             sys::move_mount(&tree, &view.join(controller)).map_err(wrap())?;
         }
     }
+
     let decoy = v1::hide_from_libcontainer(group, stage).map_err(wrap())?;
     Ok(Groups::Made { path: decoy.unwrap_or(&group.path), view })
 }

@@ -72,6 +72,7 @@ pub fn chain(error: &dyn std::error::Error) -> String {
         }
         cause = source.source();
     }
+
     text
 }
 
@@ -120,14 +121,17 @@ fn daemonise() -> io::Result<UnixStream> {
     let node = take_stdin()?;
     // Close descriptors inherited from the node.
     close_others(node.as_raw_fd());
+
     let _ = rustix::process::setsid();
     std::env::set_current_dir("/")?;
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+
     for signal in [libc::SIGHUP, libc::SIGPIPE] {
         // SAFETY: SIG_IGN is valid for both.
         unsafe { libc::signal(signal, libc::SIG_IGN) };
     }
+
     Ok(UnixStream::from(node))
 }
 
@@ -157,11 +161,13 @@ fn start_up(directory: &Path) -> Result<serve::Shim, String> {
         let operation = format!("could not {operation} in {}", directory.display());
         move |error: io::Error| format!("{operation}: {error}")
     };
+
     let dir: OwnedFd = File::open(directory).map_err(at_home("open the run directory"))?.into();
     let home = ShimDirectory { path: sys::fd_path(&dir), _dir: dir };
     let order = fs::read(home.file(ORDER)).map_err(at_home("read the order"))?;
     let order: ContainerConfig =
         serde_json::from_slice(&order).map_err(|error| format!("could not read the order: {error}"))?;
+
     // Bind first, so that a restarted node sees that this container has a shim.
     let listener = UnixListener::bind(home.file(SOCKET)).map_err(at_home("listen"))?;
     if order.cgroup.layout == crate::cgroup::Layout::V2 {
@@ -170,6 +176,7 @@ fn start_up(directory: &Path) -> Result<serve::Shim, String> {
             .enter()
             .map_err(|error| format!("could not enter the control group {}: {error}", shims.path))?;
     }
+
     let created = create::create(&order).map_err(|error| {
         let text = chain(&error);
         let _ = order.cgroup.destroy(std::time::Duration::from_secs(2));

@@ -20,6 +20,7 @@ pub(super) fn main(dir: &Path) -> ExitCode {
 fn try_probe(dir: &Path) -> Result<(), String> {
     let text = |error: rootdir::Error| super::chain(&error);
     rootdir::leave_host_mounts().map_err(|e| format!("no-overlay: {}", text(e)))?;
+
     let lower = vec![dir.join("lower")];
     let scratch = dir.join("scratch");
     let overlay = |userns: Option<&OwnedFd>, kind: &str| {
@@ -29,10 +30,12 @@ fn try_probe(dir: &Path) -> Result<(), String> {
         rootdir::mount_overlay(&place, &layers, &scratch)
     };
     overlay(None, "plain").map_err(|e| format!("no-overlay: {}", text(e)))?;
+
     let mapped = || {
         let userns = rootdir::user_namespace(crate::host::ids::DEFAULT_BASE)?;
         overlay(Some(&userns), "mapped").map(|_| userns.as_raw_fd())
     };
     mapped().map_err(|e| format!("no-idmap: {}", text(e)))?;
+
     Ok(())
 }

@@ -150,6 +150,7 @@ pub enum Cause {
 impl From<&crate::Exit> for Ended {
     fn from(exit: &crate::Exit) -> Self {
         use crate::Exit;
+
         let cause = match exit {
             Exit::Code(code) => Some(Cause::Code(*code)),
             Exit::Signal { number } => Some(Cause::Signal(*number)),

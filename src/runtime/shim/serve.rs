@@ -96,10 +96,12 @@ impl Shim {
         set.thread_block()?;
         let signals = SignalFd::with_flags(&set, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
         listener.set_nonblocking(true)?;
+
         let (stdout, stderr) = (created.stdout.try_clone()?, created.stderr.try_clone()?);
         for pipe in [stdout.as_fd(), stderr.as_fd(), created.executed.as_fd()] {
             rustix::io::ioctl_fionbio(pipe, true)?;
         }
+
         let key = format!("{}.{}", order.instance, order.attempt);
         let (log_path, log_dir) = match created.log_dir.take() {
             Some((path, dir)) => (path, Some(dir)),
@@ -108,6 +110,7 @@ impl Shim {
         let logs = Writer::new(log_path, &key, order.log_limits, SystemTime::now());
         let start_time = sys::start_time(created.pid).unwrap_or(0);
         let lease = order.lease.map(Lease::from).transpose()?;
+
         Ok(Self {
             home,
             order,
@@ -161,12 +164,14 @@ impl Shim {
             if self.kill_at.is_some_and(|at| at <= Instant::now()) {
                 self.kill();
             }
+
             self.keep_deadline();
             if let Some(status) = self.reap() {
                 break self.exit(status);
             }
             self.abandon_if_orphaned();
         };
+
         self.finish(&exit)
     }
 
@@ -178,6 +183,7 @@ impl Shim {
         let rest = self.output_rests.then_some(OUTPUT_REST_MS);
         let timeout = until_kill.into_iter().chain(rest).min().map_or(PollTimeout::NONE, PollTimeout::from);
         let mut fds = vec![self.signals.as_fd(), self.listener.as_fd()];
+
         // An expired lease's timer stays readable, so stop polling it.
         fds.extend(self.lease.as_ref().filter(|_| !self.is_overdue).map(AsFd::as_fd));
         if !self.output_rests {
@@ -186,6 +192,7 @@ impl Shim {
         }
         fds.extend(self.executing.then(|| self.created.executed.as_fd()));
         fds.extend(self.connections.iter().filter(|c| !c.gone).map(|c| c.socket.as_fd()));
+
         let mut fds: Vec<PollFd<'_>> = fds.into_iter().map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
         match poll(&mut fds, timeout) {
             Ok(_) | Err(nix::errno::Errno::EINTR) => Ok(()),
@@ -200,6 +207,7 @@ impl Shim {
                 Stream::Stdout => &mut self.stdout,
                 Stream::Stderr => &mut self.stderr,
             };
+
             // Bound the reads per iteration so that a noisy app cannot starve other work.
             let mut buffer = [0u8; 16 * 1024];
             for _ in 0..16 {
@@ -229,6 +237,7 @@ impl Shim {
         if !self.executing {
             return;
         }
+
         let mut buffer = [0u8; 1024];
         loop {
             match rustix::io::read(&self.created.executed, &mut buffer) {
@@ -238,11 +247,13 @@ impl Shim {
                 Err(_) => return,
             }
         }
+
         self.executing = false;
         let ok = self.phase == Phase::Starting && self.start_error.is_empty();
         if ok {
             self.phase = Phase::Running;
         }
+
         if let Some((connection, id)) = self.starter.take() {
             let answer = match ok {
                 true => Answer::Done(Done {}),
@@ -274,9 +285,11 @@ impl Shim {
             if connection.gone {
                 continue;
             }
+
             let mut chunk = [0u8; 4096];
             loop {
                 use rustix::net::{RecvFlags, recv};
+
                 match recv(&connection.socket, &mut chunk[..], RecvFlags::DONTWAIT) {
                     Ok((_, 0)) => {
                         connection.gone = true;
@@ -291,6 +304,7 @@ impl Shim {
                     }
                 }
             }
+
             loop {
                 let connection = &mut self.connections[index];
                 match protocol::take::<Request>(&mut connection.buffer) {
@@ -303,6 +317,7 @@ impl Shim {
                 }
             }
         }
+
         // Keep connection indices stable while `starter` refers to one.
         if self.starter.is_none() {
             self.connections.retain(|connection| !connection.gone);
@@ -365,11 +380,13 @@ impl Shim {
         if self.lease.as_ref().is_some_and(Lease::is_over) {
             return Err("its exclusive lease has expired".to_owned());
         }
+
         std::io::Write::write_all(&mut self.created.hosts, start.hosts.as_bytes())
             .map_err(|e| format!("could not write /etc/hosts: {e}"))?;
         self.address.clone_from(&start.address);
         self.created.start()?;
         self.phase = Phase::Starting;
+
         Ok(())
     }
 
@@ -410,6 +427,7 @@ impl Shim {
                 self.stop(self.order.stop_signal, Duration::from_millis(self.order.stop_grace_ms));
             }
         }
+
         loop {
             // Also reaps orphans that were reparented to the shim as subreaper.
             let (pid, status) = rustix::process::wait(WaitOptions::NOHANG).ok().flatten()?;
@@ -431,10 +449,12 @@ impl Shim {
         if self.phase != Phase::Running {
             return Exit::StartFailed(self.why_not_started());
         }
+
         let signal = status.terminating_signal().unwrap_or(0);
         if self.is_overdue && signal == libc::SIGKILL {
             return Exit::Unconfirmed;
         }
+
         // An init reports that the app was killed as an exit status.
         let (code, signal) = match status.exit_status() {
             Some(code) if self.order.options.init && code == 128 + libc::SIGKILL => (None, libc::SIGKILL),
@@ -458,11 +478,13 @@ impl Shim {
         for stream in [Stream::Stdout, Stream::Stderr] {
             self.logs.finish(stream, SystemTime::now());
         }
+
         let recorded = self.home.record(exit);
         let ended = Answer::Ended(exit.into());
         for connection in &mut self.connections {
             connection.reply(0, ended.clone());
         }
+
         let removed = self.order.cgroup.destroy(Duration::from_secs(5));
         let _ = std::fs::remove_file(self.home.file(super::SOCKET));
         recorded.and(removed)

@@ -18,6 +18,7 @@ use tokio::task::JoinHandle;
 pub(crate) fn shim(exe: &SealedExe, dir: &Path) -> io::Result<(UnixStream, JoinHandle<()>)> {
     let (ours, its) = std::os::unix::net::UnixStream::pair()?;
     ours.set_nonblocking(true)?;
+
     let log = File::create(dir.join(shim::SHIM_LOG))?;
     let mut child = tokio::process::Command::new(exe.path())
         .arg0("nodectl")
@@ -32,6 +33,7 @@ pub(crate) fn shim(exe: &SealedExe, dir: &Path) -> io::Result<(UnixStream, JoinH
         .stderr(Stdio::from(log))
         .kill_on_drop(false)
         .spawn()?;
+
     // Reaps the shim if it exits before the node.
     let ended = tokio::spawn(async move {
         let _ = child.wait().await;
@@ -45,6 +47,7 @@ pub async fn connect(directory: &Path) -> Option<(UnixStream, Vec<u8>, Snapshot)
     let dir = File::open(directory).ok()?;
     let path = sys::fd_path(&dir).join(shim::SOCKET);
     let mut socket = UnixStream::connect(path).await.ok()?;
+
     let hello = protocol::Request { id: 1, verb: Some(Verb::Hello(protocol::Hello {})) };
     let talk = async {
         tokio::io::AsyncWriteExt::write_all(&mut socket, &protocol::frame(&hello)).await.ok()?;
@@ -61,6 +64,7 @@ pub async fn probe(exe: &SealedExe, data_dir: &Path) -> Result<Option<String>, E
     let dir = data_dir.join(format!("probe-{}", std::process::id()));
     let lower = dir.join("lower");
     fs::create_dir_all(&lower).map_err(io_error("create the directory", &lower))?;
+
     let output = tokio::process::Command::new(exe.path())
         .arg0("nodectl")
         .args(["shim".as_ref(), "--probe".as_ref(), dir.as_os_str()])
@@ -69,6 +73,7 @@ pub async fn probe(exe: &SealedExe, data_dir: &Path) -> Result<Option<String>, E
         .output()
         .await
         .map_err(Error::Spawn);
+
     let _ = fs::remove_dir_all(&dir);
     let answer = String::from_utf8_lossy(&output?.stdout).trim().to_owned();
     match answer.split_once(": ") {

@@ -121,6 +121,7 @@ impl Volumes {
                 fs::remove_file(path)?;
             }
         }
+
         Ok(())
     }
 

@@ -135,13 +135,16 @@ impl Volumes {
             self.install_staged(record)?;
             return Ok(directory);
         }
+
         // Accessible to root only: the files inside may have any owner and mode.
         let parent = directory.parent().expect("it has an app");
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
         write_json(&directory.join(RECORD), &claim)?;
+
         for dir in [&directory, parent, parent.parent().expect("it has a tenant"), &self.root] {
             File::open(dir)?.sync_all()?;
         }
+
         self.install_staged(record)?;
         Ok(directory)
     }
@@ -168,6 +171,7 @@ impl Volumes {
                 for volume in folders(&self.root.join(&tenant).join(&app))? {
                     let Some((name, slot)) = volume.rsplit_once('.') else { continue };
                     let Ok(slot) = slot.parse() else { continue };
+
                     let key = VolumeKey { app: app_key.clone(), name: name.to_owned(), slot };
                     match self.claim(&key) {
                         // Left by a crash before the record was written, so it holds no data.
@@ -181,6 +185,7 @@ impl Volumes {
                 }
             }
         }
+
         Ok(found)
     }
 
@@ -235,6 +240,7 @@ fn folders(dir: &Path) -> io::Result<Vec<String>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
+
     let mut names = Vec::new();
     for entry in entries {
         let entry = entry?;
@@ -242,6 +248,7 @@ fn folders(dir: &Path) -> io::Result<Vec<String>> {
             names.extend(entry.file_name().into_string());
         }
     }
+
     names.sort_unstable();
     Ok(names)
 }
@@ -335,11 +342,13 @@ mod tests {
         let volumes = Volumes::new(dir.path(), NodeId(1));
         let key = record("data", 7).key;
         assert_eq!(volumes.usage(&key).expect("none"), None);
+
         let content = content(&volumes, &key);
         assert_eq!(volumes.usage(&key).expect("empty"), Some(Usage::default()));
         fs::write(content.join("a"), vec![1; 100_000]).expect("written");
         let one = volumes.usage(&key).expect("one").expect("there");
         assert!(one.bytes >= 100_000 && one.files == 1, "{one:?}");
+
         fs::hard_link(content.join("a"), content.join("b")).expect("linked");
         assert_eq!(volumes.usage(&key).expect("one"), Some(one));
     }

@@ -89,9 +89,11 @@ impl Volumes {
         if !self.is_staged(record) {
             return Ok(());
         }
+
         let (dir, area) = (self.folder(&record.key), self.staging_area(&record.key));
         fs::rename(self.staged(record), dir.join(CONTENT))?;
         File::open(dir)?.sync_all()?;
+
         let is_older = |name: &&String| {
             name.trim_end_matches(".partial").parse().is_ok_and(|ms: u64| ms < record.created_at.unix_ms)
         };

@@ -65,6 +65,7 @@ impl Volumes {
             };
             result = result.and(deleted);
         }
+
         result
     }
 }

@@ -95,16 +95,19 @@ impl fmt::Display for Candidates {
         if self.open.is_empty() {
             return write!(f, "no node can take another instance: {}", self.refused);
         }
+
         let named: Vec<&str> = self.open.iter().take(NAMED).map(|name| name.as_str()).collect();
         write!(f, "another instance could be placed on {}", named.join(", "))?;
         if self.open.len() > NAMED {
             write!(f, " and {} more", self.open.len() - NAMED)?;
         }
+
         if self.refused.bound {
             f.write_str(", the only node with its data")?;
         } else if refused {
             write!(f, "; other nodes: {}", self.refused)?;
         }
+
         Ok(())
     }
 }
@@ -133,10 +136,12 @@ impl fmt::Display for Standing {
                 Phase::Stopped => f.write_str("is gone")?,
             }
         }
+
         write!(f, "; cause: {} (log index {})", self.cause, self.cause_index)?;
         if self.failures > 0 && !self.log_tail.is_empty() {
             write!(f, "; its last lines:\n{}", self.log_tail.join("\n"))?;
         }
+
         Ok(())
     }
 }
@@ -159,11 +164,13 @@ impl fmt::Display for NodeStanding {
         if self.witness {
             f.write_str(", a witness: it votes and runs nothing")?;
         }
+
         if self.draining {
             f.write_str(", being drained")?;
         } else if self.cordoned {
             f.write_str(", cordoned: it takes no new instances")?;
         }
+
         write!(
             f,
             "; free: {} of {} CPU, {} of {} memory; instances: {}",

@@ -20,6 +20,7 @@ fn avoided_nodes(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec
     let name_of = |id: &NodeId| state.nodes.get(id).map(|node| &node.name);
     let is_asked = |id: &NodeId| matches!(subject, Subject::Node(name) if name_of(id) == Some(name));
     let is_app = app_of(subject).is_some_and(|app| state.app(app).is_some());
+
     let mut lines = Vec::new();
     for (id, until) in suspects.quarantined().iter().filter(|(id, _)| is_app || is_asked(id)) {
         lines.extend(name_of(id).map(|node| {
@@ -30,6 +31,7 @@ fn avoided_nodes(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec
             )
         }));
     }
+
     for ((process, id), until) in suspects.avoidances() {
         if let Some(node) = name_of(&id).filter(|_| is_asked(&id) || covers(subject, process)) {
             lines.push(format!(
@@ -38,6 +40,7 @@ fn avoided_nodes(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec
             ));
         }
     }
+
     lines
 }
 
@@ -65,6 +68,7 @@ fn failed_uptests(state: &ClusterState, app: &AppKey, subject: &Subject, now: Ti
             format!("{}: {summary} ({age} ago); see `nodectl uptest {app} --last`", instance.name())
         }));
     }
+
     lines
 }
 

@@ -54,6 +54,7 @@ pub fn totals(state: &ClusterState) -> (u32, u32) {
             ready += wanted.min(serving as u32);
         }
     }
+
     (all, ready)
 }
 
@@ -211,6 +212,7 @@ pub fn candidates(
     let pool = Pool::of(state);
     let mut requirements = process.requirements(&ctx, &process.current, &pool.placed)?;
     requirements.bound = slot.map(|slot| process.data_of(&ctx, slot)).unwrap_or_default();
+
     let mut open = pool.open(&requirements);
     open.sort();
     Some(Candidates { open, refused: pool.refusal(&requirements) })
@@ -231,6 +233,7 @@ impl<'a> Explainer<'a> {
         let Some(app) = self.state.app(key) else { return self.unknown_app(key) };
         self.deployment(app, &mut findings);
         findings.extend(self.unplaced(key).into_iter().map(Finding::Unplaced));
+
         let goal = Goal::of(self.state, app);
         let stays = |process: &&Process<'_>| process.spec.is_some_and(|spec| !spec.once);
         let processes = Process::all_of(&self.context(), &goal);
@@ -238,11 +241,13 @@ impl<'a> Explainer<'a> {
             findings.push(self.counts(app, process));
             findings.extend(self.later(process));
         }
+
         let blocked =
             Successor::all_of(&self.context(), &processes).into_iter().filter(|s| s.blocker.is_some());
         findings.extend(
             blocked.filter_map(|successor| tell_awaited(self.state, &successor)).map(Finding::History),
         );
+
         // Serving instances are already covered by the counts.
         let quiet = |i: &Instance| self.state.serves(i);
         findings.extend(self.standings(key, |i| !quiet(i)));
@@ -253,12 +258,14 @@ impl<'a> Explainer<'a> {
         let Some(app) = self.state.app(&key.app) else { return self.unknown_app(&key.app) };
         let mut findings = Vec::new();
         self.deployment(app, &mut findings);
+
         let mut unplaced = self.unplaced(&key.app);
         unplaced.retain(|u| u.process == key.process && slot.is_none_or(|slot| u.slots.contains(&slot)));
         if let Some(slot) = slot {
             unplaced.iter_mut().for_each(|u| u.slots = vec![slot]);
         }
         findings.extend(unplaced.into_iter().map(Finding::Unplaced));
+
         let goal = Goal::of(self.state, app);
         let processes = Process::all_of(&self.context(), &goal);
         let process = processes.iter().find(|p| *p.name == key.process);
@@ -278,6 +285,7 @@ impl<'a> Explainer<'a> {
             }
             _ => {}
         }
+
         let is_selected = |i: &Instance| i.process == key.process && slot.is_none_or(|slot| i.slot == slot);
         let standings: Vec<Finding> = self.standings(&key.app, is_selected).collect();
         let is_explained = findings.iter().any(|f| matches!(f, Finding::Unplaced(_)));
@@ -290,11 +298,13 @@ impl<'a> Explainer<'a> {
             };
             findings.push(Finding::Unknown(reason));
         }
+
         let is_placed = !standings.is_empty();
         findings.extend(standings);
         if is_placed && !is_explained && process.is_some_and(|process| process.spec.is_some()) {
             findings.extend(candidates(self.state, key, slot, self.now).map(Finding::Choice));
         }
+
         let subject = slot.map_or_else(|| key.to_string(), |slot| format!("{key}.{slot}"));
         Explanation { subject, findings }
     }
@@ -305,6 +315,7 @@ impl<'a> Explainer<'a> {
             let text = format!("there is no node {name}: see `nodectl node ls`");
             return Explanation { subject, findings: vec![Finding::Unknown(text)] };
         };
+
         let used = self.state.used_on(node.id);
         let mut findings = vec![Finding::Node(NodeStanding {
             name: name.clone(),
@@ -316,12 +327,14 @@ impl<'a> Explainer<'a> {
             capacity: node.capacity,
             instances: self.state.instances_on(node.id).count() as u32,
         })];
+
         if node.draining {
             let apps: BTreeSet<AppKey> = self.state.instances_on(node.id).map(|i| i.app.clone()).collect();
             let stuck = plan(self.state, Some(&apps), self.now).report;
             let stuck = stuck.into_iter().filter(|u| u.leaving.contains(name));
             findings.extend(stuck.map(Finding::Unplaced));
         }
+
         let standing = |i: &Instance| Standing { name: i.qualified_name(), ..self.standing(i) };
         findings.extend(self.state.instances_on(node.id).map(|i| Finding::Instance(standing(i))));
         Explanation { subject, findings }
@@ -353,14 +366,17 @@ impl<'a> Explainer<'a> {
                 gives_up_in: Some(running.deadline_at.since(self.now))
                     .filter(|_| running.paused_at.is_none()),
             });
+
             return;
         }
+
         if goal.place.is_none() {
             findings.push(Finding::NothingWanted { app: app.key.clone(), why: goal.why_nothing().into() });
         }
         if let (Some(failed), Some(serving)) = (goal.held, app.serving) {
             findings.push(Finding::Held { failed: failed.number, serving });
         }
+
         let last = self.state.deployments_of(&app.key).filter(|d| d.status.is_over()).last();
         if let Some(last) = last {
             findings.push(Finding::LastDeployment {
@@ -453,16 +469,20 @@ mod tests {
         let web = ProcessSpec { count: 2, ..ProcessSpec::default() };
         let processes = [(ProcessName::new("web").unwrap(), web)].into();
         world.deploy("shop", AppSpec { processes, ..AppSpec::default() }, false);
+
         let plan = world.plan();
         world.apply(&plan);
         let ids: Vec<InstanceId> = world.state.instances().map(|instance| instance.id).collect();
         assert_eq!(totals(&world.state), (2, 0));
+
         for id in ids {
             world.report(id, |seen| (seen.attempt, seen.phase, seen.ready) = (1, Phase::Running, true));
         }
+
         assert_eq!(totals(&world.state), (2, 2));
         world.act(Action::SetNodeStatus { node: one, status: NodeStatus::Down });
         assert_eq!(totals(&world.state), (2, 1));
+
         let later = why(&world.state, &Subject::App(crate::testing::key("shop")), world.state.now);
         assert!(later.findings.iter().any(|finding| matches!(finding, Finding::Later { alone: false, .. })));
     }

@@ -67,6 +67,7 @@ impl<'a> Draft<'a> {
         if let Some(reason) = self.suspension() {
             return Err(format!("{reason}; start it with `nodectl start {}`", self.key.app));
         }
+
         let unfinished: BTreeSet<u64> = self.unfinished().map(|request| request.due_ms).collect();
         let mut times = times.to_vec();
         times.retain(|due| trigger != Trigger::Backfill || !unfinished.contains(due));
@@ -76,9 +77,11 @@ impl<'a> Draft<'a> {
                 self.key
             ));
         }
+
         let runs: Vec<Run> =
             times.iter().map(|due| Run::queued(self.new_request(trigger, *due, by))).collect();
         self.record.queue.extend(runs.iter().map(|run| run.request.clone()));
+
         match &runs[..] {
             [] => {}
             [run] => self.notify(None, format!("run {} requested by {by}", run.request.number)),
@@ -87,6 +90,7 @@ impl<'a> Draft<'a> {
                 format!("runs {} to {} requested by {by}", first.request.number, last.request.number),
             ),
         }
+
         Ok(runs)
     }
 
@@ -100,12 +104,14 @@ impl<'a> Draft<'a> {
             }
             cancelled.push(run.clone());
         }
+
         let queued: Vec<_> = self.record.queue.extract_if(.., |request| is_chosen(request)).collect();
         for request in queued {
             let run = Run { state: State::Cancelled, message: reason.to_owned(), ..Run::queued(request) };
             cancelled.push(run.clone());
             self.finish(run);
         }
+
         cancelled
     }
 
@@ -116,6 +122,7 @@ impl<'a> Draft<'a> {
         if self.suspension().is_some() {
             self.health = Health::default();
         }
+
         let is_deleted = self.spec.is_none() && self.active.is_empty();
         let length = self.spec.map_or(history_max, |spec| history_max.min(spec.history as usize));
         let mut changes = self.history_changes(if is_deleted { 0 } else { length });
@@ -123,17 +130,20 @@ impl<'a> Draft<'a> {
         for run in self.active.iter().filter(|run| !old_active.contains(run)) {
             changes.push(write_run(key, ACTIVE_PREFIX, run));
         }
+
         for number in old_active.iter().map(|run| run.request.number) {
             if !self.active.iter().any(|run| run.request.number == number) {
                 changes.push(SettingChange::remove(key.run_setting(ACTIVE_PREFIX, number)));
             }
         }
+
         if self.health != *old_health {
             changes.push(match self.health == Health::default() {
                 true => SettingChange::remove(key.setting(HEALTH_PREFIX)),
                 false => SettingChange::json(key.setting(HEALTH_PREFIX), &self.health),
             });
         }
+
         let path = key.setting(STATE_PREFIX);
         let version = self.state.setting_version(&path);
         let guard = match is_deleted {
@@ -143,6 +153,7 @@ impl<'a> Draft<'a> {
             false => SettingChange::json(path, &self.record),
         };
         changes.push(guard.if_version(version));
+
         Some(Action::Record { changes, notices: self.notices })
     }
 
@@ -179,6 +190,7 @@ impl<'a> Draft<'a> {
             State::Failed | State::TimedOut | State::Lost => self.health.failure = Some(summary.clone()),
             _ => {}
         }
+
         self.notify(None, summary);
         self.finished.push(run);
     }
@@ -202,6 +214,7 @@ impl<'a> Draft<'a> {
             let from_ms = request.due_ms + spec.jitter.as_millis() as u64 + LATE_AFTER_MS;
             (from_ms, format!("run {}, due at {due}, has not started: {cause}", request.number))
         });
+
         let slow = self.active.first().zip(spec.expected_runtime).map(|(run, expected)| {
             let from_ms = run.started_at_ms.unwrap_or(0) + expected.as_millis() as u64;
             (

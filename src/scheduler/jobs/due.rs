@@ -19,21 +19,25 @@ pub(super) fn enqueue_due(draft: &mut Draft<'_>) {
         (draft.record.schedule, draft.record.next_due_ms) = (String::new(), None);
         return;
     };
+
     if draft.record.schedule != source {
         draft.record.schedule = source;
         draft.record.next_due_ms = Schedule::of(spec).and_then(|schedule| schedule.after(draft.now_ms));
     }
+
     let Some(first) = draft.record.next_due_ms else { return };
     let first_start = start_time(draft.key, spec, first);
     if first_start > draft.now_ms {
         return draft.wake_by(first_start);
     }
+
     // A leader with older time-zone data leaves the due time to a later leader.
     let Some(schedule) = Schedule::of(spec) else { return };
     let is_outage = draft.now_ms - first_start > OUTAGE_MS;
     if is_outage && spec.catch_up != CatchUp::All {
         return catch_up(draft, spec, &schedule, first);
     }
+
     while let Some(due) =
         draft.record.next_due_ms.filter(|due| start_time(draft.key, spec, *due) <= draft.now_ms)
     {
@@ -51,6 +55,7 @@ fn catch_up(draft: &mut Draft<'_>, spec: &JobSpec, schedule: &Schedule, first: u
     if start_time(draft.key, spec, latest) > draft.now_ms {
         latest = schedule.at_or_before(latest - 1).unwrap_or(first).max(first);
     }
+
     let delay_ms = draft.now_ms.saturating_sub(start_time(draft.key, spec, latest));
     let runs_latest = spec.catch_up == CatchUp::Once || delay_ms <= OUTAGE_MS;
     let last_missed = if runs_latest { latest - 1 } else { latest };

@@ -90,6 +90,7 @@ impl Planner {
         self.observe(state);
         self.dirty.extend(self.timers.iter().take_while(|(at, _)| *at <= now_ms).map(|(_, key)| key.clone()));
         self.unreachable.retain(|_, until| *until > now_ms);
+
         let history_max = (HISTORY_TOTAL_MAX / self.job_count.max(1)).max(1);
         let (mut decisions, mut reservations) = (Vec::new(), None);
         let mut starting = BTreeMap::new();
@@ -98,6 +99,7 @@ impl Planner {
         {
             let mut draft = Draft::load(state, &key, now);
             self.index_tasks(&key, &draft.active);
+
             let unreachable = self.unreachable.keys().copied().collect();
             let mut context = Context {
                 state,
@@ -107,11 +109,13 @@ impl Planner {
                 reservations,
                 starting: &mut starting,
             };
+
             // Runs end first, so that they do not cause a due time to be skipped.
             runs::advance_active(&mut context, &mut draft);
             due::enqueue_due(&mut draft);
             runs::start_queued(&mut context, &mut draft);
             reservations = context.reservations;
+
             let (mut wake_ms, nodes) = (draft.wake_ms, std::mem::take(&mut draft.new_nodes));
             if let Some(action) = draft.into_action(history_max) {
                 wake_ms = Some(now_ms + REPLAN_MS);
@@ -119,6 +123,7 @@ impl Planner {
             }
             self.set_timer(key, wake_ms);
         }
+
         decisions
     }
 
@@ -159,11 +164,13 @@ impl Planner {
                 self.dirty.insert(key);
             }
         }
+
         for item in seen.apps.diff(&state.apps) {
             let (DiffItem::Add(app, _) | DiffItem::Update { new: (app, _), .. } | DiffItem::Remove(app, _)) =
                 item;
             self.dirty.extend(seen.jobs_of(app).chain(state.jobs_of(app)).map(|(key, _)| key));
         }
+
         if !seen.nodes.ptr_eq(&state.nodes) {
             self.dirty.extend(self.assigned.keys().cloned());
         }
@@ -180,11 +187,13 @@ impl Planner {
                 is_cancelled: run.stopping.is_some(),
             }));
         }
+
         for old in self.assigned.remove(key).unwrap_or_default() {
             if !tasks.iter().any(|new| new.task.id == old.task.id) {
                 self.outcomes.remove(&old.task.id);
             }
         }
+
         if !tasks.is_empty() {
             self.assigned.insert(key.clone(), tasks);
         }

@@ -43,6 +43,7 @@ pub(super) fn advance_active(context: &mut Context<'_>, draft: &mut Draft<'_>) {
         draft.cancel(None, reason);
         draft.active.extend(spared);
     }
+
     for mut run in std::mem::take(&mut draft.active) {
         advance(context, draft, &mut run);
         store(draft, run);
@@ -53,6 +54,7 @@ pub(super) fn start_queued(context: &mut Context<'_>, draft: &mut Draft<'_>) {
     let state = context.state;
     let was_blocked = std::mem::take(&mut draft.record.blocked);
     let Some((release, spec)) = state.job(draft.key) else { return };
+
     let limit = if spec.overlap == Overlap::Allow { ACTIVE_MAX } else { 1 };
     while draft.active.len() < limit && !draft.record.queue.is_empty() {
         let needs = requirements(context, release, spec);
@@ -60,6 +62,7 @@ pub(super) fn start_queued(context: &mut Context<'_>, draft: &mut Draft<'_>) {
             Ok(nodes) => nodes,
             Err(reason) => return block(draft, was_blocked, reason),
         };
+
         let request = draft.record.queue.remove(0);
         let due = format_time(request.due_ms, "UTC");
         let message = format!(
@@ -68,6 +71,7 @@ pub(super) fn start_queued(context: &mut Context<'_>, draft: &mut Draft<'_>) {
             release.number,
             request.trigger.name()
         );
+
         let mut run =
             Run { request, release: release.number.0, started_at_ms: Some(context.now_ms), ..Run::default() };
         let task_count = nodes.len() * spec.actions.len();
@@ -131,10 +135,12 @@ fn advance(context: &mut Context<'_>, draft: &mut Draft<'_>, run: &mut Run) {
         }
         None => Some((State::Failed, format!("release v{} no longer exists", run.release))),
     };
+
     if let Some((verdict, message)) = stop.filter(|_| run.stopping.is_none()) {
         (run.stopping, run.message) = (Some(verdict), message);
     }
     collect_outcomes(context, draft, run);
+
     let slots = definition.map(|(_, spec)| slots(run, spec)).unwrap_or_default();
     let is_waiting = match definition {
         Some((release, spec)) if run.stopping.is_none() => {
@@ -189,10 +195,12 @@ fn start_tasks(
             is_waiting = true;
             continue;
         }
+
         let mut needs = requirements(context, release, spec);
         let failed = last_attempt(run, slot.action.name.as_str(), slot.node);
         // The node may have been the cause.
         needs.avoided.extend(failed.map(RunTask::node));
+
         match new_task(context, draft, run, *slot, attempt, &needs) {
             Ok(task) => {
                 if let Some(failed) = failed {
@@ -210,6 +218,7 @@ fn start_tasks(
             }
         }
     }
+
     if !is_same_reason(&run.message, &blocked) {
         run.message = blocked;
     }
@@ -242,6 +251,7 @@ fn new_task(
     let (tenant, need) = (draft.key.app.tenant.clone(), Reservation::of_task(needs.memory_bytes));
     let starting = context.starting.get(&tenant).copied().unwrap_or_default();
     state.check_task_quota(&tenant, starting, need)?;
+
     let mut failure = None;
     let node = match slot.node {
         None => reservations(context).place(state, needs)?,
@@ -258,12 +268,14 @@ fn new_task(
             id
         }
     };
+
     let action = slot.action.name.to_string();
     let mut task = RunTask { action, node: node.0, attempt, start_ms: now_ms, ..RunTask::default() };
     if let Some(outcome) = failure {
         task.end(outcome, now_ms);
         return Ok(task);
     }
+
     // The time keeps ids distinct where run numbers repeat, as after a restore.
     let seed = format!(
         "{} {} {node} {attempt} {now_ms}",
@@ -274,6 +286,7 @@ fn new_task(
     reservations(context).add(node, needs.memory_bytes);
     context.starting.insert(tenant, starting.plus(need));
     draft.new_nodes.insert(node);
+
     Ok(task)
 }
 

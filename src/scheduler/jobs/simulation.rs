@@ -121,6 +121,7 @@ impl Simulation {
             self.deposed = None;
         }
         decisions.extend(self.cluster.planner.step(&self.cluster.world.state, now));
+
         for Decision { action, .. } in decisions {
             if has_faults && self.chance(10) {
                 let delay = self.below(3000);
@@ -130,6 +131,7 @@ impl Simulation {
                 self.in_flight.push((now.unix_ms, action));
             }
         }
+
         let arrived: Vec<_> = self.in_flight.extract_if(.., |(at, _)| *at <= now.unix_ms).collect();
         for (_, action) in arrived {
             self.conflicts += usize::from(self.cluster.world.act(action).result.is_some());

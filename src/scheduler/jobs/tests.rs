@@ -34,6 +34,7 @@ impl Cluster {
                 Resources { cpu_milli: 4000, memory_bytes: 64 << 30, disk_bytes: 0 },
             );
         }
+
         cluster.deploy("shop", jobs);
         cluster
     }
@@ -250,10 +251,12 @@ fn timeouts_and_stops_cancel_tasks_without_a_retry() {
     cluster.request();
     cluster.request();
     assert_eq!(cluster.problems(), []);
+
     cluster.wait(30);
     assert!(matches!(&cluster.problems()[..], [(true, text)] if text.contains("expected runtime")));
     cluster.wait(30);
     assert!(cluster.planner.assigned().all(|assigned| assigned.is_cancelled));
+
     cluster.end("j", State::Cancelled);
     cluster.request();
     cluster.change(|draft| assert_eq!(draft.cancel(None, "stopped").len(), 2));
@@ -273,6 +276,7 @@ fn unschedulable_run_waits_without_writes_and_is_reported_late() {
         "{:?}",
         cluster.problems()
     );
+
     cluster.world.add_node("big", "one", Resources { cpu_milli: 1, memory_bytes: 2 << 40, disk_bytes: 0 });
     cluster.wait(1);
     assert_eq!((cluster.summary().as_str(), cluster.problems()), ("0 running", vec![]));
@@ -288,6 +292,7 @@ fn a_stopped_app_does_not_catch_up_and_a_removed_job_leaves_no_records() {
     cluster.act(Action::SetStopped { app: key("shop"), stopped: false });
     cluster.wait(10);
     assert_eq!(cluster.summary(), "60 cancelled, 660 running");
+
     cluster.deploy("shop", "[[job]]\nname = 'other'\ncommand = 'x'");
     assert!(cluster.planner.assigned().all(|assigned| !assigned.is_cancelled));
     cluster.end("j", State::Failed);
@@ -311,8 +316,10 @@ fn a_backfill_runs_in_order_and_does_not_suppress_the_schedule() {
             assert_eq!(draft.request(Trigger::Backfill, &times, "ann").unwrap().len(), count)
         });
     }
+
     cluster.wait(60);
     assert_eq!(cluster.summary(), "1 running, 2 queued, 3 queued, 60 queued");
+
     let times: Vec<u64> = (0..QUEUE_MAX as u64 - 3).map(|index| START_MS - index - 1).collect();
     cluster.change(|draft| {
         draft.request(Trigger::Backfill, &times, &"x".repeat(200)).unwrap();
@@ -327,9 +334,11 @@ fn a_step_reads_only_the_jobs_that_changed() {
     let mut cluster = Cluster::new(&jobs);
     cluster.deploy("other", "[[job]]\nname = 'j'\ncommand = 'x'\nschedule = '@every 1s'");
     cluster.world.advance(Duration::from_secs(1));
+
     for decision in cluster.planner.step(&cluster.world.state, cluster.world.now) {
         cluster.world.act(decision.action);
     }
+
     cluster.planner.observe(&cluster.world.state);
     assert_eq!(cluster.planner.dirty.iter().map(ToString::to_string).collect::<Vec<_>>(), ["other/j"]);
     assert_eq!(cluster.planner.job_count, 101);

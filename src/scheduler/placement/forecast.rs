@@ -101,12 +101,14 @@ impl<'c, 'a> Forecast<'c, 'a> {
             *freed = freed.saturating_sub(need);
             return remainder;
         }
+
         for instance in leaving(successor, node) {
             let inherited = self.inherited.entry(instance.id).or_default();
             let left = self.ctx.state.need_of(instance).saturating_sub(*inherited);
             *inherited = inherited.saturating_add(need);
             need = need.saturating_sub(left);
         }
+
         need
     }
 }

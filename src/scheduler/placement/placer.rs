@@ -76,15 +76,18 @@ impl<'p, 'a> Placer<'p, 'a> {
             held,
             ranks_all,
         };
+
         for (id, count) in &spread.nodes {
             let at = placer.pool.at(*id).filter(|_| count.total > 0);
             placer.counts.extend(at.map(|at| (at, *count)));
         }
+
         if placer.requirements.placement.group_by.is_some() {
             placer.group(spread);
         } else {
             placer.zones(spread);
         }
+
         for group in 0..placer.groups.len() {
             placer.reopen(group);
         }
@@ -96,11 +99,13 @@ impl<'p, 'a> Placer<'p, 'a> {
         for (at, zone) in self.pool.zones.iter().enumerate() {
             self.groups[at].count = spread.groups.get(zone.name.as_str()).copied().unwrap_or_default();
         }
+
         if self.ranks_all {
             let all = (0..self.pool.nodes.len()).map(|at| (self.pool.nodes[at].zone, at)).collect();
             self.rank(all);
             return;
         }
+
         let counted = self.counts.keys().map(|at| (self.pool.nodes[*at].zone, *at)).collect();
         self.rank(counted);
         for at in self.held.iter().filter(|at| !self.counts.contains_key(at)) {
@@ -138,6 +143,7 @@ impl<'p, 'a> Placer<'p, 'a> {
                 ranks[group].push(self.rank_of(at));
             }
         }
+
         for (group, ranks) in ranks.into_iter().enumerate() {
             self.groups[group].ranked = ranks.into_iter().collect();
         }
@@ -146,6 +152,7 @@ impl<'p, 'a> Placer<'p, 'a> {
     fn rank_of(&self, at: usize) -> Rank {
         let entry = &self.pool.nodes[at];
         let points = if self.ranks_all { self.requirements.points(entry.node) } else { 0 };
+
         let Reverse(free_score) = entry.score();
         let free_score = i64::from(free_score);
         let worth = if self.held.contains(&at) { IMAGE_WORTH } else { 0 };
@@ -207,12 +214,15 @@ impl<'p, 'a> Placer<'p, 'a> {
         let node = self.pool.nodes[at].node;
         self.requirements.count(node);
         self.pool.placed.push(Placed { app: self.app, process: self.process, node });
+
         let count = self.counts.entry(at).or_default();
         count.total += 1;
         count.current += 1;
+
         let walk = &mut self.groups[group];
         walk.count.total += 1;
         walk.count.current += 1;
+
         let rank = self.rank_of(at);
         self.groups[group].ranked.insert(rank);
         self.reopen(group);
@@ -258,6 +268,7 @@ impl<'p, 'a> Placer<'p, 'a> {
                 self.groups[zone].held.pop_first();
                 continue;
             }
+
             let better = roomy.is_none_or(|other| {
                 let Reverse(most) = self.pool.nodes[other].score();
                 i64::from(free_score) + IMAGE_WORTH >= i64::from(most)
@@ -268,6 +279,7 @@ impl<'p, 'a> Placer<'p, 'a> {
             }
             break;
         }
+
         if roomy.is_some() {
             self.groups[zone].next = None;
         }
@@ -276,12 +288,14 @@ impl<'p, 'a> Placer<'p, 'a> {
 
     fn most_free_node(&mut self, zone: usize) -> Option<usize> {
         use std::ops::Bound::{Excluded, Unbounded};
+
         let next = self.groups[zone].next;
         if let Some(at) =
             next.filter(|at| !self.counts.contains_key(at) && self.pool.welcomes(&self.requirements, *at))
         {
             return Some(at);
         }
+
         let start = self.groups[zone].seen.map_or(Unbounded, Excluded);
         for place in self.pool.zones[zone].by_score.range((start, Unbounded)) {
             self.groups[zone].seen = Some(*place);
@@ -291,6 +305,7 @@ impl<'p, 'a> Placer<'p, 'a> {
                 return Some(at);
             }
         }
+
         self.groups[zone].next = None;
         None
     }

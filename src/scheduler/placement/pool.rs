@@ -59,6 +59,7 @@ impl<'a> Pool<'a> {
     pub fn of(state: &'a ClusterState) -> Self {
         let names: BTreeSet<&Zone> = state.nodes.values().map(|node| &node.zone).collect();
         let index: BTreeMap<&Zone, usize> = names.iter().enumerate().map(|(i, zone)| (*zone, i)).collect();
+
         let mut zones: Vec<ZoneEntry<'a>> = names
             .into_iter()
             .map(|name| ZoneEntry {
@@ -68,6 +69,7 @@ impl<'a> Pool<'a> {
                 by_score: BTreeSet::new(),
             })
             .collect();
+
         let mut nodes = Vec::with_capacity(state.nodes.len());
         for node in state.nodes.values() {
             let free = node.capacity.saturating_sub(state.used_on(node.id));
@@ -79,6 +81,7 @@ impl<'a> Pool<'a> {
             }
             nodes.push(Entry { node, free, zone });
         }
+
         Self { nodes, zones, placed: Vec::new(), reserved: BTreeMap::new() }
     }
 

@@ -145,6 +145,7 @@ impl Refusal {
         for (reason, count, names) in self.by_reason.iter().filter(|(r, ..)| *r != Reason::Resources) {
             parts.push(nodes_are(*count, names, reason));
         }
+
         parts
     }
 
@@ -178,16 +179,19 @@ pub(crate) fn refusal<'a>(
             names.push(offer.node.name.clone());
         }
     }
+
     // For a pinned instance, report only why the volume's node rejects it.
     if !requirements.bound.is_empty() && by_reason.len() > 1 {
         by_reason.remove(&No::Volume);
     }
+
     let reasons = by_reason.into_iter().rev();
     let by_reason =
         reasons.map(|(no, (count, names))| (Reason::of(requirements, no), count, names)).collect();
     let open =
         offers.clone().filter(|o| o.node.accepts_instances() && only_lacks(requirements, o, &[No::Room]));
     let remedy = remedy(requirements, offers);
+
     Refusal {
         need: requirements.need,
         nodes,
@@ -227,10 +231,12 @@ fn shortages<'a>(
                 largest = Some(offer);
             }
         }
+
         let Some(best) = largest.filter(|best| amount(best.free) < need) else { continue };
         let on = best.node.name.clone();
         short.push(Shortage { resource, need, largest_free: amount(best.free), on, largest_total });
     }
+
     short
 }
 
@@ -242,27 +248,32 @@ fn remedy<'a>(
     if !requirements.bound.is_empty() && !offers.clone().any(|o| requirements.bound.contains(&o.node.id)) {
         return Remedy::RemoveVolume;
     }
+
     let name = |offer: &Offer<'_>| offer.node.name.clone();
     let own = offers.clone().find(|o| requirements.bound.contains(&o.node.id) && o.node.draining);
     if let Some(own) = own {
         return Remedy::EndDrain(name(&own));
     }
+
     let closed = |o: &Offer<'_>| o.node.cordoned && only_lacks(requirements, o, &[No::Cordoned]);
     if let Some(closed) = offers.clone().find(closed) {
         return Remedy::Uncordon(name(&closed));
     }
+
     let down = |o: &Offer<'_>| {
         check(requirements, o).is_err() && only_lacks(requirements, o, &[No::Down, No::Cordoned])
     };
     if let Some(down) = offers.clone().find(down) {
         return Remedy::BringBack(name(&down));
     }
+
     let faulty = |o: &Offer<'_>| {
         check(requirements, o).is_err() && only_lacks(requirements, o, &[No::Unreachable, No::Kernel])
     };
     if let Some(faulty) = offers.clone().find(faulty) {
         return Remedy::Repair(name(&faulty));
     }
+
     let lack = |offer: &Offer<'_>| requirements.need.saturating_sub(offer.free);
     // Rank nodes by the fraction of the need that they lack in their scarcest resource.
     let part = |offer: &Offer<'_>| {
@@ -272,10 +283,12 @@ fn remedy<'a>(
             .max(ppm(lack.memory_bytes, requirements.need.memory_bytes))
             .max(ppm(lack.disk_bytes, requirements.need.disk_bytes))
     };
+
     let full = |o: &Offer<'_>| check(requirements, o).is_err() && only_lacks(requirements, o, &[No::Room]);
     if let Some(nearest) = offers.clone().filter(full).min_by_key(part) {
         return Remedy::Free { on: name(&nearest), more: lack(&nearest) };
     }
+
     let against: Vec<(Offer<'a>, Vec<No>)> = offers.map(|o| (o, all_against(requirements, &o))).collect();
     for (offer, no) in &against {
         if let [No::Limit(at)] = no[..] {
@@ -287,6 +300,7 @@ fn remedy<'a>(
             }
         }
     }
+
     for (offer, no) in &against {
         let what = match no[..] {
             [No::Constraint(at)] => {
@@ -301,10 +315,12 @@ fn remedy<'a>(
             }
             _ => None,
         };
+
         if let Some(what) = what {
             return Remedy::Label { on: name(offer), what };
         }
     }
+
     Remedy::AddNode
 }
 
@@ -377,6 +393,7 @@ impl fmt::Display for Shortage {
             Kind::Cpu => Cpu(value).to_string(),
             Kind::Memory | Kind::Disk => Bytes(value).to_string(),
         };
+
         let what = match self.resource {
             Kind::Cpu => "of a core",
             Kind::Memory => "of memory",
@@ -390,9 +407,11 @@ impl fmt::Display for Shortage {
             amount(self.largest_free),
             self.on
         )?;
+
         if self.largest_total < self.need {
             write!(f, " (no eligible node has more than {} in total)", amount(self.largest_total))?;
         }
+
         Ok(())
     }
 }
@@ -436,6 +455,7 @@ impl fmt::Display for Amounts {
         if disk_bytes > 0 {
             parts.push(format!("{} of disk", Bytes(disk_bytes)));
         }
+
         f.write_str(&parts.join(" and "))
     }
 }

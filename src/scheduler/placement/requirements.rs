@@ -71,11 +71,13 @@ impl<'a> PlacementRequirements<'a> {
             there.clone().for_each(|node| limit.count(node));
             limit
         });
+
         let relations = placement
             .affinities
             .iter()
             .map(|affinity| relation(ctx, app, process, affinity, placed))
             .collect();
+
         Self {
             need: spec.need(),
             needs_user_namespace: spec.user_namespace == nodectl_model::app::UserNamespace::Private,
@@ -145,6 +147,7 @@ fn relation<'a>(
     let meant = |name: &ProcessName| {
         affinity.process.as_ref().is_none_or(|wanted| wanted == name) && (other != *app || name != process)
     };
+
     let runs = ctx
         .state
         .instances_of(&other)

@@ -116,11 +116,13 @@ impl<'a> Removal<'a> {
             tier.groups.insert((zone, spread.group_of(node)));
             tier.nodes.entry(spread.group_of(node)).or_default().insert((on, node.id));
         }
+
         for tier in tiers.values_mut() {
             for list in tier.waiting.values_mut() {
                 list.sort_by_key(|c| (c.rank, Reverse(c.instance.id)));
             }
         }
+
         Self { among, tiers }
     }
 
@@ -139,6 +141,7 @@ impl<'a> Removal<'a> {
         let tier = entry.get_mut();
         let list = tier.waiting.get_mut(&next.node.id)?;
         list.pop();
+
         if list.is_empty() {
             tier.forget_node(next.node, spread.group_of(next.node), spread.fullness(next.node, self.among));
         }
@@ -148,6 +151,7 @@ impl<'a> Removal<'a> {
         if next.counted {
             self.recount(next.node, spread, |spread| spread.remove(next.node, next.current));
         }
+
         Some(next)
     }
 
@@ -165,6 +169,7 @@ impl<'a> Removal<'a> {
     fn recount(&mut self, node: &'a Node, spread: &mut Spread<'a>, change: impl FnOnce(&mut Spread<'a>)) {
         let before = spread.fullness(node, self.among);
         change(spread);
+
         let after = spread.fullness(node, self.among);
         let group = spread.group_of(node);
         for tier in self.tiers.values_mut() {

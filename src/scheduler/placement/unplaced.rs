@@ -26,6 +26,7 @@ impl fmt::Display for Unplaced {
             [slot] => write!(f, "{name}.{slot} ")?,
             slots => write!(f, "{} of {name} ", slots.len())?,
         }
+
         if !self.zones.is_empty() {
             let zones: Vec<&str> = self.zones.iter().map(|zone| zone.as_str()).collect();
             write!(f, "can't be placed in zone {}, and run in all zones or in none: ", zones.join(", "))?;

@@ -113,6 +113,7 @@ impl<'a> Planner<'_, 'a> {
                 self.plan.followers.insert(app.key.clone());
             }
         }
+
         // Evict first, so that an instance on a bad node does not fail the deployment.
         if self.evict(app, &goals) {
             return;
@@ -125,12 +126,14 @@ impl<'a> Planner<'_, 'a> {
             self.push(expects, change);
             return;
         }
+
         if let Some(deploying) = Deploying::of(&goals) {
             deploying.wakes(self.ctx).for_each(|at| self.wake_at(app, at));
             if deploying.is_judged() {
                 self.plan.trials.insert(app.key.clone());
             }
         }
+
         for (goal, processes) in &goals {
             let made: Vec<Vec<&Node>> =
                 processes.iter().map(|process| self.replace_lost(goal, process)).collect();
@@ -143,6 +146,7 @@ impl<'a> Planner<'_, 'a> {
         let evictions: Vec<_> =
             goals.iter().flat_map(|goal| plan_evictions(self.ctx, goal, &mut self.pool)).collect();
         let has_evictions = !evictions.is_empty();
+
         for (instance, reason) in evictions {
             if self.remaining_changes() == 0 {
                 self.plan.unfinished = Some(app.key.clone());
@@ -154,6 +158,7 @@ impl<'a> Planner<'_, 'a> {
             ];
             self.push(expects, ChangeKind::Evict { instance: instance.id, reason });
         }
+
         has_evictions
     }
 
@@ -260,17 +265,20 @@ impl<'a> Planner<'_, 'a> {
         let (state, ctx) = (self.state, self.ctx);
         let mut step = plan_stops(ctx, process, succession);
         made.iter().for_each(|node| step.spread.add(node, false));
+
         let stops = std::mem::take(&mut step.stops);
         let mut starts = Starts::of(ctx, process, &step, &stops, process.recreate && remnants);
         self.stop_for_successors(goal, stops, succession);
         if starts.count == 0 {
             return;
         }
+
         let pool = self.pool.get_or_insert_with(|| pool_with_reservations(ctx));
         let Some(mut requirements) = process.requirements(ctx, &step.current, &pool.placed) else { return };
         if goal.deployment.is_some() && step.current.is_empty() && starts.count == 1 {
             pool.avoid_if_possible(&mut requirements, &state.nodes_of_failed_deploys(process.app));
         }
+
         let number = release.number;
         if process.is_bound() {
             self.place_bound(goal, process, &step, &mut starts, number, requirements);
@@ -296,6 +304,7 @@ impl<'a> Planner<'_, 'a> {
         let all_or_none =
             requirements.placement.all_zones && goal.deployment.is_some() && step.current.is_empty();
         let zones = if all_or_none { pool.zones_without_place(&requirements) } else { BTreeSet::new() };
+
         let held = process.holders(ctx, goal);
         let mut placer = Placer::new(pool, requirements, &step.spread, (process.app, process.name), &held);
         let mut placed = Vec::new();
@@ -304,6 +313,7 @@ impl<'a> Planner<'_, 'a> {
                 self.plan.unfinished = Some(goal.app.key.clone());
                 break;
             }
+
             let node = if zones.is_empty() { placer.place() } else { None };
             let Some(node) = node else {
                 let slots = (n..starts.count).filter_map(|_| starts.next(ctx, None, goal));
@@ -313,6 +323,7 @@ impl<'a> Planner<'_, 'a> {
             let Some(opening) = starts.next(ctx, Some(node), goal) else { break };
             placed.push((node, opening));
         }
+
         if all_or_none && !unplaced.is_empty() {
             for (node, opening) in placed.drain(..) {
                 placer.give_back(node);
@@ -320,6 +331,7 @@ impl<'a> Planner<'_, 'a> {
             }
             unplaced.sort_unstable();
         }
+
         if !unplaced.is_empty() {
             // Also report instances that are still waiting to move, since they have the same requirements.
             // Those that stop first are reported with their succession.
@@ -331,6 +343,7 @@ impl<'a> Planner<'_, 'a> {
                 rest.filter(|slot| !known.contains(slot) && !process.recreate && !process.stops_first),
             );
             unplaced.sort_unstable();
+
             let stays = step.leaving().filter(|(i, _)| unplaced.contains(&i.slot));
             self.plan.report.push(Unplaced {
                 app: goal.app.key.clone(),
@@ -342,6 +355,7 @@ impl<'a> Planner<'_, 'a> {
                 zones: zones.into_iter().cloned().collect(),
             });
         }
+
         for (node, opening) in placed {
             self.place(goal, process, number, node, opening);
         }
@@ -357,6 +371,7 @@ impl<'a> Planner<'_, 'a> {
     ) {
         let app = goal.app.key.clone();
         let expects = vec![Expect::App(app.clone(), goal.app.modified), Expect::Node(node.id, node.modified)];
+
         let kind = ChangeKind::Place {
             app,
             process: process.name.clone(),
@@ -375,6 +390,7 @@ impl<'a> Planner<'_, 'a> {
                 self.plan.unfinished = Some(goal.app.key.clone());
                 return;
             }
+
             let instance = stop.instance;
             let mut expects = vec![
                 Expect::App(goal.app.key.clone(), goal.app.modified),
@@ -406,12 +422,14 @@ mod tests {
         let mut world = World::unchecked();
         let capacity = Resources { cpu_milli: 1 << 40, memory_bytes: 1 << 60, disk_bytes: 0 };
         world.add_node("node-1", "a", capacity);
+
         let web = ProcessName::new("web").expect("a process's name");
         let processes = BTreeMap::from([(web, ProcessSpec { count, ..ProcessSpec::default() })]);
         let spec = AppSpec { processes, ..AppSpec::default() };
         for app in apps {
             world.deploy(app, spec.clone(), false);
         }
+
         world
     }
 
@@ -428,6 +446,7 @@ mod tests {
             sizes.push(planned.changes.len());
             assert_eq!(world.apply(&planned).refused, 0);
         }
+
         assert_eq!(sizes, [1000, 1000, 400]);
         assert_eq!(world.state.instances().count(), 2400);
     }
@@ -439,11 +458,13 @@ mod tests {
         let mut world = world(1, &names);
         let planned = world.plan();
         world.apply(&planned);
+
         let lines = vec!["x".repeat(1000); 20];
         let all: Vec<_> = world.state.instances().map(|i| i.id).collect();
         for id in all {
             (0..3).for_each(|_| world.crash(id, Exit::Code(1), &lines));
         }
+
         let planned = world.plan();
         let bytes: usize = planned
             .changes

@@ -22,13 +22,16 @@ impl<'a> Planner<'_, 'a> {
         }
         let Some(former) = named(Process::all_of(self.ctx, &before), process.name) else { return Vec::new() };
         let (Some(release), ctx) = (former.release, self.ctx) else { return Vec::new() };
+
         let there: Vec<_> =
             former.current.iter().copied().filter(|instance| !former.silent.contains(&instance.id)).collect();
         let mut spread = Spread::over(former.spec.and_then(|spec| spec.placement.group_by.as_ref()));
         there.iter().filter_map(|instance| ctx.node_of(instance)).for_each(|node| spread.add(node, true));
+
         let others = process.current.iter().copied().chain(process.old.iter().map(|(i, _)| *i));
         let others = others.filter(|i| i.release != release);
         others.filter_map(|instance| ctx.node_of(instance)).for_each(|node| spread.add(node, false));
+
         let held = former.holders(ctx, &before);
         let taken: BTreeSet<u32> =
             there.iter().copied().chain(former.old.iter().map(|(i, _)| *i)).map(|i| i.slot).collect();
@@ -36,6 +39,7 @@ impl<'a> Planner<'_, 'a> {
         let slots: Vec<u32> = slots.take((owed as usize).min(self.remaining_changes())).collect();
         let pool = self.pool.get_or_insert_with(|| pool_with_reservations(ctx));
         let Some(requirements) = former.requirements(ctx, &there, &pool.placed) else { return Vec::new() };
+
         let mut placer = Placer::new(pool, requirements, &spread, (former.app, former.name), &held);
         let mut placed = Vec::new();
         let mut unplaced = Vec::new();
@@ -45,6 +49,7 @@ impl<'a> Planner<'_, 'a> {
                 None => unplaced.push(slot),
             }
         }
+
         if !unplaced.is_empty() {
             self.plan.report.push(Unplaced {
                 app: former.app.clone(),
@@ -56,6 +61,7 @@ impl<'a> Planner<'_, 'a> {
                 zones: BTreeSet::new(),
             });
         }
+
         let nodes = placed.iter().map(|(_, node)| *node).collect();
         for (slot, node) in placed {
             let lost = process.lost.iter().find(|(lost, _)| lost.slot == slot && lost.release == release);
@@ -63,6 +69,7 @@ impl<'a> Planner<'_, 'a> {
             let reason = format!("{down}v{release} serves until another is ready");
             self.place(&before, &former, release, node, Opening { slot, reason });
         }
+
         nodes
     }
 }

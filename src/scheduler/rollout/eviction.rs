@@ -33,10 +33,12 @@ pub(crate) fn plan_evictions<'a>(
     if goal.held.is_some() || goal.deployment.is_some_and(|deployment| deployment.paused_at.is_some()) {
         return Vec::new();
     }
+
     let has_failed = |instance: &Instance| match goal.deployment {
         Some(deployment) if instance.created_at >= deployment.started_at => is_failing(instance),
         _ => !instance.observed.ready && instance.observed.failures >= CRASHES_TO_FAIL,
     };
+
     let mut evictions = Vec::new();
     for process in processes {
         let failed = process.current.iter().copied();
@@ -46,6 +48,7 @@ pub(crate) fn plan_evictions<'a>(
             evictions.extend(evict_from(ctx, process, &failed, pool));
         }
     }
+
     evictions
 }
 
@@ -58,11 +61,13 @@ fn evict_from<'a>(
     let Some(first) = failed.first() else { return Vec::new() };
     let mut bad_nodes = ctx.suspects().failed_release(&first.process_key(), first.release);
     bad_nodes.extend(failed.iter().map(|instance| instance.node));
+
     let healthy = process.current.iter().find(|i| is_healthy(ctx, i) && !bad_nodes.contains(&i.node));
     let Some(healthy) = healthy.and_then(|i| ctx.node_of(i)).filter(|_| bad_nodes.len() <= BAD_NODES_MAX)
     else {
         return Vec::new();
     };
+
     let failed_ids: BTreeSet<_> = failed.iter().map(|instance| instance.id).collect();
     let staying: Vec<_> = process.current.iter().copied().filter(|i| !failed_ids.contains(&i.id)).collect();
     let Some(mut requirements) = process.requirements(ctx, &staying, &pool.placed) else { return Vec::new() };
@@ -70,6 +75,7 @@ fn evict_from<'a>(
     if !pool.fits_unavoided(&requirements) {
         return Vec::new();
     }
+
     let eviction = |instance: &&'a Instance| {
         let exit = instance.observed.last_exit.as_ref().map(ToString::to_string).unwrap_or_default();
         let (node, release) = (&ctx.node_of(instance)?.name, instance.release);
@@ -79,6 +85,7 @@ fn evict_from<'a>(
         );
         Some((*instance, reason))
     };
+
     failed.iter().filter_map(eviction).collect()
 }
 
@@ -92,6 +99,7 @@ pub(crate) fn undecided_until(ctx: &Context<'_>, failing: &Instance) -> Option<T
             && other.desired == Desired::Run
             && is_on_live_node(ctx, other)
     });
+
     let allowed = spec.health.grace + spec.uptests.as_ref().map_or(Duration::ZERO, |uptests| uptests.timeout);
     let mut until = None;
     for other in elsewhere {
@@ -100,6 +108,7 @@ pub(crate) fn undecided_until(ctx: &Context<'_>, failing: &Instance) -> Option<T
         }
         until = until.max(Some(other.created_at.saturating_add(allowed)));
     }
+
     until.filter(|until| *until > ctx.now)
 }
 

@@ -77,6 +77,7 @@ impl<'a> Goal<'a> {
         let target = app.target.filter(|_| runs);
         let held = target.filter(|_| deployment.is_none() && app.serving.is_some() && app.serving != target);
         let place = if held.is_some() { app.serving } else { target };
+
         Goal {
             app,
             place: place.and_then(release),
@@ -93,6 +94,7 @@ impl<'a> Goal<'a> {
     pub fn all_of(state: &'a ClusterState, app: &'a App) -> Vec<Goal<'a>> {
         let whole = Goal::of(state, app);
         let Some(deployment) = whole.deployment else { return whole.divided(state) };
+
         let serving = Goal { place: whole.previous, deployment: None, previous: None, ..whole.clone() };
         match deployment.stage {
             Stage::Preparing => {
@@ -125,6 +127,7 @@ impl<'a> Goal<'a> {
         let others: BTreeSet<ReleaseNumber> =
             split.wanted.keys().chain(split.live.keys()).copied().filter(|r| *r != serving.number).collect();
         let part = Part::Share(split);
+
         let releases = others.iter().filter_map(|number| state.release(&self.app.key, *number));
         let others_goals = releases.map(|release| Goal {
             place: Some(&**release),
@@ -212,6 +215,7 @@ pub(crate) fn standing<'a>(
 ) -> Standing<'a> {
     let is_of = |release: Option<&Release>| release.is_some_and(|r| r.number == instance.release);
     let Some(node) = ctx.node_of(instance) else { return Standing::Gone };
+
     let everywhere = spec.filter(|spec| spec.placement.extent == Extent::Everywhere);
     if instance.observed.phase == Phase::Stopped {
         Standing::Gone

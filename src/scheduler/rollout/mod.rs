@@ -55,11 +55,13 @@ pub(super) fn plan_stops<'a>(ctx: &Context<'a>, process: &Process<'a>, successio
     for instance in &process.current {
         ctx.node_of(instance).into_iter().for_each(|node| spread.add(node, true));
     }
+
     for (instance, why) in &process.old {
         if counts_as_spread(ctx, instance, why) {
             ctx.node_of(instance).into_iter().for_each(|node| spread.add(node, false));
         }
     }
+
     let mut stops = Vec::new();
     let mut stopped = BTreeSet::new();
     for candidate in surplus(ctx, process, &mut spread) {
@@ -71,6 +73,7 @@ pub(super) fn plan_stops<'a>(ctx: &Context<'a>, process: &Process<'a>, successio
         };
         stops.push(Stop { instance: candidate.instance, reason, reads_node: false });
     }
+
     let kept_ready =
         process.current.iter().filter(|i| !stopped.contains(&i.id) && process.is_ready(i)).count() as u32;
     let mut old = forced(ctx, process, succession);
@@ -81,6 +84,7 @@ pub(super) fn plan_stops<'a>(ctx: &Context<'a>, process: &Process<'a>, successio
     } else {
         old.extend(replaced(ctx, process, rest.collect(), &succession.kept, kept_ready, &mut spread));
     }
+
     for (instance, why) in old {
         stopped.insert(instance.id);
         if let (Why::Leaving(node), true) = (why, process.recreate || process.stops_first) {
@@ -88,6 +92,7 @@ pub(super) fn plan_stops<'a>(ctx: &Context<'a>, process: &Process<'a>, successio
         }
         stops.push(stop_of_old(ctx, process, instance, why));
     }
+
     for (instance, node) in &process.lost {
         let taken = process.current.iter().any(|i| i.slot == instance.slot && process.is_ready(i));
         let enough = !process.follows_nodes && kept_ready >= process.wanted;
@@ -96,12 +101,14 @@ pub(super) fn plan_stops<'a>(ctx: &Context<'a>, process: &Process<'a>, successio
             stops.push(Stop { instance, reason, reads_node: true });
         }
     }
+
     for (instance, node) in &process.staying {
         if is_last_on(ctx, node) || ctx.is_overdue(node) {
             let reason = format!("{} is draining and has no other instances left", node.name);
             stops.push(Stop { instance, reason, reads_node: true });
         }
     }
+
     Step {
         stops,
         spread,
@@ -167,6 +174,7 @@ fn stop_of_old<'a>(
         Why::Restart => "restart".to_owned(),
         Why::Release => format!("replaced by v{}", process.release.unwrap_or_default()),
     };
+
     Stop { instance, reason, reads_node: matches!(why, Why::Leaving(_) | Why::Unmatched(_)) }
 }
 
@@ -191,18 +199,22 @@ fn surplus<'a>(ctx: &Context<'a>, process: &Process<'a>, spread: &mut Spread<'a>
             })
             .or_insert(instance);
     }
+
     let doubles = process.current.len() - best.len();
     let more = best.len().saturating_sub(process.most as usize);
     if doubles + more == 0 {
         return Vec::new();
     }
+
     let candidates = process.current.iter().filter_map(|instance| {
         let node = ctx.node_of(instance)?;
         let double = best.get(&place(instance)).is_some_and(|kept| kept.id != instance.id);
         let ready = u8::from(process.is_ready(instance));
+
         // Among ready instances, first remove those whose slot another release also uses, so that each slot
         // ends up with one release.
         let is_alone = ready * u8::from(!process.beside.contains(&instance.slot));
+
         // Volumes belong to slots, so the slots within the count stay, ready or not.
         let is_beyond = process.is_bound() && !process.follows_nodes && instance.slot > process.most;
         let tier = match (double, is_beyond) {
@@ -212,11 +224,13 @@ fn surplus<'a>(ctx: &Context<'a>, process: &Process<'a>, spread: &mut Spread<'a>
         };
         Some(Candidate { instance, node, tier, rank: instance.slot.into(), counted: true, current: true })
     });
+
     let mut removal = Removal::new(Among::Current, candidates, spread);
     let old_ready = process.old.iter().filter(|(i, _)| i.is_ready()).count() as u32;
     let mut ready = process.ready_current() + old_ready;
     let at_once = process.recreate || process.stops_first || process.follows_nodes;
     let floor = if at_once { 0 } else { process.floor(process.unavailable) };
+
     let mut left = doubles + more;
     let mut surplus = Vec::new();
     while let Some(next) = removal.peek().filter(|_| left > 0) {
@@ -229,6 +243,7 @@ fn surplus<'a>(ctx: &Context<'a>, process: &Process<'a>, spread: &mut Spread<'a>
         left -= 1;
         surplus.push(next);
     }
+
     surplus
 }
 
@@ -245,11 +260,13 @@ fn replaced<'a>(
         process.current.iter().filter(|i| process.is_ready(i)).map(|i| i.slot).collect();
     let reasons: BTreeMap<_, _> = those.iter().map(|(i, why)| (i.id, *why)).collect();
     let mut there = those.iter().filter(|(i, _)| process.holds_place(i)).count() as u32;
+
     let stoppable = those.iter().copied().filter(|(i, _)| !kept.contains(&i.id));
     let candidates = old_candidates(ctx, process, stoppable, &taken);
     let mut removal = Removal::new(Among::Old, candidates, spread);
     let mut old = those.len() as u32;
     let mut old_ready = those.iter().filter(|(i, _)| i.is_ready()).count() as u32;
+
     let is_own = |(i, why): &&(&Instance, Why<'_>)| i.is_ready() && !matches!(why, Why::Release);
     let mut own_ready = those.iter().filter(is_own).count() as u32;
     let mut stops = Vec::new();
@@ -263,26 +280,31 @@ fn replaced<'a>(
             Why::Restart if process.current.iter().any(|i| i.is_rebalancing(next.instance)) => 0,
             _ => process.unavailable,
         };
+
         if let (Why::Leaving(node), true) = (why, process.stops_first)
             && ctx.may_leave(node) == 0
         {
             removal.skip_tier();
             continue;
         }
+
         let floor = if is_planted(Bug::StopsOldFirst) { 0 } else { process.floor(spare) };
         let ready = next.instance.is_ready();
         let counts = ready && !matches!(why, Why::Release);
+
         // While a release scales up, its instances stop only once others of the same release replace them.
         let in_place = !counts
             || !process.grows()
             || own_ready + ready_current > process.kept_now().saturating_sub(spare);
         let enough = in_place && old + ready_current > floor && (!ready || old_ready + ready_current > floor);
+
         // Keep an instance, ready or not, if stopping it would only cause it to be recreated.
         let holds = process.holds_place(next.instance);
         if !enough || holds && process.owed_with(there - 1) > 0 {
             removal.skip_tier();
             continue;
         }
+
         removal.pop(spread);
         there -= u32::from(holds);
         old -= 1;
@@ -290,6 +312,7 @@ fn replaced<'a>(
         own_ready -= u32::from(counts);
         stops.push((next.instance, why));
     }
+
     stops
 }
 
@@ -323,9 +346,11 @@ pub(super) fn old_candidates<'a>(
             (true, true) => 1,
             (false, _) => 2,
         };
+
         // Among unready instances, those that would have to be recreated go last.
         let holds = process.holds_place(instance);
         let tier = tier + if instance.is_ready() { 8 } else { 4 * u8::from(holds) };
+
         // Lower slots first, the order that operators expect.
         let rank = u64::from(taken.contains(&instance.slot)) << 32 | u64::from(u32::MAX - instance.slot);
         let counted = counts_as_spread(ctx, instance, &why);

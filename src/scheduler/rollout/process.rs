@@ -67,6 +67,7 @@ impl<'a> Process<'a> {
         for name in goal.place.iter().flat_map(|release| release.spec.processes.keys()) {
             all.insert(name, Process::empty(ctx, name, goal));
         }
+
         let running = goal.app.deployment.and_then(|id| {
             let key = (goal.app.key.clone(), id);
             ctx.state.deployments.get(&key).filter(|d| d.stage == Stage::Preparing)?.command
@@ -83,6 +84,7 @@ impl<'a> Process<'a> {
                 all.entry(&instance.process).or_insert_with(|| Process::empty(ctx, &instance.process, goal));
             process.sort_in(ctx, goal, instance);
         }
+
         all.into_values().collect()
     }
 
@@ -92,10 +94,12 @@ impl<'a> Process<'a> {
             let spec = release.and_then(|release| release.spec.processes.get(name));
             spec.map_or(0, |spec| extent::wanted(ctx.state, goal.app, name, spec))
         };
+
         let all = count(goal.place);
         let wanted = goal.part_of(name, all);
         let policy = goal.place.map(|release| &release.spec.deploy);
         let unavailable = policy.map_or(0, |p| p.max_unavailable.of_rounded_down(wanted));
+
         // A paused deployment is frozen, including its surge instances.
         let paused = goal.app.deployment.is_some() && goal.held.is_some();
         let surges = if paused { goal.held.map(|release| &release.spec.deploy) } else { policy };
@@ -103,6 +107,7 @@ impl<'a> Process<'a> {
             Strategy::BlueGreen => wanted,
             _ => policy.max_surge.of_rounded_up(wanted),
         });
+
         let recreate = policy.is_some_and(|p| p.strategy == Strategy::Recreate);
         let stands_alone = |spec: &ProcessSpec| spec.stops_first() || spec.placement.extent.follows_nodes();
         let before = goal.previous.filter(|before| {
@@ -110,6 +115,7 @@ impl<'a> Process<'a> {
             let replaces = goal.place.is_some_and(|release| release.number != before.number);
             replaces && !recreate && specs.iter().all(|spec| spec.is_some_and(|spec| !stands_alone(spec)))
         });
+
         Process {
             app: &goal.app.key,
             name,
@@ -300,6 +306,7 @@ impl<'a> Process<'a> {
         let deadlines = drained.filter_map(|node| node.drain_deadline);
         let key = ProcessKey { app: self.app.clone(), process: self.name.clone() };
         let fence = ctx.state.fences.get(&key).copied().filter(|_| self.exclusive);
+
         let dead = self.stopping.iter().filter(|_| self.exclusive).filter_map(|i| {
             let node = ctx.node_of(i).filter(|node| node.status == NodeStatus::Down)?;
             Some(node.down_since?.saturating_add(EXCLUSIVE_DEADLINE))

@@ -90,12 +90,14 @@ impl<'s, 'a> Deploying<'s, 'a> {
         if self.release.spec.release_command().is_none() {
             return Some(Ok(()));
         }
+
         self.deployment.command?;
         let unsure = "it may not have finished and will not be rerun: check its effects, then deploy \
          again";
         let Some(instance) = self.command(ctx) else {
             return Some(Err(format!("the release command was lost with its node; {unsure}")));
         };
+
         let place = verdict::on_node(ctx.state, instance);
         match (&instance.observed.phase, &instance.observed.last_exit) {
             (Phase::Stopped, Some(Exit::Code(0))) => Some(Ok(())),
@@ -145,6 +147,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
             }
             None => {}
         }
+
         self.is_overdue(ctx).then(|| self.give_up(self.overdue(ctx, pool)))
     }
 
@@ -152,6 +155,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
         if let Some(message) = verdict::failing(ctx, self.goal, self.deployment) {
             return Some(self.give_up(message));
         }
+
         let judgement = self.deployment.judgement.as_ref().filter(|_| !self.deployment.promoted);
         if let Some(judgement) = judgement.filter(|judgement| !judgement.passed) {
             let previous = self.deployment.previous.unwrap_or_default();
@@ -163,6 +167,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
         if self.is_overdue(ctx) {
             return Some(self.give_up(self.overdue(ctx, pool)));
         }
+
         let split = self.goal.app.split.as_ref().filter(|split| !split.has_settled());
         let app = self.goal.app.key.clone();
         split.filter(|_| self.is_complete()).map(|_| ChangeKind::ShareRequests { app })
@@ -181,12 +186,14 @@ impl<'s, 'a> Deploying<'s, 'a> {
                 self.deployment.release
             );
         }
+
         if self.deployment.stage == Stage::Trial && self.is_complete() {
             return format!(
                 "not promoted within {allowed} s: it was ready and waiting for `nodectl \
                  promote {key}` (raise deadline, or remove auto_promote = false)"
             );
         }
+
         let pool = pool.get_or_insert_with(|| pool_with_reservations(ctx));
         let (what, refusal) = self.waits_for(ctx, pool, true);
         let reason = refusal.map(|refusal| format!(": {refusal}")).unwrap_or_default();
@@ -228,6 +235,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
                         ))
                     }
                 };
+
                 let ready = || match self.is_approved() {
                     true => format!("v{release} is ready and is being promoted"),
                     false => format!("v{release} is ready: `nodectl promote {key}` gives it all requests"),
@@ -255,6 +263,7 @@ pub(crate) fn due<'a>(
     if deploying.is_paused() {
         return None;
     }
+
     match deploying.deployment.stage {
         Stage::Preparing => deploying.after_preparing(ctx, pool),
         Stage::Trial => deploying.after_canary(ctx, pool),

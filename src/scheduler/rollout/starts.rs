@@ -43,20 +43,24 @@ impl<'s, 'a> Starts<'s, 'a> {
     ) -> Self {
         let current = step.current.len() as u32;
         let old = step.old.len() as u32;
+
         // A move always starts the replacement first, regardless of the deployment's surge.
         let surge = if step.leaving().next().is_some() { process.surge.max(1) } else { process.surge };
         let apart = process.recreate || process.stops_first;
         let most = if apart { process.wanted } else { process.kept_now().saturating_add(surge) };
+
         // Duplicates of a slot count once.
         let slots: BTreeSet<u32> = step.current.iter().map(|i| i.slot).collect();
         let distinct = if process.follows_nodes { current } else { slots.len() as u32 };
         let lacking = process.wanted.saturating_sub(distinct);
         let there = current + old + process.owed();
         let count = if blocked { 0 } else { lacking.min(most.saturating_sub(there)) };
+
         let mut used = slots.clone();
         used.extend(step.old.iter().map(|(i, _)| i.slot));
         // A per-node instance keeps its slot until it stops.
         used.extend(process.staying.iter().map(|(i, _)| i.slot));
+
         if apart {
             // Two instances of a slot never overlap, even while one is stopping.
             used.extend(stops.iter().map(|stop| stop.instance.slot));
@@ -64,6 +68,7 @@ impl<'s, 'a> Starts<'s, 'a> {
             used.extend(process.stopping.iter().filter(ends).map(|i| i.slot));
             used.extend(&process.held);
         }
+
         // A per-node process cannot reuse a departing instance's slot, so allow extra slot numbers.
         let unmatched = step.old.iter().filter(|(_, why)| matches!(why, Why::Unmatched(_))).count();
         let last = process.last_slot.saturating_add((unmatched + process.staying.len()) as u32);
@@ -73,6 +78,7 @@ impl<'s, 'a> Starts<'s, 'a> {
             true => homes.keys().copied().collect(),
             false => (1..=last).filter(|slot| !used.contains(slot)).collect(),
         };
+
         let count = if apart { count.min(free.len() as u32) } else { count };
         let count = if process.exclusive && !is_alone(ctx, process) { 0 } else { count };
         let taken = slots;
@@ -83,11 +89,13 @@ impl<'s, 'a> Starts<'s, 'a> {
         let count = if apart { count } else { count.min(may_start(ctx, unreplaced.clone(), free.len())) };
         let free =
             unshared(free, &process.beside, (count as usize).saturating_sub(unreplaced.clone().count()));
+
         let unreplaced = Removal::new(
             Among::Old,
             old_candidates(ctx, process, unreplaced, &BTreeSet::new()),
             &step.spread,
         );
+
         Self {
             process,
             count,
@@ -127,6 +135,7 @@ impl<'s, 'a> Starts<'s, 'a> {
             self.taken.insert(slot);
             return Some(Opening { slot, reason: self.why_free(ctx, slot, goal) });
         }
+
         let old = self.unreplaced.pop(&mut self.after)?.instance;
         // Reuse the old instance's slot, unless it exceeds the current count.
         let mut slots = std::iter::once(old.slot).chain(1..).filter(|slot| !self.taken.contains(slot));
@@ -135,6 +144,7 @@ impl<'s, 'a> Starts<'s, 'a> {
         if let (Some(Why::Leaving(from)), true) = (self.reasons.get(&old.id), node.is_some()) {
             ctx.leaves(from);
         }
+
         let reason = match (self.reasons.get(&old.id), goal.place) {
             (Some(Why::Leaving(node)), _) => format!("moving off {}, which is draining", node.name),
             (Some(Why::Restart), _) => "restart".to_owned(),
@@ -148,6 +158,7 @@ impl<'s, 'a> Starts<'s, 'a> {
         if let Some((_, node)) = self.process.lost.iter().find(|(i, _)| i.slot == slot) {
             return format!("{} is down", node.name);
         }
+
         let gone = self.process.stopping.iter().filter(|i| self.process.exclusive && i.slot == slot);
         if let Some(node) = gone.filter_map(|i| ctx.node_of(i)).find(|node| node.status == NodeStatus::Down) {
             return format!("{} is down and its exclusive lease has expired", node.name);
@@ -212,6 +223,7 @@ fn may_start<'a>(
             _ => others += 1,
         }
     }
+
     leaving
         .into_values()
         .fold(others, |sum, (node, count)| sum.saturating_add(count.min(ctx.may_leave(node))))

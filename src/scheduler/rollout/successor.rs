@@ -105,6 +105,7 @@ impl<'p, 'a> Successor<'p, 'a> {
         if self.data.is_empty() {
             return;
         }
+
         for user in self.process.volume_users(ctx, self.slot) {
             if user.desired == Desired::Stop {
                 self.stopping.push(user);

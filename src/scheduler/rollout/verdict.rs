@@ -47,6 +47,7 @@ pub(crate) fn verdict(
             message: format!("ready: {counts}{}", describe_canary(deployment)),
         });
     }
+
     let message = failing(ctx, goal, deployment)?;
     Some(End { status: failed(goal, deployment), message })
 }
@@ -83,6 +84,7 @@ fn is_done(ctx: &Context<'_>, goal: &Goal<'_>, deployment: &Deployment, processe
         });
         ready.count() as u32 >= process.wanted
     });
+
     // A per-node instance stays on a draining node until all others have left.
     let stays = |i: &Instance| ctx.node_of(i).is_some_and(|n| n.draining) && ctx.is_everywhere(i);
     // Ignore instances on down nodes, which cannot report that they stopped.
@@ -146,6 +148,7 @@ pub(crate) fn describe_crashes(state: &ClusterState, instance: &Instance) -> Str
         }
         None => format!("{place} ended {}", times(instance.observed.failures)),
     };
+
     format!("{message}{}", last_lines(instance))
 }
 
@@ -168,6 +171,7 @@ fn to_check(state: &ClusterState, instance: &Instance) -> String {
     let Some(process) = release.and_then(|release| release.spec.processes.get(&instance.process)) else {
         return String::new();
     };
+
     match (&process.health.check, process.port.filter(|_| process.health.target.port.is_none())) {
         (Check::Tcp, Some(port)) => {
             format!(" (does the app listen on 0.0.0.0, port {port} ($PORT), and not only on 127.0.0.1?)")
@@ -228,24 +232,29 @@ pub(crate) fn waits_for<'a>(
             format!("the old {} keeps running because its successor can't be placed", unplaced.process);
         return (text, Some(unplaced.refusal));
     }
+
     let successors = Successor::all_of(ctx, processes);
     for process in processes {
         if process.spec.is_none() {
             continue;
         }
+
         let there = new.iter().filter(|i| i.process == *process.name).count() as u32;
         if there < process.wanted {
             let stay: Vec<&Instance> =
                 process.current.iter().copied().filter(|i| i.release == deployment.release).collect();
             let Some(mut requirements) = process.requirements(ctx, &stay, &pool.placed) else { continue };
+
             let next = successors.iter().find(|successor| successor.process.name == process.name);
             if let Some(text) = next.and_then(|next| tell_awaited(state, next)) {
                 return (text, None);
             }
             requirements.bound = next.map(|next| next.data.clone()).unwrap_or_default();
+
             let is_reserved =
                 next.is_some_and(|next| pool.reserved.contains_key(&(process.app, process.name, next.slot)));
             let lacking = format!("{} of {} {}", process.wanted - there, process.wanted, process.name);
+
             return if is_reserved || pool.fits(&requirements) {
                 (format!("{lacking} not yet placed"), None)
             } else {
@@ -253,6 +262,7 @@ pub(crate) fn waits_for<'a>(
             };
         }
     }
+
     let old = state.instances_of(&goal.app.key).find(|i| i.release != deployment.release);
     let text = old.map_or_else(
         || "the last reports of its nodes".to_owned(),
@@ -280,6 +290,7 @@ fn describe_unready(state: &ClusterState, instance: &Instance, is_over: bool) ->
     if !is_up(state, instance) {
         return format!("{place}, which is down");
     }
+
     match seen.phase {
         Phase::Pending => format!("{place} is not yet acknowledged by its node"),
         Phase::Preparing => format!("{place} is being prepared: {}", reason("fetching its image")),

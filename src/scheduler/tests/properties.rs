@@ -89,6 +89,7 @@ impl Spec {
         if self.prepares {
             processes.insert(name("release"), ProcessSpec { once: true, ..process(0) });
         }
+
         let deploy = DeployPolicy {
             strategy: self.strategy,
             auto_promote: self.auto_promote,
@@ -98,6 +99,7 @@ impl Spec {
             auto_revert: self.auto_revert,
             ..DeployPolicy::default()
         };
+
         let env = BTreeMap::from([("VERSION".to_owned(), self.version.to_string())]);
         AppSpec {
             processes,
@@ -132,6 +134,7 @@ fn specs(any_strategy: bool) -> impl Strategy<Value = Spec> {
         2 => Just(Rollout::Canary),
     ];
     let how = (strategy, any::<bool>(), prop::bool::weighted(0.2));
+
     (0..7u32, worker, memory, shares(), shares(), how, any::<bool>(), 0..4u32).prop_map(
         move |(web, worker, memory, surge, unavailable, how, auto_revert, version)| Spec {
             web,
@@ -264,6 +267,7 @@ pub(crate) fn act(world: &mut World, op: &Op) {
                     return;
                 }
             };
+
             world.act(Action::SetNodeMode {
                 node,
                 cordoned,
@@ -327,9 +331,11 @@ pub(crate) fn step(world: &mut World) -> Plan {
     let full = plan(&world.state, None, world.now);
     assert_eq!(planned.changes, full.changes, "what is on the agenda is all that there is to do");
     assert_eq!(full, plan(&world.state.clone(), None, world.now), "equal input, equal output");
+
     world.agenda.planned(&world.state, &planned);
     let outcome = world.apply(&planned);
     assert_eq!(outcome.refused, 0, "nothing moved meanwhile: {planned:#?}");
+
     let again = world.apply(&planned);
     assert_eq!(again.refused as usize, planned.changes.len(), "a second time nothing holds: {planned:#?}");
     planned
@@ -352,18 +358,21 @@ fn floors(world: &World) -> Vec<Floor> {
         let running = app.deployment.and_then(|id| world.state.deployments.get(&(app.key.clone(), id)));
         let before = running.filter(|d| d.stage != Stage::Rollout).map(|d| d.previous);
         let is_held = running.is_none() || running.is_some_and(|d| d.paused_at.is_some());
+
         // Traffic is split between releases, each with its own count.
         if running.is_none() && app.split.is_some() {
             continue;
         }
         let number = before.unwrap_or(app.target);
         let Some(release) = number.and_then(|n| world.state.release(&app.key, n)) else { continue };
+
         // While a failed release is held, the serving release's strategy applies.
         let serving = app.serving.and_then(|n| world.state.release(&app.key, n));
         if [Some(release), serving].into_iter().flatten().any(|r| r.spec.deploy.strategy == Rollout::Recreate)
         {
             continue;
         }
+
         for (process, spec) in &release.spec.processes {
             let wanted = app.count(process, spec);
             let mut most = u32::MAX;
@@ -376,9 +385,11 @@ fn floors(world: &World) -> Vec<Floor> {
                     most = earlier;
                 }
             }
+
             let spare = [Some(release), serving].into_iter().flatten();
             let spare =
                 spare.map(|r| r.spec.deploy.max_unavailable.of_rounded_down(wanted)).max().unwrap_or(0);
+
             // Each release has its own count, and a failed one may want more than the serving one.
             let kept = [Some(release), serving].into_iter().flatten().filter_map(|r| {
                 let wanted = app.count(process, r.spec.processes.get(process)?);
@@ -391,6 +402,7 @@ fn floors(world: &World) -> Vec<Floor> {
             floors.push((app.key.clone(), process.clone(), only, ready, floor));
         }
     }
+
     floors
 }
 
@@ -405,10 +417,12 @@ fn check_step(world: &mut World) {
     let before = floors(world);
     let planned = step(world);
     check_capacity(world);
+
     for (app, process, only, ready, floor) in before {
         let left = ready_and_up(world, &app, &process, only);
         assert!(left >= floor, "{app}/{process} had {ready} ready, has {left}, needs {floor}: {planned:#?}");
     }
+
     // Only a deployment's next stage or its end may be left to the next plan, alone, or result from it.
     let is_end = |change: &Change| {
         matches!(
@@ -416,6 +430,7 @@ fn check_step(world: &mut World) {
             ChangeKind::EndDeployment { .. } | ChangeKind::Advance { .. } | ChangeKind::ShareRequests { .. }
         )
     };
+
     // So may the previous release's replacements for instances on a lost node.
     let makes_up = |change: &Change| match &change.kind {
         ChangeKind::Place { app, release, .. } => {
@@ -451,6 +466,7 @@ fn check_skew(world: &World) {
         let mut zones: BTreeMap<&Zone, u32> = world.state.nodes.values().map(|n| (&n.zone, 0)).collect();
         let mut nodes: BTreeMap<NodeId, u32> = world.state.nodes.keys().map(|id| (*id, 0)).collect();
         let Some(record) = world.state.app(&key(app)) else { continue };
+
         // An unready old instance stops first anyway, and its replacement takes its place.
         let counts = |i: &Instance| {
             i.is_ready()
@@ -462,8 +478,10 @@ fn check_skew(world: &World) {
             *zones.entry(&world.state.nodes[&instance.node].zone).or_default() += 1;
             *nodes.entry(instance.node).or_default() += 1;
         }
+
         let skew = zones.values().max().unwrap_or(&0) - zones.values().min().unwrap_or(&0);
         assert!(skew <= 1, "{app} is spread {zones:?}");
+
         for zone in zones.keys() {
             let of_zone = world.state.nodes.values().filter(|n| n.zone == **zone);
             let counts: Vec<u32> = of_zone.map(|n| nodes[&n.id]).collect();
@@ -479,6 +497,7 @@ fn check_zones(world: &World, skew: u32) {
         let Some(record) = world.state.app(&key(app)) else { continue };
         let mut zones: BTreeMap<&Zone, (u32, u32)> =
             world.state.nodes.values().map(|n| (&n.zone, (0, 0))).collect();
+
         let counts = |i: &Instance| {
             i.is_ready()
                 || i.desired == Desired::Run
@@ -490,6 +509,7 @@ fn check_zones(world: &World, skew: u32) {
             let (stay, leave) = zones.entry(&node.zone).or_default();
             *(if node.draining { leave } else { stay }) += 1;
         }
+
         let most = zones.values().map(|(stay, _)| *stay).max().unwrap_or(0);
         let fewest = zones.values().map(|(stay, leave)| stay + leave).min().unwrap_or(0);
         assert!(most <= fewest + skew, "{app} is spread {zones:?}");

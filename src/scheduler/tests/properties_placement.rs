@@ -52,6 +52,7 @@ fn placements() -> impl Strategy<Value = Placement> {
     ];
     let constraint =
         constraint.prop_map(|test| Constraint { attribute: Attribute::Label("disk".into()), test });
+
     let limits = prop::collection::btree_map(
         prop_oneof![Just(Attribute::Node), Just(Attribute::Zone), Just(Attribute::Label("rack".into()))],
         1..3u32,
@@ -62,6 +63,7 @@ fn placements() -> impl Strategy<Value = Placement> {
         1 => (1..3u32).prop_map(Extent::PerZone),
         1 => Just(Extent::Everywhere)
     ];
+
     (
         (prop::option::of(constraint.clone()), limits, extent, prop::option::of(constraint)),
         (any::<bool>(), any::<bool>(), prop::bool::weighted(0.2), prop::bool::weighted(0.2), 0..20u64),
@@ -148,6 +150,7 @@ pub(crate) fn world() -> World {
         let pool = if at == 5 { "other" } else { "" };
         world.join(&format!("node-{at}"), ["a", "b", "c"][at % 3], capacity, labels, pool, false);
     }
+
     world
 }
 
@@ -278,24 +281,29 @@ fn check_places(world: &World, planned: &Plan) {
         let ChangeKind::Place { app, process, release, generation, node, .. } = &change.kind else {
             continue;
         };
+
         let node = &world.state.nodes[node];
         assert!(
             node.status == NodeStatus::Up && !node.draining && !node.cordoned,
             "{change:#?} on {node:#?}"
         );
+
         let spec = &world.state.release(app, *release).expect("it is kept").spec.processes[process];
         let p = &spec.placement;
         assert!(p.constraints.iter().all(|c| c.holds(node)), "{change:#?} against {:?}", p.constraints);
         assert!(p.pool == Pools::Any || (node.pool.is_empty() && p.pool == Placement::default().pool));
+
         let mut limits = p.max_per.clone();
         match p.extent {
             Extent::Count => {}
             Extent::Everywhere => drop(limits.insert(Attribute::Node, 1)),
             Extent::PerZone(n) => drop(limits.insert(Attribute::Zone, n)),
         }
+
         for (attribute, most) in &limits {
             let value = attribute.of(node);
             assert!(value.is_some(), "{} has no {attribute}", node.name);
+
             let there = world.state.instances_of(app).filter(|i| {
                 i.process == *process
                     && i.release == *release
@@ -310,6 +318,7 @@ fn check_places(world: &World, planned: &Plan) {
             assert!(there.count() as u32 <= *most, "more than {most} on one {attribute}: {change:#?}");
         }
     }
+
     for node in world.state.nodes.values() {
         assert!(node.capacity.covers(world.state.used_on(node.id)), "{} is too full", node.name);
     }
@@ -330,6 +339,7 @@ fn check_always(world: &World, truth: &Truth) {
             slots.entry((&instance.app, &instance.process, instance.slot)).or_default().push(instance);
         }
     }
+
     for two in exclusive.values().chain(slots.values()) {
         assert!(two.len() <= 1, "two at once: {two:#?}");
     }

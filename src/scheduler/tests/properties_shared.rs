@@ -60,6 +60,7 @@ impl Follower {
             *self = Self::begin(self.node, now);
             return;
         }
+
         let delta = self.last.table().difference(now.table(), self.node, self.held.version, now.version());
         if let Some(delta) = delta {
             self.held.apply(delta).expect("made against what is held");
@@ -84,6 +85,7 @@ fn with_routes(mut spec: AppSpec, app: &str, version: u32) -> AppSpec {
     for process in spec.processes.values_mut() {
         process.port = (version != 3).then_some(8080);
     }
+
     let route = |path: &str| RouteSpec {
         host: version.is_multiple_of(2).then(|| format!("{app}.example")),
         path: path.to_owned(),
@@ -96,6 +98,7 @@ fn with_routes(mut spec: AppSpec, app: &str, version: u32) -> AppSpec {
     if version == 2 {
         spec.tcp = vec![TcpSpec { process: name("web"), port: None, public_port: None }];
     }
+
     spec
 }
 
@@ -166,8 +169,10 @@ fn run(mut world: World, history: Vec<(Op, u8)>) {
         if *looks == 0 {
             continue;
         }
+
         shared.follow(&world.state);
         assert_eq!(shared.table(), Shared::of(&world.state).table());
+
         for (at, follower) in followers.iter_mut().enumerate().filter(|(at, _)| looks >> at & 1 == 1) {
             let before = follower.held.version;
             follower.follow(&shared);
@@ -175,6 +180,7 @@ fn run(mut world: World, history: Vec<(Op, u8)>) {
             assert!(follower.held.version >= before, "node {at} went back");
         }
     }
+
     shared.follow(&world.state);
     for follower in &mut followers {
         follower.follow(&shared);

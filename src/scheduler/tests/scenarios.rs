@@ -18,6 +18,7 @@ fn rerun(text: &str) -> String {
             scenario.push(line);
         }
     }
+
     out.extend(script::run(&scenario));
     out.join("\n") + "\n"
 }
@@ -45,6 +46,7 @@ fn scenarios_match_golden_output() {
             std::fs::write(&path, &shown).expect("a writable script");
             continue;
         }
+
         let differs = written.lines().zip(shown.lines()).position(|(a, b)| a != b).unwrap_or(0);
         wrong.push(format!(
             "{}, line {}:\n  written: {}\n  shown:   {}",

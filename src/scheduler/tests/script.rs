@@ -41,6 +41,7 @@ pub fn run(commands: &[&str]) -> Vec<String> {
                 .flat_map(|shown| shown.lines().map(|line| format!("| {line}")).collect::<Vec<_>>()),
         );
     }
+
     text
 }
 
@@ -225,19 +226,23 @@ impl Script {
             }
             other => panic!("unknown {other:?}"),
         };
+
         let whats: Vec<What> = whats.iter().map(what).collect();
         let before = self.world.state.clone();
         let report = simulate::simulate(&self.world.state, &whats);
         assert!(before == self.world.state && !report.unsettled);
+
         for one in &report.moves {
             let from = one.from.as_ref().map_or("nowhere".to_owned(), ToString::to_string);
             self.show(format!("{} from {from} to {}", one.name, one.to));
         }
+
         for (when, list) in [("had", &report.unplaced_before), ("would have", &report.unplaced)] {
             for one in list {
                 self.show(format!("{when} no place: {one}"));
             }
         }
+
         if report.short != Resources::default() {
             self.show(format!("short {}", Amounts(report.short)));
         }
@@ -265,6 +270,7 @@ impl Script {
                 self.tell(&plan);
                 self.world.apply(&plan);
             }
+
             let moved = self.world.all_gone() | self.world.all_ready();
             if plan.changes.is_empty() && !moved {
                 plan.report.iter().for_each(|unplaced| self.out.push(format!("unplaced {unplaced}")));
@@ -298,6 +304,7 @@ impl Script {
         let state = &self.world.state;
         let place =
             |node: NodeId| state.nodes.get(&node).map_or("?".into(), |n| format!("{} ({})", n.name, n.zone));
+
         let instance = |id: InstanceId| {
             state.instance(id).map_or(format!("#{id}"), |i| {
                 format!("{} #{id} v{} on {}", i.name(), i.release, place(i.node))
@@ -330,6 +337,7 @@ impl Script {
                 release(app.target),
                 release(app.serving)
             ));
+
             for i in self.world.state.instances_of(&app.key) {
                 let node = self.world.state.nodes.get(&i.node).map_or("?", |n| n.name.as_str());
                 let desired = if i.desired == Desired::Run { "" } else { ", to stop" };
@@ -337,10 +345,12 @@ impl Script {
                 let name = format!("{}.{}", i.process, i.slot);
                 lines.push(format!("  {name} #{} v{} on {node}: {seen}{desired}", i.id, i.release));
             }
+
             self.out.push(lines.remove(0));
             self.show_stage(&app.key);
             self.out.extend(lines);
         }
+
         let mut lines = Vec::new();
         for record in self.world.state.volumes.values() {
             let node = self.world.state.nodes.get(&record.node).map_or("?", |n| n.name.as_str());
@@ -372,6 +382,7 @@ impl Script {
         let mut deploy = DeployPolicy { auto_revert: !no_revert, ..DeployPolicy::default() };
         let mut process = ProcessSpec::default();
         let mut placement = String::new();
+
         let mut env = BTreeMap::new();
         let mut command = None;
         let mut volumes = Vec::new();
@@ -398,12 +409,14 @@ impl Script {
                 }
             }
         }
+
         if !placement.is_empty() {
             let text = format!("app = \"x\"\n[process.web]\n{placement}\n");
             let manifest = nodectl_model::manifest::parse("nodectl.toml", &text);
             let manifest = manifest.unwrap_or_else(|errors| panic!("{}", errors[0]));
             process.placement = manifest.spec.processes.into_values().next().expect("one").placement;
         }
+
         let mut processes = BTreeMap::new();
         for (name, count) in settings {
             let count = number(count) as u32;
@@ -412,11 +425,13 @@ impl Script {
                 ProcessSpec { count, mounts: mounts(name, &volumes), ..process.clone() },
             );
         }
+
         if let Some(command) = command {
             let process =
                 ProcessSpec { command: Some(vec![command]), ..script_stages::release_command(&process) };
             processes.insert(process_name("release"), process);
         }
+
         let outcome = self.world.deploy(
             app,
             AppSpec {
@@ -433,6 +448,7 @@ impl Script {
             },
             force,
         );
+
         if let Some(rejection) = outcome.result {
             self.show(format!("rejected: {rejection}"));
         }
@@ -459,6 +475,7 @@ impl Script {
         if let Some(node) = self.world.state.nodes.values().find(|n| n.name.as_str() == text) {
             return explain::Subject::Node(node.name.clone());
         }
+
         let (app, named, slot) = split_name(text);
         let process = |name| ProcessKey { app: key(app), process: process_name(name) };
         match (named, slot) {

@@ -31,6 +31,7 @@ pub(crate) fn set(policy: &mut DeployPolicy, name: &str, value: &str) -> bool {
         "promote" => policy.auto_promote = value != "manual",
         _ => return false,
     }
+
     true
 }
 
@@ -69,6 +70,7 @@ impl Script {
             }
             _ => return false,
         }
+
         true
     }
 
@@ -87,12 +89,14 @@ impl Script {
     pub(crate) fn show_stage(&mut self, app: &AppKey) {
         let state = &self.world.state;
         let Some(record) = state.app(app) else { return };
+
         let mut lines = Vec::new();
         let running = record.deployment.and_then(|id| state.deployments.get(&(app.clone(), id)));
         if let Some(deployment) = running.filter(|d| d.stage != Stage::Rollout || d.paused_at.is_some()) {
             let paused = if deployment.paused_at.is_some() { ", paused" } else { "" };
             lines.push(format!("  v{} in {:?}{paused}", deployment.release, deployment.stage));
         }
+
         let shares = project::shares(state, record);
         if !shares.is_empty() {
             let each: Vec<String> =

@@ -75,12 +75,14 @@ impl MailServer {
         let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         std::fs::write(dir.join("cert.pem"), identity.cert.pem()).unwrap();
         std::fs::write(dir.join("key.pem"), identity.signing_key.serialize_pem()).unwrap();
+
         let mut child = Command::new("/usr/bin/python3")
             .args(["-W", "ignore", "-c", SMTP_SERVER, &ip.to_string(), PASSWORD])
             .current_dir(dir)
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
+
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
         let [plain, starttls, tls]: [u16; 3] =
             serde_json::from_str(&lines.next().expect("its ports")).unwrap();
@@ -89,6 +91,7 @@ impl MailServer {
         std::thread::spawn(move || {
             lines.for_each(|line| received.lock().unwrap().push(serde_json::from_str(&line).unwrap()));
         });
+
         Self { child, plain, starttls, tls, mails }
     }
 
@@ -148,6 +151,7 @@ impl Webhook {
                     write!(stream, "HTTP/1.1 {status} X\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
             }
         });
+
         hook
     }
 

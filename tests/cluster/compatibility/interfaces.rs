@@ -42,6 +42,7 @@ fn members(descriptors: &[u8]) -> BTreeSet<Member> {
             }));
         }
     }
+
     all
 }
 
@@ -65,6 +66,7 @@ fn add_types(
         }));
         add_types(all, &owner, &message.nested_type, &message.enum_type);
     }
+
     for values in enums {
         all.extend(values.value.iter().map(|value| Member {
             owner: format!("{scope}.{}", values.name()),
@@ -96,6 +98,7 @@ fn commands_and_flags_are_only_added() {
             .output()
             .unwrap();
         assert!(output.status.success(), "{command}: {}", text(&output.stderr));
+
         let help = text(&output.stdout);
         let options = help.split("\nExample").next().unwrap();
         let words: BTreeSet<&str> = options.split(|c: char| !c.is_alphanumeric() && c != '-').collect();

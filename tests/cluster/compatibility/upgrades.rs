@@ -31,6 +31,7 @@ fn cluster(binary: &Path, joiners: &[&str]) -> Vec<Node> {
         node.start_by(&RUN);
         node
     };
+
     let mut nodes = vec![start(1, "init")];
     for kind in joiners {
         let token = nodes[0].json(&["token", "create", "--kind", kind]);
@@ -39,12 +40,14 @@ fn cluster(binary: &Path, joiners: &[&str]) -> Vec<Node> {
             &format!("join 127.0.0.1 --token {}", token["token"].as_str().unwrap()),
         ));
     }
+
     deploy_shop(&nodes[0]);
     nodes[0].ok(&["scale", &format!("web={}", nodes.len()), "-a", "shop"]);
     wait_for("all instances", SOON, || match instances(&nodes[0]) {
         ready if ready.len() == nodes.len() => Ok(()),
         ready => Err(format!("{ready:?}")),
     });
+
     nodes
 }
 
@@ -92,6 +95,7 @@ fn upgrade_to_another_build(nodes: &[Node]) -> serde_json::Value {
     fs::write(&path, &build).unwrap();
     let proxies: Vec<String> = nodes.iter().map(proxy_pid).collect();
     let report = nodes[0].json(&["upgrade", path.to_str().unwrap()]);
+
     for (node, old_proxy) in nodes.iter().zip(proxies) {
         assert!(fs::read(&node.binary).unwrap() == build, "the new binary is installed");
         wait_for("a new proxy", SOON, || {
@@ -99,6 +103,7 @@ fn upgrade_to_another_build(nodes: &[Node]) -> serde_json::Value {
         });
     }
     assert_eq!(nodes[0].json(&["upgrade", path.to_str().unwrap()])["upgraded"], serde_json::json!([]));
+
     report["upgraded"].clone()
 }
 

@@ -22,21 +22,25 @@ impl Browser {
         let driver =
             Command::new("chromedriver").arg(format!("--port={PORT}")).stdout(Stdio::null()).spawn().ok()?;
         let profile = tempfile::tempdir().unwrap();
+
         // Cluster tests run as root, which Chromium's sandbox does not allow.
         let flags = format!(
             "--headless --no-sandbox --disable-gpu --disable-quic --no-first-run --disable-background-networking \
              --disable-component-update --disable-sync --no-proxy-server --window-size=1280,900 --user-data-dir={}",
             profile.path().display()
         );
+
         let curl = Curl::new(&format!("http://127.0.0.1:{PORT}"));
         let mut browser = Browser { driver, curl, session: String::new(), _profile: profile };
         wait_for("ChromeDriver", SOON, || {
             (browser.curl.get("/status").status == 200).then_some(()).ok_or(String::new())
         });
+
         let options = json!({"goog:chromeOptions": {"args": flags.split(' ').collect::<Vec<_>>()}});
         let request = json!({"capabilities": {"alwaysMatch": options}}).to_string();
         let reply = browser.curl.post("/session", &request).expect(200, "").json();
         browser.session = format!("/session/{}", reply["value"]["sessionId"].as_str().unwrap());
+
         Some(browser)
     }
 

@@ -54,11 +54,13 @@ impl Local {
         let address = format!("{}:7400", stage.addresses()["node-1"]);
         let login = stage.person(home.path()).args(["login", &address, "--token", &secret]).output().unwrap();
         assert!(login.status.success(), "{}", text(&login.stderr));
+
         let mut command = stage.person(home.path());
         command.args(["dashboard", "--no-open", "--addr", &format!("https://{address}")]);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut urls = BufReader::new(child.stdout.take().unwrap()).lines();
         urls.next().expect("a login URL").unwrap();
+
         Local { urls, child, token_id, home }
     }
 
@@ -154,16 +156,20 @@ fn refuses_foreign_requests(anonymous: &Curl, session: &Curl, wrong_host_status:
     for path in ["/ui", "/ui/apps?live=stream", "/ui/do/scale?app=shop"] {
         assert!(!anonymous.get(path).expect(401, "Log in").body.contains("shop"));
     }
+
     let stop = |curl: Curl| curl.post("/ui/do/stop?app=shop", "");
     stop(same_origin(anonymous)).expect(401, "");
     stop(session.clone()).expect(403, "origin");
+
     for origin in ["null", "https://example.com", "http://127.0.0.1:1"] {
         stop(session.header(&format!("Origin: {origin}"))).expect(403, "origin");
     }
+
     session.header("Sec-Fetch-Site: same-site").get("/ui").expect(403, "origin");
     session.header("Host: rebound.example").get("/ui").expect(wrong_host_status, "");
     // A GET only asks.
     session.get("/ui/do/stop?app=shop").expect(200, "Stop shop");
+
     let page = session.get("/ui/apps/shop").expect(200, "2 of 2 ready");
     assert!(
         page.head.contains("content-security-policy: default-src 'none'; script-src 'self';"),
@@ -184,6 +190,7 @@ fn shows_text_and_no_secrets(session: &Curl) {
     post("config-set", &[("app", "shop"), ("name", "NOTE"), ("value", HTML)]).expect(200, "Changed NOTE");
     post("remove", &[("app", "shop"), ("confirm", "")]).expect(400, "type shop");
     post("plan", &[("from", "repository"), ("url", "file:///srv/shop")]).expect(400, "must be an https");
+
     let manifest = "app = 'shop'\nimage = 'shop:1'\nenv.KEY = { secret = 'key' }\nprocess.web.port = 8080";
     let plan =
         post("plan", &[("from", "manifest"), ("manifest", manifest)]).expect(200, "already exists").json();
@@ -194,6 +201,7 @@ fn shows_text_and_no_secrets(session: &Curl) {
         (page.contains("<span>v2</span>") && !page.contains("Rollout of")).then_some(()).ok_or(page)
     });
     session.get("/ui/apps/shop?tab=config").expect(200, "&lt;img src=x id=injected&gt;").expect(200, "KEY");
+
     for page in PAGES.into_iter().chain(["do/config-set?app=shop&name=KEY", "do/rollback?app=shop&release=1"])
     {
         let body = session.get(&format!("/ui/{page}")).expect(200, "nodectl ").body;
@@ -232,6 +240,7 @@ fn opens_without_a_quorum(stage: &Stage) {
     let (mut local, secret) = (Local::start(stage), token(stage, &["--kind", "operator"]).1);
     stage.chaos("kill node-2");
     stage.chaos("kill node-3");
+
     for (anonymous, code) in [local.code(), (Curl::of_node(stage, "node-1"), secret)] {
         let session = anonymous.header(&log_in(&anonymous, &code));
         wait_for("the stale notice", SOON, || {

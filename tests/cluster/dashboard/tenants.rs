@@ -98,9 +98,11 @@ fn a_viewer_sees_only_its_tenant(stage: &Stage, session: &Curl) {
         let body = session.get(&format!("/ui/{page}")).expect(status, "data-read-only").body;
         assert!(!body.contains("unavailable") && !body.contains("/ui/apps/shop"), "{page}: {body}");
     }
+
     session.get("/ui/apps").expect(200, "nodectl --tenant billing app ls");
     let refusals = stage.ok_at("node-1", &["audit", "--refused", "-o", "json"]);
     assert_eq!(refusals, "", "pages ask only for what the role allows");
+
     session.get("/ui/t/default/apps/shop").expect(403, "no role in tenant default");
     same_origin(session).post("/ui/t/default/do/stop?app=shop", "").expect(403, "no role");
     same_origin(session).post("/ui/do/invite", "role=owner").expect(403, "needs the role owner");

@@ -13,6 +13,7 @@ fn every_manifest_in_the_readme_deploys() {
         let blocks: Vec<&str> =
             readme.split("```").filter_map(|block| block.strip_prefix("toml\n")).collect();
         assert!(!blocks.is_empty());
+
         let node = Node::start();
         for block in blocks {
             let manifest =
@@ -22,6 +23,7 @@ fn every_manifest_in_the_readme_deploys() {
             create_config_and_secrets(&node, &manifest.spec);
             let output = deploy(&node, block).unwrap();
             assert!(!output.contains("stores data in"), "{block}{output}");
+
             // As in "db.internal:5432" in a comment.
             for address in block
                 .split([' ', ',', '\n'])
@@ -59,6 +61,7 @@ fn stand_in(image: &str, spec: &AppSpec) -> Value {
             &format!("f={file}; busybox mkdir -p ${{f%/*}}; echo '#!/bin/sh' >$f; busybox chmod +x $f\n");
     }
     script += "exec httpd -f -p ${PORT:-8080} -h /www";
+
     let volumes = image.starts_with("postgres:").then(|| json!({"/var/lib/postgresql/data": {}}));
     json!({"Entrypoint": ["sh", "-c", script], "Env": ["PATH=/bin:/stubs"], "Volumes": volumes})
 }

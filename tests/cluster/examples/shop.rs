@@ -104,6 +104,7 @@ impl Registry {
         let config = json!({"version": "0.1", "http": {"addr": REGISTRY},
             "storage": {"filesystem": {"rootdirectory": dir.join("registry")}}});
         fs::write(dir.join("registry.yml"), config.to_string()).unwrap();
+
         let registry = Registry(
             on_node(&["docker-registry", "serve", "registry.yml"])
                 .stdout(Stdio::null())
@@ -112,10 +113,12 @@ impl Registry {
                 .unwrap(),
         );
         wait_for("the registry", SOON, || run(&mut on_node(&["curl", "-fsS", "--noproxy", "*", REGISTRY])));
+
         for (name, tag) in [("postgres", 17), ("redis", 7), ("shop", 1)] {
             let (from, to) = (format!("oci:layout:{name}"), format!("docker://{REGISTRY}/{name}:{tag}"));
             run(&mut on_node(&["skopeo", "copy", "--dest-tls-verify=false", &from, &to])).unwrap();
         }
+
         registry
     }
 }

@@ -128,6 +128,7 @@ fn servers_left_out_of_a_recovery_stop_although_they_form_a_majority() {
         others[0].wait_for("node ls", "m1 down");
         survivor.ok("recover --yes --data-dir d1");
         survivor.start("node run");
+
         for ousted in &mut others {
             assert_contains(&ousted.wait_for_exit(), "recovered or restored without it");
             assert!(!ousted.runs_containers());

@@ -68,11 +68,13 @@ impl Lab {
         let mut command = Command::new("unshare");
         command.args(["--net", "--uts", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]);
         command.args(["sh", "-c", "echo booted; sleep 900 & wait"]);
+
         let mut parent = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("unshare runs");
         std::io::Read::read_exact(parent.stdout.as_mut().expect("piped"), &mut [0; 7]).expect("it boots");
         let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", parent.id()));
         let init = children.expect("its children").trim().parse().expect("one child");
         let host = Host { lab: self, number, init, parent, node: None };
+
         shell(&format!(
             "ip link add v{number} type veth peer name eth0 netns {init}; ip link set v{number} master lab up"
         ));
@@ -81,6 +83,7 @@ impl Lab {
              ip link set lo up; ip link set eth0 address 02:00:00:00:00:0{number} up
              ip addr add 10.77.0.{number}/24 dev eth0; ip route add default via 10.77.0.254"
         ));
+
         host
     }
 
@@ -152,11 +155,13 @@ impl Host<'_> {
             "-ec",
             &format!("cd; {script}"),
         ]);
+
         command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("HOME", home);
         command.env("NODECTL", std::env::var_os("NODECTL_LAB_BINARY").unwrap_or(BINARY.into()));
         command
             .env("NODECTL_ADDR", format!("unix://{}/api.sock", self.data().display()))
             .stdin(Stdio::null());
+
         command
     }
 

@@ -59,6 +59,7 @@ fn nodes_that_advertise_ipv6_listen_on_it() {
         if !std::path::Path::new("/proc/sys/net/ipv6").exists() {
             return crate::skipped::skipped("needs IPv6");
         }
+
         let (mut server, mut worker) = (lab.boot(1), lab.boot(2));
         super::lab::shell("ip addr add fd77::fe/64 dev lab nodad");
         server.shell("ip addr add fd77::1/64 dev eth0 nodad");

@@ -100,6 +100,7 @@ fn disk_pressure_is_reported_and_frees_unneeded_images() {
         host.start("init");
         host.ok("image load image.tar");
         host.ok("image rm shop:1");
+
         // A restart ends the grace period of a freshly loaded image.
         host.stop();
         host.shell("fallocate -l $(($(stat -f -c '%a * %S' d1) - 8000000)) d1/ballast");
@@ -107,6 +108,7 @@ fn disk_pressure_is_reported_and_frees_unneeded_images() {
         host.wait_for("cluster status", "node m1 is low on disk space");
         wait_for_text("of unneeded images", || host.log());
         assert_eq!(host.shell("ls d1/images/manifests"), "");
+
         host.shell("rm d1/ballast");
         host.wait_for("events", "disk-pressure is resolved on node m1");
         host.stop();

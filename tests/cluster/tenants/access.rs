@@ -23,11 +23,13 @@ impl Caller {
             token(stage, &line.split_whitespace().collect::<Vec<_>>())
         };
         fs::create_dir(&home).unwrap();
+
         let ((token_id, token), (_, push_token)) = (create("operator"), create("push"));
         let caller = Self { home, token_id, token, push_token };
         caller
             .run(stage, &format!("login {} --token {}", stage.addresses()["node-1"], caller.token))
             .unwrap();
+
         caller
     }
 
@@ -54,6 +56,7 @@ impl Caller {
         let node = node.header("nodectl-tenant: billing");
         let json = node.header(&format!("Authorization: Bearer {}", self.token));
         let push = node.with(&["-u", &format!("ci:{}", self.push_token)]);
+
         let dashboard = self.dashboard(&node);
         let cli = |line: &str| self.run(stage, &format!("--tenant billing {line}")).is_ok();
         let passes = |status: u16| match status {
@@ -77,6 +80,7 @@ impl Caller {
             ),
             (false, passes(push.get("/git/billing/shop.git/info/refs?service=git-receive-pack").status)),
         ];
+
         let letters =
             |(reads, writes)| format!("{}{}", if reads { 'r' } else { '-' }, if writes { 'w' } else { '-' });
         surfaces.map(letters).join(" ")
@@ -123,6 +127,7 @@ fn deploys_and_rolls_back(stage: &Stage, ci: &Caller) {
     let archive = image::busybox(&ci.home, "shop:1", &command);
     ci.run(stage, &format!("image load {}", archive.display())).unwrap();
     ci.run(stage, "deploy --image shop:1 --port 8080").unwrap();
+
     let source = ci.home.join("shop");
     fs::create_dir(&source).unwrap();
     fs::write(source.join("Dockerfile"), "FROM shop:1\nENV BUILT=1\nEXPOSE 8080\n").unwrap();
@@ -130,6 +135,7 @@ fn deploys_and_rolls_back(stage: &Stage, ci: &Caller) {
     ci.run(stage, "rollback -a shop").unwrap();
     assert!(ci.run(stage, "logs shop").unwrap().contains("serving"));
     assert!(ci.run(stage, "cluster status").unwrap_err().contains("only for cluster administrators"));
+
     let refusal = ci.run(stage, "deploy --image shop:1 --name blog").unwrap_err();
     assert!(refusal.contains("app billing/blog"), "{refusal}");
 }
@@ -141,6 +147,7 @@ fn revocation_ends_streams(stage: &Stage, node: &Curl, ci: &Caller) {
     events.find("deployed");
     page.find("event: parts");
     stage.ok_at("node-1", &["token", "revoke", &ci.token_id]);
+
     let revoked_at = Instant::now();
     events.find("revoked");
     page.find("event: logout");

@@ -104,10 +104,12 @@ fn check_builds(at: &Workstation) {
     at.ok("as bob build prune");
     at.omits("as bob build -t blog:2; as bob image rm blog:2", "cached");
     at.prints("as ann build -t blog:1", "cached");
+
     for command in ["image inspect", "image save", "deploy --name blog --image"] {
         at.fails(&format!("as bob {command} {digest}"), "there is no image");
     }
     at.fails(&format!("echo FROM {digest} | as bob build -f -"), "there is no image");
+
     let task = at.word_after("as ann task ls -o json", "\"id\"");
     for user in ["bob", "ci"] {
         at.omits(&format!("as {user} task ls"), &task);
@@ -128,6 +130,7 @@ fn check_app_token(at: &Workstation) {
 fn check_registry(at: &Workstation) {
     at.ok("token push --tenant a --role viewer > ~/viewer; token push --tenant a --app shop > ~/pusher");
     at.ok("token push --tenant b > ~/other; token push > ~/root");
+
     let blob = at.word_after("oci viewer GET blog/manifests/1", "\"digest\"");
     for (request, status) in [
         (format!("viewer GET blog/blobs/{blob}"), 200),
@@ -144,6 +147,7 @@ fn check_registry(at: &Workstation) {
     ] {
         at.prints(&format!("oci {request}"), &format!("HTTP/1.1 {status}"));
     }
+
     at.omits("oci pusher GET _catalog", "blog");
     at.ok("oci pusher GET shop/manifests/nodectl-build | tail -n 1 > ~/manifest");
     at.prints("oci pusher PUT shop/manifests/2 --data-binary @$HOME/manifest -H Expect:", "HTTP/1.1 201");

@@ -21,6 +21,7 @@ impl Invariant for Avoided {
         else {
             return Ok(());
         };
+
         // The capacity in use on a node once the whole plan is carried out.
         let used_on = |id: NodeId| {
             let needs = changes.iter().filter_map(|change| match &change.kind {
@@ -31,6 +32,7 @@ impl Invariant for Avoided {
             });
             needs.fold(known.used_on(id), |used, need| used.saturating_add(need))
         };
+
         for instance in placed(before, after) {
             // The plan was made between these two times, and an avoidance may expire in between.
             let [earliest, latest] = [known.now, after.now]
@@ -38,6 +40,7 @@ impl Invariant for Avoided {
             if !(earliest.contains_key(&instance.node) && latest.contains_key(&instance.node)) {
                 continue;
             }
+
             let better = known.nodes.values().find(|node| {
                 let has_capacity =
                     node.capacity.saturating_sub(used_on(node.id)).covers(after.need_of(instance));
@@ -51,6 +54,7 @@ impl Invariant for Avoided {
                 ));
             }
         }
+
         Ok(())
     }
 }

@@ -20,6 +20,7 @@ impl Invariant for Capacity {
                 return Err(format!("{} holds {used:?} and has {:?}", node.name, node.capacity));
             }
         }
+
         let _ = world;
         Ok(())
     }

@@ -26,6 +26,7 @@ impl Invariant for Deadline {
         if !calm {
             return Ok(());
         }
+
         let now = world.cluster_now();
         let late = |d: &Deployment| {
             d.status == DeploymentStatus::Running

@@ -29,10 +29,12 @@ impl Invariant for Doubles {
                     && !i.superseded
                     && stays(i)
             });
+
             if let Some(double) = double {
                 return Err(format!("{} was placed as {} though {} is there", new.name(), new.id, double.id));
             }
         }
+
         let _ = world;
         Ok(())
     }

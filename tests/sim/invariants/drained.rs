@@ -24,6 +24,7 @@ impl Invariant for Drained {
                 node + 1
             ));
         }
+
         let _ = world;
         Ok(())
     }

@@ -45,6 +45,7 @@ impl Invariant for Exclusive {
                         ));
                     }
                 }
+
                 Ok(())
             }
             _ => Ok(()),

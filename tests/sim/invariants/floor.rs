@@ -23,6 +23,7 @@ impl Invariant for Floor {
         let entry = &world.log.entries[*index as usize - 1];
         // What it knew is what it is judged by: reports go on while a proposal is on its way.
         let Some(known) = &entry.planned_from else { return Ok(()) };
+
         let runs = |state: &ClusterState, id| state.instance(id).is_some_and(|i| i.desired == Desired::Run);
         let is_stopped = |i: &Instance| runs(before, i.id) && !runs(after, i.id);
         for key in &entry.outcome.touched.apps {
@@ -31,6 +32,7 @@ impl Invariant for Floor {
                 check_app(known, app, &is_stopped)?;
             }
         }
+
         Ok(())
     }
 }
@@ -42,6 +44,7 @@ fn check_app(known: &ClusterState, app: &App, is_stopped: &impl Fn(&Instance) ->
     if running.is_none() && app.split.is_some() {
         return Ok(());
     }
+
     // While a release is on trial the one before counts alone.
     let is_canary = running.is_some_and(|d| d.stage == Stage::Trial);
     let before = running.filter(|d| d.stage != Stage::Rollout).map(|d| d.previous);
@@ -51,6 +54,7 @@ fn check_app(known: &ClusterState, app: &App, is_stopped: &impl Fn(&Instance) ->
     if release.spec.deploy.strategy == Strategy::Recreate {
         return Ok(());
     }
+
     // What bears no second copy is stopped before its successor starts.
     for (name, spec) in release.spec.processes.iter().filter(|(_, spec)| !spec.stops_first()) {
         let ready: Vec<_> = known
@@ -58,6 +62,7 @@ fn check_app(known: &ClusterState, app: &App, is_stopped: &impl Fn(&Instance) ->
             .filter(|i| i.process == *name && i.is_ready() && is_up(known, i))
             .filter(|i| !is_canary || Some(i.release) == number)
             .collect();
+
         // One of two in the same place costs nothing: a node that was thought lost came back.
         // While a failed release is held, also one of each release.
         let same = |a: &Instance, b: &Instance| a.slot == b.slot && (is_held || a.release == b.release);
@@ -66,6 +71,7 @@ fn check_app(known: &ClusterState, app: &App, is_stopped: &impl Fn(&Instance) ->
         if lost == 0 {
             continue;
         }
+
         let has = (ready.len() - lost) as u32;
         let wanted = app.count(name, spec);
         let spare = release.spec.deploy.max_unavailable.of_rounded_down(wanted);
@@ -82,6 +88,7 @@ fn check_app(known: &ClusterState, app: &App, is_stopped: &impl Fn(&Instance) ->
             ));
         }
     }
+
     Ok(())
 }
 
@@ -109,6 +116,7 @@ fn served_before(state: &ClusterState, app: &App, name: &ProcessName) -> u32 {
         let release = state.release(&app.key, number)?;
         Some(app.count(name, release.spec.processes.get(name)?))
     };
+
     let new = state.instances_of(&app.key).filter(|i| {
         i.process == *name
             && i.release == deployment.release

@@ -34,6 +34,7 @@ impl Invariant for Gate {
             }
             _ => {}
         }
+
         Ok(())
     }
 }

@@ -18,6 +18,7 @@ impl Invariant for Observed {
         let Action::Observe { reports, .. } = &world.log.entries[*index as usize - 1].command.action else {
             return Ok(());
         };
+
         for report in reports {
             let (Some(old), Some(new)) = (before.instance(report.instance), after.instance(report.instance))
             else {
@@ -28,6 +29,7 @@ impl Invariant for Observed {
                 return Err(format!("{} fell from {:?} to {:?}", new.name(), old.observed, new.observed));
             }
         }
+
         Ok(())
     }
 }

@@ -25,6 +25,7 @@ impl Invariant for OneDeployment {
                 return Err(format!("{key} names {named:?} and {running:?} run"));
             }
         }
+
         Ok(())
     }
 }

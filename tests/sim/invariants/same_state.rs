@@ -18,10 +18,12 @@ impl Invariant for SameState {
             return Err(format!("node-{} came to another outcome at {index}", node + 1));
         }
         let Some(server) = &world.nodes[*node].server else { return Ok(()) };
+
         let newest = server.state.index == world.log.truth.index;
         if newest && index % 32 == 0 && server.state != world.log.truth {
             return Err(format!("node-{} has another state at {index}", node + 1));
         }
+
         Ok(())
     }
 }

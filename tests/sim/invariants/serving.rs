@@ -23,6 +23,7 @@ impl Invariant for Serving {
         let entry = &world.log.entries[*index as usize - 1];
         // What it knew is what it is judged by.
         let Some(known) = &entry.planned_from else { return Ok(()) };
+
         let runs = |state: &ClusterState, i: &Instance| {
             state.instance(i.id).is_some_and(|i| i.desired == Desired::Run)
         };
@@ -34,6 +35,7 @@ impl Invariant for Serving {
             check_parts(known, after, app, new)?;
             check_somebody_stays(known, app, |i| runs(before, i) && !runs(after, i))?;
         }
+
         Ok(())
     }
 }
@@ -54,6 +56,7 @@ fn check_parts(known: &ClusterState, after: &ClusterState, old: &App, new: &App)
             return Err(format!("{}: v{release} gets requests, and nothing of it is ready", old.key));
         }
     }
+
     Ok(())
 }
 
@@ -75,9 +78,11 @@ fn check_somebody_stays(
             return Ok(());
         }
     }
+
     let served: Vec<&Instance> = ready(known, app).filter(|i| i.process == web).collect();
     if !releases.is_empty() && !served.is_empty() && served.iter().all(|i| is_stopped(i)) {
         return Err(format!("{}: all {} that served were stopped", app.key, served.len()));
     }
+
     Ok(())
 }

@@ -29,6 +29,7 @@ impl Invariant for Uptested {
             }
             _ => {}
         }
+
         Ok(())
     }
 }

@@ -28,6 +28,7 @@ impl Invariant for Versions {
         if version < held {
             return Err(format!("node-{} went from {held:?} back to {version:?}", who + 1));
         }
+
         *held = *version;
         Ok(())
     }

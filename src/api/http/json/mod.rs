@@ -43,15 +43,18 @@ impl Api {
             static DOCUMENT: LazyLock<String> = LazyLock::new(|| openapi::document().to_string());
             return Ok(response::json(StatusCode::OK, DOCUMENT.clone()));
         }
+
         let found = find_method(path);
         let name = found.as_ref().map_or_else(
             |_| "Http/Json".to_owned(),
             |method| format!("{}/{}", method.parent_service().name(), method.name()),
         );
+
         let principal = self.principal(&request).await.inspect_err(|refusal| {
             let call = Call::anonymous(Origin::of(&request.extensions), &name);
             self.audit.record_refusal(&call, "", refusal.message());
         })?;
+
         let method = found?;
         let is_read_only = table::is_read_only(method.parent_service().full_name(), method.name());
         let mut messages = match request.method {
@@ -64,12 +67,15 @@ impl Api {
             }
             _ => return Err(Error::method_not_allowed(is_read_only)),
         };
+
         if let Some(id) = request.headers.get("last-event-id") {
             request::resume(&mut messages[0], id.to_str().unwrap_or("?"))?;
         }
+
         let follows =
             messages[0].get_field_by_name("follow").is_some_and(|value| value.as_bool() == Some(true));
         let framing = Framing::choose(header_text(&request, header::ACCEPT).unwrap_or_default(), follows);
+
         let is_stale = request.headers.get(STALE_KEY).is_some_and(|value| value == "true");
         let encoded = messages.iter().map(|message| message.encode_to_vec().into()).collect();
         let client = self.client_for(principal, &request).with_tenant(&tenant_of(&request, &messages[0]));
@@ -77,6 +83,7 @@ impl Api {
         if method.is_server_streaming() {
             return Ok(response::stream(method.output(), replies, framing));
         }
+
         let reply = replies.message().await?.ok_or_else(|| Status::internal("the service sent no reply"))?;
         Ok(response::json(StatusCode::OK, response::render(&method.output(), reply)?.json + "\n"))
     }
@@ -91,6 +98,7 @@ impl Api {
             let token = self.operator_token(presented_token(authorization)).await;
             return token.map(Principal::Token).map_err(Status::unauthenticated);
         }
+
         let is_browser =
             request.headers.contains_key(header::ORIGIN) || request.headers.contains_key("sec-fetch-site");
         match request.extensions.get::<Caller>() {
@@ -131,6 +139,7 @@ fn find_method(path: &str) -> Result<MethodDescriptor, Error> {
             names.join(", ")
         )));
     };
+
     let found = service.methods().find(|known| known.name().eq_ignore_ascii_case(method));
     found.ok_or_else(|| {
         let names: Vec<_> = service.methods().map(|known| known.name().to_owned()).collect();

@@ -20,9 +20,11 @@ pub(super) fn document() -> Value {
             );
         }
     }
+
     let error =
         json!({"type": "object", "properties": {"code": {"type": "string"}, "message": {"type": "string"}}});
     schemas.insert("Error".into(), json!({"type": "object", "properties": {"error": error}}));
+
     json!({
         "openapi": "3.1.0",
         "info": {"title": "nodectl", "version": env!("CARGO_PKG_VERSION")},
@@ -44,6 +46,7 @@ fn operations(method: &MethodDescriptor, schemas: &mut Schemas) -> Value {
     } else {
         json!({"description": "The reply.", "content": {"application/json": output}})
     };
+
     let error = json!({"application/json": {"schema": {"$ref": "#/components/schemas/Error"}}});
     let common = json!({
         "tags": [service.name()],
@@ -52,14 +55,17 @@ fn operations(method: &MethodDescriptor, schemas: &mut Schemas) -> Value {
     });
     let id = format!("{}_{}", service.name(), method.name());
     let body_type = if method.is_client_streaming() { "application/x-ndjson" } else { "application/json" };
+
     let mut item = json!({"post": common});
     item["post"]["operationId"] = json!(id);
     item["post"]["requestBody"]["content"][body_type]["schema"] = reference(&method.input(), schemas);
+
     if is_read_only(service.full_name(), method.name()) {
         item["get"] = common;
         item["get"]["operationId"] = json!(id + "_get");
         item["get"]["parameters"] = Value::Array(parameters("", &method.input(), schemas));
     }
+
     item
 }
 
@@ -73,6 +79,7 @@ fn parameters(prefix: &str, message: &MessageDescriptor, schemas: &mut Schemas) 
             _ => all.push(json!({"name": name, "in": "query", "schema": field_schema(&field, schemas)})),
         }
     }
+
     all
 }
 
@@ -90,6 +97,7 @@ fn reference(message: &MessageDescriptor, schemas: &mut Schemas) -> Value {
             json!({"type": "object", "description": description, "properties": properties}),
         );
     }
+
     json!({"$ref": format!("#/components/schemas/{name}")})
 }
 
@@ -102,6 +110,7 @@ fn field_schema(field: &FieldDescriptor, schemas: &mut Schemas) -> Value {
         kind if field.is_list() => json!({"type": "array", "items": kind_schema(kind, schemas)}),
         kind => kind_schema(kind, schemas),
     };
+
     let mut description = comment(&field.parent_file(), field.path());
     if let Some(oneof) = field.containing_oneof().filter(|oneof| !oneof.is_synthetic()) {
         let names: Vec<_> = oneof.fields().map(|field| field.name().to_owned()).collect();
@@ -110,6 +119,7 @@ fn field_schema(field: &FieldDescriptor, schemas: &mut Schemas) -> Value {
     if !description.is_empty() {
         schema["description"] = json!(description.trim());
     }
+
     schema
 }
 

@@ -30,6 +30,7 @@ pub(super) fn from_body(method: &MethodDescriptor, body: &[u8]) -> Result<Vec<Dy
     if depth(body) > DEPTH_MAX {
         return Err(Error::invalid(format!("the body is nested more than {DEPTH_MAX} levels deep")));
     }
+
     let input = method.input();
     let mut parser = serde_json::Deserializer::from_slice(body);
     let mut messages = Vec::new();
@@ -43,6 +44,7 @@ pub(super) fn from_body(method: &MethodDescriptor, body: &[u8]) -> Result<Vec<Dy
         let message = DynamicMessage::deserialize(input.clone(), &mut parser);
         messages.push(message.map_err(|error| invalid(&input, &error.to_string()))?);
     }
+
     if messages.is_empty() {
         messages.push(DynamicMessage::new(input));
     }
@@ -67,6 +69,7 @@ pub(super) fn from_query(input: &MessageDescriptor, query: &str) -> Result<Dynam
             leaf = Some(field);
         }
         let Some(field) = leaf else { continue };
+
         let value = match (field.kind(), &*text) {
             (Kind::Bool, "" | "1" | "true") => json!(true),
             (Kind::Bool, "0" | "false") => json!(false),
@@ -76,12 +79,14 @@ pub(super) fn from_query(input: &MessageDescriptor, query: &str) -> Result<Dynam
             // The JSON mapping accepts numbers as strings.
             _ => json!(text),
         };
+
         match object {
             Json::Array(list) => list.push(value),
             _ if field.is_list() => *object = json!([value]),
             _ => *object = value,
         }
     }
+
     let text = root.to_string();
     DynamicMessage::deserialize(input.clone(), &mut serde_json::Deserializer::from_slice(text.as_bytes()))
         .map_err(|error| invalid(input, &error.to_string()))
@@ -124,5 +129,6 @@ fn depth(json: &[u8]) -> usize {
         }
         deepest = deepest.max(current);
     }
+
     deepest
 }

@@ -71,6 +71,7 @@ impl From<Status> for Error {
             Code::DeadlineExceeded => (StatusCode::GATEWAY_TIMEOUT, "DEADLINE_EXCEEDED"),
             _ => (StatusCode::INTERNAL_SERVER_ERROR, "INTERNAL"),
         };
+
         Self { http, code, message: status.message().to_owned(), allow: None }
     }
 }
@@ -116,6 +117,7 @@ pub(super) fn render(output: &MessageDescriptor, encoded: Bytes) -> Result<Rende
     message
         .serialize_with_options(&mut serde_json::Serializer::new(&mut json), &options)
         .map_err(|error| Status::internal(error.to_string()))?;
+
     let index = message.get_field_by_name("index").and_then(|value| value.as_u64());
     let sub = message.get_field_by_name("sub").and_then(|value| value.as_u32());
     let id = index.zip(sub).map(|(index, sub)| format!("{index}-{sub}"));
@@ -145,6 +147,7 @@ pub(super) fn stream(
         };
         Some((text, Some((output, replies))))
     });
+
     let frames = texts.filter(|text| std::future::ready(!text.is_empty()));
     let frames = frames.map(|text| Ok::<_, Status>(Frame::data(Bytes::from(text))));
     let content_type = if framing == Framing::Events { "text/event-stream" } else { "application/x-ndjson" };

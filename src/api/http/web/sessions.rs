@@ -25,6 +25,7 @@ impl TokenSessions {
 
     async fn record_login(&self, request: &Parts, token: &Result<Arc<Token>, &str>) {
         const METHOD: &str = "Dashboard/Login";
+
         let origin = Origin::of(&request.extensions);
         let token = match token {
             Ok(token) => token.clone(),
@@ -32,6 +33,7 @@ impl TokenSessions {
                 return self.api.audit.record_refusal(&Call::anonymous(origin, METHOD), "", reason);
             }
         };
+
         // The rule decides whether the entry belongs to a tenant.
         let requires =
             if token.grant.is_some() { Requirement::Authenticated } else { Requirement::Administrator };
@@ -78,10 +80,12 @@ impl Sessions for TokenSessions {
             let client = self.api.client_for(Principal::Connection(Caller::Local), request);
             return Some(Viewer { name: crate::OPERATOR.to_owned(), client });
         }
+
         let (id, rest) = cookie.split_once('.')?;
         let (expires_at_ms, mac) = rest.split_once('.')?;
         let expires_at_ms: u64 = expires_at_ms.parse().ok()?;
         let token = self.api.store.view().state.tokens.get(id)?.clone();
+
         // Hashes compare in constant time.
         let is_authentic = self.mac(&token, expires_at_ms, host)? == blake3::Hash::from_hex(mac).ok()?;
         let principal = Principal::Token(token);

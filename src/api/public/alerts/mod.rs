@@ -29,11 +29,13 @@ impl v1::alerts_server::Alerts for Api {
             "" => None,
             name => Some(&scope.app(&state, name)?.key),
         };
+
         let mut records = Records::of(&state);
         if let Some(created) = state.tenant_created_at(&scope.tenant) {
             // Older alerts belong to a removed tenant of the same name.
             records.alerts.retain(|_, alert| alert.is_firing() || alert.started_ms >= created.unix_ms);
         }
+
         Ok(Response::new(list(&records, &scope, app, request.all, self.store.now())))
     }
 
@@ -96,12 +98,14 @@ fn list(records: &Records, scope: &Scope, app: Option<&AppKey>, all: bool, now: 
     alerts.sort_by_key(|alert| {
         (!alert.is_firing(), alert.covered_by.is_some(), !alert.is_critical, alert.started_ms)
     });
+
     let silences = records.silences.iter().filter(|(_, silence)| {
         silence.ends_ms > now.unix_ms
             && silences::is_permitted(scope, silence, Role::Viewer)
             && (app.is_none() || silence.app.is_none() || silence.app.as_ref() == app)
             && app.zip(silence.tenant.as_ref()).is_none_or(|(app, tenant)| app.tenant == *tenant)
     });
+
     let receivers = records.receivers.values().filter(|receiver| receiver.takes_alerts());
     v1::AlertList {
         alerts: alerts.iter().take(LISTED_MAX).map(|alert| to_wire(records, scope, alert, now)).collect(),
@@ -159,6 +163,7 @@ pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -
             Kind::from_name(&alert.rule).is_some() && alert.app.is_none() && alert.subject == name.as_str()
         }
     };
+
     let line = |alert: &Alert| {
         let cause = alert.covered_by.as_ref().and_then(|id| records.alerts.get(id));
         let notified: Vec<&str> = alert.deliveries.keys().map(String::as_str).collect();
@@ -172,10 +177,12 @@ pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -
             }
             _ => "no receiver takes it".to_owned(),
         };
+
         let runbook =
             if alert.runbook.is_empty() { String::new() } else { format!("; runbook: {}", alert.runbook) };
         format!("alert {} is firing: {} ({delivery}){runbook}", alert.rule, alert.summary)
     };
+
     records
         .alerts
         .values()
@@ -200,13 +207,16 @@ mod tests {
             app: AppName::new(app).unwrap(),
         };
         let (shop, blog, other) = (key("red", "shop"), key("red", "blog"), key("blue", "shop"));
+
         let mut records = Records::default();
         for app in [Some(&shop), Some(&blog), Some(&other), None] {
             let alert = Alert::new("oom", app, app.map_or("node-1", |key| key.app.as_str()), "");
             records.alerts.insert(alert.id.clone(), Arc::new(alert));
         }
+
         let silence = Silence { tenant: Some(other.tenant.clone()), ends_ms: 2, ..Silence::default() };
         records.silences.insert("s".into(), silence);
+
         let listed = |tenant: &TenantName, rights| {
             let list =
                 list(&records, &Scope::new(tenant.clone(), rights), None, false, Timestamp::from_unix_ms(1));
@@ -215,6 +225,7 @@ mod tests {
             lines.sort();
             (lines.join(", "), list.silences.len())
         };
+
         let member =
             |app| Rights::Member(vec![Grant { tenant: shop.tenant.clone(), role: Role::Owner, app }]);
         assert_eq!(listed(&shop.tenant, member(None)), ("blog firing, shop firing".into(), 0));

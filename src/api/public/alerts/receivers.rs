@@ -21,11 +21,13 @@ impl Api {
         let name = request.name.clone();
         AppName::new(&name)
             .map_err(|error| Fault::Invalid(NameError { kind: "receiver", ..error }.to_string()))?;
+
         let (receiver, endpoint) = parse(request).map_err(Fault::Invalid)?;
         let records = Records::of(&self.view(false).await?.state);
         if records.receivers.len() >= RECEIVERS_MAX && !records.receivers.contains_key(&name) {
             return Err(Fault::Invalid(format!("the limit is {RECEIVERS_MAX} receivers: remove one first")));
         }
+
         let write =
             SettingWrite::json(format!("{RECEIVERS}{name}"), &receiver).with_secret(endpoint.to_secret());
         self.write_settings(vec![write]).await?;
@@ -59,9 +61,11 @@ fn parse(request: v1::SetAlertReceiverRequest) -> Result<(Receiver, Endpoint), S
         ca_pem,
         ..
     } = request;
+
     let (url, password) = (Zeroizing::new(url), Zeroizing::new(password));
     let kind = Kind::ALL.into_iter().find(|known| known.as_str() == kind);
     let kind = kind.ok_or("the kind of a receiver must be webhook, slack, email or heartbeat")?;
+
     let tls = match tls.as_str() {
         "" => None,
         "starttls" => Some(SmtpTls::Starttls),
@@ -69,6 +73,7 @@ fn parse(request: v1::SetAlertReceiverRequest) -> Result<(Receiver, Endpoint), S
         "none" => Some(SmtpTls::Plain),
         other => return Err(format!("invalid TLS mode {other:?}: use starttls, tls or none")),
     };
+
     let endpoint = Endpoint::new(kind, &url, &password)?;
     let receiver = Receiver { version: 0, kind, teams, critical_only, interval_ms, from, to, tls, ca_pem };
     Ok((receiver.validate(&endpoint)?, endpoint))

@@ -45,17 +45,20 @@ impl Api {
                 "the reason must be one line of at most {REASON_BYTES_MAX} bytes"
             )));
         }
+
         let state = self.view(false).await?.state;
         let records = Records::of(&state);
         if records.silences.len() >= SILENCES_MAX {
             return Err(Fault::Invalid(format!("the limit is {SILENCES_MAX} silences: end one first")));
         }
+
         let of_tenant = records.silences.values().filter(|silence| tenant_of(silence) == Some(&scope.tenant));
         if !scope.is_cluster() && of_tenant.count() >= TENANT_SILENCES_MAX {
             return Err(Fault::Invalid(format!(
                 "the limit is {TENANT_SILENCES_MAX} silences for a tenant: end one first"
             )));
         }
+
         let created_ms = self.store.now().unix_ms;
         let silence = Silence {
             created_ms,
@@ -67,6 +70,7 @@ impl Api {
         if !is_permitted(&scope, &silence, Role::Deployer) {
             return Err(Fault::Denied("your access is limited to one app: name it in the silence".into()));
         }
+
         let id = hex::encode(clock::random_bytes::<4>());
         let description = format!(
             "was set by {} and lasts {}",
@@ -76,6 +80,7 @@ impl Api {
         let changes = vec![SettingChange::json(format!("{SILENCES}{id}"), &silence).if_version(0)];
         let action = Action::Record { changes, notices: vec![silence.notice(&id, &description)] };
         self.store.propose(&silence.created_by, action).await?;
+
         Ok(to_wire(&records, &scope, &id, &silence))
     }
 
@@ -149,6 +154,7 @@ fn matcher(
         };
         return Err(Fault::Invalid(format!("there is no rule {rule}: {hint}")));
     }
+
     let id = if alert_id.is_empty() { subject } else { alert_id };
     let mut alerts = records.alerts.values().filter(|alert| {
         id.len() >= ID_PREFIX_MIN && alert.id.starts_with(id.as_str()) && is_visible(scope, alert)
@@ -166,6 +172,7 @@ fn matcher(
         }
         _ => {}
     }
+
     let (app, subject) = match (app.as_str(), subject.as_str()) {
         ("", "") => (None, String::new()),
         ("", subject) => resolve(state, scope, subject, rule)?,
@@ -191,12 +198,14 @@ fn resolve(
     if !scope.is_cluster() {
         return resolve_in_app(state, scope, text, None);
     }
+
     let key = AppName::new(text).ok().map(|app| AppKey { tenant: scope.tenant.clone(), app });
     let app = key.filter(|key| state.app(key).is_some());
     let keys = [manual_key(text), acme_key(text), format!("{RECEIVERS}{text}")];
     let is_of_cluster =
         state.nodes.values().any(|node| node.name.as_str() == text || node.zone.as_str() == text)
             || keys.iter().any(|key| state.setting(key).is_some());
+
     let is_app_rule = APP_RULES.contains(&rule)
         || matches!(
             Kind::from_name(rule),

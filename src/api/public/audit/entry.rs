@@ -23,6 +23,7 @@ pub(super) fn describe(call: &Call, subject: &Subject) -> AuditEntry {
     if let Some(tenant) = tenant.as_ref().filter(|tenant| !is_admitted && !tenant.is_default()) {
         detail = format!("tenant={tenant} {detail}");
     }
+
     let presented_token = subject.token.as_ref().map(|id| format!("token {id}"));
     AuditEntry {
         user: clean(subject.user.as_ref().unwrap_or(&call.name), NAME_BYTES_MAX),
@@ -82,6 +83,7 @@ pub(super) fn with_error(entry: AuditEntry, error: &Status) -> AuditEntry {
         Code::ResourceExhausted | Code::OutOfRange => (AuditOutcome::Failed, "limit exceeded"),
         _ => (AuditOutcome::Failed, "internal error"),
     };
+
     AuditEntry { outcome, reason: clean(reason, TEXT_BYTES_MAX), ..entry }
 }
 

@@ -44,16 +44,19 @@ impl v1::audit_server::Audit for Api {
         if request.all_tenants && !auth::is_administrator() {
             return Err(Fault::Denied("only an administrator may read the log of all tenants".into()).into());
         }
+
         let names_tenant = has_tenant_metadata || !request.tenant.is_empty();
         let is_whole_cluster = auth::is_administrator() && (request.all_tenants || !names_tenant);
         let tenant = if is_whole_cluster { None } else { Some(crate::tenant(&request.tenant)?) };
         let state = self.view(request.stale).await?.state;
         state.require_level(LEVEL_2, "the audit log").map_err(Fault::from)?;
+
         let mut since = Timestamp::from_unix_ms(request.since_ms.unwrap_or(0));
         if let Some(tenant) = &tenant {
             // Older entries are those of a removed tenant with the same name.
             since = since.max(state.tenant_created_at(tenant).unwrap_or_default());
         }
+
         let query = AuditQuery {
             tenant,
             since,
@@ -62,10 +65,12 @@ impl v1::audit_server::Audit for Api {
             app: request.app,
             only_refusals: request.refused,
         };
+
         let limit = if request.limit == 0 { PAGE_DEFAULT } else { PAGE_MAX.min(request.limit as usize) };
         let mut found = state.audit.find(&query, limit + 1);
         let has_more = found.len() > limit;
         found.truncate(limit);
+
         let last = found.last().filter(|_| has_more);
         Ok(Response::new(v1::ListAuditReply {
             next_page_token: last

@@ -73,11 +73,13 @@ impl Recorder {
         if !is_recorded(&call.method, call.rule.is_read_only) {
             return self.record_if_denied(call, handle(request).await);
         }
+
         let (parts, body) = request.into_parts();
         let (message, body) = peek(body).await;
         let subject =
             subject::of_request(&call.method, &message, &self.store.view().state).unwrap_or_default();
         drop(message);
+
         let response = handle(Request::from_parts(parts, body));
         let has_role = call.rule.requires != Requirement::Authenticated
             && entry::is_admitted(call, &subject)
@@ -151,6 +153,7 @@ impl Recorder {
             }
             return response;
         }
+
         if !is_stored {
             let receipt = receipt.unwrap_or_else(|| self.writer.submit(entry.clone()));
             self.wait(receipt, wait_limit(&entry.method)).await;
@@ -158,6 +161,7 @@ impl Recorder {
         if SESSIONS.contains(&entry.method.as_str()) {
             return response;
         }
+
         // A stream reports its failure in the trailers.
         let writer = self.writer.clone();
         response.map(move |body| {
@@ -177,6 +181,7 @@ impl Recorder {
         if subject.token.is_some() {
             entry.tenant = TenantName::new(&subject.tenant).ok();
         }
+
         let (response, is_stored) = self.offer(&entry, response).await;
         if is_stored {
             return self.observe_stored(entry, response);
@@ -189,6 +194,7 @@ impl Recorder {
             self.writer.count_refusal(failure);
             return response;
         }
+
         self.observe_change(entry, Box::pin(std::future::ready(response))).await
     }
 
@@ -247,6 +253,7 @@ async fn peek(body: Body) -> (Bytes, Body) {
         let length = start.get(1..)?.first_chunk::<4>()?;
         Some(GRPC_HEADER_BYTES + u32::from_be_bytes(*length) as usize)
     };
+
     let is_awaited =
         |end: usize, received: usize| received < end && end <= GRPC_HEADER_BYTES + MESSAGE_BYTES_MAX;
     while other_frame.is_none() && end_of_message(&start).is_none_or(|end| is_awaited(end, start.len())) {
@@ -257,6 +264,7 @@ async fn peek(body: Body) -> (Bytes, Body) {
             None => break,
         }
     }
+
     let start = start.freeze();
     let end = end_of_message(&start).filter(|end| *end <= start.len());
     let message = end.map(|end| start.slice(GRPC_HEADER_BYTES..end)).unwrap_or_default();

@@ -33,6 +33,7 @@ impl Refusals {
             self.groups.clear();
         }
         self.has_unwritten = true;
+
         let group = self.groups.entry((entry.tenant.clone(), entry.credential.is_empty())).or_default();
         let equal = group.iter().position(|known| is_repeat(&known.entry, &entry));
         match equal.or((group.len() > DISTINCT_MAX).then_some(DISTINCT_MAX)) {

@@ -99,6 +99,7 @@ fn of_deploy(request: v1::DeployRequest) -> Subject {
         app: String,
         image: String,
     }
+
     let (app, image) = match request.source {
         Some(Source::Manifest(source)) => {
             let text = match request.environment.as_str() {
@@ -115,6 +116,7 @@ fn of_deploy(request: v1::DeployRequest) -> Subject {
         }
         None => Default::default(),
     };
+
     in_app(request.tenant, app).with(without_credentials(&image)).with(flag("forced", request.force))
 }
 
@@ -137,6 +139,7 @@ fn of_commands(method: &str, message: &Bytes) -> Option<Subject> {
                 Some(Work::Build(build)) => named(String::new(), build.tags.join(" ")).with("build"),
                 None => Subject::default(),
             };
+
             Subject { tenant: start.tenant, ..subject }
         }
         "Tasks/Cancel" => decode(message).map(|it: v1::TaskRequest| named(it.tenant, it.id))?,

@@ -63,12 +63,14 @@ fn audit_entry_omits_values_arguments_and_tokens() {
         let start = v1::ExecStart { target: "shop/web.1".into(), command, ..Default::default() };
         v1::ExecInput { input: Some(v1::exec_input::Input::Start(start)) }.encode_to_vec()
     };
+
     let config = v1::ChangeConfigRequest {
         set: [("A".to_owned(), SECRET.to_owned())].into(),
         unset: vec![format!("B={SECRET}")],
         ..Default::default()
     };
     let secret = v1::SetSecretRequest { name: "key".into(), value: SECRET.into(), ..Default::default() };
+
     let login = v1::RegistryLoginRequest {
         host: format!("ann:{SECRET}@example.com"),
         password: SECRET.into(),
@@ -151,10 +153,12 @@ async fn audit_entries_wait_for_the_feature_level_and_a_leader() {
     world.store.change(|state| state.feature_level = 1);
     world.deploy(MANIFEST).await.unwrap();
     assert!(lines(&world).is_empty());
+
     world.store.is_leaderless.store(true, Relaxed);
     world.store.change(|state| state.feature_level = LEVEL_2);
     assert_eq!(world.apps().stop(stop("shop")).await.unwrap_err().code(), Code::Unavailable);
     assert!(lines(&world).is_empty());
+
     world.store.is_leaderless.store(false, Relaxed);
     let expected = ["Apps/Deploy shop shop Ok", "Apps/Stop shop  Unknown the cluster was unavailable"];
     wait_for_lines(&world, &expected).await;

@@ -72,10 +72,12 @@ impl Api {
                     .into(),
             )
         })?;
+
         let (node, at) = (self.own_name(&view.state), self.store.now());
         if request.with_volumes {
             reachable_volumes(&view.state).try_for_each(|record| check_readable(&view.state, record))?;
         }
+
         let api = self.clone();
         let (report_sender, report) = tokio::sync::oneshot::channel();
         let pieces = pipe::produce(move |out| {
@@ -83,6 +85,7 @@ impl Api {
             if !with_images && !with_volumes {
                 return write_backup(out, &view, &keys, to, &node, at).map(drop);
             }
+
             let header = v1::BackupHeader { with_images, with_volumes, ..header(&view.state, &node, at) };
             let body = |body: &mut dyn Write| {
                 sections::write(body, sections::STATE, |mut section| write_view(&mut section, &view))?;
@@ -94,8 +97,10 @@ impl Api {
                 }
                 Ok(())
             };
+
             backup::write(out, Recipient(to), header, &sealed_keys(&keys), body).map(drop)
         });
+
         let pieces =
             pieces.map_err(|error| Status::failed_precondition(format!("the backup failed: {error}")));
         let last = stream::once(report).filter_map(|report| {
@@ -174,6 +179,7 @@ impl Api {
         let mut images: BTreeMap<_, _> =
             current.chain(running).map(|release| (&release.image, &release.image_name)).collect();
         images.extend(state.images.iter().map(|((_, name), image)| (&image.digest, name)));
+
         let mut written = BTreeSet::new();
         for (image, name) in images {
             let blobs = tokio::runtime::Handle::current().block_on(self.host.image_blobs(image));
@@ -185,6 +191,7 @@ impl Api {
                 }
             }
         }
+
         Ok(())
     }
 

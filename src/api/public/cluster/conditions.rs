@@ -38,11 +38,13 @@ impl Api {
                 .filter(|node| node.raft_id.is_some_and(|id| missing.contains(&id)))
                 .map(|node| node.id),
         );
+
         for id in silent {
             if let Some(node) = state.nodes.get_mut(&id) {
                 Arc::make_mut(node).status = NodeStatus::Down;
             }
         }
+
         Some(Condition::quorum_lost(state, &missing, voters.len()))
     }
 
@@ -57,11 +59,13 @@ impl Api {
                 "a finding is one line of at most {FINDING_BYTES_MAX} bytes"
             )));
         }
+
         if member(&self.view(false).await?.state, node)?.findings_by(observer) != findings {
             self.store
                 .propose("node", Action::Maintain(Maintenance::SetFindings { node, observer, findings }))
                 .await?;
         }
+
         Ok(())
     }
 
@@ -79,11 +83,13 @@ impl Api {
         };
         let text = probe::unreachable_at(&closed);
         let warning = Condition::of_node(Kind::NodeUnreachable, node, &text).to_string();
+
         if let Err(error) =
             self.record_findings(node.id, Observer::Leader, [(Kind::NodeUnreachable, text)].into()).await
         {
             tracing::debug!(%error, "could not record that a new node is unreachable");
         }
+
         Some(warning)
     }
 }

@@ -33,6 +33,7 @@ impl v1::events_server::Events for Api {
         if let Some(only) = &only {
             auth::check_app(&AppKey { tenant: tenant.clone(), app: only.app.clone() })?;
         }
+
         let place = EventCursor { index: request.after_index, sub: request.after_sub };
         let mut reader = Reader { tenant, only, place, is_first: true };
         if !request.follow {
@@ -40,6 +41,7 @@ impl v1::events_server::Events for Api {
             let batches = std::iter::from_fn(move || reader.next(&view, true)).map(Ok);
             return Ok(Response::new(self.until_stopped(futures_util::stream::iter(batches))));
         }
+
         let watch = self.store.watch();
         Ok(Response::new(self.until_stopped(follow(reader, watch))))
     }
@@ -96,6 +98,7 @@ impl Reader {
         let mut batch = v1::EventBatch { gap, ..v1::EventBatch::default() };
         let mut bytes = 0;
         let mut is_full = false;
+
         // The ring may still have the events of a removed tenant of the same name.
         let since = view.state.tenant_created_at(&self.tenant).filter(|_| !auth::is_administrator());
         for event in view.events.after(self.place.index, self.place.sub) {
@@ -110,11 +113,13 @@ impl Reader {
                 batch.events.push(message);
             }
         }
+
         // Advance to the view's index, even if the latest log entries produced no events.
         if !is_full && self.place.index < view.state.index {
             self.place = EventCursor { index: view.state.index, sub: u32::MAX };
         }
         (batch.index, batch.sub) = (self.place.index, self.place.sub);
+
         let first = std::mem::take(&mut self.is_first);
         (!batch.events.is_empty() || batch.gap || (always && first)).then_some(batch)
     }
@@ -133,6 +138,7 @@ impl Reader {
         if app.app != only.app {
             return false;
         }
+
         // An app's own events name the app; an instance's name the instance.
         match Target::parse(&event.target) {
             Ok(of) => {

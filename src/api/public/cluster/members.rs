@@ -86,6 +86,7 @@ impl Api {
         let gate = self.gatekeeper()?;
         let secret_hash = hash_of_secret(&message.secret);
         self.check_token(&message.token_id, &secret_hash).await?;
+
         // Derive the id from the certificate request, which is as random as its key. A node that missed the
         // response retries with the same request and gets the same id.
         let hash = hash_of_secret(&message.certificate_request);
@@ -93,18 +94,22 @@ impl Api {
         let mut facts = message.facts.ok_or_else(|| Fault::Invalid("node facts are missing".into()))?;
         facts.id = id.to_string();
         facts.raft_id = None;
+
         let mut facts = NodeFacts::try_from(facts).map_err(|error| Fault::Invalid(error.to_string()))?;
         let requested_role = v1::Wish::try_from(message.wish)
             .map_err(|_| Fault::Invalid("unknown role in field `wish`".into()))?
             .into();
+
         // Validate the certificate request first, so that an invalid one does not use up the token.
         let identity = Identity { cluster: self.cluster_id(), role: Role::Worker, id: id.0 };
         gate.authority
             .issue(&message.certificate_request, identity, self.store.now(), gate.node_life)
             .map_err(|error| Fault::Invalid(error.to_string()))?;
+
         let state = self.view(false).await?.state;
         facts.name =
             crate::peer::identity::joining_name(&state, &facts, message.replace, message.may_rename)?;
+
         let is_retry = state.nodes.contains_key(&id);
         let stranded = if is_retry { Vec::new() } else { volume_warnings::stranded(&state, &facts.name) };
         let action = Action::Join {
@@ -117,6 +122,7 @@ impl Api {
         let Reply::Joined { node, raft_id } = self.store.propose("join", action).await? else {
             return Err(Fault::Internal("unexpected reply from the store to a join".into()));
         };
+
         let role = if raft_id.is_some() { Role::Server } else { Role::Worker };
         let identity = Identity { role, ..identity };
         let certificate = gate
@@ -128,10 +134,12 @@ impl Api {
         let known = known.ok_or_else(|| {
             Fault::Internal("the join was accepted but has not reached this server yet".into())
         })?;
+
         let warning = if message.is_listening { self.check_joiner(&state, known).await } else { None };
         let keys =
             raft_id.is_some().then(|| (gate.authority.key_der().to_vec(), gate.cluster_key.0.to_vec()));
         let (authority_key, cluster_key) = keys.unwrap_or_default();
+
         Ok(v1::JoinReply {
             node_id: node.to_string(),
             name: known.name.to_string(),
@@ -151,6 +159,7 @@ impl Api {
         let gate = self.gatekeeper()?;
         let secret_hash = hash_of_secret(&message.secret);
         self.check_token(&message.token_id, &secret_hash).await?;
+
         let operator = clock::random_u128();
         let state = self.store.view().state;
         let is_cluster_wide = state.tokens.get(&message.token_id).is_some_and(|token| token.grant.is_none());
@@ -160,10 +169,12 @@ impl Api {
             .authority
             .issue(&message.certificate_request, identity, self.store.now(), gate.operator_life)
             .map_err(|error| Fault::Invalid(error.to_string()))?;
+
         let name: String = message.name.chars().filter(|c| !c.is_control()).take(64).collect();
         let name = if name.is_empty() { "operator".to_owned() } else { name };
         let action = Action::Login { token: message.token_id, secret_hash, operator, name: name.clone() };
         self.store.propose(&name, action).await?;
+
         Ok(v1::LoginReply {
             certificate: Bytes::copy_from_slice(&certificate),
             authority: Bytes::copy_from_slice(gate.authority.certificate()),
@@ -176,6 +187,7 @@ impl Api {
         let Caller::Member(peer) = caller else {
             return Err(Fault::Denied("only members have certificates".into()));
         };
+
         let state = self.view(false).await?.state;
         let member = peer.identity;
         if !is_member(&state, &member) {
@@ -183,6 +195,7 @@ impl Api {
                 "you are no longer a member of the cluster: join or log in again".into(),
             ));
         }
+
         let (role, lifetime) = match member.role {
             Role::Operator | Role::User if message.proxy => {
                 return Err(Fault::Denied("an operator has no proxy".into()));
@@ -191,6 +204,7 @@ impl Api {
             _ if message.proxy => (Role::Proxy, gate.node_life),
             role => (role, gate.node_life),
         };
+
         let identity = Identity { role, ..member };
         let certificate = gate
             .authority

@@ -44,6 +44,7 @@ impl Api {
             self.audit.record_refusal(&call, "", &fault.to_string());
             return plain(StatusCode::FORBIDDEN, format!("{fault}\n"));
         }
+
         match self.metrics_of(&query(request, "node").unwrap_or_default()).await {
             Ok(text) => {
                 let mut page = plain(StatusCode::OK, text);

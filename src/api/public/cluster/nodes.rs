@@ -34,6 +34,7 @@ impl v1::nodes_server::Nodes for Api {
         if request.cordoned.is_none() && request.draining.is_none() {
             return Err(Fault::Invalid("specify cordoned or draining".into()).into());
         }
+
         let view = self.view(false).await?;
         let node = find(&view.state, &request.node)?.id;
         let action = Action::SetNodeMode {
@@ -45,6 +46,7 @@ impl v1::nodes_server::Nodes for Api {
                 .map(|s| self.store.now().saturating_add(std::time::Duration::from_secs(s))),
             drain_parallel: request.drain_parallel,
         };
+
         let reply = self.store.propose(&self.by(), action).await.map_err(Fault::from)?;
         let staying = match request.draining {
             Some(true) => self.staying(node).await?,
@@ -63,6 +65,7 @@ impl v1::nodes_server::Nodes for Api {
                 Fault::Invalid("specify a label: disk=ssd to set it, or disk- to remove it".into()).into()
             );
         }
+
         for key in request.set.keys() {
             let problem = match Attribute::parse(key) {
                 Ok(Attribute::Label(_)) => continue,
@@ -71,13 +74,16 @@ impl v1::nodes_server::Nodes for Api {
             };
             return Err(Fault::Invalid(format!("{key:?} {problem}")).into());
         }
+
         if request.set.len() > 64 {
             return Err(Fault::Invalid("a node can have at most 64 labels".into()).into());
         }
+
         let view = self.view(false).await?;
         let node = find(&view.state, &request.node)?.id;
         let action = Action::LabelNode { node, set: request.set, remove: request.remove };
         self.store.propose(&self.by(), action).await.map_err(Fault::from)?;
+
         let labels = self.store.view().state.nodes.get(&node).map(|node| node.labels.clone());
         Ok(Response::new(v1::LabelNodeReply { labels: labels.unwrap_or_default() }))
     }
@@ -110,6 +116,7 @@ impl v1::cluster_server::Cluster for Api {
                 ..v1::ClusterStatusReply::default()
             }));
         }
+
         let unconfirmed = self.store.read().await.err().map(|error| error.to_string());
         let View { mut state, .. } = self.store.view();
         let lost_quorum = if unconfirmed.is_some() { self.check_quorum(&mut state).await } else { None };
@@ -120,9 +127,11 @@ impl v1::cluster_server::Cluster for Api {
             .collect();
         let leader = self.store.leader();
         let named = leader.raft_id.and_then(|id| state.nodes.values().find(|node| node.raft_id == Some(id)));
+
         let survives = if unconfirmed.is_none() { self.survives(&state).await } else { None };
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         let (instances, instances_ready) = explain::totals(&state);
+
         Ok(Response::new(v1::ClusterStatusReply {
             cluster_id: format!("{:032x}", state.cluster_id),
             term: leader.term,
@@ -195,6 +204,7 @@ impl Api {
         let ages = self.ages().await;
         let mut nodes: Vec<_> = state.nodes.values().collect();
         nodes.sort_by(|one, other| one.name.cmp(&other.name));
+
         nodes
             .into_iter()
             .map(|node| v1::NodeView {
@@ -219,10 +229,12 @@ pub(crate) fn find<'a>(state: &'a ClusterState, text: &str) -> Result<&'a Arc<No
     if let Some(node) = state.nodes.values().find(|node| node.name.as_str() == text) {
         return Ok(node);
     }
+
     let id = Some(text).filter(|text| text.len() == 32).and_then(|text| text.parse::<NodeId>().ok());
     if let Some(node) = id.and_then(|id| state.nodes.get(&id)) {
         return Ok(node);
     }
+
     let names = state.nodes.values().map(|node| node.name.as_str());
     let hint = match nearest(text, names) {
         Some(suggestion) => format!("did you mean {suggestion}?"),

@@ -61,11 +61,13 @@ impl v1::rebalancer_server::Rebalancer for Api {
         if !(1..=PARALLEL_MAX).contains(&new.parallel) {
             return Err(Fault::Invalid(format!("parallel must be between 1 and {PARALLEL_MAX}")).into());
         }
+
         if change != v1::RebalancePolicy::default() {
             let write =
                 SettingChange::json(Policy::SETTING, &new).if_version(state.setting_version(Policy::SETTING));
             self.store.propose(&self.by(), Action::ChangeSettings(vec![write])).await.map_err(Fault::from)?;
         }
+
         Ok(Response::new(v1::RebalancePolicy {
             automatic: Some(new.automatic),
             delay_s: Some(new.delay_s),

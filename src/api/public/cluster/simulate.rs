@@ -27,17 +27,20 @@ impl Api {
                 (Err(unknown), Err(_)) => return Err(unknown),
             }
         }
+
         for zone in &request.lose_zones {
             what.push(What::LoseZone(zone_of(&state, zone)?));
         }
         for add in request.add {
             what.push(added(&state, add)?);
         }
+
         if what.is_empty() {
             return Err(Fault::Invalid(
                 "specify a scenario: --lose node-3, --lose zone-b, --add 3x8GB".into(),
             ));
         }
+
         let voters = self.store.voters();
         let is_lost = |node: &Node| {
             node.status == NodeStatus::Down
@@ -51,6 +54,7 @@ impl Api {
             .servers()
             .filter(|node| node.raft_id.is_some_and(|id| voters.contains(&id)) && is_lost(node));
         let without_quorum = lost.count() * 2 >= voters.len().max(1);
+
         let loses_nodes = what.iter().any(|what| !matches!(what, What::AddNodes { .. }));
         let detection = if loses_nodes { detection_time(state.timing) } else { Duration::ZERO };
         let simulation = tokio::task::spawn_blocking(move || simulate(&state, &what))
@@ -58,6 +62,7 @@ impl Api {
             .map_err(|error| Fault::Internal(error.to_string()))?;
         let within =
             if simulation.moves.is_empty() { simulation.within } else { simulation.within + detection };
+
         let without_image = simulation.impact.without_image.iter().map(|(instance, image)| {
             format!(
                 "{instance}: its image {image} would be on no remaining node; add a server in another zone"
@@ -70,6 +75,7 @@ impl Api {
             from: moved.from.map(|node| node.to_string()).unwrap_or_default(),
             to: moved.to.to_string(),
         });
+
         Ok(v1::SimulateReply {
             moves: moves.collect(),
             unplaced: simulation.unplaced.iter().map(ToString::to_string).chain(without_image).collect(),
@@ -101,10 +107,12 @@ impl Api {
         let quorum_needs = quorum_needs(state, &self.store.voters(), part);
         let mut short: Vec<_> = survival.short_without.iter().collect();
         short.sort_by_key(|(_, missing)| std::cmp::Reverse((missing.memory_bytes, missing.cpu_milli)));
+
         let short = short.into_iter().map(|(without, missing)| v1::Short {
             without: without.clone(),
             missing: Some((*missing).into()),
         });
+
         v1::Survival {
             is_given: survival.is_given() && quorum_needs.is_empty(),
             short: short.collect(),
@@ -141,12 +149,14 @@ fn quorum_needs(state: &ClusterState, voters: &[RaftId], part: impl Fn(&Node) ->
     let up = state
         .servers()
         .filter(|node| node.status == NodeStatus::Up && node.raft_id.is_some_and(|id| voters.contains(&id)));
+
     let mut by_part: BTreeMap<String, usize> = BTreeMap::new();
     let mut alive = 0;
     for node in up {
         *by_part.entry(part(node)).or_default() += 1;
         alive += 1;
     }
+
     let needed = voters.len() / 2 + 1;
     by_part.into_iter().filter(|(_, lost)| alive - lost < needed).map(|(part, _)| part).collect()
 }
@@ -166,6 +176,7 @@ fn added(state: &ClusterState, add: v1::AddNodes) -> Result<What, Fault> {
     if add.count == 0 || add.count > 1000 {
         return Err(Fault::Invalid("between 1 and 1000 nodes can be added at a time".into()));
     }
+
     let requested = add.each.unwrap_or_default();
     // Unspecified resources default to the largest capacity of any node.
     let largest = |amount: fn(&Resources) -> u64, requested: u64| {
@@ -177,6 +188,7 @@ fn added(state: &ClusterState, add: v1::AddNodes) -> Result<What, Fault> {
         memory_bytes: largest(|r| r.memory_bytes, requested.memory_bytes),
         disk_bytes: largest(|r| r.disk_bytes, requested.disk_bytes),
     };
+
     let zone = if add.zone.is_empty() {
         None
     } else {

@@ -26,6 +26,7 @@ impl Registry {
             let call = Call::trusted(Origin::of(&request.extensions), &request.headers, method, rule)?;
             return Ok(Call { name: "server".into(), ..call });
         }
+
         let message = "log in with any username and a token from `nodectl token create --kind push`";
         let call = self.api.authenticate(request, TokenKind::Push).await;
         Ok(Call { method: method.into(), rule, ..call.ok_or_else(|| Code::Unauthorized.error(message))? })
@@ -47,6 +48,7 @@ impl Registry {
         if !self.api.store.view().state.has_tenant(&call.tenant) {
             return Err(Code::NameUnknown.error(format!("there is no tenant {}", call.tenant)));
         }
+
         Ok(scope)
     }
 }

@@ -44,11 +44,13 @@ impl Content {
             actual = blocking(move || file.and_then(OciDigest::sha512_of).map_err(unreadable)).await?;
             record.stored_as = Some(stored.clone());
         }
+
         if actual != digest {
             return Err(
                 Code::DigestInvalid.error(format!("the content has the digest {actual}, not {digest}"))
             );
         }
+
         record.size = writer.size_bytes();
         Ok(Content { digest, stored, record, _pin: blocking(move || writer.commit()).await? })
     }
@@ -86,6 +88,7 @@ impl Call<'_> {
             return Ok(pin.map(|_pin| Content { digest: digest.clone(), stored, record, _pin }));
         }
         let Some(stored) = digest.sha256() else { return Ok(None) };
+
         for image in repository.unrecorded_images(&self.state) {
             let record = match kind {
                 Kind::Blob => self.blob_of_image(&image, &stored).await,
@@ -97,6 +100,7 @@ impl Call<'_> {
                 return Ok(Some(Content { digest: digest.clone(), stored, record, _pin }));
             }
         }
+
         Ok(None)
     }
 
@@ -148,6 +152,7 @@ impl Call<'_> {
             set_header(&mut refusal, "content-range", &format!("bytes */{size}"));
             return Ok(refusal);
         }
+
         let length = range.end - range.start;
         let mut reply = response(
             StatusCode::OK,
@@ -158,6 +163,7 @@ impl Call<'_> {
                 (DIGEST_HEADER, content.digest.to_string()),
             ],
         );
+
         if requested.is_some() {
             *reply.status_mut() = StatusCode::PARTIAL_CONTENT;
             set_header(
@@ -166,13 +172,16 @@ impl Call<'_> {
                 &format!("bytes {}-{}/{size}", range.start, range.end - 1),
             );
         }
+
         if self.request.method == Method::HEAD {
             return Ok(reply);
         }
+
         let unreadable =
             |error| Code::Unavailable.error(format!("could not read {}: {error}", content.digest));
         let mut file = self.registry.replicas.images.open_blob(&content.stored).map_err(unreadable)?;
         file.seek(SeekFrom::Start(range.start)).map_err(unreadable)?;
+
         let chunks = ReaderStream::with_capacity(tokio::fs::File::from_std(file).take(length), READ_BYTES);
         Ok(reply.map(|_| Body::new(StreamBody::new(chunks.map_ok(http_body::Frame::data)))))
     }

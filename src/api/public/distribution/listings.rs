@@ -37,6 +37,7 @@ impl Call<'_> {
             {
                 continue;
             }
+
             let mut descriptor =
                 json!({"mediaType": record.media_type, "digest": digest, "size": record.size});
             if let Some(artifact_type) = record.artifact_type {
@@ -47,11 +48,13 @@ impl Call<'_> {
             }
             descriptors.push(descriptor);
         }
+
         let index = json!({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": descriptors});
         let mut reply = json_response(OCI_INDEX, &index);
         if wanted.is_some() {
             set_header(&mut reply, "oci-filters-applied", "artifactType");
         }
+
         reply
     }
 }
@@ -62,6 +65,7 @@ fn page(request: &Parts, mut names: Vec<String>, body: impl FnOnce(&[String]) ->
     let count = count.map_err(|_| Code::QueryInvalid.error("n must be a whole number"))?;
     let after = query(request, "last").unwrap_or_default();
     names.retain(|name| *name > after);
+
     let (shown, rest) = names.split_at(count.min(names.len()));
     let mut reply = json_response("application/json", &body(shown));
     if let Some(last) = shown.last().filter(|_| !rest.is_empty()) {
@@ -71,5 +75,6 @@ fn page(request: &Parts, mut names: Vec<String>, body: impl FnOnce(&[String]) ->
             &format!("<{}?n={count}&last={last}>; rel=\"next\"", request.uri.path()),
         );
     }
+
     Ok(reply)
 }

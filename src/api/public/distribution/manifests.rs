@@ -40,6 +40,7 @@ impl Call<'_> {
             }
             Reference::Tag(_) => OciDigest::from(digest_bytes(&bytes)),
         };
+
         let record = manifest::parse(&bytes, header_text(self.request, header::CONTENT_TYPE))?;
         self.lease_references(&record).await?;
         let images = self.registry.replicas.images.clone();
@@ -53,10 +54,12 @@ impl Call<'_> {
         if let Reference::Tag(tag) = reference {
             self.set_tag(tag, &content.stored).await?;
         }
+
         let mut reply = self.created("manifests", &content.digest);
         if let Some(subject) = &content.record.subject {
             set_header(&mut reply, "oci-subject", subject.as_str());
         }
+
         Ok(reply)
     }
 
@@ -78,6 +81,7 @@ impl Call<'_> {
                 self.record(kind, &content).await?;
             }
         }
+
         Ok(())
     }
 
@@ -94,6 +98,7 @@ impl Call<'_> {
             }
             Err(fault) => return Err(fault),
         };
+
         let record = Tag { digest: digest.clone(), image };
         self.write(vec![SettingWrite::json(self.repository.key(Kind::Tag, tag), &record)]).await
     }
@@ -103,6 +108,7 @@ impl Call<'_> {
         let replicas = &self.registry.replicas;
         let (images, peers, root) = (replicas.images.clone(), replicas.peers(root), root.clone());
         let image = blocking(move || images.select_image(&root, &peers)).await?;
+
         // Only a foreign layer can lack a record.
         if let Some(layer) = image.layers.iter().find(|layer| {
             self.repository
@@ -111,6 +117,7 @@ impl Call<'_> {
         }) {
             return Err(Fault::Invalid(format!("layer {} was not pushed", layer.blob)));
         }
+
         let (images, reuse) = (replicas.images.clone(), self.scope.reuse(&self.state));
         let (manifest, peers) = (image.manifest.clone(), replicas.peers(&image.manifest));
         blocking(move || images.verify_layers(&image, &reuse, &peers)).await?;
@@ -121,12 +128,14 @@ impl Call<'_> {
         let (api, replicas, digest) = (&self.registry.api, &self.registry.replicas, &fetched.image.manifest);
         // Another server has the blobs already; the leader arranges a second unpacked copy.
         let secured = Secured { holders: vec![replicas.node], note: None };
+
         let image = ImageRecord {
             digest: digest.clone(),
             size_bytes: fetched.image.size_bytes,
             platform: fetched.image.platform.to_string(),
             loaded_at: api.store.now(),
         };
+
         let (tenant, name) = (self.repository.tenant.clone(), self.repository.image_name(tag));
         api.store.propose(&self.by, Action::SetImage { tenant, name, image }).await?;
         api.record_holders(&[(digest.clone(), secured)]).await
@@ -155,6 +164,7 @@ impl Call<'_> {
             Reference::Digest(digest) => digest.as_str(),
         };
         tags.retain(|tag, digest| tag == id || digest.as_str() == id);
+
         let mut keys: Vec<String> = tags.keys().map(|tag| self.repository.key(Kind::Tag, tag)).collect();
         keys.extend(
             Some(self.repository.key(Kind::Manifest, id)).filter(|key| self.state.setting(key).is_some()),
@@ -165,6 +175,7 @@ impl Call<'_> {
         for tag in tags.keys() {
             self.remove_image_name(tag).await?;
         }
+
         self.write(keys.into_iter().map(SettingWrite::remove).collect()).await?;
         Ok(response(StatusCode::ACCEPTED, []))
     }
@@ -184,5 +195,6 @@ async fn read_manifest(body: &mut Body) -> Result<Vec<u8>, Error> {
             );
         }
     }
+
     Ok(bytes)
 }

@@ -70,6 +70,7 @@ pub(crate) fn with_registry(routes: Routes, api: Api) -> Routes {
     let stopping = api.stopping.clone();
     let registry = Arc::new(Registry { api, replicas, uploads: Uploads::default() });
     tokio::spawn(stopping.run_until_cancelled_owned(registry.clone().maintain()));
+
     mount(routes, PREFIX, move |request, mut body| {
         let registry = registry.clone();
         async move {
@@ -115,6 +116,7 @@ impl Registry {
             let current = tokio::time::timeout(LEADER_TIMEOUT, self.api.view(false)).await;
             return Ok(current.ok().and_then(Result::ok).unwrap_or_else(|| self.api.store.view()).state);
         }
+
         let state = self.api.view(false).await?.state;
         state.require_level(LEVEL_2, "pushing images").map_err(Fault::from)?;
         if request.method != Method::DELETE && state.settings.len() >= MAX_SETTINGS {
@@ -122,6 +124,7 @@ impl Registry {
                 "the registry has reached its limit of {MAX_SETTINGS} records: remove images and run `nodectl image gc`"
             )));
         }
+
         Ok(state)
     }
 
@@ -177,6 +180,7 @@ impl Api {
                 }
             }
         }
+
         Ok(())
     }
 }
@@ -221,10 +225,12 @@ fn error_response(error: Error) -> Response<Body> {
     let errors = serde_json::json!({"errors": [{"code": code, "message": error.message}]});
     let mut response = json_response("application/json", &errors);
     *response.status_mut() = status;
+
     match error.code {
         Code::Unauthorized => set_header(&mut response, "www-authenticate", BASIC_CHALLENGE),
         Code::Unavailable => tracing::warn!(%error, "a registry request failed"),
         _ => {}
     }
+
     response
 }

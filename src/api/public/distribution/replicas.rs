@@ -58,10 +58,12 @@ impl Replicas {
         if state.nodes.values().all(|node| node.id == self.node || node.raft_id.is_none()) {
             return Ok(());
         }
+
         let zone = state.nodes.get(&self.node).map(|node| &node.zone);
         let mut servers = rank_servers(&state, digest);
         servers.retain(|node| node.id != self.node);
         servers.sort_by_key(|node| (node.witness, Some(&node.zone) == zone));
+
         let mut failure = "no other server is up".to_owned();
         for server in servers {
             let request = Request::put(format!("{PREFIX}/_replicas/{digest}")).body(Body::empty());
@@ -71,6 +73,7 @@ impl Replicas {
                 Err(fault) => fault.to_string(),
             };
         }
+
         Err(Fault::Unavailable(format!("could not store a second copy of {digest}: {failure}")))
     }
 
@@ -106,6 +109,7 @@ impl Replicas {
             content.retain(|digest| is_ours(digest) && !this.images.has_blob(digest));
             content
         });
+
         for digest in missing.await.unwrap_or_default() {
             match self.fetch(&digest).await {
                 Ok(Some(_)) => tracing::info!(%digest, "stored a copy of a registry blob"),

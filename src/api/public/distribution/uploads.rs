@@ -65,6 +65,7 @@ impl Call<'_> {
             self.record(Kind::Blob, &content).await?;
             return Ok(self.created("blobs", &content.digest));
         }
+
         let (uploads, replicas) = (&self.registry.uploads, &self.registry.replicas);
         uploads.discard_abandoned();
         if uploads.sessions().len() >= MAX_UPLOADS {
@@ -72,12 +73,14 @@ impl Call<'_> {
                 Code::TooManyRequests.error(format!("this server has {MAX_UPLOADS} unfinished uploads"))
             );
         }
+
         let images = replicas.images.clone();
         let writer = Some(blocking(move || images.create_blob()).await?);
         let session = Arc::new(tokio::sync::Mutex::new(Session { writer, last_used: Instant::now() }));
         if query(self.request, "digest").is_some() {
             return self.finish_upload(session.lock_owned().await, body).await;
         }
+
         let id = format!("{}.{:032x}", replicas.node, clock::random_u128());
         uploads.sessions().insert((self.repository.clone(), id.clone()), session);
         Ok(self.upload_status(StatusCode::ACCEPTED, &id, 0))
@@ -88,16 +91,19 @@ impl Call<'_> {
     async fn mount_source(&self) -> Result<Option<Content>, Error> {
         let digest = query(self.request, "mount").and_then(|text| OciDigest::parse(&text).ok());
         let Some(digest) = digest else { return Ok(None) };
+
         let mut sources: BTreeSet<Repository> = match query(self.request, "from") {
             Some(name) => Repository::parse(self.scope.tenant.clone(), &name).into_iter().collect(),
             None => Repository::all(&self.state),
         };
         sources.retain(|source| source.tenant == self.scope.tenant && self.scope.owns(&source.name));
+
         for source in sources {
             if let Some(content) = self.find(&source, Kind::Blob, &digest).await? {
                 return Ok(Some(content));
             }
         }
+
         Ok(None)
     }
 
@@ -107,12 +113,14 @@ impl Call<'_> {
         if owner != self.registry.replicas.node {
             return self.forward(owner, body).await;
         }
+
         let session =
             self.registry.uploads.sessions().get(&(self.repository.clone(), id.to_owned())).cloned();
         let mut session = session.ok_or_else(unknown_upload)?.lock_owned().await;
         let size_of = |session: &Session| {
             session.writer.as_ref().map(BlobWriter::size_bytes).ok_or_else(unknown_upload)
         };
+
         let size = size_of(&session)?;
         match self.request.method {
             Method::GET | Method::HEAD => Ok(self.upload_status(StatusCode::NO_CONTENT, id, size)),
@@ -159,9 +167,11 @@ impl Call<'_> {
         let mut request = Request::new(std::mem::take(body));
         *request.method_mut() = self.request.method.clone();
         *request.uri_mut() = self.request.uri.clone();
+
         for name in [header::CONTENT_LENGTH, header::CONTENT_RANGE] {
             request.headers_mut().extend(self.request.headers.get(&name).map(|value| (name, value.clone())));
         }
+
         let tenant = HeaderValue::from_str(self.scope.tenant.as_str()).expect("a name is valid in a header");
         request.headers_mut().insert(TENANT_KEY, tenant);
         Ok(self.registry.replicas.send(owner, request).await?)
@@ -193,6 +203,7 @@ async fn append(
         *session = Session { writer: Some(writer), last_used: Instant::now() };
         Ok(session)
     });
+
     let receiving = async move {
         while let Some(piece) = next_piece(body).await? {
             if sender.send(piece).await.is_err() {
@@ -203,6 +214,7 @@ async fn append(
     };
     let (session, received) = tokio::join!(writing, receiving);
     received?;
+
     Ok(session?)
 }
 

@@ -39,6 +39,7 @@ impl Gate for PushGate {
         if known.is_empty() {
             return Err(Error::Denied("your key was revoked".into()));
         }
+
         // Anyone can add a public key to their own tenant, so a refusal must not use other tenants' records.
         let permitted = known.iter().find(|key| may_push(&key.rights(), &app));
         let key = permitted.or_else(|| known.iter().find(|key| key.is_in(&app.tenant))).cloned();
@@ -48,6 +49,7 @@ impl Gate for PushGate {
             rights: key.as_ref().map_or(Rights::Member(Vec::new()), keys::Key::rights),
             ..Call::anonymous(Origin { caller: Caller::Stranger, source }, METHOD)
         };
+
         let is_valid = move |store: &dyn Store| {
             key.as_ref().is_some_and(|key| keys::with_fingerprint(store, &key.fingerprint).contains(key))
         };
@@ -81,6 +83,7 @@ impl PushGate {
             self.api.audit.record_refusal(&call, app.app.as_str(), &reason);
             return Err(Error::Denied(reason));
         }
+
         let state = self.api.store.view().state;
         if !state.has_tenant(&app.tenant) {
             return Err(Error::Refused(format!(
@@ -88,10 +91,12 @@ impl PushGate {
                 app.tenant
             )));
         }
+
         if mode != Mode::Advertise {
             tracing::info!(app = app.qualified(), by = call.name, "git push");
             self.api.audit.record(&call, app.app.as_str()).await;
         }
+
         let (api, services) = (self.api.clone(), self.services.clone());
         let serve = move |listener: UnixListener| serve_hook(api, services, call, listener, is_valid).boxed();
         Ok(Push { directory: git::directory_name(&state, &app), app, serve: Box::new(serve) })

@@ -71,6 +71,7 @@ impl Key {
                 sponsor: None,
             });
         };
+
         let (tenant, fingerprint) = id.split_once('/')?;
         let Record { name, app, sponsor } = setting.json()?;
         let grant = Grant { tenant: TenantName::new(tenant).ok()?, role: Role::Deployer, app };
@@ -164,6 +165,7 @@ fn grant_for(
             call.name
         )));
     }
+
     Ok(Some(Grant { tenant: tenant.clone(), role: Role::Deployer, app }))
 }
 
@@ -191,6 +193,7 @@ impl Api {
         let state = self.view(false).await?.state;
         let (valid, stale): (Vec<Key>, Vec<Key>) =
             of_tenant(&state, tenant).into_iter().partition(|key| key.is_valid(&state, self.store.now()));
+
         let (replaced, kept): (Vec<Key>, Vec<Key>) =
             valid.into_iter().partition(|old| added.iter().any(|new| new.setting_key() == old.setting_key()));
         if let Some(taken) = replaced.iter().find(|old| !old.is_managed_by(call)) {
@@ -202,6 +205,7 @@ impl Api {
         if kept.len() + added.len() > TENANT_KEYS_MAX {
             return Err(Fault::TooLarge(format!("a tenant can have at most {TENANT_KEYS_MAX} SSH keys")));
         }
+
         // A key that is added again with a limit must lose its access to the whole cluster.
         let superseded = kept.iter().filter(|old| {
             old.is_managed_by(call) && added.iter().any(|new| new.fingerprint == old.fingerprint)
@@ -220,6 +224,7 @@ impl Api {
             name: key.name,
             fingerprint: key.fingerprint,
         };
+
         let authority = self.gatekeeper.as_ref().map(|keeper| keeper.authority.certificate_pem());
         Ok(Response::new(v1::SshKeyList {
             keys: keys.into_iter().map(view).collect(),
@@ -240,11 +245,13 @@ impl v1::ssh_keys_server::SshKeys for Api {
         let v1::AddSshKeysRequest { public_keys, name, app } = request.into_inner();
         let (grant, sponsor) = (grant_for(&call, &tenant, &app, names_tenant)?, Sponsor::of(&call));
         let parsed = git::keys::parse(&public_keys).map_err(|error| Fault::Invalid(error.to_string()))?;
+
         let mut added = Vec::new();
         for (fingerprint, comment) in parsed {
             let name = key_name(&name, &comment)?;
             added.push(Key { fingerprint, name, grant: grant.clone(), sponsor: sponsor.clone() });
         }
+
         self.add_keys(&call, &tenant, &added).await?;
         self.key_list(&tenant, added)
     }
@@ -266,6 +273,7 @@ impl v1::ssh_keys_server::SshKeys for Api {
         if removed.is_empty() {
             return Err(Fault::NotFound(format!("there is no key {wanted:?}: see `nodectl key ls`")).into());
         }
+
         let writes = removed.iter().map(|key| SettingWrite::remove(key.setting_key())).collect();
         self.write_settings(writes).await?;
         self.key_list(&tenant, removed)

@@ -110,6 +110,7 @@ impl Api {
         let Some(store) = self.host.image_store().filter(|_| reuse != Reuse::Any) else {
             return Ok((self.host.load_image(archive, progress).await?, Vec::new()));
         };
+
         let mut report = move |step: nodectl_images::Progress| progress.set("unpacking", step.bytes_done);
         let import =
             move || store.import_reusing("the archive", &archive, &Limits::default(), &reuse, &mut report);
@@ -122,6 +123,7 @@ impl Api {
     async fn receive(&self, first: Chunk, mut chunks: Chunks, progress: &Progress) -> Result<Upload, Fault> {
         // Overwritten at once, unless the upload has to queue.
         progress.set("waiting", 0);
+
         let mut upload = self.uploads.create().await?;
         let mut chunk = Some(first);
         while let Some(piece) = chunk {
@@ -129,6 +131,7 @@ impl Api {
             progress.set("receiving", upload.bytes);
             chunk = next(&mut chunks).await?;
         }
+
         upload.finish().await?;
         Ok(upload)
     }
@@ -153,6 +156,7 @@ impl Api {
         if !changes.is_empty() {
             self.store.propose(&self.by(), Action::SetHolders { changes }).await?;
         }
+
         Ok(())
     }
 
@@ -169,6 +173,7 @@ impl Api {
                 self.store.propose(&self.by(), action).await?;
             }
         }
+
         Ok(())
     }
 }
@@ -201,6 +206,7 @@ fn give_names(loaded: &mut [Loaded], name: Option<String>, kind: Kind) -> Result
         }
         return Ok(());
     }
+
     let unnamed = loaded.iter().filter(|image| image.names.is_empty()).count();
     let Some(image) = loaded.iter_mut().find(|image| image.names.is_empty()) else { return Ok(()) };
     match name {
@@ -216,6 +222,7 @@ fn give_names(loaded: &mut [Loaded], name: Option<String>, kind: Kind) -> Result
             ));
         }
     }
+
     Ok(())
 }
 

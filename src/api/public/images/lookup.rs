@@ -37,6 +37,7 @@ impl Api {
             })?;
             return Ok((name.to_owned(), record.clone()));
         }
+
         let name = self.host.image_name(written).map_err(Fault::Invalid)?;
         let named = images.get(name.as_str()).copied();
         match named.or_else(|| Some(by_digest(name.split_once('@')?.1)?.1)) {
@@ -52,6 +53,7 @@ fn no_image<'a>(name: &str, known: impl Iterator<Item = &'a str> + Clone) -> Fau
     let mut near: BTreeSet<&str> = known.clone().filter(|other| repository(other) == requested).collect();
     // Compare only repositories: with the shared tag, `nope:latest` and `site:latest` would look similar.
     near.extend(known.filter(|other| nearest(requested, [repository(other)]).is_some()).take(3));
+
     let hint = if near.is_empty() {
         "list images with `nodectl image ls`, or import one with `nodectl image load FILE`".to_owned()
     } else {

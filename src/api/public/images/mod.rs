@@ -53,6 +53,7 @@ impl v1::images_server::Images for Api {
         let view = self.view(false).await?;
         let users = users(&view.state, &scope);
         let own = scope.own_images(&view.state);
+
         let listed = |name: &str, image: v1::ImageRecord, digest: &Digest| v1::NamedImage {
             name: name.to_owned(),
             image: Some(image),
@@ -60,6 +61,7 @@ impl v1::images_server::Images for Api {
             holders: holders(&view.state, digest),
             former_name: String::new(),
         };
+
         let named = own.map(|(name, record)| listed(name, (&**record).into(), &record.digest));
         let nameless = nameless(&view.state, &scope).into_iter().map(|(digest, former_name)| {
             let image = v1::ImageRecord { digest: digest.to_string(), ..Default::default() };
@@ -79,12 +81,14 @@ impl v1::images_server::Images for Api {
         let local_name = super::registry::in_own_registry(&view.state, &request.image);
         let (name, record) = find(&request.image).or_else(|error| local_name.map_or(Err(error), find))?;
         let image = self.host.image(&record.digest).await.map_err(Fault::from)?;
+
         let layer = |layer: crate::host::Layer| v1::LayerInfo {
             digest: layer.digest.to_string(),
             diff_id: layer.diff_id,
             size_bytes: layer.size_bytes,
             media_type: layer.media_type,
         };
+
         Ok(Response::new(v1::InspectReply {
             name,
             image: Some(v1::ImageRecord::from(&*record)),
@@ -112,6 +116,7 @@ impl v1::images_server::Images for Api {
             return Err(Fault::Invalid("the new name must have no digest, such as shop:1.4".into()).into());
         }
         scope.check_owns(&name)?;
+
         // The image may lose its other names meanwhile.
         let _naming = self.naming.read().await;
         let view = self.view(false).await?;
@@ -119,6 +124,7 @@ impl v1::images_server::Images for Api {
         let image = ImageRecord { loaded_at: self.store.now(), ..ImageRecord::clone(&record) };
         let action = Action::SetImage { tenant: scope.tenant, name, image };
         self.store.propose(&self.by(), action).await.map_err(Fault::from)?;
+
         Ok(Response::new(v1::TagImageReply {}))
     }
 
@@ -139,6 +145,7 @@ impl v1::images_server::Images for Api {
                 return Err(Fault::Conflict(text).into());
             }
         }
+
         scope.check_owns(&name)?;
         let tenant = scope.tenant;
         self.store.propose(&self.by(), Action::RemoveImage { tenant, name }).await.map_err(Fault::from)?;
@@ -151,12 +158,15 @@ impl v1::images_server::Images for Api {
             let text = "an image is being loaded or deployed: try again when that is done";
             return Err(Fault::Conflict(text.into()).into());
         };
+
         if !request.get_ref().dry_run {
             self.expire_registry_records().await?;
         }
+
         let view = self.view(false).await?;
         let keep = view.state.needed_images();
         let freed = self.host.collect_garbage(keep, request.get_ref().dry_run).await.map_err(Fault::from)?;
+
         Ok(Response::new(v1::GcReply {
             blobs: freed.blobs,
             layers: freed.layers,

@@ -123,6 +123,7 @@ impl Api {
                 "no route with tls = \"auto\" has the public host {host}; replace an uploaded certificate with `nodectl cert add`"
             )));
         }
+
         let (key, current) = (order_key(host), state.acme_order(host));
         if current
             .as_ref()
@@ -131,6 +132,7 @@ impl Api {
             // An attempt is running right now.
             return Ok(());
         }
+
         let order = OrderRecord { is_forced: true, ..OrderRecord::default() };
         self.write_settings(vec![SettingWrite::json(key, &order)]).await
     }
@@ -159,6 +161,7 @@ fn find_removable(state: &ClusterState, scope: &Scope, typed: &str) -> Result<(S
             (name, keys)
         }
     };
+
     match keys.into_iter().find(|key| state.setting(key).is_some()) {
         Some(key) => Ok((name, key)),
         None if scope.is_cluster() => {
@@ -202,6 +205,7 @@ fn option_writes(
             changes.push((option, value));
         }
     }
+
     let after = |wanted: IngressOption| match changes.iter().find(|(option, _)| *option == wanted) {
         Some((_, value)) => value.as_deref(),
         None => wanted.get(state),
@@ -212,6 +216,7 @@ fn option_writes(
     if let Some((_, Some(domain))) = changes.iter().find(|(option, _)| *option == IngressOption::Domain) {
         state.check_domain(domain).map_err(|conflict| conflict.to_string())?;
     }
+
     // Open orders and their backoff belong to the previous ACME configuration.
     let resets_orders = changes.iter().any(|(option, _)| option.name().starts_with("acme-"));
     let orders = state.settings_under(ORDERS).filter(|_| resets_orders);

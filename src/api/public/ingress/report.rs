@@ -44,6 +44,7 @@ impl<'a> IngressReport<'a> {
                 None => format!("http://{host}:{http_port}{path}"),
             }
         };
+
         let (own, own_tls) =
             self.state.domain_host(app, spec).unwrap_or((app.default_host(LOCALHOST), TlsMode::Off));
         let mut candidates = Vec::new();
@@ -51,6 +52,7 @@ impl<'a> IngressReport<'a> {
             candidates.push(url(&own, own_tls, "/"));
             candidates.extend(self.node.has_local_ca.then(|| url(&own, TlsMode::Auto, "/")));
         }
+
         for route in spec.routes.iter().filter(|route| route.options.redirect.is_none()) {
             match &route.host {
                 Some(host) if host.starts_with('*') => {}
@@ -58,9 +60,11 @@ impl<'a> IngressReport<'a> {
                 None => candidates.push(url(&own, own_tls, &route.path)),
             }
         }
+
         let tcp_host = app.default_host(IngressOption::Domain.get(self.state).unwrap_or(LOCALHOST));
         candidates
             .extend(spec.tcp.iter().filter_map(|tcp| Some(format!("tcp://{tcp_host}:{}", tcp.public_port?))));
+
         let mut seen = BTreeSet::new();
         candidates.retain(|url| seen.insert(url.clone()));
         candidates
@@ -99,6 +103,7 @@ impl<'a> IngressReport<'a> {
             let first = names.first()?.clone();
             Some(v1::CertificateView { name: first, hosts: names, ..self.stored(name, certificate) })
         });
+
         stored.chain(self.waiting(&index, self.state.tls_hosts_of(tenant))).collect()
     }
 
@@ -119,6 +124,7 @@ impl<'a> IngressReport<'a> {
                 ..Default::default()
             })
         });
+
         waiting.collect()
     }
 
@@ -133,6 +139,7 @@ impl<'a> IngressReport<'a> {
         } else {
             "valid"
         };
+
         v1::CertificateView {
             name: name.to_owned(),
             hosts: certificate.hosts.clone(),

@@ -37,6 +37,7 @@ impl v1::jobs_server::Jobs for Api {
         };
         let mut jobs: Vec<_> = apps.iter().flat_map(|app| state.jobs_of(app)).collect();
         jobs.sort_by(|one, other| one.0.cmp(&other.0));
+
         let jobs = jobs.iter().map(|(key, spec)| show::job(&state, key, spec, self.store.now())).collect();
         Ok(Response::new(v1::ListJobsReply { jobs }))
     }
@@ -52,16 +53,19 @@ impl v1::jobs_server::Jobs for Api {
             "" => state.jobs_of(&app).map(|(key, _)| key).collect(),
             name => vec![find_job(&state, app, name)?],
         };
+
         let mut runs: Vec<_> = jobs.iter().flat_map(|key| show::runs(&state, key)).collect();
         runs.retain(|run| [0, run.number].contains(&request.run));
         if jobs.len() > 1 {
             runs.sort_by_key(|run| std::cmp::Reverse(run.started_at_ms.unwrap_or(run.due_at_ms)));
         }
+
         let mut bytes = 0;
         runs.retain(|run| {
             bytes += prost::Message::encoded_len(run);
             bytes <= REPLY_BYTES_MAX
         });
+
         Ok(Response::new(v1::JobRunsReply { runs }))
     }
 
@@ -70,6 +74,7 @@ impl v1::jobs_server::Jobs for Api {
         let state = self.view(false).await?.state;
         let key = find_job(&state, find_app(&state, &request.tenant, &request.app)?, &request.job)?;
         let (_, spec) = state.job(&key).ok_or_else(|| Fault::Conflict(format!("job {key} was removed")))?;
+
         let now_ms = self.store.now().unix_ms;
         let (trigger, times) = match &request.backfill {
             // Later due times are the schedule's to run.
@@ -79,6 +84,7 @@ impl v1::jobs_server::Jobs for Api {
             }
             None => (Trigger::Manual, vec![now_ms]),
         };
+
         let (by, is_dry_run) = (self.by(), request.backfill.is_some_and(|period| period.dry_run));
         let change = |draft: &mut Draft<'_>| draft.request(trigger, &times, &by);
         Ok(Response::new(self.change_job(&key, is_dry_run, &change).await?))
@@ -114,16 +120,19 @@ impl Api {
             let state = self.view(false).await?.state;
             let mut draft = Draft::load(&state, key, self.store.now());
             let runs = change(&mut draft).map_err(Fault::Conflict)?;
+
             if let Some(action) = draft.into_action(usize::MAX).filter(|_| !is_dry_run) {
                 match self.store.propose(&self.by(), action).await {
                     Err(StoreError::Rejected(Rejection::Conflict(_))) => continue,
                     result => _ = result?,
                 }
             }
+
             return Ok(v1::JobRunsReply {
                 runs: runs.into_iter().map(|run| show::run(&state, key, run)).collect(),
             });
         }
+
         Err(Fault::Unavailable(format!("job {key} is changing too quickly; try again")))
     }
 }
@@ -136,6 +145,7 @@ fn backfill_times(spec: &JobSpec, period: &v1::JobBackfill, last_ms: u64) -> Res
     if from_ms > to_ms && !period.to.is_empty() {
         return Err("the period ends before it starts".into());
     }
+
     let times: Vec<u64> = schedule.between(from_ms, to_ms.min(last_ms)).take(QUEUE_MAX + 1).collect();
     match times.len() {
         0 => Err(format!("job {} has no past due time in that period ({})", spec.name, spec.timezone)),

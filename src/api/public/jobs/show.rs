@@ -20,6 +20,7 @@ pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -
             (None, Some(_)) => "not scheduled while the app is stopped".to_owned(),
             (None, None) => "runs only on request".to_owned(),
         }];
+
         let is_in = |wanted: State| move |run: &&v1::JobRun| run.state == wanted.name();
         let last_ended = runs.iter().find(|run| run.finished_at_ms.is_some());
         let running = runs.iter().filter(is_in(State::Running));
@@ -29,6 +30,7 @@ pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -
             facts.push(format!("run {} {verb}{}{detail}", run.number, run.state.replace('_', " ")));
         }
         lines.push(format!("job {}: {}", key.name, facts.join("; ")));
+
         let is_explained =
             last_ended.is_some_and(|run| run.started_at_ms.is_some() && run.state != "cancelled");
         for problem in state.job_health(&key).problems(&key, now) {
@@ -38,6 +40,7 @@ pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -
             }
         }
     }
+
     lines
 }
 
@@ -51,6 +54,7 @@ pub(super) fn job(state: &ClusterState, key: &JobKey, spec: &JobSpec, now: Times
     });
     let problems: Vec<_> =
         state.job_health(key).problems(key, now).into_iter().map(|problem| problem.message).collect();
+
     v1::Job {
         app: key.app.to_string(),
         name: key.name.to_string(),

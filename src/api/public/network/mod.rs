@@ -44,6 +44,7 @@ impl v1::network_server::Network for Api {
             }
             Ok(state.plan_allow(&callee, &source)?)
         };
+
         self.change_policy(&callee.tenant, plan).await
     }
 
@@ -58,6 +59,7 @@ impl v1::network_server::Network for Api {
         if request.egress.is_some() && request.remove_egress_limit {
             return Err(Fault::Invalid("give either egress or remove_egress_limit, not both".into()).into());
         }
+
         let plan = |state: &ClusterState| -> Result<SettingChange, Fault> {
             let mut options = state.network_options(&tenant);
             options.declared_callers_only =
@@ -67,6 +69,7 @@ impl v1::network_server::Network for Api {
             }
             Ok(state.plan_network_options(&tenant, &options)?)
         };
+
         self.change_policy(&tenant, plan).await
     }
 
@@ -92,11 +95,13 @@ impl v1::network_server::Network for Api {
         let request = request.into_inner();
         let caller = AppKey { tenant: tenant(&request.tenant)?, app: target::app_name(&request.app)? };
         auth::check_app(&caller)?;
+
         let callee = match source(&request.to) {
             Ok(Source { tenant, app: Some(app) }) => AppKey { tenant, app },
             Err(fault) if request.to.contains('/') => return Err(fault.into()),
             _ => AppKey { tenant: caller.tenant.clone(), app: target::app_name(&request.to)? },
         };
+
         let state = self.view(request.stale).await?.state;
         let app = target::app(&state, &caller.tenant, &caller.app)?;
         let (allowed, lines) = state.explain_connection(app, &callee);

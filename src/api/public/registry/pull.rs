@@ -86,6 +86,7 @@ impl Api {
         let api = self.clone();
         let task = tokio::spawn(auth::inherit(async move { api.handle_pull(request, &progress).await }));
         let running = Some((AbortOnDropHandle::new(task), steps));
+
         self.until_stopped(futures_util::stream::unfold(running, |running| async {
             let (mut task, steps) = running?;
             if let Ok(ended) = tokio::time::timeout(PROGRESS_EVERY, &mut task).await {
@@ -93,6 +94,7 @@ impl Api {
                     ended.unwrap_or_else(|error| Err(Fault::Internal(format!("the pull failed: {error}"))));
                 return Some((result, None));
             }
+
             let step = steps.borrow().clone();
             let (stage, bytes, total_bytes) = (step.stage.to_owned(), step.bytes, step.total_bytes);
             Some((
@@ -110,6 +112,7 @@ impl Api {
         progress.set("resolving", 0);
         let scope = ImageScope::of_request(&request.tenant)?;
         let policy = if request.if_missing { PullPolicy::IfMissing } else { PullPolicy::Always };
+
         let reference = match request.source {
             Some(Source::Image(image)) => Some(image),
             Some(Source::Manifest(file)) => {
@@ -117,6 +120,7 @@ impl Api {
             }
             None => return Err(Fault::Invalid("no image to pull is named".into())),
         };
+
         let mut done = v1::PullProgress { stage: "done".into(), ..Default::default() };
         if let Some(reference) = reference
             && let Some(pulled) = self.pull_by_policy(&scope, &reference, policy, progress).await?
@@ -124,6 +128,7 @@ impl Api {
             done.image = Some(loaded_image(&self.store.view().state, pulled.image));
             done.notes = pulled.notes;
         }
+
         Ok(done)
     }
 
@@ -139,6 +144,7 @@ impl Api {
         if let Some(own) = in_own_registry(&state, reference) {
             return self.find_image(&state, scope, own).map(|_| None);
         }
+
         // A bare digest names no repository.
         let can_pull = Digest::new(reference).is_err() && self.host.image_store().is_some();
         let missing = match (self.find_image(&state, scope, reference), policy) {
@@ -149,10 +155,12 @@ impl Api {
         };
         let name = ImageName::parse(reference).map_err(|error| Fault::Invalid(error.to_string()))?;
         scope.check_may_pull(&state, &name.to_string())?;
+
         // A pushed image is never silently replaced by a public one of the same name.
         if let (PullPolicy::IfMissing, Some(reason)) = (policy, unrunnable_reason(&state, tenant, &name)) {
             return Err(Fault::Conflict(format!("{name} was pushed but cannot run: {reason}")));
         }
+
         let is_satisfied = || {
             policy == PullPolicy::IfMissing
                 && self.find_image(&self.store.view().state, scope, reference).is_ok()
@@ -161,6 +169,7 @@ impl Api {
         if is_satisfied() {
             return Ok(None);
         }
+
         let mut notes = Vec::new();
         // Its pin keeps the image from being collected until it has a name.
         let imported = match self.download(&state, scope, &name, progress, &mut notes).await {
@@ -174,14 +183,17 @@ impl Api {
             platform: imported.platform.to_string(),
         };
         let secured = self.host.secure(&image.digest, progress).await;
+
         // An image that was loaded during the download wins too.
         if is_satisfied() {
             return Ok(None);
         }
+
         notes.extend(secured.note.clone());
         self.set_names(tenant, std::slice::from_ref(&image)).await?;
         self.record_holders(&[(image.digest.clone(), secured)]).await?;
         tracing::info!(%name, digest = %image.digest, "pulled an image");
+
         Ok(Some(Pulled { image, notes }))
     }
 
@@ -202,6 +214,7 @@ impl Api {
                 Err(fault) => notes.push(format!("mirror {host} failed: {fault}")),
             }
         }
+
         let registry = self.registry_endpoint(state, &scope.tenant, name.registry())?;
         self.download_from(registry, name, scope.reuse(state), progress).await
     }

@@ -27,6 +27,7 @@ impl Api {
             pins.push(self.host.fetch_image(&record.digest).await?.pin);
             images.push((name, record.digest.clone()));
         }
+
         let (sender, receiver) = mpsc::channel(CHUNKS_AHEAD);
         tokio::spawn(async move {
             let client = sender.clone();
@@ -40,6 +41,7 @@ impl Api {
             }
             drop(pins);
         });
+
         Ok(self.until_stopped(ReceiverStream::new(receiver)))
     }
 }

@@ -56,6 +56,7 @@ impl Mirror {
                 "invalid mirror {text:?}: write [http://]HOST[:PORT][/PREFIX]"
             )));
         }
+
         Ok(Mirror { host, path_prefix, plain_http: scheme == "http" })
     }
 }
@@ -151,11 +152,13 @@ impl Api {
                 "the username is empty, or contains a colon or a control character".into(),
             ));
         }
+
         let state = self.view(false).await?.state;
         let endpoint = Endpoint { login: Some(login.clone()), ..anonymous_endpoint(&state, &host)? };
         let cancel = CancellationToken::new();
         let _cancel_on_drop = cancel.clone().drop_guard();
         blocking(move || pull::verify_login(endpoint, cancel)).await?;
+
         let write =
             SettingWrite::set(logins(&tenant) + host.as_str(), login.username).with_secret(login.password);
         self.write_settings(vec![write]).await?;
@@ -185,6 +188,7 @@ impl Api {
             settings.mirrors =
                 request.mirrors.iter().map(|text| Mirror::parse(text)).collect::<Result<_, _>>()?;
         }
+
         if let Some(pem) = request.ca_pem {
             // The text is stored unencrypted.
             if pem.contains("PRIVATE KEY") || pull::parse_certificates(&pem).is_empty() {
@@ -194,6 +198,7 @@ impl Api {
             }
             settings.ca_pem = pem;
         }
+
         settings.plain_http = request.plain_http.unwrap_or(settings.plain_http);
         let key = format!("{SETTINGS}{host}");
         let version = state.setting_version(&key);
@@ -203,6 +208,7 @@ impl Api {
             SettingWrite::json(key, &settings)
         };
         self.write_settings(vec![write.if_version(version)]).await?;
+
         Ok(view(&self.store.view().state, &tenant, &host))
     }
 }

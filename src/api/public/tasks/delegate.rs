@@ -70,9 +70,11 @@ impl Api {
         let Some(mut peer) = self.machine_peer(node) else {
             return Ok(self.node_tasks.execute_task(task, input)?);
         };
+
         let (sender, request) = mpsc::channel(1);
         let _ = sender.try_send(v1::DelegatedInput { start: Some(task), input: None });
         tokio::spawn(forward_input(input, sender));
+
         let response = peer
             .run_task(ReceiverStream::new(request))
             .await
@@ -117,21 +119,25 @@ impl Api {
             self.host.prefetch_image(&run.release.image, worker).await?;
         }
         self.assign_task(&mut prepared, worker);
+
         let Prepared { work: Work::Run(run), mut task, is_detached, .. } = prepared else {
             return Err(Fault::Internal("a worker cannot build".into()));
         };
+
         task.is_delegated = true;
         let state = self.store.view().state;
         let mut delegated = self.delegated_task(&state, &task.id, run, task.limits);
         delegated.run =
             delegated.run.map(|run| v1::RunSpec { retries: task.retries, detach: is_detached, ..run });
         self.store.propose(&task.created_by, Action::ChangeSettings(state.plan_new_task(&task))).await?;
+
         let input = if is_detached { stream::empty().boxed() } else { input };
         let events = self.execute_on(worker, delegated, input).await;
         let events = events.map_err(|status| Fault::Unavailable(status.message().to_owned()))?;
         let started = stream::iter([Ok(v1::TaskEvent { event: Some(Event::Started(view(&state, &task))) })]);
         let (client, output) = mpsc::channel(BUFFERED_EVENTS);
         tokio::spawn(self.clone().follow_worker(task, events, client, is_detached));
+
         Ok(if is_detached { started.boxed() } else { started.chain(ReceiverStream::new(output)).boxed() })
     }
 
@@ -160,6 +166,7 @@ impl Api {
                 },
             }
         };
+
         task.end(outcome_of(result), self.store.now().unix_ms);
         let finished = Event::Finished(view(&self.store.view().state, &task));
         let _ = tokio::time::timeout(RECORD_TIMEOUT, self.record_result(&task)).await;

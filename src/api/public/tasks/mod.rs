@@ -53,6 +53,7 @@ impl v1::tasks_server::Tasks for Api {
     ) -> Result<Response<v1::ListTasksReply>, Status> {
         let filter = request.into_inner();
         let scope = ImageScope::of_request(&filter.tenant)?;
+
         let state = self.view(false).await?.state;
         let matches = |task: &&Task| {
             is_within(task, &scope)
@@ -75,6 +76,7 @@ impl v1::tasks_server::Tasks for Api {
                 peer.logs(request).await.map_err(|status| self.peer_error(task.node(), &status))?;
             return Ok(Response::new(response.into_inner().boxed()));
         }
+
         let runner = self.task_runner()?;
         let file = open_log(runner.log_path(&task.id), &task.id).await?;
         let may_grow = move || request.follow && runner.session(&task.id).is_some();
@@ -100,6 +102,7 @@ impl v1::tasks_server::Tasks for Api {
             let hint = format!("task {} belongs to a job; stop its run with `nodectl job stop`", task.id);
             return Err(Fault::Conflict(hint).into());
         }
+
         if task.is_delegated {
             self.sweep_node(
                 task.node(),
@@ -111,6 +114,7 @@ impl v1::tasks_server::Tasks for Api {
         } else if let Some(session) = self.task_runner()?.session(&task.id) {
             session.cancel.cancel();
         }
+
         Ok(Response::new(v1::CancelTaskReply {}))
     }
 
@@ -125,6 +129,7 @@ impl v1::tasks_server::Tasks for Api {
         let freed_bytes =
             self.task_runner()?.prune_cache(namespace).await.map_err(|error| Fault::Internal(error.0))?;
         let mut reply = v1::PruneCacheReply { freed_bytes, missed: Vec::new() };
+
         let servers: Vec<_> =
             state.nodes.values().filter(|node| node.raft_id.is_some()).map(|node| node.id).collect();
         for node in servers {
@@ -134,6 +139,7 @@ impl v1::tasks_server::Tasks for Api {
                 Err(status) => reply.missed.push(self.peer_error(node, &status).message().to_owned()),
             }
         }
+
         Ok(Response::new(reply))
     }
 }
@@ -161,6 +167,7 @@ impl Api {
                 ..Task::default()
             })
         };
+
         let task = state.task(&request.id).or_else(of_job).filter(|task| is_within(task, &scope));
         task.ok_or_else(|| Fault::NotFound(format!("task {:?} not found; see `nodectl task ls`", request.id)))
     }

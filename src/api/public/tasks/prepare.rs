@@ -72,6 +72,7 @@ impl Api {
                 "the command is longer than 32 KiB; pass the script on standard input".into(),
             ));
         }
+
         let target = target::parse(&exec.target)?;
         let app = target::app(state, &tenant, &target.app)?;
         // After a failed first deploy, a one-off command is the way to find out why.
@@ -79,6 +80,7 @@ impl Api {
         let release = release.or_else(|| state.releases_of(&app.key).last()).cloned();
         let release = release
             .ok_or_else(|| Fault::Conflict(format!("app {} has no release; deploy it first", app.key)))?;
+
         let jobs = release.spec.jobs.iter().map(|job| (&job.name, &job.process));
         let processes: Vec<(&ProcessName, &ProcessSpec)> =
             release.spec.processes.iter().chain(jobs).collect();
@@ -91,6 +93,7 @@ impl Api {
                 names.join(", ")
             )));
         };
+
         let task = Task {
             kind: Kind::Run,
             owner: app.key.app.to_string(),
@@ -107,9 +110,11 @@ impl Api {
             ..Task::default()
         };
         let platform = Some(self.host.image(&release.image).await?.platform);
+
         // Workers learn egress limits from the routing table, which lists only deployed apps.
         let is_deployed = !app.removing && app.serving.or(app.target).is_some();
         let needs_server = !is_deployed && state.egress_groups(app).is_some();
+
         let placement = Some(process.placement.clone());
         let requirements = Requirements { placement, platform, needs_server, ..Requirements::default() };
         let work = Work::Run(Run { entrypoint: spec.entrypoint, ..Run::new(&release, name, process, exec) });
@@ -130,6 +135,7 @@ impl Api {
             .collect::<Result<Vec<_>, _>>()
             .map_err(Fault::Invalid)?;
         tags.iter().try_for_each(|tag| scope.check_owns(tag))?;
+
         let owner = match tags.first().and_then(|tag| tag.rsplit_once(':')) {
             Some((repository, _)) if !tags.iter().any(|tag| tag.contains('@')) => repository.to_owned(),
             _ => {
@@ -138,9 +144,11 @@ impl Api {
                 ));
             }
         };
+
         if spec.revision.len() > 128 || !spec.revision.chars().all(|c| c.is_ascii_graphic()) {
             return Err(Fault::Invalid("a revision has at most 128 ASCII characters and no spaces".into()));
         }
+
         let mut options = dockerfile::Options {
             secrets: self.build_secrets(state, &scope, &spec)?,
             args: spec.args,
@@ -152,6 +160,7 @@ impl Api {
             disk_bytes: 0,
             is_generated: false,
         };
+
         let method = match spec.method {
             Some(build_spec::Method::Dockerfile(v1::DockerfileBuild { file_name, text, target })) => {
                 dockerfile::check(&file_name, &text).map_err(|error| Fault::Invalid(error.0))?;
@@ -167,11 +176,13 @@ impl Api {
             }),
             None => return Err(Fault::Invalid("a build needs a Dockerfile or a buildpack".into())),
         };
+
         let is_same_build =
             |task: &Task| task.kind == Kind::Build && task.tenant == tenant.as_str() && task.owner == owner;
         let previous = state.tasks().into_iter().find(is_same_build);
         let requirements =
             Requirements { preferred: previous.iter().map(Task::node).collect(), ..Requirements::default() };
+
         let capacity =
             self.node.and_then(|node| state.nodes.get(&node)).map_or(0, |node| node.capacity.memory_bytes);
         let limits = Limits {
@@ -182,6 +193,7 @@ impl Api {
         };
         let task =
             Task { kind: Kind::Build, owner, revision: spec.revision.clone(), limits, ..Task::default() };
+
         let api = self.clone();
         let fetch_image =
             Box::new(move |name| api.clone().base_image(scope.clone(), name, spec.pull).boxed());
@@ -212,6 +224,7 @@ impl Api {
                     key.name
                 )));
             };
+
             secrets.insert(
                 id.clone(),
                 vault
@@ -219,6 +232,7 @@ impl Api {
                     .map_err(|error| Fault::Internal(error.to_string()))?,
             );
         }
+
         secrets.extend(spec.secrets.iter().map(|(id, value)| (id.clone(), SecretValue::new(value.to_vec()))));
         Ok(secrets)
     }
@@ -255,6 +269,7 @@ fn app_config(
     };
     let app = AppKey { tenant: scope.tenant.clone(), app };
     auth::check_app(&app)?;
+
     let configured = state.configure(&app, &spec);
     Ok(configured.map_err(|missing| Fault::NotFound(format!("the {missing} does not exist")))?.spec.env)
 }
@@ -264,6 +279,7 @@ fn override_limits(defaults: Limits, given: &v1::TaskLimits) -> Result<Limits, F
         let value = (!text.is_empty()).then(|| parse(text)).transpose();
         value.map_err(|problem| Fault::Invalid(format!("invalid {name} limit: {problem}")))
     }
+
     let limits = Limits {
         cpu_max_milli: parsed("cpu", &given.cpu, parse_cpu_milli)?.or(defaults.cpu_max_milli),
         memory_bytes: parsed("memory", &given.memory, parse_bytes)?.unwrap_or(defaults.memory_bytes),
@@ -273,5 +289,6 @@ fn override_limits(defaults: Limits, given: &v1::TaskLimits) -> Result<Limits, F
     if limits.timeout.is_zero() || limits.timeout > TIMEOUT_MAX {
         return Err(Fault::Invalid("the timeout must be above zero and at most 30 days".into()));
     }
+
     Ok(limits)
 }

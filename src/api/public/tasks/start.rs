@@ -37,12 +37,15 @@ impl Api {
         let Some(mut start) = first.and_then(|message| message.start) else {
             return Err(Fault::Invalid("the first message must describe the task".into()).into());
         };
+
         if !is_forwarded() {
             start.forwarded_for = self.by();
         }
+
         let state = self.view(false).await?.state;
         let scope = authorize_and_annotate(&mut start.tenant, &mut start.forwarded_grant)?;
         state.require_level(LEVEL_2, "running tasks and builds").map_err(Fault::from)?;
+
         let mut prepared = self.prepare_task(&state, scope, start.clone()).await?;
         let mut worker = None;
         while !is_forwarded() {
@@ -53,9 +56,11 @@ impl Api {
                 break;
             }
             let Some(mut peer) = self.task_peer(node) else { break };
+
             // The input is held back until the peer has accepted, so that another can be tried.
             let (to_peer, request) = mpsc::channel(1);
             let _ = to_peer.try_send(v1::TaskInput { start: Some(start.clone()), input: None });
+
             match peer
                 .start(ReceiverStream::new(request))
                 .await
@@ -72,6 +77,7 @@ impl Api {
                 Err(status) => return Err(status),
             }
         }
+
         prepared.task.created_by = start.forwarded_for;
         let inputs = tokio_stream::StreamExt::map_while(inputs, Result::ok).fuse();
         let input =
@@ -107,6 +113,7 @@ impl Api {
         let session = runner.register(&task.id, Session::new(task.limits, cancel.clone(), client.clone()));
         let session =
             session.map_err(|error| Fault::Internal(error.at("could not create the task's log").0))?;
+
         let state = self.store.view().state;
         if let Err(error) =
             self.store.propose(&task.created_by, Action::ChangeSettings(state.plan_new_task(task))).await
@@ -116,12 +123,14 @@ impl Api {
             self.spawn_task_recovery();
             return Err(error.into());
         }
+
         let started = stream::iter([Ok(v1::TaskEvent { event: Some(Event::Started(view(&state, task))) })]);
         if prepared.is_detached {
             tokio::spawn(self.clone().supervise(runner, prepared, session, stream::empty().boxed(), client));
             return Ok(self.until_stopped(started));
         }
         tokio::spawn(auth::inherit(self.clone().supervise(runner, prepared, session, input, client)));
+
         let cancel_on_disconnect = cancel.drop_guard();
         Ok(self.until_stopped(started.chain(ReceiverStream::new(events).map(move |event| {
             let _owned_by_the_stream = &cancel_on_disconnect;
@@ -155,6 +164,7 @@ impl Api {
             state = task.state.name(),
             "task ended"
         );
+
         let finished = Event::Finished(view(&self.store.view().state, &task));
         let recording = tokio::spawn(async move {
             self.record_result(&task).await;
@@ -179,15 +189,18 @@ impl Api {
             size_bytes: image.size_bytes,
             platform: image.platform.to_string(),
         };
+
         // A second node holds the image before it gets a name.
         let secured = self.host.secure(&loaded.digest, &Progress::new().0).await;
         if let Some(note) = &secured.note {
             session.log(note).await;
         }
+
         let failure = |fault| Failure::of(&fault);
         self.set_names(tenant, &[loaded]).await.map_err(failure)?;
         self.record_holders(&[(image.manifest.clone(), secured)]).await.map_err(failure)?;
         task.image = image.manifest.to_string();
+
         Ok(())
     }
 
@@ -213,10 +226,12 @@ impl Api {
             while api.store.read().await.is_err() {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
+
             let mut tasks = api.store.view().state.tasks();
             tasks.retain(|task| {
                 Some(task.node()) == api.node && !task.is_delegated && runner.session(&task.id).is_none()
             });
+
             for Task { id, .. } in tasks {
                 // Read again: a session ends only after its result is in the state.
                 let task = api.store.view().state.task(&id).filter(|task| task.state == State::Running);

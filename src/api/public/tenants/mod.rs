@@ -136,6 +136,7 @@ fn list_tenants(state: &ClusterState, rights: &Rights, name: &str) -> Result<Vec
         Rights::Member(grants) => grants.iter().map(|grant| (grant.tenant.clone(), Some(grant))).collect(),
     };
     visible.sort_by(|a, b| a.0.cmp(&b.0));
+
     if !name.is_empty() {
         let name = parse_name(name)?;
         visible.retain(|(tenant, _)| *tenant == name);
@@ -143,6 +144,7 @@ fn list_tenants(state: &ClusterState, rights: &Rights, name: &str) -> Result<Vec
             return Err(Fault::NotFound(format!("there is no tenant {name}: see `nodectl tenant ls`")));
         }
     }
+
     Ok(visible.iter().map(|(tenant, grant)| tenant_view(state, tenant, *grant)).collect())
 }
 

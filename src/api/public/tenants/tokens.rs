@@ -56,6 +56,7 @@ impl v1::tokens_server::Tokens for Api {
                 return Err(Fault::NotFound(format!("there is no token {id}: see `nodectl token ls`")).into());
             }
         }
+
         self.store.propose(&self.by(), Action::RevokeToken { id }).await.map_err(Fault::from)?;
         Ok(Response::new(v1::RevokeTokenReply {}))
     }
@@ -69,6 +70,7 @@ impl Api {
         if message.uses == Some(0) {
             return Err(Fault::Invalid("--uses must be at least 1; omit it for unlimited uses".into()));
         }
+
         let grant = resolve_grant(kind, message.grant)?;
         let of_kind = match kind {
             TokenKind::Server => Kind::Server,
@@ -77,12 +79,14 @@ impl Api {
             TokenKind::Metrics => Kind::Metrics,
             TokenKind::Push => Kind::Push,
         };
+
         let token = Token::new(of_kind, clock::random_bytes(), gate.authority.certificate())
             .map_err(|error| Fault::Internal(error.to_string()))?;
         let is_for_http = matches!(kind, TokenKind::Metrics | TokenKind::Push);
         if is_for_http && message.uses.is_some() {
             return Err(Fault::Invalid(format!("a token for {of_kind} is not used up: leave --uses out")));
         }
+
         let lifetime = if is_for_http { HTTP_TOKEN_LIFE } else { TOKEN_LIFE };
         let lifetime = message.lifetime_s.map_or(Some(lifetime), |s| (s > 0).then(|| Duration::from_secs(s)));
         let record = Record {
@@ -97,6 +101,7 @@ impl Api {
             grant,
         };
         self.store.propose(&self.by(), Action::CreateToken(record.clone())).await?;
+
         // Built from the proposal: the token exists even if this node's store fails before showing it.
         let made = Some(without_hash(&record));
         let addresses =
@@ -111,12 +116,14 @@ fn resolve_grant(kind: TokenKind, requested: Option<v1::Grant>) -> Result<Option
     if requested.is_none() && addressed_tenant("")?.is_none() {
         return Ok(None);
     }
+
     let requested = requested.unwrap_or_default();
     let tenant = crate::tenant(&requested.tenant)?;
     let rights = caller_rights();
     if !rights.allows(&tenant, None, Role::Owner) {
         return Err(Fault::Denied(format!("creating a token needs the role owner in tenant {tenant}")));
     }
+
     if !matches!(kind, TokenKind::Operator | TokenKind::Push) {
         let problem = format!("a {} token is valid for the whole cluster", kind.as_str());
         return Err(match rights {
@@ -128,12 +135,14 @@ fn resolve_grant(kind: TokenKind, requested: Option<v1::Grant>) -> Result<Option
             )),
         });
     }
+
     let role = match requested.role {
         0 => Role::Deployer,
         role => {
             convert::tenant::role(role, "grant.role").map_err(|error| Fault::Invalid(error.to_string()))?
         }
     };
+
     let app = requested.app.as_deref().map(AppName::new).transpose();
     let grant = Grant { tenant, role, app: app.map_err(|error| Fault::Invalid(error.to_string()))? };
     grant.validate()?;
@@ -144,6 +153,7 @@ fn token_view(state: &ClusterState, token: &Record) -> v1::TokenView {
     let mut users: Vec<_> =
         state.operators.values().filter(|user| user.depends_on_token(&token.id)).collect();
     users.sort_by_key(|user| user.created_at);
+
     let operators = users.into_iter().map(|user| {
         // The user's other tokens and memberships may belong to other tenants.
         let mut view = v1::Operator { token_id: token.id.clone(), ..(&**user).into() };

@@ -25,11 +25,13 @@ impl Api {
                     .into(),
             )
         })?;
+
         let grant =
             state.tokens.get(&request.token_id).and_then(|token| token.grant.as_ref()).map(Into::into);
         let secret_hash = hash_of_secret(&request.secret);
         self.change_tenant(TenantChange::Join { user: user.id, token: request.token_id, secret_hash })
             .await?;
+
         Ok(v1::JoinTenantReply { grant })
     }
 
@@ -81,6 +83,7 @@ impl Api {
         };
         self.change_tenant(TenantChange::SetRole { user: user.id, tenant: grant.tenant.clone(), role })
             .await?;
+
         let changed = v1::UserView { grants: vec![(&grant).into()], ..user_view(user, tenant.as_ref()) };
         Ok(v1::SetRoleReply { user: Some(changed) })
     }
@@ -99,6 +102,7 @@ impl Api {
                 ..Default::default()
             },
         };
+
         let tenant = auth::current().map_or_else(|| rights.default_tenant(), |call| call.tenant.clone());
         Ok(v1::WhoAmIReply { user: Some(user), tenant: tenant.to_string() })
     }
@@ -141,6 +145,7 @@ fn find_user<'a>(users: Vec<&'a Operator>, text: &str) -> Result<&'a Operator, F
     if matches.is_empty() {
         matches.extend(others.into_iter().filter(|user| user.name == text));
     }
+
     match matches[..] {
         [user] => Ok(user),
         [] => Err(Fault::NotFound(format!("there is no user {text:?}: see `nodectl user ls`"))),

@@ -17,6 +17,7 @@ impl Api {
             Subject::Process(key) => state.autoscaled_process(key).into_iter().collect(),
             Subject::Instance { .. } | Subject::Node(_) => Vec::new(),
         };
+
         let mut lines = Vec::new();
         for process in processes.iter().filter(|process| !process.app.stopped) {
             let key = process.key();
@@ -29,6 +30,7 @@ impl Api {
                 reading(state, &self.host.usage(), process).iter().map(|text| format!("{key} {text}")),
             );
         }
+
         lines
     }
 }
@@ -42,6 +44,7 @@ fn reading(state: &ClusterState, history: &History, process: &AutoscaledProcess<
     if process.is_asleep() {
         return vec!["is asleep: the next request starts it".into()];
     }
+
     let load = history.load(state, &key);
     let demand = process.demand(&load);
     let mut lines = Vec::new();
@@ -49,6 +52,7 @@ fn reading(state: &ClusterState, history: &History, process: &AutoscaledProcess<
         let limit = if demand.instances > policy.max { ", which is more than max" } else { "" };
         lines.push(format!("needs {} now{limit}: {}", demand.instances.max(1), demand.reason));
     }
+
     let missing = (!demand.is_complete).then_some("an instance is not ready or its metrics are missing");
     if let Some(obstacle) = process.obstacle_to(1).or(missing) {
         lines.push(format!("does not scale down while {obstacle}"));
@@ -57,6 +61,7 @@ fn reading(state: &ClusterState, history: &History, process: &AutoscaledProcess<
     if process.limit(demand.instances.max(1)) < count {
         lines.push(format!("scales down once it has needed fewer for {}", Span(policy.down_after)));
     }
+
     if process.is_on_demand() {
         let silent = history.silent_nodes(state).first().and_then(|id| state.nodes.get(id));
         lines.push(match (process.obstacle_to(0), silent) {
@@ -69,5 +74,6 @@ fn reading(state: &ClusterState, history: &History, process: &AutoscaledProcess<
             }
         });
     }
+
     lines
 }

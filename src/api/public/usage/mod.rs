@@ -36,6 +36,7 @@ impl v1::usage_server::Usage for Api {
         if !auth::is_administrator() {
             reply.nodes.retain(|node| node.instances > 0);
         }
+
         Ok(Response::new(reply))
     }
 
@@ -48,6 +49,7 @@ impl v1::usage_server::Usage for Api {
             if request.window_ms == 0 { RETENTION } else { Duration::from_millis(request.window_ms) };
         let merged = if request.app.is_empty() { OVERVIEW_STEPS_MERGED } else { 1 };
         let history = self.host.usage();
+
         let apps = select(&state, &request.tenant, &request.app)?.into_iter().take(OVERVIEW_APPS_MAX);
         let series = apps.map(|app| v1::UsageSeries {
             app: app.key.app.to_string(),
@@ -84,6 +86,7 @@ impl Api {
         }
         let app = AppKey { tenant: tenant(&request.tenant)?, app: target::app_name(&request.app)? };
         auth::check_app(&app)?;
+
         let processes = request.autoscale.iter().map(|name| target::process_name(name));
         let processes = processes.collect::<Result<_, Fault>>()?;
         self.change(Action::ResumeAutoscaling { app, processes }).await

@@ -30,6 +30,7 @@ impl v1::apps_server::Apps for Api {
         let request = request.into_inner();
         let key = AppKey { tenant: tenant(&request.tenant)?, app: target::app_name(&request.app)? };
         let id = DeploymentId(request.deployment);
+
         // Linearizable: the deployment was made a moment ago, perhaps through another node.
         let view = self.view(false).await?;
         target::app(&view.state, &key.tenant, &key.app)?;
@@ -39,6 +40,7 @@ impl v1::apps_server::Apps for Api {
             ))
             .into());
         }
+
         let watch = Progress { key, id, watch: self.store.watch(), last: None };
         Ok(Response::new(self.until_stopped(futures_util::stream::unfold(Some(watch), Progress::step))))
     }
@@ -76,6 +78,7 @@ impl v1::apps_server::Apps for Api {
                 privileges::check_confinement(&state, key, &release.spec)?;
             }
         }
+
         let weights = weights.into_iter().map(|(release, weight)| (ReleaseNumber(release), weight)).collect();
         let request = Request::new(v1::AppRequest { tenant, app, volumes: false });
         self.change_app(request, |app| Action::SetTraffic { app, weights }).await
@@ -129,6 +132,7 @@ impl v1::apps_server::Apps for Api {
             query.add_warnings(&*self.host, &view, &mut first).await;
             return Ok(Response::new(self.until_stopped(futures_util::stream::iter([Ok(first)]))));
         }
+
         let watch = StatusWatch { query, host: self.host.clone(), watch: self.store.watch(), last: None };
         Ok(Response::new(self.until_stopped(futures_util::stream::unfold(Some(watch), StatusWatch::step))))
     }
@@ -143,6 +147,7 @@ impl v1::apps_server::Apps for Api {
         if request.counts.is_empty() {
             return Err(Fault::Invalid("specify a process and a count, such as web=3".into()).into());
         }
+
         let name = target::app_name(&request.app)?;
         let mut counts = std::collections::BTreeMap::new();
         for (process, count) in request.counts {
@@ -154,9 +159,11 @@ impl v1::apps_server::Apps for Api {
             }
             counts.insert(process, count);
         }
+
         let read_view = |view: &View| {
             let app = target::app(&view.state, &tenant, &name)?;
             counts.keys().try_for_each(|process| target::process(&view.state, app, process))?;
+
             let release = app.target.and_then(|number| view.state.release(&app.key, number));
             let mut notes = Vec::new();
             for (name, count) in &counts {
@@ -170,8 +177,10 @@ impl v1::apps_server::Apps for Api {
                     }
                 }
             }
+
             Ok((app.key.clone(), notes))
         };
+
         let (app, notes) = self.find(read_view).await?;
         let action = Action::Scale { app: app.clone(), counts };
         if !request.waits {
@@ -184,6 +193,7 @@ impl v1::apps_server::Apps for Api {
             )
             .await?;
         }
+
         Ok(self.change(action).await?.map(|reply| v1::ChangeReply { notes, ..reply }))
     }
 
@@ -232,6 +242,7 @@ impl v1::apps_server::Apps for Api {
                 notes: Vec::new(),
             }));
         }
+
         let volumes = request.get_ref().volumes;
         let mut reply = self.change_app(request, |app| Action::RemoveApp { app, volumes }).await?;
         if volumes {
@@ -239,6 +250,7 @@ impl v1::apps_server::Apps for Api {
             reply.get_mut().notes =
                 super::volume_warnings::deleted(&view.state, view.state.volumes_of(&key), "volume");
         }
+
         Ok(reply)
     }
 

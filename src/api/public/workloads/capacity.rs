@@ -37,15 +37,18 @@ pub(crate) fn check_count(
     let placement = &process.placement;
     let takes =
         |node: &&_| placement.pool.has(node) && placement.constraints.iter().all(|one| one.holds(node));
+
     // Include nodes that are down or drained, since they may return.
     let nodes: Vec<_> = state.nodes.values().map(|node| &**node).filter(|node| !node.witness).collect();
     let taking: Vec<_> = nodes.into_iter().filter(takes).collect();
     let need = process.need();
     let capacity = taking.iter().map(|node| fits(node.capacity, need)).fold(0, u64::saturating_add);
+
     // If no node is eligible, the problem is not capacity.
     if taking.is_empty() || u64::from(count) <= capacity {
         return Ok(());
     }
+
     let disk =
         if need.disk_bytes > 0 { format!(", {} of disk", Bytes(need.disk_bytes)) } else { String::new() };
     Err(Fault::Conflict(format!(

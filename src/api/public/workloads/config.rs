@@ -37,6 +37,7 @@ impl v1::config_server::Config for Api {
             let plain = reply.values.iter_mut().filter(|variable| !variable.is_secret);
             plain.for_each(|variable| variable.value = redact::HIDDEN.to_owned());
         }
+
         Ok(Response::new(reply))
     }
 
@@ -47,6 +48,7 @@ impl v1::config_server::Config for Api {
         let key = key_of(request.into_inner().key)?;
         let state = self.view(false).await?.state;
         check_there(&state, &key)?;
+
         let history = state.config(&key).map(|record| record.history.iter().rev().map(Into::into).collect());
         let mut changes: Vec<v1::ConfigChange> = history.unwrap_or_default();
         if !sees_values(&key) {
@@ -54,6 +56,7 @@ impl v1::config_server::Config for Api {
             let values = variables.flat_map(|variable| [&mut variable.before, &mut variable.after]).flatten();
             values.for_each(|value| *value = redact::HIDDEN.to_owned());
         }
+
         Ok(Response::new(v1::ConfigHistoryReply { changes }))
     }
 
@@ -74,6 +77,7 @@ impl v1::config_server::Config for Api {
                 changed_by: last.map(|change| change.by.clone()).unwrap_or_default(),
             }
         };
+
         Ok(Response::new(v1::ListConfigSetsReply { sets: state.config_sets(&tenant).map(view).collect() }))
     }
 
@@ -97,6 +101,7 @@ impl Api {
         let key = key_of(request.key)?;
         let state = self.view(false).await?.state;
         let values = wanted(&state, &key, request.set, request.unset)?;
+
         let touched = touched(&state, &key);
         let requested = request.roll.unwrap_or_default();
         let is_rolled = requested.deploy && !requested.dry_run;
@@ -110,6 +115,7 @@ impl Api {
                 running.target.unwrap_or_default()
             )));
         }
+
         let roll = Roll::new(Some(requested), &key.to_string(), &touched)?;
         let changed: Vec<String> = match state.config(&key) {
             Some(record) => record.difference(&values).into_keys().collect(),
@@ -117,6 +123,7 @@ impl Api {
                 values.iter().filter(|(_, value)| value.is_some()).map(|(name, _)| name.clone()).collect()
             }
         };
+
         let action = Action::SetConfig { key: key.clone(), values };
         let mut after = state.clone();
         let command = Command::new(self.store.now(), self.by(), action.clone());
@@ -125,6 +132,7 @@ impl Api {
         if let (Owner::App(_), [app], true) = (&key.owner, &touched[..], is_rolled) {
             roll.check_capacity(&after, app).await?;
         }
+
         let after = if roll.dry_run {
             after
         } else {
@@ -133,6 +141,7 @@ impl Api {
             self.view(false).await?.state
         };
         let apps = self.roll(&roll, &after, &touched).await?;
+
         Ok(v1::ChangeConfigReply {
             changed: !changed.is_empty(),
             changed_variables: changed,
@@ -153,6 +162,7 @@ fn wanted(
     if !unset.is_empty() {
         check_there(state, key)?;
     }
+
     let mut values: BTreeMap<_, _> = set.into_iter().map(|(name, value)| (name, Some(value))).collect();
     for name in unset {
         let known = state.config(key).map(|record| &record.values);
@@ -168,10 +178,12 @@ fn wanted(
             return Err(Fault::Invalid(format!("{name} cannot be both set and unset")));
         }
     }
+
     // An empty set can be created, because a manifest may reference it before it has variables.
     if values.is_empty() && matches!(key.owner, Owner::App(_)) {
         return Err(Fault::Invalid("specify a change, such as LOG_LEVEL=debug".into()));
     }
+
     Ok(values)
 }
 
@@ -212,6 +224,7 @@ fn key_of(key: Option<v1::ConfigKey>) -> Result<ConfigKey, Fault> {
         Some(app) => auth::check_app(&app)?,
         None => auth::check_whole_tenant(&key.tenant)?,
     }
+
     Ok(key)
 }
 
@@ -228,6 +241,7 @@ fn check_there(state: &ClusterState, key: &ConfigKey) -> Result<(), Fault> {
     if state.config(key).is_some() {
         return Ok(());
     }
+
     match &key.owner {
         Owner::App(app) => target::app(state, &key.tenant, app).map(drop),
         Owner::Set(set) => {
@@ -274,17 +288,20 @@ fn show_app(state: &ClusterState, key: &ConfigKey) -> Result<v1::ShowConfigReply
             "app {app} uses the {missing}, which does not exist: create it, or deploy another manifest"
         ))
     })?;
+
     let mut notes: Vec<String> = configured.overrides.iter().map(ToString::to_string).collect();
     let stays =
         |name: &String| configured.spec.env.contains_key(name) || configured.spec.secrets.contains_key(name);
     let gone = spec.env.keys().chain(spec.secrets.keys()).filter(|name| !stays(name));
     notes.extend(gone.map(|name| format!("{name}: removed in the next release")));
+
     for (process, own) in &spec.processes {
         let names: Vec<&str> = own.env.keys().map(String::as_str).collect();
         if !names.is_empty() {
             notes.push(format!("[process.{process}] overrides: {}", names.join(", ")));
         }
     }
+
     let value = |(variable, value): (&String, &String)| v1::ConfigValue {
         is_secret: false,
         variable: variable.clone(),
@@ -292,6 +309,7 @@ fn show_app(state: &ClusterState, key: &ConfigKey) -> Result<v1::ShowConfigReply
         origin: configured.spec.origin(variable).to_string(),
         pending: release.is_some() && spec.env.get(variable) != Some(value),
     };
+
     let secret = |(variable, secret): (&String, &SecretRef)| v1::ConfigValue {
         is_secret: true,
         variable: variable.clone(),
@@ -299,9 +317,11 @@ fn show_app(state: &ClusterState, key: &ConfigKey) -> Result<v1::ShowConfigReply
         origin: configured.spec.origin(variable).to_string(),
         pending: release.is_some() && spec.secrets.get(variable) != Some(secret),
     };
+
     let values = configured.spec.env.iter().map(value);
     let mut values: Vec<_> = values.chain(configured.spec.secrets.iter().map(secret)).collect();
     values.sort_by(|one, other| one.variable.cmp(&other.variable));
+
     Ok(v1::ShowConfigReply {
         values,
         release: release.map(|release| release.number.0),

@@ -56,5 +56,6 @@ pub(crate) fn host_paths(state: &ClusterState) -> BTreeSet<(String, &str)> {
             }
         }
     }
+
     paths
 }

@@ -33,6 +33,7 @@ impl Api {
     pub(crate) async fn deploy_app(&self, request: v1::DeployRequest) -> Result<v1::DeployReply, Fault> {
         // Until a release references an unnamed image, only this lock protects it from garbage collection.
         let _naming = self.naming.read().await;
+
         let request = v1::DeployRequest { deployed_first: Vec::new(), ..request };
         let (prepared, reply) = self.propose_deploy(request).await?;
         let Prepared { app, spec, notes, urls, .. } = prepared;
@@ -175,6 +176,7 @@ fn check_not_leaving(state: &ClusterState, key: &AppKey) -> Result<(), Fault> {
     if state.app(key).is_none_or(|app| !app.removing) {
         return Ok(());
     }
+
     let left = match state.instances_of(key).count() {
         0 => String::new(),
         1 => ", and 1 instance is still stopping".to_owned(),
@@ -220,6 +222,7 @@ impl DeploySource {
                 let file = if file_name.is_empty() { "nodectl.toml" } else { &file_name };
                 let manifest =
                     manifest::parse_environment(file, &text, environment).map_err(Fault::Manifest)?;
+
                 let mut notes = Vec::new();
                 let image = match (&image_override, &manifest.image, &manifest.build) {
                     (Some(given), own, _) => {
@@ -242,6 +245,7 @@ impl DeploySource {
                         )));
                     }
                 };
+
                 let app = manifest.app.clone();
                 Ok(DeploySource { app, image, by: By::Manifest(Box::new(manifest)), notes })
             }
@@ -253,6 +257,7 @@ impl DeploySource {
                 if image.is_empty() {
                     return Err(Fault::Invalid("no image specified: see `nodectl image ls`".into()));
                 }
+
                 let port = match port {
                     Some(port) => {
                         Some(u16::try_from(port).ok().filter(|port| *port > 0).ok_or_else(|| {
@@ -261,6 +266,7 @@ impl DeploySource {
                     }
                     None => None,
                 };
+
                 let mut notes = Vec::new();
                 let app = if app.is_empty() {
                     let app = app_of_image(&image)?;
@@ -281,12 +287,14 @@ impl DeploySource {
                 .check_dependencies(app, spec)
                 .map_err(|refusal| Fault::Conflict(refusal.to_string()));
         };
+
         let unresolved = state.unresolved_dependencies(app, spec).into_iter();
         let mut errors: Vec<_> =
             unresolved.map(|(dependency, problem)| manifest.dependency_error(dependency, problem)).collect();
         let egress = state.check_egress(&app.tenant, &spec.network);
         errors.extend(egress.err().map(|problem| manifest.egress_error(problem)));
         errors.sort_by_key(|error| error.line);
+
         if errors.is_empty() { Ok(()) } else { Err(Fault::Manifest(errors)) }
     }
 
@@ -321,6 +329,7 @@ fn own_env(spec: &AppSpec) -> Vec<String> {
     if spec.config.is_none() {
         return Vec::new();
     }
+
     let processes = spec.processes.iter().flat_map(|(name, process)| {
         let said_twice = process.env.keys().filter(|variable| spec.env.contains_key(*variable));
         said_twice.map(move |variable| {
@@ -349,11 +358,13 @@ fn check_platform(state: &ClusterState, name: &str, platform: &str) -> Result<()
         .filter(|node| node.status == NodeStatus::Up)
         .map(|node| node.platform.as_str())
         .collect();
+
     // `linux/arm64/v8` runs where `linux/arm64` does.
     let base = |platform: &str| platform.splitn(3, '/').take(2).collect::<Vec<_>>().join("/");
     if nodes.is_empty() || nodes.iter().any(|node| base(node) == base(platform)) {
         return Ok(());
     }
+
     let nodes: Vec<&str> = nodes.into_iter().collect();
     Err(Fault::Conflict(format!(
         "image {name} is {platform}, this cluster's nodes are {}: build or load it for one of those",

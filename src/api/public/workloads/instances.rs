@@ -43,6 +43,7 @@ impl v1::instances_server::Instances for Api {
         if let Some(name) = chosen.and_then(|instance| instance.name().parse().ok()) {
             response.metadata_mut().insert(INSTANCE_KEY, name);
         }
+
         Ok(response)
     }
 }
@@ -67,6 +68,7 @@ impl Api {
         if start.command.first().is_none_or(String::is_empty) {
             return Err(Fault::Invalid(format!("no command specified: nodectl exec {target} -- COMMAND")));
         }
+
         let texts = || start.command.iter().chain(start.env.keys()).chain(start.env.values());
         if texts().any(|text| text.contains('\0')) {
             return Err(Fault::Invalid("a command and its environment cannot have NUL characters".into()));
@@ -74,6 +76,7 @@ impl Api {
         if let Some(name) = start.env.keys().find(|name| name.is_empty() || name.contains('=')) {
             return Err(Fault::Invalid(format!("invalid variable name {name:?}")));
         }
+
         let view = self.view_of_here().await?;
         let (instance, is_only) = choose(&view.state, &tenant, &target)?;
         let request = exec::request(instance.id, start);
@@ -91,11 +94,13 @@ fn choose(
     let mut instances = target::instances(state, tenant, target)?;
     // Prefer `web`, which is what users usually mean by an app's name.
     instances.sort_by_key(|i| (!i.is_ready(), i.process.as_str() != "web", i.process.clone(), i.slot));
+
     let runs = |i: &&Arc<Instance>| matches!(i.observed.phase, Phase::Starting | Phase::Running);
     let mut running = instances.iter().filter(runs);
     if let Some(instance) = running.next() {
         return Ok((instance.clone(), running.next().is_none()));
     }
+
     Err(Fault::Conflict(match instances.first() {
         Some(instance) if target.slot.is_some() => {
             format!("{target} is not running: it is {}; see `nodectl status {target}`", phase(instance))

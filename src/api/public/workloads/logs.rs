@@ -29,9 +29,11 @@ impl Api {
         let app = AppKey { tenant, app: target.app.clone() };
         // Logs outlive their app, so looking the app up does not check access.
         auth::check_app(&app)?;
+
         // Start the watch before reading the view, so that it catches an instance placed in between.
         let watch = request.follow.then(|| self.store.watch());
         let View { state, .. } = self.view_of_here().await?;
+
         // Older lines belong to a removed tenant of the same name.
         let since_ms = request.since_ms.max(state.tenant_created_at(&app.tenant).map(|at| at.unix_ms));
         let query = LogQuery {
@@ -40,6 +42,7 @@ impl Api {
             follow: request.follow,
             earlier_attempts: request.previous,
         };
+
         let chosen = self.choose_logs(&state, &app, &target, request.previous).await?;
         let (mut kept, mut missing) = (Vec::new(), VecDeque::new());
         for source in &chosen {
@@ -56,11 +59,13 @@ impl Api {
                 Err(fault) => return Err(fault),
             }
         }
+
         if kept.is_empty()
             && let Some((_, fault)) = missing.pop_front()
         {
             return Err(fault);
         }
+
         let missing = missing.into_iter().map(|(entry, _)| entry).collect();
         let known = state.instances().map(|instance| instance.id).chain(chosen.iter().map(|s| s.instance));
         let newest = known.max().unwrap_or_default();
@@ -73,6 +78,7 @@ impl Api {
             pending: VecDeque::new(),
             is_over: false,
         });
+
         let merge = Merge { missing, kept, live: SelectAll::new(), follow };
         Ok(self.until_stopped(futures_util::stream::unfold(Some(merge), Merge::step)))
     }
@@ -94,10 +100,12 @@ impl Api {
         {
             return Ok(current.clone());
         }
+
         let wanted = |source: &LogSource| {
             target.process.as_ref().is_none_or(|process| *process == source.process)
                 && target.slot.is_none_or(|slot| slot == source.slot)
         };
+
         let mut kept = self.host.kept_logs_of(app).await?;
         kept.retain(wanted);
         kept.extend(current.clone().unwrap_or_default());
@@ -111,6 +119,7 @@ impl Api {
             let newest: BTreeMap<_, _> = kept.into_iter().map(|s| ((s.process.clone(), s.slot), s)).collect();
             kept = newest.into_values().collect();
         }
+
         Ok(kept)
     }
 }
@@ -168,12 +177,14 @@ impl Source {
         if self.head.is_some() || self.is_caught_up || self.is_over {
             return Ok(());
         }
+
         match self.stream.next().await {
             Some(Ok(LogItem::Line(line))) => self.head = Some(line),
             Some(Ok(LogItem::CaughtUp)) => self.is_caught_up = true,
             Some(Err(error)) => return Err(error.into()),
             None => self.is_over = true,
         }
+
         Ok(())
     }
 
@@ -220,10 +231,12 @@ impl Merge {
             return Ok(Some(entry));
         }
         let Some(follow) = &mut self.follow else { return Ok(None) };
+
         loop {
             if follow.is_over && self.live.is_empty() {
                 return Ok(None);
             }
+
             tokio::select! {
                 entry = self.live.next(), if !self.live.is_empty() => match entry {
                     Some(entry) => return entry.map(Some),
@@ -241,6 +254,7 @@ impl Merge {
         for source in &mut self.kept {
             source.fill().await?;
         }
+
         let earliest = self
             .kept
             .iter_mut()
@@ -252,6 +266,7 @@ impl Merge {
         for source in self.kept.drain(..).filter(|source| !source.is_over) {
             self.live.push(source.live());
         }
+
         Ok(None)
     }
 }
@@ -287,10 +302,12 @@ impl Follow {
                 }
             }
         }
+
         let Some(source) = self.pending.front() else { return Ok(None) };
         let query = LogQuery { follow: true, earlier_attempts: true, ..LogQuery::default() };
         let source = Source::open(&self.api, &self.app, source, query).await?;
         self.pending.pop_front();
+
         Ok(Some(source))
     }
 }

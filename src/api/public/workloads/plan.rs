@@ -69,6 +69,7 @@ impl Api {
         let current = current.and_then(|number| state.release(&key, number)).cloned();
         let equal = state.releases_of(&key).find(|release| release.hash == hash).map(|r| r.number.0);
         let next = app.map_or(1, |app| app.next_release.max(1));
+
         let mut changed = match &current {
             Some(release) => differences(Some(&release.spec), &spec),
             None => unusual(&spec),
@@ -77,12 +78,14 @@ impl Api {
         notes.extend(quota_note(&state, &key, &action));
         let Foreseen { simulation, places, stopped } = foresee(&state, &key, action).await?;
         let place = |(instance, node): (String, String)| v1::PlannedPlace { instance, node };
+
         // Other apps may belong to other tenants, so only administrators see the effects on them.
         let own = format!("{}/", key.qualified());
         let others =
             simulation.moves.iter().filter(|moved| auth::is_administrator() && !moved.name.starts_with(&own));
         let unplaced =
             simulation.unplaced.iter().filter(|unplaced| auth::is_administrator() || unplaced.app == key);
+
         Ok(v1::PlanReply {
             app: key.app.to_string(),
             release: equal.unwrap_or(next),

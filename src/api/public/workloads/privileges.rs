@@ -18,6 +18,7 @@ pub(crate) fn check(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Resul
         return Ok(());
     }
     check_routes(state, key, spec)?;
+
     // Secrets and config sets belong to the tenant, and naming one in a manifest reveals its value.
     let used = current_spec(state, key).map(AppSpec::config_sets).unwrap_or_default();
     let set = spec.config_sets().iter().find(|set| !used.contains(set)).cloned().map(Missing::Set);
@@ -35,6 +36,7 @@ pub(crate) fn check_confinement(state: &ClusterState, key: &AppKey, spec: &AppSp
     if auth::is_administrator() {
         return Ok(());
     }
+
     match added_privilege(current_spec(state, key), spec) {
         Some(privilege) => Err(Fault::Denied(format!(
             "only a cluster administrator can grant {privilege}: ask one to deploy app {key} with it; \
@@ -83,6 +85,7 @@ fn added_to(current: Option<&ProcessSpec>, wanted: &ProcessSpec) -> Option<Strin
     if shares_users(wanted) && !current.is_some_and(shares_users) {
         return Some("userns = \"host\"".to_owned());
     }
+
     wanted.mounts.iter().find_map(|mount| {
         // A path below a granted one is new too, since it could be a symbolic link.
         let Source::Host { path } = &mount.source else { return None };

@@ -38,6 +38,7 @@ impl Roll {
                 return Err(Fault::Invalid(format!("app {name} does not use {description}: {hint}")));
             }
         }
+
         Ok(Self { deploy, only, dry_run, force })
     }
 
@@ -66,14 +67,17 @@ fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
         .app(key)
         .filter(|app| !app.removing)
         .ok_or_else(|| skipped("was removed or is being removed"))?;
+
     let current = target::base_of(state, app).cloned();
     let current = current.ok_or_else(|| skipped("has no release: the change applies to its next deploy"))?;
     state
         .check_dependencies(key, &current.spec)
         .map_err(|refusal| What::Refused(format!("was refused: {refusal}")))?;
+
     let configured = state
         .configure(key, &current.spec)
         .map_err(|missing| What::Refused(format!("uses the {missing}, which does not exist")))?;
+
     let hash = content_hash(&current.image, &configured.spec);
     if hash == current.hash {
         return Err(What::Skipped(format!("is unchanged: v{} is not affected", current.number)));
@@ -86,6 +90,7 @@ fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
             "is being deployed: deploy it afterwards, or supersede the rollout with --deploy --force";
         return Err(What::Refused(reason.into()));
     }
+
     let action = Action::Deploy {
         app: key.clone(),
         image: current.image.clone(),
@@ -96,6 +101,7 @@ fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
         reset_scale: false,
         reads: configured.reads,
     };
+
     Ok(Next { current, action })
 }
 
@@ -124,6 +130,7 @@ impl Api {
             };
             rolled.push(v1::RolledApp { app: key.app.to_string(), what: Some(what) });
         }
+
         Ok(rolled)
     }
 
@@ -140,6 +147,7 @@ impl Api {
             {
                 return Ok(What::Refused(format!("cannot use it: {reason}")));
             }
+
             match self.store.propose(&self.by(), next.action.clone()).await {
                 Ok(Reply::Deployed { release, deployment, reused }) => {
                     let spec = &next.current.spec;

@@ -35,8 +35,10 @@ impl Api {
                 (number, vec![format!("v{number} ({what})")])
             }
         };
+
         let release = release(&state, app, number)?;
         privileges::check_confinement(&state, &app.key, &release.spec)?;
+
         // Check the target too: while a failed release is held, rolling back to the serving one is valid.
         let is_settled = app.serving == Some(number) && app.target == Some(number);
         if is_settled && app.deployment.is_none() && !app.stopped {
@@ -46,6 +48,7 @@ impl Api {
                 app.key
             )));
         }
+
         // Check that the image is still available before anything is stopped.
         self.host.image(&release.image).await.map_err(|error| {
             Fault::Conflict(format!(
@@ -53,12 +56,14 @@ impl Api {
                 release.image_name, release.image
             ))
         })?;
+
         if !app.scale.is_empty() {
             let counts: Vec<String> =
                 app.scale.iter().map(|(process, count)| format!("{process}={count}")).collect();
             notes.push(format!("count {} (from `nodectl scale`)", counts.join(" ")));
         }
         notes.extend(super::volume_warnings::unmounted(&state, &app.key, &release.spec));
+
         let action = Action::Rollback { app: app.key.clone(), release: number, force: request.force };
         match self.store.propose(&self.by(), action).await? {
             Reply::Deployed { release: number, deployment, reused } => Ok(v1::DeployReply {
@@ -92,6 +97,7 @@ impl Api {
         let (from, to) = (release(&state, app, from)?, release(&state, app, ReleaseNumber(request.to))?);
         let mut changed = differences(Some(&from.spec), &to.spec);
         changed.splice(0..0, image_difference(Some(&from.image), &to.image));
+
         Ok(v1::CompareReply {
             app: app.key.to_string(),
             from: from.number.0,
@@ -126,6 +132,7 @@ fn nothing_before(state: &ClusterState, app: &App) -> Fault {
             "app {key} has no previous release: cancel the current rollout with `nodectl abort {key}`"
         ));
     }
+
     let others = state.releases_of(key).filter(|release| Some(release.number) != app.serving).count();
     let hint = match others {
         0 => "it has only this release".to_owned(),
@@ -150,6 +157,7 @@ fn view(state: &ClusterState, app: &App, release: &Release) -> v1::ReleaseView {
         Some(DeploymentStatus::Cancelled) => "cancelled",
         None => "",
     };
+
     v1::ReleaseView {
         revision: nodectl_model::manifest::built::revision(&release.spec).to_owned(),
         number: release.number.0,

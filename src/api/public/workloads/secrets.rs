@@ -46,6 +46,7 @@ impl v1::secrets_server::Secrets for Api {
                 used_by: users.map(user).collect(),
             }
         };
+
         let sees_all = auth::has_role(&tenant, None, Role::Viewer);
         let secrets = state.secrets_of(&tenant).map(view).filter(|view| sees_all || !view.used_by.is_empty());
         Ok(Response::new(v1::ListSecretsReply { secrets: secrets.collect() }))
@@ -91,12 +92,14 @@ impl Api {
                 )));
             }
         }
+
         let mut tries = 1;
         loop {
             let state = self.view(false).await?.state;
             check_is_made(&state)?;
             let users: Vec<AppKey> = state.apps_with_secret(&id).into_keys().collect();
             let roll = Roll::new(roll.clone(), &format!("the secret {id}"), &users)?;
+
             // Setting the same value is a no-op, so scripts need not check first.
             let newest = state.secret(&id).map(|secret| secret.newest());
             let vault = self.vault()?;
@@ -106,14 +109,17 @@ impl Api {
                 let apps = self.roll(&roll, &state, &users).await?;
                 return Ok(v1::SetSecretReply { version: newest.unwrap_or_default(), changed: false, apps });
             }
+
             let mut after = state.clone();
             let set = self.actions_to_set(&state, &id, &value)?;
             let version = state.next_version(&id);
+
             for action in &set {
                 let command = Command::new(self.store.now(), self.by(), action.clone());
                 let (outcome, _) = after.apply(after.index + 1, &command);
                 outcome.into_result().map_err(StoreError::Rejected)?;
             }
+
             if !roll.dry_run {
                 match self.propose_all(set).await {
                     Err(StoreError::Rejected(Rejection::Conflict(_))) if tries < TRIES => {
@@ -124,6 +130,7 @@ impl Api {
                 }
                 after = self.view(false).await?.state;
             }
+
             let apps = self.roll(&roll, &after, &users).await?;
             return Ok(v1::SetSecretReply { version, changed: true, apps });
         }
@@ -153,6 +160,7 @@ impl Api {
                 key
             }
         };
+
         let version = state.next_version(id);
         let sealed = vault.seal(state.cluster_id, &key, id, version, value).map_err(broken)?;
         actions.push(Action::SetSecret { id: id.clone(), version, sealed });
@@ -168,6 +176,7 @@ impl Api {
         if state.data_key().is_none() {
             return Err(Fault::Conflict("there are no secrets yet, so there is no key to rotate".into()));
         }
+
         let has_broken_off = state.sealed_values().any(|sealed| sealed.data_key != state.data_key);
         let new = if has_broken_off {
             state.data_key
@@ -178,12 +187,14 @@ impl Api {
             self.store.propose(&self.by(), add).await?;
             new
         };
+
         let mut resealed = 0;
         loop {
             let state = self.view(false).await?.state;
             let Some(key) = state.data_key().filter(|key| key.id == new) else {
                 return Err(Fault::Conflict("the secrets key was rotated concurrently".into()));
             };
+
             let mut items = Vec::new();
             let mut bytes = 0;
             let all = state.secrets.values().flat_map(|secret| {
@@ -198,6 +209,7 @@ impl Api {
                     break;
                 }
             }
+
             if items.is_empty() {
                 return Ok(v1::RotateKeyReply { values: resealed + self.reseal_settings().await? });
             }
@@ -229,6 +241,7 @@ impl Api {
                 )));
             }
         }
+
         Ok(())
     }
 }

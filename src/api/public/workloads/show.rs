@@ -29,6 +29,7 @@ pub(crate) fn app_status(
     if let Some(release) = release.filter(|_| !app.removing) {
         problems.extend(ingress.problems(&app.key, &release.spec));
     }
+
     v1::AppStatus {
         app: Some(v1::App::from(app)),
         release: release.map(|release| v1::Release::from(&**release)),
@@ -65,6 +66,7 @@ pub(crate) fn listing(statuses: impl Iterator<Item = v1::AppStatus>) -> Vec<v1::
             trimmed = all.len();
         }
     }
+
     all
 }
 
@@ -88,6 +90,7 @@ pub(crate) fn fit<M: prost::Message>(
     if reply.encoded_len() <= nodectl_proto::STATUS_BYTES_MAX {
         return Ok(reply);
     }
+
     Err(Fault::TooLarge("the response is too large: request one app or process at a time".into()))
 }
 
@@ -134,6 +137,7 @@ fn processes(state: &ClusterState, app: &App, release: &Release) -> Vec<v1::Proc
             count_from: count_from.into(),
         }
     };
+
     // One-off processes have no count to report.
     release.spec.processes.iter().filter(|(_, spec)| !spec.once).map(status).collect()
 }
@@ -153,12 +157,14 @@ fn problems(
         let end = if failed.status == DeploymentStatus::Reverted { "was reverted" } else { "failed" };
         problems.push(format!("the deployment of v{} {end}: {}", failed.release, failed.message));
     }
+
     problems.extend(instances.iter().filter_map(|instance| instance_problem(state, instance)));
     let failures =
         state.jobs_of(&app.key).filter_map(|(job, _)| Some((state.job_health(&job).failure?, job)));
     problems.extend(
         failures.map(|(failure, job)| format!("job {job}: {failure}; see `nodectl job history {job}`")),
     );
+
     if let Some(release) = release.filter(|_| !app.stopped && !app.removing && app.deployment.is_none()) {
         for (name, spec) in &release.spec.processes {
             let wanted = wanted(state, app, name, spec);
@@ -166,6 +172,7 @@ fn problems(
                 .instances_of(&app.key)
                 .filter(|i| i.process == *name && i.desired == Desired::Run)
                 .count();
+
             let missing = (wanted as usize).saturating_sub(placed);
             if missing > 0 {
                 let key = &app.key;
@@ -175,6 +182,7 @@ fn problems(
             }
         }
     }
+
     problems
 }
 
@@ -191,10 +199,12 @@ fn instance_problem(state: &ClusterState, instance: &Instance) -> Option<String>
     if instance.desired == Desired::Stop {
         return None;
     }
+
     // A successful exit: only one-off processes stay in this state.
     if seen.phase == Phase::Stopped && seen.last_exit == Some(Exit::Code(0)) {
         return None;
     }
+
     let reason = match (&seen.last_exit, seen.message.as_str()) {
         (Some(exit), "") => exit.to_string(),
         (Some(exit), message) if seen.phase == Phase::Backoff => format!("{exit} ({message})"),

@@ -73,6 +73,7 @@ pub(crate) fn process(state: &ClusterState, app: &App, process: &ProcessName) ->
     if names.contains(&process.as_str()) || state.instances_of(&app.key).any(|i| i.process == *process) {
         return Ok(());
     }
+
     let app = &app.key;
     Err(Fault::NotFound(match nearest(process.as_str(), names.iter().copied()) {
         Some(suggestion) => format!("app {app} has no process {process}: did you mean {suggestion}?"),
@@ -92,11 +93,13 @@ pub(crate) fn instances(
     if let Some(name) = &target.process {
         process(state, app, name)?;
     }
+
     let mut newest: BTreeMap<(ProcessName, u32), Arc<Instance>> = BTreeMap::new();
     // In the order of their ids, so a later one of the slot replaces an earlier.
     for instance in state.instances_of(&app.key).filter(|instance| matches(target, instance)) {
         newest.insert((instance.process.clone(), instance.slot), instance.clone());
     }
+
     if newest.is_empty() && target.slot.is_some() {
         // A slot may briefly have two instances: one stopping and one starting.
         let slots: BTreeSet<u32> = state
@@ -115,6 +118,7 @@ pub(crate) fn instances(
             target.app
         )));
     }
+
     Ok(newest.into_values().collect())
 }
 

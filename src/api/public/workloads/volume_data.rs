@@ -36,6 +36,7 @@ impl v1::volume_data_server::VolumeData for Api {
         let record = existing(&state, &request.get_ref().tenant, &request.get_ref().volume)?;
         check_readable(&state, &record)?;
         self.wait_for_stop(&record).await;
+
         let before = self.store.view().state;
         let tar = to_reply(self.host.export_volume(&record).await.map_err(Fault::from)?);
         let api = self.clone();
@@ -57,6 +58,7 @@ impl v1::volume_data_server::VolumeData for Api {
                 Err(fault) => Err(Status::from(fault)),
             }
         };
+
         Ok(Response::new(tar.chain(futures_util::stream::once(verdict)).boxed()))
     }
 
@@ -73,6 +75,7 @@ impl v1::volume_data_server::VolumeData for Api {
             Err(fault @ Fault::NotFound(_)) => declared(&state, &target).ok_or(fault)?,
             found => found?,
         };
+
         let home = state.nodes.get(&record.node);
         if let Some(home) = home.filter(|_| !first.force) {
             return Err(Fault::Conflict(format!(
@@ -81,6 +84,7 @@ impl v1::volume_data_server::VolumeData for Api {
             ))
             .into());
         }
+
         let default = home.or_else(|| state.nodes.get(&self.node?)).filter(|_| target.node.is_empty());
         let node = default.map_or_else(|| nodes::find(&state, &target.node), Ok)?;
         let tar = to_chunks(messages, |message| message.data);

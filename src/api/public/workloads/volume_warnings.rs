@@ -49,6 +49,7 @@ pub(crate) fn deleted<'a>(
         };
         format!("warning: {noun} {key} {outcome}")
     };
+
     records.into_iter().map(warning).collect()
 }
 
@@ -68,6 +69,7 @@ pub(crate) fn stranded(state: &ClusterState, name: &NodeName) -> Vec<String> {
             key.slot
         )
     };
+
     replaced.flat_map(|node| state.volumes_on(node.id)).map(warning).collect()
 }
 

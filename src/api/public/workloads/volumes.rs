@@ -28,6 +28,7 @@ impl v1::volumes_server::Volumes for Api {
         if let Some(app) = &only {
             auth::check_app(&AppKey { tenant: tenant.clone(), app: app.clone() })?;
         }
+
         let view = self.view(request.stale).await?;
         let own = view.state.volumes.values().filter(|record| {
             let app = &record.key.app;
@@ -62,8 +63,10 @@ impl v1::volumes_server::Volumes for Api {
                 }
                 Err(error) => view.usage_unknown = error.to_string(),
             }
+
             view
         });
+
         let volumes = futures_util::future::join_all(calls).await;
         Ok(Response::new(v1::InspectVolumesReply { volumes }))
     }
@@ -97,6 +100,7 @@ impl VolumeSelector {
                 "invalid volume {text:?}: use APP/NAME or APP/NAME.SLOT, such as shop/data.1"
             ))
         };
+
         let (app, rest) = text.split_once('/').ok_or_else(bad)?;
         let (name, slot) = match rest.rsplit_once('.') {
             Some((name, slot)) => (name, Some(slot.parse().map_err(|_| bad())?)),
@@ -105,6 +109,7 @@ impl VolumeSelector {
         if name.is_empty() || name.contains('/') {
             return Err(bad());
         }
+
         Ok(VolumeSelector { app: target::app_name(app)?, name: name.to_owned(), slot })
     }
 }
@@ -124,16 +129,19 @@ pub(crate) fn find(
     if !found.is_empty() {
         return Ok(found);
     }
+
     // The data of an app that is gone may be here still.
     if of_app.is_empty() && state.app(&app).is_none() {
         return Err(target::no_app(state, tenant, &wanted.app));
     }
+
     let slots: Vec<String> = of_app
         .iter()
         .filter(|record| record.key.name == wanted.name)
         .map(|record| record.key.slot.to_string())
         .collect();
     let slot = wanted.slot.map(|slot| format!(".{slot}")).unwrap_or_default();
+
     let hint = match nearest(&wanted.name, of_app.iter().map(|record| record.key.name.as_str())) {
         _ if !slots.is_empty() => format!("there is {}", slots.join(", ")),
         Some(suggestion) => format!("did you mean {app}/{suggestion}?"),
@@ -154,10 +162,12 @@ pub(super) fn shown(state: &ClusterState, record: &VolumeRecord) -> v1::VolumeVi
         .flat_map(|(name, spec)| spec.mounts.iter().map(move |mount| (name, mount)));
     let (process, mount) = mounts.find(|(_, mount)| mount.volume() == Some(record.key.name.as_str())).unzip();
     let record = &VolumeRecord { process: process.unwrap_or(&record.process).clone(), ..record.clone() };
+
     let reserved_bytes = mount.and_then(|mount| match mount.source {
         Source::Volume { size_bytes, .. } => size_bytes,
         Source::Tmpfs { .. } | Source::Host { .. } => None,
     });
+
     v1::VolumeView {
         record: Some(record.into()),
         node: node.map(|node| node.name.to_string()).unwrap_or_default(),

@@ -82,6 +82,7 @@ impl Query {
                 reply.apps.push(redacted(&app.key, status));
             }
         }
+
         show::fit(reply, |reply| reply.apps.iter_mut().flat_map(|app| &mut app.instances).collect())
     }
 }
@@ -105,6 +106,7 @@ impl StatusWatch {
                 Err(fault) => return Some((Err(fault), None)),
             };
             this.query.add_warnings(&*this.host, &view, &mut reply).await;
+
             let same = |last: &v1::StatusReply| last.apps == reply.apps && last.nodes == reply.nodes;
             if !this.last.as_ref().is_some_and(same) {
                 this.last = Some(reply.clone());
@@ -144,6 +146,7 @@ impl Progress {
                 let gone = format!("app {} was removed while it was being deployed", this.key);
                 return Some((Err(Fault::NotFound(gone)), None));
             };
+
             let is_same = this.last.as_ref().is_some_and(|last| {
                 (&last.deployment, &last.instances, &last.waiting_for)
                     == (&progress.deployment, &progress.instances, &progress.waiting_for)
@@ -152,6 +155,7 @@ impl Progress {
                 continue;
             }
             this.last = Some(progress.clone());
+
             let next = (!progress.over).then_some(this);
             return Some((Ok(progress), next));
         }
@@ -162,6 +166,7 @@ impl Progress {
         let deployment = state.deployments.get(&(self.key.clone(), self.id))?;
         let over = deployment.status.is_over();
         let instances: Vec<_> = state.instances_of(&self.key).map(|i| v1::Instance::from(&**i)).collect();
+
         Some(v1::DeploymentProgress {
             deployment: Some(v1::Deployment::from(&**deployment)),
             nodes: nodes_of(state, &instances),

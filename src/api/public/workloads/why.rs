@@ -20,11 +20,13 @@ impl Api {
         }
         lines.extend(self.explain_autoscaling(&view.state, &subject));
         lines.extend(crate::public::alerts::explain(&view.state, &subject, self.store.now()));
+
         let mut conditions = view.state.conditions(self.store.now());
         conditions.retain(|condition| {
             crate::public::cluster::conditions::concerns(&view.state, condition, &subject)
         });
         lines.extend(conditions.iter().map(ToString::to_string));
+
         Ok(lines.iter().flat_map(|text| text.lines()).map(str::to_owned).collect())
     }
 }
@@ -39,6 +41,7 @@ fn subject(state: &ClusterState, tenant: &TenantName, text: &str) -> Result<Subj
         Ok(target) => target,
         Err(fault) => return node().ok_or(fault),
     };
+
     let key = AppKey { tenant: tenant.clone(), app };
     auth::check_app(&key)?;
     let Some(app) = state.app(&key) else {
@@ -56,6 +59,7 @@ fn subject(state: &ClusterState, tenant: &TenantName, text: &str) -> Result<Subj
     };
     let Some(process) = process else { return Ok(Subject::App(key)) };
     target::process(state, app, &process)?;
+
     let process = ProcessKey { app: key, process };
     Ok(match slot {
         Some(slot) => Subject::Instance { process, slot },
@@ -75,5 +79,6 @@ pub(crate) fn waiting_for(state: &ClusterState, deployment: &Deployment) -> Stri
         }
         _ => None,
     });
+
     waits.unwrap_or_default()
 }

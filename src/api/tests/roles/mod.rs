@@ -50,6 +50,7 @@ async fn two_tenants() -> World {
         let image = ImageRecord { digest, size_bytes: 1, platform, loaded_at: clock::now() };
         world.apply(Action::SetImage { tenant: tenant(name), name: "shop:latest".into(), image });
     }
+
     world
 }
 
@@ -79,6 +80,7 @@ impl World {
         let certificate = self.authority.certificate();
         let token =
             nodectl_pki::Token::new(nodectl_pki::Kind::Operator, clock::random_bytes(), certificate).unwrap();
+
         let (id, secret_hash) = (clock::random_u128(), token.secret_hash());
         self.apply(Action::CreateToken(Token {
             id: token.id.clone(),
@@ -92,6 +94,7 @@ impl World {
             grant,
         }));
         self.apply(Action::Login { token: token.id.clone(), secret_hash, operator: id, name: "bob".into() });
+
         let channel =
             self.channel(Some(&self.credentials(role, id, nodectl_pki::SHORT_LIVED))).await.unwrap();
         User { id, token: token.reveal(), token_id: token.id.clone(), channel, tenant: "" }

@@ -56,6 +56,7 @@ async fn revoking_a_token_or_removing_its_tenant_ends_json_streams() {
     let world = two_tenants().await;
     let anonymous = world.channel(None).await.unwrap();
     let first = world.user(grant("billing", Role::Viewer, None)).await;
+
     let second = world.user(grant("search", Role::Viewer, None)).await;
     let revoke = Action::RevokeToken { id: first.token_id.clone() };
     let remove = Action::ChangeTenant(TenantChange::Remove { tenant: tenant("search") });

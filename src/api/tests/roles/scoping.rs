@@ -56,6 +56,7 @@ async fn a_viewer_sees_the_names_of_variables_but_not_their_values() {
     let viewer = world.user(grant("billing", Role::Viewer, None)).await;
     deployer.ok("Apps/Deploy", deploying("app = 'shop'")).await;
     deployer.ok("Config/Change", json!({"key": {"app": "shop"}, "set": {"URL": "hunter2"}})).await;
+
     let manifest = "app = 'shop'\nenv = { A = 'hunter2' }\n[process.web]\nenv = { B = 'hunter2' }";
     deployer.ok("Apps/Deploy", deploying(manifest)).await;
     for (method, request) in [
@@ -83,6 +84,7 @@ async fn a_viewer_does_not_see_the_credentials_in_routes() {
     deployer.ok("Apps/Deploy", deploying(&manifest)).await;
     let reply = deployer.ok("Apps/Status", json!({"target": "shop"})).await;
     assert!(reply.contains("hunter2") && reply.contains(&hash), "{reply}");
+
     for method in ["Apps/List", "Apps/Status", "Routing/List"] {
         let reply = viewer.ok(method, json!({})).await;
         assert!(reply.contains("x-key") && !reply.contains("hunter2") && !reply.contains(&hash), "{reply}");
@@ -96,10 +98,12 @@ async fn failed_joins_are_aggregated_as_refusals() {
     for _ in 0..5 {
         viewer.call("Tenants/Join", json!({})).await.unwrap_err();
     }
+
     let entries = || {
         let state = world.store.state();
         state.audit.records().map(|(entry, _)| (entry.outcome, entry.count)).collect::<Vec<_>>()
     };
+
     let mut views = crate::Store::watch(&*world.store);
     crate::tests::soon("one entry", async {
         while entries() != [(nodectl_model::audit::AuditOutcome::Refused, 5)] {
@@ -138,11 +142,13 @@ async fn a_token_for_one_app_cannot_name_further_secrets_or_config_sets() {
     let ci = world.user(grant("billing", Role::Deployer, Some("shop"))).await;
     deployer.ok("Secrets/Set", json!({"name": "key", "value": "eA=="})).await;
     deployer.ok("Config/Change", json!({"key": {"set": "common"}, "set": {"A": "1"}})).await;
+
     let uses =
         ["config = ['common']", "env = { K = { secret = 'key' } }", "[process.web]\nsecrets = ['key']"];
     for line in uses {
         ci.is_denied("Apps/Deploy", deploying(&format!("app = 'shop'\n{line}")), "limited to app shop").await;
     }
+
     let all = format!("app = 'shop'\n{}", uses.join("\n"));
     deployer.ok("Apps/Deploy", deploying(&all)).await;
     ci.ok("Apps/Deploy", deploying(&format!("{all}\ncount = 2"))).await;

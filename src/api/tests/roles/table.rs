@@ -71,6 +71,7 @@ async fn each_role_may_call_exactly_its_methods_over_grpc_and_json() {
         ("nobody", User { token: String::new(), channel: anonymous.clone(), ..administrator.clone() }),
         ("administrator", administrator),
     ];
+
     let mut wrong = Vec::new();
     for method in public_methods() {
         for (name, user) in &callers {
@@ -79,6 +80,7 @@ async fn each_role_may_call_exactly_its_methods_over_grpc_and_json() {
                 Code::PermissionDenied => is_by_rule(&method, status.message()),
                 code => code == Code::Unauthenticated,
             });
+
             let response = post(&anonymous, &user.token, "billing", &method, json!({})).await;
             let passes_json = match response.status().as_u16() {
                 403 => !is_by_rule(&method, &text_of(response).await),
@@ -105,6 +107,7 @@ fn about_shop(message: &MessageDescriptor) -> Value {
             _ => continue,
         };
     }
+
     request
 }
 
@@ -113,6 +116,7 @@ async fn no_request_field_reaches_another_tenant_or_app() {
     let world = two_tenants().await;
     let deployer = world.user(grant("billing", Role::Deployer, None)).await;
     deployer.ok("Apps/Deploy", deploying("app = 'shop'")).await;
+
     let other_tenant = world.user(grant("search", Role::Owner, None)).await;
     let other_app = world.user(grant("billing", Role::Deployer, Some("blog"))).await;
     let mut wrong = Vec::new();
@@ -123,6 +127,7 @@ async fn no_request_field_reaches_another_tenant_or_app() {
             "Instances/Exec" => request["start"]["command"] = json!(["sh"]),
             _ => {}
         }
+
         let text = request.to_string();
         let names_app = ["\"app\"", "\"target\"", "\"volume\""].iter().any(|field| text.contains(field));
         let cases = [("tenant", &other_tenant, text.contains("billing")), ("app", &other_app, names_app)];

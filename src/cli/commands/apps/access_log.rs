@@ -25,14 +25,17 @@ pub async fn run(args: &LogsArguments, target: String, out: &Out, client: &Clien
                 continue;
             }
         };
+
         backoff.succeeded();
         for (node, error) in reply.unavailable.iter().filter(|(node, _)| !unavailable.contains_key(*node)) {
             say(Tone::Warn, &format!("requests served by {node} are missing: {error}"));
         }
+
         reply.entries.into_iter().try_for_each(|entry| print(out, entry))?;
         if !args.follow {
             return Ok(());
         }
+
         (message.cursors, message.tail, unavailable) = (reply.cursors, None, reply.unavailable);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -46,10 +49,12 @@ fn print(out: &Out, entry: AccessLogEntry) -> anyhow::Result<()> {
     let mut fields: Map<String, Value> = serde_json::from_str(&entry.json)?;
     fields.insert("at".into(), units::rfc3339(entry.at_unix_nanos / 1_000_000).into());
     fields.insert("node".into(), entry.node.into());
+
     let fields = Value::Object(fields);
     if out.is_json() {
         return out.json_line(&fields);
     }
+
     let [at, client, method, host, path, id] = ["at", "client", "method", "host", "path", "request_id"]
         .map(|name| fields[name].as_str().unwrap_or("-"));
     let [status, bytes, ms] = ["status", "bytes", "duration_ms"].map(|name| &fields[name]);

@@ -59,6 +59,7 @@ pub async fn list(args: ReadArguments, client: Client) -> anyhow::Result<()> {
         let apps = reply.apps.iter().map(|app| views::App::new(app, &nodes)).collect();
         return out.json(&views::AppList { apps });
     }
+
     super::status::show_all(&out, &reply.apps)
 }
 
@@ -142,12 +143,14 @@ fn progress(out: &Out) -> ProgressBar {
     if !shows_progress(out) {
         return ProgressBar::hidden();
     }
+
     let bar = ProgressBar::new_spinner();
     bar.set_style(
         ProgressStyle::with_template("{spinner} {wide_msg} {elapsed}")
             .expect("the template is constant and good"),
     );
     bar.enable_steady_tick(Duration::from_millis(100));
+
     bar
 }
 
@@ -156,6 +159,7 @@ async fn until_gone(app: &str, client: &Client, bar: &ProgressBar) -> anyhow::Re
     // The removal request succeeded, so reconnect if the connection is lost from now on.
     let mut backoff = if bar.is_hidden() { Backoff::default() } else { Backoff::quiet() };
     backoff.succeeded();
+
     loop {
         let lost = match watch_once(app, client, bar, &mut backoff).await {
             Ok(()) => return Ok(()),
@@ -175,6 +179,7 @@ async fn watch_once(
 ) -> anyhow::Result<()> {
     let message = StatusRequest { tenant: String::new(), target: app.to_owned(), follow: true, stale: false };
     let mut stream = client.apps().await?.status(message).await?.into_inner();
+
     // The last reported obstacles to the removal, such as a node that stays down.
     let mut lines = Vec::new();
     while let Some(reply) = stream.message().await? {
@@ -187,12 +192,14 @@ async fn watch_once(
             lines.clone_from(&status.problems);
             lines.iter().for_each(|problem| bar.suspend(|| say(Tone::Warn, &format!("waiting: {problem}"))));
         }
+
         bar.set_message(match status.instances.len() {
             0 => format!("removing {app}"),
             1 => format!("removing {app}: stopping 1 instance"),
             count => format!("removing {app}: stopping {count} instances"),
         });
     }
+
     Err(Status::unavailable("the watch ended early").into())
 }
 

@@ -58,6 +58,7 @@ pub async fn run(args: EventsArguments, client: Client) -> anyhow::Result<()> {
     }
     let target = chosen.map(|chosen| chosen.target.to_string()).unwrap_or_default();
     out.note_age(args.stale);
+
     let mut position = args.after.unwrap_or_default();
     let mut backoff = Backoff::default();
     loop {
@@ -97,6 +98,7 @@ fn show(out: &Out, batch: &EventBatch) -> anyhow::Result<()> {
     if batch.gap {
         say(Tone::Warn, "older events have expired: there is a gap before this one");
     }
+
     for event in &batch.events {
         if out.is_json() {
             out.json_line(&views::Event::new(event))?;
@@ -104,6 +106,7 @@ fn show(out: &Out, batch: &EventBatch) -> anyhow::Result<()> {
             out.prose(line(out, event), 4)?;
         }
     }
+
     Ok(())
 }
 

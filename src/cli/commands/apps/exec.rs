@@ -166,11 +166,13 @@ pub(crate) fn environment(pairs: &[String]) -> Result<BTreeMap<String, String>, 
                 }
             },
         };
+
         if name.is_empty() {
             return Err(Failure::usage(format!("-e {pair}: the variable has no name")));
         }
         env.insert(name.to_owned(), value);
     }
+
     Ok(env)
 }
 

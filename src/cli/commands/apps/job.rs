@@ -141,6 +141,7 @@ pub async fn run(verb: JobVerb, client: Client) -> anyhow::Result<ExitCode> {
             show::backfill(&target.out, &runs, dry_run)?;
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -153,14 +154,17 @@ async fn run_now(target: Target, detach: bool) -> anyhow::Result<ExitCode> {
         ));
         run = logs::follow(&target, run.number).await?;
     }
+
     if target.out.is_json() {
         target.out.json(&show::run_json(&run))?;
     } else if detach {
         target.out.line(run.number.to_string())?;
     }
+
     if detach || run.state == "succeeded" {
         return Ok(ExitCode::SUCCESS);
     }
+
     let status = run.tasks.iter().rev().find_map(|task| task.exit_status.filter(|status| *status != 0));
     let code = match run.state.as_str() {
         "timed_out" => TIMED_OUT,
@@ -188,9 +192,11 @@ impl Target {
                 (chosen.map(|chosen| chosen.target.app), args.name.clone())
             }
         };
+
         if job.is_empty() {
             return Err(Failure::usage("the job's name is empty").hint("see `nodectl job ls`").into());
         }
+
         let app = match app {
             Some(app) => app,
             None => {
@@ -211,6 +217,7 @@ impl Target {
                 }
             }
         };
+
         Ok(Self { channel, app, job, out: Out::new(args.output) })
     }
 

@@ -97,6 +97,7 @@ fn end(
     if !reply.changed {
         return out.line(format!("{target} {already}"));
     }
+
     out.line(format!("{operation} {target}"))?;
     out.next(format!("nodectl status {} --watch", target.app));
     Ok(())

@@ -45,6 +45,7 @@ pub async fn run(args: LogsArguments, client: Client) -> anyhow::Result<()> {
     if args.access {
         return super::access_log::run(&args, chosen.target.to_string(), &out, &client).await;
     }
+
     let mut request = LogsRequest {
         tenant: String::new(),
         target: chosen.target.to_string(),
@@ -53,11 +54,13 @@ pub async fn run(args: LogsArguments, client: Client) -> anyhow::Result<()> {
         since_ms: args.since.map(units::Since::to_ms),
         previous: args.previous,
     };
+
     let mut printer = Printer::new(&out, args.timestamps);
     if chosen.target.slot.is_none() && !out.is_json() {
         printer.expect(instances_of(&client, &request.target).await?);
     }
     let began_ms = units::now_ms();
+
     let first = request.clone();
     let mut seen = LogCursor::default();
     let mut backoff = Backoff::default();
@@ -97,6 +100,7 @@ async fn stream(
     let mut stream = client.instances().await?.logs(request.clone()).await?.into_inner();
     // The stream is established, so retry failures from now on.
     backoff.succeeded();
+
     while let Some(entry) = stream.message().await? {
         if !entry.missing.is_empty() {
             say(Tone::Warn, &format!("could not read the logs of {}: {}", entry.target, entry.missing));
@@ -104,6 +108,7 @@ async fn stream(
             printer.entry(entry)?;
         }
     }
+
     Ok(())
 }
 
@@ -112,6 +117,7 @@ async fn stream(
 fn resume(first: &LogsRequest, seen: &mut LogCursor, began_ms: u64) -> LogsRequest {
     const OVERLAP_MS: u64 = 10_000;
     seen.begin_again();
+
     let floor = first.since_ms.unwrap_or(0);
     let since_ms = match seen.latest_ms() {
         Some(latest) => Some(latest.saturating_sub(OVERLAP_MS).max(floor)),
@@ -156,12 +162,14 @@ impl LogCursor {
             self.again.remove(&entry.instance);
             return true;
         }
+
         if let Some(again) = self.again.get_mut(&entry.instance) {
             *again += 1;
             if *again <= mark.entries {
                 return false;
             }
         }
+
         mark.entries += 1;
         true
     }
@@ -225,6 +233,7 @@ impl<'a> Printer<'a> {
             self.open.insert(key, whole);
             return Ok(());
         }
+
         self.line(&whole)
     }
 
@@ -240,20 +249,24 @@ impl<'a> Printer<'a> {
         if self.out.is_json() {
             return self.out.json_line(&view(entry));
         }
+
         let paint = self.out.paint;
         let label = entry.target.split_once('/').map_or(entry.target.as_str(), |(_, label)| label);
         let place = self.place(label);
+
         let mut line = Vec::with_capacity(entry.line.len() + 32);
         if self.labels.len() > 1 {
             let prefix = format!("{label:<width$} |", width = self.width);
             line.extend_from_slice(paint.rotate(place, &prefix).as_bytes());
             line.push(b' ');
         }
+
         if self.timestamps {
             let at = units::rfc3339(entry.at_unix_nanos / 1_000_000);
             line.extend_from_slice(paint.paint(Tone::Dim, &at).as_bytes());
             line.push(b' ');
         }
+
         line.extend_from_slice(&entry.line);
         line.push(b'\n');
         self.out.write(&line)
@@ -286,6 +299,7 @@ mod tests {
         for (instance, at) in [(1, 5), (1, 9), (1, 9), (2, 7)] {
             assert!(seen.is_new(&entry(instance, at)));
         }
+
         seen.begin_again();
         let came: Vec<bool> = [(1, 5), (2, 7), (1, 9), (1, 9), (1, 9), (2, 8), (1, 10), (3, 1)]
             .into_iter()

@@ -43,10 +43,12 @@ pub fn parse_count(text: &str) -> Result<Count, String> {
     if let Some((app, process)) = process.split_once('/') {
         return Err(format!("name the app with -a: {process}={count} -a {app}"));
     }
+
     let process = target::parse_process(process)?;
     if count == "auto" {
         return Ok(Count { process, count: None });
     }
+
     let count =
         count.parse().map_err(|_| format!("invalid count {count:?}: use a number, such as {process}=5"))?;
     Ok(Count { process, count: Some(count) })
@@ -60,20 +62,24 @@ pub async fn run(args: ScaleArguments, client: Client) -> anyhow::Result<()> {
             return Err(Failure::usage(format!("{process} is specified twice")).into());
         }
     }
+
     let chosen = target::choose_app(args.app.as_ref())?;
     if let Some(note) = &chosen.note {
         out.note(note);
     }
+
     let app = chosen.target.app;
     let text = |(process, count): (&String, &Option<u32>)| match count {
         Some(count) => format!("{process}={count}"),
         None => format!("{process}=auto"),
     };
     let texts = counts.iter().map(text).collect::<Vec<_>>().join(" ");
+
     let autoscale =
         counts.iter().filter(|(_, count)| count.is_none()).map(|(name, _)| name.clone()).collect();
     let counts: BTreeMap<_, _> =
         counts.into_iter().filter_map(|(name, count)| Some((name, count?))).collect();
+
     let message = ScaleRequest {
         tenant: String::new(),
         app: app.clone(),
@@ -85,10 +91,12 @@ pub async fn run(args: ScaleArguments, client: Client) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&views::Scaled { app, counts, changed: reply.changed, index: reply.index });
     }
+
     reply.notes.iter().for_each(|note| out.note(note));
     if !reply.changed {
         return out.line(format!("{app} is already scaled to {texts}"));
     }
+
     out.line(format!("scaling {app} to {texts}"))?;
     out.next(format!("nodectl status {app} --watch"));
     Ok(())
@@ -102,6 +110,7 @@ mod tests {
     fn scale_argument_parses_as_process_and_count() {
         assert_eq!(parse_count("web=5"), Ok(Count { process: "web".into(), count: Some(5) }));
         assert_eq!(parse_count("web=auto"), Ok(Count { process: "web".into(), count: None }));
+
         for (text, part) in [
             ("web", "PROCESS=COUNT"),
             ("web=", "invalid count"),

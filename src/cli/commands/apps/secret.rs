@@ -101,6 +101,7 @@ async fn set(args: SetArguments, client: Client) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output).surviving_reader();
     let name = name_alone(&args)?;
     args.roll.check()?;
+
     let value = read_value(&name, args.exact)?;
     let message = SetSecretRequest {
         tenant: String::new(),
@@ -119,6 +120,7 @@ async fn set(args: SetArguments, client: Client) -> anyhow::Result<ExitCode> {
         })?;
         return redeploy::follow(&out, &client, &reply.apps, &args.roll).await;
     }
+
     let version = reply.version;
     out.line(match (reply.changed, args.roll.dry_run) {
         (false, _) => format!("secret {name} is unchanged (version {version})"),
@@ -128,6 +130,7 @@ async fn set(args: SetArguments, client: Client) -> anyhow::Result<ExitCode> {
     if reply.apps.is_empty() && !args.roll.dry_run {
         out.note(format!("no app uses it yet: in a manifest, DB_PASSWORD = {{ secret = \"{name}\" }}"));
     }
+
     let how = "nodectl deploy, or repeat this command with --deploy";
     redeploy::show(&out, &client, &reply.apps, &args.roll, how).await
 }
@@ -160,22 +163,26 @@ fn read_value(name: &str, exact: bool) -> anyhow::Result<Vec<u8>> {
         }
         return Ok(value);
     }
+
     let mut value = Vec::new();
     std::io::stdin().lock().take(READ_BYTES_MAX + 1).read_to_end(&mut value)?;
     if value.len() as u64 > READ_BYTES_MAX {
         return Err(Failure::usage(format!("standard input has more than {READ_BYTES_MAX} bytes")).into());
     }
+
     if !exact && value.ends_with(b"\n") {
         value.pop();
         if value.ends_with(b"\r") {
             value.pop();
         }
     }
+
     if value.is_empty() {
         return Err(Failure::usage("standard input is empty")
             .hint(format!("pass show db | nodectl secret set {name}"))
             .into());
     }
+
     Ok(value)
 }
 
@@ -224,6 +231,7 @@ async fn list(args: ListArguments, client: Client) -> anyhow::Result<()> {
         out.next("nodectl secret set NAME");
         return Ok(());
     }
+
     let mut table = Table::new(&["SECRET", "VERSION", "SET BY", "AGE", "USED BY"]);
     let mut is_behind = false;
     for view in reply.secrets {
@@ -232,6 +240,7 @@ async fn list(args: ListArguments, client: Client) -> anyhow::Result<()> {
             false => format!("{} (version {})", user.app, user.version),
         };
         is_behind |= view.used_by.iter().any(|user| user.version != view.version);
+
         let users: Vec<String> = view.used_by.iter().map(user).collect();
         table.row(vec![
             Cell::toned(view.name, Tone::Bold),
@@ -241,10 +250,12 @@ async fn list(args: ListArguments, client: Client) -> anyhow::Result<()> {
             users.join(", ").into(),
         ]);
     }
+
     out.table(&table)?;
     if is_behind {
         out.note("apps on an older version get the latest on their next deploy");
     }
+
     Ok(())
 }
 
@@ -277,6 +288,7 @@ async fn rotate(args: ListArguments, client: Client) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&Rotated { values: reply.values });
     }
+
     let values = if reply.values == 1 { "value" } else { "values" };
     out.line(format!("re-encrypted {} {values} with a new key", reply.values))?;
     out.note("earlier backups and snapshots still use the old key");

@@ -36,6 +36,7 @@ pub async fn run(args: StatusArguments, client: Client) -> anyhow::Result<()> {
         out.note(format!("{note}; for all apps: nodectl status -A"));
     }
     out.note_age(args.stale);
+
     let target = chosen.map(|chosen| chosen.target.to_string()).unwrap_or_default();
     let message = v1::StatusRequest {
         tenant: String::new(),
@@ -49,11 +50,13 @@ pub async fn run(args: StatusArguments, client: Client) -> anyhow::Result<()> {
     if args.watch {
         return watch(&out, &client, &message).await;
     }
+
     let mut stream =
         client.apps().await?.status(request(message)).await.map_err(failure::from_status)?.into_inner();
     let Some(reply) = stream.message().await.map_err(failure::from_status)? else {
         return Err(failure::Failure::new("the node returned an empty response").into());
     };
+
     show(&out, &target, &reply)
 }
 
@@ -77,6 +80,7 @@ async fn watch_once(
     let mut apps = client.apps().await?;
     let mut stream = apps.status(message.clone()).await?.into_inner();
     let mut latest = None;
+
     // Ages advance even without changes, so redraw every second, but only on a terminal.
     let mut tick = tokio::time::interval(std::time::Duration::from_secs(1));
     loop {
@@ -90,6 +94,7 @@ async fn watch_once(
             },
             _ = tick.tick(), if out.is_terminal && !out.is_json() => {}
         }
+
         let Some(reply) = &latest else { continue };
         if out.is_json() {
             out.json_line(&view(reply))?;
@@ -119,6 +124,7 @@ fn show(out: &Out, target: &str, reply: &v1::StatusReply) -> anyhow::Result<()> 
     if target.is_empty() {
         return show_all(out, &reply.apps);
     }
+
     let nodes = views::node_names(&reply.nodes);
     for (number, app) in reply.apps.iter().enumerate() {
         if number > 0 {
@@ -126,6 +132,7 @@ fn show(out: &Out, target: &str, reply: &v1::StatusReply) -> anyhow::Result<()> 
         }
         show_app(out, app, &nodes)?;
     }
+
     Ok(())
 }
 
@@ -136,6 +143,7 @@ pub fn show_all(out: &Out, apps: &[v1::AppStatus]) -> anyhow::Result<()> {
         out.next("nodectl deploy DIR, or nodectl deploy --image NAME");
         return Ok(());
     }
+
     let mut table = Table::new(&["APP", "RELEASE", "STATE", "READY", "AGE", "URL"]);
     for status in apps {
         let app = status.app.clone().unwrap_or_default();
@@ -149,11 +157,13 @@ pub fn show_all(out: &Out, apps: &[v1::AppStatus]) -> anyhow::Result<()> {
             status.urls.join(" ").into(),
         ]);
     }
+
     out.table(&table)?;
     let troubled = apps.iter().find(|status| !status.problems.is_empty());
     if let Some(app) = troubled.and_then(|status| status.app.as_ref()) {
         out.next(format!("nodectl why {}", states::app_name(app.key.as_ref())));
     }
+
     Ok(())
 }
 
@@ -178,25 +188,30 @@ fn show_app(out: &Out, status: &v1::AppStatus, nodes: &NodeNames) -> anyhow::Res
     let name = states::app_name(app.key.as_ref());
     let (state, tone) = states::app_state(status);
     out.line(format!("{}  {}", out.paint.paint(Tone::Bold, name), out.paint.paint(tone, &state)))?;
+
     let line = |label: &str, text: String| out.line(format!("  {label:<11}{text}"));
     if let Some(release) = &status.release {
         line("release", format!("v{} of {}", release.number, release.image_name))?;
     }
+
     if let (Some(serving), Some(target)) = (app.serving, app.target)
         && serving != target
     {
         line("serving", format!("v{serving}"))?;
     }
+
     if let Some(deployment) = &status.deployment {
         // Omit the failure message if a problem below already includes it.
         let is_told = status.problems.iter().any(|problem| problem.contains(&deployment.message));
         line("deployment", deployment_text(deployment, !is_told))?;
     }
+
     if let Some(split) = &app.split {
         let parts: Vec<String> =
             split.live.iter().map(|(release, part)| format!("v{release}={part}")).collect();
         line("requests", parts.join(" "))?;
     }
+
     for process in &status.processes {
         let from = match process.count_from.as_str() {
             "scale" => " (by scale)",
@@ -205,9 +220,11 @@ fn show_app(out: &Out, status: &v1::AppStatus, nodes: &NodeNames) -> anyhow::Res
         };
         line("process", format!("{} {}/{} ready{from}", process.process, process.ready, process.wanted))?;
     }
+
     for url in &status.urls {
         line("url", url.clone())?;
     }
+
     if let Some(internal) = &status.internal {
         if internal.http {
             line("inside", format!("http://{}/", internal.name))?;
@@ -216,10 +233,12 @@ fn show_app(out: &Out, status: &v1::AppStatus, nodes: &NodeNames) -> anyhow::Res
             line("inside", format!("{}:{}  ({})", internal.name, service.port, service.process))?;
         }
     }
+
     if !status.instances.is_empty() {
         out.line("")?;
         out.table(&instances_table(&status.instances, nodes))?;
     }
+
     for warning in &status.warnings {
         out.line("")?;
         out.prose(
@@ -227,12 +246,14 @@ fn show_app(out: &Out, status: &v1::AppStatus, nodes: &NodeNames) -> anyhow::Res
             2,
         )?;
     }
+
     for problem in &status.problems {
         out.line("")?;
         let text = problem.trim_end().replace('\n', "\n  | ");
         let text = text.split('\n').map(crate::output::plain).collect::<Vec<_>>().join("\n");
         out.prose(format!("{} {text}", out.paint.paint(Tone::Bad, "problem:")), 2)?;
     }
+
     if !status.problems.is_empty() {
         out.next(format!("nodectl why {name}, nodectl logs {name} --previous"));
     }
@@ -253,6 +274,7 @@ fn deployment_text(deployment: &v1::Deployment, with_message: bool) -> String {
         text.push_str(": ");
         text.push_str(&crate::output::plain(&deployment.message));
     }
+
     text
 }
 
@@ -260,6 +282,7 @@ fn instances_table(instances: &[v1::Instance], nodes: &NodeNames) -> Table {
     let mut table = Table::new(&["INSTANCE", "RELEASE", "STATE", "NODE", "AGE", "RESTARTS", "NOTE"]);
     let mut sorted: Vec<_> = instances.iter().collect();
     sorted.sort_by_key(|instance| (&instance.process, instance.slot, instance.id));
+
     for instance in sorted {
         let (state, tone) = states::instance_state(instance);
         let restarts = instance.observed.as_ref().map_or(0, |observed| observed.attempt.saturating_sub(1));
@@ -274,5 +297,6 @@ fn instances_table(instances: &[v1::Instance], nodes: &NodeNames) -> Table {
             states::instance_note(instance).into(),
         ]);
     }
+
     table
 }

@@ -112,21 +112,25 @@ pub async fn run(args: RunArguments, client: Client) -> anyhow::Result<ExitCode>
         user: args.user.unwrap_or_default(),
         working_dir: args.workdir.unwrap_or_default(),
     };
+
     let spec = v1::RunSpec {
         exec: Some(exec),
         entrypoint: args.entrypoint,
         retries: args.retries,
         detach: args.detach,
     };
+
     let is_raw = args.tty && args.interactive;
     let mut signals = Signals::listen(is_raw)?;
     let raw = is_raw.then(RawMode::enter).transpose()?;
+
     let (sender, receiver) = tokio::sync::mpsc::channel(exec::AHEAD);
     if args.interactive {
         exec::spawn_stdin(sender.clone());
     } else {
         exec::send(&sender, exec_input::Input::Eof(v1::ExecEof {})).await;
     }
+
     let session = async {
         let (task, events) =
             start(&client, Work::Run(spec), args.limits, ReceiverStream::new(receiver)).await?;
@@ -136,6 +140,7 @@ pub async fn run(args: RunArguments, client: Client) -> anyhow::Result<ExitCode>
         }
         exit_status(&finish(events, &mut io::stdout()).await?)
     };
+
     let status = tokio::select! {
         status = session => status,
         status = signals.forward(&sender, raw.as_ref()) => Ok(status as u8),
@@ -174,6 +179,7 @@ pub(crate) async fn start(
         limits: Some(v1::TaskLimits { cpu, memory, disk, timeout }),
         ..Default::default()
     };
+
     let first = tokio_stream::once(v1::TaskInput { start: Some(start), input: None });
     let messages = first.chain(input.map(|input| v1::TaskInput { start: None, input: Some(input) }));
     let mut events = connect(client).await?.start(messages).await.map_err(from_status)?.into_inner();
@@ -228,6 +234,7 @@ pub async fn manage(verb: TaskVerb, kind: &str, client: Client) -> anyhow::Resul
                     .id
                     .clone(),
             };
+
             let events = tasks
                 .logs(v1::TaskRequest { tenant: String::new(), id, follow })
                 .await
@@ -251,6 +258,7 @@ fn show(out: &Out, tasks: &[v1::Task]) -> anyhow::Result<()> {
     if tasks.is_empty() {
         return out.line("nothing has run yet");
     }
+
     let mut table = Table::new(&["ID", "KIND", "NAME", "STATE", "NODE", "AGE", "TOOK", "REVISION", "DETAIL"]);
     for task in tasks.iter().cloned() {
         let took = duration(&task);
@@ -271,6 +279,7 @@ fn show(out: &Out, tasks: &[v1::Task]) -> anyhow::Result<()> {
             detail.replace('\n', " ").chars().take(60).collect::<String>().into(),
         ]);
     }
+
     out.table(&table)
 }
 

@@ -25,9 +25,11 @@ pub async fn run(args: UptestArguments, client: Client) -> anyhow::Result<ExitCo
     if let Some(note) = &chosen.note {
         out.note(note);
     }
+
     let target = chosen.target.to_string();
     let message = v1::UptestRequest { tenant: String::new(), target: target.clone() };
     let mut uptests = UptestsClient::new(client.channel().await?);
+
     // A run has no deadline here, because the nodes limit each test.
     let reply = if args.last { uptests.get(request(message)).await } else { uptests.run(message).await };
     let report = reply.map_err(from_status)?.into_inner();
@@ -44,6 +46,7 @@ pub async fn run(args: UptestArguments, client: Client) -> anyhow::Result<ExitCo
     } else {
         show(&out, &report.runs, args.last)?;
     }
+
     Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -64,11 +67,13 @@ fn show(out: &Out, runs: &[v1::UptestRun], with_age: bool) -> anyhow::Result<()>
         ]);
     }
     out.table(&table)?;
+
     let failed: Vec<_> = results().filter(|(_, result)| !result.passed).collect();
     for (run, result) in failed.iter().filter(|(_, result)| !result.output.is_empty()) {
         out.line(format!("\noutput of {} on {}:", plain(&result.name), plain(&run.instance)))?;
         result.output.lines().try_for_each(|line| out.line(format!("  {}", plain(line))))?;
     }
+
     out.line(format!("\n{} passed, {} failed", results().count() - failed.len(), failed.len()))
 }
 
@@ -82,6 +87,7 @@ fn to_json(run: &v1::UptestRun) -> Value {
             "duration_ms": result.duration_ms,
         })
     });
+
     json!({
         "instance": run.instance,
         "release": run.release,

@@ -76,10 +76,12 @@ pub async fn list(args: VolumeLsArguments, client: Client) -> anyhow::Result<()>
     if args.deleted {
         return super::volume_trash::list(args, client).await;
     }
+
     let out = Out::new(args.output);
     let only = args.app.or(args.app_flag);
     let app = only.clone().unwrap_or_default();
     out.note_age(args.stale);
+
     let message = ListVolumesRequest { tenant: String::new(), app, stale: args.stale };
     let reply = client.volumes().await?.list(request(message)).await.map_err(from_status)?.into_inner();
     if out.is_json() {
@@ -92,6 +94,7 @@ pub async fn list(args: VolumeLsArguments, client: Client) -> anyhow::Result<()>
             None => "no volumes yet: add `volumes` to a process in the manifest".to_owned(),
         });
     }
+
     let mut table = Table::new(&["VOLUME", "NODE", "ZONE", "USED BY", "PATH", "RESERVED", "AGE"]);
     for view in &reply.volumes {
         let volume = views::Volume::new(view);
@@ -107,6 +110,7 @@ pub async fn list(args: VolumeLsArguments, client: Client) -> anyhow::Result<()>
             age.into(),
         ]);
     }
+
     out.table(&table)
 }
 
@@ -126,12 +130,14 @@ pub async fn inspect(args: VolumeArguments, client: Client) -> anyhow::Result<()
         let volumes = reply.volumes.iter().map(views::Volume::new).collect();
         return out.json(&views::VolumeList { volumes });
     }
+
     for (at, view) in reply.volumes.iter().enumerate() {
         if at > 0 {
             out.line("")?;
         }
         show(&out, view)?;
     }
+
     Ok(())
 }
 
@@ -148,6 +154,7 @@ fn show(out: &Out, view: &VolumeView) -> anyhow::Result<()> {
         None => format!("unknown: {}", view.usage_unknown),
     };
     out.line(out.paint.paint(Tone::Bold, &volume.volume))?;
+
     for (what, text) in [
         ("process", format!("{}/{}", volume.app, volume.process)),
         ("slot", volume.slot.to_string()),
@@ -160,6 +167,7 @@ fn show(out: &Out, view: &VolumeView) -> anyhow::Result<()> {
     ] {
         out.line(format!("  {what:<10}{text}"))?;
     }
+
     Ok(())
 }
 

@@ -186,6 +186,7 @@ async fn import(mut service: Service, target: Target, tar: Chunks) -> anyhow::Re
         ..Default::default()
     };
     let first = v1::ImportVolumeRequest { target: Some(location), force: target.force, ..Default::default() };
+
     let (data, failure) = pipe::split_error(tar);
     let messages =
         stream::iter([first]).chain(data.map(|data| v1::ImportVolumeRequest { data, ..Default::default() }));
@@ -243,10 +244,12 @@ fn print_location(output: OutputArguments, location: &v1::VolumeLocation) -> any
     if out.is_json() {
         return out.json(&serde_json::json!({ "volume": location.volume, "node": location.node }));
     }
+
     out.line(format!("volume {} is on {}", location.volume, location.node))?;
     out.next(format!(
         "nodectl start {}, if it is stopped",
         location.volume.split('/').next().unwrap_or_default()
     ));
+
     Ok(())
 }

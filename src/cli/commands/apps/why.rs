@@ -40,11 +40,13 @@ pub async fn run(args: WhyArguments, client: Client) -> anyhow::Result<()> {
             chosen.target.to_string()
         }
     };
+
     out.note_age(args.stale);
     if let Some(to) = args.to {
         let message = ExplainConnectionRequest { tenant: String::new(), app: thing, to, stale: args.stale };
         return explain_connection(&out, &client, message).await;
     }
+
     let message = WhyRequest { tenant: String::new(), target: thing.clone(), stale: args.stale };
     let reply = client.apps().await?.why(request(message)).await.map_err(from_status)?.into_inner();
     if out.is_json() {
@@ -53,6 +55,7 @@ pub async fn run(args: WhyArguments, client: Client) -> anyhow::Result<()> {
     for line in &reply.lines {
         out.prose(plain(line), 2)?;
     }
+
     Ok(())
 }
 
@@ -71,5 +74,6 @@ async fn explain_connection(
             "lines": reply.lines,
         }));
     }
+
     reply.lines.iter().try_for_each(|line| out.prose(plain(line), 2))
 }

@@ -34,12 +34,14 @@ pub fn run(ImportVerb::Compose(args): ImportVerb) -> anyhow::Result<()> {
             .hint("nothing was written; --force overwrites it")
             .into());
     }
+
     for Manifest { path, text, .. } in &import.manifests {
         // Private, since the environment often includes passwords.
         let file = std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
         file.and_then(|mut file| file.write_all(text.as_bytes()))
             .with_context(|| format!("could not write {}", path.display()))?;
     }
+
     show(&Out::new(args.output), &import)
 }
 
@@ -47,6 +49,7 @@ fn show(out: &Out, import: &Import) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(import);
     }
+
     for KeyReport { key, outcome } in &import.keys {
         let (tone, word, text) = match outcome {
             Outcome::Kept => (Tone::Dim, "kept", key.clone()),
@@ -55,9 +58,11 @@ fn show(out: &Out, import: &Import) -> anyhow::Result<()> {
         };
         out.line(format!("{} {}", out.paint.paint(tone, &format!("{word:<11}")), plain(&text)))?;
     }
+
     out.line("\nCheck the manifests for passwords before you commit them. Deploy in this order:")?;
     for manifest in &import.manifests {
         out.line(format!("  nodectl deploy -f {}", shlex::try_quote(&manifest.path.to_string_lossy())?))?;
     }
+
     Ok(())
 }

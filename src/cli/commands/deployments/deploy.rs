@@ -102,6 +102,7 @@ pub async fn run(
     let mut notes = Vec::new();
     let message = request_of(&args.what, &client, &out, &mut notes).await?;
     let message = DeployRequest { force: args.force, ..message };
+
     // Planning rejects an invalid request before anything changes.
     let plan = client.apps().await?.plan(request(message.clone())).await.map_err(from_status)?.into_inner();
     let has_overrides = !message.env.is_empty() || !message.volumes.is_empty();
@@ -110,11 +111,13 @@ pub async fn run(
             .hint("upgrade it, or use a manifest")
             .into());
     }
+
     notes.extend(plan.notes.iter().cloned());
     deploy_plan::show(&out, &plan, &notes)?;
     if !args.yes {
         deploy_plan::confirm(&out, &plan)?;
     }
+
     let reply = client
         .apps()
         .await?
@@ -122,6 +125,7 @@ pub async fn run(
         .await
         .map_err(from_status)?
         .into_inner();
+
     // The plan's notes were already shown. New notes come from concurrent changes.
     let new_notes: Vec<String> = reply.notes.iter().filter(|note| !notes.contains(note)).cloned().collect();
     follow_started(&out, &client, reply, &new_notes, "deploying", args.detach, leaves_on_interrupt).await
@@ -148,6 +152,7 @@ pub(crate) async fn follow_started(
     if detach {
         return show_detached(out, &rollout);
     }
+
     deploy_watch::follow(out, client, &rollout, leaves_on_interrupt).await
 }
 
@@ -163,6 +168,7 @@ pub(crate) async fn request_of(
     if let Some((checkout, file)) = checkout.as_ref().zip(args.file.as_mut()) {
         *file = nodectl_project::source::confine(&checkout.root, &file)?;
     }
+
     let source = find(args, notes)?;
     if args.port.is_some() && !matches!(source, Source::Image { .. } | Source::Code { .. }) {
         return Err(Failure::usage("--port is for --image and for builds without a manifest").into());
@@ -173,14 +179,17 @@ pub(crate) async fn request_of(
         ))
         .into());
     }
+
     let (source, original) = select_environment(source, args.environment.as_deref(), notes)?;
     let mut message = prepare(args, source, client, out, notes).await?;
     notes.extend(pull_for_deploy(&message, args.build.pull, client, out).await?);
+
     // The server gets the author's text, so that its errors name the right lines.
     if let Some(original) = original {
         message.source = Some(v1::deploy_request::Source::Manifest(original));
         message.environment = args.environment.clone().unwrap_or_default();
     }
+
     Ok(message)
 }
 
@@ -206,8 +215,10 @@ fn select_environment(
             "--environment needs a {MANIFEST} with an [environment.{name}] table"
         )));
     };
+
     parse_environment(&file_name, &text, environment).map_err(Failure::of_manifest)?;
     notes.push(format!("environment {name}"));
+
     let flat = Source::Manifest { file_name: file_name.clone(), text: flatten(&text, environment), dir };
     Ok((flat, Some(ManifestSource { file_name, text })))
 }
@@ -219,6 +230,7 @@ fn find(args: &SourceArguments, notes: &mut Vec<String>) -> anyhow::Result<Sourc
     if let Some(file) = &args.file {
         return manifest(file);
     }
+
     let dir = match &args.dir {
         Some(dir) => dir.clone(),
         None => PathBuf::from("."),
@@ -226,6 +238,7 @@ fn find(args: &SourceArguments, notes: &mut Vec<String>) -> anyhow::Result<Sourc
     if args.build.selects_method() && dir.is_dir() && !dir.join(MANIFEST).exists() {
         return Ok(Source::Code { dir });
     }
+
     let by_default = args.dir.is_none();
     let instead =
         "specify a directory, a manifest (-f FILE) or an image (--image NAME; see `nodectl image ls`)";
@@ -283,6 +296,7 @@ pub fn check_dir(dir: &Path, instead: &str) -> anyhow::Result<DirectoryKind> {
     if !dir.exists() {
         return Err(Failure::usage(format!("directory {shown} not found")).into());
     }
+
     Err(Failure::usage(format!(
         "nothing to deploy: {shown} has no {MANIFEST}, index.html, Dockerfile or Procfile"
     ))
@@ -345,9 +359,11 @@ async fn prepare(
                 let public = site_dir(&file_name, dir.join(public))?;
                 message.image_override = Some(build_site(client, out, &public, &app, notes).await?);
             }
+
             v1::deploy_request::Source::Manifest(ManifestSource { file_name, text })
         }
     });
+
     Ok(message)
 }
 
@@ -378,6 +394,7 @@ fn app_of(dir: &Path, notes: &mut Vec<String>) -> anyhow::Result<String> {
             .hint("set one with --name APP")
             .into());
     };
+
     notes.push(format!("app {name} (from the directory name; override with --name)"));
     Ok(name)
 }
@@ -396,9 +413,11 @@ pub async fn build_site(
     if !site.left_out.is_empty() {
         notes.push(format!("skipped {}", some_of(&site.left_out)));
     }
+
     let bar = TransferBar::new(out, Some(site.total_bytes));
     let (chunks, sending) = spawn_upload(move |writer| site.write_tar(writer)).split();
     let counting = bar.clone();
+
     let mut name = Some(app.to_owned());
     let chunks = chunks.map(move |data| {
         counting.sent(data.len());
@@ -410,6 +429,7 @@ pub async fn build_site(
     };
     let result = sending.drive(call).await;
     bar.clear();
+
     let built = result?;
     notes.extend(built.notes);
     match built.images.into_iter().next() {
@@ -440,9 +460,11 @@ fn show_started(out: &Out, reply: &v1::DeployReply, notes: &[String], operation:
             inside: reply.inside.clone(),
         });
     }
+
     for note in notes {
         out.note(note);
     }
+
     let (app, release) = (out.paint.paint(Tone::Bold, &reply.app), reply.release);
     out.line(match (operation, reply.reused) {
         ("rolling back", _) => format!("rolling {app} back to v{release}"),

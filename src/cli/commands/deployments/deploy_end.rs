@@ -64,10 +64,12 @@ pub fn finish(
         };
         return Err(failure(rollout, &deployment, failed, &log_tail, before).into());
     }
+
     let word = out.paint.paint(Tone::Good, "done");
     out.line(format!("{word}{}: v{} serves", took_text(&deployment), deployment.release))?;
     rollout.show_places(out)?;
     out.next(format!("nodectl logs -f {}", rollout.app));
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -93,12 +95,14 @@ fn failure(
     const LAST_LINES: &str = "; its last lines:\n";
     /// Log lines that fit on a small screen together with the reason.
     const SHOWN: usize = 12;
+
     let status = DeploymentStatus::try_from(deployment.status);
     // The newer rollout now determines which release serves.
     if status == Ok(DeploymentStatus::Cancelled) && deployment.message.starts_with("superseded") {
         return Failure::new(format!("v{} was {}", deployment.release, plain(&deployment.message)))
             .hint(format!("that rollout continues: nodectl status {} --watch", rollout.app));
     }
+
     let outcome = if status == Ok(DeploymentStatus::Cancelled) { "cancelled" } else { "failed" };
     let serves = match deployment.previous {
         // Without a revert, the new release stays in place, so the previous one is not mentioned.
@@ -107,6 +111,7 @@ fn failure(
         }
         _ => String::new(),
     };
+
     let reason = if deployment.message.is_empty() {
         String::new()
     } else {
@@ -115,6 +120,7 @@ fn failure(
         let message = if log_tail.is_empty() { &deployment.message } else { message };
         format!(": {}", plain(message))
     };
+
     let mut hint = String::new();
     if let (Some(instance), false) = (instance, log_tail.is_empty()) {
         hint.push_str(&format!("the last lines of {}:\n", states::instance_label(instance)));
@@ -122,6 +128,7 @@ fn failure(
             hint.push_str(&format!("  | {}\n", plain(line)));
         }
     }
+
     if status != Ok(DeploymentStatus::Cancelled) {
         hint.push_str(&format!("more: nodectl why {0}, nodectl logs {0} --previous", rollout.app));
     }

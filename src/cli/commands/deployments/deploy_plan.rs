@@ -40,6 +40,7 @@ pub fn confirm(out: &Out, plan: &PlanReply) -> anyhow::Result<()> {
                 .into()),
         };
     }
+
     for line in &plan.unplaced {
         say(Tone::Bad, &format!("unschedulable: {}", plain(line)));
     }
@@ -49,6 +50,7 @@ pub fn confirm(out: &Out, plan: &PlanReply) -> anyhow::Result<()> {
     if prompt_yes_no("deploy anyway? [y/N] ")? {
         return Ok(());
     }
+
     Err(Failure::new("nothing was changed").into())
 }
 
@@ -78,6 +80,7 @@ fn taken_away(plan: &PlanReply) -> Vec<String> {
             gone.insert(format!("the process {process}"));
         }
     }
+
     let unmounted =
         plan.notes.iter().filter_map(|note| note.strip_prefix(UNMOUNT_WARNING)?.split(':').next());
     gone.extend(unmounted.map(|volume| format!("the mount of volume {volume}")));
@@ -115,6 +118,7 @@ pub fn show_differences(out: &Out, differences: &[PlanDifference]) -> anyhow::Re
             (Some(before), Some(after)) => (Tone::Warn, format!("~ {} = {before} → {after}", change.key)),
             (None, None) => continue,
         };
+
         let origin = match (&change.before_origin, &change.after_origin) {
             (Some(before), Some(after)) if before != after => format!("  ({before} → {after})"),
             (_, Some(origin)) | (Some(origin), None) => format!("  ({origin})"),
@@ -122,5 +126,6 @@ pub fn show_differences(out: &Out, differences: &[PlanDifference]) -> anyhow::Re
         };
         out.line(format!("  {}{origin}", out.paint.paint(tone, &text)))?;
     }
+
     Ok(())
 }

@@ -96,6 +96,7 @@ impl TerminalProgress {
             }
             _ => plain(waiting_for),
         });
+
         let zones = zones(progress);
         if zones.len() > 1 {
             if self.zones.is_hidden() {
@@ -106,6 +107,7 @@ impl TerminalProgress {
             self.zones.set_message(plain(&zone_counts.collect::<Vec<_>>().join("  ")));
             self.zones.tick();
         }
+
         let mut shown = self.instances.borrow_mut();
         shown.retain(|id, bar| {
             let stays = progress.instances.iter().any(|instance| instance.id == *id);
@@ -115,6 +117,7 @@ impl TerminalProgress {
             }
             stays
         });
+
         for instance in &progress.instances {
             let bar = shown.entry(instance.id).or_insert_with(|| {
                 let bar = self.bars.add(ProgressBar::new_spinner());
@@ -158,11 +161,13 @@ impl PrintedProgress {
             lines.extend(stage.clone());
             self.stage = stage;
         }
+
         // Print waits that need a user action. Other waits are reported only when they end.
         if progress.waiting_for.contains("`nodectl ") && progress.waiting_for != self.asked {
             lines.push(format!("  {}", plain(&progress.waiting_for)));
             self.asked.clone_from(&progress.waiting_for);
         }
+
         for instance in progress.instances.iter().filter(|instance| instance.release == deployment.release) {
             let Some(outcome) = outcome_line(instance, &place(progress, instance)) else { continue };
             if self.instances.get(&instance.id) != Some(&outcome) {
@@ -170,6 +175,7 @@ impl PrintedProgress {
                 self.instances.insert(instance.id, outcome);
             }
         }
+
         lines
     }
 }
@@ -181,6 +187,7 @@ fn outcome_line(instance: &Instance, place: &str) -> Option<String> {
         RELEASE => "the release command".to_owned(),
         _ => states::instance_label(instance),
     };
+
     let exit = seen.last_exit.as_ref().and_then(|exit| exit.exit.as_ref());
     match Phase::try_from(seen.phase).ok()? {
         _ if seen.ready => Some(format!("  {name} is ready on {place}")),
@@ -211,6 +218,7 @@ pub fn zones(progress: &DeploymentProgress) -> BTreeMap<String, (u32, u32)> {
     let release = progress.deployment.as_ref().map(|deployment| deployment.release);
     let zone_of: BTreeMap<&str, &str> =
         progress.nodes.iter().map(|node| (node.id.as_str(), node.zone.as_str())).collect();
+
     // Include zones that have no instances yet.
     let mut zones: BTreeMap<String, (u32, u32)> =
         zone_of.values().map(|zone| ((*zone).to_owned(), (0, 0))).collect();
@@ -220,6 +228,7 @@ pub fn zones(progress: &DeploymentProgress) -> BTreeMap<String, (u32, u32)> {
         *ready += u32::from(instance.observed.as_ref().is_some_and(|seen| seen.ready));
         *all += 1;
     }
+
     zones
 }
 
@@ -250,6 +259,7 @@ mod tests {
             zone: zone.into(),
             ..Node::default()
         };
+
         let deployment = Deployment {
             release: 3,
             previous: Some(2),
@@ -287,20 +297,24 @@ mod tests {
         let first = progress(Stage::Preparing, release(Phase::Running, None));
         assert_eq!(printed.new_lines(&first), ["running the release command"]);
         assert!(printed.new_lines(&first).is_empty());
+
         let done = progress(Stage::Preparing, release(Phase::Stopped, Some(0)));
         assert_eq!(printed.new_lines(&done), ["  the release command is done"]);
         let trial = |phase, ready, exit| progress(Stage::Trial, vec![instance(2, "web", phase, ready, exit)]);
         assert_eq!(printed.new_lines(&trial(Phase::Starting, false, None)), ["evaluating v3 alongside v2"]);
+
         let ended = "  web.1 on node-2 (zone-b) exited with status 7 (attempt 1)";
         assert_eq!(printed.new_lines(&trial(Phase::Backoff, false, Some(7))), [ended]);
         assert_eq!(
             printed.new_lines(&trial(Phase::Running, true, Some(7))),
             ["  web.1 is ready on node-2 (zone-b)"]
         );
+
         let mut awaiting_promotion = trial(Phase::Running, true, Some(7));
         awaiting_promotion.waiting_for = "v3 is ready: `nodectl promote shop` gives it all requests".into();
         assert_eq!(printed.new_lines(&awaiting_promotion), [format!("  {}", awaiting_promotion.waiting_for)]);
         assert!(printed.new_lines(&awaiting_promotion).is_empty());
+
         let mut last = progress(Stage::Rollout, vec![instance(2, "web", Phase::Running, true, None)]);
         last.deployment.as_mut().expect("there").judgement =
             Some(Judgement { passed: true, reason: "0 of 90 requests failed".into(), ..Default::default() });

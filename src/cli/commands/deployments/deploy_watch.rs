@@ -41,6 +41,7 @@ pub async fn follow(
         _ = tokio::signal::ctrl_c(), if leaves_on_interrupt => None,
     };
     watch.screen.clear();
+
     match result {
         Some(progress) => finish(out, rollout, &progress?, &watch.old),
         None => {
@@ -89,6 +90,7 @@ impl<'a> Watch<'a> {
                 Ok(None) => Status::unavailable("the watch ended early").into(),
                 Err(error) => error,
             };
+
             if units::now_ms() > self.give_up_at_ms {
                 return Err(Failure::new(format!(
                     "could not keep watching the rollout of {}",
@@ -97,6 +99,7 @@ impl<'a> Watch<'a> {
                 .hint(format!("nodectl status {}", self.rollout.app))
                 .into());
             }
+
             self.screen.notice(follow::LOST);
             self.backoff.wait(lost).await?;
         }
@@ -109,6 +112,7 @@ impl<'a> Watch<'a> {
             deployment: self.rollout.deployment,
         };
         let mut stream = self.client.apps().await?.watch_deployment(request).await?.into_inner();
+
         let mut waiting_for = String::new();
         loop {
             let Ok(next) = tokio::time::timeout(STALLED_AFTER, stream.message()).await else {
@@ -116,12 +120,14 @@ impl<'a> Watch<'a> {
                 continue;
             };
             let Some(progress) = next? else { return Ok(None) };
+
             waiting_for.clone_from(&progress.waiting_for);
             self.backoff.succeeded();
             self.old.record(&progress);
             if let Some(deployment) = &progress.deployment {
                 self.give_up_at_ms = deployment.deadline_at_ms.max(units::now_ms()) + 60_000;
             }
+
             self.screen.show(&progress);
             if progress.over {
                 return Ok(Some(progress));

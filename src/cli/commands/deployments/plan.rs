@@ -59,6 +59,7 @@ pub async fn run(args: PlanArguments, client: Client) -> anyhow::Result<()> {
         }
         (None, None) => {}
     }
+
     let mut notes = Vec::new();
     let message = request_of(&args.what, &client, &out, &mut notes).await?;
     let message = DeployRequest { values: args.values, ..message };
@@ -67,6 +68,7 @@ pub async fn run(args: PlanArguments, client: Client) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&views::Plan::new(&reply));
     }
+
     notes.iter().for_each(|note| out.note(note));
     show(&out, &reply)
 }
@@ -74,6 +76,7 @@ pub async fn run(args: PlanArguments, client: Client) -> anyhow::Result<()> {
 fn show(out: &Out, reply: &PlanReply) -> anyhow::Result<()> {
     out.line(headline(reply))?;
     show_differences(out, &reply.differences)?;
+
     let mut by_node: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for place in &reply.places {
         by_node.entry(&place.node).or_default().push(&place.instance);
@@ -99,6 +102,7 @@ fn show(out: &Out, reply: &PlanReply) -> anyhow::Result<()> {
     if reply.unplaced.is_empty() {
         out.next("nodectl deploy, with the same arguments");
     }
+
     Ok(())
 }
 
@@ -112,10 +116,12 @@ async fn compare(
     if args.what.environment.is_some() {
         return Err(Failure::usage("--environment cannot be used to compare releases").into());
     }
+
     let chosen = choose_app(args.what.name.as_ref())?;
     if let Some(note) = &chosen.note {
         out.note(note);
     }
+
     let message = CompareRequest {
         app: chosen.target.app.clone(),
         from,
@@ -129,10 +135,12 @@ async fn compare(
         let (app, from, to) = (reply.app, reply.from, reply.to);
         return out.json(&Comparison { app, from, to, differences });
     }
+
     let (app, from, to) = (&reply.app, reply.from, reply.to);
     if reply.differences.is_empty() {
         return out.line(format!("{app}: v{from} and v{to} are identical"));
     }
+
     out.line(format!("{app}: from v{from} to v{to}"))?;
     show_differences(out, &reply.differences)?;
     Ok(())

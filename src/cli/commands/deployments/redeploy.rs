@@ -110,11 +110,13 @@ pub async fn show(
             }
         }
     }
+
     if requested.dry_run {
         out.note("nothing was changed");
     } else if waits {
         out.next(how);
     }
+
     follow(out, client, apps, requested).await
 }
 
@@ -131,6 +133,7 @@ pub async fn follow(
         _ => None,
     });
     let started: Vec<(&String, &RollStarted)> = started.collect();
+
     let mut worst = refused;
     let several = started.len() > 1;
     for (app, rollout) in started {
@@ -138,6 +141,7 @@ pub async fn follow(
             out.next(format!("nodectl status {app} --watch"));
             continue;
         }
+
         let rollout = Rollout {
             app: app.clone(),
             release: rollout.release,
@@ -145,10 +149,12 @@ pub async fn follow(
             urls: rollout.urls.clone(),
             inside: rollout.inside.clone(),
         };
+
         // The rollouts run concurrently, so one that has already finished is reported at once.
         if several && !out.is_json() {
             out.line(format!("{}:", out.paint.paint(Tone::Bold, app)))?;
         }
+
         let followed = deploy_watch::follow(out, client, &rollout, true).await;
         let followed = followed.unwrap_or_else(|error| failure::report(&error));
         if followed == ExitCode::from(deploy_watch::INTERRUPTED) {
@@ -158,5 +164,6 @@ pub async fn follow(
             worst = followed;
         }
     }
+
     Ok(worst)
 }

@@ -97,12 +97,14 @@ pub async fn list(args: ReleasesArguments, client: Client) -> anyhow::Result<()>
     if let Some(note) = &chosen.note {
         out.note(note);
     }
+
     let message = AppRequest { app: chosen.target.app.clone(), ..AppRequest::default() };
     let reply = client.apps().await?.releases(request(message)).await.map_err(from_status)?.into_inner();
     if out.is_json() {
         let releases = reply.releases.iter().map(Release::new).collect();
         return out.json(&Releases { app: reply.app, releases });
     }
+
     let mut table = Table::new(&["RELEASE", "STATE", "HASH", "IMAGE", "DIGEST", "BY", "AGE"]);
     for view in &reply.releases {
         table.row(vec![
@@ -121,9 +123,11 @@ pub async fn list(args: ReleasesArguments, client: Client) -> anyhow::Result<()>
             units::age(view.created_at_ms).into(),
         ]);
     }
+
     out.table(&table)?;
     let mut numbers: Vec<u64> = reply.releases.iter().map(|view| view.number).collect();
     numbers.sort_unstable();
+
     if let [.., before, last] = numbers[..] {
         let has = |state: &str, number: Option<u64>| {
             reply.releases.iter().any(|view| view.state == state && number.is_none_or(|n| n == view.number))
@@ -135,6 +139,7 @@ pub async fn list(args: ReleasesArguments, client: Client) -> anyhow::Result<()>
         };
         out.next(format!("nodectl plan v{before} v{last} -a {}{back}", reply.app));
     }
+
     Ok(())
 }
 

@@ -64,6 +64,7 @@ impl Folder {
             header.set_mtime(0);
             header.set_uid(0);
             header.set_gid(0);
+
             match entry.kind {
                 Kind::Folder => {
                     header.set_entry_type(tar::EntryType::Directory);
@@ -82,6 +83,7 @@ impl Folder {
                 }
             }
         }
+
         tar.into_inner()?;
         Ok(())
     }
@@ -104,6 +106,7 @@ impl Scan<'_> {
         let list = || -> io::Result<Vec<fs::DirEntry>> { fs::read_dir(source)?.collect() };
         let mut children = list().map_err(|error| cannot_read(source, &error))?;
         children.sort_by_key(fs::DirEntry::file_name);
+
         for child in children {
             let (source, name) = (child.path(), name.join(child.file_name()));
             if self.is_left_out(&name) {
@@ -117,6 +120,7 @@ impl Scan<'_> {
             }
             self.child(into, source, name, above)?;
         }
+
         Ok(())
     }
 
@@ -137,6 +141,7 @@ impl Scan<'_> {
             .hint("copy its target into the directory, or remove it")
             .into());
         }
+
         let metadata = fs::metadata(&real).map_err(|error| cannot_read(&source, &error))?;
         if metadata.is_dir() {
             if above.contains(&real) {
@@ -162,6 +167,7 @@ impl Scan<'_> {
             // Sockets, pipes and devices cannot be sent.
             into.left_out.push(name.display().to_string());
         }
+
         Ok(())
     }
 

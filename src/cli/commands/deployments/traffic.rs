@@ -74,24 +74,29 @@ pub async fn run(args: TrafficArguments, client: Client) -> anyhow::Result<()> {
             return Err(Failure::usage(format!("v{release} is specified twice")).into());
         }
     }
+
     let chosen = choose_app(args.app.as_ref())?;
     if let Some(note) = &chosen.note {
         out.note(note);
     }
+
     let app = chosen.target.app;
     if weights.is_empty() {
         return show(&out, &client, &app).await;
     }
+
     let message = v1::TrafficRequest { tenant: String::new(), app: app.clone(), weights: weights.clone() };
     let reply = client.apps().await?.set_traffic(request(message)).await.map_err(from_status)?.into_inner();
     if out.is_json() {
         return out.json(&views::Change { target: app, changed: reply.changed, index: reply.index });
     }
+
     let texts: Vec<_> = weights.iter().map(|(release, weight)| format!("v{release}={weight}")).collect();
     let texts = texts.join(" ");
     if !reply.changed {
         return out.line(format!("traffic for {app} is already split {texts}"));
     }
+
     out.line(format!("splitting traffic for {app} {texts} once the instances are ready"))?;
     out.next(format!("nodectl traffic -a {app}"));
     Ok(())
@@ -104,6 +109,7 @@ async fn show(out: &Out, client: &Client, app: &str) -> anyhow::Result<()> {
     let Some(status) = reply.and_then(|reply| reply.apps.into_iter().next()) else {
         return Err(Failure::new("the node returned an empty response").into());
     };
+
     let traffic = Traffic::of(app, &status);
     if out.is_json() {
         return out.json(&traffic);
@@ -111,6 +117,7 @@ async fn show(out: &Out, client: &Client, app: &str) -> anyhow::Result<()> {
     if traffic.releases.is_empty() {
         return out.line(format!("{app} has no serving release yet"));
     }
+
     let mut table = Table::new(&["RELEASE", "SHARE", "READY", "DESIRED"]);
     for release in &traffic.releases {
         let to_be = if traffic.settled { String::new() } else { percent(release.wanted) };
@@ -121,10 +128,12 @@ async fn show(out: &Out, client: &Client, app: &str) -> anyhow::Result<()> {
             to_be.into(),
         ]);
     }
+
     out.table(&table)?;
     if !traffic.settled {
         out.next(format!("nodectl why {app}"));
     }
+
     Ok(())
 }
 
@@ -139,6 +148,7 @@ impl Traffic {
         let split = app.split.clone().unwrap_or_else(|| {
             let goal = app.target.or(app.serving);
             let wanted: BTreeMap<u64, u32> = goal.into_iter().map(|release| (release, 1)).collect();
+
             // Without an explicit split, every ready instance gets an equal share.
             let mut live = BTreeMap::new();
             for instance in &status.instances {
@@ -147,15 +157,18 @@ impl Traffic {
                     *live.entry(instance.release).or_default() += 1;
                 }
             }
+
             let is_one = live.len() == 1 && live.keys().eq(wanted.keys());
             v1::Split { live: if is_one { wanted.clone() } else { live }, wanted, since_ms: None }
         });
+
         let part = |weights: &BTreeMap<u64, u32>, release: u64| {
             let sum: u64 = weights.values().map(|weight| u64::from(*weight)).sum();
             f64::from(weights.get(&release).copied().unwrap_or(0)) * 100.0 / sum.max(1) as f64
         };
         let numbers: std::collections::BTreeSet<u64> =
             split.live.keys().chain(split.wanted.keys()).copied().collect();
+
         let release = |release: u64| {
             let own = || status.instances.iter().filter(move |instance| instance.release == release);
             let is_ready =
@@ -168,6 +181,7 @@ impl Traffic {
                 instances: own().count(),
             }
         };
+
         Traffic {
             app: name.to_owned(),
             settled: split.live == split.wanted,
@@ -184,6 +198,7 @@ mod tests {
     fn weight_argument_parses_as_release_and_weight() {
         assert_eq!(parse_weight("v12=90"), Ok(Weight { release: 12, weight: 90 }));
         assert_eq!(parse_weight("13=10%"), Ok(Weight { release: 13, weight: 10 }));
+
         for (text, part) in [
             ("shop", "-a APP"),
             ("v12", "v12=90"),

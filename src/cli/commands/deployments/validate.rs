@@ -43,10 +43,12 @@ pub async fn run(args: ValidateArguments, client: Client) -> anyhow::Result<Exit
     let (directories, mut paths): (Vec<PathBuf>, Vec<PathBuf>) =
         args.paths.into_iter().partition(|path| path.is_dir());
     let (mut files, mut errors) = order::partition(paths.iter().map(|path| ManifestFile::read(path)));
+
     // Files that are named one by one may be alternatives for the same app.
     let mut apps = BTreeSet::new();
     files.retain(|file| apps.insert(file.app().to_owned()));
     errors.extend(check_together(&files, tenant));
+
     for directory in directories {
         let directory = Directory::scan(&directory)?;
         if let Some(note) = directory.note() {
@@ -58,6 +60,7 @@ pub async fn run(args: ValidateArguments, client: Client) -> anyhow::Result<Exit
         errors.extend(check_together(&files, tenant));
         paths.extend(directory.manifests);
     }
+
     show(&out, &paths, &errors)
 }
 
@@ -67,6 +70,7 @@ fn check_together(files: &[ManifestFile], tenant: Option<&str>) -> Vec<ManifestE
     if !errors.is_empty() {
         return errors;
     }
+
     let environments: BTreeSet<String> = files.iter().flat_map(ManifestFile::environments).collect();
     let in_environment = |name: &String| {
         let (files, mut errors) =
@@ -91,11 +95,13 @@ fn show(out: &Out, paths: &[PathBuf], errors: &[ManifestError]) -> anyhow::Resul
         out.json(&Report { valid, files, errors: errors.collect() })?;
         return Ok(if valid { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
+
     if !valid {
         return Err(Failure::of_manifest(errors.to_vec()).into());
     }
     for file in files {
         out.line(format!("{} is valid", plain(&file)))?;
     }
+
     Ok(ExitCode::SUCCESS)
 }

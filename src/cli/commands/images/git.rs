@@ -84,6 +84,7 @@ pub async fn key(verb: KeyVerb, client: Client) -> anyhow::Result<()> {
             (output, Some("removed"), keys.remove(request(v1::RemoveSshKeysRequest { key })).await)
         }
     };
+
     let (out, list) = (Out::new(output), reply.map_err(from_status)?.into_inner());
     if out.is_json() {
         let keys: Vec<_> = list.keys.iter().map(to_json).collect();
@@ -98,6 +99,7 @@ pub async fn key(verb: KeyVerb, client: Client) -> anyhow::Result<()> {
     if list.keys.is_empty() {
         return out.line("no keys yet: add one with `nodectl key add ~/.ssh/id_ed25519.pub`");
     }
+
     let columns = if list.keys.iter().any(|key| key.grant.is_some()) { 3 } else { 2 };
     let mut table = Table::new(&["NAME", "FINGERPRINT", "ACCESS"][..columns]);
     for key in list.keys {
@@ -109,6 +111,7 @@ pub async fn key(verb: KeyVerb, client: Client) -> anyhow::Result<()> {
         };
         table.row([key.name, key.fingerprint, access].into_iter().take(columns).map(Into::into).collect());
     }
+
     out.table(&table)
 }
 
@@ -138,6 +141,7 @@ pub async fn run(GitVerb::Remote(args): GitVerb, client: Client) -> anyhow::Resu
         Some(name) if args.app.is_none() && !Path::new(MANIFEST).exists() => name,
         _ => choose_app(args.app.as_ref())?.target.app,
     };
+
     let cluster = client
         .ssh_keys()
         .await?
@@ -145,10 +149,12 @@ pub async fn run(GitVerb::Remote(args): GitVerb, client: Client) -> anyhow::Resu
         .await
         .map_err(from_status)?
         .into_inner();
+
     let address = match client.address()? {
         Address::Mesh { addresses, .. } => addresses.into_iter().next().unwrap_or_default(),
         Address::Socket { .. } => cluster.api_address,
     };
+
     let path = match cluster.tenant.as_str() {
         "" | "default" => app,
         tenant => format!("{tenant}/{app}"),
@@ -164,6 +170,7 @@ pub async fn run(GitVerb::Remote(args): GitVerb, client: Client) -> anyhow::Resu
             )
         }
     };
+
     let exists = git(&["remote"])?.lines().any(|name| name == args.remote);
     git(&["remote", if exists { "set-url" } else { "add" }, "--", &args.remote, &url])?;
     if args.https {
@@ -172,6 +179,7 @@ pub async fn run(GitVerb::Remote(args): GitVerb, client: Client) -> anyhow::Resu
     if out.is_json() {
         return out.json(&json!({ "remote": args.remote, "url": url, "host_key": cluster.host_key }));
     }
+
     out.line(format!("remote {} is {url}", args.remote))?;
     out.note(match (args.https, cluster.keys.is_empty()) {
         (true, _) => "the password is a token from `nodectl token create --kind push`".to_owned(),
@@ -179,6 +187,7 @@ pub async fn run(GitVerb::Remote(args): GitVerb, client: Client) -> anyhow::Resu
         (false, false) => format!("the host key is {}", cluster.host_key),
     });
     out.next(format!("git push {} main", args.remote));
+
     Ok(())
 }
 

@@ -83,6 +83,7 @@ pub async fn load(args: ImageLoadArguments, client: Client) -> anyhow::Result<()
     let bar = TransferBar::new(&out, total_bytes);
     let (chunks, sending) = upload.split();
     let counting = bar.clone();
+
     let mut name = Some(default_name);
     let chunks = chunks.map(move |data| {
         counting.sent(data.len());
@@ -94,6 +95,7 @@ pub async fn load(args: ImageLoadArguments, client: Client) -> anyhow::Result<()
     };
     let result = sending.drive(call).await;
     bar.clear();
+
     let Loaded { images, notes } = result?;
     show_loaded(&out, &images, notes)
 }
@@ -117,6 +119,7 @@ pub async fn watch_load(
             loaded = Some(Loaded { images: progress.images, notes: progress.notes });
         }
     }
+
     loaded.ok_or_else(|| {
         Failure::new("the node stopped before the image was complete").hint("try again").into()
     })
@@ -135,12 +138,14 @@ fn open(path: &Path) -> anyhow::Result<(Upload, Option<u64>)> {
         }
         return Ok((send(io::stdin()), None));
     }
+
     let file = File::open(path).map_err(cannot_read)?;
     let metadata = file.metadata().map_err(cannot_read)?;
     if !metadata.is_dir() {
         let size = metadata.is_file().then_some(metadata.len());
         return Ok((send(file), size));
     }
+
     if !path.join("oci-layout").exists() && !path.join("index.json").exists() {
         let mut failure = Failure::new(format!(
             "directory {} is not an OCI layout: it has no oci-layout file",
@@ -151,6 +156,7 @@ fn open(path: &Path) -> anyhow::Result<(Upload, Option<u64>)> {
         }
         return Err(failure.into());
     }
+
     let dir = Folder::scan(path, Choice::Everything)?;
     let size = dir.total_bytes;
     Ok((spawn_upload(move |writer| dir.write_tar(writer)), Some(size)))
@@ -178,6 +184,7 @@ pub fn show_loaded(out: &Out, images: &[LoadedImage], notes: Vec<String>) -> any
         let images = images.iter().map(views::LoadedImage::new).collect();
         return out.json(&views::LoadedImages { images, notes });
     }
+
     for image in images {
         let name = if image.names.is_empty() { "(no name)".to_owned() } else { image.names.join(", ") };
         let size = units::bytes(image.size_bytes);
@@ -185,12 +192,14 @@ pub fn show_loaded(out: &Out, images: &[LoadedImage], notes: Vec<String>) -> any
         let digest = if out.is_terminal { short_digest(&image.digest) } else { image.digest.clone() };
         out.line(format!("{}  {digest}  {size}  {}", out.paint.paint(Tone::Bold, &name), image.platform))?;
     }
+
     for note in &notes {
         out.note(format!("note: {note}"));
     }
     if let Some(image) = images.first() {
         out.next(format!("nodectl deploy --image {}", image.names.first().unwrap_or(&image.digest)));
     }
+
     Ok(())
 }
 
@@ -206,11 +215,13 @@ pub async fn list(args: OutputOnly, client: Client) -> anyhow::Result<()> {
         out.next("nodectl image load FILE");
         return Ok(());
     }
+
     // A standalone node records no holders, so omit that column.
     let shows_holders = reply.images.iter().any(|image| !image.holders.is_empty());
     let mut columns = vec!["IMAGE", "DIGEST", "SIZE", "PLATFORM", "AGE"];
     columns.extend(shows_holders.then_some("ON"));
     columns.push("USED BY");
+
     let mut table = Table::new(&columns);
     for image in &reply.images {
         let record = image.image.clone().unwrap_or_default();
@@ -227,10 +238,12 @@ pub async fn list(args: OutputOnly, client: Client) -> anyhow::Result<()> {
                 vec![name.into(), digest.into(), "".into(), "".into(), "".into()]
             }
         };
+
         row.extend(shows_holders.then(|| image.holders.join(", ").into()));
         row.push(image.used_by.join(", ").into());
         table.row(row);
     }
+
     out.table(&table)
 }
 
@@ -261,6 +274,7 @@ pub async fn gc(args: ImageGcArguments, client: Client) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&views::Freed { dry_run: args.dry_run, blobs, layers, freed_bytes, missed });
     }
+
     let verb = if args.dry_run { "would free" } else { "freed" };
     let plural = |count: u64| if count == 1 { "" } else { "s" };
     out.line(format!(
@@ -269,12 +283,14 @@ pub async fn gc(args: ImageGcArguments, client: Client) -> anyhow::Result<()> {
         plural(blobs),
         plural(layers)
     ))?;
+
     for node in &missed {
         out.note(format!("incomplete: {node}"));
     }
     if args.dry_run && blobs + layers > 0 {
         out.next("nodectl image gc");
     }
+
     Ok(())
 }
 
@@ -285,6 +301,7 @@ pub async fn inspect(args: ImageArguments, client: Client) -> anyhow::Result<()>
     if out.is_json() {
         return out.json(&views::ImageDetails::new(&reply));
     }
+
     let record = reply.image.clone().unwrap_or_default();
     let line = |label: &str, text: &str| match text {
         "" => Ok(()),
@@ -301,6 +318,7 @@ pub async fn inspect(args: ImageArguments, client: Client) -> anyhow::Result<()>
     line("user", &reply.user)?;
     line("working dir", &reply.working_dir)?;
     line("ports", &reply.exposed_ports.join(" "))?;
+
     for variable in &reply.env {
         line("env", variable)?;
     }
@@ -311,11 +329,13 @@ pub async fn inspect(args: ImageArguments, client: Client) -> anyhow::Result<()>
         return Ok(());
     }
     out.line("")?;
+
     let mut table = Table::new(&["LAYER", "SIZE", "TYPE"]);
     for layer in &reply.layers {
         let size = units::bytes(layer.size_bytes);
         table.row(vec![short_digest(&layer.digest).into(), size.into(), layer.media_type.clone().into()]);
     }
+
     out.table(&table)
 }
 

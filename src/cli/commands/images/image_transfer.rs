@@ -89,12 +89,14 @@ async fn watch_pull(mut stream: Streaming<v1::PullProgress>, out: &Out) -> anyho
         if let Some((_, bar)) = shown.take_if(|(previous, _)| Some(&*previous) != stage) {
             bar.clear();
         }
+
         let progress = message.map_err(from_status)?;
         let progress =
             progress.ok_or_else(|| Failure::new("the node stopped during the pull").hint("try again"))?;
         if progress.stage == "done" {
             return Ok(progress);
         }
+
         let total_bytes = Some(progress.total_bytes).filter(|total| *total > 0);
         let (stage, bar) = shown.get_or_insert_with(|| (progress.stage, TransferBar::new(out, total_bytes)));
         bar.stage(stage);
@@ -109,6 +111,7 @@ pub async fn save(args: SaveArguments, client: Client) -> anyhow::Result<()> {
             .hint("add -o FILE, or redirect the output")
             .into());
     }
+
     let message = v1::SaveRequest { tenant: String::new(), images: args.images };
     let chunks = client.registry().await?.save(message).await.map_err(from_status)?.into_inner();
     match path {
@@ -124,6 +127,7 @@ async fn write_file(chunks: Streaming<v1::SaveChunk>, path: &Path) -> anyhow::Re
     if path.symlink_metadata().is_ok_and(|metadata| !metadata.is_file()) {
         return write_chunks(chunks, File::create(path)?).await;
     }
+
     let path = std::path::absolute(path)?;
     let mut temporary = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(&path))?;
     tokio::select! {
@@ -131,6 +135,7 @@ async fn write_file(chunks: Streaming<v1::SaveChunk>, path: &Path) -> anyhow::Re
         _ = tokio::signal::ctrl_c() => anyhow::bail!("interrupted"),
     }
     temporary.persist(&path)?;
+
     Ok(())
 }
 

@@ -96,6 +96,7 @@ pub async fn run(verb: RegistryVerb, client: Client) -> anyhow::Result<()> {
             return show_list(&Out::new(args.output), reply.into_inner().registries);
         }
     };
+
     let (out, view) = (Out::new(output), reply.map_err(from_status)?.into_inner());
     if out.is_json() { out.json(&to_json(&view)) } else { out.line(format!("{done} {}", view.host)) }
 }
@@ -107,6 +108,7 @@ fn read_login(args: &LoginArguments) -> anyhow::Result<v1::RegistryLoginRequest>
     if args.password.is_some() {
         return Err(usage("a password in an argument is visible to other users of this machine").into());
     }
+
     let is_interactive = io::stdin().is_terminal() && !args.password_stdin;
     let username = match &args.username {
         Some(username) => username.clone(),
@@ -118,6 +120,7 @@ fn read_login(args: &LoginArguments) -> anyhow::Result<v1::RegistryLoginRequest>
             return Err(usage("--username is required when the password comes from standard input").into());
         }
     };
+
     let mut password = match is_interactive {
         true => terminal::EchoGuard::enter()?.read("password or token (not shown): ")?,
         false => read_limited(io::stdin()).context("could not read the password")?,
@@ -126,6 +129,7 @@ fn read_login(args: &LoginArguments) -> anyhow::Result<v1::RegistryLoginRequest>
     if password.is_empty() {
         return Err(usage("the password is empty").into());
     }
+
     Ok(v1::RegistryLoginRequest { host: args.registry.host.clone(), username, password })
 }
 
@@ -150,6 +154,7 @@ fn show_list(out: &Out, registries: Vec<v1::RegistryView>) -> anyhow::Result<()>
     if registries.is_empty() {
         return out.line("no registry has a login or settings; public images need neither");
     }
+
     let mut table = Table::new(&["REGISTRY", "LOGIN", "TRANSPORT", "MIRRORS"]);
     for view in registries {
         let transport = match (view.plain_http, view.has_ca) {
@@ -165,6 +170,7 @@ fn show_list(out: &Out, registries: Vec<v1::RegistryView>) -> anyhow::Result<()>
             view.mirrors.join(", ").into(),
         ]);
     }
+
     out.table(&table)
 }
 

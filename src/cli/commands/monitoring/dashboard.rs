@@ -79,6 +79,7 @@ async fn serve(listener: TcpListener, dashboard: Dashboard) {
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
+
         let _ = stream.set_nodelay(true);
         let dashboard = dashboard.clone();
         let service = hyper::service::service_fn(move |request: http::Request<hyper::body::Incoming>| {
@@ -103,6 +104,7 @@ fn enter_presses() -> mpsc::Receiver<()> {
             }
         });
     }
+
     receiver
 }
 
@@ -137,6 +139,7 @@ fn build(client: &Client, repository: &Repository) -> anyhow::Result<v1::DeployR
         is_remote(&repository.url),
         "the repository must be an https, http, ssh or git URL, or USER@HOST:PATH"
     );
+
     let port = repository.port.map(|port| port.to_string()).unwrap_or_default();
     let flags = [
         ("repo", &repository.url),
@@ -148,6 +151,7 @@ fn build(client: &Client, repository: &Repository) -> anyhow::Result<v1::DeployR
         .into_iter()
         .filter(|(_, value)| !value.is_empty())
         .map(|(flag, value)| format!("--{flag}={value}"));
+
     let command =
         <SourceArguments as clap::Args>::augment_args(clap::Command::new("deploy").no_binary_name(true));
     let matches = command.try_get_matches_from(flags).map_err(|error| {

@@ -47,6 +47,7 @@ pub async fn run(args: TopArguments, client: Client) -> anyhow::Result<ExitCode>
     let repeats = args.watch || (is_screen && !args.once);
     let message =
         v1::CurrentUsageRequest { tenant: String::new(), app: args.name.or(args.app).unwrap_or_default() };
+
     let mut backoff = Backoff::default();
     loop {
         let reply = match fetch(&client, message.clone()).await {
@@ -57,6 +58,7 @@ pub async fn run(args: TopArguments, client: Client) -> anyhow::Result<ExitCode>
                 continue;
             }
         };
+
         backoff.succeeded();
         match (out.is_json(), repeats) {
             (true, true) => out.json_line(&view(&reply))?,
@@ -67,6 +69,7 @@ pub async fn run(args: TopArguments, client: Client) -> anyhow::Result<ExitCode>
             }
             (false, _) => show(&out, &reply, args.sort, usize::MAX)?,
         }
+
         if !repeats {
             return Ok(ExitCode::SUCCESS);
         }
@@ -95,6 +98,7 @@ fn show(out: &Out, reply: &v1::CurrentUsageReply, order: Order, rows_max: usize)
         .flat_map(|app| app.processes.iter().map(move |process| (&app.app, process)))
         .collect();
     processes.sort_by(|(_, a), (_, b)| order.weight(b).total_cmp(&order.weight(a)));
+
     let mut table = usage_table(&["PROCESS", "READY", "AUTOSCALE"]);
     for (app, process) in processes.iter().take(rows_max) {
         let ready =
@@ -103,12 +107,14 @@ fn show(out: &Out, reply: &v1::CurrentUsageReply, order: Order, rows_max: usize)
         let name = Cell::toned(format!("{app}/{}", process.process), Tone::Bold);
         table.row(usage_row(vec![name, ready.into(), limits.unwrap_or_default().into()], process.figures));
     }
+
     out.table(&table)?;
     match processes.len() {
         0 => out.line("no processes yet")?,
         all if all > rows_max => out.line(format!("and {} more; --once lists all", all - rows_max))?,
         _ => {}
     }
+
     for app in reply.apps.iter().filter(|app| app.releases.len() > 1) {
         let mut table = usage_table(&["RELEASE"]);
         for release in &app.releases {
@@ -117,6 +123,7 @@ fn show(out: &Out, reply: &v1::CurrentUsageReply, order: Order, rows_max: usize)
         out.line("")?;
         out.table(&table)?;
     }
+
     out.line("")?;
     out.table(&node_table(&reply.nodes))
 }
@@ -149,6 +156,7 @@ fn usage_row(mut cells: Vec<Cell>, metrics: Option<v1::UsageFigures>) -> Vec<Cel
         cell(metrics.latency_p95_ms.map(|ms| format!("{} ms", number(ms)))),
         cell(metrics.in_flight.map(number)),
     ]);
+
     cells
 }
 
@@ -159,6 +167,7 @@ fn node_table(nodes: &[v1::NodeUsage]) -> Table {
         let with_share = |text: String, used: f64, capacity: u64| {
             format!("{text} ({:.0}%)", used * 100.0 / capacity.max(1) as f64)
         };
+
         let memory = |bytes: u64| with_share(units::bytes(bytes), bytes as f64, node.memory_capacity_bytes);
         table.row(vec![
             Cell::toned(node.name.clone(), Tone::Bold),
@@ -171,6 +180,7 @@ fn node_table(nodes: &[v1::NodeUsage]) -> Table {
             cell(metrics.requests_per_second.map(number)),
         ]);
     }
+
     table
 }
 
@@ -197,6 +207,7 @@ fn view(reply: &v1::CurrentUsageReply) -> Value {
             "usage": usage_view(process.figures),
         })
     };
+
     let release = |release: &v1::ReleaseUsage| json!({ "release": release.release, "usage": usage_view(release.figures) });
     let app = |app: &v1::AppUsage| {
         json!({
@@ -206,6 +217,7 @@ fn view(reply: &v1::CurrentUsageReply) -> Value {
             "releases": Value::from_iter(app.releases.iter().map(release)),
         })
     };
+
     let node = |node: &v1::NodeUsage| {
         json!({
             "node": node.name,
@@ -216,6 +228,7 @@ fn view(reply: &v1::CurrentUsageReply) -> Value {
             "usage": usage_view(node.figures),
         })
     };
+
     json!({
         "apps": Value::from_iter(reply.apps.iter().map(app)),
         "nodes": Value::from_iter(reply.nodes.iter().map(node)),

@@ -55,6 +55,7 @@ pub fn options(args: AddressArguments) -> anyhow::Result<AddressOptions> {
         Some(data_dir) => data_dir,
         None => crate::client::address::default_data_dir()?,
     };
+
     let read = |text: Option<String>, port| text.map(|text| address_with(&text, port)).transpose();
     Ok(AddressOptions {
         data_dir: std::path::absolute(data_dir)?,
@@ -87,6 +88,7 @@ pub fn held(options: &AddressOptions, held: &AddressesHeld) -> anyhow::Result<()
     if out.is_json() {
         return out.json(held);
     }
+
     out.line(&held.node)?;
     out.line(format!("  advertise address  {}", held.advertise))?;
     out.line(format!("  listen address     {} (proxy-to-proxy: {})", held.listen, held.hop))?;

@@ -80,6 +80,7 @@ async fn new_key(out: &Out, client: Client) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&views::RecoveryKey { recovery_key: key.to_text(), replaced });
     }
+
     out.line(key.to_text())?;
     out.note(
         "this key is shown only once and is required to restore new backups; store it outside the cluster",
@@ -87,6 +88,7 @@ async fn new_key(out: &Out, client: Client) -> anyhow::Result<()> {
     if replaced {
         out.note("earlier backups still need the previous key");
     }
+
     Ok(())
 }
 
@@ -292,12 +294,15 @@ pub fn held(options: RecoverOptions, data_dir: &Path, held: &RecoveryReport) -> 
             recovered: options.yes,
         });
     }
+
     let line = |label: &str, text: String| out.line(format!("{label:<11}{text}"));
     line("server", format!("{} (term {}, index {})", held.node, held.last_term, held.last_index))?;
     line("as of", units::rfc3339(held.as_of_ms))?;
+
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     let holds = [counted(count(held.apps), "app"), counted(count(held.instances), "instance")];
     line("holds", holds.join(", "))?;
+
     let others: Vec<String> = held
         .voters
         .iter()
@@ -306,6 +311,7 @@ pub fn held(options: RecoverOptions, data_dir: &Path, held: &RecoveryReport) -> 
         .collect();
     line("others", if others.is_empty() { "none".to_owned() } else { others.join(", ") })?;
     out.line("")?;
+
     let open = held.last_index.saturating_sub(held.committed_index);
     if open > 0 {
         out.line(format!(
@@ -313,15 +319,18 @@ pub fn held(options: RecoverOptions, data_dir: &Path, held: &RecoveryReport) -> 
              may never have been acknowledged"
         ))?;
     }
+
     if others.is_empty() {
         out.line("this server is the only voter and needs no recovery; start it with `nodectl node run`")?;
         return Ok(());
     }
+
     let lost = if options.yes { "lost" } else { "would be lost" };
     out.line(format!(
         "{lost}: any writes that the other servers acknowledged after index {}",
         held.last_index
     ))?;
+
     if !held.volumes_out.is_empty() {
         let out_there = if options.yes { "out" } else { "would be removed" };
         out.line(format!("{out_there}: the data of these volumes, along with their nodes"))?;
@@ -329,6 +338,7 @@ pub fn held(options: RecoverOptions, data_dir: &Path, held: &RecoveryReport) -> 
             out.line(format!("  {volume} on {node}"))?;
         }
     }
+
     if options.yes {
         out.line(format!("{} is now the only server; its old store is kept next to the new one", held.node))?;
         out.next(format!("nodectl node run --data-dir {}", data_dir.display()));
@@ -344,5 +354,6 @@ pub fn held(options: RecoverOptions, data_dir: &Path, held: &RecoveryReport) -> 
         out.note("stop the other servers first, or they could regain quorum and run as a second cluster");
         out.next(format!("nodectl recover --data-dir {} --yes", data_dir.display()));
     }
+
     Ok(())
 }

@@ -166,6 +166,7 @@ pub async fn run(verb: ChaosVerb, client: Client) -> anyhow::Result<()> {
     if reply.done.is_empty() {
         out.table(&table(&reply.machines))?;
     }
+
     Ok(())
 }
 
@@ -222,6 +223,7 @@ fn socket(data_dir: Option<&Path>, client: &Client) -> anyhow::Result<PathBuf> {
             .map_or_else(default_data_dir, |dir| Ok(dir.to_owned()))?,
         _ => default_data_dir()?,
     };
+
     Ok(dir.join("chaos.sock"))
 }
 
@@ -288,5 +290,6 @@ fn table(machines: &[v1::MachineView]) -> Table {
             machine.cut_towards.join(", ").into(),
         ]);
     }
+
     table
 }

@@ -39,11 +39,13 @@ pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let message = ClusterStatusRequest {};
     let reply = client.cluster().await?.status(request(message)).await.map_err(from_status)?.into_inner();
+
     // A member of a tenant is sent only the cluster's id and version.
     if reply.nodes.is_empty() && reply.index == 0 && reply.unconfirmed.is_empty() {
         let failure = Failure::new("the cluster's status is only for cluster administrators");
         return Err(failure.hint("see your apps with `nodectl status`").into());
     }
+
     let leads = !reply.leader.is_empty() && reply.unconfirmed.is_empty();
     let leader = leads.then(|| reply.leader.clone());
     if out.is_json() {
@@ -64,12 +66,14 @@ pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
             unconfirmed: (!reply.unconfirmed.is_empty()).then_some(reply.unconfirmed),
         });
     }
+
     let is_quorum_lost = reply.conditions.iter().any(|condition| condition.kind == "quorum-lost");
     if !reply.unconfirmed.is_empty() {
         let cause = if is_quorum_lost { "quorum is lost" } else { &reply.unconfirmed };
         let text = format!("showing the last state known to {}: {cause}", reply.answered_by);
         out.line(out.paint.paint(Tone::Bad, &text))?;
     }
+
     let line = |label: &str, text: String| out.line(format!("{label:<11}{text}"));
     line("cluster", reply.cluster_id)?;
     line(
@@ -80,6 +84,7 @@ pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
     line("apps", reply.apps.to_string())?;
     line("instances", format!("{} of {} ready", reply.instances_ready, reply.instances))?;
     line("version", reply.version)?;
+
     if reply.nodes.len() > 1 {
         let said: Vec<String> = [("any 1 node", &reply.any_node), ("any 1 zone", &reply.any_zone)]
             .into_iter()
@@ -89,6 +94,7 @@ pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
             line(label, text)?;
         }
     }
+
     out.line("")?;
     out.table(&node::table(&reply.nodes))?;
     reply.conditions.iter().try_for_each(|condition| print_condition(&out, condition))
@@ -110,6 +116,7 @@ fn survives(out: &Out, description: &str, survival: &Survival) -> String {
         let Some((worst, others)) = survival.interruptions.split_first() else {
             return format!("{description} {} no downtime", out.paint.paint(Tone::Good, "✔"));
         };
+
         let more =
             if others.is_empty() { String::new() } else { format!(" ({} more in -o json)", others.len()) };
         let text = format!(
@@ -120,6 +127,7 @@ fn survives(out: &Out, description: &str, survival: &Survival) -> String {
         );
         return format!("{description}: {}", out.paint.paint(Tone::Warn, &text));
     }
+
     let mut reason = Vec::new();
     if let Some(short) = survival.short.first() {
         let missing = short.missing.unwrap_or_default();
@@ -132,6 +140,7 @@ fn survives(out: &Out, description: &str, survival: &Survival) -> String {
             (bytes, _) => format!("short {} without {without}", units::bytes(bytes)),
         });
     }
+
     if let Some(needed) = survival.quorum_needs.first() {
         reason.push(format!("no quorum without {needed}"));
     }
@@ -157,23 +166,28 @@ pub async fn simulate(args: SimulateArguments, client: Client) -> anyhow::Result
             None => message.lose_nodes.push(lost.clone()),
         }
     }
+
     for text in &args.add {
         message.add.push(added(text)?);
     }
+
     let reply = client.cluster().await?.simulate(request(message)).await.map_err(from_status)?.into_inner();
     if out.is_json() {
         return out.json(&views::Simulation::new(&reply));
     }
+
     if reply.without_quorum {
         let text = "the cluster would lose quorum: surviving instances keep running, but nothing is \
          rescheduled until enough servers return or you run `nodectl recover`. After that:";
         out.line(out.paint.paint(Tone::Bad, text))?;
     }
+
     let mut table = Table::new(&["INSTANCE", "FROM", "TO"]);
     for moved in &reply.moves {
         let from = if moved.from.is_empty() { "nowhere" } else { &moved.from };
         table.row(vec![Cell::toned(moved.name.clone(), Tone::Bold), from.into(), moved.to.clone().into()]);
     }
+
     if reply.moves.is_empty() {
         out.line("nothing would move")?;
     } else {
@@ -184,6 +198,7 @@ pub async fn simulate(args: SimulateArguments, client: Client) -> anyhow::Result
             units::duration(reply.within_ms)
         ));
     }
+
     for one in &reply.interruptions {
         let text = format!(
             "downtime: {} recovers after about {}",
@@ -192,6 +207,7 @@ pub async fn simulate(args: SimulateArguments, client: Client) -> anyhow::Result
         );
         out.line(out.paint.paint(Tone::Warn, &text))?;
     }
+
     for line in &reply.unplaced {
         out.line(out.paint.paint(Tone::Bad, &format!("unschedulable: {line}")))?;
     }
@@ -204,6 +220,7 @@ pub async fn simulate(args: SimulateArguments, client: Client) -> anyhow::Result
     if !reply.settles {
         out.note("the simulation did not converge; these results are partial");
     }
+
     Ok(())
 }
 
@@ -219,6 +236,7 @@ fn added(text: &str) -> Result<AddNodes, Failure> {
     let (memory, cpu) = each.split_once(',').unwrap_or((each, ""));
     let digits = memory.find(|c: char| !c.is_ascii_digit()).ok_or_else(wrong)?;
     let amount: u64 = memory[..digits].parse().map_err(|_| wrong())?;
+
     let unit: u64 = match &memory[digits..] {
         "MB" => 1_000_000,
         "GB" => 1_000_000_000,
@@ -226,6 +244,7 @@ fn added(text: &str) -> Result<AddNodes, Failure> {
         "GiB" => 1 << 30,
         _ => return Err(wrong()),
     };
+
     let cpus: u64 =
         if cpu.is_empty() { 0 } else { cpu.trim_end_matches("cpu").parse().map_err(|_| wrong())? };
     let each = Resources {

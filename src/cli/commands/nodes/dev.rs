@@ -20,6 +20,7 @@ pub async fn is_up(
     for warning in warnings {
         eprintln!("warning: {warning}");
     }
+
     let address = format!("unix://{}", socket.display());
     if let Some(dir) = site {
         let args = DeployArguments::of_dir(dir);
@@ -28,12 +29,14 @@ pub async fn is_up(
             eprintln!("the node is still running; press Ctrl-C to stop it");
         }
     }
+
     println!("web dashboard: nodectl dashboard --addr {}", shlex::try_quote(&address)?);
     println!("ready: apps answer at http://APP.localhost:{}/, Ctrl-C stops the node", http.port());
     let default = crate::client::address::default_data_dir().map(|dir| dir.join("api.sock"));
     if default.ok().as_deref() != Some(socket.as_path()) {
         println!("in another terminal: export NODECTL_ADDR={address}");
     }
+
     Ok(())
 }
 

@@ -79,6 +79,7 @@ pub fn options(args: DevArguments, nodes: u8) -> anyhow::Result<StageOptions> {
             .hint("--zones must not exceed --nodes")
             .into());
     }
+
     let lifetime = args.certificate_life.as_deref().map(units::read_duration).transpose();
     Ok(StageOptions {
         site: args.dir.map(std::path::absolute).transpose()?,
@@ -116,6 +117,7 @@ pub async fn is_up(up: StageUp, site: Option<PathBuf>) -> anyhow::Result<()> {
             eprintln!("the nodes are still running; press Ctrl-C to stop them");
         }
     }
+
     let out = Out::new(Default::default());
     let mut table = Table::new(&["NODE", "ZONE", "ADDRESS", "LOG"]);
     for (name, zone, ip, log) in &up.nodes {
@@ -126,6 +128,7 @@ pub async fn is_up(up: StageUp, site: Option<PathBuf>) -> anyhow::Result<()> {
             log.display().to_string().into(),
         ]);
     }
+
     out.table(&table)?;
     out.line(format!(
         "in another terminal: export NODECTL_ADDR={address}\n  \

@@ -69,6 +69,7 @@ impl DoctorOptions {
         } else {
             checks.iter().try_for_each(|check| print(&out, check))?;
         }
+
         match failed {
             0 => Ok(()),
             _ => Err(Failure::new(format!("{failed} of {} checks failed", checks.len())).into()),

@@ -235,6 +235,7 @@ pub fn run(args: RunArguments) -> anyhow::Result<MemberOptions> {
         service: false,
         container_subnet: None,
     };
+
     let options = member(member_args, How::Run)?;
     Ok(MemberOptions { leave_running: args.leave_running, ..options })
 }
@@ -251,10 +252,12 @@ pub(crate) fn member(args: MemberArguments, how: How) -> anyhow::Result<MemberOp
     if certificate_life < SHORTEST_LIFE {
         return Err(Failure::usage("--certificate-life must be at least 10s").into());
     }
+
     let data_dir = std::path::absolute(data_dir)?;
     if args.service {
         super::service::enable::check(&data_dir)?;
     }
+
     Ok(MemberOptions {
         data_dir,
         name: args.name,
@@ -298,6 +301,7 @@ pub(crate) fn address_with(text: &str, port: u16) -> anyhow::Result<SocketAddr> 
     if let Ok(address) = bare.parse::<SocketAddr>() {
         return Ok(address);
     }
+
     match bare.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>() {
         Ok(ip) => Ok(SocketAddr::new(ip, port)),
         Err(_) => Err(Failure::usage(format!("invalid node address {text:?}"))
@@ -333,6 +337,7 @@ pub async fn is_up(up: MemberUp) -> anyhow::Result<()> {
         let client = Client::new(Some(format!("unix://{}", up.socket.display())));
         print_join_commands(&client, &up.advertise.to_string(), up.is_restored).await?;
     }
+
     if up.is_restored {
         println!(
             "  (without `backup --with-images --with-volumes`, load the images again and see `nodectl help volume adopt`)"
@@ -342,6 +347,7 @@ pub async fn is_up(up: MemberUp) -> anyhow::Result<()> {
              running, or exclusive processes may run twice)"
         );
     }
+
     println!(
         "ready: {} in zone {} is {}; apps answer on port {}, Ctrl-C stops the node",
         up.name,
@@ -349,6 +355,7 @@ pub async fn is_up(up: MemberUp) -> anyhow::Result<()> {
         up.role,
         up.http.port()
     );
+
     Ok(())
 }
 
@@ -370,6 +377,7 @@ pub(crate) async fn print_join_commands(
         let made = tokens.create(request(message)).await.map_err(from_status)?.into_inner();
         lines.push(format!("  {what}\n    nodectl {verb} {address} --token {}", made.token));
     }
+
     let what = if is_restored { "restored the cluster from the backup" } else { "created a new cluster" };
     println!("{what}. Next steps:\n{}", lines.join("\n"));
     println!("  (these tokens expire in 24 hours; create more with `nodectl token create`)");

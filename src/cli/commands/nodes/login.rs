@@ -34,6 +34,7 @@ pub async fn login(args: LoginArguments, options: Client) -> anyhow::Result<()> 
             .hint("choose another name with --context")
             .into());
     }
+
     let token = read_token(args.token)?;
     if token.kind != Kind::Operator {
         return Err(Failure::usage(format!(
@@ -46,12 +47,14 @@ pub async fn login(args: LoginArguments, options: Client) -> anyhow::Result<()> 
         .hint("create an operator token on a server: nodectl token create --kind operator")
         .into());
     }
+
     let address = address(&args.address)?;
     let request = Request::generate()?;
     let (channel, pinned) = dial_pinned(&address.to_string(), token.pin).await.map_err(|error| {
         Failure::new(error.to_string())
             .hint("check the address, that the node is up, and that the token has not expired")
     })?;
+
     let name = args.name.unwrap_or_else(|| std::env::var("USER").unwrap_or_default());
     let message = v1::LoginRequest {
         token_id: token.id.clone(),
@@ -59,12 +62,14 @@ pub async fn login(args: LoginArguments, options: Client) -> anyhow::Result<()> 
         certificate_request: bytes::Bytes::copy_from_slice(request.der()),
         name,
     };
+
     let mut client = v1::access_client::AccessClient::new(channel);
     let reply = client.login(message).await.map_err(crate::failure::from_status)?.into_inner();
     let (_, authority) = pinned.found().context("the server did not identify itself")?;
     let credentials = request.into_credentials(reply.certificate.to_vec().into(), authority)?;
     let mut addresses = vec![address.to_string()];
     addresses.extend(reply.servers.into_iter().flat_map(|server| server.addresses));
+
     let mut seen = std::collections::BTreeSet::new();
     addresses.retain(|address| seen.insert(address.clone()));
     let tenant = Contexts::of_user().save(context, &credentials, &addresses, options.given_tenant())?;
@@ -72,6 +77,7 @@ pub async fn login(args: LoginArguments, options: Client) -> anyhow::Result<()> 
     if out.is_json() {
         return out.json(&views::LoggedIn { cluster_id: cluster, addresses });
     }
+
     let saved = if context == DEFAULT { String::new() } else { format!(" as context {context}") };
     let tenant = tenant.map(|tenant| format!(" and tenant {tenant}")).unwrap_or_default();
     out.line(format!(
@@ -79,5 +85,6 @@ pub async fn login(args: LoginArguments, options: Client) -> anyhow::Result<()> 
         &cluster[..8]
     ))?;
     out.next("nodectl cluster status");
+
     Ok(())
 }

@@ -129,6 +129,7 @@ pub fn table(nodes: &[NodeView]) -> Table {
         "VERSION",
         "ADDRESS",
     ]);
+
     for view in nodes {
         let node = view.node.clone().unwrap_or_default();
         let (state, tone) = states::node_state(&node);
@@ -151,6 +152,7 @@ pub fn table(nodes: &[NodeView]) -> Table {
             node.addresses.join(" ").into(),
         ]);
     }
+
     table
 }
 
@@ -184,6 +186,7 @@ async fn set_with(
         Mode::Uncordon => (Some(false), Some(false)),
         Mode::Drain => (Some(true), Some(true)),
     };
+
     let message =
         SetNodeModeRequest { node: args.node.clone(), cordoned, draining, drain_deadline_s, drain_parallel };
     let reply = client.nodes().await?.set_mode(request(message)).await.map_err(from_status)?.into_inner();
@@ -192,6 +195,7 @@ async fn set_with(
         let staying = (mode == Mode::Drain).then_some(reply.staying);
         return out.json(&views::NodeMode { node, changed: reply.changed, staying });
     }
+
     out.line(match (mode, reply.changed) {
         (Mode::Cordon, true) => {
             format!("{node} is cordoned: it accepts no new instances; existing ones keep running")
@@ -205,9 +209,11 @@ async fn set_with(
         (Mode::Drain, true) => format!("{node} is draining: its instances move to other nodes"),
         (Mode::Drain, false) => format!("{node} is already draining"),
     })?;
+
     for sentence in &reply.staying {
         out.prose(plain(sentence), 2)?;
     }
+
     match drain_deadline_s {
         _ if mode != Mode::Drain => {}
         Some(seconds) => out.line(format!(
@@ -219,11 +225,13 @@ async fn set_with(
             "no deadline is set; to stop the remaining instances, run nodectl node drain {node} --deadline 10m"
         ))?,
     }
+
     match mode {
         Mode::Cordon => out.next(format!("nodectl node drain {node}, or nodectl node uncordon {node}")),
         Mode::Uncordon => out.next("nodectl node ls"),
         Mode::Drain => out.next(format!("nodectl status -A --watch, and later nodectl node uncordon {node}")),
     }
+
     Ok(())
 }
 
@@ -242,11 +250,13 @@ pub async fn label(args: NodeLabelArguments, client: Client) -> anyhow::Result<(
             }
         }
     }
+
     let node = message.node.clone();
     let reply = client.nodes().await?.label(request(message)).await.map_err(from_status)?.into_inner();
     if out.is_json() {
         return out.json(&views::NodeLabels { node, labels: reply.labels });
     }
+
     let labels: Vec<String> = reply.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     out.line(format!("{node}: {}", if labels.is_empty() { "no labels".to_owned() } else { labels.join(" ") }))
 }

@@ -41,6 +41,7 @@ pub async fn run(args: RebalanceArguments, client: Client) -> anyhow::Result<()>
         delay_s: args.delay.map(|delay| delay.as_secs()),
         parallel: args.parallel,
     };
+
     let policy = service.configure(request(change)).await.map_err(from_status)?.into_inner();
     let only_configures = change != v1::RebalancePolicy::default();
     let moves =
@@ -52,11 +53,13 @@ pub async fn run(args: RebalanceArguments, client: Client) -> anyhow::Result<()>
             json!({ "automatic": policy.automatic, "delay_s": policy.delay_s, "parallel": policy.parallel });
         return out.json(&json!({ "dry_run": args.dry_run, "moves": moves, "policy": policy }));
     }
+
     match moves.len() {
         _ if only_configures => {}
         0 => out.line("nothing to move")?,
         count => out.line(format!("{count} {}", if args.dry_run { "would move" } else { "moved" }))?,
     }
+
     let automatic = if policy.automatic() { "on" } else { "off" };
     out.line(format!(
         "automatic rebalancing is {automatic} (delay {} s, {} at a time)",
@@ -76,6 +79,7 @@ async fn rebalance(
         let step =
             service.step(request(v1::RebalanceRequest { dry_run })).await.map_err(from_status)?.into_inner();
         let is_done = dry_run || step == v1::RebalanceReply::default();
+
         for one in step.moves {
             if !out.is_json() {
                 out.line(format!("{}: {} -> {}", one.name, one.from, one.to))?;
@@ -83,6 +87,7 @@ async fn rebalance(
             moves.push(one);
             progressed_at = Instant::now();
         }
+
         if is_done {
             return Ok(moves);
         }

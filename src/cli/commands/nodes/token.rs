@@ -110,6 +110,7 @@ pub async fn issue(client: &Client, message: v1::CreateTokenRequest) -> anyhow::
     let Some(too_wide) = reply.record.as_ref().filter(|record| is_limited && record.grant.is_none()) else {
         return Ok(reply);
     };
+
     tokens.revoke(request(v1::RevokeTokenRequest { id: too_wide.id.clone() })).await.map_err(from_status)?;
     Err(Failure::new("this server cannot limit a token to a tenant, role or app")
         .hint("upgrade the cluster")
@@ -130,11 +131,13 @@ pub fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
             grant: record.grant.as_ref().map(views::Grant::new),
         });
     }
+
     match record.kind() {
         v1::TokenKind::Metrics | v1::TokenKind::Push => out.line(&reply.token)?,
         v1::TokenKind::Operator => out.line(format!("nodectl login {address} --token {}", reply.token))?,
         _ => out.line(format!("nodectl join {address} --token {}", reply.token))?,
     }
+
     let until = record
         .expires_at_ms
         .map_or("never expires".to_owned(), |at| format!("expires {}", units::rfc3339(at)));
@@ -146,16 +149,19 @@ pub fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
     let scope =
         record.grant.as_ref().map(|grant| format!("{}, ", views::Grant::new(grant))).unwrap_or_default();
     out.note(format!("token {}: {scope}{until}, {uses}; shown only once", record.id));
+
     if record.kind() == v1::TokenKind::Push {
         out.note(format!(
             "use it as the password of `docker login {address}`, with any username: see docs/registry.md"
         ));
     }
+
     if record.kind() == v1::TokenKind::Metrics {
         out.note(format!(
             "use it as the bearer token for GET https://{address}/metrics: see docs/metrics.md"
         ));
     }
+
     Ok(())
 }
 
@@ -171,6 +177,7 @@ pub async fn list(args: OutputOnly, client: Client) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&views::TokenList { tokens: reply.tokens.iter().map(views::Token::new).collect() });
     }
+
     let mut table =
         Table::new(&["TOKEN", "KIND", "ROLE", "EXPIRES", "USES LEFT", "USED", "CREATED BY", "ADMITTED"]);
     for view in &reply.tokens {
@@ -187,6 +194,7 @@ pub async fn list(args: OutputOnly, client: Client) -> anyhow::Result<()> {
             names.join(" ").into(),
         ]);
     }
+
     out.table(&table)
 }
 
@@ -220,10 +228,12 @@ pub async fn rotate(args: TokenArguments, client: Client) -> anyhow::Result<()> 
     let old = known.tokens.into_iter().filter_map(|view| view.token).find(|token| token.id == id);
     let old = old.ok_or_else(|| Failure::new(format!("token {id} not found: see `nodectl token ls`")))?;
     let lifetime_s = old.expires_at_ms.map_or(0, |at| at.saturating_sub(old.created_at_ms) / 1000);
+
     let uses = old.uses_left.map(|left| left + old.used);
     let message =
         v1::CreateTokenRequest { kind: old.kind, lifetime_s: Some(lifetime_s), uses, grant: old.grant };
     let made = issue(&client, message).await?;
     tokens.revoke(request(v1::RevokeTokenRequest { id })).await.map_err(from_status)?;
+
     show(&out, made)
 }

@@ -105,6 +105,7 @@ fn read_binary(path: &Path, expected: Option<&str>) -> Result<(Bytes, String), F
     if !metadata.is_file() || metadata.len() > BINARY_BYTES_MAX {
         return Err(Failure::new(format!("{name} must be a regular file of at most 512 MiB")));
     }
+
     let binary = std::fs::read(path).map_err(unreadable)?;
     let sha256 = hex::encode(Sha256::digest(&binary));
     match expected.map(|digest| digest.trim().trim_start_matches("sha256:")) {
@@ -118,6 +119,7 @@ fn read_binary(path: &Path, expected: Option<&str>) -> Result<(Bytes, String), F
 async fn members(client: &Client) -> anyhow::Result<Vec<Member>> {
     let list = request(v1::ListNodesRequest::default());
     let nodes = client.nodes().await?.list(list).await.map_err(from_status)?.into_inner().nodes;
+
     let status = request(v1::ClusterStatusRequest::default());
     let leader = client.cluster().await?.status(status).await.map_err(from_status)?.into_inner().leader;
     let member = |node: v1::Node| {
@@ -136,6 +138,7 @@ fn plan(mut members: Vec<Member>, selection: &[String]) -> Result<Vec<String>, F
     if let Some(name) = selection.iter().find(|name| members.iter().all(|member| member.name != **name)) {
         return Err(Failure::new(format!("there is no node {name}")).hint("see `nodectl node ls`"));
     }
+
     members.sort();
     let is_selected = |member: &Member| selection.is_empty() || selection.contains(&member.name);
     // Restarting a server while another is down could cost the quorum.
@@ -145,6 +148,7 @@ fn plan(mut members: Vec<Member>, selection: &[String]) -> Result<Vec<String>, F
         return Err(Failure::new(format!("cannot upgrade while {} is down", member.name))
             .hint("start it, or remove it with `nodectl node rm`"));
     }
+
     Ok(members.into_iter().filter(is_selected).map(|member| member.name).collect())
 }
 
@@ -192,6 +196,7 @@ async fn restart(client: &Client, target: UpgradeRequest) -> anyhow::Result<Upgr
     {
         return Err(refused(node, status).into());
     }
+
     let deadline = Instant::now() + RESTART_TIMEOUT;
     let cause = loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -206,6 +211,7 @@ async fn restart(client: &Client, target: UpgradeRequest) -> anyhow::Result<Upgr
             (None, _) => {}
         }
     };
+
     let hint = "check that node's log; running the command again skips the nodes that are done";
     Err(Failure::new(format!("upgrade halted: {node} {cause}")).hint(hint).into())
 }

@@ -76,6 +76,7 @@ fn list(out: &Out, contexts: &Contexts, current: &str) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&serde_json::json!({ "contexts": views }));
     }
+
     let mut table = Table::new(&["CONTEXT", "CLUSTER", "TENANT", "SERVERS"]);
     for view in views {
         let servers = match view.error {
@@ -90,6 +91,7 @@ fn list(out: &Out, contexts: &Contexts, current: &str) -> anyhow::Result<()> {
             servers,
         ]);
     }
+
     out.table(&table)
 }
 
@@ -112,6 +114,7 @@ fn select(args: &NameArguments, contexts: &Contexts, client: &Client) -> anyhow:
     if out.is_json() {
         return out.json(&view(contexts, name, name));
     }
+
     out.line(format!("commands now use context {name}"))?;
     if client.context() != *name {
         out.note("warning: NODECTL_CONTEXT takes precedence while it is set");
@@ -122,6 +125,7 @@ fn select(args: &NameArguments, contexts: &Contexts, client: &Client) -> anyhow:
     if client.given_tenant().is_some() {
         out.note("the tenant was not saved; to save it: nodectl context set-tenant TENANT");
     }
+
     Ok(())
 }
 
@@ -132,10 +136,12 @@ fn set_tenant(args: &SetTenantArguments, contexts: &Contexts, context: &str) -> 
             .hint("use --tenant or NODECTL_TENANT, or choose a login with --context")
             .into());
     };
+
     login.set_tenant(args.name.as_deref())?;
     if out.is_json() {
         return out.json(&view(contexts, context, &contexts.current()));
     }
+
     out.line(match &args.name {
         Some(tenant) => format!("context {context} now uses tenant {tenant}"),
         None => format!("context {context} now lets the cluster choose the tenant"),
@@ -149,9 +155,11 @@ fn remove(args: &NameArguments, contexts: &Contexts) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&serde_json::json!({ "removed": name, "current": contexts.current() }));
     }
+
     out.line(format!("removed context {name} from this machine"))?;
     if was_current {
         out.note("commands now use this machine's node; to change that: nodectl context use NAME");
     }
+
     Ok(())
 }

@@ -35,6 +35,7 @@ pub async fn run(out: &Out, client: &Client, message: &v1::StatusRequest) -> any
     if names.is_empty() || matches!(local, Ok(Address::Socket { socket, .. }) if socket.exists()) {
         names.push(LOCAL.to_owned());
     }
+
     let reports = join_all(names.into_iter().map(|context| async move {
         let client = client.with_context(&context);
         let reply = promptly(query(&client, message.clone())).await;
@@ -46,9 +47,11 @@ pub async fn run(out: &Out, client: &Client, message: &v1::StatusRequest) -> any
     } else {
         show(out, &reports, &message.target)?;
     }
+
     if reports.iter().all(|report| report.reply.is_err()) {
         return Err(Failure::new("no context is available").hint("see `nodectl context ls`").into());
     }
+
     Ok(())
 }
 
@@ -95,6 +98,7 @@ fn show(out: &Out, reports: &[Report], target: &str) -> anyhow::Result<()> {
                 status.urls.join(" ").into(),
             ]);
         };
+
         match &report.reply {
             Ok(reply) if reply.apps.is_empty() => {
                 let state = if target.is_empty() { "no apps" } else { "not deployed" };
@@ -104,11 +108,13 @@ fn show(out: &Out, reports: &[Report], target: &str) -> anyhow::Result<()> {
             Err(_) => row(&v1::AppStatus::default(), ("unavailable".to_owned(), Tone::Bad)),
         }
     }
+
     out.table(&table)?;
     for report in reports {
         if let Err(error) = &report.reply {
             say(Tone::Warn, &plain(&format!("warning: context {}: {error:#}", report.context)));
         }
     }
+
     Ok(())
 }

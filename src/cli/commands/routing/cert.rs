@@ -104,6 +104,7 @@ async fn add(args: AddArguments, client: Client) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&view);
     }
+
     out.line(format!(
         "certificate {} added for {}; it expires on {}",
         view.name,
@@ -122,6 +123,7 @@ async fn list(out: Out, client: Client) -> anyhow::Result<()> {
     if views.is_empty() {
         return out.line("no certificates stored: set tls = \"auto\" on a route, or run `nodectl cert add`");
     }
+
     let mut table = Table::new(&["NAME", "SOURCE", "STATUS", "EXPIRES", "HOSTS"]);
     for view in &views {
         let tone = match view.status.as_str() {
@@ -137,11 +139,13 @@ async fn list(out: Out, client: Client) -> anyhow::Result<()> {
             view.hosts.join(" ").into(),
         ]);
     }
+
     out.table(&table)?;
     for view in views.iter().filter(|view| !view.detail.is_empty()) {
         out.line("")?;
         out.prose(format!("{}: {}", view.name, plain(&view.detail)), 2)?;
     }
+
     Ok(())
 }
 
@@ -157,6 +161,7 @@ pub(crate) fn read_pem(path: &Path) -> anyhow::Result<Vec<u8>> {
     std::fs::File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
         .with_context(|| format!("could not read {}", path.display()))?;
+
     let problem = match bytes.len() as u64 {
         0 => "is empty".to_owned(),
         1..=FILE_BYTES_MAX => return Ok(bytes),

@@ -72,6 +72,7 @@ pub async fn run(verb: IngressVerb, client: Client) -> anyhow::Result<()> {
             (args.output, Some(args.names.into_iter().map(|name| (name, String::new())).collect()))
         }
     };
+
     let mut ingress = client.ingress().await?;
     let reply = match changes {
         Some(values) => ingress.set_options(request(v1::IngressOptions { values })).await,
@@ -93,11 +94,13 @@ impl SetArguments {
             ("acme-challenge", self.acme_challenge),
             ("acme-ca", roots.map(|pem| String::from_utf8_lossy(&pem).into_owned())),
         ];
+
         let values: BTreeMap<_, _> =
             given.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
         if values.is_empty() {
             return Err(Failure::usage("no option given").hint("see `nodectl ingress set --help`").into());
         }
+
         Ok(values)
     }
 }
@@ -108,6 +111,7 @@ fn show(out: &Out, values: BTreeMap<String, String>) -> anyhow::Result<()> {
             |(name, value): (String, String)| (name.replace('-', "_"), (!value.is_empty()).then_some(value));
         return out.json(&values.into_iter().map(field).collect::<BTreeMap<_, _>>());
     }
+
     let mut table = Table::new(&["OPTION", "VALUE"]);
     for (name, value) in values {
         let value = match name.as_str() {
@@ -117,5 +121,6 @@ fn show(out: &Out, values: BTreeMap<String, String>) -> anyhow::Result<()> {
         };
         table.row(vec![name.into(), value.into()]);
     }
+
     out.table(&table)
 }

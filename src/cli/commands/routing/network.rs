@@ -101,6 +101,7 @@ pub async fn run(verb: NetworkVerb, client: Client) -> anyhow::Result<ExitCode> 
     let mut network = NetworkClient::new(client.channel().await?);
     let tenant = String::new();
     let is_about_groups = matches!(verb, NetworkVerb::Group(_));
+
     let (output, reply, summary) = match verb {
         NetworkVerb::Ls(args) | NetworkVerb::Group(GroupVerb::Ls(args)) => {
             (args.output, network.get_policy(request(v1::GetNetworkPolicyRequest { tenant })).await, None)
@@ -136,6 +137,7 @@ pub async fn run(verb: NetworkVerb, client: Client) -> anyhow::Result<ExitCode> 
             (output, network.remove_group(request(message)).await, Some(summary))
         }
     };
+
     let (out, policy) = (Out::new(output), reply.map_err(from_status)?.into_inner());
     match summary {
         _ if out.is_json() && is_about_groups => out.json(&groups_json(&policy))?,
@@ -144,6 +146,7 @@ pub async fn run(verb: NetworkVerb, client: Client) -> anyhow::Result<ExitCode> 
         None if is_about_groups => show_groups(&out, policy)?,
         None => show_policy(&out, policy)?,
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -175,10 +178,12 @@ fn show_policy(out: &Out, policy: v1::NetworkPolicy) -> anyhow::Result<()> {
     if policy.allowances.is_empty() {
         return out.line("no other tenant is allowed to connect");
     }
+
     let mut table = Table::new(&["APP", "ALLOWED FROM"]);
     for allowance in policy.allowances {
         table.row(vec![allowance.app.into(), allowance.source.into()]);
     }
+
     out.table(&table)
 }
 
@@ -188,9 +193,11 @@ fn show_groups(out: &Out, policy: v1::NetworkPolicy) -> anyhow::Result<()> {
         out.next("nodectl network group set NAME CIDR");
         return Ok(());
     }
+
     let mut table = Table::new(&["NAME", "USED BY", "RANGES"]);
     for group in policy.groups {
         table.row(vec![group.name.into(), group.used_by.join(", ").into(), group.ranges.join(" ").into()]);
     }
+
     out.table(&table)
 }

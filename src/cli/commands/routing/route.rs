@@ -61,6 +61,7 @@ async fn list(args: ListArguments, client: Client) -> anyhow::Result<()> {
     if routes.is_empty() {
         return out.line("no routes yet: deploy an app that has a port");
     }
+
     let mut table = Table::new(&["HOST", "PATH", "TARGET", "READY", "OPTIONS"]);
     for route in routes {
         table.row(vec![
@@ -71,6 +72,7 @@ async fn list(args: ListArguments, client: Client) -> anyhow::Result<()> {
             plain(&route.options.join(" ")).into(),
         ]);
     }
+
     out.table(&table)
 }
 
@@ -83,6 +85,7 @@ async fn explain(args: ExplainArguments, client: Client) -> anyhow::Result<()> {
         let steps = Vec::from_iter(reply.steps.iter().map(step_json));
         return out.json(&json!({ "host": reply.host, "path": reply.path, "steps": steps }));
     }
+
     out.line(plain(&format!("host {}, path {}", reply.host, reply.path)))?;
     for step in &reply.steps {
         let route = step.route.clone().unwrap_or_default();
@@ -97,12 +100,14 @@ async fn explain(args: ExplainArguments, client: Client) -> anyhow::Result<()> {
             route.path,
             plain(&step.detail)
         ))?;
+
         if step.matched && !route.options.is_empty() {
             out.line(format!("       options: {}", plain(&route.options.join(" "))))?;
         }
         if step.matched && route.ready_backends == 0 {
             out.line(format!("       {}/{} has no ready instance", route.app, route.process))?;
         }
+
         for backend in &step.backends {
             out.line(format!(
                 "       instance {} of release {} on {}",
@@ -110,6 +115,7 @@ async fn explain(args: ExplainArguments, client: Client) -> anyhow::Result<()> {
             ))?;
         }
     }
+
     if !reply.steps.iter().any(|step| step.matched) {
         out.line("no rule matches: the response is 404")?;
     }

@@ -41,6 +41,7 @@ pub async fn run(arguments: AuditArguments, client: Client) -> anyhow::Result<Ex
     let out = Out::new(arguments.read.output);
     let (entries, has_more) = fetch(&arguments, &client).await?;
     out.note_age(arguments.read.stale);
+
     if out.is_json() {
         entries.iter().try_for_each(|entry| out.json_line(&to_json(entry)))?;
     } else if entries.is_empty() {
@@ -48,6 +49,7 @@ pub async fn run(arguments: AuditArguments, client: Client) -> anyhow::Result<Ex
     } else {
         out.table(&table(&entries))?;
     }
+
     if has_more {
         out.note(format!("showing the newest {}; `--limit 0` shows all", entries.len()));
     }
@@ -67,6 +69,7 @@ async fn fetch(arguments: &AuditArguments, client: &Client) -> anyhow::Result<(V
         stale: arguments.read.stale,
         ..Default::default()
     };
+
     let mut entries = Vec::new();
     loop {
         let reply = audit.list(request(page.clone())).await.map_err(from_status)?.into_inner();
@@ -92,6 +95,7 @@ fn outcome(entry: &v1::AuditEntry) -> (&'static str, Tone) {
 fn table(entries: &[v1::AuditEntry]) -> Table {
     let has_tenants =
         entries.iter().filter_map(|entry| entry.tenant.as_deref()).any(|name| name != "default");
+
     let mut table = Table::new(&[
         "TIME",
         "USER",
@@ -103,6 +107,7 @@ fn table(entries: &[v1::AuditEntry]) -> Table {
         "OUTCOME",
         "DETAIL",
     ]);
+
     for entry in entries {
         let (word, tone) = outcome(entry);
         let count = if entry.count > 1 { format!(" ×{}", entry.count) } else { String::new() };
@@ -120,6 +125,7 @@ fn table(entries: &[v1::AuditEntry]) -> Table {
             notes.join(": ").into(),
         ]);
     }
+
     table
 }
 

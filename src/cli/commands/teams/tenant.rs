@@ -128,6 +128,7 @@ async fn create(args: TenantQuotaArguments, client: &Client) -> anyhow::Result<(
     if out.is_json() {
         return out.json(&views::Tenant::new(&fetch_one(client, &args.name).await?));
     }
+
     out.line(format!("created tenant {}", args.name))?;
     out.next(format!("nodectl tenant invite {} --role owner", args.name));
     Ok(())
@@ -186,6 +187,7 @@ async fn invite(args: InviteArguments, client: &Client) -> anyhow::Result<()> {
     if !out.is_json() {
         out.note("a user who is logged in already adds the tenant with `nodectl tenant join TOKEN`");
     }
+
     Ok(())
 }
 
@@ -202,6 +204,7 @@ async fn join(args: JoinTenantArguments, client: &Client) -> anyhow::Result<()> 
     if out.is_json() {
         return out.json(&grant);
     }
+
     out.line(format!("you are now {grant}"))?;
     out.next(format!("nodectl --tenant {} status", grant.tenant));
     Ok(())
@@ -232,6 +235,7 @@ fn table(tenants: &[views::Tenant]) -> Table {
             usage_cell(usage.instances, quota.instances, |count| count.to_string()),
         ]);
     }
+
     table
 }
 

@@ -86,6 +86,7 @@ async fn list(args: OutputOnly, client: &Client) -> anyhow::Result<()> {
         out.next("nodectl tenant invite NAME --role owner");
         return Ok(());
     }
+
     let mut table = Table::new(&["ID", "NAME", "LOGGED IN", "ROLE"]);
     for user in &users {
         table.row(vec![
@@ -95,6 +96,7 @@ async fn list(args: OutputOnly, client: &Client) -> anyhow::Result<()> {
             roles(user).into(),
         ]);
     }
+
     out.table(&table)
 }
 
@@ -109,6 +111,7 @@ async fn remove(args: UserArguments, client: &Client) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&user);
     }
+
     out.line(format!("removed {} as {}", label(&user), roles(&user)))?;
     out.note("tokens that the user holds or created stay valid: see `nodectl token ls`");
     Ok(())
@@ -136,6 +139,7 @@ async fn whoami(args: OutputOnly, client: &Client) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&views::CurrentUser { user, tenant: reply.tenant });
     }
+
     out.line(format!("user    {}", label(&user)))?;
     out.line(format!("role    {}", roles(&user)))?;
     out.line(format!("tenant  {}", plain(&reply.tenant)))

@@ -32,6 +32,7 @@ pub(super) fn evaluate(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<O
         found.extend(failed_deployment(inputs, app).map(Observation::from));
         let releases: Vec<&Release> = state.current_releases(app).map(|release| &**release).collect();
         let Some(target) = releases.first() else { continue };
+
         let instances = state.instances_of(&app.key).map(|instance| &**instance);
         let rules = AppRules {
             inputs,
@@ -41,6 +42,7 @@ pub(super) fn evaluate(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<O
             releases: &releases,
             instances: instances.filter(|instance| instance.desired == Desired::Run).collect(),
         };
+
         let mut cause = None;
         for process in target.spec.processes.keys() {
             let shortage = rules.too_few_replicas(process);
@@ -72,6 +74,7 @@ impl AppRules<'_> {
         if ready >= wanted as usize {
             return None;
         }
+
         let subject = format!("{}/{process}", self.app.key);
         let summary = format!("{subject} has {ready} of {wanted} instances ready");
         let mut alert =
@@ -82,12 +85,14 @@ impl AppRules<'_> {
                 && self.outages.of_node(instance.node).is_none()
         };
         let failing = instances().find(is_failing);
+
         // Instances that fail on live nodes are the app's own problem.
         if failing.is_none() {
             let lost = || instances().find_map(|instance| self.outages.of_node(instance.node));
             let recent = || self.outages.recent(self.inputs.now, OUTAGE_WINDOW + self.spec.delay());
             alert.covered_by = self.outages.covering(self.inputs, &alert.id).or_else(lost).or_else(recent);
         }
+
         let details = failing.map(describe).unwrap_or_default();
         Some(Observation { alert: alert.with_details(&details), delay: self.spec.delay() })
     }
@@ -121,9 +126,11 @@ impl AppRules<'_> {
                     && self.outages.of_node(instance.node).is_none()
             })
         };
+
         let uptime = |instance: &Instance| {
             instance.observed.started_at.map(|at| self.inputs.now.since(at)).unwrap_or_default()
         };
+
         let alert = |rule: &str, problem: &str, instance: &Instance| {
             let subject = format!("{key}/{process}");
             Alert::new(rule, Some(key), &subject, &format!("{subject} {problem}"))
@@ -133,6 +140,7 @@ impl AppRules<'_> {
             instance.observed.failures >= CRASHES_MIN
                 && !(instance.observed.ready && uptime(instance) >= STABLE_AFTER)
         });
+
         let killed = restarted().find(|instance| {
             matches!(instance.observed.last_exit, Some(Exit::OutOfMemory { .. }))
                 && uptime(instance) < OOM_KEPT
@@ -152,12 +160,14 @@ impl AppRules<'_> {
         if errors == 0 && !lacks_samples {
             return None;
         }
+
         let points = errors.saturating_mul(10_000) / requests.max(1);
         let holds = match self.inputs.records.firing(&Alert::id_of(ERROR_RATIO, Some(key), key.app.as_str()))
         {
             Some(_) => lacks_samples || points * 2 >= u64::from(threshold),
             None => requests >= REQUESTS_MIN && points >= u64::from(threshold),
         };
+
         holds.then(|| {
             let summary = format!("{key} has an error ratio of {} or more", percent(threshold));
             let details = format!(
@@ -188,6 +198,7 @@ fn failed_deployment(inputs: &Inputs<'_>, app: &App) -> Option<Alert> {
     let last = deployments
         .filter(|deployment| deployment.status.is_over() && deployment.status != DeploymentStatus::Cancelled)
         .last()?;
+
     let is_recent = last.finished_at.is_some_and(|at| inputs.now.since(at) < REVERT_KEPT);
     let outcome = match last.status {
         DeploymentStatus::Failed => "",

@@ -43,6 +43,7 @@ impl Certificates {
         for (key, (_, certificate)) in &self.0 {
             let Certificate { hosts, not_before_ms, not_after_ms, directory, .. } = certificate;
             let left_ms = not_after_ms.saturating_sub(now.unix_ms);
+
             // ACME renews with a third of the lifetime left, so these margins mean that it is failing.
             let lifetime_ms =
                 directory.as_ref().map_or(u64::MAX, |_| not_after_ms.saturating_sub(*not_before_ms));
@@ -54,6 +55,7 @@ impl Certificates {
             if left_ms > WARNING_MS.min(lifetime_ms / 4) || !hosts.iter().any(is_needed) {
                 continue;
             }
+
             let name = key.split_once('/').map_or(key.as_str(), |(_, name)| name);
             let verb = if left_ms == 0 { "expired" } else { "expires" };
             let summary = format!("certificate {name} {verb} at {}", rfc3339(*not_after_ms));
@@ -63,6 +65,7 @@ impl Certificates {
                 .with_details(&format!("hosts: {}\n{error}", hosts.join(", ")));
             alerts.push(Alert { incident: u64::from(left_ms == 0), ..alert });
         }
+
         alerts
     }
 

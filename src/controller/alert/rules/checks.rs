@@ -30,6 +30,7 @@ pub(super) fn uptests(inputs: &Inputs<'_>, found: &mut Vec<Observation>) {
             by_process.entry((failure.app.clone(), process.to_owned())).or_default();
         reports.push(format!("{} on {}: {}", failure.test, failure.target, failure.output));
     }
+
     for ((app, subject), reports) in by_process {
         let alert = Alert::new(UPTEST_FAILED, Some(&app), &subject, &format!("{subject} fails its uptests"));
         found.push(alert.critical(true).with_details(&reports.join("\n")).into());

@@ -33,11 +33,13 @@ impl Outages {
             *size += 1;
             down.extend((node.status == NodeStatus::Down).then_some(&**node));
         }
+
         let mut outages = Self::default();
         for (zone, (size, down)) in zones.into_iter().filter(|(_, (_, down))| !down.is_empty()) {
             let zone_alert = zone_down(inputs, zone, size, &down);
             let covered_by = zone_alert.as_ref().map(|alert| alert.id.clone());
             found.extend(zone_alert.map(|alert| Observation { alert, delay: DELAY }));
+
             for node in down {
                 let summary = format!("node {} in zone {zone} is down", node.name);
                 let alert = Alert::new(Kind::NodeDown.as_str(), None, node.name.as_str(), &summary);
@@ -49,6 +51,7 @@ impl Outages {
                 found.push(Observation { alert, delay: DELAY });
             }
         }
+
         outages
     }
 
@@ -86,6 +89,7 @@ pub(super) fn conditions(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec
         if kind == Kind::NodeDown {
             continue;
         }
+
         let subject = node.map(|name| name.to_string()).or_else(|| app.as_ref().map(ToString::to_string));
         let alert = Alert::new(kind.as_str(), app.as_ref(), &subject.unwrap_or_default(), &message);
         let mut alert = alert.critical(kind.severity() == "critical");
@@ -93,6 +97,7 @@ pub(super) fn conditions(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec
             let any_outage = || outages.recent(inputs.now, Duration::MAX);
             alert.covered_by = outages.covering(inputs, &alert.id).or_else(any_outage);
         }
+
         // Conditions of apps have no events of their own, so even a brief one is recorded.
         found.push(Observation { alert, delay: if app.is_some() { Duration::ZERO } else { DELAY } });
     }

@@ -61,12 +61,14 @@ pub(super) fn evaluate(inputs: &Inputs<'_>) -> Vec<Observation> {
     apps::evaluate(inputs, &outages, &mut found);
     checks::jobs(inputs, &outages, &mut found);
     checks::uptests(inputs, &mut found);
+
     found.retain_mut(|Observation { alert, .. }| {
         let Some(spec) = alert.app.as_ref().and_then(|app| spec_of(inputs.state, app)) else { return true };
         alert.team.clone_from(&spec.team);
         alert.runbook.clone_from(&spec.runbook);
         !spec.disabled.contains(&alert.rule)
     });
+
     found
 }
 
@@ -108,6 +110,7 @@ pub fn fix(alert: &Alert) -> String {
         }
         rule => Kind::from_name(rule).map_or("no action is needed", Kind::fix).into(),
     };
+
     match alert.named_tenant() {
         Some(tenant) => fix.replace("`nodectl ", &format!("`nodectl --tenant {tenant} ")),
         None => fix,

@@ -13,6 +13,7 @@ pub(super) fn client(receiver: &Receiver, endpoint: &Endpoint) -> Result<reqwest
         // Following a redirect could turn the POST into a GET, which would pass for a delivery.
         .redirect(reqwest::redirect::Policy::none())
         .timeout(TIMEOUT);
+
     // Plain HTTP must work on a machine that has no CA certificates.
     builder = match endpoint.url.scheme() {
         "https" => builder.tls_certs_merge(roots),
@@ -21,6 +22,7 @@ pub(super) fn client(receiver: &Receiver, endpoint: &Endpoint) -> Result<reqwest
     if endpoint.host() == "localhost" || endpoint.host().parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()) {
         builder = builder.no_proxy();
     }
+
     builder.build().map_err(describe)
 }
 

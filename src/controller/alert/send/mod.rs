@@ -82,6 +82,7 @@ async fn deliver(notification: Notification, endpoint: Result<Endpoint, String>,
         Ok(endpoint) => endpoint,
         Err(error) => return Outcome { accepted: 0, error: Some(error) },
     };
+
     let mut accepted = 0;
     match transmit(&notification, &endpoint, &cluster, &mut accepted).await {
         Ok(()) => Outcome { accepted: notification.items.len(), error: None },
@@ -110,6 +111,7 @@ async fn transmit(
             false => Err(format!("the mail was sent, except to {}", refused.join(", "))),
         };
     }
+
     let bodies: Vec<Option<serde_json::Value>> = match receiver.kind {
         Kind::Webhook => items.iter().map(|item| Some(message::alertmanager(item, name, cluster))).collect(),
         Kind::Slack => vec![Some(message::slack(items, cluster))],
@@ -120,6 +122,7 @@ async fn transmit(
         http::send(&client, endpoint, body).await?;
         *accepted += 1;
     }
+
     Ok(())
 }
 

@@ -28,6 +28,7 @@ pub(super) async fn send(
         SmtpTls::Tls => 465,
         SmtpTls::Plain => 25,
     });
+
     let ips = resolve(endpoint.host()).await?;
     let session = Session {
         addresses: ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect(),
@@ -38,12 +39,14 @@ pub(super) async fn send(
             .then(|| Credentials::new(endpoint.user.clone(), endpoint.password.as_str().to_owned())),
         message: compose(receiver, subject, body)?,
     };
+
     // Not `spawn_blocking`: the runtime would wait for a stalled server when the node stops.
     let (done, result) = tokio::sync::oneshot::channel();
     std::thread::Builder::new()
         .name("smtp".into())
         .spawn(move || drop(done.send(session.run())))
         .map_err(|error| format!("could not start a thread: {error}"))?;
+
     result.await.unwrap_or_else(|_| Err("the SMTP client panicked".into()))
 }
 
@@ -61,6 +64,7 @@ fn compose(receiver: &Receiver, subject: String, body: String) -> Result<Message
     for address in &receiver.to {
         builder = builder.to(mailbox(address)?);
     }
+
     builder.body(body).map_err(|error| format!("could not compose the mail: {error}"))
 }
 
@@ -68,12 +72,14 @@ async fn resolve(host: &str) -> Result<Vec<IpAddr>, String> {
     if let Ok(ip) = host.parse() {
         return Ok(vec![ip]);
     }
+
     // Without a usable resolv.conf, /etc/hosts still applies.
     let mut builder = Resolver::builder_tokio().unwrap_or_else(|_| {
         let no_servers = ResolverConfig::from_parts(None, Vec::new(), Vec::new());
         Resolver::builder_with_config(no_servers, TokioRuntimeProvider::default())
     });
     builder.options_mut().ip_strategy = LookupIpStrategy::Ipv4thenIpv6;
+
     let resolver = builder.build().map_err(|error| format!("could not start a resolver: {error}"))?;
     match resolver.lookup_ip(host).await {
         Ok(found) => Ok(found.iter().collect()),
@@ -99,6 +105,7 @@ impl Session {
             TlsParameters::builder(self.host.clone()).add_root_certificate(roots).build()
         });
         let parameters = parameters.transpose().map_err(failed("could not set up TLS"))?;
+
         let hello = ClientId::default();
         let implicit = parameters.as_ref().filter(|_| self.tls == SmtpTls::Tls);
         let mut connection =
@@ -110,12 +117,14 @@ impl Session {
             }
             connection.starttls(parameters, &hello).map_err(failed("STARTTLS failed"))?;
         }
+
         if let Some(credentials) = &self.credentials {
             let mechanisms = [Mechanism::Plain, Mechanism::Login];
             connection.auth(&mechanisms, credentials).map_err(failed("the login failed"))?;
         }
         let refused =
             submit(&mut connection, &self.message).map_err(failed("the server refused the mail"))?;
+
         // The mail is accepted, so the answer to QUIT does not matter.
         let _ = connection.set_timeout(Some(std::time::Duration::from_secs(1)));
         let _ = connection.quit();
@@ -132,6 +141,7 @@ fn submit(connection: &mut SmtpConnection, message: &Message) -> Result<Vec<Stri
         false => vec![MailParameter::SmtpUtfEight, MailParameter::Body(MailBodyParameter::EightBitMime)],
     };
     connection.command(Mail::new(envelope.from().cloned(), options))?;
+
     let mut refused = Vec::new();
     for address in envelope.to() {
         match connection.command(Rcpt::new(address.clone(), Vec::new())) {
@@ -142,6 +152,7 @@ fn submit(connection: &mut SmtpConnection, message: &Message) -> Result<Vec<Stri
             Err(error) => return Err(error),
         }
     }
+
     connection.command(Data)?;
     connection.message(&content)?;
     Ok(refused)

@@ -30,6 +30,7 @@ fn a_silence_holds_back_notifications_until_it_expires() {
     cluster.silence(node_silence(), 10 * MINUTE);
     cluster.set_node(4, Down);
     assert_eq!(cluster.run(2 * MINUTE), NOTHING);
+
     cluster.set_node(4, Up);
     assert_eq!(cluster.run(2 * MINUTE), NOTHING, "nobody heard of it");
     cluster.set_node(4, Down);
@@ -56,6 +57,7 @@ fn a_failing_receiver_is_reported_to_the_others_and_catches_up() {
     cluster.failing.push("mail");
     cluster.set_node(4, Down);
     assert_eq!(cluster.run(2 * MINUTE), [FIRING, "ops firing receiver-failing mail"]);
+
     cluster.fail_over();
     cluster.set_node(4, Up);
     assert_eq!(cluster.run(5 * MINUTE), [RESOLVED]);

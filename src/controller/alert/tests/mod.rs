@@ -53,10 +53,12 @@ impl Cluster {
             events: Vec::new(),
             writes: 0,
         };
+
         let capacity = Resources { cpu_milli: 8000, memory_bytes: 1_000_000_000, disk_bytes: 0 };
         for name in ["a1", "a2", "b1", "b2"] {
             cluster.world.add_node(name, &name[..1], capacity);
         }
+
         cluster.add_receiver("ops", Receiver::default());
         cluster
     }
@@ -114,6 +116,7 @@ impl Cluster {
         self.records.refresh(state);
         let mut certificates = Certificates::default();
         certificates.refresh(state);
+
         let (records, led_for) = (&self.records, self.led_for);
         let mut observed = evaluate(&Inputs {
             state,
@@ -124,6 +127,7 @@ impl Cluster {
             now,
         });
         observed.extend(self.outbox.failing_receivers(records, now));
+
         observed
     }
 
@@ -153,6 +157,7 @@ impl Cluster {
                 break;
             }
         }
+
         for notification in self.outbox.plan(&self.records, now) {
             self.outbox.begin(&notification);
             let outcome = if self.failing.contains(&notification.name.as_str()) {
@@ -171,6 +176,7 @@ fn lines(notification: &Notification) -> Vec<String> {
     if notification.items.is_empty() {
         return vec![format!("{name} heartbeat")];
     }
+
     let lines = notification.items.iter().map(|item| {
         let status = if item.alert.is_firing() { "firing" } else { "resolved" };
         let words = [name, status, item.alert.rule.as_str(), item.alert.subject.as_str()];

@@ -23,18 +23,22 @@ fn too_few_replicas_fires_only_after_its_delay() {
     let instance = first_instance(&cluster, "shop");
     cluster.world.make_unready(instance, "GET / answered 500");
     assert_eq!(cluster.run(55), NOTHING);
+
     cluster.world.make_ready(instance);
     assert_eq!((cluster.run(10 * MINUTE).len(), cluster.writes), (0, 0));
     cluster.world.make_unready(instance, "GET / answered 500");
     assert_eq!(cluster.run(10 * MINUTE), ["ops firing too-few-replicas shop/web"]);
     assert_eq!(cluster.writes, 2, "the transition and the delivery");
+
     cluster.world.make_ready(instance);
     assert_eq!(cluster.run(15), ["ops resolved too-few-replicas shop/web"]);
+
     let expected = [
         "too-few-replicas is firing (warning): shop/web has 1 of 2 instances ready",
         "too-few-replicas is resolved for shop/web",
     ];
     assert_eq!(cluster.events, expected);
+
     cluster.run(2 * HOUR);
     assert!(cluster.records.alerts.is_empty());
 }
@@ -66,6 +70,7 @@ fn too_few_replicas_ignores_app_autoscaled_to_zero() {
 fn crashes_and_oom_kills_fire_once_for_a_process_and_end_with_uptime() {
     let mut cluster = Cluster::new();
     cluster.deploy("shop", "count = 2\n[alerts]\nteam = \"pay\"\ndisable = [\"too-few-replicas\"]");
+
     let instances: Vec<InstanceId> = cluster.world.state.instances().map(|instance| instance.id).collect();
     let crash = |cluster: &mut Cluster| {
         for id in &instances {
@@ -83,11 +88,13 @@ fn crashes_and_oom_kills_fire_once_for_a_process_and_end_with_uptime() {
             .values()
             .all(|alert| alert.team == "pay" && alert.details.ends_with("\nallocating"))
     );
+
     for id in instances.iter().copied() {
         cluster.world.make_ready(id);
         // An agent keeps the count until the next exit.
         cluster.world.report(id, |observed| observed.failures = 3);
     }
+
     assert_eq!(cluster.run(55), NOTHING);
     assert_eq!(cluster.run(MINUTE), ["ops resolved crash-loop shop/web"]);
     assert_eq!(cluster.run(10 * MINUTE), ["ops resolved oom shop/web"]);
@@ -97,6 +104,7 @@ fn crashes_and_oom_kills_fire_once_for_a_process_and_end_with_uptime() {
 fn the_error_ratio_needs_traffic_and_survives_a_failover_without_samples() {
     let mut cluster = Cluster::new();
     cluster.deploy("shop", "");
+
     let mut run = |requests, errors| {
         cluster.requests = Some(RequestTotals { requests, errors });
         cluster.run(2 * MINUTE)
@@ -105,6 +113,7 @@ fn the_error_ratio_needs_traffic_and_survives_a_failover_without_samples() {
     assert_eq!(run(1000, 49), NOTHING);
     assert_eq!(run(1000, 50), ["ops firing error-ratio shop"]);
     assert_eq!(run(1000, 30), NOTHING);
+
     cluster.fail_over();
     cluster.requests = None;
     assert_eq!(cluster.run(MINUTE), NOTHING);
@@ -116,6 +125,7 @@ fn the_error_ratio_needs_traffic_and_survives_a_failover_without_samples() {
 fn a_failed_deployment_fires_until_one_succeeds() {
     let mut cluster = Cluster::new();
     cluster.deploy("shop", "");
+
     let fail = |cluster: &mut Cluster, command: &str| {
         cluster.start_deploy("shop", &format!("command = \"{command}\""));
         cluster.schedule();
@@ -127,6 +137,7 @@ fn a_failed_deployment_fires_until_one_succeeds() {
     };
     assert_eq!(fail(&mut cluster, "two"), ["ops firing deploy-failed shop"]);
     assert_eq!(fail(&mut cluster, "three"), ["ops firing deploy-failed shop"], "another failure is news");
+
     cluster.deploy("shop", "command = \"four\"");
     assert_eq!(cluster.run(15), ["ops resolved deploy-failed shop"]);
 }
@@ -143,6 +154,7 @@ fn certificate_expiry_alert_escalates_and_resolves_on_replacement() {
     cluster.set(SettingChange::json(manual_key("shop"), &certificate("shop.example.com", 15)));
     assert_eq!(cluster.run(23 * HOUR), NOTHING);
     assert_eq!(cluster.run(HOUR + 10 * MINUTE), ["ops firing certificate-expiry shop"]);
+
     cluster.run(12 * 24 * HOUR);
     assert!(cluster.events.last().unwrap().starts_with("certificate-expiry is still firing (critical)"));
     cluster.set(SettingChange::json(manual_key("all"), &certificate("*.example.com", 90)));
@@ -163,17 +175,21 @@ fn zone_outage_sends_one_alert_including_to_affected_teams() {
     for team in ["pay", "other"] {
         cluster.add_receiver(team, super::Receiver { teams: vec![team.into()], ..Default::default() });
     }
+
     cluster.set_node(3, NodeStatus::Down);
     assert_eq!(cluster.run(5), NOTHING);
     cluster.set_node(4, NodeStatus::Down);
     cluster.requests = Some(RequestTotals { requests: 100, errors: 50 });
+
     let expected =
         ["ops firing zone-down b", "pay firing zone-down b shop", "ops firing zone-down b blog shop"];
     assert_eq!(cluster.run(20 * MINUTE), expected);
+
     cluster.requests = None;
     cluster.set_node(3, NodeStatus::Up);
     cluster.fail_over();
     assert_eq!(cluster.run(5 * MINUTE), NOTHING);
+
     cluster.set_node(4, NodeStatus::Up);
     assert_eq!(cluster.run(5 * MINUTE), ["ops resolved zone-down b", "pay resolved zone-down b"]);
 }
@@ -208,12 +224,14 @@ fn derived_alert_emits_events_without_receivers() {
     let mut cluster = Cluster::new();
     cluster.set(SettingChange::remove("alert/receiver/ops"));
     cluster.deploy("shop", "count = 0");
+
     let image = Digest::new(&format!("sha256:{}", "a".repeat(64))).unwrap();
     cluster.world.state.holders.insert(image, imbl::OrdSet::unit(NodeId(4)));
     cluster.set_node(4, NodeStatus::Down);
     cluster.run(2);
     cluster.set_node(4, NodeStatus::Up);
     cluster.run(15);
+
     let expected = [
         "image-unavailable is firing (critical): image image of app shop is only on nodes that are down",
         "image-unavailable is resolved for shop",
@@ -232,20 +250,25 @@ fn five_thousand_apps_write_nothing_while_healthy_and_one_alert_in_an_outage() {
     for number in 0..5000 {
         cluster.start_deploy(&format!("app-{number}"), "count = 2");
     }
+
     cluster.settle();
     let started = Instant::now();
     assert_eq!((cluster.run(10).len(), cluster.writes), (0, 0));
+
     println!("one step with 5,000 healthy apps: {:?}", started.elapsed() / 10);
     for node in [3, 4] {
         cluster.world.act(super::Action::SetNodeStatus { node: NodeId(node), status: NodeStatus::Down });
     }
+
     cluster.run(1);
     cluster.world.advance(Duration::from_secs(MINUTE));
     let sent = cluster.run(15);
     assert_eq!(sent.len(), 1);
+
     let affected = sent[0].strip_prefix("ops firing zone-down b ").unwrap();
     assert_eq!(affected.split(' ').count(), 5000);
     assert_eq!(cluster.records.alerts.len(), 5003);
+
     let (started, writes) = (Instant::now(), cluster.writes);
     cluster.run(5);
     println!("one step with 5,000 covered alerts: {:?}; {writes} log entries", started.elapsed() / 5);

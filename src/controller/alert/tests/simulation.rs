@@ -63,6 +63,7 @@ impl Simulation {
         for name in RECEIVERS {
             cluster.add_receiver(name, Receiver::default());
         }
+
         let mut simulation = Self {
             seed,
             random: seed,
@@ -79,6 +80,7 @@ impl Simulation {
             transitions: 0,
             duplicates: 0,
         };
+
         for _ in 0..600 {
             if simulation.one_in(5) {
                 let problem = simulation.below(PROBLEMS as u64) as usize;
@@ -86,10 +88,12 @@ impl Simulation {
             }
             simulation.step();
         }
+
         simulation.has_faults = false;
         simulation.converge();
         simulation.problems = [false; PROBLEMS];
         simulation.converge();
+
         simulation
     }
 
@@ -107,6 +111,7 @@ impl Simulation {
                 );
             }
         }
+
         let index = self.cluster.world.state.index;
         (0..15).for_each(|_| self.step());
         assert_eq!(self.cluster.world.state.index, index, "seed {}: writes without a transition", self.seed);
@@ -118,15 +123,18 @@ impl Simulation {
         if self.fault(30) {
             self.fail_over();
         }
+
         if !self.late.is_empty() && self.one_in(3) {
             let action = self.late.remove(0);
             self.apply(action);
             self.calm = 0;
         }
+
         self.finish_deliveries();
         self.record();
         let Cluster { world, records, outbox, .. } = &mut self.cluster;
         records.refresh(&world.state);
+
         for notification in outbox.plan(records, world.now) {
             self.cluster.outbox.begin(&notification);
             let seconds = if notification.name == "slow" && self.has_faults { 14 } else { 1 };
@@ -139,12 +147,14 @@ impl Simulation {
         let observed = self.observations();
         let Cluster { world, records, tracker, outbox, .. } = &mut self.cluster;
         records.refresh(&world.state);
+
         let Some(action) = tracker.plan(records, &observed, outbox.unrecorded(records), world.now) else {
             return;
         };
         if !self.fault(8) {
             return self.apply(action);
         }
+
         self.calm = 0;
         if self.one_in(2) {
             self.late.push(action);
@@ -157,6 +167,7 @@ impl Simulation {
         if self.cluster.world.act(action).result.is_some() {
             return;
         }
+
         for notice in notices {
             let is_firing = notice.message.contains("is firing");
             let was_firing = self.announced.insert(notice.target.clone(), is_firing).unwrap_or(false);
@@ -183,6 +194,7 @@ impl Simulation {
                 self.in_flight.push((seconds - 1, notification));
                 continue;
             }
+
             let count = notification.items.len();
             let mut outcome = Outcome { accepted: count, error: None };
             let mut received = count;
@@ -191,6 +203,7 @@ impl Simulation {
                     Outcome { accepted: self.below(count as u64) as usize, error: Some("failed".into()) };
                 received = outcome.accepted + self.below(2) as usize;
             }
+
             self.receive(&notification, received);
             let random = self.below(u64::MAX);
             self.cluster.outbox.finish(&notification.name, outcome, self.cluster.world.now, random);

@@ -140,6 +140,7 @@ fn devices_and_whiteouts() -> Vec<Case> {
             Tar::new().entry_with("dev", kind, "", b"", set).end()
         }
     };
+
     vec![
         layer("a character device", LOADS, device(EntryType::Char, 1, 3)),
         layer("a block device", LOADS, device(EntryType::Block, 8, 0)),
@@ -322,6 +323,7 @@ fn sparse() -> Vec<Case> {
             Tar::new().entry_with("f", EntryType::GNUSparse, "", &[1; 1024], set).end()
         }
     };
+
     vec![
         layer("sparse pieces that overlap", "overlap or lie outside", old([(0, 512), (256, 512)], 4096)),
         layer("a sparse piece beyond the file", "overlap or lie outside", old([(0, 512), (8192, 512)], 4096)),

@@ -163,6 +163,7 @@ fn parse_cron(expression: &str) -> Result<Cron, String> {
              seconds first; it is {expression:?}"
         ));
     }
+
     parser.parse(expression).map_err(|error| {
         let is_invalid = |index: &usize| {
             let mut alone = vec!["*"; fields.len()];
@@ -216,6 +217,7 @@ impl CronDateTime for LocalTime {
         let time = civil::DateTime::new(year, month, day, hour, minute, second, 0);
         let ambiguous = self.0.time_zone().to_ambiguous_zoned(time.map_err(|_| CronError::InvalidDate)?);
         let resolved = |time: Result<Zoned, jiff::Error>| time.map(Self).map_err(|_| CronError::InvalidTime);
+
         Ok(match ambiguous.offset() {
             AmbiguousOffset::Unambiguous { .. } => Resolution::Single(resolved(ambiguous.earlier())?),
             AmbiguousOffset::Fold { .. } => {
@@ -241,6 +243,7 @@ mod tests {
     #[test]
     fn due_times_follow_the_daylight_saving_rules_in_both_directions() {
         const ZONE: &str = "Europe/Berlin";
+
         for (expression, start, expected) in [
             ("30 2 * * *", "2026-03-29", ["03-29T03:00:00+02", "03-30T02:30:00+02", "03-31T02:30:00+02"]),
             ("30 2 * * *", "2026-10-25", ["10-25T02:30:00+02", "10-26T02:30:00+01", "10-27T02:30:00+01"]),

@@ -116,6 +116,7 @@ impl ClusterState {
         if self.tokens.contains_key(&token.id) {
             return Err(Rejection::Conflict(format!("there is a token {} already", token.id)));
         }
+
         if let Some(Grant { tenant, .. }) = &token.grant {
             let grants = self.tokens.values().filter_map(|token| token.grant.as_ref());
             if grants.filter(|grant| grant.tenant == *tenant).count() >= TENANT_TOKENS_MAX {
@@ -125,16 +126,19 @@ impl ClusterState {
                 )));
             }
         }
+
         let token = Token {
             created_at: fx.command.at,
             created_by: fx.command.by.clone(),
             used: 0,
             ..Token::clone(token)
         };
+
         let message = format!("{} token {} created", token.kind.as_str(), token.id);
         fx.event(EventKind::AccessChanged, None, token.id.clone(), message);
         self.tokens.insert(token.id.clone(), Arc::new(token));
         fx.touched.members = true;
+
         Ok(Reply::Done)
     }
 
@@ -148,6 +152,7 @@ impl ClusterState {
         for administrator in with_it.iter().filter(|operator| operator.memberships.is_none()) {
             self.operators.remove(&administrator.id);
         }
+
         self.end_memberships(|_, membership| membership.token == id);
         let message = match with_it.len() {
             0 => format!("token {id} revoked"),
@@ -155,6 +160,7 @@ impl ClusterState {
         };
         fx.event(EventKind::AccessChanged, None, id.to_owned(), message);
         fx.touched.members = true;
+
         Ok(Reply::Done)
     }
 
@@ -183,6 +189,7 @@ impl ClusterState {
                 kinds[0].as_str()
             )));
         }
+
         Ok(token.as_ref())
     }
 
@@ -238,6 +245,7 @@ impl ClusterState {
             // A retry: the node missed the response to its join.
             return Ok(Reply::Joined { node: node.id, raft_id: node.raft_id });
         }
+
         let kind = self.use_token(token, secret_hash, kinds)?;
         let mut facts = facts.clone();
         let mut replaced = None;
@@ -254,9 +262,11 @@ impl ClusterState {
                 )));
             }
         }
+
         if let Some(old) = &replaced {
             self.forget_node(fx, old, "it was replaced by a node that joined with the same name");
         }
+
         let servers = self.servers().count();
         let server = match requested_role {
             RequestedRole::Worker => false,
@@ -271,12 +281,14 @@ impl ClusterState {
         if facts.witness && !server {
             return Err(Rejection::Invalid("a witness is a server: join it with a server token".into()));
         }
+
         facts.raft_id = server.then(|| self.fresh_raft_id());
         let (node, raft_id) = (facts.id, facts.raft_id);
         // The node reports its capacity once it runs, which may be long after it joins.
         facts.capacity = Resources::default();
         self.register_node(fx, &facts)?;
         fx.touched.members = true;
+
         Ok(Reply::Joined { node, raft_id })
     }
 
@@ -308,11 +320,13 @@ impl ClusterState {
         let mut node = Node::clone(&old);
         node.raft_id = Some(raft_id);
         node.modified = fx.index;
+
         let message = format!("node {} starts with an empty store, as server {raft_id}", node.name);
         fx.event(EventKind::NodeChanged, None, node.name.to_string(), message).node = Some(id);
         fx.touched.nodes.insert(id);
         fx.touched.members = true;
         self.nodes.insert(id, Arc::new(node));
+
         Ok(Reply::Joined { node: id, raft_id: Some(raft_id) })
     }
 
@@ -327,6 +341,7 @@ impl ClusterState {
         if self.operators.contains_key(&operator) {
             return Err(Rejection::Conflict("an operator with this id has logged in already".into()));
         }
+
         let grant = self.tokens.get(token).and_then(|token| token.grant.clone());
         self.use_token(token, secret_hash, &[TokenKind::Operator])?;
         let created_at = fx.command.at;
@@ -338,6 +353,7 @@ impl ClusterState {
             created_at,
             memberships,
         };
+
         let name = made.label();
         self.operators.insert(operator, Arc::new(made));
         fx.event(
@@ -347,6 +363,7 @@ impl ClusterState {
             format!("{name} logged in with token {token}"),
         );
         fx.touched.members = true;
+
         Ok(Reply::Done)
     }
 
@@ -365,6 +382,7 @@ impl ClusterState {
                 node.name, node.name
             )));
         }
+
         let left = self.instances_on(id).count();
         if leaving && left > 0 {
             return Err(Rejection::Conflict(format!(
@@ -378,6 +396,7 @@ impl ClusterState {
                 node.name
             )));
         }
+
         self.forget_node(fx, &node, if leaving { "it left" } else { "it was removed" });
         fx.touched.members = true;
         Ok(Reply::Done)
@@ -408,6 +427,7 @@ impl ClusterState {
         {
             return Err(Rejection::NotFound(format!("there is no server {id}")));
         }
+
         self.incarnation += 1;
         self.callers = Default::default();
         // Ids unknown to this state may still be in use elsewhere, so skip past them.
@@ -417,11 +437,13 @@ impl ClusterState {
         self.fence_all(fx);
         let message = format!("cluster recovered as incarnation {}", self.incarnation);
         fx.event(EventKind::NodeChanged, None, "cluster".into(), message);
+
         // A surviving server keeps the workers, which hold no state of their own.
         let goes = |node: &Node| survivor != Some(node.id) && (survivor.is_none() || node.raft_id.is_some());
         for node in self.nodes.values().filter(|node| goes(node)).cloned().collect::<Vec<_>>() {
             self.forget_node(fx, &node, "it was removed during recovery");
         }
+
         match survivor {
             Some(id) => {
                 self.new_incarnation(fx, id)?;
@@ -432,6 +454,7 @@ impl ClusterState {
                 self.operators = Default::default();
             }
         }
+
         fx.touched.members = true;
         Ok(Reply::Done)
     }

@@ -68,6 +68,7 @@ fn recovery_from_one_server_keeps_workers_and_drops_other_servers() {
     {
         world.join(id, name, requested_role).unwrap();
     }
+
     let before = world.state.clone();
     world.act(Action::Reincarnate { survivor: Some(NodeId(1)) }).unwrap();
     let state = &world.state;
@@ -80,6 +81,7 @@ fn recovery_from_one_server_keeps_workers_and_drops_other_servers() {
     );
     assert!(!state.tokens.is_empty(), "who may join may still");
     assert!(state.nodes[&NodeId(1)].raft_id > before.nodes[&NodeId(1)].raft_id, "its store is another");
+
     let refused = world.act(Action::Reincarnate { survivor: Some(NodeId(3)) });
     assert!(matches!(refused, Err(Rejection::NotFound(_))), "a worker holds no state");
     world.act(Action::Reincarnate { survivor: None }).unwrap();
@@ -106,6 +108,7 @@ fn retried_join_is_idempotent() {
     let state = world.state.clone();
     assert_eq!(world.join(1, "one", RequestedRole::Any).unwrap(), first);
     assert_eq!((world.state.nodes.len(), &world.state.tokens), (1, &state.tokens));
+
     // Knowing the node's id is not enough: a retry needs the token too.
     let token = Action::Join {
         token: "t".into(),
@@ -122,6 +125,7 @@ fn invalid_token_is_rejected_with_a_reason_and_changes_nothing() {
     let mut world = World::new();
     world.token(TokenKind::Worker, None);
     assert!(why(world.join(1, "one", RequestedRole::Server)).contains("is for a worker, not for a server"));
+
     let wrong = Action::Join {
         token: "t".into(),
         secret_hash: [2; 32],
@@ -130,10 +134,12 @@ fn invalid_token_is_rejected_with_a_reason_and_changes_nothing() {
         may_rename: false,
     };
     assert!(why(world.act(wrong)).contains("not known here"));
+
     let login = Action::Login { token: "t".into(), secret_hash: [1; 32], operator: 5, name: "me".into() };
     assert!(why(world.act(login)).contains("is for a worker, not for a operator"));
     world.now = world.now.saturating_add(Duration::from_secs(61));
     assert!(why(world.join(1, "one", RequestedRole::Any)).contains("has expired"));
+
     world.act(Action::RevokeToken { id: "t".into() }).unwrap();
     assert!(why(world.join(1, "one", RequestedRole::Any)).contains("was revoked"));
     assert!(world.state.nodes.is_empty() && world.state.operators.is_empty());
@@ -147,10 +153,12 @@ fn default_joins_add_five_servers_then_workers_with_unique_raft_ids() {
         (1..=6).map(|n| raft_id(world.join(n, &format!("n{n}"), RequestedRole::Any).unwrap())).collect();
     assert_eq!(ids, [Some(1), Some(2), Some(3), Some(4), Some(5), None]);
     assert_eq!(raft_id(world.join(7, "n7", RequestedRole::Server).unwrap()), Some(6));
+
     world.act(Action::SetNodeStatus { node: NodeId(7), status: NodeStatus::Down }).unwrap();
     world.act(Action::RemoveNode { node: NodeId(7), leaving: false }).unwrap();
     assert_eq!(raft_id(world.join(8, "n8", RequestedRole::Server).unwrap()), Some(7), "6 was another's");
     assert_eq!(raft_id(world.act(Action::NewIncarnation { node: NodeId(1) }).unwrap()), Some(8));
+
     for n in 9..=10 {
         world.join(n, &format!("n{n}"), RequestedRole::Server).unwrap();
     }
@@ -165,6 +173,7 @@ fn node_name_can_be_taken_over_only_from_a_down_node() {
     world.join(1, "one", RequestedRole::Any).unwrap();
     world.join(2, "two", RequestedRole::Any).unwrap();
     assert!(why(world.join(3, "two", RequestedRole::Any)).contains("--name"));
+
     let renamed = Action::Join {
         token: "t".into(),
         secret_hash: [1; 32],
@@ -174,6 +183,7 @@ fn node_name_can_be_taken_over_only_from_a_down_node() {
     };
     world.act(renamed).unwrap();
     assert_eq!(world.state.nodes[&NodeId(3)].name.as_str(), "two-2");
+
     world.act(Action::SetNodeStatus { node: NodeId(2), status: NodeStatus::Down }).unwrap();
     world.join(4, "two", RequestedRole::Any).unwrap();
     assert!(!world.state.nodes.contains_key(&NodeId(2)), "the dead one made room");
@@ -193,6 +203,7 @@ fn revoking_a_token_revokes_its_logins() {
         };
         world.act(login).unwrap();
     }
+
     assert_eq!(world.state.tokens["t"].used, 2);
     world.act(Action::RevokeToken { id: "t".into() }).unwrap();
     assert!(world.state.operators.is_empty());
@@ -203,6 +214,7 @@ fn revoking_a_token_revokes_its_logins() {
 fn joined_node_has_no_capacity_until_it_registers() {
     let mut world = World::new();
     world.token(TokenKind::Server, None);
+
     let mut facts = NodeFacts::plain(NodeId(1), "one");
     facts.capacity.cpu_milli = 4000;
     let (token, secret_hash, requested_role, may_rename) = ("t".into(), [1; 32], RequestedRole::Any, false);
@@ -211,6 +223,7 @@ fn joined_node_has_no_capacity_until_it_registers() {
         .unwrap();
     let capacity = |world: &World| world.state.nodes[&NodeId(1)].capacity.cpu_milli;
     assert_eq!(capacity(&world), 0);
+
     world.act(Action::RegisterNode(facts)).unwrap();
     assert_eq!(capacity(&world), 4000);
 }

@@ -30,6 +30,7 @@ pub(super) fn read(section: &Section<'_>, options: &mut RouteOptions) {
     options.redirect = section.get("redirect").and_then(|field| target(&field, pattern));
     options.rewrite = section.get("rewrite").and_then(|field| target(&field, pattern));
     options.strip_prefix = flag(section, "strip_prefix");
+
     if [options.redirect.is_some(), options.rewrite.is_some(), options.strip_prefix]
         .map(u8::from)
         .iter()
@@ -38,6 +39,7 @@ pub(super) fn read(section: &Section<'_>, options: &mut RouteOptions) {
     {
         section.fail("a [[route]] takes only one of redirect, rewrite and strip_prefix".into());
     }
+
     if let Some(field) = section.get("redirect_status") {
         match field.number_text().and_then(|text| text.parse().ok()) {
             _ if section.get("redirect").is_none() => {
@@ -47,6 +49,7 @@ pub(super) fn read(section: &Section<'_>, options: &mut RouteOptions) {
             _ => field.fail("must be 301, 302, 303, 307 or 308"),
         }
     }
+
     options.request_headers = header_edits(section, "request_headers");
     options.response_headers = header_edits(section, "response_headers");
 }
@@ -57,6 +60,7 @@ fn target(field: &Field<'_>, pattern: Option<&str>) -> Option<String> {
         true => ("a URL or a path", "\"https://example.com\" or \"/new\""),
         false => ("a path", "\"/v2\""),
     };
+
     let written = field.string(kind, example)?;
     let target = utf8_percent_encode(written, TARGET_ESCAPES).to_string();
     let template = Template::parse(&target);
@@ -72,12 +76,14 @@ fn target(field: &Field<'_>, pattern: Option<&str>) -> Option<String> {
     } else {
         check_groups(field, &target, pattern);
     }
+
     Some(target)
 }
 
 fn check_groups(field: &Field<'_>, target: &str, pattern: Option<&str>) {
     // An invalid pattern has been reported already.
     let Ok(regex) = pattern.map(matcher::compile).transpose() else { return };
+
     expand(target, |name| {
         let Some(regex) = &regex else {
             field.fail(format_args!(
@@ -120,5 +126,6 @@ fn header_edit(entry: &Field<'_>) -> Option<(String, Option<String>)> {
     } else if http::HeaderValue::from_bytes(text.as_bytes()).is_err() {
         entry.fail("must not contain line breaks or control characters");
     }
+
     Some((name, value))
 }

@@ -65,12 +65,14 @@ fn regex(field: &Field<'_>) -> Option<String> {
         field.fail(format_args!("is longer than {MAX_REGEX_BYTES} bytes"));
         return None;
     }
+
     if let Err(error) = matcher::compile(pattern) {
         // The lines before the last repeat the pattern.
         let text = error.to_string();
         let cause = text.lines().last().unwrap_or_default().trim_start_matches("error: ");
         field.fail(format_args!("is not a valid regular expression: {cause}"));
     }
+
     Some(pattern.to_owned())
 }
 
@@ -85,6 +87,7 @@ fn value_matches(
 
 fn value_match(entry: &Field<'_>) -> Option<ValueMatch> {
     const EXPECTED: &str = "a value, a list of values, true, false or { regex = '...' }";
+
     if entry.is_table() {
         let table = entry.section(entry.inside(), "{ regex = '^v2' }")?;
         table.check_keys(&Keys { known: &["regex"], later: &[], elsewhere: &[] });
@@ -93,6 +96,7 @@ fn value_match(entry: &Field<'_>) -> Option<ValueMatch> {
     if let Some(is_present) = super::as_boolean(entry) {
         return Some(if is_present { ValueMatch::Present } else { ValueMatch::Absent });
     }
+
     let values: Option<Vec<String>> = entry.elements().iter().map(Field::number_text).collect();
     values.filter(|values| !values.is_empty()).map(ValueMatch::OneOf).or_else(|| entry.wrong(EXPECTED))
 }

@@ -102,6 +102,7 @@ pub(super) fn read(section: &Section<'_>) -> Option<Vec<Route>> {
         );
         return None;
     }
+
     let hosts = either(section, "hosts", "host").map_or(Some(vec![None]), |field| read_hosts(&field));
     let path = section.get("path").map_or(Some("/".to_owned()), |field| read_path(&field));
     let process = section.get("process").map(|field| read_process(&field));
@@ -113,11 +114,13 @@ pub(super) fn read(section: &Section<'_>) -> Option<Vec<Route>> {
             "tls = \"auto\" needs a host without a wildcard: name each host, or use `nodectl cert add` and tls = \"manual\"".into(),
         );
     }
+
     if options.encode().len() * hosts.len() > MAX_OPTIONS_BYTES {
         section.fail(format!(
             "the settings of this route, counted once per host, exceed {MAX_OPTIONS_BYTES} bytes"
         ));
     }
+
     let route = Route { host: None, path, process, options: Arc::new(options), line: section.line };
     Some(hosts.into_iter().map(|host| Route { host, ..route.clone() }).collect())
 }
@@ -181,6 +184,7 @@ fn check_host(written: &str) -> Result<String, String> {
     if host.contains("://") {
         return Err(format!("must be a host name without a scheme; it is {written:?}"));
     }
+
     let domain = host.strip_prefix("*.").unwrap_or(&host);
     if domain.contains('*') {
         return Err(format!(
@@ -196,6 +200,7 @@ fn check_host(written: &str) -> Result<String, String> {
     if !host.is_ascii() {
         return Err(format!("must be written in its ASCII form, xn--…; it is {written:?}"));
     }
+
     let is_label = |label: &str| {
         (1..=63).contains(&label.len())
             && !label.starts_with('-')
@@ -210,6 +215,7 @@ fn check_host(written: &str) -> Result<String, String> {
             "must not end in \".internal\", which is reserved for service discovery; it is {written:?}"
         ));
     }
+
     Ok(host)
 }
 
@@ -231,14 +237,17 @@ fn check_path(written: &str) -> Result<String, String> {
             "matches everything below it already: write it without \"*\"; it is {written:?}"
         ));
     }
+
     // RFC 3986 §3.3, `pchar` without percent-encoding: what a proxy compares must have one spelling.
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-._~!$&'()+,;=:@".contains(c);
     if let Some(c) = written.chars().find(|c| !is_plain(*c)) {
         return Err(format!("has the character {c:?}, which a route's path cannot have; it is {written:?}"));
     }
+
     let path = written.strip_suffix('/').unwrap_or(written);
     if path.split('/').skip(1).any(|segment| matches!(segment, "" | "." | "..")) {
         return Err(format!("has an empty segment, \".\" or \"..\"; it is {written:?}"));
     }
+
     Ok(if path.is_empty() { "/".to_owned() } else { path.to_owned() })
 }

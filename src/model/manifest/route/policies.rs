@@ -73,6 +73,7 @@ fn hsts(field: &Field<'_>) -> Option<String> {
     if let Some(is_on) = as_boolean(field) {
         return is_on.then(|| format!("max-age={DEFAULT_HSTS_SECONDS}"));
     }
+
     let seconds = |field: &Field<'_>| match field.is_integer() {
         true => field.integer(0..=u64::from(u32::MAX), DEFAULT_HSTS_SECONDS),
         false => field.quantity("a duration", "\"180d\"", parse_days).map(|age| age.as_secs()),
@@ -80,12 +81,14 @@ fn hsts(field: &Field<'_>) -> Option<String> {
     if !field.is_table() {
         return Some(format!("max-age={}", seconds(field)?));
     }
+
     let table = field.section(field.inside(), "{ max_age = \"365d\" }")?;
     table.check_keys(&Keys {
         known: &["max_age", "include_subdomains", "preload"],
         later: &[],
         elsewhere: &[],
     });
+
     let max_age = table.get("max_age").map_or(Some(DEFAULT_HSTS_SECONDS), |field| seconds(&field))?;
     let subdomains = if flag(&table, "include_subdomains") { "; includeSubDomains" } else { "" };
     let preload = if flag(&table, "preload") { "; preload" } else { "" };
@@ -112,6 +115,7 @@ fn rate_limit(section: &Section<'_>) -> Option<RateLimit> {
         burst?.fail("needs rate_limit in the same route");
         return None;
     };
+
     let text = field.string("a rate", "\"100/s\"")?;
     let Some((requests, period)) = parse_rate(text) else {
         field.fail(format_args!(
@@ -119,6 +123,7 @@ fn rate_limit(section: &Section<'_>) -> Option<RateLimit> {
         ));
         return None;
     };
+
     let burst = burst.and_then(|field| field.integer(1..=MAX_RATE.into(), 20)?.try_into().ok());
     Some(RateLimit { requests, period_ms: period.as_millis() as u64, burst: burst.unwrap_or(requests) })
 }
@@ -127,6 +132,7 @@ fn parse_rate(text: &str) -> Option<(u32, Duration)> {
     let (requests, period) = text.split_once('/')?;
     // nginx spells it `10r/s`.
     let requests = requests.trim().trim_end_matches('r').parse().ok()?;
+
     let period = parse_days(match period.trim() {
         "s" | "sec" | "second" => "1s",
         "m" | "min" | "minute" => "1m",
@@ -141,6 +147,7 @@ fn parse_rate(text: &str) -> Option<(u32, Duration)> {
 /// Reads htpasswd lines, or a table of user names and hashes. Errors never repeat a value: it may be a password.
 fn users(field: &Field<'_>) -> Option<BTreeMap<String, String>> {
     const EXAMPLE: &str = "[\"ann:$2y$05$...\"]";
+
     let lines = if field.is_table() {
         let line =
             |entry: &Field<'_>| Some(format!("{}:{}", entry.key, entry.string("a hash", "\"$2y$05$...\"")?));
@@ -148,6 +155,7 @@ fn users(field: &Field<'_>) -> Option<BTreeMap<String, String>> {
     } else {
         field.strings("a list of htpasswd lines", EXAMPLE)?
     };
+
     let mut users = BTreeMap::new();
     for line in lines.iter().flat_map(|text| text.lines()).map(str::trim).filter(|line| !line.is_empty()) {
         let (user, hash) = line.split_once(':').unwrap_or_default();
@@ -162,10 +170,12 @@ fn users(field: &Field<'_>) -> Option<BTreeMap<String, String>> {
             );
             return None;
         }
+
         if users.insert(user.to_owned(), hash.to_owned()).is_some() {
             field.fail(format_args!("lists user {user:?} twice"));
         }
     }
+
     if users.is_empty() {
         field.fail("must not be empty");
     }
@@ -183,6 +193,7 @@ fn networks(field: &Field<'_>) -> Option<Vec<String>> {
         };
         network.map(|network| network.trunc().to_string()).map_err(fail).ok()
     };
+
     non_empty_strings(field, "a list of networks", "[\"10.0.0.0/8\"]")?.iter().map(parse).collect()
 }
 
@@ -194,6 +205,7 @@ fn maintenance(section: &Section<'_>) -> Option<Maintenance> {
         }
         Some(text.to_owned())
     };
+
     let html =
         section.get("maintenance_html").and_then(|field| text(&field, "HTML", "\"<h1>Back soon</h1>\""));
     let field = section.get("maintenance")?;

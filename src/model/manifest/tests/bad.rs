@@ -647,12 +647,14 @@ fn pathological_manifests_fail_without_panic() {
     let deep = format!("app = {}1{}", "[".repeat(100_000), "]".repeat(100_000));
     let dotted = format!("{}=1", vec!["a"; 100_000].join("."));
     let wide = (0..20_000).map(|n| format!("k{n} = 1\n")).collect::<String>();
+
     let long = format!("{} = 1", "x".repeat(400_000));
     let huge = "#".repeat(crate::manifest::TEXT_BYTES_MAX + 1);
     let processes = (0..51).map(|n| format!("[process.p{n}]\n")).collect::<String>();
     for text in [&deep, &dotted, &wide, &long, &huge, &processes] {
         assert!(!faults(text).is_empty());
     }
+
     let errors = faults(&wide);
     assert_eq!(errors.lines().count(), 101);
     assert!(errors.ends_with(" more errors"), "{errors}");

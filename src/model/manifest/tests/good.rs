@@ -220,6 +220,7 @@ fn each_key_maps_to_its_spec_field() {
             }),
         ),
     ];
+
     for (text, spec) in cases {
         assert_eq!(read(&format!("app = \"shop\"\n{text}")).spec, spec, "{text}");
     }
@@ -256,6 +257,7 @@ fn product_page_example_parses_without_defaults() {
     assert_eq!(manifest.app.as_str(), "shop");
     assert_eq!(manifest.image.as_deref(), Some("shop:1.4"));
     assert_eq!(manifest.notes, Vec::<String>::new(), "nothing was left to a default");
+
     let web = &manifest.spec.processes[&name("web")];
     assert_eq!((web.count, web.cpu_milli, web.port), (3, 250, Some(8080)));
     assert_eq!(web.stop.signal, Some(15));
@@ -289,6 +291,7 @@ fn applied_defaults_are_reported() {
             "web: port 80 (the image exposes it)",
         ]
     );
+
     let written = "app = \"shop\"\n[process.web]\ncount = 1\ncpu = 1\nmemory = \"1GB\"\n[deploy]\ndeadline = \"1m\"\n[[route]]\nhost = \"a.example\"";
     assert_eq!(
         notes(written, &[]),
@@ -318,6 +321,7 @@ fn release_command_runs_once_with_the_main_process_settings() {
     let resolved = read(text)
         .resolve(&ImageFacts { tcp_ports: vec![80], has_command: true, ..ImageFacts::default() })
         .expect("resolves");
+
     let (web, release) = (&resolved.spec.processes[&name("web")], &resolved.spec.processes[&name("release")]);
     let expected = ProcessSpec {
         command: Some(vec!["/migrate".into(), "up".into()]),
@@ -335,6 +339,7 @@ fn release_command_runs_once_with_the_main_process_settings() {
         (1_000_000_000, 1, 1)
     );
     assert!(release.placement.constraints.len() == 1 && release.volumes().next().is_none());
+
     let said: Vec<_> = resolved.notes.iter().filter(|note| note.starts_with("release_command")).collect();
     assert_eq!(
         said,
@@ -422,12 +427,14 @@ exclusive = true
 group_by = "rack"
 volumes = [{ name = "data", path = "/data/", size = "1GB" }, { tmpfs = "64MB", path = "/tmp", read_only = true }]
 "#;
+
     let spec = read(text).spec;
     let constraint = |attribute: &str, test| Constraint {
         attribute: Attribute::parse(attribute).expect("an attribute"),
         test,
     };
     let equals = |attribute, value: &str| constraint(attribute, Test::Equals(value.into()));
+
     let app = |name| crate::ids::AppName::new(name).expect("a name");
     let affinity = |name, away| Affinity {
         app: app(name),
@@ -437,6 +444,7 @@ volumes = [{ name = "data", path = "/data/", size = "1GB" }, { tmpfs = "64MB", p
         required: false,
         weight: 50,
     };
+
     let web = &spec.processes[&name("web")].placement;
     let expected = Placement {
         pool: Pools::Named("fast".into()),
@@ -471,13 +479,16 @@ volumes = [{ name = "data", path = "/data/", size = "1GB" }, { tmpfs = "64MB", p
         exclusive: false,
         reschedule: Duration::from_secs(30),
     };
+
     let mut read = web.clone();
     read.constraints[..6].sort_by(|a, b| a.attribute.as_str().cmp(b.attribute.as_str()));
     read.prefer.sort_by(|a, b| a.constraint.attribute.as_str().cmp(b.constraint.attribute.as_str()));
     assert_eq!(read, expected);
+
     let agent = &spec.processes[&name("agent")].placement;
     assert_eq!((agent.extent, &agent.pool), (Extent::Everywhere, &Pools::Any));
     assert!(spec.processes[&name("cron")].placement.exclusive && spec.processes[&name("cron")].stops_first());
+
     let db = &spec.processes[&name("db")];
     assert_eq!(db.placement.group_by, Some(Attribute::Label("rack".into())));
     let volume = Source::Volume { name: "data".into(), size_bytes: Some(1_000_000_000) };

@@ -29,10 +29,12 @@ impl ClusterState {
                 callee.tenant
             )));
         }
+
         let key = allowance_key(callee, source);
         if self.setting(&key).is_none() && self.allowances(&callee.tenant).len() >= ALLOWANCES_MAX {
             return Err(Rejection::Invalid(format!("a tenant can have at most {ALLOWANCES_MAX} allowances")));
         }
+
         Ok(SettingChange::set(key, ""))
     }
 
@@ -58,6 +60,7 @@ impl ClusterState {
         {
             return Err(no_group(name));
         }
+
         let key = options_key(tenant);
         let version = self.setting_version(&key);
         let is_default = *options == TenantOptions::default();
@@ -81,6 +84,7 @@ impl ClusterState {
         if self.cidr_group(tenant, name).is_none() && self.cidr_group_names(tenant).len() >= GROUPS_MAX {
             return Err(Rejection::Invalid(format!("a tenant can have at most {GROUPS_MAX} CIDR groups")));
         }
+
         let others = self.cidr_group_names(tenant).into_iter().filter(|other| other != name);
         let used: usize = others.filter_map(|other| Some(self.cidr_group(tenant, &other)?.len())).sum();
         if used + ranges.len() > TENANT_RANGES_MAX {
@@ -88,6 +92,7 @@ impl ClusterState {
                 "a tenant can have at most {TENANT_RANGES_MAX} CIDR ranges, and its other groups have {used}"
             )));
         }
+
         let ranges: Vec<String> = ranges.iter().map(Ipv4Net::to_string).collect();
         Ok(SettingChange::set(group_key(tenant, name), ranges.join(" ")))
     }
@@ -100,6 +105,7 @@ impl ClusterState {
                 "CIDR group {name} is part of the tenant's egress limit; change that with `nodectl network set` first"
             )));
         }
+
         let users = self.cidr_group_users(tenant, name);
         if !users.is_empty() {
             return Err(Rejection::Conflict(format!(
@@ -107,6 +113,7 @@ impl ClusterState {
                 users.join(", ")
             )));
         }
+
         Ok(SettingChange::remove(group_key(tenant, name)))
     }
 

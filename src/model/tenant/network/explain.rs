@@ -16,11 +16,13 @@ impl ClusterState {
         let name = relative_name(callee, &caller.tenant);
         let spec = self.current_releases(app).next().map_or(&empty, |release| &release.spec.network);
         let verdict = self.check_connection(caller, spec, callee);
+
         // Without an allowance, the answer must be the same whether or not the app exists.
         let is_missing = self.app(callee).is_none() && (verdict.is_ok() || callee.tenant == caller.tenant);
         if is_missing {
             return (false, vec![format!("{caller} cannot connect to {name}: there is no such app")]);
         }
+
         let mut lines = match &verdict {
             Ok(()) => vec![
                 format!("{caller} may connect to {name}: {}", self.reason_for_access(caller, spec, callee)),
@@ -35,6 +37,7 @@ impl ClusterState {
                 lines.push(format!("containers of v{number}, whose depends_on differs, are {state}"));
             }
         }
+
         (verdict.is_ok(), lines)
     }
 
@@ -53,6 +56,7 @@ impl ClusterState {
                 }
             }
         }
+
         lines.extend(self.egress_groups(app).map(|groups| {
             if groups.is_empty() {
                 return "egress is blocked: the app cannot connect to outside networks".to_owned();
@@ -60,6 +64,7 @@ impl ClusterState {
             let names = groups.into_iter().collect::<Vec<_>>().join(", ");
             format!("egress is limited to these CIDR groups: {names}; see `nodectl network group ls`")
         }));
+
         lines
     }
 
@@ -67,6 +72,7 @@ impl ClusterState {
         if caller == callee {
             return "an app can always call itself".into();
         }
+
         let policy = self.caller_policy(callee);
         let identity = caller_of(caller, spec);
         let reason = match policy.allowance_for(&identity) {

@@ -25,6 +25,7 @@ pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, cluster: Option<&Cluste
     let sampler = Sampler::new(host.containers.clone(), host.supervisor.clone());
     let reports = report(sampler, servers.clone(), host.usage.clone());
     tasks.spawn_until_shutdown("usage-reports", Policy::Essential, reports);
+
     let wakes = wake::run(host.supervisor.events(), servers);
     tasks.spawn_until_shutdown("wake", Policy::Finite, wakes);
     if let Some(raft) = host.state_source.store() {
@@ -61,6 +62,7 @@ fn ticks() -> Interval {
 async fn report(mut sampler: Sampler, servers: Servers, history: History) -> anyhow::Result<()> {
     // Half an interval apart from the history's ticks, so that each tick gets exactly one local report.
     tokio::time::sleep(INTERVAL / 2).await;
+
     let mut ticks = ticks();
     loop {
         ticks.tick().await;

@@ -34,6 +34,7 @@ impl Sampler {
         let stats =
             tokio::time::timeout(PROXY_TIMEOUT, self.supervisor.stats()).await.ok().and_then(Result::ok);
         let clock_ms = self.started.elapsed().as_millis() as u64;
+
         let instances = running.into_iter().map(|(id, attempt, used)| {
             let served = stats.as_ref().and_then(|stats| stats.instances.get(&(id, attempt)));
             v1::InstanceSample {
@@ -45,12 +46,14 @@ impl Sampler {
                 in_flight: served.map_or(0, |served| u32::try_from(served.in_flight).unwrap_or(u32::MAX)),
             }
         });
+
         let instances = instances.collect();
         let mut traffic = Vec::new();
         if let Some(current) = stats.as_ref().map(counters) {
             traffic = self.previous.as_ref().map(|previous| increase(previous, &current)).unwrap_or_default();
             self.previous = Some(current);
         }
+
         Ok(v1::UsageReport { clock_ms, has_proxy: stats.is_some(), instances, traffic })
     }
 }
@@ -65,6 +68,7 @@ fn counters(stats: &Stats) -> Counters {
         let used = releases.chain([(None, total)]).filter(|(_, counted)| counted.requests > 0);
         counters.extend(used.map(|(release, counted)| ((key.clone(), release), counted)));
     }
+
     counters
 }
 
@@ -77,6 +81,7 @@ fn increase(previous: &Counters, current: &Counters) -> Vec<v1::TrafficSample> {
         if now.requests == before.requests {
             continue;
         }
+
         let counted = v1::Counted {
             requests: now.requests - before.requests,
             errors: now.errors.saturating_sub(before.errors),
@@ -88,6 +93,7 @@ fn increase(previous: &Counters, current: &Counters) -> Vec<v1::TrafficSample> {
                 .collect(),
             waiting: 0,
         };
+
         let (ProcessKey { app, process }, release) = key;
         samples.push(v1::TrafficSample {
             app: Some(app.into()),
@@ -96,6 +102,7 @@ fn increase(previous: &Counters, current: &Counters) -> Vec<v1::TrafficSample> {
             counted: Some(counted),
         });
     }
+
     samples
 }
 
@@ -113,6 +120,7 @@ mod tests {
             let service = ServiceStats { by_class: [0, ok, 0, 0, failed], ..Default::default() };
             counters(&Stats { services: [(web, service)].into(), ..Default::default() })
         };
+
         let reported = |previous, current| {
             let counts = increase(&previous, &current).into_iter().filter_map(|sample| sample.counted);
             counts.map(|counted| (counted.requests, counted.errors)).collect::<Vec<_>>()

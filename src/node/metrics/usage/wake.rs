@@ -31,6 +31,7 @@ pub(super) async fn run(mut events: broadcast::Receiver<Event>, servers: Servers
             continue;
         }
         recent.insert(key.clone(), Instant::now());
+
         let servers = servers.clone();
         tokio::spawn(async move {
             let result = tokio::time::timeout(TIMEOUT, wake(&servers, &key)).await;
@@ -49,15 +50,18 @@ async fn wake(servers: &Servers, key: &ProcessKey) -> anyhow::Result<()> {
         }
         return Ok(());
     }
+
     // All servers are asked at once, so that one that is down or behind delays nothing.
     let mut calls = FuturesUnordered::new();
     for mut client in servers.others() {
         let request = v1::WakeRequest { app: Some((&key.app).into()), process: key.process.to_string() };
         calls.push(async move { client.wake(request).await });
     }
+
     let mut result = Err(anyhow::anyhow!("no server is known"));
     while let Some(reply) = calls.next().await {
         result = result.or(reply.map(drop).map_err(anyhow::Error::from));
     }
+
     result
 }

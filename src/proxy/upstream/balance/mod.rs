@@ -75,6 +75,7 @@ impl Balance {
             return Self { groups: vec![Group::new(None, 1, backends)], shared: 1, count };
         }
         shares.sort_by_key(|(release, share)| (-share, *release));
+
         let divisor = shares.iter().fold(0, |divisor, (_, share)| greatest_common_divisor(divisor, *share));
         let mut rest = backends;
         let mut groups = Vec::with_capacity(shares.len() + 1);
@@ -83,10 +84,12 @@ impl Balance {
             rest = others;
             groups.push(Group::new(Some(release), share / divisor, own));
         }
+
         let shared = groups.len();
         groups.push(Group::new(None, 0, rest));
         let balance = Self { groups, shared, count };
         balance.begin_at(phase());
+
         balance
     }
 
@@ -119,6 +122,7 @@ impl Balance {
         if self.shared < 2 {
             return Drawn(0);
         }
+
         let groups = &self.groups[..self.shared];
         if wanted.is_some()
             && let Some(at) = groups.iter().position(|group| group.release == wanted)
@@ -126,6 +130,7 @@ impl Balance {
         {
             return Drawn(at);
         }
+
         // A release without a healthy backend is skipped, and the others split its share.
         Drawn(next_turn(groups, |group| group.has_good(&[])).unwrap_or(0))
     }
@@ -144,9 +149,11 @@ impl Balance {
         if self.count == 1 {
             return self.iter().next().filter(|only| may(only)).cloned();
         }
+
         let good = |backend: &Rc<Backend>| backend.is_good() && !tried.contains(&backend.key);
         let groups = self.eligible();
         let picked = groups.get(drawn.0).and_then(|group| group.pick(&good, &mut random));
+
         picked
             // The drawn release has no healthy backend; another release is better than no response.
             .or_else(|| groups.iter().find_map(|group| group.pick(&good, &mut random)))
@@ -164,6 +171,7 @@ impl Balance {
         if self.count == 1 {
             return false;
         }
+
         let now = tick::now_ms();
         backend.health.answered(well, now);
         if well || backend.health.is_left_out(now) || !backend.health.fails(now) {
@@ -172,16 +180,19 @@ impl Balance {
         let Some(group) = self.groups.iter().find(|group| group.iter().any(|b| b.key == backend.key)) else {
             return false;
         };
+
         let (mut others, mut count, mut left_out) = (Record::default(), 1, 1);
         for other in group.iter().filter(|other| other.key != backend.key) {
             count += 1;
             left_out += usize::from(other.health.is_left_out(now));
             others = others.and(other.health.record(now));
         }
+
         let too_many = count == 1 || left_out > (count / LEFT_OUT_PART).max(1);
         if too_many || !others.is_fine() {
             return false;
         }
+
         backend.health.leave_out(now);
         true
     }
@@ -211,6 +222,7 @@ fn next_turn(groups: &[Group], may: impl Fn(&Group) -> bool) -> Option<usize> {
             next = Some(at);
         }
     }
+
     let group = &groups[next?];
     group.owed.set(group.owed.get() - round);
     next
@@ -245,6 +257,7 @@ impl Group {
         if warmth == WARM {
             return Some(picked);
         }
+
         // A new backend has no load and would win every pick, so prefer others in proportion to their
         // slow-start weight.
         let near = self.near.warmer(warmth, good, random);
@@ -280,6 +293,7 @@ impl Tier {
             [only] => return good(only).then_some(only),
             _ => {}
         }
+
         let mut draw = || &self.0[(random() % self.0.len() as u64) as usize];
         let (one, two) = (draw(), draw());
         match (good(one), good(two)) {
@@ -288,6 +302,7 @@ impl Tier {
             (false, true) => return Some(two),
             (false, false) => {}
         }
+
         // Neither random pick is healthy: scan all backends.
         self.0.iter().filter(|backend| good(backend)).min_by_key(|b| (b.in_flight(), random()))
     }

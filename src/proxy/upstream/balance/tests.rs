@@ -93,10 +93,12 @@ fn unready_release_loses_its_weight_and_unweighted_release_is_last_resort() {
     by_id(&balance, 0).close();
     let two = counts(&balance, 1000);
     assert!(two[1].abs_diff(600) <= 1 && two[1] + two[2] == 1000, "{two:?}");
+
     // A backend that refused is still preferred to one whose release has no share.
     by_id(&balance, 1).close();
     by_id(&balance, 2).refused();
     assert_eq!(counts(&balance, 1000), [0, 0, 1000, 0]);
+
     let drawn = balance.draw(None);
     assert!(balance.pick(drawn, &[by_id(&balance, 2).key], random()).is_none());
     assert!(!balance.is_good() && !balance.has_other(&[]));
@@ -131,11 +133,14 @@ fn closed_and_tried_backends_are_skipped_and_refusing_ones_come_last() {
     let mut random = random();
     by_id(&balance, 0).close();
     by_id(&balance, 1).refused();
+
     for _ in 0..200 {
         assert_eq!(balance.pick(Drawn(0), &[], &mut random).unwrap().key.0.0, 2);
     }
+
     let tried = [by_id(&balance, 2).key];
     assert_eq!(balance.pick(Drawn(0), &tried, &mut random).unwrap().key.0.0, 1);
+
     let tried = [by_id(&balance, 2).key, by_id(&balance, 1).key];
     assert!(balance.pick(Drawn(0), &tried, &mut random).is_none());
 }
@@ -145,16 +150,19 @@ fn local_zone_is_preferred_until_overloaded_or_unavailable() {
     let balance = balance(&[(1, true), (1, true), (1, false)]);
     let quiet = counts(&balance, 1000);
     assert_eq!(quiet[2], 0);
+
     let near = [by_id(&balance, 0), by_id(&balance, 1)];
     // The highest load at which requests stay in this zone.
     let mut leases: Vec<Lease> = Vec::new();
     near.iter().for_each(|backend| leases.extend((0..SPILL_OVER).map(|_| backend.lease())));
     assert_eq!(counts(&balance, 1000)[2], 0);
+
     leases.extend(near.iter().map(Backend::lease));
     assert_eq!(counts(&balance, 1000)[2], 1000);
     leases.clear();
     near[0].refused();
     assert_eq!(counts(&balance, 1000)[1], 1000);
+
     near[1].close();
     assert_eq!(counts(&balance, 1000)[2], 1000);
 }
@@ -168,6 +176,7 @@ fn overloaded_zone_spills_over_to_other_zones() {
     for _ in 0..400 {
         leases.push(balance.pick(Drawn(0), &[], &mut random).unwrap().lease());
     }
+
     let loads: Vec<u64> = (0..4).map(|id| by_id(&balance, id).in_flight()).collect();
     let (near, far) = (loads[0] + loads[1], loads[2] + loads[3]);
     // near = 2 far + 2 * SPILL_OVER, and near + far = 400
@@ -188,10 +197,12 @@ fn nodes_that_are_suspected_or_down_are_the_last_choice() {
     peer.update(&as_listed(true));
     let both = counts(&balance, 1000);
     assert!(both[1] > 150, "at the same load the local one is taken of a pair: {both:?}");
+
     peer.set_suspected(true);
     assert_eq!(counts(&balance, 1000), [1000, 0]);
     assert!(!balance.has_other(&[(InstanceId(0), 0)]));
     assert_eq!(balance.pick(Drawn(0), &[(InstanceId(0), 0)], random()).unwrap().key.0.0, 1);
+
     peer.set_suspected(false);
     assert!(balance.has_other(&[(InstanceId(0), 0)]));
     peer.update(&as_listed(false));
@@ -206,11 +217,13 @@ fn new_backend_gets_reduced_traffic_during_slow_start() {
             Backend::new(&listed(id, 1, BackendLocation::Here(address)), Way::Here(address), false, true);
         (Rc::new(backend), true)
     };
+
     let none = BTreeMap::new();
     let [first, second] = backends(&[(1, true), (1, true)]).try_into().unwrap();
     let one_new = counts(&Balance::new(vec![first, second, new(2)], &none, || 0), 10_000);
     assert!((1..600).contains(&one_new[2]), "{one_new:?}");
     assert!(one_new[0].abs_diff(one_new[1]) < 1000, "{one_new:?}");
+
     let all_new = counts(&Balance::new(vec![new(0), new(1)], &none, || 0), 10_000);
     assert!(all_new[0].abs_diff(all_new[1]) < 500, "{all_new:?}");
 }
@@ -223,9 +236,11 @@ fn outlier_ejection_is_capped_at_a_fraction_of_backends() {
         (0..100).for_each(|_| assert!(!balance.answered(&by_id(&balance, id), true)));
     }
     assert!(fail(&balance, 0) && fail(&balance, 1));
+
     let counts = counts(&balance, 1000);
     assert_eq!((counts[0], counts[1]), (0, 0), "{counts:?}");
     assert!(!fail(&balance, 2), "a third is enough");
+
     // A canary that is alone in its release is not ejected, so that canary analysis sees its failures.
     let trial = shared(&[(1, true), (1, true), (2, true)], &[(1, 95), (2, 5)], 0);
     assert!(!fail(&trial, 2));

@@ -39,6 +39,7 @@ fn parties(scene: &Scene) -> Parties {
 fn arrived_at_bridge(scene: &Scene, frames: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     let Parties { own, gateway, .. } = parties(scene);
     let capture = scene.host.space.run(|| PacketSocket::on("ndctl-t"));
+
     scene.containers[0].0.run(move || {
         let socket = PacketSocket::on("eth0");
         let honest = ethernet(mac_of(gateway), mac_of(own), IPV4, &udp(own, gateway, GATEWAY_UDP, HONEST));
@@ -48,6 +49,7 @@ fn arrived_at_bridge(scene: &Scene, frames: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
         }
         socket.send(&honest);
     });
+
     capture.receive_until(HONEST)
 }
 
@@ -56,10 +58,12 @@ fn forged_source_addresses_do_not_leave_the_port() {
     if !is_root() {
         return;
     }
+
     let scene = Scene::with_containers(2);
     let Parties { own, gateway, victim } = parties(&scene);
     let foreign_address = Ipv4Addr::new(198, 51, 100, 7);
     let mac = mac_of(own);
+
     let forged_udp = |source| udp(source, gateway, GATEWAY_UDP, FORGED);
     let to_gateway =
         |source_mac, ethertype, payload: &[u8]| ethernet(mac_of(gateway), source_mac, ethertype, payload);
@@ -76,6 +80,7 @@ fn forged_source_addresses_do_not_leave_the_port() {
         ("an unknown protocol", to_gateway(mac, 0x88b5, FORGED)),
         ("a broadcast under another address", ethernet(BROADCAST, mac, IPV4, &forged_udp(victim))),
     ];
+
     for (name, frame) in cases {
         assert!(contains(&frame, FORGED));
         let arrived = arrived_at_bridge(&scene, vec![frame]);
@@ -88,6 +93,7 @@ fn spoofed_arp_is_dropped_and_valid_arp_passes() {
     if !is_root() {
         return;
     }
+
     let scene = Scene::with_containers(2);
     let Parties { own, gateway, victim } = parties(&scene);
     let mac = mac_of(own);
@@ -95,6 +101,7 @@ fn spoofed_arp_is_dropped_and_valid_arp_passes() {
         ethernet(BROADCAST, source_mac, ARP, &arp_reply(sender_mac, sender, mac_of(gateway), gateway))
     };
     let is_arp = |frame: &&Vec<u8>| frame[12..14] == ARP.to_be_bytes();
+
     let cases = [
         ("I have the victim's address", claim(mac, mac, victim)),
         ("I have the gateway's address", claim(mac, mac, gateway)),
@@ -106,6 +113,7 @@ fn spoofed_arp_is_dropped_and_valid_arp_passes() {
         let arrived = arrived_at_bridge(&scene, vec![frame]);
         assert_eq!(arrived.iter().filter(is_arp).count(), 0, "{name:?} got through");
     }
+
     let honest = arrived_at_bridge(&scene, vec![claim(mac, mac, own)]);
     assert_eq!(honest.iter().filter(is_arp).count(), 20, "what is true may be said");
 }
@@ -115,11 +123,13 @@ fn containers_cannot_reach_each_other_directly() {
     if !is_root() {
         return;
     }
+
     let scene = Scene::with_containers(2);
     // The bridge itself must keep them apart: where br_netfilter shows bridged frames to the
     // routed chains, those would too.
     let path = "/proc/sys/net/bridge/bridge-nf-call-iptables";
     scene.host.space.run(move || std::fs::write(path, "0")).unwrap_or_default();
+
     let Parties { own, gateway, victim } = parties(&scene);
     let capture = scene.containers[1].0.run(|| PacketSocket::on("eth0"));
     let packet = udp(own, victim, 9000, FORGED);
@@ -136,6 +146,7 @@ fn containers_cannot_reach_each_other_directly() {
     });
     let arrived = capture.receive_until(HONEST);
     assert!(!arrived.iter().any(|frame| contains(frame, FORGED)), "{} frames", arrived.len());
+
     // A normal connection fails too, since the ARP request for the victim goes unanswered.
     let (container, _) = &scene.containers[0];
     converse(container, &scene.containers[1].0, victim.into(), 80).expect_err("no way");
@@ -146,9 +157,11 @@ fn a_container_cannot_take_over_the_traffic_of_another() {
     if !is_root() {
         return;
     }
+
     let scene = Scene::with_containers(2);
     let Parties { own, gateway, victim } = parties(&scene);
     let capture = scene.containers[0].0.run(|| PacketSocket::on("eth0"));
+
     // A bridge that learns would now believe that the victim has moved to this port.
     let hello = ethernet(mac_of(gateway), mac_of(victim), IPV4, &udp(victim, gateway, GATEWAY_UDP, FORGED));
     arrived_at_bridge(&scene, vec![hello]);
@@ -159,6 +172,7 @@ fn a_container_cannot_take_over_the_traffic_of_another() {
     });
     let overheard = capture.receive_until(HONEST);
     assert!(!overheard.iter().any(|frame| contains(frame, b"for the victim's eyes")));
+
     let seen =
         converse(&scene.host.space, &scene.containers[1].0, victim.into(), 80).expect("still reachable");
     assert_eq!(IpAddr::from(gateway), seen.ip());
@@ -169,10 +183,12 @@ fn spoofed_and_private_source_addresses_do_not_leave_the_host() {
     if !is_root() {
         return;
     }
+
     let scene = Scene::with_containers(2);
     let Parties { own, gateway, victim } = parties(&scene);
     let world: Ipv4Addr = WORLD_ADDRESS.parse().expect("an address");
     let capture = scene.host.world.run(|| PacketSocket::on("eth0"));
+
     scene.containers[0].0.run(move || {
         let socket = PacketSocket::on("eth0");
         for source in [victim, gateway, Ipv4Addr::new(198, 51, 100, 7), world] {
@@ -184,6 +200,7 @@ fn spoofed_and_private_source_addresses_do_not_leave_the_host() {
         socket.send(&ethernet(mac_of(gateway), mac_of(own), IPV4, &broken));
         socket.send(&ethernet(mac_of(gateway), mac_of(own), IPV4, &udp(own, world, 9000, HONEST)));
     });
+
     let arrived = capture.receive_until(HONEST);
     assert!(!arrived.iter().any(|frame| contains(frame, FORGED)));
 }
@@ -193,10 +210,12 @@ fn bridge_does_not_flood_unknown_unicast() {
     if !is_root() {
         return;
     }
+
     let scene = Scene::with_containers(1);
     let gateway = v4(scene.containers[0].1.gateway);
     let own = v4(scene.containers[0].1.address);
     let capture = scene.containers[0].0.run(|| PacketSocket::on("eth0"));
+
     scene.host.space.run(move || {
         let socket = PacketSocket::on("ndctl-t");
         // A bridge that floods would hand this to each of its ports.
@@ -205,6 +224,7 @@ fn bridge_does_not_flood_unknown_unicast() {
         let socket = UdpSocket::bind((gateway, 0)).expect("a socket");
         socket.send_to(HONEST, (own, 9000)).expect("sends");
     });
+
     let received = capture.receive_until(HONEST);
     assert!(!received.iter().any(|frame| contains(frame, FORGED)));
 }
@@ -214,24 +234,28 @@ fn external_packets_with_a_container_source_address_are_dropped() {
     if !is_root() {
         return;
     }
+
     let scene = Scene::with_containers(1);
     let own = v4(scene.containers[0].1.address);
     let host: Ipv4Addr = super::space::HOST_ADDRESS.parse().expect("an address");
     let world: Ipv4Addr = WORLD_ADDRESS.parse().expect("an address");
     let socket = scene.host.space.run(move || UdpSocket::bind((host, 9000))).expect("a socket");
     socket.set_read_timeout(Some(Duration::from_secs(5))).expect("a timeout");
+
     scene.host.space.run(|| {
         // Disable reverse-path filtering, which not all hosts enable.
         for link in ["all", "up0"] {
             std::fs::write(format!("/proc/sys/net/ipv4/conf/{link}/rp_filter"), "0").expect("writes");
         }
     });
+
     scene.host.world.run(move || {
         let socket = PacketSocket::on("eth0");
         for (source, data) in [(own, FORGED), (world, HONEST)] {
             socket.send(&ethernet(BROADCAST, [2, 0, 0, 0, 0, 2], IPV4, &udp(source, host, 9000, data)));
         }
     });
+
     let mut first = [0; 64];
     let length = socket.recv(&mut first).expect("the honest one");
     assert_eq!(&first[..length], HONEST);

@@ -51,6 +51,7 @@ fn a_new_limit_resets_the_open_connections_that_it_excludes() {
     if !is_root() {
         return;
     }
+
     let scene = Scene::with_containers(1);
     let address = SocketAddr::new(WORLD_ADDRESS.parse().unwrap(), 80);
     let _listener = scene.host.world.run(move || TcpListener::bind(address)).unwrap();

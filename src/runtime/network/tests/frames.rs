@@ -21,20 +21,24 @@ impl PacketSocket {
             libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, i32::from(everything))
         };
         assert!(fd >= 0, "packet socket: {}", io::Error::last_os_error());
+
         // SAFETY: `fd` was just opened and is owned by no one else.
         let fd = unsafe { OwnedFd::from_raw_fd(fd) };
         let index = index_of(&mut Socket::route().expect("a socket"), interface)
             .expect("list")
             .expect("the interface");
+
         // SAFETY: all-zero is a valid sockaddr_ll.
         let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
         address.sll_family = libc::AF_PACKET as u16;
         address.sll_protocol = everything;
         address.sll_ifindex = index as i32;
+
         let length = size_of_val(&address) as libc::socklen_t;
         // SAFETY: `address` is a sockaddr_ll of `length` bytes and outlives the call.
         let bound = unsafe { libc::bind(fd.as_raw_fd(), (&raw const address).cast(), length) };
         assert_eq!(bound, 0, "bind: {}", io::Error::last_os_error());
+
         PacketSocket(fd)
     }
 
@@ -48,6 +52,7 @@ impl PacketSocket {
         let timeout = nix::sys::time::TimeVal::new(5, 0);
         nix::sys::socket::setsockopt(&self.0, nix::sys::socket::sockopt::ReceiveTimeout, &timeout)
             .expect("timeout");
+
         let deadline = Instant::now() + Duration::from_secs(10);
         let mut frames = Vec::new();
         let mut buffer = [0; 4096];
@@ -57,6 +62,7 @@ impl PacketSocket {
                 "the marker did not arrive; {} other frames did",
                 frames.len()
             );
+
             let flags = nix::sys::socket::MsgFlags::empty();
             let length =
                 nix::sys::socket::recv(self.0.as_raw_fd(), &mut buffer, flags).expect("the marker in time");
@@ -87,11 +93,13 @@ pub fn udp(source: Ipv4Addr, destination: Ipv4Addr, port: u16, data: &[u8]) -> V
     packet[2..4].copy_from_slice(&length.to_be_bytes());
     packet.extend_from_slice(&source.octets());
     packet.extend_from_slice(&destination.octets());
+
     let checksum = checksum(&packet);
     packet[10..12].copy_from_slice(&checksum.to_be_bytes());
     packet.extend_from_slice(&4242_u16.to_be_bytes());
     packet.extend_from_slice(&port.to_be_bytes());
     packet.extend_from_slice(&(length - 20).to_be_bytes());
+
     // A zero checksum means that there is none.
     packet.extend_from_slice(&[0, 0]);
     packet.extend_from_slice(data);

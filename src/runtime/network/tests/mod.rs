@@ -71,6 +71,7 @@ impl Scene {
 fn converse(client: &Space, server: &Space, address: IpAddr, port: u16) -> io::Result<SocketAddr> {
     let timeout = Duration::from_secs(2);
     let listener = server.run(move || TcpListener::bind((address, port))).expect("listens");
+
     let near = client.run(move || TcpStream::connect_timeout(&(address, port).into(), timeout))?;
     let (far, peer) = listener.accept()?;
     let mut word = [0; 4];
@@ -80,5 +81,6 @@ fn converse(client: &Space, server: &Space, address: IpAddr, port: u16) -> io::R
         to.read_exact(&mut word)?;
     }
     assert_eq!(&word, b"ping");
+
     Ok(peer)
 }

@@ -50,33 +50,40 @@ fn containers_work_beside(iptables: &'static str, firewall: &[&str]) {
     if !is_root() {
         return;
     }
+
     let host = Host::new();
     for line in firewall {
         if try_run(&host, iptables, line).is_none() {
             return;
         }
     }
+
     if firewall == UFW {
         // ufw's rule for responses; without it the host itself receives none.
         try_run(&host, iptables, "-A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT");
     }
     call_iptables_from_bridges(&host);
+
     let rules = |host: &Host| try_run(host, iptables, "-S").expect("lists");
     let (rules_before, before) = (rules(&host), leftovers(&host));
     let mut scene = Scene { network: Arc::new(host.open("t")), host, containers: Vec::new() };
     scene.add("1.1");
+
     let (container, attachment) = &scene.containers[0];
     works(&scene.host, container, *attachment);
     let inserted = rules(&scene.host);
     assert!(inserted.contains("nodectl-t"), "{inserted}");
+
     // Opened again: the rules are there once. Deleted by someone: a sweep puts them back.
     scene.network = Arc::new(scene.host.open("t"));
     assert_eq!(rules(&scene.host), inserted);
+
     let first = inserted.lines().find(|line| line.contains("nodectl-t")).expect("ours");
     try_run(&scene.host, iptables, &first.replacen("-A", "-D", 1).replace('"', ""));
     let keep = scene.network.keys();
     scene.host.with(&scene.network, async move |network| network.sweep(&keep).await).expect("sweeps");
     assert_eq!(rules(&scene.host).matches("nodectl-t").count(), inserted.matches("nodectl-t").count());
+
     works(&scene.host, container, *attachment);
     let host = scene.close();
     assert_eq!(rules(&host), rules_before);
@@ -119,6 +126,7 @@ impl Keeper {
                 });
             })
         });
+
         Keeper { stop: Some(stop), thread: Some(thread) }
     }
 }
@@ -144,23 +152,28 @@ fn rules_are_put_back_after(first: &[&str], then: &[(&'static str, &str)]) {
     if !is_root() {
         return;
     }
+
     let host = Host::new();
     if try_run(&host, "nft", "list ruleset").is_none() || try_run(&host, "iptables-nft", "-V").is_none() {
         return;
     }
+
     call_iptables_from_bridges(&host);
     first.iter().for_each(|line| _ = try_run(&host, "iptables-nft", line));
     let mut scene = Scene { network: Arc::new(host.open("t")), host, containers: Vec::new() };
     scene.add("1.1");
+
     let keeper = Keeper::start(&scene);
     comes_back(&scene, "at first");
     for (program, line) in then {
         try_run(&scene.host, program, line);
     }
+
     comes_back(&scene, &format!("{then:?}"));
     let (container, attachment) = &scene.containers[0];
     converse(container, &scene.host.space, attachment.gateway, 22).expect_err("the node's ports stay shut");
     drop(keeper);
+
     let host = scene.close();
     let left = try_run(&host, "nft", "list ruleset").expect("lists");
     assert!(!left.contains("nodectl-t") && !left.contains("ndctl-t"), "{left}");
@@ -188,6 +201,7 @@ fn docker_bridge_created_later_is_added_to_the_block_set() {
     if !is_root() {
         return;
     }
+
     let scene = Scene::with_containers(1);
     let keeper = Keeper::start(&scene);
     let others = |host: &Host| try_run(host, "nft", "list set inet nodectl-t other_bridges");
@@ -197,6 +211,7 @@ fn docker_bridge_created_later_is_added_to_the_block_set() {
     for line in ["link add br-0123456789ab type bridge", "link set br-0123456789ab up"] {
         try_run(&scene.host, "ip", line);
     }
+
     // A program that creates a container bridge also adds rules for it.
     try_run(&scene.host, "nft", "add table ip docker-like");
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
@@ -204,6 +219,7 @@ fn docker_bridge_created_later_is_added_to_the_block_set() {
     while !others(&scene.host).is_some_and(|set| set.contains("elements")) {
         assert!(std::time::Instant::now() < deadline, "the bridge is not known");
     }
+
     drop(keeper);
     scene.close();
 }
@@ -213,13 +229,16 @@ fn no_foreign_firewall_tables_are_created() {
     if !is_root() {
         return;
     }
+
     let scene = Scene::with_containers(1);
     let legacy = scene.host.space.run(|| std::fs::read_to_string("/proc/thread-self/net/ip_tables_names"));
     assert_eq!(legacy.unwrap_or_default(), "", "no legacy table was conjured up");
+
     let chains = leftovers(&scene.host);
     let is_ours = |line: &str| line.contains("nodectl-t") || line.contains("nodectl-forwarding");
     let foreign = chains.iter().filter(|line| line.contains("HookedChain") && !is_ours(line));
     assert_eq!(foreign.count(), 0, "{chains:?}");
+
     let warnings = scene.host.with(&scene.network, async |network| network.diagnose().await).expect("looks");
     assert_eq!(warnings, []);
 }
@@ -229,6 +248,7 @@ fn dropping_nftables_firewall_is_reported_with_a_working_fix() {
     if !is_root() {
         return;
     }
+
     let scene = Scene::with_containers(1);
     let (container, _) = &scene.containers[0];
     let world: IpAddr = WORLD_ADDRESS.parse().expect("an address");
@@ -236,9 +256,11 @@ fn dropping_nftables_firewall_is_reported_with_a_working_fix() {
     if try_run(&scene.host, "nft", firewall).is_none() {
         return;
     }
+
     converse(container, &scene.host.world, world, 80).expect_err("their chain drops");
     let warnings = scene.host.with(&scene.network, async |network| network.diagnose().await).expect("looks");
     assert_eq!(warnings.len(), 1);
+
     // The commands in the warning must work verbatim.
     for remedy in warnings[0].message.split("with: nft ").nth(1).expect("a remedy").split(" and: nft ") {
         try_run(&scene.host, "nft", remedy);
@@ -253,6 +275,7 @@ fn nft_lists_the_expected_rules() {
     }
     let scene = Scene::with_containers(1);
     let Some(listed) = try_run(&scene.host, "nft", "list ruleset") else { return };
+
     for expected in [
         "type ifname . ether_addr . ipv4_addr",
         "\"nvt-2\" . 0a:58:0a:d1:00:02 . 10.209.0.2",
@@ -269,6 +292,7 @@ fn close_restores_the_previous_ip_forward_setting() {
     if !is_root() {
         return;
     }
+
     let setting = |host: &Host| {
         host.space.run(|| std::fs::read_to_string("/proc/sys/net/ipv4/ip_forward")).expect("reads")
     };
@@ -287,6 +311,7 @@ fn native_nftables_filter_table_does_not_block_startup() {
     if !is_root() {
         return;
     }
+
     let host = Host::new();
     // A native nftables ruleset that uses iptables' names.
     let firewall = "add table ip filter; add chain ip filter FORWARD { type filter hook forward priority 5; policy drop; }; \
@@ -294,6 +319,7 @@ fn native_nftables_filter_table_does_not_block_startup() {
     if try_run(&host, "nft", firewall).is_none() {
         return;
     }
+
     let network = Arc::new(host.open("t"));
     let warnings = host.with(&network, async |network| network.diagnose().await).expect("looks");
     assert!(warnings.iter().any(|warning| warning.message.contains("ip filter FORWARD")), "{warnings:?}");
@@ -305,16 +331,19 @@ fn reopen_updates_tables_in_place_and_replaces_incompatible_ones() {
     if !is_root() {
         return;
     }
+
     let mut scene = Scene::with_containers(1);
     let handles = |host: &Host| -> Option<Vec<String>> {
         let listed = try_run(host, "nft", "-a list ruleset")?;
         Some(listed.lines().filter(|line| line.contains("{ # handle")).map(str::to_owned).collect())
     };
     let Some(before) = handles(&scene.host) else { return };
+
     try_run(&scene.host, "nft", "flush set bridge nodectl-t ports");
     scene.network = Arc::new(scene.host.open("t"));
     assert_eq!(handles(&scene.host).as_ref(), Some(&before), "the same tables, sets and chains");
     works(&scene.host, &scene.containers[0].0, scene.containers[0].1);
+
     // As a later version might have it: the same names, but hooked in elsewhere.
     for line in [
         "delete table inet nodectl-t",
@@ -323,6 +352,7 @@ fn reopen_updates_tables_in_place_and_replaces_incompatible_ones() {
     ] {
         try_run(&scene.host, "nft", line);
     }
+
     scene.network = Arc::new(scene.host.open("t"));
     works(&scene.host, &scene.containers[0].0, scene.containers[0].1);
     let host = scene.close();

@@ -36,11 +36,13 @@ fn container_reaches_only_allowed_gateway_ports() {
     if !is_root() {
         return;
     }
+
     let scene = Scene::with_containers(1);
     let (container, attachment) = &scene.containers[0];
     let host = &scene.host.space;
     let seen = converse(container, host, attachment.gateway, GATEWAY_TCP).expect("allowed");
     assert_eq!(seen.ip(), attachment.address);
+
     let cases = [
         (attachment.gateway, GATEWAY_TCP + 2),
         (attachment.gateway, 22),
@@ -71,9 +73,11 @@ fn containers_cannot_reach_cluster_ports_of_other_nodes() {
     if !is_root() {
         return;
     }
+
     let scene = Scene::with_containers(1);
     let (container, world) = (&scene.containers[0].0, &scene.host.world);
     converse(container, world, address(WORLD_ADDRESS), 7400).expect("it is none yet");
+
     let members = |all: &[&str]| {
         let all = all.iter().map(|text| text.parse().expect("an address")).collect();
         let set = async move |network: &Network| network.set_members(all).await;
@@ -81,10 +85,12 @@ fn containers_cannot_reach_cluster_ports_of_other_nodes() {
     };
     members(&[WORLD_ADDRESS, "10.1.2.3"]);
     converse(container, world, address(WORLD_ADDRESS), 80).expect("people do");
+
     for port in [22, 7400, 7401] {
         let error = converse(container, world, address(WORLD_ADDRESS), port).expect_err("refused");
         assert_eq!(error.kind(), io::ErrorKind::HostUnreachable, "{port}: {error}");
     }
+
     converse(&scene.host.space, world, address(WORLD_ADDRESS), 7400).expect("the host does");
     members(&["10.1.2.3"]);
     converse(container, world, address(WORLD_ADDRESS), 7400).expect("it has left");
@@ -95,9 +101,11 @@ fn inbound_traffic_routed_to_the_container_subnet_is_dropped() {
     if !is_root() {
         return;
     }
+
     let scene = Scene::with_containers(1);
     let (container, attachment) = &scene.containers[0];
     let subnet = scene.network.subnet();
+
     // A neighbour on the host's own network may simply route the subnet to the host.
     scene.host.world.run(|| {
         let mut socket = netlink::Socket::route().expect("a socket");
@@ -106,6 +114,7 @@ fn inbound_traffic_routed_to_the_container_subnet_is_dropped() {
         links::add_default_route(&mut socket, eth0, host).expect("route");
     });
     assert!(matches!(subnet.0, IpAddr::V4(_)));
+
     let world = &scene.host.world;
     for (server, target, port) in
         [(container, attachment.address, 80), (&scene.host.space, attachment.gateway, GATEWAY_TCP)]
@@ -120,9 +129,11 @@ fn a_container_has_loopback_and_no_ipv6_towards_the_bridge() {
     if !is_root() {
         return;
     }
+
     let scene = Scene::with_containers(1);
     let (container, _) = &scene.containers[0];
     converse(container, container, address("127.0.0.1"), 80).expect("loopback");
+
     let (inside, ranges, lowest) = container.run(|| {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         (
@@ -134,6 +145,7 @@ fn a_container_has_loopback_and_no_ipv6_towards_the_bridge() {
     assert!(!inside.contains("eth0"), "{inside}");
     assert_eq!(ranges.split_whitespace().collect::<Vec<_>>(), ["0", "2147483647"]);
     assert_eq!(lowest.trim(), "0");
+
     let outside = scene
         .host
         .space
@@ -147,6 +159,7 @@ fn the_first_packet_after_an_attachment_arrives() {
     if !is_root() {
         return;
     }
+
     let timeout = Some(Duration::from_secs(5));
     for n in 0..20 {
         // A fresh bridge each second time: it has to come up as well.
@@ -156,6 +169,7 @@ fn the_first_packet_after_an_attachment_arrives() {
         let outside = scene.host.space.run(|| UdpSocket::bind(("0.0.0.0", GATEWAY_UDP))).expect("a socket");
         let attachment = scene.attach("late", container.pid).expect("attaches");
         scene.containers.push((container, attachment));
+
         let mut word = [0; 4];
         for (from, to, address, port) in [
             (&outside, &inside, attachment.address, 9000),

@@ -97,17 +97,20 @@ impl Host {
                 links::ETHERNET_MTU,
             )
             .expect("veth");
+
             configure(&mut socket, "up0", &[(HOST_ADDRESS, 24)]);
             configure(&mut socket, "lo", &[]);
             let up = links::index_of(&mut socket, "up0").expect("list").expect("up0");
             let gateway = WORLD_ADDRESS.parse().expect("an address");
             links::add_default_route(&mut socket, up, gateway).expect("route");
         });
+
         host.world.run(|| {
             let mut socket = Socket::route().expect("a socket");
             configure(&mut socket, "eth0", &[(WORLD_ADDRESS, 24), (METADATA_ADDRESS, 32)]);
             configure(&mut socket, "lo", &[]);
         });
+
         host
     }
 
@@ -157,6 +160,7 @@ pub fn leftovers(host: &Host) -> Vec<String> {
         let mut found: Vec<_> = links.iter().map(|link| format!("link {}", link.name)).collect();
         found.extend(networks.iter().map(|(subnet, link)| format!("network {subnet} on {link}")));
         found.extend(chains.iter().map(|chain| format!("{chain:?}")));
+
         found.extend(
             std::fs::read_to_string("/proc/thread-self/net/arp")
                 .expect("arp")
@@ -164,6 +168,7 @@ pub fn leftovers(host: &Host) -> Vec<String> {
                 .filter(|line| line.contains("0a:58"))
                 .map(str::to_owned),
         );
+
         found.push(std::fs::read_to_string("/proc/sys/net/ipv4/ip_forward").expect("a setting"));
         found.sort();
         found

@@ -48,6 +48,7 @@ impl Choice {
         if self.is_decided {
             return;
         }
+
         if tests.is_empty() {
             if verdict != self.otherwise && !verdict.lets_pass() {
                 self.rules.retain(|(_, earlier)| !earlier.lets_pass());
@@ -101,10 +102,12 @@ pub(super) fn program(sections: &[(AuditArch, BTreeMap<u32, Choice>)], default: 
         } else {
             body.extend(tree(choices, default, 0));
         }
+
         out.push((JUMP_EQUAL, 1, 0, known.audit()));
         out.push((JUMP, 0, 0, body.len() as u32));
         out.extend(body);
     }
+
     out.push(kill());
     out
 }
@@ -132,6 +135,7 @@ fn ranges(choices: &BTreeMap<u32, Choice>, default: Verdict, offset: u32) -> Vec
             all.push(Range { from, code });
         }
     };
+
     let by_default = || vec![(RETURN, 0, 0, default.0)];
     let mut next = 0;
     for (number, choice) in choices {
@@ -142,6 +146,7 @@ fn ranges(choices: &BTreeMap<u32, Choice>, default: Verdict, offset: u32) -> Vec
         push(number, code(choice));
         next = number + 1;
     }
+
     push(next, by_default());
     all
 }
@@ -164,6 +169,7 @@ fn code(choice: &Choice) -> Vec<Instruction> {
     if let Some(verdict) = choice.plain() {
         return vec![(RETURN, 0, 0, verdict.0)];
     }
+
     let mut out = Vec::new();
     for (tests, verdict) in &choice.rules {
         // From the end: a test that fails jumps over all that is left of its rule.
@@ -175,6 +181,7 @@ fn code(choice: &Choice) -> Vec<Instruction> {
         }
         out.append(&mut rest);
     }
+
     out.push((RETURN, 0, 0, choice.otherwise.0));
     out
 }
@@ -188,6 +195,7 @@ fn compare(test: &Test, rest: usize) -> Vec<Instruction> {
     };
     let at = ARGUMENTS + 8 * u32::from(index);
     let (low_value, high_value) = (value as u32, (value >> 32) as u32);
+
     // Both supported machines are little-endian: the upper word comes second.
     let (low, high) = (at, at + 4);
     let mut out = Vec::new();
@@ -211,6 +219,7 @@ fn compare(test: &Test, rest: usize) -> Vec<Instruction> {
             out.push((last, 1, 0, low_value));
         }
     }
+
     // This instruction is the "no" target and the next is "yes"; `wanted` selects which one skips.
     let over = rest as u32;
     match wanted {
@@ -220,5 +229,6 @@ fn compare(test: &Test, rest: usize) -> Vec<Instruction> {
             out.push((JUMP, 0, 0, over));
         }
     }
+
     out
 }

@@ -109,15 +109,18 @@ pub fn compile(profile: &LinuxSeccomp) -> Result<Filters, Error> {
     let none = Vec::new();
     let entries = profile.syscalls().as_ref().unwrap_or(&none);
     let notifies = check_notified(profile, entries)?;
+
     let mut sections = Vec::new();
     for known in architectures(profile)? {
         sections.push((known, choices(known, entries, default)?));
     }
+
     refuse_unknown(entries, default)?;
     let program = bpf::program(&sections, default);
     if program.len() > 4096 {
         return Err(Error::TooLong(program.len()));
     }
+
     Ok(Filters { programs: vec![Program::new(program)], flags: flags(profile, notifies)?, notifies })
 }
 
@@ -126,11 +129,13 @@ fn check_notified(profile: &LinuxSeccomp, entries: &[LinuxSyscall]) -> Result<bo
     if profile.default_action() == Action::ScmpActNotify {
         return Err(Error::NotifyAll);
     }
+
     let notified: Vec<&LinuxSyscall> =
         entries.iter().filter(|entry| entry.action() == Action::ScmpActNotify).collect();
     if notified.iter().any(|entry| entry.names().iter().any(|name| name == "write")) {
         return Err(Error::NotifyWrite);
     }
+
     let has_listener = profile.listener_path().as_ref().is_some_and(|path| !path.as_os_str().is_empty());
     match notified.is_empty() || has_listener {
         true => Ok(!notified.is_empty()),
@@ -146,6 +151,7 @@ fn verdict(action: Action, errno: Option<u32>) -> Result<Verdict, Error> {
         Some(number) => Ok(Verdict(base | number)),
         None => Ok(Verdict(base | libc::EPERM as u32)),
     };
+
     let plain = |value: u32| match errno {
         Some(_) => Err(Error::StrayErrno(action.to_string())),
         None => Ok(Verdict(value)),
@@ -184,6 +190,7 @@ fn architectures(profile: &LinuxSeccomp) -> Result<Vec<AuditArch>, Error> {
             all.push(known);
         }
     }
+
     Ok(all)
 }
 
@@ -211,6 +218,7 @@ fn choices(
             }
         }
     }
+
     Ok(all)
 }
 
@@ -224,6 +232,7 @@ fn tests(name: &str, entry: &LinuxSyscall) -> Result<Vec<Test>, Error> {
         if arg.index() > 5 {
             return Err(Error::Argument(name.to_owned(), arg.index()));
         }
+
         let index = arg.index() as u8;
         let (value, mask) = (arg.value(), u64::MAX);
         Ok(match arg.op() {
@@ -240,6 +249,7 @@ fn tests(name: &str, entry: &LinuxSyscall) -> Result<Vec<Test>, Error> {
             }
         })
     };
+
     entry.args().iter().flatten().map(test).collect()
 }
 
@@ -249,6 +259,7 @@ fn refuse_unknown(entries: &[LinuxSyscall], default: Verdict) -> Result<(), Erro
     if !default.lets_pass() {
         return Ok(());
     }
+
     let is_known = |name: &str| {
         multiplexed::test(name).is_some()
             || numbers::TABLE.lines().any(|line| line.split(' ').next() == Some(name))
@@ -259,6 +270,7 @@ fn refuse_unknown(entries: &[LinuxSyscall], default: Verdict) -> Result<(), Erro
             return Err(Error::UnknownCall(name.clone()));
         }
     }
+
     Ok(())
 }
 

@@ -84,5 +84,6 @@ pub(super) fn stopped(entries: &[LinuxSyscall], default: Verdict) -> Result<BTre
             }
         }
     }
+
     Ok(all)
 }

@@ -68,14 +68,17 @@ fn remerge_starts_from_the_original_manifest_values() {
     let mut world = World::new();
     let app = key("shop");
     change(&mut world, set("common"), &[("A", Some("set")), ("B", Some("set"))]).unwrap();
+
     let first = world.state.configure(&app, &spec(&["common"], &[("B", "env")])).unwrap();
     assert_eq!(first.spec.env["B"], "env");
     assert_eq!(first.spec.origin("A").to_string(), "set common");
+
     change(&mut world, ConfigKey::of_app(&app), &[("B", Some("app")), ("C", Some("app"))]).unwrap();
     change(&mut world, set("common"), &[("A", None)]).unwrap();
     let second = world.state.configure(&app, &first.spec).unwrap();
     assert_eq!(second.spec.env.keys().collect::<Vec<_>>(), ["B", "C"], "what the set has lost is gone");
     assert_eq!(second.spec.env["B"], "app");
+
     change(&mut world, ConfigKey::of_app(&app), &[("B", None), ("C", None)]).unwrap();
     let third = world.state.configure(&app, &second.spec).unwrap();
     assert_eq!(third.spec.env["B"], "env", "the manifest's own is not lost below");
@@ -86,6 +89,7 @@ fn deploy_is_rejected_if_config_changed_since_the_merge() {
     let mut world = World::new();
     let app = key("shop");
     change(&mut world, set("common"), &[("A", Some("1"))]).unwrap();
+
     let merged = world.state.configure(&app, &spec(&["common"], &[])).unwrap();
     for moves in [set("common"), ConfigKey::of_app(&app)] {
         let state = world.state.clone();
@@ -96,12 +100,14 @@ fn deploy_is_rejected_if_config_changed_since_the_merge() {
         assert!(refused.contains("deploy again"), "{refused}");
         assert_eq!(world.state.apps.len(), 0);
     }
+
     // An app's first config is created concurrently with its deploy.
     let plain = world.state.configure(&app, &spec(&[], &[("A", "1")])).unwrap();
     let mut beside = World::new();
     change(&mut beside, ConfigKey::of_app(&app), &[("B", Some("2"))]).unwrap();
     let refused = deploy(&mut beside, plain).expect_err("it would lack B").to_string();
     assert!(refused.contains("deploy again"), "{refused}");
+
     deploy(&mut world, merged).expect("nothing has moved");
     assert_eq!(world.state.apps_with_set(&app.tenant, &ConfigSetName::new("common").unwrap()), [app]);
 }
@@ -112,6 +118,7 @@ fn set_in_use_cannot_be_removed_and_app_removal_deletes_its_config() {
     let app = key("shop");
     change(&mut world, set("common"), &[]).expect("an empty set is one");
     change(&mut world, ConfigKey::of_app(&app), &[("A", Some("1"))]).unwrap();
+
     let merged = world.state.configure(&app, &spec(&["common"], &[])).unwrap();
     deploy(&mut world, merged).unwrap();
     let remove = || Action::RemoveConfigSet {
@@ -120,11 +127,13 @@ fn set_in_use_cannot_be_removed_and_app_removal_deletes_its_config() {
     };
     let refused = act(&mut world, remove()).expect_err("in use").to_string();
     assert!(refused.contains("in use by shop"), "{refused}");
+
     act(&mut world, Action::RemoveApp { app: app.clone(), volumes: false }).unwrap();
     let kind = nodectl_model::command::ChangeKind::ForgetApp { app: app.clone() };
     let changes = vec![nodectl_model::command::Change { expects: Vec::new(), kind }];
     act(&mut world, Action::Apply { term: 1, changes }).unwrap();
     assert!(world.state.config(&ConfigKey::of_app(&app)).is_none());
+
     act(&mut world, remove()).expect("nobody names it");
     assert!(matches!(act(&mut world, remove()), Err(Rejection::NotFound(_))));
     assert!(world.state.configs.is_empty());
@@ -137,6 +146,7 @@ fn config_of_undeployed_app_counts_toward_the_limit_until_emptied() {
     for n in 0..SETS_MAX {
         change(&mut world, own(&format!("app-{n}")), &[("A", Some("1"))]).unwrap();
     }
+
     let refused = change(&mut world, own("shpo"), &[("A", Some("1"))]).expect_err("full").to_string();
     assert!(refused.contains("configs of undeployed apps"), "{refused}");
     change(&mut world, set("common"), &[]).expect_err("sets count too");
@@ -151,11 +161,13 @@ fn config_history_records_author_and_previous_value() {
     let mut world = World::new();
     change(&mut world, set("common"), &[("A", Some("1"))]).unwrap();
     assert_eq!(change(&mut world, set("common"), &[("A", Some("1"))]), Ok(Reply::Unchanged));
+
     change(&mut world, set("common"), &[("A", Some("2")), ("B", Some("1"))]).unwrap();
     let record = world.state.config(&set("common")).unwrap();
     let last = record.history.back().unwrap();
     assert_eq!((record.number, last.by.as_str(), last.changes.len()), (2, "ann", 2));
     assert_eq!(last.changes["A"].before.as_deref(), Some("1"));
+
     let refused = change(&mut world, set("common"), &[("PORT", Some("1"))]).expect_err("not for it");
     assert!(matches!(refused, Rejection::Invalid(_)));
 }

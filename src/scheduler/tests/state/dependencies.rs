@@ -27,10 +27,12 @@ fn world() -> World {
     let data_key = DataKey { id: 1, wrapped: text.clone(), made_at: world.now };
     act(&mut world, Action::AddDataKey { key: data_key, replaces: 0 }).unwrap();
     act(&mut world, Action::ChangeSettings(vec![SettingChange::set("tenant/billing", "{}")])).unwrap();
+
     for tenant in ["default", "billing"] {
         let sealed = Sealed { data_key: 1, text: text.clone() };
         act(&mut world, Action::SetSecret { id: password(tenant), version: 1, sealed }).unwrap();
     }
+
     world
 }
 
@@ -57,6 +59,7 @@ fn deploy(world: &mut World, tenant: &str, text: &str) -> Result<Configured, Str
         reset_scale: false,
         reads: configured.reads.clone(),
     };
+
     act(world, action).map(|_| configured)
 }
 
@@ -71,6 +74,7 @@ fn http_and_tcp_dependencies_provide_addresses_and_published_variables() {
     let api = "app = \"my-api\"\n[process.web]\n[process.rpc]\nport = 9000\n[[tcp]]\nprocess = \"rpc\"";
     deploy(&mut world, "default", api).unwrap();
     deploy(&mut world, "default", "app = \"mailer\"\n[process.worker]").unwrap();
+
     let shop = "app = \"shop\"\ndepends_on = [\"db\", \"my-api\", \"mailer\"]";
     let shop = deploy(&mut world, "default", shop).unwrap().spec;
     assert_eq!(
@@ -97,6 +101,7 @@ fn the_apps_own_variables_and_the_longer_prefix_win() {
     deploy(&mut world, "default", "app = \"db\"\n[publish]\nURL = \"pg://db\"\nRO_HOST = \"stolen\"")
         .unwrap();
     deploy(&mut world, "default", "app = \"db-ro\"").unwrap();
+
     let values = [("DB_PORT".to_owned(), Some("1".to_owned()))].into();
     act(&mut world, Action::SetConfig { key: ConfigKey::of_app(&key("shop")), values }).unwrap();
     let shop = "app = \"shop\"\ndepends_on = [\"db-ro\", \"db\"]\n[env]\nDB_HOST = \"mine\"";
@@ -112,6 +117,7 @@ fn a_changed_value_is_noted_and_reaches_the_next_release_of_a_dependent() {
     let shop = deploy(&mut world, "default", "app = \"shop\"\ndepends_on = [\"db\"]").unwrap().spec;
     let note = |text: &str| world.state.note_outdated_dependents(&key("db"), &parse("default", text).1);
     assert_eq!(note(&DB.replace("port = 5432", "port = 5432\ncount = 2")), None);
+
     let changed = DB.replace("USER = \"shop\"", "NAME = \"orders\"");
     assert!(note(&changed).unwrap().ends_with(": shop"));
     deploy(&mut world, "default", &changed).unwrap();
@@ -162,10 +168,12 @@ fn a_dependency_and_its_published_secret_are_not_removed_while_in_use() {
     deploy(&mut world, "default", DB).unwrap();
     let refusal = act(&mut world, Action::RemoveSecret { id: password("default") }).unwrap_err();
     assert!(refusal.contains("published by db"), "{refusal}");
+
     deploy(&mut world, "default", "app = \"shop\"\ndepends_on = [\"db\"]").unwrap();
     let remove = |app: &str| Action::RemoveApp { app: key(app), volumes: false };
     let refusal = act(&mut world, remove("db")).unwrap_err();
     assert!(refusal.contains("app db is a dependency of shop"), "{refusal}");
+
     act(&mut world, remove("shop")).unwrap();
     act(&mut world, remove("db")).unwrap();
 }
@@ -183,6 +191,7 @@ fn a_secret_from_a_dependency_does_not_count_as_named_by_the_app() {
     let shop = deploy(&mut world, "default", "app = \"shop\"\ndepends_on = [\"db\"]").unwrap().spec;
     assert_eq!(world.state.newly_named_secret(&key("shop"), &shop), None);
     assert_eq!(world.state.newly_named_secret(&key("db"), &parse("default", DB).1), None);
+
     for keys in [
         "[env]\nA = { secret = \"db-password\" }",
         "[publish]\nA = { secret = \"db-password\" }",

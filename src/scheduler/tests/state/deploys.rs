@@ -35,6 +35,7 @@ fn deployed(world: &mut World, image: u64, status: DeploymentStatus) {
         reset_scale: false,
         reads: Default::default(),
     };
+
     act(world, action).expect("deploys");
     end(world, status);
 }
@@ -56,17 +57,21 @@ fn rollback_deploys_an_existing_release() {
     let mut world = World::new();
     deployed(&mut world, 1, DeploymentStatus::Done);
     assert_eq!(world.state.served_before(&key("shop")), None);
+
     deployed(&mut world, 2, DeploymentStatus::Done);
     deployed(&mut world, 3, DeploymentStatus::Reverted);
     assert_eq!(release(&world.state), (Some(2), Some(2)));
     assert_eq!(world.state.served_before(&key("shop")), Some(ReleaseNumber(1)));
+
     let reply = back(&mut world, 1, false).expect("v1 is kept");
     assert!(matches!(reply, Reply::Deployed { release: ReleaseNumber(1), reused: true, .. }), "{reply:?}");
     assert_eq!(release(&world.state), (Some(1), Some(2)));
+
     let refused = back(&mut world, 2, false).expect_err("one runs").to_string();
     assert!(refused.contains("being deployed already (v1)"), "{refused}");
     end(&mut world, DeploymentStatus::Done);
     assert_eq!(release(&world.state), (Some(1), Some(1)));
+
     // A second rollback would return to v2.
     assert_eq!(world.state.served_before(&key("shop")), Some(ReleaseNumber(2)));
     assert!(matches!(back(&mut world, 9, false), Err(Rejection::NotFound(_))));
@@ -81,6 +86,7 @@ fn rollback_from_failed_release_targets_the_serving_release() {
     deployed(&mut world, 3, DeploymentStatus::Failed);
     assert_eq!(release(&world.state), (Some(3), Some(2)), "held");
     assert_eq!(world.state.served_before(&key("shop")), Some(ReleaseNumber(2)));
+
     back(&mut world, 2, false).expect("what serves takes the place of what failed");
     end(&mut world, DeploymentStatus::Done);
     assert_eq!(release(&world.state), (Some(2), Some(2)));
@@ -94,6 +100,7 @@ fn forced_rollback_supersedes_the_running_deployment() {
     deployed(&mut world, 2, DeploymentStatus::Done);
     back(&mut world, 1, false).expect("rolls back");
     back(&mut world, 2, true).expect("and forward");
+
     let running: Vec<u64> = world
         .state
         .deployments_of(&key("shop"))

@@ -53,6 +53,7 @@ fn deploy(world: &mut World, app: &str, rest: &str) -> Result<(), String> {
         reset_scale: false,
         reads: Default::default(),
     };
+
     act(world, action)
 }
 
@@ -167,11 +168,13 @@ fn a_route_without_a_host_stays_on_the_default_hosts_of_its_app() {
     for app in ["shop", "red/shop", "red/blog"] {
         deploy(&mut world, app, "route = [{ path = '/api', process = 'xapi' }]").unwrap();
     }
+
     let rules = routing_table(&world.state, NodeId(1)).rules;
     let of_shop = rules.iter().filter(|rule| rule.to.app == key("red/shop"));
     let of_shop: Vec<String> = of_shop
         .map(|rule| format!("{}{} {}", rule.host.as_deref().unwrap_or("*"), rule.path, rule.to.process))
         .collect();
+
     let expected = [
         "shop.red.apps.corp.test/api xapi",
         "shop.red.apps.corp.test/ web",
@@ -218,9 +221,11 @@ fn host_is_shared_if_another_app_of_the_tenant_serves_it() {
     let mut world = world();
     route(&mut world, "red/blog", "*.a.test").unwrap();
     route(&mut world, "red/shop", "b.test").unwrap();
+
     for app in ["blog", "red/wiki"] {
         deploy(&mut world, app, "route = [{ path = '/api', process = 'xapi' }]").unwrap();
     }
+
     for (app, host, is_shared) in [
         ("red/shop", Some("www.a.test"), true),
         ("red/shop", Some("blog.red.apps.corp.test"), true),

@@ -23,6 +23,7 @@ fn node_retains_images_of_the_last_five_releases_of_its_apps() {
     let mut world = World::new();
     let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
     let (own, other) = (world.add_node("one", "a", capacity), world.add_node("two", "a", capacity));
+
     let process = ProcessSpec::default();
     let web = ProcessName::new("web").unwrap();
     let spec = Arc::new(AppSpec { processes: [(web, process)].into(), ..Default::default() });
@@ -37,10 +38,12 @@ fn node_retains_images_of_the_last_five_releases_of_its_apps() {
             reset_scale: false,
             reads: Default::default(),
         });
+
         // Record another node as the holder.
         world.act(change(image, &[9], &[]));
         world.state.holders.insert(digest(image), [NodeId(9)].into_iter().collect());
     }
+
     let plan = world.plan();
     world.apply(&plan);
     let on = world.state.instances().next().expect("placed").node;

@@ -36,6 +36,7 @@ fn app_number_is_stable_across_redeploy_and_recreation() {
     world.deploy("shop", empty(), false);
     let number = world.state.app(&key("shop")).unwrap().number;
     assert_ne!(number, 0);
+
     world.deploy("shop", spec(&[("web", 9090)], &[]), true);
     assert_eq!(world.state.app(&key("shop")).unwrap().number, number);
     world.state.apps.remove(&key("shop"));
@@ -54,6 +55,7 @@ fn app_numbers_are_unique() {
     for (app, number) in [("x", wanted), ("y", wanted % NUMBER_MAX + 1)] {
         world.state.apps.insert(key(app), Arc::new(App { key: key(app), number, ..one.clone() }));
     }
+
     let given = world.state.allot_number(&key("other")).unwrap();
     assert!(world.state.apps.values().all(|app| app.number != given), "{given}");
     world.state.apps.insert(key("z"), Arc::new(App { key: key("z"), number: 0, ..one }));
@@ -67,14 +69,17 @@ fn service_port_is_stable_when_the_process_port_changes() {
     let mut world = World::new();
     world.deploy("db", spec(&[("pg", 5432)], &[("pg", None)]), false);
     assert_eq!(services(&world, "db"), [(5432, "pg".into())]);
+
     // The process's port changes, but clients still use the first one.
     world.deploy("db", spec(&[("pg", 6000)], &[("pg", None)]), true);
     assert_eq!(services(&world, "db"), [(5432, "pg".into())]);
+
     // The service is absent for one release, and a second process wants its port.
     world.deploy("db", spec(&[("pg", 6000), ("two", 5432)], &[("two", None)]), true);
     assert_eq!(services(&world, "db"), [(20_000, "two".into())]);
     world.deploy("db", spec(&[("pg", 6000), ("two", 5432)], &[("pg", None), ("two", None)]), true);
     assert_eq!(services(&world, "db"), [(5432, "pg".into()), (20_000, "two".into())]);
+
     // An explicit port wins.
     world.deploy("db", spec(&[("pg", 6000)], &[("pg", Some(7000))]), true);
     assert_eq!(services(&world, "db"), [(7000, "pg".into())]);
@@ -94,12 +99,14 @@ fn conflicting_tcp_services_are_rejected() {
         world.deploy("db", spec(&[("pg", 5432)], &[("pg", None)]), false);
         App::clone(world.state.app(&key("db")).unwrap())
     };
+
     let refused = |spec: &AppSpec| allot_ports(&app, spec).unwrap_err().to_string();
     let two = [("pg", 1), ("two", 2)];
     assert!(refused(&spec(&two, &[("pg", None), ("two", Some(5432))])).contains("both have port 5432"));
     assert!(refused(&spec(&two, &[("pg", None), ("pg", Some(7))])).contains("two TCP services"));
     assert!(refused(&spec(&two, &[("three", None)])).contains("no process three"));
     assert!(refused(&spec(&two, &[("two", Some(80))])).contains("reserved for HTTP"));
+
     let deploy = |world: &mut World, spec: AppSpec| {
         world.act(Action::Deploy {
             app: key("db"),
@@ -112,6 +119,7 @@ fn conflicting_tcp_services_are_rejected() {
             reads: Default::default(),
         })
     };
+
     let mut world = World::new();
     let outcome = deploy(&mut world, spec(&two, &[("three", None)]));
     assert!(outcome.result.is_some() && world.state.apps.is_empty(), "a refused app leaves nothing");

@@ -159,6 +159,7 @@ fn invalid_changes_name_their_cause() {
     let mut world = World::new();
     set_group(&mut world, "a", "192.0.2.0/24");
     deploy(&mut world, "shop", NetworkSpec { egress: Some(names("a")), ..NetworkSpec::default() });
+
     let (state, tenant) = (&world.state, &default_tenant());
     let set = |name: &str, ranges: &str| state.plan_set_group(tenant, name, &Vec::from_iter(names(ranges)));
     let unknown = TenantOptions { egress: Some(names("b")), ..TenantOptions::default() };

@@ -20,10 +20,12 @@ fn world() -> (World, [NodeId; 2]) {
     let web = ProcessSpec { count: 2, port: Some(8080), ..ProcessSpec::default() };
     let processes = BTreeMap::from([(ProcessName::new("web").unwrap(), web)]);
     world.deploy("shop", AppSpec { processes, ..AppSpec::default() }, false);
+
     for _ in 0..5 {
         let plan = world.plan();
         world.apply(&plan);
     }
+
     (world, nodes)
 }
 
@@ -60,6 +62,7 @@ fn service_is_leaving_only_while_no_backend_is_ready() {
         let table = routing_table(&world.state, one);
         table.services.values().map(|service| (service.backends.len(), service.leaving)).collect::<Vec<_>>()
     };
+
     let stop = |world: &mut World, count: usize| {
         let ids: Vec<InstanceId> = world.state.instances().map(|instance| instance.id).collect();
         for id in ids.into_iter().take(count) {
@@ -69,10 +72,12 @@ fn service_is_leaving_only_while_no_backend_is_ready() {
         }
     };
     assert_eq!(routed(&world), [(2, false)]);
+
     stop(&mut world, 1);
     assert_eq!(routed(&world), [(1, false)]);
     stop(&mut world, 2);
     assert_eq!(routed(&world), [(0, true)]);
+
     for id in world.state.instances().map(|instance| instance.id).collect::<Vec<_>>() {
         world.report(id, |seen| seen.phase = Phase::Stopped);
     }
@@ -89,10 +94,12 @@ fn routing_table_has_addresses_only_for_local_instances() {
     };
     let (service, _) = of(&world, nodes[0]);
     assert!(service.backends.is_empty() && service.expected);
+
     make_ready(&mut world);
     for (own, other) in [(nodes[0], nodes[1]), (nodes[1], nodes[0])] {
         let (service, table) = of(&world, own);
         assert_eq!(service.backends.len(), 2);
+
         for backend in &service.backends {
             let instance = world.state.instance(backend.instance).unwrap();
             let expected = match instance.node == own {
@@ -114,6 +121,7 @@ fn exclusive_leases_go_only_to_up_nodes_for_desired_instances() {
     let solo = ProcessSpec { placement, ..ProcessSpec::default() };
     let processes = BTreeMap::from([(ProcessName::new("solo").unwrap(), solo)]);
     world.deploy("db", AppSpec { processes, ..AppSpec::default() }, false);
+
     let plan = world.plan();
     world.apply(&plan);
     let one = world.state.instances_of(&key("db")).next().expect("placed").clone();
@@ -121,21 +129,26 @@ fn exclusive_leases_go_only_to_up_nodes_for_desired_instances() {
     let of = |world: &World, node| confirmed(&world.state, node, world.state.now);
     assert_eq!(of(&world, one.node), [one.id].into(), "and nothing of what may run twice");
     assert_eq!(of(&world, other), [].into());
+
     let mut again = world.state.clone();
     let mut server = nodectl_model::cluster::node::Node::clone(&again.nodes[&one.node]);
     server.raft_id = Some(nodectl_model::ids::RaftId(1));
     again.nodes.insert(one.node, server.into());
+
     let survivor = one.node;
     let action = Action::Reincarnate { survivor: Some(survivor) };
     let command = nodectl_model::command::Command::new(again.now, "test", action);
     again.apply(again.index + 1, &command);
+
     let later = again.now.saturating_add(nodectl_model::app::placement::EXCLUSIVE_DEADLINE);
     assert_eq!(confirmed(&again, one.node, again.now), [].into(), "another copy may live");
     assert_eq!(confirmed(&again, one.node, later), [one.id].into());
+
     world.act(Action::SetNodeStatus { node: one.node, status: NodeStatus::Down });
     assert_eq!(of(&world, one.node), [].into());
     world.act(Action::SetNodeStatus { node: one.node, status: NodeStatus::Up });
     assert_eq!(of(&world, one.node), [one.id].into());
+
     world.act(Action::SetStopped { app: key("db"), stopped: true });
     let plan = world.plan();
     world.apply(&plan);
@@ -148,6 +161,7 @@ fn routing_table_peers_track_node_state() {
     let seen = |world: &World| routing_table(&world.state, nodes[0]).peers.get(&nodes[1]).cloned();
     let zone = Zone::new("b").unwrap();
     assert_eq!(seen(&world), Some(Peer { hops: vec![], zone: zone.clone(), up: true }));
+
     let node = world.state.nodes[&nodes[1]].clone();
     let hops = vec!["10.0.0.2:7443".to_owned()];
     world.act(Action::RegisterNode(NodeFacts {
@@ -156,6 +170,7 @@ fn routing_table_peers_track_node_state() {
         hops: hops.clone(),
         ..NodeFacts::plain(node.id, node.name.as_str())
     }));
+
     world.act(Action::SetNodeStatus { node: nodes[1], status: NodeStatus::Down });
     let expected = Some(Peer { hops, zone, up: false });
     assert_eq!(seen(&world), expected);

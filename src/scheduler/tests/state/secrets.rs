@@ -57,6 +57,7 @@ fn deploy(world: &mut World, app: &str, spec: &AppSpec) {
         reads: configured.reads,
     };
     act(world, action).expect("deploys");
+
     let deployment = world.state.app(&key(app)).and_then(|app| app.deployment).unwrap();
     let kind = nodectl_model::command::ChangeKind::EndDeployment {
         app: key(app),
@@ -78,14 +79,17 @@ fn release_pins_a_secret_version_and_unpinned_versions_are_dropped() {
     new_key(&mut world, 7).unwrap();
     let unknown = world.state.configure(&key("shop"), &spec("db")).expect_err("not there");
     assert_eq!(unknown, nodectl_model::Missing::Secret(SecretName::new("db").unwrap()));
+
     set(&mut world, "db", 1).unwrap();
     set(&mut world, "db", 2).unwrap();
     assert_eq!(versions(&world, "db"), [2]);
+
     deploy(&mut world, "shop", &spec("db"));
     set(&mut world, "db", 3).unwrap();
     set(&mut world, "db", 4).unwrap();
     assert_eq!(versions(&world, "db"), [2, 4]);
     assert_eq!(world.state.apps_with_secret(&id("db")), [(key("shop"), 2)].into());
+
     deploy(&mut world, "shop", &spec("db"));
     assert_eq!(world.state.apps_with_secret(&id("db")), [(key("shop"), 4)].into());
     assert_eq!(versions(&world, "db"), [2, 4], "v1 is kept, and can be gone back to");
@@ -100,18 +104,22 @@ fn secret_in_use_cannot_be_removed_and_versions_are_never_reused() {
     deploy(&mut world, "shop", &spec("db"));
     let refused = remove(&mut world, "db").expect_err("in use").to_string();
     assert!(refused.contains("in use by shop"), "{refused}");
+
     deploy(&mut world, "shop", &AppSpec::default());
     remove(&mut world, "db").expect("no more in use");
     assert!(matches!(remove(&mut world, "db"), Err(Rejection::NotFound(_))));
+
     // The rollback is rejected even after the secret is set again, since versions are not reused.
     let back = |world: &mut World| {
         let release = nodectl_model::ids::ReleaseNumber(1);
         act(world, Action::Rollback { app: key("shop"), release, force: false })
     };
+
     let refused = back(&mut world).expect_err("it is gone").to_string();
     assert!(refused.contains("the secret db (version 1)"), "{refused}");
     assert_eq!(world.state.next_version(&id("db")), 2);
     assert!(set(&mut world, "db", 1).is_err());
+
     set(&mut world, "db", 2).unwrap();
     assert!(back(&mut world).is_err());
 }
@@ -125,14 +133,17 @@ fn unused_data_key_is_deleted() {
     new_key(&mut world, 8).unwrap();
     let keys = |world: &World| world.state.data_keys.keys().copied().collect::<Vec<_>>();
     assert_eq!((keys(&world), world.state.data_key), (vec![7, 8], 8));
+
     let item = |name: &str, data_key| (id(name), 1, Sealed { data_key, text: text(9) });
     let stale = Action::Reseal { items: vec![item("a", 7)] };
     assert!(act(&mut world, stale).is_err(), "under the old one");
+
     act(&mut world, Action::Reseal { items: vec![item("a", 8), item("gone", 8)] }).unwrap();
     assert_eq!(keys(&world), [7, 8]);
     assert_eq!(world.state.sealed(&id("a"), 1).unwrap().sealed.data_key, 8);
     act(&mut world, Action::Reseal { items: vec![item("b", 8)] }).unwrap();
     assert_eq!(keys(&world), [8]);
+
     let replaced = DataKey { id: 9, wrapped: text(0), made_at: world.now };
     assert!(act(&mut world, Action::AddDataKey { key: replaced, replaces: 7 }).is_err());
 }
@@ -141,6 +152,7 @@ fn unused_data_key_is_deleted() {
 fn tenant_at_its_secret_size_limit_can_still_replace_secrets() {
     let mut world = World::new();
     new_key(&mut world, 7).unwrap();
+
     let long = Ciphertext { nonce: [0; 24], bytes: vec![0; VALUE_BYTES_MAX].into() };
     let mut put = |name: &str, version| {
         let sealed = Sealed { data_key: 7, text: long.clone() };
@@ -150,6 +162,7 @@ fn tenant_at_its_secret_size_limit_can_still_replace_secrets() {
     for n in 0..full {
         put(&format!("s-{n}"), 1).unwrap();
     }
+
     let refused = put("more", 1).expect_err("full").to_string();
     assert!(refused.contains("already take 16 MiB"), "{refused}");
     put("s-0", 2).expect("nothing keeps its first version");
@@ -168,18 +181,22 @@ fn uninitialized_cluster_rejects_data_keys() {
 #[test]
 fn app_config_shadows_a_secret_until_unset() {
     use nodectl_model::app::config::ConfigKey;
+
     let mut world = World::new();
     new_key(&mut world, 7).unwrap();
     set(&mut world, "db", 1).unwrap();
+
     let shop = key("shop");
     let own = |value: Option<&str>| Action::SetConfig {
         key: ConfigKey::of_app(&shop),
         values: [("PASSWORD".to_owned(), value.map(str::to_owned))].into(),
     };
     act(&mut world, own(Some("plain"))).unwrap();
+
     let hidden = world.state.configure(&shop, &spec("db")).unwrap();
     assert_eq!((hidden.spec.env["PASSWORD"].as_str(), hidden.spec.secrets.len()), ("plain", 0));
     assert_eq!(hidden.overrides.len(), 1);
+
     act(&mut world, own(None)).unwrap();
     let back = world.state.configure(&shop, &hidden.spec).unwrap();
     assert!(back.spec.env.is_empty());

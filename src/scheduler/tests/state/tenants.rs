@@ -258,6 +258,7 @@ fn quota_error_reports_limit_usage_and_request() {
     let mut cluster =
         Cluster::new(Quota { cpu_milli: Some(1000), memory_bytes: Some(1000 * MB), instances: Some(3) });
     cluster.deploy("shop", "count = 2\nmemory = '300MB'\ncpu = '250m'").unwrap();
+
     for (lines, reason) in [
         ("cpu = '600m'", "the CPU quota is 1, with 500m in use and 600m more requested"),
         ("memory = '500MB'", "the memory quota is 1 GB, with 600 MB in use and 500 MB more requested"),
@@ -276,12 +277,14 @@ fn scale_start_rollback_and_traffic_cannot_exceed_the_quota() {
     cluster.deploy("shop", "count = 3").unwrap();
     cluster.deploy("shop", "count = 1").unwrap();
     cluster.deploy("api", "count = 2").unwrap();
+
     let quota = "the instance quota is 3";
     assert_refused(cluster.scale("shop", 2), quota);
     assert_refused(
         cluster.act(Action::Rollback { app: app("shop"), release: ReleaseNumber(1), force: false }),
         quota,
     );
+
     let weights = [(ReleaseNumber(1), 50), (ReleaseNumber(2), 50)].into();
     assert_refused(cluster.act(Action::SetTraffic { app: app("shop"), weights }), quota);
     cluster.act(Action::SetStopped { app: app("api"), stopped: true }).unwrap();
@@ -333,6 +336,7 @@ fn the_autoscaler_stops_at_the_quota_and_a_sleeping_process_can_wake() {
     assert_eq!(cluster.act(step(1, 4)), Ok(Reply::Done));
     assert_eq!(cluster.act(step(4, 0)), Ok(Reply::Done));
     assert_refused(cluster.deploy("api", "count = 4"), "with 1 in use");
+
     cluster.set_quota(instances(0));
     assert_eq!(cluster.act(step(0, 1)), Ok(Reply::Done));
 }

@@ -53,10 +53,12 @@ fn uptests_are_due_an_hour_after_the_start_and_after_each_run() {
 fn a_failure_lasts_until_a_pass_or_the_end_of_the_instance() {
     let mut world = serving();
     assert_eq!(record(&mut world, vec![result(Some("failed"))]).unwrap(), "uptest login failed");
+
     let (target, test, output) = ("shop/web.1".into(), "login".into(), "failed\n500".into());
     assert_eq!(world.state.uptest_failures(), [UptestFailure { app: key("shop"), target, test, output }]);
     record(&mut world, vec![result(None)]);
     assert_eq!(world.state.uptest_failures(), []);
+
     record(&mut world, vec![result(Some("failed"))]);
     assert_eq!(world.state.plan_uptest_cleanup(), []);
     world.act(Action::SetStopped { app: key("shop"), stopped: true });

@@ -141,10 +141,12 @@ impl ConfigOwner {
             let key = ConfigKey { tenant: String::new(), owner: Some(Owner::Set(set.clone())) };
             return Ok((key, format!("--set {set}")));
         }
+
         let chosen = choose_app(self.app.as_ref())?;
         if let Some(note) = &chosen.note {
             out.note(note);
         }
+
         let app = chosen.target.app;
         let key = ConfigKey { tenant: String::new(), owner: Some(Owner::App(app.clone())) };
         Ok((key, format!("-a {app}")))
@@ -172,6 +174,7 @@ pub async fn run(verb: ConfigVerb, client: Client) -> anyhow::Result<ExitCode> {
         ConfigVerb::Ls(args) => list(args, client).await?,
         ConfigVerb::Rm(args) => remove(args, client).await?,
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -193,10 +196,12 @@ async fn change(
     let out = Out::new(args.output).surviving_reader();
     let (key, owner) = args.whose.choose(&out)?;
     let mut requested = args.roll;
+
     // As on Heroku, an app's change deploys at once. A set's change may affect many apps, so it needs
     // `--deploy`.
     requested.deploy |= args.whose.set.is_none() && !args.no_deploy;
     requested.check()?;
+
     let message = ChangeConfigRequest { key: Some(key), set, unset, roll: Some(requested.request()) };
     let reply = client.config().await?.change(request(message)).await.map_err(from_status)?.into_inner();
     if out.is_json() {
@@ -209,6 +214,7 @@ async fn change(
         })?;
         return redeploy::follow(&out, &client, &reply.apps, &requested).await;
     }
+
     say_changed(&out, &reply, requested.dry_run, args.whose.set.as_deref())?;
     let how = match args.whose.set {
         Some(_) => format!("run nodectl config set {owner} --deploy again, or deploy each app"),
@@ -219,6 +225,7 @@ async fn change(
         out.note("the change is saved and applies to the next deploy");
         out.next(format!("nodectl config history {owner} lists earlier changes"));
     }
+
     Ok(ended)
 }
 
@@ -230,12 +237,14 @@ fn say_changed(out: &Out, reply: &ChangeConfigReply, dry_run: bool, set: Option<
         (names, false) => format!("changed {}", names.join(", ")),
     };
     out.line(changed)?;
+
     if reply.apps.is_empty() {
         out.note(match set {
             Some(set) => format!("no app uses it yet: add config = [\"{set}\"] to a manifest"),
             None => "the app does not exist yet; this applies to its first deploy".to_owned(),
         });
     }
+
     reply.notes.iter().for_each(|note| out.note(note));
     Ok(())
 }
@@ -275,9 +284,11 @@ async fn show(args: ShowArguments, client: Client) -> anyhow::Result<()> {
             notes: reply.notes,
         });
     }
+
     if reply.values.is_empty() {
         out.line("no variables")?;
     }
+
     if args.origin {
         let mut table = Table::new(&["VARIABLE", "ORIGIN", "VALUE"]);
         for value in &reply.values {
@@ -287,6 +298,7 @@ async fn show(args: ShowArguments, client: Client) -> anyhow::Result<()> {
                 value.value.clone().into(),
             ]);
         }
+
         if !reply.values.is_empty() {
             out.table(&table)?;
         }
@@ -296,16 +308,19 @@ async fn show(args: ShowArguments, client: Client) -> anyhow::Result<()> {
             out.line(format!("{}={}", value.variable, crate::output::plain(&value.value)))?;
         }
     }
+
     let pending: Vec<&str> =
         reply.values.iter().filter(|value| value.pending).map(|value| value.variable.as_str()).collect();
     if let (Some(release), false) = (reply.release, pending.is_empty()) {
         out.note(format!("not in v{release}, pending for the next release: {}", pending.join(", ")));
     }
+
     match (args.whose.set.is_some(), reply.used_by.is_empty()) {
         (true, true) => out.note("no app uses it"),
         (true, false) => out.note(format!("used by {}", reply.used_by.join(", "))),
         (false, _) => {}
     }
+
     Ok(())
 }
 
@@ -345,9 +360,11 @@ async fn history(args: OwnerArguments, client: Client) -> anyhow::Result<()> {
         });
         return out.json(&HistoryView { changes: changes.collect() });
     }
+
     if reply.changes.is_empty() {
         return out.line("no changes");
     }
+
     let mut table = Table::new(&["CHANGE", "BY", "AGE", "WHAT"]);
     for change in &reply.changes {
         for (at, (name, changed)) in change.changes.iter().enumerate() {
@@ -357,6 +374,7 @@ async fn history(args: OwnerArguments, client: Client) -> anyhow::Result<()> {
                 (Some(before), Some(after)) => format!("~ {name}={before} → {after}"),
                 (None, None) => continue,
             };
+
             let first = |text: String| if at == 0 { text } else { String::new() };
             table.row(vec![
                 Cell::toned(first(change.number.to_string()), Tone::Bold),
@@ -366,6 +384,7 @@ async fn history(args: OwnerArguments, client: Client) -> anyhow::Result<()> {
             ]);
         }
     }
+
     out.table(&table)
 }
 
@@ -397,11 +416,13 @@ async fn list(args: ListArguments, client: Client) -> anyhow::Result<()> {
         });
         return out.json(&SetsView { sets: sets.collect() });
     }
+
     if reply.sets.is_empty() {
         out.line("no config sets")?;
         out.next("nodectl config set --set NAME KEY=VALUE");
         return Ok(());
     }
+
     let mut table = Table::new(&["SET", "VARIABLES", "CHANGED BY", "AGE", "USED BY"]);
     for set in reply.sets {
         table.row(vec![
@@ -412,6 +433,7 @@ async fn list(args: ListArguments, client: Client) -> anyhow::Result<()> {
             set.used_by.join(", ").into(),
         ]);
     }
+
     out.table(&table)
 }
 

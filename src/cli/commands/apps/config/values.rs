@@ -59,6 +59,7 @@ pub async fn get(args: GetArguments, client: Client) -> anyhow::Result<()> {
             pending: found.pending,
         });
     }
+
     out.write(format!("{}\n", found.value).as_bytes())?;
     Ok(())
 }

@@ -72,6 +72,7 @@ async fn copy_run(
             target.out.note(&run.message);
             last_message.clone_from(&run.message);
         }
+
         for task in
             run.tasks.iter().filter(|task| shows_output && !task.id.is_empty() && filter.matches(task))
         {
@@ -80,10 +81,12 @@ async fn copy_run(
                     if task.attempt > 1 { format!(", attempt {}", task.attempt) } else { String::new() };
                 target.out.note(format!("==> {} on {}{attempt}", task.action, task.node));
             }
+
             let read = progress.entry(task.id.clone()).or_default();
             if read.is_complete {
                 continue;
             }
+
             match copy_task(target, task, filter.follow, read).await? {
                 // Its node may not have received the task yet.
                 Err(_) if task.state == "running" && filter.follow => break,
@@ -91,6 +94,7 @@ async fn copy_run(
                 Err(status) => failure = Some(status),
                 Ok(()) => {}
             }
+
             read.is_complete = true;
             if target.out.is_json() {
                 let output = String::from_utf8_lossy(&std::mem::take(&mut read.held)).into_owned();
@@ -100,6 +104,7 @@ async fn copy_run(
                 )?;
             }
         }
+
         if is_last_pass {
             return Ok((run, failure));
         }
@@ -131,6 +136,7 @@ async fn copy_task(
         Ok(response) => response.into_inner(),
         Err(status) => return Ok(Err(status)),
     };
+
     let mut position = 0;
     loop {
         let data = match events.message().await {
@@ -138,6 +144,7 @@ async fn copy_task(
             Ok(Some(_)) => continue,
             ended => return Ok(ended.map(drop)),
         };
+
         let new = &data[read.bytes.saturating_sub(position).min(data.len())..];
         position += data.len();
         read.bytes += new.len();

@@ -11,6 +11,7 @@ pub(super) fn jobs(out: &Out, jobs: &[v1::Job]) -> anyhow::Result<()> {
     if jobs.is_empty() {
         return out.line("no jobs; add [[job]] to a manifest and deploy it");
     }
+
     let mut table = Table::new(&["APP", "JOB", "SCHEDULE", "TIMEZONE", "NEXT", "LAST RUN", "AGE", "PROBLEM"]);
     for job in jobs.iter().cloned() {
         let last = job.last_run.as_ref();
@@ -30,6 +31,7 @@ pub(super) fn jobs(out: &Out, jobs: &[v1::Job]) -> anyhow::Result<()> {
             job.problem.into(),
         ]);
     }
+
     out.table(&table)
 }
 
@@ -40,6 +42,7 @@ pub(super) fn runs(out: &Out, runs: &[v1::JobRun]) -> anyhow::Result<()> {
     if runs.is_empty() {
         return out.line("nothing has run yet");
     }
+
     let mut table = Table::new(&["JOB", "RUN", "STATE", "TRIGGER", "DUE", "TOOK", "RELEASE", "DETAIL"]);
     for run in runs.iter().cloned() {
         table.row(vec![
@@ -53,6 +56,7 @@ pub(super) fn runs(out: &Out, runs: &[v1::JobRun]) -> anyhow::Result<()> {
             run.message.into(),
         ]);
     }
+
     out.table(&table)
 }
 
@@ -62,6 +66,7 @@ pub(super) fn tasks(out: &Out, run: &v1::JobRun) -> anyhow::Result<()> {
     if out.is_json() || run.tasks.is_empty() {
         return Ok(());
     }
+
     let mut table = Table::new(&["ACTION", "NODE", "ATTEMPT", "STATE", "EXIT", "STARTED", "TOOK", "DETAIL"]);
     for task in run.tasks.iter().cloned() {
         table.row(vec![
@@ -75,6 +80,7 @@ pub(super) fn tasks(out: &Out, run: &v1::JobRun) -> anyhow::Result<()> {
             task.message.into(),
         ]);
     }
+
     out.line("")?;
     out.table(&table)
 }
@@ -95,6 +101,7 @@ pub(super) fn backfill(out: &Out, queued: &[v1::JobRun], is_dry_run: bool) -> an
     if queued.is_empty() {
         return out.line("every due time in that period is already queued or running");
     }
+
     let verb = if is_dry_run { "would queue" } else { "queued" };
     queued
         .iter()
@@ -115,6 +122,7 @@ pub(super) fn run_json(run: &v1::JobRun) -> Value {
             "message": task.message,
         })
     };
+
     json!({
         "app": run.app,
         "job": run.job,

@@ -30,11 +30,13 @@ impl Directory {
                 if is_manifest(&path) { found.manifests.push(path) } else { found.ignored.push(path) }
             }
         }
+
         if found.manifests.is_empty() {
             return Err(Failure::usage(format!("no manifests in {}", root.display())).hint(format!(
                 "a manifest is a .toml file with app = \"NAME\", or a {MANIFEST} in a subdirectory"
             )));
         }
+
         Ok(found)
     }
 
@@ -49,6 +51,7 @@ impl Directory {
         if SKIPPED_DIRECTORIES.iter().any(|name| directory.ends_with(name)) {
             return Ok(());
         }
+
         let manifest = directory.join(MANIFEST);
         if manifest.symlink_metadata().is_ok() {
             self.manifests.push(manifest);
@@ -57,6 +60,7 @@ impl Directory {
                 self.scan_subdirectory(path, depth + 1)?;
             }
         }
+
         Ok(())
     }
 }
@@ -71,6 +75,7 @@ fn entries(directory: &Path) -> Result<Vec<PathBuf>, Failure> {
             paths.push(if directory == Path::new(".") { PathBuf::from(name) } else { directory.join(name) });
         }
     }
+
     paths.sort();
     Ok(paths)
 }
@@ -81,11 +86,13 @@ fn is_manifest(path: &Path) -> bool {
     if name.ends_with(MANIFEST) {
         return true;
     }
+
     // Fly.io's file also has an `app` key.
     if name == "fly.toml" {
         return false;
     }
     let Ok(text) = std::fs::read_to_string(path) else { return true };
+
     match toml::from_str::<toml::Table>(&text) {
         Ok(table) => table.contains_key("app") || table.contains_key("image"),
         Err(_) => true,
@@ -115,6 +122,7 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         }
+
         let found = Directory::scan(root.path()).unwrap();
         let manifests = ["broken.toml", "db.toml", "empty.nodectl.toml", "services/api/nodectl.toml"];
         assert_eq!(found.manifests, manifests.map(|name| root.path().join(name)));

@@ -76,6 +76,7 @@ pub async fn run(args: ApplyArguments, client: Client) -> anyhow::Result<ExitCod
             .filter(is_pending)
             .map(str::to_owned)
             .collect();
+
         let step = Step::plan(file, deployed_first.clone(), &args, &client, &out).await.map_err(|error| {
             error.context(format!("could not plan {}, so nothing was deployed", file.app()))
         })?;
@@ -83,6 +84,7 @@ pub async fn run(args: ApplyArguments, client: Client) -> anyhow::Result<ExitCod
         if !deployed_first.is_empty() {
             out.note(format!("{} is planned again after {}", file.app(), deployed_first.join(", ")));
         }
+
         let result = match step.action {
             Action::Keep if deployed_first.is_empty() => "unchanged",
             Action::Keep => "may-change",
@@ -91,6 +93,7 @@ pub async fn run(args: ApplyArguments, client: Client) -> anyhow::Result<ExitCod
         results.push(AppResult { app: file.app().to_owned(), file: file.path.display().to_string(), result });
         steps.push(step);
     }
+
     let mut code = ExitCode::SUCCESS;
     if !args.dry_run {
         for step in steps.iter().filter(|step| step.action == Action::Deploy && !args.yes) {
@@ -98,6 +101,7 @@ pub async fn run(args: ApplyArguments, client: Client) -> anyhow::Result<ExitCod
         }
         code = deploy_in_order(&mut steps, &mut results, args.yes, &client, &out).await;
     }
+
     show_summary(&out, &results)?;
     Ok(code)
 }
@@ -110,10 +114,12 @@ fn load(args: &ApplyArguments, tenant: &str, out: &Out) -> Result<Vec<ManifestFi
             Failure::usage(format!("{file} is a file")).hint(format!("use `nodectl deploy -f {file}`"))
         );
     }
+
     let directory = Directory::scan(&args.dir)?;
     if let Some(note) = directory.note() {
         out.note(plain(&note));
     }
+
     let environment = args.environment.as_deref();
     let read = |path: &PathBuf| ManifestFile::read(path)?.in_environment(environment);
     let (files, errors) = order::partition(directory.manifests.iter().map(read));
@@ -126,6 +132,7 @@ fn load(args: &ApplyArguments, tenant: &str, out: &Out) -> Result<Vec<ManifestFi
             args.dir.display()
         )));
     }
+
     order::by_dependencies(files, Some(tenant)).map_err(Failure::of_manifest)
 }
 
@@ -145,6 +152,7 @@ async fn deploy_in_order(
             entry.result = if step.action == Action::Keep { "unchanged" } else { "skipped" };
             continue;
         }
+
         let deploy = async {
             if has_deployed {
                 let before = step.plan.differences.clone();
@@ -155,12 +163,14 @@ async fn deploy_in_order(
             }
             step.execute(client, out).await
         };
+
         code = tokio::select! {
             // A rollout that is being followed reports the interruption itself.
             biased;
             result = deploy => result.unwrap_or_else(|error| failure::report(&error.context(entry.app.clone()))),
             _ = &mut interrupt => ExitCode::from(INTERRUPTED),
         };
+
         entry.result = match step.action {
             _ if code == ExitCode::from(INTERRUPTED) => "interrupted",
             _ if code != ExitCode::SUCCESS => "failed",
@@ -169,6 +179,7 @@ async fn deploy_in_order(
         };
         has_deployed |= step.action != Action::Keep;
     }
+
     code
 }
 

@@ -87,6 +87,7 @@ pub(crate) fn by_dependencies(
 ) -> Result<Vec<ManifestFile>, Vec<ManifestError>> {
     check_unique(&files)?;
     check_renamed(&files)?;
+
     let (mut waiting, mut ordered) = (files, Vec::new());
     while !waiting.is_empty() {
         match waiting.iter().position(|file| first_dependency(file, &waiting, tenant).is_none()) {
@@ -94,6 +95,7 @@ pub(crate) fn by_dependencies(
             None => return Err(vec![describe_cycle(&waiting, tenant)]),
         }
     }
+
     Ok(ordered)
 }
 
@@ -126,6 +128,7 @@ fn check_renamed(files: &[ManifestFile]) -> Result<(), Vec<ManifestError>> {
             }
         }
     }
+
     if errors.is_empty() { Ok(()) } else { Err(errors) }
 }
 
@@ -148,6 +151,7 @@ fn describe_cycle(waiting: &[ManifestFile], tenant: Option<&str>) -> ManifestErr
             None => path.push(file),
         }
     };
+
     let steps: Vec<String> =
         cycle.iter().map(|file| format!("{} ({})", file.app(), file.path.display())).collect();
     let (first, second) = (cycle[0], next(cycle[0]));
@@ -200,6 +204,7 @@ mod tests {
         };
         let web = "app = 'web'\ndepends_on = ['db']\n";
         assert_eq!(check(web), None);
+
         let web = format!("{web}[environment.test]\napp = 'web-test'\n");
         assert!(check(&web).unwrap().starts_with("this environment renames db to db-test"));
         assert_eq!(check(&format!("{web}depends_on = ['db-test']")), None);

@@ -46,6 +46,7 @@ impl Step {
         };
         source.build.pull = args.pull;
         source.build.reuse_unchanged = true;
+
         let mut notes = Vec::new();
         let request = deploy::request_of(&source, client, out, &mut notes).await?;
         let request = DeployRequest { force: args.force, deployed_first, ..request };
@@ -62,6 +63,7 @@ impl Step {
         {
             return Ok(());
         }
+
         Err(Failure::new(format!("not deployed: {}", plain(&self.plan.unplaced.join("; "))))
             .hint("add capacity, or use --yes to deploy anyway and wait for it")
             .into())
@@ -103,6 +105,7 @@ async fn plan(message: &DeployRequest, client: &Client) -> anyhow::Result<(PlanR
     if plan.compared_with.is_none() {
         return Ok((plan, Action::Deploy));
     }
+
     let query = StatusRequest { target: plan.app.clone(), ..StatusRequest::default() };
     let mut replies = apps.status(request(query)).await.map_err(from_status)?.into_inner();
     let reply = replies.message().await.map_err(from_status)?.unwrap_or_default();

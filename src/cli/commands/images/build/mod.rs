@@ -113,17 +113,20 @@ pub async fn run(mut args: BuildArguments, client: Client) -> anyhow::Result<()>
         Some(BuildVerb::Prune) => return prune(&out, &client).await,
         None => {}
     }
+
     args.options.dockerfile = args.options.dockerfile.or(args.file);
     let _checkout = Checkout::apply(&mut args.options, &mut args.dir)?;
     let directory = args.dir.as_deref().unwrap_or(Path::new("."));
     if !directory.is_dir() {
         return Err(Failure::usage(format!("{} is not a directory", directory.display())).into());
     }
+
     let mut project = Project::new(directory);
     if directory.join(MANIFEST).exists() {
         let file = source::confine(directory, MANIFEST)?;
         project = project.with_manifest(&file.display().to_string(), &source::read_text(&file)?)?;
     }
+
     if args.tag.is_empty() {
         let name = project
             .app()
@@ -132,10 +135,12 @@ pub async fn run(mut args: BuildArguments, client: Client) -> anyhow::Result<()>
             name.as_deref().map(default_name).ok_or_else(|| Failure::usage("name the image with -t NAME"))?,
         );
     }
+
     let task = submit(&client, &project, &args.options, &args.tag, args.limits).await?;
     if out.is_json() {
         return out.json(&task::to_json(&task));
     }
+
     out.line(format!("built {} ({}) in {}", args.tag.join(", "), task.image, task::duration(&task)))?;
     out.next(format!("nodectl deploy --image {}", args.tag[0]));
     Ok(())

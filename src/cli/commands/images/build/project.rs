@@ -76,6 +76,7 @@ impl Project {
                 (self.buildpack_method(options), Context::for_buildpack(&root, options.revision.is_some())?)
             }
         };
+
         let given = options.build_arg.iter().filter_map(|text| match text.split_once('=') {
             Some((name, value)) => Some((name.to_owned(), value.to_owned())),
             None => Some((text.clone(), std::env::var(text).ok()?)),
@@ -94,6 +95,7 @@ impl Project {
                 .or_else(|| repository::working_revision(&root))
                 .unwrap_or_default(),
         };
+
         Ok((spec, context))
     }
 
@@ -109,6 +111,7 @@ impl Project {
                 Path::new(settings.context.as_deref().unwrap_or(".")).join(file),
             )?));
         }
+
         let has_target = options.target.is_some() || settings.target.is_some();
         let wants_buildpack = settings.buildpacks.is_some()
             || settings.stack.is_some()
@@ -160,6 +163,7 @@ fn read_secret(text: &str) -> anyhow::Result<(String, bytes::Bytes)> {
             _ => return Err(usage().into()),
         }
     }
+
     let id = id.ok_or_else(usage)?;
     let name = source.unwrap_or(id);
     let value = match std::env::var_os(name) {
@@ -168,5 +172,6 @@ fn read_secret(text: &str) -> anyhow::Result<(String, bytes::Bytes)> {
         _ => std::fs::read(name).with_context(|| format!("secret {id}: could not read {name}"))?,
     };
     anyhow::ensure!(value.len() <= SECRET_BYTES_MAX, "secret {id} is larger than 500 KiB");
+
     Ok((id.to_owned(), value.into()))
 }

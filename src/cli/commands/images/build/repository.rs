@@ -25,28 +25,34 @@ impl Checkout {
         if reference.is_some_and(|reference| reference.starts_with('-')) {
             return Err(Failure::usage("--ref must be a branch, tag or commit").into());
         }
+
         let is_mercurial = url.starts_with("hg+") || Path::new(url).join(".hg").is_dir();
         let url = url.trim_start_matches("hg+");
         let url = Path::new(url).canonicalize().map_or(url.to_owned(), |path| path.display().to_string());
+
         // The directory's name is the default name of the app and the image.
         let name = url.trim_end_matches('/').trim_end_matches(".git").rsplit(['/', ':']).find_map(label_from);
         let parent = tempfile::tempdir()?;
         let root = parent.path().join(name.as_deref().unwrap_or("app"));
         std::fs::create_dir(&root)?;
+
         let revision = if is_mercurial {
             clone_mercurial(&root, &url, reference)
         } else {
             clone_git(&root, &url, reference)
         };
         options.revision.get_or_insert(revision.context("could not clone the repository")?);
+
         // Its content differs between clones, which would defeat the cache, and it may hold credentials.
         std::fs::remove_dir_all(root.join(if is_mercurial { ".hg" } else { ".git" }))?;
         options.dockerfile = options.dockerfile.take().map(|file| confine(&root, file)).transpose()?;
+
         let inside = confine(&root, directory.take().unwrap_or_default())?;
         if inside.join(MANIFEST).exists() {
             confine(&root, inside.join(MANIFEST))?;
         }
         *directory = Some(inside);
+
         Ok(Some(Self { root, _parent: parent }))
     }
 }
@@ -55,6 +61,7 @@ fn clone_git(root: &Path, url: &str, reference: Option<&str>) -> anyhow::Result<
     let git = |args: &[&str]| output("git", root, args);
     git(&["init", "--quiet"])?;
     git(&["remote", "add", "--", "origin", url])?;
+
     let wanted = reference.unwrap_or("HEAD");
     let commit = if git(&["fetch", "--depth=1", "origin", wanted]).is_ok()
         || git(&["fetch", "origin", wanted]).is_ok()
@@ -65,6 +72,7 @@ fn clone_git(root: &Path, url: &str, reference: Option<&str>) -> anyhow::Result<
         git(&["fetch", "--tags", "origin"])?;
         wanted
     };
+
     git(&["checkout", "--quiet", commit, "--"])?;
     git(&["submodule", "update", "--init", "--recursive"])?;
     git(&["rev-parse", "HEAD"])
@@ -91,11 +99,13 @@ fn output(program: &str, directory: &Path, args: &[&str]) -> anyhow::Result<Stri
     let mut command = Command::new(program);
     // Inside a Git hook, these point at the hook's own repository.
     command.env_remove("GIT_DIR").env_remove("GIT_WORK_TREE").env_remove("GIT_INDEX_FILE");
+
     let output = command
         .args(args)
         .current_dir(directory)
         .output()
         .with_context(|| format!("could not run {program}; is it installed?"))?;
     anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

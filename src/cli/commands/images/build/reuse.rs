@@ -23,12 +23,15 @@ pub(super) async fn find_or_build(
     let mut images = client.images().await?;
     let listed =
         images.list(request(v1::ListImagesRequest::default())).await.map_err(from_status)?.into_inner();
+
     let built = listed.images.iter().find(|image| image.name == name).and_then(|image| image.image.as_ref());
     if let Some(image) = built.filter(|_| !options.pull) {
         return Ok(image.digest.clone());
     }
+
     let tags = [default_name(app), name.clone()];
     let digest = submit(client, project, options, &tags, LimitArguments::default()).await?.image;
+
     // A name would keep its image from being collected. Deployed source keeps its name, so that a dry
     // run of a branch does not cause a rebuild.
     let others = listed.images.iter().filter(|image| image.name.starts_with(&prefix) && image.name != name);
@@ -38,6 +41,7 @@ pub(super) async fn find_or_build(
             say(Tone::Dim, &format!("could not remove the image name {}: {}", old.name, status.message()));
         }
     }
+
     Ok(digest)
 }
 
@@ -46,6 +50,7 @@ fn source_hash(project: &Project, options: &BuildOptions) -> anyhow::Result<Stri
     let (mut spec, context) = project.request(options, &[])?;
     spec.revision.clear();
     spec.pull = false;
+
     match &mut spec.method {
         Some(Method::Dockerfile(build)) => build.file_name.clear(),
         Some(Method::Buildpack(build)) => {
@@ -53,6 +58,7 @@ fn source_hash(project: &Project, options: &BuildOptions) -> anyhow::Result<Stri
         }
         None => {}
     }
+
     let mut hasher = blake3::Hasher::new();
     hasher.update(context.content_hash()?.as_bytes());
     hasher.update(&spec.encode_to_vec());

@@ -92,6 +92,7 @@ pub async fn run(verb: AlertVerb, client: Client) -> anyhow::Result<ExitCode> {
         AlertVerb::Test(args) => return receiver::test(args, alerts).await,
         AlertVerb::Receiver(verb) => receiver::run(verb, alerts).await?,
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -105,6 +106,7 @@ async fn list(args: ListArguments, mut alerts: Alerts) -> anyhow::Result<()> {
         let silences: Vec<Value> = list.silences.iter().map(silence_json).collect();
         return out.json(&json!({"alerts": alerts, "silences": silences, "omitted": list.omitted}));
     }
+
     match list.alerts.is_empty() {
         true => out.line("no alerts are firing")?,
         false => out.table(&alert_table(&list.alerts))?,
@@ -112,6 +114,7 @@ async fn list(args: ListArguments, mut alerts: Alerts) -> anyhow::Result<()> {
     if list.omitted > 0 {
         out.line(format!("and {} more: name an app to see its alerts", list.omitted))?;
     }
+
     for alert in list.alerts.iter().filter(|alert| has_details && alert.resolved_at_ms.is_none()) {
         out.line(format!("\n{} {}: {}", alert.rule, alert.subject, alert.fix))?;
         if !alert.runbook.is_empty() {
@@ -119,6 +122,7 @@ async fn list(args: ListArguments, mut alerts: Alerts) -> anyhow::Result<()> {
         }
         alert.details.lines().try_for_each(|line| out.line(format!("  | {}", plain(line))))?;
     }
+
     if !list.silences.is_empty() {
         out.line("")?;
         out.table(&silence_table(&list.silences))?;
@@ -127,6 +131,7 @@ async fn list(args: ListArguments, mut alerts: Alerts) -> anyhow::Result<()> {
         out.note("alerts notify nobody yet: see `nodectl alert receiver add --help`");
     }
     out.note_age(args.read.stale);
+
     Ok(())
 }
 
@@ -138,6 +143,7 @@ fn alert_table(alerts: &[v1::AlertView]) -> Table {
             ("firing", "critical") => Tone::Bad,
             _ => Tone::Warn,
         };
+
         let covers =
             if alert.covers > 0 { format!(" (covers {} more)", alert.covers) } else { String::new() };
         table.row(vec![
@@ -150,6 +156,7 @@ fn alert_table(alerts: &[v1::AlertView]) -> Table {
             format!("{}{covers}", plain(&alert.summary)).into(),
         ]);
     }
+
     table
 }
 
@@ -165,6 +172,7 @@ fn silence_table(silences: &[v1::AlertSilence]) -> Table {
         ];
         table.row(cells.map(Cell::from).into());
     }
+
     table
 }
 
@@ -178,11 +186,13 @@ async fn silence(args: SilenceArguments, mut alerts: Alerts) -> anyhow::Result<(
         reason: args.reason.unwrap_or_default(),
         ..Default::default()
     };
+
     let silence = alerts.silence(request(message)).await.map_err(from_status)?.into_inner();
     let out = Out::new(args.output);
     if out.is_json() {
         return out.json(&silence_json(&silence));
     }
+
     let v1::AlertSilence { id, matches, .. } = &silence;
     out.line(format!(
         "silence {id} holds back {} until {} ({matches} firing now)",

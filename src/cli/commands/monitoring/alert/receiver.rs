@@ -136,10 +136,12 @@ pub(super) async fn test(args: TestArguments, mut alerts: Alerts) -> anyhow::Res
             .hint("nodectl alert receiver add --help")
             .into());
     }
+
     let tests = names.iter().map(|name| {
         let (mut alerts, message) = (alerts.clone(), v1::AlertReceiverName { name: name.clone() });
         async move { alerts.test_receiver(request(message)).await.err() }
     });
+
     let mut results = Vec::new();
     for (name, status) in names.iter().zip(futures_util::future::join_all(tests).await) {
         match status {
@@ -149,6 +151,7 @@ pub(super) async fn test(args: TestArguments, mut alerts: Alerts) -> anyhow::Res
             status => results.push((name, status.map(|status| plain(status.message())))),
         }
     }
+
     if out.is_json() {
         let entries = results
             .iter()
@@ -159,6 +162,7 @@ pub(super) async fn test(args: TestArguments, mut alerts: Alerts) -> anyhow::Res
             out.line(error.clone().unwrap_or_else(|| format!("delivered to {name}")))?;
         }
     }
+
     Ok(if results.iter().all(|(_, error)| error.is_none()) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -178,11 +182,13 @@ fn to_request(args: AddArguments) -> anyhow::Result<v1::SetAlertReceiverRequest>
         url = read_secret("URL")?;
     }
     let ca_pem = args.ca.as_deref().map(read_pem).transpose()?.unwrap_or_default();
+
     // A comma separates addresses, except within a quoted display name.
     let split = |list: &String| match list.contains('"') {
         true => vec![list.clone()],
         false => list.split(',').map(|address| address.trim().to_owned()).collect(),
     };
+
     Ok(v1::SetAlertReceiverRequest {
         name: args.name,
         kind: kind.into(),
@@ -205,6 +211,7 @@ fn read_secret(description: &str) -> anyhow::Result<String> {
     } else {
         io::stdin().take(INPUT_BYTES_MAX).read_to_end(&mut bytes).context("could not read standard input")?;
     }
+
     match std::str::from_utf8(&bytes).map(|text| text.trim_end_matches(['\r', '\n'])) {
         Ok(text) if !text.is_empty() => Ok(text.to_owned()),
         _ => Err(Failure::usage(format!("the {description} on standard input is empty or not UTF-8")).into()),
@@ -223,6 +230,7 @@ fn show_list(out: &Out, receivers: &[v1::AlertReceiver]) -> anyhow::Result<()> {
     if receivers.is_empty() {
         return out.line("no receivers: add one with `nodectl alert receiver add`");
     }
+
     let mut table = Table::new(&["NAME", "KIND", "ALERTS", "INTERVAL", "TO", "ERROR"]);
     for receiver in receivers {
         let severity = if receiver.critical_only { "critical" } else { "all" };
@@ -231,6 +239,7 @@ fn show_list(out: &Out, receivers: &[v1::AlertReceiver]) -> anyhow::Result<()> {
             (_, true) => severity.to_owned(),
             (_, false) => format!("{severity} of {}", receiver.teams.join(", ")),
         };
+
         let interval = match receiver.interval_ms / 1000 {
             seconds if seconds.is_multiple_of(3600) => format!("{}h", seconds / 3600),
             seconds if seconds.is_multiple_of(60) => format!("{}m", seconds / 60),
@@ -249,6 +258,7 @@ fn show_list(out: &Out, receivers: &[v1::AlertReceiver]) -> anyhow::Result<()> {
             },
         ]);
     }
+
     out.table(&table)
 }
 

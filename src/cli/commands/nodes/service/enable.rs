@@ -31,6 +31,7 @@ pub fn start(options: &MemberOptions, shows_tokens: bool) -> anyhow::Result<()> 
     write_if_changed(Path::new(UNIT_PATH), &unit(&program, &options.data_dir, Part::Member)?)?;
     systemctl("daemon-reload")?;
     systemctl("enable --now nodectl")?;
+
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let client = Client::new(Some(format!("unix://{}/api.sock", options.data_dir.display())));
         let started = tokio::time::timeout(START_TIMEOUT, wait_until_up(&client, &options.data_dir)).await;
@@ -45,10 +46,12 @@ pub fn start(options: &MemberOptions, shows_tokens: bool) -> anyhow::Result<()> 
             None => Ok(()),
         }
     })?;
+
     println!(
         "ready: the service nodectl runs {} now and at every boot; its log: journalctl -u nodectl",
         program.display()
     );
+
     Ok(())
 }
 

@@ -49,12 +49,14 @@ pub fn install(args: ServiceInstallArguments) -> anyhow::Result<()> {
         ))
         .into());
     }
+
     let part = part(&args.data_dir, args.http)?;
     let unit = unit(&program, &args.data_dir, part)?;
     if args.print {
         return show(&out, unit);
     }
     check_machine()?;
+
     let written = write_if_changed(Path::new(UNIT_PATH), &unit)?;
     if written {
         systemctl("daemon-reload")?;
@@ -63,6 +65,7 @@ pub fn install(args: ServiceInstallArguments) -> anyhow::Result<()> {
         return out.json(&views::Unit { path: UNIT_PATH.to_owned(), written, unit });
     }
     out.line(format!("{} {UNIT_PATH}", if written { "wrote" } else { "nothing to change in" }))?;
+
     let data = args.data_dir.display();
     match part {
         Part::Member => out.note(format!("it runs {} as a cluster node, data in {data}", program.display())),
@@ -74,12 +77,14 @@ pub fn install(args: ServiceInstallArguments) -> anyhow::Result<()> {
             );
         }
     }
+
     if !program.starts_with("/usr") && !program.starts_with("/opt") {
         out.note(
             "the service depends on that path: consider copying the binary to /usr/local/bin \
          and installing from there",
         );
     }
+
     out.next("systemctl enable --now nodectl, then nodectl status");
     Ok(())
 }
@@ -109,6 +114,7 @@ fn part(data_dir: &Path, http: Option<SocketAddr>) -> Result<Part, Failure> {
     if !settings.exists() {
         return Ok(Part::Alone(http.unwrap_or(HTTP)));
     }
+
     match http {
         None => Ok(Part::Member),
         Some(_) => Err(Failure::usage(format!(
@@ -181,6 +187,7 @@ fn check_machine() -> Result<(), Failure> {
         return Err(Failure::new(format!("only root may write {UNIT_PATH}"))
             .hint("sudo nodectl service install; with --print it only shows the unit"));
     }
+
     Ok(())
 }
 
@@ -189,6 +196,7 @@ fn write_if_changed(path: &Path, text: &str) -> Result<bool, Failure> {
     if std::fs::read_to_string(path).is_ok_and(|before| before == text) {
         return Ok(false);
     }
+
     let mut temporary = PathBuf::from(path).into_os_string();
     temporary.push(".new");
     let write = || -> io::Result<()> {
@@ -199,6 +207,7 @@ fn write_if_changed(path: &Path, text: &str) -> Result<bool, Failure> {
         _ = std::fs::remove_file(&temporary);
         Failure::new(format!("could not write {}: {error}", path.display()))
     })?;
+
     Ok(true)
 }
 

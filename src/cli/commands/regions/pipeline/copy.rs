@@ -52,6 +52,7 @@ pub async fn copy(image: &Image, from: &Target, to: &Target, out: &Out) -> anyho
         source.context,
         image.digest
     );
+
     let manifest: ImageManifest = serde_json::from_slice(&bytes)?;
     let mut transfer = Transfer::default();
     for blob in manifest.layers.iter().chain([&manifest.config]) {
@@ -67,12 +68,14 @@ pub async fn copy(image: &Image, from: &Target, to: &Target, out: &Out) -> anyho
         transfer.copied_blobs += 1;
         transfer.copied_bytes = transfer.copied_bytes.saturating_add(blob.size);
     }
+
     let path = destination.path(&format!("manifests/{}", image.tag));
     let mut request = new_request(Method::PUT, &path, Body::new(Full::new(bytes)))?;
     if let Some(media_type) = media_type {
         request.headers_mut().insert(header::CONTENT_TYPE, media_type);
     }
     destination.require_success(destination.send(request).await?).await?;
+
     Ok(transfer)
 }
 
@@ -109,12 +112,14 @@ impl Repository {
         if self.call(Method::HEAD, &format!("blobs/{digest}")).await?.status() == StatusCode::OK {
             return Ok(None);
         }
+
         // A mount finds the blob in the tenant's other repositories, or else starts an upload.
         let response = self.call(Method::POST, &format!("blobs/uploads/?mount={digest}")).await?;
         let response = self.require_success(response).await?;
         if response.status() == StatusCode::CREATED {
             return Ok(None);
         }
+
         let location = response.headers().get(header::LOCATION).and_then(|value| value.to_str().ok());
         let missing = || Failure::new(format!("context {} did not start an upload", self.context));
         Ok(Some(location.filter(|path| path.starts_with('/')).ok_or_else(missing)?.to_owned()))
@@ -144,6 +149,7 @@ impl Repository {
             .hint("it must be a cluster created with `nodectl init`, of version 0.2 or later")
             .into());
         }
+
         Ok(response)
     }
 

@@ -34,6 +34,7 @@ impl Source {
         if let Some(name) = &pipeline.image {
             return Ok(Source::Named(name.clone()));
         }
+
         let first = pipeline.first();
         let project = Project::new(&pipeline.dir).with_manifest(MANIFEST, &first.flat_manifest())?;
         if project.needs_build() || pipeline.build.selects_method() {
@@ -50,6 +51,7 @@ impl Source {
             let hash = fingerprint::of_archive(&[], |writer| files.write_tar(writer))?;
             return Ok(Source::Site { dir, tag: format!("{IMAGE_PREFIX}{hash}") });
         }
+
         let name = first.manifest.image.clone().ok_or_else(|| {
             Failure::usage("the manifest names no image, and its directory has nothing to build")
                 .hint("add image = \"NAME\" or [build] to the manifest, or use --image")
@@ -88,10 +90,12 @@ impl Source {
                 self.image(build::for_deploy(client, project, &pipeline.build, first.app()).await?)
             }
         };
+
         notes.iter().for_each(|note| out.note(note));
         if first.find_image(&first.image_name(&image.tag)).await?.as_ref() != Some(&image.digest) {
             first.tag(&image.digest, &image.tag).await?;
         }
+
         Ok(image)
     }
 

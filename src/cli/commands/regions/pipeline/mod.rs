@@ -115,6 +115,7 @@ impl Pipeline {
             (Some(file), None) => file.clone(),
             (None, _) => dir.unwrap_or_default().join(MANIFEST),
         };
+
         let file_name = file.display().to_string();
         let text = std::fs::read_to_string(&file)
             .map_err(|error| Failure::new(format!("could not read {file_name}: {error}")))?;

@@ -41,6 +41,7 @@ pub async fn run(pipeline: &Pipeline, args: &RunArguments) -> anyhow::Result<Exi
     let image = image.map_err(|error| in_step(first, &error, "the same command"))?;
     let run = Run { pipeline, args, out, image };
     run.report(&Line::Image { digest: &run.image.digest }, format!("image {}", run.image.digest))?;
+
     for (position, step) in pipeline.steps.iter().enumerate() {
         let result = match step {
             Step::Deploy(target) => {
@@ -55,10 +56,12 @@ pub async fn run(pipeline: &Pipeline, args: &RunArguments) -> anyhow::Result<Exi
             return Err(error);
         }
     }
+
     if !run.out.is_json() {
         let done = run.out.paint.paint(Tone::Good, "pipeline done");
         run.out.line(format!("{done}: every step runs {}", short_digest(&run.image.digest)))?;
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -97,6 +100,7 @@ impl Run<'_> {
             "started",
             &format!("app {} in context {}", target.app(), target.destination.context),
         )?;
+
         let prepare = async {
             self.provide_image(target).await?;
             target.plan(&self.image.digest).await
@@ -127,12 +131,14 @@ impl Run<'_> {
                 target.while_reachable(timeout, self.roll_out(target)).await?
             }
         };
+
         // With JSON output, the rollout's own result line has the reason.
         anyhow::ensure!(code == ExitCode::SUCCESS, "the rollout did not succeed");
         let pruned = target.prune_tags(IMAGE_PREFIX, &self.image.tag, OLD_TAGS_KEPT);
         if let Err(error) = target.while_reachable(timeout, pruned).await {
             out.note(format!("warning: could not remove the tags of old pipeline runs: {error:#}"));
         }
+
         self.report_step(name, "deployed", "")
     }
 
@@ -144,6 +150,7 @@ impl Run<'_> {
         if target.find_image(digest).await?.is_some() {
             return target.tag(digest, tag).await;
         }
+
         let first = self.pipeline.first();
         let copying = copy(&self.image, first, target, &self.out);
         let transfer = first.while_reachable(self.args.cluster_timeout, copying).await?;
@@ -159,6 +166,7 @@ impl Run<'_> {
                 .hint(format!("for the reason: nodectl plan --image {}", target.image_name(tag)))
                 .into());
         }
+
         Ok(())
     }
 
@@ -181,6 +189,7 @@ impl Run<'_> {
                 .hint(format!("to continue, add --approve {name} to {}", command_to_resume(self.args)));
             return Err(Failure { code: NEEDS_APPROVAL, ..failure }.into());
         }
+
         holder.while_reachable(timeout, approval.record()).await?;
         self.report_step(name, "approved", "approved")
     }

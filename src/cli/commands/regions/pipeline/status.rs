@@ -41,6 +41,7 @@ pub async fn run(pipeline: &Pipeline, args: &StatusArguments) -> anyhow::Result<
         steps.iter_mut().for_each(|step| step.progress = "unknown");
         steps[0].error.get_or_insert_with(|| format!("{error:#}"));
     }
+
     if out.is_json() {
         out.json(&serde_json::json!({ "digest": image.map(|image| &image.digest), "steps": steps }))?;
     } else {
@@ -49,6 +50,7 @@ pub async fn run(pipeline: &Pipeline, args: &StatusArguments) -> anyhow::Result<
             out.note("the first cluster does not have the image of these files yet");
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 
@@ -79,16 +81,20 @@ async fn inspect_deploy(
     view.app = Some(target.app().to_owned());
     view.state = Some("unavailable".to_owned());
     view.tenant = target.client.tenant()?;
+
     let Some(status) = target.status().await? else {
         view.state = Some("not deployed".to_owned());
         return Ok("pending");
     };
+
     view.state = Some(states::app_state(&status).0);
     view.release = status.release.as_ref().map(|release| release.number);
     view.digest = status.release.map(|release| release.image_digest);
+
     let Some(image) = image.filter(|image| view.digest.as_ref() == Some(&image.digest)) else {
         return Ok("pending");
     };
+
     Ok(match target.plan(&image.digest).await?.1 {
         Progress::Current => "current",
         Progress::Deploying(_) => "deploying",
@@ -108,6 +114,7 @@ fn show(out: &Out, steps: &[StepView]) -> anyhow::Result<()> {
         "IMAGE",
         "STATE",
     ]);
+
     let cell = |text: &Option<String>| Cell::from(text.as_deref().unwrap_or_default());
     for step in steps {
         let tone = match step.progress {
@@ -127,11 +134,13 @@ fn show(out: &Out, steps: &[StepView]) -> anyhow::Result<()> {
             cell(&step.state),
         ]);
     }
+
     out.table(&table)?;
     for step in steps {
         if let Some(error) = &step.error {
             say(Tone::Warn, &plain(&format!("warning: step {}: {error}", step.step)));
         }
     }
+
     Ok(())
 }

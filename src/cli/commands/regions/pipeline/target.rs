@@ -135,6 +135,7 @@ impl Target {
     pub async fn prune_tags(&self, prefix: &str, current: &str, kept: usize) -> anyhow::Result<()> {
         let mut images = self.client.images().await?;
         let listed = images.list(request(v1::ListImagesRequest::default())).await.map_err(from_status)?;
+
         let (prefix, current) = (self.image_name(prefix), self.image_name(current));
         let names = listed.into_inner().images.into_iter();
         let names = names.map(|tag| (tag.name, tag.image.map(|image| image.loaded_at_ms))).collect();
@@ -142,6 +143,7 @@ impl Target {
             let message = v1::ImageRequest { image, ..v1::ImageRequest::default() };
             images.remove(request(message)).await.map_err(from_status)?;
         }
+
         Ok(())
     }
 }

@@ -27,6 +27,7 @@ fn run(filters: &Filters, arch: u32, number: u32, args: [u64; 6]) -> u32 {
             if offset.is_multiple_of(8) { argument as u32 } else { (argument >> 32) as u32 }
         }
     };
+
     let (mut at, mut accumulator) = (0_usize, 0_u32);
     loop {
         let (code, yes, no, k) = program[at];
@@ -99,6 +100,7 @@ fn errno_values_are_applied_and_invalid_ones_rejected() {
     let compiled = filters(text);
     assert_eq!(native(&compiled, "getcwd", [0; 6]), ERRNO | 13);
     assert_eq!(native(&compiled, "getpid", [0; 6]), ERRNO | 38);
+
     let stray = r#"{"defaultAction":"SCMP_ACT_ERRNO","syscalls":[
         {"names":["getcwd"],"action":"SCMP_ACT_KILL","errnoRet":1}]}"#;
     assert_eq!(compile(&profile(stray)), Err(Error::StrayErrno("SCMP_ACT_KILL".into())));
@@ -111,6 +113,7 @@ fn arguments_are_compared_as_64_bit_values() {
     const EDGE: u64 = 0x1_0000_0005;
     let values = [0, 4, 5, 6, EDGE - 1, EDGE, EDGE + 1, 0x2_0000_0000, 0x2_0000_0005, 0xffff_ffff, u64::MAX];
     type Holds = fn(u64) -> bool;
+
     let table: [(&str, Holds); 6] = [
         ("SCMP_CMP_EQ", |v| v == EDGE),
         ("SCMP_CMP_NE", |v| v != EDGE),
@@ -171,6 +174,7 @@ fn unconditional_deny_overrides_earlier_conditional_rules() {
         ));
         [2, 3].map(|family| native(&compiled, "socket", [family, 1, 0, 0, 0, 0]))
     };
+
     let stopped = r#""action":"SCMP_ACT_ERRNO","errnoRet":5"#;
     assert_eq!(of("SCMP_ACT_LOG", stopped), [ERRNO | 5; 2]);
     assert_eq!(of("SCMP_ACT_ERRNO", stopped), [ERRNO | 5; 2]);
@@ -200,9 +204,11 @@ fn syscall_numbers_are_per_architecture_and_unlisted_ones_are_killed() {
             "syscalls":[{{"names":["getpid","execve"],"action":"SCMP_ACT_ALLOW"}}]}}"#
         ))
     };
+
     let all = json(r#""SCMP_ARCH_X86_64","SCMP_ARCH_X86","SCMP_ARCH_X32""#);
     let one = json(r#""SCMP_ARCH_X86_64","SCMP_ARCH_AARCH64""#);
     const KILL: u32 = 0x8000_0000;
+
     let none = [0; 6];
     for (name, arch, number, in_all, in_one) in [
         ("getpid of x86_64", AUDIT_X86_64, 39, ALLOW, ALLOW),
@@ -227,6 +233,7 @@ fn denied_syscalls_are_also_denied_through_multiplexers() {
             r#"{{"defaultAction":"{default}","architectures":["SCMP_ARCH_X86"],"syscalls":[{syscalls}]}}"#
         ))
     };
+
     let made = |filters: &Filters, by: &str, what: u64| {
         let number = AuditArch::X86.numbers()[by];
         run(filters, AUDIT_I386, number, [what, 0, 0, 0, 0, 0])
@@ -234,13 +241,16 @@ fn denied_syscalls_are_also_denied_through_multiplexers() {
     let stops =
         of(r#"{"names":["socket","shmget","sendmmsg","send"],"action":"SCMP_ACT_ERRNO"}"#, "SCMP_ACT_ALLOW");
     assert_eq!(run(&stops, AUDIT_I386, 359, [0; 6]), denied, "directly");
+
     for (what, expected) in [(1, denied), (2, ALLOW), (9, denied), (11, ALLOW), (20, denied)] {
         assert_eq!(made(&stops, "socketcall", what), expected, "socketcall {what}");
     }
+
     // The version in the upper half is ignored.
     for (what, expected) in [(23, denied), (1 << 16 | 23, denied), (24, ALLOW), (1, ALLOW)] {
         assert_eq!(made(&stops, "ipc", what), expected, "ipc {what:#x}");
     }
+
     // As in podman's profile: socketcall hides the arguments, so the call is denied entirely.
     let some = of(
         r#"{"names":["socketcall","bind"],"action":"SCMP_ACT_ALLOW"},
@@ -266,6 +276,7 @@ fn unsupported_profiles_are_rejected_with_specific_errors() {
     assert_eq!(notify("SCMP_ACT_NOTIFY", "/x", "mount"), Err(Error::NotifyAll));
     assert_eq!(notify("SCMP_ACT_ALLOW", "/x", "write"), Err(Error::NotifyWrite));
     assert!(notify("SCMP_ACT_ALLOW", "/x", "mount").is_ok_and(|filters| filters.notifies));
+
     let unknown = |default: &str, action: &str| {
         compile(&profile(&format!(
             r#"{{"defaultAction":"{default}","syscalls":[{{"names":["mount","from_tomorrow"],"action":"{action}"}}]}}"#
@@ -274,9 +285,11 @@ fn unsupported_profiles_are_rejected_with_specific_errors() {
     let refused = Err(Error::UnknownCall("from_tomorrow".into()));
     assert_eq!(unknown("SCMP_ACT_ALLOW", "SCMP_ACT_ERRNO"), refused);
     assert_eq!(unknown("SCMP_ACT_LOG", "SCMP_ACT_KILL"), refused);
+
     // It is refused by the default action anyway.
     assert!(unknown("SCMP_ACT_ERRNO", "SCMP_ACT_ALLOW").is_ok());
     assert!(unknown("SCMP_ACT_ALLOW", "SCMP_ACT_LOG").is_ok());
+
     let seventh = r#"{"defaultAction":"SCMP_ACT_ERRNO","syscalls":[{"names":["mount"],"action":"SCMP_ACT_ALLOW",
         "args":[{"index":6,"value":0,"op":"SCMP_CMP_EQ"}]}]}"#;
     assert_eq!(compile(&profile(seventh)), Err(Error::Argument("mount".into(), 6)));
@@ -307,6 +320,7 @@ fn child(filters: &Filters, call: impl Fn() -> libc::c_long) -> i32 {
         // SAFETY: ends the child without running anything of the parent's.
         unsafe { libc::_exit(if result < 0 { errno } else { 0 }) };
     }
+
     let mut status = 0;
     // SAFETY: waits for the child just made, into a local.
     unsafe { libc::waitpid(pid, &raw mut status, 0) };
