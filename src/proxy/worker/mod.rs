@@ -1,17 +1,20 @@
 //! One worker: a thread with its own runtime, listeners, connections, table and pools. It shares nothing with
 //! other workers; the control thread sends it updates.
 
+mod connections;
+
 use super::control::{convert, wire};
 use super::edge::Edge;
 use super::edge::accept::{AcceptLoops, dispatch};
 use super::edge::listeners::{ListenerSet, Protocol};
 use super::hop::{self, Hops, Tls};
-use super::http::guard::{Phase, Watched};
 use super::stats::{InstanceStats, ServiceCounters, Stats};
 use super::table::{Service, ServiceState, Table};
 use super::upstream::backend::{Backend, Key, Way};
 use super::upstream::pending::{PendingQueue, Queue};
 use super::{AccessEntry, AccessQuery, Limits, inside, tick};
+use connections::Connection;
+pub use connections::ConnectionRegistration;
 use http::HeaderValue;
 use nodectl_model::ids::{InstanceId, NodeId, ProcessKey};
 use nodectl_model::routes::policy::Callers;
@@ -24,13 +27,11 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
-use tokio::task::{AbortHandle, LocalSet};
+use tokio::task::LocalSet;
 
 /// Number of closed gates remembered, in case a late table still lists their instances. Ids are never reused
 /// within an incarnation, so older instances have left every table.
 const REMEMBERED_GATES: usize = 4096;
-/// The idle and head timeout at the connection limit, so that idle or slow clients cannot lock others out.
-const IDLE_WHEN_FULL: Duration = Duration::from_secs(2);
 /// A message from the control thread.
 pub enum ToWorker {
     Table {
@@ -132,14 +133,6 @@ pub struct Worker {
     pub pending_queue: Arc<PendingQueue>,
     /// The number of this worker's requests in the pending queue.
     pub waiting: Rc<Cell<usize>>,
-}
-
-#[derive(Debug)]
-struct Connection {
-    watched: Arc<Watched>,
-    /// Asks the connection to close after its current requests.
-    finish: Rc<Notify>,
-    task: AbortHandle,
 }
 
 /// A worker's own sockets.
@@ -502,132 +495,6 @@ impl Worker {
             denied: self.denied.get(),
             suspected: self.hops.suspects(),
         }
-    }
-
-    /// Whether connections are near the limit, and most of the limit is taken by requests waiting for this
-    /// service.
-    pub fn is_crowded_by(&self, counters: &ServiceCounters) -> bool {
-        let most = self.limits.max_connections;
-        self.connections.borrow().len() >= most - most / LAST_PART
-            && counters.unanswered.get() > most as u64 / 2
-    }
-
-    /// Whether to reject a request because its service is crowding the worker and has stopped responding,
-    /// which would starve other services. A service that still responds is merely busy.
-    pub async fn turns_away(&self, counters: &ServiceCounters) -> bool {
-        let before = counters.answers.get();
-        while self.is_crowded_by(counters) && counters.answers.get() == before {
-            if tick::now_ms().saturating_sub(counters.silent_since_ms.get()) > SILENT_MS {
-                return true;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        false
-    }
-
-    pub fn is_full(&self) -> bool {
-        self.connections.borrow().len() >= self.limits.max_connections
-    }
-
-    /// Spawns and registers the task for an accepted connection.
-    pub fn spawn_connection<F: Future<Output = ()> + 'static>(
-        self: &Rc<Self>,
-        serve: impl FnOnce(ConnectionRegistration, Arc<Watched>, Rc<Notify>) -> F,
-    ) {
-        let number = self.next_connection.get();
-        self.next_connection.set(number + 1);
-        let (watched, finish) = (Watched::new(), Rc::new(Notify::new()));
-        let registration = ConnectionRegistration { worker: Rc::clone(self), number };
-        let serving = serve(registration, Arc::clone(&watched), Rc::clone(&finish));
-        let task = tokio::task::spawn_local(serving).abort_handle();
-        self.connections.borrow_mut().insert(number, Connection { watched, finish, task });
-    }
-
-    /// Closes connections that are too slow or have been idle too long.
-    fn sweep(&self) {
-        let over = |ms: u64, limit: Duration| u128::from(ms) > limit.as_millis();
-        let most = if self.is_full() { IDLE_WHEN_FULL } else { Duration::MAX };
-        let idle_timeout = self.limits.idle_timeout.min(most);
-        let head_timeout = self.limits.head_timeout.min(most);
-        for connection in self.connections.borrow().values() {
-            let watched = &connection.watched;
-            let in_phase = watched.in_phase_ms();
-            let stalled = over(watched.write_waits_ms(), self.limits.stall_timeout)
-                || match watched.phase() {
-                    // A partial next request does not time out while the current one is being served.
-                    Phase::Head => !watched.is_active() && over(in_phase, head_timeout),
-                    Phase::Body => over(in_phase, self.limits.stall_timeout),
-                    Phase::Between | Phase::Raw => false,
-                };
-            if stalled {
-                connection.task.abort();
-            } else if watched.phase() == Phase::Between
-                && !watched.is_active()
-                && over(in_phase, idle_timeout)
-            {
-                connection.finish.notify_one();
-            }
-        }
-
-        self.backends.borrow().values().for_each(|backend| backend.sweep());
-        self.hops.sweep();
-        self.poll_queues();
-    }
-
-    pub async fn drain_begins(&self) {
-        let begins = self.drain_begins.notified();
-        if !self.draining.get() {
-            begins.await;
-        }
-    }
-
-    /// Waits until any connection ends.
-    pub async fn next_end(&self) {
-        self.ended.notified().await;
-    }
-
-    /// Signals that a client or peer connection ended, which frees a slot or advances the drain.
-    pub fn one_ended(&self) {
-        self.ended.notify_waiters();
-    }
-
-    pub fn is_draining(&self) -> bool {
-        self.draining.get()
-    }
-
-    /// Asks all connections to finish, and waits until they have.
-    async fn drain(&self) {
-        self.draining.set(true);
-        self.drain_begins.notify_waiters();
-
-        // Clients retry when an idle connection closes, but not when a new one does.
-        while self.connections.borrow().values().any(|connection| connection.watched.is_opening()) {
-            tokio::time::sleep(tick::EVERY).await;
-        }
-
-        loop {
-            let ended = self.ended.notified();
-            self.connections.borrow().values().for_each(|connection| connection.finish.notify_one());
-            self.hops.finish();
-            if self.connections.borrow().is_empty() && self.hops.is_empty() {
-                return;
-            }
-            ended.await;
-        }
-    }
-}
-
-/// Registers a connection with its worker until the connection, or its tunnel, ends.
-#[derive(Debug)]
-pub struct ConnectionRegistration {
-    pub worker: Rc<Worker>,
-    number: u64,
-}
-
-impl Drop for ConnectionRegistration {
-    fn drop(&mut self) {
-        self.worker.connections.borrow_mut().remove(&self.number);
-        self.worker.one_ended();
     }
 }
 

@@ -1,0 +1,80 @@
+//! A container's environment variables and secret files.
+
+use super::Given;
+use nodectl_model::app::ProcessSpec;
+use nodectl_model::app::secret::{SECRETS_DIR, SecretRef, SecretValue};
+use nodectl_model::project::Assignment;
+use std::collections::BTreeMap;
+
+/// The app's variables, overridden by the process's, then by the platform's.
+pub(super) fn environment(
+    assignment: &Assignment,
+    process: &ProcessSpec,
+    given: &Given,
+) -> Result<Vec<(String, String)>, String> {
+    let instance = &assignment.instance;
+    let spec = &assignment.release.spec;
+    let mut env = BTreeMap::new();
+    for (plain, secrets) in [(&spec.env, &spec.secrets), (&process.env, &process.secrets)] {
+        env.extend(plain.clone());
+        for (variable, secret) in secrets.iter().filter(|(name, _)| !is_hidden(process, secrets, name)) {
+            let text = value(given, secret)?.as_variable();
+            let text = text.ok_or_else(|| {
+                format!("secret {} is not text and cannot be used as variable {variable}", secret.name)
+            })?;
+            env.insert(variable.clone(), text.to_owned());
+        }
+    }
+
+    if let Some(port) = process.port {
+        env.insert("PORT".into(), port.to_string());
+    }
+    env.insert("NODECTL_APP".into(), instance.app.to_string());
+    if !instance.app.tenant.is_default() {
+        env.insert("NODECTL_TENANT".into(), instance.app.tenant.to_string());
+    }
+
+    env.insert("NODECTL_PROCESS".into(), instance.process.to_string());
+    env.insert("NODECTL_INSTANCE".into(), instance.name());
+    env.insert("NODECTL_RELEASE".into(), format!("v{}", instance.release));
+    Ok(env.into_iter().collect())
+}
+
+/// Whether the process defines the variable itself, which shadows the app's secret.
+fn is_hidden(process: &ProcessSpec, secrets: &BTreeMap<String, SecretRef>, name: &String) -> bool {
+    !std::ptr::eq(secrets, &process.secrets)
+        && (process.env.contains_key(name) || process.secrets.contains_key(name))
+}
+
+fn value<'a>(given: &'a Given, secret: &SecretRef) -> Result<&'a SecretValue, String> {
+    let value = given.get(&(secret.name.clone(), secret.version));
+    value.ok_or_else(|| {
+        format!("secret {} (version {}) is not available on this node", secret.name, secret.version)
+    })
+}
+
+/// The mount for the process's secret files, if it has any.
+pub(super) fn secret_files(
+    process: &ProcessSpec,
+    given: &Given,
+) -> Result<Option<nodectl_runtime::Mount>, String> {
+    if process.secret_files.is_empty() {
+        return Ok(None);
+    }
+
+    let files = process.secret_files.iter().map(|file| {
+        let content = value(given, &file.secret)?.expose().to_vec();
+        Ok(nodectl_runtime::MountedFile {
+            name: file.file.clone(),
+            content: content.into(),
+            mode: file.mode,
+            user: file.user.clone(),
+        })
+    });
+
+    Ok(Some(nodectl_runtime::Mount {
+        path: SECRETS_DIR.to_owned(),
+        read_only: true,
+        source: nodectl_runtime::MountSource::Files { files: files.collect::<Result<_, String>>()? },
+    }))
+}

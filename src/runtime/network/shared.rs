@@ -1,0 +1,204 @@
+//! The blocking operations behind [`super::Network`], which change the kernel's links and rules.
+
+use super::host::Host;
+use super::inside::Namespace;
+use super::records::{Records, is_key};
+use super::{Attachment, Config, Entry, Error, Firewall, Inside, Phase, Shared, State};
+use super::{Warning, subnet};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+impl Shared {
+    pub(super) fn open(config: &Config) -> Result<Shared, Error> {
+        let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+        if !(1..=6).contains(&config.tag.len()) || !config.tag.bytes().all(is_plain) {
+            return Err(Error::BadTag { tag: config.tag.clone() });
+        }
+
+        let records = Records::open(&config.run_dir, &config.state_dir)?;
+        let entries: BTreeMap<_, _> = records
+            .attachments()?
+            .into_iter()
+            .map(|(key, slot)| (key, Entry { slot, phase: Phase::Attached }))
+            .collect();
+
+        let recorded = entries.values().map(|entry| entry.slot).collect();
+        let host = Host::open(config, &records, recorded)?;
+        let state = State { entries, next_slot: records.next_slot() };
+        let shared =
+            Shared { host, records, state: Mutex::new(state), firewall: Mutex::new(Firewall::Standing) };
+        shared.adopt_unknown_links()?;
+
+        Ok(shared)
+    }
+
+    /// Adopts unrecorded veths (`run_dir` was emptied), which may belong to running containers. They keep
+    /// their slots, under keys that no caller can use, until a sweep removes them.
+    fn adopt_unknown_links(&self) -> Result<(), Error> {
+        let known = self.slots();
+        let unknown_slots = self.host.connected_slots()?.into_iter().filter(|slot| !known.contains(slot));
+        let entries = unknown_slots.map(|slot| (format!("?{slot}"), Entry { slot, phase: Phase::Attached }));
+        self.state().entries.extend(entries.collect::<Vec<_>>());
+        Ok(())
+    }
+
+    pub(super) fn attach(&self, key: &str, pid: i32) -> Result<Attachment, Error> {
+        if !is_key(key) {
+            return Err(Error::BadKey { key: key.to_owned() });
+        }
+        let namespace = Namespace::of_process(pid).map_err(|source| Error::Namespace { pid, source })?;
+        if namespace.is_our_own().map_err(|source| Error::Namespace { pid, source })? {
+            return Err(Error::HostNamespace { pid });
+        }
+        self.attach_namespace(key, namespace)
+    }
+
+    pub(super) fn attach_namespace(&self, key: &str, namespace: Namespace) -> Result<Attachment, Error> {
+        if !is_key(key) {
+            return Err(Error::BadKey { key: key.to_owned() });
+        }
+        self.detach(key)?;
+
+        let slot = self.reserve(key)?;
+        let result = self.connect(slot, &namespace);
+        match &result {
+            Ok(_) => self.mark(key, Phase::Attached),
+            // Report the original error, not a cleanup error.
+            Err(_) => _ = self.release(key, slot),
+        }
+
+        result
+    }
+
+    /// Reserves and records a slot before any kernel state is created for it.
+    fn reserve(&self, key: &str) -> Result<u32, Error> {
+        let mut state = self.state();
+        if state.entries.contains_key(key) {
+            return Err(Error::Busy { key: key.to_owned() });
+        }
+
+        let taken: BTreeSet<u32> = state.entries.values().map(|entry| entry.slot).collect();
+        let slot = subnet::next_free(self.host.subnet, state.next_slot, |slot| taken.contains(&slot))
+            .ok_or_else(|| Error::NoFreeAddress { subnet: self.host.subnet.to_string() })?;
+        self.records.put_attachment(key, slot, slot + 1)?;
+        state.next_slot = slot + 1;
+        state.entries.insert(key.to_owned(), Entry { slot, phase: Phase::Busy });
+
+        Ok(slot)
+    }
+
+    pub(super) fn connect(&self, slot: u32, namespace: &Namespace) -> Result<Attachment, Error> {
+        {
+            let _firewall = self.firewall();
+            if self.host.admit(slot).is_err() {
+                // Someone flushed our table (`nft flush ruleset`): put it back as a whole.
+                self.host.put_tables(self.slots())?;
+            }
+        }
+        self.host.connect(slot, namespace)?;
+        Ok(self.host.attachment(slot))
+    }
+
+    fn mark(&self, key: &str, phase: Phase) {
+        if let Some(entry) = self.state().entries.get_mut(key) {
+            entry.phase = phase;
+        }
+    }
+
+    pub(super) fn detach(&self, key: &str) -> Result<(), Error> {
+        let slot = {
+            let mut state = self.state();
+            match state.entries.get_mut(key) {
+                None => return Ok(()),
+                Some(entry) if entry.phase == Phase::Busy => return Err(Error::Busy { key: key.to_owned() }),
+                Some(entry) => {
+                    entry.phase = Phase::Busy;
+                    entry.slot
+                }
+            }
+        };
+
+        self.release(key, slot)
+    }
+
+    fn release(&self, key: &str, slot: u32) -> Result<(), Error> {
+        self.take_away(key, slot).inspect_err(|_| self.mark(key, Phase::Failed))
+    }
+
+    /// Undoes `connect` and `reserve`, in the opposite order.
+    fn take_away(&self, key: &str, slot: u32) -> Result<(), Error> {
+        self.host.disconnect(slot)?;
+        {
+            let _firewall = self.firewall();
+            self.host.dismiss(slot)?;
+        }
+        self.records.remove_attachment(key)?;
+        self.state().entries.remove(key);
+        Ok(())
+    }
+
+    pub(super) fn sweep(&self, keep: &BTreeSet<String>) -> Result<(), Error> {
+        let attached: Vec<String> = self.state().entries.keys().cloned().collect();
+        for key in attached.iter().filter(|key| !keep.contains(*key)) {
+            match self.detach(key) {
+                // Another call is working on this key, so it is not a leftover.
+                Err(Error::Busy { .. }) => {}
+                other => other?,
+            }
+        }
+
+        self.host.repair_surroundings();
+        let _firewall = self.firewall();
+        self.host.put_tables(self.slots())
+    }
+
+    pub(super) fn set_inside(&self, inside: Option<Inside>) -> Result<(), Error> {
+        let firewall = self.firewall();
+        if !self.host.set_inside(inside) || *firewall == Firewall::TakenAway {
+            return Ok(());
+        }
+        self.host.put_tables(self.slots())
+    }
+
+    pub(super) fn write_set(&self, write: impl FnOnce(&Host) -> Result<(), Error>) -> Result<(), Error> {
+        let firewall = self.firewall();
+        if *firewall == Firewall::TakenAway {
+            return Ok(());
+        }
+        if write(&self.host).is_err() {
+            // Someone flushed our table: put it back as a whole.
+            self.host.put_tables(self.slots())?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn repair(&self) -> Result<Vec<Warning>, Error> {
+        let firewall = self.firewall();
+        if *firewall == Firewall::TakenAway {
+            return Ok(Vec::new());
+        }
+        self.host.repair_tables(self.slots())?;
+        // Also inserts this node's rules into other programs' chains.
+        self.host.diagnose()
+    }
+
+    pub(super) fn close(&self) -> Result<(), Error> {
+        *self.firewall() = Firewall::TakenAway;
+        self.host.close(&self.records)?;
+        self.state().entries.clear();
+        self.records.clear()
+    }
+
+    pub(super) fn slots(&self) -> Vec<u32> {
+        self.state().entries.values().map(|entry| entry.slot).collect()
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        // Each state change is a single assignment, so a panic cannot leave it inconsistent.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn firewall(&self) -> MutexGuard<'_, Firewall> {
+        self.firewall.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
