@@ -24,7 +24,7 @@ fix:
 
 # A node on this machine with the example site.
 dev:
-    cargo run --release -- dev examples/site
+    cargo run -- dev examples/site
 
 # A tarball and a .deb of the static binary, in target/packages.
 package:

@@ -97,7 +97,7 @@ fn sources(dir: &Path, found: &mut Vec<PathBuf>) {
     found.sort();
 }
 
-/// `src/scheduler/explain/tell.rs` is `["scheduler", "explain", "tell"]`.
+/// `src/scheduler/plan/mod.rs` is `["scheduler", "plan"]`.
 fn module_of(path: &Path) -> Vec<String> {
     let inside = path.strip_prefix(root().join("src")).expect("below src").with_extension("");
     let mut module_path: Vec<String> =
