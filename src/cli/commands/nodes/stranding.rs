@@ -4,7 +4,7 @@
 use crate::client::{Client, request};
 use crate::commands::apps::volume_trash::volumes_phrase;
 use crate::confirm;
-use crate::failure::{Failure, from_status};
+use crate::failure::{Failure, from_status, may_be_unsupported};
 use crate::views;
 use nodectl_model::ids::NodeName;
 use nodectl_pki::Token;
@@ -27,7 +27,7 @@ impl NodeVolumes {
         let message = v1::NodeVolumesRequest { node: node.to_owned() };
         let views = match client.volume_lifecycle().await?.list_on_node(request(message)).await {
             Ok(reply) => reply.into_inner().volumes,
-            Err(status) if status.code() == Code::Unimplemented => from_older_server(node, client).await?,
+            Err(status) if may_be_unsupported(&status) => from_older_server(node, client).await?,
             Err(status) => return Err(from_status(status)),
         };
         Ok(Self { node: node.to_owned(), views })
@@ -97,7 +97,7 @@ async fn from_older_server(node: &str, client: &Client) -> anyhow::Result<Vec<v1
     let mut service = v1::tenants_client::TenantsClient::new(client.channel().await?);
     let tenants = match service.list(request(v1::ListTenantsRequest::default())).await {
         Ok(reply) => reply.into_inner().tenants.into_iter().map(|tenant| tenant.name).collect(),
-        Err(status) if status.code() == Code::Unimplemented => vec![String::new()],
+        Err(status) if may_be_unsupported(&status) => vec![String::new()],
         Err(status) => return Err(from_status(status)),
     };
 
