@@ -9,7 +9,7 @@ use nodectl_model::app::placement::Extent;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::app::{App, AppSpec, ProcessSpec};
 use nodectl_model::cluster::node::Node;
-use nodectl_model::ids::ProcessName;
+use nodectl_model::ids::{NodeId, ProcessName};
 use nodectl_model::resources::Resources;
 use std::collections::BTreeMap;
 
@@ -41,6 +41,16 @@ pub fn obstacle(state: &ClusterState, key: &VolumeKey, node: &Node) -> Option<St
     filter::check(&requirements, &offer).err()?;
     let causes = refusal::refusal(&requirements, std::iter::once(offer)).causes().join("; ");
     Some(format!("{}/{}.{} could not start on {}: {causes}", key.app, owner.name, key.slot, node.name))
+}
+
+/// The number of instances that a drain leaves on the node until its deadline, if any of them has volumes:
+/// those with volumes, and those that run everywhere, which wait for all others to leave.
+pub fn unmovable_instances(state: &ClusterState, node: NodeId) -> usize {
+    let ctx = Context::new(state, state.now);
+    state
+        .instances_on(node)
+        .filter(|i| state.volume_names(i).next().is_some() || ctx.is_everywhere(i))
+        .count()
 }
 
 /// The process that mounts a volume in the release that its app runs, or would run if started.
@@ -93,5 +103,34 @@ impl<'a> Owner<'a> {
             }
         }
         node.capacity.saturating_sub(used)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::World;
+    use nodectl_model::app::volume::{Mount, Source};
+
+    #[test]
+    fn instances_with_volumes_and_per_node_instances_are_unmovable() {
+        let mut world = World::new();
+        let capacity = Resources { cpu_milli: 64_000, memory_bytes: 64 << 30, disk_bytes: 64 << 30 };
+        let node = world.add_node("node-1", "a", capacity);
+
+        let web = ProcessSpec { count: 1, ..ProcessSpec::default() };
+        let (mut db, mut logs) = (web.clone(), web.clone());
+        let source = Source::Volume { name: "data".into(), size_bytes: None };
+        db.mounts.push(Mount { path: "/data".into(), read_only: false, source });
+        logs.placement.extent = Extent::Everywhere;
+        for (app, process) in [("web", web), ("db", db), ("logs", logs)] {
+            let processes = BTreeMap::from([(ProcessName::new("main").unwrap(), process)]);
+            world.deploy(app, AppSpec { processes, ..AppSpec::default() }, false);
+        }
+        let plan = world.plan();
+        world.apply(&plan);
+
+        assert_eq!(world.state.instances_on(node).count(), 3);
+        assert_eq!(unmovable_instances(&world.state, node), 2);
     }
 }

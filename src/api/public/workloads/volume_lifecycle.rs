@@ -14,6 +14,7 @@ use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, ReleaseNumber};
 use nodectl_proto::v1;
+use nodectl_scheduler::volume_move::unmovable_instances;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
@@ -141,11 +142,12 @@ impl v1::volume_lifecycle_server::VolumeLifecycle for Api {
     async fn list_on_node(
         &self,
         request: Request<v1::NodeVolumesRequest>,
-    ) -> Result<Response<v1::ListVolumesReply>, Status> {
+    ) -> Result<Response<v1::NodeVolumesReply>, Status> {
         let state = self.view(false).await?.state;
         let node = nodes::find(&state, &request.get_ref().node)?;
         let volumes = state.volumes_on(node.id).map(|record| shown(&state, record)).collect();
-        Ok(Response::new(v1::ListVolumesReply { volumes, index: state.index }))
+        let unmovable_instances = u32::try_from(unmovable_instances(&state, node.id)).unwrap_or(u32::MAX);
+        Ok(Response::new(v1::NodeVolumesReply { volumes, unmovable_instances }))
     }
 
     async fn preview_rollback(

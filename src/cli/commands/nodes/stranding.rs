@@ -19,18 +19,24 @@ use tonic::Code;
 pub struct NodeVolumes {
     node: String,
     views: Vec<v1::VolumeView>,
+    /// `None` from a server before 0.3.
+    unmovable_instances: Option<usize>,
 }
 
 impl NodeVolumes {
     /// `node` is a name or an id.
     pub async fn fetch(node: &str, client: &Client) -> anyhow::Result<Self> {
         let message = v1::NodeVolumesRequest { node: node.to_owned() };
-        let views = match client.volume_lifecycle().await?.list_on_node(request(message)).await {
-            Ok(reply) => reply.into_inner().volumes,
-            Err(status) if may_be_unsupported(&status) => from_older_server(node, client).await?,
-            Err(status) => return Err(from_status(status)),
-        };
-        Ok(Self { node: node.to_owned(), views })
+        let (views, unmovable_instances) =
+            match client.volume_lifecycle().await?.list_on_node(request(message)).await {
+                Ok(reply) => {
+                    let reply = reply.into_inner();
+                    (reply.volumes, Some(reply.unmovable_instances as usize))
+                }
+                Err(status) if may_be_unsupported(&status) => (from_older_server(node, client).await?, None),
+                Err(status) => return Err(from_status(status)),
+            };
+        Ok(Self { node: node.to_owned(), views, unmovable_instances })
     }
 
     pub fn is_empty(&self) -> bool {
@@ -41,10 +47,14 @@ impl NodeVolumes {
         self.views.iter().any(|view| view.node_is_up)
     }
 
-    /// The number of instances that these volumes pin to the node.
+    /// The number of instances that these volumes keep on a draining node. That includes those that run
+    /// everywhere, which wait for all others to leave.
     pub fn pinned_instances(&self) -> usize {
         let used = self.views.iter().filter(|view| !view.used_by.is_empty());
-        used.map(|view| (tenant_of(view), &view.used_by)).collect::<BTreeSet<_>>().len()
+        match used.map(|view| (tenant_of(view), &view.used_by)).collect::<BTreeSet<_>>().len() {
+            0 => 0,
+            users => self.unmovable_instances.unwrap_or(users),
+        }
     }
 
     /// # Errors
