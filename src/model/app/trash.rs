@@ -85,4 +85,6 @@ pub enum VolumeChange {
     Undelete { selection: Selection, replace: bool },
     /// Replaces volumes whose data is missing with new ones, and restarts their instances.
     Reset(Selection),
+    /// Like `Maintenance::BindVolume`, but the replaced data moves to the trash also if it is on another node.
+    Overwrite { record: VolumeRecord, app_modified: u64 },
 }

@@ -88,6 +88,9 @@ impl ClusterState {
             VolumeChange::PurgeApp(app) => self.purge_app(fx, app),
             VolumeChange::Undelete { selection, replace } => self.undelete(fx, selection, *replace),
             VolumeChange::Reset(selection) => self.reset_volumes(fx, selection),
+            VolumeChange::Overwrite { record, app_modified } => {
+                self.overwrite_volume(fx, record, *app_modified)
+            }
         }
     }
 
@@ -186,6 +189,22 @@ impl ClusterState {
         }
         fx.touch(app);
         Ok(Reply::Done)
+    }
+
+    fn overwrite_volume(
+        &mut self,
+        fx: &mut Effects<'_>,
+        record: &VolumeRecord,
+        app_modified: u64,
+    ) -> Result<Reply, Rejection> {
+        // Binding keeps the replaced data only if it is on the same node.
+        let elsewhere = self.volumes.get(&record.key).filter(|old| old.node != record.node).cloned();
+        let reply = self.bind_volume(fx, record, app_modified)?;
+
+        if let Some(old) = elsewhere {
+            self.add_to_trash(fx, &old);
+        }
+        Ok(reply)
     }
 
     fn reset_volumes(&mut self, fx: &mut Effects<'_>, selection: &Selection) -> Result<Reply, Rejection> {

@@ -67,7 +67,7 @@ impl ClusterState {
         )))
     }
 
-    pub(super) fn bind_volume(
+    pub(crate) fn bind_volume(
         &mut self,
         fx: &mut Effects<'_>,
         record: &VolumeRecord,

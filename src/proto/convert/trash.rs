@@ -41,6 +41,9 @@ impl From<&VolumeChange> for v1::VolumeChange {
             VolumeChange::Undelete { selection, replace: false } => Wire::Undelete(selection.into()),
             VolumeChange::Undelete { selection, replace: true } => Wire::UndeleteReplacing(selection.into()),
             VolumeChange::Reset(selection) => Wire::Reset(selection.into()),
+            VolumeChange::Overwrite { record, app_modified } => {
+                Wire::Overwrite(v1::BindVolume { record: Some(record.into()), app_modified: *app_modified })
+            }
         };
         Self { kind: Some(kind) }
     }
@@ -58,6 +61,10 @@ impl TryFrom<v1::VolumeChange> for VolumeChange {
                 Self::Undelete { selection: selection.try_into()?, replace: true }
             }
             Wire::Reset(selection) => Self::Reset(selection.try_into()?),
+            Wire::Overwrite(bind) => Self::Overwrite {
+                record: required(bind.record, "overwrite.record")?,
+                app_modified: bind.app_modified,
+            },
         })
     }
 }

@@ -9,6 +9,7 @@ use crate::{Api, Fault, StoreError, tenant};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
 use nodectl_model::ClusterState;
+use nodectl_model::app::trash::VolumeChange;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::features::LEVEL_2;
@@ -23,6 +24,15 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// `nodectl stop` returns before the instance has ended; this covers ordinary grace periods.
 const STOP_WAIT: Duration = Duration::from_secs(60);
+
+/// The origin of a volume's new content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Content {
+    /// An archive, so the replaced data has no other copy.
+    Imported,
+    /// The volume itself.
+    Moved,
+}
 
 #[tonic::async_trait]
 impl v1::volume_data_server::VolumeData for Api {
@@ -88,7 +98,8 @@ impl v1::volume_data_server::VolumeData for Api {
         let default = home.or_else(|| state.nodes.get(&self.node?)).filter(|_| target.node.is_empty());
         let node = default.map_or_else(|| nodes::find(&state, &target.node), Ok)?;
         let tar = to_chunks(messages, |message| message.data);
-        let location = self.replace_volume(&state, &record, node, async { Ok(tar) }).await?;
+        let location =
+            self.replace_volume(&state, &record, node, Content::Imported, async { Ok(tar) }).await?;
         let notes = super::volume_move::warnings(&state, &record, node);
         Ok(Response::new(v1::VolumeLocation { notes, ..location }))
     }
@@ -112,6 +123,7 @@ impl Api {
         state: &ClusterState,
         old: &VolumeRecord,
         node: &Node,
+        content: Content,
         tar: impl Future<Output = Result<Chunks, Fault>>,
     ) -> Result<v1::VolumeLocation, Fault> {
         state.require_level(LEVEL_2, "copying a volume")?;
@@ -127,7 +139,13 @@ impl Api {
         let created_at = self.store.now().max(old.created_at.saturating_add(Duration::from_millis(1)));
         let record = VolumeRecord { node: node.id, created_at, ..old.clone() };
         self.host.stage_volume(&record, tar.await?).await?;
-        self.commit_staged(record, app_modified).await?;
+
+        let change = if content == Content::Imported && old.node != node.id && state.can_trash(old) {
+            Maintenance::ChangeVolumes(VolumeChange::Overwrite { record: record.clone(), app_modified })
+        } else {
+            Maintenance::BindVolume { record: record.clone(), app_modified }
+        };
+        self.commit_staged(record, change).await?;
 
         let warnings = Vec::from_iter(copy_warnings::old_node(&state, node.id, &old.key));
         Ok(v1::VolumeLocation { warnings, ..location(old, node) })
@@ -135,9 +153,8 @@ impl Api {
 
     /// Commits a staged copy, or deletes it if the cluster rejects it. After any other error the command may
     /// still take effect, so the copy is left to its node's sweep.
-    async fn commit_staged(&self, record: VolumeRecord, app_modified: u64) -> Result<(), Fault> {
-        let action = Action::Maintain(Maintenance::BindVolume { record: record.clone(), app_modified });
-        let proposed = self.store.propose(&self.by(), action).await;
+    async fn commit_staged(&self, record: VolumeRecord, change: Maintenance) -> Result<(), Fault> {
+        let proposed = self.store.propose(&self.by(), Action::Maintain(change)).await;
 
         if matches!(proposed, Err(StoreError::Rejected(_)))
             && let Err(error) = self.host.discard_staged_volume(&record).await

@@ -1,7 +1,7 @@
 //! Moves the volumes of one instance to another node, if the instance could start there.
 
 use super::copy_warnings;
-use super::volume_data::{check_readable, location};
+use super::volume_data::{Content, check_readable, location};
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeRecord;
@@ -24,7 +24,7 @@ impl Api {
         let mut copy_problems = Vec::new();
         for (done, volume) in volumes.iter().enumerate() {
             let tar = async { Ok(self.host.export_volume(volume).await?) };
-            match self.replace_volume(state, volume, node, tar).await {
+            match self.replace_volume(state, volume, node, Content::Moved, tar).await {
                 Ok(moved) => {
                     copy_problems.extend(moved.warnings);
                     copy_problems.extend(copy_warnings::old_node(state, volume.node, &volume.key));

@@ -127,6 +127,21 @@ fn overwritten_volume_moves_to_the_trash() {
 }
 
 #[test]
+fn volume_overwritten_on_another_node_moves_to_the_trash() {
+    let mut cluster = Cluster::at_level(1);
+    cluster.apply(Action::RegisterNode(NodeFacts::plain(NodeId(2), "node-2"))).unwrap();
+    cluster.state.feature_level = LEVEL_3;
+    let old = cluster.create();
+
+    let record = VolumeRecord { node: NodeId(2), created_at: Timestamp::from_unix_ms(100), ..old.clone() };
+    cluster.change(VolumeChange::Overwrite { record, app_modified: 0 }).unwrap();
+    assert_eq!((cluster.live(), cluster.deleted()), (vec![], vec![old.clone()]));
+
+    cluster.undelete(None, true).unwrap();
+    assert_eq!(cluster.live(), [old]);
+}
+
+#[test]
 fn purge_bypasses_or_empties_the_trash() {
     let mut cluster = Cluster::at_level(LEVEL_3);
     let deleted = cluster.create();
