@@ -48,27 +48,45 @@ pub struct LocalHost {
 /// How long a new image stays pinned, so that its requester can record it in the cluster state.
 const RECORDED_WITHIN: Duration = Duration::from_secs(600);
 
-/// How long the image of an old release stays pinned under disk pressure, in case it is being loaded again.
-const RELOADED_WITHIN: Duration = Duration::from_secs(10);
+/// How long an image that has become expendable stays pinned under disk pressure.
+const EXPENDABLE_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Default)]
-pub struct RecentImages(Arc<Mutex<Vec<(Instant, Digest, nodectl_images::Pin)>>>);
+pub struct RecentImages(Arc<Mutex<Vec<RecentImage>>>);
+
+struct RecentImage {
+    image: Digest,
+    since: Instant,
+    /// It was loaded when only old releases referred to it, so it is expendable until it has its name.
+    is_reloaded: bool,
+    _pin: nodectl_images::Pin,
+}
 
 impl RecentImages {
     /// Drops expired pins, and adds one if given.
     pub fn keep(&self, pin: Option<(Digest, nodectl_images::Pin)>) {
-        let mut pins = self.0.lock().expect("no panic while it is held");
-        pins.retain(|(since, ..)| since.elapsed() < RECORDED_WITHIN);
-        pins.extend(pin.map(|(image, pin)| (Instant::now(), image, pin)));
+        match pin {
+            Some((image, pin)) => self.add(image, pin, false),
+            None => self.release(|_| false),
+        }
     }
 
     /// Drops expired pins, and those of expendable images early.
     pub fn release(&self, is_expendable: impl Fn(&Digest) -> bool) {
         let mut pins = self.0.lock().expect("no panic while it is held");
-        pins.retain(|(since, image, _)| {
-            since.elapsed() < if is_expendable(image) { RELOADED_WITHIN } else { RECORDED_WITHIN }
-        });
+        pins.retain(|pin| stays_pinned(pin.since.elapsed(), is_expendable(&pin.image), pin.is_reloaded));
     }
+
+    fn add(&self, image: Digest, pin: nodectl_images::Pin, is_reloaded: bool) {
+        self.release(|_| false);
+        let recent = RecentImage { image, since: Instant::now(), is_reloaded, _pin: pin };
+        self.0.lock().expect("no panic while it is held").push(recent);
+    }
+}
+
+/// A loaded image is replicated before it is named, which can take minutes.
+fn stays_pinned(age: Duration, is_expendable: bool, is_reloaded: bool) -> bool {
+    age < if is_expendable && !is_reloaded { EXPENDABLE_AFTER } else { RECORDED_WITHIN }
 }
 
 /// Replaces the upload's temporary path, which means nothing to the client.
@@ -89,8 +107,11 @@ pub async fn blocking<T: Send + 'static>(
     }
 }
 
-fn loaded(imported: nodectl_images::Imported, fresh: &RecentImages) -> Loaded {
-    fresh.keep(Some((imported.manifest.clone(), imported.pin)));
+fn loaded(imported: nodectl_images::Imported, host: &LocalHost) -> Loaded {
+    let expendable = host.state_source.store().map(|store| store.view().state.expendable_images());
+    let is_reloaded = expendable.is_some_and(|images| images.contains(&imported.manifest));
+    host.fresh.add(imported.manifest.clone(), imported.pin, is_reloaded);
+
     Loaded {
         names: imported.names,
         digest: imported.manifest,
@@ -177,7 +198,7 @@ impl Host for LocalHost {
             let mut report = |step: nodectl_images::Progress| progress.set("unpacking", step.bytes_done);
             images.import(&archive, &Limits::default(), &mut report).map_err(of_the_upload)
         });
-        Ok(imported.await?.into_iter().map(|image| loaded(image, &self.fresh)).collect())
+        Ok(imported.await?.into_iter().map(|image| loaded(image, self)).collect())
     }
 
     async fn build_static(&self, archive: PathBuf, progress: Progress) -> Result<Loaded, HostError> {
@@ -187,7 +208,7 @@ impl Host for LocalHost {
         let build =
             move || nodectl_build::static_site_archive(&images, &archive, &program, &Limits::default());
         match tokio::task::spawn_blocking(build).await {
-            Ok(Ok(image)) => Ok(loaded(image, &self.fresh)),
+            Ok(Ok(image)) => Ok(loaded(image, self)),
             Ok(Err(nodectl_build::Error::Images(error))) => Err(HostError::from(error)),
             Ok(Err(error)) => Err(HostError::Invalid(crate::network::bridge::chain(error))),
             Err(error) => Err(HostError::Failed(format!("the build failed: {error}"))),
@@ -425,4 +446,20 @@ fn carry(
             }
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reloaded_image_of_an_old_release_stays_pinned_while_it_is_replicated() {
+        let age = Duration::from_secs(60);
+        let (is_expendable, is_reloaded) = (true, true);
+
+        assert!(stays_pinned(age, is_expendable, is_reloaded));
+        assert!(!stays_pinned(age, is_expendable, !is_reloaded));
+        assert!(stays_pinned(age, !is_expendable, !is_reloaded));
+        assert!(!stays_pinned(RECORDED_WITHIN, is_expendable, is_reloaded));
+    }
 }
