@@ -165,7 +165,7 @@ impl v1::agents_server::Agents for Api {
     ) -> Result<Response<v1::ConfirmVolumesReply>, Status> {
         let node = node_of(&request)?;
         let state = self.view(false).await?.state;
-        let volumes = state.volumes_on(node).map(|record| v1::VolumeRecord::from(&**record)).collect();
+        let volumes = state.volumes_kept_on(node).map(v1::VolumeRecord::from).collect();
         Ok(Response::new(v1::ConfirmVolumesReply { volumes }))
     }
 

@@ -32,6 +32,14 @@ impl ClusterState {
         self.volumes.values().filter(move |record| record.node == node)
     }
 
+    /// The volumes whose data a node must keep: the live ones, then those in the trash.
+    #[doc(hidden)]
+    pub fn volumes_kept_on(&self, node: NodeId) -> impl Iterator<Item = &VolumeRecord> {
+        let live = self.volumes.values().map(|record| &**record);
+        let deleted = self.trash.values().map(|deleted| &deleted.record);
+        live.chain(deleted).filter(move |record| record.node == node)
+    }
+
     /// The instance that uses the volume: one in its slot that has not stopped.
     pub fn user_of(&self, record: &VolumeRecord) -> Option<&Arc<Instance>> {
         let key = &record.key;

@@ -51,13 +51,13 @@ async fn sweep(
     Ok(())
 }
 
-/// This node's volumes, as a quorum confirms them now.
+/// This node's volumes, including those in the trash, as a quorum confirms them now.
 async fn confirmed_volumes(volumes: &Volumes, source: &StateSource) -> anyhow::Result<Vec<VolumeRecord>> {
     match source {
         StateSource::Worker(link) => link.confirm_volumes().await,
         StateSource::Server(store) => {
             let state = store.read().await?.state;
-            Ok(state.volumes_on(volumes.node).map(|record| VolumeRecord::clone(record)).collect())
+            Ok(state.volumes_kept_on(volumes.node).cloned().collect())
         }
     }
 }

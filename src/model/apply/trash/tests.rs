@@ -89,6 +89,20 @@ fn removed_volume_is_undeleted_with_its_original_record() {
 }
 
 #[test]
+fn node_keeps_a_deleted_volume_until_it_is_purged() {
+    let mut cluster = Cluster::at_level(LEVEL_3);
+    let record = cluster.create();
+    assert_eq!(Vec::from_iter(cluster.state.volumes_kept_on(NODE)), [&record]);
+
+    cluster.remove();
+    assert_eq!(Vec::from_iter(cluster.state.volumes_kept_on(NODE)), [&record]);
+    assert_eq!(cluster.state.volumes_kept_on(NodeId(2)).count(), 0);
+
+    cluster.change(VolumeChange::PurgeDeleted(selection())).unwrap();
+    assert_eq!(cluster.state.volumes_kept_on(NODE).count(), 0);
+}
+
+#[test]
 fn older_feature_level_has_no_trash() {
     let mut cluster = Cluster::at_level(2);
     cluster.create();
