@@ -87,15 +87,14 @@ fn a_disk_keeps_what_was_synced_when_the_power_is_cut() -> io::Result<()> {
 fn container_network_tests_pass_on_the_debian_kernel() -> io::Result<()> {
     let Some(vm) = machine() else { return Ok(()) };
     let vm = vm
-        .program_as(&tests(&["--lib"], "nodectl"), "unit-tests")?
+        .program_as(&tests(&["--lib"], "nodectl_runtime"), "unit-tests")?
         .programs_in_path(&["nft", "iptables", "iptables-nft", "iptables-legacy"])?
         .folder(Path::new("/usr/lib/x86_64-linux-gnu/xtables"))?
         // Two minutes on idle cores; the emulation may have to share them.
         .time_limit(Duration::from_secs(1500));
     // One at first, while the kernel loads the modules it is asked for: busybox's modprobe
     // takes a module for loaded that another is still loading.
-    let output =
-        run(vm, "unit-tests the_host_reaches_a_container && unit-tests runtime::network --test-threads 2");
+    let output = run(vm, "unit-tests the_host_reaches_a_container && unit-tests network:: --test-threads 2");
     assert_eq!(output.status, Some(0), "{output}");
 
     let passed = output.lines.iter().filter(|line| line.ends_with(" ... ok")).count();
