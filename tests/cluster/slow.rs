@@ -51,11 +51,16 @@ impl Drop for Punctuality {
     }
 }
 
-/// Who leads, and for which time.
+/// The leader and its term.
 fn reign(stage: &Stage) -> (String, u64) {
-    let leader = stage.leader();
-    wait_for("the term", SOON, || {
-        let output = stage.at(&leader, &["cluster", "status", "-o", "json"]);
+    reign_at(stage, &stage.leader(), SOON)
+}
+
+/// The leader and its term, as `node` knows them. Unlike [`Stage::leader`], this works on a lossy link: the
+/// development cluster gives a node three seconds to answer, and the answer needs a round trip to a quorum.
+fn reign_at(stage: &Stage, node: &str, deadline: u64) -> (String, u64) {
+    wait_for("the term", deadline, || {
+        let output = stage.at(node, &["cluster", "status", "-o", "json"]);
         let status: serde_json::Value =
             serde_json::from_slice(&output.stdout).map_err(|error| error.to_string())?;
         let term = status["term"].as_u64().ok_or_else(|| status.to_string())?;
@@ -121,8 +126,8 @@ fn lan_timing_keeps_the_leader_with_50_ms_latency() {
 #[ignore = "long: just test-full"]
 fn wan_timing_loses_no_writes_with_200_ms_latency_and_30_percent_loss() {
     with_nodes_and(3, &["--timing", "wan"], |stage| {
+        let (first_leader, first) = reign(stage);
         stage.chaos("slow node-1 node-2 node-3 --delay 200ms --loss 30%");
-        let (_, first) = reign(stage);
 
         // Many at once: each waits long, and they don't wait for each other.
         let writers = Writers::start([(); 8].map(|()| sockets(stage)).concat());
@@ -130,14 +135,15 @@ fn wan_timing_loses_no_writes_with_200_ms_latency_and_30_percent_loss() {
         writers.wait_for_more_within(30, LONG);
         clients.wait_for_more_within(20, LONG);
 
-        let (leader, last) = reign(stage);
+        let (leader, last) = reign_at(stage, &first_leader, LONG);
         // A heartbeat that is lost again and again may cost a leader its place, now and then.
         assert!(last <= first + 8, "terms {first} to {last} without a fault");
 
         stage.chaos(&format!("kill {leader}"));
         writers.wait_for_more_within(20, LONG);
         clients.wait_for_more_within(10, LONG);
-        assert_ne!(stage.leader(), leader);
+        let survivor = if leader == "node-1" { "node-2" } else { "node-1" };
+        assert_ne!(reign_at(stage, survivor, LONG).0, leader);
 
         stage.chaos("heal");
         stage.chaos(&format!("restart {leader}"));
