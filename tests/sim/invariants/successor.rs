@@ -44,7 +44,7 @@ impl Invariant for Successor {
     }
 }
 
-/// What keeps the successor of `old` from starting, if it has one.
+/// The obstacle to starting the successor of `old`, if it has one.
 fn obstacle(state: &ClusterState, app: &App, old: &Instance) -> Option<String> {
     let node = state.nodes.get(&old.node).filter(|node| node.status == NodeStatus::Up)?;
     let old_spec = spec_of(state, old)?;

@@ -85,7 +85,7 @@ fn plan_move(
     }
 }
 
-/// What keeps the volume's instance from starting, now that the volume is on `node`.
+/// The obstacles to starting the volume's instance, now that the volume is on `node`.
 pub(super) fn warnings(state: &ClusterState, record: &VolumeRecord, node: &Node) -> Vec<String> {
     let apart = companions(state, &record.key).into_iter().filter(|other| other.node != node.id);
     let apart = apart.map(|other| {
