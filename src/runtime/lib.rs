@@ -51,6 +51,8 @@ pub use launch::{
 };
 pub use manager::{Config, Error, Runtime};
 #[doc(hidden)]
+pub use network::remove_host_network;
+#[doc(hidden)]
 pub use rootfs::remove::remove_all;
 
 // Paths of version 0.1.

@@ -25,6 +25,7 @@ use super::{Attachment, Config, Error, Inside, Proto, kernel};
 #[derive(Debug)]
 pub struct Host {
     pub subnet: Subnet,
+    tag: String,
     bridge: String,
     bridge_index: u32,
     table: String,
@@ -62,7 +63,7 @@ impl Host {
     pub fn open(config: &Config, records: &Records, recorded: BTreeSet<u32>) -> Result<Host, Error> {
         // Two nodes that start at once must not choose the same subnet.
         let _lock = lock_namespace()?;
-        let bridge = format!("ndctl-{}", config.tag);
+        let bridge = bridge_name(&config.tag);
         let mut socket = route()?;
         let existed = find(&mut socket, &bridge)?.is_some();
 
@@ -76,7 +77,7 @@ impl Host {
         });
         if opened.is_err() && !existed {
             // Best-effort cleanup; the original error is the one reported.
-            _ = remove(&bridge, &table_name(config));
+            _ = remove(&bridge, &table_name(&config.tag));
             _ = forwarding::restore(records, &[]);
         }
 
@@ -100,10 +101,11 @@ impl Host {
         Ok(Host {
             forwarding_guard: forwarding::enable(records)?,
             subnet,
+            tag: config.tag.clone(),
             bridge: bridge.to_owned(),
             bridge_index: index,
-            table: table_name(config),
-            veth_prefix: format!("nv{}-", config.tag),
+            table: table_name(&config.tag),
+            veth_prefix: veth_prefix(&config.tag),
             allowed_gateway_ports: config.allowed_gateway_ports.clone(),
             client_ports: config.people_ports.iter().copied().collect(),
             inside: Mutex::new(Redirects { to: config.inside, ..Redirects::default() }),
@@ -269,19 +271,42 @@ impl Host {
     }
 
     pub fn close(&self, records: &Records) -> Result<(), Error> {
-        let _lock = lock_namespace()?;
-        foreign::remove_accepts(&self.table)
-            .map_err(kernel(format!("take the rules for {} out of the host's iptables", self.bridge)))?;
-        for slot in self.connected_slots()? {
-            self.disconnect(slot)?;
-        }
-        remove(&self.bridge, &self.table)?;
-        forwarding::restore(records, &links::list(&mut route()?).map_err(kernel("list the network links"))?)
+        remove_all(&self.tag, records)
     }
 }
 
-fn table_name(config: &Config) -> String {
-    format!("nodectl-{}", config.tag)
+pub fn check_tag(tag: &str) -> Result<(), Error> {
+    let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    let is_valid = (1..=6).contains(&tag.len()) && tag.bytes().all(is_plain);
+    if is_valid { Ok(()) } else { Err(Error::BadTag { tag: tag.to_owned() }) }
+}
+
+/// Removes everything that the network with this tag added to the host.
+pub fn remove_all(tag: &str, records: &Records) -> Result<(), Error> {
+    let _lock = lock_namespace()?;
+    let (bridge, table, veth_prefix) = (bridge_name(tag), table_name(tag), veth_prefix(tag));
+    let list = || links::list(&mut route()?).map_err(kernel("list the network links"));
+
+    foreign::remove_accepts(&table)
+        .map_err(kernel(format!("take the rules for {bridge} out of the host's iptables")))?;
+    for link in list()?.iter().filter(|link| link.name.starts_with(&veth_prefix)) {
+        links::delete(&mut route()?, &link.name).map_err(kernel(format!("delete the link {}", link.name)))?;
+    }
+    remove(&bridge, &table)?;
+
+    forwarding::restore(records, &list()?)
+}
+
+fn bridge_name(tag: &str) -> String {
+    format!("ndctl-{tag}")
+}
+
+fn table_name(tag: &str) -> String {
+    format!("nodectl-{tag}")
+}
+
+fn veth_prefix(tag: &str) -> String {
+    format!("nv{tag}-")
 }
 
 fn remove(bridge: &str, table: &str) -> Result<(), Error> {

@@ -32,6 +32,7 @@ mod rule;
 mod rules;
 mod slow;
 mod subnet;
+mod uninstall;
 mod watch;
 pub mod wires;
 
@@ -54,6 +55,8 @@ use inside::Namespace;
 use records::{Records, is_key};
 #[doc(hidden)]
 pub use rules::METADATA;
+#[doc(hidden)]
+pub use uninstall::remove_host_network;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

@@ -28,6 +28,11 @@ impl Records {
         Ok(Records { run_dir: run_dir.to_owned(), state_dir: state_dir.to_owned() })
     }
 
+    /// The records in `run_dir`, for reading. The directory need not exist.
+    pub fn existing(run_dir: &Path) -> Records {
+        Records { run_dir: run_dir.to_owned(), state_dir: run_dir.to_owned() }
+    }
+
     /// All attachments as key → slot. An unparsable file is removed; its veth, if any, is swept as unknown.
     pub fn attachments(&self) -> Result<BTreeMap<String, u32>, Error> {
         let dir = self.run_dir.join("attachments");

@@ -1,6 +1,6 @@
 //! The blocking operations behind [`super::Network`], which change the kernel's links and rules.
 
-use super::host::Host;
+use super::host::{self, Host};
 use super::inside::Namespace;
 use super::records::{Records, is_key};
 use super::{Attachment, Config, Entry, Error, Firewall, Inside, Phase, Shared, State};
@@ -10,10 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 impl Shared {
     pub(super) fn open(config: &Config) -> Result<Shared, Error> {
-        let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-        if !(1..=6).contains(&config.tag.len()) || !config.tag.bytes().all(is_plain) {
-            return Err(Error::BadTag { tag: config.tag.clone() });
-        }
+        host::check_tag(&config.tag)?;
 
         let records = Records::open(&config.run_dir, &config.state_dir)?;
         let entries: BTreeMap<_, _> = records
