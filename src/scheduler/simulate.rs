@@ -1,6 +1,11 @@
 //! Simulates node loss or addition: runs [`plan`] on a modified copy of the state, with instant
 //! agents, until it converges. The result is exact for that state.
 
+mod restart;
+
+#[doc(hidden)]
+pub use restart::blocked_restarts;
+
 use super::impact::Impact;
 use super::placement::unplaced::Unplaced;
 use super::plan::{Plan, plan};

@@ -2,6 +2,7 @@
 
 pub(super) mod filter;
 pub(super) mod forecast;
+pub(super) mod in_place;
 pub(super) mod placer;
 pub(super) mod pool;
 pub(super) mod refusal;

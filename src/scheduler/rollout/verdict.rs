@@ -255,11 +255,16 @@ pub(crate) fn waits_for<'a>(
                 next.is_some_and(|next| pool.reserved.contains_key(&(process.app, process.name, next.slot)));
             let lacking = format!("{} of {} {}", process.wanted - there, process.wanted, process.name);
 
-            return if is_reserved || pool.fits(&requirements) {
-                (format!("{lacking} not yet placed"), None)
-            } else {
-                (format!("{lacking} can't be placed"), Some(pool.refusal(&requirements)))
+            if is_reserved || pool.fits(&requirements) {
+                return (format!("{lacking} not yet placed"), None);
+            }
+
+            let refusal = pool.refusal(&requirements);
+            let advice = match refusal.fits_in_place(state, process.app, process.name, deployment.release) {
+                true if !process.recreate => format!(" ({})", crate::RECREATE_ADVICE),
+                _ => String::new(),
             };
+            return (format!("{lacking} can't be placed{advice}"), Some(refusal));
         }
     }
 

@@ -211,15 +211,15 @@ impl v1::apps_server::Apps for Api {
             Ok(target::app(&view.state, &tenant, &target.app)?.key.clone())
         };
         let app = self.find(read_view).await?;
-        let reply = self
-            .change(Action::Restart { app: app.clone(), process: target.process, slot: target.slot })
-            .await?;
+        let action = Action::Restart { app: app.clone(), process: target.process, slot: target.slot };
+        let waiting = super::capacity::check_restart(self.store.view().state, &app, &action).await?;
+        let reply = self.change(action).await?;
 
         let postponed = nodectl_scheduler::explain::postponed(&self.store.view().state, &app);
         let note = |unplaced| {
             format!("warning: the old instance keeps running, and restarts once this is resolved: {unplaced}")
         };
-        let notes = postponed.iter().map(note).collect();
+        let notes = postponed.iter().chain(&waiting).map(note).collect();
         Ok(reply.map(|reply| v1::ChangeReply { notes, ..reply }))
     }
 

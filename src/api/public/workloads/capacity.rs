@@ -8,7 +8,8 @@ use nodectl_model::app::{App, AppSpec, ProcessSpec};
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, ProcessName};
 use nodectl_model::resources::{Bytes, Cpu, Resources};
-use nodectl_scheduler::simulate::all_back;
+use nodectl_scheduler::simulate::{all_back, blocked_restarts};
+use nodectl_scheduler::{RECREATE_ADVICE, Remedy, Unplaced};
 
 /// Checks a release's instance counts. If `app` is given, its `scale` counts override the spec.
 pub(crate) fn check(
@@ -78,6 +79,37 @@ pub(crate) async fn check_capacity(
     match unplaced.is_empty() {
         true => Ok(()),
         false => Err(Fault::Conflict(format!("{}; nothing was changed: {hint}", unplaced.join("; ")))),
+    }
+}
+
+/// Describes an unplaced instance of a planned deploy, with advice if the old instances are in its way.
+pub(crate) fn describe_unplaced(state: &ClusterState, unplaced: &Unplaced) -> String {
+    let Unplaced { app, process, release, refusal, .. } = unplaced;
+    match refusal.fits_in_place(state, app, process, *release) {
+        true => format!("{unplaced}; {RECREATE_ADVICE}"),
+        false => unplaced.to_string(),
+    }
+}
+
+/// Refuses a restart that lacks the capacity to finish. Returns the replacements that wait for something
+/// else, such as a cordoned node.
+pub(crate) async fn check_restart(
+    state: ClusterState,
+    app: &AppKey,
+    restart: &Action,
+) -> Result<Vec<Unplaced>, Fault> {
+    let (key, restart) = (app.clone(), restart.clone());
+    let blocked = tokio::task::spawn_blocking(move || blocked_restarts(&state, &key, restart))
+        .await
+        .map_err(|error| Fault::Internal(error.to_string()))?;
+
+    match blocked.iter().find(|unplaced| matches!(unplaced.refusal.remedy, Remedy::Free { .. })) {
+        None => Ok(blocked),
+        Some(unplaced) => Err(Fault::Conflict(format!(
+            "nothing was restarted: a restart starts each new instance beside the old one, and {unplaced}. To \
+             restart in place, run `nodectl stop {name}` and then `nodectl start {name}`; {RECREATE_ADVICE}",
+            name = app.app
+        ))),
     }
 }
 

@@ -1,5 +1,6 @@
 //! Previews a deploy: prepares it as usual and runs the scheduler without proposing anything.
 
+use super::capacity;
 use super::deploy::Prepared;
 use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
@@ -95,7 +96,7 @@ impl Api {
             moves: others.map(|moved| place((moved.name.clone(), moved.to.to_string()))).collect(),
             places: places.iter().map(|(name, node)| place((name.clone(), node.to_string()))).collect(),
             stopped,
-            unplaced: unplaced.map(ToString::to_string).collect(),
+            unplaced: unplaced.map(|unplaced| capacity::describe_unplaced(&state, unplaced)).collect(),
             notes,
             supports_overrides: true,
             settles: !simulation.unsettled,
