@@ -65,6 +65,27 @@ fn node_with_a_full_disk_drops_out_and_catches_up_later() {
 }
 
 #[test]
+fn node_starts_on_a_full_disk_so_that_space_can_be_freed() {
+    let disk = |data: &std::path::Path| Disk::at(&data.join("nodes/node-1"), 256 << 20);
+    with_nodes_on(1, &[], disk, |stage, disk| {
+        let dir = tempfile::tempdir().expect("a folder");
+        let archive = image::busybox(dir.path(), "shop:1", &["sleep", "1000"]);
+        stage.ok_at("node-1", &["image", "load", archive.to_str().expect("UTF-8")]);
+        wait_for("the reserve", SOON, || disk.path().join("reserve").metadata().map_err(|e| e.to_string()));
+
+        disk.fill();
+        let before = stage.process_of("node-1");
+        stage.chaos("kill --process node-1");
+        wait_for("the image to be removed", SOON, || {
+            let removed = stage.at("node-1", &["image", "rm", "shop:1"]);
+            if removed.status.success() { Ok(()) } else { Err(stage.log_of("node-1")) }
+        });
+        assert_ne!(stage.process_of("node-1"), before);
+        stage.ok_at("node-1", &["image", "gc"]);
+    });
+}
+
+#[test]
 #[ignore = "long: just test-full"]
 fn node_drops_out_after_failed_fsync_and_never_retries_it() {
     with_nodes_on(

@@ -55,6 +55,10 @@ impl Monitor {
         let mut reported: Option<(Findings, Instant)> = None;
         loop {
             let is_low = self.check_disk();
+            if !is_low && let Err(error) = crate::setup::reserve::replenish(&self.data_dir) {
+                tracing::debug!(%error, "could not reserve disk space");
+            }
+
             let is_due = |(findings, at): &(Findings, Instant)| {
                 *findings != self.findings || is_low && at.elapsed() > REPEAT_INTERVAL
             };

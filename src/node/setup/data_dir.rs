@@ -90,6 +90,7 @@ impl DataDir {
             return Err(Error::NotOurs { path });
         }
 
+        super::reserve::release_if_full(&path);
         let lock_path = path.join("lock");
         let made_lock = !lock_path.exists();
         let mut lock = open_lock(&lock_path).map_err(io("open", &lock_path))?;
@@ -111,7 +112,10 @@ impl DataDir {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o700))
             .map_err(io("set the permissions of", &path))?;
         let mut made = Made { dir: made_dir, identity: false };
-        if let Err(error) = lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id())) {
+        // The process id only improves an error message, so a full disk must not stop an existing node here.
+        if let Err(error) = lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id()))
+            && !(error.kind() == io::ErrorKind::StorageFull && identity.exists())
+        {
             made.identity = made_lock && !identity.exists();
             DataDir { path, node: NodeId(0), made, _lock: lock }.withdraw();
             return Err(io("write", &lock_path)(error));

@@ -6,4 +6,5 @@ pub(crate) mod data_dir;
 pub(crate) mod enrol;
 pub(crate) mod machine;
 pub(crate) mod recovery;
+pub(crate) mod reserve;
 pub(crate) mod settings;
