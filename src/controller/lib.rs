@@ -30,6 +30,7 @@ pub mod membership;
 pub mod nodes;
 mod rebalance;
 pub mod replicas;
+mod rewind;
 #[doc(hidden)]
 pub mod settings;
 pub mod step;

@@ -35,7 +35,7 @@ pub struct ClusterState {
     pub incarnation: u64,
     /// The level that every server supports; gates changes to the behaviour of `apply`.
     pub feature_level: u32,
-    /// Cluster time: never goes back.
+    /// Cluster time. Only `Maintenance::RewindTime` sets it back.
     pub now: Timestamp,
     pub next_instance: u64,
     pub next_deployment: u64,

@@ -37,7 +37,8 @@ impl Authority {
         params.distinguished_name = name(format!("nodectl cluster {cluster:032x}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
-        params.not_before = at(back(now));
+        // A year earlier, in case the clock of the first node runs ahead.
+        params.not_before = at(Timestamp::from_unix_ms(now.unix_ms.saturating_sub(366 * 86_400_000)));
         params.not_after = at(now.saturating_add(Duration::from_secs(AUTHORITY_DAYS * 86_400)));
         let certificate = params.self_signed(&key)?.der().clone();
         Self::of(certificate, key)

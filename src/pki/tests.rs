@@ -120,6 +120,19 @@ async fn recently_expired_certificate_is_accepted_for_renewal() {
 }
 
 #[tokio::test]
+async fn certificate_from_a_clock_that_ran_ahead_is_accepted_only_for_renewal() {
+    let authority = authority();
+    let good = member(&authority, Role::Server, 1);
+    let identity = Identity { cluster: CLUSTER, role: Role::Worker, id: 2 };
+    let early = authority.credentials(identity, clock::now().saturating_add(2 * DAY), DAY).unwrap();
+    let client = || client_config(&early, any(&[Role::Server])).unwrap();
+
+    let peer = meet(client(), server_config(&good, false, true).unwrap()).await.unwrap().unwrap();
+    assert_eq!(peer, Peer { identity, expired: true });
+    assert!(meet(client(), server_config(&good, false, false).unwrap()).await.is_err());
+}
+
+#[tokio::test]
 async fn client_verifies_server_role_and_id() {
     let authority = authority();
     let me = member(&authority, Role::Operator, 9);

@@ -42,7 +42,7 @@ impl Rotating {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peer {
     pub identity: Identity,
-    /// The certificate has expired and may only be used for renewal.
+    /// The certificate has expired, or a clock that ran ahead dated it. It may only be used for renewal.
     pub expired: bool,
 }
 
@@ -52,8 +52,8 @@ pub struct Peer {
 /// The chain names no identity.
 pub fn peer_of(chain: &[CertificateDer<'_>]) -> Result<Peer, Error> {
     let own = chain.first().ok_or_else(|| Error::refused("there is no certificate"))?;
-    let (_, not_after) = validity_of(own)?;
-    Ok(Peer { identity: identity_of(own)?, expired: not_after < clock::now() })
+    let (not_before, not_after) = validity_of(own)?;
+    Ok(Peer { identity: identity_of(own)?, expired: !(not_before..=not_after).contains(&clock::now()) })
 }
 
 /// The peer that a client expects to reach.
@@ -70,7 +70,7 @@ fn provider() -> Arc<CryptoProvider> {
 
 /// TLS configuration for a listener. If `require_certificate` is false, clients without a certificate are
 /// accepted and the listener must authorize them. Certificates from another CA are always rejected. With
-/// `renewal`, an expired certificate is accepted and [`Peer::expired`] is set.
+/// `renewal`, an expired or not yet valid certificate is accepted and [`Peer::expired`] is set.
 ///
 /// # Errors
 /// The credentials cannot be used.
@@ -153,12 +153,13 @@ impl Verifier {
     ) -> Result<Identity, rustls::Error> {
         let mut at = now;
         if self.renewal {
-            let (_, until) = validity_of(own).map_err(refused)?;
+            let (from, until) = validity_of(own).map_err(refused)?;
             let until = Duration::from_millis(until.unix_ms);
             let age = Duration::from_secs(now.as_secs()).saturating_sub(until);
             if !age.is_zero() && age < RENEWABLE {
                 at = UnixTime::since_unix_epoch(until);
             }
+            at = at.max(UnixTime::since_unix_epoch(Duration::from_millis(from.unix_ms)));
         }
 
         verify_chain(&self.provider, &self.roots, own, between, at, usage)?;

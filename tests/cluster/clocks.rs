@@ -234,3 +234,51 @@ fn one_hour_clock_jump_affects_neither_cluster_time_nor_instances() {
         nothing_is_lost(stage, &writers.stop());
     });
 }
+
+#[test]
+#[ignore = "long: just test-full"]
+fn cluster_recovers_after_clocks_that_ran_ahead_are_corrected() {
+    if !cfg!(target_arch = "x86_64") {
+        crate::skipped::skipped("needs x86-64, whose code it writes");
+        return;
+    }
+
+    with_nodes(3, |stage| {
+        let home = tempfile::tempdir().expect("a folder");
+        let as_operator = |words: &[&str]| {
+            let output = stage.person(home.path()).args(words).output().expect("it runs");
+            if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+        };
+        let created = stage.ok_at("node-1", &["token", "create", "--kind", "operator"]);
+        let token = created.split_whitespace().find(|word| word.starts_with("nodectl1-")).expect("a token");
+        let address = format!("{}:7400", stage.addresses()["node-1"]);
+        as_operator(&["login", &address, "--token", token]).expect("logs in");
+
+        let runtime = load::runtime();
+        let wait_for_offset = |ahead_s: i32| {
+            wait_for("cluster time to follow the clocks", SOON * 2, || {
+                let at_ms =
+                    runtime.block_on(load::written_at(&stage.socket("node-1"))).map_err(|e| e.to_string())?;
+                let off = at_ms as i64 / 1000 - now_s() - i64::from(ahead_s);
+                if off.abs() < NEAR_S { Ok(()) } else { Err(format!("{off} s off")) }
+            });
+        };
+        let set_clocks = |ahead_s| stage.names().iter().for_each(|node| set_clock_of(stage, node, ahead_s));
+
+        set_clocks(48 * HOUR_S);
+        wait_for_offset(48 * HOUR_S);
+        wait_for("certificates from the future", SOON, || match as_operator(&["node", "ls"]) {
+            Err(refusal) if refusal.contains("not valid yet") => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+
+        set_clocks(0);
+        wait_for_offset(0);
+        wait_for("the API and the conditions to recover", SOON * 2, || {
+            let status = as_operator(&["cluster", "status"])?;
+            if status.contains("clock") || status.contains("reachable") { Err(status) } else { Ok(()) }
+        });
+        stage.wait_for_voters(3);
+        assert!(stage.ok_at("node-2", &["events", "-A"]).contains("cluster time was set back"));
+    });
+}

@@ -204,16 +204,21 @@ async fn by_mesh(addresses: Vec<String>, login: &Login) -> anyhow::Result<transp
 
     let now = super::output::units::now_ms();
     let (from, until) = (login.credentials.not_before().unix_ms, login.credentials.not_after().unix_ms);
-    // Renew after half of the certificate's lifetime.
-    if now > from + until.saturating_sub(from) / 2 {
-        // If the renewal fails, the next connection retries it.
-        let _ = renew(&channel, login).await;
+    if (from..=from + until.saturating_sub(from) / 2).contains(&now) {
+        return Ok(channel);
     }
 
-    Ok(channel)
+    // If the renewal fails, the next connection retries it.
+    match renew(&channel, login).await {
+        // A certificate that has expired, or was dated by a clock that ran ahead, is good only for its renewal.
+        Ok(renewed) if !(from..=until).contains(&now) => {
+            Ok(nodectl_pki::mesh::channel_to_any(addresses, &renewed).await.unwrap_or(channel))
+        }
+        _ => Ok(channel),
+    }
 }
 
-async fn renew(channel: &transport::Channel, login: &Login) -> anyhow::Result<()> {
+async fn renew(channel: &transport::Channel, login: &Login) -> anyhow::Result<nodectl_pki::Credentials> {
     let fresh = nodectl_pki::Request::generate()?;
     let message = nodectl_proto::v1::RenewRequest {
         certificate_request: bytes::Bytes::copy_from_slice(fresh.der()),
@@ -222,7 +227,9 @@ async fn renew(channel: &transport::Channel, login: &Login) -> anyhow::Result<()
     let mut client = nodectl_proto::v1::access_client::AccessClient::new(channel.clone());
     let reply = client.renew(request(message)).await?.into_inner();
     let root = login.credentials.roots()[0].clone();
-    login.renewed(&fresh.into_credentials(reply.certificate.to_vec().into(), root)?)
+    let renewed = fresh.into_credentials(reply.certificate.to_vec().into(), root)?;
+    login.renewed(&renewed)?;
+    Ok(renewed)
 }
 
 /// Creates a request with the default timeout.

@@ -14,9 +14,9 @@ use crate::store::scheduling::RaftStore;
 use crate::uptests::{self, Tester};
 use crate::usage::History;
 use crate::vault::Vault;
-use crate::{acme, alert, autoscale, rebalance};
+use crate::{acme, alert, autoscale, rebalance, rewind};
 use nodectl_base::background::{Policy, Tasks};
-use nodectl_model::cluster::features::LEVEL_2;
+use nodectl_model::cluster::features::{LEVEL_2, LEVEL_3};
 use nodectl_raft::Handle;
 use std::sync::Arc;
 use supervise::{LeaderWatch, spawn_while_leader};
@@ -43,6 +43,11 @@ pub fn spawn_server_loops(tasks: &mut Tasks, server: Server) {
         plans.await;
         Ok(())
     });
+
+    let store = raft.clone();
+    let start = move |_| rewind::run(store.clone());
+    let rewinds = LeaderWatch::of_raft(&raft).at_level(LEVEL_3).across_rewinds();
+    spawn_while_leader(tasks, "cluster time", Policy::Essential, rewinds, start);
 
     let (store, history) = (raft.clone(), usage.clone());
     let start = move |_| autoscale::run(store.clone(), history.clone());

@@ -9,9 +9,12 @@ use tokio::sync::watch;
 
 /// For the changes that nothing announces: a store's leader, and the feature level.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Well below the smallest step by which cluster time is set back.
+const REWIND_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Calls `start` with the term whenever this server becomes the leader, and drops the returned loop when
-/// that term ends. A loop that panics or returns has ended, and `policy` says what that means.
+/// that term ends. It starts afresh when cluster time is set back, because the timers in its memory are then
+/// wrong. A loop that panics or returns has ended, and `policy` says what that means.
 pub(crate) fn spawn_while_leader<F>(
     tasks: &mut Tasks,
     name: &'static str,
@@ -29,8 +32,10 @@ pub(crate) fn spawn_while_leader<F>(
             };
 
             tracing::debug!(name, term, "starting a leader loop");
+            let rewound = leader.clone().rewound();
             tokio::select! {
                 biased;
+                () = rewound => tracing::debug!(name, term, "restarting a leader loop after a time change"),
                 () = leader.changed_from(Some(term)) => tracing::debug!(name, term, "stopped a leader loop"),
                 () = start(term) => return Ok(()),
             }
@@ -45,21 +50,44 @@ pub(crate) struct LeaderWatch {
     /// `None` if the store must be polled.
     leadership: Option<watch::Receiver<Leadership>>,
     feature_level: u32,
+    stops_at_rewind: bool,
 }
 
 impl LeaderWatch {
     pub fn of_raft(raft: &Handle) -> Self {
-        Self { store: Arc::new(raft.clone()), leadership: Some(raft.leadership()), feature_level: 0 }
+        Self {
+            store: Arc::new(raft.clone()),
+            leadership: Some(raft.leadership()),
+            feature_level: 0,
+            stops_at_rewind: true,
+        }
     }
 
     /// Follows [`Store::leader`], by which a leader that has lost its quorum no longer counts.
     pub fn of_store(store: Arc<dyn Store>) -> Self {
-        Self { store, leadership: None, feature_level: 0 }
+        Self { store, leadership: None, feature_level: 0, stops_at_rewind: true }
     }
 
     /// Also waits until the cluster has reached `feature_level`.
     pub fn at_level(self, feature_level: u32) -> Self {
         Self { feature_level, ..self }
+    }
+
+    /// Keeps the loop running when cluster time is set back.
+    pub fn across_rewinds(self) -> Self {
+        Self { stops_at_rewind: false, ..self }
+    }
+
+    /// Completes when cluster time has gone back.
+    async fn rewound(self) {
+        let mut last = self.store.now();
+        loop {
+            tokio::time::sleep(REWIND_POLL_INTERVAL).await;
+            let now = self.store.now();
+            if self.stops_at_rewind && std::mem::replace(&mut last, now).since(now) > REWIND_POLL_INTERVAL {
+                return;
+            }
+        }
     }
 
     /// The current term, if the loop should run.

@@ -10,6 +10,7 @@ pub mod members;
 pub mod node;
 pub mod quarantine;
 mod relocate;
+mod rewind;
 pub mod settings;
 
 pub use identity::{Holder, Session};
@@ -53,6 +54,9 @@ pub enum Maintenance {
     /// Purges, undeletes or resets volumes.
     #[doc(hidden)]
     ChangeVolumes(VolumeChange),
+    /// Sets cluster time back from `from` to the time of the command.
+    #[doc(hidden)]
+    RewindTime { from: Timestamp },
 }
 
 impl ClusterState {
@@ -72,6 +76,7 @@ impl ClusterState {
             Maintenance::MoveInstance { instance, to } => self.move_instance(fx, *instance, *to),
             Maintenance::BindVolume { record, app_modified } => self.bind_volume(fx, record, *app_modified),
             Maintenance::ChangeVolumes(change) => self.change_volumes(fx, change),
+            Maintenance::RewindTime { from } => Ok(self.rewind_time(fx, *from)),
         }
     }
 

@@ -21,6 +21,9 @@ impl Cluster {
             let renewed = authority.credentials(current.identity(), clock::now(), lifetime)?;
             // Use it before storing it, so that a slow disk cannot let the old one expire.
             self.credentials.replace(renewed.clone());
+            if current.not_before() > clock::now() {
+                self.dialer.reconnect();
+            }
             self.keyring.put_credentials(&renewed)?;
             tracing::debug!("this node's certificate was renewed");
         }
@@ -81,7 +84,8 @@ impl Cluster {
     }
 }
 
-/// Waits until two thirds of the certificate's lifetime have passed.
+/// Waits until two thirds of the certificate's lifetime have passed, or until it turns out to be dated in the
+/// future, because a clock ran ahead when it was issued.
 pub async fn wait_for_renewal(current: &Credentials) {
     let made = clock::now();
     let at = current.renew_at(made.min(current.not_after()));
@@ -91,6 +95,10 @@ pub async fn wait_for_renewal(current: &Credentials) {
             return;
         }
         // Sleep in steps, to notice a clock change or a suspended machine.
-        tokio::time::sleep(left.min(Duration::from_secs(10))).await;
+        tokio::time::sleep(left.min(Duration::from_secs(5))).await;
+        // Checked after the pause, because an issuer whose clock is still ahead returns another such certificate.
+        if clock::now() < current.not_before() {
+            return;
+        }
     }
 }

@@ -28,7 +28,7 @@ impl fmt::Display for Caller {
         match self {
             Caller::Local => f.write_str("the local operator"),
             Caller::Member(peer) if peer.expired => {
-                write!(f, "a {} whose certificate has expired", peer.identity.role)
+                write!(f, "a {} whose certificate has expired or is not yet valid", peer.identity.role)
             }
             Caller::Member(peer) => write!(f, "a {}", peer.identity.role),
             Caller::Stranger => f.write_str("a caller without a certificate"),

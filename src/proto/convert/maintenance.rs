@@ -31,6 +31,7 @@ impl From<&Maintenance> for v1::Maintenance {
                 Wire::BindVolume(v1::BindVolume { record: Some(record.into()), app_modified: *app_modified })
             }
             Maintenance::ChangeVolumes(change) => Wire::ChangeVolumes(change.into()),
+            Maintenance::RewindTime { from } => Wire::RewindTimeFromMs(ms(*from)),
         };
 
         Self { kind: Some(kind) }
@@ -63,6 +64,7 @@ impl TryFrom<v1::Maintenance> for Maintenance {
                 app_modified: a.app_modified,
             },
             Wire::ChangeVolumes(change) => Self::ChangeVolumes(change.try_into()?),
+            Wire::RewindTimeFromMs(from) => Self::RewindTime { from: timestamp(from) },
         })
     }
 }

@@ -2,6 +2,7 @@
 //! linearizable reads in `reads.rs`.
 
 mod quorum;
+mod time;
 
 use super::batch::Batches;
 use super::disk::Disk;
@@ -13,7 +14,6 @@ use super::reads::Rounds;
 use super::types::{Member, TypeConfig};
 use super::writer::Queue;
 use super::{leader_monitor, network};
-use nodectl_base::clock;
 use nodectl_model::ids::NodeId;
 use nodectl_model::time::Timestamp;
 use nodectl_pki::mesh::Dialer;
@@ -116,6 +116,8 @@ pub(super) struct Inner {
     /// The cluster time agreed from the servers' clocks, and when it was set. It advances with the monotonic
     /// clock, which cannot be adjusted.
     agreed: Mutex<Option<(Timestamp, Instant)>>,
+    /// Whether this leader is setting cluster time back.
+    is_rewinding: AtomicBool,
     hub: Hub,
     leadership: watch::Receiver<Leadership>,
     disk: Weak<dyn Disk>,
@@ -167,6 +169,7 @@ impl Handle {
             setting,
             broken,
             agreed,
+            is_rewinding: AtomicBool::new(false),
             calls: Calls::default(),
             batches: Batches::default(),
             rounds: Rounds::default(),
@@ -290,27 +293,6 @@ impl Handle {
         if self.inner.last_wait_timed_out.load(Relaxed) {
             self.inner.last_wait_timed_out.store(false, Relaxed);
         }
-    }
-
-    /// Sets the cluster time, as computed here while leading or as reported by the leader.
-    pub fn set_time(&self, now: Timestamp) {
-        *self.inner.agreed.lock().expect("no panic while it is locked") = Some((now, Instant::now()));
-    }
-
-    /// The cluster time for stamping commands, never earlier than the applied time. The local clock may be
-    /// wrong by any amount, so it is used alone only when there is no other source.
-    pub fn now(&self) -> Timestamp {
-        let (applied, ago) = self.inner.hub.clock();
-        let agreed = *self.inner.agreed.lock().expect("no panic while it is locked");
-        let now = match agreed {
-            Some((then, at)) => then.saturating_add(at.elapsed()),
-            None if self.dialer().is_none() || applied == Timestamp::default() => clock::now(),
-            // Slightly behind after all servers restart, until they report their clocks.
-            None => applied.saturating_add(ago),
-        };
-        // If the applied time is ahead, advance from there. Pausing until the clocks catch up would keep
-        // every deadline from expiring.
-        now.max(applied.saturating_add(ago))
     }
 
     /// Waits for a leader change or a short delay. Fails once `give_up` has passed.

@@ -10,6 +10,8 @@ use nodectl_model::task::job::{JobKey, Run, Trigger};
 pub(super) const OUTAGE_MS: u64 = 30_000;
 /// Counting every missed second of a long outage would stall the other jobs.
 const MISSED_COUNT_MAX: usize = 1000;
+/// As in cron: after a smaller step back no due time runs twice, and a larger one corrects a wrong clock.
+const REPEAT_GUARD_MS: u64 = 3 * 3_600_000;
 const AUTHOR: &str = "schedule";
 
 pub(super) fn enqueue_due(draft: &mut Draft<'_>) {
@@ -20,7 +22,7 @@ pub(super) fn enqueue_due(draft: &mut Draft<'_>) {
         return;
     };
 
-    if draft.record.schedule != source {
+    if draft.record.schedule != source || is_from_a_wrong_clock(draft, spec) {
         draft.record.schedule = source;
         draft.record.next_due_ms = Schedule::of(spec).and_then(|schedule| schedule.after(draft.now_ms));
     }
@@ -47,6 +49,13 @@ pub(super) fn enqueue_due(draft: &mut Draft<'_>) {
         draft.record.next_due_ms = schedule.after(due);
         admit(draft, spec, due, is_outage);
     }
+}
+
+/// Whether the next due time skips others that lie hours ahead, as it does after cluster time was set back.
+fn is_from_a_wrong_clock(draft: &Draft<'_>, spec: &JobSpec) -> bool {
+    let horizon = draft.now_ms.saturating_add(REPEAT_GUARD_MS);
+    let Some(next_due) = draft.record.next_due_ms.filter(|due| *due > horizon) else { return false };
+    Schedule::of(spec).and_then(|schedule| schedule.after(horizon)).is_some_and(|due| due < next_due)
 }
 
 /// Records the missed due times as one skipped run, and queues the latest if the policy allows it.

@@ -156,6 +156,20 @@ fn the_overlap_policy_decides_about_a_due_time_during_a_run() {
 }
 
 #[test]
+fn schedule_resumes_after_a_large_rewind_and_repeats_nothing_after_a_small_one() {
+    for (ahead_hours, next_due_minutes) in [(48, 60), (2, 180)] {
+        let mut cluster = Cluster::with_job("schedule = '0 * * * *'\ncatch_up = 'none'");
+        cluster.outage(ahead_hours * 3600 + 600);
+
+        let from = std::mem::replace(&mut cluster.world.now, Timestamp::from_unix_ms(START_MS + 1000));
+        cluster.planner = Planner::default();
+        cluster.act(Action::Maintain(nodectl_model::cluster::Maintenance::RewindTime { from }));
+        let next_due_ms = cluster.world.state.job_state(&job()).next_due_ms;
+        assert_eq!(next_due_ms, Some(START_MS + next_due_minutes * 60_000), "{ahead_hours} h");
+    }
+}
+
+#[test]
 fn the_catch_up_policy_decides_about_due_times_in_an_outage() {
     let late = OUTAGE_MS / 1000 + 1;
     for (policy, seconds, expected) in [

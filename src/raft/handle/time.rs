@@ -1,0 +1,67 @@
+//! Cluster time: the stamp on every command. It follows the servers' clocks, and goes back only through
+//! [`Handle::rewind_time`].
+
+use super::Handle;
+use crate::error::ProposeError;
+use nodectl_base::clock;
+use nodectl_model::cluster::Maintenance;
+use nodectl_model::command::Action;
+use nodectl_model::time::Timestamp;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+impl Handle {
+    /// Sets the cluster time, as computed here while leading or as reported by the leader.
+    pub fn set_time(&self, now: Timestamp) {
+        *self.inner.agreed.lock().expect("no panic while it is locked") = Some((now, Instant::now()));
+    }
+
+    /// The cluster time for stamping commands, never earlier than the applied time. The local clock may be
+    /// wrong by any amount, so it is used alone only when there is no other source.
+    pub fn now(&self) -> Timestamp {
+        let (applied, ago) = self.inner.hub.clock();
+        match self.clock_time() {
+            Some(clocks) if self.inner.is_rewinding.load(Relaxed) => clocks,
+            // If the applied time is ahead, advance from there. Pausing until the clocks catch up would keep
+            // every deadline from expiring.
+            Some(clocks) => clocks.max(applied.saturating_add(ago)),
+            None if applied == Timestamp::default() => clock::now(),
+            // Slightly behind after all servers restart, until they report their clocks.
+            None => applied.saturating_add(ago),
+        }
+    }
+
+    /// The time that the servers' clocks agree on; `None` until they have reported.
+    #[doc(hidden)]
+    pub fn clock_time(&self) -> Option<Timestamp> {
+        let agreed = *self.inner.agreed.lock().expect("no panic while it is locked");
+        agreed
+            .map(|(then, at)| then.saturating_add(at.elapsed()))
+            .or_else(|| self.dialer().is_none().then(clock::now))
+    }
+
+    /// On the leader: sets cluster time back to [`Handle::clock_time`], and returns by how much.
+    ///
+    /// # Errors
+    /// See [`ProposeError`].
+    #[doc(hidden)]
+    pub async fn rewind_time(&self) -> Result<Duration, ProposeError> {
+        let from = self.now();
+        // Commands that follow the rewind in the log must not carry the old time, which would undo it.
+        self.inner.is_rewinding.store(true, Relaxed);
+        let _rewinding = ClearOnDrop(&self.inner.is_rewinding);
+
+        let by = from.since(self.now());
+        self.propose_as_leader("controller", Action::Maintain(Maintenance::RewindTime { from })).await?;
+        Ok(by)
+    }
+}
+
+struct ClearOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for ClearOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(false, Relaxed);
+    }
+}
