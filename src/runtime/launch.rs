@@ -30,7 +30,7 @@ pub struct Launch {
     pub env: Variables,
     pub resources: Resources,
     pub read_only_root: bool,
-    /// In any order; mounts are not nested.
+    /// In any order; one may be inside another.
     pub mounts: Vec<Mount>,
     /// For an instance that must never run twice: when its lease was requested from the servers. The
     /// container is killed soon after unless the lease is renewed.

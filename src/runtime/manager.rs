@@ -373,6 +373,9 @@ impl Inner {
         let cannot = |source| Error::Process { name: launch.name.clone(), source };
         let image_signal = launch.image.stop_signal().as_deref().and_then(exit::parse_signal);
         let log_dir = logs::dir(&self.config.data_dir, &launch.name);
+        // Only build steps allow setuid programs.
+        let build_filter = launch.options.allow_setuid.then(seccomp::unmapped_owners::program);
+
         Ok(ContainerConfig {
             format: ORDER_FORMAT,
             instance: launch.instance.0,
@@ -407,7 +410,7 @@ impl Inner {
                 &nameservers::search_of_host(),
             ),
             hosts: launch.hosts.clone(),
-            seccomp: self.seccomp.clone(),
+            seccomp: self.seccomp.iter().cloned().chain(build_filter).collect(),
         })
     }
 

@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 /// Build arguments that need no `ARG` and do not affect the cache, in upper or lower case.
 const PROXY_VARIABLES: [&str; 5] = ["HTTP_PROXY", "HTTPS_PROXY", "FTP_PROXY", "NO_PROXY", "ALL_PROXY"];
+const TMPFS_MODE: u32 = 0o1777;
 
 /// Whether a build argument configures a proxy.
 fn is_proxy_variable(name: &str) -> bool {
@@ -75,8 +76,12 @@ impl Builder<'_> {
 
             let mut mounts: Vec<_> = specs.iter().zip(&sources).collect();
             mounts.sort_by_key(|(spec, _)| image.absolute(&spec.target));
+            let files = mounts.iter().filter(|(spec, source)| is_file(spec, source.as_ref()));
+            let files: Vec<_> = files.map(|(spec, _)| image.absolute(&spec.target)).collect();
             for (spec, source) in mounts {
-                setup.mount(spec, source.as_ref(), &image.absolute(&spec.target))?;
+                let target = image.absolute(&spec.target);
+                let holds_files = files.iter().any(|file| file.starts_with(&target));
+                setup.mount(spec, source.as_ref(), &target, holds_files)?;
             }
 
             setup.execute(&layer.data())
@@ -109,6 +114,15 @@ fn arguments<'a>(image: &Image, step: &'a Step, line: &CommandLine) -> (Vec<Stri
     (image.config.arguments(&CommandLine::Shell(text)), None)
 }
 
+/// Whether a mount provides a single file.
+fn is_file(spec: &Spec, content: Option<&Source>) -> bool {
+    match spec.kind {
+        Kind::Secret => !spec.target.is_empty(),
+        Kind::Bind => content.is_some_and(|content| !content.is_directory()),
+        Kind::Cache | Kind::Ssh | Kind::Tmpfs => false,
+    }
+}
+
 fn script_path() -> String {
     format!("/{PRIVATE_DIR}/script")
 }
@@ -135,7 +149,13 @@ struct Setup<'a> {
 }
 
 impl Setup<'_> {
-    fn mount(&mut self, spec: &Spec, content: Option<&Source>, target: &Path) -> Result<()> {
+    fn mount(
+        &mut self,
+        spec: &Spec,
+        content: Option<&Source>,
+        target: &Path,
+        holds_files: bool,
+    ) -> Result<()> {
         let source = match (spec.kind, content) {
             // As with Docker when no agent is forwarded, an optional SSH mount is left out.
             (Kind::Ssh, _) => return Ok(()),
@@ -145,8 +165,11 @@ impl Setup<'_> {
                     .place_file(target, |writer, path| file.write(writer, path, &Overrides::default()));
             }
             // Size 0 is unlimited; the memory limit of the container still applies.
-            (Kind::Tmpfs, _) => MountSource::Tmpfs { size_bytes: spec.size_bytes.unwrap_or(0), mode: 0o1777 },
-            (Kind::Bind | Kind::Cache, _) => {
+            (Kind::Tmpfs, _) if !holds_files => {
+                MountSource::Tmpfs { size_bytes: spec.size_bytes.unwrap_or(0), mode: TMPFS_MODE }
+            }
+            // A tmpfs exists only in the container, so one that has to hold files is a temporary directory.
+            (Kind::Bind | Kind::Cache | Kind::Tmpfs, _) => {
                 let volume = self.volume(spec, content, target)?;
                 self.volumes.push((target.to_owned(), volume.clone()));
                 MountSource::Volume { folder: volume.directory().to_owned() }
@@ -173,7 +196,8 @@ impl Setup<'_> {
         }
 
         let volume = workspace.cache.temporary()?;
-        Attributes { mode: spec.mode.unwrap_or(0o755), ..Attributes::directory(spec.owner) }
+        let default_mode = if spec.kind == Kind::Tmpfs { TMPFS_MODE } else { 0o755 };
+        Attributes { mode: spec.mode.unwrap_or(default_mode), ..Attributes::directory(spec.owner) }
             .apply(&volume.data())?;
         if let Some(content) = content {
             let mut writer = Writer::new(volume.data(), &[], self.command.disk_bytes)?;

@@ -2,6 +2,7 @@
 
 use super::{Attributes, ENTRIES_MAX, Owner, Writer, normalize};
 use crate::executor::{Failure, Result, fail};
+use nodectl_runtime::rootfs::users::RANGE;
 use std::cell::Cell;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -39,10 +40,12 @@ impl Writer {
         let target = entry.link_name()?.unwrap_or_default().into_owned();
 
         let header = entry.header();
-        let id = |id: io::Result<u64>| id.ok().and_then(|id| u32::try_from(id).ok()).unwrap_or(0);
+        let id = |id: io::Result<u64>| u32::try_from(id.unwrap_or(0)).unwrap_or(u32::MAX);
+        let owner = owner.unwrap_or((id(header.uid()), id(header.gid())));
+        let (owner, mode) = within_id_range(owner, header.mode().unwrap_or(0o644) & 0o7777);
         let attributes = Attributes {
-            owner: owner.unwrap_or((id(header.uid()), id(header.gid()))),
-            mode: header.mode().unwrap_or(0o644) & 0o7777,
+            owner,
+            mode,
             modified: header.mtime().ok().and_then(|seconds| seconds.try_into().ok()),
             capabilities: None,
         };
@@ -56,6 +59,18 @@ impl Writer {
             _ => Ok(()),
         }
     }
+}
+
+/// Not even a container's root can change a file whose owner is unmapped, so such a file becomes root's.
+/// It must not become setuid or setgid root by that.
+fn within_id_range((mut uid, mut gid): Owner, mut mode: u32) -> (Owner, u32) {
+    if uid >= RANGE {
+        (uid, mode) = (0, mode & !0o4000);
+    }
+    if gid >= RANGE {
+        (gid, mode) = (0, mode & !0o2000);
+    }
+    ((uid, gid), mode)
 }
 
 struct Metered<'a, R> {
@@ -125,5 +140,16 @@ impl Drop for Decompressor {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unmapped_owner_becomes_root_without_its_setuid_bit() {
+        assert_eq!(within_id_range((197_609, 65_535), 0o6755), ((0, 65_535), 0o2755));
+        assert_eq!(within_id_range((7, 65_536), 0o6755), ((7, 0), 0o4755));
     }
 }

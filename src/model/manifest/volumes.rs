@@ -38,10 +38,10 @@ pub(super) fn read(field: &Field<'_>) -> Vec<Mount> {
     mounts
 }
 
-/// Adds a mount unless it collides with another.
+/// Adds a mount unless it collides with another. One may be inside another.
 pub(super) fn add(mounts: &mut Vec<Mount>, mount: Mount) -> Result<(), String> {
-    if let Some(other) = mounts.iter().find(|other| overlap(&other.path, &mount.path)) {
-        return Err(format!("a volume at {} overlaps the one at {}", mount.path, other.path));
+    if mounts.iter().any(|other| other.path == mount.path) {
+        return Err(format!("there are two volumes at {}", mount.path));
     }
     if let Some(name) = mount.volume()
         && mounts.iter().any(|other| other.volume() == Some(name))

@@ -145,6 +145,27 @@ impl Opened<'_> {
         fill().map_err(wrap())
     }
 
+    /// Creates the mount points of those `mounts` that lie inside this one. That is impossible once it is
+    /// attached: it may be read-only, and the host's root has no id in an id-mapped mount.
+    pub(crate) fn make_inner_mount_points(&self, mounts: &[Mount]) {
+        let content = match (&self.mount.source, &self.source) {
+            (MountSource::Volume { .. }, Some(dir)) => sys::fd_path(dir).join(CONTENT),
+            (MountSource::Host { .. }, Some(tree)) if !self.mount.read_only => sys::fd_path(tree),
+            _ => return,
+        };
+
+        for inner in mounts.iter().filter(|inner| inner.path != self.mount.path) {
+            let Ok(relative) = Path::new(&inner.path).strip_prefix(&self.mount.path) else { continue };
+            let relative = format!("/{}", relative.display());
+            let is_file = matches!(&inner.source, MountSource::Host { path } if !path.is_dir());
+
+            // A symlink may resolve only in the container's root. Attaching `inner` reports any real failure.
+            let _ = Root::open(&content, 0).and_then(|root| {
+                if is_file { root.ensure_file(&relative) } else { root.ensure_dir(&relative) }
+            });
+        }
+    }
+
     /// Attaches the mount in the root, creating the mount point if needed.
     pub(crate) fn attach(
         self,

@@ -7,6 +7,7 @@
 
 pub(super) mod profile;
 pub(super) mod table;
+pub(super) mod unmapped_owners;
 
 use crate::seccomp::table::{
     ALLOWED, ALLOWED_HERE, CLONE_NAMESPACES, LAST_KNOWN, PERSONALITIES, REFUSED_SOCKET_FAMILIES,

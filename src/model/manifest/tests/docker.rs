@@ -84,5 +84,6 @@ fn repeating_a_volume_flag_changes_nothing() {
         Overrides { volumes: vec![volume.into()], ..Overrides::default() }.apply(&mut spec).map(|()| spec)
     };
     assert_eq!(apply("data:/data").as_ref(), Ok(&before));
-    assert!(apply("other:/data").unwrap_err().contains("overlaps"));
+    assert!(apply("other:/data").unwrap_err().contains("two volumes at /data"));
+    assert!(apply("other:/data/logs").is_ok());
 }

@@ -271,11 +271,17 @@ impl Root {
 
     /// Like [`Self::mount_point`], for mounting a single file.
     pub(crate) fn file_mount_point(&self, path: &str) -> Result<OwnedFd, Error> {
+        self.ensure_file(path)?;
+        self.existing_mount_point(path)
+    }
+
+    /// Creates an empty file and its parents, unless the path exists.
+    pub(crate) fn ensure_file(&self, path: &str) -> Result<(), Error> {
         self.ensure_dir(path.rsplit_once('/').map_or("/", |(parent, _)| parent))?;
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
         match rustix::fs::openat2(&self.dir, path, flags, Mode::from_raw_mode(0o644), resolve) {
-            Ok(_) | Err(Errno::EXIST) => self.existing_mount_point(path),
+            Ok(_) | Err(Errno::EXIST) => Ok(()),
             Err(error) => Err(io_error(format!("make the file {path} in the image"))(error)),
         }
     }

@@ -240,8 +240,8 @@ pub(super) fn cases() -> Vec<(&'static str, &'static str)> {
             "3: \"size\" in [process.web] volumes cannot be combined with \"tmpfs\", which already sets the size: remove it",
         ),
         (
-            "[process.web]\nvolumes = [{ name = \"a\", path = \"/data\" }, { tmpfs = \"1MB\", path = \"/data/tmp\" }]",
-            "3: a volume at /data/tmp overlaps the one at /data",
+            "[process.web]\nvolumes = [{ name = \"a\", path = \"/data\" }, { tmpfs = \"1MB\", path = \"/data/\" }]",
+            "3: there are two volumes at /data",
         ),
         (
             "[process.web]\nvolumes = [{ name = \"a\", path = \"/a\" }, { name = \"a\", path = \"/b\" }]",
