@@ -10,8 +10,10 @@ use std::collections::BTreeMap;
 pub const PROCESSES_LABEL: &str = "nodectl.processes";
 pub const REVISION_LABEL: &str = "nodectl.revision";
 const REVISION_VARIABLE: &str = "NODECTL_REVISION";
-/// Marks a process whose command came from the image, so that the next image replaces it.
-const PROCFILE_VARIABLE: &str = "NODECTL_PROCFILE";
+/// Marks a process whose command came from the image, so that the next image replaces it, and so that
+/// its stop signal goes to all of the container's processes.
+#[doc(hidden)]
+pub const PROCFILE_VARIABLE: &str = "NODECTL_PROCFILE";
 
 /// The source revision of a release; empty if unknown.
 pub fn revision(spec: &AppSpec) -> &str {

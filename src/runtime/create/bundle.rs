@@ -346,7 +346,7 @@ impl Executor for Confined {
         let program = self.program.get().cloned().map_or_else(|| find_executable(spec), Ok);
         let fork = |()| match self.inside.idle_for {
             Some(duration) => init::idle(duration),
-            None if self.inside.init => init::fork_app(),
+            None if self.inside.init => init::fork_app(self.inside.broadcast_signal),
             None => Ok(()),
         };
         let Err(error) = self.confine().and_then(fork).and_then(|()| execute(spec, program?));

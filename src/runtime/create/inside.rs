@@ -37,6 +37,8 @@ pub struct Inside {
     pub masks: Masks,
     /// Stay behind as PID 1 and run the program as a child.
     pub init: bool,
+    /// The init sends this signal to every process, not only to the program, and then waits for them all.
+    pub broadcast_signal: Option<i32>,
     /// Idle for this long instead of running the program.
     pub idle_for: Option<std::time::Duration>,
     /// For a container without its own mount namespace: the namespace to join, and its root directory there.

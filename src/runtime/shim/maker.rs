@@ -18,6 +18,7 @@ use crate::launch::ContainerConfig;
 use crate::rootfs::rootdir::{self, Root};
 use crate::rootfs::staging::Stage;
 use crate::rootfs::{inner_mounts, mounts, users};
+use nodectl_model::manifest::built::PROCFILE_VARIABLE;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -58,6 +59,7 @@ pub(super) fn make(
     }
     inner_mounts::make(&root, stage, order)?;
     for mount in volumes {
+        mount.make_inner_mount_points(&order.mounts);
         mount.attach(&root, owner, &identity, userns.as_ref())?;
     }
     drop(root);
@@ -94,7 +96,7 @@ pub(super) fn make(
         no_pivot: false,
         keep_fds: 0,
         filters: order.seccomp.clone().into(),
-        inside: Inside { init: order.options.init, idle_for: order.options.idle_for, ..Inside::default() },
+        inside: inside(order),
         executing,
         watch: Some(shim),
         creator: None,
@@ -104,6 +106,17 @@ pub(super) fn make(
         v1::leave(&order.cgroup);
     }
     Ok(pid)
+}
+
+fn inside(order: &ContainerConfig) -> Inside {
+    // Procfiles are written for Heroku, which signals every process: `npm start` does not pass a signal on.
+    let is_from_procfile = order.env.iter().any(|(name, _)| name == PROCFILE_VARIABLE);
+    Inside {
+        init: order.options.init,
+        broadcast_signal: is_from_procfile.then_some(order.stop_signal),
+        idle_for: order.options.idle_for,
+        ..Inside::default()
+    }
 }
 
 /// Sets up the container's cgroup view. On a hybrid host, also joins the cgroup so that children inherit it.
