@@ -1,9 +1,9 @@
-//! `.dockerignore` and `.gitignore` rules. In both, the last match wins.
+//! `.dockerignore` and `.slugignore` rules. In both, the last match wins.
 
 use super::glob;
 use super::source::normalize;
 use regex::Regex;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 #[derive(Default)]
 pub struct Ignore {
@@ -17,8 +17,6 @@ struct Rule {
     /// The part of the pattern before its first wildcard.
     prefix: String,
     is_exception: bool,
-    /// The directory of a nested `.gitignore`; empty at the root.
-    base: PathBuf,
     /// Git only: the pattern ends with a slash.
     needs_directory: bool,
 }
@@ -29,7 +27,7 @@ impl Ignore {
         Self::parse_with(text, str::to_owned)
     }
 
-    /// Parses a `.gitignore` or `.slugignore` file, where a name without a slash matches at any depth.
+    /// Parses a `.slugignore` file. As in Git, a name without a slash matches at any depth.
     pub fn parse_unanchored(text: &str) -> Result<Self, String> {
         let parsed = Self::parse_with(text, |pattern| match pattern.trim_end_matches('/').contains('/') {
             true => pattern.to_owned(),
@@ -53,7 +51,6 @@ impl Ignore {
                 regex: glob::path_pattern(&pattern).map_err(|error| format!("{}: {error}", index + 1))?,
                 prefix: pattern.split(['*', '?', '[', '\\']).next().unwrap_or_default().to_owned(),
                 is_exception: line.starts_with('!'),
-                base: PathBuf::new(),
                 needs_directory,
             });
         }
@@ -61,10 +58,10 @@ impl Ignore {
         Ok(Self { rules, follows_git: false })
     }
 
-    /// Appends the Git rules of the directory `base`, which take precedence below it.
-    pub fn extend(&mut self, base: &Path, other: Self) {
+    /// Appends rules from [`Self::parse_unanchored`], which take precedence.
+    pub fn extend(&mut self, other: Self) {
         self.follows_git = true;
-        self.rules.extend(other.rules.into_iter().map(|rule| Rule { base: base.to_owned(), ..rule }));
+        self.rules.extend(other.rules);
     }
 
     /// Whether a relative path is excluded, by its own name or by that of a parent. The rules of a
@@ -99,7 +96,7 @@ impl Ignore {
 impl Rule {
     /// Git's matching of one path, without its parents.
     fn matches(&self, path: &Path, is_directory: bool) -> bool {
-        let relative = path.strip_prefix(&self.base).map(Path::to_string_lossy).unwrap_or_default();
+        let relative = path.to_string_lossy();
         !relative.is_empty() && (is_directory || !self.needs_directory) && self.regex.is_match(&relative)
     }
 }

@@ -1,5 +1,7 @@
 //! The files that identify the language of an app, and so its buildpack.
 
+use super::package::Package;
+use super::source::find_dockerfile;
 use std::path::Path;
 
 /// Files that suggest an official buildpack, in order of precedence. Its `bin/detect` decides.
@@ -19,4 +21,13 @@ pub const LANGUAGES: [(&str, &[&str]); 9] = [
 pub fn recognizes(directory: &Path) -> bool {
     let markers = LANGUAGES.iter().flat_map(|(_, files)| *files);
     markers.chain(&["Procfile", ".buildpacks"]).any(|file| directory.join(file).is_file())
+}
+
+/// Whether a directory says how it is built or started. An `index.html` in it is then source code.
+pub fn declares_build(directory: &Path) -> bool {
+    let package = Package::read(directory);
+    find_dockerfile(directory).is_some()
+        || ["Procfile", ".buildpacks"].iter().any(|file| directory.join(file).is_file())
+        || package.has_build()
+        || package.starts_own_code()
 }

@@ -3,9 +3,11 @@
 
 pub mod compose;
 pub mod dotenv;
+pub mod git_ignore;
 pub mod glob;
 pub mod ignore;
 pub mod label;
 pub mod languages;
+pub mod package;
 pub mod pipeline;
 pub mod source;

@@ -1,5 +1,6 @@
 //! The client's half of a build: selects the files of a source directory and packs them.
 
+use super::git_ignore::GitIgnore;
 use super::ignore::Ignore;
 pub use super::languages::recognizes as suits_buildpack;
 use std::fs::{self, File, Metadata};
@@ -15,6 +16,8 @@ pub struct Context {
     root: PathBuf,
     entries: Vec<(PathBuf, Metadata)>,
     pub size_bytes: u64,
+    /// A reason why files may be missing.
+    pub warning: Option<String>,
 }
 
 pub fn check_context_size(size_bytes: u64) -> io::Result<()> {
@@ -75,24 +78,25 @@ impl Context {
         ];
         let rules =
             candidates.iter().find(|file| file.is_file()).map(|file| read_rules(root, file, Ignore::parse));
-        Self::scan(root, &rules.transpose()?.unwrap_or_default(), false)
+        Self::scan(root, &rules.transpose()?.unwrap_or_default(), None)
     }
 
     /// Leaves out version control data and the matches of `.slugignore`. A working directory also
-    /// loses the matches of its `.gitignore` files; a clean checkout has only files that were committed.
+    /// loses the files that Git ignores; a clean checkout has only files that were committed.
     pub fn for_buildpack(root: &Path, is_checkout: bool) -> io::Result<Self> {
         let mut rules = Ignore::default();
         let slugignore = root.join(".slugignore");
         if slugignore.is_file() {
-            rules.extend(Path::new(""), read_rules(root, &slugignore, Ignore::parse_unanchored)?);
+            rules.extend(read_rules(root, &slugignore, Ignore::parse_unanchored)?);
         }
-        rules.extend(Path::new(""), Ignore::parse_unanchored(".git\n.hg").expect("constant patterns"));
-        Self::scan(root, &rules, !is_checkout)
+        rules.extend(Ignore::parse_unanchored(".git\n.hg").expect("constant patterns"));
+
+        let git = (!is_checkout).then(|| GitIgnore::for_source(root)).transpose()?;
+        Self::scan(root, &rules, git)
     }
 
-    fn scan(root: &Path, rules: &Ignore, reads_gitignore: bool) -> io::Result<Self> {
-        let mut context = Self { root: root.to_owned(), entries: Vec::new(), size_bytes: 0 };
-        let mut git_rules = Ignore::default();
+    fn scan(root: &Path, rules: &Ignore, mut git: Option<GitIgnore>) -> io::Result<Self> {
+        let mut context = Self { root: root.to_owned(), entries: Vec::new(), size_bytes: 0, warning: None };
         let mut pending = vec![PathBuf::new()];
         while let Some(directory) = pending.pop() {
             let host = root.join(&directory);
@@ -102,16 +106,15 @@ impl Context {
                 entries => entries.map_err(at(&host))?,
             };
 
-            let gitignore = host.join(".gitignore");
-            if reads_gitignore && gitignore.is_file() {
-                git_rules.extend(&directory, read_rules(root, &gitignore, Ignore::parse_unanchored)?);
+            if let Some(git) = &mut git {
+                git.enter(&directory)?;
             }
 
             for entry in entries {
                 let entry = entry?;
                 let (path, kind) = (directory.join(entry.file_name()), entry.file_type()?);
-                let is_included =
-                    [rules, &git_rules].iter().all(|rules| !rules.excludes_entry(&path, kind.is_dir()));
+                let is_included = !rules.excludes_entry(&path, kind.is_dir())
+                    && !git.as_ref().is_some_and(|git| git.excludes(&path, kind.is_dir()));
                 if kind.is_dir() && (is_included || rules.may_include_below(&path)) {
                     pending.push(path.clone());
                 }
@@ -125,7 +128,7 @@ impl Context {
             }
         }
 
-        Ok(context)
+        Ok(Self { warning: git.and_then(|git| git.warning), ..context })
     }
 
     /// Hashes the names, modes and contents of the files, but not their times or owners, nor `.git`, which

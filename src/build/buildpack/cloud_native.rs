@@ -3,6 +3,7 @@
 //! The lifecycle reads the run image from an OCI layout and writes the app's image to another, so it
 //! needs neither a registry nor credentials. Both layouts omit the layers of the run image.
 
+use super::static_output::{self, Built};
 use super::{Plan, build_template, procfile, set_processes};
 use crate::dockerfile::{Image, Options, Workspace};
 use crate::executor::{Result, fail};
@@ -47,13 +48,39 @@ pub(super) fn build(workspace: Workspace<'_>, plan: &Plan, options: &Options) ->
     )?;
 
     let mut image = import_app(store, &built, run_image)?;
-    let declared = procfile::parse(&built.tree()?.read_text("workspace/Procfile")?)?;
-    let mut processes = processes(&image);
-    // Buildpacks also offer alternatives to `web`, such as `task`, which are not meant to run beside it.
-    processes.retain(|name, _| name == "web" || declared.contains_key(name));
+    let files = built.tree()?;
+    let listed = procfile::parse(&files.read_text("workspace/Procfile")?)?;
+    let entrypoint = image.config.list("Entrypoint");
+    let default = entrypoint.first().and_then(|program| program.strip_prefix("/cnb/process/"));
+    let processes = select(processes(&image), default, &listed, plan);
+
+    let built = Built { files: &files, directory: "workspace", processes: &processes };
+    if let Some(site) = static_output::image(workspace, plan, &built)? {
+        return Ok(site);
+    }
     image.config.fields["Entrypoint"] = json!(["/cnb/lifecycle/launcher"]);
     set_processes(workspace, &mut image, &processes);
     Ok(image)
+}
+
+/// Chooses the processes to run. Buildpacks also offer alternatives to their default, such as `task`, which are
+/// not meant to run beside it.
+fn select(
+    mut offered: BTreeMap<String, Vec<String>>,
+    default: Option<&str>,
+    listed: &BTreeMap<String, String>,
+    plan: &Plan,
+) -> BTreeMap<String, Vec<String>> {
+    let is_named = |name: &String| listed.contains_key(name) || plan.declared.contains(name);
+    let only = offered.keys().next().filter(|_| offered.len() == 1).cloned();
+    let default = default.map(procfile::process_name).or(only).filter(|name| !is_named(name));
+    if let Some(command) = default.and_then(|name| offered.get(&name)).cloned() {
+        offered.entry("web".into()).or_insert(command);
+    }
+
+    offered
+        .retain(|name, command| is_named(name) || (name == "web" && plan.uses_default_web(listed, command)));
+    offered
 }
 
 /// The launcher's arguments for each process type.
@@ -116,4 +143,26 @@ fn import_app(store: &Store, built: &Image, run_image: Digest) -> Result<Image> 
     };
 
     Image::load(store, (imported.manifest, imported.pin))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_process_serves_whatever_its_name() {
+        for (offered, default, listed, expected) in [
+            ("my-server task", Some("my_server"), "", "web=my-server"),
+            ("server", None, "", "web=server"),
+            ("task web", Some("task"), "", "web=web"),
+            ("bot web", Some("web"), "bot: run", "bot=bot"),
+            ("bot", Some("bot"), "bot: run", "bot=bot"),
+        ] {
+            let offered = offered.split(' ').map(|name| (name.to_owned(), vec![name.to_owned()])).collect();
+            let selected = select(offered, default, &procfile::parse(listed).unwrap(), &Plan::default());
+            let selected: Vec<_> =
+                selected.iter().map(|(name, words)| format!("{name}={}", words[0])).collect();
+            assert_eq!(selected.join(" "), expected);
+        }
+    }
 }

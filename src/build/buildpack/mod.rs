@@ -3,6 +3,7 @@
 
 mod cloud_native;
 mod procfile;
+mod static_output;
 
 use super::dockerfile::{self, Image, Options, Workspace};
 use super::executor::{Result, fail};
@@ -10,12 +11,14 @@ use super::layer::{Attributes, Tree, Writer};
 use nodectl_model::manifest::built::PROCESSES_LABEL;
 use nodectl_project::languages::LANGUAGES;
 use serde_json::json;
-use std::collections::BTreeMap;
+use static_output::Built;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 const DEFAULT_STACK: &str = "heroku/heroku:24-build";
 
 /// The inputs of a buildpack build. Empty values select the defaults.
+#[derive(Default)]
 pub struct Plan {
     pub buildpacks: Vec<String>,
     pub stack: String,
@@ -24,6 +27,24 @@ pub struct Plan {
     pub run_image: String,
     /// The app's config, which buildpacks read from their environment directory.
     pub env: BTreeMap<String, String>,
+    /// The processes that the manifest has a table or a route for.
+    pub declared: BTreeSet<String>,
+    /// The manifest gives a process or a job its own command, which needs the app's code.
+    pub has_commands: bool,
+    /// The command of `web` in the app's current release.
+    pub current_web: Option<Vec<String>>,
+    /// The manifest's `[build] static`: the directory that the build has to write.
+    pub site_directory: Option<String>,
+}
+
+impl Plan {
+    /// Whether the app runs the buildpack's default `web` process. A Procfile with only workers means that it
+    /// does not, unless the manifest asks for it or the app serves with it already.
+    fn uses_default_web(&self, procfile: &BTreeMap<String, String>, command: &[String]) -> bool {
+        procfile.keys().all(|name| name == "release")
+            || self.declared.contains("web")
+            || self.current_web.as_deref() == Some(command)
+    }
 }
 
 /// Builds the image. The context directory is consumed.
@@ -74,9 +95,16 @@ fn build_heroku(
         build_template(workspace, include_str!("heroku.dockerfile"), &json!(arguments), &variables, options)?;
 
     let files = image.tree()?;
-    let mut processes = procfile::defaults(&files.read_text("app/.release.yml")?)?;
-    processes.extend(procfile::parse(&files.read_text("app/Procfile")?)?);
-    let processes = processes.into_iter().map(|(name, line)| (name, procfile::command(&line))).collect();
+    let listed = procfile::parse(&files.read_text("app/Procfile")?)?;
+    let mut lines = procfile::defaults(&files.read_text("app/.release.yml")?)?;
+    lines.retain(|_, line| plan.uses_default_web(&listed, &procfile::command(line)));
+    lines.extend(listed);
+    let processes = lines.into_iter().map(|(name, line)| (name, procfile::command(&line))).collect();
+
+    let built = Built { files: &files, directory: "app", processes: &processes };
+    if let Some(site) = static_output::image(workspace, plan, &built)? {
+        return Ok(site);
+    }
     set_processes(workspace, &mut image, &processes);
     Ok(image)
 }
@@ -156,4 +184,21 @@ fn write_platform(context: &Path, plan: &Plan, options: &Options) -> Result<()> 
     }
 
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_procfile_of_workers_gets_no_web_process_unless_the_app_needs_it() {
+        let command = procfile::command("npm start");
+        let uses = |plan: Plan, text| plan.uses_default_web(&procfile::parse(text).unwrap(), &command);
+        let serving = |line| Plan { current_web: Some(procfile::command(line)), ..Plan::default() };
+
+        assert!(uses(Plan::default(), "") && uses(Plan::default(), "release: migrate"));
+        assert!(!uses(Plan::default(), "bot: run") && !uses(serving("node old.js"), "bot: run"));
+        assert!(uses(serving("npm start"), "bot: run"));
+        assert!(uses(Plan { declared: ["web".to_owned()].into(), ..Plan::default() }, "bot: run"));
+    }
 }

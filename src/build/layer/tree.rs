@@ -157,9 +157,14 @@ impl Node {
 
     /// Lists this node (with an empty path) and everything below it, sorted, parents first.
     pub fn walk(self) -> Result<Vec<(PathBuf, Node)>> {
+        self.walk_pruned(|_| false)
+    }
+
+    /// As [`Self::walk`], without the paths that `is_pruned` selects and everything below them.
+    pub fn walk_pruned(self, is_pruned: fn(&Path) -> bool) -> Result<Vec<(PathBuf, Node)>> {
         let (mut all, mut pending) = (Vec::new(), vec![(PathBuf::new(), self)]);
         while let Some((path, node)) = pending.pop() {
-            for name in node.names()?.iter().rev() {
+            for name in node.names()?.iter().rev().filter(|name| !is_pruned(&path.join(name))) {
                 pending.extend(node.child(name)?.map(|child| (path.join(name), child)));
             }
             all.push((path, node));

@@ -3,15 +3,15 @@
 use crate::public::images::ImageScope;
 use crate::public::registry::PullPolicy;
 use crate::public::workloads::target;
-use crate::{Api, Fault, Progress, auth};
+use crate::{Api, Fault, Progress};
 use futures_util::FutureExt;
 use nodectl_agent::task::{Build, Method, Run};
+use nodectl_build::dockerfile;
 use nodectl_build::executor::Failure;
-use nodectl_build::{buildpack, dockerfile};
 use nodectl_images::Pin;
+use nodectl_model::app::ProcessSpec;
 use nodectl_model::app::secret::{SecretId, SecretValue};
-use nodectl_model::app::{AppSpec, ProcessSpec};
-use nodectl_model::ids::{AppKey, AppName, Digest, ProcessName, SecretName, TenantName};
+use nodectl_model::ids::{AppKey, Digest, ProcessName, SecretName, TenantName};
 use nodectl_model::project::main_process;
 use nodectl_model::syntax::quantity::{parse_bytes, parse_cpu_milli, parse_duration};
 use nodectl_model::task::{DEFAULT_DISK_BYTES, Kind, Limits, Task};
@@ -167,13 +167,9 @@ impl Api {
                 options.target = target;
                 Method::Dockerfile { file_name, text }
             }
-            Some(build_spec::Method::Buildpack(wanted)) => Method::Buildpack(buildpack::Plan {
-                env: app_config(state, &scope, &owner, wanted.manifest)?,
-                buildpacks: wanted.buildpacks,
-                stack: wanted.stack,
-                builder: wanted.builder,
-                run_image: wanted.run_image,
-            }),
+            Some(build_spec::Method::Buildpack(wanted)) => {
+                Method::Buildpack(super::buildpack::plan(state, &tenant, &owner, wanted)?)
+            }
             None => return Err(Fault::Invalid("a build needs a Dockerfile or a buildpack".into())),
         };
 
@@ -249,29 +245,6 @@ fn check_secret_access(state: &ClusterState, scope: &ImageScope, name: &SecretNa
     Err(Fault::Denied(format!(
         "your access is limited to app {app}, which does not use the secret {name}: pass the value with --secret"
     )))
-}
-
-/// The plain variables that the app would be deployed with.
-fn app_config(
-    state: &ClusterState,
-    scope: &ImageScope,
-    owner: &str,
-    source: Option<v1::ManifestSource>,
-) -> Result<BTreeMap<String, String>, Fault> {
-    let manifest = source
-        .map(|source| manifest::parse(&source.file_name, &source.text))
-        .transpose()
-        .map_err(Fault::Manifest)?;
-    let (app, spec) = match (manifest, AppName::new(owner)) {
-        (Some(manifest), _) => (manifest.app, manifest.spec),
-        (None, Ok(app)) => (app, AppSpec::default()),
-        (None, Err(_)) => return Ok(BTreeMap::new()),
-    };
-    let app = AppKey { tenant: scope.tenant.clone(), app };
-    auth::check_app(&app)?;
-
-    let configured = state.configure(&app, &spec);
-    Ok(configured.map_err(|missing| Fault::NotFound(format!("the {missing} does not exist")))?.spec.env)
 }
 
 fn override_limits(defaults: Limits, given: &v1::TaskLimits) -> Result<Limits, Fault> {

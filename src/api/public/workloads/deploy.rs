@@ -67,6 +67,10 @@ impl Api {
             prepared
                 .notes
                 .extend(self.prefetch_for_rollout(&prepared.state, &prepared.app, &prepared.image).await?);
+            if request.refuse_if_superseded {
+                // Copying the image may have taken minutes.
+                super::superseded::check(&self.store.view().state, &prepared.app, &prepared.image)?;
+            }
             match self.store.propose(&self.by(), prepared.action.clone()).await {
                 Ok(reply) => return Ok((prepared, reply)),
                 Err(error) if tries < MERGE_TRIES && self.has_moved(&prepared.action, &error) => tries += 1,
@@ -103,6 +107,9 @@ impl Api {
 
         let app = AppKey { tenant, app: deploy_source.app.clone() };
         check_not_leaving(&state, &app)?;
+        if request.refuse_if_superseded {
+            super::superseded::check(&state, &app, &record.digest)?;
+        }
         let current = state.app(&app).and_then(|app| target::base_of(&state, app));
         let mut resolved = deploy_source
             .resolve(&facts, current.map(|release| &*release.spec))?

@@ -14,6 +14,7 @@ pub(crate) mod redeploy;
 pub(crate) mod releases;
 pub mod secrets;
 pub(crate) mod show;
+mod superseded;
 pub(crate) mod target;
 pub(crate) mod volume_data;
 mod volume_lifecycle;

@@ -251,7 +251,7 @@ fn find(args: &SourceArguments, notes: &mut Vec<String>) -> anyhow::Result<Sourc
         DirectoryKind::Code => Ok(Source::Code { dir }),
         DirectoryKind::Page => {
             if build::is_buildable(&dir) {
-                notes.push("served as a static site; to build it, use --dockerfile, --buildpack, or [build] in a nodectl.toml".into());
+                notes.push("served as a static site, source files included; to build it, add a Procfile, or [build] to a nodectl.toml".into());
             }
             if by_default {
                 notes.push("this directory (found index.html)".to_owned());
@@ -287,7 +287,7 @@ pub fn check_dir(dir: &Path, instead: &str) -> anyhow::Result<DirectoryKind> {
     if dir.join(MANIFEST).exists() {
         return Ok(DirectoryKind::Manifest);
     }
-    if dir.join("index.html").is_file() {
+    if dir.join("index.html").is_file() && !nodectl_project::languages::declares_build(dir) {
         return Ok(DirectoryKind::Page);
     }
     if build::is_buildable(dir) {
@@ -328,6 +328,9 @@ async fn prepare(
         volumes: args.volume.clone(),
         ..DeployRequest::default()
     };
+    let mut options = args.build.clone();
+    options.env = message.env.clone();
+
     message.source = Some(match source {
         Source::Image { image } => v1::deploy_request::Source::Image(ImageSource {
             image,
@@ -336,7 +339,8 @@ async fn prepare(
         }),
         Source::Code { dir } => {
             let app = args.name.clone().map_or_else(|| app_of(&dir, notes), Ok)?;
-            let image = build::for_deploy(client, &Project::new(&dir), &args.build, &app).await?;
+            let image = build::for_deploy(client, &Project::new(&dir), &options, &app).await?;
+            message.refuse_if_superseded = !options.reuse_unchanged;
             v1::deploy_request::Source::Image(ImageSource { image, app, port: args.port.map(u32::from) })
         }
         Source::Site { dir } => {
@@ -344,7 +348,7 @@ async fn prepare(
                 Some(name) => name.clone(),
                 None => app_of(&dir, notes)?,
             };
-            let image = build_site(client, out, &dir, &app, notes).await?;
+            let image = build_site(client, out, &dir, options.site_files(), &app, notes).await?;
             v1::deploy_request::Source::Image(ImageSource { image, app, port: None })
         }
         Source::Manifest { file_name, text, dir } => {
@@ -354,10 +358,12 @@ async fn prepare(
                 project.filter(|project| project.needs_build() || args.build.selects_method())
             {
                 let app = project.app().unwrap_or_default();
-                message.image_override = Some(build::for_deploy(client, &project, &args.build, &app).await?);
+                message.image_override = Some(build::for_deploy(client, &project, &options, &app).await?);
+                message.refuse_if_superseded = !options.reuse_unchanged;
             } else if let Some((app, public)) = static_build(&text) {
                 let public = site_dir(&file_name, dir.join(public))?;
-                message.image_override = Some(build_site(client, out, &public, &app, notes).await?);
+                message.image_override =
+                    Some(build_site(client, out, &public, options.site_files(), &app, notes).await?);
             }
 
             v1::deploy_request::Source::Manifest(ManifestSource { file_name, text })
@@ -405,13 +411,18 @@ pub async fn build_site(
     client: &Client,
     out: &Out,
     dir: &Path,
+    choice: Choice,
     app: &str,
     notes: &mut Vec<String>,
 ) -> anyhow::Result<String> {
     let mut images = client.images().await?;
-    let site = Folder::scan(dir, Choice::Site)?;
+    let site = Folder::scan(dir, choice)?;
     if !site.left_out.is_empty() {
         notes.push(format!("skipped {}", some_of(&site.left_out)));
+    }
+    if !site.ignored.is_empty() {
+        notes.push(format!("skipped {}, which git ignores", some_of(&site.ignored)));
+        notes.extend(site.warning.clone());
     }
 
     let bar = TransferBar::new(out, Some(site.total_bytes));

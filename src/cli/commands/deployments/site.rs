@@ -1,7 +1,8 @@
-//! Packs a directory into a reproducible tar. Hidden files (.git, .env) are excluded, except
-//! .well-known.
+//! Packs a directory into a reproducible tar. A site omits the files that Git ignores, and hidden files
+//! (.git, .env) except .well-known.
 
 use crate::failure::Failure;
+use nodectl_project::git_ignore::GitIgnore;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -13,6 +14,10 @@ pub struct Folder {
     pub total_bytes: u64,
     /// Names that were left out.
     pub left_out: Vec<String>,
+    /// Names that were left out because Git ignores them.
+    pub ignored: Vec<String>,
+    /// A reason why files may be missing.
+    pub warning: Option<String>,
 }
 
 #[derive(Debug)]
@@ -32,8 +37,10 @@ enum Kind {
 /// Selects the files to pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Choice {
-    /// Excludes hidden files and the manifest.
+    /// Excludes hidden files, the manifest and the files that Git ignores.
     Site,
+    /// A site that was exported from a commit, so that even files that match a `.gitignore` belong to it.
+    CommittedSite,
     Everything,
 }
 
@@ -47,10 +54,23 @@ impl Folder {
     /// An entry cannot be read, or is a symlink that points outside the directory.
     pub fn scan(root: &Path, choice: Choice) -> anyhow::Result<Self> {
         let real = fs::canonicalize(root).map_err(|error| cannot_read(root, &error))?;
-        let mut dir = Self { entries: Vec::new(), total_bytes: 0, left_out: Vec::new() };
-        let scan = Scan { root: &real, choice };
+        let mut dir = Self {
+            entries: Vec::new(),
+            total_bytes: 0,
+            left_out: Vec::new(),
+            ignored: Vec::new(),
+            warning: None,
+        };
+        let git = match choice {
+            Choice::Site => Some(GitIgnore::for_site(&real)?),
+            // CI often names the revision of a working directory, in which Git still knows the committed files.
+            Choice::CommittedSite => GitIgnore::for_site(&real).ok().filter(GitIgnore::has_tracked_files),
+            Choice::Everything => None,
+        };
+
+        let mut scan = Scan { root: &real, choice, git };
         scan.folder(&mut dir, &real, Path::new(""), &mut vec![real.clone()])?;
-        Ok(dir)
+        Ok(Self { warning: scan.git.and_then(|git| git.warning), ..dir })
     }
 
     /// Writes the archive with sorted names and without local owners or timestamps.
@@ -92,12 +112,13 @@ impl Folder {
 struct Scan<'a> {
     root: &'a Path,
     choice: Choice,
+    git: Option<GitIgnore>,
 }
 
 impl Scan<'_> {
     /// `above` holds the canonical ancestor directories, to detect symlink loops.
     fn folder(
-        &self,
+        &mut self,
         into: &mut Folder,
         source: &Path,
         name: &Path,
@@ -113,6 +134,10 @@ impl Scan<'_> {
                 into.left_out.push(name.display().to_string());
                 continue;
             }
+            if self.is_ignored(&source)? {
+                into.ignored.push(name.display().to_string());
+                continue;
+            }
             if into.entries.len() >= MOST_ENTRIES {
                 return Err(
                     Failure::new(format!("{} holds more than a million files", self.root.display())).into()
@@ -125,7 +150,7 @@ impl Scan<'_> {
     }
 
     fn child(
-        &self,
+        &mut self,
         into: &mut Folder,
         source: PathBuf,
         name: PathBuf,
@@ -140,6 +165,11 @@ impl Scan<'_> {
             ))
             .hint("copy its target into the directory, or remove it")
             .into());
+        }
+
+        if real != source && self.is_ignored(&real)? {
+            into.ignored.push(name.display().to_string());
+            return Ok(());
         }
 
         let metadata = fs::metadata(&real).map_err(|error| cannot_read(&source, &error))?;
@@ -169,6 +199,15 @@ impl Scan<'_> {
         }
 
         Ok(())
+    }
+
+    /// `path` is absolute, and its parents are not links.
+    fn is_ignored(&mut self, path: &Path) -> io::Result<bool> {
+        let (Some(git), Ok(relative)) = (&mut self.git, path.strip_prefix(self.root)) else {
+            return Ok(false);
+        };
+        git.enter(relative.parent().unwrap_or(relative))?;
+        Ok(git.excludes(relative, path.is_dir()))
     }
 
     fn is_left_out(&self, name: &Path) -> bool {
@@ -252,6 +291,15 @@ mod tests {
             names(&Folder::scan(dir.path(), Choice::Everything).expect("scanned"))
                 .contains(&".env".to_owned())
         );
+    }
+
+    #[test]
+    fn site_scan_excludes_ignored_files_and_links_to_them() {
+        let dir = site();
+        fs::write(dir.path().join(".gitignore"), "css/\n").expect("written");
+        std::os::unix::fs::symlink("css/site.css", dir.path().join("link.css")).expect("linked");
+        assert_eq!(Folder::scan(dir.path(), Choice::Site).expect("scanned").ignored, ["css", "link.css"]);
+        assert!(Folder::scan(dir.path(), Choice::CommittedSite).expect("scanned").ignored.is_empty());
     }
 
     #[test]

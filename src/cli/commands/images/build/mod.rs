@@ -10,12 +10,14 @@ pub(crate) use repository::Checkout;
 use crate::client::Client;
 use crate::client::upload::spawn_upload;
 use crate::commands::apps::task::{self, LimitArguments, TaskVerb};
+use crate::commands::deployments::site::Choice;
 use crate::failure::{Failure, from_status, is_broken_pipe};
 use crate::output::{Out, OutputArguments, Tone, say, units};
 use crate::target::{MANIFEST, label_from};
 use clap::{Args, Subcommand, ValueHint};
 use nodectl_project::source;
 use nodectl_proto::v1::{self, exec_input::Input, task_start::Work};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use tokio_stream::StreamExt;
 
@@ -93,12 +95,19 @@ pub struct BuildOptions {
     /// Skips the build if the cluster has the image of the same source.
     #[arg(skip)]
     pub reuse_unchanged: bool,
+    /// The variables that the deploy sets, which buildpacks see too.
+    #[arg(skip)]
+    pub env: BTreeMap<String, String>,
 }
 
 impl BuildOptions {
     /// Whether the flags choose how to build, whatever the directory contains.
     pub(crate) fn selects_method(&self) -> bool {
         self.dockerfile.is_some() || self.target.is_some() || self.selects_buildpack()
+    }
+
+    pub(crate) fn site_files(&self) -> Choice {
+        if self.revision.is_some() { Choice::CommittedSite } else { Choice::Site }
     }
 
     fn selects_buildpack(&self) -> bool {
@@ -174,6 +183,10 @@ async fn submit(
     limits: LimitArguments,
 ) -> anyhow::Result<v1::Task> {
     let (spec, context) = project.request(options, tags)?;
+    for warning in context.warning.iter().cloned().chain(project.procfile_warning(&spec)) {
+        say(Tone::Warn, &warning);
+    }
+
     let size = units::bytes(context.size_bytes);
     let (chunks, sending) = spawn_upload(move |writer| Ok(context.write_tar(writer)?)).split();
     let input = chunks.map(Input::Stdin).chain(tokio_stream::once(Input::Eof(v1::ExecEof {})));

@@ -5,6 +5,7 @@ use crate::commands::apps::task::LimitArguments;
 use crate::failure::Failure;
 use anyhow::Context as _;
 use nodectl_model::manifest::{self, Manifest, SourceBuild};
+use nodectl_project::package::Package;
 use nodectl_project::source::{self, Context};
 use nodectl_proto::v1::{self, build_spec::Method};
 use std::os::unix::ffi::OsStringExt;
@@ -47,10 +48,31 @@ impl Project {
 
     /// Whether the manifest's image has to be built from source.
     pub fn needs_build(&self) -> bool {
-        self.manifest.as_ref().is_some_and(|(manifest, _)| {
-            manifest.image.is_none()
-                && manifest.build.is_none()
-                && (manifest.source_build.is_some() || is_buildable(&self.directory))
+        self.builds_site()
+            || self.manifest.as_ref().is_some_and(|(manifest, _)| {
+                manifest.image.is_none()
+                    && manifest.build.is_none()
+                    && (manifest.source_build.is_some() || is_buildable(&self.directory))
+            })
+    }
+
+    /// Whether the directory of `[build] static` has yet to be written by the build script.
+    fn builds_site(&self) -> bool {
+        let site = self.manifest.as_ref().and_then(|(manifest, _)| manifest.build.as_ref());
+        site.is_some_and(|site| !self.directory.join(&site.folder).join("index.html").is_file())
+            && Package::read(&self.directory).has_build()
+    }
+
+    /// A warning if the source has a Procfile that the build does not read.
+    pub(super) fn procfile_warning(&self, spec: &v1::BuildSpec) -> Option<String> {
+        let Some(Method::Dockerfile(build)) = &spec.method else { return None };
+        let context = self.directory.join(self.settings.context.as_deref().unwrap_or("."));
+        context.join("Procfile").is_file().then(|| {
+            format!(
+                "warning: the Procfile is ignored, because {} is built; declare its processes in nodectl.toml \
+                 with [process.NAME] and release_command, or set buildpack = [] in [build]",
+                build.file_name
+            )
         })
     }
 
@@ -116,7 +138,8 @@ impl Project {
         let wants_buildpack = settings.buildpacks.is_some()
             || settings.stack.is_some()
             || settings.builder.is_some()
-            || settings.run_image.is_some();
+            || settings.run_image.is_some()
+            || self.builds_site();
         match source::find_dockerfile(root) {
             _ if wants_buildpack && !has_target => Ok(None),
             Some(name) => Ok(Some(source::confine(root, name)?)),
@@ -146,6 +169,7 @@ impl Project {
                 .unwrap_or_default(),
             run_image: settings.run_image.unwrap_or_default(),
             manifest: self.manifest.as_ref().map(|(_, source)| source.clone()),
+            env: options.env.clone(),
         })
     }
 }

@@ -2,7 +2,7 @@
 
 use super::Pipeline;
 use crate::commands::deployments::deploy::{build_site, site_dir};
-use crate::commands::deployments::site::{Choice, Folder};
+use crate::commands::deployments::site::Folder;
 use crate::commands::images::build::{self, Project};
 use crate::commands::images::image::short_digest;
 use crate::commands::images::image_transfer::pull_for_deploy;
@@ -47,7 +47,7 @@ impl Source {
         }
         if let Some(site) = &first.manifest.build {
             let dir = site_dir(MANIFEST, pipeline.dir.join(&site.folder))?;
-            let files = Folder::scan(&dir, Choice::Site)?;
+            let files = Folder::scan(&dir, pipeline.build.site_files())?;
             let hash = fingerprint::of_archive(&[], |writer| files.write_tar(writer))?;
             return Ok(Source::Site { dir, tag: format!("{IMAGE_PREFIX}{hash}") });
         }
@@ -83,9 +83,9 @@ impl Source {
                 out.note("these files were built before; to build them again, add --rebuild");
                 return Ok(image);
             }
-            (Source::Site { dir, .. }, None) => {
-                self.image(build_site(client, out, dir, first.app(), &mut notes).await?)
-            }
+            (Source::Site { dir, .. }, None) => self.image(
+                build_site(client, out, dir, pipeline.build.site_files(), first.app(), &mut notes).await?,
+            ),
             (Source::Code { project, .. }, None) => {
                 self.image(build::for_deploy(client, project, &pipeline.build, first.app()).await?)
             }

@@ -1,0 +1,71 @@
+//! Derives the inputs of a buildpack build from the app that it is for.
+
+use crate::public::workloads::target;
+use crate::{Fault, auth};
+use nodectl_build::buildpack::Plan;
+use nodectl_model::ClusterState;
+use nodectl_model::app::AppSpec;
+use nodectl_model::ids::{AppKey, AppName, TenantName};
+use nodectl_model::manifest::built::PROCFILE_VARIABLE;
+use nodectl_model::manifest::{self, Overrides};
+use nodectl_proto::v1;
+use std::collections::BTreeSet;
+
+/// `owner` is the name of the image, which without a manifest is that of the app.
+pub(super) fn plan(
+    state: &ClusterState,
+    tenant: &TenantName,
+    owner: &str,
+    wanted: v1::BuildpackBuild,
+) -> Result<Plan, Fault> {
+    let v1::BuildpackBuild { buildpacks, stack, run_image, manifest: source, builder, env } = wanted;
+    let mut plan = Plan { buildpacks, stack, builder, run_image, ..Plan::default() };
+    let manifest = source.as_ref().map(|source| manifest::parse(&source.file_name, &source.text));
+    let manifest = manifest.transpose().map_err(Fault::Manifest)?;
+    let Some(app) =
+        manifest.as_ref().map(|manifest| manifest.app.clone()).or_else(|| AppName::new(owner).ok())
+    else {
+        return Ok(Plan { env, ..plan });
+    };
+    let app = AppKey { tenant: tenant.clone(), app };
+    auth::check_app(&app)?;
+
+    let current = state.app(&app).and_then(|app| target::base_of(state, app)).map(|release| &*release.spec);
+    let web = current.and_then(|spec| spec.processes.iter().find(|(name, _)| name.as_str() == "web"));
+    plan.current_web = web.and_then(|(_, process)| process.command.clone());
+
+    // A deploy without a manifest keeps the settings of the current release.
+    let mut spec = match manifest {
+        Some(manifest) => {
+            plan.site_directory = manifest.build.map(|site| site.folder);
+            manifest.spec
+        }
+        None => current.cloned().unwrap_or_default(),
+    };
+    plan.declared = declared_processes(&spec, source.as_ref().map_or("", |source| source.text.as_str()));
+    plan.has_commands = has_commands(&spec);
+
+    Overrides { env, ..Overrides::default() }.apply(&mut spec).map_err(Fault::Invalid)?;
+    let configured = state.configure(&app, &spec);
+    plan.env =
+        configured.map_err(|missing| Fault::NotFound(format!("the {missing} does not exist")))?.spec.env;
+    Ok(plan)
+}
+
+/// Reads the tables from the text, because the spec of a manifest without any has `web` too.
+fn declared_processes(spec: &AppSpec, manifest: &str) -> BTreeSet<String> {
+    let document: toml::Table = toml::from_str(manifest.trim_start_matches('\u{feff}')).unwrap_or_default();
+    let tables =
+        document.get("process").and_then(toml::Value::as_table).into_iter().flat_map(|table| table.keys());
+    let routed =
+        spec.routes.iter().map(|route| &route.process).chain(spec.tcp.iter().map(|tcp| &tcp.process));
+    tables.cloned().chain(routed.map(ToString::to_string)).collect()
+}
+
+fn has_commands(spec: &AppSpec) -> bool {
+    let mut processes = spec.processes.values().chain(spec.jobs.iter().map(|job| &job.process));
+    processes.any(|process| {
+        !process.env.contains_key(PROCFILE_VARIABLE)
+            && (process.command.is_some() || process.container.entrypoint.is_some())
+    })
+}

@@ -1,0 +1,183 @@
+//! Turns a Node.js project that has a build script and no server into a static site.
+//!
+//! The buildpack runs the script. Every tool has its own setting for the output directory, so the
+//! directory is found by comparing the app's files before and after the build.
+
+use super::Plan;
+use crate::dockerfile::{Image, Workspace};
+use crate::executor::{Failure, Result, fail};
+use crate::layer::{Attributes, Node, Tree, Writer, normalize};
+use nodectl_images::Limits;
+use nodectl_model::manifest::site::SPA_VARIABLE;
+use nodectl_project::package::{self, Package};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+const INDEX: &str = "index.html";
+/// The default output directories of common tools, in order of preference.
+const OUTPUT_NAMES: [&str; 4] = ["dist", "build", "out", "_site"];
+/// Hidden directories into which site generators write.
+const HIDDEN_OUTPUTS: [&str; 3] = [".output", ".vitepress", ".vuepress"];
+/// Not published when the build writes into the project's own directory.
+const PROJECT_FILES: [&str; 6] =
+    ["node_modules", package::FILE, "package-lock.json", "yarn.lock", "pnpm-lock.yaml", "nodectl.toml"];
+
+/// The app's directory after the build.
+pub(super) struct Built<'a> {
+    pub files: &'a Tree,
+    pub directory: &'a str,
+    pub processes: &'a BTreeMap<String, Vec<String>>,
+}
+
+/// Returns the image of the site, or `None` if the app is not a static site.
+pub(super) fn image(workspace: Workspace<'_>, plan: &Plan, built: &Built<'_>) -> Result<Option<Image>> {
+    let source = Tree::open(vec![workspace.context.join("app")])?;
+    if plan.site_directory.is_none() && !is_static(plan, &source, built)? {
+        return Ok(None);
+    }
+
+    let directory = match &plan.site_directory {
+        Some(named) => Some(normalize(Path::new(named))),
+        None => find_output(&source, built)?,
+    };
+    let Some(directory) = directory else {
+        let problem = "package.json has no start script for production, and its build wrote no index.html: \
+                       add a start script or a Procfile, or name the site's directory with [build] static";
+        if source.get(INDEX)?.is_some() {
+            fail!("{problem}");
+        }
+        workspace.executor.log(&format!(" !     {problem}"));
+        return Ok(None);
+    };
+
+    let shown = Path::new(".").join(&directory);
+    let root = Path::new(built.directory).join(&directory);
+    let Some((site, _)) = built.files.get(&root)?.zip(built.files.get(root.join(INDEX))?) else {
+        fail!("the build did not write {}", shown.join(INDEX).display());
+    };
+    workspace.executor.log(&format!("-----> Serving {} as a static site", shown.display()));
+
+    let mut entries = site.walk()?;
+    if directory.as_os_str().is_empty() {
+        entries
+            .retain(|(path, _)| !is_hidden(path) && !PROJECT_FILES.iter().any(|name| path.starts_with(name)));
+    }
+    let mut image = assemble(workspace, &entries)?;
+
+    // A site with a single page routes in the browser. A manifest says so itself, with `spa`.
+    let pages = entries.iter().filter(|(path, _)| path.extension().is_some_and(|end| end == "html"));
+    if plan.site_directory.is_none() && pages.count() == 1 {
+        image.config.set_env(SPA_VARIABLE, "true");
+    }
+    Ok(Some(image))
+}
+
+fn is_static(plan: &Plan, source: &Tree, built: &Built<'_>) -> Result<bool> {
+    let package = Package::parse(&source.read_text(package::FILE)?, source.get("server.js")?.is_some());
+    let is_assumed = |command: &Vec<String>| package::is_start_command(&command.join(" "));
+
+    Ok(package.has_build()
+        && !package.has_server()
+        && !plan.has_commands
+        && super::procfile::parse(&source.read_text("Procfile")?)?.is_empty()
+        && built.processes.values().all(is_assumed))
+}
+
+/// The output directory, relative to the app's.
+fn find_output(source: &Tree, built: &Built<'_>) -> Result<Option<PathBuf>> {
+    let Some(app) = built.files.get(built.directory)? else { return Ok(None) };
+    let (mut pages, mut written) = (Vec::new(), Vec::new());
+    for (path, node) in app.walk_pruned(is_tooling)?.into_iter().filter(|(_, node)| node.metadata.is_file()) {
+        let is_page = path.ends_with(INDEX);
+        let is_written = match source.get(&path)?.filter(|before| before.metadata.is_file()) {
+            None => true,
+            Some(before) if before.metadata.len() != node.metadata.len() => true,
+            Some(before) => is_page && hash(&before)? != hash(&node)?,
+        };
+
+        pages.extend(is_page.then(|| path.clone()));
+        written.extend(is_written.then_some(path));
+    }
+
+    let top_page = built.files.read_text(&format!("{}/{INDEX}", built.directory))?;
+    Ok(choose_output(&pages, &written, &top_page))
+}
+
+/// Chooses among the directories of `pages`, the `index.html` files. `written` lists the files that the build
+/// added or changed.
+fn choose_output(pages: &[PathBuf], written: &[PathBuf], top_page: &str) -> Option<PathBuf> {
+    let rank = |page: &PathBuf| {
+        let directory = page.parent()?;
+        let name = OUTPUT_NAMES.iter().position(|name| directory.starts_with(name));
+        let is_top = directory.as_os_str().is_empty();
+        let is_linked = |file: &PathBuf| file.to_str().is_some_and(|file| top_page.contains(file));
+
+        // An unchanged page may be a template, so it needs other evidence of being part of the output.
+        let evidence = match (is_top, written.contains(page)) {
+            (false, true) => 0,
+            (true, true) => 1,
+            (true, false) if written.iter().any(is_linked) => 2,
+            (false, false) if written.iter().any(|file| file.starts_with(directory)) => 3,
+            (false, false) if name.is_some() && directory.iter().count() == 1 => 4,
+            _ => return None,
+        };
+        Some((evidence, name.unwrap_or(OUTPUT_NAMES.len()), directory.iter().count(), directory.to_owned()))
+    };
+
+    pages.iter().filter_map(rank).min().map(|(.., directory)| directory)
+}
+
+/// Whether a path holds dependencies, caches or intermediate files.
+fn is_tooling(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name == "node_modules"
+        || name == "coverage"
+        || (name.starts_with('.') && !HIDDEN_OUTPUTS.contains(&&*name))
+}
+
+fn is_hidden(path: &Path) -> bool {
+    path.iter().any(crate::site::is_left_out)
+}
+
+fn hash(file: &Node) -> Result<blake3::Hash> {
+    Ok(blake3::Hasher::new().update_reader(std::fs::File::open(&file.path)?)?.finalize())
+}
+
+fn assemble(workspace: Workspace<'_>, entries: &[(PathBuf, Node)]) -> Result<Image> {
+    // The files may be spread over several layers.
+    let copy = workspace.cache.temporary()?;
+    let limits = Limits::default();
+    let mut writer = Writer::new(copy.data(), &[], limits.max_layer_unpacked_bytes)?;
+    for (path, node) in entries {
+        writer.copy(path, node, &Attributes::file(0o755))?;
+    }
+
+    let site = crate::static_site(workspace.store, &copy.data(), Path::new("/proc/self/exe"), &limits)
+        .map_err(|error| Failure::of(&error))?;
+    Image::load(workspace.store, (site.manifest, site.pin))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_output_is_where_the_build_wrote_and_never_a_template() {
+        let paths = |text: &str| text.split_whitespace().map(PathBuf::from).collect::<Vec<_>>();
+        for (unchanged, written, top_page, expected) in [
+            ("index.html", "dist/index.html dist/a/index.html", "/src/main.ts", Some("dist")),
+            ("public/index.html", "build/index.html", "", Some("build")),
+            ("src/index.html", "dist/shop/browser/index.html", "", Some("dist/shop/browser")),
+            ("index.html dist/index.html", "www/index.html", "", Some("www")),
+            ("index.html dist/index.html", "", "/src/main.ts", Some("dist")),
+            ("public/index.html", "public/build/bundle.js", "", Some("public")),
+            ("index.html", "dist/style.css", "<link href=./dist/style.css>", Some("")),
+            ("index.html public/index.html", "dist/lib.js package-lock.json", "/src/main.ts", None),
+        ] {
+            let mut pages = [paths(unchanged), paths(written)].concat();
+            pages.retain(|path| path.ends_with(INDEX));
+            let chosen = choose_output(&pages, &paths(written), top_page);
+            assert_eq!(chosen, expected.map(PathBuf::from), "{unchanged} + {written}");
+        }
+    }
+}
