@@ -2,6 +2,7 @@
 //! it. Git relays the output to the client, and rejects the push if the hook fails.
 
 use super::Error;
+use super::protocol::PUSHED_PREFIX;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use serde::Deserialize;
 use std::ffi::OsStr;
@@ -13,6 +14,8 @@ use std::process::{Command, ExitCode, Stdio};
 pub(super) const NAME: &str = "pre-receive";
 pub(super) const APP_VARIABLE: &str = "NODECTL_GIT_APP";
 pub(super) const TENANT_VARIABLE: &str = "NODECTL_TENANT";
+/// The directory of the repository to deploy; empty for its root.
+pub(super) const DIRECTORY_VARIABLE: &str = "NODECTL_GIT_DIRECTORY";
 /// A private directory, which the node deletes afterwards.
 pub(super) const SCRATCH_VARIABLE: &str = "NODECTL_GIT_SCRATCH";
 pub(super) const BRANCHES: [&str; 2] = ["refs/heads/main", "refs/heads/master"];
@@ -21,6 +24,9 @@ const MANIFEST: &str = "nodectl.toml";
 /// A tiny pack can describe an enormous tree, so the checkout has limits of its own.
 const CHECKOUT_BYTES_MAX: u64 = 2 << 30;
 const CHECKOUT_ENTRIES_MAX: usize = 200_000;
+/// Both are from the Git LFS specification.
+const LFS_POINTER_START: &[u8] = b"version https://git-lfs.github.com/spec/";
+const LFS_POINTER_BYTES_MAX: u64 = 1024;
 
 /// Whether git started this process as its hook.
 pub fn is_called(program: &OsStr) -> bool {
@@ -42,10 +48,12 @@ pub fn main() -> ExitCode {
 fn run() -> Result<bool, Error> {
     let variable = |name| std::env::var(name).map_err(|_| Error::Refused(format!("{name} is not set")));
     let (app, scratch) = (variable(APP_VARIABLE)?, PathBuf::from(variable(SCRATCH_VARIABLE)?));
-    let commit = pushed_commit(&io::read_to_string(io::stdin())?)?;
+    let commit = commit_of(pushed_object(&io::read_to_string(io::stdin())?)?)?;
     check_size(&commit)?;
 
-    let root = check_out(&commit, &scratch)?;
+    let root = source_directory(&check_out(&commit, &scratch)?, &variable(DIRECTORY_VARIABLE)?)?;
+    warn_of_lfs(&root)?;
+
     let mut deploy = Command::new("/proc/self/exe");
     deploy.args(["deploy", ".", "--yes", "--revision", &commit]).current_dir(&root).stdin(Stdio::null());
     deploy.env_clear().env("NODECTL_ADDR", variable("NODECTL_ADDR")?);
@@ -60,20 +68,31 @@ fn run() -> Result<bool, Error> {
     Ok(deploy.status()?.success())
 }
 
-/// Picks the commit from git's `OLD NEW REF` lines. Tags and other branches may come along.
-fn pushed_commit(updates: &str) -> Result<String, Error> {
+/// Picks the object to deploy from git's `OLD NEW REF` lines. Tags and other branches may come along.
+fn pushed_object(updates: &str) -> Result<&str, Error> {
     let updates = || updates.lines().filter_map(|line| line.split_once(' ')?.1.split_once(' '));
-    let found = BRANCHES.iter().find_map(|branch| updates().find(|(_, name)| name == branch));
-    match found {
-        Some((commit, _)) if commit.bytes().any(|digit| digit != b'0') => Ok(commit.to_owned()),
-        Some(_) => {
-            Err(Error::Refused("deleting the branch does not remove the app: use `nodectl app rm`".into()))
-        }
-        None => Err(Error::Refused(
-            "only main and master are deployed: push another branch with `git push REMOTE BRANCH:main`"
+    let pushed_to =
+        |branch: &&str| updates().find(|(_, name)| name.strip_prefix(PUSHED_PREFIX) == Some(*branch));
+    let objects: Vec<_> = BRANCHES.iter().filter_map(pushed_to).map(|(object, _)| object).collect();
+
+    match objects.iter().copied().find(|object| object.bytes().any(|digit| digit != b'0')) {
+        Some(object) => Ok(object),
+        None if objects.is_empty() => Err(Error::Refused(
+            "only main and master are deployed: push another branch or a tag with `git push REMOTE NAME:main`"
                 .into(),
         )),
+        None => Err(Error::Refused("deleting the branch does not remove the app: use `nodectl app rm`".into())),
     }
+}
+
+/// Follows an annotated tag to its commit.
+fn commit_of(object: &str) -> Result<String, Error> {
+    let output =
+        Command::new("git").args(["rev-parse", "--verify", &format!("{object}^{{commit}}")]).output()?;
+    if !output.status.success() {
+        return Err(Error::Refused(format!("{object} is neither a commit nor a tag of one")));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 fn check_size(commit: &str) -> Result<(), Error> {
@@ -122,27 +141,74 @@ fn check_out(commit: &str, scratch: &Path) -> Result<PathBuf, Error> {
     Ok(root.canonicalize()?)
 }
 
+/// Joins a path that the pusher chose. It need not exist.
+///
+/// The deploy resolves the path again. One that leaves the checkout and returns, as through
+/// /proc/self/cwd, could lead elsewhere then.
+fn confine(root: &Path, relative: &str) -> Result<PathBuf, Error> {
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    match rustix::fs::openat2(fs::File::open(root)?, relative, flags, Mode::empty(), ResolveFlags::BENEATH) {
+        Ok(_) | Err(rustix::io::Errno::NOENT) => Ok(root.join(relative)),
+        Err(_) => Err(Error::Refused(format!("{relative:?} is not a path inside the pushed commit"))),
+    }
+}
+
+/// The directory to deploy; `name` is empty for the whole checkout.
+fn source_directory(checkout: &Path, name: &str) -> Result<PathBuf, Error> {
+    let directory = confine(checkout, name)?;
+    if !directory.is_dir() {
+        return Err(Error::Refused(format!(
+            "the pushed commit has no directory {name:?}, which the remote's URL names"
+        )));
+    }
+    Ok(directory.canonicalize()?)
+}
+
+/// The files below `root` that only point to their content in Git LFS, sorted.
+fn lfs_pointers(root: &Path) -> io::Result<Vec<PathBuf>> {
+    let (mut pointers, mut pending) = (Vec::new(), vec![PathBuf::new()]);
+    while let Some(directory) = pending.pop() {
+        for entry in fs::read_dir(root.join(&directory))? {
+            let entry = entry?;
+            let (path, metadata) = (directory.join(entry.file_name()), entry.metadata()?);
+            if metadata.is_dir() {
+                pending.push(path);
+            } else if metadata.is_file()
+                && metadata.len() < LFS_POINTER_BYTES_MAX
+                && fs::read(entry.path())?.starts_with(LFS_POINTER_START)
+            {
+                pointers.push(path);
+            }
+        }
+    }
+
+    pointers.sort();
+    Ok(pointers)
+}
+
+fn warn_of_lfs(root: &Path) -> io::Result<()> {
+    let pointers = lfs_pointers(root)?;
+    let Some((first, others)) = pointers.split_first() else { return Ok(()) };
+
+    let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+    eprintln!(
+        "warning: a push carries no Git LFS content, so the app gets only a pointer in place of {}{others}; \
+         run `nodectl deploy` in a full checkout instead",
+        first.display()
+    );
+    Ok(())
+}
+
 /// Makes the manifest deploy `app`, and keeps its paths off the server's own files.
 fn adapt_manifest(root: &Path, app: &str) -> Result<(), Error> {
-    let directory = fs::File::open(root)?;
-    // The deploy resolves the path again. One that leaves the checkout and returns, as through
-    // /proc/self/cwd, could lead elsewhere then.
-    let confine = |relative: &str| {
-        let flags = OFlags::PATH | OFlags::CLOEXEC;
-        match rustix::fs::openat2(&directory, relative, flags, Mode::empty(), ResolveFlags::BENEATH) {
-            Ok(_) => Ok(root.join(relative)),
-            Err(_) => Err(Error::Refused(format!("{relative:?} is not a path inside the pushed commit"))),
-        }
-    };
-
-    let file = confine(MANIFEST)?;
+    let file = confine(root, MANIFEST)?;
     let text = String::from_utf8(fs::read(&file)?)
         .map_err(|_| Error::Refused(format!("{MANIFEST} is not UTF-8")))?;
     let mut text = text.trim_start_matches('\u{feff}').to_owned();
     let head: ManifestHead =
         toml::from_str(&text).map_err(|error| Error::Refused(format!("{MANIFEST}: {error}")))?;
     let site = head.build.get("static").and_then(toml::Value::as_str);
-    site.filter(|site| !site.is_empty()).map(confine).transpose()?;
+    site.filter(|site| !site.is_empty()).map(|site| confine(root, site)).transpose()?;
 
     // The remote names the app, so that one repository can feed staging and production.
     match head.app {

@@ -10,6 +10,7 @@
 mod gate;
 pub mod hook;
 pub(crate) mod keys;
+mod protocol;
 mod receive;
 #[doc(hidden)]
 pub mod ssh;
@@ -41,8 +42,27 @@ pub enum Error {
     Io(#[from] std::io::Error),
 }
 
+/// The app of a push, and the directory of the repository that holds its source.
+#[derive(Debug)]
+pub(crate) struct Destination {
+    pub app: AppKey,
+    /// Empty for the repository's root.
+    pub subdirectory: String,
+}
+
+/// Parses the path of a remote's URL: `/[TENANT/]APP.git[/SUBDIRECTORY]`.
+pub(crate) fn destination_of(path: &str, default_tenant: &TenantName) -> Result<Destination, Error> {
+    let (repository, subdirectory) = path.split_once(".git/").unwrap_or((path, ""));
+    if subdirectory.contains(char::is_control) || subdirectory.split('/').any(|name| name == "..") {
+        return Err(Error::Refused(format!("invalid directory {subdirectory:?} in the remote's URL")));
+    }
+
+    let subdirectory = subdirectory.trim_matches('/').to_owned();
+    Ok(Destination { app: app_of(repository, default_tenant)?, subdirectory })
+}
+
 /// The app that a repository path names: `/billing/shop.git`, or `/shop.git` in `default_tenant`.
-pub(crate) fn app_of(path: &str, default_tenant: &TenantName) -> Result<AppKey, Error> {
+fn app_of(path: &str, default_tenant: &TenantName) -> Result<AppKey, Error> {
     let path = path.trim_start_matches('~').trim_matches('/');
     let path = path.strip_suffix(".git").unwrap_or(path);
     let (tenant, app) = path.split_once('/').unwrap_or((default_tenant.as_str(), path));
@@ -81,5 +101,16 @@ mod tests {
             let key = app_of(path, &TenantName::default_tenant()).ok();
             assert_eq!(key.map(|key| key.qualified()).as_deref(), app, "{path}");
         }
+    }
+
+    #[test]
+    fn a_directory_may_follow_the_repository() {
+        let parse = |path| {
+            let found = destination_of(path, &TenantName::default_tenant()).ok()?;
+            Some(format!("{} {}", found.app.qualified(), found.subdirectory))
+        };
+        assert_eq!(parse("/billing/shop.git/apps/api/").unwrap(), "billing/shop apps/api");
+        assert_eq!(parse("/shop.git/").unwrap(), "shop ");
+        assert_eq!(parse("/shop.git/a/../.."), None);
     }
 }

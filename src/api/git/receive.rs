@@ -1,8 +1,9 @@
 //! Runs `git receive-pack` on an app's repository.
 //!
-//! The repository is only a cache that keeps the next push small. It never advertises `main`, so any
-//! commit can be pushed at any time: again, an older one, or one from an unrelated history.
+//! The repository is only a cache that keeps the next push small. Any commit can be pushed at any
+//! time: again, an older one, or one from an unrelated history. `protocol.rs` explains how.
 
+use super::protocol::{self, Conversation, PUSHED_PREFIX};
 use super::{Error, Gate, Push, directory_name, hook};
 use nodectl_model::ClusterState;
 use nodectl_model::ids::AppKey;
@@ -137,6 +138,7 @@ impl Repository {
     pub async fn receive(
         self,
         push: Push,
+        subdirectory: &str,
         mode: Mode,
         input: &mut (impl AsyncRead + Unpin),
         output: &mut (impl AsyncWrite + Unpin),
@@ -160,23 +162,32 @@ impl Repository {
             .arg(&self.path);
         command.env(hook::APP_VARIABLE, push.app.app.as_str()).env(hook::SCRATCH_VARIABLE, scratch.path());
         command.env("NODECTL_ADDR", format!("unix://{}", scratch.path().join(SOCKET_FILE).display()));
-        command.env(hook::TENANT_VARIABLE, push.app.tenant.as_str());
+        command
+            .env(hook::TENANT_VARIABLE, push.app.tenant.as_str())
+            .env(hook::DIRECTORY_VARIABLE, subdirectory);
 
         let mut group =
             ProcessGroup(command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0).spawn()?);
         let (mut stdin, mut stdout) =
             group.0.stdin.take().zip(group.0.stdout.take()).expect("both are piped");
 
+        let conversation = Conversation::default();
+        let respond = async {
+            if mode != Mode::Stateless {
+                protocol::forward_advertisement(&mut stdout, output).await?;
+            }
+            conversation.forward_response(&mut stdout, output).await
+        };
         let feed = async {
             // Git reports a truncated or refused pack itself. The rest is discarded, because a
             // client reads that report only after it has sent everything.
-            let _ = tokio::io::copy(input, &mut stdin).await;
+            let _ = conversation.forward_request(input, &mut stdin).await;
             drop(stdin);
             let _ = tokio::io::copy(input, &mut tokio::io::sink()).await;
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            copied = tokio::io::copy(&mut stdout, output) => copied?,
+            responded = respond => responded?,
             () = revoked => return Err(Error::Denied("your access was revoked during the push".into())),
             _ = tokio::time::timeout(PUSH_TIMEOUT, feed) => return Err(Error::Refused("the push took more than 2 hours".into())),
         };
@@ -200,8 +211,11 @@ impl Repository {
 
     /// Replaces the branch of the previous push by [`CACHED_REF`].
     async fn retire_branches(&self) -> Result<(), Error> {
-        let refs = self.run(&["for-each-ref", "--format=%(refname)", "refs/heads"]).await?;
-        for branch in refs.lines().filter(|name| hook::BRANCHES.contains(name)) {
+        let refs = self.run(&["for-each-ref", "--format=%(refname)", "refs/heads", PUSHED_PREFIX]).await?;
+        // Version 0.2 stored the branch under its own name.
+        for branch in
+            refs.lines().filter(|name| name.starts_with(PUSHED_PREFIX) || hook::BRANCHES.contains(name))
+        {
             self.run(&["update-ref", CACHED_REF, branch]).await?;
             self.run(&["update-ref", "-d", branch]).await?;
         }

@@ -1,9 +1,9 @@
 //! An SSH server that accepts registered public keys and runs nothing but `git-receive-pack`.
 
 use super::keys::fingerprint;
-use super::{Error, Mode, Receiver, app_of};
+use super::{Destination, Error, Mode, Receiver, destination_of};
 use nodectl_controller::vault::Vault;
-use nodectl_model::ids::{AppKey, TenantName};
+use nodectl_model::ids::TenantName;
 use russh::keys::PrivateKey;
 use russh::keys::ssh_key::private::Ed25519Keypair;
 use russh::server::{
@@ -178,11 +178,11 @@ impl Handler for Connection {
 
 /// The key never selects the tenant: anyone can register a public key, and would then receive the
 /// source code that its holder pushes.
-fn parse_command(command: &[u8]) -> Result<AppKey, Error> {
+fn parse_command(command: &[u8]) -> Result<Destination, Error> {
     let words = shlex::split(&String::from_utf8_lossy(command)).unwrap_or_default();
     match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["git-receive-pack", path] | ["git", "receive-pack", path] => {
-            app_of(path, &TenantName::default_tenant())
+            destination_of(path, &TenantName::default_tenant())
         }
         _ => Err(Error::Refused("your key is accepted, but this server supports only `git push`".into())),
     }
@@ -192,16 +192,17 @@ async fn push(
     receiver: Arc<Receiver>,
     key: String,
     source: Option<IpAddr>,
-    app: Result<AppKey, Error>,
+    destination: Result<Destination, Error>,
     channel: Channel<Msg>,
 ) {
     let (mut reader, writer) = channel.split();
     let (mut input, mut output) = (pin!(reader.make_reader()), pin!(writer.make_writer()));
     let receive = async {
         let gate = receiver.gate().ok_or_else(|| Error::Refused("the server is stopping".into()))?;
-        let push = gate.admit(&key, app?, source).await?;
+        let Destination { app, subdirectory } = destination?;
+        let push = gate.admit(&key, app, source).await?;
         let repository = receiver.open(&push.app, &push.directory).await?;
-        repository.receive(push, Mode::Session, &mut input, &mut output).await
+        repository.receive(push, &subdirectory, Mode::Session, &mut input, &mut output).await
     };
     let result = receive.await;
 

@@ -63,14 +63,16 @@ impl PushGate {
             ));
         };
 
-        let app = git::app_of(path, &call.tenant).map_err(refusal)?;
+        let path = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
+        let git::Destination { app, subdirectory } =
+            git::destination_of(&path, &call.tenant).map_err(refusal)?;
         let push = self.admit_call(call, app, mode).await.map_err(refusal)?;
         let mut input =
             decode(request, body).await.map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()))?;
         let repository = receiver.open(&push.app, &push.directory).await.map_err(refusal)?;
         let (mut output, reader) = tokio::io::duplex(64 << 10);
         tokio::spawn(self.api.stopping.clone().run_until_cancelled_owned(async move {
-            if let Err(error) = repository.receive(push, mode, &mut input, &mut output).await {
+            if let Err(error) = repository.receive(push, &subdirectory, mode, &mut input, &mut output).await {
                 tracing::debug!(%error, "a push over HTTPS failed");
             }
         }));

@@ -2,6 +2,7 @@
 
 use crate::client::address::Address;
 use crate::client::{Client, request};
+use crate::commands::images::build::is_buildable;
 use crate::commands::routing::cert::read_pem;
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments, OutputOnly, Table};
@@ -55,9 +56,12 @@ pub enum GitVerb {
 
 #[derive(Args, Debug)]
 pub struct RemoteArguments {
-    /// The app to deploy [default: from ./nodectl.toml, else the repository's directory]
+    /// The app to deploy [default: from ./nodectl.toml, else the directory's name]
     #[arg(short, long, value_parser = parse_app)]
     app: Option<String>,
+    /// The directory of the repository to deploy [default: this one if it holds an app, else the root]
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
+    dir: Option<PathBuf>,
     /// The name of the remote
     #[arg(short, long, default_value = "nodectl", value_name = "NAME")]
     remote: String,
@@ -136,8 +140,18 @@ fn read_public_keys(file: &Path) -> anyhow::Result<String> {
 
 pub async fn run(GitVerb::Remote(args): GitVerb, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
+    if let Some(dir) = &args.dir {
+        std::env::set_current_dir(dir).with_context(|| format!("could not open {}", dir.display()))?;
+    }
+
     let top = git(&["rev-parse", "--show-toplevel"])?;
-    let app = match top.rsplit('/').next().and_then(label_from) {
+    let subdirectory = if args.dir.is_some() || holds_app(Path::new("."), Path::new(&top)) {
+        git(&["rev-parse", "--show-prefix"])?.trim_end_matches('/').to_owned()
+    } else {
+        String::new()
+    };
+    let source = if subdirectory.is_empty() { &top } else { &subdirectory };
+    let app = match source.rsplit('/').next().and_then(label_from) {
         Some(name) if args.app.is_none() && !Path::new(MANIFEST).exists() => name,
         _ => choose_app(args.app.as_ref())?.target.app,
     };
@@ -156,18 +170,15 @@ pub async fn run(GitVerb::Remote(args): GitVerb, client: Client) -> anyhow::Resu
     };
 
     let path = match cluster.tenant.as_str() {
-        "" | "default" => app,
-        tenant => format!("{tenant}/{app}"),
+        "" | "default" => format!("{app}.git"),
+        tenant => format!("{tenant}/{app}.git"),
     };
+    let path = if subdirectory.is_empty() { path } else { format!("{path}/{}", url_path(&subdirectory)) };
     let url = match (args.https, address.rsplit_once(':')) {
         (true, None) => return Err(Failure::usage("a single `dev` node accepts pushes only over SSH").into()),
-        (true, Some(_)) => format!("https://git@{address}/git/{path}.git"),
+        (true, Some(_)) => format!("https://git@{address}/git/{path}"),
         (false, host) => {
-            format!(
-                "ssh://git@{}:{}/{path}.git",
-                host.map_or("127.0.0.1", |(host, _)| host),
-                cluster.ssh_port
-            )
+            format!("ssh://git@{}:{}/{path}", host.map_or("127.0.0.1", |(host, _)| host), cluster.ssh_port)
         }
     };
 
@@ -181,6 +192,9 @@ pub async fn run(GitVerb::Remote(args): GitVerb, client: Client) -> anyhow::Resu
     }
 
     out.line(format!("remote {} is {url}", args.remote))?;
+    if !subdirectory.is_empty() {
+        out.note(format!("a push deploys the directory {subdirectory}"));
+    }
     out.note(match (args.https, cluster.keys.is_empty()) {
         (true, _) => "the password is a token from `nodectl token create --kind push`".to_owned(),
         (false, true) => "no SSH key may push yet: run `nodectl key add ~/.ssh/id_ed25519.pub`".to_owned(),
@@ -189,6 +203,25 @@ pub async fn run(GitVerb::Remote(args): GitVerb, client: Client) -> anyhow::Resu
     out.next(format!("git push {} main", args.remote));
 
     Ok(())
+}
+
+/// Whether a directory has an app of its own. An `index.html` is not one inside another app or site.
+fn holds_app(directory: &Path, top: &Path) -> bool {
+    let is_app = |directory: &Path| directory.join(MANIFEST).exists() || is_buildable(directory);
+    let is_site = |directory: &Path| directory.join("index.html").is_file();
+    is_app(directory) || (is_site(directory) && !is_app(top) && !is_site(top))
+}
+
+/// Percent-encodes a path for a URL.
+fn url_path(path: &str) -> String {
+    let encode = |byte: u8| {
+        if byte.is_ascii_alphanumeric() || b"/-_.".contains(&byte) {
+            char::from(byte).to_string()
+        } else {
+            format!("%{byte:02X}")
+        }
+    };
+    path.bytes().map(encode).collect()
 }
 
 /// Makes this repository trust the cluster's CA and use HTTP/1.1, for `url` only.
