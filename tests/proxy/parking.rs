@@ -5,9 +5,12 @@ use crate::support::*;
 use http::StatusCode;
 use nodectl::model::routes::RoutingTable;
 use nodectl::proxy::{Limits, ServiceStats};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
-use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 
 /// For a machine on which all of it may take long.
 fn patient() -> Limits {
@@ -164,4 +167,75 @@ async fn request_waits_for_a_new_instance_after_any_number_of_refusals() {
     let response = early.await.unwrap();
     assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
     proxy.end().await;
+}
+
+/// Relays hops to a node. After `reboot`, its older connections look open until they receive data, as those
+/// of a machine that lost power do.
+struct Relay {
+    address: SocketAddr,
+    boots: Arc<AtomicU64>,
+}
+
+impl Relay {
+    async fn start(node: SocketAddr) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let relay = Self { address: listener.local_addr().unwrap(), boots: Arc::default() };
+        let boots = Arc::clone(&relay.boots);
+        tokio::spawn(async move {
+            while let Ok((client, _)) = listener.accept().await {
+                tokio::spawn(Self::carry(client, node, Arc::clone(&boots)));
+            }
+        });
+        relay
+    }
+
+    async fn carry(mut client: TcpStream, node: SocketAddr, boots: Arc<AtomicU64>) -> std::io::Result<()> {
+        let (boot, mut server) = (boots.load(Ordering::SeqCst), TcpStream::connect(node).await?);
+        let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
+            (client.split(), server.split());
+        let upstream = async {
+            let mut buffer = [0; 4096];
+            while let length @ 1.. = from_client.read(&mut buffer).await? {
+                if boots.load(Ordering::SeqCst) != boot {
+                    break;
+                }
+                to_server.write_all(&buffer[..length]).await?;
+            }
+            Ok(())
+        };
+        tokio::select! {
+            ended = upstream => ended,
+            ended = tokio::io::copy(&mut from_server, &mut to_client) => ended.map(drop),
+        }
+    }
+
+    fn reboot(&self) {
+        self.boots.fetch_add(1, Ordering::SeqCst);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn request_of_any_method_wakes_an_app_after_its_node_rebooted() {
+    let (app, mut mesh) = (App::start("one").await, Mesh::with(&["a", "a"], patient()).await);
+    let relay = Relay::start(mesh.hop(1)).await;
+    mesh.nodes[1] = relay.address;
+    mesh.serve(&[("shop", &[(1, 1, app.address)])]).await;
+
+    // One client connection, so that one worker handles all requests.
+    let mut sender = client(mesh.address(0)).await;
+    fetch(&mut sender, request("GET", "shop.localhost", "/", empty())).await.unwrap();
+    for (instance, method) in [(2, "GET"), (3, "POST")] {
+        mesh.serve_changed(0, &[("shop", &[])], |table| *table = expecting(table.clone())).await;
+        relay.reboot();
+
+        let response = fetch(&mut sender, request(method, "shop.localhost", "/", empty()));
+        let (response, ()) = tokio::join!(response, async {
+            waiting(&mesh.proxies[0], 1).await;
+            mesh.serve(&[("shop", &[(instance, 1, app.address)])]).await;
+        });
+        assert_eq!(response.unwrap().0, StatusCode::OK, "{method}");
+    }
+
+    assert_eq!(app.seen(), 3);
+    mesh.end().await;
 }

@@ -2,6 +2,7 @@
 
 use super::identity::{Met, Tls};
 use super::peer::Peer;
+use super::ping::monitored_peers;
 use crate::worker::Worker;
 use nodectl_base::clock;
 use nodectl_model::ids::NodeId;
@@ -49,6 +50,7 @@ impl Hops {
             stays
         });
 
+        let monitored = monitored_peers(table);
         for (node, listed) in &table.peers {
             let peer = peers.entry(*node).or_insert_with(|| {
                 let peer = Peer::new(*node);
@@ -56,6 +58,10 @@ impl Hops {
                 Rc::new(peer)
             });
             peer.update(listed);
+            // Without pings, a reboot of the peer would go unnoticed.
+            if !monitored.contains(node) {
+                peer.retire_connections();
+            }
         }
 
         for connection in self.connections.borrow().values() {

@@ -128,12 +128,21 @@ impl Peer {
     }
 
     pub fn set_suspected(&self, suspected: bool) {
-        self.suspected.set(suspected);
+        let was_suspected = self.suspected.replace(suspected);
         if suspected {
-            self.suspicion.notify_waiters();
-        } else {
-            self.set_aside_until_ms.set(0);
+            return self.suspicion.notify_waiters();
         }
+
+        self.set_aside_until_ms.set(0);
+        if was_suspected {
+            self.retire_connections();
+        }
+    }
+
+    /// Makes later requests use new connections; open streams continue. After a reboot of the peer, an idle
+    /// connection looks healthy until a request is sent on it, and not every request can be sent again.
+    pub fn retire_connections(&self) {
+        self.connections.borrow().iter().for_each(|connection| connection.retired.set(true));
     }
 
     /// Records a refused or broken connection. Returns false if the peer was already in backoff.

@@ -74,14 +74,7 @@ impl Pinger {
 
     /// Starts and stops monitors to match the peers that have backends in `table`.
     pub fn update(&mut self, table: &RoutingTable) {
-        let places = table.services.values().flat_map(|service| &service.backends);
-        let wanted: BTreeSet<NodeId> = places
-            .filter_map(|backend| match backend.place {
-                BackendLocation::On(node) => Some(node),
-                BackendLocation::Here(_) => None,
-            })
-            .collect();
-
+        let wanted = monitored_peers(table);
         let hops = |node: &NodeId| table.peers.get(node).map(|peer| &peer.hops);
         self.watched.retain(|node, watched| {
             let keep = wanted.contains(node) && hops(node) == Some(&watched.hops);
@@ -112,6 +105,17 @@ impl Pinger {
         };
         one.run(self.tls.clone())
     }
+}
+
+/// The peers that have backends in `table`.
+pub(super) fn monitored_peers(table: &RoutingTable) -> BTreeSet<NodeId> {
+    let backends = table.services.values().flat_map(|service| &service.backends);
+    backends
+        .filter_map(|backend| match backend.place {
+            BackendLocation::On(node) => Some(node),
+            BackendLocation::Here(_) => None,
+        })
+        .collect()
 }
 
 /// The ping state of one peer.

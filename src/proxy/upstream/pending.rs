@@ -241,6 +241,8 @@ pub async fn wait(
     };
 
     let mut service = Rc::clone(service);
+    // A request that may have reached an instance waits only once more, in case it makes instances crash.
+    let mut was_sent = failed.sent;
     loop {
         let Some(slot) = worker.pending_queue.take(&service.key.app, bytes_of(request), app_max) else {
             if !service.queue.moves() {
@@ -281,7 +283,10 @@ pub async fn wait(
         let sent =
             exchange(worker, Backends::Of(&service), &service.counters, request, Some(Instant::now())).await;
         match sent {
-            Err(again) if !again.sent && helps(worker, &service, request, &again) => failed = again,
+            Err(again) if !(again.sent && was_sent) && helps(worker, &service, request, &again) => {
+                was_sent |= again.sent;
+                failed = again;
+            }
             result => {
                 turn.answered = true;
                 return result;
