@@ -207,7 +207,7 @@ async fn upgraded_connections_forward_half_close_and_reset() {
 
         let head = read_until(&mut stream, "\r\n\r\n").await;
         assert!(head.starts_with("HTTP/1.1 101 "), "{head}");
-        assert!(head.contains(&format!("upgrade: {protocol}\r\n")) && !head.contains("nodectl"), "{head}");
+        assert!(head.contains(&format!("Upgrade: {protocol}\r\n")) && !head.contains("nodectl"), "{head}");
         assert_eq!(read_until(&mut stream, "\n").await, "hello from the backend\n");
 
         for line in ["not HTTP\n", "at all\n", "GET / HTTP/1.1\n\n"] {

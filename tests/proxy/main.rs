@@ -10,6 +10,7 @@ mod hop_gates;
 mod hop_identity;
 mod hops;
 mod inside;
+mod interop;
 mod lifecycle;
 mod limits;
 mod mesh;

@@ -13,6 +13,7 @@
 //! nodectl-upstream: h2c=1,timeout=5000   the route's settings for the connection to the app
 //! ```
 
+use crate::http::spelling;
 use crate::http::{headers, host};
 use crate::upstream::Settings;
 use crate::upstream::backend::Key;
@@ -160,7 +161,7 @@ pub fn accept(parts: &mut Parts) -> Result<Asked, &'static str> {
     }
     if let Some(upgrade) = &upgrade {
         parts.headers.insert(UPGRADE, upgrade.clone());
-        parts.headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+        parts.headers.insert(CONNECTION, spelling::connection_upgrade());
     }
 
     parts.headers.insert(HOST, host);
@@ -338,7 +339,7 @@ mod tests {
             ("GET", "/?", &[("host", "a")]),
             ("GET", "//x/../%2e?a=%00", &[("host", "a")]),
             ("DELETE", "/", &[("host", "a_b.c"), ("te", "trailers"), ("connection", "te")]),
-            ("GET", "/", &[("host", "a"), ("upgrade", "websocket"), ("connection", "upgrade")]),
+            ("GET", "/", &[("host", "a"), ("upgrade", "websocket"), ("connection", "Upgrade")]),
             ("POST", "/", &[("host", "a"), ("content-length", "5"), ("cookie", "a=1; b=2")]),
         ] {
             let upstream_request = build_request(method, uri, fields);

@@ -171,9 +171,9 @@ fn answer(
 ) -> Response<Reply> {
     let UpstreamResponse { mut response, source, lease, .. } = exchanged;
     let counters = Rc::clone(&worker.hop_counters);
-    let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-    headers::prepare_response(response.headers_mut(), upgraded);
-    if !upgraded {
+    let status = response.status();
+    headers::prepare_response(response.headers_mut(), status);
+    if status != StatusCode::SWITCHING_PROTOCOLS {
         let (mut parts, body) = response.into_parts();
         (parts.version, parts.extensions) = (Version::HTTP_2, http::Extensions::new());
         let download = Download::new((Vec::new(), body), source, lease, counters, active);

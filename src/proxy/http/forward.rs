@@ -6,7 +6,7 @@ use super::guard::Watched;
 use super::headers::{self, Peer, X_REQUEST_ID};
 use super::host::Host;
 use super::pages::{self, Problem};
-use super::{host, tunnel};
+use super::{host, spelling, tunnel};
 use crate::inside::Entered;
 use crate::routing::forwarded::Origin;
 use crate::routing::{Route, compress};
@@ -307,8 +307,8 @@ impl Call<'_> {
         if let Some(ms) = options.idle_timeout_ms {
             response = response.map(|body| IdleTimeout::wrap(body, Duration::from_millis(ms)));
         }
-        if options.compress && request.method != http::Method::HEAD {
-            response = compress::apply(&request.headers, response);
+        if options.compress {
+            response = compress::apply(&request.method, &request.headers, response);
         }
 
         response
@@ -345,15 +345,15 @@ fn answer(
             return Problem::Unreachable.response(active);
         };
         let (mut parts, body) = response.into_parts();
-        headers::prepare_response(&mut parts.headers, false);
+        headers::prepare_response(&mut parts.headers, parts.status);
         active.record(|outcome| outcome.status = Some(StatusCode::SWITCHING_PROTOCOLS.as_u16()));
         hop::carry(on_upgrade, feed, body, counters, (Rc::clone(client), lease, source, active));
         return changing_over(client, parts, protocol);
     }
 
-    let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-    headers::prepare_response(response.headers_mut(), upgraded);
-    if upgraded {
+    let status = response.status();
+    headers::prepare_response(response.headers_mut(), status);
+    if status == StatusCode::SWITCHING_PROTOCOLS {
         // A backend that switches protocols without being asked is broken.
         let Some(on_upgrade) = on_upgrade else { return Problem::Unreachable.response(active) };
         let backend = hyper::upgrade::on(&mut response);
@@ -377,9 +377,9 @@ fn changing_over(
 ) -> Response<Reply> {
     parts.status = StatusCode::SWITCHING_PROTOCOLS;
     parts.version = Version::HTTP_11;
-    parts.extensions.clear();
+    parts.extensions = spelling::handshake_extensions();
     parts.headers.insert(UPGRADE, protocol);
-    parts.headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+    parts.headers.insert(CONNECTION, spelling::connection_upgrade());
 
     let reply = Reply::Empty { _active: Active::new(Arc::clone(&client.watched)) };
     client.watched.request_begins();

@@ -2,6 +2,7 @@
 //! scan finds the headers to remove; most requests have none.
 
 use super::host::Host;
+use super::spelling;
 use crate::hop;
 use crate::routing::forwarded::Origin;
 use http::header::{
@@ -9,7 +10,7 @@ use http::header::{
     PROXY_AUTHORIZATION, TE, TRANSFER_ENCODING, UPGRADE,
 };
 use http::request::Parts;
-use http::{Method, Uri, Version};
+use http::{Method, StatusCode, Uri, Version};
 
 pub use crate::routing::forwarded::Peer;
 
@@ -81,7 +82,7 @@ pub fn prepare_request(
     }
     if let Some(upgrade) = upgrade {
         headers.insert(UPGRADE, upgrade);
-        headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+        headers.insert(CONNECTION, spelling::connection_upgrade());
     }
 
     let authority = host.authority.unwrap_or_else(|| HeaderValue::from_static(""));
@@ -107,13 +108,19 @@ fn origin_form(method: &Method, uri: &Uri) -> Uri {
 }
 
 /// Rewrites a backend's response headers for the client.
-pub fn prepare_response(headers: &mut HeaderMap, upgraded: bool) {
+pub fn prepare_response(headers: &mut HeaderMap, status: StatusCode) {
+    let upgraded = status == StatusCode::SWITCHING_PROTOCOLS;
+    // These may not have a length (RFC 9110 §8.6), and HTTP/2 clients reset a stream that declares one.
+    if upgraded || status == StatusCode::NO_CONTENT {
+        headers.remove(header::CONTENT_LENGTH);
+    }
+
     let upgrade = if upgraded { headers.remove(UPGRADE) } else { None };
     remove_hop_by_hop(headers);
     remove_ours(headers);
     if let Some(upgrade) = upgrade {
         headers.insert(UPGRADE, upgrade);
-        headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+        headers.insert(CONNECTION, spelling::connection_upgrade());
     }
 }
 
@@ -330,13 +337,22 @@ mod tests {
         let parts = prepared(asked("websocket"));
         assert_eq!(
             (text(&parts, "upgrade"), text(&parts, "connection")),
-            (vec!["websocket"], vec!["upgrade"])
+            (vec!["websocket"], vec!["Upgrade"])
         );
 
         let parts = prepared(asked("websocket, h2c"));
         assert_eq!((text(&parts, "upgrade"), text(&parts, "connection")), (vec![], vec![]));
         let parts = prepared(Request::get("/").header("host", "a").header("te", "trailers, deflate"));
         assert_eq!((text(&parts, "te"), text(&parts, "connection")), (vec!["trailers"], vec!["te"]));
+    }
+
+    #[test]
+    fn content_length_is_dropped_where_it_is_forbidden() {
+        for (status, is_kept) in [(101, false), (200, true), (204, false), (304, true)] {
+            let mut headers = HeaderMap::from_iter([(header::CONTENT_LENGTH, HeaderValue::from(2))]);
+            prepare_response(&mut headers, StatusCode::from_u16(status).unwrap());
+            assert_eq!(headers.contains_key(header::CONTENT_LENGTH), is_kept, "{status}");
+        }
     }
 
     #[test]

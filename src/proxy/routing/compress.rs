@@ -5,9 +5,10 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::header::{
-    ACCEPT_ENCODING, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, VARY,
+    ACCEPT_ENCODING, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG,
+    IF_NONE_MATCH, VARY,
 };
-use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use http_body::{Body, Frame};
 use std::io::Write;
 use std::pin::Pin;
@@ -19,45 +20,76 @@ const MIN_BYTES: u64 = 1024;
 const LEVEL: u32 = 3;
 
 /// Compresses the response if it is text and the client accepts gzip.
-pub fn apply(request: &HeaderMap, mut response: Response<Reply>) -> Response<Reply> {
-    if !is_compressible(&response) {
+pub fn apply(method: &Method, request: &HeaderMap, mut response: Response<Reply>) -> Response<Reply> {
+    let (status, length) = (response.status(), response.body().size_hint().exact());
+    if !prepare_headers(method, request, status, length, response.headers_mut()) {
         return response;
-    }
-    if !lists(response.headers(), VARY, "accept-encoding") {
-        response.headers_mut().append(VARY, HeaderValue::from_static("accept-encoding"));
-    }
-    if !accepts_gzip(request) || response.body().size_hint().exact().is_some_and(|length| length < MIN_BYTES)
-    {
-        return response;
-    }
-
-    let headers = response.headers_mut();
-    headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-    headers.remove(CONTENT_LENGTH);
-    headers.remove(ACCEPT_RANGES);
-
-    // A strong tag promises identical bytes (RFC 9110 §8.8.1).
-    if let Some(tag) = headers.get_mut(ETAG).filter(|tag| !tag.as_bytes().starts_with(b"W/"))
-        && let Ok(weak) = HeaderValue::from_bytes(&[b"W/", tag.as_bytes()].concat())
-    {
-        *tag = weak;
     }
 
     let encoder = Some(GzEncoder::new(Vec::new(), Compression::new(LEVEL)));
     response.map(|inner| Reply::Gzip(Box::new(Gzip { inner, encoder, needs_flush: false, trailers: None })))
 }
 
-fn is_compressible(response: &Response<Reply>) -> bool {
-    let headers = response.headers();
+/// Edits the response's headers, and returns whether to compress its body.
+fn prepare_headers(
+    method: &Method,
+    request: &HeaderMap,
+    status: StatusCode,
+    length: Option<u64>,
+    headers: &mut HeaderMap,
+) -> bool {
+    if !is_compressible(status, headers) {
+        return false;
+    }
+
+    // Caches update a stored response from a 206, a 304 or a response to HEAD, so these need the same
+    // `Vary` as the 200 (RFC 9110 §15.3.7, §15.4.5).
+    if !lists(headers, VARY, "accept-encoding") {
+        headers.append(VARY, HeaderValue::from_static("accept-encoding"));
+    }
+    if status == StatusCode::NOT_MODIFIED {
+        // The client's copy is a compressed one if it has the weak tag.
+        let is_cached = |tag: &HeaderValue| items(request, IF_NONE_MATCH).any(|cached| tag == cached);
+        if let Some(weak) = weakened_tag(headers).filter(is_cached) {
+            headers.insert(ETAG, weak);
+        }
+        return false;
+    }
+
+    let has_whole_body =
+        method != Method::HEAD && !matches!(status, StatusCode::PARTIAL_CONTENT | StatusCode::NO_CONTENT);
+    if !has_whole_body || !accepts_gzip(request) || length.is_some_and(|length| length < MIN_BYTES) {
+        return false;
+    }
+
+    headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+    headers.remove(CONTENT_LENGTH);
+    headers.remove(ACCEPT_RANGES);
+    if let Some(weak) = weakened_tag(headers) {
+        headers.insert(ETAG, weak);
+    }
+
+    true
+}
+
+/// The weak form of a strong `ETag`, which promises identical bytes (RFC 9110 §8.8.1).
+fn weakened_tag(headers: &HeaderMap) -> Option<HeaderValue> {
+    let tag = headers.get(ETAG).filter(|tag| !tag.as_bytes().starts_with(b"W/"))?;
+    HeaderValue::from_bytes(&[b"W/", tag.as_bytes()].concat()).ok()
+}
+
+/// Whether a full response for this resource may be compressed.
+fn is_compressible(status: StatusCode, headers: &HeaderMap) -> bool {
     let content_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let media_type = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     let is_text = media_type.starts_with("text/")
         || ["json", "xml", "javascript", "/wasm", "/ttf", "/otf"].iter().any(|end| media_type.ends_with(end));
+    let hides_type = matches!(status, StatusCode::NOT_MODIFIED | StatusCode::PARTIAL_CONTENT)
+        && matches!(media_type.as_str(), "" | "multipart/byteranges");
 
-    is_text
+    (is_text || hides_type)
         && media_type != "text/event-stream"
         && !media_type.starts_with("application/grpc")
-        && response.status() != StatusCode::PARTIAL_CONTENT
         && !headers.contains_key(CONTENT_ENCODING)
         && !lists(headers, CACHE_CONTROL, "no-transform")
 }
@@ -128,6 +160,45 @@ impl Gzip {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn header_map(fields: &[(HeaderName, &'static str)]) -> HeaderMap {
+        fields.iter().map(|(name, value)| (name.clone(), HeaderValue::from_static(value))).collect()
+    }
+
+    #[test]
+    fn responses_without_a_whole_body_vary_but_are_not_compressed() {
+        let request = header_map(&[(ACCEPT_ENCODING, "gzip")]);
+        for (method, status, content_type, varies, is_compressed) in [
+            (Method::GET, 200, Some("text/html"), true, true),
+            (Method::GET, 200, None, false, false),
+            (Method::HEAD, 200, Some("text/html"), true, false),
+            (Method::GET, 204, Some("text/html"), true, false),
+            (Method::GET, 206, Some("text/html"), true, false),
+            (Method::GET, 206, Some("multipart/byteranges; boundary=x"), true, false),
+            (Method::GET, 206, Some("video/mp4"), false, false),
+            (Method::GET, 304, Some("text/html"), true, false),
+            (Method::GET, 304, None, true, false),
+        ] {
+            let mut headers = header_map(content_type.map(|value| (CONTENT_TYPE, value)).as_slice());
+            let status = StatusCode::from_u16(status).unwrap();
+            let compresses = prepare_headers(&method, &request, status, Some(5000), &mut headers);
+            assert_eq!(
+                (headers.contains_key(VARY), compresses),
+                (varies, is_compressed),
+                "{method} {status} {content_type:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn not_modified_repeats_the_tag_of_the_cached_copy() {
+        for cached in ["W/\"1\"", "\"1\""] {
+            let (request, mut headers) =
+                (header_map(&[(IF_NONE_MATCH, cached)]), header_map(&[(ETAG, "\"1\"")]));
+            prepare_headers(&Method::GET, &request, StatusCode::NOT_MODIFIED, None, &mut headers);
+            assert_eq!(headers[ETAG], cached);
+        }
+    }
 
     #[test]
     fn weights_and_wildcards_decide_whether_gzip_is_accepted() {

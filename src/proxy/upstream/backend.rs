@@ -304,6 +304,7 @@ impl Backend {
     pub async fn connect_for_upgrade(&self, timeout: Duration) -> io::Result<Sender> {
         let (stream, heads) = Bounded::new(self.connect_stream(timeout).await?, true);
         let (requests, connection) = http1::Builder::new()
+            .title_case_headers(true)
             .max_headers(MAX_HEADER_FIELDS)
             .handshake(TokioIo::new(stream))
             .await

@@ -15,6 +15,7 @@ use crate::by_release::Attempt;
 use crate::hop;
 use crate::http::body::{Outgoing, Source, Upload};
 use crate::http::pages::Problem;
+use crate::http::spelling;
 use crate::stats::{ServiceCounters, count};
 use crate::table::Service;
 use crate::upstream;
@@ -83,6 +84,9 @@ impl UpstreamRequest {
         *request.method_mut() = self.method.clone();
         *request.uri_mut() = self.uri.clone();
         *request.headers_mut() = self.headers.clone();
+        if self.upgrade {
+            *request.extensions_mut() = spelling::handshake_extensions();
+        }
         // Without the header, hyper drops the body of a GET or HEAD whose length is unknown.
         if self.upload.as_ref().is_some_and(|upload| upload.length().is_none()) {
             request.headers_mut().insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
