@@ -44,6 +44,9 @@ pub mod usage;
 pub mod vault;
 mod waits;
 
+#[doc(hidden)]
+pub use acme::account_url as acme_account_url;
+
 use canary_analysis::Counts;
 use nodectl_base::telemetry::figures;
 use nodectl_model::ClusterState;

@@ -16,6 +16,8 @@ use zeroize::{Zeroize, Zeroizing};
 pub struct EdgeConfig {
     pub certificates: Vec<EdgeCertificate>,
     pub challenges: Vec<Challenge>,
+    /// Hosts that wait for their first automatic certificate, and get a self-signed one meanwhile.
+    pub pending_hosts: Vec<String>,
     /// By public port.
     pub tcp: BTreeMap<u16, TcpTarget>,
     /// Networks in CIDR notation.

@@ -57,7 +57,7 @@ pub fn validate(chain: &[u8], key: &[u8], now: Timestamp) -> Result<(Certificate
             .into_iter()
             .map(|at| armour("CERTIFICATE", &encoded[at]))
             .collect(),
-        directory: None,
+        ..Certificate::default()
     };
 
     let label = match key {

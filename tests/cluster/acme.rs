@@ -9,6 +9,7 @@ use std::net::Ipv4Addr;
 use std::process::{Child, Command};
 
 const TOOLS: &[&str] = &["pebble", "pebble-challtestsrv", "curl", "openssl"];
+const EAB_KEY: &str = "bm90LWEtcmVhbC1rZXktanVzdC1mb3ItdGhpcy10ZXN0LTAx";
 
 /// The CA and its name server.
 struct Pebble {
@@ -20,7 +21,7 @@ struct Pebble {
 impl Pebble {
     /// Moves this thread into the nodes' network and points the cluster at a new CA there. Every
     /// name resolves to `target`; the CA validates http-01 at `http_port`.
-    fn start(stage: &Stage, target: Ipv4Addr, http_port: u16) -> Self {
+    fn start(stage: &Stage, target: Ipv4Addr, http_port: u16, needs_eab: bool) -> Self {
         stage.inside().enter();
         let [a, b, c, _] = target.octets();
         let address = Ipv4Addr::new(a, b, c, 1);
@@ -35,6 +36,7 @@ impl Pebble {
         let config = serde_json::json!({ "pebble": {
             "listenAddress": format!("{address}:14000"), "managementListenAddress": format!("{address}:15000"),
             "certificate": "api.pem", "privateKey": "api.key", "httpPort": http_port, "tlsPort": 443,
+            "externalAccountBindingRequired": needs_eab, "externalAccountMACKeys": { "kid-1": EAB_KEY },
         }});
         fs::write(dir.join("config.json"), config.to_string()).unwrap();
         pebble.spawn(
@@ -114,7 +116,7 @@ fn a_new_leader_finishes_the_order_and_renews_without_a_restart() {
         let (leader, mut survivors) = (stage.leader(), stage.addresses());
         survivors.remove(&leader);
         let (follower, &address) = survivors.first_key_value().unwrap();
-        let pebble = Pebble::start(stage, address, 80);
+        let pebble = Pebble::start(stage, address, 80, false);
         stage.ok_at(follower, &["ingress", "set", "--domain", "apps.test"]);
         // The leader fetches the authorization once the order is in the replicated state.
         wait_for_text("POST /authZ/", || Ok(pebble.log()));
@@ -139,6 +141,32 @@ fn a_new_leader_finishes_the_order_and_renews_without_a_restart() {
 }
 
 #[test]
+fn a_host_has_a_temporary_certificate_until_the_external_account_is_set() {
+    const HOST: &str = "shop.apps.test";
+    if !has_tools(TOOLS) {
+        return;
+    }
+    with_nodes(3, |stage| {
+        workers::everywhere(stage, "node-1", "shop", "count = 1");
+        let address = stage.addresses()["node-1"];
+        let pebble = Pebble::start(stage, address, 80, true);
+        stage.ok_at("node-1", &["ingress", "set", "--domain", "apps.test"]);
+        wait_for_text("--acme-eab-kid", || Ok(stage.ok_at("node-1", &["why", "shop"])));
+        let handshake = format!("openssl s_client -connect {address}:443 -servername {HOST}");
+        wait_for_text("nodectl temporary certificate", || tool(pebble.dir.path(), &handshake));
+
+        let key_file = pebble.dir.path().join("eab.key");
+        fs::write(&key_file, format!("{EAB_KEY}\n")).unwrap();
+        let key_option = format!("--acme-eab-key-file={}", key_file.display());
+        stage.ok_at("node-1", &["ingress", "set", "--acme-eab-kid=kid-1", &key_option]);
+        wait_for("the certificate", SOON, || pebble.served(address, HOST));
+
+        let options = stage.ok_at("node-1", &["ingress", "show", "-o", "json"]);
+        assert!(options.contains("/my-account/") && !options.contains(EAB_KEY), "{options}");
+    });
+}
+
+#[test]
 #[ignore = "long: just test-full"]
 fn a_worker_answers_tls_alpn_when_port_80_is_blocked() {
     const HOST: &str = "shop.example.test";
@@ -148,7 +176,7 @@ fn a_worker_answers_tls_alpn_when_port_80_is_blocked() {
     with_nodes(6, |stage| {
         let worker = workers::worker(stage);
         let address = stage.addresses()[&worker];
-        let pebble = Pebble::start(stage, address, 81);
+        let pebble = Pebble::start(stage, address, 81, false);
         let sections = format!("[[route]]\nhost = \"{HOST}\"\ntls = \"auto\"\n[[tcp]]\npublic_port = 9000");
         workers::everywhere(stage, "node-1", "shop", &sections);
         wait_for_text("is pending: http-01 validation failed", || {

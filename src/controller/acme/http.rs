@@ -4,11 +4,14 @@
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
+use serde::de::DeserializeOwned;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
+/// CAs refuse requests without one (RFC 8555 §6.1).
+const USER_AGENT: &str = concat!("nodectl/", env!("CARGO_PKG_VERSION"));
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The largest response, a certificate chain, has a few kilobytes.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
@@ -22,11 +25,15 @@ impl RetryAfter {
         Duration::from_secs(self.0.load(Ordering::Relaxed))
     }
 
-    /// The header holds seconds or a date (RFC 9110 §10.2.3).
     fn record(&self, header: &str, now: SystemTime) {
-        let until_date = || Some(httpdate::parse_http_date(header).ok()?.duration_since(now).ok()?.as_secs());
-        self.0.fetch_max(header.parse().ok().or_else(until_date).unwrap_or(0), Ordering::Relaxed);
+        self.0.fetch_max(parse_retry_after(header, now).unwrap_or(0), Ordering::Relaxed);
     }
+}
+
+/// Returns seconds. The header holds those or a date (RFC 9110 §10.2.3).
+fn parse_retry_after(header: &str, now: SystemTime) -> Option<u64> {
+    let until_date = || Some(httpdate::parse_http_date(header).ok()?.duration_since(now).ok()?.as_secs());
+    header.parse().ok().or_else(until_date)
 }
 
 #[derive(Clone)]
@@ -45,6 +52,18 @@ impl Client {
         let builder =
             reqwest::Client::builder().https_only(true).timeout(REQUEST_TIMEOUT).tls_certs_merge(roots);
         Ok(Self { inner: builder.build().map_err(other)?, retry_after })
+    }
+
+    /// Fetches a resource that needs no account. Returns it with its `Retry-After`.
+    pub async fn get<T: DeserializeOwned>(&self, url: &str) -> Result<(T, Option<Duration>), Error> {
+        let request = self.inner.get(url).header(http::header::USER_AGENT, USER_AGENT);
+        let response = request.send().await.and_then(reqwest::Response::error_for_status).map_err(other)?;
+        let header = response.headers().get(http::header::RETRY_AFTER).and_then(|value| value.to_str().ok());
+        let retry_after = header.and_then(|header| parse_retry_after(header, SystemTime::now()));
+
+        let body = Limited::new(reqwest::Body::from(response), RESPONSE_BYTES_MAX);
+        let bytes = body.collect().await.map_err(Error::Other)?.to_bytes();
+        Ok((serde_json::from_slice(&bytes)?, retry_after.map(Duration::from_secs)))
     }
 
     async fn send(self, request: http::Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, Error> {

@@ -8,15 +8,21 @@
 //! ```
 //! Only the leader talks to the CA. The order's URL, its key, the challenge and the backoff are all
 //! in the replicated state, so a new leader resumes an order instead of placing another.
+//! `renewal` asks the CA when each certificate should be replaced.
 
 mod account;
+mod error;
 mod http;
 mod order;
 mod plan;
+mod renewal;
+
+pub use account::account_url;
 
 use crate::settings::write_settings;
 use crate::store::StoreError;
 use crate::vault::Vault;
+use error::Error;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ingress::acme_directory;
@@ -37,7 +43,7 @@ struct Issuer {
     raft: Handle,
     vault: Vault,
     /// Held while the account is loaded, so that concurrent orders register only one.
-    account_lock: tokio::sync::Mutex<()>,
+    account_lock: tokio::sync::Mutex<account::Replacements>,
 }
 
 impl Issuer {
@@ -49,6 +55,10 @@ impl Issuer {
 /// Issues certificates during one term. Never returns; dropping it cancels all orders.
 pub(crate) async fn run(raft: Handle, vault: Vault, has_local_ca: bool) {
     let issuer = Arc::new(Issuer { raft, vault, account_lock: tokio::sync::Mutex::default() });
+    tokio::join!(place_orders(Arc::clone(&issuer), has_local_ca), renewal::run(&issuer, has_local_ca));
+}
+
+async fn place_orders(issuer: Arc<Issuer>, has_local_ca: bool) {
     let mut running: BTreeMap<String, AbortOnDropHandle<()>> = BTreeMap::new();
     let mut planned: Option<(ClusterState, Instant)> = None;
     loop {
@@ -88,46 +98,4 @@ pub(crate) async fn run(raft: Handle, vault: Vault, has_local_ca: bool) {
         }
         planned = Some((state, Instant::now()));
     }
-}
-
-/// The reason that an attempt ended without a certificate.
-#[derive(Debug, thiserror::Error)]
-enum Error {
-    /// The CA refused the order or its validation. This counts against its rate limits.
-    #[error("{0}")]
-    Rejected(String),
-    /// There was no verdict, so the same order can be resumed.
-    #[error("{0}")]
-    Interrupted(String),
-    #[error(transparent)]
-    Store(#[from] StoreError),
-}
-
-impl From<instant_acme::Error> for Error {
-    fn from(error: instant_acme::Error) -> Self {
-        let instant_acme::Error::Api(problem) = error else {
-            let causes =
-                std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
-            let causes: Vec<String> = causes.map(ToString::to_string).collect();
-            return Self::Interrupted(format!("the request to the CA failed: {}", causes.join(": ")));
-        };
-
-        let text = describe(&problem);
-        let is_bad_nonce = problem.r#type.is_some_and(|kind| kind.ends_with(":badNonce"));
-        if is_bad_nonce || problem.status.is_some_and(|status| status >= 500) {
-            Self::Interrupted(format!("the CA is unavailable: {text}"))
-        } else {
-            Self::Rejected(format!("the CA refused: {text}"))
-        }
-    }
-}
-
-impl From<rcgen::Error> for Error {
-    fn from(error: rcgen::Error) -> Self {
-        Self::Rejected(format!("could not create the certificate request: {error}"))
-    }
-}
-
-fn describe(problem: &instant_acme::Problem) -> String {
-    problem.detail.as_deref().or(problem.r#type.as_deref()).unwrap_or("no reason given").to_owned()
 }

@@ -1,11 +1,12 @@
 //! One attempt to get a certificate for one host. Each step follows from the order's status at the
 //! CA, so starting and resuming are the same code.
 
+use super::error::{describe, is_temporary, kind};
 use super::http::RetryAfter;
-use super::{Error, Issuer, describe, plan};
+use super::{Error, Issuer, plan, renewal};
 use crate::store::StoreError;
 use instant_acme::{
-    AuthorizationStatus, ChallengeStatus, ChallengeType, Identifier, NewOrder, Order, OrderStatus,
+    Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Identifier, NewOrder, Order, OrderStatus,
     RetryPolicy,
 };
 use nodectl_base::clock;
@@ -13,7 +14,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::edge::Challenge;
-use nodectl_model::ingress::certificates::{OrderRecord, acme_key, challenge_key, order_key};
+use nodectl_model::ingress::certificates::{Certificate, OrderRecord, acme_key, challenge_key, order_key};
 use nodectl_model::ingress::options::IngressOption;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use std::sync::Arc;
@@ -22,6 +23,8 @@ use std::time::Duration;
 /// Time for a committed challenge to reach the proxy of every connected node, with a wide margin.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(2);
 const POLLING: RetryPolicy = RetryPolicy::new().backoff(1.5).timeout(Duration::from_secs(120));
+/// Enough to tell when a host reaches Let's Encrypt's five certificates a week.
+const EARLIER_ISSUES_KEPT: usize = 5;
 
 /// Stores either the certificate or the reason for the failure with its backoff. `state` is the
 /// snapshot in which the host was due.
@@ -31,6 +34,10 @@ pub(super) async fn attempt(issuer: Arc<Issuer>, state: ClusterState, directory:
         challenge_types: challenge_types(IngressOption::AcmeChallenge.get(&state), record.rejections),
         version: state.setting_version(&order_key(&host)),
         key: issuer.vault.open_setting(&state, &order_key(&host)).ok(),
+        profile: IngressOption::AcmeProfile.get(&state).map(str::to_owned),
+        current: state
+            .acme_certificate(&host)
+            .filter(|current| current.directory.as_ref() == Some(&directory)),
         issuer,
         directory,
         host: host.clone(),
@@ -43,7 +50,8 @@ pub(super) async fn attempt(issuer: Arc<Issuer>, state: ClusterState, directory:
     };
     tracing::warn!(host, %error, "could not get a certificate");
     let now_ms = attempt.issuer.raft.now().unix_ms;
-    plan::back_off(&mut attempt.record, &error, retry_after.get(), now_ms, clock::random_u64());
+    let lifetime_ms = attempt.current.as_ref().map(Certificate::lifetime_ms);
+    plan::back_off(&mut attempt.record, &error, retry_after.get(), lifetime_ms, now_ms, clock::random_u64());
 
     // An order that is still open may be validated at any moment, so its challenge stays.
     let withdraw = attempt.record.url.is_none().then(|| SettingWrite::remove(challenge_key(&host)));
@@ -58,6 +66,9 @@ struct Attempt {
     host: String,
     /// In order of preference.
     challenge_types: Vec<ChallengeType>,
+    profile: Option<String>,
+    /// The certificate from this directory that the order replaces.
+    current: Option<Certificate>,
     record: OrderRecord,
     /// The stored record's version. Writes are conditional on it, which fences off a deposed leader.
     version: u64,
@@ -75,7 +86,16 @@ impl Attempt {
             return Ok(());
         }
 
-        let (mut order, key) = self.open_order(retry_after).await?;
+        let account = self.issuer.account(&self.directory, retry_after).await?;
+        match self.complete_order(&account).await {
+            Ok(()) => Ok(()),
+            Err(error) => Err(self.issuer.check_account(&self.directory, &account, error).await),
+        }
+    }
+
+    async fn complete_order(&mut self, account: &Account) -> Result<(), Error> {
+        self.issuer.update_contact(&self.directory, account).await?;
+        let (mut order, key) = self.open_order(account).await?;
         if order.state().status == OrderStatus::Pending {
             self.answer_challenge(&mut order).await?;
             let polled = order.poll_ready(&POLLING).await;
@@ -94,20 +114,44 @@ impl Attempt {
         self.store_certificate(&chain, &key).await
     }
 
-    async fn open_order(&mut self, retry_after: RetryAfter) -> Result<(Order, SecretValue), Error> {
-        let account = self.issuer.account(&self.directory, retry_after).await?;
+    async fn open_order(&mut self, account: &Account) -> Result<(Order, SecretValue), Error> {
         if let Some((url, key)) = self.record.url.clone().zip(self.key.clone()) {
             tracing::info!(host = self.host, url, "resuming an ACME order");
             return Ok((account.order(url).await?, key));
         }
 
-        let placed = account.new_order(&NewOrder::new(&[Identifier::Dns(self.host.clone())])).await;
-        let order = self.issuer.check_account(&self.directory, placed).await?;
+        let order = self.place_order(account).await?;
         let key = SecretValue::new(KeyPair::generate()?.serialize_pem().into_bytes());
         (self.record.url, self.key) = (Some(order.url().to_owned()), Some(key.clone()));
         self.save(None).await?;
 
         Ok((order, key))
+    }
+
+    /// A renewal names the certificate that it replaces, which exempts it from rate limits (RFC 9773 §5).
+    async fn place_order(&self, account: &Account) -> Result<Order, Error> {
+        let offered: Vec<&str> = account.profiles().map(|profile| profile.name).collect();
+        check_profile(self.profile.as_deref(), &offered)?;
+        let identifiers = [Identifier::Dns(self.host.clone())];
+        let new_order = || match &self.profile {
+            Some(profile) => NewOrder::new(&identifiers).profile(profile),
+            None => NewOrder::new(&identifiers),
+        };
+
+        if let Some(id) = self.current.as_ref().and_then(renewal::identifier) {
+            match account.new_order(&new_order().replaces(id)).await {
+                Ok(order) => return Ok(order),
+                Err(instant_acme::Error::Api(problem))
+                    if is_temporary(&problem) || kind(&problem) == "rateLimited" =>
+                {
+                    return Err(instant_acme::Error::Api(problem).into());
+                }
+                // The CA has no ARI, an earlier order replaced the certificate, or the account is new.
+                Err(error) => tracing::debug!(host = self.host, %error, "ordering without `replaces`"),
+            }
+        }
+
+        Ok(account.new_order(&new_order()).await?)
     }
 
     /// Publishes the challenge to all nodes, then asks the CA to validate it.
@@ -145,6 +189,8 @@ impl Attempt {
         let (mut certificate, key) = nodectl_pki::public::validate(chain.as_bytes(), key.expose(), now)
             .map_err(|error| unusable(error.to_string()))?;
         certificate.directory = Some(self.directory.clone());
+        let earlier: Vec<u64> = self.current.iter().flat_map(Certificate::issue_times_ms).collect();
+        certificate.earlier_issues_ms = earlier[earlier.len().saturating_sub(EARLIER_ISSUES_KEPT)..].to_vec();
 
         // Either would make the host due again at once, and order certificates in a loop.
         if !certificate.hosts.contains(&self.host) {
@@ -186,6 +232,15 @@ fn challenge_types(configured: Option<&str>, rejections: u32) -> Vec<ChallengeTy
     }
 }
 
+fn check_profile(profile: Option<&str>, offered: &[&str]) -> Result<(), Error> {
+    let Some(profile) = profile.filter(|profile| !offered.contains(profile)) else { return Ok(()) };
+    let advice = match offered {
+        [] => "it has none, so run `nodectl ingress unset acme-profile`".to_owned(),
+        _ => format!("set acme-profile to one of {}", offered.join(", ")),
+    };
+    Err(Error::Rejected(format!("the CA does not offer the profile {profile:?}: {advice}")))
+}
+
 fn signing_request(host: &str, key: &SecretValue) -> Result<Vec<u8>, rcgen::Error> {
     let mut params = CertificateParams::new([host.to_owned()])?;
     params.distinguished_name = DistinguishedName::new();
@@ -199,7 +254,7 @@ async fn rejection(order: &mut Order) -> Error {
         for challenge in &authorization.challenges {
             let Some(problem) = &challenge.error else { continue };
             let kind = if challenge.r#type == ChallengeType::Http01 { "http-01" } else { "tls-alpn-01" };
-            return Error::Rejected(format!("{kind} validation failed: {}", describe(problem)));
+            return Error::Validation { challenge: kind, detail: describe(problem) };
         }
     }
 

@@ -4,7 +4,8 @@ use super::Error;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ingress::certificates::{
-    CHALLENGES, CertificateIndex, ORDERS, OrderRecord, acme_key, challenge_key, order_key,
+    CHALLENGES, CertificateIndex, ORDERS, OrderRecord, RENEWALS, acme_key, challenge_key, order_key,
+    renewal_key,
 };
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,6 +15,10 @@ use std::time::Duration;
 const AFTER_REJECTION_S: &[u64] = &[5, 5 * 60, 15 * 60, 45 * 60, 2 * 3600, 6 * 3600];
 /// Seconds to wait after each attempt without a verdict.
 const AFTER_INTERRUPTION_S: &[u64] = &[2, 10, 30, 60, 5 * 60, 15 * 60];
+/// A renewal waits at most this fraction of the certificate's lifetime, so that a short-lived one gets
+/// many attempts before it expires, but never less than [`SHORTENED_WAIT_MIN_S`].
+const WAITS_PER_LIFETIME: u64 = 100;
+const SHORTENED_WAIT_MIN_S: u64 = 30;
 /// Bounds a nonsensical `Retry-After`.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 86_400);
 const ERROR_CHARS_MAX: usize = 600;
@@ -43,7 +48,8 @@ pub(super) fn plan(state: &ClusterState, hosts: &BTreeSet<String>, directory: &s
     let expired = certificates.all.iter().filter(|(host, certificate)| {
         certificate.directory.is_some() && certificate.not_after_ms <= now_ms && !hosts.contains(host)
     });
-    let obsolete = orders.chain(challenges).chain(expired.map(|(host, _)| acme_key(host)));
+    let advice = names(RENEWALS).filter(|host| state.setting(&acme_key(host)).is_none()).map(renewal_key);
+    let obsolete = orders.chain(challenges).chain(advice).chain(expired.map(|(host, _)| acme_key(host)));
     let remove = |key: String| SettingWrite::remove(&key).if_version(state.setting_version(&key));
     Plan {
         order: hosts.iter().filter(|host| is_due(host) && !is_waiting(host)).cloned().collect(),
@@ -51,28 +57,41 @@ pub(super) fn plan(state: &ClusterState, hosts: &BTreeSet<String>, directory: &s
     }
 }
 
-/// Records a failed attempt. `retry_after` is the CA's own request; `random` adds up to 10 % of jitter.
+/// Records a failed attempt. `retry_after` is the CA's own request; `lifetime_ms` is that of the
+/// certificate being renewed; `random` adds up to 10 % of jitter.
 pub(super) fn back_off(
     record: &mut OrderRecord,
     error: &Error,
     retry_after: Duration,
+    lifetime_ms: Option<u64>,
     now_ms: u64,
     random: u64,
 ) {
     let (count, schedule) = match error {
-        Error::Rejected(_) => {
+        Error::Rejected(_) | Error::Validation { .. } | Error::Unauthorized { .. } => {
             (record.url, record.interruptions) = (None, 0);
             (&mut record.rejections, AFTER_REJECTION_S)
         }
+        Error::AccountDiscarded(_) => {
+            record.url = None;
+            (&mut record.interruptions, AFTER_INTERRUPTION_S)
+        }
         Error::Interrupted(_) | Error::Store(_) => (&mut record.interruptions, AFTER_INTERRUPTION_S),
     };
-    let scheduled_s = schedule[(*count as usize).min(schedule.len() - 1)];
+    let longest_s =
+        lifetime_ms.map_or(u64::MAX, |ms| (ms / 1000 / WAITS_PER_LIFETIME).max(SHORTENED_WAIT_MIN_S));
+    let scheduled_s = schedule[(*count as usize).min(schedule.len() - 1)].min(longest_s);
     *count = count.saturating_add(1);
 
     let delay_ms = scheduled_s.max(retry_after.min(RETRY_AFTER_MAX).as_secs()) * 1000;
     record.retry_at_ms = now_ms + delay_ms + random % (delay_ms / 10);
+
     let printable = |c: char| if c.is_control() { ' ' } else { c };
-    record.last_error = Some(error.to_string().chars().map(printable).take(ERROR_CHARS_MAX).collect());
+    let text: String = error.to_string().chars().map(printable).take(ERROR_CHARS_MAX).collect();
+    if let Error::Validation { challenge, .. } = error {
+        record.validation_errors.insert((*challenge).to_owned(), text.clone());
+    }
+    record.last_error = Some(text);
 }
 
 #[cfg(test)]
@@ -80,7 +99,7 @@ mod tests {
     use super::*;
     use nodectl_model::cluster::settings::SettingChange;
     use nodectl_model::command::{Action, Command};
-    use nodectl_model::ingress::certificates::{Certificate, manual_key};
+    use nodectl_model::ingress::certificates::{Certificate, RenewalAdvice, manual_key};
 
     const DAY_MS: u64 = 86_400_000;
     const HOST: &str = "shop.example.com";
@@ -121,6 +140,50 @@ mod tests {
     }
 
     #[test]
+    fn advice_moves_the_renewal_of_its_own_certificate_only() {
+        for (certificate_version, day) in [(1, 10), (7, 60)] {
+            let mut state = state_with(acme_key(HOST), &ninety_days(HOST, Some("ca")));
+            let advice =
+                RenewalAdvice { certificate_version, renew_at_ms: 10 * DAY_MS, ..Default::default() };
+            let action = Action::ChangeSettings(vec![SettingChange::json(renewal_key(HOST), &advice)]);
+            state.apply(2, &Command::new(state.now, "test", action));
+            assert_eq!(first_order_day(&state), Some(day));
+        }
+
+        let orphaned = state_with(renewal_key(HOST), &RenewalAdvice::default());
+        assert_eq!(plan(&orphaned, &BTreeSet::new(), "ca", 0).cleanup[0].key, renewal_key(HOST));
+    }
+
+    #[test]
+    fn the_errors_of_both_challenge_types_are_kept() {
+        let mut record = OrderRecord::default();
+        for (challenge, detail) in [("tls-alpn-01", "old"), ("http-01", "403"), ("tls-alpn-01", "reset")] {
+            let error = Error::Validation { challenge, detail: detail.into() };
+            back_off(&mut record, &error, Duration::ZERO, None, 0, 0);
+        }
+        assert_eq!(
+            record.errors().unwrap(),
+            "tls-alpn-01 validation failed: reset; earlier, http-01 validation failed: 403"
+        );
+    }
+
+    #[test]
+    fn a_short_lifetime_shortens_the_backoff() {
+        for (lifetime_ms, wait_s) in [(90 * DAY_MS, 6 * 3600), (DAY_MS, 864), (60_000, 30)] {
+            let mut record = OrderRecord { rejections: 9, ..OrderRecord::default() };
+            back_off(&mut record, &Error::Rejected("no".into()), Duration::ZERO, Some(lifetime_ms), 0, 0);
+            assert_eq!(record.retry_at_ms, wait_s * 1000);
+        }
+    }
+
+    #[test]
+    fn a_discarded_account_drops_the_order_without_counting_a_rejection() {
+        let mut record = OrderRecord { url: Some("order".into()), ..OrderRecord::default() };
+        back_off(&mut record, &Error::AccountDiscarded("gone".into()), Duration::ZERO, None, 0, 0);
+        assert_eq!((record.url, record.rejections, record.retry_at_ms), (None, 0, 2000));
+    }
+
+    #[test]
     fn an_unused_certificate_is_kept_until_it_expires() {
         let state = state_with(acme_key(HOST), &ninety_days(HOST, Some("ca")));
         assert_eq!(plan(&state, &BTreeSet::new(), "ca", 89 * DAY_MS), Plan::default());
@@ -132,7 +195,7 @@ mod tests {
         let mut record = OrderRecord::default();
         while record.retry_at_ms < 3_600_000 {
             let now_ms = record.retry_at_ms;
-            back_off(&mut record, &Error::Rejected("no".into()), Duration::ZERO, now_ms, 0);
+            back_off(&mut record, &Error::Rejected("no".into()), Duration::ZERO, None, now_ms, 0);
         }
         assert_eq!(record.rejections, 4);
     }
@@ -140,7 +203,7 @@ mod tests {
     #[test]
     fn retry_after_extends_the_backoff_and_an_interruption_keeps_the_order() {
         let mut record = OrderRecord { url: Some("order".into()), ..OrderRecord::default() };
-        back_off(&mut record, &Error::Interrupted("busy".into()), Duration::from_secs(86_400), 0, 0);
+        back_off(&mut record, &Error::Interrupted("busy".into()), Duration::from_secs(86_400), None, 0, 0);
         assert_eq!((record.retry_at_ms, record.url.as_deref()), (DAY_MS, Some("order")));
     }
 }

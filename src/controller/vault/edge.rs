@@ -2,11 +2,12 @@
 
 use super::Vault;
 use nodectl_model::ClusterState;
-use nodectl_model::edge::{EdgeCertificate, EdgeConfig};
+use nodectl_model::edge::{EdgeCertificate, EdgeConfig, wildcard_for};
 use nodectl_model::ids::NodeId;
 use nodectl_model::ingress::certificates::{CERTIFICATES, CHALLENGES, Certificate};
 use nodectl_model::ingress::options::IngressOption;
 use nodectl_model::ingress::{SSH_KEYS, edge_differs, is_draining};
+use std::collections::BTreeSet;
 
 impl Vault {
     /// The edge configuration of `node` in `state`, or `None` if it is the same as in `previous`.
@@ -22,9 +23,11 @@ impl Vault {
         }
 
         let names = state.settings_under(CERTIFICATES).map(|(name, _)| name);
+        let certificates: Vec<_> = names.filter_map(|name| self.edge_certificate(state, name)).collect();
         let trusted = IngressOption::TrustedProxies.get(state).into_iter().flat_map(|list| list.split(','));
         Some(EdgeConfig {
-            certificates: names.filter_map(|name| self.edge_certificate(state, name)).collect(),
+            pending_hosts: pending_hosts(state, &certificates),
+            certificates,
             challenges: state.settings_under(CHALLENGES).filter_map(|(_, setting)| setting.json()).collect(),
             tcp: state.apps.keys().flat_map(|app| state.public_ports(app)).collect(),
             trusted_proxies: trusted.map(str::to_owned).collect(),
@@ -42,4 +45,11 @@ impl Vault {
         let secret = secret.inspect_err(|error| tracing::warn!(%error, "skipping a certificate")).ok()?;
         Some(EdgeCertificate { hosts, not_after_ms, chain_pem, key_pem: secret.as_variable()?.to_owned() })
     }
+}
+
+fn pending_hosts(state: &ClusterState, certificates: &[EdgeCertificate]) -> Vec<String> {
+    let names: BTreeSet<&String> = certificates.iter().flat_map(|certificate| &certificate.hosts).collect();
+    let is_covered =
+        |host: &String| names.contains(host) || wildcard_for(host).is_some_and(|name| names.contains(&name));
+    state.acme_hosts().into_iter().filter(|host| !is_covered(host)).collect()
 }

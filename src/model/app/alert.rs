@@ -20,11 +20,22 @@ pub const JOB_FAILED: &str = "job-failed";
 pub const JOB_LATE: &str = "job-late";
 #[doc(hidden)]
 pub const UPTEST_FAILED: &str = "uptest-failed";
+#[doc(hidden)]
+pub const CERTIFICATE_MISSING: &str = "certificate-missing";
 
 /// The rules that a manifest can disable.
 #[doc(hidden)]
-pub const APP_RULES: [&str; 8] =
-    [TOO_FEW_REPLICAS, CRASH_LOOP, OOM, ERROR_RATIO, DEPLOY_FAILED, JOB_FAILED, JOB_LATE, UPTEST_FAILED];
+pub const APP_RULES: [&str; 9] = [
+    TOO_FEW_REPLICAS,
+    CRASH_LOOP,
+    OOM,
+    ERROR_RATIO,
+    DEPLOY_FAILED,
+    JOB_FAILED,
+    JOB_LATE,
+    UPTEST_FAILED,
+    CERTIFICATE_MISSING,
+];
 
 const TEAM_BYTES_MAX: usize = 64;
 

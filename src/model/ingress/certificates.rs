@@ -6,6 +6,7 @@ use crate::edge::wildcard_for;
 use crate::ids::TenantName;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 /// Followed by `manual/NAME`, `tenant/TENANT/NAME` or `acme/HOST`. The secret is the private key in PEM.
 pub const CERTIFICATES: &str = "ingress/cert/";
@@ -16,9 +17,17 @@ pub const CHALLENGES: &str = "ingress/challenge/";
 /// Followed by the host. The secret is the private key of the ordered certificate. Orders are
 /// outside `ingress/` because proxies do not need them.
 pub const ORDERS: &str = "acme/order/";
+/// Followed by the host: a [`RenewalAdvice`]. It is apart from the certificate for the same reason.
+pub const RENEWALS: &str = "acme/renewal/";
 
+const DAY_MS: u64 = 24 * 3600 * 1000;
 /// An uploaded certificate is the operator's to replace; ACME steps in only this close to its expiry.
-const MANUAL_MARGIN_MS: u64 = 7 * 24 * 3600 * 1000;
+const MANUAL_MARGIN_MS: u64 = 7 * DAY_MS;
+/// The lifetimes of short-lived certificates. Below a day, a CA's backdating could fill half of one.
+const SHORT_LIFETIMES_MS: RangeInclusive<u64> = DAY_MS..=10 * DAY_MS;
+/// Renewal starts this long before expiry, or with 30 % of the lifetime left, whatever the CA advises.
+/// Both come before the expiry alert.
+const ADVICE_MARGIN_MS: u64 = 21 * DAY_MS;
 
 pub fn manual_key(name: &str) -> String {
     format!("{CERTIFICATES}manual/{name}")
@@ -40,6 +49,10 @@ pub fn order_key(host: &str) -> String {
     format!("{ORDERS}{host}")
 }
 
+pub fn renewal_key(host: &str) -> String {
+    format!("{RENEWALS}{host}")
+}
+
 /// The public part of a stored certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
@@ -50,14 +63,59 @@ pub struct Certificate {
     pub chain_pem: String,
     /// The ACME directory that issued it; `None` if it was uploaded.
     pub directory: Option<String>,
+    /// When the host's last few certificates from that directory became valid, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier_issues_ms: Vec<u64>,
+    /// Stored separately. [`CertificateIndex::of`] and `ClusterState::acme_certificate` fill it in.
+    #[serde(skip)]
+    pub advice: Option<RenewalAdvice>,
 }
 
 impl Certificate {
-    /// After two thirds of the lifetime, which suits certificates of any length.
-    pub fn renew_at_ms(&self) -> u64 {
-        let third = self.not_after_ms.saturating_sub(self.not_before_ms) / 3;
-        self.not_after_ms - if self.directory.is_some() { third } else { third.min(MANUAL_MARGIN_MS) }
+    pub fn lifetime_ms(&self) -> u64 {
+        self.not_after_ms.saturating_sub(self.not_before_ms)
     }
+
+    /// At the time that the CA advises. Otherwise after two thirds of the lifetime, or after half of
+    /// a short one, which leaves days to repair a failure.
+    pub fn renew_at_ms(&self) -> u64 {
+        let lifetime_ms = self.lifetime_ms();
+        let margin_ms = match self.directory {
+            None => (lifetime_ms / 3).min(MANUAL_MARGIN_MS),
+            Some(_) if SHORT_LIFETIMES_MS.contains(&lifetime_ms) => lifetime_ms / 2,
+            Some(_) => lifetime_ms / 3,
+        };
+        let default_ms = self.not_after_ms - margin_ms;
+
+        let Some(advice) = &self.advice else { return default_ms };
+        let latest_ms = self.not_after_ms - (lifetime_ms / 10 * 3).min(ADVICE_MARGIN_MS);
+        advice.renew_at_ms.max(advice.earliest_ms.min(default_ms)).min(latest_ms)
+    }
+
+    /// [`Self::earlier_issues_ms`], then this certificate's own time.
+    pub fn issue_times_ms(&self) -> impl Iterator<Item = u64> {
+        self.earlier_issues_ms.iter().copied().chain([self.not_before_ms])
+    }
+}
+
+/// The CA's renewal information (RFC 9773) for one certificate.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RenewalAdvice {
+    /// The version of the certificate's setting. The advice does not apply to its successor.
+    pub certificate_version: u64,
+    /// The start and end of the suggested window.
+    pub window_ms: (u64, u64),
+    /// A random time in that window.
+    pub renew_at_ms: u64,
+    /// The advice cannot move the renewal before this time.
+    pub earliest_ms: u64,
+    pub explanation_url: Option<String>,
+}
+
+pub(super) fn advice(state: &ClusterState, host: &str) -> Option<RenewalAdvice> {
+    let advice: RenewalAdvice = state.setting(&renewal_key(host))?.json()?;
+    (advice.certificate_version == state.setting_version(&acme_key(host))).then_some(advice)
 }
 
 /// The progress of issuance for one host. It is removed when the certificate is stored.
@@ -74,6 +132,19 @@ pub struct OrderRecord {
     pub last_error: Option<String>,
     /// Set by `cert renew`: order even though the current certificate is not due.
     pub is_forced: bool,
+    /// The last failed validation of each challenge type. Often only one of them names the cause.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub validation_errors: BTreeMap<String, String>,
+}
+
+impl OrderRecord {
+    /// The last error with the failed validations of other attempts; `None` if no attempt has failed.
+    pub fn errors(&self) -> Option<String> {
+        let last = self.last_error.as_ref()?;
+        let earlier = self.validation_errors.values().filter(|error| *error != last);
+        let errors: Vec<&str> = std::iter::once(last).chain(earlier).map(String::as_str).collect();
+        Some(errors.join("; earlier, "))
+    }
 }
 
 /// The stored certificates, indexed by the names that they cover.
@@ -87,7 +158,11 @@ pub struct CertificateIndex {
 impl CertificateIndex {
     pub fn of(state: &ClusterState) -> Self {
         let all = state.settings_under(CERTIFICATES);
-        Self::parse(all.filter_map(|(key, setting)| Some((key.split_once('/')?.1, setting))))
+        let mut index = Self::parse(all.filter_map(|(key, setting)| Some((key.split_once('/')?.1, setting))));
+        for (host, certificate) in index.all.iter_mut().filter(|(_, one)| one.directory.is_some()) {
+            certificate.advice = advice(state, host);
+        }
+        index
     }
 
     /// The uploads that can serve `tenant`: the cluster's and its own, here without `TENANT/`.
@@ -121,5 +196,38 @@ impl CertificateIndex {
             certificate.renew_at_ms() > now_ms
                 && certificate.directory.as_deref().is_none_or(|url| url == directory)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn renewal_follows_the_lifetime_and_bounded_advice() {
+        // In days: the lifetime, the advised and the earliest time, and the renewal.
+        for (lifetime, advised, expected) in [
+            (90, None, 60),
+            (6, None, 3),
+            (90, Some((10, 0)), 10),
+            (90, Some((65, 0)), 65),
+            (90, Some((200, 0)), 69),
+            (10, Some((9, 0)), 7),
+            (90, Some((0, 2)), 2),
+            (6, Some((0, 5)), 3),
+        ] {
+            let advice = advised.map(|(at, earliest)| RenewalAdvice {
+                renew_at_ms: at * DAY_MS,
+                earliest_ms: earliest * DAY_MS,
+                ..RenewalAdvice::default()
+            });
+            let certificate = Certificate {
+                not_after_ms: lifetime * DAY_MS,
+                directory: Some("ca".into()),
+                advice,
+                ..Certificate::default()
+            };
+            assert_eq!(certificate.renew_at_ms(), expected * DAY_MS, "{lifetime} {advised:?}");
+        }
     }
 }

@@ -17,7 +17,7 @@ use super::project::routing::implicit_rules;
 use super::routes::Rule;
 use super::routes::options::TlsMode;
 use super::state::ClusterState;
-use certificates::{OrderRecord, order_key};
+use certificates::{Certificate, OrderRecord, acme_key, order_key};
 use options::{IngressOption, LETS_ENCRYPT};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -51,7 +51,9 @@ pub fn is_draining(state: &ClusterState, node: NodeId) -> bool {
 pub fn edge_differs(old: &ClusterState, new: &ClusterState, node: NodeId) -> bool {
     is_draining(old, node) != is_draining(new, node)
         || differing(&old.settings, &new.settings).any(|(key, _)| key.starts_with(PREFIX))
-        || differing(&old.apps, &new.apps).any(|(app, _)| old.public_ports(app) != new.public_ports(app))
+        || differing(&old.apps, &new.apps).any(|(app, _)| {
+            old.public_ports(app) != new.public_ports(app) || old.acme_hosts_of(app) != new.acme_hosts_of(app)
+        })
 }
 
 pub(super) fn domain_differs(old: &ClusterState, new: &ClusterState) -> bool {
@@ -104,11 +106,22 @@ impl ClusterState {
     /// The hosts that get their certificates through ACME.
     #[doc(hidden)]
     pub fn acme_hosts(&self) -> BTreeSet<String> {
-        let hosts = self.all_tls_hosts().into_iter();
-        hosts
-            .filter(|(host, tls)| *tls == TlsMode::Auto && is_orderable(host))
-            .map(|(host, _)| host)
-            .collect()
+        automatic_hosts(self.all_tls_hosts())
+    }
+
+    /// [`Self::acme_hosts`] of one app.
+    #[doc(hidden)]
+    pub fn acme_hosts_of(&self, key: &AppKey) -> BTreeSet<String> {
+        let app = self.apps.get(key).filter(|app| !app.removing);
+        let releases = app.into_iter().flat_map(|app| self.current_releases(app));
+        automatic_hosts(releases.flat_map(|release| self.tls_hosts(key, &release.spec)))
+    }
+
+    /// The certificate that ACME issued for `host`, with the CA's advice on its renewal.
+    #[doc(hidden)]
+    pub fn acme_certificate(&self, host: &str) -> Option<Certificate> {
+        let certificate: Certificate = self.setting(&acme_key(host))?.json()?;
+        Some(Certificate { advice: certificates::advice(self, host), ..certificate })
     }
 
     #[doc(hidden)]
@@ -185,6 +198,12 @@ impl ClusterState {
         let apps = self.apps.values().filter(|app| !app.removing);
         apps.flat_map(|app| self.current_releases(app)).map(|release| (&release.app, &*release.spec))
     }
+}
+
+/// Selects the hosts that get their certificates through ACME.
+pub fn automatic_hosts(hosts: impl IntoIterator<Item = (String, TlsMode)>) -> BTreeSet<String> {
+    let hosts = hosts.into_iter().filter(|(host, tls)| *tls == TlsMode::Auto && is_orderable(host));
+    hosts.map(|(host, _)| host).collect()
 }
 
 /// The hosts that `spec` routes as a whole, as opposed to under a path.

@@ -7,6 +7,10 @@ use std::net::IpAddr;
 
 pub(crate) const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 const LETS_ENCRYPT_STAGING: &str = "https://acme-staging-v02.api.letsencrypt.org/directory";
+/// The name under which the key of [`IngressOption::AcmeEabKid`] is set. It can never be read.
+pub const EAB_KEY: &str = "acme-eab-key";
+/// Far above the profile names and key ids of known CAs.
+const NAME_BYTES_MAX: usize = 512;
 /// Leaves room for an app name of 63 characters and a dot within the 253 of a host name.
 const DOMAIN_BYTES_MAX: usize = 189;
 
@@ -21,10 +25,13 @@ pub enum IngressOption {
     AcmeEmail,
     AcmeChallenge,
     AcmeCa,
+    AcmeProfile,
+    /// The key id of an external account binding. The setting's secret is the HMAC key.
+    AcmeEabKid,
 }
 
 impl IngressOption {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 10] = [
         Self::Domain,
         Self::DomainTls,
         Self::TrustedProxies,
@@ -33,6 +40,8 @@ impl IngressOption {
         Self::AcmeEmail,
         Self::AcmeChallenge,
         Self::AcmeCa,
+        Self::AcmeProfile,
+        Self::AcmeEabKid,
     ];
 
     /// The key of the setting.
@@ -46,6 +55,8 @@ impl IngressOption {
             Self::AcmeEmail => "ingress/acme-email",
             Self::AcmeChallenge => "ingress/acme-challenge",
             Self::AcmeCa => "ingress/acme-ca",
+            Self::AcmeProfile => "ingress/acme-profile",
+            Self::AcmeEabKid => "ingress/acme-eab-kid",
         }
     }
 
@@ -80,6 +91,7 @@ impl IngressOption {
             Self::AcmeEmail => email(value),
             Self::AcmeChallenge => one_of(value, &["auto", "http-01", "tls-alpn-01"]),
             Self::AcmeCa => Ok(value.to_owned()),
+            Self::AcmeProfile | Self::AcmeEabKid => name_from_ca(value),
         };
 
         normal.map_err(|problem| format!("invalid {} {value:?}: {problem}", self.name()))
@@ -143,6 +155,14 @@ fn directory(value: &str) -> Result<String, String> {
             Ok(value.into())
         }
         _ => Err("use letsencrypt, letsencrypt-staging or the https:// URL of an ACME directory".into()),
+    }
+}
+
+fn name_from_ca(value: &str) -> Result<String, String> {
+    if (1..=NAME_BYTES_MAX).contains(&value.len()) && !value.contains(char::is_control) {
+        Ok(value.into())
+    } else {
+        Err(format!("use the CA's name for it, on one line of up to {NAME_BYTES_MAX} characters"))
     }
 }
 

@@ -25,6 +25,9 @@ pub struct CertificateResolver {
     default_name: Option<String>,
     /// tls-alpn-01 responses by host.
     challenges: HashMap<String, Arc<CertifiedKey>>,
+    /// Self-signed, for hosts that wait for their first certificate. A CDN that redirects HTTP to HTTPS
+    /// must complete a handshake before it can pass on an http-01 request.
+    temporary: HashMap<String, Arc<CertifiedKey>>,
     /// By hash of the chain. Parsing an RSA key is slow, so an update reuses the unchanged ones.
     loaded: HashMap<blake3::Hash, Arc<CertifiedKey>>,
 }
@@ -60,6 +63,12 @@ impl CertificateResolver {
                 Err(error) => tracing::error!(%error, challenge.host, "could not prepare tls-alpn-01"),
             }
         }
+        for host in &config.pending_hosts {
+            match previous.temporary.get(host).cloned().map_or_else(|| temporary_certificate(host), Ok) {
+                Ok(key) => drop(resolver.temporary.insert(host.clone(), key)),
+                Err(error) => tracing::error!(%error, host, "could not create a temporary certificate"),
+            }
+        }
 
         resolver
     }
@@ -84,7 +93,8 @@ impl CertificateResolver {
     /// An expired certificate is the last resort: it gives the client a clearer error than none.
     fn select(&self, host: &str, schemes: &[SignatureScheme], now_ms: u64) -> Option<Arc<CertifiedKey>> {
         let usable = self.candidates(host).filter(|one| one.key.key.choose_scheme(schemes).is_some());
-        usable.min_by_key(|one| one.not_after_ms <= now_ms).map(|one| Arc::clone(&one.key))
+        let stored = usable.min_by_key(|one| one.not_after_ms <= now_ms).map(|one| &one.key);
+        stored.or_else(|| self.temporary.get(host)).cloned()
     }
 }
 
@@ -106,10 +116,21 @@ fn load(certificate: &EdgeCertificate) -> Result<Arc<CertifiedKey>, LoadError> {
 
 /// The self-signed certificate of RFC 8737 §3.
 fn challenge_certificate(challenge: &Challenge) -> Result<Arc<CertifiedKey>, LoadError> {
-    let key = rcgen::KeyPair::generate()?;
     let mut params = rcgen::CertificateParams::new([challenge.host.clone()])?;
     let digest = Sha256::digest(&challenge.key_authorization);
     params.custom_extensions = vec![rcgen::CustomExtension::new_acme_identifier(&digest)];
+    self_signed(&params)
+}
+
+fn temporary_certificate(host: &str) -> Result<Arc<CertifiedKey>, LoadError> {
+    let mut params = rcgen::CertificateParams::new([host.to_owned()])?;
+    params.distinguished_name = rcgen::DistinguishedName::new();
+    params.distinguished_name.push(rcgen::DnType::CommonName, "nodectl temporary certificate");
+    self_signed(&params)
+}
+
+fn self_signed(params: &rcgen::CertificateParams) -> Result<Arc<CertifiedKey>, LoadError> {
+    let key = rcgen::KeyPair::generate()?;
     let chain = vec![params.self_signed(&key)?.der().clone()];
     let key = any_supported_type(&PrivatePkcs8KeyDer::from(key.serialize_der()).into())?;
     Ok(Arc::new(CertifiedKey::new(chain, key)))
@@ -118,6 +139,25 @@ fn challenge_certificate(challenge: &Challenge) -> Result<Arc<CertifiedKey>, Loa
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pending_host_has_a_temporary_certificate_until_another_covers_it() {
+        const HOST: &str = "shop.example.com";
+        let select = |resolver: &CertificateResolver, host| {
+            resolver.select(host, &[SignatureScheme::ECDSA_NISTP256_SHA256], 0).map(|key| key.cert.clone())
+        };
+        let mut config = EdgeConfig { pending_hosts: vec![HOST.into()], ..EdgeConfig::default() };
+        let first = CertificateResolver::new(&config, &CertificateResolver::default());
+        assert!(select(&first, HOST).is_some() && select(&first, "blog.example.com").is_none());
+        assert_eq!(first.default_name, None);
+        assert_eq!(select(&CertificateResolver::new(&config, &first), HOST), select(&first, HOST));
+
+        let dir = tempfile::tempdir().unwrap();
+        let ca = nodectl_pki::LocalCa::open(dir.path(), clock::now()).unwrap();
+        config.certificates.push(ca.issue(vec!["*.example.com".into()], clock::now()).unwrap());
+        let issued = load(&config.certificates[0]).unwrap().cert.clone();
+        assert_eq!(select(&CertificateResolver::new(&config, &first), HOST), Some(issued));
+    }
 
     #[test]
     fn an_exact_name_beats_a_wildcard_until_it_expires() {

@@ -1,17 +1,17 @@
 //! The `Ingress` service: certificates and the options for incoming traffic.
 
+mod limits;
+mod options;
 pub(crate) mod report;
 
 use super::scope::Scope;
 use crate::{Api, Fault};
+use nodectl_controller::acme_account_url;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::TenantName;
 use nodectl_model::ingress::acme_directory;
-use nodectl_model::ingress::certificates::{
-    ORDERS, OrderRecord, acme_key, manual_key, order_key, tenant_key,
-};
-use nodectl_model::ingress::options::IngressOption;
+use nodectl_model::ingress::certificates::{OrderRecord, acme_key, manual_key, order_key, tenant_key};
 use nodectl_pki::public;
 use nodectl_proto::v1;
 use report::IngressReport;
@@ -63,7 +63,8 @@ impl v1::ingress_server::Ingress for Api {
         let report = self.ingress_report(&state);
         let certificates =
             if scope.is_cluster() { report.certificates() } else { report.certificates_of(&scope.tenant) };
-        Ok(Response::new(v1::CertificateList { certificates }))
+        let warnings = if scope.is_cluster() { report.limit_warnings() } else { Vec::new() };
+        Ok(Response::new(v1::CertificateList { certificates, warnings }))
     }
 
     async fn remove_certificate(
@@ -74,7 +75,7 @@ impl v1::ingress_server::Ingress for Api {
         let state = self.view(false).await?.state;
         let (name, key) = find_removable(&state, &scope, &request.into_inner().name)?;
         self.write_settings(vec![SettingWrite::remove(key)]).await?;
-        Ok(Response::new(v1::CertificateName { name }))
+        Ok(Response::new(v1::CertificateName { name, warnings: Vec::new() }))
     }
 
     async fn renew_certificate(
@@ -83,14 +84,17 @@ impl v1::ingress_server::Ingress for Api {
     ) -> Result<Response<v1::CertificateName>, Status> {
         let name = certificate_name(&request.into_inner().name)?;
         self.force_order(&Scope::of("")?, &name).await?;
-        Ok(Response::new(v1::CertificateName { name }))
+
+        let (current, now_ms) = (self.store.view().state.acme_certificate(&name), self.store.now().unix_ms);
+        let warning = current.and_then(|current| limits::duplicate_warning(&name, &current, now_ms));
+        Ok(Response::new(v1::CertificateName { name, warnings: warning.into_iter().collect() }))
     }
 
     async fn get_options(
         &self,
         _: Request<v1::GetIngressOptionsRequest>,
     ) -> Result<Response<v1::IngressOptions>, Status> {
-        Ok(Response::new(self.ingress_report(&self.view(false).await?.state).options()))
+        Ok(Response::new(self.ingress_options(&self.view(false).await?.state)))
     }
 
     async fn set_options(
@@ -98,17 +102,28 @@ impl v1::ingress_server::Ingress for Api {
         request: Request<v1::IngressOptions>,
     ) -> Result<Response<v1::IngressOptions>, Status> {
         let state = self.view(false).await?.state;
-        let writes = option_writes(&state, &request.into_inner().values).map_err(Fault::Invalid)?;
+        let writes = options::writes(&state, request.into_inner().values).map_err(Fault::Invalid)?;
         if !writes.is_empty() {
             self.write_settings(writes).await?;
         }
-        Ok(Response::new(self.ingress_report(&self.store.view().state).options()))
+        Ok(Response::new(self.ingress_options(&self.store.view().state)))
     }
 }
 
 impl Api {
     pub(crate) fn ingress_report<'a>(&self, state: &'a ClusterState) -> IngressReport<'a> {
         IngressReport::new(state, self.host.http_port(), self.host.ingress(), self.store.now())
+    }
+
+    fn ingress_options(&self, state: &ClusterState) -> v1::IngressOptions {
+        let report = self.ingress_report(state);
+        let account_url =
+            report.directory().and_then(|url| acme_account_url(self.vault.as_ref()?, state, url));
+        v1::IngressOptions {
+            values: report.options(),
+            acme_account_url: account_url.unwrap_or_default(),
+            warnings: report.limit_warnings(),
+        }
     }
 
     async fn force_order(&self, scope: &Scope, host: &str) -> Result<(), Fault> {
@@ -133,7 +148,9 @@ impl Api {
             return Ok(());
         }
 
-        let order = OrderRecord { is_forced: true, ..OrderRecord::default() };
+        // The errors stay, so that the alert does not resolve before there is a certificate.
+        let OrderRecord { last_error, validation_errors, .. } = current.unwrap_or_default();
+        let order = OrderRecord { is_forced: true, last_error, validation_errors, ..OrderRecord::default() };
         self.write_settings(vec![SettingWrite::json(key, &order)]).await
     }
 }
@@ -183,48 +200,6 @@ fn certificate_name(typed: &str) -> Result<String, Fault> {
         )));
     }
     Ok(name)
-}
-
-/// Validates `values` and returns the writes for those that differ from `state`.
-fn option_writes(
-    state: &ClusterState,
-    values: &BTreeMap<String, String>,
-) -> Result<Vec<SettingWrite>, String> {
-    let mut changes = Vec::new();
-    for (name, value) in values {
-        let option = IngressOption::named(name)?;
-        let value = match option {
-            _ if value.is_empty() => None,
-            IngressOption::AcmeCa => Some(
-                public::certificates_only(value.as_bytes())
-                    .map_err(|error| format!("invalid {name}: {error}"))?,
-            ),
-            _ => Some(option.normalize(value)?),
-        };
-        if value.as_deref() != option.get(state) {
-            changes.push((option, value));
-        }
-    }
-
-    let after = |wanted: IngressOption| match changes.iter().find(|(option, _)| *option == wanted) {
-        Some((_, value)) => value.as_deref(),
-        None => wanted.get(state),
-    };
-    if after(IngressOption::ProxyProtocol) == Some("on") && after(IngressOption::TrustedProxies).is_none() {
-        return Err("proxy-protocol needs trusted-proxies: only those addresses may send the header".into());
-    }
-    if let Some((_, Some(domain))) = changes.iter().find(|(option, _)| *option == IngressOption::Domain) {
-        state.check_domain(domain).map_err(|conflict| conflict.to_string())?;
-    }
-
-    // Open orders and their backoff belong to the previous ACME configuration.
-    let resets_orders = changes.iter().any(|(option, _)| option.name().starts_with("acme-"));
-    let orders = state.settings_under(ORDERS).filter(|_| resets_orders);
-    let writes = changes.into_iter().map(|(option, value)| match value {
-        Some(value) => SettingWrite::set(option.key(), value),
-        None => SettingWrite::remove(option.key()),
-    });
-    Ok(writes.chain(orders.map(|(host, _)| SettingWrite::remove(order_key(host)))).collect())
 }
 
 #[cfg(test)]

@@ -1,13 +1,14 @@
 //! Describes ingress to operators: an app's URLs, and the state of certificates with its reason. Pure.
 
+use super::limits::Usage;
 use crate::IngressStatus;
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
 use nodectl_model::edge::covers;
 use nodectl_model::ids::{AppKey, TenantName};
-use nodectl_model::ingress::certificates::{Certificate, CertificateIndex, acme_key};
+use nodectl_model::ingress::certificates::{Certificate, CertificateIndex};
 use nodectl_model::ingress::options::IngressOption;
-use nodectl_model::ingress::{acme_directory, is_orderable};
+use nodectl_model::ingress::{acme_directory, automatic_hosts, is_orderable};
 use nodectl_model::project::public_process;
 use nodectl_model::routes::options::TlsMode;
 use nodectl_model::tenant::hosts::LOCALHOST;
@@ -83,6 +84,22 @@ impl<'a> IngressReport<'a> {
         self.state.tls_hosts(app, spec).into_iter().filter_map(problem).chain(closed).collect()
     }
 
+    /// The CA's rate limits that the cluster is close to or above.
+    pub fn limit_warnings(&self) -> Vec<String> {
+        let Some(directory) = self.directory() else { return Vec::new() };
+        Usage::of(self.state, &self.state.acme_hosts(), directory, self.now_ms).warnings()
+    }
+
+    /// [`Self::limit_warnings`] for the certificates that a deploy of `spec` still needs.
+    pub fn limit_warnings_for(&self, app: &AppKey, spec: &AppSpec) -> Vec<String> {
+        let mut needed = automatic_hosts(self.state.tls_hosts(app, spec));
+        needed.retain(|host| self.covering(&app.tenant, host).is_empty());
+        let Some(directory) = self.directory().filter(|_| !needed.is_empty()) else { return Vec::new() };
+
+        let hosts = &self.state.acme_hosts() | &needed;
+        Usage::of(self.state, &hosts, directory, self.now_ms).warnings_for(&needed)
+    }
+
     /// The stored certificates, then the hosts that have none.
     pub fn certificates(&self) -> Vec<v1::CertificateView> {
         let index = CertificateIndex::of(self.state);
@@ -140,6 +157,12 @@ impl<'a> IngressReport<'a> {
             "valid"
         };
 
+        let mut detail = if is_renewing { self.order_progress(name) } else { String::new() };
+        let explanation = certificate.advice.as_ref().and_then(|advice| advice.explanation_url.as_ref());
+        if let Some(url) = explanation.filter(|_| is_renewing) {
+            detail = format!("{detail}; the CA explains the renewal at {url}");
+        }
+
         v1::CertificateView {
             name: name.to_owned(),
             hosts: certificate.hosts.clone(),
@@ -147,12 +170,13 @@ impl<'a> IngressReport<'a> {
             status: status.into(),
             issuer: certificate.issuer.clone(),
             not_after_ms: Some(certificate.not_after_ms),
-            detail: if is_renewing { self.order_progress(name) } else { String::new() },
+            renew_at_ms: certificate.directory.is_some().then(|| certificate.renew_at_ms()),
+            detail,
         }
     }
 
     /// Every option with its effective value.
-    pub fn options(&self) -> v1::IngressOptions {
+    pub fn options(&self) -> BTreeMap<String, String> {
         let default = |option| match option {
             IngressOption::DomainTls | IngressOption::AcmeChallenge => "auto",
             IngressOption::ProxyProtocol => "off",
@@ -162,10 +186,10 @@ impl<'a> IngressReport<'a> {
         let entry = |option: IngressOption| {
             (option.name().to_owned(), option.get(self.state).unwrap_or(default(option)).to_owned())
         };
-        v1::IngressOptions { values: IngressOption::ALL.map(entry).into() }
+        IngressOption::ALL.map(entry).into()
     }
 
-    fn directory(&self) -> Option<&str> {
+    pub(super) fn directory(&self) -> Option<&str> {
         acme_directory(self.state, self.node.has_local_ca)
     }
 
@@ -174,8 +198,7 @@ impl<'a> IngressReport<'a> {
         let mut uploads = self.uploads.lock().unwrap_or_else(PoisonError::into_inner);
         let index =
             uploads.entry(tenant.clone()).or_insert_with(|| CertificateIndex::of_uploads(self.state, tenant));
-        let ordered = self.state.setting(&acme_key(host)).and_then(|setting| setting.json::<Certificate>());
-        index.covering(host).cloned().chain(ordered).collect()
+        index.covering(host).cloned().chain(self.state.acme_certificate(host)).collect()
     }
 
     fn host_problem(
@@ -206,7 +229,7 @@ impl<'a> IngressReport<'a> {
         let order = self.state.acme_order(host).unwrap_or_default();
         let wait_s = order.retry_at_ms.saturating_sub(self.now_ms).div_ceil(1000);
         let wait = if wait_s < 120 { format!("{wait_s} s") } else { format!("{} min", wait_s / 60) };
-        match order.last_error {
+        match order.errors() {
             Some(error) if wait_s == 0 => format!("{error}; trying again now"),
             Some(error) => format!("{error}; next attempt in {wait}, or run `nodectl cert renew {host}`"),
             None if order.url.is_some() => "waiting for the CA to validate the host".into(),

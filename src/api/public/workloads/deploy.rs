@@ -151,6 +151,7 @@ impl Api {
         notes.extend(state.note_outdated_dependents(&app, &spec));
         notes.extend(own_env(&spec));
         notes.extend(ingress.problems(&app, &spec));
+        notes.extend(ingress.limit_warnings_for(&app, &spec).iter().map(|text| format!("warning: {text}")));
         notes.extend(kept_scale(&state, &app, request.reset_scale));
         notes.extend(
             spec.processes

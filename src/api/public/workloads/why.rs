@@ -14,6 +14,7 @@ impl Api {
         let subject = subject(&view.state, tenant, text)?;
         let explanation = why(&view.state, &subject, self.store.now().max(view.state.now));
         let mut lines: Vec<String> = explanation.findings.iter().map(ToString::to_string).collect();
+        lines.extend(self.explain_ingress(&view.state, &subject));
         lines.extend(crate::public::jobs::explain(&view.state, &subject, self.store.now()));
         if let Subject::App(key) = &subject {
             lines.extend(view.state.app(key).into_iter().flat_map(|app| view.state.explain_network(app)));
@@ -28,6 +29,18 @@ impl Api {
         lines.extend(conditions.iter().map(ToString::to_string));
 
         Ok(lines.iter().flat_map(|text| text.lines()).map(str::to_owned).collect())
+    }
+
+    /// The app's missing certificates and closed ports.
+    fn explain_ingress(&self, state: &ClusterState, subject: &Subject) -> Vec<String> {
+        let key = match subject {
+            Subject::App(key) => key,
+            Subject::Process(process) => &process.app,
+            Subject::Instance { .. } | Subject::Node(_) => return Vec::new(),
+        };
+        let release =
+            state.app(key).filter(|app| !app.removing).and_then(|app| target::release_of(state, app));
+        release.map(|release| self.ingress_report(state).problems(key, &release.spec)).unwrap_or_default()
     }
 }
 

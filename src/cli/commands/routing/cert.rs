@@ -2,7 +2,7 @@
 
 use crate::client::{Client, request};
 use crate::failure::{Failure, from_status};
-use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, plain, units};
+use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, plain, print_warnings, units};
 use anyhow::Context;
 use clap::{Args, Subcommand, ValueHint};
 use nodectl_proto::v1;
@@ -61,13 +61,16 @@ struct CertificateView {
     status: String,
     issuer: String,
     expires_at: Option<String>,
+    renews_at: Option<String>,
     detail: String,
 }
 
 impl From<v1::CertificateView> for CertificateView {
     fn from(view: v1::CertificateView) -> Self {
-        let v1::CertificateView { name, hosts, source, status, issuer, not_after_ms, detail } = view;
-        Self { name, hosts, source, status, issuer, expires_at: not_after_ms.map(units::rfc3339), detail }
+        let v1::CertificateView { name, hosts, source, status, issuer, not_after_ms, renew_at_ms, detail } =
+            view;
+        let [expires_at, renews_at] = [not_after_ms, renew_at_ms].map(|at_ms| at_ms.map(units::rfc3339));
+        Self { name, hosts, source, status, issuer, expires_at, renews_at, detail }
     }
 }
 
@@ -82,13 +85,19 @@ pub async fn run(verb: CertVerb, client: Client) -> anyhow::Result<()> {
         CertVerb::Add(args) => add(args, client).await,
         CertVerb::Ls(args) => list(Out::new(args.output), client).await,
         CertVerb::Rm(NameArguments { name, output }) => {
-            let reply =
-                client.ingress().await?.remove_certificate(request(v1::CertificateName { name })).await;
+            let reply = client
+                .ingress()
+                .await?
+                .remove_certificate(request(v1::CertificateName { name, warnings: Vec::new() }))
+                .await;
             confirm(Out::new(output), reply.map_err(from_status)?.get_ref(), "removed")
         }
         CertVerb::Renew(NameArguments { name, output }) => {
-            let reply =
-                client.ingress().await?.renew_certificate(request(v1::CertificateName { name })).await;
+            let reply = client
+                .ingress()
+                .await?
+                .renew_certificate(request(v1::CertificateName { name, warnings: Vec::new() }))
+                .await;
             confirm(Out::new(output), reply.map_err(from_status)?.get_ref(), "requested")
         }
     }
@@ -115,7 +124,8 @@ async fn add(args: AddArguments, client: Client) -> anyhow::Result<()> {
 
 async fn list(out: Out, client: Client) -> anyhow::Result<()> {
     let reply = client.ingress().await?.list_certificates(request(v1::ListCertificatesRequest {})).await;
-    let certificates = reply.map_err(from_status)?.into_inner().certificates;
+    let v1::CertificateList { certificates, warnings } = reply.map_err(from_status)?.into_inner();
+    print_warnings(&warnings);
     let views: Vec<CertificateView> = certificates.into_iter().map(Into::into).collect();
     if out.is_json() {
         return out.json(&json!({ "certificates": views }));
@@ -150,6 +160,7 @@ async fn list(out: Out, client: Client) -> anyhow::Result<()> {
 }
 
 fn confirm(out: Out, certificate: &v1::CertificateName, outcome: &str) -> anyhow::Result<()> {
+    print_warnings(&certificate.warnings);
     if out.is_json() {
         return out.json(&json!({ "name": certificate.name, "status": outcome }));
     }

@@ -3,11 +3,18 @@
 use super::cert::read_pem;
 use crate::client::{Client, request};
 use crate::failure::{Failure, from_status};
-use crate::output::{Out, OutputArguments, OutputOnly, Table};
+use crate::output::{Out, OutputArguments, OutputOnly, Table, plain, print_warnings};
+use crate::terminal;
+use anyhow::Context;
 use clap::{Args, Subcommand, ValueHint};
+use nodectl_model::ingress::options::EAB_KEY;
 use nodectl_proto::v1;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::io::{self, IsTerminal, Read};
+use std::path::{Path, PathBuf};
+
+/// An HMAC key has about a hundred characters.
+const EAB_KEY_BYTES_MAX: u64 = 4096;
 
 #[derive(Subcommand, Debug)]
 pub enum IngressVerb {
@@ -17,7 +24,8 @@ pub enum IngressVerb {
     /// Change options on every node
     #[command(
         after_help = "Examples:\n  nodectl ingress set --domain apps.example.com --acme-email ops@example.com\n  \
-        nodectl ingress set --trusted-proxies 10.0.1.0/24 --proxy-protocol on"
+        nodectl ingress set --trusted-proxies 10.0.1.0/24 --proxy-protocol on\n  \
+        nodectl ingress set --acme-directory https://acme.example.com/directory --acme-eab-kid kid-1 < eab.key"
     )]
     Set(SetArguments),
     /// Restore the defaults of options
@@ -51,6 +59,18 @@ pub struct SetArguments {
     /// Extra root certificates (PEM) for connecting to a private ACME CA
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     acme_ca: Option<PathBuf>,
+    /// The CA's certificate profile, such as shortlived
+    #[arg(long, value_name = "NAME")]
+    acme_profile: Option<String>,
+    /// The key id of an external account binding; its key is prompted for or read from standard input
+    #[arg(long, value_name = "ID", allow_hyphen_values = true)]
+    acme_eab_kid: Option<String>,
+    /// Read the key of the external account binding from a file
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    acme_eab_key_file: Option<PathBuf>,
+    // Other ACME clients have such a flag. It is parsed only to explain the alternative.
+    #[arg(long, hide = true, allow_hyphen_values = true)]
+    acme_eab_key: Option<String>,
     #[command(flatten)]
     output: OutputArguments,
 }
@@ -75,15 +95,25 @@ pub async fn run(verb: IngressVerb, client: Client) -> anyhow::Result<()> {
 
     let mut ingress = client.ingress().await?;
     let reply = match changes {
-        Some(values) => ingress.set_options(request(v1::IngressOptions { values })).await,
+        Some(values) => {
+            ingress.set_options(request(v1::IngressOptions { values, ..Default::default() })).await
+        }
         None => ingress.get_options(request(v1::GetIngressOptionsRequest {})).await,
     };
-    show(&Out::new(output), reply.map_err(from_status)?.into_inner().values)
+    show(&Out::new(output), reply.map_err(from_status)?.into_inner())
 }
 
 impl SetArguments {
     fn into_values(self) -> anyhow::Result<BTreeMap<String, String>> {
         let roots = self.acme_ca.as_deref().map(read_pem).transpose()?;
+        if self.acme_eab_key.is_some() {
+            let failure = Failure::usage("a key in an argument is visible to other users of this machine");
+            return Err(failure.hint("nodectl ingress set --acme-eab-kid ID < eab.key").into());
+        }
+        let key_file = self.acme_eab_key_file.as_deref();
+        let needs_key = key_file.is_some() || self.acme_eab_kid.as_ref().is_some_and(|id| !id.is_empty());
+        let eab_key = needs_key.then(|| read_eab_key(key_file)).transpose()?;
+
         let given = [
             ("domain", self.domain),
             ("domain-tls", self.domain_tls),
@@ -93,6 +123,9 @@ impl SetArguments {
             ("acme-email", self.acme_email),
             ("acme-challenge", self.acme_challenge),
             ("acme-ca", roots.map(|pem| String::from_utf8_lossy(&pem).into_owned())),
+            ("acme-profile", self.acme_profile),
+            ("acme-eab-kid", self.acme_eab_kid),
+            (EAB_KEY, eab_key),
         ];
 
         let values: BTreeMap<_, _> =
@@ -105,7 +138,35 @@ impl SetArguments {
     }
 }
 
-fn show(out: &Out, values: BTreeMap<String, String>) -> anyhow::Result<()> {
+/// Reads the key from `file`, else from a prompt or standard input.
+fn read_eab_key(file: Option<&Path>) -> anyhow::Result<String> {
+    let read = |input: &mut dyn Read| {
+        let mut bytes = Vec::new();
+        input.take(EAB_KEY_BYTES_MAX + 1).read_to_end(&mut bytes).map(|_| bytes)
+    };
+    let bytes = match file.filter(|path| *path != Path::new("-")) {
+        Some(path) => std::fs::File::open(path)
+            .and_then(|mut file| read(&mut file))
+            .with_context(|| format!("could not read {}", path.display()))?,
+        None if io::stdin().is_terminal() => terminal::EchoGuard::enter()?.read("HMAC key (not shown): ")?,
+        None => read(&mut io::stdin()).context("could not read the key")?,
+    };
+
+    let key = String::from_utf8_lossy(&bytes).trim().to_owned();
+    let problem = match bytes.len() as u64 {
+        _ if key.is_empty() => "is empty".to_owned(),
+        ..=EAB_KEY_BYTES_MAX => return Ok(key),
+        _ => format!("is larger than the limit of {EAB_KEY_BYTES_MAX} bytes"),
+    };
+    let failure = Failure::usage(format!("the key of the external account {problem}"));
+    Err(failure.hint("pass it on standard input, or with --acme-eab-key-file FILE").into())
+}
+
+fn show(out: &Out, options: v1::IngressOptions) -> anyhow::Result<()> {
+    let v1::IngressOptions { mut values, acme_account_url, warnings } = options;
+    values.insert("acme-account-url".to_owned(), plain(&acme_account_url));
+    print_warnings(&warnings);
+
     if out.is_json() {
         let field =
             |(name, value): (String, String)| (name.replace('-', "_"), (!value.is_empty()).then_some(value));

@@ -1,19 +1,23 @@
-//! The rule for certificates that are about to expire.
+//! The rules for certificates that are about to expire or cannot be obtained.
 
-use super::CERTIFICATE_EXPIRY;
+use super::{CERTIFICATE_EXPIRY, Observation};
 use crate::alert::message::rfc3339;
 use crate::alert::records::Alert;
 use nodectl_model::ClusterState;
+use nodectl_model::app::alert::CERTIFICATE_MISSING;
 use nodectl_model::cluster::settings::Setting;
 use nodectl_model::edge::wildcard_for;
-use nodectl_model::ingress::certificates::{CERTIFICATES, Certificate};
+use nodectl_model::ingress::certificates::{CERTIFICATES, Certificate, ORDERS, OrderRecord};
 use nodectl_model::time::Timestamp;
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 const DAY_MS: u64 = 24 * 3_600_000;
 const WARNING_MS: u64 = 14 * DAY_MS;
 const CRITICAL_MS: u64 = 3 * DAY_MS;
+/// Time for the attempt with the other challenge type, which follows the first failure within seconds.
+const MISSING_DELAY: Duration = Duration::from_secs(30);
 
 /// The stored certificates without their chains, by key, each with the version of its setting.
 /// Parsing thousands of them at every evaluation would cost more than all other rules.
@@ -59,7 +63,7 @@ impl Certificates {
             let name = key.split_once('/').map_or(key.as_str(), |(_, name)| name);
             let verb = if left_ms == 0 { "expired" } else { "expires" };
             let summary = format!("certificate {name} {verb} at {}", rfc3339(*not_after_ms));
-            let error = state.acme_order(name).and_then(|order| order.last_error).unwrap_or_default();
+            let error = state.acme_order(name).and_then(|order| order.errors()).unwrap_or_default();
             let alert = Alert::new(CERTIFICATE_EXPIRY, None, name, &summary)
                 .critical(left_ms <= CRITICAL_MS.min(lifetime_ms / 10))
                 .with_details(&format!("hosts: {}\n{error}", hosts.join(", ")));
@@ -67,6 +71,42 @@ impl Certificates {
         }
 
         alerts
+    }
+
+    /// One alert for each app with hosts whose orders fail and that no certificate covers.
+    pub(super) fn missing(&self, state: &ClusterState) -> Vec<Observation> {
+        let expiries = LazyCell::new(|| self.latest_expiries());
+        let is_covered = |host: &str| {
+            expiries.contains_key(host)
+                || wildcard_for(host).is_some_and(|name| expiries.contains_key(&*name))
+        };
+        let failing: BTreeMap<&str, String> = state
+            .settings_under(ORDERS)
+            .filter_map(|(host, setting)| Some((host, setting.json::<OrderRecord>()?.errors()?)))
+            .filter(|(host, _)| !is_covered(host))
+            .collect();
+        if failing.is_empty() {
+            return Vec::new();
+        }
+
+        let mut found = Vec::new();
+        for app in state.apps.values().filter(|app| !app.stopped) {
+            let hosts = state.acme_hosts_of(&app.key);
+            let (hosts, details): (Vec<&str>, Vec<String>) = hosts
+                .iter()
+                .filter_map(|host| Some((host.as_str(), format!("{host}: {}", failing.get(host.as_str())?))))
+                .unzip();
+            if hosts.is_empty() {
+                continue;
+            }
+
+            let name = app.key.app.as_str();
+            let summary = format!("{name} cannot get a certificate for {}", hosts.join(", "));
+            let alert = Alert::new(CERTIFICATE_MISSING, Some(&app.key), name, &summary);
+            found.push(Observation { alert: alert.with_details(&details.join("\n")), delay: MISSING_DELAY });
+        }
+
+        found
     }
 
     fn latest_expiries(&self) -> BTreeMap<&str, u64> {

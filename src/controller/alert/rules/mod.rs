@@ -12,8 +12,8 @@ use crate::usage::RequestTotals;
 use cluster::Outages;
 use nodectl_model::ClusterState;
 use nodectl_model::app::alert::{
-    APP_RULES, AlertSpec, CRASH_LOOP, DEPLOY_FAILED, ERROR_RATIO, JOB_FAILED, JOB_LATE, OOM,
-    TOO_FEW_REPLICAS, UPTEST_FAILED,
+    APP_RULES, AlertSpec, CERTIFICATE_MISSING, CRASH_LOOP, DEPLOY_FAILED, ERROR_RATIO, JOB_FAILED, JOB_LATE,
+    OOM, TOO_FEW_REPLICAS, UPTEST_FAILED,
 };
 use nodectl_model::cluster::condition::Kind;
 use nodectl_model::ids::AppKey;
@@ -58,6 +58,7 @@ pub(super) fn evaluate(inputs: &Inputs<'_>) -> Vec<Observation> {
     let outages = Outages::find(inputs, &mut found);
     cluster::conditions(inputs, &outages, &mut found);
     found.extend(inputs.certificates.expiring(inputs.state, inputs.now).into_iter().map(Observation::from));
+    found.extend(inputs.certificates.missing(inputs.state));
     apps::evaluate(inputs, &outages, &mut found);
     checks::jobs(inputs, &outages, &mut found);
     checks::uptests(inputs, &mut found);
@@ -105,6 +106,9 @@ pub fn fix(alert: &Alert) -> String {
             "restore the zone's power or network, or remove lost nodes with `nodectl node rm`".into()
         }
         CERTIFICATE_EXPIRY => "see `nodectl cert ls`, then renew, replace or remove it".into(),
+        CERTIFICATE_MISSING => {
+            format!("correct the cause that `nodectl why {app}` shows, then run `nodectl cert renew HOST`")
+        }
         RECEIVER_FAILING => {
             format!("run `nodectl alert test {subject}`, and add it again if its settings are wrong")
         }

@@ -161,6 +161,30 @@ fn certificate_expiry_alert_escalates_and_resolves_on_replacement() {
     assert_eq!(cluster.run(15).last().unwrap(), "ops resolved certificate-expiry shop");
 }
 
+#[test]
+fn a_host_without_its_first_certificate_alerts_until_one_covers_it() {
+    use nodectl_model::ingress::certificates::{OrderRecord, order_key};
+
+    let mut cluster = Cluster::new();
+    cluster.deploy("shop", "[[route]]\nhost = \"shop.example.com\"\ntls = \"auto\"");
+    cluster.set(SettingChange::json(order_key("shop.example.com"), &OrderRecord::default()));
+    let failed = OrderRecord { last_error: Some("too many certificates".into()), ..OrderRecord::default() };
+    cluster.set(SettingChange::json(order_key("unrouted.example.com"), &failed));
+    assert_eq!(cluster.run(2 * MINUTE), NOTHING);
+
+    cluster.set(SettingChange::json(order_key("shop.example.com"), &failed));
+    assert_eq!(cluster.run(20), NOTHING);
+    assert_eq!(cluster.run(MINUTE), ["ops firing certificate-missing shop"]);
+
+    let wildcard = Certificate {
+        hosts: vec!["*.example.com".into()],
+        not_after_ms: cluster.world.now.unix_ms + 90 * 24 * HOUR * 1000,
+        ..Certificate::default()
+    };
+    cluster.set(SettingChange::json(manual_key("all"), &wildcard));
+    assert_eq!(cluster.run(15), ["ops resolved certificate-missing shop"]);
+}
+
 /// Each app needs all four nodes.
 fn full_cluster() -> Cluster {
     let mut cluster = Cluster::new();
