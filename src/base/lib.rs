@@ -1,8 +1,11 @@
-//! Small facilities that several crates share: the clock, background tasks, byte streams, logging and metrics.
+//! Small facilities that several crates share: the clock, background tasks, byte streams, outgoing
+//! connections, logging and metrics.
 
 #[doc(hidden)]
 pub mod background;
 #[doc(hidden)]
 pub mod chunks;
 pub mod clock;
+#[doc(hidden)]
+pub mod outbound;
 pub mod telemetry;

@@ -2,6 +2,7 @@
 //! firewall hides from containers: its own, those of other containers, and those of cloud metadata
 //! services.
 
+use nodectl_base::outbound;
 use nodectl_build::executor::{Failure, Result, fail};
 use nodectl_model::routes::internal;
 use reqwest::{Response, Url};
@@ -51,10 +52,10 @@ async fn get(url: &Url) -> Result<Response> {
     let host = url.host_str().unwrap_or_default();
     let has_proxy =
         std::env::vars_os().any(|(name, _)| name.eq_ignore_ascii_case(format!("{}_proxy", url.scheme())));
-    let ips = match resolve(host).await {
+    let ips = match outbound::names::resolve_all(host).await {
         // The proxy resolves the name. With no addresses, a direct connection stays impossible.
         Err(_) if has_proxy => Vec::new(),
-        resolved => resolved?,
+        resolved => resolved.map_err(failure)?,
     };
     let addresses: Vec<_> = ips.into_iter().map(|ip| SocketAddr::new(ip.to_canonical(), 0)).collect();
 
@@ -72,7 +73,7 @@ async fn get(url: &Url) -> Result<Response> {
 
     // An error means that a provider is installed already.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let client = reqwest::Client::builder()
+    let client = outbound::http_client()
         .user_agent(concat!("nodectl/", env!("CARGO_PKG_VERSION")))
         .redirect(reqwest::redirect::Policy::none())
         .resolve_to_addrs(host, &addresses)
@@ -86,15 +87,6 @@ async fn get(url: &Url) -> Result<Response> {
         .send()
         .await
         .map_err(|error| failure(error.without_url()))
-}
-
-async fn resolve(host: &str) -> Result<Vec<IpAddr>> {
-    if let Ok(ip) = host.trim_matches(['[', ']']).parse() {
-        return Ok(vec![ip]);
-    }
-    let resolver =
-        hickory_resolver::TokioResolver::builder_tokio().map_err(failure)?.build().map_err(failure)?;
-    Ok(resolver.lookup_ip(host).await.map_err(failure)?.iter().collect())
 }
 
 fn is_reserved(ip: IpAddr) -> bool {

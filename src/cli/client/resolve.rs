@@ -1,10 +1,7 @@
-//! Resolves a server's host name. A static binary cannot load NSS modules, so this reads
-//! /etc/hosts and /etc/resolv.conf itself.
+//! Resolves a server's host name to an address that accepts connections.
 
 use anyhow::Context;
-use hickory_resolver::Resolver;
-use hickory_resolver::config::{LookupIpStrategy, ResolverConfig};
-use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use nodectl_base::outbound::names;
 use nodectl_pki::mesh::probe;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -34,21 +31,8 @@ pub fn server(host: &str, port: u16) -> anyhow::Result<SocketAddr> {
 }
 
 async fn look_up(host: &str, port: u16) -> anyhow::Result<SocketAddr> {
-    // Without a usable resolv.conf, /etc/hosts still applies.
-    let hosts_only = |_| {
-        Resolver::builder_with_config(
-            ResolverConfig::from_parts(None, Vec::new(), Vec::new()),
-            TokioRuntimeProvider::default(),
-        )
-    };
-    let mut builder = Resolver::builder_tokio().unwrap_or_else(hosts_only);
-    builder.options_mut().ip_strategy = LookupIpStrategy::Ipv4thenIpv6;
-
-    let found = match builder.build()?.lookup_ip(host).await {
-        Err(error) if error.is_no_records_found() => anyhow::bail!("no such host"),
-        found => found?,
-    };
-    let addresses: Vec<SocketAddr> = found.iter().map(|ip| SocketAddr::new(ip, port)).collect();
+    let found = names::resolve(host).await?;
+    let addresses: Vec<SocketAddr> = found.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
     for address in addresses.iter().filter(|_| addresses.len() > 1) {
         if probe::is_open(&[address.to_string()], PROBE_TIMEOUT).await {
             return Ok(*address);

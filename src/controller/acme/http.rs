@@ -49,8 +49,10 @@ impl Client {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let roots = reqwest::Certificate::from_pem_bundle(extra_roots.unwrap_or_default().as_bytes())
             .map_err(other)?;
-        let builder =
-            reqwest::Client::builder().https_only(true).timeout(REQUEST_TIMEOUT).tls_certs_merge(roots);
+        let builder = nodectl_base::outbound::http_client()
+            .https_only(true)
+            .timeout(REQUEST_TIMEOUT)
+            .tls_certs_merge(roots);
         Ok(Self { inner: builder.build().map_err(other)?, retry_after })
     }
 

@@ -6,6 +6,7 @@
 use domain::base::iana::Rcode;
 use domain::base::{Message, ToName};
 use nodectl_base::clock;
+use nodectl_base::outbound::names;
 use std::cell::RefCell;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -60,9 +61,17 @@ impl Servers {
 
         let mut read = self.read.borrow_mut();
         if read.0 != stamps {
-            let texts = self.files.iter().map(|file| std::fs::read_to_string(file).unwrap_or_default());
+            let mut lists = self
+                .files
+                .iter()
+                .map(|file| names::name_servers(&std::fs::read_to_string(file).unwrap_or_default()));
+            let mut listed = lists.next().unwrap_or_default();
+            if names::uses_systemd_resolved(&listed) {
+                listed.extend(lists.flatten());
+            }
+
             let mut servers: Vec<SocketAddr> = Vec::new();
-            for server in texts.flat_map(|text| listed(&text)) {
+            for server in listed.into_iter().map(|ip| SocketAddr::new(ip, DNS_PORT)) {
                 let known = servers.iter().any(|other| other == &server);
                 if !known && Some(server.ip()) != self.own && servers.len() < SERVERS_MAX {
                     servers.push(server);
@@ -73,12 +82,6 @@ impl Servers {
 
         read.1.clone()
     }
-}
-
-/// The servers that a resolv.conf(5) names.
-fn listed(text: &str) -> Vec<SocketAddr> {
-    let named = text.lines().filter_map(|line| line.trim().strip_prefix("nameserver"));
-    named.filter_map(|rest| rest.trim().parse::<IpAddr>().ok()).map(|ip| (ip, DNS_PORT).into()).collect()
 }
 
 /// Returns the first conclusive response, with the query's original id. An error response (SERVFAIL, REFUSED,
@@ -189,5 +192,9 @@ mod tests {
         std::fs::remove_file(&one).unwrap();
         std::fs::write(&two, "nameserver 192.0.2.1 \n").unwrap();
         assert_eq!(now(), ["192.0.2.1:53"]);
+
+        // The host does not use systemd-resolved, so the operator never chose that service's servers.
+        std::fs::write(&one, "nameserver 10.0.0.53 # office\n").unwrap();
+        assert_eq!(now(), ["10.0.0.53:53"]);
     }
 }

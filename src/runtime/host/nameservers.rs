@@ -13,14 +13,24 @@ const FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"
 
 /// The name servers of this host that are not on its loopback.
 pub(crate) fn of_host() -> Vec<IpAddr> {
-    let read = |file: &&str| std::fs::read_to_string(file).map(|text| servers(&text)).unwrap_or_default();
-    FILES.iter().map(read).find(|servers| !servers.is_empty()).unwrap_or_default()
+    let [own, resolved] = FILES.map(|file| std::fs::read_to_string(file).unwrap_or_default());
+    choose(&own, &resolved)
+}
+
+/// Beside another local resolver, systemd-resolved may run unconfigured and list public fallback servers.
+fn choose(own: &str, resolved: &str) -> Vec<IpAddr> {
+    let is_stub = |ip: IpAddr| matches!(ip, IpAddr::V4(ip) if matches!(ip.octets(), [127, 0, 0, 53 | 54]));
+    servers(if listed(own).all(is_stub) { resolved } else { own })
 }
 
 fn servers(text: &str) -> Vec<IpAddr> {
+    listed(text).filter(|ip| !ip.is_loopback()).collect()
+}
+
+fn listed(text: &str) -> impl Iterator<Item = IpAddr> {
     let named = text.lines().filter_map(|line| line.trim().strip_prefix("nameserver"));
     // A zone (`fe80::1%eth0`) means nothing elsewhere: such a line does not parse.
-    named.filter_map(|rest| rest.trim().parse().ok()).filter(|ip: &IpAddr| !ip.is_loopback()).collect()
+    named.filter_map(|rest| rest.split_whitespace().next()?.parse().ok())
 }
 
 /// The host's search domains, separated by spaces.
@@ -75,6 +85,13 @@ mod tests {
         let expected: Vec<IpAddr> =
             ["10.0.0.53", "2001:db8::53"].iter().map(|ip| ip.parse().expect("ip")).collect();
         assert_eq!(servers(text), expected);
+    }
+
+    #[test]
+    fn servers_of_systemd_resolved_count_only_if_the_host_uses_it() {
+        let resolved = "nameserver 192.0.2.1\n";
+        assert_eq!(choose("nameserver 127.0.0.53\n", resolved), servers(resolved));
+        assert!(choose("nameserver 127.0.0.1\n", resolved).is_empty());
     }
 
     #[test]
