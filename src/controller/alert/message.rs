@@ -12,6 +12,8 @@ use std::collections::BTreeMap;
 const AFFECTED_LISTED_MAX: usize = 20;
 /// Slack's limit for the text of a section.
 const SLACK_TEXT_MAX: usize = 3000;
+/// Slack refuses a message whose blocks exceed an undocumented limit of about 13,000 bytes.
+const SLACK_BLOCKS_BYTES_MAX: usize = 12_000;
 
 /// Alertmanager's webhook payload, version 4. Each alert is its own group, because paging services
 /// open and close incidents by `groupKey`.
@@ -77,6 +79,14 @@ pub(super) fn slack(items: &[Item], cluster: &str) -> Value {
     }
 
     json!({"text": lines.join("\n"), "mrkdwn": false, "unfurl_links": false, "unfurl_media": false, "blocks": blocks})
+}
+
+/// The number of leading items that fit into one Slack message; at least 1.
+pub(super) fn slack_capacity(items: &[Item], cluster: &str) -> usize {
+    let fits = |count: &usize| {
+        slack(&items[..*count], cluster)["blocks"].to_string().len() <= SLACK_BLOCKS_BYTES_MAX
+    };
+    (2..=items.len()).take_while(fits).last().unwrap_or(1)
 }
 
 /// Returns the subject and the plain-text body.
@@ -214,6 +224,12 @@ mod tests {
         let text = body["text"].as_str().unwrap();
         assert!(text.contains("&lt;!channel&gt;") && !text.contains('<'), "{text}");
         assert!(text.len() <= SLACK_TEXT_MAX && text.ends_with("&amp;…"), "{text}");
+    }
+
+    #[test]
+    fn a_slack_message_takes_fewer_alerts_with_long_output() {
+        assert_eq!(slack_capacity(&vec![item("", None); 20], "c1"), 20);
+        assert_eq!(slack_capacity(&vec![item(&"x".repeat(1900), None); 20], "c1"), 5);
     }
 
     #[test]

@@ -19,6 +19,8 @@ const REPEAT_MAX_MS: u64 = 24 * 3_600_000;
 /// The least time between two notifications about changes to one alert.
 const UPDATE_INTERVAL_MS: u64 = 5 * 60_000;
 const RETRY: Backoff = Backoff::from_secs(1, 60);
+/// A mistaken `Retry-After` must not hold back alerts for days.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 /// A receiver that fails for this long raises an alert.
 const FAILING_DELAY: Duration = Duration::from_secs(60);
 
@@ -44,6 +46,8 @@ pub(super) struct Outcome {
     /// The number of leading items that the receiver accepted.
     pub accepted: usize,
     pub error: Option<String>,
+    /// The pause that the receiver asked for with its error.
+    pub retry_after: Duration,
 }
 
 #[derive(Default)]
@@ -131,8 +135,8 @@ impl Outbox {
         let beat_ms = (receiver.kind == Kind::Heartbeat).then_some(receiver.interval_ms);
         if outcome.error.is_some() {
             let backoff_ms = RETRY.delay_ms(channel.failures).min(beat_ms.unwrap_or(u64::MAX));
-            channel.not_before =
-                Timestamp::from_unix_ms(now.unix_ms + backoff_ms - random % (backoff_ms / 4 + 1));
+            let retry_at = Timestamp::from_unix_ms(now.unix_ms + backoff_ms - random % (backoff_ms / 4 + 1));
+            channel.not_before = retry_at.max(now.saturating_add(outcome.retry_after.min(RETRY_AFTER_MAX)));
             channel.failures = channel.failures.saturating_add(1);
         } else {
             channel.not_before = Timestamp::from_unix_ms(at.unix_ms + beat_ms.unwrap_or(0));

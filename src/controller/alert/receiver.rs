@@ -4,6 +4,7 @@
 
 use super::records::Alert;
 use super::rules::RECEIVER_FAILING;
+use data_encoding::BASE64;
 use lettre::message::Mailbox;
 use nodectl_model::app::alert::parse_team;
 use nodectl_model::app::secret::SecretValue;
@@ -230,10 +231,25 @@ impl Endpoint {
 
     /// Removes the parts of the endpoint that an error from a library or a server might repeat.
     pub(super) fn redact(&self, error: &str) -> String {
+        let (path, query) = (self.url.path(), self.url.query().unwrap_or_default());
+        let basic = BASE64.encode(format!("{}:{}", self.user, self.password.as_str()).as_bytes());
+        let basic = if self.user.is_empty() { "" } else { basic.as_str() };
+        let whole =
+            [self.url.as_str(), self.password.as_str(), self.user.as_str(), self.host(), basic, path, query];
+
+        // A token is long or has digits. Short words, such as `hook`, also occur in explanations.
+        let values = query.split('&').map(|pair| pair.split_once('=').map_or(pair, |(_, value)| value));
+        let is_token = |part: &&str| part.len() >= 8 || part.contains(|c: char| c.is_ascii_digit());
+        let parts = path.split('/').chain(values).filter(is_token);
+
+        let both_forms =
+            |text: &str| [text.to_owned(), percent_decode_str(text).decode_utf8_lossy().into_owned()];
+        let mut secrets: Vec<String> = whole.into_iter().chain(parts).flat_map(both_forms).collect();
         // Replacing a very short value would garble unrelated words.
-        let secrets = [self.url.as_str(), self.password.as_str(), self.user.as_str(), self.host()];
-        let secrets = secrets.into_iter().filter(|secret| secret.len() >= 4);
-        secrets.fold(error.to_owned(), |error, secret| error.replace(secret, "[redacted]"))
+        secrets.retain(|secret| secret.len() >= 4);
+        secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
+
+        secrets.iter().fold(error.to_owned(), |error, secret| error.replace(secret.as_str(), "[redacted]"))
     }
 }
 
@@ -268,6 +284,16 @@ mod tests {
         let stored = Endpoint::from_secret(&endpoint.to_secret()).unwrap();
         assert_eq!((stored.user.as_str(), stored.password.as_str()), ("ann@example.com", "p/ss"));
         assert_eq!(stored.redact("mail.test refused p/ss"), "[redacted] refused [redacted]");
+    }
+
+    #[test]
+    fn a_response_loses_the_tokens_of_the_url() {
+        let (_, endpoint) =
+            validate(Kind::Slack, "https://ann:pw@chat.test/hook/T0x9?key=open%20sesame").unwrap();
+        assert_eq!(
+            endpoint.redact(r"no hook /hook/T0x9 or \/T0x9 with open sesame and YW5uOnB3"),
+            r"no hook [redacted] or \/[redacted] with [redacted] and [redacted]"
+        );
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Performs deliveries, each in its own task and with a deadline.
 
+mod batch;
 mod http;
 mod smtp;
 
@@ -8,10 +9,12 @@ use super::receiver::{Endpoint, Kind, Receiver};
 use super::records::{Alert, RECEIVERS, plain_text};
 use super::{lifecycle, message};
 use crate::vault::Vault;
+use batch::Batches;
 use nodectl_base::clock;
+use nodectl_base::outbound::tls;
 use nodectl_model::ClusterState;
 use nodectl_model::time::Timestamp;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
@@ -19,6 +22,22 @@ use tokio_util::task::AbortOnDropHandle;
 /// For one HTTP request or one mail. It fits twice into the CLI's deadline for `alert test`.
 const TIMEOUT: Duration = Duration::from_secs(14);
 const ERROR_BYTES_MAX: usize = 500;
+
+/// A message that was not accepted.
+#[derive(Debug, Default)]
+struct Failure {
+    /// Not redacted yet.
+    reason: String,
+    /// Whether a smaller message might be accepted.
+    may_be_too_large: bool,
+    retry_after: Duration,
+}
+
+impl From<String> for Failure {
+    fn from(reason: String) -> Self {
+        Failure { reason, ..Failure::default() }
+    }
+}
 
 /// The deliveries in progress, by receiver. Dropping it cancels them.
 #[derive(Default)]
@@ -37,8 +56,9 @@ impl Sender {
     pub async fn collect(&mut self, outbox: &mut Outbox, now: Timestamp) {
         let finished: Vec<_> = self.tasks.extract_if(.., |_, task| task.is_finished()).collect();
         for (receiver, task) in finished {
-            let outcome =
-                task.await.unwrap_or_else(|error| Outcome { accepted: 0, error: Some(error.to_string()) });
+            let outcome = task
+                .await
+                .unwrap_or_else(|error| Outcome { error: Some(error.to_string()), ..Outcome::default() });
             if let Some(error) = &outcome.error {
                 tracing::warn!(%receiver, %error, "could not deliver to an alert receiver");
             }
@@ -80,50 +100,70 @@ fn cluster_label(state: &ClusterState) -> String {
 async fn deliver(notification: Notification, endpoint: Result<Endpoint, String>, cluster: String) -> Outcome {
     let endpoint = match endpoint {
         Ok(endpoint) => endpoint,
-        Err(error) => return Outcome { accepted: 0, error: Some(error) },
+        Err(error) => return Outcome { error: Some(error), ..Outcome::default() },
     };
 
-    let mut accepted = 0;
-    match transmit(&notification, &endpoint, &cluster, &mut accepted).await {
-        Ok(()) => Outcome { accepted: notification.items.len(), error: None },
-        Err(error) => {
-            let error = plain_text(&endpoint.redact(&error), ERROR_BYTES_MAX).replace('\n', " ");
-            Outcome { accepted, error: Some(error) }
+    let mut batches = Batches::new(&notification.items, notification.receiver.kind, &cluster);
+    let result = transmit(&notification, &endpoint, &cluster, &mut batches).await;
+
+    let accepted = batches.accepted();
+    match result {
+        Ok(()) => Outcome { accepted, ..Outcome::default() },
+        Err(Failure { reason, retry_after, .. }) => {
+            let hint = if tls::is_untrusted(&reason) {
+                "; to trust this certificate or its CA, use --ca FILE"
+            } else {
+                ""
+            };
+            let error = plain_text(&endpoint.redact(&reason), ERROR_BYTES_MAX).replace('\n', " ") + hint;
+            Outcome { accepted, error: Some(error), retry_after }
         }
     }
 }
 
-/// On an error, `accepted` is the number of items that need no retry.
+/// Sends one message after another, and stops at the first that cannot be delivered.
 async fn transmit(
     notification: &Notification,
     endpoint: &Endpoint,
     cluster: &str,
-    accepted: &mut usize,
-) -> Result<(), String> {
-    let Notification { name, receiver, items, .. } = notification;
-    if receiver.kind == Kind::Email {
-        let (subject, body) = message::email(items, cluster);
-        let sent = tokio::time::timeout(TIMEOUT, smtp::send(receiver, endpoint, subject, body)).await;
-        let refused = sent.map_err(|_| format!("{}: check the port and --tls", timed_out()))??;
-        *accepted = items.len();
-        return match refused.is_empty() {
-            true => Ok(()),
-            false => Err(format!("the mail was sent, except to {}", refused.join(", "))),
+    batches: &mut Batches<'_>,
+) -> Result<(), Failure> {
+    let Notification { name, receiver, .. } = notification;
+    let client = (receiver.kind != Kind::Email).then(|| http::client(receiver, endpoint)).transpose()?;
+
+    if let (Kind::Heartbeat, Some(client)) = (receiver.kind, &client) {
+        return http::send(client, receiver.kind, endpoint, None).await;
+    }
+
+    let mut refused_recipients = BTreeSet::new();
+    while let Some(items) = batches.current() {
+        let sent = match &client {
+            Some(client) => {
+                let body = match receiver.kind {
+                    Kind::Slack => message::slack(&items, cluster),
+                    _ => message::alertmanager(&items[0], name, cluster),
+                };
+                http::send(client, receiver.kind, endpoint, Some(body)).await
+            }
+            None => {
+                let (subject, body) = message::email(&items, cluster);
+                let sent = tokio::time::timeout(TIMEOUT, smtp::send(receiver, endpoint, subject, body)).await;
+                let sent = sent.map_err(|_| format!("{}: check the port and --tls", timed_out()))?;
+                sent.map(|refused| refused_recipients.extend(refused))
+            }
         };
+
+        match sent {
+            Ok(()) => batches.accept(items.len()),
+            Err(failure) if failure.may_be_too_large && batches.shrink(&items) => {}
+            Err(failure) => return Err(failure),
+        }
     }
 
-    let bodies: Vec<Option<serde_json::Value>> = match receiver.kind {
-        Kind::Webhook => items.iter().map(|item| Some(message::alertmanager(item, name, cluster))).collect(),
-        Kind::Slack => vec![Some(message::slack(items, cluster))],
-        Kind::Heartbeat | Kind::Email => vec![None],
-    };
-    let client = http::client(receiver, endpoint)?;
-    for body in bodies {
-        http::send(&client, endpoint, body).await?;
-        *accepted += 1;
+    match Vec::from_iter(refused_recipients).join(", ") {
+        refused if refused.is_empty() => Ok(()),
+        refused => Err(format!("the mail was sent, except to {refused}").into()),
     }
-
-    Ok(())
 }
 
 fn timed_out() -> String {

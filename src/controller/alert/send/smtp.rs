@@ -1,19 +1,20 @@
-//! Sends mail with lettre's blocking client, to addresses that hickory resolves.
+//! Sends mail with lettre's blocking client.
 
-use super::TIMEOUT;
+use super::{Failure, TIMEOUT};
 use crate::alert::receiver::{Endpoint, Receiver, SmtpTls, mailbox};
-use hickory_resolver::Resolver;
-use hickory_resolver::config::{LookupIpStrategy, ResolverConfig};
-use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use lettre::Message;
 use lettre::message::header::{ContentType, HeaderName, HeaderValue};
 use lettre::transport::smtp::Error;
 use lettre::transport::smtp::authentication::{Credentials, Mechanism};
-use lettre::transport::smtp::client::{Certificate, SmtpConnection, TlsParameters};
+use lettre::transport::smtp::client::{SmtpConnection, TlsParameters};
 use lettre::transport::smtp::commands::{Data, Mail, Rcpt};
 use lettre::transport::smtp::extension::{ClientId, MailBodyParameter, MailParameter};
 use nodectl_base::clock;
-use std::net::{IpAddr, SocketAddr};
+use nodectl_base::outbound::{names, tls};
+use std::net::SocketAddr;
+
+/// The reply to a mail that exceeds the server's size limit (RFC 1870).
+const TOO_LARGE: u16 = 552;
 
 /// Returns the recipients that the server refused for good, with its reasons. The others got the mail.
 pub(super) async fn send(
@@ -21,7 +22,7 @@ pub(super) async fn send(
     endpoint: &Endpoint,
     subject: String,
     body: String,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, Failure> {
     let tls = receiver.tls.unwrap_or(SmtpTls::Starttls);
     let port = endpoint.url.port().unwrap_or(match tls {
         SmtpTls::Starttls => 587,
@@ -29,10 +30,13 @@ pub(super) async fn send(
         SmtpTls::Plain => 25,
     });
 
-    let ips = resolve(endpoint.host()).await?;
+    let ips = names::resolve(endpoint.host())
+        .await
+        .map_err(|error| format!("could not resolve the host: {error}"))?;
     let session = Session {
         addresses: ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect(),
         host: endpoint.host().to_owned(),
+        hello: greeting(&receiver.from)?,
         tls,
         ca_pem: receiver.ca_pem.clone(),
         credentials: (!endpoint.user.is_empty())
@@ -47,7 +51,7 @@ pub(super) async fn send(
         .spawn(move || drop(done.send(session.run())))
         .map_err(|error| format!("could not start a thread: {error}"))?;
 
-    result.await.unwrap_or_else(|_| Err("the SMTP client panicked".into()))
+    result.await.unwrap_or_else(|_| Err("the SMTP client panicked".to_owned().into()))
 }
 
 fn compose(receiver: &Receiver, subject: String, body: String) -> Result<Message, String> {
@@ -68,29 +72,16 @@ fn compose(receiver: &Receiver, subject: String, body: String) -> Result<Message
     builder.body(body).map_err(|error| format!("could not compose the mail: {error}"))
 }
 
-async fn resolve(host: &str) -> Result<Vec<IpAddr>, String> {
-    if let Ok(ip) = host.parse() {
-        return Ok(vec![ip]);
-    }
-
-    // Without a usable resolv.conf, /etc/hosts still applies.
-    let mut builder = Resolver::builder_tokio().unwrap_or_else(|_| {
-        let no_servers = ResolverConfig::from_parts(None, Vec::new(), Vec::new());
-        Resolver::builder_with_config(no_servers, TokioRuntimeProvider::default())
-    });
-    builder.options_mut().ip_strategy = LookupIpStrategy::Ipv4thenIpv6;
-
-    let resolver = builder.build().map_err(|error| format!("could not start a resolver: {error}"))?;
-    match resolver.lookup_ip(host).await {
-        Ok(found) => Ok(found.iter().collect()),
-        Err(error) if error.is_no_records_found() => Err("could not resolve the host: no such name".into()),
-        Err(error) => Err(format!("could not resolve the host: {error}")),
-    }
+/// The name for EHLO. Relays refuse `localhost` and lettre's default, `[127.0.0.1]`.
+fn greeting(from: &str) -> Result<ClientId, String> {
+    let sender_domain = mailbox(from)?.email.domain().to_owned();
+    Ok(ClientId::Domain(names::host_name().unwrap_or(sender_domain)))
 }
 
 struct Session {
     addresses: Vec<SocketAddr>,
     host: String,
+    hello: ClientId,
     tls: SmtpTls,
     ca_pem: String,
     credentials: Option<Credentials>,
@@ -98,38 +89,58 @@ struct Session {
 }
 
 impl Session {
-    fn run(self) -> Result<Vec<String>, String> {
-        let failed = |step: &'static str| move |error: Error| format!("{step}: {error}");
-        let parameters = (self.tls != SmtpTls::Plain).then(|| {
-            let roots = Certificate::from_pem(self.ca_pem.as_bytes())?;
-            TlsParameters::builder(self.host.clone()).add_root_certificate(roots).build()
-        });
-        let parameters = parameters.transpose().map_err(failed("could not set up TLS"))?;
-
-        let hello = ClientId::default();
-        let implicit = parameters.as_ref().filter(|_| self.tls == SmtpTls::Tls);
-        let mut connection =
-            SmtpConnection::connect(&self.addresses[..], Some(TIMEOUT), &hello, implicit, None)
-                .map_err(failed("could not connect"))?;
-        if let Some(parameters) = parameters.as_ref().filter(|_| self.tls == SmtpTls::Starttls) {
-            if !connection.can_starttls() {
-                return Err("the server does not offer STARTTLS: use --tls none to send unencrypted".into());
-            }
-            connection.starttls(parameters, &hello).map_err(failed("STARTTLS failed"))?;
-        }
+    fn run(self) -> Result<Vec<String>, Failure> {
+        let mut connection = self.connect()?;
 
         if let Some(credentials) = &self.credentials {
             let mechanisms = [Mechanism::Plain, Mechanism::Login];
             connection.auth(&mechanisms, credentials).map_err(failed("the login failed"))?;
         }
-        let refused =
-            submit(&mut connection, &self.message).map_err(failed("the server refused the mail"))?;
+        let refused = submit(&mut connection, &self.message).map_err(|error| Failure {
+            may_be_too_large: error.status().is_some_and(|code| u16::from(code) == TOO_LARGE),
+            ..Failure::from(failed("the server refused the mail")(error))
+        })?;
 
         // The mail is accepted, so the answer to QUIT does not matter.
         let _ = connection.set_timeout(Some(std::time::Duration::from_secs(1)));
         let _ = connection.quit();
         Ok(refused)
     }
+
+    /// Connects, starts TLS and verifies the server. Nothing but EHLO is sent before that.
+    fn connect(&self) -> Result<SmtpConnection, String> {
+        // lettre cannot trust a self-signed certificate that is marked as a CA, and takes no other
+        // verifier. With `--ca` it therefore checks only the handshake, and the chain is verified below.
+        let verifies_chain_here = self.tls != SmtpTls::Plain && !self.ca_pem.is_empty();
+        let parameters = (self.tls != SmtpTls::Plain).then(|| {
+            TlsParameters::builder(self.host.clone())
+                .dangerous_accept_invalid_certs(verifies_chain_here)
+                .build()
+        });
+        let parameters = parameters.transpose().map_err(failed("could not set up TLS"))?;
+
+        let implicit = parameters.as_ref().filter(|_| self.tls == SmtpTls::Tls);
+        let mut connection =
+            SmtpConnection::connect(&self.addresses[..], Some(TIMEOUT), &self.hello, implicit, None)
+                .map_err(failed("could not connect"))?;
+        if let Some(parameters) = parameters.as_ref().filter(|_| self.tls == SmtpTls::Starttls) {
+            if !connection.can_starttls() {
+                return Err("the server does not offer STARTTLS: use --tls none to send unencrypted".into());
+            }
+            connection.starttls(parameters, &self.hello).map_err(failed("STARTTLS failed"))?;
+        }
+
+        if verifies_chain_here {
+            let chain = connection.certificate_chain().map_err(failed("could not read the certificate"))?;
+            tls::verify_chain(&self.ca_pem, &self.host, chain)
+                .map_err(|error| format!("TLS failed: {error}"))?;
+        }
+        Ok(connection)
+    }
+}
+
+fn failed(step: &'static str) -> impl Fn(Error) -> String {
+    move |error| format!("{step}: {error}")
 }
 
 /// Unlike `SmtpConnection::send`, this does not let one closed mailbox stop the mail to all others.

@@ -4,6 +4,7 @@ use super::{Cluster, HOUR, MINUTE, NOTHING};
 use crate::alert::receiver::{Kind, Receiver};
 use crate::alert::records::Silence;
 use nodectl_model::cluster::node::NodeStatus::{Down, Up};
+use std::time::Duration;
 
 const FIRING: &str = "ops firing node-down b2";
 const RESOLVED: &str = "ops resolved node-down b2";
@@ -63,6 +64,21 @@ fn a_failing_receiver_is_reported_to_the_others_and_catches_up() {
     assert_eq!(cluster.run(5 * MINUTE), [RESOLVED]);
     cluster.failing.clear();
     assert_eq!(cluster.run(2 * MINUTE), ["mail resolved node-down b2", "ops resolved receiver-failing mail"]);
+}
+
+#[test]
+fn retry_after_delays_the_next_delivery_by_up_to_an_hour() {
+    for (asked, pause) in [(Duration::from_secs(20 * 60), 20 * MINUTE), (Duration::MAX, HOUR)] {
+        let mut cluster = Cluster::new();
+        cluster.failing.push("ops");
+        cluster.retry_after = asked;
+        cluster.set_node(4, Down);
+        assert_eq!(cluster.run(MINUTE), NOTHING);
+
+        cluster.failing.clear();
+        assert_eq!(cluster.run(pause - 2 * MINUTE), NOTHING);
+        assert_eq!(cluster.run(3 * MINUTE), [FIRING]);
+    }
 }
 
 #[test]

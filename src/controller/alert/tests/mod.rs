@@ -32,6 +32,8 @@ struct Cluster {
     led_for: Duration,
     /// The receivers that refuse deliveries.
     failing: Vec<&'static str>,
+    /// The pause that they ask for.
+    retry_after: Duration,
     /// `RECEIVER firing|resolved RULE SUBJECT [APP…]`.
     sent: Vec<String>,
     events: Vec<String>,
@@ -49,6 +51,7 @@ impl Cluster {
             requests: None,
             led_for: Duration::MAX,
             failing: Vec::new(),
+            retry_after: Duration::ZERO,
             sent: Vec::new(),
             events: Vec::new(),
             writes: 0,
@@ -161,10 +164,10 @@ impl Cluster {
         for notification in self.outbox.plan(&self.records, now) {
             self.outbox.begin(&notification);
             let outcome = if self.failing.contains(&notification.name.as_str()) {
-                Outcome { accepted: 0, error: Some("refused".into()) }
+                Outcome { accepted: 0, error: Some("refused".into()), retry_after: self.retry_after }
             } else {
                 self.sent.extend(lines(&notification));
-                Outcome { accepted: notification.items.len(), error: None }
+                Outcome { accepted: notification.items.len(), ..Outcome::default() }
             };
             self.outbox.finish(&notification.name, outcome, now, 0);
         }

@@ -196,11 +196,14 @@ impl Simulation {
             }
 
             let count = notification.items.len();
-            let mut outcome = Outcome { accepted: count, error: None };
+            let mut outcome = Outcome { accepted: count, ..Outcome::default() };
             let mut received = count;
             if notification.name != "ops" && self.fault(2) {
-                outcome =
-                    Outcome { accepted: self.below(count as u64) as usize, error: Some("failed".into()) };
+                outcome = Outcome {
+                    accepted: self.below(count as u64) as usize,
+                    error: Some("failed".into()),
+                    ..Outcome::default()
+                };
                 received = outcome.accepted + self.below(2) as usize;
             }
 

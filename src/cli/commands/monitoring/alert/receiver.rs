@@ -75,7 +75,7 @@ pub struct AddArguments {
     /// Read the password of the URL's user, or else a bearer token, from standard input
     #[arg(long)]
     password_stdin: bool,
-    /// Also trust the CA certificates in this PEM file
+    /// Also trust the certificates in this PEM file: a CA, or the server's self-signed one
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     ca: Option<PathBuf>,
     #[command(flatten)]
