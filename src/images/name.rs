@@ -95,7 +95,8 @@ impl ImageName {
     }
 
     /// The repository as its registry knows it: `library/postgres`.
-    pub(crate) fn remote_path(&self) -> String {
+    #[doc(hidden)]
+    pub fn remote_path(&self) -> String {
         match self.repository.split_once('/') {
             Some((first, path)) if is_host(first) => path.to_owned(),
             Some(_) => self.repository.clone(),

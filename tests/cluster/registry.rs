@@ -142,7 +142,9 @@ fn check_manifests(client: &Client, server: &Node) {
     assert_eq!(put("b/manifests/1", 201).header("oci-subject"), subject);
     put("b/manifests/2", 201);
     assert_eq!(get("manifests/1", 200).body, manifest);
-    assert!(text(&server.run(&["deploy", "--image", "b:1"]).stderr).contains("not a container image"));
+    for name in ["b:1".to_owned(), format!("b@{}", digest(&manifest))] {
+        assert!(text(&server.run(&["deploy", "--image", &name]).stderr).contains("not a container image"));
+    }
 
     assert_eq!(get("tags/list?n=1", 200).header("link"), "</v2/b/tags/list?n=1&last=1>; rel=\"next\"");
     assert_eq!(get("tags/list?n=1&last=1", 200).json()["tags"], json!(["2"]));
@@ -210,5 +212,41 @@ fn every_node_is_a_registry_and_a_push_survives_the_loss_of_its_node() {
         client.send(2, "GET /v2/shop/manifests/1", &[], 404);
         second.ok(&["token", "revoke", &client.token]);
         client.send(2, "GET /v2/", &[], 401);
+    });
+}
+
+#[test]
+fn a_pushed_digest_deploys_for_an_index_and_after_its_tag_has_moved() {
+    if !has_programs(&["skopeo", "curl"]) {
+        return;
+    }
+    on_own_network(|| {
+        let server = node(1, &["init"]);
+        let client = Client::new(&server, "push");
+        let push = |page: &str| {
+            let archive = format!("docker-archive:{}", web_image(client.dir.path(), "source:1", page));
+            client.copy(&archive, "docker://127.0.0.1:7400/shop:1");
+            client.send(1, "GET /v2/shop/manifests/1", &[], 200)
+        };
+        let (first, second) = (push("first"), push("second"));
+        let image = json!({
+            "mediaType": second.header("content-type"), "digest": digest(&second.body), "size": second.body.len(),
+        });
+        let media_type = "application/vnd.oci.image.index.v1+json";
+        let index = json!({"schemaVersion": 2, "mediaType": media_type, "manifests": [image]}).to_string();
+        client.send(1, "PUT /v2/shop/manifests/1", &["--data-binary", &index], 201);
+        push("third");
+
+        for (name, expected) in [
+            (format!("127.0.0.1:7400/shop@{}", digest(&index)), "second"),
+            (format!("shop:1@{}", digest(&first.body)), "first"),
+        ] {
+            server.ok(&["deploy", "--image", &name, "--pull"]);
+            wait_for(expected, SOON, || {
+                let response = get_at("127.0.0.1:8080", "shop.localhost", "/");
+                let page = response.map_err(|error| error.to_string())?.body_text();
+                if page == expected { Ok(()) } else { Err(page) }
+            });
+        }
     });
 }

@@ -1,9 +1,14 @@
-//! Parses `WWW-Authenticate` challenges (RFC 9110, section 11.6.1) and token responses. Pure.
+//! Parses `WWW-Authenticate` challenges (RFC 9110, section 11.6.1) and token responses, and builds
+//! token requests. Pure.
 
 use super::Login;
 use http::HeaderValue;
+use reqwest::Url;
 use serde::Deserialize;
 use std::collections::BTreeMap;
+
+/// The username with which a credential helper marks its secret as an OAuth 2 refresh token.
+const IDENTITY_TOKEN_USER: &str = "<token>";
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Challenge {
@@ -58,6 +63,33 @@ pub(super) fn basic(login: &Login) -> HeaderValue {
     let pair = zeroize::Zeroizing::new([login.username.as_bytes(), b":", login.password.expose()].concat());
     sensitive(format!("Basic {}", data_encoding::BASE64.encode(&pair)))
         .expect("base64 is a valid header value")
+}
+
+/// The refresh token of a login that has one in place of a password.
+pub(super) fn identity_token(login: &Login) -> Option<String> {
+    (login.username == IDENTITY_TOKEN_USER)
+        .then(|| String::from_utf8_lossy(login.password.expose()).into_owned())
+}
+
+/// The URL at which a password, or no login at all, is exchanged for a token.
+pub(super) fn token_url(mut realm: Url, service: Option<&str>, scope: Option<&str>) -> Url {
+    realm
+        .query_pairs_mut()
+        .extend_pairs(service.map(|service| ("service", service)))
+        .extend_pairs(scope.iter().flat_map(|scopes| scopes.split(' ')).map(|scope| ("scope", scope)));
+    realm
+}
+
+/// The form with which a refresh token is exchanged for a token.
+pub(super) fn refresh_form(realm: &Url, token: &str, service: Option<&str>, scope: Option<&str>) -> String {
+    // A form is encoded like a query.
+    let mut url = realm.clone();
+    url.query_pairs_mut()
+        .clear()
+        .extend_pairs([("grant_type", "refresh_token"), ("client_id", "nodectl"), ("refresh_token", token)])
+        .extend_pairs(service.map(|service| ("service", service)))
+        .extend_pairs(scope.map(|scope| ("scope", scope)));
+    url.query().unwrap_or_default().to_owned()
 }
 
 /// The `Authorization` value for a token server's response.

@@ -1,189 +1,273 @@
-//! GET requests to one registry, with authentication, redirects and retries.
+//! Requests to one registry, with authentication and redirects.
+//!
+//! A redirect to another origin leads to another [`Site`], which answers its own challenges. No
+//! credentials follow a redirect.
 
 use super::super::document::MANIFEST_TYPES;
-use super::super::name::DOCKER_HUB;
+use super::super::name::{DOCKER_HUB, normalise_registry};
 use super::auth::{self, Challenge};
-use super::{Endpoint, Error, is_loopback, tls};
-use http::header::{ACCEPT, AUTHORIZATION, LOCATION, RANGE, RETRY_AFTER, WWW_AUTHENTICATE};
-use http::{HeaderValue, StatusCode};
-use nodectl_model::backoff::Backoff;
+use super::site::{Connections, Site};
+use super::transport::Transport;
+use super::{Endpoint, EndpointLookup, Error, is_loopback, reason};
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, LOCATION, RANGE, WWW_AUTHENTICATE};
+use http::{HeaderValue, Method, StatusCode};
+use nodectl_base::outbound::retry_after;
+use nodectl_model::ids::Digest;
 use reqwest::{Response, Url};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard};
-use std::time::{Duration, UNIX_EPOCH};
-use tokio::runtime::Handle;
+use std::sync::{Arc, Mutex};
 use tokio_util::sync::CancellationToken;
 
 const DOCKER_HUB_API: &str = "registry-1.docker.io";
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// A pull-through cache may stay silent while it downloads a layer itself.
-const READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// With [`backoff`], this outlasts about eight seconds of failures.
-pub(super) const MAX_ATTEMPTS: u32 = 6;
-/// A longer `Retry-After` means an exhausted quota, which is reported to the user immediately.
-const MAX_RETRY_AFTER: Duration = Duration::from_secs(120);
+const DIGEST_HEADER: &str = "docker-content-digest";
 const MAX_REDIRECTS: usize = 10;
-/// A token can expire while a request waits out a rate limit, so one new token is not enough.
-const MAX_AUTHENTICATIONS: u32 = 3;
+/// For each server. A token can expire while a request waits out a rate limit, so one is not enough.
+const MAX_AUTHENTICATIONS: usize = 3;
 /// Size limit for a token or error response.
 const MAX_SMALL_BODY_BYTES: u64 = 1 << 20;
 
 pub(super) struct Client {
-    endpoint: Endpoint,
+    pub transport: Transport,
+    registry: Arc<Site>,
     /// Ends in `/v2/`.
     base: Url,
-    /// `None` when only a login is verified.
-    repository: Option<String>,
-    /// Honours `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`.
-    proxied: reqwest::Client,
-    /// For loopback addresses, which mean another machine to a proxy.
-    direct: reqwest::Client,
-    session: Mutex<Session>,
-    runtime: Handle,
-    cancel: CancellationToken,
+    ca_pem: String,
+    other_registries: Option<EndpointLookup>,
+    redirect_targets: Mutex<BTreeMap<TargetKey, Arc<Site>>>,
 }
 
-#[derive(Default)]
-struct Session {
-    authorization: Option<HeaderValue>,
-    /// Until the registry has answered once, a failed connection is not worth retrying.
-    was_reachable: bool,
+/// An origin, and the repository if it is a registry's: a login may cover only some repositories.
+type TargetKey = (String, Option<String>);
+
+pub(super) enum Reply {
+    Found(Response),
+    /// A 404, with the registry's explanation for the end of a message.
+    Missing(String),
+}
+
+/// The last response of a chain of redirects.
+struct Exchange {
+    site: Arc<Site>,
+    /// The `Authorization` of its request.
+    sent: Option<HeaderValue>,
+    response: Response,
 }
 
 impl Client {
+    /// `repository` is `None` when only a login is verified.
     pub fn connect(
         endpoint: Endpoint,
         repository: Option<String>,
+        other_registries: Option<EndpointLookup>,
         cancel: CancellationToken,
     ) -> Result<Self, Error> {
-        let tls = tls::client_config(&endpoint.ca_pem);
-        let build = |builder: reqwest::ClientBuilder| {
-            builder
-                .tls_backend_preconfigured(tls.clone())
-                .user_agent(concat!("nodectl/", env!("CARGO_PKG_VERSION")))
-                .redirect(reqwest::redirect::Policy::none())
-                .connect_timeout(CONNECT_TIMEOUT)
-                .read_timeout(READ_TIMEOUT)
-                .build()
-                .map_err(|error| {
-                    Error::Registry(format!("could not create an HTTP client: {}", cause(error)))
-                })
-        };
-
         let host = if endpoint.host == DOCKER_HUB { DOCKER_HUB_API } else { &endpoint.host };
         let url = |scheme| {
             Url::parse(&format!("{scheme}://{host}/v2/"))
                 .map_err(|error| Error::Registry(format!("invalid registry address {host}: {error}")))
         };
-        let plain = url("http")?;
+        let (plain, secure) = (url("http")?, url("https")?);
 
-        let mut client = Client {
-            base: url("https")?,
-            proxied: build(reqwest::Client::builder())?,
-            direct: build(reqwest::Client::builder().no_proxy())?,
-            endpoint,
-            repository,
-            session: Mutex::default(),
-            runtime: Handle::current(),
-            cancel,
-        };
+        let (transport, connections) = (Transport::new(cancel), Connections::new(&endpoint.ca_pem)?);
+        let may_be_plain = is_loopback(&endpoint.host) && endpoint.ca_pem.is_empty();
+        let is_plain = endpoint.plain_http
+            || (may_be_plain && transport.wait(speaks_plain_http(&connections, &plain))?);
 
-        if client.endpoint.plain_http || client.is_plain_loopback(&plain)? {
-            client.base = plain;
-        }
-        Ok(client)
-    }
-
-    /// TLS servers answer plain HTTP with 400 or by closing the connection.
-    fn is_plain_loopback(&self, plain: &Url) -> Result<bool, Error> {
-        if !is_loopback(self.host()) || !self.endpoint.ca_pem.is_empty() {
-            return Ok(false);
-        }
-        let response = self.wait(async { self.direct.get(plain.clone()).send().await })?;
-        Ok(response.is_ok_and(|response| response.status() != StatusCode::BAD_REQUEST))
+        let ca_pem = endpoint.ca_pem.clone();
+        let registry = Arc::new(transport.wait(Site::new(endpoint, repository, connections))??);
+        let base = if is_plain { plain } else { secure };
+        Ok(Client { transport, registry, base, ca_pem, other_registries, redirect_targets: Mutex::default() })
     }
 
     pub fn host(&self) -> &str {
-        &self.endpoint.host
+        &self.registry.host
     }
 
-    /// Gets `path` below `/v2/`, asking for the bytes from `offset` on. `None` is a 404.
-    pub fn get(&self, path: &str, offset: u64) -> Result<Option<Response>, Error> {
+    /// Gets `path` below `/v2/`, asking for the bytes from `offset` on.
+    pub fn get(&self, path: &str, offset: u64) -> Result<Reply, Error> {
+        let Exchange { site, response, .. } = self.request(&Method::GET, path, offset)?;
+        let is_registry = site.repository.is_some() || Arc::ptr_eq(&site, &self.registry);
+
+        match response.status() {
+            status if status.is_success() => Ok(Reply::Found(response)),
+            StatusCode::NOT_FOUND => Ok(Reply::Missing(self.quote(&site, response))),
+            StatusCode::UNAUTHORIZED if is_registry && challenge(&response) == Some(Challenge::Basic) => {
+                Err(site.bad_login(&self.quote(&site, response)))
+            }
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if is_registry => {
+                Err(site.denied(&self.quote(&site, response)))
+            }
+            _ => Err(self.unexpected(&site, response)),
+        }
+    }
+
+    /// The digest that the registry reports for the manifest at `path`. `None` for any refusal, because
+    /// a response to HEAD has no explanation and not every registry supports the method.
+    pub fn head_digest(&self, path: &str) -> Result<Option<Digest>, Error> {
+        let response = self.request(&Method::HEAD, path, 0)?.response;
+        let header = response.headers().get(DIGEST_HEADER).filter(|_| response.status().is_success());
+        Ok(header.and_then(|value| Digest::new(value.to_str().ok()?).ok()))
+    }
+
+    /// Repeats a request for as long as there is a challenge to answer.
+    fn request(&self, method: &Method, path: &str, offset: u64) -> Result<Exchange, Error> {
         let mut url = self.base.clone();
         url.set_path(&format!("/v2/{path}"));
 
-        let mut authentications = 0;
+        let mut challengers: Vec<Arc<Site>> = Vec::new();
         loop {
-            let authorization = self.session().authorization.clone();
-            let response = self.follow(&url, authorization.as_ref(), offset)?;
-            let is_from_registry = response.url().origin() == url.origin();
-            match response.status() {
-                status if status.is_success() => return Ok(Some(response)),
-                StatusCode::NOT_FOUND => return Ok(None),
-                StatusCode::UNAUTHORIZED if is_from_registry && authentications < MAX_AUTHENTICATIONS => {
-                    authentications += 1;
-                    let renewed = self.authenticate(&response, authorization.as_ref())?;
-                    self.session().authorization = Some(renewed);
-                }
-                StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if is_from_registry => {
-                    return Err(self.denied());
-                }
-                _ => return Err(self.unexpected(response)),
+            let exchange = self.follow(method, &url, offset)?;
+            let answered = challengers.iter().filter(|site| Arc::ptr_eq(site, &exchange.site)).count();
+            let may_answer = answered < MAX_AUTHENTICATIONS && challengers.len() < MAX_REDIRECTS;
+            if exchange.response.status() != StatusCode::UNAUTHORIZED || !may_answer {
+                return Ok(exchange);
             }
+
+            let Some(authorization) = self.answer_challenge(&exchange)? else { return Ok(exchange) };
+            *exchange.site.authorization() = Some(authorization);
+            challengers.push(exchange.site);
         }
     }
 
-    /// Answers the challenge of a 401 to a request that carried `sent`.
-    fn authenticate(&self, response: &Response, sent: Option<&HeaderValue>) -> Result<HeaderValue, Error> {
-        let offered =
-            response.headers().get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
-        let basic = self.endpoint.login.as_ref().map(auth::basic);
-        let (realm, service, scope) = match Challenge::parse(&offered.collect::<Vec<_>>().join(",")) {
-            Some(Challenge::Bearer { realm, service, scope }) => (realm, service, scope),
-            Some(Challenge::Basic) => {
-                return basic.filter(|basic| Some(basic) != sent).ok_or_else(|| self.bad_login());
+    /// Follows redirects. Each origin sees only the answer to its own challenge.
+    fn follow(&self, method: &Method, first: &Url, offset: u64) -> Result<Exchange, Error> {
+        // A blob is verified by its digest, so its transport needs no TLS.
+        let is_blob = first.path().contains("/blobs/sha256:");
+        let (mut url, mut site) = (first.clone(), self.registry.clone());
+        for _ in 0..=MAX_REDIRECTS {
+            let sent = site.authorization().clone();
+            let response = self.send(&site, method, &url, sent.as_ref(), offset)?;
+            let Some(location) = redirect(&response) else { return Ok(Exchange { site, sent, response }) };
+
+            let next = self.next_url(&url, location, is_blob)?;
+            if next.origin() != url.origin() {
+                site = self.site_of(&next)?;
             }
-            None => return Err(self.denied()),
+            url = next;
+        }
+
+        Err(self.redirect_loop())
+    }
+
+    fn site_of(&self, url: &Url) -> Result<Arc<Site>, Error> {
+        if url.origin() == self.base.origin() {
+            return Ok(self.registry.clone());
+        }
+
+        let key = (url.origin().ascii_serialization(), repository_in(url.path()).map(str::to_owned));
+        // Held throughout, so that parallel downloads run a credential helper once.
+        let mut targets = self.redirect_targets.lock().expect("no panic while it is locked");
+        if let Some(site) = targets.get(&key) {
+            return Ok(site.clone());
+        }
+
+        let endpoint = self.endpoint_of(url)?;
+        // A registry's blob storage often shares its private CA.
+        let connections = match endpoint.ca_pem.as_str() {
+            "" => self.registry.connections.clone(),
+            own => Connections::new(&format!("{own}\n{}", self.ca_pem))?,
+        };
+        let site = Arc::new(self.transport.wait(Site::new(endpoint, key.1.clone(), connections))??);
+        targets.insert(key, site.clone());
+
+        Ok(site)
+    }
+
+    /// The settings of a redirect's target. A redirect cannot make its login travel unencrypted.
+    fn endpoint_of(&self, url: &Url) -> Result<Endpoint, Error> {
+        let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
+        let host = format!("{}{port}", url.host_str().unwrap_or_default());
+        let (Some(look_up), Some(repository), Ok(registry)) =
+            (&self.other_registries, repository_in(url.path()), normalise_registry(&host))
+        else {
+            return Ok(Endpoint { host, ..Endpoint::default() });
         };
 
-        let mut url = self.next_url(&self.base, &realm, false)?;
-        let scope = scope.or(self.repository.as_ref().map(|name| format!("repository:{name}:pull")));
-        url.query_pairs_mut()
-            .extend_pairs(service.map(|service| ("service", service)))
-            .extend_pairs(scope.iter().flat_map(|scopes| scopes.split(' ')).map(|scope| ("scope", scope)));
+        let mut endpoint = look_up(&registry, repository)?;
+        let allows_plain_http = endpoint.plain_http || (is_loopback(&host) && endpoint.ca_pem.is_empty());
+        if url.scheme() != "https" && !allows_plain_http {
+            endpoint.credentials = None;
+        }
+        Ok(endpoint)
+    }
 
-        let response = self.follow(&url, basic.as_ref(), 0)?;
+    /// The `Authorization` that answers a 401; `None` if there is nothing new to try.
+    fn answer_challenge(&self, exchange: &Exchange) -> Result<Option<HeaderValue>, Error> {
+        let Exchange { site, sent, response } = exchange;
+        let (realm, service, scope) = match challenge(response) {
+            Some(Challenge::Bearer { realm, service, scope }) => (realm, service, scope),
+            Some(Challenge::Basic) => {
+                return Ok(site.login.as_ref().map(auth::basic).filter(|basic| Some(basic) != sent.as_ref()));
+            }
+            None => return Ok(None),
+        };
+
+        let realm = self.next_url(response.url(), &realm, false)?;
+        let scope = scope.or(site.repository.as_ref().map(|name| format!("repository:{name}:pull")));
+        let response = match site.login.as_ref().and_then(auth::identity_token) {
+            Some(token) => {
+                let form = auth::refresh_form(&realm, &token, service.as_deref(), scope.as_deref());
+                self.post_form(site, &realm, &form)?
+            }
+            None => self.get_token(site, auth::token_url(realm, service.as_deref(), scope.as_deref()))?,
+        };
+
         match response.status() {
-            StatusCode::OK => auth::bearer(&self.read_body(response, MAX_SMALL_BODY_BYTES)?)
-                .ok_or_else(|| Error::Registry(format!("the token server of {} sent no token", self.host()))),
-            StatusCode::UNAUTHORIZED => Err(self.bad_login()),
-            StatusCode::FORBIDDEN => Err(self.denied()),
-            _ => Err(self.unexpected(response)),
+            StatusCode::OK => {
+                let body = self.transport.read_body(&site.host, response, MAX_SMALL_BODY_BYTES)?;
+                let missing = || Error::Registry(format!("the token server of {} sent no token", site.host));
+                auth::bearer(&body).map(Some).ok_or_else(missing)
+            }
+            StatusCode::UNAUTHORIZED => Err(site.bad_login(&self.quote(site, response))),
+            StatusCode::FORBIDDEN => Err(site.denied(&self.quote(site, response))),
+            _ => Err(self.unexpected(site, response)),
         }
     }
 
-    /// Follows redirects. Only the origin of `first` sees `authorization`, never blob storage.
-    fn follow(
+    /// Follows redirects. Only the origin of `first` sees the login.
+    fn get_token(&self, site: &Site, first: Url) -> Result<Response, Error> {
+        let basic = site.login.as_ref().map(auth::basic);
+        let mut url = first.clone();
+        for _ in 0..=MAX_REDIRECTS {
+            let authorization = basic.as_ref().filter(|_| url.origin() == first.origin());
+            let response = self.send(site, &Method::GET, &url, authorization, 0)?;
+            let Some(location) = redirect(&response) else { return Ok(response) };
+            url = self.next_url(&url, location, false)?;
+        }
+
+        Err(self.redirect_loop())
+    }
+
+    /// Follows no redirects, because the form holds a credential.
+    fn post_form(&self, site: &Site, url: &Url, form: &str) -> Result<Response, Error> {
+        self.transport.send(&site.host, url, || {
+            let request = site.connections.to(url).post(url.clone());
+            request.header(CONTENT_TYPE, "application/x-www-form-urlencoded").body(form.to_owned())
+        })
+    }
+
+    fn send(
         &self,
-        first: &Url,
+        site: &Site,
+        method: &Method,
+        url: &Url,
         authorization: Option<&HeaderValue>,
         offset: u64,
     ) -> Result<Response, Error> {
-        // A blob is verified by its digest, so its transport needs no TLS.
-        let is_blob = first.path().contains("/blobs/sha256:");
-        let mut url = first.clone();
-        for _ in 0..=MAX_REDIRECTS {
-            let response =
-                self.send(&url, authorization.filter(|_| url.origin() == first.origin()), offset)?;
-            match response.headers().get(LOCATION).and_then(|location| location.to_str().ok()) {
-                Some(location) if response.status().is_redirection() => {
-                    url = self.next_url(&url, location, is_blob)?
-                }
-                _ => return Ok(response),
+        // Blob storage has no settings of its own.
+        let host = if site.repository.is_some() { site.host.as_str() } else { self.host() };
+        self.transport.send(host, url, || {
+            let request = site.connections.to(url).request(method.clone(), url.clone());
+            let mut request = request.header(ACCEPT, MANIFEST_TYPES.join(", ") + ", */*");
+            if let Some(authorization) = authorization {
+                request = request.header(AUTHORIZATION, authorization);
             }
-        }
-
-        Err(Error::Registry(format!("{} redirected more than {MAX_REDIRECTS} times", self.host())))
+            if offset > 0 {
+                request = request.header(RANGE, format!("bytes={offset}-"));
+            }
+            request
+        })
     }
 
     /// Resolves a redirect or a token realm.
@@ -205,118 +289,20 @@ impl Client {
         Ok(url)
     }
 
-    /// Sends one request, again after rate limits, server errors and lost connections.
-    fn send(&self, url: &Url, authorization: Option<&HeaderValue>, offset: u64) -> Result<Response, Error> {
-        let client = if is_loopback(url.authority()) { &self.direct } else { &self.proxied };
-        let mut attempt = 0;
-        loop {
-            attempt += 1;
-            let mut request = client.get(url.clone()).header(ACCEPT, MANIFEST_TYPES.join(", ") + ", */*");
-            if let Some(authorization) = authorization {
-                request = request.header(AUTHORIZATION, authorization);
-            }
-            if offset > 0 {
-                request = request.header(RANGE, format!("bytes={offset}-"));
-            }
+    /// The explanation in an error response, for the end of a message; empty if it has none.
+    fn quote(&self, site: &Site, response: Response) -> String {
+        // A redirect or a realm can name any page that this server reaches, which is not for deployers to read.
+        let url = response.url();
+        let is_registry = url.origin() == self.base.origin() || repository_in(url.path()).is_some();
 
-            let delay = match self.wait(async { request.send().await })? {
-                Ok(response) => {
-                    self.session().was_reachable = true;
-                    let delay = retry_after(&response).unwrap_or_else(|| backoff(attempt));
-                    let is_transient = matches!(response.status().as_u16(), 408 | 429 | 500 | 502..=504);
-                    if !is_transient || attempt == MAX_ATTEMPTS || delay > MAX_RETRY_AFTER {
-                        return Ok(response);
-                    }
-                    delay
-                }
-                Err(error) => {
-                    let is_hopeless =
-                        (error.is_connect() || error.is_timeout()) && !self.session().was_reachable;
-                    if is_hopeless || attempt == MAX_ATTEMPTS {
-                        return Err(self.unreachable(url, error));
-                    }
-                    backoff(attempt)
-                }
-            };
-            tracing::info!(registry = self.host(), attempt, ?delay, "retrying a registry request");
-            self.sleep(delay)?;
-        }
+        let body = self.transport.read_body(&site.host, response, MAX_SMALL_BODY_BYTES).unwrap_or_default();
+        site.quote(reason::in_json(&body).or_else(|| reason::in_plain_text(&body).filter(|_| is_registry)))
     }
 
-    /// Reads a whole response of at most `limit` bytes.
-    pub fn read_body(&self, mut response: Response, limit: u64) -> Result<Vec<u8>, Error> {
-        let mut body = Vec::new();
-        while let Some(chunk) =
-            self.wait(response.chunk())?.map_err(|error| self.unreachable(response.url(), error))?
-        {
-            body.extend_from_slice(&chunk);
-            if body.len() as u64 > limit {
-                let what = format!("a document from {}", self.host());
-                let reason = format!("it exceeds the limit of {limit} bytes");
-                return Err(Error::Store(crate::Error::Refused { what, reason }));
-            }
-        }
-
-        Ok(body)
-    }
-
-    /// Blocks until `work` completes or the pull is cancelled.
-    pub fn wait<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
-        self.runtime.block_on(self.cancel.run_until_cancelled(work)).ok_or(Error::Cancelled)
-    }
-
-    pub fn sleep(&self, delay: Duration) -> Result<(), Error> {
-        self.wait(async { tokio::time::sleep(delay).await })
-    }
-
-    fn session(&self) -> MutexGuard<'_, Session> {
-        self.session.lock().expect("no panic while it is locked")
-    }
-
-    fn bad_login(&self) -> Error {
-        let (host, Some(login)) = (self.host(), &self.endpoint.login) else { return self.denied() };
-        Error::Denied(format!(
-            "{host} rejected the login of {}: wrong username or password; run `nodectl registry login {host}`",
-            login.username
-        ))
-    }
-
-    /// Registries answer alike for a private repository and for one that does not exist.
-    fn denied(&self) -> Error {
-        let host = self.host();
-        Error::Denied(match (&self.repository, &self.endpoint.login) {
-            (None, _) => format!("{host} denied access: wrong username or password"),
-            (Some(repository), Some(login)) => format!(
-                "{host} denied access to {repository}: it does not exist, or {} may not pull it",
-                login.username
-            ),
-            (Some(repository), None) => format!(
-                "{host} denied access to {repository}: it does not exist, or needs `nodectl registry login {host}`"
-            ),
-        })
-    }
-
-    fn unreachable(&self, url: &Url, error: reqwest::Error) -> Error {
-        let (host, cause) = (self.host(), cause(error));
-        // The TLS error is nested in `io::Error`s that hide it from `source`, so only its text is left.
-        let hint = if cause.contains("UnknownIssuer") || cause.contains("CaUsedAsEndEntity") {
-            format!("; to trust a private CA, run `nodectl registry set {host} --ca FILE`")
-        } else if cause.contains("InvalidContentType") {
-            format!("; if it has no TLS, run `nodectl registry set {host} --plain-http`")
-        } else {
-            String::new()
-        };
-        Error::Registry(format!("could not reach {}: {cause}{hint}", url.authority()))
-    }
-
-    fn unexpected(&self, response: Response) -> Error {
+    fn unexpected(&self, site: &Site, response: Response) -> Error {
         let mut text = format!("{} answered {}", response.url().authority(), response.status());
-        let (status, delay) = (response.status(), retry_after(&response));
-        let body = self.read_body(response, MAX_SMALL_BODY_BYTES).unwrap_or_default();
-        let body: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-        if let Some(message) = body["errors"][0]["message"].as_str() {
-            text += &format!(" ({})", super::super::error::shown(message.as_bytes()));
-        }
+        let (status, delay) = (response.status(), retry_after(response.headers()));
+        text += &self.quote(site, response);
         if status == StatusCode::TOO_MANY_REQUESTS {
             let when = delay.map_or("later".to_owned(), |delay| format!("in {} s", delay.as_secs()));
             text += &format!(": rate limit reached; try again {when}, log in, or set a mirror");
@@ -324,6 +310,35 @@ impl Client {
 
         Error::Registry(text)
     }
+
+    fn redirect_loop(&self) -> Error {
+        Error::Registry(format!("{} redirected more than {MAX_REDIRECTS} times", self.host()))
+    }
+}
+
+/// TLS servers answer plain HTTP with 400 or by closing the connection.
+async fn speaks_plain_http(connections: &Connections, url: &Url) -> bool {
+    let response = connections.to(url).get(url.clone()).send().await;
+    response.is_ok_and(|response| response.status() != StatusCode::BAD_REQUEST)
+}
+
+fn challenge(response: &Response) -> Option<Challenge> {
+    let offered = response.headers().get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
+    Challenge::parse(&offered.collect::<Vec<_>>().join(","))
+}
+
+fn redirect(response: &Response) -> Option<&str> {
+    response.headers().get(LOCATION).filter(|_| response.status().is_redirection())?.to_str().ok()
+}
+
+/// `acme/shop` for `/v2/acme/shop/manifests/1`; `None` for a path outside the distribution API.
+fn repository_in(path: &str) -> Option<&str> {
+    let (collection, _reference) = path.strip_prefix("/v2/")?.rsplit_once('/')?;
+    // The server would decode an escape, and so see another repository than the login was chosen for.
+    collection
+        .strip_suffix("/manifests")
+        .or(collection.strip_suffix("/blobs"))
+        .filter(|_| !collection.contains('%'))
 }
 
 /// Whether a URL names this machine or its link, where a remote registry has no business.
@@ -340,40 +355,23 @@ fn is_machine_local(url: &Url) -> bool {
     }
 }
 
-/// The delay after failed attempt number `attempt`: 250 ms, doubling, with jitter.
-pub(super) fn backoff(attempt: u32) -> Duration {
-    let jitter = Duration::from_millis(nodectl_base::clock::random_u64() % 100);
-    Backoff::from_millis(250, 8000).delay(attempt.saturating_sub(1)) + jitter
-}
-
-/// `Retry-After` holds seconds or a date (RFC 9110, section 10.2.3).
-fn retry_after(response: &Response) -> Option<Duration> {
-    let text = response.headers().get(RETRY_AFTER)?.to_str().ok()?;
-    text.parse().ok().map(Duration::from_secs).or_else(|| {
-        let now = UNIX_EPOCH + Duration::from_millis(nodectl_base::clock::now().unix_ms);
-        httpdate::parse_http_date(text).ok()?.duration_since(now).ok()
-    })
-}
-
-/// The causes of a failed request, without its URL: those of blob storage carry signatures.
-pub(super) fn cause(error: reqwest::Error) -> String {
-    let error = error.without_url();
-    let chain = std::iter::successors(std::error::Error::source(&error), |cause| cause.source());
-    let mut causes: Vec<String> = chain.map(ToString::to_string).collect();
-    causes.retain(|cause| !cause.starts_with("client error"));
-    causes.dedup();
-    if causes.is_empty() { error.to_string() } else { causes.join(": ") }
-}
-
 #[cfg(test)]
 mod tests {
+    use super::super::{Credentials, Login};
     use super::*;
+    use nodectl_model::app::secret::SecretValue;
 
-    /// Sends nothing: only URLs are compared.
-    #[tokio::test]
-    async fn registry_cannot_redirect_to_loopback_or_downgrade_auth_to_http() {
+    /// Sends nothing: the tests only compare URLs.
+    fn client(other_registries: Option<EndpointLookup>) -> Client {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let _context = runtime.enter();
         let endpoint = Endpoint { host: "registry.invalid".into(), ..Endpoint::default() };
-        let client = Client::connect(endpoint, None, CancellationToken::new()).unwrap();
+        Client::connect(endpoint, None, other_registries, CancellationToken::new()).unwrap()
+    }
+
+    #[test]
+    fn registry_cannot_redirect_to_loopback_or_downgrade_auth_to_http() {
+        let client = client(None);
         for (location, is_blob, is_allowed) in [
             ("/token", false, true),
             ("http://auth.invalid/token", false, false),
@@ -382,6 +380,28 @@ mod tests {
             ("https://[::ffff:127.0.0.1]/blob", true, false),
         ] {
             assert_eq!(client.next_url(&client.base, location, is_blob).is_ok(), is_allowed, "{location}");
+        }
+    }
+
+    #[test]
+    fn a_redirect_target_gets_its_login_only_over_tls_and_for_a_repository() {
+        let client = client(Some(Arc::new(|host: &str, _: &str| {
+            let login = Login { username: "ann".into(), password: SecretValue::new(b"secret".to_vec()) };
+            Ok(Endpoint {
+                host: host.into(),
+                credentials: Some(Credentials::Password(login)),
+                ..Endpoint::default()
+            })
+        })));
+
+        for (url, has_login) in [
+            ("https://other.invalid/v2/acme/shop/blobs/sha256:1", true),
+            ("http://other.invalid/v2/acme/shop/blobs/sha256:1", false),
+            ("https://other.invalid/v2/acme/%62log/manifests/1", false),
+            ("https://other.invalid/admin", false),
+        ] {
+            let endpoint = client.endpoint_of(&Url::parse(url).unwrap()).unwrap();
+            assert_eq!(endpoint.credentials.is_some(), has_login, "{url}");
         }
     }
 }

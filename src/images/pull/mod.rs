@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! Store::pull ─► repository.rs: manifests, resumable blobs
-//!             ─► client.rs: authentication, redirects, retries ─► import/remote.rs: verify, unpack
+//!             ─► client.rs: authentication, redirects ─► transport.rs: retries
+//!             ─► import/remote.rs: verify, unpack
 //! ```
 //!
 //! The client is built on `reqwest` rather than `oci-client`. Version 0.18 of that crate does not
@@ -13,15 +14,20 @@
 
 mod auth;
 mod client;
+mod helper;
+mod reason;
 mod repository;
-mod tls;
+mod site;
+mod transport;
 
-pub use tls::parse_certificates;
+pub use helper::CredentialHelper;
 
 use super::name::ImageName;
+use super::streams::digest_bytes;
 use super::{Imported, Progress, Reuse, Store};
-use client::Client;
+use client::{Client, Reply};
 use nodectl_model::app::secret::SecretValue;
+use nodectl_model::ids::Digest;
 use repository::Repository;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -36,13 +42,35 @@ pub struct Endpoint {
     pub plain_http: bool,
     /// PEM certificates trusted in addition to the system's.
     pub ca_pem: String,
-    pub login: Option<Login>,
+    pub credentials: Option<Credentials>,
+    /// The `HOST[/PREFIX]` for which the credentials are stored; the host if `None`.
+    pub login_scope: Option<String>,
+}
+
+#[derive(Clone, Debug)]
+pub enum Credentials {
+    Password(Login),
+    /// Runs once for each pull.
+    Helper(CredentialHelper),
 }
 
 #[derive(Clone, Debug)]
 pub struct Login {
     pub username: String,
     pub password: SecretValue,
+}
+
+/// Returns the endpoint for a host and a repository that a registry redirects to.
+pub type EndpointLookup = Arc<dyn Fn(&str, &str) -> Result<Endpoint, Error> + Send + Sync>;
+
+/// The cluster's side of a pull.
+#[derive(Clone)]
+pub struct Options {
+    pub reuse: Reuse,
+    /// The image that the name means so far. Its manifest is not downloaded again.
+    pub current: Option<Digest>,
+    /// Without it, the target of a redirect is asked anonymously.
+    pub other_registries: Option<EndpointLookup>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -68,23 +96,49 @@ impl Store {
         &self,
         name: &ImageName,
         endpoint: Endpoint,
-        reuse: &Reuse,
+        options: &Options,
         cancel: &CancellationToken,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Imported, Error> {
-        let repository = Arc::new(Repository::connect(endpoint, name, cancel.child_token())?);
-        let root = repository.resolve(name)?;
-        self.import_from(&format!("image {name}"), &root, repository.clone(), reuse, progress)
-            .map_err(|error| repository.take_failure().unwrap_or(Error::Store(error)))
+        let others = options.other_registries.clone();
+        let repository = Arc::new(Repository::connect(endpoint, name, others, cancel.child_token())?);
+        let root = match self.unchanged_manifest(&repository, name, options.current.as_ref())? {
+            Some(manifest) => manifest,
+            None => repository.resolve(name)?,
+        };
+
+        let imported = self
+            .import_from(&format!("image {name}"), &root, repository.clone(), &options.reuse, progress)
+            .map_err(|error| repository.take_failure().unwrap_or(Error::Store(error)))?;
+        self.remember_index(&imported.manifest, &digest_bytes(&root));
+
+        Ok(imported)
+    }
+
+    /// The stored manifest of `current`, if the registry confirms that `name` still means it. This takes
+    /// a HEAD request, which Docker Hub does not count against its limit, unlike a GET.
+    fn unchanged_manifest(
+        &self,
+        repository: &Repository,
+        name: &ImageName,
+        current: Option<&Digest>,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        let Some(current) = current else { return Ok(None) };
+        let Ok(manifest) = self.read_blob(current) else { return Ok(None) };
+
+        let is_unchanged = repository.digest_of(name)?.is_some_and(|root| self.is_image_of(current, &root));
+        Ok(is_unchanged.then_some(manifest))
     }
 }
 
 /// Checks that the registry accepts the endpoint's login.
 pub fn verify_login(endpoint: Endpoint, cancel: CancellationToken) -> Result<(), Error> {
-    let client = Client::connect(endpoint, None, cancel)?;
+    let client = Client::connect(endpoint, None, None, cancel)?;
     match client.get("", 0)? {
-        Some(_) => Ok(()),
-        None => Err(Error::Registry(format!("{} is not a registry: it has no /v2/", client.host()))),
+        Reply::Found(_) => Ok(()),
+        Reply::Missing(_) => {
+            Err(Error::Registry(format!("{} is not a registry: it has no /v2/", client.host())))
+        }
     }
 }
 

@@ -4,8 +4,9 @@ use super::super::import::{BlobSource, DocumentKind};
 use super::super::limits::Limits;
 use super::super::name::ImageName;
 use super::super::streams::digest_bytes;
-use super::client::{Client, MAX_ATTEMPTS, backoff, cause};
-use super::{Endpoint, Error};
+use super::client::{Client, Reply};
+use super::transport::{MAX_ATTEMPTS, backoff, cause};
+use super::{Endpoint, EndpointLookup, Error};
 use bytes::Bytes;
 use nodectl_base::chunks;
 use nodectl_model::ids::Digest;
@@ -23,26 +24,24 @@ pub(super) struct Repository {
 }
 
 impl Repository {
-    pub fn connect(endpoint: Endpoint, name: &ImageName, cancel: CancellationToken) -> Result<Self, Error> {
+    pub fn connect(
+        endpoint: Endpoint,
+        name: &ImageName,
+        other_registries: Option<EndpointLookup>,
+        cancel: CancellationToken,
+    ) -> Result<Self, Error> {
         let path = format!("{}{}", endpoint.path_prefix, name.remote_path());
-        let client = Client::connect(endpoint, Some(path.clone()), cancel.clone())?;
+        let client = Client::connect(endpoint, Some(path.clone()), other_registries, cancel.clone())?;
         Ok(Repository { client, path, cancel, failure: Mutex::default() })
     }
 
-    /// The manifest or index that `name` refers to. A digest takes precedence over a tag.
+    /// The manifest or index that `name` refers to.
     pub fn resolve(&self, name: &ImageName) -> Result<Vec<u8>, Error> {
         let host = self.client.host();
-        let (kind, reference) = match name.digest() {
-            Some(digest) => ("digest", digest.as_str()),
-            None => ("tag", name.tag().expect("a name has a tag or a digest")),
-        };
-
-        let Some(bytes) = self.read_document("manifests", reference)? else {
-            return Err(Error::NotFound(format!(
-                "{kind} {reference} of {} was not found on {host}",
-                self.path
-            )));
-        };
+        let (kind, reference) = reference(name);
+        let bytes = self.read_document("manifests", reference)?.map_err(|quote| {
+            Error::NotFound(format!("{kind} {reference} of {} was not found on {host}{quote}", self.path))
+        })?;
 
         let actual = digest_bytes(&bytes);
         if name.digest().is_some_and(|expected| *expected != actual) {
@@ -52,18 +51,28 @@ impl Repository {
         Ok(bytes)
     }
 
+    /// The digest of what `name` refers to, if the registry tells it without a download.
+    pub fn digest_of(&self, name: &ImageName) -> Result<Option<Digest>, Error> {
+        let reported = self.client.head_digest(&format!("{}/manifests/{}", self.path, reference(name).1))?;
+        Ok(reported.filter(|reported| name.digest().is_none_or(|expected| expected == reported)))
+    }
+
     pub fn take_failure(&self) -> Option<Error> {
         self.failure.lock().expect("no panic while it is locked").take()
     }
 
-    fn read_document(&self, collection: &str, reference: &str) -> Result<Option<Vec<u8>>, Error> {
-        let path = format!("{}/{collection}/{reference}", self.path);
+    /// The inner error is the registry's explanation of a 404.
+    fn read_document(&self, collection: &str, reference: &str) -> Result<Result<Vec<u8>, String>, Error> {
+        let (path, transport) = (format!("{}/{collection}/{reference}", self.path), &self.client.transport);
         let mut attempt = 1;
         loop {
-            let Some(response) = self.client.get(&path, 0)? else { return Ok(None) };
-            match self.client.read_body(response, Limits::default().max_document_bytes) {
-                Err(Error::Registry(_)) if attempt < MAX_ATTEMPTS => self.client.sleep(backoff(attempt))?,
-                result => return result.map(Some),
+            let response = match self.client.get(&path, 0)? {
+                Reply::Found(response) => response,
+                Reply::Missing(quote) => return Ok(Err(quote)),
+            };
+            match transport.read_body(self.client.host(), response, Limits::default().max_document_bytes) {
+                Err(Error::Registry(_)) if attempt < MAX_ATTEMPTS => transport.sleep(backoff(attempt))?,
+                result => return result.map(Ok),
             }
             attempt += 1;
         }
@@ -80,7 +89,7 @@ impl Repository {
 impl BlobSource for Repository {
     fn document(&self, digest: &Digest, kind: DocumentKind) -> io::Result<Option<Vec<u8>>> {
         let collection = if kind == DocumentKind::Manifest { "manifests" } else { "blobs" };
-        self.read_document(collection, digest.as_str()).map_err(|error| self.fail(error))
+        self.read_document(collection, digest.as_str()).map(Result::ok).map_err(|error| self.fail(error))
     }
 
     fn layer(&self, digest: &Digest, size_bytes: u64) -> io::Result<Box<dyn Read + '_>> {
@@ -90,6 +99,14 @@ impl BlobSource for Repository {
             let has_more = download.received < size_bytes;
             has_more.then(|| download.next_chunk()).transpose().map_err(|error| self.fail(error))
         })))
+    }
+}
+
+/// The kind and the text of the reference in `name`. A digest takes precedence over a tag.
+fn reference(name: &ImageName) -> (&'static str, &str) {
+    match name.digest() {
+        Some(digest) => ("digest", digest.as_str()),
+        None => ("tag", name.tag().expect("a name has a tag or a digest")),
     }
 }
 
@@ -113,7 +130,7 @@ impl Download<'_> {
                 Some(open) => open,
                 None => self.request()?,
             };
-            let reason = match client.wait(response.chunk())? {
+            let reason = match client.transport.wait(response.chunk())? {
                 Ok(Some(chunk)) => {
                     let end = offset + chunk.len() as u64;
                     self.response = Some((response, end));
@@ -136,19 +153,21 @@ impl Download<'_> {
                     "the download of layer {digest} stopped at {received} of {size_bytes} bytes: {reason}"
                 )));
             }
-            client.sleep(backoff(attempt))?;
+            client.transport.sleep(backoff(attempt))?;
         }
     }
 
     /// Always asks the registry again, because a URL of blob storage expires.
     fn request(&self) -> Result<(Response, u64), Error> {
         let Repository { client, path, .. } = self.repository;
-        let Some(response) = client.get(&format!("{path}/blobs/{}", self.digest), self.received)? else {
-            return Err(Error::Registry(format!(
-                "{} lists layer {} but does not have it",
-                client.host(),
-                self.digest
-            )));
+        let response = match client.get(&format!("{path}/blobs/{}", self.digest), self.received)? {
+            Reply::Found(response) => response,
+            Reply::Missing(quote) => {
+                let (host, digest) = (client.host(), &self.digest);
+                return Err(Error::Registry(format!(
+                    "{host} lists layer {digest} but does not have it{quote}"
+                )));
+            }
         };
 
         let offset = if response.status() == http::StatusCode::PARTIAL_CONTENT { self.received } else { 0 };

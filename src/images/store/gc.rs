@@ -105,6 +105,7 @@ impl Store {
         for manifest in self.names_in("manifests")? {
             if !keep.contains(&Key::Blob(manifest.clone())) {
                 throw_away(self.mark_path(&manifest))?;
+                throw_away(self.indexes_path(&manifest))?;
                 report.images_removed += 1;
             }
         }

@@ -6,6 +6,7 @@
 //!                           (also by chain id, if it inherits directories from the layers below)
 //! ROOT/layers/HEX.json      its size, entry count and implied parents (`Record`)
 //! ROOT/manifests/HEX        empty marker: the image is complete; created last, removed first
+//! ROOT/indexes/HEX          the digests of the indexes from which this image was pulled
 //! ROOT/tmp/                 work in progress, emptied at every start
 //! ROOT/lock                 held by the one process that may write
 //! ```
@@ -17,6 +18,7 @@
 
 mod blob;
 mod gc;
+mod indexes;
 mod read;
 mod staging;
 
@@ -154,7 +156,7 @@ impl Store {
             .doing(opening)?;
         rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).doing(opening)?;
 
-        for dir in ["blobs/sha256", "layers", "manifests", "tmp"] {
+        for dir in ["blobs/sha256", "layers", "manifests", "indexes", "tmp"] {
             DirBuilder::new().recursive(true).mode(0o700).create(root.join(dir)).doing(opening)?;
         }
         for left in fs::read_dir(root.join("tmp")).doing(opening)? {

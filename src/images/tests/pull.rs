@@ -1,7 +1,7 @@
 //! Pulls from a mock registry, for behaviour that a plain local registry never shows: token
 //! authentication, redirects, rate limits, broken connections and corrupt content.
 
-use super::super::pull::{Endpoint, Error, Login, verify_login};
+use super::super::pull::{Credentials, Endpoint, Error, Login, Options, verify_login};
 use super::super::{Imported, Reuse, Store, Usage, name::ImageName};
 use super::build::*;
 use super::{import, is_root, open};
@@ -10,7 +10,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
-use std::sync::mpsc;
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -27,6 +27,7 @@ fn serve(mut respond: impl FnMut(&str, &Headers) -> Vec<u8> + Send + 'static) ->
             let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
             let Some(path) = head.first().and_then(|line| line.split(' ').nth(1)) else { continue };
             let headers = head.iter().filter_map(|line| line.split_once(": "));
+            let headers = headers.chain(head[0].split(' ').next().map(|method| (":method", method)));
             let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
             let _ = stream.write_all(&respond(path, &headers));
         }
@@ -69,7 +70,8 @@ fn answer(layout: &Layout, path: &str) -> Vec<u8> {
 fn endpoint(host: &str, password: Option<&str>) -> Endpoint {
     let login =
         password.map(|text| Login { username: "ann".into(), password: SecretValue::new(text.into()) });
-    Endpoint { host: host.to_owned(), plain_http: true, login, ..Endpoint::default() }
+    let credentials = login.map(Credentials::Password);
+    Endpoint { host: host.to_owned(), plain_http: true, credentials, ..Endpoint::default() }
 }
 
 fn with_store(test: impl FnOnce(&Store)) {
@@ -81,8 +83,21 @@ fn with_store(test: impl FnOnce(&Store)) {
 }
 
 fn pull(store: &Store, endpoint: Endpoint, reference: &str) -> Result<Imported, Error> {
+    pull_with(store, endpoint, reference, &options())
+}
+
+fn options() -> Options {
+    Options { reuse: Reuse::Any, current: None, other_registries: None }
+}
+
+fn pull_with(
+    store: &Store,
+    endpoint: Endpoint,
+    reference: &str,
+    options: &Options,
+) -> Result<Imported, Error> {
     let name = ImageName::parse(&format!("{}/{reference}", endpoint.host)).unwrap();
-    store.pull(&name, endpoint, &Reuse::Any, &CancellationToken::new(), &mut |_| ())
+    store.pull(&name, endpoint, options, &CancellationToken::new(), &mut |_| ())
 }
 
 fn assert_pulled(store: &Store, image: &Imported) {
@@ -212,6 +227,83 @@ fn each_failure_has_its_own_message_and_leaves_nothing() {
             let host = serve(move |_, _| reply.clone());
             assert_fails(store, pull(store, endpoint(&host, None), "shop:1"), expected);
         }
+    });
+}
+
+#[test]
+fn errors_quote_the_registry_without_the_password() {
+    with_store(|store| {
+        let message = format!("{}: password hunter2 has expired", "arn ".repeat(50));
+        let body = json!({"errors": [{"code": "DENIED", "message": message}]}).to_string();
+        for (status, header) in [
+            (401, "www-authenticate: Basic"),
+            (401, "www-authenticate: Bearer realm=/token"),
+            (403, ""),
+            (404, ""),
+            (412, ""),
+        ] {
+            let reply = response(status, header, body.as_bytes());
+            let host = serve(move |_, _| reply.clone());
+            let result = pull(store, endpoint(&host, Some("hunter2")), "shop:1");
+            assert_fails(store, result, "password [redacted] has expired");
+        }
+    });
+}
+
+#[test]
+fn an_unchanged_tag_is_checked_with_head_and_a_moved_one_is_pulled() {
+    with_store(|store| {
+        let layout = Arc::new(Mutex::new(repository(&["s390x", &architecture()])));
+        let (served, (downloads, downloaded)) = (layout.clone(), mpsc::channel());
+        let host = serve(move |path, headers| {
+            let layout = served.lock().unwrap();
+            if headers[":method"] == "HEAD" {
+                let digest = super::super::streams::digest_bytes(&layout.files["index.json"]);
+                return response(200, &format!("docker-content-digest: {digest}"), b"");
+            }
+            downloads.send(path.contains("/manifests/")).unwrap();
+            answer(&layout, path)
+        });
+        let manifest_downloads = || downloaded.try_iter().filter(|is_manifest| *is_manifest).count();
+
+        let first = pull(store, endpoint(&host, None), "shop:1").unwrap().manifest;
+        assert_eq!(manifest_downloads(), 2);
+        store.gc(|| [first.clone()].into()).unwrap();
+
+        let options = Options { current: Some(first.clone()), ..options() };
+        let pull_again = || pull_with(store, endpoint(&host, None), "shop:1", &options).unwrap().manifest;
+        assert_eq!((pull_again(), manifest_downloads()), (first.clone(), 0));
+
+        *layout.lock().unwrap() = Layout::of(&[layer(), layer()]);
+        assert_ne!(pull_again(), first);
+    });
+}
+
+#[test]
+fn a_registry_behind_a_redirect_is_answered_with_its_own_login() {
+    with_store(|store| {
+        let layout = repository(&[&architecture()]);
+        let target = serve(move |path, headers| match headers.get("authorization").map(String::as_str) {
+            Some("Basic YW5uOnJpZ2h0") if path.starts_with("/token") => {
+                response(200, "", br#"{"token": "t"}"#)
+            }
+            Some("Bearer t") => answer(&layout, path),
+            None => response(401, "www-authenticate: Bearer realm=/token", b""),
+            Some(_) => response(400, "", br#"{"message": "these are the credentials of another host"}"#),
+        });
+        let location = format!("location: http://{target}");
+        let front = serve(move |path, headers| match headers.get("authorization").map(String::as_str) {
+            Some("Basic YW5uOmZyb250") => response(307, &format!("{location}{path}"), b""),
+            _ => response(401, "www-authenticate: Basic", b""),
+        });
+
+        let anonymous = pull(store, endpoint(&front, Some("front")), "shop:1");
+        assert_fails(store, anonymous, &format!("needs `nodectl registry login {target}`"));
+
+        let look_up =
+            |host: &str, repository: &str| Ok(endpoint(host, (repository == "shop").then_some("right")));
+        let options = Options { other_registries: Some(Arc::new(look_up)), ..options() };
+        assert_pulled(store, &pull_with(store, endpoint(&front, Some("front")), "shop:1", &options).unwrap());
     });
 }
 

@@ -206,7 +206,14 @@ fn of_data(method: &str, message: &Bytes) -> Option<Subject> {
         "Registry/Save" => {
             decode(message).map(|it: v1::SaveRequest| named(it.tenant, it.images.join(" ")))?
         }
-        "Registry/Login" | "Registry/Logout" | "Registry/Configure" => {
+        "Registry/Login" => {
+            let it: v1::RegistryLoginRequest = decode(message)?;
+            let helper = flag("credential helper", !it.credential_helper.is_empty());
+            named(String::new(), without_credentials(&it.host).to_owned())
+                .with(helper)
+                .with(&it.credential_helper)
+        }
+        "Registry/Logout" | "Registry/Configure" => {
             named(String::new(), without_credentials(&decode::<Name>(message)?.name).to_owned())
         }
         "Secrets/RotateKey" => Subject::default(),

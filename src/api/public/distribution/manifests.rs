@@ -1,6 +1,7 @@
 //! Stores, serves and deletes manifests, and keeps tags and the cluster's image names in step.
 
 use super::blobs::Content;
+use super::runnable::unpack;
 use super::uploads::next_piece;
 use super::{Call, Reply, response, set_header};
 use crate::http::header_text;
@@ -87,13 +88,14 @@ impl Call<'_> {
 
     /// Content that cannot run here is stored all the same; a deploy of it reports the reason.
     async fn set_tag(&self, tag: &str, digest: &Digest) -> Result<(), Fault> {
-        let image = match self.unpack(digest).await {
+        let (api, replicas) = (&self.registry.api, &self.registry.replicas);
+        let image = match unpack(api, replicas, &self.scope, &self.repository, digest).await {
             Ok(fetched) => {
                 self.name_image(tag, &fetched).await?;
                 Ok(fetched.image.manifest)
             }
             Err(Fault::Invalid(reason)) => {
-                self.remove_image_name(tag).await?;
+                self.remove_image_name(self.repository.image_name(tag)).await?;
                 Err(reason)
             }
             Err(fault) => return Err(fault),
@@ -101,27 +103,6 @@ impl Call<'_> {
 
         let record = Tag { digest: digest.clone(), image };
         self.write(vec![SettingWrite::json(self.repository.key(Kind::Tag, tag), &record)]).await
-    }
-
-    /// Unpacks this machine's image of a manifest or an index.
-    async fn unpack(&self, root: &Digest) -> Result<Fetched, Fault> {
-        let replicas = &self.registry.replicas;
-        let (images, peers, root) = (replicas.images.clone(), replicas.peers(root), root.clone());
-        let image = blocking(move || images.select_image(&root, &peers)).await?;
-
-        // Only a foreign layer can lack a record.
-        if let Some(layer) = image.layers.iter().find(|layer| {
-            self.repository
-                .record(&self.registry.api.store.view().state, Kind::Blob, &layer.blob.clone().into())
-                .is_none()
-        }) {
-            return Err(Fault::Invalid(format!("layer {} was not pushed", layer.blob)));
-        }
-
-        let (images, reuse) = (replicas.images.clone(), self.scope.reuse(&self.state));
-        let (manifest, peers) = (image.manifest.clone(), replicas.peers(&image.manifest));
-        blocking(move || images.verify_layers(&image, &reuse, &peers)).await?;
-        Ok(self.registry.api.host.fetch_image(&manifest).await?)
     }
 
     async fn name_image(&self, tag: &str, fetched: &Fetched) -> Result<(), Fault> {
@@ -141,8 +122,8 @@ impl Call<'_> {
         api.record_holders(&[(digest.clone(), secured)]).await
     }
 
-    async fn remove_image_name(&self, tag: &str) -> Result<(), Fault> {
-        let (tenant, name) = (self.repository.tenant.clone(), self.repository.image_name(tag));
+    async fn remove_image_name(&self, name: String) -> Result<(), Fault> {
+        let tenant = self.repository.tenant.clone();
         match self
             .registry
             .api
@@ -173,7 +154,11 @@ impl Call<'_> {
             return Err(self.unknown(id));
         }
         for tag in tags.keys() {
-            self.remove_image_name(tag).await?;
+            self.remove_image_name(self.repository.image_name(tag)).await?;
+        }
+        let by_digest = (self.repository.tenant.clone(), format!("{}@{id}", self.repository.name));
+        if self.state.images.contains_key(&by_digest) {
+            self.remove_image_name(by_digest.1).await?;
         }
 
         self.write(keys.into_iter().map(SettingWrite::remove).collect()).await?;

@@ -10,6 +10,7 @@ mod blobs;
 mod listings;
 mod manifests;
 mod replicas;
+mod runnable;
 mod uploads;
 
 use crate::http::{BASIC_CHALLENGE, caller_role, mount};

@@ -26,6 +26,9 @@ impl Api {
     fn find_among(&self, images: BTreeMap<&str, &Arc<ImageRecord>>, written: &str) -> Found {
         let by_digest = |digest: &str| {
             let found = images.iter().find(|(_, record)| record.digest.as_str() == digest);
+            // The digest of an index appears only in a name.
+            let found =
+                found.or_else(|| images.iter().find(|(name, _)| name.split('@').nth(1) == Some(digest)));
             found.map(|(name, record)| (*name, *record))
         };
         if Digest::new(written).is_ok() {

@@ -7,7 +7,7 @@ use crate::stream::Reply;
 use crate::{Api, Fault, Loaded, Progress, auth};
 use nodectl_images::name::ImageName;
 use nodectl_images::registry::catalog::unrunnable_reason;
-use nodectl_images::{Fetched, Imported, Reuse};
+use nodectl_images::{Fetched, Imported, pull};
 use nodectl_model::command::ImageRecord;
 use nodectl_model::ids::{Digest, TenantName};
 use nodectl_model::{ClusterState, manifest};
@@ -141,7 +141,11 @@ impl Api {
         progress: &Progress,
     ) -> Result<Option<Pulled>, Fault> {
         let (tenant, state) = (&scope.tenant, self.view(false).await?.state);
-        if let Some(own) = in_own_registry(&state, reference) {
+        let own = in_own_registry(&state, reference);
+        if self.name_pushed_digest(&state, scope, own.unwrap_or(reference)).await? {
+            return Ok(None);
+        }
+        if let Some(own) = own {
             return self.find_image(&state, scope, own).map(|_| None);
         }
 
@@ -206,24 +210,31 @@ impl Api {
         progress: &Progress,
         notes: &mut Vec<String>,
     ) -> Result<Imported, Fault> {
-        for mirror in self.mirror_endpoints(state, &scope.tenant, name.registry())? {
+        let current = state.images.get(&(scope.tenant.clone(), name.to_string()));
+        let options = pull::Options {
+            reuse: scope.reuse(state),
+            current: current.map(|image| image.digest.clone()),
+            other_registries: Some(self.redirect_endpoints(state, scope)),
+        };
+
+        for mirror in self.mirror_endpoints(state, &scope.tenant, name)? {
             let host = mirror.host.clone();
-            match self.download_from(mirror, name, scope.reuse(state), progress).await {
+            match self.download_from(mirror, name, options.clone(), progress).await {
                 Ok(imported) => return Ok(imported),
                 Err(disk_full @ Fault::TooLarge(_)) => return Err(disk_full),
                 Err(fault) => notes.push(format!("mirror {host} failed: {fault}")),
             }
         }
 
-        let registry = self.registry_endpoint(state, &scope.tenant, name.registry())?;
-        self.download_from(registry, name, scope.reuse(state), progress).await
+        let registry = self.registry_endpoint(state, &scope.tenant, name.registry(), &name.remote_path())?;
+        self.download_from(registry, name, options, progress).await
     }
 
     async fn download_from(
         &self,
-        endpoint: nodectl_images::pull::Endpoint,
+        endpoint: pull::Endpoint,
         name: &ImageName,
-        reuse: Reuse,
+        options: pull::Options,
         progress: &Progress,
     ) -> Result<Imported, Fault> {
         let (store, name, progress) = (self.image_store()?, name.clone(), progress.clone());
@@ -232,7 +243,7 @@ impl Api {
         let mut report = move |step: nodectl_images::Progress| {
             progress.set_fraction("pulling", step.bytes_done, step.bytes)
         };
-        blocking(move || store.pull(&name, endpoint, &reuse, &cancel, &mut report)).await
+        blocking(move || store.pull(&name, endpoint, &options, &cancel, &mut report)).await
     }
 }
 

@@ -1,19 +1,20 @@
-//! Logins, mirrors and TLS settings of other registries, kept in the cluster's settings.
-//! Logins belong to a tenant; the rest applies to the whole cluster.
+//! Mirrors and TLS settings of other registries, kept in the cluster's settings for all tenants, and
+//! the endpoints that combine them with a tenant's logins.
 
-use super::blocking;
+use super::logins;
+use crate::public::images::ImageScope;
 use crate::{Api, Fault, tenant};
+use nodectl_base::outbound::tls;
 use nodectl_images::name::{DOCKER_HUB, ImageName, normalise_registry};
-use nodectl_images::pull::{self, Endpoint, Login};
+use nodectl_images::pull::{self, Endpoint, EndpointLookup};
 use nodectl_model::ClusterState;
-use nodectl_model::app::secret::SecretValue;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::TenantName;
 use nodectl_proto::v1;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
-use tokio_util::sync::CancellationToken;
+use std::sync::Arc;
 
 /// Followed by the host. The value is a [`Settings`].
 const SETTINGS: &str = "registry/upstream/";
@@ -68,33 +69,33 @@ impl fmt::Display for Mirror {
     }
 }
 
-/// Followed by the host. The value is the username, the secret the password.
-fn logins(tenant: &TenantName) -> String {
-    if tenant.is_default() { "registry/login/".into() } else { format!("registry/tenant-login/{tenant}/") }
-}
-
 /// Every registry that has settings, or a login of `tenant`.
 pub(super) fn list(state: &ClusterState, tenant: &TenantName) -> Vec<v1::RegistryView> {
     let hosts: BTreeSet<&str> = state
-        .settings_under(&logins(tenant))
+        .settings_under(&logins::key_prefix(tenant))
         .chain(state.settings_under(SETTINGS))
         .map(|(host, _)| host)
         .collect();
     hosts.into_iter().map(|host| view(state, tenant, host)).collect()
 }
 
-fn view(state: &ClusterState, tenant: &TenantName, host: &str) -> v1::RegistryView {
-    let settings = Settings::of(state, host);
+/// `scope` is a host, with the prefix of a login if it has one.
+pub(super) fn view(state: &ClusterState, tenant: &TenantName, scope: &str) -> v1::RegistryView {
+    let settings = Settings::of(state, logins::host_of(scope));
+    let login = state.setting(&(logins::key_prefix(tenant) + scope)).map(|login| login.value.as_str());
+    let helper = login.and_then(logins::helper_in);
+
     v1::RegistryView {
-        host: host.to_owned(),
-        username: state.setting(&(logins(tenant) + host)).map(|login| login.value.clone()),
+        host: scope.to_owned(),
+        username: login.filter(|_| helper.is_none()).map(str::to_owned),
+        credential_helper: helper.map(|helper| helper.name().to_owned()),
         mirrors: settings.mirrors.iter().map(Mirror::to_string).collect(),
         has_ca: !settings.ca_pem.is_empty(),
         plain_http: settings.plain_http,
     }
 }
 
-fn anonymous_endpoint(state: &ClusterState, host: &str) -> Result<Endpoint, Fault> {
+pub(super) fn anonymous_endpoint(state: &ClusterState, host: &str) -> Result<Endpoint, Fault> {
     if host == DOCKER_HUB
         && std::env::var_os(NO_DOCKER_HUB).is_some_and(|value| !value.is_empty() && value != "0")
     {
@@ -110,16 +111,22 @@ impl Api {
         state: &ClusterState,
         tenant: &TenantName,
         host: &str,
+        repository: &str,
     ) -> Result<Endpoint, Fault> {
-        let mut endpoint = anonymous_endpoint(state, host)?;
-        let key = logins(tenant) + host;
-        if let Some(login) = state.setting(&key) {
-            let password = self.vault()?.open_setting(state, &key);
-            let password =
-                password.map_err(|error| Fault::Internal(format!("the login for {host}: {error}")))?;
-            endpoint.login = Some(Login { username: login.value.clone(), password });
-        }
-        Ok(endpoint)
+        self.with_login(state, tenant, anonymous_endpoint(state, host)?, repository)
+    }
+
+    /// The endpoints of the registries that a pull may be redirected to.
+    pub(super) fn redirect_endpoints(&self, state: &ClusterState, scope: &ImageScope) -> EndpointLookup {
+        let (api, state, scope) = (self.clone(), state.clone(), scope.clone());
+        Arc::new(move |host: &str, repository: &str| {
+            // A redirect must not lead a token of one app to the private images of another.
+            let endpoint = match scope.may_use(&state, repository) {
+                true => api.registry_endpoint(&state, &scope.tenant, host, repository),
+                false => anonymous_endpoint(&state, host),
+            };
+            endpoint.map_err(|fault| pull::Error::Registry(fault.to_string()))
+        })
     }
 
     /// A mirror uses its own login and CA, never those of the registry that it mirrors.
@@ -127,53 +134,18 @@ impl Api {
         &self,
         state: &ClusterState,
         tenant: &TenantName,
-        host: &str,
+        name: &ImageName,
     ) -> Result<Vec<Endpoint>, Fault> {
         let endpoint = |mirror: Mirror| {
-            let own = self.registry_endpoint(state, tenant, &mirror.host)?;
+            let repository = format!("{}{}", mirror.path_prefix, name.remote_path());
+            let own = self.registry_endpoint(state, tenant, &mirror.host, &repository)?;
             Ok(Endpoint {
                 path_prefix: mirror.path_prefix,
                 plain_http: own.plain_http || mirror.plain_http,
                 ..own
             })
         };
-        Settings::of(state, host).mirrors.into_iter().map(endpoint).collect()
-    }
-
-    pub(super) async fn registry_login(
-        &self,
-        request: v1::RegistryLoginRequest,
-    ) -> Result<v1::RegistryView, Fault> {
-        let tenant = tenant("")?;
-        let login = Login { username: request.username, password: SecretValue::new(request.password) };
-        let host = normalise_registry(&request.host).map_err(Fault::Invalid)?;
-        if login.username.is_empty() || login.username.contains(|c: char| c == ':' || c.is_control()) {
-            return Err(Fault::Invalid(
-                "the username is empty, or contains a colon or a control character".into(),
-            ));
-        }
-
-        let state = self.view(false).await?.state;
-        let endpoint = Endpoint { login: Some(login.clone()), ..anonymous_endpoint(&state, &host)? };
-        let cancel = CancellationToken::new();
-        let _cancel_on_drop = cancel.clone().drop_guard();
-        blocking(move || pull::verify_login(endpoint, cancel)).await?;
-
-        let write =
-            SettingWrite::set(logins(&tenant) + host.as_str(), login.username).with_secret(login.password);
-        self.write_settings(vec![write]).await?;
-        Ok(view(&self.store.view().state, &tenant, &host))
-    }
-
-    pub(super) async fn registry_logout(&self, host: &str) -> Result<v1::RegistryView, Fault> {
-        let host = normalise_registry(host).map_err(Fault::Invalid)?;
-        let tenant = tenant("")?;
-        let key = logins(&tenant) + host.as_str();
-        if self.view(false).await?.state.setting(&key).is_none() {
-            return Err(Fault::NotFound(format!("there is no login for {host}: see `nodectl registry ls`")));
-        }
-        self.write_settings(vec![SettingWrite::remove(key)]).await?;
-        Ok(view(&self.store.view().state, &tenant, &host))
+        Settings::of(state, name.registry()).mirrors.into_iter().map(endpoint).collect()
     }
 
     pub(super) async fn configure_registry(
@@ -191,7 +163,7 @@ impl Api {
 
         if let Some(pem) = request.ca_pem {
             // The text is stored unencrypted.
-            if pem.contains("PRIVATE KEY") || pull::parse_certificates(&pem).is_empty() {
+            if pem.contains("PRIVATE KEY") || tls::parse_certificates(&pem).is_empty() {
                 return Err(Fault::Invalid(
                     "the CA file must hold PEM certificates and no private key".into(),
                 ));

@@ -5,6 +5,7 @@ use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone};
 use crate::terminal;
 use anyhow::Context;
+use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args, Subcommand, ValueHint};
 use nodectl_proto::v1;
 use serde_json::json;
@@ -18,7 +19,8 @@ const INPUT_BYTES_MAX: u64 = 64 << 10;
 pub enum RegistryVerb {
     /// Store credentials for a registry, encrypted
     #[command(after_help = "Examples:\n  nodectl registry login ghcr.io\n  \
-        echo \"$TOKEN\" | nodectl registry login ghcr.io -u ann --password-stdin")]
+        echo \"$TOKEN\" | nodectl registry login ghcr.io -u ann --password-stdin\n  \
+        nodectl registry login 123456789012.dkr.ecr.us-east-1.amazonaws.com --credential-helper ecr-login")]
     Login(LoginArguments),
     /// Remove the credentials for a registry
     #[command(after_help = "Example:\n  nodectl registry logout ghcr.io")]
@@ -34,7 +36,7 @@ pub enum RegistryVerb {
 
 #[derive(Args, Debug)]
 pub struct HostArguments {
-    /// The registry, with its port if it has one
+    /// The registry, with its port if it has one; HOST/PREFIX for only the repositories below PREFIX
     #[arg(default_value = "docker.io")]
     host: String,
     #[command(flatten)]
@@ -51,6 +53,9 @@ pub struct LoginArguments {
     /// Read the password or token from standard input (the default without a terminal)
     #[arg(long)]
     password_stdin: bool,
+    /// Have the servers run docker-credential-NAME for each pull (administrators only)
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new(), conflicts_with_all = ["username", "password_stdin"])]
+    credential_helper: Option<String>,
     // Docker's flag, parsed only to explain the alternative.
     #[arg(short, long, hide = true, allow_hyphen_values = true)]
     password: Option<String>,
@@ -109,6 +114,11 @@ fn read_login(args: &LoginArguments) -> anyhow::Result<v1::RegistryLoginRequest>
         return Err(usage("a password in an argument is visible to other users of this machine").into());
     }
 
+    let host = args.registry.host.clone();
+    if let Some(credential_helper) = args.credential_helper.clone() {
+        return Ok(v1::RegistryLoginRequest { host, credential_helper, ..Default::default() });
+    }
+
     let is_interactive = io::stdin().is_terminal() && !args.password_stdin;
     let username = match &args.username {
         Some(username) => username.clone(),
@@ -130,7 +140,7 @@ fn read_login(args: &LoginArguments) -> anyhow::Result<v1::RegistryLoginRequest>
         return Err(usage("the password is empty").into());
     }
 
-    Ok(v1::RegistryLoginRequest { host: args.registry.host.clone(), username, password })
+    Ok(v1::RegistryLoginRequest { host, username, password, ..Default::default() })
 }
 
 fn read_ca(path: PathBuf) -> anyhow::Result<String> {
@@ -162,7 +172,8 @@ fn show_list(out: &Out, registries: Vec<v1::RegistryView>) -> anyhow::Result<()>
             (false, true) => "private CA",
             (false, false) => "default",
         };
-        let username = view.username.unwrap_or_default();
+        let username =
+            view.username.or(view.credential_helper.map(|name| format!("helper {name}"))).unwrap_or_default();
         table.row(vec![
             Cell::toned(view.host, Tone::Bold),
             username.into(),
@@ -175,6 +186,9 @@ fn show_list(out: &Out, registries: Vec<v1::RegistryView>) -> anyhow::Result<()>
 }
 
 fn to_json(view: &v1::RegistryView) -> serde_json::Value {
-    let v1::RegistryView { host, username, mirrors, has_ca, plain_http } = view;
-    json!({"host": host, "username": username, "mirrors": mirrors, "has_ca": has_ca, "plain_http": plain_http})
+    let v1::RegistryView { host, username, mirrors, has_ca, plain_http, credential_helper } = view;
+    json!({
+        "host": host, "username": username, "credential_helper": credential_helper,
+        "mirrors": mirrors, "has_ca": has_ca, "plain_http": plain_http,
+    })
 }

@@ -1,0 +1,117 @@
+//! Turns pushed content into images that the cluster can run: a tag when it is pushed, and a digest
+//! when it is first deployed.
+
+use super::replicas::Replicas;
+use crate::public::images::ImageScope;
+use crate::public::registry::blocking;
+use crate::{Api, Fault, Loaded, Secured};
+use nodectl_images::Fetched;
+use nodectl_images::name::ImageName;
+use nodectl_images::registry::catalog::{Kind, Repository};
+use nodectl_model::ClusterState;
+use nodectl_model::ids::Digest;
+
+impl Api {
+    /// Makes `reference` usable if it is the digest of something that was pushed, and returns whether
+    /// it is. An index, or an image whose tag has moved, gets the name `REPOSITORY@DIGEST`.
+    pub(crate) async fn name_pushed_digest(
+        &self,
+        state: &ClusterState,
+        scope: &ImageScope,
+        reference: &str,
+    ) -> Result<bool, Fault> {
+        let Some(replicas) = Replicas::new(self) else { return Ok(false) };
+        let Some((repositories, digest)) = candidates(state, scope, reference) else { return Ok(false) };
+
+        let is_pushed = |repository: &Repository| {
+            repository.record(state, Kind::Manifest, &digest.clone().into()).is_some()
+        };
+        let pushed = repositories.iter().find(|repository| is_pushed(repository));
+        if self.find_image(state, scope, reference).is_ok() {
+            return Ok(pushed.is_some());
+        }
+
+        let released =
+            || repositories.iter().find(|repository| was_deployed(state, scope, repository, &digest));
+        let Some(repository) = pushed.or_else(released) else { return Ok(false) };
+        let name = format!("{}@{digest}", repository.name);
+
+        // Its pin keeps the image from being collected until it has a name.
+        let unpacked = match pushed {
+            Some(_) => unpack(self, &replicas, scope, repository, &digest).await,
+            None => self.host.fetch_image(&digest).await.map_err(Fault::from),
+        };
+        let fetched = match unpacked {
+            Ok(fetched) => fetched,
+            Err(_) if pushed.is_none() => return Ok(false),
+            Err(Fault::Invalid(reason)) => {
+                return Err(Fault::Conflict(format!("{name} was pushed but cannot run: {reason}")));
+            }
+            Err(fault) => return Err(fault),
+        };
+
+        let image = Loaded {
+            names: vec![name],
+            digest: fetched.image.manifest.clone(),
+            size_bytes: fetched.image.size_bytes,
+            platform: fetched.image.platform.to_string(),
+        };
+        self.set_names(&scope.tenant, std::slice::from_ref(&image)).await?;
+        self.record_holders(&[(image.digest, Secured { holders: vec![replicas.node], note: None })]).await?;
+
+        Ok(true)
+    }
+}
+
+/// The digest in `reference`, and the repositories in which the caller may look for it.
+fn candidates(
+    state: &ClusterState,
+    scope: &ImageScope,
+    reference: &str,
+) -> Option<(Vec<Repository>, Digest)> {
+    let (mut repositories, digest): (Vec<Repository>, Digest) = match Digest::new(reference) {
+        Ok(digest) => (Repository::all(state).into_iter().collect(), digest),
+        Err(_) => {
+            let name = ImageName::parse(reference).ok()?;
+            let repository = Repository { tenant: scope.tenant.clone(), name: name.repository().to_owned() };
+            (vec![repository], name.digest()?.clone())
+        }
+    };
+
+    repositories
+        .retain(|repository| repository.tenant == scope.tenant && scope.may_use(state, &repository.name));
+    Some((repositories, digest))
+}
+
+/// A release keeps its image after `image gc` has removed the records of the push.
+fn was_deployed(state: &ClusterState, scope: &ImageScope, repository: &Repository, digest: &Digest) -> bool {
+    let mut releases = state.apps_of(&scope.tenant).flat_map(|app| state.releases_of(&app.key));
+    releases.any(|release| {
+        release.image == *digest
+            && ImageName::parse(&release.image_name).is_ok_and(|name| name.repository() == repository.name)
+    })
+}
+
+/// Unpacks this machine's image of a manifest or an index. [`Fault::Invalid`] means that it cannot run.
+pub(super) async fn unpack(
+    api: &Api,
+    replicas: &Replicas,
+    scope: &ImageScope,
+    repository: &Repository,
+    root: &Digest,
+) -> Result<Fetched, Fault> {
+    let (images, peers, root) = (replicas.images.clone(), replicas.peers(root), root.clone());
+    let image = blocking(move || images.select_image(&root, &peers)).await?;
+
+    // Only a foreign layer can lack a record.
+    let state = api.store.view().state;
+    let is_pushed = |blob: &Digest| repository.record(&state, Kind::Blob, &blob.clone().into()).is_some();
+    if let Some(layer) = image.layers.iter().find(|layer| !is_pushed(&layer.blob)) {
+        return Err(Fault::Invalid(format!("layer {} was not pushed", layer.blob)));
+    }
+
+    let (images, reuse) = (replicas.images.clone(), scope.reuse(&state));
+    let (manifest, peers) = (image.manifest.clone(), replicas.peers(&image.manifest));
+    blocking(move || images.verify_layers(&image, &reuse, &peers)).await?;
+    Ok(api.host.fetch_image(&manifest).await?)
+}
