@@ -80,7 +80,7 @@ fn request(
 
 /// Runs the command in the container and passes if it exits 0. A failure includes its output.
 pub async fn command(container: &Container, spec: ExecSpec, timeout: Duration) -> Answer {
-    let mut session = match container.exec(spec).await {
+    let mut session = match container.exec_probe(spec).await {
         Ok(session) => session,
         Err(error) => return Answer::Failed(error.to_string()),
     };

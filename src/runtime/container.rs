@@ -339,6 +339,12 @@ impl Container {
         self.wait().await
     }
 
+    /// The time from the stop signal to SIGKILL.
+    #[doc(hidden)]
+    pub fn stop_grace(&self) -> Duration {
+        Duration::from_millis(self.shared.order.stop_grace_ms)
+    }
+
     /// Whether the shim kills the container unless its lease is renewed.
     pub fn has_lease(&self) -> bool {
         self.shared.order.lease.is_some()
@@ -394,18 +400,31 @@ impl Container {
         }
     }
 
-    /// Runs another process in the container, with the same confinement.
+    /// Whether it has run into its own memory limit; `None` after exit.
+    #[doc(hidden)]
+    pub fn reached_memory_limit(&self) -> Option<bool> {
+        self.shared.order.cgroup.reached_memory_limit()
+    }
+
+    /// Runs another process in the container, with the same confinement. It is the first to be killed when
+    /// the container or the host runs out of memory.
     ///
     /// # Errors
     /// The container is not running, or the command cannot be executed.
     pub async fn exec(&self, spec: ExecSpec) -> Result<ExecSession, Error> {
-        self.open_session(spec, None).await
+        self.open_session(spec, None, false).await
+    }
+
+    /// Like [`exec`](Self::exec), for a health check: the OOM killer treats it as part of the app.
+    #[doc(hidden)]
+    pub async fn exec_probe(&self, spec: ExecSpec) -> Result<ExecSession, Error> {
+        self.open_session(spec, None, true).await
     }
 
     /// Like [`exec`](Self::exec), but in the network namespace of `other`.
     #[doc(hidden)]
     pub async fn exec_in_network_of(&self, other: &Container, spec: ExecSpec) -> Result<ExecSession, Error> {
-        self.open_session(spec, Some((other.pid(), other.start_time()))).await
+        self.open_session(spec, Some((other.pid(), other.start_time())), false).await
     }
 
     /// The names of the executable files in one of its directories, sorted.
@@ -419,21 +438,34 @@ impl Container {
         tokio::task::spawn_blocking(move || executables::list(&root, &directory)).await?
     }
 
-    async fn open_session(&self, spec: ExecSpec, network: Option<(i32, u64)>) -> Result<ExecSession, Error> {
+    async fn open_session(
+        &self,
+        spec: ExecSpec,
+        network: Option<(i32, u64)>,
+        is_probe: bool,
+    ) -> Result<ExecSession, Error> {
         if self.state() != State::Running {
             return Err(self.error("exec in", "it is not running".to_owned()));
         }
 
         let dir = &self.shared.remains.dir;
-        ExecSession::open(&self.shared.runtime.exe, dir, self.pid(), self.start_time(), network, spec)
-            .await
-            .map_err(|error| match error {
-                OpenError::Refused { status, why: reason } => {
-                    let exit_status = u8::try_from(status).unwrap_or(126);
-                    Error::Command { name: self.name().to_owned(), why: reason, exit_status }
-                }
-                OpenError::Failed(reason) => self.error("exec in", reason),
-            })
+        ExecSession::open(
+            &self.shared.runtime.exe,
+            dir,
+            self.pid(),
+            self.start_time(),
+            network,
+            spec,
+            is_probe,
+        )
+        .await
+        .map_err(|error| match error {
+            OpenError::Refused { status, why: reason } => {
+                let exit_status = u8::try_from(status).unwrap_or(126);
+                Error::Command { name: self.name().to_owned(), why: reason, exit_status }
+            }
+            OpenError::Failed(reason) => self.error("exec in", reason),
+        })
     }
 
     fn error(&self, action: &'static str, reason: String) -> Error {

@@ -72,6 +72,11 @@ impl Config {
             wiring,
         }
     }
+
+    /// The cgroup that contains those of the containers, the shims and the proxy.
+    pub(crate) fn cgroup_path(&self) -> String {
+        format!("{}/nodectl-{}", self.cgroup_parent, self.tag)
+    }
 }
 
 /// Why containers can't be run here, or one couldn't.
@@ -172,7 +177,7 @@ impl Runtime {
         let ids = Pool::open(config.id_pool_dir.clone(), config.id_base, &config.tag)
             .map_err(io_error("create the directory", &config.id_pool_dir))?;
 
-        let base = CgroupPath { layout, path: format!("{}/nodectl-{}", config.cgroup_parent, config.tag) };
+        let base = CgroupPath { layout, path: config.cgroup_path() };
         let seccomp = seccomp::default_programs(&spec::CAPABILITY_NUMBERS)?;
         let wiring = config.wiring.clone();
 
@@ -427,6 +432,10 @@ impl Inner {
                     return None;
                 }
                 cpu_weights::restore(&order);
+                // Version 0.2 let its containers swap.
+                if order.resources.memory_bytes.is_some() {
+                    let _ = order.cgroup.forbid_swap();
+                }
                 let address = snapshot.address.parse().ok();
                 let link = Link::open(socket, buffer, snapshot.started, remains.clone());
                 return Some(Container::new(self.clone(), order, remains, &snapshot, address, link));

@@ -168,6 +168,10 @@ impl Executor for Job {
             terminal: None,
             is_offline: command.is_offline,
             disk_bytes: command.disk_bytes,
+            memory_bytes: super::memory::step_limit(
+                self.session.limits.memory_bytes,
+                nodectl_runtime::cgroup::memory::available_bytes(),
+            ),
             secrets: &secrets,
             keep_layer: Some(layer),
         };

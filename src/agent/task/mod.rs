@@ -7,6 +7,7 @@
 mod build;
 mod download;
 mod executor;
+mod memory;
 mod redact;
 mod run;
 mod sandbox;

@@ -66,6 +66,7 @@ impl Runner {
             terminal: run.exec.terminal.then_some(size),
             is_offline: false,
             disk_bytes: session.limits.disk_bytes,
+            memory_bytes: session.limits.memory_bytes,
             secrets: &[],
             keep_layer: None,
         };

@@ -4,12 +4,11 @@
 //! it standard input and a terminal, and keeps its raw output out of the runtime's log files.
 
 use super::redact::Redactor;
-use super::{Input, Runner, Session, blocking};
+use super::{Input, Runner, Session, blocking, memory};
 use futures_util::StreamExt;
 use nodectl_build::executor::{Failure, Result, fail};
 use nodectl_build::layer::disk_usage;
 use nodectl_model::app::secret::SecretValue;
-use nodectl_model::resources::Bytes;
 use nodectl_proto::v1::exec_input::Input as Message;
 use nodectl_proto::v1::task_event::Event;
 use nodectl_runtime::exec::client::Output;
@@ -29,6 +28,8 @@ pub(super) struct Sandbox<'a> {
     pub terminal: Option<(u16, u16)>,
     pub is_offline: bool,
     pub disk_bytes: u64,
+    /// At most the task's limit.
+    pub memory_bytes: u64,
     /// Values to mask in the output.
     pub secrets: &'a [SecretValue],
     /// Receives the writable layer if the command succeeds.
@@ -52,7 +53,7 @@ impl Sandbox<'_> {
         let command = nodectl_runtime::launch::args(&launch.image, launch.command.as_deref())
             .map_err(|error| Failure::of(&error))?;
         let (limits, stop) = (self.session.limits, launch.stop);
-        launch.resources.memory_bytes = Some(limits.memory_bytes);
+        launch.resources.memory_bytes = Some(self.memory_bytes);
         launch.resources.cpu_max_milli = limits.cpu_max_milli.and_then(|milli| milli.try_into().ok());
         // Ends the container even if this process is killed and never restarts.
         launch.options.idle_for = Some(limits.timeout + stop.grace);
@@ -108,24 +109,23 @@ impl Sandbox<'_> {
             }
 
             let had_oom_kill = container.stats().oom_kills > 0;
+            let reached_limit = container.reached_memory_limit().unwrap_or(true);
             // Ends background processes, which closes the output pipes.
-            (
-                status,
-                matches!(container.kill().await, nodectl_runtime::Exit::OutOfMemory { .. }) || had_oom_kill,
-            )
+            let was_oom_killed = matches!(container.kill().await, nodectl_runtime::Exit::OutOfMemory { .. });
+            let limit_bytes = self.session.limits.memory_bytes;
+            let oom_reason = (was_oom_killed || had_oom_kill)
+                .then(|| memory::explain_kill(limit_bytes, self.memory_bytes, reached_limit));
+            (status, oom_reason)
         };
 
-        let ((status, had_oom_kill), (), ()) = tokio::join!(supervise, stdout, stderr);
+        let ((status, oom_reason), (), ()) = tokio::join!(supervise, stdout, stderr);
         let status = status?;
         if let Some(layer) = self.keep_layer.filter(|_| status == 0) {
             quota.check().await?;
             std::fs::rename(container.writable_layer(), layer)?;
         }
 
-        let limit = Bytes(self.session.limits.memory_bytes);
-        let reason = (had_oom_kill && status != 0)
-            .then(|| format!("out of memory (limit {limit}); raise it with --memory"));
-        Ok(Exit { status, reason, id_base })
+        Ok(Exit { status, reason: oom_reason.filter(|_| status != 0), id_base })
     }
 
     async fn copy_output(&self, pipe: Option<Output>, stream: fn(bytes::Bytes) -> Event) {

@@ -8,10 +8,11 @@ fn reserved_memory(total_bytes: u64) -> u64 {
     (total_bytes / 8).min(1_000_000_000)
 }
 
-/// The resources available to instances. Disk is the free space on the file system of `data`.
+/// The resources available to instances, within the limits of the node's own cgroup. Disk is the free
+/// space on the file system of `data`.
 pub fn capacity(data: &Path) -> Resources {
     let cores = std::thread::available_parallelism().map_or(1, |n| n.get() as u64);
-    let memory = memory_total_bytes().unwrap_or(0);
+    let memory = nodectl_runtime::cgroup::memory::total_bytes().unwrap_or(0);
     let disk = nix::sys::statvfs::statvfs(data)
         .map(|stat| stat.blocks_available().saturating_mul(stat.fragment_size()))
         .unwrap_or(0);
@@ -20,14 +21,6 @@ pub fn capacity(data: &Path) -> Resources {
         memory_bytes: memory.saturating_sub(reserved_memory(memory)),
         disk_bytes: disk,
     }
-}
-
-/// The machine's memory. A cgroup limit on this process does not lower it.
-fn memory_total_bytes() -> Option<u64> {
-    let text = std::fs::read_to_string("/proc/meminfo").ok()?;
-    let line = text.lines().find(|line| line.starts_with("MemTotal:"))?;
-    let kib: u64 = line.split_whitespace().nth(1)?.parse().ok()?;
-    Some(kib * 1024)
 }
 
 /// This process's CPU time in seconds and resident memory in bytes. `None` if /proc does not have the Linux

@@ -8,6 +8,8 @@
 
 pub(super) mod cpu_weights;
 pub(super) mod device_filter;
+#[doc(hidden)]
+pub mod memory;
 pub(super) mod v1;
 
 use nodectl_model::backoff::Backoff;

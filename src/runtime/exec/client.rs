@@ -72,6 +72,7 @@ impl ExecSession {
         start_time: u64,
         network: Option<(i32, u64)>,
         spec: ExecSpec,
+        is_probe: bool,
     ) -> Result<Self, OpenError> {
         if spec.command.is_empty() {
             return Err("no command was given".to_owned().into());
@@ -95,7 +96,7 @@ impl ExecSession {
             Some(_) => (Streams::default(), Vec::new()),
             None => Streams::pipes().map_err(text)?,
         };
-        send_order(&ours, &order(&spec, network), &remote).map_err(text)?;
+        send_order(&ours, &order(&spec, network, is_probe), &remote).map_err(text)?;
         drop(remote);
         ours.set_nonblocking(true).map_err(text)?;
         let socket = UnixStream::from_std(ours).map_err(text)?;
@@ -217,7 +218,7 @@ impl Streams {
     }
 }
 
-fn order(spec: &ExecSpec, network: Option<(i32, u64)>) -> ExecConfig {
+fn order(spec: &ExecSpec, network: Option<(i32, u64)>, is_probe: bool) -> ExecConfig {
     let (network_pid, network_start_time) = network.unwrap_or_default();
     let (rows, columns) = spec.terminal.unwrap_or_default();
     ExecConfig {
@@ -230,6 +231,7 @@ fn order(spec: &ExecSpec, network: Option<(i32, u64)>) -> ExecConfig {
         columns: columns.into(),
         network_pid,
         network_start_time,
+        is_probe,
     }
 }
 

@@ -6,7 +6,7 @@
 use super::client::{receive, send_order};
 use super::command::{Command, Stopped, Streams, c_strings};
 use super::enter::Target;
-use super::{ExecConfig, Say, Word, pty};
+use super::{ExecConfig, Say, Word, oom, pty};
 use crate::create::confine::{CapabilitySets, Confinement};
 use crate::create::spec;
 use crate::host::sys;
@@ -70,6 +70,9 @@ fn run(socket: &mut UnixStream, dir: &Path, pid: i32, start_time: u64) -> Result
     let into_group =
         |e: io::Error| Stopped::Failed(format!("could not enter the container's control group: {e}"));
     let group = container.cgroup.door().map_err(into_group)?;
+    let score_error = |e: io::Error| format!("could not set the command's OOM score: {e}");
+    let score = oom::Score::drop_protection().map_err(score_error)?;
+    let _single_kills = (!order.is_probe).then(|| oom::SingleKills::begin(&container.cgroup));
     target.enter()?;
 
     let private = container.id_base.is_some();
@@ -100,6 +103,9 @@ fn run(socket: &mut UnixStream, dir: &Path, pid: i32, start_time: u64) -> Result
         <[OwnedFd; 3]>::try_from(descriptors).map_err(|_| "no streams came".to_owned())?;
     let command = command(&order, &container, &identity)?;
     let (errors, errors_write) = sys::pipe().map_err(|e| format!("could not make a pipe: {e}"))?;
+    if !order.is_probe {
+        score.raise().map_err(score_error)?;
+    }
     // SAFETY: this process has one thread, so its child may do whatever it could.
     let child = match unsafe { libc::fork() } {
         0 => {
@@ -119,6 +125,7 @@ fn run(socket: &mut UnixStream, dir: &Path, pid: i32, start_time: u64) -> Result
         pid if pid > 0 => pid,
         _ => return Err(format!("could not fork: {}", io::Error::last_os_error()).into()),
     };
+    score.restore();
     drop((stdin, stdout, stderr, errors_write));
     let mut error = Vec::new();
     let _ = fs::File::from(errors).read_to_end(&mut error);

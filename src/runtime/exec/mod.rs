@@ -11,6 +11,7 @@ pub mod client;
 pub mod command;
 pub(crate) mod enter;
 pub mod helper;
+mod oom;
 pub(crate) mod pty;
 
 pub use client::{ExecSession, ExecSpec, OpenError};
@@ -40,6 +41,9 @@ pub(crate) struct ExecConfig {
     pub network_pid: i32,
     #[prost(uint64, tag = "9")]
     pub network_start_time: u64,
+    /// A health check, which the OOM killer treats as part of the app.
+    #[prost(bool, tag = "10")]
+    pub is_probe: bool,
 }
 
 /// One message in either direction.

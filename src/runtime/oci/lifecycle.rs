@@ -298,7 +298,13 @@ pub(super) fn update(root: &Path, args: &Update) -> Result<(), Error> {
         oom_score_adj: None,
         freezer_state: None,
     };
-    manager(&container.record.cgroup)?.apply(&options).map_err(|error| Error::Making(chain(&error)))
+    let group = &container.record.cgroup;
+    manager(group)?.apply(&options).map_err(|error| Error::Making(chain(&error)))?;
+
+    if crate::cgroup::memory::forbids_swap(&resources) {
+        group.forbid_swap().map_err(|error| Error::io("set the swap limit", error))?;
+    }
+    Ok(())
 }
 
 /// The file's limits, with those of the command line over them.
