@@ -37,6 +37,7 @@ fn main() -> ExitCode {
         Some("proxy") => return proxy::main(),
         Some("static-server") => return build::static_server_main(args.into_iter().skip(1)),
         Some(upgrade::SUPERVISOR_VERB) => return upgrade::supervisor_main(&args[1..]),
+        Some(node::TEARDOWN_VERB) => return node::teardown_main(&args[1..]),
         Some(devcluster::OUTSIDE) => return devcluster::outside_main(),
         Some(devcluster::INSIDE) => return devcluster::inside_main(),
         // Parsing these may read a secret from standard input, which a later restart would find empty.

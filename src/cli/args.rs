@@ -327,7 +327,7 @@ pub enum Verb {
     /// Convert a Docker Compose file to manifests
     #[command(subcommand)]
     Import(super::commands::deployments::compose::ImportVerb),
-    /// Install the node as a systemd service
+    /// Install or remove the node's systemd service
     #[command(subcommand)]
     Service(ServiceVerb),
     /// Run OCI bundles with a runc-compatible command line

@@ -310,6 +310,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Import(verb) => commands::deployments::compose::run(verb)?,
         Verb::Why(args) => commands::apps::why::run(args, client).await?,
         Verb::Service(ServiceVerb::Install(args)) => commands::nodes::service::install(args)?,
+        Verb::Service(ServiceVerb::Uninstall(args)) => commands::nodes::service::uninstall::run(args)?,
         Verb::Completions(args) => commands::completions::run(args)?,
         Verb::Version(args) => commands::version::run(args, client).await?,
     }

@@ -19,6 +19,8 @@ pub use crate::network::ingress::DevHttps;
 pub use crate::setup::addresses::{Addresses, NewAddresses, addresses};
 pub use crate::setup::enrol::{Choice, Enrolment};
 pub use crate::setup::recovery::{Holdings, Voter, holdings, recover};
+#[doc(hidden)]
+pub use run::teardown::{TEARDOWN_VERB, teardown_main};
 pub use run::{Options, Part, Standing, Up};
 
 use crate::setup::enrol;
@@ -123,10 +125,8 @@ fn foreground(work: impl Future<Output = anyhow::Result<()>>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             let text = format!("{error:#}");
-            eprintln!("error: {text}");
-            if let Some(hint) = hint(&text) {
-                eprintln!("  {hint}");
-            }
+            let hint = hint(&text).map(|hint| format!("\n  {hint}")).unwrap_or_default();
+            nodectl_base::telemetry::journal::print_error(&format!("{text}{hint}"));
             ExitCode::FAILURE
         }
     }

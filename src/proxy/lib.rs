@@ -37,6 +37,8 @@ mod worker;
 
 pub use by_release::ReleaseStats;
 pub use control::sockets::{INSIDE_PORT, Inside, NAMES_PORT};
+#[doc(hidden)]
+pub use control::spawn::stop_left_running;
 pub use control::supervisor::{Event, GateClosed, Supervisor};
 #[doc(hidden)]
 pub use edge::listeners::Protocol as ListenerProtocol;

@@ -34,6 +34,8 @@ pub mod shim;
 #[cfg(test)]
 #[path = "../../tests/support/skipped.rs"]
 mod skipped;
+#[doc(hidden)]
+pub mod teardown;
 mod volume_lock;
 pub mod volumes;
 pub mod wiring;

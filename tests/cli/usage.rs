@@ -19,7 +19,7 @@ fn no_arguments_prints_quick_start_help() {
 
 #[test]
 fn every_verb_has_help_with_an_example() {
-    let verbs: [&[&str]; 32] = [
+    let verbs: [&[&str]; 33] = [
         &["dev"],
         &["deploy"],
         &["abort"],
@@ -49,6 +49,7 @@ fn every_verb_has_help_with_an_example() {
         &["image", "inspect"],
         &["why"],
         &["service", "install"],
+        &["service", "uninstall"],
         &["completions"],
         &["version"],
         &["deploy"],

@@ -9,12 +9,14 @@ mod escapes;
 mod faults;
 mod leases;
 mod lifecycle;
+mod memory;
 mod node_killed;
 mod secrets;
 mod shared;
 #[path = "../support/skipped.rs"]
 mod skipped;
 mod support;
+mod teardown;
 mod volumes;
 #[path = "../support/witness.rs"]
 mod witness;

@@ -2,6 +2,8 @@
 //! `NODECTL_LOG=debug` (the syntax of tracing's `EnvFilter`).
 
 pub mod figures;
+#[doc(hidden)]
+pub mod journal;
 
 use std::io::IsTerminal;
 use tracing_subscriber::EnvFilter;
@@ -34,11 +36,14 @@ const NESTED_TARGETS: [(&str, &str); 15] = [
 pub fn start() {
     let filter = filter_from_env().unwrap_or_else(|| EnvFilter::new(DEFAULT_FILTER));
     let colours = std::io::stderr().is_terminal();
-    let _ = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_ansi(colours)
-        .with_writer(std::io::stderr)
-        .try_init();
+    let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(colours);
+
+    let _ = if journal::is_connected() {
+        // The journal records the time itself.
+        subscriber.without_time().with_writer(journal::Journal).try_init()
+    } else {
+        subscriber.with_writer(std::io::stderr).try_init()
+    };
 }
 
 /// The filter in `NODECTL_LOG`; `None` if it is unset or invalid.

@@ -276,7 +276,9 @@ fn unreachable(socket: &Path, named: bool, error: &io::Error) -> anyhow::Error {
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
             let failure = Failure::new(format!("no node is listening at unix://{at}"));
-            if named {
+            if let Some(hint) = crate::commands::nodes::service::hint::for_silent_socket(socket, named) {
+                failure.hint(hint)
+            } else if named {
                 failure.hint(
                     "start a node in another terminal: `nodectl dev --data-dir DIR`\nor, \
                      on a worker (workers have no socket): `nodectl login ADDR --token …`",

@@ -23,6 +23,14 @@ pub struct Unit {
 }
 
 #[derive(Serialize)]
+pub struct Uninstalled {
+    /// The paths of the unit files.
+    pub removed: Vec<String>,
+    pub data_dir: String,
+    pub data_deleted: bool,
+}
+
+#[derive(Serialize)]
 pub struct Versions {
     pub client: String,
     /// Null if no node responds.

@@ -21,6 +21,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
 
 /// Time allowed for in-flight requests when an instance stops, unless its own grace period is longer.
 const DRAIN: Duration = Duration::from_secs(10);
@@ -61,7 +62,7 @@ impl Instances {
     }
 
     /// Starts the agent, and the loops for its assignments, volumes and leases.
-    pub fn spawn(self, tasks: &mut Tasks, context: &Context) -> Agent {
+    pub fn spawn(self, tasks: &mut Tasks, context: &Context, agent_shutdown: CancellationToken) -> Agent {
         let Self { containers, leases, adopted, exits, .. } = self;
         let (node, source) = (context.node, &context.state_source);
         let acted_file = context.data_dir.join("acted");
@@ -83,14 +84,24 @@ impl Instances {
             assignments,
             exits,
             leases.watch(),
-            tasks.shutdown.clone(),
+            agent_shutdown.clone(),
         );
+        let shutdown = tasks.shutdown.clone();
         tasks.spawn("agent", Policy::Essential, async move {
             work.await;
+            // An early end on request is no failure.
+            if agent_shutdown.is_cancelled() {
+                shutdown.cancelled().await;
+            }
             Ok(())
         });
         agent
     }
+}
+
+/// Takes every instance out of routing and stops it.
+pub(crate) async fn drain_and_stop(context: &Context, containers: &containers::Host) {
+    containers.drain_and_stop(&ProxyGate(context.supervisor.clone()), DRAIN).await;
 }
 
 /// Must precede the agent, which advances the `acted` file.

@@ -8,6 +8,8 @@ mod run_dir;
 mod shutdown;
 mod signals;
 mod start;
+mod systemd;
+pub(crate) mod teardown;
 mod upgrading;
 
 pub(crate) use context::{Context, SOCKET_NAME};
@@ -31,6 +33,8 @@ const STOP_TASKS: Duration = Duration::from_secs(5);
 struct Node {
     context: Context,
     agent: Agent,
+    /// Ends the agent ahead of the other tasks.
+    agent_shutdown: tokio_util::sync::CancellationToken,
     containers: containers::Host,
     runtime: Runtime,
     /// Holds the directory's lock.
@@ -73,8 +77,12 @@ where
         StateSource::Server(_) => Default::default(),
     };
     let serve = async {
-        let standing = node.standing().await;
-        node.settled().await;
+        let settled = async {
+            let standing = node.standing().await;
+            node.settled().await;
+            standing
+        };
+        let standing = systemd::report_ready_after(settled).await;
         on_up(Up { standing, ..up }).await?;
         upgrading::restart_requested(&node.context.state_source).await;
         anyhow::Ok(())
@@ -117,10 +125,12 @@ where
         ));
     }
 
-    if leaves_workloads {
-        node.leave().await;
-    } else {
+    if !leaves_workloads {
         node.stop(&tasks.shutdown).await;
+    } else if systemd::is_stopping_workloads().await {
+        node.stop_with_host(&tasks.shutdown).await;
+    } else {
+        node.leave().await;
     }
     tasks.finish(STOP_TASKS).await;
     result

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 /// # Errors
 /// The directory cannot be created or mounted.
 pub fn make(tag: &str) -> anyhow::Result<PathBuf> {
-    let path = Path::new("/run/nodectl").join(tag);
+    let path = path(tag);
     std::fs::create_dir_all(&path).with_context(|| format!("could not create {}", path.display()))?;
     if !is_in_memory(&path) {
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
@@ -19,6 +19,10 @@ pub fn make(tag: &str) -> anyhow::Result<PathBuf> {
             .with_context(|| format!("could not keep {} in memory", path.display()))?;
     }
     Ok(path)
+}
+
+pub fn path(tag: &str) -> PathBuf {
+    Path::new("/run/nodectl").join(tag)
 }
 
 fn is_in_memory(path: &Path) -> bool {

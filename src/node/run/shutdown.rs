@@ -1,6 +1,6 @@
-//! The three ways in which a node stops: after a failure, alone, or with its workloads.
+//! The ways in which a node stops: after a failure, alone, with its workloads, or with its host.
 
-use super::{Context, Node, run_dir};
+use super::{Context, Node, run_dir, systemd};
 use crate::state::source::StateSource;
 use nodectl_base::background::waited_for;
 use tokio_util::sync::CancellationToken;
@@ -28,6 +28,18 @@ impl Node {
     pub(super) async fn leave(self) {
         let _ = std::fs::remove_file(self.context.socket());
         self.context.state_source.shutdown().await;
+    }
+
+    /// Stops the instances while the rest of the node still runs. During their grace periods they need the
+    /// proxy for DNS and for calls to other apps, and exclusive ones need their leases renewed.
+    pub(super) async fn stop_with_host(self, shutdown: &CancellationToken) {
+        tracing::info!("systemd is stopping the workloads; draining and stopping all instances");
+        systemd::extend_stop_timeout();
+        self.agent_shutdown.cancel();
+
+        waited_for("instances to stop", crate::instances::drain_and_stop(&self.context, &self.containers))
+            .await;
+        self.stop(shutdown).await;
     }
 
     /// Stops everything in order: new work, new requests, containers, then the network.

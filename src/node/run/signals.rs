@@ -33,7 +33,9 @@ impl StopSignal {
             };
             came.send_replace(Some(next().await));
             if tokio::time::timeout(QUIET, next()).await.is_err() {
-                eprintln!("stopping; press Ctrl-C again to exit immediately");
+                if !nodectl_base::telemetry::journal::is_connected() {
+                    eprintln!("stopping; press Ctrl-C again to exit immediately");
+                }
                 next().await;
             }
 

@@ -118,7 +118,8 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
     let https_port = ingress_status.borrow().https_port;
     warnings.append(&mut ingress.warnings);
     ingress.spawn(&mut tasks, &context.state_source, context.vault.clone(), context.node);
-    let agent = instances.spawn(&mut tasks, &context);
+    let agent_shutdown = tasks.shutdown.child_token();
+    let agent = instances.spawn(&mut tasks, &context, agent_shutdown.clone());
     egress.spawn(&mut tasks);
     network::spawn(&mut tasks, &context, &runtime, agent.clone(), &warnings);
 
@@ -133,7 +134,7 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
     spawn_membership(&mut tasks, &context);
 
     let up = Up { socket: context.socket(), http, https_port, standing: None, warnings };
-    let node = Node { context, agent, containers, runtime, _data_dir: data_dir };
+    let node = Node { context, agent, agent_shutdown, containers, runtime, _data_dir: data_dir };
     Ok(Started { node, tasks, failures, up })
 }
 

@@ -313,6 +313,21 @@ pub fn end(process: ProxyProcess, drain: Duration) {
     }
 }
 
+/// Stops the proxy that a node process left in `run_dir`, if any, after its requests in flight.
+pub fn stop_left_running(run_dir: &Path) {
+    let recorded = fs::read_to_string(run_dir.join(PID_FILE)).unwrap_or_default();
+    let Some(pid) = recorded.split(' ').next().and_then(|pid| pid.parse().ok()) else { return };
+    // Compared after the open, in case the pid has been reused.
+    let Some(pidfd) = open_process(pid).ok().filter(|_| recorded.trim() == identity(pid)) else { return };
+
+    // Both fail only if it has ended.
+    let _ = rustix::process::pidfd_send_signal(&pidfd, rustix::process::Signal::TERM);
+    if !wait_for_end(&pidfd, crate::Limits::default().shutdown_drain + ANSWER_TIMEOUT) {
+        let _ = rustix::process::pidfd_send_signal(&pidfd, rustix::process::Signal::KILL);
+        wait_for_end(&pidfd, ANSWER_TIMEOUT);
+    }
+}
+
 /// Returns whether the process exited within `wait_timeout`. A pidfd becomes readable on exit.
 fn wait_for_end(pidfd: &OwnedFd, wait_timeout: Duration) -> bool {
     use nix::poll::{PollFd, PollFlags, PollTimeout, poll};

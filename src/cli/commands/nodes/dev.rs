@@ -18,7 +18,7 @@ pub async fn is_up(
     warnings: Vec<String>,
 ) -> anyhow::Result<()> {
     for warning in warnings {
-        eprintln!("warning: {warning}");
+        nodectl_base::telemetry::journal::print_warning(&warning);
     }
 
     let address = format!("unix://{}", socket.display());

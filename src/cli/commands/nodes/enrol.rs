@@ -331,7 +331,7 @@ pub struct MemberUp {
 /// The node does not respond.
 pub async fn is_up(up: MemberUp) -> anyhow::Result<()> {
     for warning in up.warnings {
-        eprintln!("warning: {warning}");
+        nodectl_base::telemetry::journal::print_warning(&warning);
     }
     if up.is_new_cluster {
         let client = Client::new(Some(format!("unix://{}", up.socket.display())));

@@ -1,6 +1,7 @@
 //! `--service` of `init`, `join` and `restore`: hands an enrolled node to systemd and waits for it.
 
-use super::{Part, UNIT_PATH, check_machine, quoted, systemctl, unit, write_if_changed};
+use super::unit::{UNIT_PATH, argument};
+use super::{Part, check_machine, systemctl, write_units};
 use crate::client::{Client, request};
 use crate::commands::nodes::enrol::{How, MemberOptions, print_join_commands};
 use crate::failure::Failure;
@@ -14,10 +15,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Refuses, before anything is enrolled, a machine on which the service could not be installed.
 pub fn check(data_dir: &Path) -> Result<(), Failure> {
     check_machine().map_err(|failure| failure.hint("--service needs root and systemd; with another supervisor, use --no-run and have it start `nodectl node run`"))?;
-    let own = format!("--data-dir {}\n", quoted(data_dir)?);
+    let own = format!("--data-dir {}\n", argument(data_dir)?);
     if std::fs::read_to_string(UNIT_PATH).is_ok_and(|installed| !installed.contains(&own)) {
         return Err(Failure::new(format!("{UNIT_PATH} already runs another node"))
-            .hint("run `systemctl disable --now nodectl` and delete that file first"));
+            .hint("run `nodectl service uninstall` first"));
     }
     Ok(())
 }
@@ -28,7 +29,7 @@ pub fn check(data_dir: &Path) -> Result<(), Failure> {
 /// systemd refuses, or the node does not come up.
 pub fn start(options: &MemberOptions, shows_tokens: bool) -> anyhow::Result<()> {
     let program = std::env::current_exe()?;
-    write_if_changed(Path::new(UNIT_PATH), &unit(&program, &options.data_dir, Part::Member)?)?;
+    write_units(&program, &options.data_dir, Part::Member)?;
     systemctl("daemon-reload")?;
     systemctl("enable --now nodectl")?;
 
@@ -59,7 +60,9 @@ pub fn start(options: &MemberOptions, shows_tokens: bool) -> anyhow::Result<()> 
 async fn wait_until_up(client: &Client, data_dir: &Path) -> Option<String> {
     // A worker has no API socket; it writes this file once a server has answered it.
     while !data_dir.join("projection").exists() {
-        if let Some(address) = own_address(client).await {
+        if data_dir.join("api.sock").exists()
+            && let Some(address) = own_address(client).await
+        {
             return Some(address);
         }
         tokio::time::sleep(POLL_INTERVAL).await;

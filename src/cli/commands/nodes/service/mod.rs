@@ -1,6 +1,9 @@
-//! `nodectl service install`: generates and installs the node's systemd unit.
+//! `nodectl service`: installs and removes the node's systemd units, whose text is in `unit.rs`.
 
 pub mod enable;
+pub mod hint;
+pub mod uninstall;
+mod unit;
 
 use crate::failure::Failure;
 use crate::output::{Out, OutputArguments};
@@ -10,8 +13,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use unit::{UNIT_PATH, WORKLOADS_UNIT_PATH, unit, workloads_unit};
 
-const UNIT_PATH: &str = "/etc/systemd/system/nodectl.service";
+const DEFAULT_DATA_DIR: &str = "/var/lib/nodectl";
 
 #[derive(Subcommand, Debug)]
 pub enum ServiceVerb {
@@ -21,6 +25,12 @@ pub enum ServiceVerb {
      nodectl init --no-run && nodectl service install\n  \
      nodectl service install --http 0.0.0.0:80    a standalone node")]
     Install(ServiceInstallArguments),
+    /// Stop the node and its containers, and remove the service, bridge, firewall rules and cgroups
+    #[command(
+        after_help = "Examples:\n  nodectl service uninstall                  keeps the data directory\n  \
+     nodectl service uninstall --delete-data    also deletes it, with all volumes"
+    )]
+    Uninstall(uninstall::ServiceUninstallArguments),
 }
 
 #[derive(Args, Debug)]
@@ -29,7 +39,7 @@ pub struct ServiceInstallArguments {
     #[arg(long)]
     pub print: bool,
     /// Data directory
-    #[arg(long, value_name = "DIR", default_value = "/var/lib/nodectl", value_hint = ValueHint::DirPath)]
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR, value_hint = ValueHint::DirPath)]
     pub data_dir: PathBuf,
     /// HTTP listen address of a standalone node [default: 127.0.0.1:8080]
     #[arg(long, value_name = "ADDR")]
@@ -57,7 +67,7 @@ pub fn install(args: ServiceInstallArguments) -> anyhow::Result<()> {
     }
     check_machine()?;
 
-    let written = write_if_changed(Path::new(UNIT_PATH), &unit)?;
+    let written = write_units(&program, &args.data_dir, part)?;
     if written {
         systemctl("daemon-reload")?;
     }
@@ -124,61 +134,20 @@ fn part(data_dir: &Path, http: Option<SocketAddr>) -> Result<Part, Failure> {
     }
 }
 
-/// The unit's text.
-///
-/// # Errors
-/// A path cannot be represented in a unit file.
-fn unit(program: &Path, data_dir: &Path, part: Part) -> Result<String, Failure> {
-    let (program, data_dir) = (quoted(program)?, quoted(data_dir)?);
-    let (verb, more) = match part {
-        Part::Member => ("node run", String::new()),
-        Part::Alone(http) => ("dev", format!(" --http {http}")),
-    };
-    Ok(format!(
-        "# Written by `nodectl service install`.
-[Unit]
-Description=nodectl node
-After=network-online.target
-Wants=network-online.target
-# A disk that is full, or a port in use, may be better in an hour: never give up.
-StartLimitIntervalSec=0
-
-[Service]
-Type=simple
-ExecStart={program} {verb} --leave-running --data-dir {data_dir}{more}
-# Containers and the proxy outlive the node: a restart, an upgrade or a stop of it ends only the
-# node itself, and they go on serving. To end them too: nodectl stop APP, before.
-KillMode=process
-# The node makes control groups for its containers.
-Delegate=yes
-Restart=always
-RestartSec=1
-# As many as the kernel lets one process have: each connection is an open file.
-LimitNOFILE=1048576
-TasksMax=infinity
-# Under memory pressure an instance goes before the node that restarts it.
-OOMScoreAdjust=-900
-
-[Install]
-WantedBy=multi-user.target
-"
-    ))
+/// Writes both units. Returns false if they were up to date.
+fn write_units(program: &Path, data_dir: &Path, part: Part) -> Result<bool, Failure> {
+    let workloads = write_if_changed(Path::new(WORKLOADS_UNIT_PATH), &workloads_unit(program, data_dir)?)?;
+    let node = write_if_changed(Path::new(UNIT_PATH), &unit(program, data_dir, part)?)?;
+    Ok(workloads || node)
 }
 
-/// A path as an argument of ExecStart (systemd.service(5), systemd.syntax(7)).
-fn quoted(path: &Path) -> Result<String, Failure> {
-    let Some(text) = path.to_str().filter(|text| !text.chars().any(char::is_control)) else {
-        return Err(Failure::new(format!("path {path:?} cannot be used in a systemd unit"))
-            .hint("use a path without special characters"));
-    };
-    let escaped = text.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%").replace('$', "$$");
-    let is_simple = text.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-+@".contains(&b));
-    Ok(if is_simple { escaped } else { format!("\"{escaped}\"") })
+/// The test that sd_booted(3) uses.
+fn has_systemd() -> bool {
+    Path::new("/run/systemd/system").is_dir()
 }
 
 fn check_machine() -> Result<(), Failure> {
-    // The test that sd_booted(3) uses to detect systemd.
-    if !Path::new("/run/systemd/system").is_dir() {
+    if !has_systemd() {
         return Err(Failure::new("cannot install the service: this machine does not use systemd").hint(
             "run `nodectl dev` under your own supervisor; `nodectl service install --print` shows the unit",
         ));
@@ -212,7 +181,7 @@ fn write_if_changed(path: &Path, text: &str) -> Result<bool, Failure> {
 }
 
 fn systemctl(arguments: &str) -> Result<(), Failure> {
-    let hint = format!("the unit is written; run `systemctl {arguments}` by hand");
+    let hint = format!("see `journalctl -u nodectl -e`, then run `systemctl {arguments}` by hand");
     match Command::new("systemctl").args(arguments.split(' ')).output() {
         Ok(output) if output.status.success() => Ok(()),
         Ok(output) => {
@@ -233,6 +202,8 @@ mod tests {
         let text = text.expect("a unit");
         for line in [
             "KillMode=process",
+            "Type=notify",
+            "RequiresMountsFor=/var/lib/nodectl",
             "Delegate=yes",
             "StartLimitIntervalSec=0",
             "ExecStart=/usr/bin/nodectl dev --leave-running --data-dir /var/lib/nodectl --http 127.0.0.1:8080",
@@ -251,11 +222,5 @@ mod tests {
         let text = unit(Path::new("/usr/bin/nodectl"), Path::new("/srv/n"), Part::Member).expect("a unit");
         let line = "ExecStart=/usr/bin/nodectl node run --leave-running --data-dir /srv/n";
         assert!(text.lines().any(|l| l == line), "{text}");
-    }
-
-    #[test]
-    fn paths_are_escaped_for_systemd() {
-        assert_eq!(quoted(Path::new("/a b/%n$x\"")).expect("a path"), "\"/a b/%%n$$x\\\"\"");
-        assert!(quoted(Path::new("/a\nExecStartPre=x")).is_err());
     }
 }

@@ -1,0 +1,109 @@
+//! The node's side of its systemd service: readiness, and the difference between a restart and a shutdown.
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::path::Path;
+use std::time::Duration;
+
+const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
+/// The unit that `nodectl service install` writes to represent the containers and the proxy.
+const WORKLOADS_UNIT: &str = "nodectl-workloads.service";
+
+/// Without a quorum a node never settles, but it serves, and the boot must go on.
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Instances may drain for an hour and then take another to exit. Each step has its own deadline.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2 * 3600 + 300);
+
+/// Awaits `settled`, and reports readiness when it completes or has taken too long.
+pub(super) async fn report_ready_after<T>(settled: impl Future<Output = T>) -> T {
+    let mut settled = std::pin::pin!(settled);
+    let in_time = tokio::time::timeout(READY_TIMEOUT, &mut settled).await;
+    notify("READY=1");
+    match in_time {
+        Ok(output) => output,
+        Err(_) => settled.await,
+    }
+}
+
+/// Asks systemd to wait for the containers' grace periods.
+pub(super) fn extend_stop_timeout() {
+    notify(&format!("EXTEND_TIMEOUT_USEC={}", STOP_TIMEOUT.as_micros()));
+}
+
+/// Whether systemd is about to end the workloads too. It sends the same SIGTERM as for a restart.
+pub(super) async fn is_stopping_workloads() -> bool {
+    if !Path::new("/run/systemd/system").is_dir() {
+        return false;
+    }
+
+    let mut systemctl = tokio::process::Command::new("systemctl");
+    systemctl.args(["list-jobs", "--no-legend", "--full"]).env_remove(NOTIFY_SOCKET).kill_on_drop(true);
+    let listed = tokio::time::timeout(QUERY_TIMEOUT, systemctl.output()).await;
+    matches!(listed, Ok(Ok(output)) if has_job_that_stops_workloads(&String::from_utf8_lossy(&output.stdout)))
+}
+
+/// Each line has a job's number, unit, type and state.
+fn has_job_that_stops_workloads(jobs: &str) -> bool {
+    jobs.lines().any(|line| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        matches!(
+            fields[..],
+            [_, "shutdown.target", "start", ..] | [_, WORKLOADS_UNIT, "stop" | "restart", ..]
+        )
+    })
+}
+
+/// Does nothing outside a service of `Type=notify`. See sd_notify(3).
+fn notify(message: &str) {
+    let Some(socket) = std::env::var_os(NOTIFY_SOCKET) else { return };
+    if let Err(error) = send(&socket, message) {
+        tracing::warn!(%error, "could not send {message} to systemd");
+    }
+}
+
+fn send(socket: &OsStr, message: &str) -> io::Result<()> {
+    let address = match socket.as_bytes().strip_prefix(b"@") {
+        Some(name) => SocketAddr::from_abstract_name(name)?,
+        None => SocketAddr::from_pathname(socket)?,
+    };
+    UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn workloads_stop_with_the_host_but_not_with_the_service() {
+        for (jobs, expected) in [
+            ("", false),
+            ("412 nodectl.service restart running\n", false),
+            ("412 nodectl.service restart running\n413 nodectl-workloads.service start waiting\n", false),
+            ("412 nodectl.service stop running\n 98 shutdown.target   start waiting\n", true),
+            ("412 nodectl.service stop running\n411 nodectl-workloads.service stop waiting\n", true),
+        ] {
+            assert_eq!(has_job_that_stops_workloads(jobs), expected, "{jobs}");
+        }
+    }
+
+    #[test]
+    fn notification_reaches_a_path_or_an_abstract_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("notify").display().to_string();
+        for (name, address) in [
+            (path.clone(), SocketAddr::from_pathname(&path)),
+            (format!("@{path}"), SocketAddr::from_abstract_name(&path)),
+        ] {
+            let manager = UnixDatagram::bind_addr(&address.unwrap()).unwrap();
+            send(name.as_ref(), "READY=1").unwrap();
+
+            let mut buffer = [0; 16];
+            let length = manager.recv(&mut buffer).unwrap();
+            assert_eq!(&buffer[..length], b"READY=1");
+        }
+    }
+}
