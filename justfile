@@ -9,7 +9,7 @@ test-long filter="":
     tools/build-released
     cargo test --no-fail-fast --lib --test cluster -- --ignored --skip child_process --skip jobs::simulation {{filter}}
 
-# Every test, under full load: also the VM suites, repeated power cuts, soaks and planted bugs.
+# Every test, under full load: also the VM suites, a real systemd, repeated power cuts, soaks and planted bugs.
 test-full:
     .ci/install
     cargo test --no-run
@@ -17,6 +17,7 @@ test-full:
     CI=true RUST_TEST_THREADS=2 NODECTL_FULL_LOAD=1 NODECTL_DAMAGE_ROUNDS=40 \
         NODECTL_POWER_CUTS=6 NODECTL_KILL_ROUNDS=40 NODECTL_SIM_SEEDS=300 \
         cargo test --no-fail-fast -- --include-ignored --skip child_process --skip limits_above_the_callers
+    tests/systemd/run target/debug/nodectl
 
 fix:
     cargo fmt

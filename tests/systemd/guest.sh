@@ -1,0 +1,194 @@
+#!/bin/bash
+# The checks inside the machine of tests/systemd/run. Each boot runs one function of the last section.
+set -euo pipefail
+cd /root
+data='/srv/data/node 1'
+export NODECTL_ADDR="unix://$data/api.sock"
+
+fail() {
+    echo "FAILED: $*"
+    journalctl -b -n 40 --no-pager -u 'nodectl*'
+    systemctl poweroff --force
+    exit 1
+}
+
+# Usage: expect PATTERN COMMAND...    Only the output counts, not the exit status.
+expect() {
+    local output
+    output=$("${@:2}" 2>&1) || true
+    grep -Eq -- "$1" <<<"$output" || fail "${*:2} printed no '$1' but: $output"
+}
+
+check() {
+    echo "check: $1"
+    "$1"
+}
+
+wait_ready() {
+    for _ in $(seq 120); do
+        nodectl exec "$1" -- test -e /tmp/up 2>/dev/null && return
+        sleep 1
+    done
+    fail "$1 did not start"
+}
+
+# An app that stops on SIGINT, takes $2 seconds for it, and records every signal on its volume.
+deploy_recorder() {
+    cat >"$1.toml" <<TOML
+app = "$1"
+image = "base:1"
+[process.main]
+command = ["sh", "/recorder", "$2"]
+memory = "32MB"
+volumes = ["log:/log"]
+exclusive = $3
+stop = { signal = "INT", grace = "5m" }
+TOML
+    nodectl deploy -f "$1.toml" >/dev/null
+    wait_ready "$1"
+}
+
+# Usage: expect_record APP WORDS    Also clears the record.
+expect_record() {
+    wait_ready "$1"
+    expect "^$2\$" nodectl exec "$1" -- sh -c 'xargs </log/signals; rm /log/signals'
+}
+
+build_step() {
+    printf 'FROM base:1\nRUN %s\n' "$1" >step/Dockerfile
+    nodectl build step -t step:1 "${@:2}"
+}
+
+recorder_pids() { pgrep -f '^sh /recorder'; }
+
+install_node() {
+    nodectl init --service --data-dir "$data" >/dev/null
+    mkdir base step
+    cp /bin/busybox base/
+    cat >base/recorder <<'SCRIPT'
+(trap 'echo child-TERM >>/log/signals' TERM; while :; do sleep 5; done) &
+trap 'echo TERM >>/log/signals' TERM
+trap 'echo INT >>/log/signals; [ -e /tmp/hurry ] || sleep $1; echo done >>/log/signals; exit' INT
+touch /tmp/up
+while :; do sleep 1000 & wait $!; done
+SCRIPT
+    printf '%s\n' 'FROM scratch' 'COPY busybox /bin/' 'COPY recorder /' \
+        'RUN ["/bin/busybox", "sh", "-c", "/bin/busybox --install -s /bin; mkdir -p /tmp"]' >base/Dockerfile
+    nodectl build base -t base:1 >/dev/null
+    deploy_recorder quick 3 false
+}
+
+limits_hold_with_swap() {
+    fallocate -l 256M /swap
+    chmod 600 /swap
+    mkswap -q /swap
+    swapon /swap
+    expect '^0$' nodectl exec quick -- cat /sys/fs/cgroup/memory.swap.max
+    expect 'limit 32 MB.*--memory' build_step 'dd if=/dev/zero of=/dev/null bs=100M count=1' --memory 32MB
+    swapoff /swap
+}
+
+commands_and_builds_die_before_apps() {
+    local before
+    before=$(recorder_pids)
+    expect '^1000$' nodectl run -a quick -- cat /proc/self/oom_score_adj
+    expect '^137$' nodectl exec quick -- sh -c 'tail /dev/zero; echo $?'
+    expect 'host ran out of memory: only' build_step 'tail /dev/zero' --memory 4GB
+
+    # Memory that the scheduler believes to be free.
+    mount -t tmpfs -o size=500M ballast /mnt
+    fallocate -l 450M /mnt/ballast
+    expect 'host ran out of memory before' nodectl run -a quick --memory 600MB -- tail /dev/zero
+    umount /mnt
+    [ "$(recorder_pids)" = "$before" ] || fail "the app was restarted"
+}
+
+restart_keeps_containers_and_waits_for_the_node() {
+    local before
+    before=$(recorder_pids)
+    systemctl set-property --runtime nodectl MemoryMax=800000000
+    systemctl restart nodectl
+    expect '"memory_bytes": (699|700)[0-9]{6}' nodectl node ls -o json
+    [ "$(recorder_pids)" = "$before" ] || fail "the app was restarted"
+}
+
+failure_is_explained_and_logged_as_an_error() {
+    systemctl stop nodectl
+    expect 'systemctl start nodectl' nodectl status
+    flock "$data/lock" systemctl start nodectl 2>/dev/null && fail "a node that cannot start was reported ready"
+    systemctl restart nodectl
+    expect 'another node is running' journalctl -u nodectl -p err --no-pager
+}
+
+expect_clean_host() {
+    local left
+    left=$({
+        pgrep -af '^(nodectl|sh /recorder)' || true
+        ip -br link
+        nft list tables
+        systemctl list-units --all --no-legend
+        find /sys/fs/cgroup /etc/systemd/system
+        find /run/nodectl -mindepth 1 ! -name ids
+    } | grep -E 'nodectl|ndctl|recorder' || true)
+    [ -z "$left" ] || fail "left behind: $left"
+}
+
+uninstall_keeps_only_the_data() {
+    # Without the node process, so that the command cannot rely on it.
+    systemctl stop nodectl
+    nodectl service uninstall
+    expect_clean_host
+
+    nodectl service install --data-dir "$data"
+    systemctl enable --now nodectl
+    expect_record quick 'INT done'
+}
+
+purge_keeps_only_the_data() {
+    cp /usr/bin/nodectl copy
+    dpkg --purge nodectl
+    expect_clean_host
+    test -e "$data/node.toml"
+
+    ./copy service uninstall --delete-data --data-dir "$data"
+    test ! -e "$data"
+}
+
+boot_1() {
+    check install_node
+    check limits_hold_with_swap
+    check commands_and_builds_die_before_apps
+    check restart_keeps_containers_and_waits_for_the_node
+    check failure_is_explained_and_logged_as_an_error
+
+    # Longer than both an exclusive lease and systemd's default timeout.
+    deploy_recorder slow 95 true
+    systemctl reboot
+}
+
+boot_2() {
+    echo "check: reboot gives each app its signal and grace period"
+    expect srv-data.mount systemctl show -p Requires nodectl
+    expect_record quick 'INT done'
+    expect_record slow 'INT done'
+    nodectl exec slow -- touch /tmp/hurry
+    nodectl stop slow
+
+    systemctl stop nodectl
+    systemctl reboot
+}
+
+boot_3() {
+    echo "check: so does a reboot while the service is stopped"
+    expect_record quick 'INT done'
+    check uninstall_keeps_only_the_data
+    check purge_keeps_only_the_data
+
+    echo "all checks passed"
+    systemctl poweroff
+}
+
+set -o errtrace
+trap 'fail "line $LINENO: $BASH_COMMAND"' ERR
+echo >>boots
+"boot_$(wc -l <boots)"
