@@ -5,7 +5,7 @@ use super::{SOCKET_NAME, run_dir};
 use crate::setup::data_dir::DataDir;
 use anyhow::Context;
 use nodectl_runtime::wiring::Unplugged;
-use nodectl_runtime::{remove_all, teardown};
+use nodectl_runtime::{network, remove_all, teardown};
 use std::ffi::OsString;
 use std::fs;
 use std::path::Path;
@@ -54,6 +54,7 @@ async fn remove_workloads(data_dir: &DataDir) -> anyhow::Result<()> {
     let mut config = nodectl_runtime::Config::new(data_dir.path.clone(), &tag, Arc::new(Unplugged));
     config.run_dir = run_dir.join("containers");
     teardown::remove_containers(&config).await?;
+    network::remove_host_network(&tag, &run_dir.join("network"))?;
 
     let _ = fs::remove_file(data_dir.path.join(SOCKET_NAME));
     for entry in fs::read_dir(&run_dir).into_iter().flatten().flatten() {
