@@ -15,7 +15,6 @@ use super::http::guard::Watched;
 use super::stats::{ServiceCounters, count};
 use super::table::Service;
 use super::upstream::backend::{Backend, StreamLease, Way};
-use super::upstream::pending::ON_DEMAND_TIMEOUT;
 use super::worker::{ConnectionRegistration, Worker};
 use nodectl_model::backoff::Backoff;
 use socket2::{SockRef, TcpKeepalive};
@@ -135,7 +134,7 @@ async fn reach(
             () = changed => {}
             () = tokio::time::sleep(pause) => pause = RETRY.after(pause),
         }
-        if began.elapsed() >= if service.on_demand { ON_DEMAND_TIMEOUT } else { PATIENCE } {
+        if began.elapsed() >= if service.on_demand { service.wake_timeout } else { PATIENCE } {
             return None;
         }
     }

@@ -8,7 +8,7 @@ use super::routing::{Index, InternalRoutes, Route};
 use super::stats::ServiceCounters;
 use super::upstream::backend::Backend;
 use super::upstream::balance::Balance;
-use super::upstream::pending::Queue;
+use super::upstream::pending::{ON_DEMAND_TIMEOUT, Queue};
 use super::upstream::sticky;
 use nodectl_model::ids::{AppKey, ProcessKey, ProcessName, ViewVersion};
 use nodectl_model::routes::internal::is_internal;
@@ -17,6 +17,7 @@ use nodectl_model::routes::{self, Backend as Listed, RoutingTable};
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::{Rc, Weak};
+use std::time::Duration;
 
 #[derive(Debug)]
 pub struct Table {
@@ -52,6 +53,8 @@ pub struct Service {
     pub leaving: bool,
     /// It scales to zero, and a waiting request starts it.
     pub on_demand: bool,
+    /// With `on_demand`: how long a request waits.
+    pub wake_timeout: Duration,
     /// The name of the release affinity cookie, if the service is sticky and its traffic is split.
     pub cookie: Option<Box<str>>,
 }
@@ -205,6 +208,7 @@ impl Service {
             expected,
             leaving,
             on_demand: listed.on_demand,
+            wake_timeout: listed.wake_timeout_ms.map_or(ON_DEMAND_TIMEOUT, Duration::from_millis),
             cookie,
         }
     }

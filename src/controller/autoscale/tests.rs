@@ -31,6 +31,8 @@ struct Simulation {
     rate: u64,
     cpu_milli: u64,
     start_seconds: u64,
+    /// Each instance uses a core for this long after it is ready.
+    busy_seconds: u64,
     /// A node that sends no reports.
     silent: Option<NodeId>,
     /// Cumulative thousandths of requests, and microseconds of CPU.
@@ -72,6 +74,7 @@ impl Simulation {
             rate: 0,
             cpu_milli: 10,
             start_seconds: 1,
+            busy_seconds: 0,
             silent: None,
             counters: BTreeMap::new(),
             served: Vec::new(),
@@ -129,6 +132,11 @@ impl Simulation {
             let (requests, cpu_us) = self.counters.entry(*id).or_default();
             *requests += self.rate * 1000 / ready.len() as u64;
             *cpu_us += self.cpu_milli * 1000 / ready.len() as u64;
+
+            let ready_at = self.world.state.instance(*id).unwrap().observed.started_at.unwrap();
+            if self.world.now.since(ready_at).as_secs() < self.busy_seconds {
+                *cpu_us += 1_000_000;
+            }
         }
 
         let is_reported = ready.iter().all(|(_, node)| Some(*node) != self.silent);
@@ -234,6 +242,64 @@ fn load_spike_scales_up_in_ten_seconds_and_down_after_the_window() {
 
     simulation.run(15);
     assert_eq!(simulation.ready().len(), 1);
+}
+
+#[test]
+fn start_up_cpu_does_not_scale_an_idle_process_to_its_maximum() {
+    for (busy_seconds, warm_up, rate, expected) in [
+        (12, None, 0, vec![]),
+        (22, None, 1, vec![]),
+        (120, None, 0, vec![(1, 2), (2, 1)]),
+        (200, Some(210), 1, vec![]),
+    ] {
+        let mut simulation = Simulation::new(1);
+        (simulation.busy_seconds, simulation.rate) = (busy_seconds, rate);
+        simulation.policy.warm_up = warm_up.map(Duration::from_secs);
+        simulation.deploy();
+
+        simulation.run(400);
+
+        assert_eq!(simulation.changes, expected, "busy for {busy_seconds} s");
+    }
+}
+
+#[test]
+fn start_up_of_added_instances_adds_no_more() {
+    for busy_seconds in [12, 120] {
+        let mut simulation = Simulation::new(1);
+        simulation.run(130);
+        (simulation.busy_seconds, simulation.rate, simulation.cpu_milli) = (busy_seconds, 3, 140);
+
+        simulation.run(300);
+
+        let highest = simulation.changes.iter().map(|(_, to)| *to).max();
+        assert_eq!((highest, simulation.process().count()), (Some(3), 3), "{:?}", simulation.changes);
+    }
+}
+
+#[test]
+fn cpu_load_from_the_start_scales_up_after_the_warm_up() {
+    for (rate, warm_up, seconds) in [(3, None, 40), (0, None, 220), (0, Some(5), 25)] {
+        let mut simulation = Simulation::new(1);
+        simulation.policy.warm_up = warm_up.map(Duration::from_secs);
+        simulation.deploy();
+        (simulation.rate, simulation.cpu_milli) = (rate, 190);
+
+        simulation.run(seconds);
+
+        assert_eq!(simulation.process().count(), 4, "{rate} requests a second, {warm_up:?}");
+    }
+}
+
+#[test]
+fn wake_timeout_reaches_the_routing_table() {
+    let mut simulation = Simulation::new(0);
+    simulation.policy.wake_timeout = Some(Duration::from_secs(90));
+    simulation.deploy();
+    simulation.run(10);
+
+    let service = &routing_table(&simulation.world.state, NODES[0]).services[&web()];
+    assert_eq!(service.wake_timeout_ms, Some(90_000));
 }
 
 #[test]

@@ -7,13 +7,14 @@
 //!
 //! Every server hears every node, so any of them answers and a new leader has the history already.
 //! `instances.rs` keeps the last seconds of each instance, `series.rs` an hour of each app, and
-//! `current.rs` sums both for display. Time enters through [`History::tick`].
+//! `current.rs` sums both for display. `warm_up.rs` recognizes start-up. Time enters through [`History::tick`].
 
 mod current;
 mod instances;
 mod series;
 #[cfg(test)]
 mod tests;
+mod warm_up;
 
 #[doc(hidden)]
 pub use current::Query;
@@ -30,6 +31,7 @@ use series::{Counts, Series};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
+use warm_up::{Stage, WarmUps};
 
 /// How often nodes report, and how often [`History::tick`] is called.
 #[doc(hidden)]
@@ -58,6 +60,7 @@ struct Samples {
     step_began: Duration,
     nodes: BTreeMap<NodeId, NodeSamples>,
     apps: BTreeMap<AppKey, Series>,
+    warm_ups: WarmUps,
 }
 
 /// Requests through all nodes.
@@ -93,6 +96,7 @@ impl History {
         }
         samples.tick += 1;
         samples.clock = clock;
+        samples.advance_warm_ups(state);
 
         let ended = series::step_of(std::mem::replace(&mut samples.now, now));
         if ended != series::step_of(now) {
@@ -123,11 +127,11 @@ impl History {
         STEP * merged
     }
 
-    /// The load of a process's ready instances. Their start-up is left out.
+    /// The load of a process's ready instances.
     #[doc(hidden)]
     pub fn load(&self, state: &ClusterState, key: &ProcessKey) -> Load {
         let samples = self.lock();
-        let mut load = Load::default();
+        let (mut load, mut staged) = (Load::default(), Vec::new());
         for instance in state.instances_of(&key.app).filter(|i| i.process == key.process && i.is_ready()) {
             load.ready += 1;
             let usage = samples.usage(instance, LOAD_WINDOW, Selection::WhileReady);
@@ -135,6 +139,8 @@ impl History {
                 load.with_resources += 1;
                 load.cpu_milli = load.cpu_milli.saturating_add(resources.cpu_milli.round() as u64);
                 load.memory_bytes = load.memory_bytes.saturating_add(resources.memory_bytes);
+                let warm_up = samples.warm_ups.get(&instance.id);
+                staged.push((warm_up.map_or(Stage::Warming, |warm_up| warm_up.stage), resources));
             }
 
             if let Some(requests) = usage.requests {
@@ -143,6 +149,10 @@ impl History {
                 load.in_flight_milli += (requests.in_flight * 1000.0) as u64;
                 load.is_active |= requests.is_active;
             }
+        }
+
+        if let Some(process) = state.autoscaled_process(key) {
+            warm_up::attribute(&mut load, &process, &staged);
         }
 
         load

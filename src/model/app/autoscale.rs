@@ -30,6 +30,11 @@ pub struct AutoscaleSpec {
     pub down_after: Duration,
     /// With `min` 0: how long without requests before the last instance stops.
     pub idle_after: Duration,
+    /// How long the CPU and memory of an instance that became ready do not scale up. With `None`, the
+    /// autoscaler estimates it.
+    pub warm_up: Option<Duration>,
+    /// With `min` 0: how long a request waits for the first instance. `None` for the proxy's default.
+    pub wake_timeout: Option<Duration>,
 }
 
 impl Default for AutoscaleSpec {
@@ -43,6 +48,8 @@ impl Default for AutoscaleSpec {
             rate_milli: None,
             down_after: Duration::from_secs(300),
             idle_after: Duration::from_secs(300),
+            warm_up: None,
+            wake_timeout: None,
         }
     }
 }
@@ -75,6 +82,11 @@ pub struct Load {
     pub with_requests: u32,
     pub cpu_milli: u64,
     pub memory_bytes: u64,
+    /// The parts of `cpu_milli` and `memory_bytes` that are attributed to instances starting up.
+    pub start_up_cpu_milli: u64,
+    pub start_up_memory_bytes: u64,
+    /// The instances that have such a part.
+    pub warming: u32,
     pub in_flight_milli: u64,
     pub rate_milli: u64,
     /// An instance has an open request or connection, or had one a moment ago.
@@ -109,6 +121,8 @@ pub struct AutoscaledProcess<'a> {
 struct Metric {
     name: &'static str,
     total: u64,
+    /// The part of `total` that may keep instances, but not add any.
+    start_up: u64,
     target: u64,
     measured: u32,
     format: fn(u64) -> String,
@@ -139,6 +153,14 @@ impl AutoscaleSpec {
         put("autoscale.down_after", Span(self.down_after).to_string());
         if self.min == 0 {
             put("autoscale.idle_after", Span(self.idle_after).to_string());
+        }
+
+        for (key, time) in
+            [("autoscale.warm_up", self.warm_up), ("autoscale.wake_timeout", self.wake_timeout)]
+        {
+            if let Some(time) = time {
+                put(key, Span(time).to_string());
+            }
         }
     }
 }
@@ -215,13 +237,20 @@ impl AutoscaledProcess<'_> {
         }
     }
 
+    /// The CPU that each instance should use, if the policy has such a target.
+    pub fn cpu_target_milli(&self) -> Option<u64> {
+        self.policy.cpu_percent.map(|percent| share(self.spec.cpu_milli, percent))
+    }
+
     pub fn demand(&self, load: &Load) -> Demand {
         let count = u64::from(self.count());
         let mut demand = Demand { is_complete: load.ready > 0, ..Demand::default() };
         let mut highest = None;
-        for Metric { name, total, target, measured, format } in self.metrics(load) {
+        for Metric { name, total, start_up, target, measured, format } in self.metrics(load) {
             let target = target.max(1);
             let capacity = target.saturating_mul(count);
+            // Start-up may hide real load, so it counts up to the capacity that exists.
+            let total = total.saturating_sub(start_up).max(total.min(capacity));
             demand.is_complete &= measured == load.ready;
             demand.is_overloaded |=
                 total.saturating_mul(100) > capacity.saturating_mul(100 + TOLERANCE_PERCENT);
@@ -240,22 +269,23 @@ impl AutoscaledProcess<'_> {
 
     fn metrics(&self, load: &Load) -> impl Iterator<Item = Metric> {
         let (policy, spec) = (self.policy, self.spec);
-        let share = |whole: u64, percent: u32| whole.saturating_mul(percent.into()) / 100;
 
         // Unlike CPU and requests, memory is not divided among the extra instances of a rollout.
         let measured = u64::from(load.with_resources);
-        let memory_bytes = load.memory_bytes / measured.max(1) * measured.min(self.count().into());
+        let for_count = |bytes: u64| bytes / measured.max(1) * measured.min(self.count().into());
         let metrics = [
-            policy.cpu_percent.map(|percent| Metric {
+            self.cpu_target_milli().map(|target| Metric {
                 name: "CPU",
                 total: load.cpu_milli,
-                target: share(spec.cpu_milli, percent),
+                start_up: load.start_up_cpu_milli,
+                target,
                 measured: load.with_resources,
                 format: |milli| Cpu(milli).to_string(),
             }),
             policy.memory_percent.map(|percent| Metric {
                 name: "memory",
-                total: memory_bytes,
+                total: for_count(load.memory_bytes),
+                start_up: for_count(load.start_up_memory_bytes),
                 target: share(spec.memory_bytes, percent),
                 measured: load.with_resources,
                 format: |bytes| Bytes(bytes).to_string(),
@@ -263,6 +293,7 @@ impl AutoscaledProcess<'_> {
             policy.concurrency.map(|requests| Metric {
                 name: "concurrency",
                 total: load.in_flight_milli,
+                start_up: 0,
                 target: u64::from(requests) * 1000,
                 measured: load.with_requests,
                 format: thousandths,
@@ -270,6 +301,7 @@ impl AutoscaledProcess<'_> {
             policy.rate_milli.map(|target| Metric {
                 name: "the request rate",
                 total: load.rate_milli,
+                start_up: 0,
                 target,
                 measured: load.with_requests,
                 format: |milli| format!("{}/s", thousandths(milli)),
@@ -278,6 +310,10 @@ impl AutoscaledProcess<'_> {
 
         metrics.into_iter().flatten()
     }
+}
+
+fn share(whole: u64, percent: u32) -> u64 {
+    whole.saturating_mul(percent.into()) / 100
 }
 
 /// 2500 as `2.5`.

@@ -8,7 +8,18 @@ use crate::ids::ProcessName;
 use std::time::Duration;
 
 const KEYS: Keys = Keys {
-    known: &["min", "max", "cpu", "memory", "concurrency", "rate", "down_after", "idle_after"],
+    known: &[
+        "min",
+        "max",
+        "cpu",
+        "memory",
+        "concurrency",
+        "rate",
+        "down_after",
+        "idle_after",
+        "warm_up",
+        "wake_timeout",
+    ],
     later: &[],
     elsewhere: &[],
 };
@@ -20,6 +31,8 @@ const CPU_PERCENT_MAX: u32 = 10_000;
 /// With the autoscaler's tolerance, a higher target would not be exceeded below the memory limit.
 const MEMORY_PERCENT_MAX: u32 = 90;
 const REQUESTS_MAX: u64 = 1_000_000;
+/// Waiting requests hold places in a queue that all apps of a node share.
+const WAKE_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 pub(super) fn read(
     name: &ProcessName,
@@ -61,6 +74,10 @@ fn read_policy(field: &Field<'_>, section: &Section<'_>) -> Option<AutoscaleSpec
         rate_milli: section.get("rate").and_then(|field| rate_milli(&field)),
         down_after: window("down_after").unwrap_or(default.down_after),
         idle_after: window("idle_after").unwrap_or(default.idle_after),
+        warm_up: section.get("warm_up").and_then(|field| duration(&field, Duration::ZERO, HOUR, "1m")),
+        wake_timeout: section
+            .get("wake_timeout")
+            .and_then(|field| duration(&field, Duration::from_secs(1), WAKE_TIMEOUT_MAX, "90s")),
         ..default
     };
 
@@ -76,6 +93,9 @@ fn read_policy(field: &Field<'_>, section: &Section<'_>) -> Option<AutoscaleSpec
     }
     if let Some(idle_after) = section.get("idle_after").filter(|_| policy.min > 0) {
         idle_after.fail("applies only with min = 0: set that, or use down_after");
+    }
+    if let Some(wake_timeout) = section.get("wake_timeout").filter(|_| policy.min > 0) {
+        wake_timeout.fail("applies only with min = 0, where a request wakes the process");
     }
 
     Some(policy)
@@ -183,6 +203,8 @@ mod tests {
             ("web", "max = 2, rate = '5/week'", "", "must be a request rate"),
             ("web", "max = 2, rate = nan", "", "must be a request rate"),
             ("web", "max = 2, idle_after = '1m'", "", "only with min = 0"),
+            ("web", "max = 2, wake_timeout = '1m'", "", "only with min = 0"),
+            ("web", "min = 0, max = 2, wake_timeout = '1h'", "", "10m"),
             ("web", "max = 2, concurency = 5", "", "did you mean \"concurrency\""),
             ("web", "max = 2", "count = 2", "remove count"),
             ("web", "max = 2", "everywhere = true", "also set the count"),

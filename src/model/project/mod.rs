@@ -238,6 +238,8 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
         let on_demand = state.autoscaled_processes(app).any(|of| of.name == name && of.is_on_demand());
         standing.service.expected |= is_empty && (on_demand || is_wanted(app, name, process));
         standing.service.on_demand = on_demand;
+        let wake_timeout = process.autoscale.as_ref().and_then(|policy| policy.wake_timeout);
+        standing.service.wake_timeout_ms = wake_timeout.map(|timeout| timeout.as_millis() as u64);
         standing.service.shares = shares.clone();
         standing.service.sticky = is_sticky;
         services.insert(name.clone(), standing);

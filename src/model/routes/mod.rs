@@ -75,6 +75,9 @@ pub struct Service {
     /// It scales to zero: a waiting request starts it, and may wait longer than usual.
     #[serde(default)]
     pub on_demand: bool,
+    /// With `on_demand`: how long a request waits. `None` for the proxy's default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wake_timeout_ms: Option<u64>,
 }
 
 /// A ready instance. (instance, attempt) names it; an address alone never does, since

@@ -19,6 +19,8 @@ impl From<&AutoscaleSpec> for v1::AutoscaleSpec {
             rate_milli: spec.rate_milli,
             down_after_ms: millis(spec.down_after),
             idle_after_ms: millis(spec.idle_after),
+            warm_up_ms: spec.warm_up.map(millis),
+            wake_timeout_ms: spec.wake_timeout.map(millis),
         }
     }
 }
@@ -35,6 +37,8 @@ impl TryFrom<v1::AutoscaleSpec> for AutoscaleSpec {
             rate_milli: spec.rate_milli,
             down_after: Duration::from_millis(spec.down_after_ms),
             idle_after: Duration::from_millis(spec.idle_after_ms),
+            warm_up: spec.warm_up_ms.map(Duration::from_millis),
+            wake_timeout: spec.wake_timeout_ms.map(Duration::from_millis),
         })
     }
 }
@@ -113,6 +117,8 @@ mod tests {
             rate_milli: Some(6),
             down_after: Duration::from_secs(7),
             idle_after: Duration::from_secs(8),
+            warm_up: Some(Duration::ZERO),
+            wake_timeout: Some(Duration::from_secs(9)),
         };
         assert_eq!(AutoscaleSpec::try_from(v1::AutoscaleSpec::from(&policy)), Ok(policy));
 

@@ -117,6 +117,7 @@ fn service_to_wire((key, service): (&ProcessKey, &Service)) -> v1::WireService {
         shares: service.shares.iter().map(|(release, share)| (release.0, *share)).collect(),
         sticky: service.sticky,
         on_demand: service.on_demand,
+        wake_timeout_ms: service.wake_timeout_ms,
     }
 }
 
@@ -139,8 +140,15 @@ fn service(wire: v1::WireService) -> Result<(ProcessKey, Service), Error> {
     let backends: Result<Vec<_>, Error> = wire.backends.into_iter().map(backend).collect();
     let shares = wire.shares.into_iter().map(|(release, share)| (ReleaseNumber(release), share)).collect();
     let (expected, leaving, sticky) = (wire.expected, wire.leaving, wire.sticky);
-    let service =
-        Service { backends: backends?, expected, leaving, shares, sticky, on_demand: wire.on_demand };
+    let service = Service {
+        backends: backends?,
+        expected,
+        leaving,
+        shares,
+        sticky,
+        on_demand: wire.on_demand,
+        wake_timeout_ms: wire.wake_timeout_ms,
+    };
     Ok((required(wire.key, "key")?, service))
 }
 

@@ -156,6 +156,7 @@ fn service_to_wire((key, service): (&ProcessKey, &Service)) -> wire::Service {
         shares: service.shares.iter().map(|(release, share)| (release.0, *share)).collect(),
         sticky: service.sticky,
         on_demand: service.on_demand,
+        wake_timeout_ms: service.wake_timeout_ms,
         ..wire::Service::default()
     };
 
@@ -205,8 +206,11 @@ fn service_from_wire(service: wire::Service) -> Result<(ProcessKey, Service), Ma
 
     let shares = service.shares.into_iter().map(|(release, share)| (ReleaseNumber(release), share)).collect();
     let (expected, leaving, sticky) = (service.expected, service.leaving, service.sticky);
-    let on_demand = service.on_demand;
-    Ok((key_from_wire(&service.key)?, Service { backends, expected, leaving, shares, sticky, on_demand }))
+    let (on_demand, wake_timeout_ms) = (service.on_demand, service.wake_timeout_ms);
+    Ok((
+        key_from_wire(&service.key)?,
+        Service { backends, expected, leaving, shares, sticky, on_demand, wake_timeout_ms },
+    ))
 }
 
 pub fn release_to_wire((release, stats): (&ReleaseNumber, &ReleaseStats)) -> wire::ReleaseStats {
@@ -389,7 +393,7 @@ mod tests {
                         ..Default::default()
                     },
                 ),
-                (key("b"), Service { expected: true, ..Default::default() }),
+                (key("b"), Service { expected: true, wake_timeout_ms: Some(90_000), ..Default::default() }),
             ]
             .into(),
             node: Some(NodeId(1)),

@@ -123,6 +123,13 @@ impl Watched {
         LeavingWatch(Arc::clone(self))
     }
 
+    /// A client has not stalled while the proxy leaves its request body unread.
+    pub fn restart_body_timeout(&self) {
+        if self.phase() == Phase::Body {
+            self.since_ms.store(tick::now_ms(), Relaxed);
+        }
+    }
+
     pub fn broke_body_of(&self, request: u64) -> bool {
         self.broken_body.load(Relaxed) == request
     }

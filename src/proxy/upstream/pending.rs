@@ -30,12 +30,11 @@ use tokio::sync::oneshot;
 const MOST_OF_AN_APP: usize = 100;
 /// The same for a process that scales to zero, where a queue is normal and a burst must not fail.
 const ON_DEMAND_REQUESTS_MAX: usize = 1024;
-/// How long a request waits for such a process: the default health grace, and time to fetch an image.
+/// The default wait for such a process: the default health grace, and time to fetch an image.
 pub const ON_DEMAND_TIMEOUT: Duration = Duration::from_secs(45);
 const MOST: usize = 4096;
 const MOST_BYTES: usize = 64 << 20;
-/// Maximum wait for the previous instances to stop; they get 10 s unless they ask for another time. With the
-/// request's own 10 s, this stays below the stall timeout.
+/// Maximum wait for the previous instances to stop; they get 10 s unless they ask for another time.
 const MOST_FOR_OTHERS: Duration = Duration::from_secs(45);
 /// Requests released at first, because a new instance is slow with its first responses. Each poll by the
 /// worker releases as many again, since some requests are meant to be answered late.
@@ -236,7 +235,7 @@ pub async fn wait(
     mut failed: Failed,
 ) -> Result<UpstreamResponse, Failed> {
     let (most, app_max) = match service.on_demand {
-        true => (ON_DEMAND_TIMEOUT, ON_DEMAND_REQUESTS_MAX),
+        true => (service.wake_timeout, ON_DEMAND_REQUESTS_MAX),
         false => (worker.limits().instance_timeout, MOST_OF_AN_APP),
     };
 
@@ -303,6 +302,7 @@ async fn stays(client: &Arc<Watched>, request: &UpstreamRequest) {
     }
     let _watch = client.watch_for_leaving();
     loop {
+        client.restart_body_timeout();
         tokio::time::sleep(tick::EVERY).await;
     }
 }
@@ -368,6 +368,7 @@ mod tests {
             has_restricted_route: false.into(),
             leaving: false,
             on_demand: false,
+            wake_timeout: ON_DEMAND_TIMEOUT,
             cookie: None,
         })
     }

@@ -53,6 +53,13 @@ fn reading(state: &ClusterState, history: &History, process: &AutoscaledProcess<
         lines.push(format!("needs {} now{limit}: {}", demand.instances.max(1), demand.reason));
     }
 
+    if load.warming > 0 && (policy.cpu_percent.is_some() || policy.memory_percent.is_some()) {
+        lines.push(format!(
+            "has {} of {} instances warming up; their start-up does not scale it up (see autoscale.warm_up)",
+            load.warming, load.ready
+        ));
+    }
+
     let missing = (!demand.is_complete).then_some("an instance is not ready or its metrics are missing");
     if let Some(obstacle) = process.obstacle_to(1).or(missing) {
         lines.push(format!("does not scale down while {obstacle}"));

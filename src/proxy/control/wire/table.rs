@@ -95,6 +95,8 @@ pub struct Service {
     pub leaving: bool,
     #[prost(bool, tag = "8")]
     pub on_demand: bool,
+    #[prost(uint64, optional, tag = "65")]
+    pub wake_timeout_ms: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, Message)]
