@@ -14,6 +14,7 @@ use crate::app::job::JobSpec;
 use crate::ids::{AppKey, AppName, NodeId, ProcessName, ReleaseNumber, TenantName};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub const STATE_PREFIX: &str = "job/state/";
@@ -74,6 +75,16 @@ pub struct Run {
     pub stopping: Option<State>,
     /// In the order of their starts.
     pub tasks: Vec<RunTask>,
+    /// The due times that were skipped because this run had not ended.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub skips: Option<Skips>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Skips {
+    pub count: u64,
+    pub first_at_ms: u64,
 }
 
 /// One attempt at one action on one node.
@@ -95,8 +106,14 @@ pub struct RunTask {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Health {
-    /// Describes the last run that ended by itself, unless it succeeded.
+    /// Describes the last scheduled or manual run that ended by itself, unless it succeeded.
     pub failure: Option<String>,
+    /// The due time of that run. A backfill of earlier times does not make up for it.
+    pub failure_due_ms: u64,
+    /// The numbers of failed backfill runs by due time, until that time succeeds or the run is dismissed.
+    pub failed_backfills: BTreeMap<u64, u64>,
+    /// Describes `failed_backfills` in the job's time zone.
+    pub backfill_failure: Option<String>,
     /// The time from which the job is late, and the reason.
     pub late: Option<(u64, String)>,
 }
@@ -106,7 +123,7 @@ pub struct Health {
 pub struct JobProblem {
     pub app: AppKey,
     pub job: String,
-    /// The job is late; otherwise its last run failed or was lost.
+    /// The job is late; otherwise a run failed or was lost.
     pub is_late: bool,
     pub message: String,
 }
@@ -169,10 +186,18 @@ impl RunTask {
 }
 
 impl Health {
+    /// The failure of the last run and those of backfills, in one line.
+    pub fn failures(&self) -> Option<String> {
+        let parts: Vec<&str> =
+            self.failure.iter().chain(&self.backfill_failure).map(String::as_str).collect();
+        (!parts.is_empty()).then(|| parts.join("; "))
+    }
+
     pub fn problems(self, key: &JobKey, now: Timestamp) -> Vec<JobProblem> {
+        let failures = self.failures();
         let late =
             self.late.filter(|(from_ms, _)| now.unix_ms >= *from_ms).map(|(_, message)| (true, message));
-        let problems = self.failure.map(|message| (false, message)).into_iter().chain(late);
+        let problems = failures.map(|message| (false, message)).into_iter().chain(late);
         let job = key.name.to_string();
         problems
             .map(|(is_late, message)| JobProblem { app: key.app.clone(), job: job.clone(), is_late, message })

@@ -1,14 +1,13 @@
 //! A working copy of one job's records, and the conditional command that stores its changes.
 
+use super::{health, history};
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::JobSpec;
-use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::secret::VALUE_BYTES_MAX;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::event::{EventKind, Notice};
 use nodectl_model::ids::NodeId;
-use nodectl_model::syntax::quantity::Span;
 use nodectl_model::task::State;
 use nodectl_model::task::job::{
     ACTIVE_PREFIX, HEALTH_PREFIX, HISTORY_PREFIX, Health, JobKey, JobState, Run, RunRequest, STATE_PREFIX,
@@ -20,8 +19,6 @@ use std::collections::BTreeSet;
 /// A year of daily runs. The queue must fit into one setting.
 pub const QUEUE_MAX: usize = 400;
 const AUTHOR_BYTES_MAX: usize = 40;
-/// A run that is still queued this long after its time is reported as late.
-const LATE_AFTER_MS: u64 = 60_000;
 
 pub struct Draft<'a> {
     pub(super) state: &'a ClusterState,
@@ -33,7 +30,7 @@ pub struct Draft<'a> {
     pub(super) active: Vec<Run>,
     pub(super) wake_ms: Option<u64>,
     pub(super) new_nodes: BTreeSet<NodeId>,
-    health: Health,
+    pub(super) health: Health,
     finished: Vec<Run>,
     notices: Vec<Notice>,
     stored: (JobState, Vec<Run>, Health),
@@ -115,17 +112,30 @@ impl<'a> Draft<'a> {
         cancelled
     }
 
+    /// Stops reporting a failed backfill run, and returns it. `None` if it is not reported.
+    pub fn dismiss(&mut self, number: u64, by: &str) -> Option<Run> {
+        let (&due_ms, _) = self.health.failed_backfills.iter().find(|(_, failed)| **failed == number)?;
+        self.health.failed_backfills.remove(&due_ms);
+        self.notify(None, format!("the failure of run {number} was dismissed by {by}"));
+
+        let stored = self.state.setting(&self.key.run_setting(HISTORY_PREFIX, number));
+        let request = RunRequest { number, trigger: Trigger::Backfill, due_ms, by: String::new() };
+        Some(
+            stored.and_then(|run| run.json()).unwrap_or(Run { state: State::Failed, ..Run::queued(request) }),
+        )
+    }
+
     /// The command that stores the changes, if there are any. It keeps at most `history_max` finished runs.
     pub fn into_action(mut self, history_max: usize) -> Option<Action> {
         let key = self.key;
-        self.health.late = self.lateness();
-        if self.suspension().is_some() {
-            self.health = Health::default();
-        }
+        self.health = health::current(&self);
 
         let is_deleted = self.spec.is_none() && self.active.is_empty();
         let length = self.spec.map_or(history_max, |spec| history_max.min(spec.history as usize));
-        let mut changes = self.history_changes(if is_deleted { 0 } else { length });
+        let mut changes = match is_deleted {
+            true => self.history_changes(0, 0),
+            false => self.history_changes(length, history_max),
+        };
         let (old_record, old_active, old_health) = &self.stored;
         for run in self.active.iter().filter(|run| !old_active.contains(run)) {
             changes.push(write_run(key, ACTIVE_PREFIX, run));
@@ -182,14 +192,16 @@ impl<'a> Draft<'a> {
     /// Moves a run in a final state to the history.
     pub(super) fn finish(&mut self, mut run: Run) {
         (run.finished_at_ms, run.stopping) = (Some(self.now_ms), None);
+        if let Some(skips) = run.skips {
+            let separator = if run.message.is_empty() { "" } else { "; " };
+            let subject = if skips.count == 1 { "due time was" } else { "due times were" };
+            run.message += &format!("{separator}{} {subject} skipped while it ran", skips.count);
+        }
+
         let verdict = run.state.name().replace('_', " ");
         let separator = if run.message.is_empty() { "" } else { ": " };
         let summary = format!("run {} {verdict}{separator}{}", run.request.number, run.message);
-        match run.state {
-            State::Succeeded => self.health.failure = None,
-            State::Failed | State::TimedOut | State::Lost => self.health.failure = Some(summary.clone()),
-            _ => {}
-        }
+        health::record_end(&mut self.health, &run, &summary);
 
         self.notify(None, summary);
         self.finished.push(run);
@@ -204,37 +216,24 @@ impl<'a> Draft<'a> {
         self.wake_ms = Some(self.wake_ms.map_or(at_ms, |old| old.min(at_ms)));
     }
 
-    fn lateness(&self) -> Option<(u64, String)> {
-        let spec = self.spec?;
-        let waiting = self.record.queue.iter().find(|request| request.trigger != Trigger::Backfill);
-        let waiting = waiting.map(|request| {
-            let cause =
-                if self.record.blocked.is_empty() { "earlier runs are active" } else { &self.record.blocked };
-            let due = format_time(request.due_ms, "UTC");
-            let from_ms = request.due_ms + spec.jitter.as_millis() as u64 + LATE_AFTER_MS;
-            (from_ms, format!("run {}, due at {due}, has not started: {cause}", request.number))
-        });
-
-        let slow = self.active.first().zip(spec.expected_runtime).map(|(run, expected)| {
-            let from_ms = run.started_at_ms.unwrap_or(0) + expected.as_millis() as u64;
-            (
-                from_ms,
-                format!("run {} has exceeded its expected runtime of {}", run.request.number, Span(expected)),
-            )
-        });
-        waiting.into_iter().chain(slow).min()
-    }
-
-    /// Adds the finished runs and drops those that ended first. Run order would drop a long run at once.
-    fn history_changes(&self, length: usize) -> Vec<SettingChange> {
+    /// Adds the finished runs, and drops those that the history has no room for.
+    fn history_changes(&self, length: usize, length_max: usize) -> Vec<SettingChange> {
         let prefix = format!("{}/", self.key.setting(HISTORY_PREFIX));
-        let new = &self.finished[self.finished.len().saturating_sub(length)..];
-        let mut old: Vec<_> =
-            self.state.settings_under(&prefix).map(|(number, run)| (run.version, number)).collect();
-        old.sort_unstable();
-        old.truncate((old.len() + new.len()).saturating_sub(length));
-        let removed = old.iter().map(|(_, number)| SettingChange::remove(format!("{prefix}{number}")));
-        removed.chain(new.iter().map(|run| write_run(self.key, HISTORY_PREFIX, run))).collect()
+        let mut stored: Vec<_> = self.state.settings_under(&prefix).collect();
+        let (mut changes, mut surplus) = (Vec::new(), BTreeSet::new());
+        if stored.len() + self.finished.len() > length {
+            stored.sort_by_key(|(_, record)| record.version);
+            let parsed = stored.iter().map(|(_, record)| record.json::<Run>().unwrap_or_default());
+            let runs: Vec<Run> = parsed.chain(self.finished.iter().cloned()).collect();
+            surplus = history::surplus(&runs, &self.health, length, length_max);
+
+            let dropped = stored.iter().zip(&runs).filter(|(_, run)| surplus.contains(&run.request.number));
+            changes.extend(dropped.map(|((name, _), _)| SettingChange::remove(format!("{prefix}{name}"))));
+        }
+
+        let new = self.finished.iter().filter(|run| !surplus.contains(&run.request.number));
+        changes.extend(new.map(|run| write_run(self.key, HISTORY_PREFIX, run)));
+        changes
     }
 }
 

@@ -4,7 +4,7 @@ use super::draft::{Draft, QUEUE_MAX};
 use nodectl_model::app::job::schedule::{Schedule, format_time};
 use nodectl_model::app::job::{CatchUp, JobSpec, Overlap};
 use nodectl_model::task::State;
-use nodectl_model::task::job::{JobKey, Run, Trigger};
+use nodectl_model::task::job::{JobKey, Run, Skips, Trigger};
 
 /// A longer delay is an outage, to which the catch-up policy applies. Elections are much shorter.
 pub(super) const OUTAGE_MS: u64 = 30_000;
@@ -91,6 +91,9 @@ fn admit(draft: &mut Draft<'_>, spec: &JobSpec, due_ms: u64, is_after_outage: bo
         draft.unfinished().find(|request| request.trigger != Trigger::Backfill).map(|request| request.number);
     match earlier {
         Some(number) if spec.overlap == Overlap::Skip && !is_after_outage => {
+            if let Some(run) = draft.active.iter_mut().find(|run| run.request.number == number) {
+                run.skips.get_or_insert(Skips { count: 0, first_at_ms: draft.now_ms }).count += 1;
+            }
             skip(draft, due_ms, format!("run {number} had not ended (overlap = skip)"));
         }
         _ if draft.record.queue.len() >= QUEUE_MAX => {

@@ -11,6 +11,8 @@
 
 mod draft;
 mod due;
+mod health;
+mod history;
 mod runs;
 #[cfg(test)]
 mod simulation;

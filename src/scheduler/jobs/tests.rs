@@ -341,6 +341,83 @@ fn a_backfill_runs_in_order_and_does_not_suppress_the_schedule() {
     });
 }
 
+impl Cluster {
+    /// Runs a backfill for these seconds, one after the other.
+    fn backfill(&mut self, runs: &[(u64, State)]) {
+        let times: Vec<u64> = runs.iter().map(|(second, _)| START_MS + second * 1000).collect();
+        self.change(|draft| drop(draft.request(Trigger::Backfill, &times, "ann").unwrap()));
+        runs.iter().for_each(|(_, state)| self.end("j", *state));
+    }
+}
+
+#[test]
+fn failed_backfill_time_is_reported_and_kept_until_it_succeeds_or_is_dismissed() {
+    let mut cluster = Cluster::with_job("history = 2");
+    let (good, bad) = (State::Succeeded, State::Failed);
+    cluster.backfill(&[(1, bad), (2, bad), (3, good), (4, good), (5, good)]);
+    cluster.act(Action::SetStopped { app: key("shop"), stopped: true });
+    cluster.act(Action::SetStopped { app: key("shop"), stopped: false });
+
+    assert_eq!(cluster.summary(), "1 failed, 2 failed, 5 succeeded");
+    let listed = "2026-01-01T00:00:01Z (run 1), 2026-01-01T00:00:02Z (run 2)";
+    assert!(matches!(&cluster.problems()[..], [(false, text)] if text.contains(listed)));
+
+    cluster.backfill(&[(1, good)]);
+    assert!(matches!(&cluster.problems()[..], [(false, text)] if !text.contains("(run 1)")));
+
+    cluster.change(|draft| {
+        assert_eq!(draft.dismiss(1, "ann"), None);
+        assert_eq!(draft.dismiss(2, "ann").map(|run| run.state), Some(bad));
+    });
+    assert_eq!(cluster.problems(), []);
+}
+
+#[test]
+fn backfill_resolves_a_scheduled_failure_only_from_its_due_time_on() {
+    let mut cluster = Cluster::with_job("schedule = '* * * * *'");
+    cluster.wait(60);
+    cluster.end("j", State::Failed);
+
+    cluster.backfill(&[(0, State::Succeeded)]);
+    assert_eq!(cluster.problems().len(), 1);
+
+    cluster.backfill(&[(60, State::Succeeded)]);
+    assert_eq!(cluster.problems(), []);
+}
+
+#[test]
+fn run_that_causes_skips_is_late_unless_it_is_expected_to_take_that_long() {
+    for (keys, is_late) in [("", true), ("expected_runtime = '1h'", false)] {
+        let mut cluster = Cluster::with_job(&format!("schedule = '@every 10s'\n{keys}"));
+        cluster.wait(79);
+        assert_eq!(cluster.problems(), []);
+
+        cluster.wait(1);
+        let is_reported =
+            matches!(&cluster.problems()[..], [(true, text)] if text.starts_with("run 1 has not ended"));
+        assert_eq!(is_reported, is_late, "{keys}");
+
+        cluster.end("j", State::Succeeded);
+        assert_eq!(cluster.problems(), []);
+    }
+}
+
+#[test]
+fn skips_and_successes_do_not_displace_a_hung_run_or_earlier_runs() {
+    let mut cluster = Cluster::with_job("schedule = '* * * * *'\nhistory = 4");
+    cluster.wait(60);
+    cluster.end("j", State::Succeeded);
+    cluster.wait(540);
+    assert_eq!(cluster.summary(), "60 succeeded, 120 running, 480 skipped, 540 skipped, 600 skipped");
+
+    for _ in 0..6 {
+        cluster.end("j", State::Succeeded);
+        cluster.wait(60);
+    }
+    assert_eq!(cluster.summary(), "120 succeeded, 780 succeeded, 840 succeeded, 900 succeeded, 960 running");
+    assert_eq!(cluster.runs()[0].message, "8 due times were skipped while it ran");
+}
+
 #[test]
 fn a_step_reads_only_the_jobs_that_changed() {
     let jobs: String =

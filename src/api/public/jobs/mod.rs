@@ -94,12 +94,13 @@ impl v1::jobs_server::Jobs for Api {
         let request = request.into_inner();
         let state = self.view(false).await?.state;
         let key = find_job(&state, find_app(&state, &request.tenant, &request.app)?, &request.job)?;
-        let (number, reason) =
-            ((request.run != 0).then_some(request.run), format!("stopped by {}", self.by()));
+        let by = self.by();
+        let (number, reason) = ((request.run != 0).then_some(request.run), format!("stopped by {by}"));
         let change = |draft: &mut Draft<'_>| match (draft.cancel(number, &reason), number) {
-            (runs, Some(number)) if runs.is_empty() => {
-                Err(format!("run {number} of job {key} is not queued or running"))
-            }
+            (runs, Some(number)) if runs.is_empty() => draft
+                .dismiss(number, &by)
+                .map(|run| vec![run])
+                .ok_or_else(|| format!("run {number} of job {key} is not queued or running")),
             (runs, _) => Ok(runs),
         };
         Ok(Response::new(self.change_job(&key, false, &change).await?))

@@ -31,9 +31,12 @@ pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -
         }
         lines.push(format!("job {}: {}", key.name, facts.join("; ")));
 
-        let is_explained =
-            last_ended.is_some_and(|run| run.started_at_ms.is_some() && run.state != "cancelled");
-        for problem in state.job_health(&key).problems(&key, now) {
+        let health = state.job_health(&key);
+        let is_failure = |run: &v1::JobRun| {
+            run.started_at_ms.is_some() && !["cancelled", "succeeded"].contains(&run.state.as_str())
+        };
+        let is_explained = health.failed_backfills.is_empty() && last_ended.is_some_and(is_failure);
+        for problem in health.problems(&key, now) {
             if problem.is_late || !is_explained {
                 let verdict = if problem.is_late { "late" } else { "failing" };
                 lines.push(format!("job {} is {verdict}: {}", key.name, problem.message));

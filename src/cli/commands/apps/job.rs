@@ -37,7 +37,7 @@ pub enum JobVerb {
     Stop {
         #[command(flatten)]
         job: JobArguments,
-        /// A number from `history` [default: all]
+        /// A number from `history`; a failed backfill run is dismissed and stops alerting [default: all]
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         run: Option<u64>,
     },

@@ -89,6 +89,9 @@ pub(super) fn stopped(out: &Out, stopped: &[v1::JobRun]) -> anyhow::Result<()> {
     match stopped {
         _ if out.is_json() => runs(out, stopped),
         [] => out.line("no run is queued or running"),
+        [run] if run.finished_at_ms.is_some() && run.started_at_ms.is_some() => {
+            out.line(format!("dismissed the failure of run {}", run.number))
+        }
         [run] => out.line(format!("cancelling run {}", run.number)),
         _ => out.line(format!("cancelling {} runs", stopped.len())),
     }
