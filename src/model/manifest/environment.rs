@@ -17,6 +17,20 @@ const ENVIRONMENTS_MAX: usize = 30;
 /// The manifests of a document by environment; `None` is the one without overrides.
 pub(super) type Variants<'a> = BTreeMap<Option<&'a str>, Manifest>;
 
+/// A valid manifest without overrides, and in each of its environments.
+#[derive(Clone, Debug)]
+pub struct Environments {
+    pub base: Manifest,
+    pub named: BTreeMap<String, Manifest>,
+}
+
+impl Environments {
+    /// The manifest in `environment`, or without overrides if it has no such environment.
+    pub fn get(&self, environment: Option<&str>) -> &Manifest {
+        environment.and_then(|name| self.named.get(name)).unwrap_or(&self.base)
+    }
+}
+
 /// The names of a manifest's environments, sorted. Invalid TOML has none.
 pub fn environments(text: &str) -> Vec<String> {
     let Ok(document) = DeTable::parse(text) else { return Vec::new() };
@@ -35,13 +49,14 @@ pub fn flatten(text: &str, environment: Option<&str>) -> String {
     render_entries(&merged, text).join("\n")
 }
 
-/// Checks the document with every environment and with none, and returns the selected variant.
+/// Checks the document with every environment and with none, and returns all variants. `selected` must
+/// be among them.
 pub(super) fn read(
     file: &str,
     text: &str,
     document: &DeTable<'_>,
     selected: Option<&str>,
-) -> Result<Manifest, Vec<ManifestError>> {
+) -> Result<Environments, Vec<ManifestError>> {
     let reader = Reader::new(file, text);
     let top = Section::top(&reader, document);
     let mut variants = Variants::new();
@@ -52,7 +67,7 @@ pub(super) fn read(
     let tables = tables(document);
     if check_tables(&top) && is_base_valid {
         for (name, overrides) in &tables {
-            let manifest = read_variant(&reader, file, text, name, &overlay(document, overrides));
+            let manifest = read_variant(&reader, file, name, &overlay(document, overrides));
             variants.extend(manifest.map(|manifest| (Some(*name), manifest)));
         }
     }
@@ -63,10 +78,11 @@ pub(super) fn read(
         let line = top.get(KEY).map_or(1, |field| field.line);
         reader.error(line, KEY, || unknown(name, &names));
     }
-    match variants.into_iter().find(|(name, _)| *name == selected) {
-        Some((_, manifest)) if !reader.has_errors() => Ok(manifest),
-        _ => Err(reader.into_errors()),
-    }
+
+    let is_complete = variants.len() == names.len() + 1 && !reader.has_errors();
+    let Some(base) = variants.remove(&None).filter(|_| is_complete) else { return Err(reader.into_errors()) };
+    let named = variants.into_iter().filter_map(|(name, manifest)| Some((name?.to_owned(), manifest)));
+    Ok(Environments { base, named: named.collect() })
 }
 
 pub(super) fn unknown(name: &str, known: &[&str]) -> String {
@@ -77,14 +93,8 @@ pub(super) fn unknown(name: &str, known: &[&str]) -> String {
 }
 
 /// Reads a merged document, and adds its errors to `report`.
-fn read_variant(
-    report: &Reader<'_>,
-    file: &str,
-    text: &str,
-    name: &str,
-    merged: &DeTable<'_>,
-) -> Option<Manifest> {
-    let reader = Reader::new(file, text);
+fn read_variant(report: &Reader<'_>, file: &str, name: &str, merged: &DeTable<'_>) -> Option<Manifest> {
+    let reader = report.for_variant();
     let manifest = super::read(&Section::top(&reader, merged), file);
     for error in reader.into_errors() {
         report.error(error.line, &error.key, || format!("environment {name}: {}", error.message));

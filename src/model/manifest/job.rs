@@ -5,7 +5,7 @@ use super::key_list::join;
 use super::process::{self, duration};
 use super::reader::{Field, Keys, Section};
 use super::resolve::primary_process;
-use crate::app::job::schedule::{Schedule, find_zone};
+use crate::app::job::schedule::find_zone;
 use crate::app::job::{CatchUp, JobAction, JobSpec, Overlap};
 use crate::app::placement::{Extent, Placement};
 use crate::app::{AppSpec, ProcessSpec};
@@ -13,7 +13,6 @@ use crate::ids::ProcessName;
 use crate::resources::Bytes;
 use crate::syntax::quantity::Span;
 use crate::syntax::suggest::nearest;
-use jiff::tz::TimeZone;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -154,7 +153,7 @@ fn read_schedule(section: &Section<'_>, job: &mut JobSpec) {
     };
     let Some(text) = field.string("a cron expression", "\"30 2 * * *\"") else { return };
 
-    let interval = match Schedule::new(text, TimeZone::UTC).map(|schedule| schedule.shortest_interval()) {
+    let interval = match field.cache().schedule_interval(text) {
         Ok(Some(interval)) => interval,
         Ok(None) => return field.fail(format_args!("is never due: no date matches {text:?}")),
         Err(problem) => return field.fail(problem),

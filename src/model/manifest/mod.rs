@@ -14,6 +14,7 @@ mod autoscale;
 mod build;
 #[doc(hidden)]
 pub mod built;
+mod cache;
 mod canary;
 mod config;
 mod container;
@@ -46,7 +47,7 @@ mod volumes;
 pub use build::SourceBuild;
 pub(crate) use container::describe as describe_container;
 #[doc(hidden)]
-pub use environment::{environments, flatten};
+pub use environment::{Environments, environments, flatten};
 #[doc(hidden)]
 pub use overrides::Overrides;
 #[doc(hidden)]
@@ -181,6 +182,21 @@ pub fn parse_environment(
     text: &str,
     environment: Option<&str>,
 ) -> Result<Manifest, Vec<ManifestError>> {
+    let Environments { base, mut named } = parse_document(file_name, text, environment)?;
+    Ok(environment.and_then(|name| named.remove(name)).unwrap_or(base))
+}
+
+/// Reads a manifest in all its environments, at the cost of reading it in one.
+#[doc(hidden)]
+pub fn parse_environments(file_name: &str, text: &str) -> Result<Environments, Vec<ManifestError>> {
+    parse_document(file_name, text, None)
+}
+
+fn parse_document(
+    file_name: &str,
+    text: &str,
+    environment: Option<&str>,
+) -> Result<Environments, Vec<ManifestError>> {
     let reader = Reader::new(file_name, text);
     if text.len() > TEXT_BYTES_MAX {
         reader.error(1, "", || {
@@ -379,10 +395,11 @@ fn read_routes(
     }
 
     let main = main_process(processes);
-    let mut seen: Vec<Route> = Vec::new();
+    let mut seen: BTreeMap<String, Vec<Route>> = BTreeMap::new();
     let mut routes = Vec::new();
     for section in &sections {
         for route in route::read(section).unwrap_or_default() {
+            let seen = seen.entry(route.name()).or_default();
             if let Some(earlier) = seen.iter().find(|earlier| route.duplicates(earlier)) {
                 section.fail(format!(
                     "the route {} is already defined on line {}",

@@ -3,8 +3,7 @@
 use super::process::duration;
 use super::reader::{Field, Keys, Section};
 use crate::app::placement::{
-    Affinity, Attribute, Constraint, DEFAULT_WEIGHT, Extent, Packing, Pattern, Placement, Pools, Preference,
-    Test,
+    Affinity, Attribute, Constraint, DEFAULT_WEIGHT, Extent, Packing, Placement, Pools, Preference, Test,
 };
 use crate::ids::{AppName, ProcessName};
 use std::collections::BTreeMap;
@@ -166,7 +165,7 @@ fn test(field: &Field<'_>, also: &[&str]) -> Option<Test> {
 
     let pattern = |only: &Field<'_>| {
         let text = only.string("a regular expression", "\"ssd|nvme\"")?;
-        Pattern::new(text).map_err(|problem| field.fail(problem)).ok()
+        field.cache().placement_pattern(text).map_err(|problem| field.fail(problem)).ok()
     };
     match only.key {
         "equals" | "is" => only.scalar_text().map(Test::Equals),

@@ -2,12 +2,14 @@
 //!
 //! Reading continues after an error, so that the user sees all errors at once.
 
+use super::cache::Cache;
 use crate::app::config::{check_name, check_value};
 use crate::app::secret::SecretRef;
 use crate::ids::SecretName;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::rc::Rc;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -34,6 +36,7 @@ pub(super) struct Reader<'a> {
     mentions: RefCell<Vec<(SecretName, usize, String)>>,
     /// The number of errors beyond `TOLD_MAX`.
     omitted: Cell<usize>,
+    cache: Rc<Cache>,
 }
 
 /// The most errors reported. Deduplication is quadratic, so a garbage file needs a limit.
@@ -50,7 +53,13 @@ impl<'a> Reader<'a> {
             errors: RefCell::default(),
             mentions: RefCell::default(),
             omitted: Cell::default(),
+            cache: Rc::default(),
         }
+    }
+
+    /// A reader of the same text with its own errors and mentions, for one environment.
+    pub fn for_variant(&self) -> Self {
+        Self { cache: Rc::clone(&self.cache), ..Self::new(self.file, self.text) }
     }
 
     /// The 1-based line of a byte offset.
@@ -229,6 +238,10 @@ pub(super) struct Field<'a> {
 }
 
 impl<'a> Field<'a> {
+    pub fn cache(&self) -> &Cache {
+        &self.reader.cache
+    }
+
     /// `"count" in [process.web] {message}`.
     pub fn fail(&self, message: impl std::fmt::Display) {
         let describe = || format!("{:?} {} {message}", self.key, self.place);

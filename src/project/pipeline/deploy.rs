@@ -1,6 +1,6 @@
 //! One deploy step: its manifest, the place of its app, and its progress.
 
-use nodectl_model::manifest::{self, Destination, Manifest, ManifestError};
+use nodectl_model::manifest::{self, Destination, Environments, Manifest};
 
 pub struct Deploy {
     pub name: String,
@@ -18,9 +18,10 @@ impl Deploy {
         destination: Destination,
         file_name: &str,
         text: &str,
-    ) -> Result<Self, Vec<ManifestError>> {
-        let manifest = manifest::parse_environment(file_name, text, destination.environment.as_deref())?;
-        Ok(Self { name, destination, manifest, file_name: file_name.to_owned(), text: text.to_owned() })
+        environments: &Environments,
+    ) -> Self {
+        let manifest = environments.get(destination.environment.as_deref()).clone();
+        Self { name, destination, manifest, file_name: file_name.to_owned(), text: text.to_owned() }
     }
 
     pub fn app(&self) -> &str {

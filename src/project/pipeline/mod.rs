@@ -64,11 +64,12 @@ impl<T: Deref<Target = Deploy>> Steps<T> {
         text: &str,
         attach: impl Fn(Deploy) -> T,
     ) -> Result<Option<Self>, Vec<ManifestError>> {
+        let environments = manifest::parse_environments(file_name, text)?;
         let mut steps = Vec::new();
         for step in manifest::parse_pipeline(file_name, text)? {
             steps.push(match step.destination {
                 Some(destination) => {
-                    Step::Deploy(attach(Deploy::new(step.name, destination, file_name, text)?))
+                    Step::Deploy(attach(Deploy::new(step.name, destination, file_name, text, &environments)))
                 }
                 None => Step::Approval(step.name),
             });

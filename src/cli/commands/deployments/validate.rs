@@ -73,9 +73,8 @@ fn check_together(files: &[ManifestFile], tenant: Option<&str>) -> Vec<ManifestE
 
     let environments: BTreeSet<String> = files.iter().flat_map(ManifestFile::environments).collect();
     let in_environment = |name: &String| {
-        let (files, mut errors) =
-            order::partition(files.iter().map(|file| file.in_environment(Some(name.as_str()))));
-        errors.extend(order::by_dependencies(files, tenant).err().unwrap_or_default());
+        let files = files.iter().map(|file| file.in_environment(Some(name.as_str()))).collect();
+        let mut errors = order::by_dependencies(files, tenant).err().unwrap_or_default();
         errors.iter_mut().for_each(|error| error.message += &format!(" (in environment {name})"));
         errors
     };

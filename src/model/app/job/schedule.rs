@@ -15,6 +15,10 @@ use std::time::Duration;
 
 /// 2025-01-01. Validation starts here, so that its result does not depend on a clock.
 const REFERENCE_MS: u64 = 1_735_689_600_000;
+/// Within a century, dates fall on the same weekdays again after this many years.
+const CALENDAR_CYCLE_YEARS: i16 = 28;
+/// Bounds the search for a rare schedule's due times. A year and a day covers every pair of adjacent dates.
+const SAMPLE_SPAN_MS: u64 = 367 * 24 * 3_600_000;
 const EXPRESSION_BYTES_MAX: usize = 256;
 const FIELDS: [&str; 6] = [
     "second (0-59)",
@@ -80,8 +84,22 @@ impl Schedule {
 
     /// The shortest gap in a sample of due times; `None` if the schedule is never due.
     pub fn shortest_interval(&self) -> Option<Duration> {
-        let sample: Vec<u64> = self.between(REFERENCE_MS, u64::MAX).take(32).collect();
-        sample.windows(2).map(|pair| pair[1] - pair[0]).min().map(Duration::from_millis)
+        if matches!(&self.rule, Rule::Cron(cron) if !matches_any_date(cron)) {
+            return None;
+        }
+
+        let mut previous = self.after(REFERENCE_MS - 1)?;
+        let (end_ms, mut shortest_ms) = (previous + SAMPLE_SPAN_MS, u64::MAX);
+        for _ in 1..32 {
+            let due = self.after(previous)?;
+            shortest_ms = shortest_ms.min(due - previous);
+            previous = due;
+            if due > end_ms {
+                break;
+            }
+        }
+
+        Some(Duration::from_millis(shortest_ms))
     }
 
     /// Reads RFC 3339, a local time or a date. A date means its last moment if `is_end`.
@@ -131,6 +149,25 @@ pub fn format_time(ms: u64, zone: &str) -> String {
         Ok(offset) if offset.seconds() != 0 => time.display_with_offset(offset).to_string(),
         _ => time.to_string(),
     }
+}
+
+/// croner would search three thousand years for a date such as 30 February.
+fn matches_any_date(cron: &Cron) -> bool {
+    let months = (2025..2025 + CALENDAR_CYCLE_YEARS)
+        .flat_map(|year| (1..=12).map(move |month| civil::date(year, month, 1)));
+    let mut months =
+        months.filter(|first| matches!(cron.pattern.month_match(first.month() as u32), Ok(true)));
+
+    months.any(|first| {
+        (0..first.days_in_month() as u32).any(|offset| {
+            let weekday = (first.weekday().to_sunday_zero_offset() as u32 + offset) % 7;
+            let weekday = Weekday::from_days_from_sunday(weekday);
+            matches!(
+                cron.pattern.day_match(first.year().into(), first.month() as u32, offset + 1, weekday),
+                Ok(true)
+            )
+        })
+    })
 }
 
 fn parse_period(text: &str) -> Result<u64, String> {
@@ -285,5 +322,21 @@ mod tests {
         let shown = |is_end| format_time(schedule.parse_time("2026-01-02", is_end).unwrap(), "UTC");
         assert_eq!([shown(false), shown(true)], ["2026-01-01T15:00:00Z", "2026-01-02T14:59:59Z"]);
         assert!(schedule.parse_time("01/02/2026", false).is_err());
+    }
+
+    #[test]
+    fn shortest_interval_is_found_for_rare_schedules_and_missing_for_impossible_ones() {
+        for (expression, hours) in [
+            ("0 1,3 * * *", Some(2)),
+            ("0 0,23 1,15,16 * *", Some(1)),
+            ("0 0 29 2 *", Some(1461 * 24)),
+            ("0 0 * 2 MON#5", Some(10_227 * 24)),
+            ("@every 3h", Some(3)),
+            ("0 0 30 2 *", None),
+            ("0 0 31 2,4,6,9,11 *", None),
+        ] {
+            let interval = Schedule::new(expression, TimeZone::UTC).unwrap().shortest_interval();
+            assert_eq!(interval, hours.map(Duration::from_hours), "{expression}");
+        }
     }
 }

@@ -3,9 +3,9 @@
 use super::conditions::header_name;
 use super::{as_boolean, flag};
 use crate::manifest::reader::{Field, Section};
+use crate::routes::normal_host;
 use crate::routes::options::RouteOptions;
 use crate::routes::path::{Template, expand};
-use crate::routes::{matcher, normal_host};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use std::collections::BTreeMap;
 
@@ -82,17 +82,17 @@ fn target(field: &Field<'_>, pattern: Option<&str>) -> Option<String> {
 
 fn check_groups(field: &Field<'_>, target: &str, pattern: Option<&str>) {
     // An invalid pattern has been reported already.
-    let Ok(regex) = pattern.map(matcher::compile).transpose() else { return };
+    let Ok(groups) = pattern.map(|pattern| field.cache().regex_groups(pattern)).transpose() else { return };
 
     expand(target, |name| {
-        let Some(regex) = &regex else {
+        let Some(groups) = &groups else {
             field.fail(format_args!(
                 "uses ${name}, but the route has no path_regex; the rest of the path and the query are appended automatically"
             ));
             return String::new();
         };
-        let is_numbered = name.parse().is_ok_and(|number: usize| number < regex.captures_len());
-        if !is_numbered && !regex.capture_names().any(|group| group == Some(name)) {
+        let is_numbered = name.parse().is_ok_and(|number: usize| number < groups.len());
+        if !is_numbered && !groups.iter().any(|group| group.as_deref() == Some(name)) {
             field.fail(format_args!("uses ${name}, but path_regex has no such group"));
         }
         String::new()

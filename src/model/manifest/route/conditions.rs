@@ -2,7 +2,6 @@
 
 use super::{either, non_empty_strings};
 use crate::manifest::reader::{Field, Keys, Section};
-use crate::routes::matcher;
 use crate::routes::options::{RouteOptions, ValueMatch};
 use std::collections::BTreeMap;
 
@@ -66,11 +65,8 @@ fn regex(field: &Field<'_>) -> Option<String> {
         return None;
     }
 
-    if let Err(error) = matcher::compile(pattern) {
-        // The lines before the last repeat the pattern.
-        let text = error.to_string();
-        let cause = text.lines().last().unwrap_or_default().trim_start_matches("error: ");
-        field.fail(format_args!("is not a valid regular expression: {cause}"));
+    if let Err(problem) = field.cache().regex_groups(pattern) {
+        field.fail(problem);
     }
 
     Some(pattern.to_owned())

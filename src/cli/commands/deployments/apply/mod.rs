@@ -121,7 +121,7 @@ fn load(args: &ApplyArguments, tenant: &str, out: &Out) -> Result<Vec<ManifestFi
     }
 
     let environment = args.environment.as_deref();
-    let read = |path: &PathBuf| ManifestFile::read(path)?.in_environment(environment);
+    let read = |path: &PathBuf| ManifestFile::read(path).map(|file| file.in_environment(environment));
     let (files, errors) = order::partition(directory.manifests.iter().map(read));
     if !errors.is_empty() {
         return Err(Failure::of_manifest(errors));

@@ -1,19 +1,17 @@
 //! Reads a set of manifests and orders it by `depends_on`.
 
-use nodectl_model::manifest::{self, Manifest, ManifestError};
+use nodectl_model::manifest::{self, Environments, Manifest, ManifestError};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// A valid manifest and its file.
 #[derive(Clone, Debug)]
 pub(crate) struct ManifestFile {
     pub path: PathBuf,
-    pub manifest: Manifest,
     /// The environment whose overrides were applied.
     pub environment: Option<String>,
-    /// The app's name without those overrides.
-    base_app: String,
-    text: String,
+    variants: Arc<Environments>,
 }
 
 impl ManifestFile {
@@ -25,40 +23,38 @@ impl ManifestFile {
             };
             vec![file_error(path, "", message)]
         })?;
-        Self::parse(path, text, None)
+        Self::parse(path, &text)
     }
 
     /// The manifest in `environment`. One that does not define the environment is the same in all.
-    pub fn in_environment(&self, environment: Option<&str>) -> Result<Self, Vec<ManifestError>> {
-        match environment.filter(|name| self.environments().iter().any(|known| known == name)) {
-            Some(name) => {
-                let overridden = Self::parse(&self.path, self.text.clone(), Some(name))?;
-                Ok(Self { base_app: self.base_app.clone(), ..overridden })
-            }
-            None => Ok(self.clone()),
-        }
+    pub fn in_environment(&self, environment: Option<&str>) -> Self {
+        let environment = environment.filter(|name| self.variants.named.contains_key(*name));
+        Self { environment: environment.map(str::to_owned), ..self.clone() }
     }
 
     pub fn environments(&self) -> Vec<String> {
-        manifest::environments(&self.text)
+        self.variants.named.keys().cloned().collect()
+    }
+
+    pub fn manifest(&self) -> &Manifest {
+        self.variants.get(self.environment.as_deref())
     }
 
     pub fn app(&self) -> &str {
-        self.manifest.app.as_str()
+        self.manifest().app.as_str()
     }
 
     /// The dependencies in the app's own tenant, which is `tenant` if that is known.
     pub fn local_dependencies(&self, tenant: Option<&str>) -> Vec<&str> {
-        let all = self.manifest.spec.network.depends_on.iter();
+        let all = self.manifest().spec.network.depends_on.iter();
         let local =
             all.filter(|entry| entry.tenant.as_ref().is_none_or(|name| Some(name.as_str()) == tenant));
         local.map(|entry| entry.app.as_str()).collect()
     }
 
-    fn parse(path: &Path, text: String, environment: Option<&str>) -> Result<Self, Vec<ManifestError>> {
-        let manifest = manifest::parse_environment(&path.display().to_string(), &text, environment)?;
-        let (environment, base_app) = (environment.map(str::to_owned), manifest.app.to_string());
-        Ok(Self { path: path.to_owned(), manifest, environment, base_app, text })
+    fn parse(path: &Path, text: &str) -> Result<Self, Vec<ManifestError>> {
+        let variants = manifest::parse_environments(&path.display().to_string(), text)?;
+        Ok(Self { path: path.to_owned(), environment: None, variants: Arc::new(variants) })
     }
 }
 
@@ -115,16 +111,18 @@ fn check_unique(files: &[ManifestFile]) -> Result<(), Vec<ManifestError>> {
 fn check_renamed(files: &[ManifestFile]) -> Result<(), Vec<ManifestError>> {
     let mut errors = Vec::new();
     for file in files.iter().filter(|file| file.environment.is_some()) {
-        for entry in file.manifest.spec.network.depends_on.iter().filter(|entry| entry.tenant.is_none()) {
+        for entry in file.manifest().spec.network.depends_on.iter().filter(|entry| entry.tenant.is_none()) {
             let old = entry.app.as_str();
             let is_missing = files.iter().all(|other| other.app() != old);
-            if let Some(renamed) = files.iter().find(|other| is_missing && other.base_app == old) {
+            if let Some(renamed) =
+                files.iter().find(|other| is_missing && other.variants.base.app.as_str() == old)
+            {
                 let message = format!(
                     "this environment renames {old} to {}: override depends_on too, or write \"TENANT/{old}\" \
                      to use the original",
                     renamed.app()
                 );
-                errors.push(file.manifest.dependency_error(entry, message));
+                errors.push(file.manifest().dependency_error(entry, message));
             }
         }
     }
@@ -156,9 +154,9 @@ fn describe_cycle(waiting: &[ManifestFile], tenant: Option<&str>) -> ManifestErr
         cycle.iter().map(|file| format!("{} ({})", file.app(), file.path.display())).collect();
     let (first, second) = (cycle[0], next(cycle[0]));
     let message = format!("dependency cycle: {} -> {}; remove one entry", steps.join(" -> "), first.app());
-    let mut entries = first.manifest.spec.network.depends_on.iter();
-    let entry = entries.find(|entry| entry.app == second.manifest.app).expect("the cycle follows an entry");
-    first.manifest.dependency_error(entry, message)
+    let mut entries = first.manifest().spec.network.depends_on.iter();
+    let entry = entries.find(|entry| entry.app == second.manifest().app).expect("the cycle follows an entry");
+    first.manifest().dependency_error(entry, message)
 }
 
 fn file_error(path: &Path, key: &str, message: String) -> ManifestError {
@@ -173,7 +171,7 @@ mod tests {
     fn order(apps: &[(&str, &[&str])]) -> Result<String, String> {
         let files = apps.iter().enumerate().map(|(index, (app, depends_on))| {
             let text = format!("app = {app:?}\ndepends_on = {depends_on:?}");
-            ManifestFile::parse(Path::new(&format!("{index}.toml")), text, None).unwrap()
+            ManifestFile::parse(Path::new(&format!("{index}.toml")), &text).unwrap()
         });
         let ordered =
             by_dependencies(files.collect(), Some("shop")).map_err(|errors| errors[0].to_string())?;
@@ -197,8 +195,8 @@ mod tests {
     fn an_environment_cannot_silently_depend_on_an_app_that_it_renames() {
         let check = |web: &str| {
             let files = ["app = 'db'\nenvironment.test.app = 'db-test'", web].map(|text| {
-                let file = ManifestFile::parse(Path::new(&text[7..9]), text.to_owned(), None).unwrap();
-                file.in_environment(Some("test")).unwrap()
+                let file = ManifestFile::parse(Path::new(&text[7..9]), text).unwrap();
+                file.in_environment(Some("test"))
             });
             by_dependencies(files.into(), None).err().map(|errors| errors[0].message.clone())
         };
