@@ -10,6 +10,7 @@ mod commands;
 mod confirm;
 mod failure;
 mod help;
+mod input;
 mod output;
 mod signals;
 mod target;

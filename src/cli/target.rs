@@ -191,7 +191,7 @@ pub fn choose_app(app: Option<&String>) -> anyhow::Result<Chosen> {
 
 /// The `app` of a manifest; `None` if there is no such file.
 fn manifest_app(path: &Path) -> anyhow::Result<Option<String>> {
-    let text = match std::fs::read_to_string(path) {
+    let text = match crate::input::read_manifest(path) {
         Ok(text) => text,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(Failure::new(format!("could not read ./{MANIFEST}: {error}")).into()),

@@ -202,6 +202,11 @@ fn warn_of_lfs(root: &Path) -> io::Result<()> {
 /// Makes the manifest deploy `app`, and keeps its paths off the server's own files.
 fn adapt_manifest(root: &Path, app: &str) -> Result<(), Error> {
     let file = confine(root, MANIFEST)?;
+    let (size, limit) = (fs::metadata(&file)?.len(), nodectl_model::manifest::TEXT_BYTES_MAX as u64);
+    if size > limit {
+        return Err(Error::Refused(format!("{MANIFEST} is {size} bytes long, and the limit is {limit}")));
+    }
+
     let text = String::from_utf8(fs::read(&file)?)
         .map_err(|_| Error::Refused(format!("{MANIFEST} is not UTF-8")))?;
     let mut text = text.trim_start_matches('\u{feff}').to_owned();

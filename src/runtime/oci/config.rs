@@ -42,7 +42,7 @@ const SELINUX: &str = "/sys/fs/selinux/enforce";
 
 /// Reads a config.json without judging it.
 pub(super) fn read(path: &Path) -> Result<Config, Error> {
-    let text = std::fs::read(path).map_err(|error| Error::io(format!("read {}", path.display()), error))?;
+    let text = super::input::read(path)?;
     parse(text).map_err(|error| Error::Refused(format!("{} is no configuration: {error}", path.display())))
 }
 

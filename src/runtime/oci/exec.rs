@@ -93,12 +93,8 @@ pub(super) fn exec(root: &Path, args: &Exec, log: &Log) -> Result<ExitCode, Erro
 /// The process that is asked for: a file's, or a command as the container's own process.
 fn process(args: &Exec, spec: &Spec) -> Result<Process, Error> {
     let mut process = match &args.process {
-        Some(path) => {
-            let text = fs::read_to_string(path)
-                .map_err(|error| Error::io(format!("read {}", path.display()), error))?;
-            serde_json::from_str(&text)
-                .map_err(|error| Error::Refused(format!("{} is no process: {error}", path.display())))?
-        }
+        Some(path) => serde_json::from_slice(&super::input::read(path)?)
+            .map_err(|error| Error::Refused(format!("{} is no process: {error}", path.display())))?,
         None => {
             let mut process = spec.process().clone().unwrap_or_default();
             process.set_args(Some(args.command.clone())).set_terminal(Some(args.tty));

@@ -313,11 +313,10 @@ fn resources(args: &Update) -> Result<LinuxResources, Error> {
         None => json!({}),
         Some(path) => {
             let text = match path == Path::new("-") {
-                true => io::read_to_string(io::stdin()),
-                false => fs::read_to_string(path),
+                true => super::input::read_stdin()?,
+                false => super::input::read(path)?,
             };
-            let text = text.map_err(|error| Error::io(format!("read {}", path.display()), error))?;
-            serde_json::from_str(&text)
+            serde_json::from_slice(&text)
                 .map_err(|error| Error::Refused(format!("{}: {error}", path.display())))?
         }
     };

@@ -22,6 +22,7 @@ mod exec;
 mod features;
 mod foreground;
 mod host_mounts;
+mod input;
 mod lifecycle;
 mod log;
 mod propagation;

@@ -215,7 +215,7 @@ fn former_content(from: &Path, tenant: &str, volume: &str) -> anyhow::Result<Fil
     };
 
     // A damaged record must not prevent the rescue of the data.
-    let record = std::fs::read(directory.join("record")).unwrap_or_default();
+    let record = crate::input::read(&directory.join("record"), 1 << 20).unwrap_or_default();
     let record: serde_json::Value = serde_json::from_slice(&record).unwrap_or_default();
     if let Some(owner) = record["app"]["tenant"].as_str().filter(|owner| *owner != tenant) {
         let text = format!("{} holds a volume of tenant {owner}, not of {tenant}", directory.display());

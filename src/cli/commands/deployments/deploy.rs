@@ -305,7 +305,7 @@ pub fn check_dir(dir: &Path, instead: &str) -> anyhow::Result<DirectoryKind> {
 }
 
 fn manifest(file: &Path) -> anyhow::Result<Source> {
-    let text = std::fs::read_to_string(file)
+    let text = crate::input::read_manifest(file)
         .map_err(|error| Failure::new(format!("could not read {}: {error}", file.display())))?;
     let dir = match file.parent() {
         Some(parent) if parent != Path::new("") => parent.to_owned(),

@@ -11,7 +11,6 @@ use anyhow::Context;
 use clap::{Args, ValueHint};
 use nodectl_proto::backup::{RecoveryKey, Sealed};
 use nodectl_proto::v1;
-use std::fs;
 use std::io::{self, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -220,11 +219,8 @@ fn counted(count: u32, description: &str) -> String {
 
 pub fn restore(args: RestoreArguments) -> anyhow::Result<MemberOptions> {
     // The key is never an argument: any local user can read those for as long as the node runs.
-    let text = match args.recovery_key_file.to_str() {
-        Some("-") => io::read_to_string(io::stdin())?,
-        _ => fs::read_to_string(&args.recovery_key_file)
-            .with_context(|| format!("could not read {}", args.recovery_key_file.display()))?,
-    };
+    let text = crate::input::read_text(&args.recovery_key_file, crate::input::CREDENTIAL_BYTES_MAX)
+        .with_context(|| format!("could not read {}", args.recovery_key_file.display()))?;
     let key = text.parse::<RecoveryKey>().map_err(|error| Failure::usage(error.to_string()))?;
     let file = std::path::absolute(args.file)?;
     member(args.member, How::Restore { file, key: Arc::new(key) })

@@ -284,7 +284,13 @@ pub(crate) fn member(args: MemberArguments, how: How) -> anyhow::Result<MemberOp
 
 /// Parses a token. `-` reads standard input, which keeps it out of the arguments that other users can see.
 pub fn read_token(text: String) -> anyhow::Result<Token> {
-    let text = if text == "-" { std::io::read_to_string(std::io::stdin())? } else { text };
+    let text =
+        match text.as_str() {
+            "-" => crate::input::read_text("-".as_ref(), crate::input::CREDENTIAL_BYTES_MAX).map_err(
+                |error| Failure::new(format!("could not read the token from standard input: {error}")),
+            )?,
+            _ => text,
+        };
     Ok(text.parse::<Token>().map_err(|error| Failure::usage(error.to_string()))?)
 }
 

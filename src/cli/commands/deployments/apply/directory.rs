@@ -2,6 +2,7 @@
 
 use crate::failure::Failure;
 use crate::target::MANIFEST;
+use nodectl_model::manifest::TEXT_BYTES_MAX;
 use std::path::{Path, PathBuf};
 
 /// Deep enough for `services/billing/api`, and a bound on loops of symbolic links.
@@ -91,9 +92,16 @@ fn is_manifest(path: &Path) -> bool {
     if name == "fly.toml" {
         return false;
     }
-    let Ok(text) = std::fs::read_to_string(path) else { return true };
+    // Reading a pipe here would leave nothing for the parser.
+    if !path.is_file() {
+        return true;
+    }
 
-    match toml::from_str::<toml::Table>(&text) {
+    let Ok(text) = crate::input::read_start(path, TEXT_BYTES_MAX) else { return true };
+    // Another program's file may be larger than a manifest. Its top-level keys come before its tables.
+    let end = text.rfind("\n[").filter(|_| text.len() >= TEXT_BYTES_MAX).unwrap_or(text.len());
+
+    match toml::from_str::<toml::Table>(&text[..end]) {
         Ok(table) => table.contains_key("app") || table.contains_key("image"),
         Err(_) => true,
     }
@@ -106,7 +114,9 @@ mod tests {
     #[test]
     fn manifests_are_found_and_other_files_are_ignored() {
         let root = tempfile::tempdir().unwrap();
+        let large = "[[package]]\nname = \"x\"\n".repeat(30_000);
         for (path, text) in [
+            ("lock.toml", large.as_str()),
             ("Cargo.toml", "[package]\nname = \"x\""),
             ("fly.toml", "app = \"x\""),
             ("broken.toml", "app = \"x"),
@@ -126,6 +136,6 @@ mod tests {
         let found = Directory::scan(root.path()).unwrap();
         let manifests = ["broken.toml", "db.toml", "empty.nodectl.toml", "services/api/nodectl.toml"];
         assert_eq!(found.manifests, manifests.map(|name| root.path().join(name)));
-        assert_eq!(found.ignored, ["Cargo.toml", "fly.toml"].map(|name| root.path().join(name)));
+        assert_eq!(found.ignored, ["Cargo.toml", "fly.toml", "lock.toml"].map(|name| root.path().join(name)));
     }
 }

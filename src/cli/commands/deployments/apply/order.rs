@@ -16,7 +16,7 @@ pub(crate) struct ManifestFile {
 
 impl ManifestFile {
     pub fn read(path: &Path) -> Result<Self, Vec<ManifestError>> {
-        let text = std::fs::read_to_string(path).map_err(|error| {
+        let text = crate::input::read_manifest(path).map_err(|error| {
             let message = match error.kind() {
                 std::io::ErrorKind::InvalidData => "not UTF-8 text: save the file as UTF-8".to_owned(),
                 _ => format!("could not read the file: {error}"),

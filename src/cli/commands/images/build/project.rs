@@ -12,6 +12,8 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
 const SECRET_BYTES_MAX: usize = 500 << 10;
+/// As for a Dockerfile on disk.
+const DOCKERFILE_BYTES_MAX: usize = 1 << 20;
 
 pub struct Project {
     directory: PathBuf,
@@ -152,7 +154,11 @@ impl Project {
 
     fn dockerfile_method(&self, file: &Path, options: &BuildOptions) -> anyhow::Result<Method> {
         let (name, text) = match file == Path::new("-") {
-            true => (Path::new("stdin"), std::io::read_to_string(std::io::stdin())?),
+            true => (
+                Path::new("stdin"),
+                crate::input::read_text(file, DOCKERFILE_BYTES_MAX)
+                    .context("could not read the Dockerfile from standard input")?,
+            ),
             false => (file.strip_prefix(&self.directory).unwrap_or(file), source::read_text(file)?),
         };
         let target = options.target.clone().or(self.settings.target.clone()).unwrap_or_default();
@@ -193,7 +199,8 @@ fn read_secret(text: &str) -> anyhow::Result<(String, bytes::Bytes)> {
     let value = match std::env::var_os(name) {
         Some(value) if is_variable || source.is_none() => value.into_vec(),
         None if is_variable => anyhow::bail!("secret {id}: the variable {name} is not set"),
-        _ => std::fs::read(name).with_context(|| format!("secret {id}: could not read {name}"))?,
+        _ => crate::input::read(Path::new(name), SECRET_BYTES_MAX)
+            .with_context(|| format!("secret {id}: could not read {name}"))?,
     };
     anyhow::ensure!(value.len() <= SECRET_BYTES_MAX, "secret {id} is larger than 500 KiB");
 

@@ -117,7 +117,7 @@ impl Pipeline {
         };
 
         let file_name = file.display().to_string();
-        let text = std::fs::read_to_string(&file)
+        let text = crate::input::read_manifest(&file)
             .map_err(|error| Failure::new(format!("could not read {file_name}: {error}")))?;
         let steps = Steps::parse(&file_name, &text, |step| Target::new(step, client));
         let steps = steps.map_err(Failure::of_manifest)?.ok_or_else(|| {

@@ -1,0 +1,80 @@
+//! Reads the files that users name, without ever holding more than a limit.
+//!
+//! A regular file's size is checked first. Pipes and devices have none, so reading stops at the limit.
+
+use nodectl_model::manifest::TEXT_BYTES_MAX;
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::path::Path;
+
+/// Far more than any token or key.
+pub const CREDENTIAL_BYTES_MAX: usize = 64 << 10;
+
+/// # Errors
+/// `FileTooLarge` above the limit of a manifest, and `InvalidData` if it is not UTF-8.
+pub fn read_manifest(path: &Path) -> io::Result<String> {
+    into_text(read(path, TEXT_BYTES_MAX)?)
+}
+
+/// Reads a file, or standard input for `-`.
+pub fn read_text(path: &Path, bytes_max: usize) -> io::Result<String> {
+    into_text(if path == Path::new("-") {
+        read_stream(io::stdin(), bytes_max)?
+    } else {
+        read(path, bytes_max)?
+    })
+}
+
+/// # Errors
+/// `FileTooLarge` above `bytes_max`.
+pub fn read(path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
+    let file = File::open(path)?;
+    let metadata = file.metadata()?;
+    if metadata.is_file() && metadata.len() > bytes_max as u64 {
+        let message = format!("it is {} bytes long, and the limit is {bytes_max}", metadata.len());
+        return Err(io::Error::new(ErrorKind::FileTooLarge, message));
+    }
+
+    read_stream(file, bytes_max)
+}
+
+/// At most the first `bytes` of a file, as text.
+pub fn read_start(path: &Path, bytes: usize) -> io::Result<String> {
+    let mut start = Vec::new();
+    File::open(path)?.take(bytes as u64).read_to_end(&mut start)?;
+    Ok(String::from_utf8_lossy(&start).into_owned())
+}
+
+fn read_stream(stream: impl Read, bytes_max: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if stream.take(bytes_max as u64 + 1).read_to_end(&mut bytes)? > bytes_max {
+        let message = format!("it is longer than the limit of {bytes_max} bytes");
+        return Err(io::Error::new(ErrorKind::FileTooLarge, message));
+    }
+
+    Ok(bytes)
+}
+
+fn into_text(bytes: Vec<u8>) -> io::Result<String> {
+    String::from_utf8(bytes).map_err(|_| io::Error::new(ErrorKind::InvalidData, "it is not UTF-8 text"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_and_devices_are_read_only_up_to_the_limit() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(TEXT_BYTES_MAX as u64).unwrap();
+        assert_eq!(read_manifest(file.path()).unwrap().len(), TEXT_BYTES_MAX);
+
+        file.as_file().set_len(2 << 30).unwrap();
+        for (path, expected) in [
+            (file.path(), "it is 2147483648 bytes long, and the limit is 524288"),
+            (Path::new("/dev/zero"), "it is longer than the limit of 524288 bytes"),
+        ] {
+            assert_eq!(read_manifest(path).unwrap_err().to_string(), expected);
+        }
+    }
+}
