@@ -1,6 +1,8 @@
 //! A scheduled job, as its manifest defines it. The records of its runs are in `model::task::job`.
 
 #[doc(hidden)]
+pub mod preview;
+#[doc(hidden)]
 pub mod schedule;
 
 use super::placement::Extent;

@@ -5,6 +5,7 @@ use super::deploy::Prepared;
 use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::describe::{Difference, Line, differences};
+use nodectl_model::app::job::preview::Preview;
 use nodectl_model::app::{AppSpec, ProcessSpec};
 use nodectl_model::command::{Action, Command};
 use nodectl_model::ids::{AppKey, Digest};
@@ -60,6 +61,14 @@ fn quota_note(state: &ClusterState, key: &AppKey, action: &Action) -> Option<Str
     Some(format!("tenant {tenant} would use {}", quota.describe_usage(after.tenant_usage(tenant))))
 }
 
+fn schedule_notes(spec: &AppSpec, now_ms: u64) -> Vec<String> {
+    let notes = spec
+        .jobs
+        .iter()
+        .filter_map(|job| Some(Preview::of(job, now_ms)?.notes(&format!("job {}", job.name))));
+    notes.flatten().collect()
+}
+
 impl Api {
     pub(crate) async fn plan_deploy(&self, request: v1::DeployRequest) -> Result<v1::PlanReply, Fault> {
         let values = request.values;
@@ -76,6 +85,7 @@ impl Api {
             None => unusual(&spec),
         };
         changed.splice(0..0, image_difference(current.as_ref().map(|release| &release.image), &image));
+        notes.extend(schedule_notes(&spec, self.store.now().unix_ms));
         notes.extend(quota_note(&state, &key, &action));
         let Foreseen { simulation, places, stopped } = foresee(&state, &key, action).await?;
         let place = |(instance, node): (String, String)| v1::PlannedPlace { instance, node };

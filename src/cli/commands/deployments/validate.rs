@@ -6,6 +6,7 @@ use crate::client::Client;
 use crate::failure::Failure;
 use crate::output::{Out, OutputArguments, plain};
 use clap::ValueHint;
+use nodectl_model::app::job::preview::Preview;
 use nodectl_model::manifest::ManifestError;
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -27,6 +28,17 @@ struct Report<'a> {
     valid: bool,
     files: Vec<String>,
     errors: Vec<ErrorView<'a>>,
+    schedules: &'a [ScheduleView],
+}
+
+#[derive(Serialize)]
+struct ScheduleView {
+    file: String,
+    /// Set if the job or its schedule is particular to this environment.
+    environment: Option<String>,
+    job: String,
+    next: Vec<String>,
+    warnings: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -43,6 +55,7 @@ pub async fn run(args: ValidateArguments, client: Client) -> anyhow::Result<Exit
     let (directories, mut paths): (Vec<PathBuf>, Vec<PathBuf>) =
         args.paths.into_iter().partition(|path| path.is_dir());
     let (mut files, mut errors) = order::partition(paths.iter().map(|path| ManifestFile::read(path)));
+    let mut schedules: Vec<ScheduleView> = files.iter().flat_map(schedules_of).collect();
 
     // Files that are named one by one may be alternatives for the same app.
     let mut apps = BTreeSet::new();
@@ -58,10 +71,31 @@ pub async fn run(args: ValidateArguments, client: Client) -> anyhow::Result<Exit
             order::partition(directory.manifests.iter().map(|path| ManifestFile::read(path)));
         errors.extend(own_errors);
         errors.extend(check_together(&files, tenant));
+        schedules.extend(files.iter().flat_map(schedules_of));
         paths.extend(directory.manifests);
     }
 
-    show(&out, &paths, &errors)
+    show(&out, &paths, &errors, &schedules)
+}
+
+/// The file's schedules without overrides, followed by those that differ in an environment.
+fn schedules_of(file: &ManifestFile) -> Vec<ScheduleView> {
+    let now_ms = nodectl_base::clock::now().unix_ms;
+    let mut views = Vec::new();
+    for environment in std::iter::once(None).chain(file.environments().into_iter().map(Some)) {
+        for job in &file.in_environment(environment.as_deref()).manifest().spec.jobs {
+            let is_inherited = environment.is_some()
+                && file.manifest().spec.jobs.iter().any(|base| {
+                    base.name == job.name && base.schedule == job.schedule && base.timezone == job.timezone
+                });
+            if !is_inherited && let Some(Preview { next, warnings }) = Preview::of(job, now_ms) {
+                let (file, job) = (file.path.display().to_string(), job.name.to_string());
+                views.push(ScheduleView { file, environment: environment.clone(), job, next, warnings });
+            }
+        }
+    }
+
+    views
 }
 
 /// Finds duplicate apps and cycles, without overrides and in each environment.
@@ -81,7 +115,12 @@ fn check_together(files: &[ManifestFile], tenant: Option<&str>) -> Vec<ManifestE
     environments.iter().flat_map(in_environment).collect()
 }
 
-fn show(out: &Out, paths: &[PathBuf], errors: &[ManifestError]) -> anyhow::Result<ExitCode> {
+fn show(
+    out: &Out,
+    paths: &[PathBuf],
+    errors: &[ManifestError],
+    schedules: &[ScheduleView],
+) -> anyhow::Result<ExitCode> {
     let files: Vec<String> = paths.iter().map(|path| path.display().to_string()).collect();
     let valid = errors.is_empty();
     if out.is_json() {
@@ -91,7 +130,7 @@ fn show(out: &Out, paths: &[PathBuf], errors: &[ManifestError]) -> anyhow::Resul
             key,
             message,
         });
-        out.json(&Report { valid, files, errors: errors.collect() })?;
+        out.json(&Report { valid, files, errors: errors.collect(), schedules })?;
         return Ok(if valid { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
 
@@ -100,6 +139,15 @@ fn show(out: &Out, paths: &[PathBuf], errors: &[ManifestError]) -> anyhow::Resul
     }
     for file in files {
         out.line(format!("{} is valid", plain(&file)))?;
+        for schedule in schedules.iter().filter(|schedule| schedule.file == file) {
+            let place = schedule.environment.as_ref().map(|name| format!(" in environment {name}"));
+            let subject = format!("job {}{}", schedule.job, place.unwrap_or_default());
+            out.line(format!("  {subject} is next due at {}", schedule.next.join(", ")))?;
+
+            for warning in &schedule.warnings {
+                out.note(plain(&format!("warning: {file}: {subject}: {warning}")));
+            }
+        }
     }
 
     Ok(ExitCode::SUCCESS)

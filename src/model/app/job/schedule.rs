@@ -102,6 +102,12 @@ impl Schedule {
         Some(Duration::from_millis(shortest_ms))
     }
 
+    /// Whether it is a cron expression whose seconds field matches all sixty.
+    pub(super) fn matches_every_second(&self) -> bool {
+        let Rule::Cron(cron) = &self.rule else { return false };
+        (0..60).all(|second| matches!(cron.pattern.second_match(second), Ok(true)))
+    }
+
     /// Reads RFC 3339, a local time or a date. A date means its last moment if `is_end`.
     pub fn parse_time(&self, text: &str, is_end: bool) -> Result<u64, String> {
         let text = text.trim();
