@@ -125,6 +125,15 @@ fn a_pipeline_builds_once_waits_for_approval_and_copies_only_missing_blobs() {
         assert_contains(&waiting.errors, "--approve production to the command without --rebuild");
         assert_eq!(us.json("status -A")["apps"], json!([]));
 
+        // The approval is for the reviewed image, however often it is given for other files.
+        write_source(lab, "changed", MANIFEST);
+        fs::write(lab.path("changed/index.html"), "not reviewed\n").unwrap();
+        for arguments in ["changed", "changed", "first --rebuild"] {
+            let refused = Run::expect(&eu, &format!("{arguments} --approve production"), 3);
+            assert_eq!(refused.outcomes(), ["needs_approval"]);
+            assert_contains(&refused.errors, &format!("--image {}", waiting.digest().as_str().unwrap()));
+        }
+
         // Another checkout on another machine resumes without building.
         let builds = eu.json("build ls")["tasks"].as_array().unwrap().len();
         write_source(lab, "second", MANIFEST);

@@ -100,6 +100,12 @@ impl<T: Deref<Target = Deploy>> Steps<T> {
         Ok(self.iter().take_while(is_reached).filter_map(Step::target).collect())
     }
 
+    /// The position of the first approval that is in `approved`. The image must have passed the steps before it.
+    pub fn first_approved(&self, approved: &[String]) -> Option<usize> {
+        self.iter()
+            .position(|step| step.target().is_none() && approved.iter().any(|name| name == step.name()))
+    }
+
     /// The names of the deploys that the approval at `position` lets through, up to the next approval.
     pub fn guarded_by(&self, position: usize) -> Vec<&str> {
         let following = self.0[position..].iter().skip_while(|step| step.target().is_none());

@@ -18,6 +18,7 @@ fn a_run_reaches_only_the_steps_before_a_missing_approval() {
     assert_eq!(steps.reached_with(&[]).unwrap().len(), 1);
     assert_eq!(steps.reached_with(&["review".into()]).unwrap().len(), 2);
     assert_eq!(steps.guarded_by(1), ["production"]);
+    assert_eq!((steps.first_approved(&[]), steps.first_approved(&["review".into()])), (None, Some(1)));
 
     let error = steps.reached_with(&["staging".into()]).err().unwrap();
     assert_eq!(error.to_string(), "there is no approval step \"staging\"; the pipeline has review");

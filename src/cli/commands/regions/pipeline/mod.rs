@@ -12,6 +12,7 @@
 mod approval;
 mod copy;
 mod image;
+mod review;
 mod run;
 mod status;
 mod target;
@@ -44,7 +45,7 @@ pub enum PipelineVerb {
 
 #[derive(Args, Debug)]
 pub struct RunArguments {
-    /// Pass this approval step (repeatable)
+    /// Pass this approval step, for an image that has already passed the steps before it (repeatable)
     #[arg(long, value_name = "STEP")]
     approve: Vec<String>,
     /// Build again even if these files were built before

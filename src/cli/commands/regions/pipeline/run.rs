@@ -3,6 +3,7 @@
 use super::approval::Approval;
 use super::copy::{Transfer, copy};
 use super::image::{Image, Source};
+use super::review::reviewed_image;
 use super::target::Target;
 use super::{Pipeline, RunArguments};
 use crate::client::request_within;
@@ -19,7 +20,7 @@ use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 
 /// The exit status of a pipeline that waits for an approval.
-const NEEDS_APPROVAL: u8 = 3;
+pub(super) const NEEDS_APPROVAL: u8 = 3;
 /// Tags of earlier versions stay for runs that have not finished.
 const OLD_TAGS_KEPT: usize = 9;
 
@@ -35,10 +36,7 @@ enum Line<'a> {
 pub async fn run(pipeline: &Pipeline, args: &RunArguments) -> anyhow::Result<ExitCode> {
     check(pipeline, &args.approve)?;
     let out = Out::new(args.output).surviving_reader();
-    let (first, source) = (pipeline.first(), Source::of(pipeline)?);
-    let image =
-        first.while_reachable(args.cluster_timeout, source.obtain(pipeline, args.rebuild, &out)).await;
-    let image = image.map_err(|error| in_step(first, &error, "the same command"))?;
+    let image = choose_image(pipeline, args, &out).await?;
     let run = Run { pipeline, args, out, image };
     run.report(&Line::Image { digest: &run.image.digest }, format!("image {}", run.image.digest))?;
 
@@ -50,9 +48,11 @@ pub async fn run(pipeline: &Pipeline, args: &RunArguments) -> anyhow::Result<Exi
             Step::Approval(name) => run.approve(position, name).await,
         };
         if let Err(error) = result {
-            let is_waiting =
-                error.downcast_ref::<Failure>().is_some_and(|failure| failure.code == NEEDS_APPROVAL);
-            run.report_step(step.name(), if is_waiting { "needs_approval" } else { "failed" }, "")?;
+            run.report_step(
+                step.name(),
+                if needs_approval(&error) { "needs_approval" } else { "failed" },
+                "",
+            )?;
             return Err(error);
         }
     }
@@ -63,6 +63,32 @@ pub async fn run(pipeline: &Pipeline, args: &RunArguments) -> anyhow::Result<Exi
     }
 
     Ok(ExitCode::SUCCESS)
+}
+
+/// With `--approve`, the image that was reviewed. Otherwise the image of the local files.
+async fn choose_image(pipeline: &Pipeline, args: &RunArguments, out: &Out) -> anyhow::Result<Image> {
+    let (first, source) = (pipeline.first(), Source::of(pipeline)?);
+    if let Some(position) = pipeline.steps.first_approved(&args.approve) {
+        let step = pipeline.steps[position].name();
+        match reviewed_image(pipeline, args, &source, position).await {
+            Ok(Some(image)) => return Ok(image),
+            Ok(None) => {}
+            Err(error) => {
+                if out.is_json() {
+                    let status = if needs_approval(&error) { "needs_approval" } else { "failed" };
+                    out.json_line(&Line::Step { step, status })?;
+                }
+                return Err(error);
+            }
+        }
+    }
+
+    let image = first.while_reachable(args.cluster_timeout, source.obtain(pipeline, args.rebuild, out)).await;
+    image.map_err(|error| in_step(first, &error, "the same command"))
+}
+
+fn needs_approval(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<Failure>().is_some_and(|failure| failure.code == NEEDS_APPROVAL)
 }
 
 /// Finds mistakes before anything changes. Logins are needed only up to the next approval, so the
