@@ -144,6 +144,16 @@ pub struct Foreseen {
 /// # Errors
 /// The state machine would reject the action.
 pub fn foresee(state: &ClusterState, app: &AppKey, action: Action) -> Result<Foreseen, Rejection> {
+    foresee_state(state, app, action).map(|(foreseen, _)| foreseen)
+}
+
+/// As [`foresee`], and also returns the state after the change, in which further changes can be simulated.
+#[doc(hidden)]
+pub fn foresee_state(
+    state: &ClusterState,
+    app: &AppKey,
+    action: Action,
+) -> Result<(Foreseen, ClusterState), Rejection> {
     let before = settle_present(state);
     let mut world = Copy::of(&before.state);
     let start = world.state.now;
@@ -166,11 +176,12 @@ pub fn foresee(state: &ClusterState, app: &AppKey, action: Action) -> Result<For
     let ran = before.state.instances_of(app).filter(|i| i.desired == Desired::Run);
     let stopped = ran.filter(|instance| !stays(&instance.id)).count();
 
-    Ok(Foreseen {
+    let foreseen = Foreseen {
         places: places.collect(),
         stopped: u32::try_from(stopped).unwrap_or(u32::MAX),
         simulation: compare(&before, &after, start),
-    })
+    };
+    Ok((foreseen, after.state))
 }
 
 /// Returns a copy of the state with all down nodes marked up.

@@ -18,7 +18,7 @@ pub mod volume;
 
 pub use container::{ContainerOptions, ProbeTarget};
 
-use super::ids::{AppKey, DeploymentId, Digest, InstanceId, ProcessName, ReleaseNumber};
+use super::ids::{AppKey, AppName, DeploymentId, Digest, InstanceId, ProcessName, ReleaseNumber};
 use super::resources::Resources;
 use super::time::Timestamp;
 use canary::{Canary, Judgement, Split, Weights};
@@ -118,6 +118,9 @@ pub struct AppSpec {
     pub jobs: Vec<job::JobSpec>,
     pub alerts: Option<alert::AlertSpec>,
     pub network: network::NetworkSpec,
+    /// Only in a deploy command, never in a release: apps of the tenant whose routes it may take over.
+    #[doc(hidden)]
+    pub takes_routes_from: Vec<AppName>,
 }
 
 impl AppSpec {

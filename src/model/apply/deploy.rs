@@ -90,7 +90,10 @@ impl ClusterState {
                 hash: hash.clone(),
                 image: image.clone(),
                 image_name: image_name.clone(),
-                spec: spec.clone(),
+                spec: match spec.takes_routes_from.is_empty() {
+                    true => spec.clone(),
+                    false => Arc::new(AppSpec { takes_routes_from: Vec::new(), ..AppSpec::clone(spec) }),
+                },
                 created_at: at,
                 created_by: fx.command.by.clone(),
             };

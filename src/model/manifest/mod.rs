@@ -268,6 +268,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         jobs: Vec::new(),
         alerts: alert::read(top),
         network,
+        takes_routes_from: Vec::new(),
     };
     job::read(top, &mut spec, &mut notes);
     site::read_spa(top, &mut spec);

@@ -254,6 +254,9 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
     };
 
     let mut rules = rules(key, spec);
+    for route in state.routes_not_yet_taken(app, spec) {
+        rules.retain(|rule| rule.host != route.host || rule.path != route.path);
+    }
     rules.extend(state.domain_rules(key, spec));
     Some(AppPart { rules, internal, services })
 }

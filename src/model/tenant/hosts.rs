@@ -4,6 +4,7 @@
 //! that its apps route in the serving, target or last deployed release. Under `localhost` and the
 //! cluster domain, hosts are reserved: `*.TENANT.DOMAIN` for that tenant, the rest for the default one.
 
+use super::handover::{contains, is_exclusive};
 use crate::ClusterState;
 use crate::app::{App, AppSpec, RouteSpec};
 use crate::command::Rejection;
@@ -249,15 +250,14 @@ impl ClusterState {
             )));
         }
 
-        // Outside the default tenant, a route without a host applies only to its app's default hosts.
-        if route.host.is_none() && !key.tenant.is_default() {
+        if !is_exclusive(key, route) || self.may_keep_route(key, route) {
             return Ok(());
         }
 
-        let is_same = |other: &RouteSpec| other.host == route.host && other.path == route.path;
-        let others = self.apps_of(&key.tenant).filter(|app| app.key != *key);
+        let is_rival = |other: &AppKey| other != key && !spec.takes_routes_from.contains(&other.app);
+        let others = self.apps_of(&key.tenant).filter(|app| is_rival(&app.key));
         let mut releases = others.flat_map(|app| self.current_releases(app));
-        match releases.find(|release| release.spec.routes.iter().any(is_same)) {
+        match releases.find(|release| contains(&release.spec, route)) {
             Some(release) => Err(Rejection::Conflict(format!(
                 "the route {} belongs to app {}: choose another host or path, or remove it there",
                 name(),

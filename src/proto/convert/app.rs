@@ -14,7 +14,7 @@ use nodectl_model::app::{
     App, AppSpec, Check, ContainerOptions, DeployPolicy, Deployment, DeploymentStatus, Health, ProbeTarget,
     ProcessSpec, Release, RouteSpec, Share, StopPolicy, Strategy, TcpSpec, UserNamespace,
 };
-use nodectl_model::ids::{DeploymentId, InstanceId, ProcessName, ReleaseNumber};
+use nodectl_model::ids::{AppName, DeploymentId, InstanceId, ProcessName, ReleaseNumber};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -141,6 +141,7 @@ impl From<&AppSpec> for v1::AppSpec {
             jobs: spec.jobs.iter().map(Into::into).collect(),
             alerts: spec.alerts.as_ref().map(Into::into),
             network: (spec.network != Default::default()).then(|| (&spec.network).into()),
+            takes_routes_from: spec.takes_routes_from.iter().map(ToString::to_string).collect(),
         }
     }
 }
@@ -167,7 +168,21 @@ impl TryFrom<v1::AppSpec> for AppSpec {
         let jobs = list(spec.jobs, "jobs")?;
         let alerts = spec.alerts.map(TryInto::try_into).transpose().within("alerts")?;
         let network = spec.network.map(TryInto::try_into).transpose().within("network")?.unwrap_or_default();
-        Ok(AppSpec { processes, routes, env: spec.env, secrets, config, deploy, tcp, jobs, alerts, network })
+        let givers = spec.takes_routes_from.iter().map(|app| name(AppName::new(app), "takes_routes_from"));
+        let takes_routes_from = givers.collect::<Result<_, _>>()?;
+        Ok(AppSpec {
+            processes,
+            routes,
+            env: spec.env,
+            secrets,
+            config,
+            deploy,
+            tcp,
+            jobs,
+            alerts,
+            network,
+            takes_routes_from,
+        })
     }
 }
 

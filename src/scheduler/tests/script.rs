@@ -445,6 +445,7 @@ impl Script {
                 jobs: Vec::new(),
                 alerts: None,
                 network: Default::default(),
+                takes_routes_from: Vec::new(),
             },
             force,
         );

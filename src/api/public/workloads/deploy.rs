@@ -2,10 +2,11 @@
 
 use super::{capacity, show, target};
 use crate::public::registry::PullPolicy;
-use crate::{Api, Fault, Progress, StoreError, View, tenant};
+use crate::{Api, Fault, Progress, StoreError, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::Missing;
 use nodectl_model::app::AppSpec;
+use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::{Action, Rejection, Reply};
 use nodectl_model::ids::{AppKey, AppName, Digest};
@@ -89,6 +90,15 @@ impl Api {
 
     /// Prepares a deploy without proposing it: finds the image, and parses and resolves the manifest.
     pub(crate) async fn prepare_deploy(&self, request: v1::DeployRequest) -> Result<Prepared, Fault> {
+        self.prepare_deploy_in(request, None).await
+    }
+
+    /// As [`Api::prepare_deploy`], in a simulated state if one is given.
+    pub(super) async fn prepare_deploy_in(
+        &self,
+        request: v1::DeployRequest,
+        simulated: Option<&ClusterState>,
+    ) -> Result<Prepared, Fault> {
         let tenant = tenant(&request.tenant)?;
         let source = request
             .source
@@ -100,7 +110,7 @@ impl Api {
             .ensure_image(&tenant, &deploy_source.image, PullPolicy::IfMissing, &Progress::new().0)
             .await?;
         // Finding the image made a linearizable read, so the local view is current.
-        let View { state, .. } = self.store.view();
+        let state = simulated.cloned().unwrap_or_else(|| self.store.view().state);
         check_platform(&state, &image_name, &record.platform)?;
         let image = self.host.image(&record.digest).await?;
         let facts = image.facts();
@@ -134,11 +144,15 @@ impl Api {
         let ingress = self.ingress_report(&state);
         let urls = ingress.urls(&app, &configured.spec);
         let spec = Arc::new(configured.spec);
+        let takes_routes_from = route_givers(&state, &app, &request.takes_routes_from)?;
         let action = Action::Deploy {
             app: app.clone(),
             image: record.digest.clone(),
             image_name,
-            spec: Arc::new(without_pending(&spec, &app, &request.deployed_first)),
+            spec: Arc::new(AppSpec {
+                takes_routes_from,
+                ..without_pending(&spec, &app, &request.deployed_first)
+            }),
             hash: hash.clone(),
             force: request.force,
             reset_scale: request.reset_scale,
@@ -194,6 +208,17 @@ fn check_not_leaving(state: &ClusterState, key: &AppKey) -> Result<(), Fault> {
         "app {key} is being removed{left}: deploy it again once it is gone (`nodectl app \
          rm {key}` waits for that)"
     )))
+}
+
+/// Taking a route changes the app that has it, so the caller must be allowed to deploy that app too.
+fn route_givers(state: &ClusterState, app: &AppKey, names: &[String]) -> Result<Vec<AppName>, Fault> {
+    let check = |name: &String| -> Result<AppName, Fault> {
+        let giver = AppKey { tenant: app.tenant.clone(), app: target::app_name(name)? };
+        crate::auth::check_app(&giver)?;
+        state.require_level(LEVEL_3, "taking over a route")?;
+        Ok(giver.app)
+    };
+    names.iter().map(check).collect()
 }
 
 /// `spec` without its dependencies on `pending`, the apps that a plan assumes to be deployed first.

@@ -1,6 +1,7 @@
 //! Apps, with their releases, configuration, instances and volumes.
 
 pub(crate) mod apps;
+mod batch;
 pub mod capacity;
 pub(crate) mod config;
 pub(crate) mod copy_warnings;

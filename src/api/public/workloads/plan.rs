@@ -45,8 +45,16 @@ pub(crate) fn to_plan_differences(changed: Vec<Difference>, values: bool) -> Vec
 
 /// Simulates a change to an app. Runs on a blocking thread, because it is slow in a large cluster.
 pub(crate) async fn foresee(state: &ClusterState, key: &AppKey, action: Action) -> Result<Foreseen, Fault> {
+    Ok(foresee_state(state, key, action).await?.0)
+}
+
+async fn foresee_state(
+    state: &ClusterState,
+    key: &AppKey,
+    action: Action,
+) -> Result<(Foreseen, ClusterState), Fault> {
     let (state, key) = (state.clone(), key.clone());
-    tokio::task::spawn_blocking(move || simulate::foresee(&state, &key, action))
+    tokio::task::spawn_blocking(move || simulate::foresee_state(&state, &key, action))
         .await
         .map_err(|error| Fault::Internal(error.to_string()))?
         .map_err(|refused| Fault::from(crate::StoreError::Rejected(refused)))
@@ -71,8 +79,23 @@ fn schedule_notes(spec: &AppSpec, now_ms: u64) -> Vec<String> {
 
 impl Api {
     pub(crate) async fn plan_deploy(&self, request: v1::DeployRequest) -> Result<v1::PlanReply, Fault> {
+        if !request.batch.is_empty() {
+            let batch = self.plan_batch(request.batch).await?;
+            return Ok(v1::PlanReply { batch, supports_overrides: true, ..v1::PlanReply::default() });
+        }
+
         let values = request.values;
         let prepared = self.prepare_deploy(request).await?;
+        Ok(self.plan_prepared(prepared, values, true).await?.0)
+    }
+
+    /// Returns the plan and the state after it. Without `is_deployed`, it only compares the releases.
+    pub(super) async fn plan_prepared(
+        &self,
+        prepared: Prepared,
+        values: bool,
+        is_deployed: bool,
+    ) -> Result<(v1::PlanReply, ClusterState), Fault> {
         let Prepared { app: key, action, spec, hash, image, mut notes, state, .. } = prepared;
         let app = state.app(&key);
         let current = app.and_then(|app| app.serving.or(app.target));
@@ -86,8 +109,13 @@ impl Api {
         };
         changed.splice(0..0, image_difference(current.as_ref().map(|release| &release.image), &image));
         notes.extend(schedule_notes(&spec, self.store.now().unix_ms));
-        notes.extend(quota_note(&state, &key, &action));
-        let Foreseen { simulation, places, stopped } = foresee(&state, &key, action).await?;
+
+        let (Foreseen { simulation, places, stopped }, after) = if is_deployed {
+            notes.extend(quota_note(&state, &key, &action));
+            foresee_state(&state, &key, action).await?
+        } else {
+            (Foreseen::default(), state.clone())
+        };
         let place = |(instance, node): (String, String)| v1::PlannedPlace { instance, node };
 
         // Other apps may belong to other tenants, so only administrators see the effects on them.
@@ -97,7 +125,7 @@ impl Api {
         let unplaced =
             simulation.unplaced.iter().filter(|unplaced| auth::is_administrator() || unplaced.app == key);
 
-        Ok(v1::PlanReply {
+        let plan = v1::PlanReply {
             app: key.app.to_string(),
             release: equal.unwrap_or(next),
             reused: equal.is_some(),
@@ -110,6 +138,8 @@ impl Api {
             notes,
             supports_overrides: true,
             settles: !simulation.unsettled,
-        })
+            ..v1::PlanReply::default()
+        };
+        Ok((plan, after))
     }
 }

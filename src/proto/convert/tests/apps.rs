@@ -275,6 +275,7 @@ pub(super) fn spec() -> impl Strategy<Value = AppSpec> {
             jobs: Vec::new(),
             alerts: None,
             network: Default::default(),
+            takes_routes_from: Vec::new(),
         })
 }
 

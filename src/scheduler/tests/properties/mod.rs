@@ -115,6 +115,7 @@ impl Spec {
             jobs: Vec::new(),
             alerts: None,
             network: Default::default(),
+            takes_routes_from: Vec::new(),
         }
     }
 }

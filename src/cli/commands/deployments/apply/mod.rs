@@ -1,7 +1,7 @@
 //! `nodectl apply`: deploys a directory of manifests in dependency order.
 //!
 //! `directory.rs` finds the files, `order.rs` validates and orders them, and `step.rs` plans and
-//! deploys one app. Every app is planned before the first is deployed.
+//! deploys them. The server plans all apps together before the first is deployed, and may reorder them.
 
 pub(super) mod directory;
 pub(super) mod order;
@@ -37,6 +37,9 @@ pub struct ApplyArguments {
     /// Pull images again, and build apps whose source is unchanged
     #[arg(long)]
     pull: bool,
+    /// Reset counts set by `scale` to those in the manifests
+    #[arg(long)]
+    reset_scale: bool,
     /// Supersede rollouts in progress
     #[arg(long)]
     force: bool,
@@ -58,7 +61,7 @@ struct Summary<'a> {
 struct AppResult {
     app: String,
     file: String,
-    /// `unchanged`, `deployed`, `failed`, `interrupted` or `skipped`; in a dry run also `pending` or `may-change`.
+    /// `unchanged`, `stopped`, `deployed`, `failed`, `interrupted` or `skipped`; in a dry run also `pending` or `may-change`.
     result: &'static str,
 }
 
@@ -66,41 +69,53 @@ pub async fn run(args: ApplyArguments, client: Client) -> anyhow::Result<ExitCod
     let out = Out::new(args.output).surviving_reader();
     let tenant = client.tenant()?.unwrap_or_else(|| "default".to_owned());
     let files = load(&args, &tenant, &out)?;
-    let (mut steps, mut results) = (Vec::new(), Vec::<AppResult>::new());
-    for file in &files {
+    let mut steps = step::plan_all(&files, &tenant, &args, &client, &out).await?;
+
+    let mut results = Vec::<AppResult>::new();
+    for step in &steps {
         let is_pending =
             |app: &&str| results.iter().any(|other| other.app == *app && other.result == "pending");
-        let deployed_first: Vec<String> = file
-            .local_dependencies(Some(&tenant))
-            .into_iter()
-            .filter(is_pending)
-            .map(str::to_owned)
-            .collect();
-
-        let step = Step::plan(file, deployed_first.clone(), &args, &client, &out).await.map_err(|error| {
-            error.context(format!("could not plan {}, so nothing was deployed", file.app()))
-        })?;
+        let deployed_first: Vec<&str> =
+            step.file.local_dependencies(Some(&tenant)).into_iter().filter(is_pending).collect();
         step.show(&out)?;
-        if !deployed_first.is_empty() {
-            out.note(format!("{} is planned again after {}", file.app(), deployed_first.join(", ")));
+        if !deployed_first.is_empty() && !step.is_stopped {
+            out.note(format!("{} is planned again after {}", step.file.app(), deployed_first.join(", ")));
         }
 
         let result = match step.action {
-            Action::Keep if deployed_first.is_empty() => "unchanged",
+            Action::Stopped => "stopped",
+            Action::Keep if deployed_first.is_empty() || step.is_stopped => "unchanged",
             Action::Keep => "may-change",
+            Action::Deploy if !deployed_first.is_empty() && step.changes_only_dependency_variables() => {
+                "may-change"
+            }
             Action::Deploy | Action::Follow { .. } => "pending",
         };
-        results.push(AppResult { app: file.app().to_owned(), file: file.path.display().to_string(), result });
-        steps.push(step);
+        results.push(AppResult {
+            app: step.file.app().to_owned(),
+            file: step.file.path.display().to_string(),
+            result,
+        });
     }
 
-    let mut code = ExitCode::SUCCESS;
-    if !args.dry_run {
-        for step in steps.iter().filter(|step| step.action == Action::Deploy && !args.yes) {
-            deploy_plan::confirm(&out, &step.plan).map_err(|error| error.context(step.plan.app.clone()))?;
+    let to_confirm = steps.iter().filter(|step| step.action == Action::Deploy && !args.yes);
+    if args.dry_run {
+        show_summary(&out, &results)?;
+        let unplaced: Vec<&str> =
+            to_confirm.flat_map(|step| &step.plan.unplaced).map(String::as_str).collect();
+        if unplaced.is_empty() {
+            return Ok(ExitCode::SUCCESS);
         }
-        code = deploy_in_order(&mut steps, &mut results, args.yes, &client, &out).await;
+
+        return Err(Failure::new(format!("would not be deployed: {}", plain(&unplaced.join("; "))))
+            .hint("add capacity, or use --yes to deploy anyway and wait for it")
+            .into());
     }
+
+    for step in to_confirm {
+        deploy_plan::confirm(&out, &step.plan).map_err(|error| error.context(step.plan.app.clone()))?;
+    }
+    let code = deploy_in_order(&mut steps, &mut results, args.yes, &client, &out).await;
 
     show_summary(&out, &results)?;
     Ok(code)
@@ -149,12 +164,17 @@ async fn deploy_in_order(
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
     for (step, entry) in steps.iter_mut().zip(results) {
         if code != ExitCode::SUCCESS {
-            entry.result = if step.action == Action::Keep { "unchanged" } else { "skipped" };
+            entry.result = match step.action {
+                Action::Keep => "unchanged",
+                Action::Stopped => "stopped",
+                Action::Deploy | Action::Follow { .. } => "skipped",
+            };
             continue;
         }
 
         let deploy = async {
-            if has_deployed {
+            // The app may also have been stopped during a build or a prompt.
+            if has_deployed || step.action == Action::Deploy {
                 let before = step.plan.differences.clone();
                 step.refresh(accepts_unplaced, client).await?;
                 if step.plan.differences != before {
@@ -175,9 +195,10 @@ async fn deploy_in_order(
             _ if code == ExitCode::from(INTERRUPTED) => "interrupted",
             _ if code != ExitCode::SUCCESS => "failed",
             Action::Keep => "unchanged",
+            Action::Stopped => "stopped",
             Action::Deploy | Action::Follow { .. } => "deployed",
         };
-        has_deployed |= step.action != Action::Keep;
+        has_deployed |= entry.result == "deployed";
     }
 
     code

@@ -1,4 +1,4 @@
-//! Plans and deploys one manifest of `nodectl apply`.
+//! Plans the manifests of `nodectl apply`, and deploys each of them.
 
 use super::ApplyArguments;
 use super::order::ManifestFile;
@@ -8,7 +8,8 @@ use crate::commands::deployments::deploy_plan;
 use crate::commands::deployments::deploy_watch::{self, Rollout};
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, plain};
-use nodectl_proto::v1::{App, DeployRequest, PlanReply, StatusRequest};
+use anyhow::Context;
+use nodectl_proto::v1::{App, DeployRequest, PlanDifference, PlanReply, StatusRequest};
 use std::process::ExitCode;
 
 /// The action that brings an app to its manifest.
@@ -16,6 +17,8 @@ use std::process::ExitCode;
 pub(super) enum Action {
     Keep,
     Deploy,
+    /// The app has changes, but deploying them would start it.
+    Stopped,
     /// The planned release is already being rolled out, for example by an interrupted `apply`.
     Follow {
         deployment: u64,
@@ -23,18 +26,59 @@ pub(super) enum Action {
 }
 
 pub(super) struct Step {
+    pub file: ManifestFile,
     request: DeployRequest,
     pub plan: PlanReply,
     pub action: Action,
+    pub is_stopped: bool,
     notes: Vec<String>,
 }
 
+/// Builds or pulls every image, and returns the steps in the order in which to perform them. `files` have
+/// their dependencies first.
+pub(super) async fn plan_all(
+    files: &[ManifestFile],
+    tenant: &str,
+    args: &ApplyArguments,
+    client: &Client,
+    out: &Out,
+) -> anyhow::Result<Vec<Step>> {
+    let failed = |subject: &str| format!("could not plan {subject}, so nothing was deployed");
+    let mut waiting = Vec::new();
+    for file in files {
+        waiting.push(Step::prepare(file, args, client, out).await.with_context(|| failed(file.app()))?);
+    }
+
+    let mut plans = plan_batch(&waiting, client).await.with_context(|| failed("the apps"))?.into_iter();
+    let mut steps = Vec::<Step>::new();
+    while !waiting.is_empty() {
+        let plan = plans.next();
+        let index =
+            plan.as_ref().and_then(|plan| waiting.iter().position(|step| step.file.app() == plan.app));
+        let mut step = waiting.remove(index.unwrap_or(0));
+
+        let result = match plan {
+            Some(plan) => step.adopt(plan, client).await,
+            None => step.plan_alone(&steps, tenant, client).await,
+        };
+        result.with_context(|| failed(step.file.app()))?;
+        steps.push(step);
+    }
+
+    Ok(steps)
+}
+
+/// Empty from a node before version 0.3, which plans only the request that carries the batch.
+async fn plan_batch(steps: &[Step], client: &Client) -> anyhow::Result<Vec<PlanReply>> {
+    let batch: Vec<DeployRequest> = steps.iter().map(Step::plan_request).collect();
+    let first = batch.first().cloned().unwrap_or_default();
+    let message = request_within(DeployRequest { batch, ..first }, DEPLOY_WITHIN);
+    Ok(client.apps().await?.plan(message).await.map_err(from_status)?.into_inner().batch)
+}
+
 impl Step {
-    /// Builds or pulls the image and plans the deploy. `deployed_first` are the app's dependencies
-    /// that this run will deploy before it.
-    pub async fn plan(
+    async fn prepare(
         file: &ManifestFile,
-        deployed_first: Vec<String>,
         args: &ApplyArguments,
         client: &Client,
         out: &Out,
@@ -42,6 +86,7 @@ impl Step {
         let mut source = SourceArguments {
             file: Some(file.path.clone()),
             environment: file.environment.clone(),
+            reset_scale: args.reset_scale,
             ..SourceArguments::default()
         };
         source.build.pull = args.pull;
@@ -49,16 +94,78 @@ impl Step {
 
         let mut notes = Vec::new();
         let request = deploy::request_of(&source, client, out, &mut notes).await?;
-        let request = DeployRequest { force: args.force, deployed_first, ..request };
-        let (plan, action) = plan(&request, client).await?;
-        Ok(Self { request, plan, action, notes })
+        let (file, request) = (file.clone(), DeployRequest { force: args.force, ..request });
+        Ok(Self { file, request, plan: PlanReply::default(), action: Action::Keep, is_stopped: false, notes })
+    }
+
+    /// Without `force`, the server refuses to plan beside a running rollout, even one of the same release.
+    fn plan_request(&self) -> DeployRequest {
+        DeployRequest { force: true, ..self.request.clone() }
+    }
+
+    /// Takes the app's plan from the batch.
+    async fn adopt(&mut self, plan: PlanReply, client: &Client) -> anyhow::Result<()> {
+        for giver in &plan.takes_routes_from {
+            self.notes.push(format!("{} takes over routes from {giver}", plan.app));
+        }
+        self.request.takes_routes_from.clone_from(&plan.takes_routes_from);
+        self.plan = plan;
+        self.decide(client).await
+    }
+
+    /// Plans in the present state, except that the dependencies among `earlier` need not exist yet.
+    async fn plan_alone(&mut self, earlier: &[Step], tenant: &str, client: &Client) -> anyhow::Result<()> {
+        let is_pending =
+            |app: &&str| earlier.iter().any(|step| step.file.app() == *app && step.action != Action::Keep);
+        let dependencies = self.file.local_dependencies(Some(tenant));
+        let deployed_first = dependencies.into_iter().filter(is_pending).map(str::to_owned).collect();
+
+        let message = request(DeployRequest { deployed_first, ..self.plan_request() });
+        self.plan = client.apps().await?.plan(message).await.map_err(from_status)?.into_inner();
+        self.decide(client).await
+    }
+
+    /// Chooses the action from the plan and the app's present state.
+    async fn decide(&mut self, client: &Client) -> anyhow::Result<()> {
+        if self.plan.compared_with.is_none() {
+            self.action = Action::Deploy;
+            return Ok(());
+        }
+
+        let query = StatusRequest { target: self.plan.app.clone(), ..StatusRequest::default() };
+        let mut replies =
+            client.apps().await?.status(request(query)).await.map_err(from_status)?.into_inner();
+        let reply = replies.message().await.map_err(from_status)?.unwrap_or_default();
+        let app = reply.apps.into_iter().find_map(|status| status.app).unwrap_or_default();
+
+        self.is_stopped = app.stopped;
+        self.action = choose_action(&self.plan, &app, &self.request)?;
+        if self.request.reset_scale && !app.scale.is_empty() {
+            let counts: Vec<String> =
+                app.scale.iter().map(|(process, count)| format!("{process}={count}")).collect();
+            self.notes.push(format!("--reset-scale removes {} (from `nodectl scale`)", counts.join(" ")));
+        }
+        Ok(())
+    }
+
+    /// Whether only the variables of its dependencies differ, which is certain only once those are deployed.
+    pub fn changes_only_dependency_variables(&self) -> bool {
+        let is_injected = |change: &PlanDifference| {
+            let origin = if change.after.is_some() { &change.after_origin } else { &change.before_origin };
+            origin.as_ref().is_some_and(|origin| origin.starts_with("dependency "))
+        };
+        !self.plan.differences.is_empty() && self.plan.differences.iter().all(is_injected)
     }
 
     /// Plans again, now that the apps before this one are deployed.
     pub async fn refresh(&mut self, accepts_unplaced: bool, client: &Client) -> anyhow::Result<()> {
-        self.request.deployed_first.clear();
+        // A plan would count a stopped app against the quota.
+        if self.is_stopped {
+            return Ok(());
+        }
+
         let was_unplaced = !self.plan.unplaced.is_empty();
-        (self.plan, self.action) = plan(&self.request, client).await?;
+        self.plan_alone(&[], "", client).await?;
         if self.action != Action::Deploy || self.plan.unplaced.is_empty() || was_unplaced || accepts_unplaced
         {
             return Ok(());
@@ -73,13 +180,21 @@ impl Step {
     pub fn show(&self, out: &Out) -> anyhow::Result<()> {
         let notes = self.notes.iter().chain(&self.plan.notes);
         let shown = notes.filter(|note| self.action != Action::Keep || note.starts_with("warning:"));
-        deploy_plan::show(out, &self.plan, &shown.cloned().collect::<Vec<_>>())
+        deploy_plan::show(out, &self.plan, &shown.cloned().collect::<Vec<_>>())?;
+
+        if self.action == Action::Stopped {
+            let app = &self.plan.app;
+            out.note(format!(
+                "warning: {app} is stopped, so it is not deployed; run `nodectl start {app}` and apply again, or `nodectl deploy` it"
+            ));
+        }
+        Ok(())
     }
 
     /// Returns when the rollout has ended.
     pub async fn execute(&self, client: &Client, out: &Out) -> anyhow::Result<ExitCode> {
         match self.action {
-            Action::Keep => Ok(ExitCode::SUCCESS),
+            Action::Keep | Action::Stopped => Ok(ExitCode::SUCCESS),
             Action::Deploy => {
                 let message = request_within(self.request.clone(), DEPLOY_WITHIN);
                 let reply = client.apps().await?.deploy(message).await.map_err(from_status)?.into_inner();
@@ -97,33 +212,19 @@ impl Step {
     }
 }
 
-async fn plan(message: &DeployRequest, client: &Client) -> anyhow::Result<(PlanReply, Action)> {
-    let mut apps = client.apps().await?;
-    // Without `force`, the server refuses to plan beside a running rollout, even one of the same release.
-    let forced = DeployRequest { force: true, ..message.clone() };
-    let plan = apps.plan(request(forced)).await.map_err(from_status)?.into_inner();
-    if plan.compared_with.is_none() {
-        return Ok((plan, Action::Deploy));
-    }
-
-    let query = StatusRequest { target: plan.app.clone(), ..StatusRequest::default() };
-    let mut replies = apps.status(request(query)).await.map_err(from_status)?.into_inner();
-    let reply = replies.message().await.map_err(from_status)?.unwrap_or_default();
-    let app = reply.apps.into_iter().find_map(|status| status.app).unwrap_or_default();
-    let action = choose_action(&plan, &app, message.force)?;
-    Ok((plan, action))
-}
-
-fn choose_action(plan: &PlanReply, app: &App, force: bool) -> Result<Action, Failure> {
-    let is_target = plan.reused && app.target == Some(plan.release);
+fn choose_action(plan: &PlanReply, app: &App, message: &DeployRequest) -> Result<Action, Failure> {
+    let resets_scale = message.reset_scale && !app.scale.is_empty();
+    let is_target = plan.reused && app.target == Some(plan.release) && !resets_scale;
     match app.deployment {
         Some(deployment) if is_target => Ok(Action::Follow { deployment }),
-        Some(_) if !force => Err(Failure::new(format!("another release of {} is being deployed", plan.app))
-            .hint(format!(
+        Some(_) if !message.force => {
+            Err(Failure::new(format!("another release of {} is being deployed", plan.app)).hint(format!(
                 "wait for it with `nodectl status {} --watch`, or supersede it with --force",
                 plan.app
-            ))),
+            )))
+        }
         None if is_target && app.serving == app.target => Ok(Action::Keep),
+        None if app.stopped => Ok(Action::Stopped),
         _ => Ok(Action::Deploy),
     }
 }
@@ -146,7 +247,26 @@ mod tests {
             (2, 3, Some(7), true, Some(Action::Deploy)),
         ] {
             let app = App { serving: Some(serving), target: Some(target), deployment, ..App::default() };
-            assert_eq!(choose_action(&plan, &app, force).ok(), expected, "{app:?}");
+            let message = DeployRequest { force, ..DeployRequest::default() };
+            assert_eq!(choose_action(&plan, &app, &message).ok(), expected, "{app:?}");
+        }
+    }
+
+    #[test]
+    fn stopped_app_is_never_deployed_and_a_scale_is_reset_only_on_request() {
+        for (reused, stopped, is_scaled, reset_scale, expected) in [
+            (true, true, false, false, Action::Keep),
+            (false, true, false, false, Action::Stopped),
+            (true, true, true, true, Action::Stopped),
+            (true, false, true, false, Action::Keep),
+            (true, false, false, true, Action::Keep),
+            (true, false, true, true, Action::Deploy),
+        ] {
+            let plan = PlanReply { release: 2, reused, ..PlanReply::default() };
+            let scale = is_scaled.then(|| ("web".to_owned(), 2)).into_iter().collect();
+            let app = App { serving: Some(2), target: Some(2), stopped, scale, ..App::default() };
+            let message = DeployRequest { reset_scale, ..DeployRequest::default() };
+            assert_eq!(choose_action(&plan, &app, &message).ok(), Some(expected), "{app:?}");
         }
     }
 }

@@ -1,0 +1,56 @@
+//! Moves a route between two apps of a tenant without a gap.
+//!
+//! The app that takes the route is deployed first, and names the giver in `takes_routes_from`. Both then
+//! have the route, and one of them serves it, until the giver's next release drops it.
+
+use crate::ClusterState;
+use crate::app::{App, AppSpec, RouteSpec};
+use crate::cluster::features::LEVEL_3;
+use crate::ids::AppKey;
+
+impl ClusterState {
+    /// Whether `giver` has a route of `taker` now, and shares none with it once both have these specs.
+    #[doc(hidden)]
+    pub fn is_route_handover(&self, giver: (&AppKey, &AppSpec), taker: (&AppKey, &AppSpec)) -> bool {
+        let ((giver, giver_spec), (taker, taker_spec)) = (giver, taker);
+        let is_possible = self.feature_level >= LEVEL_3 && giver.tenant == taker.tenant && giver != taker;
+        let Some(app) = self.app(giver).filter(|_| is_possible) else { return false };
+
+        let wanted = || taker_spec.routes.iter().filter(|route| is_exclusive(taker, route));
+        wanted().any(|route| self.has_route(app, route)) && !wanted().any(|route| contains(giver_spec, route))
+    }
+
+    /// Whether a handover left the route with this app, perhaps beside another. If the giver's deploy
+    /// fails, neither app is locked out of further releases.
+    pub(super) fn may_keep_route(&self, key: &AppKey, route: &RouteSpec) -> bool {
+        self.feature_level >= LEVEL_3 && self.app(key).is_some_and(|app| self.has_route(app, route))
+    }
+
+    /// The routes that a new app leaves to their givers until its first release serves.
+    pub(crate) fn routes_not_yet_taken<'a>(&self, app: &App, spec: &'a AppSpec) -> Vec<&'a RouteSpec> {
+        if app.serving.is_some() {
+            return Vec::new();
+        }
+
+        let is_served = |route: &RouteSpec| {
+            let others = self.apps_of(&app.key.tenant).filter(|other| !other.removing);
+            let mut serving = others.filter_map(|other| self.release(&other.key, other.serving?));
+            serving.any(|release| contains(&release.spec, route))
+        };
+        spec.routes.iter().filter(|route| is_exclusive(&app.key, route) && is_served(route)).collect()
+    }
+
+    fn has_route(&self, app: &App, route: &RouteSpec) -> bool {
+        self.current_releases(app).any(|release| contains(&release.spec, route))
+    }
+}
+
+/// Outside the default tenant, a route without a host applies only to its app's default hosts.
+pub(super) fn is_exclusive(key: &AppKey, route: &RouteSpec) -> bool {
+    route.host.is_some() || key.tenant.is_default()
+}
+
+/// Whether `spec` has a route with the same host and path.
+pub(super) fn contains(spec: &AppSpec, route: &RouteSpec) -> bool {
+    spec.routes.iter().any(|other| other.host == route.host && other.path == route.path)
+}
