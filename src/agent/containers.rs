@@ -1,5 +1,6 @@
 //! Implements the agent's container operations with the runtime and the image store.
 
+mod peers;
 mod shutdown;
 mod tasks;
 mod uptests;
@@ -8,6 +9,8 @@ mod uptests;
 mod environment;
 
 use environment::{environment, secret_files};
+#[doc(hidden)]
+pub use peers::Peers;
 pub use uptests::OnFailure;
 
 use super::leases::{Confirmed, Leases};
@@ -65,6 +68,7 @@ pub struct Host {
     images: nodectl_images::Store,
     source: Option<Arc<dyn ImageSource>>,
     secrets: Option<Arc<dyn Secrets>>,
+    peers: Option<Arc<dyn Peers>>,
     running: Arc<Mutex<BTreeMap<(InstanceId, u32), WatchedContainer>>>,
     /// Volume directories that starts in progress are about to mount.
     mounting: Arc<Mutex<Vec<PathBuf>>>,
@@ -107,6 +111,7 @@ impl Host {
             images,
             source: None,
             secrets: None,
+            peers: None,
             running: Arc::default(),
             mounting: Arc::default(),
             volumes,
@@ -126,6 +131,11 @@ impl Host {
 
     pub fn with_secrets(self, secrets: Arc<dyn Secrets>) -> Host {
         Host { secrets: Some(secrets), ..self }
+    }
+
+    #[doc(hidden)]
+    pub fn with_peers(self, peers: Arc<dyn Peers>) -> Host {
+        Host { peers: Some(peers), ..self }
     }
 
     /// Adopts containers left by an earlier node process. Those that exited in the meantime are reported like
@@ -360,7 +370,7 @@ impl Host {
             layers,
             image: with_overrides(image.config.config().clone().unwrap_or_default(), &process.container),
             command: process.command.clone(),
-            env: environment(assignment, &process, &given)?.into(),
+            env: environment(assignment, &process, &given, self.peers.as_deref())?.into(),
             resources: nodectl_runtime::Resources {
                 cpu_milli: u32::try_from(process.cpu_milli).ok(),
                 cpu_max_milli: process.cpu_max_milli.and_then(|milli| u32::try_from(milli).ok()),

@@ -23,7 +23,8 @@ impl ClusterState {
     pub fn allot_number(&self, key: &AppKey) -> Result<u16, Rejection> {
         let taken: BTreeSet<u16> = self.apps.values().map(|app| app.number).collect();
         let most = u64::from(NUMBER_MAX);
-        let first = fnv(key) % most;
+        let text = [key.tenant.as_str(), "/", key.app.as_str()];
+        let first = fnv(text.iter().flat_map(|part| part.bytes())) % most;
         let mut numbers = (0..most).map(|step| ((first + step) % most + 1) as u16);
         numbers.find(|number| !taken.contains(number)).ok_or_else(|| {
             Rejection::Conflict(format!("the limit of {most} apps is reached: remove one first"))
@@ -44,9 +45,7 @@ impl ClusterState {
 }
 
 /// FNV-1a. It must never change, because addresses are derived from it.
-fn fnv(key: &AppKey) -> u64 {
-    let text = [key.tenant.as_str(), "/", key.app.as_str()];
-    let bytes = text.iter().flat_map(|part| part.bytes());
+pub(crate) fn fnv(bytes: impl Iterator<Item = u8>) -> u64 {
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 

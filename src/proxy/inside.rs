@@ -1,11 +1,13 @@
 //! Accepts container connections to internal app addresses, redirected here by the firewall. The
 //! kernel supplies the original destination. Port 80 is proxied as HTTP and other ports as TCP
-//! (`stream.rs`). Connections that were not redirected are closed.
+//! (`stream.rs`), as is every port of an instance's own address (`direct.rs`). Connections that were not
+//! redirected are closed.
 
 use super::http::connection;
 use super::http::headers::Peer;
 use super::worker::Worker;
-use super::{access, stream};
+use super::{access, direct, stream};
+use nodectl_model::routes::instances;
 use nodectl_model::routes::internal::{HTTP_PORT, number_of};
 use nodectl_model::routes::policy::{Caller, Callers};
 use socket2::SockRef;
@@ -74,12 +76,12 @@ pub async fn accept(worker: Rc<Worker>, listener: TcpListener) {
 }
 
 fn take(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
-    let Some((number, port)) = destination(&stream) else { return stream::cut(&stream) };
+    let Some((number, index, port)) = destination(&stream) else { return stream::cut(&stream) };
     let Some(entered) = worker.inside.enter(most(worker), number, peer.ip()) else {
         return stream::cut(&stream);
     };
 
-    if port == HTTP_PORT {
+    if port == HTTP_PORT && index.is_none() {
         worker.spawn_connection(|registration, watched, finish| {
             connection::serve(registration, stream, Peer::new(peer.ip()), Some(entered), watched, finish)
         });
@@ -88,20 +90,32 @@ fn take(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
         worker.spawn_connection(|registration, watched, _| async move {
             let worker = Rc::clone(&registration.worker);
             stream::resets_when_dropped(&stream);
+            let carry = async move {
+                match index {
+                    None => stream::serve(registration, stream, number, port, watched).await,
+                    Some(index) => {
+                        let to = direct::Destination { app_number: number, index, port };
+                        direct::serve(registration, stream, to, watched).await;
+                    }
+                }
+            };
             tokio::select! {
                 biased;
                 () = access::denial(&worker, &entered) => {}
-                () = stream::serve(registration, stream, number, port, watched) => {}
+                () = carry => {}
             }
         });
     }
 }
 
-/// Returns the app number and port of the original destination; `None` if the connection was made directly to
-/// this listener.
-fn destination(stream: &TcpStream) -> Option<(u16, u16)> {
+/// Returns the original destination: the app's number, the slot's index if it is an instance's address, and the
+/// port. `None` if the connection was made directly to this listener.
+fn destination(stream: &TcpStream) -> Option<(u16, Option<u16>, u16)> {
     let meant = SockRef::from(stream).original_dst_v4().ok()?.as_socket_ipv4()?;
-    Some((number_of(*meant.ip())?, meant.port()))
+    match instances::parse_address(*meant.ip()) {
+        Some((number, index)) => Some((number, Some(index), meant.port())),
+        None => Some((number_of(*meant.ip())?, None, meant.port())),
+    }
 }
 
 fn most(worker: &Worker) -> usize {

@@ -92,7 +92,11 @@ pub fn ends_well(stream: &TcpStream) {
 /// # Errors
 /// As [`Backend::connect_stream`].
 pub async fn connect(worker: &Worker, backend: &Backend) -> std::io::Result<TcpStream> {
-    let stream = backend.connect_stream(worker.limits().connect_timeout).await?;
+    configure(backend.connect_stream(worker.limits().connect_timeout).await?)
+}
+
+/// Prepares a new connection to an instance for being joined with a client's.
+pub fn configure(stream: TcpStream) -> std::io::Result<TcpStream> {
     resets_when_dropped(&stream);
     // The same settings that client connections inherit from the listeners.
     let keepalive = TcpKeepalive::new()
@@ -172,7 +176,7 @@ async fn connect_backend(worker: &Rc<Worker>, service: &Service) -> Option<Upstr
 }
 
 /// Copies bytes both ways until both directions end. On error, both connections are reset.
-async fn join(client: &mut TcpStream, backend: &mut TcpStream, counters: &ServiceCounters) {
+pub async fn join(client: &mut TcpStream, backend: &mut TcpStream, counters: &ServiceCounters) {
     let copied = tokio::io::copy_bidirectional_with_sizes(client, backend, BUFFER_BYTES, BUFFER_BYTES).await;
     if let Ok((up, down)) = copied {
         count(&counters.bytes_in, up);

@@ -10,7 +10,8 @@ use super::upstream::backend::Backend;
 use super::upstream::balance::Balance;
 use super::upstream::pending::{ON_DEMAND_TIMEOUT, Queue};
 use super::upstream::sticky;
-use nodectl_model::ids::{AppKey, ProcessKey, ProcessName, ViewVersion};
+use nodectl_model::ids::{AppKey, NodeId, ProcessKey, ProcessName, ViewVersion};
+use nodectl_model::routes::instances::NamedSlots;
 use nodectl_model::routes::internal::is_internal;
 use nodectl_model::routes::matcher::RequestFacts;
 use nodectl_model::routes::{self, Backend as Listed, RoutingTable};
@@ -22,6 +23,7 @@ use std::time::Duration;
 #[derive(Debug)]
 pub struct Table {
     pub version: ViewVersion,
+    pub node: Option<NodeId>,
     routes: Vec<Rc<Route>>,
     index: Index,
     services: Vec<Rc<Service>>,
@@ -34,6 +36,7 @@ pub struct Table {
 pub struct Inside {
     pub access: Access,
     pub routes: InternalRoutes,
+    pub slots: NamedSlots,
     tcp: HashMap<u16, Rc<Service>>,
 }
 
@@ -105,7 +108,14 @@ impl Table {
         }
 
         let inside = inside(table, &routes, &services);
-        Self { version: table.version, routes, index: Index::new(&table.rules), services, inside }
+        Self {
+            version: table.version,
+            node: table.node,
+            routes,
+            index: Index::new(&table.rules),
+            services,
+            inside,
+        }
     }
 
     pub fn services(&self) -> impl Iterator<Item = &Rc<Service>> {
@@ -170,7 +180,7 @@ fn inside(table: &RoutingTable, routes: &[Rc<Route>], services: &[Rc<Service>]) 
         let tcp = listed.tcp.iter().filter_map(|(port, process)| Some((*port, of(process)?))).collect();
         let routes = InternalRoutes::new(app, listed.main.clone(), routes, &services);
         let access = Access::new(app, &listed.callers, has_tenants);
-        inside.insert(listed.number, Inside { access, routes, tcp });
+        inside.insert(listed.number, Inside { access, routes, slots: listed.slots.clone(), tcp });
     }
 
     inside

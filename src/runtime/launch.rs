@@ -191,10 +191,11 @@ impl ContainerConfig {
     /// The container's identity. One that predates tenants is in the default tenant, and is named after its app.
     #[doc(hidden)]
     pub fn identity(&self) -> Caller {
-        self.caller.clone().unwrap_or_else(|| Caller {
+        let caller = self.caller.clone().unwrap_or_else(|| Caller {
             app: self.name.split_once('/').and_then(|(app, _)| AppName::new(app).ok()),
             ..Caller::of_tenant(TenantName::default_tenant())
-        })
+        });
+        Caller { instance: Some(InstanceId(self.instance)), ..caller }
     }
 }
 

@@ -341,7 +341,8 @@ impl Inner {
         let bytes = serde_json::to_vec(order).map_err(|error| failed(error.to_string()))?;
         fs::write(&file, bytes).map_err(io_error("write", &file))?;
 
-        let (mut socket, ended) = spawn::shim(&self.exe, &remains.dir).map_err(Error::Spawn)?;
+        let (mut socket, ended) =
+            spawn::shim(&self.exe, &remains.dir, self.wiring.isolation_socket()).map_err(Error::Spawn)?;
         *shim_ended = Some(ended);
         let mut buffer = Vec::new();
         let fills = order.mounts.iter().any(|mount| matches!(mount.source, MountSource::Volume { .. }));

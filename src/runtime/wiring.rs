@@ -29,6 +29,11 @@ pub trait Wiring: Send + Sync {
     fn restore(&self, _adopted: Vec<(String, IpAddr, Caller)>) {}
     /// Idempotent; also called for what was never attached.
     fn detach(&self, key: &str) -> Reply<'_, ()>;
+    /// A descriptor that each shim keeps open, so that the containers' isolation outlives the node process.
+    #[doc(hidden)]
+    fn isolation_socket(&self) -> Option<OwnedFd> {
+        None
+    }
     /// The name server that containers are given.
     fn gateway(&self) -> Option<IpAddr>;
     /// Whether the gateway serves DNS. If not, the host's name servers are listed too.

@@ -111,7 +111,7 @@ impl Mesh {
             peers: others
                 .map(|other| {
                     let hops = vec![self.nodes[other].to_string()];
-                    (node(other), Peer { hops, zone: zone(other), up: true })
+                    (node(other), Peer { hops, zone: zone(other), up: true, endpoints: Default::default() })
                 })
                 .collect(),
         }

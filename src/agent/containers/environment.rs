@@ -1,6 +1,7 @@
 //! A container's environment variables and secret files.
 
 use super::Given;
+use super::peers::{self, Peers};
 use nodectl_model::app::ProcessSpec;
 use nodectl_model::app::secret::{SECRETS_DIR, SecretRef, SecretValue};
 use nodectl_model::project::Assignment;
@@ -11,6 +12,7 @@ pub(super) fn environment(
     assignment: &Assignment,
     process: &ProcessSpec,
     given: &Given,
+    peers: Option<&dyn Peers>,
 ) -> Result<Vec<(String, String)>, String> {
     let instance = &assignment.instance;
     let spec = &assignment.release.spec;
@@ -37,6 +39,10 @@ pub(super) fn environment(
     env.insert("NODECTL_PROCESS".into(), instance.process.to_string());
     env.insert("NODECTL_INSTANCE".into(), instance.name());
     env.insert("NODECTL_RELEASE".into(), format!("v{}", instance.release));
+
+    let key = instance.process_key();
+    let slots = peers.map(|peers| peers.slots(&key)).unwrap_or_default();
+    env.extend(peers::variables(&key, instance.slot, slots));
     Ok(env.into_iter().collect())
 }
 

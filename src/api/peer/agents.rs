@@ -6,11 +6,12 @@ use crate::stream::Reply;
 use crate::{Api, Fault};
 use nodectl_model::cluster::Session;
 use nodectl_model::cluster::condition::{Kind, Observer};
+use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::command::{Action, NodeFacts, Report};
 use nodectl_model::ids::NodeId;
 use nodectl_model::project;
 use nodectl_pki::mesh::Caller;
-use nodectl_proto::convert::maintenance::findings_from_wire;
+use nodectl_proto::convert::maintenance::{endpoints_from_wire, findings_from_wire};
 use nodectl_proto::convert::trial::sums_from_wire;
 use nodectl_proto::v1;
 use std::collections::BTreeMap;
@@ -175,14 +176,28 @@ impl v1::agents_server::Agents for Api {
     ) -> Result<Response<v1::ReportFindingsReply>, Status> {
         let node = node_of(&request)?;
         check_session(&self.store.view().state, node, session_of(&request))?;
-        let findings = findings_from_wire(request.into_inner().findings)
-            .map_err(|error| Fault::Invalid(error.to_string()))?;
+        let report = request.into_inner();
+        let invalid = |error: nodectl_proto::convert::Error| Fault::Invalid(error.to_string());
+        let mut findings = findings_from_wire(report.findings).map_err(invalid)?;
+        let endpoints = endpoints_from_wire(report.endpoints).map_err(invalid)?;
+
+        // An older server could not read this kind in the log.
+        findings.remove(&Kind::ContainerNetwork);
+        let stored_network = self.store.view().state.feature_level >= LEVEL_3;
+        if stored_network && !report.network_finding.is_empty() {
+            findings.insert(Kind::ContainerNetwork, report.network_finding);
+        }
+
         let will_collect = findings.contains_key(&Kind::DiskPressure);
         self.record_findings(node, Observer::Node, findings).await?;
+        if stored_network {
+            self.record_endpoints(node, endpoints).await?;
+        }
 
         let keep = will_collect.then(|| self.store.view().state.images_to_keep_under_pressure(node));
         Ok(Response::new(v1::ReportFindingsReply {
             keep_images: keep.iter().flatten().map(ToString::to_string).collect(),
+            stored_network,
         }))
     }
 

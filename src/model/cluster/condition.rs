@@ -37,6 +37,7 @@ pub enum Kind {
     VolumeStranded,
     VolumeMissing,
     LinkBlocked,
+    ContainerNetwork,
     NoUserNamespaces,
     DiskPressure,
     DuplicateIdentity,
@@ -60,7 +61,7 @@ impl Kind {
 
     #[doc(hidden)]
     pub fn all() -> impl Iterator<Item = Kind> {
-        Kind::ALL.into_iter().chain([Kind::VolumeMissing])
+        Kind::ALL.into_iter().chain([Kind::VolumeMissing, Kind::ContainerNetwork])
     }
 
     pub fn as_str(self) -> &'static str {
@@ -72,6 +73,7 @@ impl Kind {
             Kind::VolumeStranded => "volume-stranded",
             Kind::VolumeMissing => "volume-missing",
             Kind::LinkBlocked => "link-blocked",
+            Kind::ContainerNetwork => "container-network",
             Kind::NoUserNamespaces => "no-user-namespaces",
             Kind::DiskPressure => "disk-pressure",
             Kind::DuplicateIdentity => "duplicate-identity",
@@ -105,6 +107,9 @@ impl Kind {
                 "mount its disk or put its directory back, then run `nodectl restart`; or stop the app and use `nodectl volume import`; or start empty with `nodectl volume reset`"
             }
             Kind::LinkBlocked => "allow that TCP port between the two nodes",
+            Kind::ContainerNetwork => {
+                "correct the host's firewall or forwarding; `nodectl doctor` on that node checks them"
+            }
             Kind::NoUserNamespaces => {
                 "use Linux 5.19 or later with the data directory on ext4, xfs or btrfs, \
                  then restart the node; only processes with userns = \"host\" are placed there until then"
@@ -123,7 +128,7 @@ impl Kind {
     fn observer(self) -> Option<Observer> {
         match self {
             Kind::NodeUnreachable | Kind::LinkBlocked | Kind::ClockSkew => Some(Observer::Leader),
-            Kind::NoUserNamespaces | Kind::DiskPressure => Some(Observer::Node),
+            Kind::ContainerNetwork | Kind::NoUserNamespaces | Kind::DiskPressure => Some(Observer::Node),
             _ => None,
         }
     }

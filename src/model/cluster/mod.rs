@@ -4,6 +4,8 @@
 pub mod condition;
 mod deploy_failures;
 #[doc(hidden)]
+pub mod endpoints;
+#[doc(hidden)]
 pub mod features;
 mod identity;
 pub mod members;
@@ -24,6 +26,7 @@ use super::ids::{InstanceId, NodeId};
 use super::state::ClusterState;
 use super::time::Timestamp;
 use condition::{Findings, Observer};
+use endpoints::Endpoints;
 use node::Node;
 use std::sync::Arc;
 
@@ -31,6 +34,8 @@ use std::sync::Arc;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeHealth {
     pub findings: Findings,
+    #[doc(hidden)]
+    pub endpoints: Endpoints,
     /// The machine that holds a worker's identity; `None` on servers and before the first claim.
     pub holder: Option<Holder>,
     /// The last time that a second machine with this identity was refused.
@@ -46,6 +51,9 @@ pub enum Maintenance {
     RefuseDuplicate { node: NodeId },
     /// Replaces one observer's findings about a node.
     SetFindings { node: NodeId, observer: Observer, findings: Findings },
+    /// Replaces the addresses and public ports that a node reports.
+    #[doc(hidden)]
+    SetEndpoints { node: NodeId, endpoints: Endpoints },
     /// Starts a successor on another node; the scheduler stops the instance once that is ready.
     MoveInstance { instance: InstanceId, to: NodeId },
     /// Points a volume at data that is staged on `record.node`. `record.modified` and `app_modified`
@@ -73,6 +81,7 @@ impl ClusterState {
             Maintenance::SetFindings { node, observer, findings } => {
                 self.set_findings(fx, *node, *observer, findings)
             }
+            Maintenance::SetEndpoints { node, endpoints } => self.set_endpoints(fx, *node, endpoints),
             Maintenance::MoveInstance { instance, to } => self.move_instance(fx, *instance, *to),
             Maintenance::BindVolume { record, app_modified } => self.bind_volume(fx, record, *app_modified),
             Maintenance::ChangeVolumes(change) => self.change_volumes(fx, change),

@@ -1,6 +1,8 @@
 //! Derives each consumer's projection from a state snapshot.
 
 pub mod common;
+#[doc(hidden)]
+pub mod instances;
 pub(super) mod routing;
 pub mod shared;
 
@@ -251,6 +253,7 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
         tcp: tcp_services(app, spec),
         callers: state.caller_policy(key),
         egress: state.egress_ranges(app),
+        slots: instances::named_slots(state, app),
     };
 
     let mut rules = rules(key, spec);
@@ -297,7 +300,12 @@ fn peers(state: &ClusterState, own: NodeId) -> BTreeMap<NodeId, Peer> {
 
 /// A node as the others' tables list it.
 pub(super) fn peer(node: &Node) -> Peer {
-    Peer { hops: node.hops.clone(), zone: node.zone.clone(), up: node.status == NodeStatus::Up }
+    Peer {
+        hops: node.hops.clone(),
+        zone: node.zone.clone(),
+        up: node.status == NodeStatus::Up,
+        endpoints: node.health.endpoints.clone(),
+    }
 }
 
 /// After this many consecutive failures, the restart backoff is longer than a request waits.

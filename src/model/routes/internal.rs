@@ -2,6 +2,7 @@
 //! the app's lifetime. Pure; the proxy and `discovery` serve them.
 
 use super::super::ids::{AppKey, ProcessName};
+use super::instances::NamedSlots;
 use super::policy::CallerPolicy;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,10 @@ pub struct Internal {
     /// The outside networks that the app's containers may reach; `None` is no limit.
     #[serde(default, with = "ranges_as_text")]
     pub egress: Option<Vec<Ipv4Net>>,
+    /// The slots that have a name and an address of their own.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub slots: NamedSlots,
 }
 
 impl Internal {

@@ -3,6 +3,8 @@
 //! cluster state.
 
 pub mod counted;
+#[doc(hidden)]
+pub mod instances;
 pub mod internal;
 pub mod matcher;
 pub mod options;
@@ -10,6 +12,7 @@ pub mod path;
 #[doc(hidden)]
 pub mod policy;
 
+use super::cluster::endpoints::Endpoints;
 use super::ids::{AppKey, InstanceId, NodeId, ProcessKey, ReleaseNumber, ViewVersion, Zone};
 use super::planted::{Bug, is_planted};
 use internal::Internal;
@@ -45,6 +48,10 @@ pub struct Peer {
     pub zone: Zone,
     /// `false` if the cluster considers the node down.
     pub up: bool,
+    /// For the firewall; the proxy does not receive them.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub endpoints: Endpoints,
 }
 
 /// Routes `host` and `path` to a process.
@@ -358,6 +365,7 @@ mod tests {
             hops: vec!["127.0.0.1:7443".into()],
             zone: Zone::new(zone).unwrap(),
             up,
+            endpoints: Endpoints::default(),
         });
         let peers = proptest::collection::btree_map((0u128..4).prop_map(NodeId), peer, 0..3);
         let service = (proptest::collection::vec(backend, 0..4), any::<bool>())

@@ -3,7 +3,7 @@
 //! The callee's half, [`CallerPolicy`], travels in the routing table. The caller's half, [`Caller`],
 //! is fixed when its container starts, so each container is judged by its own release.
 
-use crate::ids::{AppKey, AppName, NameError, TenantName};
+use crate::ids::{AppKey, AppName, InstanceId, NameError, TenantName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -21,6 +21,9 @@ pub struct Caller {
     /// `None` for a build.
     pub app: Option<AppName>,
     pub depends_on: BTreeSet<AppKey>,
+    /// The instance that the container runs. The runtime fills it in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance: Option<InstanceId>,
 }
 
 /// The callers that an app accepts. The default is every app of its own tenant.
@@ -52,7 +55,7 @@ pub enum Refusal {
 impl Caller {
     /// A container that belongs to no app, such as a build step.
     pub fn of_tenant(tenant: TenantName) -> Self {
-        Self { tenant, app: None, depends_on: BTreeSet::new() }
+        Self { tenant, app: None, depends_on: BTreeSet::new(), instance: None }
     }
 }
 
@@ -161,7 +164,7 @@ mod tests {
             let depends_on = declares.then(|| callee.clone()).into_iter().collect();
             let sources = allowed.split_whitespace().map(|source| source.parse().unwrap());
             let policy = CallerPolicy { declared_only, allowed: sources.collect() };
-            let verdict = policy.check(&Caller { tenant, app, depends_on }, &callee);
+            let verdict = policy.check(&Caller { tenant, app, depends_on, instance: None }, &callee);
             assert_eq!(verdict, expected, "{from} (declares: {declares}) against {policy:?}");
             assert_eq!(CallerPolicy::decode(&policy.encode()).unwrap(), policy);
         }

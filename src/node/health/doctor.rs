@@ -39,11 +39,11 @@ pub struct Check {
 }
 
 impl Check {
-    fn new(name: &'static str, detail: impl Into<String>) -> Self {
+    pub(super) fn new(name: &'static str, detail: impl Into<String>) -> Self {
         Self { name, detail: detail.into(), fix: None, is_failure: false }
     }
 
-    fn warn_if(self, is_bad: bool, fix: &'static str) -> Self {
+    pub(super) fn warn_if(self, is_bad: bool, fix: &'static str) -> Self {
         Self { fix: is_bad.then_some(fix), ..self }
     }
 
@@ -69,6 +69,7 @@ pub fn run(options: &Options) -> anyhow::Result<Vec<Check>> {
     ];
     if rustix::process::geteuid().is_root() {
         checks.extend([runtime.block_on(user_namespaces(dir)), container_network()]);
+        checks.extend(super::neighbours::network_checks());
     } else {
         checks.push(
             Check::new("root", "not running as root, so containers were not checked")
@@ -91,10 +92,11 @@ pub fn run(options: &Options) -> anyhow::Result<Vec<Check>> {
     servers.retain(|addresses| !addresses.is_empty());
     checks.extend(runtime.block_on(futures_util::future::join_all(servers.into_iter().map(server))));
     checks.extend([mtu(), clock(), disk(dir)]);
+    checks.extend(super::neighbours::software_checks());
     Ok(checks)
 }
 
-fn read(path: impl AsRef<Path>) -> String {
+pub(super) fn read(path: impl AsRef<Path>) -> String {
     fs::read_to_string(path).unwrap_or_default().trim().to_owned()
 }
 

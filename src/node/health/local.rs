@@ -1,10 +1,13 @@
-//! A node's checks of its own host: kernel support and free disk space. Under disk pressure it
+//! A node's checks of its own host: kernel support, the network and free disk space. Under disk pressure it
 //! collects the image copies that `nodectl image gc` would, and the images of old releases.
 
+use crate::network::endpoints::HostNetwork;
 use crate::serve::local_host::{LocalHost, RecentImages, blocking};
 use crate::state::source::StateSource;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::condition::{Findings, Kind, Observer};
+use nodectl_model::cluster::endpoints::Endpoints;
+use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{Digest, NodeId};
 use nodectl_model::resources::Bytes;
@@ -15,7 +18,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between collections while the pressure lasts.
+/// Interval between collections while the pressure lasts, and between reports that were stored only in part.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(crate) struct Monitor {
@@ -25,6 +28,8 @@ pub(crate) struct Monitor {
     images: nodectl_images::Store,
     fresh: RecentImages,
     findings: Findings,
+    network: HostNetwork,
+    endpoints: Endpoints,
 }
 
 /// The findings that hold for the life of the node process.
@@ -40,7 +45,7 @@ fn kernel_findings(runtime: &Runtime) -> Findings {
 }
 
 impl Monitor {
-    pub fn new(host: &LocalHost, runtime: &Runtime) -> Self {
+    pub fn new(host: &LocalHost, runtime: &Runtime, network: HostNetwork) -> Self {
         Self {
             node: host.node,
             state_source: host.state_source.clone(),
@@ -48,23 +53,30 @@ impl Monitor {
             images: host.images.clone(),
             fresh: host.fresh.clone(),
             findings: kernel_findings(runtime),
+            network,
+            endpoints: Endpoints::default(),
         }
     }
 
     pub async fn run(mut self) -> anyhow::Result<()> {
         let mut reported: Option<(Findings, Instant)> = None;
+        let mut is_complete = true;
         loop {
             let is_low = self.check_disk();
             if !is_low && let Err(error) = crate::setup::reserve::replenish(&self.data_dir) {
                 tracing::debug!(%error, "could not reserve disk space");
             }
 
+            if self.check_network().await {
+                reported = None;
+            }
             let is_due = |(findings, at): &(Findings, Instant)| {
-                *findings != self.findings || is_low && at.elapsed() > REPEAT_INTERVAL
+                *findings != self.findings || (is_low || !is_complete) && at.elapsed() > REPEAT_INTERVAL
             };
             if reported.as_ref().is_none_or(is_due) {
                 match self.report().await {
-                    Ok(keep) => {
+                    Ok((keep, stored_network)) => {
+                        is_complete = stored_network;
                         reported = Some((self.findings.clone(), Instant::now()));
                         if is_low {
                             self.collect_images(keep).await;
@@ -73,7 +85,21 @@ impl Monitor {
                     Err(error) => tracing::debug!("could not report this node's findings: {error:#}"),
                 }
             }
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            self.network.wait_for_change(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Updates the finding and the endpoints, and returns whether the endpoints have changed.
+    async fn check_network(&mut self) -> bool {
+        self.findings.remove(&Kind::ContainerNetwork);
+        self.findings.extend(self.network.finding().map(|text| (Kind::ContainerNetwork, text)));
+
+        match self.network.endpoints().await {
+            Ok(endpoints) => std::mem::replace(&mut self.endpoints, endpoints) != self.endpoints,
+            Err(error) => {
+                tracing::debug!(%error, "could not check this node's addresses");
+                false
+            }
         }
     }
 
@@ -97,21 +123,29 @@ impl Monitor {
         true
     }
 
-    /// Stores the findings, and returns the images that the cluster relies on this node to keep.
-    async fn report(&self) -> anyhow::Result<BTreeSet<Digest>> {
+    /// Stores the findings and endpoints. Returns the images that the cluster relies on this node to keep, and
+    /// whether its feature level allowed the network's part.
+    async fn report(&self) -> anyhow::Result<(BTreeSet<Digest>, bool)> {
         let store = match &self.state_source {
-            StateSource::Worker(link) => return link.report_findings(&self.findings).await,
+            StateSource::Worker(link) => return link.report_findings(&self.findings, &self.endpoints).await,
             StateSource::Server(store) => store,
         };
 
         let state = store.read().await?.state;
-        let stored = state.nodes.get(&self.node).map(|node| node.findings_by(Observer::Node));
-        if stored.unwrap_or_default() != self.findings {
-            let action = Maintenance::SetFindings {
-                node: self.node,
-                observer: Observer::Node,
-                findings: self.findings.clone(),
-            };
+        let stores_network = state.feature_level >= LEVEL_3;
+        let mut findings = self.findings.clone();
+        findings.retain(|kind, _| stores_network || *kind != Kind::ContainerNetwork);
+
+        let (node, stored) = (self.node, state.nodes.get(&self.node));
+        let mut actions = Vec::new();
+        if stored.map(|node| node.findings_by(Observer::Node)).unwrap_or_default() != findings {
+            actions.push(Maintenance::SetFindings { node, observer: Observer::Node, findings });
+        }
+        if stores_network && stored.is_none_or(|node| node.health.endpoints != self.endpoints) {
+            actions.push(Maintenance::SetEndpoints { node, endpoints: self.endpoints.clone() });
+        }
+
+        for action in actions {
             let proposed = store.propose("node", Action::Maintain(action)).await;
             // Freeing space must not depend on a write. Under pressure the report is repeated anyway.
             if !self.findings.contains_key(&Kind::DiskPressure) {
@@ -119,7 +153,7 @@ impl Monitor {
             }
         }
 
-        Ok(state.images_to_keep_under_pressure(self.node))
+        Ok((state.images_to_keep_under_pressure(self.node), stores_network))
     }
 
     async fn collect_images(&self, keep: BTreeSet<Digest>) {

@@ -3,16 +3,29 @@
 
 pub mod doctor;
 mod journal;
+mod link_managers;
 mod local;
+mod neighbours;
 pub(crate) mod staging;
 
 use crate::member::Cluster;
+use crate::network::endpoints::HostNetwork;
 use crate::serve::local_host::LocalHost;
 use nodectl_base::background::{Policy, Tasks};
 use nodectl_runtime::Runtime;
 
-pub(crate) fn spawn(tasks: &mut Tasks, host: &LocalHost, runtime: &Runtime, cluster: Option<&Cluster>) {
-    tasks.spawn_until_shutdown("host checks", Policy::Essential, local::Monitor::new(host, runtime).run());
+pub(crate) fn spawn(
+    tasks: &mut Tasks,
+    host: &LocalHost,
+    runtime: &Runtime,
+    network: HostNetwork,
+    cluster: Option<&Cluster>,
+) {
+    tasks.spawn_until_shutdown(
+        "host checks",
+        Policy::Essential,
+        local::Monitor::new(host, runtime, network).run(),
+    );
     if cluster.is_none() {
         return;
     }

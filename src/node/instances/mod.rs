@@ -2,6 +2,7 @@
 
 mod gate;
 mod leases;
+mod peers;
 mod secrets;
 
 use crate::network::bridge::Bridge;
@@ -54,6 +55,7 @@ impl Instances {
         let secrets =
             Opener { node, state_source: context.state_source.clone(), vault: context.vault.clone() };
         let containers = containers.with_secrets(Arc::new(secrets));
+        let containers = containers.with_peers(Arc::new(context.state_source.clone()));
 
         let adopted = containers.adopt().await;
         let in_use = adopted.iter().map(|found| format!("{}.{}", found.instance, found.attempt)).collect();

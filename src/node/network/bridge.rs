@@ -53,6 +53,10 @@ impl Wiring for Bridge {
         Box::pin(async move { self.network.detach(&key).await.map_err(chain) })
     }
 
+    fn isolation_socket(&self) -> Option<OwnedFd> {
+        self.network.isolation_socket()
+    }
+
     fn gateway(&self) -> Option<IpAddr> {
         Some(self.network.gateway())
     }

@@ -2,6 +2,7 @@
 
 pub(crate) mod bridge;
 pub(crate) mod egress;
+pub(crate) mod endpoints;
 pub(crate) mod frontend;
 pub(crate) mod ingress;
 
@@ -38,6 +39,12 @@ pub(crate) async fn connect(context: &Context) -> anyhow::Result<(Bridge, Vec<St
     if !answers_names {
         warnings.push(NO_DNS.to_owned());
     }
+    if let Err(error) = network.protect_from_flush().await {
+        let cause = bridge::chain(error);
+        warnings.push(format!(
+            "flushing nftables while the node is stopped may end the containers' isolation: {cause}"
+        ));
+    }
 
     let egress = Arc::new(Egress::new(network.clone(), context.state_source.clone()));
     Ok((Bridge { network, egress, proxy, answers_names }, warnings))
@@ -73,7 +80,9 @@ fn spawn_served(tasks: &mut Tasks, network: Arc<Network>) -> watch::Sender<Optio
             let newest: Option<Served> = served.borrow_and_update().clone();
             let Some(newest) = newest else { continue };
 
-            let written = network.set_members(newest.members).await;
+            // Open the public ports first, so that a new member's are never closed.
+            let written = network.set_member_listeners(newest.member_listeners).await;
+            let written = written.and(network.set_members(newest.members).await);
             if let Err(error) = written.and(network.set_served(newest.places).await) {
                 tracing::warn!(%error, "could not update the firewall; containers may be unable to reach new services");
                 // Retry, with a newer value if one has arrived.

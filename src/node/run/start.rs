@@ -126,7 +126,9 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
     let public_port = options.people_port.unwrap_or(http.port());
     let host = serve::create_host(&context, containers.clone(), &images, ingress_status, public_port);
     let ledger = Ledger::default();
-    health::spawn(&mut tasks, &host, &runtime, context.cluster.as_ref());
+    let host_network =
+        network::endpoints::HostNetwork::spawn(&mut tasks, context.network.clone(), &context.supervisor);
+    health::spawn(&mut tasks, &host, &runtime, host_network, context.cluster.as_ref());
     health::staging::spawn(&mut tasks, &host);
     metrics::spawn(&mut tasks, &context, &host, ledger.clone());
     spawn_leader_loops(&mut tasks, &context, &host, &images, ledger);

@@ -280,16 +280,24 @@ impl StateSource {
 pub struct Served {
     /// The app addresses and ports that are served.
     pub places: BTreeSet<SocketAddrV4>,
-    /// The other nodes.
+    /// All addresses of the other nodes.
     pub members: BTreeSet<Ipv4Addr>,
+    /// The public listeners at those addresses.
+    #[doc(hidden)]
+    pub member_listeners: BTreeSet<SocketAddrV4>,
 }
 
 fn served_by(table: &RoutingTable) -> Served {
     let apps = table.internal.values();
     let hops = table.peers.values().flat_map(|peer| &peer.hops);
+    let reported = table.peers.values().flat_map(|peer| peer.endpoints.addresses.iter().copied());
     Served {
         places: apps.flat_map(|app| app.ports().map(|port| SocketAddrV4::new(app.address(), port))).collect(),
-        members: hops.filter_map(|hop| Some(*hop.parse::<SocketAddrV4>().ok()?.ip())).collect(),
+        members: hops
+            .filter_map(|hop| Some(*hop.parse::<SocketAddrV4>().ok()?.ip()))
+            .chain(reported)
+            .collect(),
+        member_listeners: table.peers.values().flat_map(|peer| peer.endpoints.public()).collect(),
     }
 }
 

@@ -9,14 +9,15 @@ use nodectl_base::background::{Policy, Tasks};
 use nodectl_base::clock;
 use nodectl_controller::vault::{self, NodeKey, Opened};
 use nodectl_model::app::volume::VolumeRecord;
-use nodectl_model::cluster::condition::Findings;
+use nodectl_model::cluster::condition::{Findings, Kind};
+use nodectl_model::cluster::endpoints::Endpoints;
 use nodectl_model::command::Report;
 use nodectl_model::edge::EdgeConfig;
 use nodectl_model::ids::{Digest, InstanceId, NodeId, ViewVersion};
 use nodectl_model::project::Assignments;
 use nodectl_model::routes::RoutingTable;
 use nodectl_pki::Request;
-use nodectl_proto::convert::maintenance::findings_to_wire;
+use nodectl_proto::convert::maintenance::{endpoints_to_wire, findings_to_wire};
 use nodectl_proto::convert::routes as wire;
 use nodectl_proto::v1;
 use nodectl_proto::v1::agents_client::AgentsClient;
@@ -215,13 +216,26 @@ impl Link {
         }
     }
 
-    /// Under disk pressure, returns the images that this node must keep.
-    pub(crate) async fn report_findings(&self, findings: &Findings) -> anyhow::Result<BTreeSet<Digest>> {
+    /// Returns the images that this node must keep under disk pressure, and whether the cluster's feature level
+    /// allowed it to store the endpoints and the network finding.
+    pub(crate) async fn report_findings(
+        &self,
+        findings: &Findings,
+        endpoints: &Endpoints,
+    ) -> anyhow::Result<(BTreeSet<Digest>, bool)> {
         let reply = self.call_any_server(|mut client| {
-            let message = v1::ReportFindingsRequest { findings: findings_to_wire(findings) };
+            let mut findings = findings.clone();
+            let message = v1::ReportFindingsRequest {
+                network_finding: findings.remove(&Kind::ContainerNetwork).unwrap_or_default(),
+                findings: findings_to_wire(&findings),
+                endpoints: endpoints_to_wire(endpoints),
+            };
             async move { client.report_findings(message).await }
         });
-        reply.await?.keep_images.iter().map(|digest| Ok(Digest::new(digest)?)).collect()
+
+        let reply = reply.await?;
+        let keep = reply.keep_images.iter().map(|digest| Digest::new(digest)).collect::<Result<_, _>>()?;
+        Ok((keep, reply.stored_network))
     }
 
     /// This node's volumes, as a quorum confirms them now.

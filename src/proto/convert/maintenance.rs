@@ -4,6 +4,7 @@ use super::{Error, ms, node_id, required, timestamp};
 use crate::v1;
 use crate::v1::maintenance::Kind as Wire;
 use nodectl_model::cluster::condition::{Findings, Kind, Observer};
+use nodectl_model::cluster::endpoints::Endpoints;
 use nodectl_model::cluster::{Holder, Maintenance, NodeHealth, Session};
 use nodectl_model::ids::InstanceId;
 use std::collections::BTreeMap;
@@ -23,6 +24,10 @@ impl From<&Maintenance> for v1::Maintenance {
                 node_id: node.to_string(),
                 by_leader: *observer == Observer::Leader,
                 findings: findings_to_wire(findings),
+            }),
+            Maintenance::SetEndpoints { node, endpoints } => Wire::SetEndpoints(v1::SetEndpoints {
+                node_id: node.to_string(),
+                endpoints: endpoints_to_wire(endpoints),
             }),
             Maintenance::MoveInstance { instance, to } => {
                 Wire::MoveInstance(v1::MoveInstance { instance: instance.0, to_node_id: to.to_string() })
@@ -55,6 +60,10 @@ impl TryFrom<v1::Maintenance> for Maintenance {
                 observer: if a.by_leader { Observer::Leader } else { Observer::Node },
                 findings: findings_from_wire(a.findings)?,
             },
+            Wire::SetEndpoints(a) => Self::SetEndpoints {
+                node: node_id(&a.node_id, "set_endpoints.node_id")?,
+                endpoints: endpoints_from_wire(a.endpoints)?,
+            },
             Wire::MoveInstance(a) => Self::MoveInstance {
                 instance: InstanceId(a.instance),
                 to: node_id(&a.to_node_id, "move_instance.to_node_id")?,
@@ -73,6 +82,7 @@ impl TryFrom<v1::Maintenance> for Maintenance {
 pub(super) fn health_to_wire(health: &NodeHealth) -> Option<v1::NodeHealth> {
     (*health != NodeHealth::default()).then(|| v1::NodeHealth {
         findings: findings_to_wire(&health.findings),
+        endpoints: endpoints_to_wire(&health.endpoints),
         session: health.holder.map(|holder| holder.session.0),
         fenced_until_ms: health.holder.map_or(0, |holder| ms(holder.fenced_until)),
         duplicate_refused_at_ms: health.duplicate_refused_at.map(ms),
@@ -85,10 +95,30 @@ impl TryFrom<v1::NodeHealth> for NodeHealth {
         let fenced_until = timestamp(health.fenced_until_ms);
         Ok(Self {
             findings: findings_from_wire(health.findings)?,
+            endpoints: endpoints_from_wire(health.endpoints)?,
             holder: health.session.map(|session| Holder { session: Session(session), fenced_until }),
             duplicate_refused_at: health.duplicate_refused_at_ms.map(timestamp),
         })
     }
+}
+
+/// Empty endpoints are absent, so that they encode as at feature level 2.
+#[doc(hidden)]
+pub fn endpoints_to_wire(endpoints: &Endpoints) -> Option<v1::NodeEndpoints> {
+    (*endpoints != Endpoints::default()).then(|| v1::NodeEndpoints {
+        addresses: endpoints.addresses.iter().map(ToString::to_string).collect(),
+        listeners: endpoints.listeners.iter().map(ToString::to_string).collect(),
+    })
+}
+
+#[doc(hidden)]
+pub fn endpoints_from_wire(wire: Option<v1::NodeEndpoints>) -> Result<Endpoints, Error> {
+    let v1::NodeEndpoints { addresses, listeners } = wire.unwrap_or_default();
+    let invalid = |_| Error::new("endpoints", "has an invalid IPv4 address");
+    Ok(Endpoints {
+        addresses: addresses.iter().map(|text| text.parse()).collect::<Result<_, _>>().map_err(invalid)?,
+        listeners: listeners.iter().map(|text| text.parse()).collect::<Result<_, _>>().map_err(invalid)?,
+    })
 }
 
 pub fn findings_to_wire(findings: &Findings) -> BTreeMap<String, String> {

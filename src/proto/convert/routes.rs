@@ -1,11 +1,13 @@
 //! Protobuf conversions for assignments, routing tables and their deltas.
 
+use super::maintenance::{endpoints_from_wire, endpoints_to_wire};
 use super::{Error, Within, list, name, narrow, node_id, required};
 use crate::v1;
 use nodectl_model::ids::{
     AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber, ViewVersion, Zone,
 };
 use nodectl_model::project::{Assignment, Assignments};
+use nodectl_model::routes::instances::NamedSlot;
 use nodectl_model::routes::internal::Internal;
 use nodectl_model::routes::options::RouteOptions;
 use nodectl_model::routes::policy::CallerPolicy;
@@ -153,15 +155,20 @@ fn service(wire: v1::WireService) -> Result<(ProcessKey, Service), Error> {
 }
 
 fn peers_to_wire(peers: &BTreeMap<NodeId, Peer>) -> BTreeMap<String, v1::WirePeer> {
-    let wire =
-        |peer: &Peer| v1::WirePeer { hops: peer.hops.clone(), zone: peer.zone.to_string(), up: peer.up };
+    let wire = |peer: &Peer| v1::WirePeer {
+        hops: peer.hops.clone(),
+        zone: peer.zone.to_string(),
+        up: peer.up,
+        endpoints: endpoints_to_wire(&peer.endpoints),
+    };
     peers.iter().map(|(id, peer)| (id.to_string(), wire(peer))).collect()
 }
 
 fn peers(wire: BTreeMap<String, v1::WirePeer>) -> Result<BTreeMap<NodeId, Peer>, Error> {
     let read = |(id, peer): (String, v1::WirePeer)| {
         let zone = name(Zone::new(&peer.zone), "zone")?;
-        Ok((node_id(&id, "peers")?, Peer { hops: peer.hops, zone, up: peer.up }))
+        let endpoints = endpoints_from_wire(peer.endpoints)?;
+        Ok((node_id(&id, "peers")?, Peer { hops: peer.hops, zone, up: peer.up, endpoints }))
     };
     wire.into_iter().map(read).collect()
 }
@@ -173,11 +180,34 @@ fn internal_to_wire((app, internal): (&AppKey, &Internal)) -> v1::WireInternal {
         main: internal.main.as_ref().map(ToString::to_string),
         tcp: internal.tcp.iter().map(|(port, process)| ((*port).into(), process.to_string())).collect(),
         callers_json: internal.callers.encode(),
+        slots: internal.slots.iter().map(slot_to_wire).collect(),
         egress: internal
             .egress
             .as_ref()
             .map(|ranges| v1::WireEgress { ranges: ranges.iter().map(ToString::to_string).collect() }),
     }
+}
+
+fn slot_to_wire((index, named): (&u16, &NamedSlot)) -> v1::WireSlot {
+    v1::WireSlot {
+        index: (*index).into(),
+        process: named.process.to_string(),
+        slot: named.slot,
+        wanted: named.is_wanted,
+        instance: named.instance.map_or(0, |(instance, _)| instance.0),
+        node_id: named.instance.map(|(_, node)| node.to_string()),
+    }
+}
+
+fn slot(wire: v1::WireSlot) -> Result<(u16, NamedSlot), Error> {
+    let node = wire.node_id.map(|id| node_id(&id, "node_id")).transpose()?;
+    let named = NamedSlot {
+        process: name(ProcessName::new(&wire.process), "process")?,
+        slot: wire.slot,
+        is_wanted: wire.wanted,
+        instance: node.map(|node| (InstanceId(wire.instance), node)),
+    };
+    Ok((narrow(wire.index, "index")?, named))
 }
 
 fn egress(wire: v1::WireEgress) -> Result<Vec<ipnet::Ipv4Net>, Error> {
@@ -198,6 +228,7 @@ fn internals(wire: Vec<v1::WireInternal>) -> Result<BTreeMap<AppKey, Internal>, 
             callers: CallerPolicy::decode(&wire.callers_json)
                 .map_err(|error| Error::new("callers_json", format!("is invalid: {error}")))?,
             egress: wire.egress.map(egress).transpose()?,
+            slots: Arc::new(wire.slots.into_iter().map(slot).collect::<Result<_, _>>()?),
         };
         Ok((required(wire.app, "app")?, internal))
     };

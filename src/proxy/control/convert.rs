@@ -7,6 +7,7 @@ use nodectl_model::ids::{
     AppKey, AppName, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber, TenantName, ViewVersion,
     Zone,
 };
+use nodectl_model::routes::instances::NamedSlot;
 use nodectl_model::routes::internal::Internal;
 use nodectl_model::routes::options::RouteOptions;
 use nodectl_model::routes::policy::CallerPolicy;
@@ -14,6 +15,7 @@ use nodectl_model::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, 
 use nodectl_pki::Credentials;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A wire value that is not valid in the model.
@@ -74,7 +76,29 @@ fn internal_to_wire((app, internal): (&AppKey, &Internal)) -> wire::Internal {
         main: internal.main.as_ref().map(ToString::to_string),
         tcp: tcp.collect(),
         callers_json: internal.callers.encode(),
+        slots: internal.slots.iter().map(slot_to_wire).collect(),
     }
+}
+
+fn slot_to_wire((index, named): (&u16, &NamedSlot)) -> wire::Slot {
+    wire::Slot {
+        index: (*index).into(),
+        process: named.process.to_string(),
+        slot: named.slot,
+        wanted: named.is_wanted,
+        instance: named.instance.map_or(0, |(instance, _)| instance.0),
+        node: own_to_wire(named.instance.map(|(_, node)| node)),
+    }
+}
+
+fn slot_from_wire(wire: &wire::Slot) -> Result<(u16, NamedSlot), Malformed> {
+    let named = NamedSlot {
+        process: ProcessName::new(&wire.process)?,
+        slot: wire.slot,
+        is_wanted: wire.wanted,
+        instance: own_from_wire(&wire.node)?.map(|node| (InstanceId(wire.instance), node)),
+    };
+    Ok((u16::try_from(wire.index).map_err(|_| Malformed::Number(wire.index))?, named))
 }
 
 fn internals_from_wire(wire: Vec<wire::Internal>) -> Result<BTreeMap<AppKey, Internal>, Malformed> {
@@ -88,6 +112,7 @@ fn internals_from_wire(wire: Vec<wire::Internal>) -> Result<BTreeMap<AppKey, Int
             callers: CallerPolicy::decode(&wire.callers_json).map_err(Malformed::Policy)?,
             // The firewall limits egress, so the proxy does not receive it.
             egress: None,
+            slots: Arc::new(wire.slots.iter().map(slot_from_wire).collect::<Result<_, _>>()?),
         };
         Ok((app_from_wire(&wire.app)?, internal))
     };
@@ -145,7 +170,10 @@ fn peer_to_wire((node, peer): (&NodeId, &Peer)) -> wire::Peer {
 
 fn peer_from_wire(peer: wire::Peer) -> Result<(NodeId, Peer), Malformed> {
     let node = NodeId(id_from_wire(&peer.node)?);
-    Ok((node, Peer { hops: peer.hops, zone: Zone::new(&peer.zone)?, up: peer.up }))
+    Ok((
+        node,
+        Peer { hops: peer.hops, zone: Zone::new(&peer.zone)?, up: peer.up, endpoints: Default::default() },
+    ))
 }
 
 fn service_to_wire((key, service): (&ProcessKey, &Service)) -> wire::Service {
@@ -366,12 +394,25 @@ mod tests {
         let here = backend(4, BackendLocation::Here("[::1]:80".parse().unwrap()));
         let there = backend(3, BackendLocation::On(NodeId(5)));
         let zone = Zone::new("a").unwrap();
-        let peer = Peer { hops: vec!["10.0.0.1:7443".into()], zone: zone.clone(), up: true };
+        let peer = Peer {
+            hops: vec!["10.0.0.1:7443".into()],
+            zone: zone.clone(),
+            up: true,
+            endpoints: Default::default(),
+        };
 
         let web = key("a").process;
         let callers = CallerPolicy { declared_only: true, allowed: ["billing/api".parse().unwrap()].into() };
-        let internal =
-            Internal { number: 7, main: Some(web.clone()), tcp: [(5432, web)].into(), callers, egress: None };
+        let named = |slot, instance| NamedSlot { process: web.clone(), slot, is_wanted: true, instance };
+        let slots = Arc::new([(9, named(1, Some((InstanceId(3), NodeId(5))))), (10, named(2, None))].into());
+        let internal = Internal {
+            number: 7,
+            main: Some(web.clone()),
+            tcp: [(5432, web)].into(),
+            callers,
+            egress: None,
+            slots,
+        };
         let table = RoutingTable {
             version: ViewVersion { incarnation: 1, index: 9, own: 0 },
             rules: vec![

@@ -11,6 +11,7 @@
 //! not know which addresses it listens on or how packets reach them.
 
 mod answer;
+mod instances;
 mod names;
 mod serve;
 mod tcp;

@@ -2,6 +2,7 @@
 //!
 //! An app of another tenant has a name only for callers that it allows or that depend on it.
 
+use super::instances::{Instances, split_host_name};
 use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::routes::RoutingTable;
 use nodectl_model::routes::internal::{DOMAIN, Internal, TENANT_ZONE, qualified_host, range};
@@ -22,6 +23,7 @@ pub struct Names {
 struct App {
     address: Ipv4Addr,
     callers: CallerPolicy,
+    instances: Instances,
     /// Each serving process, with the port on the app's address that routes to it, if any.
     processes: BTreeMap<String, Option<u16>>,
 }
@@ -51,6 +53,7 @@ impl Names {
             let app = App {
                 address: internal.address(),
                 callers: internal.callers.clone(),
+                instances: Instances { app_number: internal.number, slots: internal.slots.clone() },
                 processes: BTreeMap::new(),
             };
             names.by_number.insert(internal.number, key.clone());
@@ -95,9 +98,13 @@ impl Names {
         };
         match caller.and_then(|caller| self.visible_app(caller, tenant, app)) {
             Some((app, host)) => Some(app.find(below, host).unwrap_or(Found::Nothing)),
+            None if below.is_empty() => {
+                let address = caller.and_then(|caller| self.host_name_address(caller, tenant, app));
+                Some(address.map_or(Found::Nothing, Found::Address))
+            }
             // Clouds and companies have zones here too, such as `ec2.internal`. A name directly under
             // `internal` stays ours: an upstream denial would be cached long after the app is deployed.
-            None if tenant.is_none() && !below.is_empty() => None,
+            None if tenant.is_none() => None,
             None => Some(Found::Nothing),
         }
     }
@@ -108,6 +115,27 @@ impl Names {
         let key = AppKey { tenant, app: AppName::new(app).ok()? };
         let app = self.apps.get(&key).filter(|app| app.callers.is_visible_to(caller, &key))?;
         Some((app, host_for(caller, &key)))
+    }
+
+    /// Resolves a container's host name, such as `db-web-2`. If several instances have it, it refers to the one in
+    /// the caller's app, or else to none.
+    fn host_name_address(&self, caller: &Caller, tenant: Option<&str>, label: &str) -> Option<Ipv4Addr> {
+        let is_own_tenant = tenant.is_none_or(|tenant| tenant == caller.tenant.as_str());
+        let mut found = Vec::new();
+        for (name, process, slot) in split_host_name(label) {
+            let address = self
+                .visible_app(caller, tenant, name)
+                .and_then(|(app, _)| app.instances.address(process, slot));
+            if address.is_some()
+                && is_own_tenant
+                && caller.app.as_ref().is_some_and(|own| own.as_str() == name)
+            {
+                return address;
+            }
+            found.extend(address);
+        }
+
+        found.pop().filter(|_| found.is_empty())
     }
 
     /// Reverse lookup. `host` holds the address's host octets, as many as the name gives.
@@ -138,11 +166,14 @@ impl App {
         match labels {
             [] => Some(Found::Address(self.address)),
             ["_tcp"] => Some(Found::Empty),
-            [process] => self.processes.get(*process).map(|_| Found::Address(self.address)),
+            [process] if self.processes.contains_key(*process) => Some(Found::Address(self.address)),
+            // NXDOMAIN would deny the names below it too (RFC 8020).
+            [process] => self.instances.has_process(process).then_some(Found::Empty),
             [service, "_tcp"] => {
                 let port = (*self.processes.get(service.strip_prefix('_')?)?)?;
                 Some(Found::Service { port, target: host })
             }
+            [slot, process] => self.instances.address(process, slot).map(Found::Address),
             _ => None,
         }
     }

@@ -22,6 +22,11 @@ impl EdgeHandle {
         Self { config: watch::Sender::new(None), listeners: watch::Sender::new(adopted), workers }
     }
 
+    /// Watches the HTTPS and TCP listeners, and the HTTP listener's counterpart in the other IP family.
+    pub fn watch_listeners(&self) -> watch::Receiver<ListenerSet> {
+        self.listeners.subscribe()
+    }
+
     pub fn publish(&self, config: &EdgeConfig) {
         self.config.send_replace(Some(wire::Edge { json: config.to_json().to_vec() }));
     }

@@ -13,13 +13,15 @@ use super::head::{self, Word};
 use super::peer::{Peer, Stream};
 use super::raw::{Feed, Raw};
 use super::send::{broken, read, unreachable};
+use crate::direct;
 use crate::http::body::{Active, Outgoing, Reply};
 use crate::upstream::backend::Backend;
 use ::bytes::BytesMut;
-use http::{Response, StatusCode, Version};
+use http::{Request, Response, StatusCode, Version};
 use http_body::Frame;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
+use nodectl_model::ids::InstanceId;
 use std::cell::RefCell;
 use std::io;
 use std::rc::Rc;
@@ -39,6 +41,26 @@ pub struct Opened {
 /// Asks a peer for a connection to one of its instances. On `None` the app has seen no client data, so
 /// another backend may be tried.
 pub async fn open(worker: &Rc<Worker>, backend: &Rc<Backend>, peer: &Rc<Peer>) -> Option<Opened> {
+    let request = head::stream_request(backend.key).ok()?;
+    request_stream(worker, peer, request, |response| read(backend, worker, response).ok()).await
+}
+
+/// Asks a peer for a connection to any port of one of its instances, ready or not.
+pub async fn open_direct(
+    worker: &Rc<Worker>,
+    peer: &Rc<Peer>,
+    instance: InstanceId,
+    port: u16,
+) -> Option<Opened> {
+    request_stream(worker, peer, head::direct_request(instance, port).ok()?, Some).await
+}
+
+async fn request_stream(
+    worker: &Rc<Worker>,
+    peer: &Rc<Peer>,
+    request: Request<()>,
+    inspect: impl FnOnce(Response<Incoming>) -> Option<Response<Incoming>>,
+) -> Option<Opened> {
     let timeout = worker.limits().connect_timeout;
     let tls = worker.hops.tls();
     let stream = tokio::select! {
@@ -54,7 +76,7 @@ pub async fn open(worker: &Rc<Worker>, backend: &Rc<Backend>, peer: &Rc<Peer>) -
     };
 
     let (feed, raw) = Raw::new();
-    let request = head::stream_request(backend.key).ok()?.map(|()| Outgoing::Raw(raw));
+    let request = request.map(|()| Outgoing::Raw(raw));
     let mut sender = stream.sender();
     let answered = tokio::select! {
         answered = sender.try_send_request(request) => answered,
@@ -63,13 +85,13 @@ pub async fn open(worker: &Rc<Worker>, backend: &Rc<Backend>, peer: &Rc<Peer>) -
         () = tokio::time::sleep(timeout * 3) => return None,
     };
     let response = match answered {
-        Ok(response) => read(backend, worker, response).ok()?,
+        Ok(response) => inspect(response)?,
         Err(error) => {
             let _ = broken(peer, &stream, error);
             return None;
         }
     };
-    // A response without the marker header comes from a proxy that does not support streams.
+    // A response without the marker header is a refusal, or comes from a proxy that does not support streams.
     head::is_stream(response.headers()).then(|| Opened { feed, body: response.into_body(), _stream: stream })
 }
 
@@ -89,6 +111,13 @@ pub(super) async fn take(
     active: Active,
 ) -> Result<Response<Reply>, (Word, Active)> {
     let Ok(key) = head::accept_stream(parts) else { return Err((Word::Malformed, active)) };
+    if let Some(port) = head::direct_port(&parts.headers) {
+        return match direct::connect(worker, key.0, port).await {
+            Some(app) => Ok(spawn_carry(worker, app, body, (held, active))),
+            None => Err((Word::Unreachable, active)),
+        };
+    }
+
     let Some(backend) = worker.here(key) else { return Err((Word::Gone, active)) };
     let lease = backend.lease_stream();
 
@@ -107,10 +136,20 @@ pub(super) async fn take(
 
     backend.answered();
     count(&backend.requests, 1);
+    Ok(spawn_carry(worker, app, body, (held, lease, active)))
+}
+
+/// Starts to copy bytes between the app and the stream, and returns the response that confirms it.
+fn spawn_carry(
+    worker: &Worker,
+    app: TcpStream,
+    body: Incoming,
+    held: impl Sized + 'static,
+) -> Response<Reply> {
     let counters = Rc::clone(&worker.hop_counters);
     let (feed, reply) = Raw::new();
     tokio::task::spawn_local(async move {
-        let _held = (held, lease, active);
+        let _held = held;
         carry(app, feed, body, (&counters.bytes_out, &counters.bytes_in)).await;
     });
 
@@ -119,7 +158,7 @@ pub(super) async fn take(
     *response.version_mut() = Version::HTTP_2;
     head::begins_stream(response.headers_mut());
 
-    Ok(response)
+    response
 }
 
 type Counter = std::cell::Cell<u64>;

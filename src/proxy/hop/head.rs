@@ -7,6 +7,7 @@
 //! nodectl-upgrade: websocket   requests an upgrade; in a 200 response, confirms that the bodies are raw
 //! nodectl-stream: tcp          in request and response: the bodies carry a TCP connection's bytes;
 //!                              with `end` in a trailer: that direction has ended
+//! nodectl-port: 2380           with it: connect to this port of the instance, whether or not it is ready
 //! nodectl-problem: gone        the owner's proxy generated this response; it is not for clients
 //! nodectl-table: 1.4711        with it, the owner's table version
 //! nodectl-cause: …             with it, the error for the access log
@@ -28,6 +29,7 @@ use std::time::Duration;
 const HOP: HeaderName = HeaderName::from_static("nodectl-hop");
 const HOP_UPGRADE: HeaderName = HeaderName::from_static("nodectl-upgrade");
 const STREAM: HeaderName = HeaderName::from_static("nodectl-stream");
+const PORT: HeaderName = HeaderName::from_static("nodectl-port");
 const PROBLEM: HeaderName = HeaderName::from_static("nodectl-problem");
 const TABLE: HeaderName = HeaderName::from_static("nodectl-table");
 const CAUSE: HeaderName = HeaderName::from_static("nodectl-cause");
@@ -227,6 +229,22 @@ pub fn stream_request(backend: Key) -> Result<Request<()>, http::Error> {
         .header(HOP, format!("{}.{}", backend.0, backend.1))
         .header(STREAM, TCP)
         .body(())
+}
+
+/// Builds the request head for a TCP connection to any port of an instance. It names attempt 0, which no
+/// backend has, so that an older proxy refuses it instead of connecting to the wrong port.
+///
+/// # Errors
+/// As [`stream_request`].
+pub fn direct_request(instance: InstanceId, port: u16) -> Result<Request<()>, http::Error> {
+    let mut request = stream_request((instance, 0))?;
+    request.headers_mut().insert(PORT, port.into());
+    Ok(request)
+}
+
+/// Returns the port of a [`direct_request`].
+pub fn direct_port(headers: &HeaderMap) -> Option<u16> {
+    headers.get(PORT)?.to_str().ok()?.parse().ok()
 }
 
 /// Whether a request asks for a TCP connection, or a response confirms one.

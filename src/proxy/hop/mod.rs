@@ -30,7 +30,7 @@ mod raw;
 mod receive;
 mod send;
 
-pub use bytes::{Opened, join, open};
+pub use bytes::{Opened, join, open, open_direct};
 pub use head::{is_ours, upgraded_to};
 pub use hops::Hops;
 pub use identity::Tls;

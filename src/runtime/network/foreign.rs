@@ -11,7 +11,7 @@ use std::io;
 use std::process::{Command, Stdio};
 
 use super::netlink::Socket;
-use super::nft::{HookedChain, hooked_chains};
+use super::nft::{self, HookedChain, hooked_chains};
 
 /// A problem outside the node's tables that will block containers, with a suggested fix.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,14 +42,33 @@ pub fn remove_accepts(comment: &str) -> io::Result<()> {
 /// Reports other firewalls that will block containers. Also retries the insertion of missing rules, to report
 /// why it fails.
 pub fn diagnose(bridge: &str, comment: &str) -> io::Result<Vec<Warning>> {
-    let chains = hooked_chains(&mut Socket::netfilter()?)?;
-    let is_read = readable_rules().is_ok_and(|all| !all.is_empty());
-    let mut found = warnings(&chains, bridge, is_read);
+    let mut found = inspect(bridge)?;
     if let Err(error) = insert_accepts(bridge, comment) {
         let message = format!("could not let {bridge} through the host's iptables rules: {error}");
         found.push(Warning { message });
     }
     Ok(found)
+}
+
+/// Reports the nftables chains that drop by default and have no rule for containers. Changes nothing.
+pub fn inspect(bridge: &str) -> io::Result<Vec<Warning>> {
+    let mut socket = Socket::netfilter()?;
+    let hooked = hooked_chains(&mut socket)?;
+
+    let mut closed = Vec::new();
+    for chain in hooked.iter().filter(|chain| chain.drops_by_default) {
+        // A rule counts if it is in this chain, or in one that this chain may jump to.
+        let is_other_hook = |name: &str| {
+            name != chain.name && hooked.iter().any(|other| other.table == chain.table && other.name == name)
+        };
+        let rules = nft::rules(&mut socket, chain.family, &chain.table)?;
+        if !rules.iter().any(|rule| rule.mentions("ndctl") && !is_other_hook(&rule.chain)) {
+            closed.push(chain.clone());
+        }
+    }
+
+    let is_read = readable_rules().is_ok_and(|all| !all.is_empty());
+    Ok(warnings(&closed, bridge, is_read))
 }
 
 const HOOK_INPUT: u32 = 1;
@@ -62,16 +81,10 @@ fn warnings(chains: &[HookedChain], bridge: &str, iptables_is_read: bool) -> Vec
     let mut found = Vec::new();
     for chain in chains {
         let HookedChain { table, name, .. } = chain;
-        let is_firewalld = table == "firewalld" && chain.hook == HOOK_FORWARD;
         let is_iptables = iptables_is_read && chain.family == FAMILY_IPV4 && table == "filter";
         let concerns_us = matches!(chain.family, FAMILY_INET | FAMILY_IPV4)
             && matches!(chain.hook, HOOK_INPUT | HOOK_FORWARD);
-        let message = if is_firewalld {
-            format!(
-                "firewalld may reject what containers send; if so: \
-                 firewall-cmd --permanent --zone=trusted --add-interface={bridge} && firewall-cmd --reload"
-            )
-        } else if concerns_us && chain.drops_by_default && !is_iptables {
+        let message = if concerns_us && chain.drops_by_default && !is_iptables {
             let family = if chain.family == FAMILY_INET { "inet" } else { "ip" };
             let back = if chain.hook == HOOK_FORWARD {
                 format!(" and: nft insert rule {family} {table} {name} oifname {bridge} accept")
@@ -274,6 +287,6 @@ mod tests {
         let found = warnings(&dropping, "ndctl-a", true);
         assert!(found[0].message.contains("nft insert rule inet mine forward iifname ndctl-a accept"));
         assert!(found[0].message.contains("oifname ndctl-a accept"));
-        assert!(found[1].message.contains("firewall-cmd"));
+        assert_eq!(found.len(), 1, "firewalld has a module of its own");
     }
 }

@@ -11,7 +11,7 @@ use super::nft::{self, Base, Chain, Family, Hook, Set, Table};
 use super::records::Records;
 use super::rule::{Rule, Side, interface_key};
 use super::rules::is_container_bridge;
-use super::{Error, kernel};
+use super::{Error, Warning, kernel};
 use serde::{Deserialize, Serialize};
 use std::{fs, io};
 
@@ -52,6 +52,39 @@ pub fn enable(records: &Records) -> Result<Option<Table>, Error> {
     Ok(Some(table))
 }
 
+/// Enables forwarding again after another program disabled it, as a sysctl reload can. Returns the table to keep
+/// in place if it was off for the whole host.
+pub fn repair(records: &Records, bridge: &str) -> Result<Option<Table>, Error> {
+    let failed = || kernel("switch IP forwarding on again (net.ipv4.ip_forward)");
+    if !is_on(SETTING).map_err(failed())? {
+        tracing::warn!("another program turned IP forwarding off; turning it on again for the containers");
+        return enable(records);
+    }
+
+    if is_off(&setting_of(bridge)) {
+        write_setting(&setting_of(bridge), "1").map_err(failed())?;
+    }
+    Ok(None)
+}
+
+/// Reports the forwarding settings that cut off the containers of `bridge`. An uplink's own setting is the
+/// administrator's, so [`repair`] leaves it alone.
+pub fn inspect(bridge: &str) -> io::Result<Vec<Warning>> {
+    let warning = |subject: &str, setting: &str| Warning {
+        message: format!(
+            "IP forwarding is off {subject}, so containers have no egress; run: sysctl -w net/{setting}=1"
+        ),
+    };
+    if is_off(SETTING) {
+        return Ok(vec![warning("on this host", SETTING)]);
+    }
+
+    let uplinks = links::uplinks(&mut Socket::route()?)?;
+    let names = uplinks.iter().map(|link| link.name.as_str()).chain([bridge]);
+    let disabled = names.filter(|name| is_off(&setting_of(name)));
+    Ok(disabled.map(|name| warning(&format!("for {name}"), &setting_of(name))).collect())
+}
+
 /// Disables forwarding if this node enabled it and no other container bridge relies on it.
 pub fn restore(records: &Records, links: &[Link]) -> Result<(), Error> {
     if !records.has_switched_forwarding_on() || links.iter().any(|link| is_container_bridge(&link.name)) {
@@ -62,6 +95,15 @@ pub fn restore(records: &Records, links: &[Link]) -> Result<(), Error> {
     nft::delete(&mut Socket::netfilter().map_err(failed())?, Family::Inet, TABLE).map_err(failed())
 }
 
+fn setting_of(link: &str) -> String {
+    format!("ipv4/conf/{link}/forwarding")
+}
+
+/// False for a link that has disappeared.
+fn is_off(setting: &str) -> bool {
+    is_on(setting).is_ok_and(|is_on| !is_on)
+}
+
 fn is_on(setting: &str) -> io::Result<bool> {
     Ok(fs::read_to_string(format!("/proc/sys/net/{setting}"))?.trim() != "0")
 }
@@ -70,8 +112,7 @@ fn host_interfaces(is_globally_on: bool) -> io::Result<Vec<Interface>> {
     let links = links::list(&mut Socket::route()?)?;
     let of_host = links.into_iter().filter(|link| link.name != "lo" && !is_container_bridge(&link.name));
     let interface = |link: Link| Interface {
-        was_forwarding: !is_globally_on
-            && is_on(&format!("ipv4/conf/{}/forwarding", link.name)).unwrap_or(false),
+        was_forwarding: !is_globally_on && is_on(&setting_of(&link.name)).unwrap_or(false),
         is_bridge: link.is_bridge,
         name: link.name,
     };

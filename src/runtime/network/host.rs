@@ -6,27 +6,31 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::os::fd::OwnedFd;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use nix::fcntl::{Flock, FlockArg};
 
 use super::foreign::{self, Warning};
-use super::forwarding;
 use super::inside::{self, Namespace, Plan, write_setting};
+use super::isolation::Isolation;
 use super::links;
 use super::netlink::Socket;
 use super::nft::{self, Family, Table};
 use super::records::Records;
-use super::rules::{self, Facts, MEMBERS, PORTS, SERVED};
+use super::rules::{self, Facts, MEMBER_LISTENERS, MEMBERS, PORTS, SERVED};
 use super::subnet::{self, Subnet, mac_of};
 use super::{Attachment, Config, Error, Inside, Proto, kernel};
+use super::{firewalld, forwarding};
+
+const WRITE_ISOLATION: &str = "write the nftables isolation table";
 
 #[derive(Debug)]
 pub struct Host {
     pub subnet: Subnet,
     tag: String,
-    bridge: String,
+    pub bridge: String,
     bridge_index: u32,
     table: String,
     veth_prefix: String,
@@ -34,7 +38,9 @@ pub struct Host {
     client_ports: BTreeSet<u16>,
     inside: Mutex<Redirects>,
     /// Present if this node enabled forwarding.
-    forwarding_guard: Option<Table>,
+    forwarding_guard: Mutex<Option<Table>>,
+    /// Present once [`Host::protect_from_flush`] has succeeded.
+    isolation: Mutex<Option<Isolation>>,
     /// The other container bridges, as of the last table write.
     known_bridges: Mutex<Option<BTreeSet<String>>>,
 }
@@ -47,6 +53,10 @@ struct Redirects {
     served: Option<BTreeSet<SocketAddrV4>>,
     /// `None` as for `served`.
     members: Option<BTreeSet<Ipv4Addr>>,
+    /// `None` as for `served`.
+    member_listeners: Option<BTreeSet<SocketAddrV4>>,
+    /// `None` as for `served`.
+    listeners: Option<BTreeSet<SocketAddrV4>>,
     /// `None` as for `served`.
     egress: Option<EgressLimits>,
 }
@@ -99,7 +109,8 @@ impl Host {
         records.put_subnet(subnet)?;
 
         Ok(Host {
-            forwarding_guard: forwarding::enable(records)?,
+            forwarding_guard: Mutex::new(forwarding::enable(records)?),
+            isolation: Mutex::default(),
             subnet,
             tag: config.tag.clone(),
             bridge: bridge.to_owned(),
@@ -178,6 +189,20 @@ impl Host {
             .map_err(kernel("write the other nodes' addresses"))
     }
 
+    pub fn set_member_listeners(&self, listeners: BTreeSet<SocketAddrV4>) -> Result<(), Error> {
+        let keys = rules::served_keys(&listeners);
+        self.inside().member_listeners = Some(listeners);
+        nft::set_elements(&mut netfilter()?, Family::Inet, &self.table, MEMBER_LISTENERS, &keys)
+            .map_err(kernel("write the other nodes' public ports"))
+    }
+
+    pub fn set_listeners(&self, listeners: BTreeSet<SocketAddrV4>) -> Result<(), Error> {
+        let sets = rules::listener_sets(Some(&listeners));
+        self.inside().listeners = Some(listeners);
+        nft::refill_sets(&mut netfilter()?, Family::Inet, &self.table, &sets)
+            .map_err(kernel("write this node's public ports"))
+    }
+
     pub fn set_egress(&self, limits: EgressLimits) -> Result<(), Error> {
         let sets = egress::sets(Some(&limits));
         self.inside().egress = Some(limits);
@@ -191,8 +216,18 @@ impl Host {
 
     fn tables(&self, slots: Vec<u32>) -> Result<Wanted, Error> {
         let other_bridges = self.other_bridges()?;
-        let inside = self.inside();
-        let facts = Facts {
+        let mut tables = rules::tables(&self.facts(&self.inside(), other_bridges.clone(), slots));
+        tables.extend(lock(&self.forwarding_guard).clone());
+        Ok(Wanted { tables, other_bridges })
+    }
+
+    fn facts<'a>(
+        &'a self,
+        inside: &'a Redirects,
+        other_bridges: BTreeSet<String>,
+        slots: Vec<u32>,
+    ) -> Facts<'a> {
+        Facts {
             table: &self.table,
             bridge: &self.bridge,
             veth_prefix: &self.veth_prefix,
@@ -201,15 +236,46 @@ impl Host {
             inside: inside.to,
             served: inside.served.as_ref(),
             members: inside.members.as_ref(),
+            member_listeners: inside.member_listeners.as_ref(),
+            listeners: inside.listeners.as_ref(),
             egress: inside.egress.as_ref(),
             client_ports: &self.client_ports,
-            other_bridges: other_bridges.clone(),
+            other_bridges,
             slots,
-        };
+        }
+    }
 
-        let mut tables = rules::tables(&facts);
-        tables.extend(self.forwarding_guard.clone());
-        Ok(Wanted { tables, other_bridges })
+    /// Creates the table that a flush cannot remove, or takes it over from the previous node process.
+    pub fn protect_from_flush(&self, records: &Records) -> Result<(), Error> {
+        let mut isolation = Isolation::open(records).map_err(kernel("open a netfilter socket"))?;
+        isolation.write(self.isolation_table()).map_err(kernel(WRITE_ISOLATION))?;
+        *lock(&self.isolation) = Some(isolation);
+        Ok(())
+    }
+
+    /// Brings that table in line with the main tables.
+    pub fn update_isolation(&self) -> Result<(), Error> {
+        let mut isolation = lock(&self.isolation);
+        let Some(isolation) = isolation.as_mut() else { return Ok(()) };
+        isolation.write(self.isolation_table()).map_err(kernel(WRITE_ISOLATION))
+    }
+
+    pub fn isolation_socket(&self) -> Option<OwnedFd> {
+        lock(&self.isolation).as_ref()?.share().ok()
+    }
+
+    fn isolation_table(&self) -> Table {
+        let other_bridges = self.known_bridges().clone().unwrap_or_default();
+        let forwarding = lock(&self.forwarding_guard).clone();
+        rules::isolation_table(&self.facts(&self.inside(), other_bridges, Vec::new()), forwarding.as_ref())
+    }
+
+    /// Turns forwarding on again if another program turned it off.
+    pub fn repair_forwarding(&self, records: &Records) -> Result<(), Error> {
+        if let Some(table) = forwarding::repair(records, &self.bridge)? {
+            *lock(&self.forwarding_guard) = Some(table);
+        }
+        Ok(())
     }
 
     fn other_bridges(&self) -> Result<BTreeSet<String>, Error> {
@@ -225,7 +291,10 @@ impl Host {
     }
 
     pub fn diagnose(&self) -> Result<Vec<Warning>, Error> {
-        foreign::diagnose(&self.bridge, &self.table).map_err(kernel("look at the host's firewall"))
+        let mut found =
+            foreign::diagnose(&self.bridge, &self.table).map_err(kernel("look at the host's firewall"))?;
+        found.extend(forwarding::inspect(&self.bridge).map_err(kernel("look at the host's IP forwarding"))?);
+        Ok(found)
     }
 
     /// Allows traffic from the container in `slot`, from its own address only.
@@ -271,8 +340,14 @@ impl Host {
     }
 
     pub fn close(&self, records: &Records) -> Result<(), Error> {
+        let isolation = lock(&self.isolation).take();
+        isolation.map_or(Ok(()), Isolation::remove).map_err(kernel("delete the nftables isolation table"))?;
         remove_all(&self.tag, records)
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub fn check_tag(tag: &str) -> Result<(), Error> {
@@ -283,6 +358,8 @@ pub fn check_tag(tag: &str) -> Result<(), Error> {
 
 /// Removes everything that the network with this tag added to the host.
 pub fn remove_all(tag: &str, records: &Records) -> Result<(), Error> {
+    firewalld::dismiss(&bridge_name(tag));
+
     let _lock = lock_namespace()?;
     let (bridge, table, veth_prefix) = (bridge_name(tag), table_name(tag), veth_prefix(tag));
     let list = || links::list(&mut route()?).map_err(kernel("list the network links"));
@@ -297,11 +374,11 @@ pub fn remove_all(tag: &str, records: &Records) -> Result<(), Error> {
     forwarding::restore(records, &list()?)
 }
 
-fn bridge_name(tag: &str) -> String {
+pub fn bridge_name(tag: &str) -> String {
     format!("ndctl-{tag}")
 }
 
-fn table_name(tag: &str) -> String {
+pub fn table_name(tag: &str) -> String {
     format!("nodectl-{tag}")
 }
 

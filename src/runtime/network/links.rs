@@ -288,6 +288,11 @@ pub fn networks_in_use(socket: &mut Socket) -> io::Result<Vec<(Subnet, u32)>> {
 /// The MTU for containers: the smallest among the links with a default route, or else with any
 /// route, and at most Ethernet's. `None` without an IPv4 route.
 pub fn container_mtu(socket: &mut Socket) -> io::Result<Option<u32>> {
+    Ok(uplinks(socket)?.iter().map(|link| link.mtu.min(ETHERNET_MTU)).min())
+}
+
+/// The links with a default route, or else those with any route, except container bridges.
+pub fn uplinks(socket: &mut Socket) -> io::Result<Vec<Link>> {
     const UNICAST: u8 = 1;
 
     let routes = socket.dump(Message::new(GET_ROUTE, 0, &[FAMILY_INET, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]))?;
@@ -304,10 +309,23 @@ pub fn container_mtu(socket: &mut Socket) -> io::Result<Option<u32>> {
             parse_link(&socket.get(Message::new(GET_LINK, 0, &link_header(0, index, 0, 0))).ok()??)
         },
     );
-    Ok(uplinks
-        .filter(|link| !super::rules::is_container_bridge(&link.name))
-        .map(|link| link.mtu.min(ETHERNET_MTU))
-        .min())
+    Ok(uplinks.filter(|link| !super::rules::is_container_bridge(&link.name)).collect())
+}
+
+/// The IPv4 addresses at which other machines may reach this host. Those of container bridges are left out,
+/// since every host reuses them.
+pub fn host_addresses(socket: &mut Socket) -> io::Result<BTreeSet<Ipv4Addr>> {
+    const LOCAL: u16 = 2;
+    const LABEL: u16 = 3;
+
+    let found = socket.dump(Message::new(GET_ADDRESS, 0, &[FAMILY_INET, 0, 0, 0, 0, 0, 0, 0]))?;
+    let addresses = found.iter().filter_map(|payload| {
+        let attributes = payload.get(8..)?;
+        let is_bridge =
+            find(attributes, LABEL).is_some_and(|label| super::rules::is_container_bridge(&text(label)));
+        ipv4(find(attributes, LOCAL)?).filter(|_| !is_bridge)
+    });
+    Ok(addresses.filter(|address| !address.is_loopback() && !address.is_link_local()).collect())
 }
 
 fn parse_address(payload: &[u8]) -> Option<(Subnet, u32)> {

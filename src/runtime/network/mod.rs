@@ -10,6 +10,7 @@
 //!  netlink  framing, for links and nft      rule     one rule's matches and verdict
 //!  records  state kept on kill -9           nft      tables of rules, as the kernel wants them
 //!  egress   limits on outside networks      watch    detects changes to the host's firewall
+//!  inspect  the checks of `doctor`          isolation  the table that survives a flush
 //! ```
 //!
 //! `wires` and `slow` serve a different purpose: a private network between several machines simulated on one
@@ -20,10 +21,13 @@
 //! elsewhere may hold for a while.
 
 mod egress;
+mod firewalld;
 mod foreign;
 mod forwarding;
 mod host;
 mod inside;
+mod inspect;
+mod isolation;
 mod links;
 mod netlink;
 mod nft;
@@ -52,6 +56,8 @@ pub use egress::EgressLimits;
 pub use foreign::Warning;
 use host::Host;
 use inside::Namespace;
+#[doc(hidden)]
+pub use inspect::{HostProblems, inspect_host};
 use records::{Records, is_key};
 #[doc(hidden)]
 pub use rules::METADATA;
@@ -199,6 +205,8 @@ struct Shared {
     /// Held while the kernel's table is synced with `state`, so that a replacement built from a stale
     /// snapshot does not undo an addition.
     firewall: Mutex<Firewall>,
+    /// The problems that [`Network::keep`] found last.
+    problems: Mutex<Vec<String>>,
 }
 
 /// Whether the node's firewall rules should be maintained.
@@ -277,11 +285,12 @@ impl Network {
     /// Reports host problems that will block container traffic, with suggested fixes. They are only warnings,
     /// since a node without egress can still serve. Worth calling after `open`.
     pub async fn diagnose(&self) -> Result<Vec<Warning>, Error> {
-        self.with(move |shared| shared.host.diagnose()).await
+        self.with(move |shared| shared.pass_firewalld(shared.host.diagnose()?)).await
     }
 
-    /// While polled, restores rules that other programs remove: Docker may start later, or a firewall may be
-    /// reloaded or flushed. Each unfixable problem not in `reported` is reported once through `report`.
+    /// While polled, restores rules and forwarding that other programs remove: Docker may start later, or a
+    /// firewall or the sysctl files may be reloaded.
+    /// Each unfixable problem not in `reported` is reported once through `report`.
     ///
     /// # Errors
     /// The kernel's firewall change notifications are unavailable.
@@ -292,13 +301,15 @@ impl Network {
     ) -> Result<(), Error> {
         const LISTEN: &str = "listen for changes of the host's firewall";
 
-        let socket = self.with(|_| watch::listen().map_err(kernel(LISTEN))).await?;
-        let changes = watch::Changes::new(socket).map_err(kernel(LISTEN))?;
+        let sockets = self.with(|_| watch::listen().map_err(kernel(LISTEN))).await?;
+        let changes = watch::Changes::new(sockets).map_err(kernel(LISTEN))?;
         loop {
             let found = match self.with(Shared::repair).await {
                 Ok(warnings) => warnings.into_iter().map(|warning| warning.message).collect::<Vec<_>>(),
                 Err(error) => vec![chain(&error)],
             };
+
+            self.shared.problems().clone_from(&found);
 
             // Forget resolved problems so that they are reported again if they recur.
             reported.retain(|message| found.contains(message));
@@ -309,6 +320,47 @@ impl Network {
             }
             changes.next().await.map_err(kernel(LISTEN))?;
         }
+    }
+
+    /// The problems that [`Network::keep`] currently cannot fix.
+    #[doc(hidden)]
+    pub fn problems(&self) -> Vec<String> {
+        self.shared.problems().clone()
+    }
+
+    /// Adds the table that keeps containers isolated after a flush. It lasts while this value or any
+    /// [`Network::isolation_socket`] does.
+    ///
+    /// # Errors
+    /// The kernel is too old, or the previous node process's socket is held but cannot be taken over.
+    #[doc(hidden)]
+    pub async fn protect_from_flush(&self) -> Result<(), Error> {
+        self.with(|shared| shared.host.protect_from_flush(&shared.records)).await
+    }
+
+    /// The socket for a shim to hold; `None` without [`Network::protect_from_flush`].
+    #[doc(hidden)]
+    pub fn isolation_socket(&self) -> Option<OwnedFd> {
+        self.shared.host.isolation_socket()
+    }
+
+    /// The addresses at which other machines may reach this host.
+    #[doc(hidden)]
+    pub async fn host_addresses(&self) -> Result<BTreeSet<Ipv4Addr>, Error> {
+        let list = || links::host_addresses(&mut netlink::Socket::route()?);
+        blocking(move || list().map_err(kernel("list the host's addresses"))).await
+    }
+
+    /// Sets this node's public TCP listeners, which containers may reach. 0.0.0.0 stands for every address.
+    #[doc(hidden)]
+    pub async fn set_listeners(&self, listeners: BTreeSet<SocketAddrV4>) -> Result<(), Error> {
+        self.with(move |shared| shared.write_set(|host| host.set_listeners(listeners))).await
+    }
+
+    /// Sets the other nodes' public TCP listeners, which containers may reach.
+    #[doc(hidden)]
+    pub async fn set_member_listeners(&self, listeners: BTreeSet<SocketAddrV4>) -> Result<(), Error> {
+        self.with(move |shared| shared.write_set(|host| host.set_member_listeners(listeners))).await
     }
 
     /// Sets the ports to which container traffic is redirected.

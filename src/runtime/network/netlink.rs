@@ -8,7 +8,7 @@
 //! ```
 
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use nix::sys::socket::{
     AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, send, setsockopt,
@@ -74,7 +74,7 @@ impl Message {
 }
 
 /// A run of attributes, to be nested in a message or in another attribute.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Attributes(Vec<u8>);
 
 impl Attributes {
@@ -162,6 +162,12 @@ pub struct Socket {
     sequence: u32,
 }
 
+impl AsFd for Socket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
+    }
+}
+
 impl Socket {
     pub fn route() -> io::Result<Socket> {
         Socket::open(SockProtocol::NetlinkRoute)
@@ -169,6 +175,17 @@ impl Socket {
 
     pub fn netfilter() -> io::Result<Socket> {
         Socket::open(SockProtocol::NetlinkNetFilter)
+    }
+
+    /// A socket that another process opened.
+    pub fn adopt(fd: OwnedFd) -> Socket {
+        Socket { fd, sequence: 0 }
+    }
+
+    /// Drops unread responses, which a failed batch or an earlier process may have left.
+    pub fn discard_pending(&mut self) {
+        let receive = || recv(self.fd.as_raw_fd(), &mut [0], MsgFlags::MSG_DONTWAIT);
+        while matches!(receive(), Ok(1..) | Err(nix::Error::ENOBUFS)) {}
     }
 
     fn open(protocol: SockProtocol) -> io::Result<Socket> {

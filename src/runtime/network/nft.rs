@@ -23,6 +23,8 @@ const NEW_SET: u16 = 9;
 const NEW_ELEMENTS: u16 = 12;
 const DELETE_ELEMENTS: u16 = 14;
 pub const LIST_ELEMENT: u16 = 1;
+/// NFT_TABLE_F_OWNER, since Linux 5.12.
+const TABLE_OWNER: u32 = 2;
 
 /// Elements of one message: 500 of at most 80 bytes stay well below an attribute's 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 500;
@@ -42,14 +44,14 @@ pub enum Hook {
 }
 
 /// A base chain's hook. The policy is always accept; only rules drop packets.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Base {
     pub kind: &'static str,
     pub hook: Hook,
     pub priority: i32,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chain {
     pub name: &'static str,
     pub base: Option<Base>,
@@ -57,7 +59,7 @@ pub struct Chain {
 }
 
 /// A set of fixed-size keys. `key_types` are nft's data type numbers, used only when listing the set.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Set {
     pub name: &'static str,
     pub key_types: &'static [u32],
@@ -66,7 +68,7 @@ pub struct Set {
     pub elements: Option<Vec<Vec<u8>>>,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Table {
     pub family: Family,
     pub name: String,
@@ -84,6 +86,20 @@ pub struct HookedChain {
     pub drops_by_default: bool,
 }
 
+/// A rule of any owner, as reported by a dump.
+#[derive(Debug)]
+pub struct ListedRule {
+    pub chain: String,
+    pub expressions: Vec<u8>,
+}
+
+impl ListedRule {
+    /// Whether the encoded rule contains the text, such as the name of an interface or of a chain.
+    pub fn mentions(&self, text: &str) -> bool {
+        self.expressions.windows(text.len()).any(|window| window == text.as_bytes())
+    }
+}
+
 /// Writes the tables in one transaction, so each packet sees either all the old rules or all the new.
 ///
 /// Existing tables are flushed and refilled. Recreating them would briefly hook a second chain next to the
@@ -95,10 +111,23 @@ pub fn put(socket: &mut Socket, tables: &[Table]) -> io::Result<()> {
         .or_else(|_| transact(socket, tables.iter().flat_map(|table| fill(table, Start::Recreate)).collect()))
 }
 
+/// Writes a table that only `socket` can change or delete, and that ends when `socket` is closed. If `socket`
+/// owns it already, it is refilled as by [`put`].
+pub fn put_owned(socket: &mut Socket, table: &Table, is_owner: bool) -> io::Result<()> {
+    socket.discard_pending();
+    if is_owner && transact(socket, fill(table, Start::Refill)).is_ok() {
+        return Ok(());
+    }
+
+    socket.discard_pending();
+    transact(socket, fill(table, Start::RecreateOwned))
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Start {
     Refill,
     Recreate,
+    RecreateOwned,
 }
 
 /// Deletes a table; it is no error if there is none.
@@ -153,6 +182,16 @@ pub fn delete_element(
 pub fn hooked_chains(socket: &mut Socket) -> io::Result<Vec<HookedChain>> {
     let found = socket.dump(Message::new(message_type(GET_CHAIN), 0, &header(0)))?;
     Ok(found.iter().filter_map(|payload| parse_chain(payload)).collect())
+}
+
+/// The rules of a table. A missing table has none.
+pub fn rules(socket: &mut Socket, family: u8, table: &str) -> io::Result<Vec<ListedRule>> {
+    let found = socket.dump(Message::new(message_type(GET_RULE), 0, &header(family)).string(1, table))?;
+    let parse = |payload: &Vec<u8>| {
+        let attributes = payload.get(4..)?;
+        Some(ListedRule { chain: text(find(attributes, 2)?), expressions: find(attributes, 4)?.to_vec() })
+    };
+    Ok(found.iter().filter_map(parse).collect())
 }
 
 /// Whether a table has the expected number of rules. A missing table has none.
@@ -210,8 +249,10 @@ fn fill(wanted: &Table, start: Start) -> Vec<Message> {
     let family = wanted.family;
     let create = || table(family, NEW_TABLE, CREATE, &wanted.name);
     let mut messages = vec![create()];
-    if start == Start::Recreate {
-        messages.extend([table(family, DELETE_TABLE, 0, &wanted.name), create()]);
+    if start != Start::Refill {
+        let flags = if start == Start::RecreateOwned { TABLE_OWNER } else { 0 };
+        messages.push(table(family, DELETE_TABLE, 0, &wanted.name));
+        messages.push(create().attribute(2, &flags.to_be_bytes()));
     }
 
     // Create all sets and chains first: a rule may refer to any of them.

@@ -1,8 +1,9 @@
 //! Persists network state across crashes in small, atomically replaced files.
 //!
 //! In `run_dir` (a tmpfs, lost on reboot like the links): `attachments/KEY` with the slot, `next` with the
-//! slot to try next, `egress` with the limits, and `ip_forward` if this node enabled forwarding. In
-//! `state_dir`: `subnet`, so that a node keeps its addresses across reboots.
+//! slot to try next, `egress` with the limits, `isolation` with the inode of that table's socket, and `ip_forward`
+//! if this node enabled forwarding. In `state_dir`: `subnet`,
+//! so that a node keeps its addresses across reboots.
 
 use super::egress::EgressLimits;
 use std::collections::BTreeMap;
@@ -91,6 +92,14 @@ impl Records {
         write(&self.run_dir.join("egress"), &lines.collect::<Vec<_>>().join("\n"))
     }
 
+    pub fn isolation_socket(&self) -> Option<u64> {
+        fs::read_to_string(self.run_dir.join("isolation")).ok()?.parse().ok()
+    }
+
+    pub fn put_isolation_socket(&self, inode: u64) -> Result<(), Error> {
+        write(&self.run_dir.join("isolation"), &inode.to_string())
+    }
+
     pub fn has_switched_forwarding_on(&self) -> bool {
         self.run_dir.join("ip_forward").exists()
     }
@@ -106,7 +115,7 @@ impl Records {
 
     /// Removes all records except the subnet; called on close.
     pub fn clear(&self) -> Result<(), Error> {
-        for name in ["next", "egress", "ip_forward"] {
+        for name in ["next", "egress", "isolation", "ip_forward"] {
             remove(&self.run_dir.join(name))?;
         }
         for key in self.attachments()?.into_keys() {

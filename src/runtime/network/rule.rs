@@ -34,7 +34,7 @@ pub const ESTABLISHED: u32 = 2;
 pub const RELATED: u32 = 4;
 
 /// One rule: matches that must all hold, then an action.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rule(pub(super) Attributes);
 
 impl Rule {

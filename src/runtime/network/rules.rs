@@ -1,14 +1,14 @@
 //! Builds a node's firewall rules for container traffic. Pure.
 //!
 //! ```text
-//!  container ─ eth0 ═ nv<tag>-<n> ─ ndctl-<tag> ─┬─ input ······ the node: allowed ports only
+//!  container ─ eth0 ═ nv<tag>-<n> ─ ndctl-<tag> ─┬─ input ······ the node: public ports only
 //!                        │                       ├─ forward ···· out: the world, but no other
 //!                bridge prerouting               │               container, no metadata service
 //!            its own MAC and address or nothing  └─ postrouting  masquerade
 //!                        │
 //!               inet apps: reject unserved ports at app addresses
 //!                        │
-//!               inet lead_inside: redirect DNS and app addresses to the proxy
+//!               inet lead_inside: redirect DNS, app and instance addresses to the proxy
 //! ```
 //!
 //! There are two tables with the same name. The `bridge` table checks each incoming frame against its port's
@@ -25,6 +25,7 @@ use super::rule::{
 };
 use super::subnet::{Subnet, mac_of};
 use super::{Inside, Proto};
+use nodectl_model::routes::instances;
 use nodectl_model::routes::internal::range;
 
 /// The set, in the bridge table, of each port's allowed MAC and IP address.
@@ -36,6 +37,11 @@ pub const SERVED: &str = "served";
 
 /// The set, in the inet table, of the other nodes' addresses.
 pub const MEMBERS: &str = "members";
+/// The set, in the inet table, of the public listeners at those addresses.
+pub const MEMBER_LISTENERS: &str = "member_listeners";
+/// The sets, in the inet table, of this node's public listeners: on one address, and on all.
+const LISTENERS: &str = "listeners";
+const WILDCARD_LISTENERS: &str = "wildcard_listeners";
 
 const ETHERTYPE_IPV4: u16 = 0x0800;
 const ETHERTYPE_ARP: u16 = 0x0806;
@@ -65,6 +71,10 @@ pub struct Facts<'a> {
     pub served: Option<&'a BTreeSet<SocketAddrV4>>,
     /// `None` keeps the current set.
     pub members: Option<&'a BTreeSet<Ipv4Addr>>,
+    /// `None` keeps the current set.
+    pub member_listeners: Option<&'a BTreeSet<SocketAddrV4>>,
+    /// This node's public listeners. `None` keeps the current sets.
+    pub listeners: Option<&'a BTreeSet<SocketAddrV4>>,
     /// `None` keeps the current limits.
     pub egress: Option<&'a EgressLimits>,
     /// The nodes' client-facing ports, which containers may also reach.
@@ -75,6 +85,44 @@ pub struct Facts<'a> {
 
 pub fn tables(facts: &Facts) -> Vec<Table> {
     vec![bridge_table(facts), inet_table(facts)]
+}
+
+/// The table that remains after a flush (see `isolation`). It lets the proxy reach containers, and containers
+/// reach this node's public ports. `forwarding` is the table that keeps the host from routing, if there is one.
+pub fn isolation_table(facts: &Facts, forwarding: Option<&Table>) -> Table {
+    // An older version redirects to other ports.
+    let mut to_node = vec![Rule::new().led().accept()];
+    to_node.extend(allowed_at_node(facts));
+    to_node.extend(public_listeners());
+    to_node.push(Rule::new().reject());
+
+    // A packet that still has its container's address after NAT has not passed the main table.
+    let leaving = Rule::new().interface_is_not(Side::Out, facts.bridge).interface_is_not(Side::Out, "lo");
+    let untranslated = Chain {
+        name: "untranslated",
+        base: Some(Base { kind: "filter", hook: Hook::Postrouting, priority: 200 }),
+        rules: vec![address_in(leaving, IPV4_SOURCE, facts.subnet).drop()],
+    };
+
+    let mut table = Table {
+        family: Family::Inet,
+        name: format!("{}-isolation", facts.table),
+        sets: isolation_sets(facts),
+        chains: vec![
+            prerouting(facts),
+            input(facts),
+            forward(facts),
+            Chain { name: "to_node", base: None, rules: to_node },
+            Chain { name: "to_world", base: None, rules: blocked_destinations(facts) },
+            untranslated,
+        ],
+    };
+    if let Some(Table { sets, chains, .. }) = forwarding.cloned() {
+        table.sets.extend(sets);
+        table.chains.extend(chains.into_iter().map(|chain| Chain { name: "between_host_links", ..chain }));
+    }
+
+    table
 }
 
 /// The element of [`PORTS`] that allows traffic from the container in `slot`.
@@ -135,7 +183,8 @@ fn bridge_table(facts: &Facts) -> Table {
     }
 }
 
-fn inet_table(facts: &Facts) -> Table {
+/// The sets of both inet tables.
+fn isolation_sets(facts: &Facts) -> Vec<Set> {
     let services = Set {
         name: "gateway_ports",
         key_types: &[12, 13],
@@ -158,18 +207,42 @@ fn inet_table(facts: &Facts) -> Table {
         elements: Some(facts.other_bridges.iter().map(|name| interface_key(name)).collect()),
     };
 
-    let served =
-        Set { name: SERVED, key_types: &[7, 13], key_len: 8, elements: facts.served.map(served_keys) };
     let members =
         Set { name: MEMBERS, key_types: &[7], key_len: 4, elements: facts.members.map(member_keys) };
+
+    let member_listeners = Set {
+        name: MEMBER_LISTENERS,
+        key_types: &[7, 13],
+        key_len: 8,
+        elements: facts.member_listeners.map(served_keys),
+    };
+
+    [services, other_bridges, members, member_listeners]
+        .into_iter()
+        .chain(listener_sets(facts.listeners))
+        .collect()
+}
+
+/// Without `listeners`, the sets keep the elements that they have in the kernel.
+pub fn listener_sets(listeners: Option<&BTreeSet<SocketAddrV4>>) -> [Set; 2] {
+    let wildcards = listeners.map(|all| {
+        let wildcards = all.iter().filter(|listener| listener.ip().is_unspecified());
+        wildcards.map(|listener| service_key(Proto::Tcp.number(), listener.port())).collect()
+    });
+    [
+        Set { name: LISTENERS, key_types: &[7, 13], key_len: 8, elements: listeners.map(served_keys) },
+        Set { name: WILDCARD_LISTENERS, key_types: &[12, 13], key_len: 8, elements: wildcards },
+    ]
+}
+
+fn inet_table(facts: &Facts) -> Table {
+    let served =
+        Set { name: SERVED, key_types: &[7, 13], key_len: 8, elements: facts.served.map(served_keys) };
 
     Table {
         family: Family::Inet,
         name: facts.table.to_owned(),
-        sets: [services, other_bridges, served, members]
-            .into_iter()
-            .chain(egress::sets(facts.egress))
-            .collect(),
+        sets: isolation_sets(facts).into_iter().chain([served]).chain(egress::sets(facts.egress)).collect(),
         chains: vec![
             prerouting(facts),
             apps(facts),
@@ -221,11 +294,19 @@ fn apps(facts: &Facts) -> Chain {
             tcp().reset(),
             // App addresses support only TCP.
             to_apps().reject(),
+            // So do instance addresses, but on every port.
+            to_instances(facts).transport_is(Proto::Tcp.number()).accept(),
+            to_instances(facts).reject(),
         ],
     }
 }
 
-/// Redirects traffic for the gateway's port 53 and for app addresses to the proxy's gateway ports.
+fn to_instances(facts: &Facts) -> Rule {
+    let range = Subnet::containing(instances::RANGE, instances::RANGE_PREFIX_LEN);
+    address_in(Rule::new().interface_is(Side::In, facts.bridge), IPV4_DESTINATION, range)
+}
+
+/// Redirects traffic for the gateway's port 53 and for app and instance addresses to the proxy's gateway ports.
 fn lead_inside(facts: &Facts) -> Chain {
     let gateway = facts.subnet.gateway().octets();
     let (base, prefix_len) = range();
@@ -242,6 +323,7 @@ fn lead_inside(facts: &Facts) -> Chain {
         let tcp = from_container().transport_is(Proto::Tcp.number());
         let to_apps = address_in(tcp, IPV4_DESTINATION, Subnet::containing(base, prefix_len));
         rules.push(to_apps.lead_to(gateway, inside.tcp));
+        rules.push(to_instances(facts).transport_is(Proto::Tcp.number()).lead_to(gateway, inside.tcp));
     }
 
     Chain {
@@ -274,33 +356,48 @@ fn input(facts: &Facts) -> Chain {
 }
 
 fn to_node(facts: &Facts) -> Vec<Rule> {
-    let to_gateway = || {
-        Rule::new().ipv4_only().bytes_are(
-            IPV4_DESTINATION.0,
-            IPV4_DESTINATION.1,
-            &facts.subnet.gateway().octets(),
-        )
-    };
-
     let led = |proto: Proto, port: u16| {
-        let to =
-            to_gateway().transport_is(proto.number()).bytes_are(Layer::Transport, 2, &port.to_be_bytes());
-        to.led().accept()
+        let to = to_gateway(facts).transport_is(proto.number());
+        to.bytes_are(Layer::Transport, 2, &port.to_be_bytes()).led().accept()
     };
 
-    let mut rules = vec![
-        Rule::new().connection_is(ESTABLISHED | RELATED).accept(),
-        to_gateway().transport_is(ICMP).bytes_are(Layer::Transport, 0, &[ICMP_ECHO_REQUEST]).accept(),
-        to_gateway().service_in_set("gateway_ports").accept(),
-    ];
+    let mut rules = allowed_at_node(facts);
     if let Some(inside) = facts.inside {
         rules.push(led(Proto::Tcp, inside.tcp));
         let names = inside.names.map(|(udp, tcp)| [led(Proto::Udp, udp), led(Proto::Tcp, tcp)]);
         rules.extend(names.into_iter().flatten());
     }
 
+    // Egress limits cover the public ports of this node as they cover those of the others.
+    rules.push(egress::jump());
+    rules.extend(public_listeners());
     rules.push(Rule::new().reject());
     rules
+}
+
+fn allowed_at_node(facts: &Facts) -> Vec<Rule> {
+    vec![
+        Rule::new().connection_is(ESTABLISHED | RELATED).accept(),
+        to_gateway(facts).transport_is(ICMP).bytes_are(Layer::Transport, 0, &[ICMP_ECHO_REQUEST]).accept(),
+        to_gateway(facts).service_in_set("gateway_ports").accept(),
+    ]
+}
+
+/// Lets an app call its own public URL.
+fn public_listeners() -> [Rule; 2] {
+    let tcp = || Rule::new().ipv4_only().transport_is(Proto::Tcp.number());
+    [
+        tcp().service_in_set(WILDCARD_LISTENERS).accept(),
+        tcp().place_in_set(IPV4_DESTINATION, LISTENERS).accept(),
+    ]
+}
+
+fn to_gateway(facts: &Facts) -> Rule {
+    Rule::new().ipv4_only().bytes_are(
+        IPV4_DESTINATION.0,
+        IPV4_DESTINATION.1,
+        &facts.subnet.gateway().octets(),
+    )
 }
 
 fn forward(facts: &Facts) -> Chain {
@@ -322,6 +419,13 @@ pub const METADATA: [Ipv4Addr; 3] =
     [Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(100, 100, 100, 200), Ipv4Addr::new(192, 0, 0, 192)];
 
 fn to_world(facts: &Facts) -> Vec<Rule> {
+    // An invalid packet would bypass NAT and leak the container's address.
+    let mut rules = vec![Rule::new().connection_is(INVALID).drop(), egress::jump()];
+    rules.extend(blocked_destinations(facts));
+    rules
+}
+
+fn blocked_destinations(facts: &Facts) -> Vec<Rule> {
     let link_local = Subnet::containing(Ipv4Addr::new(169, 254, 0, 0), 16);
     let multicast = Subnet::containing(Ipv4Addr::new(224, 0, 0, 0), 4);
     let by_prefix = CONTAINER_BRIDGE_PREFIXES
@@ -329,9 +433,6 @@ fn to_world(facts: &Facts) -> Vec<Rule> {
         .map(|prefix| Rule::new().interface_starts_with(Side::Out, prefix).reject());
 
     let mut rules = vec![
-        // An invalid packet would bypass NAT and leak the container's address.
-        Rule::new().connection_is(INVALID).drop(),
-        egress::jump(),
         // Most clouds have their metadata service at 169.254.169.254; see also [`METADATA`].
         address_in(Rule::new(), IPV4_DESTINATION, link_local).reject(),
         address_in(Rule::new(), IPV4_DESTINATION, multicast).drop(),
@@ -351,6 +452,8 @@ fn to_world(facts: &Facts) -> Vec<Rule> {
         tcp.bytes_are(Layer::Transport, 2, &port.to_be_bytes()).accept()
     };
     rules.extend(facts.client_ports.iter().map(to_client_ports));
+    let tcp = Rule::new().ipv4_only().transport_is(Proto::Tcp.number());
+    rules.push(tcp.place_in_set(IPV4_DESTINATION, MEMBER_LISTENERS).accept());
     rules.push(to_member().reject());
 
     rules

@@ -4,7 +4,7 @@ use super::host::{self, Host};
 use super::inside::Namespace;
 use super::records::{Records, is_key};
 use super::{Attachment, Config, Entry, Error, Firewall, Inside, Phase, Shared, State};
-use super::{Warning, subnet};
+use super::{Warning, firewalld, kernel, subnet};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -22,8 +22,13 @@ impl Shared {
         let recorded = entries.values().map(|entry| entry.slot).collect();
         let host = Host::open(config, &records, recorded)?;
         let state = State { entries, next_slot: records.next_slot() };
-        let shared =
-            Shared { host, records, state: Mutex::new(state), firewall: Mutex::new(Firewall::Standing) };
+        let shared = Shared {
+            host,
+            records,
+            state: Mutex::new(state),
+            firewall: Mutex::new(Firewall::Standing),
+            problems: Mutex::default(),
+        };
         shared.adopt_unknown_links()?;
 
         Ok(shared)
@@ -166,7 +171,7 @@ impl Shared {
             // Someone flushed our table: put it back as a whole.
             self.host.put_tables(self.slots())?;
         }
-        Ok(())
+        self.host.update_isolation()
     }
 
     pub(super) fn repair(&self) -> Result<Vec<Warning>, Error> {
@@ -175,8 +180,24 @@ impl Shared {
             return Ok(Vec::new());
         }
         self.host.repair_tables(self.slots())?;
+        self.host.repair_forwarding(&self.records)?;
+        self.host.update_isolation()?;
         // Also inserts this node's rules into other programs' chains.
-        self.host.diagnose()
+        let warnings = self.host.diagnose()?;
+
+        // Containers must not wait for firewalld to start.
+        drop(firewall);
+        self.pass_firewalld(warnings)
+    }
+
+    /// Lets containers through firewalld. If that fails, adds it to `warnings`.
+    pub(super) fn pass_firewalld(&self, mut warnings: Vec<Warning>) -> Result<Vec<Warning>, Error> {
+        warnings.extend(firewalld::admit(&self.host.bridge).map_err(kernel("look at firewalld's rules"))?);
+        Ok(warnings)
+    }
+
+    pub(super) fn problems(&self) -> MutexGuard<'_, Vec<String>> {
+        self.problems.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn close(&self) -> Result<(), Error> {

@@ -1,5 +1,5 @@
 //! Watches for external firewall changes, such as Docker starting, `iptables -F` or `nft flush
-//! ruleset`.
+//! ruleset`, and for forwarding being turned off.
 //!
 //! `host` then checks which rules are missing, so a late, duplicate or timer-only wake-up is harmless.
 
@@ -13,11 +13,13 @@ use nix::sys::socket::{
 use tokio::io::unix::AsyncFd;
 use tokio::time::{Instant, timeout_at};
 
-use super::netlink::frames;
+use super::netlink::{find, frames};
 use super::nft::changes_rules;
 
 /// NFNLGRP_NFTABLES, the seventh group.
 const GROUP_NFTABLES: u32 = 1 << 6;
+/// RTNLGRP_IPV4_NETCONF, the 24th group.
+const GROUP_IPV4_SETTINGS: u32 = 1 << 23;
 /// Debounce interval: firewalls write their rules one at a time.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Poll interval: legacy iptables sends no change notifications.
@@ -25,26 +27,33 @@ const LATEST: Duration = Duration::from_secs(30);
 /// The longest debounce, for a firewall that changes continuously.
 const BUSY_AT_MOST: Duration = Duration::from_secs(2);
 
-/// Changes of nftables' tables, chains and rules in one network namespace.
+/// Changes of nftables' tables, chains and rules, and of forwarding, in one network namespace.
 #[derive(Debug)]
 pub struct Changes {
-    socket: AsyncFd<OwnedFd>,
+    rules: AsyncFd<OwnedFd>,
+    settings: AsyncFd<OwnedFd>,
 }
 
-/// Opens a socket subscribed to nftables changes in the calling thread's network namespace.
-pub fn listen() -> io::Result<OwnedFd> {
-    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-    let fd = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkNetFilter)?;
-    bind(fd.as_raw_fd(), &NetlinkAddr::new(0, GROUP_NFTABLES))?;
-    Ok(fd)
+/// Opens the sockets for [`Changes`] in the calling thread's network namespace.
+pub fn listen() -> io::Result<[OwnedFd; 2]> {
+    let subscribe = |protocol: SockProtocol, group: u32| {
+        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+        let fd = socket(AddressFamily::Netlink, SockType::Raw, flags, protocol)?;
+        bind(fd.as_raw_fd(), &NetlinkAddr::new(0, group))?;
+        io::Result::Ok(fd)
+    };
+    Ok([
+        subscribe(SockProtocol::NetlinkNetFilter, GROUP_NFTABLES)?,
+        subscribe(SockProtocol::NetlinkRoute, GROUP_IPV4_SETTINGS)?,
+    ])
 }
 
 impl Changes {
     /// Must be called within a tokio runtime.
-    pub fn new(socket: OwnedFd) -> io::Result<Changes> {
-        // SAFETY: the descriptor is owned by what is registered, and stays open as long.
-        let socket = unsafe { AsyncFd::register(socket) }?;
-        Ok(Changes { socket })
+    pub fn new([rules, settings]: [OwnedFd; 2]) -> io::Result<Changes> {
+        // SAFETY: each descriptor is owned by what is registered, and stays open as long.
+        let (rules, settings) = unsafe { (AsyncFd::register(rules), AsyncFd::register(settings)) };
+        Ok(Changes { rules: rules?, settings: settings? })
     }
 
     /// Returns once a change has settled, or periodically without one.
@@ -60,7 +69,13 @@ impl Changes {
     /// Whether there was a change before `deadline`.
     async fn before(&self, deadline: Instant) -> io::Result<bool> {
         loop {
-            let Ok(ready) = timeout_at(deadline, self.socket.readable()).await else { return Ok(false) };
+            let either = async {
+                tokio::select! {
+                    ready = self.rules.readable() => ready,
+                    ready = self.settings.readable() => ready,
+                }
+            };
+            let Ok(ready) = timeout_at(deadline, either).await else { return Ok(false) };
             let read = ready?.try_io(|fd| read_all(fd.get_ref()));
             if matches!(read, Ok(Ok(true))) {
                 return Ok(true);
@@ -73,7 +88,7 @@ impl Changes {
     }
 }
 
-/// Drains the socket and returns whether any message is a rule change. `WouldBlock` if it was empty.
+/// Drains the socket and returns whether any message is a relevant change. `WouldBlock` if it was empty.
 fn read_all(fd: &OwnedFd) -> io::Result<bool> {
     let mut buffer = vec![0; 64 * 1024];
     let mut any = false;
@@ -82,7 +97,8 @@ fn read_all(fd: &OwnedFd) -> io::Result<bool> {
         match recv(fd.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
             Ok(length) => {
                 any = true;
-                found |= frames(&buffer[..length]).any(|(kind, _, _)| changes_rules(kind));
+                found |= frames(&buffer[..length])
+                    .any(|(kind, _, payload)| changes_rules(kind) || stops_forwarding(kind, payload));
             }
             // The socket overflowed, so assume a change.
             Err(nix::Error::ENOBUFS) => return Ok(true),
@@ -92,4 +108,12 @@ fn read_all(fd: &OwnedFd) -> io::Result<bool> {
             Err(error) => return Err(error.into()),
         }
     }
+}
+
+/// Whether a notification says that forwarding is off. Each new veth causes one that says it is on.
+fn stops_forwarding(kind: u16, payload: &[u8]) -> bool {
+    const NEW_SETTINGS: u16 = 80;
+    const FORWARDING: u16 = 2;
+    kind == NEW_SETTINGS
+        && payload.get(4..).and_then(|attributes| find(attributes, FORWARDING)) == Some(&[0; 4][..])
 }

@@ -15,7 +15,12 @@ use tokio::net::UnixStream;
 use tokio::task::JoinHandle;
 
 /// Spawns a shim for a run directory; returns the connection and a task that waits for its exit.
-pub(crate) fn shim(exe: &SealedExe, dir: &Path) -> io::Result<(UnixStream, JoinHandle<()>)> {
+/// The shim keeps `held` open as its standard output, to which it never writes.
+pub(crate) fn shim(
+    exe: &SealedExe,
+    dir: &Path,
+    held: Option<std::os::fd::OwnedFd>,
+) -> io::Result<(UnixStream, JoinHandle<()>)> {
     let (ours, its) = std::os::unix::net::UnixStream::pair()?;
     ours.set_nonblocking(true)?;
 
@@ -29,7 +34,7 @@ pub(crate) fn shim(exe: &SealedExe, dir: &Path) -> io::Result<(UnixStream, JoinH
         // No `current_dir`: it makes a static binary spawn with fork instead of vfork, and copying a node's
         // page tables takes milliseconds. The shim changes directory itself.
         .stdin(Stdio::from(std::os::fd::OwnedFd::from(its)))
-        .stdout(Stdio::null())
+        .stdout(held.map_or_else(Stdio::null, Stdio::from))
         .stderr(Stdio::from(log))
         .kill_on_drop(false)
         .spawn()?;

@@ -6,6 +6,7 @@ use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::condition::{Condition, Findings, Kind, Observer};
+use nodectl_model::cluster::endpoints::Endpoints;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, NodeId};
@@ -46,6 +47,15 @@ impl Api {
         }
 
         Some(Condition::quorum_lost(state, &missing, voters.len()))
+    }
+
+    pub(crate) async fn record_endpoints(&self, node: NodeId, endpoints: Endpoints) -> Result<(), Fault> {
+        if member(&self.view(false).await?.state, node)?.health.endpoints != endpoints {
+            self.store
+                .propose("node", Action::Maintain(Maintenance::SetEndpoints { node, endpoints }))
+                .await?;
+        }
+        Ok(())
     }
 
     pub(crate) async fn record_findings(

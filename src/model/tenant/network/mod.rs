@@ -77,7 +77,7 @@ pub(crate) fn relative_name(key: &AppKey, viewer: &TenantName) -> String {
 /// The identity of the containers of a release that has `spec`.
 pub fn caller_of(app: &AppKey, spec: &NetworkSpec) -> Caller {
     let depends_on = spec.depends_on.iter().map(|dependency| dependency.key(&app.tenant)).collect();
-    Caller { tenant: app.tenant.clone(), app: Some(app.app.clone()), depends_on }
+    Caller { tenant: app.tenant.clone(), app: Some(app.app.clone()), depends_on, instance: None }
 }
 
 impl ClusterState {

@@ -187,6 +187,10 @@ pub(super) fn node() -> impl Strategy<Value = Node> {
                     .collect(),
                 holder: down_since.map(|fenced_until| Holder { session: Session(modified), fenced_until }),
                 duplicate_refused_at: drain_deadline,
+                endpoints: nodectl_model::cluster::endpoints::Endpoints {
+                    addresses: draining.then(|| [10, 0, 0, 1].into()).into_iter().collect(),
+                    listeners: cordoned.then(|| "0.0.0.0:80".parse().unwrap()).into_iter().collect(),
+                },
             },
             raft_id: facts.raft_id,
             cordoned,

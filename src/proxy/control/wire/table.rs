@@ -133,6 +133,26 @@ pub struct Internal {
     /// `CallerPolicy::encode`.
     #[prost(string, tag = "5")]
     pub callers_json: String,
+    #[prost(message, repeated, tag = "80")]
+    pub slots: Vec<Slot>,
+}
+
+/// A slot that has a name and an address of its own.
+#[derive(Clone, PartialEq, Message)]
+pub struct Slot {
+    #[prost(uint32, tag = "1")]
+    pub index: u32,
+    #[prost(string, tag = "2")]
+    pub process: String,
+    #[prost(uint32, tag = "3")]
+    pub slot: u32,
+    #[prost(bool, tag = "4")]
+    pub wanted: bool,
+    #[prost(uint64, tag = "5")]
+    pub instance: u64,
+    /// 16 bytes; empty until an instance is placed.
+    #[prost(bytes = "vec", tag = "6")]
+    pub node: Vec<u8>,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -188,7 +188,8 @@ fn overloaded_zone_spills_over_to_other_zones() {
 fn nodes_that_are_suspected_or_down_are_the_last_choice() {
     let (here, there) = (([127, 0, 0, 1], 1).into(), NodeId(7));
     let peer = Rc::new(Peer::new(there));
-    let as_listed = |up| routes::Peer { hops: vec![], zone: Zone::new("a").unwrap(), up };
+    let as_listed =
+        |up| routes::Peer { hops: vec![], zone: Zone::new("a").unwrap(), up, endpoints: Default::default() };
     let local = Backend::new(&listed(0, 1, BackendLocation::Here(here)), Way::Here(here), false, false);
     let remote =
         Backend::new(&listed(1, 1, BackendLocation::On(there)), Way::There(Rc::clone(&peer)), false, false);

@@ -4,6 +4,7 @@ mod attacks;
 mod egress;
 mod frames;
 mod inside;
+mod isolation;
 mod life;
 mod neighbours;
 mod reach;

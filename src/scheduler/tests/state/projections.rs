@@ -160,7 +160,10 @@ fn routing_table_peers_track_node_state() {
     let (mut world, nodes) = world();
     let seen = |world: &World| routing_table(&world.state, nodes[0]).peers.get(&nodes[1]).cloned();
     let zone = Zone::new("b").unwrap();
-    assert_eq!(seen(&world), Some(Peer { hops: vec![], zone: zone.clone(), up: true }));
+    assert_eq!(
+        seen(&world),
+        Some(Peer { hops: vec![], zone: zone.clone(), up: true, endpoints: Default::default() })
+    );
 
     let node = world.state.nodes[&nodes[1]].clone();
     let hops = vec!["10.0.0.2:7443".to_owned()];
@@ -172,6 +175,46 @@ fn routing_table_peers_track_node_state() {
     }));
 
     world.act(Action::SetNodeStatus { node: nodes[1], status: NodeStatus::Down });
-    let expected = Some(Peer { hops, zone, up: false });
+    let expected = Some(Peer { hops, zone, up: false, endpoints: Default::default() });
     assert_eq!(seen(&world), expected);
+}
+
+/// The slots of `shop/web` that should exist, and the instance behind each name.
+fn named(world: &World) -> (Vec<u32>, BTreeMap<u32, Option<InstanceId>>) {
+    let slots = instances::named_slots(&world.state, &world.state.apps[&key("shop")]);
+    let wanted = nodectl_model::routes::instances::wanted_slots(&slots, &ProcessName::new("web").unwrap());
+    (wanted, slots.values().map(|named| (named.slot, named.instance.map(|(id, _)| id))).collect())
+}
+
+fn deploy_portless(world: &mut World, count: u32) {
+    let web = ProcessSpec { count, ..ProcessSpec::default() };
+    let processes = BTreeMap::from([(ProcessName::new("web").unwrap(), web)]);
+    world.deploy("shop", AppSpec { processes, ..AppSpec::default() }, false);
+}
+
+#[test]
+fn slots_have_names_before_they_are_placed() {
+    let mut world = World::new();
+    deploy_portless(&mut world, 3);
+    assert_eq!(named(&world), (vec![1, 2, 3], [(1, None), (2, None), (3, None)].into()));
+}
+
+#[test]
+fn replacement_takes_the_name_when_it_starts() {
+    let (mut world, _) = world();
+    make_ready(&mut world);
+    let (_, before) = named(&world);
+
+    deploy_portless(&mut world, 2);
+    for _ in 0..5 {
+        let plan = world.plan();
+        world.apply(&plan);
+    }
+    let new = world.state.instances().max_by_key(|instance| instance.id).unwrap().clone();
+    assert_ne!(before[&new.slot], Some(new.id));
+    assert_eq!(named(&world).1, before);
+
+    world.report(new.id, |seen| (seen.attempt, seen.phase) = (1, Phase::Starting));
+    assert_eq!(named(&world).1[&new.slot], Some(new.id));
+    assert_eq!(named(&world).0, [1, 2]);
 }

@@ -1,0 +1,94 @@
+//! The host's addresses and the proxy's public listeners: keeps the listeners open to this node's containers, and
+//! supplies both for the node's report to the cluster.
+
+use nodectl_base::background::{Policy, Tasks};
+use nodectl_model::cluster::endpoints::{ADDRESSES_MAX, Endpoints, LISTENERS_MAX};
+use nodectl_proxy::Supervisor;
+use nodectl_runtime::network::{self, Network};
+use std::collections::BTreeSet;
+use std::net::{SocketAddr, SocketAddrV4};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// With its introduction, a finding must stay below the API's limit of 1,024 bytes.
+const PROBLEMS_BYTES_MAX: usize = 900;
+
+/// The state of the host's network that the node reports.
+pub(crate) struct HostNetwork {
+    network: Arc<Network>,
+    listeners: watch::Receiver<BTreeSet<SocketAddrV4>>,
+}
+
+impl HostNetwork {
+    /// Starts to follow the proxy's listeners.
+    pub fn spawn(tasks: &mut Tasks, network: Arc<Network>, proxy: &Supervisor) -> Self {
+        let (http, mut added) = (proxy.addresses().to_vec(), proxy.edge().watch_listeners());
+        let (sender, listeners) = watch::channel(public(http.iter().chain(added.borrow().keys())));
+
+        let firewall = network.clone();
+        tasks.spawn_until_shutdown("public ports", Policy::Finite, async move {
+            loop {
+                let current = public(http.iter().chain(added.borrow_and_update().keys()));
+                sender.send_replace(current.clone());
+                if let Err(error) = firewall.set_listeners(current).await {
+                    tracing::warn!(%error, "could not open the public ports to containers; retrying");
+                    tokio::time::sleep(RETRY_AFTER).await;
+                } else if added.changed().await.is_err() {
+                    return Ok(());
+                }
+            }
+        });
+
+        Self { network, listeners }
+    }
+
+    pub async fn endpoints(&self) -> Result<Endpoints, network::Error> {
+        let addresses = self.network.host_addresses().await?.into_iter().take(ADDRESSES_MAX).collect();
+        let listeners = self.listeners.borrow().iter().copied().take(LISTENERS_MAX).collect();
+        Ok(Endpoints { addresses, listeners })
+    }
+
+    /// The text of the `container-network` finding, if there is a problem.
+    pub fn finding(&self) -> Option<String> {
+        finding(&self.network.problems())
+    }
+
+    /// Waits until the listeners change, or at most for `timeout`.
+    pub async fn wait_for_change(&mut self, timeout: Duration) {
+        tokio::select! {
+            Ok(()) = self.listeners.changed() => {}
+            () = tokio::time::sleep(timeout) => {}
+        }
+    }
+}
+
+/// The listeners that a container can address.
+fn public<'a>(listeners: impl Iterator<Item = &'a SocketAddr>) -> BTreeSet<SocketAddrV4> {
+    let usable = listeners.filter_map(|listener| match listener {
+        SocketAddr::V4(listener) if !listener.ip().is_loopback() => Some(*listener),
+        _ => None,
+    });
+    usable.collect()
+}
+
+fn finding(problems: &[String]) -> Option<String> {
+    let mut text = problems.join("; ").replace(char::is_control, " ");
+    while text.len() > PROBLEMS_BYTES_MAX {
+        text.pop();
+    }
+    (!text.is_empty()).then(|| format!("has a problem with its containers' network: {text}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finding_is_one_line_that_the_api_accepts() {
+        assert_eq!(finding(&[]), None);
+        let text = finding(&["a\nb".to_owned(), "é".repeat(2000)]).unwrap();
+        assert!(text.len() <= 1024 && text.contains(": a b; é"), "{text}");
+    }
+}

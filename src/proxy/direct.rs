@@ -1,0 +1,66 @@
+//! Carries a connection to an instance's own address: to exactly that instance, on the port that the caller chose.
+//!
+//! Readiness, gates and balancing do not apply, since members of a cluster need each other while they start and
+//! stop. The table names the instance and its node. That node's list of containers has the address, from before
+//! the container's first packet. A failure resets the connection at once, because there is no other backend.
+
+use super::http::guard::Watched;
+use super::worker::{ConnectionRegistration, Worker};
+use super::{hop, stream};
+use nodectl_model::ids::InstanceId;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use tokio::net::TcpStream;
+
+/// The original destination of a connection.
+#[derive(Clone, Copy, Debug)]
+pub struct Destination {
+    pub app_number: u16,
+    pub index: u16,
+    pub port: u16,
+}
+
+/// Serves one client's connection until it ends. The caller has applied the network policy.
+pub async fn serve(
+    registration: ConnectionRegistration,
+    mut client: TcpStream,
+    to: Destination,
+    watched: Arc<Watched>,
+) {
+    watched.becomes_raw();
+    let worker = &registration.worker;
+    let target = worker.table().and_then(|table| {
+        let (instance, node) = table.inside(to.app_number)?.slots.get(&to.index)?.instance?;
+        Some((instance, Some(node).filter(|node| table.node != Some(*node))))
+    });
+
+    // This traffic belongs to no service, so it must not keep one awake or scale it.
+    let counters = Rc::default();
+    match target {
+        None => {}
+        Some((instance, None)) => {
+            if let Some(mut app) = connect(worker, instance, to.port).await {
+                stream::join(&mut client, &mut app, &counters).await;
+            }
+        }
+        Some((instance, Some(node))) => {
+            if let Some(opened) = hop::open_direct(worker, &worker.hops.peer(node), instance, to.port).await {
+                hop::join(client, opened, counters).await;
+            }
+        }
+    }
+}
+
+/// Connects to an instance on this node; `None` if it has no container or does not accept the connection.
+pub async fn connect(worker: &Worker, instance: InstanceId, port: u16) -> Option<TcpStream> {
+    let address = {
+        let containers = worker.callers.borrow();
+        *containers.iter().find(|(_, container)| container.instance == Some(instance))?.0
+    };
+
+    let connecting = TcpStream::connect(SocketAddr::new(address, port));
+    let app = tokio::time::timeout(worker.limits().connect_timeout, connecting).await.ok()?.ok()?;
+    app.set_nodelay(true).ok()?;
+    stream::configure(app).ok()
+}
