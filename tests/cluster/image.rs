@@ -17,7 +17,7 @@ pub fn busybox_with_stop_signal(dir: &Path, name: &str, command: &[&str], signal
 }
 
 pub fn busybox_with_config(dir: &Path, name: &str, config: &serde_json::Value) -> PathBuf {
-    archive(dir, name, config, &[])
+    archive(dir, name, config, &[] as &[(&str, String)])
 }
 
 /// With further executable files, by path. The command is stopped with SIGKILL.
@@ -26,7 +26,17 @@ pub fn busybox_with_scripts(dir: &Path, name: &str, command: &[&str], scripts: &
     archive(dir, name, &config, scripts)
 }
 
-fn archive(dir: &Path, name: &str, config: &serde_json::Value, scripts: &[(&str, String)]) -> PathBuf {
+/// With further executable files of any content, and without a command.
+pub fn busybox_with_files(dir: &Path, name: &str, files: &[(String, Vec<u8>)]) -> PathBuf {
+    archive(dir, name, &serde_json::json!({ "Env": ["PATH=/bin"] }), files)
+}
+
+fn archive(
+    dir: &Path,
+    name: &str,
+    config: &serde_json::Value,
+    scripts: &[(impl AsRef<str>, impl AsRef<[u8]>)],
+) -> PathBuf {
     let layer = layer(scripts);
     let config = serde_json::json!({
         "architecture": if cfg!(target_arch = "x86_64") { "amd64" } else { "arm64" },
@@ -62,7 +72,7 @@ fn append<W: std::io::Write>(tar: &mut tar::Builder<W>, name: &str, data: &[u8],
     tar.append_data(&mut header, name, data).expect("an entry");
 }
 
-fn layer(scripts: &[(&str, String)]) -> Vec<u8> {
+fn layer(scripts: &[(impl AsRef<str>, impl AsRef<[u8]>)]) -> Vec<u8> {
     let busybox = std::fs::read(crate::busybox::busybox().expect("a busybox")).expect("readable");
     let mut tar = tar::Builder::new(Vec::new());
     append(&mut tar, "bin/busybox", &busybox, 0o755);
@@ -105,7 +115,7 @@ fn layer(scripts: &[(&str, String)]) -> Vec<u8> {
     append(&mut tar, "www/index.html", b"hello from busybox\n", 0o644);
 
     for (path, script) in scripts {
-        append(&mut tar, path, script.as_bytes(), 0o755);
+        append(&mut tar, path.as_ref(), script.as_ref(), 0o755);
     }
 
     tar.into_inner().expect("the layer ends")

@@ -4,5 +4,6 @@ mod accidents;
 mod copies;
 pub mod lab;
 mod networks;
+mod peers;
 mod status;
 mod upkeep;
