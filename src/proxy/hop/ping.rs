@@ -107,14 +107,16 @@ impl Pinger {
     }
 }
 
-/// The peers that have backends in `table`.
+/// The peers that have backends or named instances in `table`.
 pub(super) fn monitored_peers(table: &RoutingTable) -> BTreeSet<NodeId> {
     let backends = table.services.values().flat_map(|service| &service.backends);
+    let named = table.internal.values().flat_map(|app| app.slots.values()).filter_map(|slot| slot.instance);
     backends
         .filter_map(|backend| match backend.place {
             BackendLocation::On(node) => Some(node),
             BackendLocation::Here(_) => None,
         })
+        .chain(named.map(|(_, node)| node).filter(|node| table.node != Some(*node)))
         .collect()
 }
 
