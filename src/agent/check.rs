@@ -38,7 +38,9 @@ async fn connect(address: SocketAddr, timeout: Duration) -> Result<TcpStream, St
 
 /// Sends a GET for `path`. A status from 200 to 399 passes, unless `Server-Status` says otherwise.
 pub async fn http(address: SocketAddr, path: &str, target: &ProbeTarget, timeout: Duration) -> Answer {
-    let request_line = format!("GET {path} on port {}", address.port());
+    // Viewers read the reason for a failure, and a query may contain a credential.
+    let shown = path.split_once('?').map_or(path, |(path, _)| path);
+    let request_line = format!("GET {shown} on port {}", address.port());
     let stream = match connect(address, timeout).await {
         Ok(stream) => stream,
         Err(reason) => return Answer::Failed(reason),

@@ -20,6 +20,8 @@ mod listen;
 mod middleware;
 mod peer;
 mod public;
+mod schema;
+mod sensitive;
 mod settings;
 #[cfg(test)]
 #[path = "../../tests/support/skipped.rs"]
@@ -268,6 +270,7 @@ pub fn supervised_routes(
         .add_service(bounded!(v1::alerts_server::AlertsServer<Api>))
         .add_service(bounded!(v1::tenants_server::TenantsServer<Api>))
         .add_service(bounded!(v1::audit_server::AuditServer<Api>))
+        .add_service(bounded!(v1::audit_chain_server::AuditChainServer<Api>))
         .add_service(bounded!(v1::network_server::NetworkServer<Api>))
         .add_service(bounded_machine)
         .add_service(health)
@@ -335,6 +338,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Alerts",
     "nodectl.v1.Tenants",
     "nodectl.v1.Audit",
+    "nodectl.v1.AuditChain",
     "nodectl.v1.Network",
     "nodectl.v1.Upgrades",
     "grpc.health.v1.Health",

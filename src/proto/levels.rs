@@ -114,7 +114,7 @@ fn member_level(levels: &Levels<'_>, path: &[i32], index: i32) -> u32 {
 }
 
 fn parse_level(comment: &str) -> Option<u32> {
-    comment.trim().strip_prefix("since level ")?.parse().ok()
+    comment.split(';').find_map(|mark| mark.trim().strip_prefix("since level ")?.parse().ok())
 }
 
 /// Splits off one field: its number, and its value without a length prefix.

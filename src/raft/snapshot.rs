@@ -258,6 +258,9 @@ fn write_records(out: &mut impl Write, applied: &Applied) -> io::Result<()> {
     for (entry, is_in_tenant_log) in state.audit.records() {
         put(Record::Audit(v1::AuditRecord { entry: Some(entry.into()), is_in_tenant_log }))?;
     }
+    for (tenant, head) in state.audit.heads() {
+        put(Record::AuditHead(v1::AuditHead::new(tenant.as_ref(), head)))?;
+    }
     for event in applied.view.events.iter() {
         put(Record::Event((&**event).into()))?;
     }
@@ -436,6 +439,10 @@ fn restore(
         Record::Audit(record) => {
             let entry = AuditEntry::try_from(record.entry.unwrap_or_default()).map_err(sense)?;
             state.audit.restore(entry, record.is_in_tenant_log);
+        }
+        Record::AuditHead(head) => {
+            let (tenant, head) = head.to_parts().map_err(sense)?;
+            state.audit.restore_head(tenant, head);
         }
         Record::Event(event) => events.push(Event::try_from(event).map_err(sense)?),
     }

@@ -156,6 +156,7 @@ fn config_show_lists_variable_origins() {
     let node = Node::start();
     let value = |variable: &str, value: &str, origin: &str, pending| ConfigValue {
         is_secret: false,
+        is_hidden: false,
         variable: variable.into(),
         value: value.into(),
         origin: origin.into(),
@@ -175,6 +176,25 @@ fn config_show_lists_variable_origins() {
     node.run(&["config", "show", "-a", "shop"]).matches("config-show", &[]);
     node.run(&["config", "show", "-a", "shop", "--origin"]).matches("config-show-origin", &[]);
     node.run(&["config", "show", "-a", "shop", "-o", "json"]).matches("config-show-json", &[]);
+}
+
+#[test]
+fn config_get_fails_for_a_hidden_value_but_not_for_one_that_looks_hidden() {
+    let node = Node::start();
+    let value = |variable: &str, is_hidden| ConfigValue {
+        variable: variable.into(),
+        value: "(hidden)".into(),
+        is_hidden,
+        ..Default::default()
+    };
+    let values = vec![value("KEY", true), value("LITERAL", false)];
+    node.scripts.show_config.answer(ShowConfigReply { values, ..Default::default() });
+
+    for format in ["human", "json"] {
+        let hidden = node.run(&["config", "get", "KEY", "-a", "shop", "-o", format]);
+        assert_eq!((hidden.code, hidden.stdout.as_str()), (Some(1), ""), "{}", hidden.stderr);
+    }
+    assert_eq!(node.run(&["config", "get", "LITERAL", "-a", "shop"]).stdout, "(hidden)\n");
 }
 
 #[test]

@@ -50,7 +50,7 @@ pub async fn write(socket: &Path) -> Result<String, tonic::Status> {
             kind: v1::TokenKind::Worker.into(),
             lifetime_s: Some(3600),
             uses: Some(1),
-            grant: None,
+            ..Default::default()
         };
         let reply = client.create(message).await?.into_inner();
         Ok(reply.record.map(|record| record.id).unwrap_or_default())
@@ -104,7 +104,7 @@ pub async fn written_at(socket: &Path) -> Result<u64, tonic::Status> {
             kind: v1::TokenKind::Worker.into(),
             lifetime_s: Some(3600),
             uses: Some(1),
-            grant: None,
+            ..Default::default()
         };
         let reply = client.create(message).await?.into_inner();
         Ok(reply.record.map(|record| record.created_at_ms).unwrap_or_default())

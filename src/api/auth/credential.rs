@@ -23,7 +23,7 @@ impl Credential {
             Credential::None | Credential::SshKey(_) => None,
             Credential::Local => Some(Rights::Administrator),
             Credential::Login(id) => {
-                Some(Rights::of_memberships(state.operators.get(id)?.memberships.as_deref()))
+                Rights::of_memberships(state.operators.get(id)?.memberships.as_deref(), now)
             }
             Credential::Token(id) => {
                 let token = state.tokens.get(id)?;

@@ -15,6 +15,7 @@ use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::tenant::rights::{Grant, Rights, Role};
 use nodectl_pki::mesh::Caller;
 use nodectl_proto::raw::TENANT_KEY;
+use std::cell::RefCell;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -121,6 +122,7 @@ struct Context {
 
 tokio::task_local! {
     static CONTEXT: Option<Context>;
+    static AUTHORIZED_TENANTS: RefCell<Vec<TenantName>>;
 }
 
 fn context() -> Option<Context> {
@@ -172,7 +174,20 @@ pub(crate) fn tenant(name: &str) -> Result<TenantName, Fault> {
     if !tenant.is_default() && store.is_some_and(|store| !store.view().state.has_tenant(&tenant)) {
         return Err(Fault::NotFound(format!("there is no tenant {tenant}: see `nodectl tenant ls`")));
     }
+
+    // Only some calls are observed.
+    let _ = AUTHORIZED_TENANTS.try_with(|tenants| tenants.borrow_mut().push(tenant.clone()));
     Ok(tenant)
+}
+
+/// Runs `handler`, and also returns the tenants that [`tenant`] has authorized for it.
+pub(crate) fn with_authorized_tenants<F: Future>(
+    handler: F,
+) -> impl Future<Output = (F::Output, Vec<TenantName>)> {
+    AUTHORIZED_TENANTS.scope(RefCell::default(), async move {
+        let output = handler.await;
+        (output, AUTHORIZED_TENANTS.with(RefCell::take))
+    })
 }
 
 fn parse_tenant(name: &str) -> Result<TenantName, Fault> {

@@ -106,6 +106,7 @@ const PUBLIC: &[(&str, Rules)] = &[
     ("Tenants", tenants::RULES),
     ("Network", network::RULES),
     ("Audit", audit::RULES),
+    ("AuditChain", &[("Verify", VIEW_ACCESS)]),
     ("grpc.health.v1.Health", &[("Check", ANY_LOGIN), ("Watch", ANY_LOGIN)]),
     ("grpc.reflection.v1.ServerReflection", &[("ServerReflectionInfo", ANY_LOGIN)]),
     ("grpc.reflection.v1alpha.ServerReflection", &[("ServerReflectionInfo", ANY_LOGIN)]),

@@ -1,11 +1,12 @@
-//! Checks every call against its rule before the handler runs, and passes it to the audit log.
+//! Checks every call against its rule before the handler runs, passes it to the audit log, and hides
+//! the sensitive fields of replies to viewers.
 
 use super::revocation::{Lease, revoked};
 use crate::auth::authorizer::{Authorizer, Principal};
 use crate::auth::table::{self, CallerKind, allowed};
 use crate::auth::{self, Call, Requirement, Rule};
 use crate::listen::Origin;
-use crate::{CALLER, Store};
+use crate::{CALLER, Store, sensitive};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
@@ -241,7 +242,8 @@ async fn dispatch_as(
     let is_stale =
         call.rule.is_read_only && request.headers().get(STALE_KEY).is_some_and(|value| value == "true");
     let caller = call.caller;
-    let handler = auth::scope(call, store, ALLOWS_STALE.scope(is_stale, dispatch(routes, request)));
+    let handler = sensitive::hide_from_viewers(call.clone(), dispatch(routes, request));
+    let handler = auth::scope(call, store, ALLOWS_STALE.scope(is_stale, handler));
     CALLER.scope(caller, handler).await
 }
 

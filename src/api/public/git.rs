@@ -4,6 +4,8 @@
 mod gate;
 mod keys;
 
+pub(crate) use keys::sponsor_of_key;
+
 use crate::Api;
 use crate::git::{self, Mode};
 use crate::http::{BASIC_CHALLENGE, header_text, mount, query};

@@ -1,7 +1,7 @@
 //! The `Routing` service: `route ls`, `route explain` and `logs --access`.
 
 use super::scope::Scope;
-use super::workloads::target;
+use super::workloads::{redact, target};
 use crate::{Api, Fault, MESSAGE_BYTES_MAX};
 use futures_util::StreamExt;
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
@@ -145,7 +145,7 @@ fn view(table: &RoutingTable, scope: &Scope, rule: &Rule) -> v1::RouteView {
         path: rule.path.clone(),
         app: scope.name(&rule.to.app),
         process: rule.to.process.to_string(),
-        options: rule.options.summary(),
+        options: redact::route_options(&rule.to.app, &rule.options),
         ready_backends: backends(table, rule).len() as u32,
     }
 }

@@ -34,7 +34,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         }
         "VolumeLifecycle" => operators,
         "Access" | "JoinPreview" => [CallerKind::Stranger].into(),
-        "Tenants" | "Audit" | "Network" => operators,
+        "Tenants" | "Audit" | "AuditChain" | "Network" => operators,
         "Tasks" if method == "List" => operators,
         "Tasks" | "Upgrades" => [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into(),
         "VolumeData" | "Rebalancer" | "Routing" | "Jobs" | "Uptests" | "Usage" | "Alerts" => operators,
@@ -112,6 +112,7 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
         created_by: String::new(),
         expires_at: None,
         uses_left: None,
+        login_lifetime: None,
         used: 0,
         grant: None,
     };
@@ -352,6 +353,7 @@ async fn metrics_require_an_operator_or_a_metrics_token() {
             created_by: String::new(),
             expires_at: expires_ms.map(nodectl_model::time::Timestamp::from_unix_ms),
             uses_left: None,
+            login_lifetime: None,
             used: 0,
             grant: None,
         };

@@ -98,6 +98,9 @@ pub struct CreatedToken {
     /// Omitted for a cluster-wide token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grant: Option<super::Grant>,
+    /// Omitted if its logins do not expire.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub login_lifetime_ms: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -123,6 +126,9 @@ pub struct Token {
     /// Omitted for a cluster-wide token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grant: Option<super::Grant>,
+    /// Omitted if its logins do not expire.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub login_lifetime_ms: Option<u64>,
 }
 
 impl Token {
@@ -138,6 +144,7 @@ impl Token {
             used: token.used,
             operators: view.operators.iter().map(|operator| operator.name.clone()).collect(),
             grant: token.grant.as_ref().map(super::Grant::new),
+            login_lifetime_ms: token.login_lifetime_s.map(|seconds| seconds.saturating_mul(1000)),
         }
     }
 }

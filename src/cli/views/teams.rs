@@ -61,6 +61,11 @@ pub struct Grant {
     pub tenant: String,
     pub role: &'static str,
     pub app: Option<String>,
+    /// Omitted unless it is a user's grant that expires.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires_at: Option<String>,
+    #[serde(skip)]
+    has_expired: bool,
 }
 
 impl Grant {
@@ -71,7 +76,19 @@ impl Grant {
             v1::TenantRole::Owner => "owner",
             v1::TenantRole::Unknown => "unknown",
         };
-        Self { tenant: grant.tenant.clone(), role, app: grant.app.clone() }
+        Self {
+            tenant: grant.tenant.clone(),
+            role,
+            app: grant.app.clone(),
+            expires_at: None,
+            has_expired: false,
+        }
+    }
+
+    fn of_user(user: &v1::UserView, grant: &v1::Grant) -> Self {
+        let at_ms = user.expires_at_ms.get(&grant.tenant).copied();
+        let has_expired = at_ms.is_some_and(|at| at <= units::now_ms());
+        Self { expires_at: at_ms.map(units::rfc3339), has_expired, ..Self::new(grant) }
     }
 }
 
@@ -79,7 +96,10 @@ impl Grant {
 impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} of {}", self.role, self.tenant)?;
-        self.app.iter().try_for_each(|app| write!(f, "/{app}"))
+        self.app.iter().try_for_each(|app| write!(f, "/{app}"))?;
+
+        let verb = if self.has_expired { "expired" } else { "expires" };
+        self.expires_at.iter().try_for_each(|at| write!(f, " ({verb} {at})"))
     }
 }
 
@@ -105,7 +125,7 @@ impl User {
             id: has_login.then(|| view.id.clone()),
             name: view.name.clone(),
             is_administrator: view.is_administrator,
-            grants: view.grants.iter().map(Grant::new).collect(),
+            grants: view.grants.iter().map(|grant| Grant::of_user(view, grant)).collect(),
             created_at: has_login.then(|| units::rfc3339(view.created_at_ms)),
         }
     }

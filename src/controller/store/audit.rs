@@ -3,8 +3,8 @@
 
 use nodectl_model::audit::{AuditBatch, AuditEntry};
 use nodectl_model::command::{Action, Command};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use nodectl_model::tenant::change::TenantChange;
+use std::sync::{Arc, OnceLock};
 
 tokio::task_local! {
     static PENDING: Arc<Pending>;
@@ -12,15 +12,15 @@ tokio::task_local! {
 
 struct Pending {
     entry: AuditEntry,
-    is_stored: AtomicBool,
+    stored: OnceLock<AuditEntry>,
 }
 
-/// Runs `handler`, and also returns whether one of its commands stored `entry`. Commands of the tasks
-/// that it spawns do not.
-pub async fn offer<F: Future>(entry: AuditEntry, handler: F) -> (F::Output, bool) {
-    let pending = Arc::new(Pending { entry, is_stored: AtomicBool::new(false) });
+/// Runs `handler`, and also returns `entry` as one of its commands has stored it, if any did. Commands
+/// of the tasks that it spawns do not.
+pub async fn offer<F: Future>(entry: AuditEntry, handler: F) -> (F::Output, Option<AuditEntry>) {
+    let pending = Arc::new(Pending { entry, stored: OnceLock::new() });
     let output = PENDING.scope(pending.clone(), handler).await;
-    (output, pending.is_stored.load(Relaxed))
+    (output, pending.stored.get().cloned())
 }
 
 /// Calls `propose` with `command`, which carries the current call's entry if that is not stored yet.
@@ -29,14 +29,42 @@ where
     F: Future<Output = Result<T, E>>,
 {
     let pending = PENDING.try_with(Arc::clone).ok().filter(|pending| {
-        !pending.is_stored.load(Relaxed) && !is_preparation(&pending.entry.method, &command.action)
+        pending.stored.get().is_none() && !is_preparation(&pending.entry.method, &command.action)
     });
-    let audit = pending.as_ref().map(|pending| AuditBatch { entries: vec![pending.entry.clone()] });
+    let entry = pending.as_ref().map(|pending| with_target(pending.entry.clone(), &command.action));
+    let audit = entry.clone().map(|entry| AuditBatch { entries: vec![entry] });
+
     let reply = propose(Command { audit, ..command }).await?;
-    if let Some(pending) = pending {
-        pending.is_stored.store(true, Relaxed);
+    if let Some((pending, entry)) = pending.zip(entry) {
+        pending.stored.get_or_init(|| entry);
     }
     Ok(reply)
+}
+
+/// Adds a target that the request does not name, because the handler has created or resolved it.
+fn with_target(mut entry: AuditEntry, action: &Action) -> AuditEntry {
+    match action {
+        Action::CreateToken(token) => entry.target.clone_from(&token.id),
+        Action::Login { operator: id, .. } | Action::ChangeTenant(TenantChange::Join { user: id, .. }) => {
+            entry.target = format!("login {:08x}", id >> 96);
+        }
+        Action::Record { notices, .. } if entry.method.starts_with("Alerts/") => {
+            let Some(notice) = notices.first().filter(|notice| !notice.target.is_empty()) else {
+                return entry;
+            };
+            entry.target.clone_from(&notice.target);
+            if let Some(key) = &notice.app {
+                (entry.tenant, entry.app) = (Some(key.tenant.clone()), key.app.to_string());
+            }
+        }
+        Action::ChangeSettings(changes) if entry.method == "Ingress/AddCertificate" => {
+            let name = changes.first().and_then(|change| change.key.rsplit('/').next());
+            entry.target = name.map_or(entry.target, str::to_owned);
+        }
+        _ => {}
+    }
+
+    entry
 }
 
 /// With one of these, the entry would report a change that a crash could still prevent.

@@ -135,7 +135,7 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
             (
                 known.title.replace("{}", subject),
                 known.command.replace("{}", &quote(subject)),
-                html! { p { (known.effect) } },
+                html! { p { (known.effect) } @if action == "token-revoke" { (tenants::last_owner_field()) } },
             )
         }
     };

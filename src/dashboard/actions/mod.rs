@@ -90,8 +90,9 @@ async fn call(action: &str, context: &Context) -> Result<String, Status> {
             ));
         }
         "token-revoke" => {
-            client.write::<()>("Tokens/Revoke", v1::RevokeTokenRequest { id: field("id") }).await?;
-            return Ok("Revoked the token.".to_owned());
+            let request = v1::RevokeTokenRequest { id: field("id"), force: is_checked(context, "force") };
+            let reply: v1::RevokeTokenReply = client.write("Tokens/Revoke", request).await?;
+            return Ok(tenants::with_warnings("Revoked the token.".to_owned(), &reply.warnings));
         }
         "key-remove" => {
             client.write::<()>("SshKeys/Remove", v1::RemoveSshKeysRequest { key: field("key") }).await?;

@@ -1,7 +1,7 @@
 //! The dialogs and actions for tenants and their users.
 
-use super::dialogs::Content;
-use super::{Outcome, unknown_action};
+use super::dialogs::{Content, checkbox};
+use super::{Outcome, is_checked, unknown_action};
 use crate::identity::role_name;
 use crate::pages::Context;
 use crate::widgets::{self, quote};
@@ -15,6 +15,7 @@ pub(super) const ACTIONS: [&str; 6] =
 const ROLES: [TenantRole; 3] = [TenantRole::Viewer, TenantRole::Deployer, TenantRole::Owner];
 const MILLI_PER_CORE: f64 = 1e3;
 const BYTES_PER_GB: f64 = 1e9;
+const SECONDS_PER_DAY: u64 = 86_400;
 
 pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Content, Status> {
     let (name, id) = (context.field("name"), quote(context.field("id")));
@@ -48,6 +49,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Conte
             let body = html! {
                 (role_field("deployer"))
                 label { "Limit to one app" input name="app" placeholder="all apps" autocapitalize="off"; }
+                label { "Days until the role ends" input name="days" type="number" min="1" placeholder="no limit"; }
             };
             let command = format!("tenant invite {} --role deployer", quote(tenant));
             (format!("Invite a user to {tenant}"), command, body)
@@ -55,7 +57,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Conte
         "user-role" => {
             let (tenant, role) = (quote(context.field("tenant")), context.field("role"));
             let command = format!("--tenant {tenant} user set-role {id} {}", quote(role));
-            (format!("Change the role of {name}"), command, role_field(role))
+            (format!("Change the role of {name}"), command, html! { (role_field(role)) (last_owner_field()) })
         }
         "user-remove" => {
             let (command, effect) = match context.field("tenant") {
@@ -65,7 +67,11 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Conte
                     format!("The user loses all access to tenant {tenant}."),
                 ),
             };
-            (format!("Remove {name}"), command, html! { p { (effect) " Open connections are closed." } })
+            (
+                format!("Remove {name}"),
+                command,
+                html! { p { (effect) " Open connections are closed." } (last_owner_field()) },
+            )
         }
         _ => return Err(unknown_action()),
     })
@@ -73,7 +79,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Conte
 
 pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, Status> {
     let (client, field) = (&context.client, |name: &str| context.field(name).trim().to_owned());
-    let name = field("name");
+    let (name, force) = (field("name"), is_checked(context, "force"));
     let message = match action {
         "tenant-create" => {
             let request = v1::CreateTenantRequest { name: name.clone(), quota: Some(quota(context)?) };
@@ -90,14 +96,14 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
         "user-role" => {
             let role = role(context)?;
             let request =
-                v1::SetRoleRequest { tenant: field("tenant"), user: field("id"), role: role.into() };
-            client.write::<()>("Tenants/SetRole", request).await?;
-            format!("{name} now has the role {}.", role_name(role))
+                v1::SetRoleRequest { tenant: field("tenant"), user: field("id"), role: role.into(), force };
+            let reply: v1::SetRoleReply = client.write("Tenants/SetRole", request).await?;
+            with_warnings(format!("{name} now has the role {}.", role_name(role)), &reply.warnings)
         }
         "user-remove" => {
-            let request = v1::RemoveUserRequest { tenant: field("tenant"), user: field("id") };
-            client.write::<()>("Tenants/RemoveUser", request).await?;
-            format!("Removed {name}.")
+            let request = v1::RemoveUserRequest { tenant: field("tenant"), user: field("id"), force };
+            let reply: v1::RemoveUserReply = client.write("Tenants/RemoveUser", request).await?;
+            with_warnings(format!("Removed {name}."), &reply.warnings)
         }
         _ => return Err(unknown_action()),
     };
@@ -124,6 +130,7 @@ async fn invite(context: &Context) -> Result<Outcome, Status> {
     let request = v1::CreateTokenRequest {
         kind: v1::TokenKind::Operator.into(),
         lifetime_s: None,
+        login_lifetime_s: login_lifetime_s(context)?,
         uses: Some(1),
         grant: Some(grant),
     };
@@ -137,6 +144,24 @@ async fn invite(context: &Context) -> Result<Outcome, Status> {
         p class="dim" { "A user who is logged in already runs " code { "nodectl tenant join TOKEN" } "." }
         div class="actions" { button type="button" data-close data-focus { "Close" } }
     } }))
+}
+
+fn login_lifetime_s(context: &Context) -> Result<Option<u64>, Status> {
+    match context.field("days").trim() {
+        "" => Ok(None),
+        text => match text.parse::<u64>() {
+            Ok(days) if days > 0 => Ok(Some(days.saturating_mul(SECONDS_PER_DAY))),
+            _ => Err(Status::invalid_argument(format!("days must be a whole number from 1, not {text:?}"))),
+        },
+    }
+}
+
+pub(super) fn last_owner_field() -> Markup {
+    checkbox("force", "Even if the tenant loses its last owner (--force)", false)
+}
+
+pub(super) fn with_warnings(message: String, warnings: &[String]) -> String {
+    warnings.iter().fold(message, |message, warning| format!("{message} Warning: {warning}."))
 }
 
 fn role_field(selected: &str) -> Markup {

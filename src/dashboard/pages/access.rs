@@ -69,7 +69,10 @@ fn users(context: &Context, users: &[v1::UserView]) -> Markup {
         html! { tr id={ "user-" (user.id) "-" (tenant) } {
             td { (user.name) }
             td { code { (format!("{:.8}", user.id)) } }
-            td { (identity::describe(grant)) }
+            td {
+                (identity::describe(grant))
+                @if let Some(at) = user.expires_at_ms.get(tenant) { div class="dim" { "Expiry: " (widgets::time(*at)) } }
+            }
             td { (widgets::time(user.created_at_ms)) }
             td class="end" {
                 @if grant.is_some() { (button("Change role", "user-role", &of_user)) }

@@ -85,6 +85,7 @@ impl ClusterState {
         }
 
         self.feature_level = level;
+        self.start_audit_chains();
         if !self.nodes.is_empty() {
             fx.event(
                 EventKind::NodeChanged,

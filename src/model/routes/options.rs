@@ -176,6 +176,25 @@ impl RouteOptions {
         if json.is_empty() { Ok(Arc::clone(&DEFAULT)) } else { serde_json::from_str(json) }
     }
 
+    /// These options with `placeholder` for every value that may be a credential. A condition on a header
+    /// or a query parameter is a common way to admit only a CDN or a webhook's sender.
+    #[doc(hidden)]
+    pub fn without_credentials(&self, placeholder: &str) -> Self {
+        let mut options = self.clone();
+        let mut values: Vec<&mut String> = options.request_headers.values_mut().flatten().collect();
+        values.extend(options.basic_auth.values_mut());
+        for condition in options.headers.values_mut().chain(options.query.values_mut()) {
+            match condition {
+                ValueMatch::OneOf(accepted) => values.extend(accepted),
+                ValueMatch::Regex(pattern) => values.push(pattern),
+                ValueMatch::Present | ValueMatch::Absent => {}
+            }
+        }
+
+        values.into_iter().for_each(|value| *value = placeholder.to_owned());
+        options
+    }
+
     /// Returns `name=value` for each setting in use, for display. Values that may be credentials, and
     /// whole pages, are replaced by a fingerprint that still shows when they change.
     pub fn summary(&self) -> Vec<String> {

@@ -44,6 +44,13 @@ pub enum TenantChange {
         /// `None` removes the whole login.
         tenant: Option<TenantName>,
     },
+    /// As [`Action::RevokeToken`], for use in `KeepingOwner`.
+    RevokeToken {
+        id: String,
+    },
+    /// The change, unless a tenant would lose its last owner. Two owners may step down at the same time,
+    /// so the check cannot be left to the API.
+    KeepingOwner(Box<TenantChange>),
 }
 
 impl ClusterState {
@@ -61,6 +68,11 @@ impl ClusterState {
             }
             TenantChange::SetRole { user, tenant, role } => self.set_role(fx, *user, tenant, *role),
             TenantChange::RemoveUser { user, tenant } => self.remove_user(fx, *user, tenant.as_ref()),
+            TenantChange::RevokeToken { id } => self.revoke_token(fx, id),
+            TenantChange::KeepingOwner(change) => {
+                self.check_owner_remains(change, self.now)?;
+                self.change_tenant(fx, change)
+            }
         }
     }
 

@@ -4,6 +4,7 @@ pub mod change;
 mod handover;
 pub mod hosts;
 pub mod network;
+mod owners;
 pub mod quota;
 mod removal;
 pub mod reservation;

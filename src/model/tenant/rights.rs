@@ -2,6 +2,7 @@
 
 use crate::command::Rejection;
 use crate::ids::{AppName, TenantName};
+use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -53,6 +54,14 @@ impl Grant {
 pub struct Membership {
     pub grant: Grant,
     pub token: String,
+    /// `None`: never.
+    pub expires_at: Option<Timestamp>,
+}
+
+impl Membership {
+    pub fn has_expired(&self, now: Timestamp) -> bool {
+        self.expires_at.is_some_and(|at| at <= now)
+    }
 }
 
 /// Everything that a caller may do.
@@ -69,11 +78,12 @@ impl Rights {
         grant.map_or(Rights::Administrator, |grant| Rights::Member(vec![grant.clone()]))
     }
 
-    /// The rights of a login.
-    pub fn of_memberships(memberships: Option<&[Membership]>) -> Self {
-        memberships.map_or(Rights::Administrator, |memberships| {
-            Rights::Member(memberships.iter().map(|membership| membership.grant.clone()).collect())
-        })
+    /// The rights of a login at `now`. `None` once all its memberships have expired.
+    pub fn of_memberships(memberships: Option<&[Membership]>, now: Timestamp) -> Option<Self> {
+        let Some(memberships) = memberships else { return Some(Rights::Administrator) };
+        let current = memberships.iter().filter(|membership| !membership.has_expired(now));
+        let grants: Vec<Grant> = current.map(|membership| membership.grant.clone()).collect();
+        (!grants.is_empty()).then_some(Rights::Member(grants))
     }
 
     /// The tenant of a request that names none.

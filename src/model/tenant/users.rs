@@ -57,12 +57,15 @@ impl ClusterState {
         secret_hash: &[u8; 32],
     ) -> Result<Reply, Rejection> {
         let mut user = self.user(id)?;
+        user.memberships.iter_mut().for_each(|all| all.retain(|held| !held.has_expired(self.now)));
+
         let invitation = self.usable_token(token, secret_hash, &[TokenKind::Operator])?;
-        let Some(grant) = invitation.grant.clone() else {
+        let Some(membership) = invitation.membership(self.now) else {
             return Err(Rejection::Invalid(format!(
                 "the token {token} is not an invitation to a tenant: use it with `nodectl login`"
             )));
         };
+        let grant = &membership.grant;
         if let Some(held) = user.grant_in(&grant.tenant) {
             return Err(Rejection::Conflict(format!(
                 "you have the role {} in tenant {} already: an owner can change it with `nodectl user set-role`",
@@ -79,7 +82,7 @@ impl ClusterState {
         };
 
         self.use_token(token, secret_hash, &[TokenKind::Operator])?;
-        memberships.push(Membership { grant, token: token.to_owned() });
+        memberships.push(membership);
         announce(fx, &user, message);
         self.operators.insert(id, Arc::new(user));
 
@@ -129,6 +132,12 @@ impl ClusterState {
         self.end_memberships(|user, membership| user == id && membership.grant.tenant == *tenant);
         announce(fx, &user, format!("{} removed from tenant {tenant}", user.label()));
         Ok(Reply::Done)
+    }
+
+    /// An expired membership gives no rights, but a CI system that logs in for each run leaves many.
+    pub(crate) fn end_expired_memberships(&mut self) {
+        let now = self.now;
+        self.end_memberships(|_, membership| membership.has_expired(now));
     }
 
     /// Removes the memberships that `ends` selects, and each login that has none left.

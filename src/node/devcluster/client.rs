@@ -52,7 +52,7 @@ pub async fn token(socket: &Path) -> anyhow::Result<String> {
             kind: v1::TokenKind::Server.into(),
             lifetime_s: Some(TOKEN_LIFE_S),
             uses: Some(1),
-            grant: None,
+            ..Default::default()
         };
         Ok(client.create(message).await?.into_inner().token)
     })

@@ -1,7 +1,10 @@
 //! Protobuf conversions for the audit log.
 
 use super::Error;
+use super::members::hash;
 use crate::v1;
+use bytes::Bytes;
+use nodectl_model::audit::chain::{Head, Link};
 use nodectl_model::audit::{AuditBatch, AuditEntry, AuditOutcome};
 use nodectl_model::ids::TenantName;
 use nodectl_model::time::Timestamp;
@@ -41,6 +44,12 @@ impl From<&AuditEntry> for v1::AuditEntry {
             outcome: outcome.into(),
             reason: entry.reason.clone(),
             count: entry.count,
+            origin: entry.origin.clone(),
+            link: entry.link.map(|link| v1::AuditLink {
+                sequence: link.sequence,
+                previous: Bytes::copy_from_slice(&link.previous),
+                hash: Bytes::copy_from_slice(&link.hash),
+            }),
         }
     }
 }
@@ -56,7 +65,6 @@ impl TryFrom<v1::AuditEntry> for AuditEntry {
             Err(_) => return Err(Error::unknown("outcome", entry.outcome.to_string())),
         };
 
-        let tenant = entry.tenant.as_deref().map(TenantName::new).transpose();
         Ok(Self {
             id: entry.id,
             at: Timestamp::from_unix_ms(entry.at_ms),
@@ -64,13 +72,52 @@ impl TryFrom<v1::AuditEntry> for AuditEntry {
             credential: entry.credential,
             source: entry.source,
             method: entry.method,
-            tenant: tenant.map_err(|error| Error::new("tenant", error.to_string()))?,
+            tenant: tenant(entry.tenant.as_deref())?,
             app: entry.app,
             target: entry.target,
             detail: entry.detail,
             outcome,
             reason: entry.reason,
             count: entry.count,
+            origin: entry.origin,
+            link: entry.link.map(Link::try_from).transpose()?,
         })
     }
+}
+
+impl TryFrom<v1::AuditLink> for Link {
+    type Error = Error;
+    fn try_from(link: v1::AuditLink) -> Result<Self, Error> {
+        let (previous, hash) = (hash(&link.previous, "previous")?, hash(&link.hash, "hash")?);
+        Ok(Self { sequence: link.sequence, previous, hash })
+    }
+}
+
+impl v1::AuditHead {
+    #[doc(hidden)]
+    pub fn new(tenant: Option<&TenantName>, head: &Head) -> Self {
+        Self {
+            tenant: tenant.map(ToString::to_string),
+            sequence: head.sequence,
+            hash: Bytes::copy_from_slice(&head.hash),
+            checksum: Bytes::copy_from_slice(&head.checksum),
+            dropped: head.dropped,
+        }
+    }
+
+    /// The arguments of [`Self::new`].
+    #[doc(hidden)]
+    pub fn to_parts(&self) -> Result<(Option<TenantName>, Head), Error> {
+        let head = Head {
+            sequence: self.sequence,
+            hash: hash(&self.hash, "hash")?,
+            checksum: hash(&self.checksum, "checksum")?,
+            dropped: self.dropped,
+        };
+        Ok((tenant(self.tenant.as_deref())?, head))
+    }
+}
+
+fn tenant(name: Option<&str>) -> Result<Option<TenantName>, Error> {
+    name.map(TenantName::new).transpose().map_err(|error| Error::new("tenant", error.to_string()))
 }

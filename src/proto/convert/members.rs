@@ -16,6 +16,7 @@ impl From<&Token> for v1::Token {
             uses_left: token.uses_left,
             used: token.used,
             grant: token.grant.as_ref().map(Into::into),
+            login_lifetime_s: token.login_lifetime.map(|lifetime| lifetime.as_secs()),
         }
     }
 }
@@ -33,6 +34,7 @@ impl TryFrom<v1::Token> for Token {
             uses_left: token.uses_left,
             used: token.used,
             grant: token.grant.map(TryInto::try_into).transpose().within("grant")?,
+            login_lifetime: token.login_lifetime_s.map(std::time::Duration::from_secs),
         })
     }
 }

@@ -52,14 +52,22 @@ impl TryFrom<v1::Grant> for Grant {
 
 impl From<&Membership> for v1::TenantMembership {
     fn from(membership: &Membership) -> Self {
-        Self { grant: Some((&membership.grant).into()), token_id: membership.token.clone() }
+        Self {
+            grant: Some((&membership.grant).into()),
+            token_id: membership.token.clone(),
+            expires_at_ms: membership.expires_at.map(super::ms),
+        }
     }
 }
 
 impl TryFrom<v1::TenantMembership> for Membership {
     type Error = Error;
     fn try_from(membership: v1::TenantMembership) -> Result<Self, Error> {
-        Ok(Self { grant: required(membership.grant, "grant")?, token: membership.token_id })
+        Ok(Self {
+            grant: required(membership.grant, "grant")?,
+            token: membership.token_id,
+            expires_at: membership.expires_at_ms.map(super::timestamp),
+        })
     }
 }
 
@@ -105,15 +113,22 @@ impl From<&TenantChange> for v1::TenantChange {
                 user_id: format!("{user:032x}"),
                 tenant: tenant.as_ref().map(ToString::to_string),
             }),
+            TenantChange::RevokeToken { id } => Kind::RevokeToken(id.clone()),
+            TenantChange::KeepingOwner(change) => return Self { keeps_owner: true, ..Self::from(&**change) },
         };
 
-        Self { kind: Some(kind) }
+        Self { kind: Some(kind), keeps_owner: false }
     }
 }
 
 impl TryFrom<v1::TenantChange> for TenantChange {
     type Error = Error;
     fn try_from(change: v1::TenantChange) -> Result<Self, Error> {
+        if change.keeps_owner {
+            let inner = Self::try_from(v1::TenantChange { keeps_owner: false, ..change })?;
+            return Ok(Self::KeepingOwner(Box::new(inner)));
+        }
+
         let tenant = |text: &str| name(TenantName::new(text), "tenant");
         Ok(match change.kind.ok_or_else(|| Error::unknown("kind", "is of an unknown kind"))? {
             Kind::Create(limits) => Self::Create {
@@ -139,6 +154,7 @@ impl TryFrom<v1::TenantChange> for TenantChange {
                 user: hex_u128(&removal.user_id, "user_id")?,
                 tenant: removal.tenant.as_deref().map(tenant).transpose()?,
             },
+            Kind::RevokeToken(id) => Self::RevokeToken { id },
         })
     }
 }
@@ -159,6 +175,7 @@ mod tests {
             TenantChange::SetRole { user: u128::MAX, tenant: tenant(), role: Role::Deployer },
             TenantChange::RemoveUser { user: 7, tenant: Some(tenant()) },
             TenantChange::RemoveUser { user: 7, tenant: None },
+            TenantChange::KeepingOwner(Box::new(TenantChange::RevokeToken { id: "t".into() })),
         ] {
             assert_eq!(TenantChange::try_from(v1::TenantChange::from(&change)), Ok(change));
         }

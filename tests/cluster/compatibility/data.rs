@@ -132,9 +132,12 @@ mod running {
             let server = start(&directory.path().join("server"));
             assert_features_of_0_2_are_intact(&server);
             assert!(!is_level_raised(&server));
+            let export = directory.path().join("audit.jsonl");
+            fs::write(&export, server.run(&["audit", "--limit", "0", "-o", "json"]).stdout).unwrap();
 
             let worker = start(&directory.path().join("worker"));
             wait_for_new_level(&server);
+            server.ok(&["audit", "verify", export.to_str().unwrap()]);
             assert_database_is_intact(&server, &worker);
             assert_shop_serves();
             assert_keeps_json_output(V0_2, &server);

@@ -77,11 +77,20 @@ fn owners_and_administrators_see_changes_and_refusals_but_no_values() {
         let refusals = entries(&owner.ok("audit --refused --user viewer --app shop -o json"), "Apps/Stop");
         assert_eq!(refusals.len(), 1, "{own}");
 
+        let export = owner.home.path().join("audit.jsonl");
+        let verify = format!("audit verify {}", export.display());
+        std::fs::write(&export, &own).unwrap();
+        assert!(owner.ok(&verify).contains("intact"));
+        std::fs::write(&export, own.replace("set KEY", "set OTHER")).unwrap();
+        let edited = owner.run(&verify);
+        assert!(!edited.status.success() && text(&edited.stdout).contains("does not match its hash"));
+
         administer(stage, "tenant rm billing");
         administer(stage, "tenant create billing");
         let successor = Member::of_billing(stage, "owner").ok(EXPORT);
         assert!(entries(&successor, "Config/Change").is_empty(), "{successor}");
         assert_eq!(entries(&successor, "Access/Login").len(), 1, "{successor}");
         assert_eq!(entries(&administer(stage, EXPORT), "Config/Change"), entries(&own, "Config/Change"));
+        assert!(administer(stage, "audit verify").contains("intact"));
     });
 }

@@ -8,13 +8,14 @@ use super::web::Principal;
 use super::{header_text, mount, presented_token};
 use crate::auth::{Call, table};
 use crate::listen::Origin;
+use crate::schema::POOL;
 use crate::{Api, PUBLIC_SERVICES};
 use http::request::Parts;
 use http::{Method, Response, StatusCode, header};
 use nodectl_pki::mesh::Caller;
 use nodectl_proto::raw::{STALE_KEY, TENANT_KEY};
 use prost::Message;
-use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor, ServiceDescriptor};
+use prost_reflect::{DynamicMessage, MethodDescriptor, ServiceDescriptor};
 use response::{Error, Framing};
 use std::sync::LazyLock;
 use tonic::body::Body;
@@ -23,10 +24,6 @@ use tonic::{Code, Status};
 
 pub(super) const PREFIX: &str = "/api";
 const BASE: &str = "/api/v1/";
-
-static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(nodectl_proto::DESCRIPTORS).expect("the build has checked the descriptors")
-});
 
 /// `routes`, plus `/api/…`.
 pub(super) fn with_json(routes: Routes, api: Api) -> Routes {

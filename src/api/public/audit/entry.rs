@@ -24,6 +24,15 @@ pub(super) fn describe(call: &Call, subject: &Subject) -> AuditEntry {
         detail = format!("tenant={tenant} {detail}");
     }
 
+    let target = match &tenant {
+        _ if !subject.is_whole_scope => clean(&subject.target, TEXT_BYTES_MAX),
+        _ if call.rule.requires == Requirement::Administrator => "cluster".to_owned(),
+        Some(tenant) => format!("tenant {tenant}"),
+        None => "cluster".to_owned(),
+    };
+
+    let is_own = |name: &str| is_admitted && tenant.as_ref().is_some_and(|tenant| tenant.as_str() == name);
+    let app = subject.task.as_ref().filter(|(tenant, _)| is_own(tenant)).map_or(&subject.app, |(_, app)| app);
     let presented_token = subject.token.as_ref().map(|id| format!("token {id}"));
     AuditEntry {
         user: clean(subject.user.as_ref().unwrap_or(&call.name), NAME_BYTES_MAX),
@@ -31,12 +40,18 @@ pub(super) fn describe(call: &Call, subject: &Subject) -> AuditEntry {
         source: call.source.map(|address| address.to_string()).unwrap_or_default(),
         method: clean(&call.method, NAME_BYTES_MAX),
         tenant: tenant.filter(|_| is_admitted),
-        app: clean(&subject.app, NAME_BYTES_MAX),
-        target: clean(&subject.target, TEXT_BYTES_MAX),
+        app: clean(app, NAME_BYTES_MAX),
+        target,
         detail: clean(&detail, TEXT_BYTES_MAX),
         count: 1,
         ..AuditEntry::default()
     }
+}
+
+/// `entry` with the subject that its reply has named.
+pub(super) fn with_result(entry: AuditEntry, result: &Subject) -> AuditEntry {
+    let (target, detail) = (clean(&result.target, TEXT_BYTES_MAX), clean(&result.detail, TEXT_BYTES_MAX));
+    AuditEntry { target, detail, ..entry }
 }
 
 /// Whether the caller has any role in the tenant that it addresses.

@@ -8,19 +8,24 @@
 //! ```
 
 mod entry;
+mod origin;
+mod other_subjects;
 mod recorder;
 mod refusals;
 mod subject;
 #[cfg(test)]
 mod tests;
+mod verify;
 mod writer;
 
 pub(crate) use recorder::Recorder;
 
 use crate::auth::{self, Requirement, Rule, Rules};
 use crate::{Api, Fault};
+use nodectl_model::ClusterState;
 use nodectl_model::audit::{AuditQuery, Position};
 use nodectl_model::cluster::features::LEVEL_2;
+use nodectl_model::ids::TenantName;
 use nodectl_model::tenant::rights::Role;
 use nodectl_model::time::Timestamp;
 use nodectl_proto::raw::TENANT_KEY;
@@ -30,7 +35,7 @@ use tonic::{Request, Response, Status};
 pub(crate) const RULES: Rules = &[("List", Rule::read(Requirement::Tenant(Role::Owner)))];
 
 const PAGE_DEFAULT: usize = 100;
-/// An entry has at most 1 KiB, so a page fits in a message.
+/// An entry has about 1 KiB at most, so a page fits in a message.
 const PAGE_MAX: usize = 1000;
 
 #[tonic::async_trait]
@@ -41,25 +46,14 @@ impl v1::audit_server::Audit for Api {
     ) -> Result<Response<v1::ListAuditReply>, Status> {
         let has_tenant_metadata = request.metadata().contains_key(TENANT_KEY);
         let request = request.into_inner();
-        if request.all_tenants && !auth::is_administrator() {
-            return Err(Fault::Denied("only an administrator may read the log of all tenants".into()).into());
-        }
-
-        let names_tenant = has_tenant_metadata || !request.tenant.is_empty();
-        let is_whole_cluster = auth::is_administrator() && (request.all_tenants || !names_tenant);
-        let tenant = if is_whole_cluster { None } else { Some(crate::tenant(&request.tenant)?) };
+        let tenant = addressed_log(&request.tenant, request.all_tenants, has_tenant_metadata)?;
         let state = self.view(request.stale).await?.state;
         state.require_level(LEVEL_2, "the audit log").map_err(Fault::from)?;
 
-        let mut since = Timestamp::from_unix_ms(request.since_ms.unwrap_or(0));
-        if let Some(tenant) = &tenant {
-            // Older entries are those of a removed tenant with the same name.
-            since = since.max(state.tenant_created_at(tenant).unwrap_or_default());
-        }
-
+        let log = whole_log(&state, tenant);
         let query = AuditQuery {
-            tenant,
-            since,
+            tenant: log.tenant,
+            since: log.since.max(Timestamp::from_unix_ms(request.since_ms.unwrap_or(0))),
             before: parse_page_token(&request.page_token)?,
             user: request.user,
             app: request.app,
@@ -79,6 +73,27 @@ impl v1::audit_server::Audit for Api {
             entries: found.into_iter().map(v1::AuditEntry::from).collect(),
         }))
     }
+}
+
+/// The tenant whose log a request addresses. `None` is the whole cluster.
+fn addressed_log(
+    tenant: &str,
+    all_tenants: bool,
+    has_tenant_metadata: bool,
+) -> Result<Option<TenantName>, Fault> {
+    if all_tenants && !auth::is_administrator() {
+        return Err(Fault::Denied("only an administrator may read the log of all tenants".into()));
+    }
+
+    let names_tenant = has_tenant_metadata || !tenant.is_empty();
+    let is_whole_cluster = auth::is_administrator() && (all_tenants || !names_tenant);
+    if is_whole_cluster { Ok(None) } else { crate::tenant(tenant).map(Some) }
+}
+
+fn whole_log(state: &ClusterState, tenant: Option<TenantName>) -> AuditQuery {
+    // Older entries are those of a removed tenant with the same name.
+    let since = tenant.as_ref().and_then(|tenant| state.tenant_created_at(tenant)).unwrap_or_default();
+    AuditQuery { tenant, since, ..AuditQuery::default() }
 }
 
 fn parse_page_token(token: &str) -> Result<Option<Position>, Fault> {

@@ -6,7 +6,9 @@
 use super::entry::{self, with_error};
 use super::subject::{self, Subject};
 use super::writer::{Receipt, Writer};
+use super::{origin, other_subjects};
 use crate::auth::{Call, Requirement};
+use crate::schema::GRPC_HEADER_BYTES;
 use crate::{MESSAGE_BYTES_MAX, Store};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
@@ -18,6 +20,7 @@ use nodectl_base::clock;
 use nodectl_model::audit::{AuditEntry, AuditOutcome};
 use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_model::ids::TenantName;
+use nodectl_model::tenant::rights::Rights;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -40,9 +43,6 @@ const ON_NODES: [&str; 4] = ["Images/Gc", "Tasks/Cancel", "Tasks/PruneCache", "V
 const UNRECORDED: &str = "Access/Renew";
 /// Recorded only if it changes something, which it does by pulling an image.
 const PLAN: &str = "Apps/Plan";
-
-/// A compression flag and the message's length.
-const GRPC_HEADER_BYTES: usize = 5;
 
 type Pending = BoxFuture<'static, Response<Body>>;
 type Handler = Box<dyn FnOnce(Request<Body>) -> Pending + Send>;
@@ -71,7 +71,7 @@ impl Recorder {
             return handle(request).await;
         }
         if !is_recorded(&call.method, call.rule.is_read_only) {
-            return self.record_if_denied(call, handle(request).await);
+            return self.observe_read(call, request, handle).await;
         }
 
         let (parts, body) = request.into_parts();
@@ -87,7 +87,7 @@ impl Recorder {
         if !has_role {
             self.observe_unauthorized(call, subject, response).await
         } else if call.method == PLAN {
-            self.observe_plan(call, self.entry(call, &subject), response).await
+            self.observe_plan(self.entry(call, &subject), response).await
         } else {
             self.observe_change(self.entry(call, &subject), response).await
         }
@@ -96,7 +96,8 @@ impl Recorder {
     /// Records a change that was not a gRPC call, such as a push. Durable when this returns, if the
     /// cluster has a quorum.
     pub async fn record(&self, call: &Call, target: &str) {
-        let entry = self.entry(call, &subject::of_push(target));
+        let entry =
+            self.entry(call, &Subject { is_whole_scope: target.is_empty(), ..subject::of_push(target) });
         self.wait(self.writer.submit(entry), wait_limit(&call.method)).await;
     }
 
@@ -106,26 +107,42 @@ impl Recorder {
         self.writer.count_refusal(with_error(entry, &Status::permission_denied(reason)));
     }
 
-    fn record_if_denied(&self, call: &Call, response: Response<Body>) -> Response<Body> {
+    /// Records a read only if it is refused. The request is kept for its target, and decoded only then.
+    async fn observe_read(&self, call: &Call, request: Request<Body>, handle: Handler) -> Response<Body> {
+        let (parts, body) = request.into_parts();
+        let may_be_refused =
+            call.rights != Rights::Administrator && call.rule.requires != Requirement::Authenticated;
+        let (message, body) = if may_be_refused { peek(body).await } else { (Bytes::new(), body) };
+
+        let response = handle(Request::from_parts(parts, body)).await;
+        let entry = || self.entry(call, &other_subjects::of_read(&call.method, &message).unwrap_or_default());
+        self.record_if_denied(entry, response)
+    }
+
+    fn record_if_denied(
+        &self,
+        entry: impl FnOnce() -> AuditEntry,
+        response: Response<Body>,
+    ) -> Response<Body> {
         if let Some(error) = error_in(response.headers()).filter(|it| it.code() == Code::PermissionDenied) {
-            self.record_refusal(call, "", error.message());
+            self.writer.count_refusal(with_error(entry(), &error));
         }
         response
     }
 
-    /// Returns the response, and whether the call stored `entry` with a command of its own.
-    async fn offer(&self, entry: &AuditEntry, response: Pending) -> (Response<Body>, bool) {
+    /// Returns the response, and the entry as stored if the call did that with a command of its own.
+    async fn offer(&self, entry: &AuditEntry, response: Pending) -> (Response<Body>, Option<AuditEntry>) {
         if self.has_audit_log() {
             nodectl_controller::store::audit::offer(entry.clone(), response).await
         } else {
-            (response.await, false)
+            (response.await, None)
         }
     }
 
-    async fn observe_plan(&self, call: &Call, entry: AuditEntry, response: Pending) -> Response<Body> {
+    async fn observe_plan(&self, entry: AuditEntry, response: Pending) -> Response<Body> {
         match self.offer(&entry, response).await {
-            (response, true) => self.observe_stored(entry, response),
-            (response, false) => self.record_if_denied(call, response),
+            (response, Some(stored)) => self.observe_stored(stored, response),
+            (response, None) => self.record_if_denied(|| entry, response),
         }
     }
 
@@ -142,10 +159,12 @@ impl Recorder {
         // An entry that no command will carry must not wait for the handler.
         let has_no_command = works_without_quorum(&entry.method) || ON_NODES.contains(&entry.method.as_str());
         let receipt = has_no_command.then(|| self.writer.submit(entry.clone()));
-        let (response, is_stored) =
-            if receipt.is_none() { self.offer(&entry, response).await } else { (response.await, false) };
+        let (response, stored) =
+            if receipt.is_none() { self.offer(&entry, response).await } else { (response.await, None) };
         guard.entry = None;
         drop(guard);
+
+        let (is_stored, entry) = (stored.is_some(), stored.unwrap_or(entry));
         if let Some(error) = error_in(response.headers()) {
             let receipt = self.writer.submit(with_error(entry, &error));
             if error.code() != Code::Unavailable {
@@ -162,10 +181,15 @@ impl Recorder {
             return response;
         }
 
-        // A stream reports its failure in the trailers.
+        // A stream reports its result in its last message, and its failure in the trailers.
         let writer = self.writer.clone();
         response.map(move |body| {
             Body::new(body.map_frame(move |frame| {
+                if let Some(result) =
+                    frame.data_ref().and_then(|data| other_subjects::of_reply(&entry.method, data))
+                {
+                    drop(writer.submit(entry::with_result(entry.clone(), &result)));
+                }
                 if let Some(error) = frame.trailers_ref().and_then(error_in) {
                     drop(writer.submit(with_error(entry.clone(), &error)));
                 }
@@ -178,13 +202,17 @@ impl Recorder {
     /// count as refusals, so that they cannot displace a tenant's changes.
     async fn observe_unauthorized(&self, call: &Call, subject: Subject, response: Pending) -> Response<Body> {
         let mut entry = self.entry(call, &subject);
-        if subject.token.is_some() {
+        if let Some(token) = &subject.token {
             entry.tenant = TenantName::new(&subject.tenant).ok();
+            // The caller's earlier token belongs to another tenant.
+            if !entry.origin.is_empty() {
+                entry.origin = format!("token {token}");
+            }
         }
 
-        let (response, is_stored) = self.offer(&entry, response).await;
-        if is_stored {
-            return self.observe_stored(entry, response);
+        let (response, stored) = self.offer(&entry, response).await;
+        if let Some(stored) = stored {
+            return self.observe_stored(stored, response);
         }
         if let Some(error) = error_in(response.headers()) {
             let mut failure = with_error(self.entry(call, &subject), &error);
@@ -200,7 +228,8 @@ impl Recorder {
 
     fn entry(&self, call: &Call, subject: &Subject) -> AuditEntry {
         let entry = entry::describe(call, subject);
-        AuditEntry { id: self.next_id.fetch_add(1, Relaxed), at: self.store.now(), ..entry }
+        let origin = origin::of_call(&*self.store, call, entry.tenant.as_ref());
+        AuditEntry { id: self.next_id.fetch_add(1, Relaxed), at: self.store.now(), origin, ..entry }
     }
 
     async fn wait(&self, receipt: Receipt, limit: Duration) {

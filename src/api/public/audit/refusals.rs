@@ -11,8 +11,8 @@ const WINDOW: Duration = Duration::from_secs(60);
 /// For each group in a window. One further entry counts all the others.
 const DISTINCT_MAX: usize = 20;
 
-/// The tenant, and whether the callers are anonymous. A flood in one group hides nothing in another.
-type Group = (Option<TenantName>, bool);
+/// The tenant and the author, which is empty for anonymous callers. A flood in one group hides nothing in another.
+type Group = (Option<TenantName>, String);
 
 #[derive(Default)]
 pub(super) struct Refusals {
@@ -34,7 +34,7 @@ impl Refusals {
         }
         self.has_unwritten = true;
 
-        let group = self.groups.entry((entry.tenant.clone(), entry.credential.is_empty())).or_default();
+        let group = self.groups.entry((entry.tenant.clone(), entry.author().to_owned())).or_default();
         let equal = group.iter().position(|known| is_repeat(&known.entry, &entry));
         match equal.or((group.len() > DISTINCT_MAX).then_some(DISTINCT_MAX)) {
             Some(index) => group[index].entry.count = group[index].entry.count.saturating_add(1),
@@ -68,6 +68,7 @@ fn remainder(first: AuditEntry) -> AuditEntry {
     AuditEntry {
         id: first.id,
         at: first.at,
+        credential: first.author().to_owned(),
         tenant: first.tenant,
         user: "various".to_owned(),
         method: "various".to_owned(),

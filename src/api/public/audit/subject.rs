@@ -1,13 +1,15 @@
 //! The allowlist of request fields that may enter the audit log.
 //!
 //! Only names and counts are taken. Values of variables, secrets, manifests, input and the arguments of
-//! commands are not.
+//! commands are not. `store::audit` adds the targets that only a call's command knows, such as a new token.
 
 use crate::public::workloads::deploy::app_of_image;
 use bytes::Bytes;
-use nodectl_model::ClusterState;
+use nodectl_model::syntax::quantity::Span;
+use nodectl_model::{ClusterState, task};
 use nodectl_proto::v1::{self, config_key::Owner, deploy_request::Source, task_start::Work};
 use prost::Message;
+use std::time::Duration;
 
 /// The object of a call. Fields that do not apply are empty.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -18,9 +20,13 @@ pub(super) struct Subject {
     pub defaults_to_cluster: bool,
     pub app: String,
     pub target: String,
+    /// The target is the tenant or the cluster as a whole.
+    pub is_whole_scope: bool,
     pub detail: String,
     /// The id of a known token that the request redeems.
     pub token: Option<String>,
+    /// The tenant and app of the task that the request names.
+    pub task: Option<(String, String)>,
     /// The name that a new login or node asks for.
     pub user: Option<String>,
 }
@@ -44,11 +50,12 @@ struct TenantAndName {
 pub(super) fn of_request(method: &str, message: &Bytes, state: &ClusterState) -> Option<Subject> {
     match method.split_once('/')?.0 {
         "Apps" => of_apps(method, message),
-        "Instances" | "Tasks" | "Jobs" | "Uptests" => of_commands(method, message),
+        "Instances" | "Tasks" | "Jobs" | "Uptests" => of_commands(method, message, state),
         "Config" | "Secrets" | "Volumes" | "VolumeData" | "Images" | "Registry" => of_data(method, message),
         "Access" | "Tokens" | "SshKeys" | "Tenants" => of_access(method, message, state),
         "VolumeLifecycle" => of_volume_lifecycle(method, message),
         "Network" => of_network(method, message),
+        "Alerts" if method == "Alerts/Silence" => decode(message).map(of_silence),
         _ => of_cluster(method, message),
     }
 }
@@ -92,14 +99,14 @@ fn of_apps(method: &str, message: &Bytes) -> Option<Subject> {
     })
 }
 
-fn of_deploy(request: v1::DeployRequest) -> Subject {
-    #[derive(Default, serde::Deserialize)]
-    #[serde(default)]
-    struct Manifest {
-        app: String,
-        image: String,
-    }
+#[derive(Default, serde::Deserialize)]
+#[serde(default)]
+struct Manifest {
+    app: String,
+    image: String,
+}
 
+fn of_deploy(request: v1::DeployRequest) -> Subject {
     let (app, image) = match request.source {
         Some(Source::Manifest(source)) => {
             let text = match request.environment.as_str() {
@@ -120,7 +127,7 @@ fn of_deploy(request: v1::DeployRequest) -> Subject {
     in_app(request.tenant, app).with(without_credentials(&image)).with(flag("forced", request.force))
 }
 
-fn of_commands(method: &str, message: &Bytes) -> Option<Subject> {
+fn of_commands(method: &str, message: &Bytes, state: &ClusterState) -> Option<Subject> {
     Some(match method {
         "Instances/Exec" => match decode::<v1::ExecInput>(message)?.input {
             Some(v1::exec_input::Input::Start(start)) => of_exec(start),
@@ -142,8 +149,13 @@ fn of_commands(method: &str, message: &Bytes) -> Option<Subject> {
 
             Subject { tenant: start.tenant, ..subject }
         }
-        "Tasks/Cancel" => decode(message).map(|it: v1::TaskRequest| named(it.tenant, it.id))?,
-        "Tasks/PruneCache" => decode(message).map(|it: Name| named(it.name, String::new()).or_cluster())?,
+        "Tasks/Cancel" => {
+            let it: v1::TaskRequest = decode(message)?;
+            let task = state.task(&it.id).filter(|task| task.kind != task::Kind::Build);
+            // The call's tenant is not known yet, and the app of another tenant must not be named.
+            Subject { task: task.map(|task| (task.tenant, task.owner)), ..named(it.tenant, it.id) }
+        }
+        "Tasks/PruneCache" => decode(message).map(|it: Name| whole_scope(it.name).or_cluster())?,
         "Jobs/Run" => decode(message).map(|it: v1::RunJobRequest| in_app(it.tenant, it.app).with(&it.job))?,
         "Jobs/Stop" => {
             decode(message).map(|it: v1::StopJobRequest| in_app(it.tenant, it.app).with(&it.job))?
@@ -171,12 +183,7 @@ fn of_data(method: &str, message: &Bytes) -> Option<Subject> {
     Some(match method {
         "Config/Change" => {
             let it: v1::ChangeConfigRequest = decode(message)?;
-            let key = it.key.unwrap_or_default();
-            let subject = match key.owner {
-                Some(Owner::App(app)) => in_app(key.tenant, app),
-                Some(Owner::Set(set)) => named(key.tenant, format!("set {set}")),
-                None => named(key.tenant, String::new()),
-            };
+            let subject = of_config_key(it.key.unwrap_or_default());
             subject.with_names("set", it.set.keys()).with_names("unset", &it.unset)
         }
         "Config/RemoveSet" | "Secrets/Set" | "Secrets/Remove" => {
@@ -194,14 +201,20 @@ fn of_data(method: &str, message: &Bytes) -> Option<Subject> {
         "Images/Tag" => decode(message)
             .map(|it: v1::TagImageRequest| named(it.tenant, it.name).with("from").with(&it.image))?,
         "Images/Remove" => decode(message).map(|it: v1::ImageRequest| named(it.tenant, it.image))?,
-        "Images/Gc" => Subject::default().with(flag("dry run", decode::<v1::GcRequest>(message)?.dry_run)),
+        "Images/Gc" => {
+            whole_scope(String::new()).with(flag("dry run", decode::<v1::GcRequest>(message)?.dry_run))
+        }
         "Registry/Pull" => {
             let it: v1::PullRequest = decode(message)?;
-            let image = match &it.source {
-                Some(v1::pull_request::Source::Image(image)) => without_credentials(image),
-                _ => "",
+            let Manifest { app, image } = match it.source {
+                Some(v1::pull_request::Source::Image(image)) => Manifest { app: String::new(), image },
+                Some(v1::pull_request::Source::Manifest(file)) => {
+                    toml::from_str(&file.text).unwrap_or_default()
+                }
+                None => Manifest::default(),
             };
-            named(it.tenant.clone(), image.to_owned()).with(flag("if missing", it.if_missing))
+            let target = if image.is_empty() { app.clone() } else { without_credentials(&image).to_owned() };
+            Subject { app, ..named(it.tenant, target) }.with(flag("if missing", it.if_missing))
         }
         "Registry/Save" => {
             decode(message).map(|it: v1::SaveRequest| named(it.tenant, it.images.join(" ")))?
@@ -216,9 +229,17 @@ fn of_data(method: &str, message: &Bytes) -> Option<Subject> {
         "Registry/Logout" | "Registry/Configure" => {
             named(String::new(), without_credentials(&decode::<Name>(message)?.name).to_owned())
         }
-        "Secrets/RotateKey" => Subject::default(),
+        "Secrets/RotateKey" => whole_scope(String::new()),
         _ => return None,
     })
+}
+
+pub(super) fn of_config_key(key: v1::ConfigKey) -> Subject {
+    match key.owner {
+        Some(Owner::App(app)) => in_app(key.tenant, app),
+        Some(Owner::Set(set)) => named(key.tenant, format!("set {set}")),
+        None => named(key.tenant, String::new()),
+    }
 }
 
 fn of_volume_lifecycle(method: &str, message: &Bytes) -> Option<Subject> {
@@ -249,7 +270,8 @@ fn of_access(method: &str, message: &Bytes, state: &ClusterState) -> Option<Subj
         }
         "Access/Join" => {
             let it: v1::JoinRequest = decode(message)?;
-            Subject { user: it.facts.map(|facts| facts.name), ..redeeming(&it.token_id, state) }
+            let node = it.facts.map(|facts| facts.name);
+            Subject { target: node.clone().unwrap_or_default(), user: node, ..redeeming(&it.token_id, state) }
         }
         "Tenants/Join" => redeeming(&decode::<Name>(message)?.name, state),
         "Tokens/Create" => {
@@ -257,7 +279,9 @@ fn of_access(method: &str, message: &Bytes, state: &ClusterState) -> Option<Subj
             let subject = Subject::default().with(&enum_word(it.kind().as_str_name()));
             match it.grant {
                 Some(grant) => {
-                    let subject = subject.with(&enum_word(grant.role().as_str_name()));
+                    let lifetime =
+                        it.login_lifetime_s.map(|seconds| format!("logins expire after {seconds}s"));
+                    let subject = subject.with(&enum_word(grant.role().as_str_name())).with_all(lifetime);
                     Subject { tenant: grant.tenant, app: grant.app.unwrap_or_default(), ..subject }
                 }
                 None => subject.or_cluster(),
@@ -268,15 +292,16 @@ fn of_access(method: &str, message: &Bytes, state: &ClusterState) -> Option<Subj
             let written = decode::<Name>(message)?.name;
             let known =
                 redeeming(&written.parse::<nodectl_pki::Token>().map_or(written, |token| token.id), state);
-            named(known.tenant, known.token.unwrap_or_default()).or_cluster()
+            named(known.tenant, known.target).or_cluster()
         }
         "SshKeys/Add" => {
             let it: v1::AddSshKeysRequest = decode(message)?;
             let keys = crate::git::keys::parse(&it.public_keys).unwrap_or_default();
+            let first = keys.first().map(|(fingerprint, _)| fingerprint.to_string());
             Subject {
                 defaults_to_cluster: it.app.is_empty(),
                 app: it.app,
-                target: it.name,
+                target: first.filter(|_| it.name.is_empty()).unwrap_or(it.name),
                 ..Subject::default()
             }
             .with_all(keys.iter().map(|(fingerprint, _)| fingerprint))
@@ -313,6 +338,7 @@ fn redeeming(token_id: &str, state: &ClusterState) -> Subject {
     let grant = token.and_then(|token| token.grant.as_ref());
     let subject = Subject {
         tenant: grant.map(|grant| grant.tenant.to_string()).unwrap_or_default(),
+        target: token.map(|token| token.id.clone()).unwrap_or_default(),
         token: token.map(|token| token.id.clone()),
         ..Subject::default()
     };
@@ -325,7 +351,7 @@ fn of_network(method: &str, message: &Bytes) -> Option<Subject> {
             .map(|it: v1::AllowanceRequest| in_app(it.tenant, it.app).with("from").with(&it.source))?,
         "Network/SetOptions" => {
             let it: v1::SetNetworkOptionsRequest = decode(message)?;
-            named(it.tenant, String::new())
+            whole_scope(it.tenant)
                 .with_all(it.declared_callers_only.map(|is_on| format!("declared_callers_only={is_on}")))
                 .with_all(it.egress.map(|limit| format!("egress=[{}]", limit.groups.join(","))))
                 .with(flag("egress=any", it.remove_egress_limit))
@@ -353,33 +379,48 @@ fn of_cluster(method: &str, message: &Bytes) -> Option<Subject> {
         }
         "Cluster/Backup" => {
             let it: v1::BackupRequest = decode(message)?;
-            Subject::default()
+            whole_scope(String::new())
                 .with(flag("with images", it.with_images))
                 .with(flag("with volumes", it.with_volumes))
         }
         "Rebalancer/Step" => {
-            Subject::default().with(flag("dry run", decode::<v1::RebalanceRequest>(message)?.dry_run))
+            whole_scope(String::new()).with(flag("dry run", decode::<v1::RebalanceRequest>(message)?.dry_run))
         }
         "Ingress/SetOptions" => {
-            Subject::default().with_names("set", decode::<v1::IngressOptions>(message)?.values.keys())
+            whole_scope(String::new()).with_names("set", decode::<v1::IngressOptions>(message)?.values.keys())
         }
-        "Alerts/Silence" => {
-            let it: v1::SilenceAlertsRequest = decode(message)?;
-            in_app(it.tenant, it.app).with(&it.rule).with(&it.alert_id).with(flag("all", it.all)).or_cluster()
+        "Alerts/Unsilence" => {
+            let id = decode::<Name>(message)?.name;
+            named(String::new(), id.clone()).with("silence").with(&id).or_cluster()
         }
         "Ingress/AddCertificate"
         | "Ingress/RemoveCertificate"
         | "Ingress/RenewCertificate"
-        | "Alerts/Unsilence"
         | "Alerts/SetReceiver"
         | "Alerts/RemoveReceiver"
         | "Alerts/TestReceiver"
         | "Nodes/Remove"
         | "Upgrades/Stage"
         | "Upgrades/Activate" => named(String::new(), decode::<Name>(message)?.name).or_cluster(),
-        "Cluster/SetRecoveryKey" | "Rebalancer/Configure" | "Upgrades/Upload" => Subject::default(),
+        "Cluster/SetRecoveryKey" | "Rebalancer/Configure" | "Upgrades/Upload" => whole_scope(String::new()),
         _ => return None,
     })
+}
+
+/// The reason is left out, like all free text. A subject without `/` may be an app or a node; the command tells.
+fn of_silence(request: v1::SilenceAlertsRequest) -> Subject {
+    let v1::SilenceAlertsRequest { tenant, app, rule, subject, alert_id, all, duration_ms, .. } = request;
+    let first_part = subject.split('/').next().unwrap_or_default();
+    let app = if app.is_empty() && subject.contains('/') { first_part.to_owned() } else { app };
+
+    let target = [&subject, &alert_id, &app].into_iter().find(|text| !text.is_empty()).cloned();
+    let duration = (duration_ms > 0).then(|| format!("for {}", Span(Duration::from_millis(duration_ms))));
+    Subject { is_whole_scope: target.is_none(), app, ..named(tenant, target.unwrap_or_default()) }
+        .with(&rule)
+        .with(&alert_id)
+        .with(flag("all", all))
+        .with_all(duration)
+        .or_cluster()
 }
 
 impl Subject {
@@ -406,12 +447,16 @@ impl Subject {
     }
 }
 
-fn named(tenant: String, target: String) -> Subject {
+fn whole_scope(tenant: String) -> Subject {
+    Subject { tenant, is_whole_scope: true, ..Subject::default() }
+}
+
+pub(super) fn named(tenant: String, target: String) -> Subject {
     Subject { tenant, target, ..Subject::default() }
 }
 
 /// `target` starts with an app's name, as `shop/web.1` does.
-fn in_app(tenant: String, target: String) -> Subject {
+pub(super) fn in_app(tenant: String, target: String) -> Subject {
     Subject { app: target.split('/').next().unwrap_or_default().to_owned(), ..named(tenant, target) }
 }
 

@@ -2,6 +2,7 @@
 
 use super::{recorder, subject};
 use crate::auth::table;
+use crate::schema::POOL;
 use crate::tests::{World, soon};
 use bytes::Bytes;
 use nodectl_model::ClusterState;
@@ -9,6 +10,7 @@ use nodectl_model::audit::AuditQuery;
 use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_proto::v1::{self, audit_client::AuditClient};
 use prost::Message;
+use prost_reflect::{DynamicMessage, Kind, MessageDescriptor, Value};
 use std::sync::atomic::Ordering::Relaxed;
 use tonic::Code;
 
@@ -56,6 +58,51 @@ fn every_recorded_method_has_a_subject() {
     assert!(missing.is_empty(), "add these to subject.rs: {missing:?}");
 }
 
+/// Sets every text field of a message and of the messages in it, but only the first field of a `oneof`.
+fn filled(descriptor: MessageDescriptor) -> DynamicMessage {
+    let mut message = DynamicMessage::new(descriptor.clone());
+    for field in descriptor.fields().filter(|field| !field.is_map()) {
+        let value = match field.kind() {
+            _ if field
+                .containing_oneof()
+                .is_some_and(|oneof| oneof.fields().any(|it| message.has_field(&it))) =>
+            {
+                continue;
+            }
+            Kind::String if field.name() == "text" => Value::String("app = 'shop'".into()),
+            Kind::String => Value::String("shop".into()),
+            Kind::Message(inner) => Value::Message(filled(inner)),
+            _ => continue,
+        };
+        message.set_field(&field, if field.is_list() { Value::List(vec![value]) } else { value });
+    }
+
+    message
+}
+
+#[test]
+fn every_recorded_method_names_its_target() {
+    // Their targets are tokens, which must exist or are made by the call.
+    let named_later = ["Tenants/Join", "Tokens/Create", "Tokens/Revoke"];
+
+    let mut unnamed = Vec::new();
+    for method in POOL.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
+        let service = method.parent_service();
+        let name = format!("{}/{}", service.name(), method.name());
+        let Some(rule) = table::rule(service.name(), method.name()) else { continue };
+        if !recorder::is_recorded(&name, rule.is_read_only) || named_later.contains(&name.as_str()) {
+            continue;
+        }
+
+        let message = filled(method.input()).encode_to_vec().into();
+        let subject = subject::of_request(&name, &message, &ClusterState::default()).unwrap_or_default();
+        if subject.target.is_empty() && !subject.is_whole_scope {
+            unnamed.push(name);
+        }
+    }
+    assert!(unnamed.is_empty(), "give these a target in subject.rs: {unnamed:?}");
+}
+
 #[test]
 fn audit_entry_omits_values_arguments_and_tokens() {
     let exec = |command: &[&str]| {
@@ -82,7 +129,7 @@ fn audit_entry_omits_values_arguments_and_tokens() {
         ("Config/Change", config.encode_to_vec(), "set A unset B"),
         ("Secrets/Set", secret.encode_to_vec(), "key"),
         ("Registry/Login", login.encode_to_vec(), "example.com"),
-        ("Tokens/Revoke", v1::RevokeTokenRequest { id: SECRET.into() }.encode_to_vec(), ""),
+        ("Tokens/Revoke", v1::RevokeTokenRequest { id: SECRET.into(), force: false }.encode_to_vec(), ""),
     ] {
         let subject = subject::of_request(method, &message.into(), &ClusterState::default()).unwrap();
         assert_eq!(format!("{} {}", subject.target, subject.detail).trim(), expected, "{method}");

@@ -1,5 +1,6 @@
 //! Handles joins, logins and certificate renewal.
 
+use crate::auth::Credential;
 use crate::public::workloads::volume_warnings;
 use crate::{Api, Fault};
 use bytes::Bytes;
@@ -194,6 +195,10 @@ impl Api {
             return Err(Fault::Denied(
                 "you are no longer a member of the cluster: join or log in again".into(),
             ));
+        }
+
+        if member.role.is_login() && Credential::Login(member.id).rights(&state, self.store.now()).is_none() {
+            return Err(Fault::Denied("your login has expired: log in again, with a new token".into()));
         }
 
         let (role, lifetime) = match member.role {

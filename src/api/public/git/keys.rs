@@ -130,6 +130,19 @@ pub(super) fn with_fingerprint(store: &dyn Store, fingerprint: &str) -> Vec<Key>
         .collect()
 }
 
+/// The member who added a key to `tenant`.
+pub(crate) fn sponsor_of_key(
+    state: &ClusterState,
+    tenant: &TenantName,
+    fingerprint: &str,
+) -> Option<Credential> {
+    let record: Record = state.setting(&format!("{SSH_KEYS}{TENANT_AREA}{tenant}/{fingerprint}"))?.json()?;
+    Some(match record.sponsor? {
+        Sponsor::Login(id) => Credential::Login(id),
+        Sponsor::Token(id) => Credential::Token(id),
+    })
+}
+
 /// The keys of `tenant`, valid or not. Those for the whole cluster count as the default tenant's.
 fn of_tenant(state: &ClusterState, tenant: &TenantName) -> Vec<Key> {
     let area = format!("{TENANT_AREA}{tenant}/");

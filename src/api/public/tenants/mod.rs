@@ -1,5 +1,6 @@
 //! Manages tenants and quotas. Users and tokens have their own files.
 
+mod last_owner;
 mod tokens;
 mod users;
 

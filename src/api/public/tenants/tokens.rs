@@ -6,9 +6,11 @@ use crate::{Api, Fault};
 use bytes::Bytes;
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::members::{Token as Record, TokenKind};
 use nodectl_model::command::Action;
 use nodectl_model::ids::AppName;
+use nodectl_model::tenant::change::TenantChange;
 use nodectl_model::tenant::rights::{Grant, Rights, Role};
 use nodectl_pki::{Kind, Token};
 use nodectl_proto::{convert, v1};
@@ -46,19 +48,19 @@ impl v1::tokens_server::Tokens for Api {
         request: Request<v1::RevokeTokenRequest>,
     ) -> Result<Response<v1::RevokeTokenReply>, Status> {
         // The whole token is accepted too, since that is at hand after a leak.
-        let written = request.into_inner().id;
+        let v1::RevokeTokenRequest { id: written, force } = request.into_inner();
         let id = written.parse::<Token>().map_or(written, |token| token.id);
         let rights = caller_rights();
+        let state = self.view(false).await?.state;
         if rights != Rights::Administrator {
-            let state = self.view(false).await?.state;
             let grant = state.tokens.get(&id).and_then(|token| token.grant.as_ref());
             if !grant.is_some_and(|grant| rights.allows(&grant.tenant, None, Role::Owner)) {
                 return Err(Fault::NotFound(format!("there is no token {id}: see `nodectl token ls`")).into());
             }
         }
 
-        self.store.propose(&self.by(), Action::RevokeToken { id }).await.map_err(Fault::from)?;
-        Ok(Response::new(v1::RevokeTokenReply {}))
+        let warnings = self.reduce_access(&state, TenantChange::RevokeToken { id }, force).await?;
+        Ok(Response::new(v1::RevokeTokenReply { warnings }))
     }
 }
 
@@ -72,6 +74,12 @@ impl Api {
         }
 
         let grant = resolve_grant(kind, message.grant)?;
+        let login_lifetime = login_lifetime(kind, grant.as_ref(), message.login_lifetime_s)?;
+        if login_lifetime.is_some() {
+            self.find(|view| view.state.require_level(LEVEL_3, "a login that expires").map_err(Fault::from))
+                .await?;
+        }
+
         let of_kind = match kind {
             TokenKind::Server => Kind::Server,
             TokenKind::Worker => Kind::Worker,
@@ -99,6 +107,7 @@ impl Api {
             uses_left: message.uses,
             used: 0,
             grant,
+            login_lifetime,
         };
         self.store.propose(&self.by(), Action::CreateToken(record.clone())).await?;
 
@@ -147,6 +156,23 @@ fn resolve_grant(kind: TokenKind, requested: Option<v1::Grant>) -> Result<Option
     let grant = Grant { tenant, role, app: app.map_err(|error| Fault::Invalid(error.to_string()))? };
     grant.validate()?;
     Ok(Some(grant))
+}
+
+fn login_lifetime(
+    kind: TokenKind,
+    grant: Option<&Grant>,
+    seconds: Option<u64>,
+) -> Result<Option<Duration>, Fault> {
+    let problem = match seconds {
+        None => return Ok(None),
+        Some(0) => "--login-expires must be greater than zero; omit it for logins that do not expire",
+        Some(_) if kind != TokenKind::Operator => {
+            "only an operator token makes logins: use --kind operator, or --expires for the token itself"
+        }
+        Some(_) if grant.is_none() => "only the logins of a tenant's members can expire: add --role or --app",
+        Some(seconds) => return Ok(Some(Duration::from_secs(seconds))),
+    };
+    Err(Fault::Invalid(problem.into()))
 }
 
 fn token_view(state: &ClusterState, token: &Record) -> v1::TokenView {

@@ -56,8 +56,9 @@ impl Api {
         let state = self.view(false).await?.state;
         let user = find_user(users_of(&state, tenant.as_ref()), &request.user)?;
         let removed = user_view(user, tenant.as_ref());
-        self.change_tenant(TenantChange::RemoveUser { user: user.id, tenant }).await?;
-        Ok(v1::RemoveUserReply { user: Some(removed) })
+        let change = TenantChange::RemoveUser { user: user.id, tenant };
+        let warnings = self.reduce_access(&state, change, request.force).await?;
+        Ok(v1::RemoveUserReply { user: Some(removed), warnings })
     }
 
     pub(super) async fn change_role(&self, request: v1::SetRoleRequest) -> Result<v1::SetRoleReply, Fault> {
@@ -81,11 +82,11 @@ impl Api {
                 )));
             }
         };
-        self.change_tenant(TenantChange::SetRole { user: user.id, tenant: grant.tenant.clone(), role })
-            .await?;
+        let change = TenantChange::SetRole { user: user.id, tenant: grant.tenant.clone(), role };
+        let warnings = self.reduce_access(&state, change, request.force).await?;
 
         let changed = v1::UserView { grants: vec![(&grant).into()], ..user_view(user, tenant.as_ref()) };
-        Ok(v1::SetRoleReply { user: Some(changed) })
+        Ok(v1::SetRoleReply { user: Some(changed), warnings })
     }
 
     pub(super) async fn describe_caller(&self) -> Result<v1::WhoAmIReply, Fault> {
@@ -127,12 +128,16 @@ fn grants_of<'a>(user: &'a Operator, tenant: Option<&TenantName>) -> Vec<&'a Gra
 
 /// Shows only the grant in `tenant`, if there is one: an owner must not learn of other tenants.
 fn user_view(user: &Operator, tenant: Option<&TenantName>) -> v1::UserView {
+    let shown =
+        user.memberships.iter().flatten().filter(|held| tenant.is_none_or(|it| held.grant.tenant == *it));
+    let expiries = shown.filter_map(|held| Some((held.grant.tenant.to_string(), held.expires_at?.unix_ms)));
     v1::UserView {
         id: format!("{:032x}", user.id),
         name: user.name.clone(),
         is_administrator: user.memberships.is_none(),
         grants: grants_of(user, tenant).into_iter().map(Into::into).collect(),
         created_at_ms: user.created_at.unix_ms,
+        expires_at_ms: expiries.collect(),
     }
 }
 

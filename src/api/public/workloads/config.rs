@@ -1,7 +1,7 @@
 //! The Config service: app variables and shared config sets.
 
 use super::redeploy::Roll;
-use super::{redact, target};
+use super::target;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
@@ -29,14 +29,10 @@ impl v1::config_server::Config for Api {
     ) -> Result<Response<v1::ShowConfigReply>, Status> {
         let key = key_of(request.into_inner().key)?;
         let state = self.view(false).await?.state;
-        let mut reply = match &key.owner {
+        let reply = match &key.owner {
             Owner::App(_) => show_app(&state, &key)?,
             Owner::Set(set) => show_set(&state, &key, set)?,
         };
-        if !sees_values(&key) {
-            let plain = reply.values.iter_mut().filter(|variable| !variable.is_secret);
-            plain.for_each(|variable| variable.value = redact::HIDDEN.to_owned());
-        }
 
         Ok(Response::new(reply))
     }
@@ -50,14 +46,7 @@ impl v1::config_server::Config for Api {
         check_there(&state, &key)?;
 
         let history = state.config(&key).map(|record| record.history.iter().rev().map(Into::into).collect());
-        let mut changes: Vec<v1::ConfigChange> = history.unwrap_or_default();
-        if !sees_values(&key) {
-            let variables = changes.iter_mut().flat_map(|change| change.changes.values_mut());
-            let values = variables.flat_map(|variable| [&mut variable.before, &mut variable.after]).flatten();
-            values.for_each(|value| *value = redact::HIDDEN.to_owned());
-        }
-
-        Ok(Response::new(v1::ConfigHistoryReply { changes }))
+        Ok(Response::new(v1::ConfigHistoryReply { changes: history.unwrap_or_default() }))
     }
 
     async fn list_sets(
@@ -228,10 +217,6 @@ fn key_of(key: Option<v1::ConfigKey>) -> Result<ConfigKey, Fault> {
     Ok(key)
 }
 
-fn sees_values(key: &ConfigKey) -> bool {
-    redact::sees_values(&key.tenant, key.app().as_ref().map(|app| &app.app))
-}
-
 fn set_name(name: &str) -> Result<ConfigSetName, Fault> {
     ConfigSetName::new(name).map_err(|error| Fault::Invalid(error.to_string()))
 }
@@ -268,6 +253,7 @@ fn show_set(
         origin: format!("set {set}"),
         pending: false,
         is_secret: false,
+        is_hidden: false,
     };
     Ok(v1::ShowConfigReply {
         values: values.into_iter().map(value).collect(),
@@ -304,6 +290,7 @@ fn show_app(state: &ClusterState, key: &ConfigKey) -> Result<v1::ShowConfigReply
 
     let value = |(variable, value): (&String, &String)| v1::ConfigValue {
         is_secret: false,
+        is_hidden: false,
         variable: variable.clone(),
         value: value.clone(),
         origin: configured.spec.origin(variable).to_string(),
@@ -312,6 +299,7 @@ fn show_app(state: &ClusterState, key: &ConfigKey) -> Result<v1::ShowConfigReply
 
     let secret = |(variable, secret): (&String, &SecretRef)| v1::ConfigValue {
         is_secret: true,
+        is_hidden: false,
         variable: variable.clone(),
         value: format!("(secret {}, version {})", secret.name, secret.version),
         origin: configured.spec.origin(variable).to_string(),

@@ -10,7 +10,7 @@ pub(crate) mod instances;
 pub mod logs;
 pub mod plan;
 pub(crate) mod privileges;
-mod redact;
+pub(crate) mod redact;
 pub(crate) mod redeploy;
 pub(crate) mod releases;
 pub mod secrets;

@@ -1,40 +1,47 @@
-//! Removes from replies what a member of a tenant may not see: the details of nodes and, for
-//! viewers, the values of variables and route options, which often hold credentials.
+//! Removes from replies what the marks of [`crate::sensitive`] cannot reach: the details of nodes, and
+//! credentials in text that is derived from a release.
 
 use crate::auth;
+use crate::sensitive::{HIDDEN, hide_spec};
+use nodectl_model::app::AppSpec;
+use nodectl_model::app::describe::{self, Difference};
 use nodectl_model::cluster::node::Node;
-use nodectl_model::ids::{AppName, TenantName};
+use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::routes::options::RouteOptions;
 use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1;
-use std::sync::Arc;
-
-pub(super) const HIDDEN: &str = "(hidden)";
 
 /// Whether the caller may read the variables of `app`, or of config sets if it is `None`.
 pub(super) fn sees_values(tenant: &TenantName, app: Option<&AppName>) -> bool {
     auth::has_role(tenant, app, Role::Deployer)
 }
 
-pub(super) fn hide_values(spec: &mut v1::AppSpec) {
-    let jobs = spec.jobs.iter_mut().filter_map(|job| job.process.as_mut());
-    let own = spec.processes.values_mut().chain(jobs).map(|process| &mut process.env);
-    let manifest = spec.config.as_mut().map(|config| &mut config.manifest);
-    let published = spec.network.as_mut().map(|network| &mut network.published);
-    for variables in own.chain([&mut spec.env]).chain(manifest).chain(published) {
-        variables.values_mut().for_each(|value| *value = HIDDEN.to_owned());
+/// The differences between two releases of `app`. A viewer learns that a hidden value has changed.
+pub(super) fn differences(app: &AppKey, before: &AppSpec, after: &AppSpec) -> Vec<Difference> {
+    let mut changed = describe::differences(Some(before), after);
+    if sees_values(&app.tenant, Some(&app.app)) {
+        return changed;
     }
-    for route in spec.routes.iter_mut().filter(|route| !route.options_json.is_empty()) {
-        route.options_json = without_credentials(&route.options_json);
+
+    let shown =
+        [before, after].map(|spec| hide_spec(spec).map(|spec| describe::describe(&spec)).unwrap_or_default());
+    for Difference { key, before, after } in &mut changed {
+        for (line, shown) in [before, after].into_iter().zip(&shown) {
+            if let Some(line) = line {
+                line.value = shown.get(key.as_str()).map_or(HIDDEN, |shown| shown.value.as_str()).to_owned();
+            }
+        }
     }
+
+    changed
 }
 
-fn without_credentials(options_json: &str) -> String {
-    let mut options = Arc::unwrap_or_clone(RouteOptions::decode(options_json).unwrap_or_default());
-    let headers = options.request_headers.values_mut().flatten();
-    headers.chain(options.basic_auth.values_mut()).for_each(|value| *value = HIDDEN.to_owned());
-    // A wildcard host needs options, even empty ones.
-    if options.is_default() { "{}".to_owned() } else { options.encode() }
+/// The summary of a route of `app`, as the caller may see it.
+pub(crate) fn route_options(app: &AppKey, options: &RouteOptions) -> Vec<String> {
+    if sees_values(&app.tenant, Some(&app.app)) {
+        return options.summary();
+    }
+    options.without_credentials(HIDDEN).summary()
 }
 
 /// A node as the caller may see it.

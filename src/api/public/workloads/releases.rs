@@ -4,7 +4,6 @@ use super::plan::{image_difference, to_plan_differences};
 use super::{privileges, redact, show, target};
 use crate::{Api, Fault, tenant};
 use nodectl_model::ClusterState;
-use nodectl_model::app::describe::differences;
 use nodectl_model::app::{App, DeploymentStatus, Release};
 use nodectl_model::command::{Action, Reply};
 use nodectl_model::ids::ReleaseNumber;
@@ -95,7 +94,7 @@ impl Api {
             })?,
         };
         let (from, to) = (release(&state, app, from)?, release(&state, app, ReleaseNumber(request.to))?);
-        let mut changed = differences(Some(&from.spec), &to.spec);
+        let mut changed = redact::differences(&app.key, &from.spec, &to.spec);
         changed.splice(0..0, image_difference(Some(&from.image), &to.image));
 
         Ok(v1::CompareReply {

@@ -23,15 +23,6 @@ fn nodes_of<'a>(
     on.iter().filter_map(|id| state.nodes.get(id)).map(|node| redact::node(node)).collect()
 }
 
-fn redacted(key: &AppKey, mut status: v1::AppStatus) -> v1::AppStatus {
-    if !redact::sees_values(&key.tenant, Some(&key.app))
-        && let Some(spec) = status.release.as_mut().and_then(|release| release.spec.as_mut())
-    {
-        redact::hide_values(spec);
-    }
-    status
-}
-
 /// The selection of a status call.
 pub(super) struct Query {
     pub tenant: nodectl_model::ids::TenantName,
@@ -60,9 +51,7 @@ impl Query {
         match &self.only {
             None => {
                 let own = target::visible_apps(state, &self.tenant);
-                reply.apps = show::listing(
-                    own.map(|app| redacted(&app.key, show::app_status(state, app, &ingress, |_| true))),
-                );
+                reply.apps = show::listing(own.map(|app| show::app_status(state, app, &ingress, |_| true)));
                 reply.nodes = if auth::is_administrator() {
                     state.nodes.values().map(|node| v1::Node::from(&**node)).collect()
                 } else {
@@ -79,7 +68,7 @@ impl Query {
                     status.processes.retain(|p| p.process == process.as_str());
                 }
                 reply.nodes = nodes_of(state, &status.instances);
-                reply.apps.push(redacted(&app.key, status));
+                reply.apps.push(status);
             }
         }
 

@@ -1,7 +1,9 @@
 //! Members of tenants, calling over TLS with certificates and tokens.
 
+mod members;
 mod revocation;
 mod scoping;
+mod sensitive;
 mod table;
 
 use super::access::{World, world};
@@ -90,6 +92,7 @@ impl World {
             created_by: String::new(),
             expires_at: None,
             uses_left: None,
+            login_lifetime: None,
             used: 0,
             grant,
         }));

@@ -33,17 +33,17 @@ const ALLOWED: &[(&str, &str)] = &[
         "Registry/Login Registry/Logout Ingress/AddCertificate Ingress/RemoveCertificate \
          Ingress/RenewCertificate Tokens/Create Tokens/List Tokens/Revoke Tenants/ListUsers \
          Tenants/RemoveUser Tenants/SetRole Audit/List Network/Allow Network/Revoke Network/SetOptions \
-         Network/SetGroup Network/RemoveGroup",
+         Network/SetGroup Network/RemoveGroup AuditChain/Verify",
     ),
 ];
 
-fn is_allowed(caller: &str, method: &str) -> bool {
+pub(super) fn is_allowed(caller: &str, method: &str) -> bool {
     let has = |list: &str, word: &str| list.split(' ').any(|known| known == word);
     caller == "administrator"
         || ALLOWED.iter().any(|(callers, methods)| has(callers, caller) && has(methods, method))
 }
 
-fn public_methods() -> Vec<String> {
+pub(super) fn public_methods() -> Vec<String> {
     let services = PUBLIC_SERVICES.iter().filter(|name| name.starts_with("nodectl."));
     let mut methods = Vec::new();
     for service in services.map(|name| POOL.get_service_by_name(name).unwrap()) {
@@ -95,7 +95,7 @@ async fn each_role_may_call_exactly_its_methods_over_grpc_and_json() {
 }
 
 /// A request about the app `shop` of the tenant `billing`, as far as `message` has fields for it.
-fn about_shop(message: &MessageDescriptor) -> Value {
+pub(super) fn about_shop(message: &MessageDescriptor) -> Value {
     let mut request = json!({});
     for field in message.fields().filter(|field| !field.is_list() && !field.is_map()) {
         let is_text = field.kind() == prost_reflect::Kind::String;

@@ -379,7 +379,7 @@ pub(crate) async fn print_join_commands(
         ("log in from any machine:", TokenKind::Operator, "login"),
     ];
     for (what, kind, verb) in kinds {
-        let message = v1::CreateTokenRequest { kind: kind.into(), lifetime_s: None, uses: None, grant: None };
+        let message = v1::CreateTokenRequest { kind: kind.into(), ..Default::default() };
         let made = tokens.create(request(message)).await.map_err(from_status)?.into_inner();
         lines.push(format!("  {what}\n    nodectl {verb} {address} --token {}", made.token));
     }

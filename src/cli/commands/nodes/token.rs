@@ -2,17 +2,21 @@
 
 use crate::client::{Client, request};
 use crate::commands::teams::user::RoleArgument;
+use crate::confirm;
 use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
 use crate::views;
 use clap::{Args, Subcommand};
+use nodectl_model::syntax::quantity::Span;
 use nodectl_proto::v1;
+use std::time::Duration;
 
 #[derive(Subcommand, Debug)]
 pub enum TokenVerb {
     /// Create a token; it is shown only once
     #[command(after_help = "Examples:\n  nodectl token create --kind worker --expires 1h --uses 3\n  \
-                            nodectl token create --kind push --role deployer --app shop")]
+                            nodectl token create --kind push --role deployer --app shop\n  \
+                            nodectl token create --kind operator --app shop --expires 90d --login-expires 1h")]
     Create(TokenCreateArguments),
     /// List tokens and their use
     Ls(OutputOnly),
@@ -53,6 +57,9 @@ pub struct TokenCreateArguments {
     /// Lifetime: 90s, 5m, 24h, 7d or never [default: 24h; one year for metrics]
     #[arg(long, value_name = "DURATION")]
     pub expires: Option<String>,
+    /// Lifetime of each login made with a tenant's operator token: 1h, 30d or never [default: never]
+    #[arg(long, value_name = "DURATION")]
+    pub login_expires: Option<String>,
     /// Maximum number of uses [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub uses: Option<u32>,
@@ -70,6 +77,9 @@ pub struct TokenCreateArguments {
 pub struct TokenArguments {
     /// Token ID from `token ls`, or the full token
     pub token: String,
+    /// Proceed even if the tenant loses its last owner
+    #[arg(long)]
+    pub force: bool,
     #[command(flatten)]
     pub output: OutputArguments,
 }
@@ -81,6 +91,7 @@ pub async fn create(args: TokenCreateArguments, client: Client) -> anyhow::Resul
     let message = v1::CreateTokenRequest {
         kind: v1::TokenKind::from(args.kind).into(),
         lifetime_s: parse_lifetime(args.expires.as_deref())?,
+        login_lifetime_s: parse_login_lifetime(args.login_expires.as_deref())?,
         uses: args.uses,
         grant: is_limited.then_some(v1::Grant { tenant: String::new(), role, app: args.app }),
     };
@@ -102,19 +113,44 @@ pub fn parse_lifetime(expires: Option<&str>) -> Result<Option<u64>, Failure> {
     }
 }
 
-/// Creates a token. A server without tenants ignores the grant, so its token is revoked unseen.
+/// Seconds for `--login-expires`: `None` is no expiry.
+pub fn parse_login_lifetime(expires: Option<&str>) -> Result<Option<u64>, Failure> {
+    let Some(text) = expires.filter(|text| *text != "never") else { return Ok(None) };
+    match units::read_duration(text).map_err(Failure::usage)?.as_secs() {
+        0 => Err(Failure::usage("a login's lifetime must be greater than zero")
+            .hint("--login-expires 1h, or never")),
+        seconds => Ok(Some(seconds)),
+    }
+}
+
+/// Creates a token. An older server ignores the limits that it does not know, so its token is revoked unseen.
 pub async fn issue(client: &Client, message: v1::CreateTokenRequest) -> anyhow::Result<v1::CreateTokenReply> {
-    let is_limited = message.grant.is_some();
-    let mut tokens = client.tokens().await?;
-    let reply = tokens.create(request(message)).await.map_err(from_status)?.into_inner();
-    let Some(too_wide) = reply.record.as_ref().filter(|record| is_limited && record.grant.is_none()) else {
-        return Ok(reply);
+    let (is_limited, has_login_lifetime) = (message.grant.is_some(), message.login_lifetime_s.is_some());
+    let reply = client.tokens().await?.create(request(message)).await.map_err(from_status)?.into_inner();
+    let (id, problem) = match &reply.record {
+        Some(record) if is_limited && record.grant.is_none() => {
+            (&record.id, "this server cannot limit a token to a tenant, role or app")
+        }
+        Some(record) if has_login_lifetime && record.login_lifetime_s.is_none() => {
+            (&record.id, "this server cannot make logins expire")
+        }
+        _ => return Ok(reply),
     };
 
-    tokens.revoke(request(v1::RevokeTokenRequest { id: too_wide.id.clone() })).await.map_err(from_status)?;
-    Err(Failure::new("this server cannot limit a token to a tenant, role or app")
-        .hint("upgrade the cluster")
-        .into())
+    send_revocation(client, id.clone(), true).await?;
+    Err(Failure::new(problem).hint("upgrade the cluster").into())
+}
+
+/// Returns the server's warnings.
+async fn send_revocation(client: &Client, id: String, force: bool) -> anyhow::Result<Vec<String>> {
+    let message = v1::RevokeTokenRequest { id, force };
+    Ok(client.tokens().await?.revoke(request(message)).await.map_err(from_status)?.into_inner().warnings)
+}
+
+/// Such as `, logins last 1h`. Empty if they do not expire.
+fn login_lifetime(token: &v1::Token) -> String {
+    let lifetime = token.login_lifetime_s.map(|seconds| Span(Duration::from_secs(seconds)));
+    lifetime.map(|lifetime| format!(", logins last {lifetime}")).unwrap_or_default()
 }
 
 pub fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
@@ -129,6 +165,7 @@ pub fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
             expires_at: record.expires_at_ms.map(units::rfc3339),
             uses_left: record.uses_left,
             grant: record.grant.as_ref().map(views::Grant::new),
+            login_lifetime_ms: record.login_lifetime_s.map(|seconds| seconds.saturating_mul(1000)),
         });
     }
 
@@ -148,7 +185,11 @@ pub fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
     };
     let scope =
         record.grant.as_ref().map(|grant| format!("{}, ", views::Grant::new(grant))).unwrap_or_default();
-    out.note(format!("token {}: {scope}{until}, {uses}; shown only once", record.id));
+    out.note(format!(
+        "token {}: {scope}{until}, {uses}{}; shown only once",
+        record.id,
+        login_lifetime(&record)
+    ));
 
     if record.kind() == v1::TokenKind::Push {
         out.note(format!(
@@ -183,10 +224,14 @@ pub async fn list(args: OutputOnly, client: Client) -> anyhow::Result<()> {
     for view in &reply.tokens {
         let token = view.token.clone().unwrap_or_default();
         let names: Vec<&str> = view.operators.iter().map(|operator| operator.name.as_str()).collect();
+        let role = token
+            .grant
+            .as_ref()
+            .map(|grant| format!("{}{}", views::Grant::new(grant), login_lifetime(&token)));
         table.row(vec![
             Cell::toned(token.id, Tone::Bold),
             views::token_kind(token.kind).into(),
-            token.grant.as_ref().map(|grant| views::Grant::new(grant).to_string()).unwrap_or_default().into(),
+            role.unwrap_or_default().into(),
             expiry(token.expires_at_ms),
             token.uses_left.map_or("any".to_owned(), |uses| uses.to_string()).into(),
             token.used.to_string().into(),
@@ -210,8 +255,8 @@ fn expiry(at_ms: Option<u64>) -> Cell {
 
 pub async fn revoke(args: TokenArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    let message = v1::RevokeTokenRequest { id: args.token.clone() };
-    client.tokens().await?.revoke(request(message)).await.map_err(from_status)?;
+    confirm::warn(&send_revocation(&client, args.token.clone(), args.force).await?);
+
     let id = args.token.parse::<nodectl_pki::Token>().map_or(args.token, |token| token.id);
     if out.is_json() {
         return out.json(&views::RevokedToken { id });
@@ -230,10 +275,30 @@ pub async fn rotate(args: TokenArguments, client: Client) -> anyhow::Result<()> 
     let lifetime_s = old.expires_at_ms.map_or(0, |at| at.saturating_sub(old.created_at_ms) / 1000);
 
     let uses = old.uses_left.map(|left| left + old.used);
-    let message =
-        v1::CreateTokenRequest { kind: old.kind, lifetime_s: Some(lifetime_s), uses, grant: old.grant };
+    // An owner's token is replaced by one that makes its holder an owner again.
+    let restores_owner = old.grant.as_ref().is_some_and(|grant| grant.role() == v1::TenantRole::Owner);
+    let message = v1::CreateTokenRequest {
+        kind: old.kind,
+        lifetime_s: Some(lifetime_s),
+        login_lifetime_s: old.login_lifetime_s,
+        uses,
+        grant: old.grant,
+    };
     let made = issue(&client, message).await?;
-    tokens.revoke(request(v1::RevokeTokenRequest { id })).await.map_err(from_status)?;
+
+    let revocation = v1::RevokeTokenRequest { id, force: args.force || restores_owner };
+    match tokens.revoke(request(revocation)).await.map(tonic::Response::into_inner) {
+        Ok(reply) if restores_owner && !reply.warnings.is_empty() => {
+            confirm::warn(&["the tenant has no owner until someone logs in with the new token".to_owned()]);
+        }
+        Ok(reply) => confirm::warn(&reply.warnings),
+        Err(status) => {
+            if let Some(unused) = made.record.filter(|_| status.code() == tonic::Code::FailedPrecondition) {
+                send_revocation(&client, unused.id, true).await?;
+            }
+            return Err(from_status(status));
+        }
+    }
 
     show(&out, made)
 }

@@ -1,20 +1,29 @@
 //! `nodectl audit`.
 
+use super::audit_export::Line;
+use super::audit_verify::{self, VerifyArguments};
 use crate::client::{Client, request};
 use crate::failure::from_status;
 use crate::output::units::{self, Since};
 use crate::output::{Cell, Out, ReadArguments, Table, Tone};
 use crate::target::parse_app;
+use anyhow::Context;
+use nodectl_model::audit::AuditEntry;
 use nodectl_proto::v1::{self, AuditOutcome, audit_client::AuditClient};
-use serde_json::{Value, json};
 use std::process::ExitCode;
 
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Examples:
+#[command(
+    args_conflicts_with_subcommands = true,
+    after_help = "Examples:
   nodectl audit --since 1d --app shop
   nodectl audit --refused
-  nodectl audit --limit 0 -o json")]
+  nodectl audit --limit 0 -o json
+  nodectl audit verify"
+)]
 pub struct AuditArguments {
+    #[command(subcommand)]
+    verb: Option<AuditVerb>,
     /// Show entries from this time on: a duration (90s, 2h, 7d) or an RFC 3339 time
     #[arg(long, value_name = "TIME", value_parser = units::parse_since)]
     since: Option<Since>,
@@ -37,13 +46,23 @@ pub struct AuditArguments {
     read: ReadArguments,
 }
 
+#[derive(clap::Subcommand, Debug)]
+enum AuditVerb {
+    /// Check the log's hash chain, and compare the log with an earlier export
+    Verify(VerifyArguments),
+}
+
 pub async fn run(arguments: AuditArguments, client: Client) -> anyhow::Result<ExitCode> {
+    if let Some(AuditVerb::Verify(arguments)) = arguments.verb {
+        return audit_verify::run(arguments, client).await;
+    }
+
     let out = Out::new(arguments.read.output);
-    let (entries, has_more) = fetch(&arguments, &client).await?;
+    let (entries, has_more) = fetch(query(&arguments), &client).await?;
     out.note_age(arguments.read.stale);
 
     if out.is_json() {
-        entries.iter().try_for_each(|entry| out.json_line(&to_json(entry)))?;
+        entries.iter().try_for_each(|entry| out.json_line(&Line::new(&to_entry(entry.clone())?)))?;
     } else if entries.is_empty() {
         out.note("no audit entries match");
     } else {
@@ -56,10 +75,8 @@ pub async fn run(arguments: AuditArguments, client: Client) -> anyhow::Result<Ex
     Ok(ExitCode::SUCCESS)
 }
 
-/// The entries, oldest first, and whether the limit left any out.
-async fn fetch(arguments: &AuditArguments, client: &Client) -> anyhow::Result<(Vec<v1::AuditEntry>, bool)> {
-    let mut audit = AuditClient::new(client.channel().await?);
-    let mut page = v1::ListAuditRequest {
+fn query(arguments: &AuditArguments) -> v1::ListAuditRequest {
+    v1::ListAuditRequest {
         all_tenants: arguments.all_tenants,
         since_ms: arguments.since.map(Since::to_ms),
         user: arguments.user.clone().unwrap_or_default(),
@@ -68,8 +85,15 @@ async fn fetch(arguments: &AuditArguments, client: &Client) -> anyhow::Result<(V
         limit: if arguments.limit == 0 { u32::MAX } else { arguments.limit },
         stale: arguments.read.stale,
         ..Default::default()
-    };
+    }
+}
 
+/// The entries, oldest first, and whether the limit left any out.
+pub(super) async fn fetch(
+    mut page: v1::ListAuditRequest,
+    client: &Client,
+) -> anyhow::Result<(Vec<v1::AuditEntry>, bool)> {
+    let mut audit = AuditClient::new(client.channel().await?);
     let mut entries = Vec::new();
     loop {
         let reply = audit.list(request(page.clone())).await.map_err(from_status)?.into_inner();
@@ -137,21 +161,6 @@ fn short_digest(text: &str) -> &str {
     }
 }
 
-fn to_json(entry: &v1::AuditEntry) -> Value {
-    let optional = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
-    json!({
-        "id": format!("{:016x}", entry.id),
-        "at": units::rfc3339(entry.at_ms),
-        "user": entry.user,
-        "credential": optional(&entry.credential),
-        "source": optional(&entry.source),
-        "tenant": entry.tenant,
-        "method": entry.method,
-        "app": optional(&entry.app),
-        "target": optional(&entry.target),
-        "detail": optional(&entry.detail),
-        "outcome": outcome(entry).0,
-        "reason": optional(&entry.reason),
-        "count": entry.count,
-    })
+pub(super) fn to_entry(entry: v1::AuditEntry) -> anyhow::Result<AuditEntry> {
+    AuditEntry::try_from(entry).context("the server sent an invalid audit entry")
 }

@@ -1,5 +1,7 @@
 //! Commands for tenants, users and the audit log.
 
 pub(crate) mod audit;
+mod audit_export;
+mod audit_verify;
 pub(crate) mod tenant;
 pub(crate) mod user;

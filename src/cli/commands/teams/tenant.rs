@@ -73,6 +73,9 @@ pub struct InviteArguments {
     /// Time to accept the invitation: 5m, 24h, 7d or never [default: 24h]
     #[arg(long, value_name = "DURATION")]
     expires: Option<String>,
+    /// Time until the user's role in the tenant ends: 8h, 30d or never [default: never]
+    #[arg(long, value_name = "DURATION")]
+    login_expires: Option<String>,
     #[command(flatten)]
     output: OutputArguments,
 }
@@ -180,6 +183,7 @@ async fn invite(args: InviteArguments, client: &Client) -> anyhow::Result<()> {
     let message = v1::CreateTokenRequest {
         kind: v1::TokenKind::Operator.into(),
         lifetime_s: token::parse_lifetime(args.expires.as_deref())?,
+        login_lifetime_s: token::parse_login_lifetime(args.login_expires.as_deref())?,
         uses: Some(1),
         grant: Some(v1::Grant { tenant, role: v1::TenantRole::from(args.role).into(), app: args.app }),
     };

@@ -1,6 +1,7 @@
 //! `nodectl user`: lists and removes users, and changes their roles.
 
 use crate::client::{Client, request};
+use crate::confirm;
 use crate::failure::from_status;
 use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, plain};
 use crate::views;
@@ -45,6 +46,9 @@ impl From<RoleArgument> for v1::TenantRole {
 pub struct UserArguments {
     /// Name or ID from `user ls`
     user: String,
+    /// Proceed even if the tenant loses its last owner
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     output: OutputArguments,
 }
@@ -56,6 +60,9 @@ pub struct SetRoleArguments {
     /// New role
     #[arg(value_enum)]
     role: RoleArgument,
+    /// Proceed even if the tenant loses its last owner
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     output: OutputArguments,
 }
@@ -102,12 +109,15 @@ async fn list(args: OutputOnly, client: &Client) -> anyhow::Result<()> {
 
 async fn remove(args: UserArguments, client: &Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    let message = v1::RemoveUserRequest { tenant: named_tenant(client), user: args.user };
+    let message = v1::RemoveUserRequest { tenant: named_tenant(client), user: args.user, force: args.force };
     let reply = TenantsClient::new(client.channel().await?)
         .remove_user(request(message))
         .await
-        .map_err(from_status)?;
-    let user = views::User::new(&reply.into_inner().user.unwrap_or_default());
+        .map_err(from_status)?
+        .into_inner();
+    confirm::warn(&reply.warnings);
+
+    let user = views::User::new(&reply.user.unwrap_or_default());
     if out.is_json() {
         return out.json(&user);
     }
@@ -120,10 +130,16 @@ async fn remove(args: UserArguments, client: &Client) -> anyhow::Result<()> {
 async fn set_role(args: SetRoleArguments, client: &Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let role = v1::TenantRole::from(args.role).into();
-    let message = v1::SetRoleRequest { tenant: named_tenant(client), user: args.user, role };
-    let reply =
-        TenantsClient::new(client.channel().await?).set_role(request(message)).await.map_err(from_status)?;
-    let user = views::User::new(&reply.into_inner().user.unwrap_or_default());
+    let message =
+        v1::SetRoleRequest { tenant: named_tenant(client), user: args.user, role, force: args.force };
+    let reply = TenantsClient::new(client.channel().await?)
+        .set_role(request(message))
+        .await
+        .map_err(from_status)?
+        .into_inner();
+    confirm::warn(&reply.warnings);
+
+    let user = views::User::new(&reply.user.unwrap_or_default());
     if out.is_json() {
         out.json(&user)
     } else {

@@ -12,6 +12,7 @@ use crate::state::ClusterState;
 use crate::tenant::rights::{Grant, Membership};
 use crate::time::Timestamp;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A default join creates a server until there are this many. `SERVERS_MAX` is the hard limit.
 pub const SERVERS_WANTED: usize = 5;
@@ -59,6 +60,8 @@ pub struct Token {
     pub used: u32,
     /// Limits an operator or push token to one tenant. `None` is the whole cluster.
     pub grant: Option<Grant>,
+    /// How long each membership that the token gives lasts. `None`: no expiry.
+    pub login_lifetime: Option<Duration>,
 }
 
 impl Token {
@@ -68,6 +71,12 @@ impl Token {
         matches!(self.kind, TokenKind::Server | TokenKind::Worker)
             && self.expires_at.is_none_or(|at| now < at)
             && self.uses_left != Some(0)
+    }
+
+    /// The membership of a user who redeems the token at `now`. `None` for a cluster-wide token.
+    pub(crate) fn membership(&self, now: Timestamp) -> Option<Membership> {
+        let expires_at = self.login_lifetime.map(|lifetime| now.saturating_add(lifetime));
+        Some(Membership { grant: self.grant.clone()?, token: self.id.clone(), expires_at })
     }
 }
 
@@ -342,10 +351,12 @@ impl ClusterState {
             return Err(Rejection::Conflict("an operator with this id has logged in already".into()));
         }
 
-        let grant = self.tokens.get(token).and_then(|token| token.grant.clone());
+        let membership = self.tokens.get(token).and_then(|token| token.membership(self.now));
         self.use_token(token, secret_hash, &[TokenKind::Operator])?;
+        self.end_expired_memberships();
+
         let created_at = fx.command.at;
-        let memberships = grant.map(|grant| vec![Membership { grant, token: token.to_owned() }]);
+        let memberships = membership.map(|membership| vec![membership]);
         let made = Operator {
             id: operator,
             name: name.to_owned(),

@@ -33,6 +33,7 @@ impl World {
             created_by: String::new(),
             expires_at: Some(self.now.saturating_add(Duration::from_secs(60))),
             uses_left: uses,
+            login_lifetime: None,
             used: 0,
             grant: None,
         };

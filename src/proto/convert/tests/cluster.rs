@@ -153,6 +153,7 @@ fn token() -> impl Strategy<Value = Token> {
             created_by,
             expires_at,
             uses_left,
+            login_lifetime: None,
             used,
             grant: None,
         },

@@ -128,6 +128,7 @@ impl Cluster {
             created_by: String::new(),
             expires_at: None,
             uses_left: Some(1),
+            login_lifetime: None,
             used: 0,
             grant: Some(Grant { tenant: name(tenant), role: Role::Viewer, app }),
         }))

@@ -263,6 +263,9 @@ struct VariableView {
     value: String,
     origin: String,
     pending: bool,
+    /// `value` is a placeholder. Omitted if false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_hidden: bool,
 }
 
 async fn show(args: ShowArguments, client: Client) -> anyhow::Result<()> {
@@ -270,12 +273,17 @@ async fn show(args: ShowArguments, client: Client) -> anyhow::Result<()> {
     let (key, _) = args.whose.choose(&out)?;
     let message = ShowConfigRequest { key: Some(key) };
     let reply = client.config().await?.show(request(message)).await.map_err(from_status)?.into_inner();
+    if reply.values.iter().any(|value| value.is_hidden) {
+        crate::output::say(Tone::Dim, "values are hidden from viewers; reading them needs the role deployer");
+    }
+
     if out.is_json() {
         let variables = reply.values.into_iter().map(|value| VariableView {
             variable: value.variable,
             value: value.value,
             origin: value.origin,
             pending: value.pending,
+            is_hidden: value.is_hidden,
         });
         return out.json(&ShowView {
             release: reply.release,

@@ -51,12 +51,19 @@ pub async fn get(args: GetArguments, client: Client) -> anyhow::Result<()> {
     if found.is_secret {
         return Err(Failure::new(format!("{} is a secret and cannot be read back", args.key)).into());
     }
+    if found.is_hidden {
+        return Err(Failure::new(format!("the value of {} is hidden from viewers", args.key))
+            .hint("reading it needs the role deployer: see `nodectl user whoami`")
+            .into());
+    }
+
     if out.is_json() {
         return out.json(&VariableView {
             variable: found.variable,
             value: found.value,
             origin: found.origin,
             pending: found.pending,
+            is_hidden: false,
         });
     }
 

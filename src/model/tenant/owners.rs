@@ -1,0 +1,169 @@
+//! Finds the changes that would leave a tenant without an owner.
+
+use super::change::TenantChange;
+use super::rights::{Membership, Role};
+use crate::ClusterState;
+use crate::cluster::members::TokenKind;
+use crate::command::Rejection;
+use crate::ids::TenantName;
+use crate::time::Timestamp;
+use std::collections::BTreeMap;
+
+/// Only a tenant's most durable kind of owner counts: one that expires is no successor to one that does not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Durability {
+    /// A token for the dashboard or the JSON API.
+    Token,
+    ExpiringLogin,
+    Login,
+}
+
+impl ClusterState {
+    /// The tenants that `change` would take the last owner from.
+    #[doc(hidden)]
+    pub fn tenants_losing_last_owner(&self, change: &TenantChange, now: Timestamp) -> Vec<TenantName> {
+        let mut owners = Vec::new();
+        for user in self.operators.values() {
+            let is_owner = |held: &&Membership| held.grant.role == Role::Owner && !held.has_expired(now);
+            for held in user.memberships.iter().flatten().filter(is_owner) {
+                let kind =
+                    if held.expires_at.is_some() { Durability::ExpiringLogin } else { Durability::Login };
+                owners.push((&held.grant.tenant, kind, !ends_ownership(change, user.id, held)));
+            }
+        }
+
+        for token in self.tokens.values() {
+            let is_usable = token.kind == TokenKind::Operator
+                && token.uses_left.is_none()
+                && token.expires_at.is_none_or(|at| now < at);
+            if let Some(grant) = token.grant.as_ref().filter(|grant| is_usable && grant.role == Role::Owner) {
+                let is_revoked = matches!(change, TenantChange::RevokeToken { id } if *id == token.id);
+                owners.push((&grant.tenant, Durability::Token, !is_revoked));
+            }
+        }
+
+        let mut best: BTreeMap<&TenantName, (Durability, bool)> = BTreeMap::new();
+        for (tenant, kind, stays) in owners {
+            let known = best.entry(tenant).or_insert((kind, stays));
+            *known = (*known).max((kind, stays));
+        }
+        best.into_iter().filter(|(_, (_, stays))| !stays).map(|(tenant, _)| tenant.clone()).collect()
+    }
+
+    /// Refuses a change that takes the last owner from a tenant.
+    #[doc(hidden)]
+    pub fn check_owner_remains(&self, change: &TenantChange, now: Timestamp) -> Result<(), Rejection> {
+        match self.tenants_losing_last_owner(change, now).first() {
+            None => Ok(()),
+            Some(tenant) => Err(Rejection::Conflict(format!(
+                "tenant {tenant} would lose its last owner, and only an administrator can appoint a new one: \
+                 first make another user an owner with `nodectl user set-role USER owner`, or use --force"
+            ))),
+        }
+    }
+}
+
+fn ends_ownership(change: &TenantChange, id: u128, held: &Membership) -> bool {
+    match change {
+        TenantChange::SetRole { user, tenant, role } => {
+            *user == id && *tenant == held.grant.tenant && *role != Role::Owner
+        }
+        TenantChange::RemoveUser { user, tenant } => {
+            *user == id && tenant.as_ref().is_none_or(|tenant| *tenant == held.grant.tenant)
+        }
+        TenantChange::RevokeToken { id: token } => *token == held.token,
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::members::Token;
+    use crate::command::{Action, Command};
+    use crate::tenant::rights::Grant;
+    use std::time::Duration;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    fn apply(state: &mut ClusterState, action: Action) -> bool {
+        state.apply(state.index + 1, &Command::new(state.now, "test", action)).0.into_result().is_ok()
+    }
+
+    fn add_token(state: &mut ClusterState, id: u128, login_lifetime: Option<Duration>) {
+        let token = Token {
+            id: id.to_string(),
+            kind: TokenKind::Operator,
+            secret_hash: [0; 32],
+            created_at: state.now,
+            created_by: String::new(),
+            expires_at: None,
+            uses_left: None,
+            used: 0,
+            grant: Some(Grant { tenant: TenantName::default_tenant(), role: Role::Owner, app: None }),
+            login_lifetime,
+        };
+        assert!(apply(state, Action::CreateToken(token)));
+    }
+
+    fn add_owner(state: &mut ClusterState, id: u128, login_lifetime: Option<Duration>) {
+        add_token(state, id, login_lifetime);
+        let login =
+            Action::Login { token: id.to_string(), secret_hash: [0; 32], operator: id, name: "ann".into() };
+        assert!(apply(state, login));
+    }
+
+    fn departures(user: u128) -> [TenantChange; 4] {
+        let tenant = TenantName::default_tenant;
+        [
+            TenantChange::SetRole { user, tenant: tenant(), role: Role::Deployer },
+            TenantChange::RemoveUser { user, tenant: Some(tenant()) },
+            TenantChange::RemoveUser { user, tenant: None },
+            TenantChange::RevokeToken { id: user.to_string() },
+        ]
+    }
+
+    fn keeping_owner(change: &TenantChange) -> Action {
+        Action::ChangeTenant(TenantChange::KeepingOwner(Box::new(change.clone())))
+    }
+
+    #[test]
+    fn only_one_of_two_owners_can_step_down() {
+        for (first, second) in departures(1).into_iter().zip(departures(2)) {
+            let mut state = ClusterState::default();
+            add_owner(&mut state, 1, None);
+            add_owner(&mut state, 2, None);
+
+            assert!(apply(&mut state, keeping_owner(&first)), "{first:?}");
+            assert!(!apply(&mut state, keeping_owner(&second)), "{second:?}");
+            assert!(apply(&mut state, Action::ChangeTenant(second)));
+        }
+    }
+
+    #[test]
+    fn an_expiring_login_or_a_token_is_no_successor() {
+        let mut state = ClusterState::default();
+        add_token(&mut state, 3, None);
+        assert!(state.check_owner_remains(&departures(3)[3], state.now).is_err());
+
+        add_owner(&mut state, 1, None);
+        add_owner(&mut state, 2, Some(HOUR));
+        for (user, is_allowed) in [(1, false), (2, true), (3, true)] {
+            for change in departures(user) {
+                assert_eq!(state.check_owner_remains(&change, state.now).is_ok(), is_allowed, "{change:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_new_login_removes_the_expired_ones() {
+        let mut state = ClusterState::default();
+        add_owner(&mut state, 1, Some(HOUR));
+        add_owner(&mut state, 2, Some(2 * HOUR));
+
+        state.now = state.now.saturating_add(HOUR);
+        add_owner(&mut state, 3, None);
+
+        assert_eq!(state.operators.keys().copied().collect::<Vec<_>>(), [2, 3]);
+    }
+}
