@@ -25,6 +25,17 @@ impl Answer {
         matches!(self, Answer::Unwell(_) | Answer::Failed(_))
     }
 
+    /// Names an out-of-memory kill in a failure. A supervisor such as `nodemon` outlives the killed server, so
+    /// no exit tells of it.
+    pub(crate) fn with_oom_kill(self, had_oom_kill: impl FnOnce() -> bool) -> Answer {
+        match self {
+            Answer::Failed(reason) if had_oom_kill() => {
+                Answer::Failed(format!("{reason}; one of its processes was killed: out of memory"))
+            }
+            other => other,
+        }
+    }
+
     /// Interprets an HTTP status and the optional `Server-Status` header. `request_line` describes the request for
     /// messages. The header wins where it is more specific: an instance in maintenance may respond with 503.
     /// Values other than `OK`, `DEGRADED`, `MAINTENANCE` and `CRITICAL` are ignored.

@@ -551,7 +551,7 @@ impl Containers for Host {
                 .and_then(|watched| Some(SocketAddr::new(watched.container.address()?, port))),
             None => address,
         };
-        match (&health.check, address) {
+        let answer = match (&health.check, address) {
             (Check::Command { command }, _) => {
                 let container = self.get(instance, attempt).map(|watched| watched.container);
                 let Some(container) = container.filter(|container| container.state() == State::Running)
@@ -566,7 +566,10 @@ impl Containers for Host {
                 super::check::http(address, path, &health.target, timeout).await
             }
             (_, None) => Answer::Failed("it has no address".into()),
-        }
+        };
+        answer.with_oom_kill(|| {
+            self.get(instance, attempt).is_some_and(|it| it.container.stats().oom_kills > 0)
+        })
     }
 }
 

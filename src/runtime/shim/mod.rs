@@ -15,6 +15,7 @@
 mod create;
 mod lease;
 mod maker;
+mod oom;
 mod probe;
 pub mod protocol;
 mod serve;

@@ -3,6 +3,7 @@
 use super::ShimDirectory;
 use super::create::Created;
 use super::lease::Lease;
+use super::oom::OomKills;
 use crate::exit::Exit;
 use crate::host::boottime::BootTime;
 use crate::host::sys;
@@ -79,6 +80,7 @@ pub(super) struct Shim {
     is_overdue: bool,
     /// The shim sent SIGKILL itself, so the exit is not an OOM kill.
     killed: bool,
+    oom_kills: OomKills,
     _log_dir: Option<OwnedFd>,
 }
 
@@ -132,6 +134,7 @@ impl Shim {
             lease,
             is_overdue: false,
             killed: false,
+            oom_kills: OomKills::default(),
             _log_dir: log_dir,
         })
     }
@@ -170,6 +173,7 @@ impl Shim {
                 break self.exit(status);
             }
             self.abandon_if_orphaned();
+            self.oom_kills.sample(Instant::now(), || self.order.cgroup.oom_kills());
         };
 
         self.finish(&exit)
@@ -460,11 +464,15 @@ impl Shim {
             Some(code) if self.order.options.init && code == 128 + libc::SIGKILL => (None, libc::SIGKILL),
             code => (code, signal),
         };
+        let oom_kills = if self.killed { 0 } else { self.order.cgroup.oom_kills() };
+        let is_oom_kill = oom_kills > 0
+            && (signal == libc::SIGKILL
+                || code != Some(0) && self.oom_kills.is_recent(Instant::now(), oom_kills));
         match code {
-            Some(code) => Exit::Code(code),
-            None if signal == libc::SIGKILL && !self.killed && self.order.cgroup.oom_kills() > 0 => {
+            _ if is_oom_kill => {
                 Exit::OutOfMemory { limit_bytes: self.order.resources.memory_bytes.unwrap_or(0) }
             }
+            Some(code) => Exit::Code(code),
             None => Exit::Signal { number: signal },
         }
     }
