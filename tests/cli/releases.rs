@@ -14,6 +14,8 @@ fn release(number: u64, state: &str) -> ReleaseView {
         image_name: format!("shop:1.{number}"),
         created_at_ms: minutes_ago(),
         created_by: "ann".into(),
+        changes: vec!["image".into(), format!("set FLAG_{number}")],
+        redeployed_by: if state == "serving" { "bob".into() } else { String::new() },
         state: state.into(),
         message: if state == "reverted" { "web.1 exited with 1 three times".into() } else { String::new() },
     }
@@ -71,7 +73,7 @@ fn failed_rollback_suggests_a_next_step() {
     let reason = "app shop has no previous release: choose one from `nodectl releases shop`";
     node.scripts.rollback.fail(Status::failed_precondition(reason));
     node.run(&["rollback", "-a", "shop"]).matches("rollback-nothing", &[]);
-    node.run(&["rollback", "shop"]).matches("rollback-usage", &[]);
+    node.run(&["rollback", "shop", "blog"]).matches("rollback-usage", &[]);
 }
 
 #[test]

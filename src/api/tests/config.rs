@@ -275,3 +275,29 @@ async fn config_change_is_not_saved_if_its_release_is_unschedulable() {
     changed(&world, wanted(false)).await;
     assert_eq!(world.store.state().configs.len(), 1);
 }
+
+#[tokio::test]
+async fn rollback_restores_own_variables_and_names_shared_ones() {
+    let world = World::new().await;
+    world.store.change(|state| state.feature_level = nodectl_model::cluster::features::LEVEL_3);
+    changed(&world, change(set("common"), &[("SHARED", "old")], false)).await;
+    world.deployed("app = \"shop\"\nconfig = [\"common\"]\n[process.web]\nport = 80\n").await;
+    changed(&world, change(set("common"), &[("SHARED", "hush")], false)).await;
+    changed(&world, change(app("shop"), &[("MODE", "hush")], true)).await;
+    world.settle();
+
+    let back = v1::RollbackRequest { app: "shop".into(), ..Default::default() };
+    let notes = world.apps().rollback(back).await.expect("rolls back").into_inner().notes;
+    assert!(notes[1].starts_with("config rolled back too: MODE;"), "{notes:?}");
+    assert_eq!(notes[2], "warning: the next release will change SHARED (set common)");
+    world.settle();
+
+    let notes = changed(&world, change(app("shop"), &[("OTHER", "1")], true)).await.notes;
+    assert_eq!(notes, ["warning: compared with v1, this release also changes SHARED (set common)"]);
+    assert_eq!(env(&world, "shop", 3), [pair("OTHER", "1"), pair("SHARED", "hush")]);
+
+    let request = v1::AppRequest { app: "shop".into(), ..Default::default() };
+    let releases = world.apps().releases(request).await.expect("lists").into_inner().releases;
+    let changes: Vec<String> = releases.iter().map(|release| release.changes.join(", ")).collect();
+    assert_eq!(changes, ["set OTHER, set SHARED", "set MODE, set SHARED", "first release"]);
+}

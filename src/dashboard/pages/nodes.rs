@@ -78,12 +78,31 @@ fn survival(unit: &str, survival: Option<&v1::Survival>) -> Markup {
             div class="dim" { "The quorum needs " (survival.quorum_needs.join(", ")) "." }
         }
         @for short in survival.short.iter().take(3) {
-            div class="dim" { "Too little capacity without " (short.without) "." }
+            div class="dim" { (shortfall(short)) }
         }
         @for it in survival.interruptions.iter().take(3) {
             div class="dim" { (interruption(it)) " without " (it.without) "." }
         }
     } } }
+}
+
+/// The reasons why instances would have no place. More capacity helps only if some is missing.
+fn shortfall(short: &v1::Short) -> String {
+    let without = &short.without;
+    let mut reasons = Vec::new();
+    if short.missing.unwrap_or_default() != v1::Resources::default() {
+        reasons.push(format!("Too little capacity without {without}."));
+    }
+
+    match short.pinned.as_slice() {
+        [] if reasons.is_empty() => reasons.push(format!("Some instances could not move off {without}.")),
+        [] => {}
+        [one] => reasons.push(format!("{one} is pinned to {without} by its volume.")),
+        [one, more @ ..] => {
+            reasons.push(format!("{one} and {} more are pinned to {without} by their volumes.", more.len()));
+        }
+    }
+    reasons.join(" ")
 }
 
 fn interruption(it: &v1::Interruption) -> String {
@@ -196,5 +215,20 @@ async fn simulation(context: &Context, request: v1::SimulateRequest) -> Markup {
         @if !reply.without_quorum && !reply.moves.is_empty() {
             (widgets::table(&["Instance", "From", "To"], "", &mut moves))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn capacity_is_not_blamed_for_an_instance_that_its_volume_pins() {
+        let mut short =
+            v1::Short { without: "node-1".into(), missing: None, pinned: vec!["db/web.1".into()] };
+        assert_eq!(shortfall(&short), "db/web.1 is pinned to node-1 by its volume.");
+
+        short.missing = Some(v1::Resources { memory_bytes: 1, ..Default::default() });
+        assert!(shortfall(&short).starts_with("Too little capacity without node-1. db/web.1"));
     }
 }

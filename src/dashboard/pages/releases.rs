@@ -20,6 +20,7 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
             td { @if !release.state.is_empty() { (widgets::word_badge(&release.state)) } }
             td { (widgets::time(release.created_at_ms)) }
             td { (release.created_by) }
+            td class="wrap" { (release.changes.join(", ")) }
             td class="wrap" { code { (release.image_name) } }
             td { code title=(release.revision) { (format!("{:.12}", release.revision)) } }
             td class="wrap dim" { (widgets::prose(&release.message)) }
@@ -35,7 +36,7 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
         } }
     });
 
-    let columns = ["Release", "State", "Created", "By", "Image", "Revision", "Result", ""];
+    let columns = ["Release", "State", "Created", "By", "Changed", "Image", "Revision", "Result", ""];
     let table = widgets::table(&columns, "No releases.", &mut rows);
     let chosen = |field: &str, index: usize| {
         context.field(field).parse().ok().or(releases.get(index).map(|it| it.number))

@@ -344,6 +344,9 @@ fn of_policy(policy: &DeployPolicy, lines: &mut Lines) {
         lines.insert(format!("deploy.{key}"), value.into());
     }
 
+    if let Some(watch) = policy.watch {
+        lines.insert("deploy.watch".into(), time(watch).into());
+    }
     if policy.strategy.tries_first() {
         lines.insert("deploy.auto_promote".into(), policy.auto_promote.to_string().into());
     }

@@ -305,6 +305,9 @@ pub struct DeployPolicy {
     pub max_unavailable: Share,
     pub deadline: Duration,
     pub auto_revert: bool,
+    /// How long a finished rollout is watched for a crash loop. `None` is one minute, so that a release
+    /// without the key has the same hash as in 0.2.
+    pub watch: Option<Duration>,
     /// Promote automatically after a successful trial; otherwise wait for `promote`.
     pub auto_promote: bool,
     /// Set only with the canary strategy.
@@ -319,6 +322,7 @@ impl Default for DeployPolicy {
             max_unavailable: Share::Count(0),
             deadline: Duration::from_secs(300),
             auto_revert: true,
+            watch: None,
             auto_promote: true,
             canary: None,
         }
@@ -391,6 +395,10 @@ pub struct Deployment {
     pub promoted: bool,
     /// The previous traffic split, if any. It is restored unless the deployment succeeds.
     pub shared: Weights,
+    /// For this long after it is done, a crash loop reverts it; see `apply/watch.rs`. Zero if it is not watched.
+    pub watch: Duration,
+    /// Of a rollback: the number of the config change that restored the app's variables.
+    pub config_change: Option<u64>,
     pub started_at: Timestamp,
     pub deadline_at: Timestamp,
     pub finished_at: Option<Timestamp>,

@@ -2,6 +2,7 @@
 //! changed.
 
 use super::Effects;
+use crate::app::DeploymentStatus;
 use crate::app::config::ConfigKey;
 use crate::cluster::node::NodeStatus;
 use crate::command::{Change, ChangeKind, Expect};
@@ -95,6 +96,11 @@ impl ClusterState {
                 }
             }
             ChangeKind::Forget { instance, reason } => self.forget(fx, *instance, reason),
+            ChangeKind::EndDeployment { app, deployment, status: DeploymentStatus::Reverted, message }
+                if self.watched_deployment(app).is_some_and(|watched| watched.id == *deployment) =>
+            {
+                self.revert_watched(fx, app, message);
+            }
             ChangeKind::EndDeployment { app, deployment, status, message } => {
                 self.record_deploy_outcome(app, *deployment, *status);
                 self.end_deployment(fx, app, *deployment, *status, message.clone());
@@ -238,6 +244,9 @@ impl ClusterState {
 
         let mut instance = Instance::clone(&old);
         instance.observed = seen.clone();
+        if seen.phase == Phase::Backoff && old.observed.phase != Phase::Backoff {
+            self.extend_watch(fx, &instance);
+        }
         self.touch_instance(fx, &instance);
 
         let over = instance.desired == Desired::Stop && seen.phase == Phase::Stopped;

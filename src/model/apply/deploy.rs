@@ -13,11 +13,21 @@ use crate::state::ClusterState;
 use crate::time::Timestamp;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The last releases of an app that are kept.
 const RELEASES_KEPT: usize = 50;
 /// Finished deployments of an app that are kept: they explain the releases.
 const DEPLOYMENTS_KEPT: usize = 50;
+
+/// The settings in which the deployments of a deploy and of a rollback differ.
+#[derive(Default)]
+struct Start {
+    /// The release starts out promoted.
+    has_served: bool,
+    watch: Duration,
+    config_change: Option<u64>,
+}
 
 impl ClusterState {
     pub(crate) fn deploy(&mut self, fx: &mut Effects<'_>) -> Result<Reply, Rejection> {
@@ -106,7 +116,8 @@ impl ClusterState {
         }
 
         let message = format!("v{number} ({image_name}) is being deployed");
-        let deployment = self.begin(fx, app, number, spec, message, false);
+        let watch = self.watch_for(&app, number, spec);
+        let deployment = self.begin(fx, app, number, spec, message, Start { watch, ..Start::default() });
         Ok(Reply::Deployed { release: number, deployment, reused })
     }
 
@@ -128,9 +139,12 @@ impl ClusterState {
         }
         self.make_way(fx, &app, number, force)?;
         self.carry_autoscaled_counts(fx, &mut app, &release.spec);
+        let config_change = self.restore_config(fx, &app, &release.spec);
 
         let message = format!("v{number} ({}) is being deployed again: a rollback", release.image_name);
-        let deployment = self.begin(fx, app, number, &release.spec, message, has_served);
+        // It is not watched: a revert would return to the release that the user wants to leave.
+        let start = Start { has_served, config_change, watch: Duration::ZERO };
+        let deployment = self.begin(fx, app, number, &release.spec, message, start);
         Ok(Reply::Deployed { release: number, deployment, reused: true })
     }
 
@@ -198,7 +212,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Starts a deployment and stores `app` with it. With `has_served`, the release starts out promoted.
+    /// Starts a deployment and stores `app` with it.
     fn begin(
         &mut self,
         fx: &mut Effects<'_>,
@@ -206,7 +220,7 @@ impl ClusterState {
         number: ReleaseNumber,
         spec: &AppSpec,
         message: String,
-        has_served: bool,
+        start: Start,
     ) -> DeploymentId {
         let (key, at) = (app.key.clone(), fx.command.at);
         self.next_deployment += 1;
@@ -223,7 +237,9 @@ impl ClusterState {
             paused_at: None,
             judgement: None,
             command: None,
-            promoted: has_served,
+            promoted: start.has_served,
+            watch: start.watch,
+            config_change: start.config_change,
             shared: self.shared_before(&app),
             started_at: at,
             deadline_at: at.saturating_add(spec.deploy.deadline),
@@ -331,6 +347,11 @@ impl ClusterState {
         let text = format!("deployment of v{} {verdict}: {message}", deployment.release);
         if status != DeploymentStatus::Done && deployment.stage != Stage::Rollout {
             self.take_back(fx, &deployment);
+        }
+
+        // A deployment that supersedes a rollback was prepared from the restored variables.
+        if is_back && !matches!(fx.command.action, Action::Deploy { .. } | Action::Rollback { .. }) {
+            self.undo_restore(fx, &deployment);
         }
 
         self.deployments.insert((key.clone(), id), Arc::new(deployment));

@@ -9,11 +9,13 @@ pub(super) mod changes;
 pub(super) mod configs;
 pub(super) mod deploy;
 pub(super) mod holders;
+mod restore;
 pub(super) mod secrets;
 pub(super) mod stages;
 pub(super) mod traffic;
 pub(super) mod trash;
 pub(super) mod volumes;
+mod watch;
 
 use super::app::{App, DeploymentStatus};
 use super::cluster::node::{Node, NodeStatus};

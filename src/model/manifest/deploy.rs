@@ -15,6 +15,7 @@ pub(super) const DEPLOY_KEYS: Keys = Keys {
         "max_unavailable",
         "deadline",
         "auto_revert",
+        "watch",
         "auto_promote",
         "canary",
         "release_command",
@@ -60,6 +61,10 @@ pub(super) fn read(section: &Section<'_>) -> (DeployPolicy, Vec<String>) {
 
     if let Some(auto_revert) = section.get("auto_revert").and_then(|field| field.boolean()) {
         policy.auto_revert = auto_revert;
+    }
+
+    if let Some(field) = section.get("watch") {
+        policy.watch = duration(&field, Duration::ZERO, Duration::from_secs(3600), "1m");
     }
 
     if let Some(field) = section.get("auto_promote") {

@@ -6,6 +6,7 @@
 
 use super::reservation::Reservation;
 use crate::ClusterState;
+use crate::app::App;
 use crate::app::autoscale::{Autoscaled, AutoscaledProcess};
 use crate::apply::Effects;
 use crate::command::{Action, Rejection, Reply, Touched};
@@ -120,6 +121,14 @@ impl ClusterState {
              administrator to raise the quota",
             key.tenant
         )))
+    }
+
+    /// Whether the tenant's quota allows replacing the stored app with `changed`.
+    pub(crate) fn fits_quota(&self, changed: &App) -> bool {
+        let tenant = &changed.key.tenant;
+        let reserved = self.app(&changed.key).map(|app| self.app_reservation(app)).unwrap_or_default();
+        let growth = self.app_reservation(changed).minus(reserved);
+        self.tenant(tenant).quota.excess(self.tenant_usage(tenant), growth).is_none()
     }
 
     /// Checks that a task fits, on top of the `starting` ones that the state does not have yet.

@@ -359,6 +359,7 @@ impl From<&DeployPolicy> for v1::DeployPolicy {
             deadline_ms: millis(policy.deadline),
             auto_revert: policy.auto_revert,
             manual_promote: !policy.auto_promote,
+            watch_ms: policy.watch.map(millis),
             canary: policy.canary.as_ref().map(Into::into),
         }
     }
@@ -374,6 +375,7 @@ impl TryFrom<v1::DeployPolicy> for DeployPolicy {
             deadline: Duration::from_millis(policy.deadline_ms),
             auto_revert: policy.auto_revert,
             auto_promote: !policy.manual_promote,
+            watch: policy.watch_ms.map(Duration::from_millis),
             canary: policy.canary.map(Canary::try_from).transpose().within("canary")?,
         })
     }
@@ -443,6 +445,8 @@ impl From<&Deployment> for v1::Deployment {
             command: deployment.command.map(|id| id.0),
             promoted: deployment.promoted,
             shared: weights_to_wire(&deployment.shared),
+            watch_ms: millis(deployment.watch),
+            config_change: deployment.config_change,
         }
     }
 }
@@ -473,6 +477,8 @@ impl TryFrom<v1::Deployment> for Deployment {
             command: deployment.command.map(InstanceId),
             promoted: deployment.promoted,
             shared: weights_from_wire(deployment.shared),
+            watch: Duration::from_millis(deployment.watch_ms),
+            config_change: deployment.config_change,
         })
     }
 }

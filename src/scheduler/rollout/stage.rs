@@ -5,6 +5,7 @@ use super::eviction;
 use super::goal::{Goal, Part};
 use super::process::Process;
 use super::verdict::{self, End};
+use super::watch;
 use crate::context::Context;
 use crate::placement::forecast::pool_with_reservations;
 use crate::placement::pool::Pool;
@@ -258,7 +259,8 @@ pub(crate) fn due<'a>(
     let Some(deploying) = Deploying::of(goals) else {
         let settled = app.removing || app.split.as_ref().is_none_or(|split| split.has_settled());
         let is_due = !settled && app.deployment.is_none() && goals.iter().all(has_grown);
-        return is_due.then(|| ChangeKind::ShareRequests { app: app.key.clone() });
+        let shared = is_due.then(|| ChangeKind::ShareRequests { app: app.key.clone() });
+        return shared.or_else(|| watch::plan_revert(ctx, app));
     };
     if deploying.is_paused() {
         return None;

@@ -283,7 +283,7 @@ pub(crate) fn tell_awaited(state: &ClusterState, successor: &Successor<'_, '_>) 
     Some(format!("{name}.{slot} gets its volumes once {} (v{release}) has stopped", on_node(state, awaited)))
 }
 
-fn is_up(state: &ClusterState, instance: &Instance) -> bool {
+pub(super) fn is_up(state: &ClusterState, instance: &Instance) -> bool {
     state.nodes.get(&instance.node).is_some_and(|node| node.status == NodeStatus::Up)
 }
 

@@ -6,6 +6,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::cluster::members::Timing;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::{RaftId, Zone};
+use nodectl_model::instance::{Desired, Instance};
 use nodectl_model::resources::Resources;
 use nodectl_model::syntax::suggest::nearest;
 use nodectl_proto::v1;
@@ -104,13 +105,14 @@ impl Api {
         survival: &Survival,
         part: impl Fn(&Node) -> String,
     ) -> v1::Survival {
-        let quorum_needs = quorum_needs(state, &self.store.voters(), part);
+        let quorum_needs = quorum_needs(state, &self.store.voters(), &part);
         let mut short: Vec<_> = survival.short_without.iter().collect();
         short.sort_by_key(|(_, missing)| std::cmp::Reverse((missing.memory_bytes, missing.cpu_milli)));
 
         let short = short.into_iter().map(|(without, missing)| v1::Short {
             without: without.clone(),
             missing: Some((*missing).into()),
+            pinned: pinned(state, |node| part(node) == *without),
         });
 
         v1::Survival {
@@ -120,6 +122,19 @@ impl Api {
             quorum_needs,
         }
     }
+}
+
+/// The instances that their volumes bind to the nodes that `is_lost` selects.
+fn pinned(state: &ClusterState, is_lost: impl Fn(&Node) -> bool) -> Vec<String> {
+    let has_volumes = |instance: &Instance| {
+        let release = state.release(&instance.app, instance.release);
+        let process = release.and_then(|release| release.spec.processes.get(&instance.process));
+        process.is_some_and(|process| process.volumes().next().is_some())
+    };
+
+    let lost = state.nodes.values().filter(|node| node.status == NodeStatus::Up && is_lost(node));
+    let instances = lost.flat_map(|node| state.instances_on(node.id));
+    instances.filter(|i| i.desired == Desired::Run && has_volumes(i)).map(|i| i.qualified_name()).collect()
 }
 
 /// The longest silence that the failure detector tolerates: ten heartbeats.

@@ -1,7 +1,7 @@
 //! The Config service: app variables and shared config sets.
 
 use super::redeploy::Roll;
-use super::target;
+use super::{release_changes, target};
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
@@ -118,8 +118,10 @@ impl Api {
         let command = Command::new(self.store.now(), self.by(), action.clone());
         let (outcome, _) = after.apply(state.index + 1, &command);
         outcome.into_result().map_err(crate::StoreError::Rejected)?;
+        let mut side_effects = None;
         if let (Owner::App(_), [app], true) = (&key.owner, &touched[..], is_rolled) {
             roll.check_capacity(&after, app).await?;
+            side_effects = release_changes::side_effects(&after, app, &changed);
         }
 
         let after = if roll.dry_run {
@@ -130,13 +132,14 @@ impl Api {
             self.view(false).await?.state
         };
         let apps = self.roll(&roll, &after, &touched).await?;
+        let has_release = apps.iter().any(|app| matches!(app.what, Some(v1::rolled_app::What::Started(_))));
 
         Ok(v1::ChangeConfigReply {
             changed: !changed.is_empty(),
             changed_variables: changed,
             apps,
             number: after.config(&key).map_or(0, |record| record.number),
-            notes: mistyped(&after, &key).into_iter().collect(),
+            notes: mistyped(&after, &key).into_iter().chain(side_effects.filter(|_| has_release)).collect(),
         })
     }
 }

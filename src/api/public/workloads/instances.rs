@@ -93,7 +93,7 @@ fn choose(
 ) -> Result<(Arc<Instance>, bool), Fault> {
     let mut instances = target::instances(state, tenant, target)?;
     // Prefer `web`, which is what users usually mean by an app's name.
-    instances.sort_by_key(|i| (!i.is_ready(), i.process.as_str() != "web", i.process.clone(), i.slot));
+    instances.sort_by_key(|i| (!state.serves(i), i.process.as_str() != "web", i.process.clone(), i.slot));
 
     let runs = |i: &&Arc<Instance>| matches!(i.observed.phase, Phase::Starting | Phase::Running);
     let mut running = instances.iter().filter(runs);

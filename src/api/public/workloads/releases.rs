@@ -1,11 +1,11 @@
 //! Lists, compares and rolls back releases.
 
 use super::plan::{image_difference, to_plan_differences};
-use super::{privileges, redact, show, target};
+use super::{privileges, redact, release_changes, show, target};
 use crate::{Api, Fault, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::{App, DeploymentStatus, Release};
-use nodectl_model::command::{Action, Reply};
+use nodectl_model::command::{Action, Command, Reply};
 use nodectl_model::ids::ReleaseNumber;
 use nodectl_proto::v1;
 use std::sync::Arc;
@@ -64,6 +64,10 @@ impl Api {
         notes.extend(super::volume_warnings::unmounted(&state, &app.key, &release.spec));
 
         let action = Action::Rollback { app: app.key.clone(), release: number, force: request.force };
+        let mut after = state.clone();
+        after.apply(state.index + 1, &Command::new(state.now, "simulation", action.clone()));
+        notes.extend(release_changes::rollback_notes(&state, &after, release));
+
         match self.store.propose(&self.by(), action).await? {
             Reply::Deployed { release: number, deployment, reused } => Ok(v1::DeployReply {
                 app: app.key.to_string(),
@@ -147,6 +151,8 @@ fn has_part(app: &App, release: &Release) -> bool {
 
 fn view(state: &ClusterState, app: &App, release: &Release) -> v1::ReleaseView {
     let last = state.deployments_of(&app.key).filter(|d| d.release == release.number).last();
+    let changes = release_changes::of_release(state, release);
+    let redeployed = last.filter(|deployment| deployment.started_at > release.created_at);
     let state = match last.map(|deployment| deployment.status) {
         Some(DeploymentStatus::Running) => "deploying",
         _ if app.serving == Some(release.number) || has_part(app, release) => "serving",
@@ -166,6 +172,8 @@ fn view(state: &ClusterState, app: &App, release: &Release) -> v1::ReleaseView {
         created_at_ms: release.created_at.unix_ms,
         created_by: release.created_by.clone(),
         state: state.to_owned(),
+        changes,
+        redeployed_by: redeployed.map(|deployment| deployment.by.clone()).unwrap_or_default(),
         message: last.map(|deployment| deployment.message.clone()).unwrap_or_default(),
     }
 }

@@ -39,8 +39,18 @@ pub(crate) fn app_status(
         processes: release.map(|release| processes(state, app, release)).unwrap_or_default(),
         warnings: Vec::new(),
         problems,
-        instances: instances.into_iter().map(|instance| v1::Instance::from(&**instance)).collect(),
+        instances: instances.into_iter().map(|it| instance(state, it)).collect(),
     }
+}
+
+/// An instance as clients see it. On a node that is down it is not ready, whatever its last report said.
+pub(crate) fn instance(state: &ClusterState, instance: &Instance) -> v1::Instance {
+    let mut shown = v1::Instance::from(instance);
+    let is_up = state.nodes.get(&instance.node).is_some_and(|node| node.status == NodeStatus::Up);
+    if let Some(observed) = &mut shown.observed {
+        observed.ready &= is_up;
+    }
+    shown
 }
 
 /// A note for a process that runs several instances with a volume.

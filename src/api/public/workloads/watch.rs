@@ -154,7 +154,7 @@ impl Progress {
         let state = &view.state;
         let deployment = state.deployments.get(&(self.key.clone(), self.id))?;
         let over = deployment.status.is_over();
-        let instances: Vec<_> = state.instances_of(&self.key).map(|i| v1::Instance::from(&**i)).collect();
+        let instances: Vec<_> = state.instances_of(&self.key).map(|i| show::instance(state, i)).collect();
 
         Some(v1::DeploymentProgress {
             deployment: Some(v1::Deployment::from(&**deployment)),

@@ -243,10 +243,19 @@ pub(super) fn spec() -> impl Strategy<Value = AppSpec> {
         Rollout::Canary,
     ]);
 
-    let flags = (any::<bool>(), any::<bool>(), of(canary()));
+    let flags = (any::<bool>(), any::<bool>(), of(canary()), of(duration()));
     let deploy = (strategy, share(), share(), duration(), flags).prop_map(
-        |(strategy, max_surge, max_unavailable, deadline, (auto_revert, auto_promote, canary))| {
-            DeployPolicy { strategy, max_surge, max_unavailable, deadline, auto_revert, auto_promote, canary }
+        |(strategy, max_surge, max_unavailable, deadline, (auto_revert, auto_promote, canary, watch))| {
+            DeployPolicy {
+                strategy,
+                max_surge,
+                max_unavailable,
+                deadline,
+                auto_revert,
+                watch,
+                auto_promote,
+                canary,
+            }
         },
     );
     let tcp = (label(ProcessName::new), of(any::<u16>())).prop_map(|(process, port)| TcpSpec {
@@ -356,8 +365,9 @@ pub(super) fn deployment() -> impl Strategy<Value = Deployment> {
         (any::<u64>(), app_key(), any::<u64>(), of(any::<u64>()), deployment_status()),
         (at(), at(), of(at()), text(), text(), any::<u64>()),
         (stage(), at(), of(at()), of(judgement()), of(any::<u64>()), any::<bool>(), weights()),
+        (duration(), of(any::<u64>())),
     )
-        .prop_map(|((id, app, release, previous, status), rest, staged)| {
+        .prop_map(|((id, app, release, previous, status), rest, staged, (watch, config_change))| {
             let (stage, stage_since, paused_at, judgement, command, promoted, shared) = staged;
             let (started_at, deadline_at, finished_at, message, by, modified) = rest;
             Deployment {
@@ -379,6 +389,8 @@ pub(super) fn deployment() -> impl Strategy<Value = Deployment> {
                 command: command.map(InstanceId),
                 promoted,
                 shared,
+                watch,
+                config_change,
             }
         })
 }

@@ -8,6 +8,7 @@ mod image_retention;
 mod internal_names;
 mod network_policy;
 mod projections;
+mod reverts;
 mod rewinds;
 mod secrets;
 mod tenants;

@@ -1,0 +1,96 @@
+//! Summarizes the changes that a release made, and those that an app's next release would make. The texts
+//! name variables and secrets, never their values.
+
+use nodectl_model::ClusterState;
+use nodectl_model::app::Release;
+use nodectl_model::app::config::ConfigKey;
+use nodectl_model::app::describe::{Difference, differences};
+use nodectl_model::ids::AppKey;
+
+/// Keeps a message readable after an import of hundreds of variables; `nodectl plan` lists them all.
+const NAMED_MAX: usize = 20;
+
+/// The differences between a release and the one that it replaced: `image`, `set LOG_LEVEL`.
+pub(super) fn of_release(state: &ClusterState, release: &Release) -> Vec<String> {
+    let first = state.deployments_of(&release.app).find(|deployment| deployment.release == release.number);
+    let replaced =
+        first.filter(|first| first.started_at == release.created_at).and_then(|first| first.previous);
+    let older = || state.releases_of(&release.app).take_while(|other| other.number < release.number).last();
+    let Some(base) = replaced.and_then(|number| state.release(&release.app, number)).or_else(older) else {
+        return if release.number.0 == 1 { vec!["first release".to_owned()] } else { Vec::new() };
+    };
+
+    let image = (base.image != release.image).then(|| "image".to_owned());
+    let changed = differences(Some(&base.spec), &release.spec);
+    // Variables first: the keys of a new process would crowd them out.
+    let (variables, others): (Vec<_>, Vec<_>) = changed.iter().partition(|it| variable(it).is_some());
+    limited(image.into_iter().chain(variables.into_iter().chain(others).map(summary)).collect())
+}
+
+/// Notes for a rollback to `release`, which takes the state from `before` to `after`.
+pub(super) fn rollback_notes(before: &ClusterState, after: &ClusterState, release: &Release) -> Vec<String> {
+    let key = ConfigKey::of_app(&release.app);
+    let known = before.config(&key).map_or(0, |record| record.number);
+    let change = after.config(&key).and_then(|record| record.history.back()).filter(|it| it.number > known);
+    let restored = change.map(|change| {
+        let names = limited(change.changes.keys().cloned().collect()).join(", ");
+        format!("config rolled back too: {names}; see `nodectl config history -a {}`", release.app)
+    });
+
+    let pending = pending(after, release, &[]);
+    let warning = pending.map(|names| format!("warning: the next release will change {names}"));
+    restored.into_iter().chain(warning).collect()
+}
+
+/// Warns if the app's next release changes more than the `requested` variables.
+pub(super) fn side_effects(state: &ClusterState, key: &AppKey, requested: &[String]) -> Option<String> {
+    let current = super::target::base_of(state, state.app(key)?)?;
+    let names = pending(state, current, requested)?;
+    Some(format!("warning: compared with v{}, this release also changes {names}", current.number))
+}
+
+/// Lists the values of `release` that differ from today's configs and secrets, each with its source.
+fn pending(state: &ClusterState, release: &Release, except: &[String]) -> Option<String> {
+    let next = state.configure(&release.app, &release.spec).ok()?.spec;
+    let describe = |difference: Difference| {
+        let name = variable(&difference).unwrap_or(&difference.key);
+        let [before, after] =
+            [&difference.before, &difference.after].map(|it| it.as_ref().map(|it| &it.value));
+        let source = match &difference.after {
+            Some(line) if line.is_private => line.origin.clone().unwrap_or_else(|| "[env]".to_owned()),
+            Some(line) => format!("secret {}", line.value.replace(" (", ", ").trim_end_matches(')')),
+            None => "removed".to_owned(),
+        };
+        (before != after && !except.iter().any(|known| known == name)).then(|| format!("{name} ({source})"))
+    };
+
+    let names: Vec<String> =
+        differences(Some(&release.spec), &next).into_iter().filter_map(describe).collect();
+    (!names.is_empty()).then(|| limited(names).join(", "))
+}
+
+fn summary(difference: &Difference) -> String {
+    let is_plain = difference.after.as_ref().is_some_and(|line| line.is_private);
+    match (variable(difference), &difference.after) {
+        (Some(name), None) => format!("unset {name}"),
+        (Some(name), Some(_)) if is_plain => format!("set {name}"),
+        (Some(name), Some(_)) => format!("secret {name}"),
+        (None, None) => format!("removed {}", difference.key),
+        (None, Some(_)) => difference.key.clone(),
+    }
+}
+
+/// The name of the variable, if the difference is in one that all processes get.
+fn variable(difference: &Difference) -> Option<&str> {
+    let name = difference.key.strip_prefix("env.")?;
+    let is_plain = difference.after.as_ref().or(difference.before.as_ref())?.is_private;
+    if is_plain { Some(name) } else { name.strip_suffix(".secret") }
+}
+
+fn limited(mut names: Vec<String>) -> Vec<String> {
+    if names.len() > NAMED_MAX {
+        let more = names.split_off(NAMED_MAX).len();
+        names.push(format!("{more} more"));
+    }
+    names
+}

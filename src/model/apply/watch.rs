@@ -1,0 +1,148 @@
+//! The watch after a rollout: for a while, a deployment that is done can still be reverted. The scheduler
+//! detects the crash loop (`rollout/watch.rs`); this module has the watch's duration and the revert.
+//!
+//! As with a failed rollout, the revert starts no deployment. So no release command runs, and the
+//! previous release is not watched in turn.
+
+use super::Effects;
+use crate::app::volume::Source;
+use crate::app::{App, AppSpec, Deployment, DeploymentStatus, ProcessSpec, UserNamespace};
+use crate::cluster::features::LEVEL_3;
+use crate::event::EventKind;
+use crate::ids::{AppKey, ReleaseNumber};
+use crate::instance::Instance;
+use crate::state::ClusterState;
+use crate::time::Timestamp;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+const DEFAULT_WATCH: Duration = Duration::from_secs(60);
+
+impl Deployment {
+    /// Whether it is done, and its watch has not ended at `now`.
+    #[doc(hidden)]
+    pub fn is_watched(&self, now: Timestamp) -> bool {
+        self.status == DeploymentStatus::Done && self.finished_at.is_some_and(|at| now.since(at) < self.watch)
+    }
+}
+
+impl ClusterState {
+    /// The duration of the watch after a deployment of release `number`; zero if it must not be reverted.
+    pub(crate) fn watch_for(&self, app: &App, number: ReleaseNumber, spec: &AppSpec) -> Duration {
+        let previous =
+            app.serving.filter(|serving| *serving != number).and_then(|n| self.release(&app.key, n));
+        let is_reversible = previous.is_some_and(|previous| is_reversible(&previous.spec, spec));
+        match self.feature_level >= LEVEL_3 && spec.deploy.auto_revert && is_reversible {
+            true => spec.deploy.watch.unwrap_or(DEFAULT_WATCH),
+            false => Duration::ZERO,
+        }
+    }
+
+    /// The deployment of the serving release, if it has a watch, which may have ended. `None` while
+    /// something else decides which release runs: another deployment, a held release or a traffic split.
+    #[doc(hidden)]
+    pub fn watched_deployment(&self, key: &AppKey) -> Option<&Arc<Deployment>> {
+        let app = self.app(key)?;
+        if app.deployment.is_some() || app.split.is_some() || app.stopped || app.target != app.serving {
+            return None;
+        }
+
+        // A later deployment that was reverted or cancelled does not end the watch.
+        let done = self.deployments_of(&app.key).filter(|done| done.status == DeploymentStatus::Done).last();
+        done.filter(|done| Some(done.release) == app.serving && !done.watch.is_zero())
+    }
+
+    /// Restarts the watch after a crash, so that a slow crash loop that began in time is still seen.
+    pub(crate) fn extend_watch(&mut self, fx: &mut Effects<'_>, crashed: &Instance) {
+        let at = fx.command.at;
+        let watched = self.watched_deployment(&crashed.app);
+        let Some(old) = watched.filter(|old| old.release == crashed.release && old.is_watched(at)) else {
+            return;
+        };
+        let Some((release, finished_at)) = self.release(&old.app, old.release).zip(old.finished_at) else {
+            return;
+        };
+
+        // Two more crashes make a loop, so the watch needs no more than two further periods.
+        let period = release.spec.deploy.watch.unwrap_or(DEFAULT_WATCH);
+        let watch = (at.since(finished_at) + period).min(period * 3);
+        let deployment = Deployment { watch, modified: fx.index, ..Deployment::clone(old) };
+        self.deployments.insert((deployment.app.clone(), deployment.id), Arc::new(deployment));
+    }
+
+    /// The app as a revert of `deployment` would leave it. `None` if the previous release cannot run any
+    /// more, for instance because its host or its share of the quota has gone to another app.
+    #[doc(hidden)]
+    pub fn reverted_app(&self, deployment: &Deployment) -> Option<App> {
+        let mut app = self.living_app(&deployment.app).ok()?;
+        let previous = self.check_release(&app, deployment.previous?).ok()?;
+        app.tcp_ports = crate::internal::allot_ports(&app, &previous.spec).ok()?;
+        (app.target, app.serving) = (deployment.previous, deployment.previous);
+        self.fits_quota(&app).then_some(app)
+    }
+
+    pub(crate) fn revert_watched(&mut self, fx: &mut Effects<'_>, key: &AppKey, reason: &str) {
+        let watched = self.watched_deployment(key).map(|deployment| Deployment::clone(deployment));
+        let Some((app, mut deployment)) = watched.and_then(|it| Some((self.reverted_app(&it)?, it))) else {
+            fx.refused += 1;
+            return;
+        };
+
+        let notes = self.revert_config(fx, &deployment).unwrap_or_default();
+        deployment.status = DeploymentStatus::Reverted;
+        deployment.message = format!("it crashed repeatedly after its rollout{notes}: {reason}");
+        deployment.modified = fx.index;
+
+        let text = format!("deployment of v{} reverted: {}", deployment.release, deployment.message);
+        fx.event(EventKind::DeploymentEnded, Some(key), key.to_string(), text);
+        self.deployments.insert((key.clone(), deployment.id), Arc::new(deployment));
+        self.put_app(fx, app);
+    }
+
+    /// Restores the app's variables if the image is the same. Those that came with a new image are kept,
+    /// because its corrected version will need them. Returns a remark for the deployment's message.
+    fn revert_config(&mut self, fx: &mut Effects<'_>, deployment: &Deployment) -> Option<String> {
+        let app = self.app(&deployment.app)?.clone();
+        let failed = self.release(&app.key, deployment.release)?.clone();
+        let previous = self.release(&app.key, deployment.previous?)?.clone();
+
+        let mut remarks = Vec::new();
+        if failed.image == previous.image && self.restore_config(fx, &app, &previous.spec).is_some() {
+            remarks.push("its config changes were undone");
+        }
+        if failed.spec.release_command().is_some() {
+            remarks.push("the effects of its release command remain");
+        }
+        (!remarks.is_empty()).then(|| format!(" ({})", remarks.join("; ")))
+    }
+}
+
+/// Whether a return from `new` to `previous` needs no user's decision. It must not switch volumes, which
+/// may have been written to or deleted since, nor restore access to the host that `new` gave up.
+fn is_reversible(previous: &AppSpec, new: &AppSpec) -> bool {
+    let volumes = |spec: &AppSpec| -> BTreeSet<String> {
+        spec.processes.values().flat_map(ProcessSpec::volumes).map(str::to_owned).collect()
+    };
+    volumes(previous) == volumes(new) && host_access(previous).is_subset(&host_access(new))
+}
+
+/// Each process or job with a host path that it mounts, and whether read-only. `None` is the host's users.
+fn host_access(spec: &AppSpec) -> BTreeSet<(String, Option<(String, bool)>)> {
+    let processes = spec.processes.iter().map(|(name, process)| (name.to_string(), process));
+    let jobs = spec.jobs.iter().map(|job| (format!("job {}", job.name), &job.process));
+
+    let mut access = BTreeSet::new();
+    for (name, process) in processes.chain(jobs) {
+        if process.user_namespace == UserNamespace::Host {
+            access.insert((name.clone(), None));
+        }
+        for mount in &process.mounts {
+            if let Source::Host { path } = &mount.source {
+                access.insert((name.clone(), Some((path.to_string(), mount.read_only))));
+            }
+        }
+    }
+
+    access
+}

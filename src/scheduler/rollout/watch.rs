@@ -1,0 +1,61 @@
+//! Detects a crash loop in a release whose rollout has just finished. The evidence is in the agents'
+//! replicated reports, so a new leader decides the same. `model/apply/watch.rs` applies the revert.
+
+use super::verdict::{CRASHES_TO_FAIL, describe_crashes, is_up};
+use crate::context::Context;
+use nodectl_model::app::{App, Deployment, DeploymentStatus};
+use nodectl_model::command::ChangeKind;
+use nodectl_model::instance::{Desired, Exit, Instance, Phase};
+
+/// The change that reverts the app's serving release, if it crash-loops while it is watched.
+pub(super) fn plan_revert(ctx: &Context<'_>, app: &App) -> Option<ChangeKind> {
+    let state = ctx.state;
+    // An instance on a node that is down is no evidence, whatever it last reported.
+    let live = || {
+        let running = state.instances_of(&app.key).map(|instance| &**instance);
+        running.filter(|i| Some(i.release) == app.serving && i.desired == Desired::Run && is_up(state, i))
+    };
+    live().find(|instance| is_looping(instance))?;
+
+    let deployment = state.watched_deployment(&app.key).filter(|watched| watched.is_watched(ctx.now))?;
+    let live: Vec<&Instance> = live().collect();
+    let looping = live.iter().find(|i| is_looping(i) && is_widespread(deployment, &live, i))?;
+    state.reverted_app(deployment)?;
+
+    let mut looping = Instance::clone(looping);
+    looping.observed.failures = looping.observed.failures.max(CRASHES_TO_FAIL);
+    Some(ChangeKind::EndDeployment {
+        app: app.key.clone(),
+        deployment: deployment.id,
+        status: DeploymentStatus::Reverted,
+        message: describe_crashes(state, &looping),
+    })
+}
+
+fn is_looping(instance: &Instance) -> bool {
+    let seen = &instance.observed;
+    // The agent resets `failures` after 30 s of health, so a slower loop shows only in the attempts. A
+    // process that exits with 0 at that pace does so by design, and a message tells of a node's restart.
+    let is_slow_loop = seen.phase == Phase::Backoff
+        && seen.attempt >= CRASHES_TO_FAIL
+        && seen.last_exit != Some(Exit::Code(0))
+        && seen.message.is_empty();
+    has_crashed(instance) && !seen.ready && (seen.failures >= CRASHES_TO_FAIL || is_slow_loop)
+}
+
+/// The release has started before, so a failed start or a lost shim is the node's fault.
+fn has_crashed(instance: &Instance) -> bool {
+    !matches!(instance.observed.last_exit, None | Some(Exit::StartFailed(_) | Exit::ShimLost))
+}
+
+/// Whether at least half of the process's instances have crashed. Those of the rollout decide while any
+/// are left: instances that a later `scale` added may fail for their number, as on a connection limit.
+fn is_widespread(deployment: &Deployment, live: &[&Instance], looping: &Instance) -> bool {
+    let mut peers: Vec<&Instance> = live.iter().copied().filter(|i| i.process == looping.process).collect();
+    let is_of_rollout = |i: &&Instance| deployment.finished_at.is_some_and(|at| i.created_at <= at);
+    if peers.iter().any(is_of_rollout) {
+        peers.retain(is_of_rollout);
+    }
+
+    peers.iter().filter(|i| has_crashed(i)).count() * 2 >= peers.len()
+}

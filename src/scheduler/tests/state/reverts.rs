@@ -1,0 +1,256 @@
+//! Rollbacks that restore the app's variables, and the watch that reverts a crash loop.
+
+use crate::testing::{World, key};
+use nodectl_model::app::config::ConfigKey;
+use nodectl_model::app::{AppSpec, DeploymentStatus};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::Action;
+use nodectl_model::ids::{InstanceId, NodeId, ProcessName, ReleaseNumber};
+use nodectl_model::instance::{Desired, Exit, Phase};
+use nodectl_model::manifest;
+use nodectl_model::resources::Resources;
+use std::time::Duration;
+
+struct Shop {
+    world: World,
+    /// Appended to `[process.web]`.
+    manifest: &'static str,
+}
+
+impl Shop {
+    /// v1 serves on one node, with `MODE=good`.
+    fn at_level(level: u32, manifest: &'static str) -> Self {
+        let mut world = World::new();
+        world.add_node(
+            "node-1",
+            "a",
+            Resources { cpu_milli: 8000, memory_bytes: 1 << 34, disk_bytes: 1 << 40 },
+        );
+        world.act(Action::RaiseFeatureLevel { level }).into_result().unwrap();
+
+        let mut shop = Self { world, manifest };
+        shop.release("MODE", "good");
+        shop
+    }
+
+    /// v2 has just replaced v1, with `MODE=bad`.
+    fn after_deploy(manifest: &'static str) -> Self {
+        let mut shop = Self::at_level(3, manifest);
+        shop.release("MODE", "bad");
+        shop
+    }
+
+    fn act(&mut self, action: Action) {
+        self.world.act(action).into_result().unwrap();
+    }
+
+    fn set(&mut self, name: &str, value: &str) {
+        let values = [(name.to_owned(), Some(value.to_owned()))].into();
+        self.act(Action::SetConfig { key: ConfigKey::of_app(&key("shop")), values });
+    }
+
+    fn spec(&self) -> AppSpec {
+        let text = format!("app = 'shop'\nimage = 'x'\n[process.web]\ncommand = ['/web']\n{}", self.manifest);
+        let spec = manifest::parse("nodectl.toml", &text).unwrap().resolve(&Default::default()).unwrap().spec;
+        self.world.state.configure(&key("shop"), &spec).unwrap().spec
+    }
+
+    fn start_release(&mut self, name: &str, value: &str) {
+        self.set(name, value);
+        let spec = self.spec();
+        self.world.deploy("shop", spec, false).into_result().unwrap();
+    }
+
+    fn release(&mut self, name: &str, value: &str) {
+        self.start_release(name, value);
+        self.settle();
+    }
+
+    fn roll_back(&mut self, number: u64) {
+        self.act(Action::Rollback { app: key("shop"), release: ReleaseNumber(number), force: true });
+    }
+
+    /// Plans from the state alone, as a new leader does.
+    fn settle(&mut self) {
+        for _ in 0..20 {
+            let plan = self.world.plan();
+            assert_eq!(self.world.apply(&plan).refused, 0, "{plan:?}");
+            self.world.all_ready();
+            self.world.all_gone();
+        }
+    }
+
+    fn running(&self, release: u64) -> Vec<InstanceId> {
+        let all = self.world.state.instances().filter(|i| i.process.as_str() == "web");
+        all.filter(|i| i.release.0 == release && i.desired == Desired::Run).map(|i| i.id).collect()
+    }
+
+    /// Reports three attempts that each end after `life_s`, as an agent does. Nothing is planned.
+    fn crash_loop(&mut self, instances: &[InstanceId], life_s: u64, exit: &Exit) {
+        for attempt in 1..=3 {
+            for id in instances {
+                self.world.report(*id, |seen| (seen.attempt, seen.phase) = (attempt, Phase::Running));
+            }
+            self.world.advance(Duration::from_secs(life_s));
+            for id in instances {
+                self.world.report(*id, |seen| {
+                    (seen.phase, seen.ready, seen.last_exit) = (Phase::Backoff, false, Some(exit.clone()));
+                    seen.failures = if life_s < 30 { attempt } else { 1 };
+                });
+            }
+        }
+    }
+
+    /// The serving release after all instances of `release` have crash-looped.
+    fn serving_after_crashes(&mut self, release: u64, life_s: u64) -> u64 {
+        let instances = self.running(release);
+        assert!(!instances.is_empty());
+        self.crash_loop(&instances, life_s, &Exit::Code(1));
+        self.serving()
+    }
+
+    fn serving(&mut self) -> u64 {
+        self.settle();
+        self.world.state.app(&key("shop")).unwrap().serving.unwrap().0
+    }
+
+    fn config(&self) -> String {
+        let values = &self.world.state.config(&ConfigKey::of_app(&key("shop"))).unwrap().values;
+        values.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
+    }
+}
+
+#[test]
+fn rollback_restores_variables_and_keeps_those_saved_for_later() {
+    let mut shop = Shop::after_deploy("");
+    shop.release("ADDED", "1");
+    shop.set("SAVED", "1");
+
+    shop.roll_back(1);
+    assert_eq!((shop.serving(), shop.config().as_str()), (1, "MODE=good SAVED=1"));
+
+    shop.roll_back(3);
+    assert_eq!((shop.serving(), shop.config().as_str()), (3, "ADDED=1 MODE=bad SAVED=1"));
+}
+
+#[test]
+fn cancelled_rollback_leaves_the_variables_of_the_serving_release() {
+    let mut shop = Shop::after_deploy("");
+    shop.release("ADDED", "1");
+    shop.roll_back(1);
+    shop.set("ADDED", "2");
+
+    shop.act(Action::CancelDeployment { app: key("shop") });
+
+    assert_eq!(shop.config(), "ADDED=2 MODE=bad");
+}
+
+#[test]
+fn level_2_neither_reverts_a_crash_loop_nor_restores_variables() {
+    let mut shop = Shop::at_level(2, "");
+    shop.release("MODE", "bad");
+    assert_eq!(shop.serving_after_crashes(2, 3), 2);
+
+    shop.roll_back(1);
+    assert_eq!(shop.config(), "MODE=bad");
+}
+
+#[test]
+fn crash_loop_after_the_rollout_is_reverted_once() {
+    for manifest in ["count = 2", "volumes = ['data:/data']", "[deploy]\nstrategy = 'bluegreen'"] {
+        let mut shop = Shop::after_deploy(manifest);
+
+        assert_eq!(shop.serving_after_crashes(2, 3), 1, "{manifest}");
+        assert_eq!((shop.config().as_str(), shop.running(2).len()), ("MODE=good", 0));
+        let last = shop.world.state.deployments.values().last().unwrap();
+        assert_eq!(last.status, DeploymentStatus::Reverted);
+        assert!(last.message.contains("exited with status 1 three times"), "{}", last.message);
+
+        assert_eq!(shop.serving_after_crashes(1, 3), 1);
+    }
+}
+
+#[test]
+fn crash_loop_is_reverted_only_if_it_begins_during_the_watch() {
+    for (manifest, life_s, serving) in [
+        ("", 25, 1),
+        ("", 50, 1),
+        ("", 70, 2),
+        ("[deploy]\nwatch = '5m'", 70, 1),
+        ("[deploy]\nwatch = '0s'", 1, 2),
+        ("[deploy]\nauto_revert = false", 1, 2),
+    ] {
+        assert_eq!(
+            Shop::after_deploy(manifest).serving_after_crashes(2, life_s),
+            serving,
+            "{manifest} {life_s}"
+        );
+    }
+}
+
+#[test]
+fn revert_runs_no_release_command() {
+    let mut shop = Shop::after_deploy("[deploy]\nrelease_command = ['/migrate']");
+    let placed = shop.world.state.next_instance;
+
+    assert_eq!(shop.serving_after_crashes(2, 3), 1);
+    assert_eq!(shop.world.state.next_instance, placed + 1, "only web.1 is placed");
+}
+
+#[test]
+fn release_that_switches_volumes_or_drops_host_access_is_not_reverted() {
+    for before in ["volumes = ['old:/data']", "userns = 'host'"] {
+        let mut shop = Shop::at_level(3, before);
+        shop.manifest = "";
+        shop.release("MODE", "bad");
+        assert_eq!(shop.serving_after_crashes(2, 3), 2, "{before}");
+    }
+}
+
+#[test]
+fn rollback_is_not_reverted() {
+    let mut shop = Shop::after_deploy("");
+    shop.roll_back(1);
+    shop.settle();
+    assert_eq!(shop.serving_after_crashes(1, 3), 1);
+}
+
+#[test]
+fn newer_deploy_takes_over_from_the_watch_unless_it_is_cancelled() {
+    for (is_cancelled, serving) in [(false, 3), (true, 1)] {
+        let mut shop = Shop::after_deploy("");
+        shop.start_release("MODE", "fixed");
+        shop.crash_loop(&shop.running(2), 3, &Exit::Code(1));
+        if is_cancelled {
+            shop.act(Action::CancelDeployment { app: key("shop") });
+        }
+        assert_eq!(shop.serving(), serving);
+    }
+}
+
+#[test]
+fn instances_that_a_scale_added_do_not_condemn_the_release() {
+    let mut shop = Shop::after_deploy("");
+    shop.world.advance(Duration::from_secs(1));
+    shop.act(Action::Scale { app: key("shop"), counts: [(ProcessName::new("web").unwrap(), 4)].into() });
+    shop.settle();
+
+    let instances = shop.running(2);
+    shop.crash_loop(&instances[1..], 3, &Exit::Code(1));
+    assert_eq!(shop.serving(), 2);
+
+    shop.crash_loop(&instances[..1], 3, &Exit::Code(1));
+    assert_eq!((shop.serving(), shop.running(1).len()), (1, 4));
+}
+
+#[test]
+fn failures_of_a_node_are_no_crash_loop() {
+    let mut shop = Shop::after_deploy("");
+    shop.crash_loop(&shop.running(2), 3, &Exit::ShimLost);
+    assert_eq!(shop.serving(), 2);
+
+    let mut shop = Shop::after_deploy("");
+    shop.crash_loop(&shop.running(2), 3, &Exit::Code(1));
+    shop.act(Action::SetNodeStatus { node: NodeId(1), status: NodeStatus::Down });
+    assert_eq!(shop.serving(), 2);
+}
