@@ -163,7 +163,8 @@ pub enum Verb {
     /// Roll back to an earlier release
     #[command(
         long_about = "Roll back to an earlier release and follow the rollout to the end. The release's \
-         original image, manifest and config are used; nothing is rebuilt.",
+         original image, manifest and config are used; nothing is rebuilt. The app's own variables are \
+         rolled back too, so that the next release keeps them.",
         after_help = "Examples:\n  nodectl rollback            to the previous release\n  nodectl rollback v3 -a shop"
     )]
     Rollback(super::commands::deployments::releases::RollbackArguments),
@@ -200,6 +201,9 @@ pub enum Verb {
          nodectl status shop/web --watch\n  nodectl status --all-contexts"
     )]
     Status(StatusArguments),
+    /// Open an app's URL in a browser
+    #[command(after_help = "Example:\n  nodectl open shop")]
+    Open(TargetOnly),
     /// Show the logs of instances
     #[command(after_help = "Examples:\n  nodectl logs -f shop\n  \
          nodectl logs shop/web.1 --since 5m --timestamps\n  \
@@ -210,13 +214,13 @@ pub enum Verb {
         long_about = "Run a command inside an instance, with the same isolation as the instance. \
          nodectl exits with the command's status.\n\nIf the target is an app or a process, the first \
          ready instance is used.",
-        after_help = "Examples:\n  nodectl exec -it shop/web.1 sh\n  nodectl exec shop -- ls -l /\n  \
+        after_help = "Examples:\n  nodectl exec shop/web.1 sh\n  nodectl exec shop -- ls -l /\n  \
         echo hello | nodectl exec -i shop/web -- cat"
     )]
     Exec(ExecArguments),
     /// Run a one-off command in a new container with an app's image, config and secrets
     #[command(
-        after_help = "Examples:\n  nodectl run -a shop -- python manage.py migrate\n  nodectl run -it -a shop sh"
+        after_help = "Examples:\n  nodectl run -a shop -- python manage.py migrate\n  nodectl run -a shop sh"
     )]
     Run(super::commands::apps::task::RunArguments),
     /// List, read and cancel one-off commands and builds

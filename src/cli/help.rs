@@ -21,6 +21,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Inspect and debug",
         &[
             "status",
+            "open",
             "dashboard",
             "top",
             "logs",

@@ -9,6 +9,7 @@ mod client;
 mod commands;
 mod confirm;
 mod failure;
+mod guesses;
 mod help;
 mod input;
 mod output;
@@ -82,7 +83,7 @@ pub struct Request {
 
 /// Reads the process's arguments and environment.
 pub fn parse() -> Parsed {
-    let matches = help::command().try_get_matches();
+    let matches = guesses::matches(std::env::args_os().collect());
     let (arguments, client) = match matches.and_then(|matches| read_arguments(&matches)) {
         Ok(read) => read,
         Err(error) => {
@@ -274,6 +275,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Stop(args) => commands::apps::lifecycle::stop(args, client).await?,
         Verb::Start(args) => commands::apps::lifecycle::start(args, client).await?,
         Verb::Status(args) => commands::apps::status::run(args, client).await?,
+        Verb::Open(args) => commands::apps::open::run(args, client).await?,
         Verb::Logs(args) => commands::apps::logs::run(args, client).await?,
         Verb::Scale(args) => commands::apps::scale::run(args, client).await?,
         Verb::App(AppVerb::Ls(args)) => commands::apps::app::list(args, client).await?,

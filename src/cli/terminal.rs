@@ -5,6 +5,14 @@ use nodectl_proto::v1::TerminalSize;
 use rustix::termios::{self, OptionalActions, Termios};
 use std::io::{self, IsTerminal};
 
+/// Whether a user sits at a terminal that a remote command can take over: no standard stream is redirected,
+/// and this process is not a background job, which would be stopped for changing the terminal's mode.
+pub fn is_attended() -> bool {
+    let is_background =
+        termios::tcgetpgrp(io::stdin()).is_ok_and(|group| group != rustix::process::getpgrp());
+    io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal() && !is_background
+}
+
 /// Keeps standard input in raw mode until dropped, including by a panic, since panics unwind here.
 pub struct RawMode {
     before: Termios,

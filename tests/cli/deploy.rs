@@ -302,10 +302,16 @@ fn rollout_watch_survives_node_restart() {
 }
 
 #[test]
-fn name_flag_conflicts_with_a_manifest() {
-    let node = Node::start();
-    node.write("nodectl.toml", "app = \"shop\"\n");
-    node.run(&["deploy", "--name", "other"]).matches("deploy-name-and-manifest", &[]);
+fn app_flag_overrides_the_manifest() {
+    let node = node(vec![done()]);
+    node.write("nodectl.toml", "app = \"shop\"\nimage = \"shop:1.4\"\n");
+
+    let run = node.run(&["deploy", "-a", "other"]);
+
+    assert!(run.stderr.contains("app other instead of the manifest's shop"), "{}", run.stderr);
+    let text = "app = \"other\"\nimage = \"shop:1.4\"\n".into();
+    let manifest = ManifestSource { file_name: "nodectl.toml".into(), text };
+    assert_eq!(source(&node), deploy_request::Source::Manifest(manifest));
 }
 
 #[test]

@@ -92,6 +92,24 @@ fn usage_errors_exit_with_2_and_show_a_hint() {
 }
 
 #[test]
+fn run_refuses_an_app_after_the_command_unless_it_is_escaped() {
+    let node = Node::start();
+    node.write("nodectl.toml", "app = \"shop\"\n");
+
+    for (line, is_refused) in [
+        ("run rake migrate -a staging", true),
+        ("run rake --app=staging --trace", true),
+        ("run ls -a", false),
+        ("run -- rake -a staging", false),
+        ("run -a shop rake -a staging", false),
+    ] {
+        let run = node.run(&line.split(' ').collect::<Vec<_>>());
+        let was_refused = run.code == Some(2) && run.stderr.contains("ambiguous");
+        assert_eq!(was_refused, is_refused, "{line}: {}", run.stderr);
+    }
+}
+
+#[test]
 fn unreachable_node_error_explains_how_to_start_one() {
     let dir = tempfile::tempdir().expect("a folder");
     let shown = dir.path().display().to_string();

@@ -227,6 +227,9 @@ pub struct Survival {
 pub struct Short {
     pub without: String,
     pub missing: Resources,
+    /// Instances whose volumes are there.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pinned: Vec<String>,
 }
 
 impl Survival {
@@ -234,6 +237,7 @@ impl Survival {
         let short = |short: &v1::Short| Short {
             without: short.without.clone(),
             missing: Resources::new(short.missing.as_ref()),
+            pinned: short.pinned.clone(),
         };
         Self {
             survives: survival.is_given,

@@ -33,6 +33,9 @@ pub struct ExecArguments {
     /// Allocate a terminal
     #[arg(short, long)]
     pub tty: bool,
+    /// Do not use the local terminal; by default, -i and -t apply if there is one
+    #[arg(short = 'T', long, conflicts_with = "tty")]
+    pub no_tty: bool,
     /// User name or UID, with optional :GROUP [default: from the image]
     #[arg(short, long, value_name = "USER")]
     pub user: Option<String>,
@@ -55,7 +58,11 @@ pub struct ExecArguments {
 /// Input chunks in flight: enough to keep a pipe busy, few enough that a slow reader applies backpressure.
 pub(crate) const AHEAD: usize = 8;
 
-pub async fn run(args: ExecArguments, client: Client) -> anyhow::Result<ExitCode> {
+pub async fn run(mut args: ExecArguments, client: Client) -> anyhow::Result<ExitCode> {
+    if !(args.interactive || args.tty || args.no_tty) && terminal::is_attended() {
+        (args.interactive, args.tty) = (true, true);
+    }
+
     let (target, command) = target_and_command(&args)?;
     let env = environment(&args.env)?;
     let mut instances = client.instances().await?;

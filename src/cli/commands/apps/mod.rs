@@ -8,6 +8,8 @@ pub(crate) mod exec;
 pub(crate) mod job;
 pub(crate) mod lifecycle;
 pub(crate) mod logs;
+pub(crate) mod open;
+mod run_flags;
 pub(crate) mod scale;
 pub(crate) mod secret;
 pub(crate) mod status;

@@ -4,7 +4,7 @@ use crate::client::{Client, RESEAL_WITHIN, request, request_within};
 use crate::commands::deployments::redeploy::{self, RollArguments, RolledView};
 use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, OutputArguments, Table, Tone, units};
-use crate::target::parse_secret;
+use crate::target::{parse_app, parse_secret};
 use crate::terminal;
 use clap::{Args, Subcommand};
 use nodectl_proto::v1::{
@@ -34,7 +34,7 @@ pub enum SecretVerb {
     Set(SetArguments),
     /// List secrets, their versions and the apps that use them
     #[command(after_help = "Example:\n  nodectl secret ls")]
-    Ls(ListArguments),
+    Ls(FilterArguments),
     /// Remove a secret that no app uses
     #[command(after_help = "Example:\n  nodectl secret rm old-password")]
     Rm(RemoveArguments),
@@ -55,11 +55,23 @@ pub struct SetArguments {
     // Captures extra arguments, which may be a secret value, so that clap does not print them.
     #[arg(hide = true, allow_hyphen_values = true, num_args = 0..)]
     values: Vec<OsString>,
+    /// Roll out the value to this app, whose manifest names the secret (same as --deploy --only APP)
+    #[arg(short, long, value_parser = parse_app, conflicts_with = "only")]
+    app: Option<String>,
     /// Keep a trailing newline
     #[arg(long)]
     exact: bool,
     #[command(flatten)]
     roll: RollArguments,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct FilterArguments {
+    /// Only the secrets that this app uses
+    #[arg(short, long, value_parser = parse_app)]
+    app: Option<String>,
     #[command(flatten)]
     output: OutputArguments,
 }
@@ -97,9 +109,13 @@ struct SetView {
     apps: Vec<RolledView>,
 }
 
-async fn set(args: SetArguments, client: Client) -> anyhow::Result<ExitCode> {
+async fn set(mut args: SetArguments, client: Client) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output).surviving_reader();
     let name = name_alone(&args)?;
+    if let Some(app) = args.app.take() {
+        check_is_used(&name, &app, &client).await?;
+        (args.roll.deploy, args.roll.only) = (true, vec![app]);
+    }
     args.roll.check()?;
 
     let value = read_value(&name, args.exact)?;
@@ -133,6 +149,28 @@ async fn set(args: SetArguments, client: Client) -> anyhow::Result<ExitCode> {
 
     let how = "nodectl deploy, or repeat this command with --deploy";
     redeploy::show(&out, &client, &reply.apps, &args.roll, how).await
+}
+
+/// Fails before the value is asked for, because only a manifest gives a secret to an app.
+async fn check_is_used(name: &str, app: &str, client: &Client) -> anyhow::Result<()> {
+    if secrets_of(Some(app), client).await?.iter().any(|secret| secret.name == name) {
+        return Ok(());
+    }
+
+    let variable = name.to_uppercase().replace('-', "_");
+    Err(Failure::new(format!("app {app} does not use a secret {name}: nothing was changed"))
+        .hint(format!(
+            "store it with `nodectl secret set {name}`, then deploy with {variable} = {{ secret = \"{name}\" }} in [env]"
+        ))
+        .into())
+}
+
+/// The secrets that `app` uses, or all of them.
+async fn secrets_of(app: Option<&str>, client: &Client) -> anyhow::Result<Vec<SecretView>> {
+    let message = request(ListSecretsRequest::default());
+    let mut secrets = client.secrets().await?.list(message).await.map_err(from_status)?.into_inner().secrets;
+    secrets.retain(|secret| app.is_none_or(|app| secret.used_by.iter().any(|user| user.app == app)));
+    Ok(secrets)
 }
 
 /// Returns the name if it is the only argument. Errors never quote invalid input, which may be a value.
@@ -219,14 +257,13 @@ impl Secret {
     }
 }
 
-async fn list(args: ListArguments, client: Client) -> anyhow::Result<()> {
+async fn list(args: FilterArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    let message = ListSecretsRequest::default();
-    let reply = client.secrets().await?.list(request(message)).await.map_err(from_status)?.into_inner();
+    let secrets = secrets_of(args.app.as_deref(), &client).await?;
     if out.is_json() {
-        return out.json(&SecretList { secrets: reply.secrets.into_iter().map(Secret::new).collect() });
+        return out.json(&SecretList { secrets: secrets.into_iter().map(Secret::new).collect() });
     }
-    if reply.secrets.is_empty() {
+    if secrets.is_empty() {
         out.line("no secrets")?;
         out.next("nodectl secret set NAME");
         return Ok(());
@@ -234,7 +271,7 @@ async fn list(args: ListArguments, client: Client) -> anyhow::Result<()> {
 
     let mut table = Table::new(&["SECRET", "VERSION", "SET BY", "AGE", "USED BY"]);
     let mut is_behind = false;
-    for view in reply.secrets {
+    for view in secrets {
         let user = |user: &nodectl_proto::v1::SecretUser| match user.version == view.version {
             true => user.app.clone(),
             false => format!("{} (version {})", user.app, user.version),

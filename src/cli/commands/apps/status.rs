@@ -4,7 +4,7 @@ use crate::client::follow::Backoff;
 use crate::client::{Client, request};
 use crate::output::{Cell, Out, OutputArguments, Table, Tone, states, units};
 use crate::target::TargetArguments;
-use crate::views::{self, NodeNames};
+use crate::views;
 use crate::{failure, target};
 use clap::Args;
 use nodectl_proto::v1;
@@ -125,12 +125,11 @@ fn show(out: &Out, target: &str, reply: &v1::StatusReply) -> anyhow::Result<()> 
         return show_all(out, &reply.apps);
     }
 
-    let nodes = views::node_names(&reply.nodes);
     for (number, app) in reply.apps.iter().enumerate() {
         if number > 0 {
             out.line("")?;
         }
-        show_app(out, app, &nodes)?;
+        show_app(out, app, &reply.nodes)?;
     }
 
     Ok(())
@@ -183,7 +182,7 @@ pub fn ready_text(processes: &[v1::ProcessStatus]) -> String {
     }
 }
 
-fn show_app(out: &Out, status: &v1::AppStatus, nodes: &NodeNames) -> anyhow::Result<()> {
+fn show_app(out: &Out, status: &v1::AppStatus, nodes: &[v1::Node]) -> anyhow::Result<()> {
     let app = status.app.clone().unwrap_or_default();
     let name = states::app_name(app.key.as_ref());
     let (state, tone) = states::app_state(status);
@@ -278,15 +277,19 @@ fn deployment_text(deployment: &v1::Deployment, with_message: bool) -> String {
     text
 }
 
-fn instances_table(instances: &[v1::Instance], nodes: &NodeNames) -> Table {
+fn instances_table(instances: &[v1::Instance], nodes: &[v1::Node]) -> Table {
     let mut table = Table::new(&["INSTANCE", "RELEASE", "STATE", "NODE", "AGE", "RESTARTS", "NOTE"]);
     let mut sorted: Vec<_> = instances.iter().collect();
     sorted.sort_by_key(|instance| (&instance.process, instance.slot, instance.id));
 
     for instance in sorted {
-        let (state, tone) = states::instance_state(instance);
+        let node = nodes.iter().find(|node| node.id == instance.node_id);
+        let (state, tone) = match node.map(v1::Node::status) {
+            Some(v1::NodeStatus::Down) => ("node down", Tone::Bad),
+            _ => states::instance_state(instance),
+        };
         let restarts = instance.observed.as_ref().map_or(0, |observed| observed.attempt.saturating_sub(1));
-        let node = nodes.get(&instance.node_id).map_or(instance.node_id.as_str(), String::as_str);
+        let node = node.map_or(instance.node_id.as_str(), |node| node.name.as_str());
         table.row(vec![
             states::instance_label(instance).into(),
             format!("v{}", instance.release).into(),

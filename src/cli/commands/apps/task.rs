@@ -1,6 +1,6 @@
 //! `nodectl run` and `nodectl task`: one-off commands, and the history that they share with builds.
 
-use super::exec;
+use super::{exec, run_flags};
 use crate::client::{Channel, Client, request};
 use crate::failure::{Failure, from_status, is_broken_pipe};
 use crate::output::{Cell, Out, OutputArguments, Table, Tone, units};
@@ -34,6 +34,9 @@ pub struct RunArguments {
     /// Allocate a terminal
     #[arg(short, long)]
     tty: bool,
+    /// Do not use the local terminal; by default, -i and -t apply if there is one
+    #[arg(short = 'T', long, conflicts_with = "tty")]
+    no_tty: bool,
     /// Print the task's id and leave it running
     #[arg(short, long, conflicts_with_all = ["interactive", "tty"])]
     detach: bool,
@@ -89,6 +92,9 @@ pub enum TaskVerb {
     Logs {
         /// An id from `ls` [default: the newest]
         id: Option<String>,
+        /// Only those of this app or image name
+        #[arg(short, long)]
+        app: Option<String>,
         /// Keep printing until it ends
         #[arg(short, long)]
         follow: bool,
@@ -97,10 +103,19 @@ pub enum TaskVerb {
     Cancel {
         /// An id from `ls`
         id: String,
+        /// Only if it is of this app or image name
+        #[arg(short, long)]
+        app: Option<String>,
     },
 }
 
-pub async fn run(args: RunArguments, client: Client) -> anyhow::Result<ExitCode> {
+pub async fn run(mut args: RunArguments, client: Client) -> anyhow::Result<ExitCode> {
+    run_flags::check(&args.command, args.app.is_some(), &client).await?;
+    let is_mode_chosen = args.interactive || args.tty || args.no_tty || args.detach || args.retries > 0;
+    if !is_mode_chosen && terminal::is_attended() {
+        (args.interactive, args.tty) = (true, true);
+    }
+
     let app = choose_app(args.app.as_ref())?.target.app;
     let exec = v1::ExecStart {
         tenant: String::new(),
@@ -222,12 +237,19 @@ pub async fn manage(verb: TaskVerb, kind: &str, client: Client) -> anyhow::Resul
         let filter = v1::ListTasksRequest { tenant: String::new(), kind: kind.to_owned(), owner };
         tasks.list(request(filter)).await.map(|reply| reply.into_inner().tasks).map_err(from_status)
     };
+    if let TaskVerb::Logs { id: Some(id), app: Some(app), .. } | TaskVerb::Cancel { id, app: Some(app) } =
+        &verb
+        && !list(app.clone()).await?.iter().any(|task| task.id == *id)
+    {
+        return Err(Failure::new(format!("{app} has no task {id}")).hint("see `nodectl task ls`").into());
+    }
+
     match verb {
         TaskVerb::Ls { app, output } => show(&Out::new(output), &list(app.unwrap_or_default()).await?),
-        TaskVerb::Logs { id, follow } => {
+        TaskVerb::Logs { id, app, follow } => {
             let id = match id {
                 Some(id) => id,
-                None => list(String::new())
+                None => list(app.unwrap_or_default())
                     .await?
                     .first()
                     .ok_or_else(|| Failure::new("nothing has run yet"))?
@@ -241,7 +263,7 @@ pub async fn manage(verb: TaskVerb, kind: &str, client: Client) -> anyhow::Resul
                 .map_err(from_status)?;
             copy_output(events.into_inner(), &mut io::stdout()).await.map(drop)
         }
-        TaskVerb::Cancel { id } => {
+        TaskVerb::Cancel { id, .. } => {
             tasks
                 .cancel(request(v1::TaskRequest { id: id.clone(), ..Default::default() }))
                 .await

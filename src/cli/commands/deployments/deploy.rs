@@ -38,7 +38,7 @@ pub struct SourceArguments {
     /// Deploy an image without a manifest; it is pulled if the cluster lacks it
     #[arg(long, value_name = "REF")]
     pub image: Option<String>,
-    /// App name, if there is no manifest [default: the directory or image name]
+    /// App name [default: the manifest's app, else the directory or image name]
     #[arg(long, visible_alias = "app", visible_short_alias = 'a', value_name = "APP", value_parser = parse_app)]
     pub name: Option<String>,
     /// Port the image listens on [default: its exposed port]
@@ -169,15 +169,12 @@ pub(crate) async fn request_of(
         *file = nodectl_project::source::confine(&checkout.root, &file)?;
     }
 
-    let source = find(args, notes)?;
+    let mut source = find(args, notes)?;
     if args.port.is_some() && !matches!(source, Source::Image { .. } | Source::Code { .. }) {
         return Err(Failure::usage("--port is for --image and for builds without a manifest").into());
     }
-    if let (Source::Manifest { file_name, .. }, Some(_)) = (&source, &args.name) {
-        return Err(Failure::usage(format!(
-            "--name cannot be used with a manifest: {file_name} sets the app name"
-        ))
-        .into());
+    if let (Source::Manifest { text, .. }, Some(app)) = (&mut source, &args.name) {
+        notes.extend(super::rename::set_app(text, app, args.environment.as_deref()));
     }
 
     let (source, original) = select_environment(source, args.environment.as_deref(), notes)?;

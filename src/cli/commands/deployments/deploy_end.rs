@@ -3,9 +3,11 @@
 use super::deploy_watch::Rollout;
 use crate::failure::Failure;
 use crate::output::{Out, Tone, plain, states};
+use nodectl_model::syntax::quantity::Span;
 use nodectl_proto::v1::{Deployment, DeploymentProgress, DeploymentStatus, Desired, Instance};
 use std::collections::BTreeSet;
 use std::process::ExitCode;
+use std::time::Duration;
 
 /// Instances of the release that was serving when the rollout started.
 #[derive(Default)]
@@ -68,6 +70,10 @@ pub fn finish(
     let word = out.paint.paint(Tone::Good, "done");
     out.line(format!("{word}{}: v{} serves", took_text(&deployment), deployment.release))?;
     rollout.show_places(out)?;
+    if let Some(previous) = deployment.previous.filter(|_| deployment.watch_ms > 0) {
+        let watch = Span(Duration::from_millis(deployment.watch_ms));
+        out.note(format!("a crash loop within {watch} reverts it to v{previous}"));
+    }
     out.next(format!("nodectl logs -f {}", rollout.app));
 
     Ok(ExitCode::SUCCESS)

@@ -10,6 +10,7 @@ pub(crate) mod deploy_watch;
 pub(crate) mod plan;
 pub(crate) mod redeploy;
 pub(crate) mod releases;
+mod rename;
 pub(crate) mod site;
 pub(crate) mod traffic;
 pub(crate) mod validate;

@@ -3,7 +3,7 @@
 use super::deploy::follow_started;
 use crate::client::{Client, request};
 use crate::confirm;
-use crate::failure::{from_status, may_be_unsupported};
+use crate::failure::{Failure, from_status, may_be_unsupported};
 use crate::output::{Cell, Out, OutputArguments, Table, Tone, units};
 use crate::target::{choose_app, parse_app};
 use clap::Args;
@@ -25,9 +25,9 @@ pub struct ReleasesArguments {
 
 #[derive(Args, Debug)]
 pub struct RollbackArguments {
-    /// Release, such as v3 or 3 [default: the previous release]
-    #[arg(value_parser = parse_release, value_name = "vN")]
-    pub release: Option<u64>,
+    /// Release, such as v3 or 3, and optionally the app [default: the previous release]
+    #[arg(value_name = "vN|APP", num_args = 0..=2)]
+    pub words: Vec<String>,
     /// App name [default: the app in ./nodectl.toml]
     #[arg(short, long, value_parser = parse_app)]
     pub app: Option<String>,
@@ -42,6 +42,26 @@ pub struct RollbackArguments {
     pub yes: bool,
     #[command(flatten)]
     pub output: OutputArguments,
+}
+
+/// Returns the app and the release that `words` and `-a` name. A word such as `v3` is always the release.
+fn app_and_release(
+    words: &[String],
+    flag: Option<&String>,
+) -> Result<(Option<String>, Option<u64>), Failure> {
+    let (mut app, mut release) = (flag.cloned(), None);
+    for word in words {
+        let is_release = word.trim_start_matches('v').bytes().all(|byte| byte.is_ascii_digit());
+        if is_release || app.is_some() {
+            if release.replace(parse_release(word).map_err(Failure::usage)?).is_some() {
+                return Err(Failure::usage("specify one release").hint("nodectl rollback v3 -a APP"));
+            }
+        } else {
+            app = Some(parse_app(word).map_err(Failure::usage)?);
+        }
+    }
+
+    Ok((app, release))
 }
 
 /// Parses `v3` or `3`.
@@ -71,6 +91,8 @@ struct Release {
     revision: String,
     created_at: String,
     created_by: String,
+    changes: Vec<String>,
+    redeployed_by: Option<String>,
     state: Option<String>,
     message: String,
 }
@@ -85,6 +107,8 @@ impl Release {
             image_digest: view.image_digest.clone(),
             created_at: units::rfc3339(view.created_at_ms),
             created_by: view.created_by.clone(),
+            changes: view.changes.clone(),
+            redeployed_by: Some(view.redeployed_by.clone()).filter(|name| !name.is_empty()),
             state: (!view.state.is_empty()).then(|| view.state.clone()),
             message: view.message.clone(),
         }
@@ -105,7 +129,9 @@ pub async fn list(args: ReleasesArguments, client: Client) -> anyhow::Result<()>
         return out.json(&Releases { app: reply.app, releases });
     }
 
-    let mut table = Table::new(&["RELEASE", "STATE", "HASH", "IMAGE", "DIGEST", "BY", "AGE"]);
+    let mut table = Table::new(&["RELEASE", "STATE", "HASH", "IMAGE", "DIGEST", "BY", "AGE", "CHANGES"]);
+    // On a terminal, the changes need the width that the hashes would take. Empty columns are left out.
+    let short = |hash: &str| if out.is_terminal { String::new() } else { short(hash).to_owned() };
     for view in &reply.releases {
         table.row(vec![
             Cell::toned(format!("v{}", view.number), Tone::Bold),
@@ -121,6 +147,7 @@ pub async fn list(args: ReleasesArguments, client: Client) -> anyhow::Result<()>
             short(view.image_digest.trim_start_matches("sha256:")).into(),
             view.created_by.clone().into(),
             units::age(view.created_at_ms).into(),
+            changes(view).into(),
         ]);
     }
 
@@ -143,6 +170,12 @@ pub async fn list(args: ReleasesArguments, client: Client) -> anyhow::Result<()>
     Ok(())
 }
 
+fn changes(view: &ReleaseView) -> String {
+    let changes = Some(view.changes.join(", ")).filter(|text| !text.is_empty());
+    let again = (!view.redeployed_by.is_empty()).then(|| format!("deployed again by {}", view.redeployed_by));
+    crate::output::plain(&changes.into_iter().chain(again).collect::<Vec<_>>().join("; "))
+}
+
 fn state(view: &ReleaseView) -> Cell {
     let tone = match view.state.as_str() {
         "serving" => Tone::Good,
@@ -160,11 +193,12 @@ fn short(hash: &str) -> &str {
 
 pub async fn rollback(args: RollbackArguments, client: Client) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output).surviving_reader();
-    let chosen = choose_app(args.app.as_ref())?;
+    let (app, release) = app_and_release(&args.words, args.app.as_ref())?;
+    let chosen = choose_app(app.as_ref())?;
     let mut notes: Vec<String> = chosen.note.into_iter().collect();
     let message = RollbackRequest {
         app: chosen.target.app.clone(),
-        release: args.release,
+        release,
         force: args.force,
         ..RollbackRequest::default()
     };
@@ -194,6 +228,24 @@ async fn confirm_unmounts(message: &RollbackRequest, client: &Client) -> anyhow:
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rollback_takes_the_app_and_the_release_in_either_order() {
+        let parse = |line: &str, flag: Option<&str>| {
+            let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+            app_and_release(&words, flag.map(str::to_owned).as_ref()).ok()
+        };
+        let shop = || Some("shop".to_owned());
+
+        assert_eq!(parse("shop", None), Some((shop(), None)));
+        assert_eq!(parse("3", None), Some((None, Some(3))));
+        for (line, flag) in [("shop v3", None), ("v3 shop", None), ("v3", Some("shop"))] {
+            assert_eq!(parse(line, flag), Some((shop(), Some(3))), "{line}");
+        }
+        for (line, flag) in [("v0", None), ("v1 v2", None), ("shop blog", None), ("blog", Some("shop"))] {
+            assert_eq!(parse(line, flag), None, "{line}");
+        }
+    }
 
     #[test]
     fn release_number_parses_with_optional_v_prefix() {

@@ -108,7 +108,7 @@ fn enter_presses() -> mpsc::Receiver<()> {
     receiver
 }
 
-fn open_browser(url: &str) -> bool {
+pub(crate) fn open_browser(url: &str) -> bool {
     let default = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
     let program = std::env::var_os("BROWSER").filter(|name| !name.is_empty()).unwrap_or(default.into());
     let child = Command::new(program)

@@ -133,6 +133,11 @@ fn survives(out: &Out, description: &str, survival: &Survival) -> String {
         let missing = short.missing.unwrap_or_default();
         let without = &short.without;
         reason.push(match (missing.memory_bytes, missing.cpu_milli) {
+            (0, 0) if !short.pinned.is_empty() => {
+                let more = short.pinned.len() - 1;
+                let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+                format!("volumes pin {}{more} to {without}", short.pinned[0])
+            }
             (0, 0) => format!(
                 "some instances on {without} could not be rescheduled: see `nodectl simulate --lose {without}`"
             ),

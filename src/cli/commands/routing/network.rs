@@ -46,7 +46,11 @@ pub enum GroupVerb {
 #[derive(Args, Debug)]
 pub struct AllowanceArguments {
     /// The app that receives the connections
-    app: String,
+    #[arg(required_unless_present = "app_flag")]
+    app: Option<String>,
+    /// App name (alternative to the positional argument)
+    #[arg(short = 'a', long = "app", value_name = "APP", conflicts_with = "app")]
+    app_flag: Option<String>,
     /// The calling tenant, or one of its apps
     #[arg(long, value_name = "TENANT[/APP]")]
     from: String,
@@ -106,12 +110,14 @@ pub async fn run(verb: NetworkVerb, client: Client) -> anyhow::Result<ExitCode> 
         NetworkVerb::Ls(args) | NetworkVerb::Group(GroupVerb::Ls(args)) => {
             (args.output, network.get_policy(request(v1::GetNetworkPolicyRequest { tenant })).await, None)
         }
-        NetworkVerb::Allow(AllowanceArguments { app, from, output }) => {
+        NetworkVerb::Allow(AllowanceArguments { app, app_flag, from, output }) => {
+            let app = app.or(app_flag).unwrap_or_default();
             let summary = format!("allowed connections from {from} to {app}");
             let message = v1::AllowanceRequest { tenant, app, source: from };
             (output, network.allow(request(message)).await, Some(summary))
         }
-        NetworkVerb::Revoke(AllowanceArguments { app, from, output }) => {
+        NetworkVerb::Revoke(AllowanceArguments { app, app_flag, from, output }) => {
+            let app = app.or(app_flag).unwrap_or_default();
             let summary = format!("removed the allowance from {from} to {app}");
             let message = v1::AllowanceRequest { tenant, app, source: from };
             (output, network.revoke(request(message)).await, Some(summary))

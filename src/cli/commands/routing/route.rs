@@ -25,6 +25,9 @@ pub struct ListArguments {
     /// Only the rules of this app
     #[arg(value_parser = crate::target::parse_app)]
     app: Option<String>,
+    /// App name (alternative to the positional argument)
+    #[arg(short = 'a', long = "app", value_name = "APP", conflicts_with = "app", value_parser = crate::target::parse_app)]
+    app_flag: Option<String>,
     #[command(flatten)]
     output: OutputArguments,
 }
@@ -52,7 +55,8 @@ pub async fn run(verb: RouteVerb, client: Client) -> anyhow::Result<()> {
 
 async fn list(args: ListArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    let message = ListRoutesRequest { tenant: String::new(), app: args.app.unwrap_or_default() };
+    let message =
+        ListRoutesRequest { tenant: String::new(), app: args.app.or(args.app_flag).unwrap_or_default() };
     let reply = RoutingClient::new(client.channel().await?).list(request(message)).await;
     let routes = reply.map_err(from_status)?.into_inner().routes;
     if out.is_json() {

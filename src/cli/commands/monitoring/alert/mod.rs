@@ -37,6 +37,9 @@ pub enum AlertVerb {
 pub struct ListArguments {
     /// Show only this app's alerts, with their details
     app: Option<String>,
+    /// App name (alternative to the positional argument)
+    #[arg(short = 'a', long = "app", value_name = "APP", conflicts_with = "app")]
+    app_flag: Option<String>,
     /// Include alerts that an outage covers, and those resolved in the last hour
     #[arg(long)]
     all: bool,
@@ -97,8 +100,8 @@ pub async fn run(verb: AlertVerb, client: Client) -> anyhow::Result<ExitCode> {
 }
 
 async fn list(args: ListArguments, mut alerts: Alerts) -> anyhow::Result<()> {
-    let (out, has_details) = (Out::new(args.read.output), args.app.is_some());
-    let app = args.app.unwrap_or_default();
+    let app = args.app.or(args.app_flag).unwrap_or_default();
+    let (out, has_details) = (Out::new(args.read.output), !app.is_empty());
     let message = v1::ListAlertsRequest { app, all: args.all, stale: args.read.stale, ..Default::default() };
     let list = alerts.list(request(message)).await.map_err(from_status)?.into_inner();
     if out.is_json() {

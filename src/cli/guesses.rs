@@ -1,0 +1,161 @@
+//! Accepts the commands that users of other tools try first, such as `apps` or `config:set`, or points to
+//! the right one. Only a command line that failed to parse is looked at, so no valid one changes meaning.
+
+use super::help;
+use clap::error::{ContextKind, ErrorKind};
+use clap::{ArgMatches, Command};
+use std::ffi::OsString;
+
+/// Other names of a command.
+const SYNONYMS: &[(&str, &str)] =
+    &[("env", "config"), ("info", "status"), ("log", "logs"), ("domains", "routes")];
+
+/// Guesses that only get advice, because they delete something or take other arguments.
+const ADVICE: &[(&[&str], &str)] = &[
+    (&["destroy", "delete", "remove", "rm"], "to remove an app: nodectl app rm APP"),
+    (&["logout"], "to delete a login from this machine: nodectl context rm NAME (see `nodectl context ls`)"),
+    (
+        &["ssh", "shell", "console"],
+        "for a shell in an instance: nodectl exec APP sh; in a new one: nodectl run -a APP sh",
+    ),
+    (&["create", "launch", "up"], "the first deploy creates an app: nodectl deploy"),
+    (&["ls", "list"], "to list apps: nodectl app ls"),
+    (&["whoami"], "to show your user: nodectl user whoami"),
+];
+
+/// The options that may precede the command. Each takes a value.
+const GLOBAL_OPTIONS: [&str; 3] = ["--addr", "--context", "--tenant"];
+
+/// Parses a command line, whose first word is the program.
+pub(super) fn matches(line: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
+    let error = match help::command().try_get_matches_from(&line) {
+        Err(error) if error.use_stderr() => error,
+        parsed => return parsed,
+    };
+    let Ok(mut words) = line.into_iter().map(OsString::into_string).collect::<Result<Vec<_>, _>>() else {
+        return Err(error);
+    };
+
+    let typed = words.split_off(command_position(&words));
+    let root = help::command();
+    let corrected = correct(&root, &typed).unwrap_or(typed);
+    words.extend(corrected.iter().cloned());
+
+    root.try_get_matches_from(words).map_err(|error| match advice(&corrected, &error) {
+        Some(text) => clap::Error::raw(error.kind(), format!("{text}\n")),
+        None => error,
+    })
+}
+
+fn command_position(words: &[String]) -> usize {
+    let mut position = 1;
+    while let Some(option) = words.get(position).filter(|word| word.starts_with('-')) {
+        position += if GLOBAL_OPTIONS.contains(&option.as_str()) { 2 } else { 1 };
+    }
+    position.min(words.len())
+}
+
+/// The command that `typed` most likely means.
+fn correct(root: &Command, typed: &[String]) -> Option<Vec<String>> {
+    let (first, rest) = typed.split_first()?;
+    let mut words: Vec<&str> = first.split(':').chain(rest.iter().map(String::as_str)).collect();
+    // Heroku's `ps:scale` and `ps:restart`.
+    if first.starts_with("ps:") {
+        words.remove(0);
+    }
+
+    let name = SYNONYMS.iter().find(|(other, _)| *other == words[0]).map_or(words[0], |(_, name)| name);
+    let singular = || root.find_subcommand(name.strip_suffix('s')?).filter(|it| it.has_subcommands());
+    let command = root.find_subcommand(name).or_else(singular)?;
+    let is_respelled = words[0] != command.get_name();
+    words[0] = command.get_name();
+
+    let has_app = words.iter().any(|word| is_app_flag(word));
+    let list = if words[0] == "config" { "show" } else { "ls" };
+    let can_list = command.find_subcommand(list).is_some();
+    match words.get(1).copied() {
+        None if can_list && is_respelled => words.push(list),
+        Some(flag) if can_list && flag.starts_with('-') && (is_respelled || has_app) => {
+            if !words[1..].iter().any(|word| command.find_subcommand(word).is_some()) {
+                words.insert(1, list);
+            }
+        }
+        Some("ls" | "list") if can_list && has_app => words[1] = list,
+        Some("list") if command.find_subcommand("ls").is_some() => words[1] = "ls",
+        _ => {}
+    }
+
+    // A list of one app is its status.
+    if words.starts_with(&["app", "info"]) || has_app && words.starts_with(&["app", "ls"]) {
+        words.remove(0);
+        words[0] = "status";
+    }
+    Some(words.into_iter().map(str::to_owned).collect())
+}
+
+fn advice(typed: &[String], error: &clap::Error) -> Option<String> {
+    if error.kind() == ErrorKind::UnknownArgument {
+        let flag = error.get(ContextKind::InvalidArg)?.to_string();
+        let usage = error.get(ContextKind::Usage)?;
+        return matches!(flag.as_str(), "-a" | "--app").then(|| {
+            format!("{flag} does not apply here: this command is not about a single app\n\n{usage}")
+        });
+    }
+
+    let word = error.get(ContextKind::InvalidSubcommand)?.to_string();
+    let is_about_apps = typed.first().is_some_and(|first| *first == word || first == "app");
+    let (_, text) = ADVICE.iter().find(|(guesses, _)| is_about_apps && guesses.contains(&word.as_str()))?;
+    Some(format!("there is no command {word:?}\n  {text}"))
+}
+
+fn is_app_flag(word: &str) -> bool {
+    matches!(word, "-a" | "--app") || word.starts_with("--app=")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The names of the parsed command, or the error.
+    fn parse(line: &str) -> Result<String, String> {
+        let line = format!("nodectl {line}").split(' ').map(OsString::from).collect();
+        let parsed = matches(line).map_err(|error| error.to_string())?;
+        let commands = std::iter::successors(parsed.subcommand(), |(_, inner)| inner.subcommand());
+        Ok(commands.map(|(name, _)| name).collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn usual_guesses_are_accepted() {
+        for (line, command) in [
+            ("apps", "app ls"),
+            ("--context eu apps -o json", "app ls"),
+            ("apps list", "app ls"),
+            ("apps:info -a shop", "status"),
+            ("app ls -a shop", "status"),
+            ("config -a shop", "config show"),
+            ("config ls --app=shop", "config show"),
+            ("config list", "config ls"),
+            ("config:set A=1 -a shop", "config set"),
+            ("ps:scale web=2", "scale"),
+            ("secrets -a shop", "secret ls"),
+            ("domains -a shop", "route ls"),
+            ("rollback shop", "rollback"),
+        ] {
+            assert_eq!(parse(line).as_deref(), Ok(command), "{line}");
+        }
+    }
+
+    #[test]
+    fn other_guesses_get_advice() {
+        for (line, advice) in [
+            ("destroy shop", "nodectl app rm APP"),
+            ("apps:destroy shop", "nodectl app rm APP"),
+            ("logout", "nodectl context rm"),
+            ("node ls -a shop", "not about a single app"),
+            ("deplyo", "deploy"),
+        ] {
+            let error = parse(line).expect_err(line);
+            assert!(error.contains(advice), "{line}: {error}");
+        }
+    }
+}
