@@ -47,7 +47,7 @@ fn join(problems: &[Warning]) -> String {
 fn firewall(problems: &[Warning]) -> Check {
     if !problems.is_empty() {
         return Check::new("firewall", join(problems))
-            .warn_if(true, "make that change, also in the firewall's saved configuration");
+            .warn_if(true, "follow that advice, and save any rule that you add to your firewall");
     }
 
     match Path::new("/run/firewalld").is_dir() {
