@@ -127,7 +127,9 @@ impl Step {
 
     /// Chooses the action from the plan and the app's present state.
     async fn decide(&mut self, client: &Client) -> anyhow::Result<()> {
-        if self.plan.compared_with.is_none() {
+        // An app that was stopped during its first rollout has nothing to compare with either.
+        let is_new = self.plan.release == 1 && !self.plan.reused;
+        if is_new {
             self.action = Action::Deploy;
             return Ok(());
         }
