@@ -4,6 +4,7 @@ use crate::Api;
 use nodectl_controller::usage::History;
 use nodectl_model::ClusterState;
 use nodectl_model::app::autoscale::AutoscaledProcess;
+use nodectl_model::resources::{Bytes, Cpu};
 use nodectl_model::syntax::quantity::Span;
 use nodectl_scheduler::explain::Subject;
 use std::time::Duration;
@@ -55,8 +56,12 @@ fn reading(state: &ClusterState, history: &History, process: &AutoscaledProcess<
 
     if load.warming > 0 && (policy.cpu_percent.is_some() || policy.memory_percent.is_some()) {
         lines.push(format!(
-            "has {} of {} instances warming up; their start-up does not scale it up (see autoscale.warm_up)",
-            load.warming, load.ready
+            "has {} of {} instances warming up, so not all of its {} of CPU and {} of memory count \
+             (see autoscale.warm_up)",
+            load.warming,
+            load.ready,
+            Cpu(load.cpu_milli),
+            Bytes(load.memory_bytes)
         ));
     }
 
