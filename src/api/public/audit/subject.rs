@@ -107,6 +107,11 @@ struct Manifest {
 }
 
 fn of_deploy(request: v1::DeployRequest) -> Subject {
+    if !request.batch.is_empty() {
+        let apps: Vec<String> = request.batch.into_iter().map(|deploy| of_deploy(deploy).app).collect();
+        return named(request.tenant, apps.join(" "));
+    }
+
     let (app, image) = match request.source {
         Some(Source::Manifest(source)) => {
             let text = match request.environment.as_str() {

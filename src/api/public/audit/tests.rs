@@ -71,7 +71,7 @@ fn filled(descriptor: MessageDescriptor) -> DynamicMessage {
             }
             Kind::String if field.name() == "text" => Value::String("app = 'shop'".into()),
             Kind::String => Value::String("shop".into()),
-            Kind::Message(inner) => Value::Message(filled(inner)),
+            Kind::Message(inner) if inner != descriptor => Value::Message(filled(inner)),
             _ => continue,
         };
         message.set_field(&field, if field.is_list() { Value::List(vec![value]) } else { value });
