@@ -71,7 +71,8 @@ async fn no_method_shows_a_credential_to_a_viewer() {
 async fn the_role_in_the_addressed_tenant_decides() {
     let world = two_tenants().await;
     for name in ["billing", "search"] {
-        deploy_shop(&world.user(grant(name, Role::Deployer, None)).await).await;
+        let deployer = world.user(grant(name, Role::Deployer, None)).await;
+        deployer.ok("Config/Change", json!({"key": {"app": "shop"}, "set": {"D": SECRET}})).await;
     }
     let user = world.user(grant("billing", Role::Deployer, None)).await;
     let invitation = world.user(grant("search", Role::Viewer, None)).await;
