@@ -93,6 +93,7 @@ commands_and_builds_die_before_apps() {
     before=$(recorder_pids)
     expect '^1000$' nodectl run -a quick -- cat /proc/self/oom_score_adj
     expect '^137$' nodectl exec quick -- sh -c 'tail /dev/zero; echo $?'
+    expect '^1$' sh -c 'sleep 2; cat /sys/fs/cgroup/nodectl-*/1.1/memory.oom.group'
     expect 'host ran out of memory: only' build_step 'tail /dev/zero' --memory 4GB
 
     # Memory that the scheduler believes to be free.
@@ -115,6 +116,7 @@ restart_keeps_containers_and_waits_for_the_node() {
 failure_is_explained_and_logged_as_an_error() {
     systemctl stop nodectl
     expect 'systemctl start nodectl' nodectl status
+    expect 'sudo systemctl start' setpriv --reuid nobody env -u NODECTL_ADDR HOME=/tmp nodectl status
     flock "$data/lock" systemctl start nodectl 2>/dev/null && fail "a node that cannot start was reported ready"
     systemctl restart nodectl
     expect 'another node is running' journalctl -u nodectl -p err --no-pager

@@ -354,8 +354,10 @@ pub async fn is_up(up: MemberUp) -> anyhow::Result<()> {
         );
     }
 
+    let is_service = nodectl_base::telemetry::journal::is_connected();
+    let how_to_stop = if is_service { "" } else { ", Ctrl-C stops the node" };
     println!(
-        "ready: {} in zone {} is {}; apps answer on port {}, Ctrl-C stops the node",
+        "ready: {} in zone {} is {}; apps answer on port {}{how_to_stop}",
         up.name,
         up.zone,
         up.role,

@@ -11,6 +11,7 @@ use crate::views;
 use clap::{Args, Subcommand, ValueHint};
 use std::io;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use unit::{UNIT_PATH, WORKLOADS_UNIT_PATH, unit, workloads_unit};
@@ -170,6 +171,8 @@ fn write_if_changed(path: &Path, text: &str) -> Result<bool, Failure> {
     temporary.push(".new");
     let write = || -> io::Result<()> {
         std::fs::write(&temporary, text)?;
+        // Enrolment leaves a private umask, but other users' commands read the unit too.
+        std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(0o644))?;
         std::fs::rename(&temporary, path)
     };
     write().map_err(|error| {

@@ -81,7 +81,14 @@ TimeoutStopSec=65min
 
 /// The data directory of the installed service, if there is one.
 pub fn installed_data_dir() -> Option<PathBuf> {
-    data_dir_of(&std::fs::read_to_string(UNIT_PATH).ok()?)
+    match std::fs::read_to_string(UNIT_PATH) {
+        Ok(unit) => data_dir_of(&unit),
+        // Only root can read a unit that version 0.2 wrote.
+        Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
+            Some(super::DEFAULT_DATA_DIR.into())
+        }
+        Err(_) => None,
+    }
 }
 
 fn data_dir_of(unit: &str) -> Option<PathBuf> {
