@@ -14,7 +14,8 @@ const WORKLOADS_UNIT: &str = "nodectl-workloads.service";
 
 /// Without a quorum a node never settles, but it serves, and the boot must go on.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
-const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// systemd is slow to answer while a busy host shuts down. It kills the node after 90 s.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Instances may drain for an hour and then take another to exit. Each step has its own deadline.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2 * 3600 + 300);
 
