@@ -1,5 +1,5 @@
-//! The cluster's account at a CA: registered on first use, kept encrypted in the state, and replaced
-//! when the CA has deactivated or forgotten it.
+//! The cluster's account at a CA: registered when the CA is chosen or first used, kept encrypted
+//! in the state, and replaced when the CA has deactivated or forgotten it.
 
 use super::http::{Client, RetryAfter};
 use super::{Error, Issuer};
@@ -9,13 +9,15 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ingress::options::IngressOption;
+use std::sync::Arc;
+use tokio_util::task::AbortOnDropHandle;
 
 /// A CA that refuses every account must not make the cluster register them without end. Let's Encrypt
 /// allows ten in three hours.
 const REPLACEMENTS_PER_HOUR_MAX: usize = 3;
 const HOUR_MS: u64 = 3_600_000;
 
-/// The URL of the account in use at `directory`; `None` until the first order has registered it.
+/// The URL of the account in use at `directory`; `None` until it is registered.
 pub fn account_url(vault: &Vault, state: &ClusterState, directory: &str) -> Option<String> {
     #[derive(serde::Deserialize)]
     struct Credentials {
@@ -24,6 +26,34 @@ pub fn account_url(vault: &Vault, state: &ClusterState, directory: &str) -> Opti
 
     let secret = vault.open_setting(state, &account_key(state, directory)).ok()?;
     serde_json::from_slice::<Credentials>(secret.expose()).ok().map(|credentials| credentials.id)
+}
+
+/// Registers the account as soon as an operator chooses a CA, because a CAA record that names the account
+/// has to exist before the first order. There is no retry: an order tries again, and reports its errors.
+pub(super) async fn register_when_chosen(issuer: &Arc<Issuer>) {
+    let versions = |state: &ClusterState| {
+        [IngressOption::AcmeDirectory, IngressOption::AcmeCa, IngressOption::AcmeEabKid]
+            .map(|option| state.setting_version(option.key()))
+    };
+    let mut views = issuer.raft.subscribe();
+    let mut seen = versions(&issuer.raft.view().state);
+    let mut _registration = None;
+
+    while let Ok((view, _)) = views.changed().await {
+        let current = versions(&view.state);
+        if std::mem::replace(&mut seen, current) == current {
+            continue;
+        }
+
+        _registration = IngressOption::AcmeDirectory.get(&view.state).map(|directory| {
+            let (issuer, directory) = (Arc::clone(issuer), directory.to_owned());
+            AbortOnDropHandle::new(tokio::spawn(async move {
+                if let Err(error) = issuer.account(&directory, RetryAfter::default()).await {
+                    tracing::warn!(directory, %error, "could not register an ACME account");
+                }
+            }))
+        });
+    }
 }
 
 /// The times at which this leader discarded an account.

@@ -55,7 +55,11 @@ impl Issuer {
 /// Issues certificates during one term. Never returns; dropping it cancels all orders.
 pub(crate) async fn run(raft: Handle, vault: Vault, has_local_ca: bool) {
     let issuer = Arc::new(Issuer { raft, vault, account_lock: tokio::sync::Mutex::default() });
-    tokio::join!(place_orders(Arc::clone(&issuer), has_local_ca), renewal::run(&issuer, has_local_ca));
+    tokio::join!(
+        place_orders(Arc::clone(&issuer), has_local_ca),
+        renewal::run(&issuer, has_local_ca),
+        account::register_when_chosen(&issuer),
+    );
 }
 
 async fn place_orders(issuer: Arc<Issuer>, has_local_ca: bool) {
