@@ -92,8 +92,10 @@ impl Receiver {
     /// Locks an app's repository and prepares it for a push.
     pub(crate) async fn open(self: &Arc<Self>, app: &AppKey, directory: &str) -> Result<Repository, Error> {
         let repository = self.lock(directory).ok_or_else(|| Error::Busy(app.app.clone()))?;
-        if repository.retire_branches().await.is_err() {
-            // Absent, or damaged by a crash.
+        // A client would omit the ancestors of an advertised commit, which a shallow push did not bring.
+        let is_shallow = tokio::fs::try_exists(repository.path.join("shallow")).await.unwrap_or(false);
+        if is_shallow || repository.retire_branches().await.is_err() {
+            // It may also be absent, or damaged by a crash.
             repository.create().await?;
         }
 
