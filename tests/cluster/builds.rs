@@ -228,6 +228,62 @@ fn buildpacks_build_a_repository_and_its_procfile_lists_the_processes() {
 }
 
 #[test]
+fn a_package_without_a_server_is_built_and_served_as_a_site() {
+    on_own_network(|| {
+        let project = Project::new();
+        build_stack(&project);
+        project.shell("rm Dockerfile");
+        project.write("index.html", "template");
+        project.write("package.json", r#"{"scripts": {"build": "vite build", "start": "vite"}}"#);
+        project.write(".buildpacks", "./node");
+        project.write("node/bin/detect", "#!/bin/sh\necho Node");
+        project.write("node/bin/compile", "#!/bin/sh\nmkdir $1/www; cp $3/GREETING $1/www/index.html");
+        project.write("node/bin/release", "#!/bin/sh\necho 'default_process_types: { web: npm start }'");
+
+        project.ok("deploy --stack stack -e GREETING=built");
+        wait_for_page("/", "built");
+        project.ok("deploy --stack stack --no-cache");
+        wait_for_page("/any/page", "built");
+        assert_ne!(get("shop.localhost", "/package.json").unwrap().body_text().trim(), "built");
+    });
+}
+
+#[test]
+fn stop_signal_reaches_every_process_of_a_procfile_command() {
+    on_own_network(|| {
+        let project = Project::new();
+        build_stack(&project);
+        project.shell("rm Dockerfile; touch page");
+        project.write("Procfile", "web: sh server.sh; echo ended");
+        project.write("server.sh", "trap 'sleep 0.3; echo goodbye; exit' TERM\nhttpd -f -p $PORT & wait");
+        project.ok("deploy --stack stack");
+        project.ok("restart shop");
+        wait_for("the server's last words", 30, || {
+            let logs = project.ok("logs shop --previous");
+            if logs.contains("goodbye") { Ok(()) } else { Err(logs) }
+        });
+    });
+}
+
+#[test]
+fn mounts_nest_and_archives_may_have_large_owners() {
+    on_own_network(|| {
+        let project = Project::new();
+        project.shell("mkdir tool; echo x > input; tar cf tool.tar --owner=197609 --group=197121 tool");
+        project.write(
+            "Dockerfile",
+            "FROM base\nADD tool.tar /opt/\nWORKDIR /src\n\
+             RUN --mount=target=. --mount=type=cache,target=out/a touch out/a/b /opt/tool/c && chown 197609 out\n\
+             RUN --mount=type=tmpfs,target=/work --mount=source=input,target=/work/input cp /work/input /www\n\
+             CMD httpd -f -p 8080 -h /www",
+        );
+        project.ok("deploy -v home:/srv/app:ro -v logs:/srv/app/var/logs");
+        wait_for_page("/input", "x");
+        project.ok("exec -a shop -- touch /srv/app/var/logs/today");
+    });
+}
+
+#[test]
 fn a_cloud_native_builder_is_driven_through_oci_layouts() {
     on_own_network(|| {
         let project = Project::new();

@@ -88,6 +88,27 @@ fn a_push_over_ssh_deploys_and_a_failed_build_rejects_it() {
         ada.sh("git clone -q --depth 1 file://$PWD ../shallow; cd ../shallow; nodectl git remote -a dev; git push nodectl main").unwrap();
         wait_for_page("dev", "two");
 
+        // As CI does it: the first push of an app, from a detached checkout.
+        ada.sh(
+            "cd ../shallow; git checkout -q --detach; nodectl git remote -a ci; git push nodectl HEAD:main",
+        )
+        .unwrap();
+        wait_for_page("ci", "two");
+        ada.sh("nodectl git remote -a ci -r ci; git push ci HEAD~1:main").unwrap();
+        wait_for_page("ci", "one");
+        ada.sh("git push --force-with-lease nodectl main").unwrap();
+        wait_for_page("shop", "two");
+        ada.sh("git tag -am first v1 HEAD~1; git push nodectl v1:main").unwrap();
+        wait_for_page("shop", "one");
+
+        let pointer = "version https://git-lfs.github.com/spec/v1";
+        let add = format!("mkdir api; cd api; cp ../Dockerfile .; echo api > page; echo {pointer} > logo");
+        let output = ada.sh(&format!(
+            "{add}; git add .; git commit -qm api; nodectl git remote -r api; git push api main"
+        ));
+        assert!(output.unwrap().contains("only a pointer in place of logo"));
+        wait_for_page("api", "api");
+
         let push = "git add .; git commit -qm change; git push nodectl main";
         ada.fails(&format!("echo 'RUN exit 3' >> Dockerfile; {push}"), "build failed");
         ada.fails(
