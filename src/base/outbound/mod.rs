@@ -50,7 +50,7 @@ mod tests {
         let parse = |text: &str| retry_after(&HeaderMap::from_iter([(RETRY_AFTER, text.parse().unwrap())]));
         assert_eq!(parse("30"), Some(Duration::from_secs(30)));
         assert_eq!(parse("1.5"), Some(Duration::from_millis(1500)));
-        assert!(parse("Fri, 01 Jan 2200 00:00:00 GMT").unwrap() > Duration::from_secs(3600));
+        assert!(parse("Wed, 01 Jan 2200 00:00:00 GMT").unwrap() > Duration::from_secs(3600));
         for invalid in ["-1", "inf", "NaN", "soon", "Thu, 01 Jan 1970 00:00:00 GMT"] {
             assert_eq!(parse(invalid), None, "{invalid}");
         }
