@@ -3,7 +3,7 @@
 
 use super::replicas::Replicas;
 use crate::public::images::ImageScope;
-use crate::public::registry::blocking;
+use crate::public::registry::{PullPolicy, blocking};
 use crate::{Api, Fault, Loaded, Secured};
 use nodectl_images::Fetched;
 use nodectl_images::name::ImageName;
@@ -13,12 +13,14 @@ use nodectl_model::ids::Digest;
 
 impl Api {
     /// Makes `reference` usable if it is the digest of something that was pushed, and returns whether
-    /// it is. An index, or an image whose tag has moved, gets the name `REPOSITORY@DIGEST`.
+    /// it is. An index, or an image whose tag has moved, gets the name `REPOSITORY@DIGEST`. Unless
+    /// `policy` asks for a pull, so does the image of a release.
     pub(crate) async fn name_pushed_digest(
         &self,
         state: &ClusterState,
         scope: &ImageScope,
         reference: &str,
+        policy: PullPolicy,
     ) -> Result<bool, Fault> {
         let Some(replicas) = Replicas::new(self) else { return Ok(false) };
         let Some((repositories, digest)) = candidates(state, scope, reference) else { return Ok(false) };
@@ -33,7 +35,8 @@ impl Api {
 
         let released =
             || repositories.iter().find(|repository| was_deployed(state, scope, repository, &digest));
-        let Some(repository) = pushed.or_else(released) else { return Ok(false) };
+        let found = if policy == PullPolicy::IfMissing { pushed.or_else(released) } else { pushed };
+        let Some(repository) = found else { return Ok(false) };
         let name = format!("{}@{digest}", repository.name);
 
         // Its pin keeps the image from being collected until it has a name.

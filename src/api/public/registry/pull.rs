@@ -141,12 +141,17 @@ impl Api {
         progress: &Progress,
     ) -> Result<Option<Pulled>, Fault> {
         let (tenant, state) = (&scope.tenant, self.view(false).await?.state);
-        let own = in_own_registry(&state, reference);
-        if self.name_pushed_digest(&state, scope, own.unwrap_or(reference)).await? {
-            return Ok(None);
+        if let Some(own) = in_own_registry(&state, reference) {
+            self.name_pushed_digest(&state, scope, own, PullPolicy::IfMissing).await?;
+            return self.find_image(&self.store.view().state, scope, own).map(|_| None);
         }
-        if let Some(own) = own {
-            return self.find_image(&state, scope, own).map(|_| None);
+
+        // No other registry has anything else under a pushed digest.
+        if self.name_pushed_digest(&state, scope, reference, policy).await? {
+            let (name, record) = self.find_image(&self.store.view().state, scope, reference)?;
+            let ImageRecord { digest, size_bytes, platform, .. } = ImageRecord::clone(&record);
+            let image = Loaded { names: vec![name], digest, size_bytes, platform };
+            return Ok((policy == PullPolicy::Always).then_some(Pulled { image, notes: Vec::new() }));
         }
 
         // A bare digest names no repository.
