@@ -200,6 +200,16 @@ fn tty_is_raw_forwards_resize_and_ctrl_c_and_is_restored() {
 }
 
 #[test]
+fn local_terminal_is_used_without_flags() {
+    let node = Node::start();
+    let mut session = Session::start(&node, &["exec", "shop/web.1", "sh"]);
+
+    assert_eq!(session.line(), "size 80x24");
+    assert_eq!(session.line(), "up");
+    assert!(session.is_raw() && started(&node).terminal);
+}
+
+#[test]
 fn tty_is_restored_on_disconnect_or_sigterm() {
     let mut node = Node::start();
     let mut session = Session::start(&node, &["exec", "-it", "shop/web.1", "sh"]);
