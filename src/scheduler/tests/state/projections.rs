@@ -189,7 +189,7 @@ fn named(world: &World) -> (Vec<u32>, BTreeMap<u32, Option<InstanceId>>) {
 fn deploy_portless(world: &mut World, count: u32) {
     let web = ProcessSpec { count, ..ProcessSpec::default() };
     let processes = BTreeMap::from([(ProcessName::new("web").unwrap(), web)]);
-    world.deploy("shop", AppSpec { processes, ..AppSpec::default() }, false);
+    world.deploy("shop", AppSpec { processes, ..AppSpec::default() }, true).into_result().unwrap();
 }
 
 #[test]
@@ -203,6 +203,8 @@ fn slots_have_names_before_they_are_placed() {
 fn replacement_takes_the_name_when_it_starts() {
     let (mut world, _) = world();
     make_ready(&mut world);
+    let plan = world.plan();
+    world.apply(&plan);
     let (_, before) = named(&world);
 
     deploy_portless(&mut world, 2);
