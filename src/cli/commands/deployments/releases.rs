@@ -17,7 +17,7 @@ pub struct ReleasesArguments {
     #[arg(value_parser = parse_app)]
     pub app: Option<String>,
     /// App name (alternative to the positional argument)
-    #[arg(short, long = "app", value_name = "APP", value_parser = parse_app, conflicts_with = "app")]
+    #[arg(short = 'a', long = "app", value_name = "APP", value_parser = parse_app, conflicts_with = "app")]
     pub named: Option<String>,
     #[command(flatten)]
     pub output: OutputArguments,
