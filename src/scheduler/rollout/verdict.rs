@@ -125,6 +125,10 @@ pub(crate) fn describe_crashes(state: &ClusterState, instance: &Instance) -> Str
             let separator = if output.is_empty() { "" } else { "; its last lines:\n" };
             return format!("{place}: {reason}{separator}{output}");
         }
+        // The agent's note on a failed check; advice about ports or slow starts would mislead.
+        Some(Exit::Unhealthy(reason)) if reason.ends_with("out of memory") => {
+            format!("{place} was {reason}; raise memory in [process.{}]", instance.process)
+        }
         Some(Exit::Unhealthy(reason)) => {
             let is_slow = reason.starts_with("not healthy within");
             let hint = if is_slow {
