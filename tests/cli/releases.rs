@@ -39,7 +39,9 @@ fn releases_are_listed_newest_first_with_their_state() {
     let releases = vec![release(4, "reverted"), release(3, "serving"), release(2, "served"), release(1, "")];
     node.scripts.releases.answer(ReleasesReply { app: "shop".into(), releases });
     node.run(&["releases", "shop"]).matches("releases", &[]);
-    assert_eq!(node.run(&["releases", "-a", "shop"]).code, Some(0));
+    for flag in ["-a", "-n"] {
+        assert_eq!(node.run(&["releases", flag, "shop"]).code, Some(0));
+    }
     node.write("nodectl.toml", "app = \"shop\"\n");
     node.run(&["releases", "-o", "json"]).matches("releases-json", &[]);
     assert!(node.scripts.releases.requests().iter().all(|requests| requests.app == "shop"));

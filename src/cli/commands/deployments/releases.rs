@@ -17,7 +17,8 @@ pub struct ReleasesArguments {
     #[arg(value_parser = parse_app)]
     pub app: Option<String>,
     /// App name (alternative to the positional argument)
-    #[arg(short = 'a', long = "app", value_name = "APP", value_parser = parse_app, conflicts_with = "app")]
+    // Version 0.2 had -n.
+    #[arg(short = 'a', short_alias = 'n', long = "app", value_name = "APP", value_parser = parse_app, conflicts_with = "app")]
     pub named: Option<String>,
     #[command(flatten)]
     pub output: OutputArguments,
