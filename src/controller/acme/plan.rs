@@ -38,7 +38,10 @@ pub(super) fn plan(state: &ClusterState, hosts: &BTreeSet<String>, directory: &s
     let is_due = |host: &str| {
         hosts.contains(host) && (record(host).is_forced || certificates.is_due(host, directory, now_ms))
     };
-    let is_waiting = |host: &str| record(host).retry_at_ms > now_ms;
+    // A backoff that was recorded in the future dates from before cluster time was set back.
+    let is_dated_ahead =
+        |host: &str| state.setting(&order_key(host)).is_some_and(|order| order.updated_at.unix_ms > now_ms);
+    let is_waiting = |host: &str| record(host).retry_at_ms > now_ms && !is_dated_ahead(host);
     let names = |prefix| state.settings_under(prefix).map(|(host, _)| host);
 
     // Backoffs and valid certificates outlive their routes, so that removing an app and deploying it
@@ -137,6 +140,16 @@ mod tests {
         ] {
             assert_eq!(first_order_day(&state), Some(day));
         }
+    }
+
+    #[test]
+    fn a_backoff_from_a_clock_that_ran_ahead_does_not_delay_an_order() {
+        let mut state = ClusterState::default();
+        let backoff = OrderRecord { retry_at_ms: 31 * DAY_MS, ..OrderRecord::default() };
+        let action = Action::ChangeSettings(vec![SettingChange::json(order_key(HOST), &backoff)]);
+        let ahead = nodectl_model::time::Timestamp::from_unix_ms(30 * DAY_MS);
+        state.apply(1, &Command::new(ahead, "test", action));
+        assert_eq!(first_order_day(&state), Some(0));
     }
 
     #[test]
