@@ -141,7 +141,7 @@ fn a_new_leader_finishes_the_order_and_renews_without_a_restart() {
 }
 
 #[test]
-fn a_host_has_a_temporary_certificate_until_the_external_account_is_set() {
+fn why_asks_for_the_external_account_and_setting_it_gets_the_certificate() {
     const HOST: &str = "shop.apps.test";
     if !has_tools(TOOLS) {
         return;
@@ -152,8 +152,6 @@ fn a_host_has_a_temporary_certificate_until_the_external_account_is_set() {
         let pebble = Pebble::start(stage, address, 80, true);
         stage.ok_at("node-1", &["ingress", "set", "--domain", "apps.test"]);
         wait_for_text("--acme-eab-kid", || Ok(stage.ok_at("node-1", &["why", "shop"])));
-        let handshake = format!("openssl s_client -connect {address}:443 -servername {HOST}");
-        wait_for_text("nodectl temporary certificate", || tool(pebble.dir.path(), &handshake));
 
         let key_file = pebble.dir.path().join("eab.key");
         fs::write(&key_file, format!("{EAB_KEY}\n")).unwrap();

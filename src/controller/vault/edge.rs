@@ -53,3 +53,32 @@ fn pending_hosts(state: &ClusterState, certificates: &[EdgeCertificate]) -> Vec<
         |host: &String| names.contains(host) || wildcard_for(host).is_some_and(|name| names.contains(&name));
     state.acme_hosts().into_iter().filter(|host| !is_covered(host)).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nodectl_model::manifest;
+    use nodectl_model::resources::Resources;
+    use nodectl_scheduler::testing::World;
+
+    #[test]
+    fn a_new_automatic_host_is_pending_until_a_certificate_covers_it() {
+        let mut world = World::unchecked();
+        world.add_node("a1", "a", Resources { cpu_milli: 8000, memory_bytes: 1_000_000_000, disk_bytes: 0 });
+        let before = world.state.clone();
+        let text = "app = 'shop'\nimage = 'i'\n[process.web]\nport = 80\n\
+            [[route]]\nhost = 'shop.example.com'\ntls = 'auto'";
+        let spec = manifest::parse("nodectl.toml", text).unwrap().spec;
+        assert_eq!(world.deploy("shop", spec, false).result, None);
+
+        assert!(edge_differs(&before, &world.state, NodeId(1)));
+        assert_eq!(pending_hosts(&world.state, &[]), ["shop.example.com"]);
+        let wildcard = EdgeCertificate {
+            hosts: vec!["*.example.com".into()],
+            not_after_ms: 0,
+            chain_pem: String::new(),
+            key_pem: String::new(),
+        };
+        assert!(pending_hosts(&world.state, &[wildcard]).is_empty());
+    }
+}
