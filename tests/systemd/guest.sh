@@ -116,7 +116,7 @@ restart_keeps_containers_and_waits_for_the_node() {
 failure_is_explained_and_logged_as_an_error() {
     systemctl stop nodectl
     expect 'systemctl start nodectl' nodectl status
-    expect 'sudo systemctl start' setpriv --reuid nobody env -u NODECTL_ADDR HOME=/tmp nodectl status
+    expect 'sudo systemctl start' setpriv --reuid nobody env -C / -u NODECTL_ADDR HOME=/tmp nodectl status
     flock "$data/lock" systemctl start nodectl 2>/dev/null && fail "a node that cannot start was reported ready"
     systemctl restart nodectl
     expect 'another node is running' journalctl -u nodectl -p err --no-pager
