@@ -49,6 +49,8 @@ struct Inner {
     waiting: BTreeMap<u64, Vec<oneshot::Sender<()>>>,
     /// When the view's cluster time last changed on this server.
     moved_at: Option<Instant>,
+    /// When it last went back on this server.
+    rewound_at: Option<Instant>,
     closed: bool,
     next_watcher: u64,
     /// Each watcher's pending changes; `None` if it is up to date.
@@ -75,6 +77,11 @@ impl Hub {
         (inner.view.state.now, inner.moved_at.map(|at| at.elapsed()).unwrap_or_default())
     }
 
+    /// When this server last applied a step back of cluster time.
+    pub fn rewound_at(&self) -> Option<Instant> {
+        self.inner().rewound_at
+    }
+
     /// Publishes the view after a batch was applied.
     pub fn publish(&self, view: View, touched: &Touched) {
         let mut inner = self.inner();
@@ -83,6 +90,9 @@ impl Hub {
         }
         if inner.view.state.now != view.state.now {
             inner.moved_at = Some(Instant::now());
+        }
+        if view.state.now < inner.view.state.now {
+            inner.rewound_at = inner.moved_at;
         }
 
         inner.view = view;
@@ -241,6 +251,17 @@ mod tests {
         changed.map_or(Poll::Pending, |result| {
             Poll::Ready(result.map(|(view, touched)| (view.state.index, touched)))
         })
+    }
+
+    #[test]
+    fn only_a_step_back_counts_as_a_rewind() {
+        let hub = Hub::new(at(1));
+        for (unix_ms, is_rewound) in [(9000, false), (9000, false), (2000, true)] {
+            let mut view = at(2);
+            view.state.now = Timestamp::from_unix_ms(unix_ms);
+            hub.publish(view, &Touched::default());
+            assert_eq!(hub.rewound_at().is_some(), is_rewound, "{unix_ms}");
+        }
     }
 
     #[tokio::test]

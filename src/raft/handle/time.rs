@@ -36,7 +36,10 @@ impl Handle {
     #[doc(hidden)]
     pub fn clock_time(&self) -> Option<Timestamp> {
         let agreed = *self.inner.agreed.lock().expect("no panic while it is locked");
+        // A report from before a rewind carries the old time, by which the moved fences would have ended.
+        let rewound_at = self.inner.hub.rewound_at();
         agreed
+            .filter(|(_, at)| rewound_at.is_none_or(|rewound_at| *at >= rewound_at))
             .map(|(then, at)| then.saturating_add(at.elapsed()))
             .or_else(|| self.dialer().is_none().then(clock::now))
     }
