@@ -198,11 +198,13 @@ impl Handle {
     }
 
     /// Proposes locally if this server leads, with one message to Raft and one append.
-    async fn propose_all_here(&self, commands: Vec<Encoded>) -> Vec<ProposalResult> {
+    async fn propose_all_here(&self, mut commands: Vec<Encoded>) -> Vec<ProposalResult> {
         let many = commands.len();
         if let Err(missing) = self.check_quorum() {
             return vec![Err(ProposeError::NoQuorum { missing }); many];
         }
+
+        commands.iter_mut().for_each(|command| self.restamp(command));
 
         let began = Instant::now();
         let give_up = tokio::time::Instant::now() + COMMIT_PATIENCE;

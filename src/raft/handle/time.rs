@@ -3,13 +3,17 @@
 
 use super::Handle;
 use crate::error::ProposeError;
+use crate::types::Encoded;
 use nodectl_base::clock;
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::command::Action;
+use nodectl_model::command::{Action, Command};
 use nodectl_model::time::Timestamp;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
+
+/// Longer than a stamped command waits for its batch on a busy leader.
+const QUEUED_FOR: Duration = Duration::from_secs(5);
 
 impl Handle {
     /// Sets the cluster time, as computed here while leading or as reported by the leader.
@@ -57,7 +61,20 @@ impl Handle {
 
         let by = from.since(self.now());
         self.propose_as_leader("controller", Action::Maintain(Maintenance::RewindTime { from })).await?;
+        tokio::time::sleep(QUEUED_FOR).await;
         Ok(by)
+    }
+
+    /// During a rewind, gives the current time to a command that was stamped before it and has waited since.
+    pub(crate) fn restamp(&self, command: &mut Encoded) {
+        if !self.inner.is_rewinding.load(Relaxed) {
+            return;
+        }
+
+        let at = self.now();
+        if let Some(stale) = command.decode().ok().filter(|decoded| decoded.at > at) {
+            *command = Encoded::new(&Command { at, ..stale });
+        }
     }
 }
 
