@@ -63,7 +63,7 @@ impl AcceptLoops {
 /// Spawns the task for an accepted connection.
 pub fn dispatch(worker: &Rc<Worker>, protocol: Protocol, stream: TcpStream, from: IpAddr) {
     let edge = worker.edge();
-    let is_trusted = edge.is_trusted(from);
+    let is_trusted = is_trusted_peer(worker, from);
     match protocol {
         Protocol::Tcp => serve_tcp(worker, &edge, stream),
         Protocol::Http if !(is_trusted && edge.proxy_protocol) => {
@@ -98,6 +98,11 @@ fn serve_tcp(worker: &Rc<Worker>, edge: &Edge, stream: TcpStream) {
     });
 }
 
+/// A network such as 10.0.0.0/8 also covers this node's containers, which must not forge client addresses.
+fn is_trusted_peer(worker: &Worker, from: IpAddr) -> bool {
+    worker.edge().is_trusted(from) && !worker.callers.borrow().contains_key(&from.to_canonical())
+}
+
 enum Negotiated {
     Plain(TcpStream, Peer),
     Tls(Box<TlsStream<TcpStream>>, Peer),
@@ -112,7 +117,9 @@ async fn serve_negotiated(
     finish: Rc<Notify>,
 ) {
     // Boxed, so that an established connection does not keep the memory of its handshake.
-    let negotiation = Box::pin(negotiate(Arc::clone(&registration.worker.edge()), stream, from, is_tls));
+    let (edge, is_trusted) =
+        (Arc::clone(&registration.worker.edge()), is_trusted_peer(&registration.worker, from));
+    let negotiation = Box::pin(negotiate(edge, stream, from, is_trusted, is_tls));
     let negotiated = tokio::select! {
         negotiated = tokio::time::timeout(registration.worker.limits().head_timeout, negotiation) => negotiated.ok().flatten(),
         () = finish.notified() => None,
@@ -129,8 +136,14 @@ async fn serve_negotiated(
     }
 }
 
-async fn negotiate(edge: Arc<Edge>, mut stream: TcpStream, from: IpAddr, is_tls: bool) -> Option<Negotiated> {
-    let (mut client, mut is_trusted) = (from, edge.is_trusted(from));
+async fn negotiate(
+    edge: Arc<Edge>,
+    mut stream: TcpStream,
+    from: IpAddr,
+    mut is_trusted: bool,
+    is_tls: bool,
+) -> Option<Negotiated> {
+    let mut client = from;
     if is_trusted && edge.proxy_protocol {
         match proxy_protocol::read(&mut stream).await.ok()? {
             ProxyHeader::Absent => {}
