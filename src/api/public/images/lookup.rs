@@ -24,15 +24,15 @@ impl Api {
     }
 
     fn find_among(&self, images: BTreeMap<&str, &Arc<ImageRecord>>, written: &str) -> Found {
-        let by_digest = |digest: &str| {
+        let by_digest = |digest: &str, repository: Option<&str>| {
             let found = images.iter().find(|(_, record)| record.digest.as_str() == digest);
             // The digest of an index appears only in a name.
             let found =
-                found.or_else(|| images.iter().find(|(name, _)| name.split('@').nth(1) == Some(digest)));
+                found.or_else(|| images.iter().find(|(name, _)| names_digest(name, digest, repository)));
             found.map(|(name, record)| (*name, *record))
         };
         if Digest::new(written).is_ok() {
-            let (name, record) = by_digest(written).ok_or_else(|| {
+            let (name, record) = by_digest(written, None).ok_or_else(|| {
                 Fault::NotFound(format!(
                     "there is no image {written}: see `nodectl image ls`; if it was just built, \
                      a concurrent build has taken its name, so deploy again"
@@ -43,11 +43,28 @@ impl Api {
 
         let name = self.host.image_name(written).map_err(Fault::Invalid)?;
         let named = images.get(name.as_str()).copied();
-        match named.or_else(|| Some(by_digest(name.split_once('@')?.1)?.1)) {
+        let pinned = named.or_else(|| {
+            let (tagged, digest) = name.split_once('@')?;
+            Some(by_digest(digest, Some(without_tag(tagged)))?.1)
+        });
+        match pinned {
             Some(record) => Ok((name, record.clone())),
             None => Err(no_image(&name, images.keys().copied())),
         }
     }
+}
+
+/// Whether `name` ends in `digest` and, if one is given, is in `repository`. An archive can claim any
+/// digest in its name, so one repository's names say nothing about the images of another.
+fn names_digest(name: &str, digest: &str, repository: Option<&str>) -> bool {
+    name.split_once('@').is_some_and(|(tagged, claimed)| {
+        claimed == digest && repository.is_none_or(|repository| repository == without_tag(tagged))
+    })
+}
+
+/// A colon before the last slash starts a port, not a tag.
+fn without_tag(name: &str) -> &str {
+    name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(repository, _)| repository)
 }
 
 fn no_image<'a>(name: &str, known: impl Iterator<Item = &'a str> + Clone) -> Fault {
@@ -64,4 +81,17 @@ fn no_image<'a>(name: &str, known: impl Iterator<Item = &'a str> + Clone) -> Fau
         format!("did you mean {}? `nodectl image ls` lists all", near.join(" or "))
     };
     Fault::NotFound(format!("there is no image {name}: {hint}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_digest_in_a_name_counts_only_in_its_own_repository() {
+        assert!(names_digest("shop:1@sha256:a", "sha256:a", Some("shop")));
+        assert!(names_digest("a.test:5000/shop@sha256:a", "sha256:a", Some("a.test:5000/shop")));
+        assert!(!names_digest("shop@sha256:a", "sha256:a", Some("postgres")));
+        assert!(!names_digest("shop@sha256:a", "sha256:b", None));
+    }
 }
