@@ -180,9 +180,13 @@ fn to_check(state: &ClusterState, instance: &Instance) -> String {
         (Check::Tcp, Some(port)) => {
             format!(" (does the app listen on 0.0.0.0, port {port} ($PORT), and not only on 127.0.0.1?)")
         }
-        (Check::Http { path }, Some(port)) => format!(
-            " (does the app listen on 0.0.0.0, port {port} ($PORT), and answer GET {path} with 200 to 399?)"
-        ),
+        (Check::Http { path }, Some(port)) => {
+            // Viewers read this message, and a query may contain a credential.
+            let path = path.split_once('?').map_or(path.as_str(), |(path, _)| path);
+            format!(
+                " (does the app listen on 0.0.0.0, port {port} ($PORT), and answer GET {path} with 200 to 399?)"
+            )
+        }
         _ => String::new(),
     }
 }
