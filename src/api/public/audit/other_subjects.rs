@@ -1,6 +1,6 @@
 //! Subjects that do not come from the request of a change: those of refused reads, and of replies.
 
-use super::subject::{Subject, in_app, named, of_config_key};
+use super::subject::{Subject, in_app, named, of_config_key, without_credentials};
 use crate::schema;
 use bytes::Bytes;
 use nodectl_proto::v1;
@@ -27,7 +27,10 @@ pub(super) fn of_read(method: &str, message: &Bytes) -> Option<Subject> {
     let tenant = text("tenant").unwrap_or_default();
     Some(match APP_FIELDS.into_iter().find_map(text) {
         Some(target) => in_app(tenant, target),
-        None => named(tenant, NAME_FIELDS.into_iter().find_map(text).unwrap_or_default()),
+        None => {
+            let name = NAME_FIELDS.into_iter().find_map(text).unwrap_or_default();
+            named(tenant, without_credentials(&name).to_owned())
+        }
     })
 }
 

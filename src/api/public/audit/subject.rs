@@ -479,7 +479,7 @@ fn first_word(text: &str) -> &str {
 }
 
 /// Drops `user:password@` from an image or a registry, but keeps `@sha256:…`.
-fn without_credentials(name: &str) -> &str {
+pub(super) fn without_credentials(name: &str) -> &str {
     let end = name.find("@sha256:").unwrap_or(name.len());
     name[..end].rfind('@').map_or(name, |at| &name[at + 1..])
 }
