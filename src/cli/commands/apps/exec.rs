@@ -34,7 +34,8 @@ pub struct ExecArguments {
     #[arg(short, long)]
     pub tty: bool,
     /// Do not use the local terminal; by default, -i and -t apply if there is one
-    #[arg(short = 'T', long, conflicts_with = "tty")]
+    // No short form: clap would take it from the command in `exec -a shop nginx -T`.
+    #[arg(long, conflicts_with = "tty")]
     pub no_tty: bool,
     /// User name or UID, with optional :GROUP [default: from the image]
     #[arg(short, long, value_name = "USER")]
