@@ -62,6 +62,13 @@ fn correct(root: &Command, typed: &[String]) -> Option<Vec<String>> {
     // Heroku's `ps:scale` and `ps:restart`.
     if first.starts_with("ps:") {
         words.remove(0);
+
+        // The operand of `ps:stop worker` is a process, but `stop` would take it for an app.
+        let has_operand =
+            words.windows(2).any(|pair| !matches!(pair[0], "-a" | "--app") && !pair[1].starts_with('-'));
+        if has_operand && words[0] != "scale" {
+            return None;
+        }
     }
 
     let name = SYNONYMS.iter().find(|(other, _)| *other == words[0]).map_or(words[0], |(_, name)| name);
@@ -137,6 +144,7 @@ mod tests {
             ("config list", "config ls"),
             ("config:set A=1 -a shop", "config set"),
             ("ps:scale web=2", "scale"),
+            ("ps:restart -a shop", "restart"),
             ("secrets -a shop", "secret ls"),
             ("domains -a shop", "route ls"),
             ("rollback shop", "rollback"),
@@ -152,6 +160,7 @@ mod tests {
             ("apps:destroy shop", "nodectl app rm APP"),
             ("logout", "nodectl context rm"),
             ("node ls -a shop", "not about a single app"),
+            ("ps:stop worker", "ps:stop"),
             ("deplyo", "deploy"),
         ] {
             let error = parse(line).expect_err(line);
