@@ -38,12 +38,20 @@ pub(super) async fn check(command: &[String], has_app: bool, client: &Client) ->
     let default = choose_app(None).ok().map(|chosen| chosen.target.app);
     for flag in flags(command, Some("-a"), "--app") {
         // A trailing name is refused even if no such app exists, since it may be mistyped.
-        if Some(flag.value) != default.as_deref() && (flag.is_trailing || is_app(flag.value, client).await?) {
+        let may_be_mistyped = flag.is_trailing && !has_own_a_flag(command);
+        if Some(flag.value) != default.as_deref() && (may_be_mistyped || is_app(flag.value, client).await?) {
             return Err(ambiguous("-a", flag.value, "app").into());
         }
     }
 
     Ok(())
+}
+
+/// Whether the program is a standard tool for which `-a NAME` is ordinary, as in `ls -a public`.
+fn has_own_a_flag(command: &[String]) -> bool {
+    const TOOLS: [&str; 12] =
+        ["df", "du", "file", "grep", "ls", "od", "rubocop", "strings", "tee", "touch", "tree", "which"];
+    command.first().and_then(|program| program.rsplit('/').next()).is_some_and(|name| TOOLS.contains(&name))
 }
 
 /// The occurrences of a flag with a valid name as its value, up to the first `--`.
@@ -86,6 +94,12 @@ fn ambiguous(flag: &str, value: &str, kind: &str) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn standard_tools_keep_their_own_a_flag() {
+        assert!(has_own_a_flag(&["/bin/ls".into(), "-a".into(), "public".into()]));
+        assert!(!has_own_a_flag(&["rake".into(), "-a".into(), "stagign".into()]));
+    }
 
     #[test]
     fn app_flags_are_found_among_a_commands_arguments() {
