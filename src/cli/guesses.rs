@@ -80,12 +80,11 @@ fn correct(root: &Command, typed: &[String]) -> Option<Vec<String>> {
     let has_app = words.iter().any(|word| is_app_flag(word));
     let list = if words[0] == "config" { "show" } else { "ls" };
     let can_list = command.find_subcommand(list).is_some();
+    let has_verb = words[1..].iter().any(|word| command.find_subcommand(word).is_some());
     match words.get(1).copied() {
         None if can_list && is_respelled => words.push(list),
-        Some(flag) if can_list && flag.starts_with('-') && (is_respelled || has_app) => {
-            if !words[1..].iter().any(|word| command.find_subcommand(word).is_some()) {
-                words.insert(1, list);
-            }
+        Some(flag) if can_list && flag.starts_with('-') && (is_respelled || has_app) && !has_verb => {
+            words.insert(1, list);
         }
         Some("ls" | "list") if can_list && has_app => words[1] = list,
         Some("list") if command.find_subcommand("ls").is_some() => words[1] = "ls",

@@ -27,7 +27,7 @@ pub enum IngressVerb {
         nodectl ingress set --trusted-proxies 10.0.1.0/24 --proxy-protocol on\n  \
         nodectl ingress set --acme-directory https://acme.example.com/directory --acme-eab-kid kid-1 < eab.key"
     )]
-    Set(SetArguments),
+    Set(Box<SetArguments>),
     /// Restore the defaults of options
     #[command(after_help = "Example:\n  nodectl ingress unset domain")]
     Unset(UnsetArguments),
