@@ -202,7 +202,7 @@ fn surplus<'a>(ctx: &Context<'a>, process: &Process<'a>, spread: &mut Spread<'a>
     }
 
     let doubles = process.current.len() - best.len();
-    let more = best.len().saturating_sub(process.most as usize);
+    let more = best.len().saturating_sub(process.most as usize).max(process.displaced());
     if doubles + more == 0 {
         return Vec::new();
     }

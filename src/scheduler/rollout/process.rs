@@ -244,6 +244,19 @@ impl<'a> Process<'a> {
         self.spec.is_some_and(|spec| spec.volumes().next().is_some())
     }
 
+    /// The number of current instances that must stop because their slots are beyond the count. Volumes belong
+    /// to slots, so such an instance cannot stand in for an outdated one in a lower slot.
+    pub fn displaced(&self) -> usize {
+        if !self.is_bound() || self.follows_nodes {
+            return 0;
+        }
+
+        let mut slots: BTreeSet<u32> = self.current.iter().map(|instance| instance.slot).collect();
+        let beyond = slots.iter().filter(|slot| **slot > self.most).count();
+        slots.extend(self.old.iter().map(|(instance, _)| instance.slot).filter(|slot| *slot <= self.most));
+        slots.len().saturating_sub(self.most as usize).min(beyond)
+    }
+
     /// The nodes that hold the slot's volumes. More than one only after a process's volumes were renamed.
     pub fn data_of(&self, ctx: &Context<'_>, slot: u32) -> BTreeSet<NodeId> {
         let names = self.spec.into_iter().flat_map(|spec| spec.volumes());

@@ -60,7 +60,7 @@ impl<'p, 'a> Successor<'p, 'a> {
 
     fn per_slot(ctx: &Context<'a>, process: &'p Process<'a>) -> Vec<Self> {
         let filled: BTreeSet<u32> = process.current.iter().map(|instance| instance.slot).collect();
-        let lacking = (process.wanted as usize).saturating_sub(filled.len());
+        let lacking = (process.wanted as usize).saturating_sub(filled.len() - process.displaced());
         if lacking == 0 {
             return Vec::new();
         }
