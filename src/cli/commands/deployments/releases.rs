@@ -18,7 +18,7 @@ pub struct ReleasesArguments {
     pub app: Option<String>,
     /// App name (alternative to the positional argument)
     // Version 0.2 had -n.
-    #[arg(short = 'a', short_alias = 'n', long = "app", value_name = "APP", value_parser = parse_app, conflicts_with = "app")]
+    #[arg(short = 'a', visible_short_alias = 'n', long = "app", value_name = "APP", value_parser = parse_app, conflicts_with = "app")]
     pub named: Option<String>,
     #[command(flatten)]
     pub output: OutputArguments,

@@ -162,7 +162,7 @@ fn crash_loop_after_the_rollout_is_reverted_once() {
 
         assert_eq!(shop.serving_after_crashes(2, 3), 1, "{manifest}");
         assert_eq!((shop.config().as_str(), shop.running(2).len()), ("MODE=good", 0));
-        let last = shop.world.state.deployments.values().last().unwrap();
+        let last = shop.world.state.deployments.values().next_back().unwrap();
         assert_eq!(last.status, DeploymentStatus::Reverted);
         assert!(last.message.contains("exited with status 1 three times"), "{}", last.message);
 
