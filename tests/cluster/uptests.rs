@@ -89,8 +89,10 @@ fn uptests_run_on_servers_and_workers() {
         let manifest = manifest(directory.path(), "", "everywhere = true\nuptests = '/good'");
         stage.ok_at("node-1", &["deploy", "-f", &manifest]);
 
+        // The nodes join concurrently, so any but the first may be the worker.
+        let server = stage.servers().into_iter().find(|name| name != "node-1").unwrap();
         let report: Value =
-            serde_json::from_str(&stage.ok_at("node-2", &["uptest", "shop", "-o", "json"])).unwrap();
+            serde_json::from_str(&stage.ok_at(&server, &["uptest", "shop", "-o", "json"])).unwrap();
         let runs = report["runs"].as_array().unwrap();
         assert_eq!(runs.len(), 6);
 
