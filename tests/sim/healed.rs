@@ -180,7 +180,8 @@ impl World {
 
             for (name, spec) in &release.spec.processes {
                 let wanted = nodectl::scheduler::wanted(truth, app, name, spec) as usize;
-                let there = truth.instances_of(&app.key).filter(|i| i.process == *name).count();
+                let own = truth.instances_of(&app.key).filter(|i| i.process == *name);
+                let there = own.filter(|i| !outlasts_drain(truth, i)).count();
                 let is_reported = report.iter().any(|u| u.app == app.key && u.process == *name);
                 if there != wanted && !is_reported {
                     return Some(format!("{}/{name} has {there} of {wanted}", app.key));
@@ -206,4 +207,19 @@ impl World {
 
         None
     }
+}
+
+/// A process that runs everywhere stays on a draining node while another instance, such as a pinned one, does.
+fn outlasts_drain(
+    state: &nodectl::model::ClusterState,
+    instance: &nodectl::model::instance::Instance,
+) -> bool {
+    let is_everywhere = |i: &nodectl::model::instance::Instance| {
+        let spec =
+            state.release(&i.app, i.release).and_then(|release| release.spec.processes.get(&i.process));
+        spec.is_some_and(|spec| spec.placement.extent == nodectl::model::app::placement::Extent::Everywhere)
+    };
+    is_everywhere(instance)
+        && state.nodes.get(&instance.node).is_some_and(|node| node.draining)
+        && state.instances_on(instance.node).any(|other| !is_everywhere(other))
 }
