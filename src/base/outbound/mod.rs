@@ -14,7 +14,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(9);
 /// Starts every HTTP client. `reqwest`'s own resolver waits for DNS even for a name in /etc/hosts,
 /// and asks Google's servers if /etc/resolv.conf lists none.
 pub fn http_client() -> reqwest::ClientBuilder {
-    reqwest::Client::builder().dns_resolver(HostResolver)
+    // Parallel transfers are faster on connections of their own than as HTTP/2 streams on one.
+    reqwest::Client::builder().dns_resolver(HostResolver).http1_only()
 }
 
 /// The delay in a `Retry-After` header, which holds seconds or a date (RFC 9110, section 10.2.3).

@@ -1,0 +1,3 @@
+//! Application logs: compressed storage, retention and search.
+
+#![forbid(unsafe_code)]
