@@ -202,6 +202,7 @@ pub fn supervised_routes(
     let uploads = public::upload::Uploads::open(deps.upload_dir.clone())
         .map_err(|source| ServeError::UploadDir { path: deps.upload_dir, source })?;
     let deps_host = deps.machine;
+    let backup_jobs = peer::backup_jobs::BackupJobs::server(deps_host.clone());
     let runner = deps_host.create_task_runner().map(Arc::new);
     let api = Api {
         audit: public::audit::Recorder::spawn(deps.store.clone(), &stopping),
@@ -274,6 +275,7 @@ pub fn supervised_routes(
         .add_service(bounded!(v1::network_server::NetworkServer<Api>))
         .add_service(bounded_machine)
         .add_service(health)
+        .add_service(backup_jobs)
         .add_service(reflection().build_v1().expect("the descriptors are our own, checked by the build"))
         .add_service(
             reflection().build_v1alpha().expect("the descriptors are our own, checked by the build"),
@@ -293,12 +295,13 @@ pub fn machine_routes(host: Arc<dyn Host>) -> Routes {
 /// The Machine service of a worker. Its tasks end when `stopping` is cancelled.
 #[doc(hidden)]
 pub fn worker_routes(host: Arc<dyn Host>, stopping: &CancellationToken) -> Routes {
+    let backup_jobs = peer::backup_jobs::BackupJobs::server(host.clone());
     let tasks = NodeTasks::new(host.create_task_runner().map(Arc::new), stopping);
     let machine = v1::machine_server::MachineServer::new(Machine { host, tasks })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let mut routes = Routes::builder();
-    routes.add_service(machine);
+    routes.add_service(machine).add_service(backup_jobs);
     routes.routes()
 }
 

@@ -2,9 +2,12 @@
 //! `schema` is a link to that directory, so that a packaged crate contains it.
 
 /// Values of secrets are overwritten after use, which shared bytes can't be; and they are not printed:
-/// these have a Debug of their own, in src/proto/lib.rs.
-const SECRET: [&str; 5] = [
+/// these have a Debug of their own, in `lib.rs` and `backup/jobs.rs`.
+const SECRET: &[&str] = &[
     ".nodectl.v1.AddCertificateRequest",
+    ".nodectl.v1.BackupJob",
+    ".nodectl.v1.BackupJobKey",
+    ".nodectl.v1.BackupJobStore",
     ".nodectl.v1.RegistryLoginRequest",
     ".nodectl.v1.SetAlertReceiverRequest",
     ".nodectl.v1.SetSecretRequest",

@@ -149,6 +149,7 @@ const INTERNAL: &[(&str, &[(&str, Callers)])] = &[
         ("ReportFindings", NODES), ("ReportUsage", NODES), ("Wake", NODES), ("Ages", SERVERS),
         ("ConfirmVolumes", NODES),
     ]),
+    ("BackupJobs", &[("Run", SERVERS)]),
     ("Blobs", &[
         ("Has", NODES), ("Fetch", NODES), ("Keep", SERVERS), ("Collect", SERVERS),
     ]),

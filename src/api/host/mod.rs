@@ -117,6 +117,23 @@ pub trait Host: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Has a node work on the backup store; `None` is this node. Dropping the future stops the job.
+    #[doc(hidden)]
+    async fn run_backup_job(
+        &self,
+        _node: Option<NodeId>,
+        _job: nodectl_proto::v1::BackupJob,
+    ) -> Result<nodectl_proto::v1::BackupJobReply, nodectl_proto::v1::BackupJobFailure> {
+        let kind = nodectl_proto::v1::backup_job_failure::Kind::Node;
+        Err(nodectl_proto::v1::BackupJobFailure::new(kind, "this host cannot reach a backup store"))
+    }
+
+    /// Replaces a job's password with the keys of its repositories, so that it may be sent to another node.
+    #[doc(hidden)]
+    fn narrow_backup_job(&self, job: nodectl_proto::v1::BackupJob) -> nodectl_proto::v1::BackupJob {
+        nodectl_proto::v1::BackupJob { password: String::new(), ..job }
+    }
+
     /// Every blob of an image, for a backup.
     async fn image_blobs(&self, _image: &Digest) -> Result<Vec<(Digest, Chunks)>, HostError> {
         Err(HostError::Unable("this host cannot back up images".into()))

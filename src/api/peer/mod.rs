@@ -1,6 +1,7 @@
 //! The services that nodes call on each other.
 
 pub(super) mod agents;
+pub(super) mod backup_jobs;
 pub(super) mod blobs;
 pub(super) mod blobs_remote;
 pub(super) mod identity;

@@ -39,6 +39,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "Tasks" | "Upgrades" => [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into(),
         "VolumeData" | "Rebalancer" | "Routing" | "Jobs" | "Uptests" | "Usage" | "Alerts" => operators,
         "Raft" | "Machine" => [CallerKind::Server].into(),
+        "BackupJobs" => [CallerKind::Server].into(),
         "Agents" if method == "Ages" => [CallerKind::Server].into(),
         "Blobs" if matches!(method, "Keep" | "Collect") => [CallerKind::Server].into(),
         "Agents" | "Blobs" => [CallerKind::Server, CallerKind::Worker].into(),

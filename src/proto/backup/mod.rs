@@ -10,6 +10,7 @@
 #[doc(hidden)]
 pub mod archive;
 mod file;
+mod jobs;
 mod key;
 #[doc(hidden)]
 pub mod pipe;

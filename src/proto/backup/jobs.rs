@@ -1,0 +1,37 @@
+//! Additions to the messages of `backup_jobs.proto`. Those with secrets print none of them.
+
+use crate::v1;
+use crate::v1::backup_job_failure::Kind;
+use std::fmt;
+
+impl v1::BackupJobFailure {
+    pub fn new(kind: Kind, message: impl Into<String>) -> Self {
+        Self { kind: kind.into(), message: message.into() }
+    }
+}
+
+impl fmt::Display for v1::BackupJobFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for v1::BackupJobFailure {}
+
+impl fmt::Debug for v1::BackupJobStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "BackupJobStore({})", self.url)
+    }
+}
+
+impl fmt::Debug for v1::BackupJobKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("BackupJobKey")
+    }
+}
+
+impl fmt::Debug for v1::BackupJob {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "BackupJob({:?})", self.store)
+    }
+}
