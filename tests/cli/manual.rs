@@ -88,6 +88,17 @@ fn every_relative_link_resolves() {
     assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
 }
 
+#[test]
+fn the_index_lists_every_page() {
+    let index = read(&root().join("docs/README.md"));
+    let names = fs::read_dir(root().join("docs")).unwrap().map(|entry| entry.unwrap().file_name());
+    let missing: Vec<String> = names
+        .map(|name| name.into_string().unwrap())
+        .filter(|name| name.ends_with(".md") && name != "README.md" && !index.contains(&format!("]({name})")))
+        .collect();
+    assert!(missing.is_empty(), "docs/README.md lacks {missing:?}");
+}
+
 /// The Markdown for a command and all of its subcommands.
 fn reference(home: &Path, command: &[&str]) -> String {
     let run = Run::of(nodectl(home, &[command, &["--help"]].concat()));

@@ -1,4 +1,5 @@
-//! The manifests that users copy: the README's and those of `examples/shop`.
+//! The examples that users copy: the README's manifests, the tutorial and `examples/shop`.
 
 mod readme;
 mod shop;
+mod tutorial;
