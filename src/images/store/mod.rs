@@ -372,9 +372,15 @@ impl Store {
         Pin(Arc::new(LeasedContent { store: self.clone(), keys }))
     }
 
+    /// A directory on the store's file system that is emptied when the store is opened.
+    #[doc(hidden)]
+    pub fn temporary_dir(&self) -> PathBuf {
+        self.0.root.join("tmp")
+    }
+
     pub(crate) fn temporary_path(&self, purpose: &str) -> PathBuf {
         let number = self.0.next_temporary.fetch_add(1, Ordering::Relaxed);
-        self.0.root.join("tmp").join(format!("{purpose}-{number}"))
+        self.temporary_dir().join(format!("{purpose}-{number}"))
     }
 }
 

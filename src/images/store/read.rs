@@ -35,6 +35,19 @@ impl Store {
         }
     }
 
+    /// Verifies a blob, and gives it a second name on the store's file system.
+    ///
+    /// # Errors
+    /// The blob is missing or damaged, or the link cannot be made.
+    #[doc(hidden)]
+    pub fn link_blob(&self, digest: &Digest, link: &std::path::Path) -> Result<(), Error> {
+        let mut reader = self.read_blob_from(digest, 0)?;
+        while !reader.next(256 * 1024)?.is_empty() {}
+
+        std::fs::hard_link(self.blob_path(digest), link)
+            .map_err(|error| Error::from_io(format!("link blob {digest}"), error, self.root()))
+    }
+
     /// Removes a damaged blob, so that a good one can take its place.
     pub(crate) fn discard_blob(&self, digest: &Digest) {
         let _names = self.names();

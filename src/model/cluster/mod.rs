@@ -7,6 +7,7 @@ mod deploy_failures;
 pub mod endpoints;
 #[doc(hidden)]
 pub mod features;
+mod fingerprint;
 mod identity;
 pub mod members;
 pub mod node;

@@ -13,6 +13,8 @@ mod file;
 mod jobs;
 mod key;
 #[doc(hidden)]
+pub mod layout;
+#[doc(hidden)]
 pub mod pipe;
 #[doc(hidden)]
 pub mod sections;

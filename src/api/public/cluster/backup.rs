@@ -35,7 +35,7 @@ pub fn write_backup<W: Write>(
     })
 }
 
-fn header(state: &ClusterState, node: &str, at: Timestamp) -> v1::BackupHeader {
+pub(super) fn header(state: &ClusterState, node: &str, at: Timestamp) -> v1::BackupHeader {
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     v1::BackupHeader {
         cluster_id: format!("{:032x}", state.cluster_id),

@@ -8,3 +8,4 @@ pub mod metrics;
 pub(crate) mod nodes;
 pub mod rebalance;
 pub(crate) mod simulate;
+mod store_backup;
