@@ -8,6 +8,8 @@ mod apply;
 pub mod audit;
 #[doc(hidden)]
 pub mod backoff;
+#[doc(hidden)]
+pub mod backup;
 pub mod cluster;
 pub mod command;
 mod dependencies;

@@ -11,6 +11,7 @@ mod alert;
 mod app;
 mod audit;
 mod autoscale;
+mod backup;
 mod command;
 mod config;
 mod container;

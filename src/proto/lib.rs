@@ -37,6 +37,18 @@ impl std::fmt::Debug for v1::SetAlertReceiverRequest {
     }
 }
 
+impl std::fmt::Debug for v1::SetBackupStoreRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SetBackupStoreRequest")
+    }
+}
+
+impl std::fmt::Debug for v1::BackupPassword {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("BackupPassword")
+    }
+}
+
 impl std::fmt::Debug for v1::NodeSecret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "NodeSecret({}, version {}, {} bytes)", self.name, self.version, self.value.len())

@@ -183,6 +183,7 @@ fn cluster_status_is_printed() {
     let node = Node::start();
     node.scripts.cluster.answer(ClusterStatusReply {
         awaits_vote: false,
+        backups: None,
         unconfirmed: String::new(),
         answered_by: "node-1".into(),
         any_node: None,

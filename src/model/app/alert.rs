@@ -19,13 +19,17 @@ pub const JOB_FAILED: &str = "job-failed";
 #[doc(hidden)]
 pub const JOB_LATE: &str = "job-late";
 #[doc(hidden)]
+pub const BACKUP_FAILED: &str = "backup-failed";
+#[doc(hidden)]
+pub const BACKUP_LATE: &str = "backup-late";
+#[doc(hidden)]
 pub const UPTEST_FAILED: &str = "uptest-failed";
 #[doc(hidden)]
 pub const CERTIFICATE_MISSING: &str = "certificate-missing";
 
 /// The rules that a manifest can disable.
 #[doc(hidden)]
-pub const APP_RULES: [&str; 9] = [
+pub const APP_RULES: [&str; 11] = [
     TOO_FEW_REPLICAS,
     CRASH_LOOP,
     OOM,
@@ -33,6 +37,8 @@ pub const APP_RULES: [&str; 9] = [
     DEPLOY_FAILED,
     JOB_FAILED,
     JOB_LATE,
+    BACKUP_FAILED,
+    BACKUP_LATE,
     UPTEST_FAILED,
     CERTIFICATE_MISSING,
 ];

@@ -246,6 +246,9 @@ fn of_process(process: &ProcessSpec, put: &mut impl FnMut(&str, String)) {
             Source::Tmpfs { size_bytes } => format!("tmpfs of {}{access}", Bytes(*size_bytes)),
         };
         put(&format!("volumes.{}", mount.path), source);
+        if let Some(backup) = mount.volume().and_then(|name| process.backups.get(name)) {
+            put(&format!("volumes.{}.backup", mount.path), backup.to_toml());
+        }
     }
 }
 

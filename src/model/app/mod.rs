@@ -3,6 +3,8 @@
 
 pub mod alert;
 pub mod autoscale;
+#[doc(hidden)]
+pub mod backup;
 pub mod canary;
 pub mod config;
 mod container;
@@ -155,6 +157,9 @@ pub struct ProcessSpec {
     pub read_only_root: bool,
     pub placement: Placement,
     pub mounts: Vec<Mount>,
+    /// By volume name; only for volumes with a `backup` key.
+    #[doc(hidden)]
+    pub backups: BTreeMap<String, backup::BackupSpec>,
     /// The process's own variables whose values are secrets.
     pub secrets: BTreeMap<String, SecretRef>,
     pub secret_files: Vec<SecretFile>,
@@ -185,6 +190,7 @@ impl Default for ProcessSpec {
             read_only_root: false,
             placement: Placement::default(),
             mounts: Vec::new(),
+            backups: BTreeMap::new(),
             secrets: BTreeMap::new(),
             secret_files: Vec::new(),
             once: false,

@@ -87,4 +87,7 @@ pub enum VolumeChange {
     Reset(Selection),
     /// Like `Maintenance::BindVolume`, but the replaced data moves to the trash also if it is on another node.
     Overwrite { record: VolumeRecord, app_modified: u64 },
+    /// Points volumes at staged backups, moves the data that they replace to the trash, and stops the instances
+    /// that use it. Each `modified` is that of the replaced record, or 0 if there is none.
+    Restore(Vec<VolumeRecord>),
 }

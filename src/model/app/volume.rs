@@ -49,7 +49,7 @@ pub fn is_copied_attribute(name: &[u8]) -> bool {
 }
 
 /// A volume's name in the cluster: within an app, a name belongs to one process.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct VolumeKey {
     pub app: AppKey,
     pub name: String,

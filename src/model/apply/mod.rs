@@ -5,6 +5,7 @@
 //! the agents' reports in `changes.rs`.
 
 mod autoscale;
+mod backups;
 pub(super) mod changes;
 pub(super) mod configs;
 pub(super) mod deploy;

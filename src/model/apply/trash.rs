@@ -87,6 +87,7 @@ impl ClusterState {
             VolumeChange::PurgeDeleted(selection) => self.purge_deleted(fx, selection),
             VolumeChange::PurgeApp(app) => self.purge_app(fx, app),
             VolumeChange::Undelete { selection, replace } => self.undelete(fx, selection, *replace),
+            VolumeChange::Restore(records) => self.restore_volumes(fx, records),
             VolumeChange::Reset(selection) => self.reset_volumes(fx, selection),
             VolumeChange::Overwrite { record, app_modified } => {
                 self.overwrite_volume(fx, record, *app_modified)

@@ -69,7 +69,7 @@ impl ClusterState {
         spec.volumes().any(|name| self.may_have_mounted(instance, name, slot)) && !is_overlooked
     }
 
-    fn may_have_mounted(&self, instance: &Instance, name: &str, slot: u32) -> bool {
+    pub(super) fn may_have_mounted(&self, instance: &Instance, name: &str, slot: u32) -> bool {
         instance.slot == slot
             && instance.observed.phase != Phase::Stopped
             && self.volume_names(instance).any(|mounted| mounted == name)

@@ -11,6 +11,7 @@
 
 mod alert;
 mod autoscale;
+mod backup;
 mod build;
 #[doc(hidden)]
 pub mod built;

@@ -179,7 +179,7 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
     }
     spec.placement = super::placement::read(section);
     if let Some(field) = section.get("volumes") {
-        spec.mounts = super::volumes::read(&field);
+        (spec.mounts, spec.backups) = super::volumes::read(&field);
     }
 
     if let Some(field) = section.get("secrets") {

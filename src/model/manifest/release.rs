@@ -75,6 +75,7 @@ pub(super) fn of_main(main: &ProcessSpec, command: Vec<String>) -> ProcessSpec {
         container: ContainerOptions { image_health: false, ..main.container.clone() },
         // A volume belongs to one instance, which may be writing to it at this very moment.
         mounts: main.mounts.iter().filter(|mount| mount.volume().is_none()).cloned().collect(),
+        backups: Default::default(),
         // Keep the rules that select nodes; rules on counts and spreading do not apply.
         placement: Placement {
             pool: placement.pool.clone(),

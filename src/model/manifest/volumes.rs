@@ -1,27 +1,30 @@
-//! `volumes = ["NAME:PATH", { name, path, size, read_only }, { tmpfs, path }, { host, path }]`.
+//! `volumes = ["NAME:PATH", { name, path, size, read_only, backup }, { tmpfs, path }, { host, path }]`.
 
 use super::reader::{Field, Keys, Section};
+use crate::app::backup::BackupSpec;
 use crate::app::volume::{Mount, Source};
 use crate::syntax::quantity::parse_bytes;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 const VOLUME_KEYS: Keys = Keys {
-    known: &["name", "path", "size", "read_only", "tmpfs", "host"],
-    later: &["owner", "backup", "shared"],
+    known: &["name", "path", "size", "read_only", "backup", "tmpfs", "host"],
+    later: &["owner", "shared"],
     elsewhere: &[],
 };
 const VOLUMES_MAX: usize = 32;
 const TMPFS_BYTES_MIN: u64 = 4096;
 
-pub(super) fn read(field: &Field<'_>) -> Vec<Mount> {
+/// Returns the mounts, and the backup settings by volume name.
+pub(super) fn read(field: &Field<'_>) -> (Vec<Mount>, BTreeMap<String, BackupSpec>) {
     let elements = field.elements();
     if elements.len() > VOLUMES_MAX {
         field.fail(format_args!("has {} entries; the limit is {VOLUMES_MAX}", elements.len()));
-        return Vec::new();
+        return Default::default();
     }
 
     let example = "{ name = \"data\", path = \"/data\" }, or \"data:/data\"";
-    let mut mounts = Vec::new();
+    let (mut mounts, mut backups) = (Vec::new(), BTreeMap::new());
     for element in &elements {
         if let Some(text) = element.scalar_text() {
             if let Err(problem) = parse_short(&text).and_then(|mount| add(&mut mounts, mount)) {
@@ -29,13 +32,15 @@ pub(super) fn read(field: &Field<'_>) -> Vec<Mount> {
             }
         } else if let Some(section) = element.section(field.inside(), example)
             && let Some(mount) = one(&section)
-            && let Err(problem) = add(&mut mounts, mount)
         {
-            section.fail(problem);
+            backups.extend(super::backup::read(&section, &mount));
+            if let Err(problem) = add(&mut mounts, mount) {
+                section.fail(problem);
+            }
         }
     }
 
-    mounts
+    (mounts, backups)
 }
 
 /// Adds a mount unless it collides with another. One may be inside another.

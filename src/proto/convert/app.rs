@@ -205,6 +205,7 @@ impl From<&ProcessSpec> for v1::ProcessSpec {
             // Absent when nothing is said: the hash of such a release is what it always was.
             placement: (process.placement != Placement::default()).then(|| (&process.placement).into()),
             mounts: process.mounts.iter().map(Into::into).collect(),
+            backups: process.backups.iter().map(|(name, spec)| (name.clone(), spec.into())).collect(),
             secrets: refs_to_wire(&process.secrets),
             secret_files: process.secret_files.iter().map(Into::into).collect(),
             once: process.once,
@@ -238,6 +239,7 @@ impl TryFrom<v1::ProcessSpec> for ProcessSpec {
                 .map_or(Ok(Placement::default()), Placement::try_from)
                 .within("placement")?,
             mounts: list(process.mounts, "mounts")?,
+            backups: process.backups.into_iter().map(|(name, spec)| (name, spec.into())).collect(),
             secrets: refs_from_wire(process.secrets)?,
             secret_files: list(process.secret_files, "secret_files")?,
             once: process.once,

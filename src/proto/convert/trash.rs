@@ -1,6 +1,6 @@
 //! Deleted volumes and the commands that act on them.
 
-use super::{Error, ms, required, timestamp};
+use super::{Error, list, ms, required, timestamp};
 use crate::v1;
 use crate::v1::volume_change::Kind as Wire;
 use nodectl_model::app::trash::{DeletedVolume, Selection, VolumeChange};
@@ -41,6 +41,9 @@ impl From<&VolumeChange> for v1::VolumeChange {
             VolumeChange::Undelete { selection, replace: false } => Wire::Undelete(selection.into()),
             VolumeChange::Undelete { selection, replace: true } => Wire::UndeleteReplacing(selection.into()),
             VolumeChange::Reset(selection) => Wire::Reset(selection.into()),
+            VolumeChange::Restore(records) => {
+                Wire::Restore(v1::RestoreVolumes { records: records.iter().map(Into::into).collect() })
+            }
             VolumeChange::Overwrite { record, app_modified } => {
                 Wire::Overwrite(v1::BindVolume { record: Some(record.into()), app_modified: *app_modified })
             }
@@ -61,6 +64,7 @@ impl TryFrom<v1::VolumeChange> for VolumeChange {
                 Self::Undelete { selection: selection.try_into()?, replace: true }
             }
             Wire::Reset(selection) => Self::Reset(selection.try_into()?),
+            Wire::Restore(restore) => Self::Restore(list(restore.records, "restore.records")?),
             Wire::Overwrite(bind) => Self::Overwrite {
                 record: required(bind.record, "overwrite.record")?,
                 app_modified: bind.app_modified,

@@ -183,6 +183,7 @@ pub(super) fn process() -> impl Strategy<Value = ProcessSpec> {
                     read_only_root,
                     placement,
                     mounts,
+                    backups: Default::default(),
                     secrets,
                     secret_files,
                     once,

@@ -1,0 +1,67 @@
+//! Replaces volumes with restored backups, in one step, so that a restore has nothing to undo.
+//!
+//! An instance keeps the directory that it has mounted until it has stopped, and its successor is placed only
+//! then. The restored copy therefore has one writer.
+
+use super::Effects;
+use super::trash::volume_event;
+use crate::app::volume::{VolumeKey, VolumeRecord};
+use crate::cluster::node::NodeStatus;
+use crate::command::{Rejection, Reply};
+use crate::instance::Desired;
+use crate::state::ClusterState;
+use std::sync::Arc;
+
+impl ClusterState {
+    pub(super) fn restore_volumes(
+        &mut self,
+        fx: &mut Effects<'_>,
+        records: &[VolumeRecord],
+    ) -> Result<Reply, Rejection> {
+        records.iter().try_for_each(|record| self.check_restore(record))?;
+
+        for record in records {
+            self.release_volume(fx, &record.key);
+            let new = Arc::new(VolumeRecord { modified: fx.index, ..record.clone() });
+            if let Some(old) = self.volumes.insert(record.key.clone(), new) {
+                self.add_to_trash(fx, &old);
+            }
+
+            fx.touched.nodes.insert(record.node);
+            fx.touch(&record.key.app);
+            volume_event(fx, record, "restored from a backup");
+        }
+        Ok(Reply::Done)
+    }
+
+    fn check_restore(&self, record: &VolumeRecord) -> Result<(), Rejection> {
+        let key = &record.key;
+        let problem = if self.volumes.get(key).map_or(0, |old| old.modified) != record.modified {
+            "it was created, moved, replaced or removed meanwhile"
+        } else if self.nodes.get(&record.node).is_none_or(|node| node.status != NodeStatus::Up) {
+            "the node with the restored copy is down"
+        } else if self.app(&key.app).is_some_and(|app| app.removing) || !self.has_tenant(&key.app.tenant) {
+            "its app is being removed"
+        } else {
+            return Ok(());
+        };
+        Err(Rejection::Conflict(format!("volume {key} was not restored, because {problem}")))
+    }
+
+    /// Stops the instances that use the volume. One whose node is down cannot confirm that, so it is forgotten:
+    /// it can never mount the restored copy, and its node stops it on return.
+    fn release_volume(&mut self, fx: &mut Effects<'_>, key: &VolumeKey) {
+        let users =
+            self.instances_of(&key.app).filter(|user| self.may_have_mounted(user, &key.name, key.slot));
+        let users: Vec<_> = users.cloned().collect();
+        let reason = format!("volume {key} was restored from a backup");
+
+        for user in users {
+            if self.nodes.get(&user.node).is_none_or(|node| node.status != NodeStatus::Up) {
+                self.forget(fx, user.id, &reason);
+            } else if user.desired == Desired::Run {
+                self.stop_instance(fx, &user, &reason);
+            }
+        }
+    }
+}

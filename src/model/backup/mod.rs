@@ -1,0 +1,134 @@
+//! The replicated records of scheduled backups, all of them cluster settings. `controller::backups` makes the
+//! decisions.
+//!
+//! ```text
+//! backup/store                the store and the defaults; its secret is the credentials
+//! backup/password             its secret is the restic password
+//! backup/repository/PATH      a repository's status (`repository.rs`)
+//! backup/catalogue/PATH/PAGE  its backups, a copy of the list in the store
+//! ```
+
+mod repository;
+mod store;
+
+pub use repository::{Backup, Consistency, Failure, Repository};
+pub use store::{Credentials, PASSWORD_KEY, STORE_KEY, Store};
+
+use crate::app::backup::BackupSpec;
+use crate::app::job::schedule::{Schedule, find_zone};
+use crate::app::volume::VolumeKey;
+use crate::ids::{AppKey, AppName, TenantName};
+use crate::state::ClusterState;
+use jiff::tz::TimeZone;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::time::Duration;
+
+/// The content of one repository.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Subject {
+    /// The cluster's state and images.
+    #[default]
+    Cluster,
+    Volume(VolumeKey),
+}
+
+impl Subject {
+    pub fn volume(&self) -> Option<&VolumeKey> {
+        match self {
+            Subject::Cluster => None,
+            Subject::Volume(key) => Some(key),
+        }
+    }
+
+    pub fn app(&self) -> Option<&AppKey> {
+        self.volume().map(|key| &key.app)
+    }
+
+    /// The name that is unique in the cluster: `billing/shop/data.1` outside the default tenant.
+    pub fn qualified(&self) -> String {
+        match self {
+            Subject::Cluster => self.to_string(),
+            Subject::Volume(key) => format!("{}/{}.{}", key.app.qualified(), key.name, key.slot),
+        }
+    }
+}
+
+/// `cluster` or `shop/data.1`.
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Subject::Cluster => f.write_str("cluster"),
+            Subject::Volume(key) => write!(f, "{key}"),
+        }
+    }
+}
+
+/// The settings that apply to a subject: its manifest's, or else the cluster's.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Policy {
+    pub schedule: String,
+    pub retention: Duration,
+    /// The manifest's own keys.
+    pub spec: BackupSpec,
+}
+
+impl Policy {
+    /// The first time after `ms` at which a backup is due.
+    pub fn due_after(&self, ms: u64) -> Option<u64> {
+        let zone = self.spec.timezone.as_deref().and_then(|name| find_zone(name).ok());
+        Schedule::new(&self.schedule, zone.unwrap_or(TimeZone::UTC)).ok()?.after(ms)
+    }
+}
+
+impl ClusterState {
+    /// The store, whether backups are on or off.
+    pub fn backup_store(&self) -> Option<Store> {
+        self.setting(STORE_KEY)?.json()
+    }
+
+    pub fn backup_policy(&self, store: &Store, subject: &Subject) -> Policy {
+        let spec = subject.volume().and_then(|key| self.backup_spec(key)).unwrap_or_default();
+        Policy {
+            schedule: spec.schedule.clone().unwrap_or_else(|| store.schedule.clone()),
+            retention: spec.retention.unwrap_or(Duration::from_millis(store.retention_ms)),
+            spec,
+        }
+    }
+
+    /// From the release that serves, or else the newest one that mounts the volume.
+    fn backup_spec(&self, key: &VolumeKey) -> Option<BackupSpec> {
+        let app = self.app(&key.app)?;
+        let mut releases: Vec<_> = self.releases_of(&key.app).collect();
+        releases.extend(app.serving.and_then(|number| self.release(&key.app, number)));
+
+        let mut processes = releases.into_iter().rev().flat_map(|release| release.spec.processes.values());
+        let process = processes.find(|process| process.volumes().any(|name| name == key.name))?;
+        process.backups.get(&key.name).cloned()
+    }
+
+    /// The path of the subject's repository in the store. It has a tenant's creation time, so that a later
+    /// tenant of the same name cannot reach these backups.
+    pub fn repository_path(&self, subject: &Subject) -> String {
+        let Some(VolumeKey { app, name, slot }) = subject.volume() else { return "cluster".into() };
+        let created = self.tenant_created_at(&app.tenant).map(|at| format!(".{}", at.unix_ms));
+        format!("volumes/{}{}/{}/{name}.{slot}", app.tenant, created.unwrap_or_default(), app.app)
+    }
+
+    /// The inverse of [`Self::repository_path`]; `None` also for the repositories of a removed tenant.
+    pub fn repository_subject(&self, path: &str) -> Option<Subject> {
+        let subject = match path.split('/').collect::<Vec<_>>()[..] {
+            ["volumes", tenant, app, volume] => {
+                let tenant = TenantName::new(tenant.split('.').next()?).ok()?;
+                let (name, slot) = volume.rsplit_once('.')?;
+                let app = AppKey { tenant, app: AppName::new(app).ok()? };
+                Subject::Volume(VolumeKey { app, name: name.to_owned(), slot: slot.parse().ok()? })
+            }
+            _ => Subject::Cluster,
+        };
+
+        let has_tenant = subject.app().is_none_or(|app| self.has_tenant(&app.tenant));
+        (has_tenant && self.repository_path(&subject) == path).then_some(subject)
+    }
+}

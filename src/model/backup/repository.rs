@@ -1,0 +1,195 @@
+//! The status of a repository, and the catalogue of its backups.
+//!
+//! The status repeats the few facts of the catalogue that are read often, so that the schedule, alerts and
+//! metrics never parse the whole list.
+
+use super::{Store, Subject};
+use crate::app::volume::VolumeKey;
+use crate::cluster::settings::SettingChange;
+use crate::state::ClusterState;
+use serde::{Deserialize, Serialize};
+
+const REPOSITORIES: &str = "backup/repository/";
+const CATALOGUES: &str = "backup/catalogue/";
+/// About 30 kB, half of the limit for a setting.
+const BACKUPS_PER_PAGE: usize = 100;
+
+/// How a copy was taken.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Consistency {
+    /// No instance was running.
+    Stopped,
+    /// No file changed during the copy.
+    Idle,
+    /// The changing files were copied while the instance was paused.
+    Paused,
+    /// The files changed during the copy, but the dump command succeeded.
+    Dump,
+    /// The files changed during the copy.
+    #[default]
+    #[serde(other)]
+    Live,
+}
+
+impl Consistency {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Consistency::Stopped => "stopped",
+            Consistency::Idle => "idle",
+            Consistency::Paused => "paused",
+            Consistency::Dump => "dump",
+            Consistency::Live => "live",
+        }
+    }
+
+    /// Whether the files are as of one moment.
+    pub fn is_consistent(self) -> bool {
+        matches!(self, Consistency::Stopped | Consistency::Idle | Consistency::Paused)
+    }
+}
+
+/// A snapshot that was read back from the store.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Backup {
+    /// The id in restic.
+    pub id: String,
+    pub at_ms: u64,
+    /// Fixed when the backup is made, so that no later change of the retention can shorten its life.
+    pub expires_at_ms: u64,
+    pub duration_ms: u64,
+    pub size_bytes: u64,
+    pub added_bytes: u64,
+    pub consistency: Consistency,
+    pub release: Option<u64>,
+    pub has_dump: bool,
+    pub is_manual: bool,
+    pub is_damaged: bool,
+}
+
+impl Backup {
+    /// The id as restic shows it.
+    pub fn short_id(&self) -> &str {
+        self.id.get(..8).unwrap_or(&self.id)
+    }
+}
+
+/// The last of a run of failures.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Failure {
+    /// Empty if the volume has no data yet, which is only a reason to try again later.
+    pub message: String,
+    pub at_ms: u64,
+    pub count: u32,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Repository {
+    /// The version of its setting; 0 if it is not stored.
+    #[serde(skip)]
+    pub version: u64,
+    #[serde(skip)]
+    pub subject: Subject,
+    /// Its path in the store.
+    #[serde(skip)]
+    pub path: String,
+    /// The store that this record describes.
+    pub store_id: String,
+    /// The [`ClusterState::backup_epoch`] in which the catalogue was last read from the store. Empty if the
+    /// store may have changed since.
+    pub listed_in: String,
+    /// A leader has begun a job on it.
+    pub is_running: bool,
+
+    pub count: u32,
+    /// The newest backup that is not known to be damaged.
+    pub latest: Option<Backup>,
+    /// Why the newest backup is not consistent.
+    pub warning: String,
+    /// The time from which a backup can be deleted.
+    pub prune_at_ms: Option<u64>,
+    /// When the last successful scheduled backup began, in cluster time.
+    pub scheduled_at_ms: u64,
+    /// Of the cluster's state in its newest backup.
+    pub fingerprint: String,
+    pub verified_at_ms: Option<u64>,
+
+    pub backup_failure: Option<Failure>,
+    /// Of listing or pruning.
+    pub upkeep_failure: Option<Failure>,
+    /// Describes backups that are damaged or have vanished, until a verification passes.
+    pub damage: String,
+}
+
+impl Repository {
+    /// Stores the status, unless it has changed since it was read.
+    pub fn write(&self) -> SettingChange {
+        SettingChange::json(format!("{REPOSITORIES}{}", self.path), self).if_version(self.version)
+    }
+}
+
+impl ClusterState {
+    /// Changes when the store may hold other backups than the catalogues list.
+    pub fn backup_epoch(&self, store: &Store) -> String {
+        format!("{}.{}.{}", store.id(), store.set_at_ms, self.incarnation)
+    }
+
+    /// An empty status if the subject has no repository in this store.
+    pub fn repository(&self, store: &Store, subject: &Subject) -> Repository {
+        let (path, store_id) = (self.repository_path(subject), store.id());
+        let key = format!("{REPOSITORIES}{path}");
+        let stored = self.setting(&key).and_then(|setting| setting.json::<Repository>());
+        let stored = stored.filter(|stored| stored.store_id == store_id).unwrap_or_default();
+        Repository { version: self.setting_version(&key), subject: subject.clone(), path, store_id, ..stored }
+    }
+
+    /// The paths of the repositories that have a record.
+    pub fn repository_paths(&self) -> impl Iterator<Item = &str> {
+        self.settings_under(REPOSITORIES).map(|(path, _)| path)
+    }
+
+    /// Oldest first.
+    pub fn catalogue(&self, repository: &Repository) -> Vec<Backup> {
+        // Pages of an earlier store remain until the next write.
+        if repository.count == 0 {
+            return Vec::new();
+        }
+        let pages = self.settings_under(&format!("{CATALOGUES}{}/", repository.path));
+        pages.filter_map(|(_, page)| page.json::<Vec<Backup>>()).flatten().collect()
+    }
+
+    /// The newest backup of the volume that is not known to be damaged.
+    pub fn latest_backup(&self, key: &VolumeKey) -> Option<Backup> {
+        self.repository(&self.backup_store()?, &Subject::Volume(key.clone())).latest
+    }
+
+    /// The changes that make `backups` the catalogue of the repository at `path`.
+    pub fn catalogue_changes(&self, path: &str, backups: &[Backup]) -> Vec<SettingChange> {
+        let prefix = format!("{CATALOGUES}{path}/");
+        let key = |number: usize| format!("{prefix}{number:04}");
+
+        let mut changes = Vec::new();
+        for (number, page) in backups.chunks(BACKUPS_PER_PAGE).enumerate() {
+            let stored = self.setting(&key(number)).and_then(|stored| stored.json::<Vec<Backup>>());
+            if stored.as_deref() != Some(page) {
+                changes.push(SettingChange::json(key(number), &page));
+            }
+        }
+
+        let unused = backups.len().div_ceil(BACKUPS_PER_PAGE)..self.settings_under(&prefix).count();
+        changes.extend(unused.map(|number| SettingChange::remove(key(number))));
+        changes
+    }
+
+    /// The changes that forget the repository at `path`. The store keeps it.
+    pub fn repository_removal(&self, path: &str) -> Vec<SettingChange> {
+        let key = format!("{REPOSITORIES}{path}");
+        let version = self.setting_version(&key);
+        let mut changes = self.catalogue_changes(path, &[]);
+        changes.push(SettingChange::remove(key).if_version(version));
+        changes
+    }
+}
