@@ -324,7 +324,7 @@ impl Host {
         attempt: u32,
     ) -> Result<(Launch, MountReservation), String> {
         let process = assignment.process().ok_or("its process is not defined in its release")?.clone();
-        let digest = &assignment.release.image;
+        let digest = assignment.release.image_for(&nodectl_images::Platform::of_this_machine().to_string());
         let _kept = match &self.source {
             Some(source) if !self.images.contains(digest) => Some(tokio::select! {
                 brought = source.bring(digest) => brought?,

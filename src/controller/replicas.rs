@@ -202,7 +202,7 @@ impl<'a> Plan<'a> {
         self.runs.get_or_init(|| {
             let runs = self.state.instances().filter_map(|instance| {
                 let release = self.state.release(&instance.app, instance.release)?;
-                Some((release.image.clone(), instance.node))
+                Some((self.state.image_on(release, instance.node).clone(), instance.node))
             });
             runs.collect()
         })

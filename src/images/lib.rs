@@ -44,6 +44,8 @@ pub use store::{BlobReader, GcReport, Pin, Store, Usage};
 #[doc(hidden)]
 pub use document::{OCI_INDEX, OCI_MANIFEST, is_index_type};
 #[doc(hidden)]
+pub use platform::first_supported;
+#[doc(hidden)]
 pub use store::BlobWriter;
 #[doc(hidden)]
 pub use streams::digest_bytes;

@@ -1,6 +1,7 @@
 //! Selects the image platform for this machine. Pure except for CPU detection. Names follow Go (OCI
 //! image-spec, image-index.md#platform-variants).
 
+use super::error::Error;
 use std::fmt;
 
 /// `linux/amd64`, `linux/arm/v7`.
@@ -50,6 +51,24 @@ impl Platform {
         let wanted = level(&self.architecture, self.variant.as_deref())?;
         most.checked_sub(wanted)
     }
+}
+
+/// The result of `import` for the first of `machines` that the image supports. If it supports none, the
+/// error is that of the first.
+#[doc(hidden)]
+pub fn first_supported<T>(
+    machines: &[Platform],
+    mut import: impl FnMut(&Platform) -> Result<T, Error>,
+) -> Result<T, Error> {
+    let mut first_error = None;
+    for machine in machines {
+        match import(machine) {
+            Err(error @ Error::WrongPlatform { .. }) => first_error = first_error.or(Some(error)),
+            result => return result,
+        }
+    }
+
+    Err(first_error.expect("callers name at least one machine"))
 }
 
 /// Go's name for an architecture that Rust or `uname` calls `name`.

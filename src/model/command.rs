@@ -300,6 +300,8 @@ pub struct ImageRecord {
     pub size_bytes: u64,
     pub platform: String,
     pub loaded_at: Timestamp,
+    #[doc(hidden)]
+    pub variants: super::app::variants::Variants,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use nodectl_model::ClusterState;
 use nodectl_model::app::placement::{Extent, Placement};
-use nodectl_model::app::{App, ProcessSpec};
+use nodectl_model::app::{App, ProcessSpec, Release};
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::{NodeId, ProcessName, Zone};
 use nodectl_model::instance::{Desired, Phase};
@@ -10,6 +10,18 @@ use std::collections::BTreeSet;
 
 /// The desired instance count for the current set of nodes.
 pub fn wanted(state: &ClusterState, app: &App, name: &ProcessName, spec: &ProcessSpec) -> u32 {
+    let release = app.target.or(app.serving).and_then(|number| state.release(&app.key, number));
+    wanted_of(state, app, name, spec, release.map(|release| &**release))
+}
+
+/// As [`wanted`], for a process of `release`, which need not be the app's current one.
+pub(crate) fn wanted_of(
+    state: &ClusterState,
+    app: &App,
+    name: &ProcessName,
+    spec: &ProcessSpec,
+    release: Option<&Release>,
+) -> u32 {
     let placement = &spec.placement;
     if placement.extent == Extent::Count {
         return app.count(name, spec);
@@ -20,7 +32,8 @@ pub fn wanted(state: &ClusterState, app: &App, name: &ProcessName, spec: &Proces
         .filter(|i| i.process == *name && i.desired == Desired::Run && i.observed.phase != Phase::Stopped);
     let holders: BTreeSet<NodeId> = runs.map(|i| i.node).collect();
 
-    let fitting = state.nodes.values().filter(|node| matches(placement, node));
+    let platforms = release.map(|release| state.platforms_of(release)).unwrap_or_default();
+    let fitting = state.nodes.values().filter(|node| matches(placement, node) && platforms.include(node));
     match placement.extent {
         Extent::Count => 0,
         // A draining node is not counted: its instance stops last and is not replaced.

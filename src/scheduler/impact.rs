@@ -35,7 +35,7 @@ impl Impact {
             for new in running(after, key).filter(|i| before.instance(i.id).is_none()) {
                 match after
                     .release(&new.app, new.release)
-                    .filter(|release| lost_images.contains(&release.image))
+                    .filter(|release| lost_images.contains(after.image_on(release, new.node)))
                 {
                     Some(release) => {
                         drop(impact.without_image.insert(new.qualified_name(), release.image_name.clone()))

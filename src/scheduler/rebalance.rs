@@ -181,6 +181,9 @@ impl Process<'_> {
             .map(|one| (one.1.id, *one))
             .collect();
 
+        let release = state.release(&self.app.key, self.app.serving?)?;
+        let platforms = state.platforms_of(release);
+
         let mut candidates = Vec::new();
         for (instance, from) in sources.into_values() {
             for to in state.nodes.values().filter(|to| to.id != from.id && to.accepts_instances()) {
@@ -204,6 +207,7 @@ impl Process<'_> {
                 PlacementRequirements::of(&ctx, &self.app.key, self.name, self.spec, others, &[]);
             let offer = Offer { node: to, free: to.capacity.saturating_sub(state.used_on(to.id)) };
             filter::check(&requirements, &offer).is_ok()
+                && platforms.include(to)
                 && !requirements.avoided.contains_key(&to.id)
                 && requirements.points(to) >= requirements.points(from)
         })?;

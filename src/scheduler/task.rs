@@ -1,7 +1,8 @@
 //! Chooses the node for a task.
 
 use nodectl_model::ClusterState;
-use nodectl_model::app::placement::Placement;
+use nodectl_model::app::Release;
+use nodectl_model::app::placement::{Attribute, Constraint, Placement, Test};
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::NodeId;
 use nodectl_model::resources::Bytes;
@@ -28,6 +29,24 @@ pub struct Requirements {
     pub needs_server: bool,
     /// A cordoned node is a last resort, so that a cluster that keeps apps off its servers can still build.
     pub tolerates_cordon: bool,
+}
+
+impl Requirements {
+    /// Widens `platform` to every architecture for which the release has an image.
+    #[doc(hidden)]
+    pub fn with_variants_of(mut self, release: &Release) -> Self {
+        let platforms = release.spec.images.keys();
+        let architectures: Vec<String> =
+            platforms.filter_map(|platform| platform.split('/').nth(1)).map(str::to_owned).collect();
+
+        if let Some(placement) = self.placement.as_mut().filter(|_| architectures.len() > 1) {
+            placement
+                .constraints
+                .push(Constraint { attribute: Attribute::Arch, test: Test::In(architectures) });
+            self.platform = None;
+        }
+        self
+    }
 }
 
 /// The memory that running tasks hold on each node.

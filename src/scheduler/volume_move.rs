@@ -6,6 +6,7 @@ use super::placement::refusal;
 use super::placement::requirements::PlacementRequirements;
 use nodectl_model::ClusterState;
 use nodectl_model::app::placement::Extent;
+use nodectl_model::app::variants::Platforms;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::app::{App, AppSpec, ProcessSpec};
 use nodectl_model::cluster::node::Node;
@@ -32,6 +33,7 @@ pub fn obstacle(state: &ClusterState, key: &VolumeKey, node: &Node) -> Option<St
     let peers = peers.values().copied();
     let mut requirements =
         PlacementRequirements::of(&ctx, &owner.app.key, owner.name, owner.process, peers, &[]);
+    requirements.platforms = owner.platforms;
     if owner.app.stopped {
         // Its other processes have no location yet.
         requirements.relations.retain(|relation| relation.affinity.app != key.app.app);
@@ -59,16 +61,18 @@ struct Owner<'a> {
     spec: &'a AppSpec,
     name: &'a ProcessName,
     process: &'a ProcessSpec,
+    platforms: Platforms<'a>,
 }
 
 impl<'a> Owner<'a> {
     fn of(state: &'a ClusterState, key: &VolumeKey) -> Option<Self> {
         let app = state.app(&key.app)?;
         let number = if app.deployment.is_some() { app.target } else { app.serving.or(app.target) };
-        let spec = &*state.release(&app.key, number?)?.spec;
+        let release = state.release(&app.key, number?)?;
+        let spec = &*release.spec;
         let (name, process) =
             spec.processes.iter().find(|(_, p)| p.volumes().any(|name| name == key.name))?;
-        Some(Self { app, spec, name, process })
+        Some(Self { app, spec, name, process, platforms: state.platforms_of(release) })
     }
 
     /// The wanted slots of one of the app's processes that have volumes, with their nodes.

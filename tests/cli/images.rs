@@ -93,6 +93,7 @@ fn record() -> Option<ImageRecord> {
         size_bytes: 12_345_678,
         platform: "linux/amd64".into(),
         loaded_at_ms: minutes_ago(),
+        ..Default::default()
     })
 }
 

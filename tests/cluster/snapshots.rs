@@ -50,6 +50,7 @@ fn grow(stage: &Stage) {
                 size_bytes: 1,
                 platform: "x".repeat(FILLER_BYTES),
                 loaded_at: Timestamp::default(),
+                variants: Default::default(),
             };
             let (tenant, name) = (TenantName::default_tenant(), "filler".to_owned());
             store.propose("test", Action::SetImage { tenant, name, image }).await.expect("it is taken");

@@ -51,7 +51,9 @@ impl Runner {
         };
         let mut launch =
             session.interruptible(containers.prepare_task(&assignment)).await?.map_err(Failure)?;
-        let _pin = self.images.pin(&run.release.image)?;
+        let _pin = self
+            .images
+            .pin(run.release.image_for(&nodectl_images::Platform::of_this_machine().to_string()))?;
         launch.hostname = format!("run-{}", task.id);
 
         let size = run.exec.size.map_or((24, 80), |size| (size.rows as u16, size.columns as u16));
@@ -105,6 +107,7 @@ impl Run {
             processes: [(name.clone(), process.clone())].into(),
             env: release.spec.env.clone(),
             secrets: release.spec.secrets.clone(),
+            images: release.spec.images.clone(),
             network: NetworkSpec {
                 depends_on: release.spec.network.depends_on.clone(),
                 egress: release.spec.network.egress.clone(),

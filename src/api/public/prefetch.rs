@@ -4,6 +4,8 @@
 use crate::{Api, Fault, HostError};
 use futures_util::StreamExt;
 use nodectl_model::ClusterState;
+use nodectl_model::app::AppSpec;
+use nodectl_model::app::variants::without_cpu_variant;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::ids::{AppKey, Digest, NodeId};
 use std::collections::BTreeSet;
@@ -22,15 +24,20 @@ impl Api {
         state: &ClusterState,
         app: &AppKey,
         image: &Digest,
+        spec: &AppSpec,
     ) -> Result<Vec<String>, Fault> {
-        let mut nodes: BTreeSet<NodeId> = state.instances_of(app).map(|instance| instance.node).collect();
-        nodes.retain(|id| {
-            let is_up = state.nodes.get(id).is_some_and(|node| node.status == NodeStatus::Up);
-            is_up && !state.images_run_on(*id).contains(image)
-        });
+        let nodes: BTreeSet<NodeId> = state.instances_of(app).map(|instance| instance.node).collect();
+        let missing_on = |id: NodeId| {
+            let node = state.nodes.get(&id).filter(|node| node.status == NodeStatus::Up)?;
+            let is_unlisted = spec.images.is_empty() || node.platform.is_empty();
+            let variant =
+                if is_unlisted { image } else { spec.images.get(without_cpu_variant(&node.platform))? };
+            (!state.images_run_on(id).contains(variant)).then(|| (id, variant.clone()))
+        };
+        let missing: Vec<(NodeId, Digest)> = nodes.into_iter().filter_map(missing_on).collect();
 
-        let mut results = futures_util::stream::iter(nodes)
-            .map(|node| async move { (node, self.host.prefetch_image(image, node).await) })
+        let mut results = futures_util::stream::iter(missing)
+            .map(|(node, image)| async move { (node, self.host.prefetch_image(&image, node).await) })
             .buffer_unordered(CONCURRENT_NODES);
         let has_volume =
             |node| state.volumes.values().any(|volume| volume.node == node && volume.key.app == *app);

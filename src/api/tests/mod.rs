@@ -95,6 +95,7 @@ impl World {
             size_bytes: 1,
             platform,
             loaded_at: Timestamp::from_unix_ms(1),
+            variants: Default::default(),
         };
         let tenant = TenantName::default_tenant();
         self.propose(Action::SetImage { tenant, name: name.into(), image });

@@ -39,8 +39,13 @@ impl World {
     }
 
     fn load(&mut self, n: u8, on: &[u128]) {
-        let record =
-            ImageRecord { digest: image(n), size_bytes: 1, platform: String::new(), loaded_at: self.now };
+        let record = ImageRecord {
+            digest: image(n),
+            size_bytes: 1,
+            platform: String::new(),
+            loaded_at: self.now,
+            variants: Default::default(),
+        };
         let tenant = TenantName::default_tenant();
         self.act(Action::SetImage { tenant, name: format!("image-{n}"), image: record });
         let add = on.iter().copied().map(NodeId).collect();

@@ -15,6 +15,7 @@ use super::document::{self, Image, Layer};
 use super::error::{Doing, Error, Fault, refuse};
 use super::import::{DocumentKind, check_sum, select_one};
 use super::limits::Limits;
+use super::platform::Platform;
 use super::store::{Pin, Store};
 use super::unpack::Unpacked;
 use blob::BlobFetch;
@@ -110,6 +111,17 @@ impl Store {
     /// This machine's image of the manifest or index `root`, from documents here or on `peers`.
     #[doc(hidden)]
     pub fn select_image(&self, root: &Digest, peers: &[Arc<dyn Peer>]) -> Result<Image, Error> {
+        self.select_image_for(&Platform::of_this_machine(), root, peers)
+    }
+
+    /// As [`Store::select_image`], for `machine`.
+    #[doc(hidden)]
+    pub fn select_image_for(
+        &self,
+        machine: &Platform,
+        root: &Digest,
+        peers: &[Arc<dyn Peer>],
+    ) -> Result<Image, Error> {
         let limits = Limits::default();
         let read = |digest: &Digest, _: DocumentKind| -> Result<Option<Vec<u8>>, Fault> {
             let reading = || format!("read {digest}");
@@ -123,7 +135,7 @@ impl Store {
             Ok(Some(bytes))
         };
 
-        let found = select_one(&self.read_blob(root)?, &read, &limits);
+        let found = select_one(&self.read_blob(root)?, machine, &read, &limits);
         Ok(found.map_err(|problem| problem.into_error("the image", self.root()))?.image)
     }
 

@@ -121,10 +121,24 @@ impl Store {
         reuse: &Reuse,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Vec<Imported>, Error> {
+        self.import_for(&Platform::of_this_machine(), subject, source, limits, reuse, progress)
+    }
+
+    /// As [`Store::import_reusing`], for the images that `machine` can run.
+    #[doc(hidden)]
+    pub fn import_for(
+        &self,
+        machine: &Platform,
+        subject: &str,
+        source: &Path,
+        limits: &Limits,
+        reuse: &Reuse,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<Vec<Imported>, Error> {
         let mut run = || -> Result<Vec<Imported>, Problem> {
             let staging = self.stage()?;
             let source = Source::open(source, limits, || staging.scratch_file())?;
-            let found = find(&source, limits)?;
+            let found = find(machine, &source, limits)?;
             Ok(store_images(staging, found, limits, &self.reusable_layers(reuse), progress)?)
         };
         run().map_err(|problem| problem.into_error(subject, self.root()))
@@ -162,13 +176,13 @@ impl SourceImage {
     }
 }
 
-fn find(source: &Source, limits: &Limits) -> Result<Vec<SourceImage>, Problem> {
+fn find(machine: &Platform, source: &Source, limits: &Limits) -> Result<Vec<SourceImage>, Problem> {
     let layout = source.read_document("oci-layout", limits)?;
     let index = source.read_document("index.json", limits)?;
     let saved = source.read_document("manifest.json", limits)?;
     match (layout, index, saved) {
         // Docker 25 and later write both formats; the layout has more information.
-        (Some(layout), Some(index), _) => oci::find(source, &layout, &index, limits),
+        (Some(layout), Some(index), _) => oci::find(machine, source, &layout, &index, limits),
         (_, _, Some(saved)) => Ok(docker::find(source, &saved, limits)?),
         (None, Some(_), None) => {
             Err(Fault::Refused("it has an index.json and no oci-layout file".to_owned()).into())

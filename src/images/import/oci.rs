@@ -5,6 +5,7 @@ use super::super::document;
 use super::super::error::{Error, Fault, shown};
 use super::super::limits::Limits;
 use super::super::name::ImageName;
+use super::super::platform::Platform;
 use super::super::source::Source;
 use super::select::{Selector, annotation};
 use super::{LayerSource, Problem, SourceImage, archive_name};
@@ -29,8 +30,9 @@ struct Label {
     tag: Option<String>,
 }
 
-/// The images of a layout that this machine runs.
+/// The images of a layout that `machine` runs.
 pub(super) fn find(
+    machine: &Platform,
     source: &Source,
     layout: &[u8],
     index: &[u8],
@@ -52,7 +54,7 @@ pub(super) fn find(
     }
 
     let read = |digest: &Digest, _| source.read_document(&blob_name(digest), limits);
-    let mut selector = Selector::new(&read, limits);
+    let mut selector = Selector::new(machine, &read, limits);
     let mut found: BTreeMap<Digest, SourceImage> = BTreeMap::new();
     for (label, descriptors) in groups {
         // A name means one image; entries without one may be several different images.

@@ -3,6 +3,7 @@
 
 use super::super::error::{Doing, Error, Fault};
 use super::super::limits::Limits;
+use super::super::platform::Platform;
 use super::super::store::Store;
 use super::select::{DocumentKind, select_one};
 use super::{Imported, LayerSource, Problem, Progress, Reuse};
@@ -20,9 +21,10 @@ pub(crate) trait BlobSource: Send + Sync {
 }
 
 impl Store {
-    /// Imports this machine's image of the manifest or index `root`. `subject` names it in errors.
+    /// Imports the image for `machine` of the manifest or index `root`. `subject` names it in errors.
     pub(crate) fn import_from(
         &self,
+        machine: &Platform,
         subject: &str,
         root: &[u8],
         source: Arc<dyn BlobSource>,
@@ -33,7 +35,7 @@ impl Store {
         let mut run = || -> Result<Imported, Problem> {
             let read =
                 |digest: &Digest, kind| source.document(digest, kind).doing(|| format!("read {digest}"));
-            let mut found = select_one(root, &read, &limits)?;
+            let mut found = select_one(root, machine, &read, &limits)?;
             if found.image.size_bytes > limits.max_archive_bytes {
                 let reason = format!("it is larger than the limit of {} bytes", limits.max_archive_bytes);
                 return Err(Fault::Refused(reason).into());

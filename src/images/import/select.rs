@@ -1,4 +1,4 @@
-//! Chooses this machine's image from an index. Attestations, signatures, unknown media types,
+//! Chooses a machine's image from an index. Attestations, signatures, unknown media types,
 //! other platforms and absent entries are skipped; they matter only if nothing else is left.
 
 use super::super::document::{self, Document, pointer};
@@ -28,9 +28,10 @@ pub(crate) enum DocumentKind {
 /// Returns a document's unverified bytes, or `None` if the source lacks it.
 type ReadDocument<'a> = &'a dyn Fn(&Digest, DocumentKind) -> Result<Option<Vec<u8>>, Fault>;
 
-/// This machine's image of the manifest or index `root`.
+/// The image for `machine` of the manifest or index `root`.
 pub(crate) fn select_one(
     root: &[u8],
+    machine: &Platform,
     read: ReadDocument<'_>,
     limits: &Limits,
 ) -> Result<SourceImage, Problem> {
@@ -38,7 +39,7 @@ pub(crate) fn select_one(
     let read = |digest: &Digest, kind| {
         if *digest == root_digest { Ok(Some(root.to_vec())) } else { read(digest, kind) }
     };
-    let mut selector = Selector::new(&read, limits);
+    let mut selector = Selector::new(machine, &read, limits);
     let found = selector.select(&[descriptor], 1)?.pop();
     found.ok_or_else(|| selector.into_problem())
 }
@@ -53,11 +54,11 @@ pub(super) struct Selector<'a> {
 }
 
 impl<'a> Selector<'a> {
-    pub fn new(read: ReadDocument<'a>, limits: &'a Limits) -> Self {
+    pub fn new(machine: &Platform, read: ReadDocument<'a>, limits: &'a Limits) -> Self {
         Selector {
             read,
             limits,
-            machine: Platform::of_this_machine(),
+            machine: machine.clone(),
             descriptors_seen: 0,
             other_platforms: BTreeSet::new(),
             first_skip_reason: None,

@@ -23,6 +23,7 @@ mod transport;
 pub use helper::CredentialHelper;
 
 use super::name::ImageName;
+use super::platform::{Platform, first_supported};
 use super::streams::digest_bytes;
 use super::{Imported, Progress, Reuse, Store};
 use client::{Client, Reply};
@@ -73,6 +74,13 @@ pub struct Options {
     pub other_registries: Option<EndpointLookup>,
 }
 
+/// A pulled image, and the index that lists it if there is one.
+#[doc(hidden)]
+pub struct Pulled {
+    pub image: Imported,
+    pub index: Option<Digest>,
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// Credentials are missing, wrong or insufficient.
@@ -100,34 +108,54 @@ impl Store {
         cancel: &CancellationToken,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Imported, Error> {
-        let others = options.other_registries.clone();
-        let repository = Arc::new(Repository::connect(endpoint, name, others, cancel.child_token())?);
-        let root = match self.unchanged_manifest(&repository, name, options.current.as_ref())? {
-            Some(manifest) => manifest,
-            None => repository.resolve(name)?,
-        };
-
-        let imported = self
-            .import_from(&format!("image {name}"), &root, repository.clone(), &options.reuse, progress)
-            .map_err(|error| repository.take_failure().unwrap_or(Error::Store(error)))?;
-        self.remember_index(&imported.manifest, &digest_bytes(&root));
-
-        Ok(imported)
+        let pulled =
+            self.pull_for(&[Platform::of_this_machine()], name, endpoint, options, cancel, progress)?;
+        Ok(pulled.image)
     }
 
-    /// The stored manifest of `current`, if the registry confirms that `name` still means it. This takes
-    /// a HEAD request, which Docker Hub does not count against its limit, unlike a GET.
+    /// As [`Store::pull`], for the first of `machines` that the image supports.
+    #[doc(hidden)]
+    pub fn pull_for(
+        &self,
+        machines: &[Platform],
+        name: &ImageName,
+        endpoint: Endpoint,
+        options: &Options,
+        cancel: &CancellationToken,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<Pulled, Error> {
+        let others = options.other_registries.clone();
+        let repository = Arc::new(Repository::connect(endpoint, name, others, cancel.child_token())?);
+        let (root_digest, root) =
+            match self.unchanged_manifest(&repository, name, options.current.as_ref())? {
+                Some(unchanged) => unchanged,
+                None => repository.resolve(name).map(|root| (digest_bytes(&root), root))?,
+            };
+
+        let subject = format!("image {name}");
+        let image = first_supported(machines, |machine| {
+            self.import_from(machine, &subject, &root, repository.clone(), &options.reuse, progress)
+        })
+        .map_err(|error| repository.take_failure().unwrap_or(Error::Store(error)))?;
+        self.remember_index(&image.manifest, &root_digest);
+
+        Ok(Pulled { index: (root_digest != image.manifest).then_some(root_digest), image })
+    }
+
+    /// The digest that `name` refers to and the stored manifest of `current`, if the registry confirms that
+    /// `name` still means it. This takes a HEAD request, which Docker Hub does not count against its limit,
+    /// unlike a GET.
     fn unchanged_manifest(
         &self,
         repository: &Repository,
         name: &ImageName,
         current: Option<&Digest>,
-    ) -> Result<Option<Vec<u8>>, Error> {
+    ) -> Result<Option<(Digest, Vec<u8>)>, Error> {
         let Some(current) = current else { return Ok(None) };
         let Ok(manifest) = self.read_blob(current) else { return Ok(None) };
 
-        let is_unchanged = repository.digest_of(name)?.is_some_and(|root| self.is_image_of(current, &root));
-        Ok(is_unchanged.then_some(manifest))
+        let root = repository.digest_of(name)?.filter(|root| self.is_image_of(current, root));
+        Ok(root.map(|root| (root, manifest)))
     }
 }
 

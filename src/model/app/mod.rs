@@ -16,6 +16,8 @@ pub mod secret;
 #[doc(hidden)]
 pub mod trash;
 pub mod uptest;
+#[doc(hidden)]
+pub mod variants;
 pub mod volume;
 
 pub use container::{ContainerOptions, ProbeTarget};
@@ -118,6 +120,9 @@ pub struct AppSpec {
     /// TCP services at the app's internal address; at most one per process.
     pub tcp: Vec<TcpSpec>,
     pub jobs: Vec<job::JobSpec>,
+    /// The image's manifest for each platform that it runs on. Empty before feature level 3.
+    #[doc(hidden)]
+    pub images: BTreeMap<String, Digest>,
     pub alerts: Option<alert::AlertSpec>,
     pub network: network::NetworkSpec,
     /// Only in a deploy command, never in a release: apps of the tenant whose routes it may take over.

@@ -19,15 +19,15 @@ const RELEASES_AT_HAND: usize = 5;
 impl ClusterState {
     /// Every image that a name or a release refers to.
     pub fn needed_images(&self) -> BTreeSet<Digest> {
-        let named = self.images.values().map(|image| &image.digest);
-        let released = self.releases.values().map(|release| &release.image);
+        let named = self.images.values().flat_map(|image| image.all_images());
+        let released = self.releases.values().flat_map(|release| release.all_images());
         let all: BTreeSet<&Digest> = named.chain(released).collect();
         all.into_iter().cloned().collect()
     }
 
     pub fn is_image_needed(&self, image: &Digest) -> bool {
-        self.images.values().any(|named| named.digest == *image)
-            || self.releases.values().any(|release| release.image == *image)
+        self.images.values().flat_map(|named| named.all_images()).any(|other| other == image)
+            || self.releases.values().flat_map(|release| release.all_images()).any(|other| other == image)
     }
 
     /// The nodes that are recorded to hold the image, up or not.
@@ -39,7 +39,7 @@ impl ClusterState {
     pub fn images_run_on(&self, node: NodeId) -> BTreeSet<Digest> {
         let releases = self.instances_on(node);
         let releases = releases.filter_map(|instance| self.release(&instance.app, instance.release));
-        releases.map(|release| release.image.clone()).collect()
+        releases.map(|release| self.image_on(release, node).clone()).collect()
     }
 
     /// The images of recent releases of the node's apps, kept so that a rollback needs no fetch.
@@ -48,7 +48,7 @@ impl ClusterState {
         let last = apps.into_iter().flat_map(|app| {
             let releases: Vec<_> = self.releases_of(app).collect();
             let older = releases.len().saturating_sub(RELEASES_AT_HAND);
-            releases.into_iter().skip(older).map(|release| release.image.clone())
+            releases.into_iter().skip(older).map(|release| self.image_on(release, node).clone())
         });
         last.collect()
     }
@@ -70,7 +70,7 @@ impl ClusterState {
     /// and not the default of `rollback`.
     #[doc(hidden)]
     pub fn expendable_images(&self) -> BTreeSet<Digest> {
-        let mut kept: BTreeSet<&Digest> = self.images.values().map(|image| &image.digest).collect();
+        let mut kept: BTreeSet<&Digest> = self.images.values().flat_map(|image| image.all_images()).collect();
         let mut old = BTreeSet::new();
         for app in self.apps.values() {
             let mut in_use: BTreeSet<_> =
@@ -84,7 +84,7 @@ impl ClusterState {
             for (age, release) in releases.into_iter().rev().enumerate() {
                 let is_kept = age < RELEASES_AT_HAND || in_use.contains(&release.number);
                 let images = if is_kept { &mut kept } else { &mut old };
-                images.insert(&release.image);
+                images.extend(release.all_images());
             }
         }
         old.difference(&kept).copied().cloned().collect()
@@ -177,6 +177,7 @@ mod tests {
             size_bytes: 1,
             platform: String::new(),
             loaded_at: Timestamp::default(),
+            variants: Default::default(),
         };
         let tenant = TenantName::default_tenant();
         act(state, Action::SetImage { tenant, name: name.into(), image: record }).unwrap();

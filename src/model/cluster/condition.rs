@@ -223,8 +223,9 @@ impl ClusterState {
 
         let unavailable = self.unavailable_images();
         for app in self.apps.values().filter(|app| !app.stopped && !unavailable.is_empty()) {
-            if let Some(release) =
-                self.current_releases(app).find(|release| unavailable.contains(&release.image))
+            if let Some(release) = self
+                .current_releases(app)
+                .find(|release| release.all_images().any(|image| unavailable.contains(image)))
             {
                 let message = format!(
                     "image {} of app {} is only on nodes that are down",
@@ -262,8 +263,8 @@ impl ClusterState {
         let mut images: BTreeSet<Digest> = unheld.map(|(image, _)| image.clone()).collect();
         if !images.is_empty() {
             let running = self.instances().filter(|i| i.observed.phase == Phase::Running && is_up(&i.node));
-            for release in running.filter_map(|i| self.release(&i.app, i.release)) {
-                images.remove(&release.image);
+            for (release, node) in running.filter_map(|i| Some((self.release(&i.app, i.release)?, i.node))) {
+                images.remove(self.image_on(release, node));
             }
         }
 

@@ -265,6 +265,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         secrets: env.secrets,
         config,
         deploy,
+        images: Default::default(),
         tcp,
         jobs: Vec::new(),
         alerts: alert::read(top),

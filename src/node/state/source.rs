@@ -181,7 +181,12 @@ impl StateSource {
             StateSource::Worker(link) => {
                 let held = link.held();
                 let held = held.borrow();
-                held.assignments.instances.iter().map(|known| known.release.image.clone()).collect()
+                held.assignments
+                    .instances
+                    .iter()
+                    .flat_map(|known| known.release.all_images())
+                    .cloned()
+                    .collect()
             }
         }
     }

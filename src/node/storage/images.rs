@@ -223,7 +223,8 @@ fn likely_holders(state: &ClusterState, image: &Digest, own: NodeId) -> Vec<Arc<
     let zone = state.nodes.get(&own).map(|node| node.zone.clone());
     let holds: BTreeSet<NodeId> = state.holders_of(image).map(|node| node.id).collect();
     let is_of_image = |instance: &nodectl_model::instance::Instance| {
-        state.release(&instance.app, instance.release).is_some_and(|release| release.image == *image)
+        let release = state.release(&instance.app, instance.release);
+        release.is_some_and(|release| state.image_on(release, instance.node) == image)
     };
     let runs: BTreeSet<NodeId> =
         state.instances().filter(|instance| is_of_image(instance)).map(|instance| instance.node).collect();

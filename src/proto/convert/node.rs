@@ -2,9 +2,11 @@
 
 use super::{Error, digest, known, ms, name, node_id, required, timestamp};
 use crate::v1;
+use nodectl_model::app::variants::Variants;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::{ImageRecord, NodeFacts};
-use nodectl_model::ids::{NodeName, RaftId, Zone};
+use nodectl_model::ids::{Digest, NodeName, RaftId, Zone};
+use std::collections::BTreeMap;
 
 impl From<&Node> for v1::Node {
     fn from(node: &Node) -> Self {
@@ -127,6 +129,9 @@ impl From<&ImageRecord> for v1::ImageRecord {
             size_bytes: image.size_bytes,
             platform: image.platform.clone(),
             loaded_at_ms: ms(image.loaded_at),
+            variants: images_to_wire(&image.variants.images),
+            index_digest: image.variants.index.as_ref().map(ToString::to_string).unwrap_or_default(),
+            absent_platforms: image.variants.absent.iter().cloned().collect(),
         }
     }
 }
@@ -134,11 +139,30 @@ impl From<&ImageRecord> for v1::ImageRecord {
 impl TryFrom<v1::ImageRecord> for ImageRecord {
     type Error = Error;
     fn try_from(image: v1::ImageRecord) -> Result<Self, Error> {
+        let index = Some(&image.index_digest).filter(|index| !index.is_empty());
+        let variants = Variants {
+            images: images_from_wire(image.variants, "variants")?,
+            index: index.map(|index| digest(index, "index_digest")).transpose()?,
+            absent: image.absent_platforms.into_iter().collect(),
+        };
+
         Ok(ImageRecord {
             digest: digest(&image.digest, "digest")?,
             size_bytes: image.size_bytes,
             platform: image.platform,
             loaded_at: timestamp(image.loaded_at_ms),
+            variants,
         })
     }
+}
+
+pub(super) fn images_to_wire(images: &BTreeMap<String, Digest>) -> BTreeMap<String, String> {
+    images.iter().map(|(platform, image)| (platform.clone(), image.to_string())).collect()
+}
+
+pub(super) fn images_from_wire(
+    images: BTreeMap<String, String>,
+    field: &'static str,
+) -> Result<BTreeMap<String, Digest>, Error> {
+    images.into_iter().map(|(platform, image)| Ok((platform, digest(&image, field)?))).collect()
 }

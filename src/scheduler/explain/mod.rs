@@ -33,7 +33,7 @@ use std::time::Duration;
 pub fn wanted(state: &ClusterState, app: &App, process: &ProcessName) -> u32 {
     let of = |goal: Goal<'_>| {
         let spec = goal.place?.spec.processes.get(process)?;
-        Some(goal.part_of(process, extent::wanted(state, app, process, spec)))
+        Some(goal.part_of(process, extent::wanted_of(state, app, process, spec, goal.place)))
     };
     Goal::all_of(state, app).into_iter().filter_map(of).sum()
 }

@@ -361,11 +361,12 @@ fn requirements(context: &Context<'_>, release: &Release, spec: &JobSpec) -> Req
     Requirements {
         memory_bytes: spec.process.memory_bytes,
         placement: Some(spec.process.placement.clone()),
-        platform: image.map(|image| image.platform.clone()),
+        platform: release.spec.images.keys().next().or(image.map(|image| &image.platform)).cloned(),
         unreachable: context.unreachable.clone(),
         avoided: suspects.quarantined().keys().copied().collect(),
         ..Requirements::default()
     }
+    .with_variants_of(release)
 }
 
 fn reservations<'a>(context: &'a mut Context<'_>) -> &'a mut Reservations {

@@ -17,6 +17,7 @@ pub(crate) struct Offer<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum No {
     Witness,
+    Platform,
     Pool,
     Constraint(usize),
     Ungrouped,
@@ -36,8 +37,9 @@ type Filter = fn(&PlacementRequirements<'_>, &Offer<'_>) -> Result<(), No>;
 
 /// Ordered by how useful the reason is to report: the node's attributes, then its current status, then its
 /// capacity.
-pub(crate) const CHAIN: [Filter; 13] = [
+pub(crate) const CHAIN: [Filter; 14] = [
     runs_instances,
+    runs_the_image,
     is_in_pool,
     meets_constraints,
     is_in_a_group,
@@ -58,6 +60,10 @@ fn or(no: No, holds: bool) -> Result<(), No> {
 
 fn runs_instances(_: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
     or(No::Witness, !offer.node.witness)
+}
+
+fn runs_the_image(requirements: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {
+    or(No::Platform, requirements.platforms.include(offer.node))
 }
 
 fn is_in_pool(requirements: &PlacementRequirements<'_>, offer: &Offer<'_>) -> Result<(), No> {

@@ -43,6 +43,7 @@ impl Reason {
     fn of(requirements: &PlacementRequirements<'_>, no: No) -> Reason {
         match no {
             No::Witness => Reason::Witness,
+            No::Platform => Reason::Constraint(format!("the image's platform ({})", requirements.platforms)),
             No::Pool => Reason::Pool(match &requirements.placement.pool {
                 Pools::Named(name) => name.clone(),
                 Pools::Any => String::new(),

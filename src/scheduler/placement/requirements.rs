@@ -5,6 +5,7 @@ use crate::context::Context;
 use crate::extent;
 use nodectl_model::app::ProcessSpec;
 use nodectl_model::app::placement::{Affinity, Attribute, Extent, Placement};
+use nodectl_model::app::variants::Platforms;
 use nodectl_model::cluster::node::Node;
 use nodectl_model::ids::{AppKey, NodeId, ProcessName};
 use nodectl_model::instance::{Desired, Phase};
@@ -15,6 +16,8 @@ pub(crate) struct PlacementRequirements<'a> {
     pub need: Resources,
     pub needs_user_namespace: bool,
     pub placement: &'a Placement,
+    /// The platforms of the release's image.
+    pub platforms: Platforms<'a>,
     pub limits: Vec<Limit<'a>>,
     pub relations: Vec<Relation<'a>>,
     /// The nodes that hold the slot's volumes. Empty if it can run anywhere.
@@ -82,6 +85,7 @@ impl<'a> PlacementRequirements<'a> {
             need: spec.need(),
             needs_user_namespace: spec.user_namespace == nodectl_model::app::UserNamespace::Private,
             placement,
+            platforms: Platforms::Unknown,
             limits: limits.collect(),
             relations,
             bound: BTreeSet::new(),
@@ -118,7 +122,7 @@ impl<'a> PlacementRequirements<'a> {
     }
 
     pub fn matches(&self, node: &Node) -> bool {
-        extent::matches(self.placement, node)
+        extent::matches(self.placement, node) && self.platforms.include(node)
     }
 }
 

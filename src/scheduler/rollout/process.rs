@@ -6,6 +6,7 @@ use crate::context::Context;
 use crate::extent;
 use crate::placement::requirements::{Placed, PlacementRequirements};
 use nodectl_model::app::placement::{EXCLUSIVE_DEADLINE, Extent};
+use nodectl_model::app::variants::Platforms;
 use nodectl_model::app::{ProcessSpec, Release, Stage, Strategy};
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber};
@@ -92,7 +93,7 @@ impl<'a> Process<'a> {
         let spec = goal.place.and_then(|release| release.spec.processes.get(name));
         let count = |release: Option<&Release>| {
             let spec = release.and_then(|release| release.spec.processes.get(name));
-            spec.map_or(0, |spec| extent::wanted(ctx.state, goal.app, name, spec))
+            spec.map_or(0, |spec| extent::wanted_of(ctx.state, goal.app, name, spec, release))
         };
 
         let all = count(goal.place);
@@ -236,7 +237,14 @@ impl<'a> Process<'a> {
         placed: &[Placed<'a>],
     ) -> Option<PlacementRequirements<'a>> {
         let nodes = there.iter().filter_map(|i| ctx.node_of(i));
-        Some(PlacementRequirements::of(ctx, self.app, self.name, self.spec?, nodes, placed))
+        let requirements = PlacementRequirements::of(ctx, self.app, self.name, self.spec?, nodes, placed);
+        Some(PlacementRequirements { platforms: self.platforms(ctx), ..requirements })
+    }
+
+    fn platforms(&self, ctx: &Context<'a>) -> Platforms<'a> {
+        let state = ctx.state;
+        let release = self.release.and_then(|number| state.release(self.app, number));
+        release.map(|release| state.platforms_of(release)).unwrap_or_default()
     }
 
     /// Whether volumes bind each slot to a node.
@@ -276,11 +284,12 @@ impl<'a> Process<'a> {
 
     /// The nodes on which a process that runs everywhere belongs, including cordoned ones.
     pub fn matching_nodes(&self, ctx: &Context<'a>) -> impl Iterator<Item = &'a Node> {
-        let spec = self.spec;
+        let (spec, platforms) = (self.spec, self.platforms(ctx));
         let nodes = ctx.state.nodes.values().map(|node| &**node);
         nodes.filter(move |node| {
             node.status == NodeStatus::Up
                 && !node.draining
+                && platforms.include(node)
                 && spec.is_some_and(|spec| extent::matches(&spec.placement, node))
         })
     }

@@ -441,6 +441,7 @@ impl Script {
                 secrets: Default::default(),
                 config: None,
                 deploy,
+                images: Default::default(),
                 tcp: vec![],
                 jobs: Vec::new(),
                 alerts: None,

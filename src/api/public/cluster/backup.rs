@@ -176,9 +176,13 @@ impl Api {
     fn write_images(&self, body: &mut dyn Write, state: &ClusterState) -> io::Result<()> {
         let current = state.apps.values().flat_map(|app| state.current_releases(app));
         let running = state.instances().filter_map(|instance| state.release(&instance.app, instance.release));
-        let mut images: BTreeMap<_, _> =
-            current.chain(running).map(|release| (&release.image, &release.image_name)).collect();
-        images.extend(state.images.iter().map(|((_, name), image)| (&image.digest, name)));
+        let mut images: BTreeMap<&_, &String> = BTreeMap::new();
+        for release in current.chain(running) {
+            images.extend(release.all_images().map(|image| (image, &release.image_name)));
+        }
+        for ((_, name), record) in &state.images {
+            images.extend(record.all_images().map(|image| (image, name)));
+        }
 
         let mut written = BTreeSet::new();
         for (image, name) in images {

@@ -91,7 +91,7 @@ impl Call<'_> {
         let (api, replicas) = (&self.registry.api, &self.registry.replicas);
         let image = match unpack(api, replicas, &self.scope, &self.repository, digest).await {
             Ok(fetched) => {
-                self.name_image(tag, &fetched).await?;
+                self.name_image(tag, digest, &fetched).await?;
                 Ok(fetched.image.manifest)
             }
             Err(Fault::Invalid(reason)) => {
@@ -105,7 +105,7 @@ impl Call<'_> {
         self.write(vec![SettingWrite::json(self.repository.key(Kind::Tag, tag), &record)]).await
     }
 
-    async fn name_image(&self, tag: &str, fetched: &Fetched) -> Result<(), Fault> {
+    async fn name_image(&self, tag: &str, pushed: &Digest, fetched: &Fetched) -> Result<(), Fault> {
         let (api, replicas, digest) = (&self.registry.api, &self.registry.replicas, &fetched.image.manifest);
         // Another server has the blobs already; the leader arranges a second unpacked copy.
         let secured = Secured { holders: vec![replicas.node], note: None };
@@ -115,6 +115,12 @@ impl Call<'_> {
             size_bytes: fetched.image.size_bytes,
             platform: fetched.image.platform.to_string(),
             loaded_at: api.store.now(),
+            variants: crate::public::images::variants::of_index(
+                &api.store.view().state,
+                None,
+                digest,
+                Some(pushed.clone()),
+            ),
         };
 
         let (tenant, name) = (self.repository.tenant.clone(), self.repository.image_name(tag));

@@ -2,12 +2,12 @@
 //! when it is first deployed.
 
 use super::replicas::Replicas;
-use crate::public::images::ImageScope;
+use crate::public::images::{ImageScope, variants};
 use crate::public::registry::{PullPolicy, blocking};
 use crate::{Api, Fault, Loaded, Secured};
-use nodectl_images::Fetched;
 use nodectl_images::name::ImageName;
 use nodectl_images::registry::catalog::{Kind, Repository};
+use nodectl_images::{Error, Fetched, Image, Pin, Platform, first_supported};
 use nodectl_model::ClusterState;
 use nodectl_model::ids::Digest;
 
@@ -59,10 +59,42 @@ impl Api {
             size_bytes: fetched.image.size_bytes,
             platform: fetched.image.platform.to_string(),
         };
-        self.set_names(&scope.tenant, std::slice::from_ref(&image)).await?;
+        let variants = variants::of_index(state, None, &image.digest, Some(digest));
+        self.set_names_with(&scope.tenant, &image, &variants).await?;
         self.record_holders(&[(image.digest, Secured { holders: vec![replicas.node], note: None })]).await?;
 
         Ok(true)
+    }
+
+    /// A repository of the built-in registry that has `index` and that the caller may use.
+    pub(crate) fn pushed_repository(&self, scope: &ImageScope, index: &Digest) -> Option<Repository> {
+        let state = self.store.view().state;
+        let (repositories, _) = candidates(&state, scope, index.as_str())?;
+        repositories.into_iter().find(|it| it.record(&state, Kind::Manifest, &index.clone().into()).is_some())
+    }
+
+    /// Unpacks the variant of a pushed index for `machine`; `None` if the index has none.
+    pub(crate) async fn unpack_variant(
+        &self,
+        scope: &ImageScope,
+        repository: &Repository,
+        index: &Digest,
+        machine: Platform,
+    ) -> Result<Option<(Digest, Pin)>, Fault> {
+        let replicas =
+            Replicas::new(self).ok_or_else(|| Fault::Internal("this node has no registry".into()))?;
+        let (images, peers, index) = (replicas.images.clone(), replicas.peers(index), index.clone());
+        let select = move || {
+            let _pin = images.fetch_blob(&index, &peers)?;
+            match images.select_image_for(&machine, &index, &peers) {
+                Err(Error::WrongPlatform { .. }) => Ok(None),
+                selected => selected.map(Some),
+            }
+        };
+        let Some(image) = blocking::<_, Error>(select).await? else { return Ok(None) };
+
+        let fetched = unpack_selected(self, &replicas, scope, repository, image).await?;
+        Ok(Some((fetched.image.manifest, fetched.pin)))
     }
 }
 
@@ -95,7 +127,8 @@ fn was_deployed(state: &ClusterState, scope: &ImageScope, repository: &Repositor
     })
 }
 
-/// Unpacks this machine's image of a manifest or an index. [`Fault::Invalid`] means that it cannot run.
+/// Unpacks the image of a manifest or an index for this machine, or else for another node.
+/// [`Fault::Invalid`] means that it cannot run.
 pub(super) async fn unpack(
     api: &Api,
     replicas: &Replicas,
@@ -104,8 +137,21 @@ pub(super) async fn unpack(
     root: &Digest,
 ) -> Result<Fetched, Fault> {
     let (images, peers, root) = (replicas.images.clone(), replicas.peers(root), root.clone());
-    let image = blocking(move || images.select_image(&root, &peers)).await?;
+    let machines = variants::machines(&api.store.view().state);
+    let select =
+        move || first_supported(&machines, |machine| images.select_image_for(machine, &root, &peers));
+    let image = blocking(select).await?;
 
+    unpack_selected(api, replicas, scope, repository, image).await
+}
+
+async fn unpack_selected(
+    api: &Api,
+    replicas: &Replicas,
+    scope: &ImageScope,
+    repository: &Repository,
+    image: Image,
+) -> Result<Fetched, Fault> {
     // Only a foreign layer can lack a record.
     let state = api.store.view().state;
     let is_pushed = |blob: &Digest| repository.record(&state, Kind::Blob, &blob.clone().into()).is_some();

@@ -1,6 +1,6 @@
 //! Receives an upload, imports it, and names its images, with a stream of progress.
 
-use super::{ImageScope, holders};
+use super::{ImageScope, holders, variants};
 use crate::host::{Loaded, Progress, Secured, Step};
 use crate::public::registry::blocking;
 use crate::public::upload::Upload;
@@ -10,6 +10,7 @@ use futures_util::{Stream, StreamExt};
 use nodectl_base::clock;
 use nodectl_images::{Imported, Limits, Pin, Reuse};
 use nodectl_model::ClusterState;
+use nodectl_model::app::variants::Variants;
 use nodectl_model::command::{Action, HolderChange, ImageRecord};
 use nodectl_model::ids::{Digest, TenantName};
 use nodectl_proto::v1;
@@ -77,20 +78,32 @@ impl Api {
         let _naming = self.naming.read().await;
         progress.set("verifying", upload.bytes);
         let archive = upload.path().to_owned();
-        let (mut loaded, _pins) = match kind {
-            Kind::Archive => self.load_archive(&scope, archive, progress.clone()).await?,
+        let machines = variants::machines(&self.store.view().state);
+        let (images, _pins) = match kind {
+            Kind::Archive if machines.len() > 1 && self.host.image_store().is_some() => {
+                Box::pin(self.load_for_each(machines, &scope, archive, progress.clone())).await?
+            }
+            Kind::Archive => {
+                let (loaded, pins) = self.load_archive(&scope, archive, progress.clone()).await?;
+                (loaded.into_iter().map(|image| (image, Variants::default())).collect(), pins)
+            }
             Kind::StaticFolder => {
-                (vec![self.host.build_static(archive, progress.clone()).await?], Vec::new())
+                let image = self.host.build_static(archive, progress.clone()).await?;
+                (vec![(image, Variants::default())], Vec::new())
             }
         };
         drop(upload);
+
+        let (mut loaded, variants): (Vec<Loaded>, Vec<Variants>) = images.into_iter().unzip();
         give_names(&mut loaded, name, kind)?;
         loaded.iter().flat_map(|image| &image.names).try_for_each(|name| scope.check_owns(name))?;
         // Replicate before naming, so that an acknowledged image survives the loss of this node.
-        let secured = self.secure(&loaded, &progress).await;
+        let secured = self.secure(&loaded, &variants, &progress).await;
         // Deploying an unchanged site again leaves no event.
         if kind == Kind::Archive || !has_names(&self.view(false).await?.state, &scope.tenant, &loaded) {
-            self.set_names(&scope.tenant, &loaded).await?;
+            for (image, variants) in loaded.iter().zip(&variants) {
+                self.set_names_with(&scope.tenant, image, variants).await?;
+            }
         }
         self.record_holders(&secured).await?;
         let state = self.store.view().state;
@@ -136,11 +149,19 @@ impl Api {
         Ok(upload)
     }
 
-    async fn secure(&self, loaded: &[Loaded], progress: &Progress) -> Vec<(Digest, Secured)> {
+    async fn secure(
+        &self,
+        loaded: &[Loaded],
+        variants: &[Variants],
+        progress: &Progress,
+    ) -> Vec<(Digest, Secured)> {
+        let mut images: Vec<&Digest> = loaded.iter().map(|image| &image.digest).collect();
+        images.extend(variants.iter().flat_map(|variants| variants.images.values()));
+
         let mut secured: Vec<(Digest, Secured)> = Vec::new();
-        for image in loaded {
-            if !secured.iter().any(|(digest, _)| *digest == image.digest) {
-                secured.push((image.digest.clone(), self.host.secure(&image.digest, progress).await));
+        for image in images {
+            if !secured.iter().any(|(digest, _)| digest == image) {
+                secured.push((image.clone(), self.host.secure(image, progress).await));
             }
         }
         secured
@@ -162,16 +183,28 @@ impl Api {
 
     pub(crate) async fn set_names(&self, tenant: &TenantName, loaded: &[Loaded]) -> Result<(), Fault> {
         for image in loaded {
-            for name in &image.names {
-                let record = ImageRecord {
-                    digest: image.digest.clone(),
-                    size_bytes: image.size_bytes,
-                    platform: image.platform.clone(),
-                    loaded_at: clock::now(),
-                };
-                let action = Action::SetImage { tenant: tenant.clone(), name: name.clone(), image: record };
-                self.store.propose(&self.by(), action).await?;
-            }
+            self.set_names_with(tenant, image, &Variants::default()).await?;
+        }
+
+        Ok(())
+    }
+
+    pub(crate) async fn set_names_with(
+        &self,
+        tenant: &TenantName,
+        image: &Loaded,
+        variants: &Variants,
+    ) -> Result<(), Fault> {
+        for name in &image.names {
+            let record = ImageRecord {
+                digest: image.digest.clone(),
+                size_bytes: image.size_bytes,
+                platform: image.platform.clone(),
+                loaded_at: clock::now(),
+                variants: variants.clone(),
+            };
+            let action = Action::SetImage { tenant: tenant.clone(), name: name.clone(), image: record };
+            self.store.propose(&self.by(), action).await?;
         }
 
         Ok(())

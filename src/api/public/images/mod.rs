@@ -3,6 +3,7 @@
 mod import;
 mod lookup;
 mod scope;
+pub(crate) mod variants;
 
 pub(crate) use import::{PROGRESS_EVERY, loaded_image};
 pub(crate) use scope::ImageScope;

@@ -122,7 +122,9 @@ impl ImageScope {
         if self.reach == Reach::Cluster {
             return Reuse::Any;
         }
-        Reuse::LayersOf(self.usable_images(state).map(|(_, record)| record.digest.clone()).collect())
+        Reuse::LayersOf(
+            self.usable_images(state).flat_map(|(_, record)| record.all_images()).cloned().collect(),
+        )
     }
 
     /// Starts the keys of the caller's build cache entries. With the time in it, a later tenant of

@@ -2,12 +2,13 @@
 //! gets its name. All other nodes fetch it from their peers.
 
 use super::blocking;
-use crate::public::images::{ImageScope, PROGRESS_EVERY, loaded_image};
+use crate::public::images::{ImageScope, PROGRESS_EVERY, loaded_image, variants};
 use crate::stream::Reply;
 use crate::{Api, Fault, Loaded, Progress, auth};
 use nodectl_images::name::ImageName;
 use nodectl_images::registry::catalog::unrunnable_reason;
-use nodectl_images::{Fetched, Imported, pull};
+use nodectl_images::{Fetched, Pin, Platform, pull};
+use nodectl_model::app::variants::without_cpu_variant;
 use nodectl_model::command::ImageRecord;
 use nodectl_model::ids::{Digest, TenantName};
 use nodectl_model::{ClusterState, manifest};
@@ -64,8 +65,19 @@ impl Api {
         progress: &Progress,
     ) -> Result<(String, Arc<ImageRecord>), Fault> {
         self.pull_by_policy(scope, reference, policy, progress).await?;
+        self.complete(scope, reference, progress).await;
+
         let state = self.store.view().state;
         self.find_image(&state, scope, in_own_registry(&state, reference).unwrap_or(reference))
+    }
+
+    /// Adds the variants that the image lacks for the cluster's nodes, and returns notes about failures.
+    async fn complete(&self, scope: &ImageScope, reference: &str, progress: &Progress) -> Vec<String> {
+        let state = self.store.view().state;
+        match self.find_image(&state, scope, in_own_registry(&state, reference).unwrap_or(reference)) {
+            Ok((name, _)) => Box::pin(self.add_variants(scope, &name, progress)).await,
+            Err(_) => Vec::new(),
+        }
     }
 
     /// As [`Api::ensure_image`], and the image is in this node's store.
@@ -77,7 +89,8 @@ impl Api {
         progress: &Progress,
     ) -> Result<Fetched, Fault> {
         let (_, record) = self.ensure_in_scope(scope, reference, policy, progress).await?;
-        Ok(self.host.fetch_image(&record.digest).await?)
+        let image = record.image_for(&Platform::of_this_machine().to_string());
+        Ok(self.host.fetch_image(image).await?)
     }
 
     /// Runs a pull for as long as the returned stream is held.
@@ -122,12 +135,13 @@ impl Api {
         };
 
         let mut done = v1::PullProgress { stage: "done".into(), ..Default::default() };
-        if let Some(reference) = reference
-            && let Some(pulled) = self.pull_by_policy(&scope, &reference, policy, progress).await?
-        {
+        let Some(reference) = reference else { return Ok(done) };
+
+        if let Some(pulled) = self.pull_by_policy(&scope, &reference, policy, progress).await? {
             done.image = Some(loaded_image(&self.store.view().state, pulled.image));
             done.notes = pulled.notes;
         }
+        done.notes.extend(self.complete(&scope, &reference, progress).await);
 
         Ok(done)
     }
@@ -181,10 +195,12 @@ impl Api {
 
         let mut notes = Vec::new();
         // Its pin keeps the image from being collected until it has a name.
-        let imported = match self.download(&state, scope, &name, progress, &mut notes).await {
-            Ok(imported) => imported,
-            Err(fault) => return Err(explain(fault, &name, notes, missing)),
-        };
+        let machines = variants::machines(&state);
+        let pull::Pulled { image: imported, index } =
+            match self.download(&state, scope, &name, &machines, progress, &mut notes).await {
+                Ok(pulled) => pulled,
+                Err(failure) => return Err(explain(failure.into(), &name, notes, missing)),
+            };
         let image = Loaded {
             names: vec![name.to_string()],
             digest: imported.manifest.clone(),
@@ -199,11 +215,29 @@ impl Api {
         }
 
         notes.extend(secured.note.clone());
-        self.set_names(tenant, std::slice::from_ref(&image)).await?;
+        let current = state.images.get(&(tenant.clone(), name.to_string())).map(|record| &**record);
+        let variants = variants::of_index(&state, current, &image.digest, index);
+        self.set_names_with(tenant, &image, &variants).await?;
         self.record_holders(&[(image.digest.clone(), secured)]).await?;
         tracing::info!(%name, digest = %image.digest, "pulled an image");
 
         Ok(Some(Pulled { image, notes }))
+    }
+
+    /// Pulls the variant of an index for `machine`; `None` if the index has none.
+    pub(crate) async fn pull_variant(
+        &self,
+        scope: &ImageScope,
+        index: &ImageName,
+        machine: Platform,
+        progress: &Progress,
+    ) -> Result<Option<(Digest, Pin)>, Fault> {
+        let state = self.store.view().state;
+        match self.download(&state, scope, index, &[machine], progress, &mut Vec::new()).await {
+            Ok(pulled) => Ok(Some((pulled.image.manifest, pulled.image.pin))),
+            Err(DownloadError::WrongPlatform(_)) => Ok(None),
+            Err(DownloadError::Other(fault)) => Err(fault),
+        }
     }
 
     /// Tries each mirror, then the registry itself. A mirror's failure becomes a note.
@@ -212,10 +246,14 @@ impl Api {
         state: &ClusterState,
         scope: &ImageScope,
         name: &ImageName,
+        machines: &[Platform],
         progress: &Progress,
         notes: &mut Vec<String>,
-    ) -> Result<Imported, Fault> {
+    ) -> Result<pull::Pulled, DownloadError> {
+        // The shortcut for an unchanged image would skip the choice among platforms.
         let current = state.images.get(&(scope.tenant.clone(), name.to_string()));
+        let current = current
+            .filter(|record| machines[0].to_string().starts_with(without_cpu_variant(&record.platform)));
         let options = pull::Options {
             reuse: scope.reuse(state),
             current: current.map(|image| image.digest.clone()),
@@ -224,31 +262,60 @@ impl Api {
 
         for mirror in self.mirror_endpoints(state, &scope.tenant, name)? {
             let host = mirror.host.clone();
-            match self.download_from(mirror, name, options.clone(), progress).await {
-                Ok(imported) => return Ok(imported),
-                Err(disk_full @ Fault::TooLarge(_)) => return Err(disk_full),
-                Err(fault) => notes.push(format!("mirror {host} failed: {fault}")),
+            match self.download_from(mirror, name, machines, options.clone(), progress).await {
+                Ok(pulled) => return Ok(pulled),
+                Err(disk_full @ DownloadError::Other(Fault::TooLarge(_))) => return Err(disk_full),
+                Err(error) => notes.push(format!("mirror {host} failed: {}", Fault::from(error))),
             }
         }
 
         let registry = self.registry_endpoint(state, &scope.tenant, name.registry(), &name.remote_path())?;
-        self.download_from(registry, name, options, progress).await
+        self.download_from(registry, name, machines, options, progress).await
     }
 
     async fn download_from(
         &self,
         endpoint: pull::Endpoint,
         name: &ImageName,
+        machines: &[Platform],
         options: pull::Options,
         progress: &Progress,
-    ) -> Result<Imported, Fault> {
+    ) -> Result<pull::Pulled, DownloadError> {
         let (store, name, progress) = (self.image_store()?, name.clone(), progress.clone());
+        let machines = machines.to_vec();
         let cancel = CancellationToken::new();
         let _cancel_on_drop = cancel.clone().drop_guard();
         let mut report = move |step: nodectl_images::Progress| {
             progress.set_fraction("pulling", step.bytes_done, step.bytes)
         };
-        blocking(move || store.pull(&name, endpoint, &options, &cancel, &mut report)).await
+
+        let download = move || {
+            Ok::<_, Fault>(store.pull_for(&machines, &name, endpoint, &options, &cancel, &mut report))
+        };
+        blocking(download).await?.map_err(|error| match error {
+            pull::Error::Store(nodectl_images::Error::WrongPlatform { .. }) => {
+                DownloadError::WrongPlatform(error.into())
+            }
+            error => DownloadError::Other(error.into()),
+        })
+    }
+}
+
+enum DownloadError {
+    WrongPlatform(Fault),
+    Other(Fault),
+}
+
+impl From<Fault> for DownloadError {
+    fn from(fault: Fault) -> Self {
+        DownloadError::Other(fault)
+    }
+}
+
+impl From<DownloadError> for Fault {
+    fn from(error: DownloadError) -> Self {
+        let (DownloadError::WrongPlatform(fault) | DownloadError::Other(fault)) = error;
+        fault
     }
 }
 

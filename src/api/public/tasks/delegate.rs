@@ -116,7 +116,8 @@ impl Api {
     ) -> Result<Reply<v1::TaskEvent>, Fault> {
         if let Work::Run(run) = &prepared.work {
             // A worker may fetch only the images of its instances by itself.
-            self.host.prefetch_image(&run.release.image, worker).await?;
+            let image = self.store.view().state.image_on(&run.release, worker);
+            self.host.prefetch_image(image, worker).await?;
         }
         self.assign_task(&mut prepared, worker);
 

@@ -116,7 +116,8 @@ impl Api {
         let needs_server = !is_deployed && state.egress_groups(app).is_some();
 
         let placement = Some(process.placement.clone());
-        let requirements = Requirements { placement, platform, needs_server, ..Requirements::default() };
+        let requirements = Requirements { placement, platform, needs_server, ..Requirements::default() }
+            .with_variants_of(&release);
         let work = Work::Run(Run { entrypoint: spec.entrypoint, ..Run::new(&release, name, process, exec) });
         Ok(Prepared { tenant, task, requirements, work, is_detached: spec.detach })
     }

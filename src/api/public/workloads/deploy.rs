@@ -6,9 +6,10 @@ use crate::{Api, Fault, Progress, StoreError, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::Missing;
 use nodectl_model::app::AppSpec;
+use nodectl_model::app::variants::{Platforms, without_cpu_variant};
 use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::node::NodeStatus;
-use nodectl_model::command::{Action, Rejection, Reply};
+use nodectl_model::command::{Action, ImageRecord, Rejection, Reply};
 use nodectl_model::ids::{AppKey, AppName, Digest};
 use nodectl_model::manifest::{self, ImageFacts, Manifest, Overrides, Resolved};
 use nodectl_proto::v1;
@@ -26,7 +27,13 @@ pub fn content_hash(image: &Digest, spec: &AppSpec) -> String {
     let mut hasher = blake3::Hasher::new();
     // A digest has a fixed length, so no separator is needed before the spec.
     hasher.update(image.as_str().as_bytes());
-    hasher.update(&v1::AppSpec::from(spec).encode_to_vec());
+
+    // A single platform follows from the digest. Leaving it out keeps the hashes of older releases valid.
+    let mut spec = v1::AppSpec::from(spec);
+    if spec.images.len() == 1 {
+        spec.images.clear();
+    }
+    hasher.update(&spec.encode_to_vec());
     hasher.finalize().to_hex().to_string()
 }
 
@@ -65,9 +72,10 @@ impl Api {
         let mut tries = 1;
         loop {
             let mut prepared = self.prepare_deploy(request.clone()).await?;
-            prepared
-                .notes
-                .extend(self.prefetch_for_rollout(&prepared.state, &prepared.app, &prepared.image).await?);
+            prepared.notes.extend(
+                self.prefetch_for_rollout(&prepared.state, &prepared.app, &prepared.image, &prepared.spec)
+                    .await?,
+            );
             if request.refuse_if_superseded {
                 // Copying the image may have taken minutes.
                 super::superseded::check(&self.store.view().state, &prepared.app, &prepared.image)?;
@@ -111,7 +119,7 @@ impl Api {
             .await?;
         // Finding the image made a linearizable read, so the local view is current.
         let state = simulated.cloned().unwrap_or_else(|| self.store.view().state);
-        check_platform(&state, &image_name, &record.platform)?;
+        check_platform(&state, &image_name, &record)?;
         let image = self.host.image(&record.digest).await?;
         let facts = image.facts();
 
@@ -127,6 +135,8 @@ impl Api {
             .map_err(Fault::Invalid)?;
         let overrides = Overrides { env: request.env, volumes: request.volumes };
         overrides.apply(&mut resolved.spec).map_err(Fault::Invalid)?;
+        resolved.spec.images =
+            if state.feature_level >= LEVEL_3 { record.by_platform() } else { Default::default() };
         resolved.spec.deploy.auto_revert |= request.always_revert;
         super::privileges::check(&state, &app, &resolved.spec)?;
         deploy_source.check_network(
@@ -164,6 +174,7 @@ impl Api {
         notes.extend(configured.warnings);
         notes.extend(state.note_outdated_dependents(&app, &spec));
         notes.extend(own_env(&spec));
+        notes.extend(excluded_nodes(&state, &spec));
         notes.extend(ingress.problems(&app, &spec));
         notes.extend(ingress.limit_warnings_for(&app, &spec).iter().map(|text| format!("warning: {text}")));
         notes.extend(kept_scale(&state, &app, request.reset_scale));
@@ -384,7 +395,7 @@ pub(crate) fn app_of_image(image: &str) -> Result<AppName, Fault> {
 }
 
 /// Checks that some node supports the image's platform. The scheduler chooses the node.
-fn check_platform(state: &ClusterState, name: &str, platform: &str) -> Result<(), Fault> {
+fn check_platform(state: &ClusterState, name: &str, record: &ImageRecord) -> Result<(), Fault> {
     let nodes: BTreeSet<&str> = state
         .nodes
         .values()
@@ -392,9 +403,10 @@ fn check_platform(state: &ClusterState, name: &str, platform: &str) -> Result<()
         .map(|node| node.platform.as_str())
         .collect();
 
-    // `linux/arm64/v8` runs where `linux/arm64` does.
-    let base = |platform: &str| platform.splitn(3, '/').take(2).collect::<Vec<_>>().join("/");
-    if nodes.is_empty() || nodes.iter().any(|node| base(node) == base(platform)) {
+    let platform = &record.platform;
+    let runs =
+        |node: &str| node == without_cpu_variant(platform) || record.variants.images.contains_key(node);
+    if nodes.is_empty() || nodes.iter().any(|node| runs(without_cpu_variant(node))) {
         return Ok(());
     }
 
@@ -403,6 +415,17 @@ fn check_platform(state: &ClusterState, name: &str, platform: &str) -> Result<()
         "image {name} is {platform}, this cluster's nodes are {}: build or load it for one of those",
         nodes.join(", ")
     )))
+}
+
+/// Notes the nodes of a mixed cluster that cannot run the image.
+fn excluded_nodes(state: &ClusterState, spec: &AppSpec) -> Option<String> {
+    let platforms = Platforms::Listed(&spec.images);
+    let excluded = state.nodes.values().filter(|node| !node.witness && !platforms.include(node));
+    let others: BTreeSet<&str> = excluded.map(|node| node.platform.as_str()).collect();
+
+    let others = Vec::from_iter(others).join(" or ");
+    (!spec.images.is_empty() && !others.is_empty())
+        .then(|| format!("the image is for {platforms}, so it does not run on the {others} nodes"))
 }
 
 /// Notes that counts set by `scale` still override the manifest, which would otherwise surprise the user.

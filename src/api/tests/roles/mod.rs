@@ -49,7 +49,13 @@ async fn two_tenants() -> World {
         world.create_tenant(name);
         let digest = world.host.add_image("linux/amd64", &["80/tcp"], &["/server"]);
         let platform = "linux/amd64".to_owned();
-        let image = ImageRecord { digest, size_bytes: 1, platform, loaded_at: clock::now() };
+        let image = ImageRecord {
+            digest,
+            size_bytes: 1,
+            platform,
+            loaded_at: clock::now(),
+            variants: Default::default(),
+        };
         world.apply(Action::SetImage { tenant: tenant(name), name: "shop:latest".into(), image });
     }
 

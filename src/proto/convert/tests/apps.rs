@@ -281,6 +281,7 @@ pub(super) fn spec() -> impl Strategy<Value = AppSpec> {
             secrets,
             config,
             deploy,
+            images: Default::default(),
             tcp,
             jobs: Vec::new(),
             alerts: None,

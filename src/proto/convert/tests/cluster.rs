@@ -205,7 +205,7 @@ pub(super) fn node() -> impl Strategy<Value = Node> {
 
 pub(super) fn image() -> impl Strategy<Value = ImageRecord> {
     (digests(), any::<u64>(), text(), at()).prop_map(|(digest, size_bytes, platform, loaded_at)| {
-        ImageRecord { digest, size_bytes, platform, loaded_at }
+        ImageRecord { digest, size_bytes, platform, loaded_at, variants: Default::default() }
     })
 }
 

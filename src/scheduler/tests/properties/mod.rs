@@ -111,6 +111,7 @@ impl Spec {
             secrets: Default::default(),
             config: None,
             deploy,
+            images: Default::default(),
             tcp: vec![],
             jobs: Vec::new(),
             alerts: None,
