@@ -7,5 +7,7 @@ pub mod background;
 pub mod chunks;
 pub mod clock;
 #[doc(hidden)]
+pub mod files;
+#[doc(hidden)]
 pub mod outbound;
 pub mod telemetry;
