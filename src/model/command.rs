@@ -183,6 +183,13 @@ pub enum Action {
         key: ConfigKey,
         values: BTreeMap<String, Option<String>>,
     },
+    /// Makes a stored secret the value of a variable in the app's config.
+    #[doc(hidden)]
+    GiveSecret {
+        app: AppKey,
+        variable: String,
+        secret: super::app::secret::SecretRef,
+    },
     RemoveConfigSet {
         tenant: TenantName,
         set: ConfigSetName,

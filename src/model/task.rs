@@ -5,6 +5,7 @@
 //! The tasks of a job are recorded in its runs instead; see `job.rs`.
 
 pub mod job;
+mod volumes;
 
 use super::ClusterState;
 use super::cluster::node::NodeStatus;
@@ -36,6 +37,9 @@ pub struct Task {
     pub revision: String,
     pub limits: Limits,
     pub retries: u32,
+    /// The volumes of the app that it mounts, such as `data.1`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
     pub created_by: String,
     pub created_at_ms: u64,
     pub state: State,

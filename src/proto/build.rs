@@ -10,6 +10,7 @@ const SECRET: &[&str] = &[
     ".nodectl.v1.BackupJobStore",
     ".nodectl.v1.RegistryLoginRequest",
     ".nodectl.v1.SetAlertReceiverRequest",
+    ".nodectl.v1.SetAppSecretRequest",
     ".nodectl.v1.SetBackupStoreRequest",
     ".nodectl.v1.BackupPassword",
     ".nodectl.v1.SetSecretRequest",

@@ -19,6 +19,12 @@ impl std::fmt::Debug for v1::SetSecretRequest {
     }
 }
 
+impl std::fmt::Debug for v1::SetAppSecretRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "SetAppSecretRequest({}, {}, {} bytes)", self.app, self.variable, self.value.len())
+    }
+}
+
 impl std::fmt::Debug for v1::RegistryLoginRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "RegistryLoginRequest({}, {})", self.host, self.username)
@@ -65,6 +71,10 @@ pub const INSTANCE_KEY: &str = "nodectl-instance";
 /// Starts each note of a plan, deploy or rollback that names a volume which the app stops mounting.
 #[doc(hidden)]
 pub const UNMOUNT_WARNING: &str = "warning: this release does not mount volume ";
+
+/// Starts each note of a plan or deploy that names an edit which the manifest would undo.
+#[doc(hidden)]
+pub const UNDO_WARNING: &str = "warning: this deploy undoes an edit: ";
 
 /// The descriptors of every proto file, for server reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

@@ -4,6 +4,7 @@
 
 use super::AppSpec;
 use super::network::Dependency;
+use super::secret::SecretRef;
 use crate::ids::{AppKey, AppName, ConfigSetName, SecretName, TenantName};
 use crate::time::Timestamp;
 use std::collections::{BTreeMap, VecDeque};
@@ -67,6 +68,9 @@ impl fmt::Display for ConfigKey {
 pub struct ConfigRecord {
     pub key: ConfigKey,
     pub values: BTreeMap<String, String>,
+    /// An app's variables whose values are secrets; disjoint from `values`.
+    #[doc(hidden)]
+    pub secrets: BTreeMap<String, SecretRef>,
     /// Oldest first; bounded.
     pub history: VecDeque<ConfigChange>,
     /// The number of changes so far.
@@ -92,17 +96,43 @@ pub struct Changed {
 
 impl ConfigRecord {
     pub fn new(key: ConfigKey) -> Self {
-        Self { key, values: BTreeMap::new(), history: VecDeque::new(), number: 0, modified: 0 }
+        let (values, secrets) = (BTreeMap::new(), BTreeMap::new());
+        Self { key, values, secrets, history: VecDeque::new(), number: 0, modified: 0 }
     }
 
     /// The entries of `wanted` that differ from the current values.
     pub fn difference(&self, wanted: &BTreeMap<String, Option<String>>) -> BTreeMap<String, Changed> {
-        let changed = wanted.iter().filter(|(name, after)| self.values.get(*name) != after.as_ref());
+        let changed = wanted.iter().filter(|(name, after)| {
+            self.values.get(*name) != after.as_ref() || self.secrets.contains_key(*name)
+        });
         changed
-            .map(|(name, after)| {
-                (name.clone(), Changed { before: self.values.get(name).cloned(), after: after.clone() })
-            })
+            .map(|(name, after)| (name.clone(), Changed { before: self.shown(name), after: after.clone() }))
             .collect()
+    }
+
+    /// Makes `variable` a secret, and records that in the history.
+    pub(crate) fn give_secret(
+        &mut self,
+        at: Timestamp,
+        by: &str,
+        variable: &str,
+        secret: &SecretRef,
+    ) -> Result<(), String> {
+        let changed = Changed { before: self.shown(variable), after: None };
+        self.change(at, by, [(variable.to_owned(), changed)].into())?;
+        self.secrets.insert(variable.to_owned(), secret.clone());
+
+        let after = self.shown(variable);
+        if let Some(changed) = self.history.back_mut().and_then(|change| change.changes.get_mut(variable)) {
+            changed.after = after;
+        }
+        Ok(())
+    }
+
+    /// The variable's value for the history, which only describes a secret.
+    fn shown(&self, name: &str) -> Option<String> {
+        let secret = self.secrets.get(name).map(|it| format!("(secret {}, version {})", it.name, it.version));
+        secret.or_else(|| self.values.get(name).cloned())
     }
 
     /// Applies the changes and records them in the history.
@@ -117,6 +147,7 @@ impl ConfigRecord {
         changes: BTreeMap<String, Changed>,
     ) -> Result<(), String> {
         for (name, changed) in &changes {
+            self.secrets.remove(name);
             match &changed.after {
                 Some(value) => self.values.insert(name.clone(), value.clone()),
                 None => self.values.remove(name),

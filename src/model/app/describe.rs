@@ -135,6 +135,9 @@ fn of_network(network: &NetworkSpec, lines: &mut Lines) {
         let names: Vec<String> = network.depends_on.iter().map(ToString::to_string).collect();
         lines.insert("depends_on".into(), names.join(", ").into());
     }
+    if network.is_private {
+        lines.insert("public".into(), "false".to_owned().into());
+    }
     if network.declared_callers_only {
         lines.insert("network.callers".into(), "declared".to_owned().into());
     }

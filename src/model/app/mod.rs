@@ -9,6 +9,8 @@ pub mod canary;
 pub mod config;
 mod container;
 pub mod describe;
+#[doc(hidden)]
+pub mod edit;
 pub mod job;
 pub mod network;
 pub mod placement;
@@ -66,6 +68,9 @@ pub struct App {
     pub tcp_ports: BTreeMap<ProcessName, u16>,
     /// Set while traffic is split between releases, by a deployment's trial stage or by `traffic`.
     pub split: Option<Split>,
+    /// For each release that has edits: the keys that were changed since the last deploy of a manifest.
+    #[doc(hidden)]
+    pub edits: BTreeMap<ReleaseNumber, edit::EditedKeys>,
 }
 
 impl App {
@@ -128,6 +133,9 @@ pub struct AppSpec {
     /// Only in a deploy command, never in a release: apps of the tenant whose routes it may take over.
     #[doc(hidden)]
     pub takes_routes_from: Vec<AppName>,
+    /// Only in a deploy command, never in a release: set if the spec is derived from a release.
+    #[doc(hidden)]
+    pub basis: Option<edit::Basis>,
 }
 
 impl AppSpec {

@@ -9,6 +9,9 @@ pub struct NetworkSpec {
     pub depends_on: Vec<Dependency>,
     /// Only apps that list this one in `depends_on` may connect to it.
     pub declared_callers_only: bool,
+    /// `public = false`: the app gets no host under `localhost` or the cluster domain.
+    #[doc(hidden)]
+    pub is_private: bool,
     /// The CIDR groups that the app may connect to outside the cluster; `None` is no limit.
     pub egress: Option<BTreeSet<String>>,
     /// Variables for the app's dependents, without the prefix.

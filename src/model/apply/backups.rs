@@ -36,6 +36,8 @@ impl ClusterState {
 
     fn check_restore(&self, record: &VolumeRecord) -> Result<(), Rejection> {
         let key = &record.key;
+        self.check_no_task_mounts(key)?;
+
         let problem = if self.volumes.get(key).map_or(0, |old| old.modified) != record.modified {
             "it was created, moved, replaced or removed meanwhile"
         } else if self.nodes.get(&record.node).is_none_or(|node| node.status != NodeStatus::Up) {

@@ -193,6 +193,7 @@ impl ClusterState {
         }
 
         self.forget_failed_deploys(key);
+        let own_secrets = self.own_secret_names(key);
         self.configs.remove(&ConfigKey::of_app(key));
         if let Some(app) = self.apps.remove(key) {
             self.forget_volumes(fx, &app);
@@ -206,6 +207,7 @@ impl ClusterState {
             }
         }
         self.drop_versions(&key.tenant, secrets);
+        self.drop_own_secrets(key, own_secrets);
 
         let deployments: Vec<_> = self.deployments_of(key).map(|d| d.id).collect();
         for id in deployments {

@@ -86,6 +86,9 @@ impl ClusterState {
         let record = self.config(&own);
         if let Some(record) = record {
             merged.lay(&Origin::App, &record.values);
+            let names =
+                record.secrets.iter().map(|(variable, secret)| (variable.clone(), secret.name.clone()));
+            merged.lay_secrets(&Origin::App, &names.collect());
         }
         warnings.retain(|variable, _| !merged.origins.contains_key(variable));
         let is_merged =
@@ -107,6 +110,9 @@ impl ClusterState {
         let newest = merged.secrets.into_iter().map(|(variable, name)| (variable, SecretRef::newest(name)));
         result.secrets = newest.collect();
         self.pin_secrets(&app.tenant, &mut result).map_err(Missing::Secret)?;
+        if let Some(record) = record {
+            self.pin_own_secrets(record, &mut result);
+        }
 
         Ok(Configured {
             spec: result,
@@ -139,24 +145,11 @@ impl ClusterState {
             check_variable(name, value.as_deref().unwrap_or_default()).map_err(Rejection::Invalid)?;
         }
 
-        if let Some(app) = key.app()
-            && self.apps.get(&app).is_some_and(|app| app.removing)
-        {
-            return Err(Rejection::Conflict(format!("app {app} is being removed")));
-        }
+        self.check_config_owner(key)?;
 
         let old = self.configs.get(key);
         let is_set = matches!(key.owner, Owner::Set(_));
         let is_ownerless = self.is_ownerless(key);
-        let without_app = || {
-            let all = self.configs.keys().filter(|known| known.tenant == key.tenant);
-            all.filter(|known| self.is_ownerless(known)).count()
-        };
-        if old.is_none() && is_ownerless && without_app() >= SETS_MAX {
-            return Err(Rejection::Conflict(format!(
-                "the limit of {SETS_MAX} config sets and configs of undeployed apps is reached: remove unused ones (see `nodectl config ls`)"
-            )));
-        }
 
         let mut record =
             old.map_or_else(|| ConfigRecord::new(key.clone()), |record| ConfigRecord::clone(record));
@@ -174,13 +167,33 @@ impl ClusterState {
         fx.event(EventKind::ConfigChanged, key.app().as_ref(), key.to_string(), message);
 
         // An emptied config without an app was probably a typo, and no app removal would clean it up.
-        if is_ownerless && !is_set && record.values.is_empty() {
+        if is_ownerless && !is_set && record.values.is_empty() && record.secrets.is_empty() {
             self.configs.remove(key);
         } else {
             self.configs.insert(key.clone(), Arc::new(record));
         }
 
         Ok(Reply::Done)
+    }
+
+    /// Checks that the config may be changed or created.
+    pub(super) fn check_config_owner(&self, key: &ConfigKey) -> Result<(), Rejection> {
+        if let Some(app) = key.app()
+            && self.apps.get(&app).is_some_and(|app| app.removing)
+        {
+            return Err(Rejection::Conflict(format!("app {app} is being removed")));
+        }
+
+        let without_app = || {
+            let all = self.configs.keys().filter(|known| known.tenant == key.tenant);
+            all.filter(|known| self.is_ownerless(known)).count()
+        };
+        if !self.configs.contains_key(key) && self.is_ownerless(key) && without_app() >= SETS_MAX {
+            return Err(Rejection::Conflict(format!(
+                "the limit of {SETS_MAX} config sets and configs of undeployed apps is reached: remove unused ones (see `nodectl config ls`)"
+            )));
+        }
+        Ok(())
     }
 
     /// Whether the config is a set or belongs to an app that does not exist.

@@ -3,6 +3,7 @@
 use super::Effects;
 use super::traffic::spelled;
 use crate::app::canary::{Split, Weights};
+use crate::app::edit::Basis;
 use crate::app::{App, AppSpec, Deployment, DeploymentStatus, Release, Stage, Strategy};
 use crate::command::{Action, Rejection, Reply};
 use crate::event::EventKind;
@@ -75,8 +76,14 @@ impl ClusterState {
                 number: 0,
                 tcp_ports: Default::default(),
                 split: None,
+                edits: Default::default(),
             },
         };
+        if let Some(basis) = &spec.basis
+            && self.base_release(&app).is_none_or(|base| base.number != basis.release)
+        {
+            return Err(Rejection::Conflict(format!("app {key} was changed concurrently: try again")));
+        }
         app.tcp_ports = crate::internal::allot_ports(&app, spec)?;
 
         // Only for a new app, which none of the checks below can reject.
@@ -100,10 +107,7 @@ impl ClusterState {
                 hash: hash.clone(),
                 image: image.clone(),
                 image_name: image_name.clone(),
-                spec: match spec.takes_routes_from.is_empty() {
-                    true => spec.clone(),
-                    false => Arc::new(AppSpec { takes_routes_from: Vec::new(), ..AppSpec::clone(spec) }),
-                },
+                spec: without_command_fields(spec),
                 created_at: at,
                 created_by: fx.command.by.clone(),
             };
@@ -115,10 +119,36 @@ impl ClusterState {
             app.scale.clear();
         }
 
+        self.record_edits(&mut app, number, spec.basis.as_ref());
+
         let message = format!("v{number} ({image_name}) is being deployed");
-        let watch = self.watch_for(&app, number, spec);
+        let stays_stopped = app.stopped && spec.basis.as_ref().is_some_and(|basis| basis.keeps_stopped);
+        let watch = if stays_stopped { Duration::ZERO } else { self.watch_for(&app, number, spec) };
         let deployment = self.begin(fx, app, number, spec, message, Start { watch, ..Start::default() });
+        if stays_stopped {
+            self.end_stopped(fx, key, deployment);
+        }
         Ok(Reply::Deployed { release: number, deployment, reused })
+    }
+
+    /// Notes the edits of the release `number`. A deploy without a basis is that of a manifest, and has none.
+    fn record_edits(&self, app: &mut App, number: ReleaseNumber, basis: Option<&Basis>) {
+        app.edits.retain(|release, _| *release != number && self.release(&app.key, *release).is_some());
+        let Some(basis) = basis else { return };
+
+        app.scale.retain(|process, _| !basis.unscaled.contains(process));
+        if !basis.edited.is_empty() {
+            app.edits.insert(number, basis.edited.clone());
+        }
+    }
+
+    /// Ends the deployment of an app that stays stopped, so that `start` runs the new release.
+    fn end_stopped(&mut self, fx: &mut Effects<'_>, key: &AppKey, deployment: DeploymentId) {
+        let message = "the app is stopped, and runs this release when it is started".to_owned();
+        self.end_deployment(fx, key, deployment, DeploymentStatus::Done, message);
+        if let Some(app) = self.apps.get_mut(key) {
+            Arc::make_mut(app).stopped = true;
+        }
     }
 
     /// Starts a deployment of an existing release.
@@ -403,4 +433,11 @@ impl ClusterState {
         self.end_deployment(fx, key, running, DeploymentStatus::Cancelled, message);
         Ok(Reply::Done)
     }
+}
+
+fn without_command_fields(spec: &Arc<AppSpec>) -> Arc<AppSpec> {
+    if spec.takes_routes_from.is_empty() && spec.basis.is_none() {
+        return spec.clone();
+    }
+    Arc::new(AppSpec { takes_routes_from: Vec::new(), basis: None, ..AppSpec::clone(spec) })
 }

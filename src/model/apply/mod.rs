@@ -10,6 +10,7 @@ pub(super) mod changes;
 pub(super) mod configs;
 pub(super) mod deploy;
 pub(super) mod holders;
+mod own_secrets;
 mod restore;
 pub(super) mod secrets;
 pub(super) mod stages;
@@ -171,13 +172,17 @@ impl ClusterState {
             Action::SetPaused { app, paused } => self.set_paused(fx, app, *paused),
             Action::SetTraffic { app, weights } => self.set_traffic(fx, app, weights),
             Action::SetConfig { key, values } => self.set_config(fx, key, values),
+            Action::GiveSecret { app, variable, secret } => self.give_secret(fx, app, variable, secret),
             Action::RemoveConfigSet { tenant, set } => self.remove_config_set(fx, tenant, set),
             Action::AddDataKey { key, replaces } => self.add_data_key(key, *replaces),
             Action::SetSecret { id, version, sealed } => self.set_secret(fx, id, *version, sealed),
             Action::RemoveSecret { id } => self.remove_secret(fx, id),
             Action::Reseal { items } => self.reseal(fx, items),
             Action::ChangeSettings(changes) => {
-                self.change_settings(changes).inspect(|_| self.touch_setting_users(fx, changes))
+                let reply = self.change_settings(changes)?;
+                self.touch_setting_users(fx, changes);
+                self.note_task_mounts(fx, changes);
+                Ok(reply)
             }
             Action::Record { changes, notices } => {
                 self.record(fx, changes, notices).inspect(|_| self.touch_setting_users(fx, changes))
@@ -456,6 +461,9 @@ impl ClusterState {
     fn remove_app(&mut self, fx: &mut Effects<'_>, key: &AppKey, volumes: bool) -> Result<Reply, Rejection> {
         let mut app = self.living_app(key)?;
         self.check_no_dependents(key)?;
+        if volumes {
+            self.volumes_of(key).try_for_each(|record| self.check_no_task_mounts(&record.key))?;
+        }
         if let Some(running) = app.deployment {
             self.end_deployment(fx, key, running, DeploymentStatus::Cancelled, "the app was removed".into());
             app = self.living_app(key)?;

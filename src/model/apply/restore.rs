@@ -3,11 +3,19 @@
 
 use super::Effects;
 use crate::app::config::{ConfigKey, Origin};
+use crate::app::secret::SecretRef;
 use crate::app::{App, AppSpec, Deployment};
 use crate::cluster::features::LEVEL_3;
 use crate::command::Reply;
+use crate::ids::AppKey;
 use crate::state::ClusterState;
 use std::collections::BTreeMap;
+
+/// The number of no config change, for a rollback that restored secrets but no other variables.
+const ONLY_SECRETS: u64 = 0;
+
+/// By variable; `None` unsets it.
+type WantedSecrets = BTreeMap<String, Option<SecretRef>>;
 
 impl ClusterState {
     /// Resets the variables in which the releases that `app` leaves differ from `spec`. Others may hold a
@@ -20,9 +28,11 @@ impl ClusterState {
         // The last deployment may have been reverted, with its variables still in the config.
         let last = self.deployments_of(&app.key).last().map(|deployment| deployment.release);
         let left = [app.target, app.serving, last].into_iter().flatten();
+        let left: Vec<_> = left.filter_map(|number| self.release(&app.key, number)).cloned().collect();
+        let secrets = Self::secrets_to_restore(left.iter().map(|release| &*release.spec), spec);
         let restored = own_variables(spec);
-        let mut wanted = BTreeMap::new();
-        for release in left.filter_map(|number| self.release(&app.key, number)) {
+        let mut wanted: BTreeMap<String, Option<String>> = BTreeMap::new();
+        for release in &left {
             let own = own_variables(&release.spec);
             let differing =
                 own.keys().chain(restored.keys()).filter(|name| own.get(*name) != restored.get(*name));
@@ -31,12 +41,54 @@ impl ClusterState {
 
         // A config that would become too large stays as it is; the API reports the remaining differences.
         let key = ConfigKey::of_app(&app.key);
+        self.take_secrets(fx, &key, &secrets);
+        // `undo_restore` would take the description of a secret in this change for a value.
+        wanted.retain(|name, _| self.config(&key).is_none_or(|record| !record.secrets.contains_key(name)));
         let has_changed = self.set_config(fx, &key, &wanted) == Ok(Reply::Done);
-        self.config(&key).filter(|_| has_changed).map(|record| record.number)
+        let change = self.config(&key).filter(|_| has_changed).map(|record| record.number);
+
+        self.give_secrets(fx, &app.key, &secrets);
+        change.or((!secrets.is_empty()).then_some(ONLY_SECRETS))
+    }
+
+    /// Unsets the secrets that are `None` in `wanted`.
+    fn take_secrets(&mut self, fx: &mut Effects<'_>, key: &ConfigKey, wanted: &WantedSecrets) {
+        let Some(record) = self.config(key) else { return };
+        let taken =
+            wanted.iter().filter(|(name, secret)| secret.is_none() && record.secrets.contains_key(*name));
+        let unset: BTreeMap<_, _> = taken.map(|(name, _)| (name.clone(), None)).collect();
+        let _ = self.set_config(fx, key, &unset);
+    }
+
+    /// A secret that was removed meanwhile stays as it is.
+    fn give_secrets(&mut self, fx: &mut Effects<'_>, app: &AppKey, wanted: &WantedSecrets) {
+        for (variable, secret) in wanted {
+            let _ = secret.as_ref().map(|secret| self.give_secret(fx, app, variable, secret));
+        }
     }
 
     /// Undoes the config change of a rollback that did not complete, except for variables changed since.
     pub(crate) fn undo_restore(&mut self, fx: &mut Effects<'_>, deployment: &Deployment) {
+        let secrets = self.secrets_to_undo(deployment).unwrap_or_default();
+        self.take_secrets(fx, &ConfigKey::of_app(&deployment.app), &secrets);
+        self.undo_values(fx, deployment);
+        self.give_secrets(fx, &deployment.app, &secrets);
+    }
+
+    /// The secrets that a rollback restored and that have not changed since, with their values before it.
+    fn secrets_to_undo(&self, deployment: &Deployment) -> Option<WantedSecrets> {
+        deployment.config_change?;
+        let previous = self.release(&deployment.app, deployment.previous?)?;
+        let abandoned = self.release(&deployment.app, deployment.release)?;
+        let record = self.config(&ConfigKey::of_app(&deployment.app))?;
+
+        let restored = Self::secrets_to_restore(std::iter::once(&*previous.spec), &abandoned.spec);
+        let mut wanted = Self::secrets_to_restore(std::iter::once(&*abandoned.spec), &previous.spec);
+        wanted.retain(|name, _| restored.get(name).is_some_and(|it| it.as_ref() == record.secrets.get(name)));
+        Some(wanted)
+    }
+
+    fn undo_values(&mut self, fx: &mut Effects<'_>, deployment: &Deployment) {
         let key = ConfigKey::of_app(&deployment.app);
         let Some(record) = self.config(&key).cloned() else { return };
         let change = record.history.iter().find(|change| Some(change.number) == deployment.config_change);

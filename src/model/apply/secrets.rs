@@ -146,6 +146,12 @@ impl ClusterState {
             return Err(Rejection::NotFound(format!("there is no secret {id}: see `nodectl secret ls`")));
         };
 
+        if let Some((app, variable)) = self.owner_of_secret(id) {
+            return Err(Rejection::Conflict(format!(
+                "the secret {id} is the variable {variable} of app {app}: run `nodectl config unset {variable} -a {app}` first"
+            )));
+        }
+
         let users: Vec<AppKey> = self.apps_with_secret(id).into_keys().collect();
         let names_it = |key: &AppKey| {
             let mut releases = self.apps.get(key).into_iter().flat_map(|app| self.current_releases(app));

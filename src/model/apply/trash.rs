@@ -151,6 +151,7 @@ impl ClusterState {
     fn purge_app(&mut self, fx: &mut Effects<'_>, app: &AppKey) -> Result<Reply, Rejection> {
         self.living_app(app)?;
         self.check_no_dependents(app)?;
+        self.volumes_of(app).try_for_each(|record| self.check_no_task_mounts(&record.key))?;
 
         self.change_settings(&[SettingChange::set(purge_setting(app), "")])?;
         self.remove_app(fx, app, true)
@@ -217,6 +218,8 @@ impl ClusterState {
                 "there is no volume {selection}: see `nodectl volume ls`"
             )));
         }
+
+        chosen.iter().try_for_each(|record| self.check_no_task_mounts(&record.key))?;
 
         for old in chosen {
             // The old data may still reappear, when its disk is mounted again.

@@ -192,6 +192,8 @@ impl ClusterState {
             )));
         }
 
+        chosen.iter().try_for_each(|record| self.check_no_task_mounts(&record.key))?;
+
         for record in chosen {
             self.drop_volume(fx, &record, disposal);
         }

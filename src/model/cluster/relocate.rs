@@ -58,6 +58,7 @@ impl ClusterState {
     /// Checks that no instance can be writing to the volume.
     #[doc(hidden)]
     pub fn check_volume_unused(&self, record: &VolumeRecord) -> Result<(), Rejection> {
+        self.check_no_task_mounts(&record.key)?;
         let Some(user) = self.user_of(record) else { return Ok(()) };
         Err(Rejection::Conflict(format!(
             "volume {} is in use by {}: run `nodectl stop {}` first, or `nodectl node rm` if its node is gone for good",

@@ -20,7 +20,10 @@ mod canary;
 mod config;
 mod container;
 mod deploy;
+#[doc(hidden)]
+pub mod edit;
 mod environment;
+mod export;
 mod health;
 mod job;
 mod key_list;
@@ -29,6 +32,7 @@ mod overrides;
 mod pipeline;
 mod placement;
 mod process;
+mod public;
 mod reader;
 mod release;
 mod resolve;
@@ -120,6 +124,7 @@ const TOP_KEYS: Keys = Keys {
         "alerts",
         "depends_on",
         "network",
+        "public",
         "publish",
         "environment",
         "pipeline",
@@ -271,9 +276,11 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         alerts: alert::read(top),
         network,
         takes_routes_from: Vec::new(),
+        basis: None,
     };
     job::read(top, &mut spec, &mut notes);
     site::read_spa(top, &mut spec);
+    public::read(top, &mut spec, &mut notes);
     let mentions = top.reader.mentions();
     Some(Manifest {
         app: app?,

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const NETWORK_KEYS: Keys = Keys {
     known: &["callers", "egress"],
     later: &[],
-    elsewhere: &[(&["depends_on"], "the top level, above the first [table]")],
+    elsewhere: &[(&["depends_on", "public"], "the top level, above the first [table]")],
 };
 
 const DEPENDENCIES_MAX: usize = 50;

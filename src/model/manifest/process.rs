@@ -32,6 +32,7 @@ pub(super) const PROCESS_KEYS: Keys = Keys {
             "memory",
             "pids",
             "port",
+            "public",
             "health",
             "liveness",
             "stop",

@@ -22,6 +22,12 @@ const SIGNALS: &[(&str, i32)] = &[
 const RTMIN: i32 = 34;
 const RTMAX: i32 = 64;
 
+/// The name that [`number`] reads as this signal.
+pub(super) fn name(number: i32) -> String {
+    let known = SIGNALS.iter().find(|(_, known)| *known == number);
+    known.map_or_else(|| format!("RTMIN+{}", number - RTMIN), |(name, _)| (*name).to_owned())
+}
+
 /// `TERM` or `SIGTERM`, `RTMIN+3`.
 ///
 /// # Errors

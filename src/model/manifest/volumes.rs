@@ -7,7 +7,7 @@ use crate::syntax::quantity::parse_bytes;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-const VOLUME_KEYS: Keys = Keys {
+pub(super) const VOLUME_KEYS: Keys = Keys {
     known: &["name", "path", "size", "read_only", "backup", "tmpfs", "host"],
     later: &["owner", "shared"],
     elsewhere: &[],

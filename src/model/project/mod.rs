@@ -156,6 +156,11 @@ pub fn main_process(spec: &AppSpec) -> Option<&ProcessName> {
 /// The process that external clients reach at the app's own host. A TCP service is internal, so it is
 /// excluded unless it is named `web`.
 pub fn public_process(spec: &AppSpec) -> Option<&ProcessName> {
+    host_process(spec).filter(|_| !spec.network.is_private)
+}
+
+/// [`public_process`], regardless of `public = false`.
+pub(crate) fn host_process(spec: &AppSpec) -> Option<&ProcessName> {
     let is_inside = |name: &&ProcessName| spec.tcp.iter().any(|tcp| tcp.process == **name);
     main_of(serving(spec).filter(|name| name.as_str() == "web" || !is_inside(name)))
 }

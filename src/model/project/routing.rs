@@ -2,7 +2,7 @@
 
 use super::public_process;
 use crate::app::{AppSpec, RouteSpec};
-use crate::ids::{AppKey, ProcessKey};
+use crate::ids::{AppKey, ProcessKey, ProcessName};
 use crate::routes::options::{RouteOptions, TlsMode};
 use crate::routes::{Rule, path_matches};
 use crate::tenant::hosts::LOCALHOST;
@@ -24,7 +24,12 @@ pub fn rules(key: &AppKey, spec: &AppSpec) -> Vec<Rule> {
 pub(crate) fn implicit_rules(key: &AppKey, spec: &AppSpec, host: &str) -> Vec<Rule> {
     let is_claimed =
         spec.routes.iter().any(|route| route.host.as_deref() == Some(host) && is_catch_all(route));
-    let Some(main) = public_process(spec).filter(|_| !is_claimed) else { return Vec::new() };
+    let main = public_process(spec).filter(|_| !is_claimed);
+    main.map(|main| implicit_rules_to(key, spec, host, main)).unwrap_or_default()
+}
+
+/// [`implicit_rules`] for a host of the process `main`.
+pub(crate) fn implicit_rules_to(key: &AppKey, spec: &AppSpec, host: &str, main: &ProcessName) -> Vec<Rule> {
     let to_main =
         || spec.routes.iter().filter(|route| route.process == *main && route.options.redirect.is_none());
     let catch_all = |options| RouteSpec {
@@ -70,7 +75,7 @@ pub(crate) fn implicit_rules(key: &AppKey, spec: &AppSpec, host: &str) -> Vec<Ru
     rules
 }
 
-fn is_catch_all(route: &RouteSpec) -> bool {
+pub(crate) fn is_catch_all(route: &RouteSpec) -> bool {
     route.path == "/" && !route.options.has_conditions()
 }
 

@@ -38,6 +38,7 @@ impl From<&App> for v1::App {
             number: app.number.into(),
             tcp_ports: app.tcp_ports.iter().map(|(name, port)| (name.to_string(), (*port).into())).collect(),
             split: app.split.as_ref().map(Into::into),
+            edits: super::edit::edits_to_wire(&app.edits),
         }
     }
 }
@@ -62,6 +63,7 @@ impl TryFrom<v1::App> for App {
             number: narrow(app.number, "number")?,
             tcp_ports: tcp_ports(app.tcp_ports)?,
             split: app.split.map(Into::into),
+            edits: super::edit::edits_from_wire(app.edits),
         })
     }
 }
@@ -143,6 +145,7 @@ impl From<&AppSpec> for v1::AppSpec {
             alerts: spec.alerts.as_ref().map(Into::into),
             network: (spec.network != Default::default()).then(|| (&spec.network).into()),
             takes_routes_from: spec.takes_routes_from.iter().map(ToString::to_string).collect(),
+            basis: spec.basis.as_ref().map(Into::into),
         }
     }
 }
@@ -184,6 +187,7 @@ impl TryFrom<v1::AppSpec> for AppSpec {
             alerts,
             network,
             takes_routes_from,
+            basis: spec.basis.map(TryInto::try_into).transpose().within("basis")?,
         })
     }
 }

@@ -151,6 +151,11 @@ fn action_to_wire(action: &Action) -> Wire {
             Wire::SetTraffic(v1::SetTraffic { app: Some(app.into()), weights: weights_to_wire(weights) })
         }
         Action::SetConfig { key, values } => Wire::SetConfig(set_config_to_wire(key, values)),
+        Action::GiveSecret { app, variable, secret } => Wire::GiveSecret(v1::GiveSecret {
+            app: Some(app.into()),
+            variable: variable.clone(),
+            secret: Some(secret.into()),
+        }),
         Action::RemoveConfigSet { tenant, set } => {
             Wire::RemoveConfigSet(v1::RemoveConfigSet { tenant: tenant.to_string(), set: set.to_string() })
         }
@@ -271,6 +276,11 @@ fn action_from_wire(action: Wire) -> Result<Action, Error> {
             notices: list(a.notices, "record.notices")?,
         },
         Wire::ChangeSettings(a) => Action::ChangeSettings(list(a.changes, "change_settings.changes")?),
+        Wire::GiveSecret(a) => Action::GiveSecret {
+            app: required(a.app, "give_secret.app")?,
+            variable: a.variable,
+            secret: required(a.secret, "give_secret.secret")?,
+        },
         Wire::RemoveConfigSet(a) => Action::RemoveConfigSet {
             tenant: name(TenantName::new(&a.tenant), "remove_config_set.tenant")?,
             set: name(ConfigSetName::new(&a.set), "remove_config_set.set")?,

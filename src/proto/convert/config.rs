@@ -1,5 +1,6 @@
 //! Protobuf conversions for configs and the sources of a release's environment.
 
+use super::secret::{refs_from_wire, refs_to_wire};
 use super::{Error, Within, ms, name, required, timestamp};
 use crate::v1;
 use nodectl_model::app::config::{Changed, Config, ConfigChange, ConfigKey, ConfigRecord, Origin, Owner};
@@ -127,6 +128,7 @@ impl From<&ConfigRecord> for v1::ConfigRecord {
         v1::ConfigRecord {
             key: Some((&record.key).into()),
             values: record.values.clone(),
+            secrets: refs_to_wire(&record.secrets),
             history: record.history.iter().map(Into::into).collect(),
             number: record.number,
             modified: record.modified,
@@ -140,6 +142,7 @@ impl TryFrom<v1::ConfigRecord> for ConfigRecord {
         Ok(ConfigRecord {
             key: required(record.key, "key")?,
             values: record.values,
+            secrets: refs_from_wire(record.secrets)?,
             history: record.history.into_iter().map(Into::into).collect(),
             number: record.number,
             modified: record.modified,

@@ -14,6 +14,7 @@ impl From<&NetworkSpec> for v1::NetworkSpec {
                 .egress
                 .as_ref()
                 .map(|groups| v1::EgressSpec { groups: groups.iter().cloned().collect() }),
+            is_private: spec.is_private,
             published: spec.published.clone(),
             published_secrets: spec
                 .published_secrets
@@ -34,6 +35,7 @@ impl TryFrom<v1::NetworkSpec> for NetworkSpec {
             depends_on: list(spec.depends_on, "depends_on")?,
             declared_callers_only: spec.declared_callers_only,
             egress: spec.egress.map(|egress| egress.groups.into_iter().collect()),
+            is_private: spec.is_private,
             published: spec.published,
             published_secrets: secrets.collect::<Result<_, _>>()?,
         })

@@ -447,6 +447,7 @@ impl Script {
                 alerts: None,
                 network: Default::default(),
                 takes_routes_from: Vec::new(),
+                basis: None,
             },
             force,
         );

@@ -50,6 +50,7 @@ impl Api {
                 entrypoint: run.entrypoint,
                 retries: 0,
                 detach: true,
+                volumes: false,
             }),
             secrets,
             cpu_max_milli: limits.cpu_max_milli,
@@ -57,6 +58,7 @@ impl Api {
             disk_bytes: limits.disk_bytes,
             timeout_ms: limits.timeout.as_millis() as u64,
             is_job: false,
+            ..Default::default()
         }
     }
 

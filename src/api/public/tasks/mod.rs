@@ -245,6 +245,7 @@ pub(super) fn node_name(state: &ClusterState, node: NodeId) -> String {
 fn view(state: &ClusterState, task: &Task) -> v1::Task {
     let task = task.clone();
     v1::Task {
+        volumes: task.volumes.clone(),
         state: task.observed_state(state).name().into(),
         node: node_name(state, task.node()),
         id: task.id,

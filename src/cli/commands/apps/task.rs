@@ -133,6 +133,7 @@ pub async fn run(mut args: RunArguments, client: Client) -> anyhow::Result<ExitC
         entrypoint: args.entrypoint,
         retries: args.retries,
         detach: args.detach,
+        volumes: false,
     };
 
     let is_raw = args.tty && args.interactive;

@@ -12,7 +12,7 @@ use crate::routes::options::{RouteOptions, TlsMode};
 use std::sync::Arc;
 
 /// Each host becomes a rule in every node's table.
-const MAX_HOSTS: usize = 100;
+pub(super) const MAX_HOSTS: usize = 100;
 /// Bounds the options of one route, which are stored once for each of its hosts.
 const MAX_OPTIONS_BYTES: usize = 128 * 1024;
 
@@ -179,7 +179,7 @@ fn read_hosts(field: &Field<'_>) -> Option<Vec<Option<String>>> {
 }
 
 /// The host in lower case, without the dot that may end it (RFC 1123 §2.1).
-fn check_host(written: &str) -> Result<String, String> {
+pub(super) fn check_host(written: &str) -> Result<String, String> {
     let host = written.strip_suffix('.').unwrap_or(written).to_ascii_lowercase();
     if host.contains("://") {
         return Err(format!("must be a host name without a scheme; it is {written:?}"));

@@ -2,6 +2,8 @@
 
 mod bad;
 mod docker;
+mod edits;
+mod export;
 mod good;
 mod routes;
 

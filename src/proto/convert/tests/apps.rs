@@ -287,6 +287,7 @@ pub(super) fn spec() -> impl Strategy<Value = AppSpec> {
             alerts: None,
             network: Default::default(),
             takes_routes_from: Vec::new(),
+            basis: None,
         })
 }
 
@@ -328,6 +329,7 @@ pub(super) fn app() -> impl Strategy<Value = App> {
                     number,
                     tcp_ports,
                     split,
+                    edits: serving.iter().map(|n| (ReleaseNumber(*n), ["image".to_owned()].into())).collect(),
                 }
             },
         )

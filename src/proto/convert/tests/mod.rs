@@ -104,6 +104,7 @@ fn config_record() -> impl Strategy<Value = ConfigRecord> {
         |(key, values, history, number, modified)| ConfigRecord {
             key,
             values,
+            secrets: Default::default(),
             history: history.into(),
             number,
             modified,

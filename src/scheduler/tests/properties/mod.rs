@@ -117,6 +117,7 @@ impl Spec {
             alerts: None,
             network: Default::default(),
             takes_routes_from: Vec::new(),
+            basis: None,
         }
     }
 }

@@ -1,0 +1,152 @@
+//! An app's own secrets: variables of its config whose values are secrets. The config pins their versions, so
+//! that a rollback restores them like its other variables.
+
+use super::Effects;
+use crate::app::AppSpec;
+use crate::app::config::{ConfigKey, ConfigRecord, Origin, check_variable};
+use crate::app::secret::{SecretId, SecretRef};
+use crate::command::{Rejection, Reply};
+use crate::event::EventKind;
+use crate::ids::{AppKey, AppName, SecretName};
+use crate::state::ClusterState;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Leaves room for a hyphen and the hash in a name of 40 characters.
+const PREFIX_BYTES_MAX: usize = 31;
+const HASH_DIGITS: usize = 8;
+
+impl SecretName {
+    /// The name under which an app's variable is stored: `shop-stripe-key-1f2e3d4c`. The hash keeps it apart
+    /// from the secrets of other apps and from names that users choose.
+    #[doc(hidden)]
+    pub fn of_variable(app: &AppName, variable: &str) -> Self {
+        let words = variable.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+        let mut prefix = words.fold(app.to_string(), |prefix, word| format!("{prefix}-{word}"));
+        prefix.truncate(PREFIX_BYTES_MAX);
+
+        let hash = blake3::hash(format!("{app}/{variable}").as_bytes()).to_hex();
+        let name = format!("{}-{}", prefix.trim_end_matches('-').to_ascii_lowercase(), &hash[..HASH_DIGITS]);
+        Self::new(&name).expect("a DNS label")
+    }
+}
+
+impl ClusterState {
+    /// The app whose config has the secret, and the variable.
+    #[doc(hidden)]
+    pub fn owner_of_secret(&self, id: &SecretId) -> Option<(AppKey, &str)> {
+        self.configs.values().filter(|record| record.key.tenant == id.tenant).find_map(|record| {
+            let (variable, _) = record.secrets.iter().find(|(_, secret)| secret.name == id.name)?;
+            Some((record.key.app()?, variable.as_str()))
+        })
+    }
+
+    pub(super) fn give_secret(
+        &mut self,
+        fx: &mut Effects<'_>,
+        app: &AppKey,
+        variable: &str,
+        secret: &SecretRef,
+    ) -> Result<Reply, Rejection> {
+        let key = ConfigKey::of_app(app);
+        check_variable(variable, "").map_err(Rejection::Invalid)?;
+        self.check_config_owner(&key)?;
+        if !self.has_version(&key, secret) {
+            return Err(Rejection::Conflict(format!(
+                "the secret {} was just changed: try again",
+                secret.name
+            )));
+        }
+
+        let mut record =
+            self.config(&key).map_or_else(|| ConfigRecord::new(key.clone()), |old| (**old).clone());
+        if record.secrets.get(variable) == Some(secret) {
+            return Ok(Reply::Unchanged);
+        }
+        record.give_secret(fx.command.at, &fx.command.by, variable, secret).map_err(Rejection::Invalid)?;
+        record.modified = fx.index;
+
+        fx.event(
+            EventKind::ConfigChanged,
+            Some(app),
+            key.to_string(),
+            format!("config of {key} changed: {variable}"),
+        );
+        self.configs.insert(key, Arc::new(record));
+        Ok(Reply::Done)
+    }
+
+    /// Replaces the newest versions in `spec` by those that the config pins, unless they no longer exist.
+    pub(super) fn pin_own_secrets(&self, record: &ConfigRecord, spec: &mut AppSpec) {
+        let pinned = record.secrets.iter().filter(|(_, secret)| self.has_version(&record.key, secret));
+        spec.secrets.extend(pinned.map(|(variable, secret)| (variable.clone(), secret.clone())));
+    }
+
+    /// The secrets in which the app's config must change to go from the specs in `left` to `restored`.
+    pub(super) fn secrets_to_restore<'a>(
+        left: impl Iterator<Item = &'a AppSpec>,
+        restored: &AppSpec,
+    ) -> BTreeMap<String, Option<SecretRef>> {
+        let restored = own_secrets(restored);
+        let mut wanted = BTreeMap::new();
+        for own in left.map(own_secrets) {
+            let differing =
+                own.keys().chain(restored.keys()).filter(|name| own.get(*name) != restored.get(*name));
+            wanted.extend(differing.map(|name| (name.clone(), restored.get(name).cloned())));
+        }
+        wanted
+    }
+
+    /// The names of the secrets that only the app's config and releases give it.
+    pub(super) fn own_secret_names(&self, app: &AppKey) -> BTreeSet<SecretName> {
+        let configured = self.config(&ConfigKey::of_app(app)).map(|record| record.secrets.clone());
+        let released = self.releases_of(app).map(|release| own_secrets(&release.spec));
+        released.chain(configured).flat_map(BTreeMap::into_values).map(|secret| secret.name).collect()
+    }
+
+    /// Deletes the secrets of a removed app, except those that another app's manifest names.
+    pub(super) fn drop_own_secrets(&mut self, app: &AppKey, names: BTreeSet<SecretName>) {
+        for name in names {
+            let id = SecretId { tenant: app.tenant.clone(), name };
+            let is_used = !self.apps_with_secret(&id).is_empty() || !self.publishers_of(&id).is_empty();
+            if !is_used && let Some(secret) = self.secrets.remove(&id) {
+                self.secret_floor = self.secret_floor.max(secret.newest());
+                self.drop_data_keys();
+            }
+        }
+    }
+
+    fn has_version(&self, key: &ConfigKey, secret: &SecretRef) -> bool {
+        let id = SecretId { tenant: key.tenant.clone(), name: secret.name.clone() };
+        self.sealed(&id, secret.version).is_some()
+    }
+}
+
+/// The secrets that the release took from the app's own config.
+fn own_secrets(spec: &AppSpec) -> BTreeMap<String, SecretRef> {
+    let own = spec.secrets.iter().filter(|(name, _)| spec.origin(name) == Origin::App);
+    own.map(|(name, secret)| (name.clone(), secret.clone())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_app_and_variable_has_a_name_of_its_own() {
+        let name = |app: &str, variable: &str| SecretName::of_variable(&AppName::new(app).unwrap(), variable);
+        assert!(name("shop", "STRIPE_KEY").as_str().starts_with("shop-stripe-key-"));
+
+        let long = "a".repeat(40);
+        let names = [
+            name("shop", "STRIPE_KEY"),
+            name("shop", "stripe.key"),
+            name("shop-stripe", "KEY"),
+            name("shop", "_"),
+            name("shop", "ÄÖÜ"),
+            name(&long, "A"),
+            name(&long, "B"),
+        ];
+        assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len());
+    }
+}

@@ -1,0 +1,93 @@
+//! Writes `[[job]]`. A spec does not record which process a job inherits from, so the one that leaves the fewest
+//! keys to override is chosen.
+
+use super::document::{Table, Value};
+use super::process::inheritable;
+use crate::app::job::{CatchUp, JobAction, JobSpec, Overlap};
+use crate::app::{AppSpec, ProcessSpec};
+use crate::manifest::job::JOB_KEYS;
+use crate::manifest::release::of_main;
+use crate::manifest::resolve::primary_process;
+
+pub(super) fn write(job: &JobSpec, app: &AppSpec) -> Table {
+    let usual = JobSpec::new(job.name.clone());
+    let mut table = Table::default().with("name", job.name.as_str());
+    table.put_some("schedule", job.schedule.as_deref());
+    table.put_unless("timezone", job.timezone.as_str(), usual.timezone.as_str());
+    table.put_unless("jitter", job.jitter, usual.jitter);
+    table.put_unless("catch_up", job.catch_up.name(), usual.catch_up.name());
+
+    let overlap = if job.catch_up == CatchUp::All { Overlap::Queue } else { usual.overlap };
+    table.put_unless("overlap", job.overlap.name(), overlap.name());
+    table.put_unless("timeout", job.timeout, usual.timeout);
+    table.put_some("expected_runtime", job.expected_runtime);
+    table.put_unless("retry_delay", job.retry_delay, usual.retry_delay);
+    table.put_unless("history", job.history, usual.history);
+    table.put_unless("everywhere", job.is_everywhere(), false);
+
+    match &job.actions[..] {
+        [only] if only.name == job.name && only.timeout.is_none() => {
+            table.put("command", Value::texts(&only.command));
+            table.put_unless("retries", only.retries, 0);
+        }
+        actions => table.put("action", Value::tables(actions.iter().map(action))),
+    }
+
+    table.0.extend(settings(job, app).0);
+    table
+}
+
+fn action(action: &JobAction) -> Table {
+    let mut table = Table::default().with("name", action.name.as_str());
+    table.put("command", Value::texts(&action.command));
+    table.put_filled("requires", Value::texts(&action.requires));
+    table.put_unless("retries", action.retries, 0);
+    table.put_some("timeout", action.timeout);
+    table
+}
+
+/// `process`, unless it is the default, and the keys that differ from that process.
+fn settings(job: &JobSpec, app: &AppSpec) -> Table {
+    let primary = primary_process(app).and_then(|name| app.processes.get(name));
+    let implicit = overrides(job, primary.unwrap_or(&ProcessSpec::default()));
+    let named = app.processes.iter().filter(|(_, process)| !process.once).map(|(name, process)| {
+        let (is_lossy, table) = overrides(job, process);
+        (is_lossy, table.with("process", name.as_str()))
+    });
+
+    let candidates = std::iter::once(implicit).chain(named);
+    let best = candidates.min_by_key(|(is_lossy, table)| (*is_lossy, table.0.len()));
+    best.map(|(_, table)| table).unwrap_or_default()
+}
+
+/// Whether the job would inherit something from `base` that it cannot override, and the overrides.
+fn overrides(job: &JobSpec, base: &ProcessSpec) -> (bool, Table) {
+    let mut base = of_main(base, Vec::new());
+    if job.is_everywhere() {
+        base.placement = Default::default();
+    }
+
+    let (mut inherited, mut own) = (inheritable(&base), inheritable(&job.process));
+    let [inherited_env, own_env] = [&mut inherited, &mut own]
+        .map(|table| table.remove("env").and_then(|env| env.as_table().cloned()).unwrap_or_default());
+    let (lacks_key, mut table) = differing(&inherited, own);
+    let (lacks_variable, env) = differing(&inherited_env, own_env);
+    table.put_filled("env", env);
+
+    // `where` replaces the conditions of `cluster` too.
+    if table.get("cluster").is_some() {
+        table.put_some("where", inheritable(&job.process).remove("where"));
+    }
+    table.0.retain(|(key, value)| key != "cluster" || *value != Value::from(Table::default()));
+
+    let written = table.0.len();
+    table.0.retain(|(key, _)| JOB_KEYS.known.contains(&key.as_str()));
+    (lacks_key || lacks_variable || table.0.len() < written, table)
+}
+
+/// Whether `own` lacks a key of `inherited`, and its entries that differ.
+fn differing(inherited: &Table, mut own: Table) -> (bool, Table) {
+    let lacks_key = inherited.0.iter().any(|(key, _)| own.get(key).is_none());
+    own.0.retain(|(key, value)| inherited.get(key) != Some(value));
+    (lacks_key, own)
+}
