@@ -81,10 +81,10 @@ pub enum Verb {
         Targets: a node (node-1), a zone (zone-a), or leader."
     )]
     Chaos(ChaosVerb),
-    /// Create a cluster and run its first node in the foreground
+    /// Create a cluster and run its first node
     #[command(after_help = "Example:\n  nodectl init --zone a")]
     Init(InitArguments),
-    /// Join this machine to a cluster and run its node in the foreground
+    /// Join this machine to a cluster and run its node
     #[command(after_help = "Example:\n  nodectl join 10.0.0.1 --token nodectl1-server-… --zone b")]
     Join(JoinArguments),
     /// Drain a node and remove it from the cluster

@@ -52,7 +52,7 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Markup 
     let stage = match deployment.stage() {
         _ if is_paused => "paused",
         Stage::Preparing => "preparing",
-        Stage::Trial => "under test",
+        Stage::Trial => "trial stage",
         Stage::Rollout => "rolling out",
     };
 

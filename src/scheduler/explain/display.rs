@@ -40,7 +40,7 @@ impl fmt::Display for Finding {
         match self {
             Finding::Unknown(text) | Finding::History(text) => f.write_str(text),
             Finding::NothingWanted { app, why: reason } => {
-                write!(f, "{app}: no instances are wanted because {reason}")
+                write!(f, "{app} runs no instances because {reason}")
             }
             Finding::Deploying { release, waits_for, gives_up_in, .. } => {
                 write!(f, "v{release} is being deployed and is waiting: {waits_for}")?;
@@ -137,7 +137,7 @@ impl fmt::Display for Standing {
             }
         }
 
-        write!(f, "; cause: {} (log index {})", self.cause, self.cause_index)?;
+        write!(f, "; cause: {}", self.cause)?;
         if self.failures > 0 && !self.log_tail.is_empty() {
             write!(f, "; its last lines:\n{}", self.log_tail.join("\n"))?;
         }

@@ -292,7 +292,7 @@ impl<'a> Explainer<'a> {
         if let Some(slot) = slot.filter(|_| standings.is_empty() && !is_explained) {
             let wanted = process.map_or(0, |p| p.wanted);
             let reason = if slot > wanted {
-                format!("there is no {key}.{slot}: {wanted} of {} are wanted", key.process)
+                format!("there is no {key}.{slot}: the count of {} is {wanted}", key.process)
             } else {
                 format!("{key}.{slot} is about to be placed")
             };

@@ -422,7 +422,7 @@ impl fmt::Display for Remedy {
         match self {
             Remedy::AddNode => f.write_str("add a node"),
             Remedy::Uncordon(node) => write!(f, "it would fit on {node}: uncordon it"),
-            Remedy::BringBack(node) => write!(f, "it would fit on {node}: bring it back"),
+            Remedy::BringBack(node) => write!(f, "it would fit on {node} if that node were up"),
             Remedy::Repair(node) => write!(f, "it would fit on {node}: `nodectl why {node}` names the fix"),
             Remedy::Label { on, what } => write!(f, "it would fit on {on} if that had {what}"),
             Remedy::Raise { attribute, to, on } => {

@@ -175,7 +175,7 @@ pub(crate) fn explain(state: &ClusterState, subject: &Subject, now: Timestamp) -
             _ if records.receivers.iter().any(|(name, receiver)| receiver.selects(name, alert)) => {
                 "not delivered yet".to_owned()
             }
-            _ => "no receiver takes it".to_owned(),
+            _ => "not sent: no receiver matches it".to_owned(),
         };
 
         let runbook =

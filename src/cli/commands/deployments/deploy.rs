@@ -476,7 +476,9 @@ fn show_started(out: &Out, reply: &v1::DeployReply, notes: &[String], operation:
     let (app, release) = (out.paint.paint(Tone::Bold, &reply.app), reply.release);
     out.line(match (operation, reply.reused) {
         ("rolling back", _) => format!("rolling {app} back to v{release}"),
-        (_, true) => format!("{operation} {app} v{release} again (the same image and settings)"),
+        (_, true) => {
+            format!("{operation} {app} v{release} (an existing release with the same image and settings)")
+        }
         (_, false) => format!("{operation} {app} v{release}"),
     })
 }

@@ -104,9 +104,9 @@ pub fn headline(reply: &PlanReply) -> String {
         (Some(current), true) if current == release => {
             format!("{app}: no changes, v{release} is current")
         }
-        (Some(current), true) => format!("{app}: v{release} again, replacing v{current}"),
+        (Some(current), true) => format!("{app}: the existing release v{release}, replacing v{current}"),
         (Some(current), false) => format!("{app}: v{release}, replacing v{current}"),
-        (None, true) => format!("{app}: v{release} again"),
+        (None, true) => format!("{app}: the existing release v{release}"),
     }
 }
 

@@ -54,7 +54,7 @@ pub struct TokenCreateArguments {
     /// Token kind
     #[arg(long, value_enum, default_value_t = TokenKind::Server)]
     pub kind: TokenKind,
-    /// Lifetime: 90s, 5m, 24h, 7d or never [default: 24h; one year for metrics]
+    /// Lifetime: 90s, 5m, 24h, 7d or never [default: 24h; one year for metrics and push]
     #[arg(long, value_name = "DURATION")]
     pub expires: Option<String>,
     /// Lifetime of each login made with a tenant's operator token: 1h, 30d or never [default: never]
