@@ -334,6 +334,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Ingress",
     "nodectl.v1.Routing",
     "nodectl.v1.SshKeys",
+    "nodectl.v1.GitDeploys",
     "nodectl.v1.Tasks",
     "nodectl.v1.Jobs",
     "nodectl.v1.Uptests",

@@ -8,6 +8,7 @@ const SECRET: &[&str] = &[
     ".nodectl.v1.BackupJob",
     ".nodectl.v1.BackupJobKey",
     ".nodectl.v1.BackupJobStore",
+    ".nodectl.v1.DeployRepositoryRequest",
     ".nodectl.v1.RegistryLoginRequest",
     ".nodectl.v1.SetAlertReceiverRequest",
     ".nodectl.v1.SetAppSecretRequest",

@@ -31,6 +31,12 @@ impl std::fmt::Debug for v1::RegistryLoginRequest {
     }
 }
 
+impl std::fmt::Debug for v1::DeployRepositoryRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "DeployRepositoryRequest({})", self.app)
+    }
+}
+
 impl std::fmt::Debug for v1::AddCertificateRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "AddCertificateRequest({})", self.name)

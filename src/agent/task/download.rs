@@ -89,6 +89,14 @@ async fn get(url: &Url) -> Result<Response> {
         .map_err(|error| failure(error.without_url()))
 }
 
+/// Whether `ip` is this machine's own, a container's or a metadata service's. In doubt, it is.
+pub fn is_closed_to_containers(ip: IpAddr) -> bool {
+    let ip = ip.to_canonical();
+    is_reserved(ip)
+        || UdpSocket::bind((ip, 0)).is_ok()
+        || !bridge_networks().is_ok_and(|bridges| !is_container(ip, &bridges))
+}
+
 fn is_reserved(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => {

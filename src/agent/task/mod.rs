@@ -16,6 +16,8 @@ mod session;
 #[doc(hidden)]
 pub use build::{Build, Method};
 #[doc(hidden)]
+pub use download::is_closed_to_containers;
+#[doc(hidden)]
 pub use executor::{Executor, outcome_of};
 #[doc(hidden)]
 pub use run::Run;

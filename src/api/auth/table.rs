@@ -87,6 +87,7 @@ const PUBLIC: &[(&str, Rules)] = &[
     ("Tokens", &[
         ("Create", MANAGE_TENANT), ("Revoke", MANAGE_TENANT), ("List", VIEW_ACCESS),
     ]),
+    ("GitDeploys", &[("Deploy", OPERATE_APP)]),
     ("SshKeys", &[
         ("Add", OPERATE_APP), ("Remove", OPERATE_APP), ("List", VIEW_APP),
     ]),

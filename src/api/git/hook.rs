@@ -16,6 +16,8 @@ pub(super) const APP_VARIABLE: &str = "NODECTL_GIT_APP";
 pub(super) const TENANT_VARIABLE: &str = "NODECTL_TENANT";
 /// The directory of the repository to deploy; empty for its root.
 pub(super) const DIRECTORY_VARIABLE: &str = "NODECTL_GIT_DIRECTORY";
+/// Further arguments for `deploy`, as a JSON list. Unset in a push.
+pub(super) const ARGUMENTS_VARIABLE: &str = "NODECTL_GIT_ARGUMENTS";
 /// A private directory, which the node deletes afterwards.
 pub(super) const SCRATCH_VARIABLE: &str = "NODECTL_GIT_SCRATCH";
 pub(super) const BRANCHES: [&str; 2] = ["refs/heads/main", "refs/heads/master"];
@@ -58,6 +60,10 @@ fn run() -> Result<bool, Error> {
     deploy.args(["deploy", ".", "--yes", "--revision", &commit]).current_dir(&root).stdin(Stdio::null());
     deploy.env_clear().env("NODECTL_ADDR", variable("NODECTL_ADDR")?);
     deploy.env(TENANT_VARIABLE, variable(TENANT_VARIABLE)?);
+
+    if let Ok(arguments) = std::env::var(ARGUMENTS_VARIABLE) {
+        deploy.args(serde_json::from_str::<Vec<String>>(&arguments).map_err(io::Error::other)?);
+    }
 
     if root.join(MANIFEST).symlink_metadata().is_ok() {
         adapt_manifest(&root, &app)?;
@@ -157,9 +163,7 @@ fn confine(root: &Path, relative: &str) -> Result<PathBuf, Error> {
 fn source_directory(checkout: &Path, name: &str) -> Result<PathBuf, Error> {
     let directory = confine(checkout, name)?;
     if !directory.is_dir() {
-        return Err(Error::Refused(format!(
-            "the pushed commit has no directory {name:?}, which the remote's URL names"
-        )));
+        return Err(Error::Refused(format!("the commit has no directory {name:?} to deploy")));
     }
     Ok(directory.canonicalize()?)
 }

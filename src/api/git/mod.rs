@@ -6,18 +6,25 @@
 //! ```
 //!
 //! The deploy calls the API through a socket of its own, which has only the pusher's rights.
+//! `fetch.rs` runs the same hook on a commit that the server has fetched from another repository.
 
+mod fetch;
 mod gate;
 pub mod hook;
 pub(crate) mod keys;
 mod protocol;
 mod receive;
+mod relay;
+mod remote;
 #[doc(hidden)]
 pub mod ssh;
 
+pub(crate) use fetch::Fetch;
 pub(crate) use gate::{Gate, Push};
 pub(crate) use receive::Mode;
 pub use receive::Receiver;
+pub(crate) use relay::Destinations;
+pub(crate) use remote::Remote;
 
 use nodectl_model::ClusterState;
 use nodectl_model::ids::{AppKey, AppName, TenantName};

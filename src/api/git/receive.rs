@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixListener;
 use tokio::process::{Child, Command};
 
-const CONFIG: [&str; 13] = [
+pub(super) const CONFIG: [&str; 13] = [
     "receive.maxInputSize=512m",
     "receive.fsckObjects=true",
     // Harmless, and present in the history of many long-lived projects.
@@ -37,10 +37,10 @@ const CONFIG: [&str; 13] = [
 ];
 /// The last accepted commit. Clients omit the objects that it reaches.
 const CACHED_REF: &str = "refs/nodectl/last";
-const SCRATCH_DIR: &str = "checkout";
-const SOCKET_FILE: &str = "api.sock";
+pub(super) const SCRATCH_DIR: &str = "checkout";
+pub(super) const SOCKET_FILE: &str = "api.sock";
 /// Longer than any build and rollout; it frees an app from a client that has stalled.
-const PUSH_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
+pub(super) const PUSH_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
 /// The part of git's protocol to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +72,7 @@ impl std::fmt::Debug for Receiver {
 pub(crate) struct Repository {
     receiver: Arc<Receiver>,
     directory: String,
-    path: PathBuf,
+    pub(super) path: PathBuf,
 }
 
 impl Receiver {
@@ -235,7 +235,7 @@ impl Repository {
 
     /// Ignores the host's configuration, which could replace the hook or define filters for a pushed
     /// `.gitattributes` to run.
-    fn git(&self) -> Command {
+    pub(super) fn git(&self) -> Command {
         let mut command = Command::new("git");
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         command.env("GIT_CONFIG_NOSYSTEM", "1").env("HOME", &self.path);
@@ -250,14 +250,14 @@ impl Drop for Repository {
 }
 
 /// Binds through `/proc`, because the path of `directory` may be too long for a socket address.
-fn bind_socket(directory: &Path) -> io::Result<UnixListener> {
+pub(super) fn bind_socket(directory: &Path) -> io::Result<UnixListener> {
     std::fs::set_permissions(directory, std::fs::Permissions::from_mode(0o700))?;
     let handle = std::fs::File::open(directory)?;
     UnixListener::bind(format!("/proc/self/fd/{}/{SOCKET_FILE}", handle.as_raw_fd()))
 }
 
 /// Terminates git and its hook on drop. SIGTERM lets git delete a partly received pack.
-struct ProcessGroup(Child);
+pub(super) struct ProcessGroup(pub Child);
 
 impl Drop for ProcessGroup {
     fn drop(&mut self) {

@@ -1,6 +1,7 @@
 //! `git push` over HTTPS (git's smart HTTP protocol). `gate.rs` authorizes pushes over HTTPS and SSH,
-//! and `keys.rs` manages the SSH keys.
+//! `keys.rs` manages the SSH keys, and `fetch.rs` deploys from another repository.
 
+mod fetch;
 mod gate;
 mod keys;
 
@@ -44,6 +45,8 @@ pub(crate) fn with_git(routes: Routes, api: Api) -> Routes {
         });
     }
 
+    let fetches = nodectl_proto::v1::git_deploys_server::GitDeploysServer::from_arc(gate.clone());
+    let routes = routes.add_service(fetches.max_decoding_message_size(fetch::REQUEST_BYTES_MAX));
     mount(routes, PREFIX, move |request, body| {
         let gate = gate.clone();
         async move { gate.receive_push(&request, body).await.unwrap_or_else(refuse) }

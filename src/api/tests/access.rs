@@ -35,6 +35,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "VolumeLifecycle" => operators,
         "Access" | "JoinPreview" => [CallerKind::Stranger].into(),
         "Tenants" | "Audit" | "AuditChain" | "Network" => operators,
+        "GitDeploys" => operators,
         "Tasks" if method == "List" => operators,
         "Tasks" | "Upgrades" => [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into(),
         "VolumeData" | "Rebalancer" | "Routing" | "Jobs" | "Uptests" | "Usage" | "Alerts" => operators,

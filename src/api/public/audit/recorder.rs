@@ -35,8 +35,14 @@ const SHORT_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// These expose data or run commands. They are recorded even if they change nothing, and their outcome
 /// is that of their start.
-const SESSIONS: [&str; 5] =
-    ["Cluster/Backup", "Instances/Exec", "Registry/Save", "Tasks/Start", "VolumeData/Export"];
+const SESSIONS: [&str; 6] = [
+    "Cluster/Backup",
+    "GitDeploys/Deploy",
+    "Instances/Exec",
+    "Registry/Save",
+    "Tasks/Start",
+    "VolumeData/Export",
+];
 /// Like sessions and upgrades, these take effect outside the Raft log.
 const ON_NODES: [&str; 4] = ["Images/Gc", "Tasks/Cancel", "Tasks/PruneCache", "VolumeData/Import"];
 /// Not read-only, but changes nothing of interest.

@@ -54,6 +54,7 @@ pub(super) fn of_request(method: &str, message: &Bytes, state: &ClusterState) ->
         "Config" | "Secrets" | "Volumes" | "VolumeData" | "Images" | "Registry" => of_data(method, message),
         "Access" | "Tokens" | "SshKeys" | "Tenants" => of_access(method, message, state),
         "VolumeLifecycle" => of_volume_lifecycle(method, message),
+        "GitDeploys" => decode(message).map(of_repository),
         "Network" => of_network(method, message),
         "Alerts" if method == "Alerts/Silence" => decode(message).map(of_silence),
         _ => of_cluster(method, message),
@@ -130,6 +131,11 @@ fn of_deploy(request: v1::DeployRequest) -> Subject {
     };
 
     in_app(request.tenant, app).with(without_credentials(&image)).with(flag("forced", request.force))
+}
+
+fn of_repository(request: v1::DeployRepositoryRequest) -> Subject {
+    let url = without_credentials(&request.url).split(['?', '#']).next().unwrap_or_default();
+    in_app(request.tenant, request.app).with(url).with(&request.reference)
 }
 
 fn of_commands(method: &str, message: &Bytes, state: &ClusterState) -> Option<Subject> {

@@ -60,13 +60,14 @@ impl Gate for PushGate {
 impl PushGate {
     /// Authorizes one HTTP request of a push.
     pub async fn admit_call(&self, call: Call, app: AppKey, mode: Mode) -> Result<Push, Error> {
-        let (credential, pushed) = (call.credential.clone(), app.clone());
-        let is_valid = move |store: &dyn Store| {
-            credential
-                .rights(&store.view().state, store.now())
-                .is_some_and(|rights| may_push(&rights, &pushed))
-        };
+        let is_valid = validity(&call, &app);
         self.authorize(call, app, mode, is_valid).await
+    }
+
+    /// A push for a call that the access layer has authorized and recorded.
+    pub fn push_for(&self, call: Call, app: AppKey) -> Push {
+        let is_valid = validity(&call, &app);
+        self.push(Call { tenant: app.tenant.clone(), ..call }, app, is_valid)
     }
 
     async fn authorize(
@@ -97,9 +98,22 @@ impl PushGate {
             self.api.audit.record(&call, app.app.as_str()).await;
         }
 
+        Ok(self.push(call, app, is_valid))
+    }
+
+    fn push(&self, call: Call, app: AppKey, is_valid: impl Fn(&dyn Store) -> bool + Send + 'static) -> Push {
+        let directory = git::directory_name(&self.api.store.view().state, &app);
         let (api, services) = (self.api.clone(), self.services.clone());
         let serve = move |listener: UnixListener| serve_hook(api, services, call, listener, is_valid).boxed();
-        Ok(Push { directory: git::directory_name(&state, &app), app, serve: Box::new(serve) })
+        Push { directory, app, serve: Box::new(serve) }
+    }
+}
+
+/// Tells whether the credential of `call` may still deploy `app`.
+fn validity(call: &Call, app: &AppKey) -> impl Fn(&dyn Store) -> bool + Send + use<> {
+    let (credential, app) = (call.credential.clone(), app.clone());
+    move |store: &dyn Store| {
+        credential.rights(&store.view().state, store.now()).is_some_and(|rights| may_push(&rights, &app))
     }
 }
 

@@ -27,6 +27,7 @@ const ALLOWED: &[(&str, &str)] = &[
          Images/Tag Registry/Pull Alerts/Silence Alerts/Unsilence SshKeys/Add SshKeys/Remove \
          VolumeLifecycle/Undelete VolumeLifecycle/Purge VolumeLifecycle/PurgeApp VolumeLifecycle/Reset",
     ),
+    ("deployer app owner", "GitDeploys/Deploy"),
     ("deployer owner", "Config/RemoveSet Secrets/Set Secrets/Remove"),
     (
         "owner",

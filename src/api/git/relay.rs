@@ -1,0 +1,163 @@
+//! A SOCKS5 proxy (RFC 1928) for one `git fetch`, which lets it reach only what a container could.
+//!
+//! Checking the URL would not be enough: git follows redirects, and resolves names again.
+
+use super::Error;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use nodectl_base::outbound::names;
+use nodectl_model::ClusterState;
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+
+/// As for a push. Git has no limit of its own for a fetch.
+const RESPONSE_BYTES_MAX: u64 = 512 << 20;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const NO_AUTHENTICATION: [u8; 2] = [5, 0];
+const CONNECTED: [u8; 10] = [5, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+
+/// The addresses that a fetch may connect to.
+pub(crate) struct Destinations {
+    node_addresses: BTreeSet<IpAddr>,
+    /// The proxies' listeners at those addresses, behind which a forge may run as an app.
+    public_listeners: BTreeSet<SocketAddr>,
+    /// A host and port that an administrator named.
+    exempt: Option<(String, u16)>,
+}
+
+impl Destinations {
+    pub fn new(state: &ClusterState, exempt: Option<(String, u16)>) -> Self {
+        let mut destinations =
+            Self { node_addresses: BTreeSet::new(), public_listeners: BTreeSet::new(), exempt };
+        for node in state.nodes.values() {
+            let endpoints = &node.health.endpoints;
+            let advertised = node.addresses.iter().chain(&node.hops);
+            let advertised = advertised.filter_map(|address| address.parse::<SocketAddr>().ok());
+            destinations.node_addresses.extend(advertised.map(|address| address.ip()));
+            destinations.node_addresses.extend(endpoints.addresses.iter().copied().map(IpAddr::V4));
+            destinations.public_listeners.extend(endpoints.public().map(SocketAddr::V4));
+        }
+        destinations
+    }
+
+    fn allows(&self, host: &str, address: SocketAddr) -> bool {
+        let is_exempt = self.exempt.as_ref().is_some_and(|it| it.0 == host && it.1 == address.port());
+        if is_exempt || self.public_listeners.contains(&address) {
+            return true;
+        }
+        !self.node_addresses.contains(&address.ip())
+            && !nodectl_agent::task::is_closed_to_containers(address.ip())
+    }
+
+    async fn connect(&self, host: &str, port: u16) -> Result<TcpStream, Error> {
+        let ips = match host.parse::<IpAddr>() {
+            Ok(ip) => vec![ip],
+            Err(_) => names::resolve(host)
+                .await
+                .map_err(|error| Error::Refused(format!("could not resolve {host}: {error}")))?,
+        };
+
+        let addresses: Vec<SocketAddr> =
+            ips.into_iter().map(|ip| SocketAddr::new(ip.to_canonical(), port)).collect();
+        if !addresses.iter().all(|address| self.allows(host, *address)) {
+            return Err(Error::Refused(format!(
+                "{host}:{port} is a private port of a node, a container or a link-local address, which apps cannot reach either"
+            )));
+        }
+
+        let mut reason = "it has no address".to_owned();
+        for address in addresses {
+            match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+                Ok(Ok(stream)) => return Ok(stream),
+                Ok(Err(error)) => reason = error.to_string(),
+                Err(_) => reason = "it did not answer in time".to_owned(),
+            }
+        }
+        Err(Error::Refused(format!("could not connect to {host}:{port}: {reason}")))
+    }
+}
+
+/// Relays connections until one fails for a reason that the user should see.
+pub(super) async fn serve(listener: TcpListener, destinations: &Destinations) -> Error {
+    let mut connections = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => match accepted {
+                Ok((client, _)) => connections.push(relay(client, destinations)),
+                Err(error) => return Error::Io(error),
+            },
+            Some(result) = connections.next() => {
+                if let Err(error) = result {
+                    return error;
+                }
+            }
+        }
+    }
+}
+
+/// Git reports a broken connection itself, so that is no error here.
+async fn relay(mut client: TcpStream, destinations: &Destinations) -> Result<(), Error> {
+    let Ok((host, port)) = read_request(&mut client).await else { return Ok(()) };
+    let mut server = destinations.connect(&host, port).await?;
+    client.write_all(&CONNECTED).await?;
+
+    let (mut from_client, mut to_client) = client.split();
+    let (from_server, mut to_server) = server.split();
+    let mut from_server = from_server.take(RESPONSE_BYTES_MAX);
+    tokio::select! {
+        _ = tokio::io::copy(&mut from_client, &mut to_server) => {}
+        _ = tokio::io::copy(&mut from_server, &mut to_client) => {}
+    }
+
+    if from_server.limit() == 0 {
+        let limit_mib = RESPONSE_BYTES_MAX >> 20;
+        return Err(Error::Refused(format!("the commit is too large: the limit is {limit_mib} MiB")));
+    }
+    Ok(())
+}
+
+/// Answers the greeting, and returns the host and port of the CONNECT request.
+async fn read_request(client: &mut TcpStream) -> io::Result<(String, u16)> {
+    let _version = client.read_u8().await?;
+    let _methods = read_counted(client).await?;
+    client.write_all(&NO_AUTHENTICATION).await?;
+
+    let host = match client.read_u32().await?.to_be_bytes() {
+        [5, 1, 0, 1] => Ipv4Addr::from(client.read_u32().await?).to_string(),
+        [5, 1, 0, 3] => String::from_utf8_lossy(&read_counted(client).await?).to_ascii_lowercase(),
+        [5, 1, 0, 4] => Ipv6Addr::from(client.read_u128().await?).to_string(),
+        _ => return Err(io::ErrorKind::InvalidData.into()),
+    };
+    Ok((host, client.read_u16().await?))
+}
+
+async fn read_counted(client: &mut TcpStream) -> io::Result<Vec<u8>> {
+    let length = client.read_u8().await?;
+    let mut bytes = vec![0; usize::from(length)];
+    client.read_exact(&mut bytes).await?;
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_port_of_this_machine_is_open_only_if_an_administrator_named_it() {
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = server.local_addr().unwrap().port();
+        let state = ClusterState::default();
+
+        for exempt in [None, Some(("git.test".to_owned(), port))] {
+            let refusal = Destinations::new(&state, exempt).connect("127.0.0.1", port).await.unwrap_err();
+            assert!(refusal.to_string().contains("apps cannot reach"), "{refusal}");
+        }
+
+        let destinations = Destinations::new(&state, Some(("127.0.0.1".to_owned(), port)));
+        destinations.connect("127.0.0.1", port).await.unwrap();
+    }
+}

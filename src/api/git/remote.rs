@@ -1,0 +1,127 @@
+//! The repository that a server fetches from: its URL, its credentials and the ref, checked before git sees them.
+
+use super::Error;
+use zeroize::Zeroizing;
+
+/// Bitbucket needs this name with a token. GitHub, GitLab and Gitea accept any.
+const TOKEN_USER: &str = "x-token-auth";
+const TEXT_BYTES_MAX: usize = 2048;
+
+pub(crate) struct Remote {
+    /// `SCHEME://HOST[:PORT]`.
+    pub origin: String,
+    pub host: String,
+    pub port: u16,
+    /// Without credentials.
+    pub url: String,
+    pub reference: String,
+    /// In the format of git's credential helpers.
+    pub credentials: Option<Zeroizing<String>>,
+}
+
+impl Remote {
+    /// Errors never quote `url` or `token`, since either may hold a password.
+    pub fn parse(url: &str, reference: &str, token: &str) -> Result<Self, Error> {
+        let refuse = |reason: &str| Error::Refused(reason.to_owned());
+        let (url, reference, token) = (url.trim(), reference.trim(), token.trim());
+        if [url, reference, token].iter().any(|text| text.len() > TEXT_BYTES_MAX) {
+            return Err(refuse("the URL, the ref and the token may each have at most 2048 bytes"));
+        }
+
+        let (scheme, rest) = match url.split_once("://") {
+            Some((scheme, rest)) => (scheme.to_ascii_lowercase(), rest),
+            None if url.contains('@') || url.starts_with(['/', '.']) => (String::new(), url),
+            None => ("https".to_owned(), url),
+        };
+        let default_port: u16 = match scheme.as_str() {
+            "https" => 443,
+            "http" => 80,
+            _ => {
+                return Err(refuse(
+                    "the repository must be an https or http URL; a server has no SSH key, so give a token for a private one",
+                ));
+            }
+        };
+
+        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let (user_info, address) = authority.rsplit_once('@').unwrap_or(("", authority));
+        let path = path.split(['?', '#']).next().unwrap_or_default();
+        let (host, port) = host_and_port(address, default_port)
+            .filter(|_| !path.contains(|c: char| c.is_control() || c.is_whitespace()))
+            .ok_or_else(|| {
+                refuse("invalid repository URL: use one such as https://example.com/team/shop.git")
+            })?;
+
+        let in_url = percent_encoding::percent_decode_str(user_info).decode_utf8_lossy();
+        let origin = format!("{scheme}://{}", address.to_ascii_lowercase());
+        Ok(Self {
+            url: format!("{origin}/{path}"),
+            origin,
+            host,
+            port,
+            reference: checked_reference(reference)?,
+            credentials: credentials(if token.is_empty() { &*in_url } else { token })?,
+        })
+    }
+}
+
+fn host_and_port(address: &str, default_port: u16) -> Option<(String, u16)> {
+    let (host, port): (&str, u16) = match address.rsplit_once(':') {
+        Some((host, port)) if !address.ends_with(']') => (host, port.parse().ok()?),
+        _ => (address, default_port),
+    };
+
+    if let Some(inside) = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        return Some((inside.parse::<std::net::Ipv6Addr>().ok()?.to_string(), port));
+    }
+    let is_name = !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
+    is_name.then(|| (host.to_ascii_lowercase(), port))
+}
+
+/// Refuses what git would read as an option, a pattern or a destination.
+fn checked_reference(reference: &str) -> Result<String, Error> {
+    let is_special = |c: char| c.is_control() || c.is_whitespace() || ":*^~?[\\".contains(c);
+    if reference.starts_with(['-', '+']) || reference.contains(is_special) {
+        return Err(Error::Refused(format!("{reference:?} is not a branch, a tag or a commit id")));
+    }
+    Ok(if reference.is_empty() { "HEAD" } else { reference }.to_owned())
+}
+
+fn credentials(token: &str) -> Result<Option<Zeroizing<String>>, Error> {
+    if token.contains(char::is_control) {
+        return Err(Error::Refused("the token has a line break or another control character".into()));
+    }
+    let (user, password) = token.split_once(':').unwrap_or((TOKEN_USER, token));
+    Ok((!token.is_empty()).then(|| Zeroizing::new(format!("username={user}\npassword={password}\n"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_move_out_of_the_url() {
+        let remote = Remote::parse(" HTTP://ann:p%40ss@Git.test:3000/team/shop?tab=code ", "", "").unwrap();
+        assert_eq!(remote.url, "http://git.test:3000/team/shop");
+        assert_eq!(
+            (remote.host.as_str(), remote.port, remote.reference.as_str()),
+            ("git.test", 3000, "HEAD")
+        );
+        assert_eq!(remote.credentials.unwrap().as_str(), "username=ann\npassword=p@ss\n");
+
+        let remote = Remote::parse("git.test/shop.git", "feature/a", "t0ken").unwrap();
+        assert_eq!((remote.url.as_str(), remote.port), ("https://git.test/shop.git", 443));
+        assert_eq!(remote.credentials.unwrap().as_str(), "username=x-token-auth\npassword=t0ken\n");
+    }
+
+    #[test]
+    fn only_http_urls_and_plain_refs_are_accepted() {
+        for url in ["", "/srv/a", "../a", "file:///srv/a", "git@git.test:a.git", "ext::a", "https://a=b/c"] {
+            assert!(Remote::parse(url, "", "").is_err(), "{url}");
+        }
+        for reference in ["--all", "main:other", "refs/*", "a b"] {
+            assert!(Remote::parse("https://git.test/a", reference, "").is_err(), "{reference}");
+        }
+        assert!(Remote::parse("https://git.test/a", "", "a\nb").is_err());
+    }
+}
