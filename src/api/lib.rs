@@ -427,7 +427,7 @@ async fn serve_at(
                 .layer(AccessLayer::new(authorizer, None))
                 .add_routes(routes)
                 .serve_with_incoming_shutdown(
-                    connections.map_ok(listen::Connection),
+                    connections.map_ok(listen::Connection::new),
                     stopping.cancelled_owned(),
                 )
                 .await

@@ -1,5 +1,6 @@
 //! Incoming connections and their origin.
 
+use nodectl_dashboard::Takeover;
 use nodectl_pki::mesh::{Accepted, Caller};
 use std::io;
 use std::net::IpAddr;
@@ -43,48 +44,82 @@ impl Origin {
 
     /// A request without an origin has no rights.
     pub fn of(extensions: &http::Extensions) -> Self {
-        extensions.get().copied().unwrap_or(Self { caller: Caller::Stranger, source: None })
+        let of_connection = || extensions.get::<ConnectionInfo>().map(|info| info.origin);
+        let known = extensions.get::<Self>().copied().or_else(of_connection);
+        known.unwrap_or(Self { caller: Caller::Stranger, source: None })
     }
 }
 
+/// An extension of every request on a [`Connection`].
+#[derive(Clone)]
+pub(super) struct ConnectionInfo {
+    origin: Origin,
+    pub takeover: Takeover,
+}
+
 /// A mesh connection that gives its requests an [`Origin`].
-pub(super) struct Connection(pub Accepted);
+///
+/// tonic has no HTTP upgrades, and drops a connection after a 101 response. The dashboard's shell takes it over then.
+pub(super) struct Connection {
+    /// Absent only during the drop.
+    stream: Option<Accepted>,
+    info: ConnectionInfo,
+}
+
+impl Connection {
+    pub fn new(stream: Accepted) -> Self {
+        let origin = Origin { caller: stream.connect_info(), source: stream.source() };
+        Self { stream: Some(stream), info: ConnectionInfo { origin, takeover: Takeover::default() } }
+    }
+
+    fn stream(self: Pin<&mut Self>) -> Pin<&mut Accepted> {
+        Pin::new(self.get_mut().stream.as_mut().expect("it has not been dropped"))
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        if let Some(stream) = self.stream.take() {
+            self.info.takeover.offer(stream);
+        }
+    }
+}
 
 impl Connected for Connection {
-    type ConnectInfo = Origin;
-    fn connect_info(&self) -> Origin {
-        Origin { caller: self.0.connect_info(), source: self.0.source() }
+    type ConnectInfo = ConnectionInfo;
+    fn connect_info(&self) -> ConnectionInfo {
+        self.info.clone()
     }
 }
 
 impl AsyncRead for Connection {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer)
+        self.stream().poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for Connection {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, bytes)
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.stream().poll_write(cx, bytes)
     }
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream().poll_flush(cx)
     }
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream().poll_shutdown(cx)
     }
     fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(cx, buffers)
+        self.stream().poll_write_vectored(cx, buffers)
     }
     fn is_write_vectored(&self) -> bool {
-        self.0.is_write_vectored()
+        self.stream.as_ref().is_some_and(|stream| stream.is_write_vectored())
     }
 }

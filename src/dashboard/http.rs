@@ -18,7 +18,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
     connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
-const ASSETS: [(&str, &str, &str); 7] = [
+const ASSETS: [(&str, &str, &str); 11] = [
     ("style.css", "text/css; charset=utf-8", include_str!("assets/style.css")),
     ("icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
     ("main.js", SCRIPT, include_str!("assets/main.js")),
@@ -26,6 +26,10 @@ const ASSETS: [(&str, &str, &str); 7] = [
     ("patch.js", SCRIPT, include_str!("assets/patch.js")),
     ("logs.js", SCRIPT, include_str!("assets/logs.js")),
     ("actions.js", SCRIPT, include_str!("assets/actions.js")),
+    ("shell.js", SCRIPT, include_str!("assets/shell.js")),
+    ("xterm/xterm.js", SCRIPT, include_str!("assets/xterm/xterm.js")),
+    ("xterm/addon-fit.js", SCRIPT, include_str!("assets/xterm/addon-fit.js")),
+    ("xterm/xterm.css", "text/css; charset=utf-8", include_str!("assets/xterm/xterm.css")),
 ];
 
 pub(super) type Refusal = (StatusCode, &'static str);
@@ -142,6 +146,14 @@ pub(super) fn harden(mut response: Response<Body>) -> Response<Body> {
             .or_insert(HeaderValue::from_static(value));
     }
 
+    response
+}
+
+/// For the page with the terminal, which writes its colours and cell sizes into style elements.
+pub(super) fn with_inline_styles(mut response: Response<Body>) -> Response<Body> {
+    let policy = POLICY.replace("style-src 'self'", "style-src 'self' 'unsafe-inline'");
+    let policy = HeaderValue::try_from(policy).expect("the policy is ASCII");
+    response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, policy);
     response
 }
 

@@ -21,10 +21,13 @@ mod logs;
 mod loopback;
 mod pages;
 mod scope;
+mod shell;
 mod states;
+mod takeover;
 mod widgets;
 
 pub use loopback::{CODE_LIFETIME, LoopbackSessions};
+pub use takeover::Takeover;
 
 use self::http::Fields;
 use ::http::request::Parts;
@@ -66,6 +69,7 @@ pub struct Repository {
     pub tenant: String,
     pub url: String,
     pub reference: String,
+    pub directory: String,
     pub app: String,
     pub port: Option<u32>,
 }
@@ -77,7 +81,7 @@ pub type Builder =
 #[derive(Clone)]
 pub struct Dashboard {
     sessions: Arc<dyn Sessions>,
-    /// Absent on servers, which never clone: repository credentials stay on the user's machine.
+    /// Clones on the user's machine, with their Git credentials. Absent on servers.
     builder: Option<Builder>,
     feeds: Feeds,
     stopping: CancellationToken,
@@ -149,10 +153,12 @@ impl Dashboard {
             Some(action) if is_post => actions::perform(action, &context).await,
             Some(action) => actions::open_dialog(action, &context).await,
             None if is_post => http::error(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET"),
+            None if context.path == "shell" => shell::respond(self, request, context),
             None if !context.field("live").is_empty() => live::respond(self, request, context),
             None => {
                 let (page, tenants) = tokio::join!(pages::render(&context), context.tenant_names());
-                http::html(page.status, layout::document(&context, &page, &tenants))
+                let response = http::html(page.status, layout::document(&context, &page, &tenants));
+                if context.field("tab") == "shell" { http::with_inline_styles(response) } else { response }
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
 use http::{Request, Response};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -58,10 +59,21 @@ impl RawClient {
         messages: Vec<Bytes>,
         is_stale: bool,
     ) -> BoxFuture<'static, Result<Streaming<Bytes>, Status>> {
+        self.call_streaming(method, Box::pin(futures_util::stream::iter(messages)), is_stale)
+    }
+
+    /// As [`Self::call`], with messages that arrive during the call.
+    #[doc(hidden)]
+    pub fn call_streaming(
+        &self,
+        method: &str,
+        messages: BoxStream<'static, Bytes>,
+        is_stale: bool,
+    ) -> BoxFuture<'static, Result<Streaming<Bytes>, Status>> {
         let path = http::uri::PathAndQuery::try_from(format!("/nodectl.v1.{method}"));
         let mut client =
             tonic::client::Grpc::new(self.clone()).max_decoding_message_size(super::STATUS_BYTES_MAX);
-        let mut request = tonic::Request::new(futures_util::stream::iter(messages));
+        let mut request = tonic::Request::new(Messages(messages));
         if is_stale {
             request.metadata_mut().insert(STALE_KEY, MetadataValue::from_static("true"));
         }
@@ -84,6 +96,17 @@ impl tower::Service<Request<Body>> for RawClient {
 
     fn call(&mut self, request: Request<Body>) -> Exchange {
         (self.0)(request)
+    }
+}
+
+/// Hides the lifetime of the boxed stream, which would keep the compiler from proving that a call is `Send`.
+struct Messages(BoxStream<'static, Bytes>);
+
+impl futures_util::Stream for Messages {
+    type Item = Bytes;
+
+    fn poll_next(mut self: std::pin::Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        futures_util::StreamExt::poll_next_unpin(&mut self.0, cx)
     }
 }
 

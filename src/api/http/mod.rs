@@ -11,7 +11,7 @@ pub(super) use web::with_web;
 use super::Api;
 use super::auth::authorizer::Principal;
 use super::auth::{Call, Requirement, Rule};
-use super::listen::Origin;
+use super::listen::{ConnectionInfo, Origin};
 use super::middleware::revocation::Lease;
 use http::request::Parts;
 use http::{Request, Response, header};
@@ -50,7 +50,10 @@ pub(super) fn mount<F: Future<Output = Response<Body>> + Send + 'static>(
 ) -> Routes {
     assert!(PREFIXES.contains(&prefix), "{prefix} is missing from PREFIXES");
     let service = tower::service_fn(move |request: Request<_>| {
-        let (parts, body) = request.into_parts();
+        let (mut parts, body) = request.into_parts();
+        if let Some(takeover) = parts.extensions.get::<ConnectionInfo>().map(|info| info.takeover.clone()) {
+            parts.extensions.insert(takeover);
+        }
         let response = handler(parts, Body::new(body));
         async move { Ok::<_, Infallible>(response.await) }
     });

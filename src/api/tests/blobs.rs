@@ -119,7 +119,10 @@ impl World {
         let serving = Server::builder()
             .layer(AccessLayer::new(None, None))
             .add_service(service)
-            .serve_with_incoming_shutdown(incoming.map_ok(Connection), self.stop.clone().cancelled_owned());
+            .serve_with_incoming_shutdown(
+                incoming.map_ok(Connection::new),
+                self.stop.clone().cancelled_owned(),
+            );
         tokio::spawn(serving);
 
         (address, keeper)

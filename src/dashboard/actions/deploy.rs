@@ -41,10 +41,7 @@ pub(super) async fn plan(context: &Context) -> Result<Outcome, Status> {
 /// The request for the form's source, and the equivalent command.
 async fn source(context: &Context) -> Result<(v1::DeployRequest, String), Status> {
     let field = |name: &str| context.field(name).trim().to_owned();
-    let port = Some(field("port"))
-        .filter(|text| !text.is_empty())
-        .map(|text| number("the port", &text))
-        .transpose()?;
+    let port = port(context)?;
 
     let mut command = "deploy".to_owned();
     for (name, flag) in
@@ -57,12 +54,15 @@ async fn source(context: &Context) -> Result<(v1::DeployRequest, String), Status
 
     let source = match context.field("from") {
         "repository" => {
-            let build = context.builder.as_ref().ok_or_else(|| {
-                Status::failed_precondition("servers do not clone repositories: use `nodectl dashboard`")
-            })?;
-            let tenant = context.feed.tenant.clone();
+            let build = context.builder.as_ref().ok_or_else(super::unknown_action)?;
+            let directory = field("directory").trim_matches('/').to_owned();
+            if !directory.is_empty() {
+                command += &format!(" {}", quote(&directory));
+            }
+
+            let (tenant, reference) = (context.feed.tenant.clone(), field("ref"));
             let repository =
-                Repository { tenant, url: field("url"), reference: field("ref"), app: field("app"), port };
+                Repository { tenant, url: field("url"), reference, directory, app: field("app"), port };
             return Ok((build(repository).await.map_err(Status::invalid_argument)?, command));
         }
         "manifest" => {
@@ -76,7 +76,12 @@ async fn source(context: &Context) -> Result<(v1::DeployRequest, String), Status
     Ok((v1::DeployRequest { source: Some(source), ..Default::default() }, command))
 }
 
-fn variables(text: &str) -> Result<BTreeMap<String, String>, Status> {
+pub(super) fn port(context: &Context) -> Result<Option<u32>, Status> {
+    let text = Some(context.field("port").trim()).filter(|text| !text.is_empty());
+    text.map(|text| number("the port", text)).transpose()
+}
+
+pub(super) fn variables(text: &str) -> Result<BTreeMap<String, String>, Status> {
     let lines = text
         .lines()
         .map(str::trim)

@@ -5,6 +5,7 @@
 
 mod deploy;
 mod dialogs;
+mod repository;
 mod tenants;
 
 use super::http;
@@ -31,6 +32,10 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Response<Bod
 
 pub(super) async fn perform(action: &str, context: &Context) -> Response<Body> {
     let result = match action {
+        "plan" if repository::is_for_server(context) => match repository::deploy(context).await {
+            Ok(stream) => return stream,
+            Err(error) => Err(error),
+        },
         "plan" => deploy::plan(context).await,
         "deploy" => deploy::deploy(context).await,
         "rollback" => deploy::roll_back(context).await,

@@ -1,13 +1,36 @@
 // Opens dialogs and submits forms. The server replies with `html`, `message`, `location` or `error`.
 
+import { ANSI_ESCAPE } from "./logs.js";
 import { parse } from "./patch.js";
 
 const dialog = document.getElementById("dialog");
 
-async function request(url, options) {
+const OUTPUT_LENGTH_MAX = 200_000;
+
+// Shows a deploy's output in `view`, and returns the reply that follows it.
+async function follow(response, view) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  for (let rest = ""; ; ) {
+    const { value, done } = await reader.read();
+    if (done) throw new Error("the stream ended early");
+    const lines = (rest + value).split("\n");
+    rest = lines.pop();
+    for (const reply of lines.map((line) => JSON.parse(line))) {
+      if (reply.output === undefined) return reply;
+      const isFirst = !view.textContent;
+      view.textContent = (view.textContent + reply.output.replace(ANSI_ESCAPE, "")).slice(-OUTPUT_LENGTH_MAX);
+      view.scrollTop = view.scrollHeight;
+      if (isFirst) view.scrollIntoView({ block: "center" });
+    }
+  }
+}
+
+async function request(url, options, output) {
   let response;
   try {
+    output?.replaceChildren();
     response = await fetch(url, options);
+    if (response.headers.get("content-type") === "application/x-ndjson") return await follow(response, output);
   } catch {
     return { error: "The connection was lost. If you made a change, check whether it took effect." };
   }
@@ -30,7 +53,7 @@ export async function submit(form, body = new URLSearchParams(new FormData(form)
   form.ariaBusy = "true";
   if (button) button.textContent = button.dataset.busy;
   if (error) error.textContent = "";
-  const reply = await request(form.action, { method: "POST", body });
+  const reply = await request(form.action, { method: "POST", body }, form.querySelector(".output"));
   form.ariaBusy = null;
   if (button) button.textContent = label;
 

@@ -22,6 +22,7 @@ if (login) {
 } else if (main) {
   connect();
   showAges(document);
+  if (document.getElementById("terminal")) import("./shell.js");
   setInterval(() => document.hidden || showAges(document), 1000);
   document.addEventListener("visibilitychange", connect);
 }

@@ -6,9 +6,10 @@ use crate::widgets::{self, badge, button, link, section};
 use maud::{Markup, html};
 use nodectl_proto::v1;
 
-const TABS: [(&str, &str); 9] = [
+const TABS: [(&str, &str); 10] = [
     ("", "Status"),
     ("logs", "Logs"),
+    ("shell", "Shell"),
     ("releases", "Releases"),
     ("config", "Config"),
     ("routes", "Routes"),
@@ -25,6 +26,7 @@ pub(super) async fn render(context: &Context, target: &str) -> Page {
     let (tab, quoted) = (context.field("tab"), widgets::quote(target));
     let (command, body) = match tab {
         "logs" => (format!("nodectl logs -f {quoted}"), logs(context, target)),
+        "shell" => (format!("nodectl exec {quoted} sh"), super::shell::render(context, status, target)),
         "releases" => (format!("nodectl releases {app}"), releases::render(context, app).await),
         "config" => (format!("nodectl config show --origin -a {app}"), config::render(context, app).await),
         "routes" => (format!("nodectl route ls {app}"), routes::render(context, status).await),
@@ -61,6 +63,7 @@ fn heading(status: &v1::AppStatus, target: &str) -> Markup {
 
     let of_app = [("app", app)];
     let actions = html! {
+        a class="button" href=(widgets::url("new", &[("from", "repository"), ("app", app)])) { "Deploy" }
         (button("Scale", "scale", &of_app))
         (button("Restart", "restart", &[("target", target)]))
         @if target == app {

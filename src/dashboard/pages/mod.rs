@@ -14,6 +14,7 @@ mod overview;
 mod releases;
 mod rollout;
 mod routes;
+mod shell;
 mod tasks;
 mod tenants;
 mod topology;

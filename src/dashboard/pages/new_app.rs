@@ -6,14 +6,18 @@ use maud::{Markup, html};
 
 const SOURCES: [(&str, &str); 3] =
     [("image", "Image"), ("repository", "Repository"), ("manifest", "Manifest")];
+const AFTER_PLAN: &str = "Nothing is deployed until you confirm the plan.";
 const EXAMPLE: &str = "app = \"shop\"\nimage = \"nginx:alpine\"\n\n[process.web]\nport = 80\ncount = 2";
 
 pub(super) async fn render(context: &Context) -> Page {
+    let app = context.field("app");
+    let title = if app.is_empty() { "New app".to_owned() } else { format!("Deploy {app}") };
     let source =
         SOURCES.into_iter().map(|(id, _)| id).find(|id| *id == context.field("from")).unwrap_or("image");
-    let mut tabs =
-        SOURCES.into_iter().map(|(id, label)| (label, widgets::url("new", &[("from", id)]), id == source));
-    let mut parts = vec![widgets::heading("New app", html! {}, html! {}), widgets::tabs("Source", &mut tabs)];
+    let mut tabs = SOURCES
+        .into_iter()
+        .map(|(id, label)| (label, widgets::url("new", &[("from", id), ("app", app)]), id == source));
+    let mut parts = vec![widgets::heading(&title, html! {}, html! {}), widgets::tabs("Source", &mut tabs)];
 
     let (command, body) = match source {
         "repository" => ("nodectl deploy --repo URL", repository(context)),
@@ -24,7 +28,7 @@ pub(super) async fn render(context: &Context) -> Page {
                         placeholder=(EXAMPLE) {}
                 }
             };
-            ("nodectl deploy -f nodectl.toml", form(source, "Show plan", "Planning…", fields))
+            ("nodectl deploy -f nodectl.toml", form(source, "Show plan", "Planning…", AFTER_PLAN, fields))
         }
         _ => {
             let fields = html! {
@@ -32,10 +36,13 @@ pub(super) async fn render(context: &Context) -> Page {
                     "Image" input name="image" required placeholder="nginx:alpine" spellcheck="false"
                         autocapitalize="off";
                 }
-                (name_and_port("the image's name"))
+                (name_and_port(app, "the image's name"))
                 (variables())
             };
-            ("nodectl deploy --image IMAGE", form(source, "Show plan", "Fetching the image…", fields))
+            (
+                "nodectl deploy --image IMAGE",
+                form(source, "Show plan", "Fetching the image…", AFTER_PLAN, fields),
+            )
         }
     };
 
@@ -50,17 +57,11 @@ pub(super) async fn render(context: &Context) -> Page {
         });
     }
 
-    Page::new("New app", command, parts)
+    Page::new(&title, command, parts)
 }
 
 fn repository(context: &Context) -> Markup {
-    if context.builder.is_none() {
-        return html! { p class="empty" {
-            "Repositories are cloned on your own machine, with your Git credentials. Open the dashboard with "
-            code { "nodectl dashboard" } " to deploy one."
-        } };
-    }
-
+    let (app, is_local) = (context.field("app"), context.builder.is_some());
     let fields = html! {
         label {
             "Repository URL" input name="url" required placeholder="https://example.com/shop.git"
@@ -70,16 +71,34 @@ fn repository(context: &Context) -> Markup {
             "Branch, tag or commit" input name="ref" placeholder="the default branch" spellcheck="false"
                 autocapitalize="off";
         }
-        (name_and_port("from nodectl.toml, or the repository's name"))
+        label {
+            "Directory" input name="directory" placeholder="the repository's root" spellcheck="false"
+                autocapitalize="off";
+        }
+        label {
+            "Access token" input class="secret" name="token" placeholder="for a private repository; it is not stored"
+                autocomplete="off" spellcheck="false" autocapitalize="off";
+        }
+        (name_and_port(app, if is_local { "from nodectl.toml, or the repository's name" } else { "the repository's name" }))
         (variables())
+        label class="check" {
+            input type="checkbox" name="replace" checked[!app.is_empty()];
+            "If the app exists, replace its release" @if is_local { " (with a token)" }
+        }
     };
 
-    form("repository", "Build and show plan", "Cloning and building…", fields)
+    if is_local {
+        let note =
+            "This machine clones it, and you confirm a plan. With a token, a server deploys it at once.";
+        form("repository", "Build", "Cloning and building…", note, fields)
+    } else {
+        form("repository", "Build and deploy", "Deploying…", "Leaving this page cancels the build.", fields)
+    }
 }
 
-fn name_and_port(default_name: &str) -> Markup {
+fn name_and_port(app: &str, default_name: &str) -> Markup {
     html! {
-        label { "App name" input name="app" placeholder=(default_name) spellcheck="false" autocapitalize="off"; }
+        label { "App name" input name="app" value=(app) placeholder=(default_name) spellcheck="false" autocapitalize="off"; }
         label { "Port" input name="port" type="number" min="1" max="65535" placeholder="the image's exposed port"; }
     }
 }
@@ -92,13 +111,14 @@ fn variables() -> Markup {
     }
 }
 
-fn form(source: &str, submit: &str, busy: &str, fields: Markup) -> Markup {
+fn form(source: &str, submit: &str, busy: &str, note: &str, fields: Markup) -> Markup {
     html! { form class="fields" method="post" action=(widgets::url("do/plan", &[("from", source)])) data-keep {
         (fields)
+        pre class="output" role="log" {}
         p class="error" role="alert" {}
         p {
             button class="primary" data-busy=(busy) { (submit) }
-            span class="dim" { " Nothing is deployed until you confirm the plan." }
+            span class="dim" { " " (note) }
         }
     } }
 }

@@ -7,13 +7,13 @@ use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments};
 use clap::FromArgMatches;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use nodectl_dashboard::{Builder, CODE_LIFETIME, Dashboard, LoopbackSessions, Repository};
+use nodectl_dashboard::{Builder, CODE_LIFETIME, Dashboard, LoopbackSessions, Repository, Takeover};
 use nodectl_proto::v1;
 use std::net::Ipv4Addr;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
@@ -81,15 +81,23 @@ async fn serve(listener: TcpListener, dashboard: Dashboard) {
         };
 
         let _ = stream.set_nodelay(true);
-        let dashboard = dashboard.clone();
-        let service = hyper::service::service_fn(move |request: http::Request<hyper::body::Incoming>| {
-            let (parts, body) = request.into_parts();
-            let response = dashboard.handle(parts, Body::new(body));
-            async move { Ok::<_, std::convert::Infallible>(response.await) }
-        });
-        let mut server = hyper::server::conn::http1::Builder::new();
-        tokio::spawn(server.timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service));
+        tokio::spawn(serve_connection(stream, dashboard.clone()));
     }
+}
+
+async fn serve_connection(mut stream: TcpStream, dashboard: Dashboard) {
+    let takeover = Takeover::default();
+    let extension = takeover.clone();
+    let service = hyper::service::service_fn(move |request: http::Request<hyper::body::Incoming>| {
+        let (mut parts, body) = request.into_parts();
+        parts.extensions.insert(extension.clone());
+        let response = dashboard.handle(parts, Body::new(body));
+        async move { Ok::<_, std::convert::Infallible>(response.await) }
+    });
+
+    let mut server = hyper::server::conn::http1::Builder::new();
+    let _ = server.timer(TokioTimer::new()).serve_connection(TokioIo::new(&mut stream), service).await;
+    takeover.offer(stream);
 }
 
 /// Lines on standard input. A background job does not read its terminal, which would suspend it.
@@ -147,10 +155,14 @@ fn build(client: &Client, repository: &Repository) -> anyhow::Result<v1::DeployR
         ("name", &repository.app),
         ("port", &port),
     ];
-    let flags = flags
+    let mut flags: Vec<String> = flags
         .into_iter()
         .filter(|(_, value)| !value.is_empty())
-        .map(|(flag, value)| format!("--{flag}={value}"));
+        .map(|(flag, value)| format!("--{flag}={value}"))
+        .collect();
+    if !repository.directory.is_empty() {
+        flags.extend(["--".to_owned(), repository.directory.clone()]);
+    }
 
     let command =
         <SourceArguments as clap::Args>::augment_args(clap::Command::new("deploy").no_binary_name(true));

@@ -1,0 +1,45 @@
+//! The tab with a terminal. `shell.js` fills it, and `../shell.rs` serves its connection.
+
+use super::Context;
+use crate::states;
+use crate::widgets::{self, section};
+use maud::{Markup, html};
+use nodectl_proto::v1::{self, TenantRole};
+
+pub(super) fn render(context: &Context, status: &v1::AppStatus, target: &str) -> Vec<Markup> {
+    if !context.identity().has(TenantRole::Deployer) {
+        return vec![html! { p class="empty" { "A shell needs the role deployer." } }];
+    }
+
+    let app = states::app_name(status);
+    let mut instances: Vec<String> = status.instances.iter().map(states::target).collect();
+    instances.retain(|name| super::app::is_within(name, target));
+    instances.sort();
+    instances.dedup();
+
+    let option = |label: String, target: &str, place: &str| {
+        let url = widgets::url("shell", &[("target", target), ("in", place)]);
+        html! { option id=(url) value=(url) { (label) } }
+    };
+    let controls = html! {
+        select id="shell-target" aria-label="Container" {
+            @for name in instances.iter().take(widgets::ROWS_MAX) { (option(name.clone(), name, "")) }
+            @for it in &status.processes {
+                (option(format!("A new container of {}", it.process), &format!("{app}/{}", it.process), "new"))
+            }
+        }
+        button type="button" class="primary" id="shell-open" { "Open shell" }
+    };
+
+    let body = html! { div id="shell" data-keep {
+        link rel="stylesheet" href="/ui/assets/xterm/xterm.css";
+        div id="terminal" {}
+        div id="shell-keys" {
+            @for key in ["Esc", "Tab", "Ctrl-C", "Ctrl-D", "↑", "↓"] { button type="button" data-key { (key) } }
+        }
+        p id="shell-notice" class="dim" role="status" {
+            "The audit log records that you opened a shell, but not what you type. Leaving this page ends it."
+        }
+    } };
+    vec![section("Shell", controls, body)]
+}
