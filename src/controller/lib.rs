@@ -18,6 +18,8 @@ mod acme;
 pub mod alert;
 #[doc(hidden)]
 pub mod autoscale;
+#[doc(hidden)]
+pub mod backups;
 pub mod canary_analysis;
 pub mod counts;
 pub mod detector;

@@ -233,7 +233,7 @@ impl Records {
 }
 
 /// Removes terminal colours and control characters other than newlines, and cuts the text to size.
-pub(super) fn plain_text(text: &str, bytes_max: usize) -> String {
+pub(crate) fn plain_text(text: &str, bytes_max: usize) -> String {
     let mut plain = String::new();
     let mut chars = text.trim().chars().peekable();
     while let Some(c) = chars.next() {

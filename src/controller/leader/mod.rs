@@ -5,6 +5,7 @@ mod supervise;
 #[cfg(test)]
 mod tests;
 
+use crate::backups::Backups;
 use crate::counts::Ledger;
 use crate::jobs::{self, Executors};
 use crate::nodes::{self, Peers};
@@ -94,6 +95,12 @@ pub fn spawn_cluster_loops(tasks: &mut Tasks, raft: &Handle, peers: Peers, image
     let store = raft.clone();
     let start = move |_| rebalance::run(store.clone());
     spawn_while_leader(tasks, "rebalancing", Policy::Essential, leader, start);
+}
+
+/// Starts the loop that makes and restores backups.
+pub fn spawn_backup_loop(tasks: &mut Tasks, backups: Backups) {
+    let leader = LeaderWatch::of_store(backups.store.clone()).at_level(LEVEL_3);
+    spawn_while_leader(tasks, "backups", Policy::Essential, leader, move |_| backups.clone().run());
 }
 
 /// Starts the loops that run scheduled jobs and clean up after tasks.

@@ -1,6 +1,7 @@
 //! The built-in rules. [`evaluate`] lists the problems of one state in a single pass. Pure.
 
 mod apps;
+mod backups;
 mod certificates;
 mod checks;
 mod cluster;
@@ -12,8 +13,8 @@ use crate::usage::RequestTotals;
 use cluster::Outages;
 use nodectl_model::ClusterState;
 use nodectl_model::app::alert::{
-    APP_RULES, AlertSpec, CERTIFICATE_MISSING, CRASH_LOOP, DEPLOY_FAILED, ERROR_RATIO, JOB_FAILED, JOB_LATE,
-    OOM, TOO_FEW_REPLICAS, UPTEST_FAILED,
+    APP_RULES, AlertSpec, BACKUP_FAILED, BACKUP_LATE, CERTIFICATE_MISSING, CRASH_LOOP, DEPLOY_FAILED,
+    ERROR_RATIO, JOB_FAILED, JOB_LATE, OOM, TOO_FEW_REPLICAS, UPTEST_FAILED,
 };
 use nodectl_model::cluster::condition::Kind;
 use nodectl_model::ids::AppKey;
@@ -60,6 +61,7 @@ pub(super) fn evaluate(inputs: &Inputs<'_>) -> Vec<Observation> {
     found.extend(inputs.certificates.expiring(inputs.state, inputs.now).into_iter().map(Observation::from));
     found.extend(inputs.certificates.missing(inputs.state));
     apps::evaluate(inputs, &outages, &mut found);
+    backups::evaluate(inputs, &outages, &mut found);
     checks::jobs(inputs, &outages, &mut found);
     checks::uptests(inputs, &mut found);
 
@@ -100,6 +102,9 @@ pub fn fix(alert: &Alert) -> String {
         }
         OOM => "raise the process's memory in the manifest, or reduce its use".into(),
         DEPLOY_FAILED => "correct the cause and deploy again".into(),
+        BACKUP_FAILED | BACKUP_LATE => {
+            "correct the cause that `nodectl backups status` shows, then run `nodectl backups run`".into()
+        }
         JOB_FAILED | JOB_LATE => format!("see `nodectl job history {subject}`"),
         UPTEST_FAILED => format!("correct the cause, then run `nodectl uptest {app}`"),
         ZONE_DOWN => {

@@ -1,0 +1,62 @@
+//! The decrypted secrets that a job on the store needs.
+
+use crate::vault::Vault;
+use nodectl_model::ClusterState;
+use nodectl_model::app::secret::SecretValue;
+use nodectl_model::backup::{Credentials, PASSWORD_KEY, STORE_KEY, Store};
+use nodectl_proto::v1::backup_job::Operation;
+use nodectl_proto::v1::backup_job_failure::Kind;
+use nodectl_proto::v1::{self, BackupJobFailure};
+
+pub struct Access {
+    pub store: Store,
+    pub credentials: Credentials,
+    pub password: SecretValue,
+}
+
+impl Access {
+    /// # Errors
+    /// No store is set, or its secrets cannot be decrypted.
+    pub fn open(state: &ClusterState, vault: &Vault) -> Result<Self, BackupJobFailure> {
+        let invalid = |message: String| BackupJobFailure::new(Kind::Invalid, message);
+        let open = |key: &str| vault.open_setting(state, key).map_err(|error| invalid(error.to_string()));
+
+        let store = state.backup_store().ok_or_else(|| {
+            invalid("there is no backup store: an administrator sets one with `nodectl backups set`".into())
+        })?;
+        let credentials = Credentials::from_secret(&open(STORE_KEY)?)
+            .ok_or_else(|| invalid("the store's credentials cannot be read: set them again".into()))?;
+        Ok(Self { store, credentials, password: open(PASSWORD_KEY)? })
+    }
+
+    /// A job that fails unless the store is this cluster's.
+    pub fn job(&self, operation: Operation) -> v1::BackupJob {
+        self.job_with_marker(self.store.owner.clone(), operation)
+    }
+
+    /// A job for a store that another cluster may have taken over. It must only read.
+    pub fn unchecked_job(&self, operation: Operation) -> v1::BackupJob {
+        self.job_with_marker(String::new(), operation)
+    }
+
+    fn job_with_marker(&self, marker: String, operation: Operation) -> v1::BackupJob {
+        let Self { store, credentials, password } = self;
+        let store = v1::BackupJobStore {
+            url: store.url.clone(),
+            endpoint: store.endpoint.clone(),
+            region: store.region.clone(),
+            path_style: store.path_style,
+            ca_pem: store.ca_pem.clone(),
+            access_key_id: credentials.access_key_id.clone(),
+            secret_access_key: credentials.secret_access_key.clone(),
+            session_token: credentials.session_token.clone(),
+            marker,
+        };
+        v1::BackupJob {
+            store: Some(store),
+            password: String::from_utf8_lossy(password.expose()).into_owned(),
+            operation: Some(operation),
+            ..Default::default()
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! Carries out a job on its node, and commits a restore.
+
+use super::operation::{Operation, Replacement};
+use super::plan::{Job, Work};
+use super::series::is_up;
+use super::{AUTHOR, Access, Backups, Outcome, TICK, record, retention};
+use crate::store::StoreError;
+use nodectl_model::ClusterState;
+use nodectl_model::app::trash::VolumeChange;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::backup::Subject;
+use nodectl_model::cluster::Maintenance;
+use nodectl_model::command::Action;
+use nodectl_model::ids::NodeId;
+use nodectl_model::time::Timestamp;
+use nodectl_proto::v1::backup_job::Operation as Request;
+use nodectl_proto::v1::backup_job_failure::Kind;
+use nodectl_proto::v1::{self, BackupJobFailure};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A node deletes a staged copy that is not committed within ten minutes.
+const STAGED_AGE_MAX: Duration = Duration::from_secs(480);
+
+impl Backups {
+    pub(super) async fn execute(&self, job: &Job) -> Outcome {
+        let state = self.store.view().state;
+        let access = Access::open(&state, &self.vault)?;
+        if access.store.url != job.store.url {
+            return Err(failure("the backup store was changed meanwhile"));
+        }
+
+        tokio::select! {
+            biased;
+            outcome = Box::pin(self.work(&state, &access, job)) => outcome,
+            reason = self.obsolete(&state, job) => Err(BackupJobFailure::new(Kind::Node, reason)),
+        }
+    }
+
+    async fn work(&self, state: &ClusterState, access: &Access, job: &Job) -> Outcome {
+        let repository =
+            job.subjects.first().map(|subject| state.repository_path(subject)).unwrap_or_default();
+        let request = match &job.work {
+            Work::Discover => Request::ListRepositories(v1::ListRepositoriesJob { under: "volumes".into() }),
+            Work::List => Request::ListSnapshots(v1::ListSnapshotsJob { repository }),
+            Work::Verify => Request::Verify(v1::VerifyJob { repository }),
+            Work::Prune(ids) => {
+                Request::Prune(v1::PruneJob { repository, forget: ids.clone(), ..Default::default() })
+            }
+            Work::Restore(replacements) => return self.restore(state, access, job, replacements).await,
+            Work::BackUp if job.subjects == [Subject::Cluster] => {
+                let template = access.job(Request::CheckStore(v1::CheckStoreJob {}));
+                let snapshot =
+                    self.runner.save_cluster(template, labels(state, job, &Subject::Cluster)).await?;
+                return Ok(v1::BackupJobReply { snapshots: vec![snapshot], ..Default::default() });
+            }
+            Work::BackUp => Request::BackUpVolumes(volumes_job(state, job)?),
+        };
+
+        self.runner.run_job(job.node, access.job(request)).await
+    }
+
+    /// Completes if the job's node goes down, or if a volume that is being copied is no longer the same.
+    async fn obsolete(&self, before: &ClusterState, job: &Job) -> String {
+        loop {
+            tokio::time::sleep(TICK).await;
+            let state = self.store.view().state;
+            if let Some(node) = job.node.filter(|node| !is_up(&state, *node)) {
+                return format!("{} went down", node_name(before, node));
+            }
+
+            let mut keys =
+                job.subjects.iter().filter_map(Subject::volume).filter(|_| job.work == Work::BackUp);
+            if let Some(key) = keys.find(|key| state.volumes.get(*key) != before.volumes.get(*key)) {
+                return format!("volume {key} was moved, replaced or removed during the copy");
+            }
+        }
+    }
+
+    /// Stages every backup while the instance keeps running, then replaces the volumes with one command.
+    async fn restore(
+        &self,
+        state: &ClusterState,
+        access: &Access,
+        job: &Job,
+        replacements: &[Replacement],
+    ) -> Outcome {
+        if is_committed(state, job, replacements) {
+            return Ok(v1::BackupJobReply::default());
+        }
+
+        let mut staged = Vec::new();
+        let outcome = match self.stage(state, access, job, replacements, &mut staged).await {
+            Ok(reply) => {
+                let change = Maintenance::ChangeVolumes(VolumeChange::Restore(staged.clone()));
+                match self.store.propose(AUTHOR, Action::Maintain(change)).await {
+                    Ok(_) => return Ok(reply),
+                    Err(StoreError::Rejected(rejection)) => Err(failure(rejection.to_string())),
+                    // The command may still take effect, so the copies stay.
+                    Err(error) => {
+                        return Err(failure(format!("{error}; see `nodectl events` for the result")));
+                    }
+                }
+            }
+            failed => failed,
+        };
+
+        for record in &staged {
+            self.runner.discard_staged(record).await;
+        }
+        outcome
+    }
+
+    async fn stage(
+        &self,
+        state: &ClusterState,
+        access: &Access,
+        job: &Job,
+        replacements: &[Replacement],
+        staged: &mut Vec<VolumeRecord>,
+    ) -> Outcome {
+        check_still_lost(state, replacements)?;
+        let mut largest_first: Vec<&Replacement> = replacements.iter().collect();
+        largest_first.sort_by_key(|replacement| std::cmp::Reverse(replacement.backup.size_bytes));
+
+        let (mut reply, mut first_staged) = (v1::BackupJobReply::default(), None::<Instant>);
+        for replacement in largest_first {
+            let record = new_record(state, replacement, job.started_ms);
+            let request = Request::RestoreVolume(v1::RestoreVolumeJob {
+                repository: state.repository_path(&Subject::Volume(replacement.source.clone())),
+                snapshot: replacement.backup.id.clone(),
+                record: Some((&record).into()),
+            });
+            let done = self.runner.run_job(Some(record.node), access.unchecked_job(request)).await?;
+            reply.warnings.extend(done.warnings);
+            staged.push(record);
+
+            if first_staged.get_or_insert_with(Instant::now).elapsed() > STAGED_AGE_MAX {
+                return Err(failure(
+                    "these volumes are too large to restore together: stop the app, and restore one at a time",
+                ));
+            }
+        }
+
+        check_still_lost(&self.store.view().state, replacements)?;
+        Ok(reply)
+    }
+}
+
+fn volumes_job(state: &ClusterState, job: &Job) -> Result<v1::BackUpVolumesJob, BackupJobFailure> {
+    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let (mut volumes, mut pauses) = (Vec::new(), Vec::new());
+
+    for subject in &job.subjects {
+        let record = subject.volume().and_then(|key| state.volumes.get(key));
+        let record = record.ok_or_else(|| failure(format!("volume {subject} was removed")))?;
+        if Some(record.node) != job.node {
+            return Err(failure(format!(
+                "volume {subject} is on {}, which is down",
+                node_name(state, record.node)
+            )));
+        }
+
+        let spec = state.backup_policy(&job.store, subject).spec;
+        pauses.extend(spec.max_pause);
+        volumes.push(v1::VolumeToBackUp {
+            record: Some((&**record).into()),
+            repository: state.repository_path(subject),
+            labels: labels(state, job, subject),
+            dump_command: spec.dump,
+            dump_timeout_ms: spec.dump_timeout.map_or(0, millis),
+        });
+    }
+
+    let max_pause_ms = pauses.into_iter().min().map(|pause| u32::try_from(millis(pause)).unwrap_or(u32::MAX));
+    Ok(v1::BackUpVolumesJob { volumes, max_pause_ms })
+}
+
+/// The facts that let the catalogue be rebuilt from the store.
+pub(super) fn labels(state: &ClusterState, job: &Job, subject: &Subject) -> BTreeMap<String, String> {
+    let is_manual = job.operation.is_some();
+    let earlier = state.catalogue(&state.repository(&job.store, subject));
+    let period = state.backup_policy(&job.store, subject).retention;
+    let expires_ms = retention::expiry(&earlier, period, is_manual, job.started_ms);
+
+    let mut labels = BTreeMap::from([(record::EXPIRES_LABEL.to_owned(), expires_ms.to_string())]);
+    if is_manual {
+        labels.insert(record::MANUAL_LABEL.to_owned(), "true".to_owned());
+    }
+
+    let volume = subject.volume().and_then(|key| state.volumes.get(key));
+    let running = volume.and_then(|volume| state.user_of(volume)).map(|user| user.release);
+    let release = running.or_else(|| state.app(subject.app()?)?.serving);
+    labels.extend(release.map(|release| (record::RELEASE_LABEL.to_owned(), release.to_string())));
+    labels
+}
+
+fn new_record(state: &ClusterState, replacement: &Replacement, now_ms: u64) -> VolumeRecord {
+    // The creation time tells the new content from the old.
+    let old_ms = state.volumes.get(&replacement.target).map_or(0, |old| old.created_at.unix_ms);
+    VolumeRecord {
+        key: replacement.target.clone(),
+        process: replacement.process.clone(),
+        node: replacement.node,
+        created_at: Timestamp::from_unix_ms(now_ms.max(old_ms + 1)),
+        modified: replacement.replaces,
+    }
+}
+
+/// Whether an earlier leader replaced the volumes, and could not record that.
+fn is_committed(state: &ClusterState, job: &Job, replacements: &[Replacement]) -> bool {
+    let operation = job.operation.as_deref().and_then(|id| Operation::get(state, id));
+    let started_ms = operation.filter(|operation| operation.attempts > 1).and_then(|it| it.started_at_ms);
+    started_ms.is_some_and(|started_ms| {
+        replacements.iter().all(|replacement| {
+            state.volumes.get(&replacement.target).is_some_and(|record| {
+                record.modified != replacement.replaces
+                    && record.node == replacement.node
+                    && record.created_at.unix_ms >= started_ms
+            })
+        })
+    })
+}
+
+fn check_still_lost(state: &ClusterState, replacements: &[Replacement]) -> Result<(), BackupJobFailure> {
+    let lost = replacements.iter().filter(|replacement| replacement.is_lost);
+    match lost.filter_map(|it| state.volumes.get(&it.target)).find(|record| is_up(state, record.node)) {
+        Some(record) => Err(failure(format!(
+            "{} is back with volume {}, which is newer than its backup, so nothing was replaced",
+            node_name(state, record.node),
+            record.key
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn node_name(state: &ClusterState, node: NodeId) -> String {
+    state.nodes.get(&node).map_or_else(|| "a removed node".to_owned(), |node| format!("node {}", node.name))
+}
+
+fn failure(message: impl Into<String>) -> BackupJobFailure {
+    BackupJobFailure::new(Kind::Other, message)
+}

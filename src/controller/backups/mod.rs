@@ -1,0 +1,161 @@
+//! Makes, lists, verifies, expires and restores backups from the leader.
+//!
+//! ```text
+//! state ─► plan ─► record::begin ─► execute (on a node) ─► record::finish ─► state
+//!   ▲
+//!   └─ operations that the API has queued
+//! ```
+//! A job is recorded before it starts, so a new leader knows which repositories to list again and which
+//! operations to repeat. Only `execute` and this file have effects.
+
+mod access;
+mod execute;
+pub mod operation;
+mod plan;
+mod record;
+pub mod restore;
+pub mod retention;
+pub mod series;
+#[cfg(test)]
+mod tests;
+
+pub use access::Access;
+pub use plan::take_group;
+
+use crate::store::{Store, StoreError};
+use crate::vault::Vault;
+use nodectl_model::ClusterState;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::command::Rejection;
+use nodectl_model::ids::NodeId;
+use nodectl_proto::v1;
+use plan::Job;
+use record::Decision;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+/// Short, because a user waits for a queued operation to start.
+const TICK: Duration = Duration::from_millis(250);
+/// With unchanged settings, only time and changes to nodes and volumes can make a job due.
+const IDLE_INTERVAL: Duration = Duration::from_secs(3);
+const AUTHOR: &str = "backups";
+
+pub type Outcome = Result<v1::BackupJobReply, v1::BackupJobFailure>;
+
+/// Does the work on the nodes. Dropping a future stops its job.
+#[tonic::async_trait]
+pub trait Runner: Send + Sync + 'static {
+    /// `None` is this node.
+    async fn run_job(&self, node: Option<NodeId>, job: v1::BackupJob) -> Outcome;
+
+    /// Backs up the cluster's state and images to the store of `job`.
+    async fn save_cluster(
+        &self,
+        job: v1::BackupJob,
+        labels: BTreeMap<String, String>,
+    ) -> Result<v1::StoredSnapshot, v1::BackupJobFailure>;
+
+    /// Deletes a staged copy that will not be used.
+    async fn discard_staged(&self, record: &VolumeRecord);
+}
+
+/// The resources of the loop.
+#[derive(Clone)]
+pub struct Backups {
+    pub store: Arc<dyn Store>,
+    pub vault: Vault,
+    pub runner: Arc<dyn Runner>,
+}
+
+impl Backups {
+    /// Never returns; dropping it cancels the jobs in progress.
+    pub(crate) async fn run(self) {
+        let mut running: Vec<Job> = Vec::new();
+        let mut tasks: JoinSet<(Job, Outcome)> = JoinSet::new();
+        let (mut settings, mut planned_at) = (imbl::OrdMap::new(), Instant::now());
+
+        loop {
+            let ended = tokio::select! {
+                () = tokio::time::sleep(TICK) => None,
+                Some(ended) = tasks.join_next() => Some(ended),
+            };
+            match ended.map(|ended| ended.map_err(|error| error.try_into_panic())) {
+                Some(Ok((job, outcome))) => {
+                    self.finish(&job, &outcome).await;
+                    running.retain(|other| *other != job);
+                }
+                Some(Err(Ok(panic))) => std::panic::resume_unwind(panic),
+                // The runtime may be shutting down.
+                Some(Err(Err(_))) | None => {}
+            }
+
+            let state = self.store.view().state;
+            let is_unchanged = settings.ptr_eq(&state.settings) && planned_at.elapsed() < IDLE_INTERVAL;
+            if is_unchanged || state.backup_store().is_none() {
+                continue;
+            }
+            (settings, planned_at) = (state.settings.clone(), Instant::now());
+
+            for job in self.begin_jobs(&state, &running).await {
+                running.push(job.clone());
+                let this = self.clone();
+                tasks.spawn(async move {
+                    let outcome = Box::pin(this.execute(&job)).await;
+                    (job, outcome)
+                });
+            }
+        }
+    }
+
+    /// Plans and records the jobs to start.
+    async fn begin_jobs(&self, state: &ClusterState, running: &[Job]) -> Vec<Job> {
+        let now_ms = self.store.now().unix_ms;
+        let cleanup = record::clean_up(state, running, now_ms);
+        if !cleanup.changes.is_empty() {
+            // The change wakes the next step.
+            match self.propose(cleanup).await {
+                Ok(()) => return Vec::new(),
+                Err(error) => tracing::debug!(%error, "could not clean up the records of backups"),
+            }
+        }
+
+        let mut begun = Vec::new();
+        for job in plan::plan(state, running, now_ms) {
+            match self.propose(record::begin(state, &job)).await {
+                Ok(()) => begun.push(job),
+                Err(error) => tracing::warn!(%error, "could not record the start of a backup job"),
+            }
+        }
+        begun
+    }
+
+    async fn finish(&self, job: &Job, outcome: &Outcome) {
+        let subjects: Vec<String> = job.subjects.iter().map(|subject| subject.qualified()).collect();
+        match outcome {
+            Ok(_) => tracing::info!(work = job.work.name(), ?subjects, "a backup job succeeded"),
+            Err(error) => tracing::warn!(work = job.work.name(), ?subjects, %error, "a backup job failed"),
+        }
+
+        loop {
+            let decision = record::finish(&self.store.view().state, job, outcome, self.store.now().unix_ms);
+            match self.propose(decision).await {
+                Ok(()) => return,
+                Err(StoreError::NoLeader(_) | StoreError::Rejected(Rejection::Conflict(_))) => {
+                    tokio::time::sleep(TICK).await;
+                }
+                // The job then counts as interrupted.
+                Err(error) => return tracing::warn!(%error, "could not record the result of a backup job"),
+            }
+        }
+    }
+
+    async fn propose(&self, decision: Decision) -> Result<(), StoreError> {
+        if decision.changes.is_empty() {
+            return Ok(());
+        }
+        self.store.propose(AUTHOR, decision.into_action()).await.map(drop)
+    }
+}

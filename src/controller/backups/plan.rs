@@ -1,0 +1,248 @@
+//! Chooses the jobs to start. Pure. A repository has one job at a time, so pruning never meets a write.
+
+use super::operation::{Operation, Replacement, Task};
+use super::retention::expendable;
+use super::series::{Series, is_up, retry_at_ms};
+use nodectl_model::ClusterState;
+use nodectl_model::backup::{Failure, Store, Subject};
+use nodectl_model::ids::NodeId;
+use nodectl_scheduler::volume_move::companions;
+use serde::{Deserialize, Serialize};
+
+/// These spare the store and the nodes at midnight. Restores may exceed the first, since an app waits for them.
+const JOBS_MAX: usize = 8;
+const JOBS_PER_NODE_MAX: usize = 2;
+/// A changed cluster is backed up again after this long, or as soon as a volume is.
+const CLUSTER_INTERVAL_MS: u64 = 300_000;
+/// A new volume's first backup waits this long for its instance to fill it and become ready.
+const SETTLING_MS: u64 = 60_000;
+pub(super) const DISCOVERY_KEY: &str = "backup/discovery";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Job {
+    pub work: Work,
+    /// No other job may have one of these.
+    pub subjects: Vec<Subject>,
+    /// `None` is the leader.
+    pub node: Option<NodeId>,
+    /// The id of the operation that asked for it.
+    pub operation: Option<String>,
+    /// The settings, the epoch and the cluster's fingerprint when it began.
+    pub store: Store,
+    pub epoch: String,
+    pub fingerprint: String,
+    pub started_ms: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Work {
+    /// Finds the repositories that have no record.
+    Discover,
+    List,
+    BackUp,
+    Verify,
+    /// Deletes the backups with these ids.
+    Prune(Vec<String>),
+    Restore(Vec<Replacement>),
+}
+
+impl Work {
+    pub fn name(&self) -> &'static str {
+        match self {
+            Work::Discover => "discover",
+            Work::List => "list",
+            Work::BackUp => "backup",
+            Work::Verify => "verify",
+            Work::Prune(_) => "prune",
+            Work::Restore(_) => "restore",
+        }
+    }
+}
+
+/// The progress of [`Work::Discover`], which runs once in each epoch.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Discovery {
+    pub epoch: String,
+    pub failure: Option<Failure>,
+}
+
+impl Discovery {
+    pub fn of(state: &ClusterState) -> Self {
+        state.setting(DISCOVERY_KEY).and_then(|setting| setting.json()).unwrap_or_default()
+    }
+}
+
+/// Scheduled backups come before the requests of users, except restores, so that no user can starve them.
+pub(super) fn plan(state: &ClusterState, running: &[Job], now_ms: u64) -> Vec<Job> {
+    let Some(store) = state.backup_store() else { return Vec::new() };
+    let all = Series::all(state, &store, now_ms);
+    let mut planner = Planner {
+        state,
+        epoch: state.backup_epoch(&store),
+        fingerprint: state.recovery_fingerprint(),
+        store,
+        now_ms,
+        jobs: running.to_vec(),
+    };
+
+    let mut pending = Operation::all(state);
+    pending
+        .retain(|operation| operation.finished_at_ms.is_none() && operation.incarnation == state.incarnation);
+    let (restores, others): (Vec<&Operation>, Vec<&Operation>) =
+        pending.iter().partition(|operation| matches!(operation.task, Task::Restore(_)));
+
+    restores.into_iter().for_each(|operation| planner.request(operation));
+    planner.discover();
+    all.iter().for_each(|series| planner.list(series));
+    planner.back_up(&all);
+    others.into_iter().for_each(|operation| planner.request(operation));
+    all.iter().for_each(|series| planner.prune(series));
+
+    planner.jobs.split_off(running.len())
+}
+
+struct Planner<'a> {
+    state: &'a ClusterState,
+    store: Store,
+    epoch: String,
+    fingerprint: String,
+    now_ms: u64,
+    /// The running jobs, then the planned ones.
+    jobs: Vec<Job>,
+}
+
+impl Planner<'_> {
+    /// Adds a job, unless it must wait for others.
+    fn start(&mut self, work: Work, subjects: Vec<Subject>, operation: Option<String>) {
+        let node = match &work {
+            Work::Restore(replacements) => replacements.first().map(|first| first.node),
+            _ => subjects.first().and_then(|subject| self.home(subject)),
+        };
+
+        let is_busy = self.jobs.iter().any(|job| job.subjects.iter().any(|taken| subjects.contains(taken)));
+        let on_node = self.jobs.iter().filter(|job| job.node == node);
+        let is_full = match work {
+            Work::Restore(_) => {
+                on_node.filter(|job| matches!(job.work, Work::Restore(_))).count() >= JOBS_PER_NODE_MAX
+            }
+            _ => on_node.count() >= JOBS_PER_NODE_MAX || self.jobs.len() >= JOBS_MAX,
+        };
+        if is_busy || is_full {
+            return;
+        }
+
+        self.jobs.push(Job {
+            work,
+            subjects,
+            node,
+            operation,
+            store: self.store.clone(),
+            epoch: self.epoch.clone(),
+            fingerprint: self.fingerprint.clone(),
+            started_ms: self.now_ms,
+        });
+    }
+
+    /// The volume's node, if it is up.
+    fn home(&self, subject: &Subject) -> Option<NodeId> {
+        let node = self.state.volumes.get(subject.volume()?)?.node;
+        is_up(self.state, node).then_some(node)
+    }
+
+    fn may_retry(&self, failure: Option<&Failure>) -> bool {
+        failure.is_none_or(|failure| retry_at_ms(failure, &self.store, self.now_ms) <= self.now_ms)
+    }
+
+    fn request(&mut self, operation: &Operation) {
+        let work = match &operation.task {
+            Task::BackUp(_) => Work::BackUp,
+            Task::Verify(_) => Work::Verify,
+            Task::Remove { ids, .. } => Work::Prune(ids.clone()),
+            Task::Restore(replacements) => Work::Restore(replacements.clone()),
+        };
+        // One that is running has made its subjects busy.
+        self.start(work, operation.task.subjects(), Some(operation.id.clone()));
+    }
+
+    fn discover(&mut self) {
+        let discovery = Discovery::of(self.state);
+        let is_running = self.jobs.iter().any(|job| job.work == Work::Discover);
+        if discovery.epoch != self.epoch && !is_running && self.may_retry(discovery.failure.as_ref()) {
+            self.start(Work::Discover, Vec::new(), None);
+        }
+    }
+
+    fn list(&mut self, series: &Series) {
+        let repository = &series.repository;
+        let is_used = repository.version != 0 || series.next_at_ms.is_some();
+        if is_used && repository.listed_in != self.epoch && self.may_retry(repository.upkeep_failure.as_ref())
+        {
+            self.start(Work::List, vec![series.subject().clone()], None);
+        }
+    }
+
+    /// Starts the backups that are due, those that have waited longest first.
+    fn back_up(&mut self, all: &[Series]) {
+        let mut due: Vec<&Series> = all.iter().filter(|series| self.is_due(series, all)).collect();
+        due.sort_by_key(|series| series.next_at_ms);
+
+        let mut subjects: Vec<Subject> = due.iter().map(|series| series.subject().clone()).collect();
+        while !subjects.is_empty() && self.jobs.len() < JOBS_MAX {
+            let group = take_group(self.state, &mut subjects);
+            self.start(Work::BackUp, group, None);
+        }
+    }
+
+    fn is_due(&self, series: &Series, all: &[Series]) -> bool {
+        let Some(next_ms) = series.next_at_ms else { return false };
+        let repository = &series.repository;
+
+        let Some(record) = &series.record else {
+            let made_ms =
+                |series: &Series| series.repository.latest.as_ref().map_or(0, |latest| latest.at_ms);
+            let is_outdated = self.now_ms >= made_ms(series) + CLUSTER_INTERVAL_MS
+                || all.iter().any(|volume| (made_ms(series) + 1..=self.now_ms).contains(&made_ms(volume)));
+            let has_changed =
+                repository.fingerprint != self.fingerprint && repository.backup_failure.is_none();
+            return next_ms <= self.now_ms || has_changed && is_outdated;
+        };
+
+        let is_settling = repository.latest.is_none()
+            && self.now_ms < record.created_at.unix_ms + SETTLING_MS
+            && self.state.user_of(record).is_some_and(|user| !user.is_ready());
+        next_ms <= self.now_ms && !series.is_lost && !is_settling
+    }
+
+    fn prune(&mut self, series: &Series) {
+        let (repository, now_ms) = (&series.repository, self.now_ms);
+        let is_due = self.store.is_on && repository.prune_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
+        // An outdated catalogue may name a newest backup that the store no longer has.
+        if !is_due
+            || repository.listed_in != self.epoch
+            || !self.may_retry(repository.upkeep_failure.as_ref())
+        {
+            return;
+        }
+
+        let backups = self.state.catalogue(repository);
+        let expired = expendable(&backups).filter(|backup| backup.expires_at_ms <= now_ms);
+        let ids = expired.map(|backup| backup.id.clone()).collect();
+        self.start(Work::Prune(ids), vec![series.subject().clone()], None);
+    }
+}
+
+/// Removes the first subject and those that its instance also mounts. They are copied as of one moment.
+pub fn take_group(state: &ClusterState, subjects: &mut Vec<Subject>) -> Vec<Subject> {
+    let Some(first) = subjects.first().cloned() else { return Vec::new() };
+    let mut together = vec![first.clone()];
+    if let Some(record) = first.volume().and_then(|key| state.volumes.get(key)) {
+        let beside = companions(state, &record.key).into_iter().filter(|other| other.node == record.node);
+        together.extend(beside.map(|other| Subject::Volume(other.key)));
+    }
+
+    together.retain(|subject| subjects.contains(subject));
+    subjects.retain(|subject| !together.contains(subject));
+    together.sort();
+    together
+}

@@ -1,0 +1,140 @@
+//! Decides how long backups are kept. Pure.
+//!
+//! A backup's expiry is fixed when it is made, and depends only on earlier backups. Neither a shorter retention
+//! nor a flood of new backups can therefore remove one.
+
+use nodectl_model::backup::Backup;
+use std::time::Duration;
+
+const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
+
+/// The first scheduled backup of each period is kept for at most the time beside it.
+const TIERS: [(u64, u64); 4] =
+    [(30 * DAY_MS, u64::MAX), (7 * DAY_MS, 365 * DAY_MS), (DAY_MS, 90 * DAY_MS), (HOUR_MS, 2 * DAY_MS)];
+const SHORTEST_MS: u64 = 2 * HOUR_MS;
+
+/// Manual backups beyond this number are kept only briefly, so that a flood blocks new ones only briefly.
+const LASTING_MANUAL_MAX: usize = 30;
+const BRIEF_MANUAL_MS: u64 = 2 * DAY_MS;
+const MANUAL_MAX: usize = 100;
+/// A member of a tenant cannot use up these.
+const RESERVED_FOR_ADMINISTRATORS: usize = 100;
+
+/// The expiry of a backup that begins now.
+pub fn expiry(earlier: &[Backup], retention: Duration, is_manual: bool, now_ms: u64) -> u64 {
+    let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
+    let until = |longest_ms: u64| now_ms.saturating_add(retention_ms.min(longest_ms));
+
+    if is_manual {
+        let is_lasting = |backup: &&Backup| backup.expires_at_ms > now_ms + BRIEF_MANUAL_MS;
+        let lasting = earlier.iter().filter(|backup| backup.is_manual).filter(is_lasting).count();
+        return until(if lasting < LASTING_MANUAL_MAX { u64::MAX } else { BRIEF_MANUAL_MS });
+    }
+
+    let is_first = |period_ms: u64, longest_ms: u64| {
+        !earlier.iter().filter(|backup| !backup.is_manual && !backup.is_damaged).any(|backup| {
+            // One that was made under a shorter retention does not stand for its period.
+            backup.at_ms / period_ms == now_ms / period_ms
+                && backup.expires_at_ms.saturating_add(period_ms) >= until(longest_ms)
+        })
+    };
+    let tier = TIERS.into_iter().find(|(period_ms, longest_ms)| is_first(*period_ms, *longest_ms));
+    until(tier.map_or(SHORTEST_MS, |(_, longest_ms)| longest_ms))
+}
+
+/// The limit on manual backups of one repository, if it is reached.
+pub fn reached_manual_limit(backups: &[Backup], is_administrator: bool, now_ms: u64) -> Option<usize> {
+    let limit = MANUAL_MAX + if is_administrator { RESERVED_FOR_ADMINISTRATORS } else { 0 };
+    let count = backups.iter().filter(|backup| backup.is_manual && backup.expires_at_ms > now_ms).count();
+    (count >= limit).then_some(limit)
+}
+
+/// All but the newest good backup and the newest consistent one. If every backup is damaged, the newest stays.
+pub fn expendable(backups: &[Backup]) -> impl Iterator<Item = &Backup> {
+    let newest = backups.iter().rposition(|backup| !backup.is_damaged).or(backups.len().checked_sub(1));
+    let consistent =
+        backups.iter().rposition(|backup| !backup.is_damaged && backup.consistency.is_consistent());
+    let others = backups.iter().enumerate().filter(move |(at, _)| ![newest, consistent].contains(&Some(*at)));
+    others.map(|(_, backup)| backup)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nodectl_model::backup::Consistency;
+
+    /// Makes a backup and deletes the expired ones.
+    fn add(backups: &mut Vec<Backup>, at_ms: u64, retention_days: u64, is_manual: bool) {
+        let retention = Duration::from_millis(retention_days * DAY_MS);
+        let expires_at_ms = expiry(backups, retention, is_manual, at_ms);
+        let (id, consistency) = (at_ms.to_string(), Consistency::Idle);
+        backups.push(Backup { id, at_ms, expires_at_ms, is_manual, consistency, ..Backup::default() });
+
+        let expired: Vec<Backup> =
+            expendable(backups).filter(|old| old.expires_at_ms <= at_ms).cloned().collect();
+        backups.retain(|backup| !expired.contains(backup));
+    }
+
+    #[test]
+    fn daily_backups_cover_the_whole_retention() {
+        let mut backups = Vec::new();
+        (0..100).for_each(|day| add(&mut backups, day * DAY_MS, 30, false));
+        let days: Vec<u64> = backups.iter().map(|backup| backup.at_ms / DAY_MS).collect();
+        assert_eq!(days, (70..100).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn frequent_backups_are_thinned_and_leave_no_long_gap() {
+        let mut backups = Vec::new();
+        let end_ms = 400 * DAY_MS;
+        (0..end_ms).step_by(HOUR_MS as usize).for_each(|at_ms| add(&mut backups, at_ms, 3650, false));
+
+        assert!(backups.len() < 200, "{}", backups.len());
+        assert_eq!(backups[0].at_ms, 0);
+        for pair in backups.windows(2) {
+            let (age_ms, gap_ms) = (end_ms - pair[0].at_ms, pair[1].at_ms - pair[0].at_ms);
+            let period_ms = TIERS.iter().rev().find(|(_, longest_ms)| age_ms < *longest_ms).unwrap().0;
+            assert!(gap_ms <= period_ms, "a gap of {gap_ms} ms at the age of {age_ms} ms");
+        }
+    }
+
+    #[test]
+    fn neither_a_short_retention_nor_a_flood_removes_earlier_backups() {
+        let mut backups = Vec::new();
+        (0..10).for_each(|day| add(&mut backups, day * DAY_MS, 30, false));
+        let before = backups.clone();
+
+        let mut now_ms = 10 * DAY_MS;
+        while reached_manual_limit(&backups, false, now_ms).is_none() {
+            now_ms += 1000;
+            add(&mut backups, now_ms, 1, true);
+        }
+        add(&mut backups, 10 * DAY_MS + HOUR_MS, 1, false);
+
+        assert!(backups.starts_with(&before));
+        assert_eq!(reached_manual_limit(&backups, true, now_ms), None);
+        assert_eq!(reached_manual_limit(&backups, false, now_ms + BRIEF_MANUAL_MS), None);
+    }
+
+    #[test]
+    fn newest_good_and_newest_consistent_backups_never_expire() {
+        let backup = |id: &str, consistency, is_damaged| Backup {
+            id: id.into(),
+            consistency,
+            is_damaged,
+            ..Backup::default()
+        };
+        let backups = [
+            backup("old", Consistency::Paused, false),
+            backup("consistent", Consistency::Paused, false),
+            backup("live", Consistency::Live, false),
+            backup("newest", Consistency::Live, false),
+            backup("damaged", Consistency::Paused, true),
+        ];
+
+        let ids: Vec<&str> = expendable(&backups).map(|backup| backup.id.as_str()).collect();
+        assert_eq!(ids, ["old", "live", "damaged"]);
+        assert_eq!(expendable(&backups[4..]).count(), 0);
+    }
+}

@@ -1,0 +1,166 @@
+//! The standing of each volume's backups, and the cluster's: what is due, late or failing. Pure. The schedule,
+//! alerts, metrics and the API all read it here.
+
+use nodectl_model::ClusterState;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::backoff::Backoff;
+use nodectl_model::backup::{Failure, Policy, Repository, Store, Subject};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::ids::NodeId;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+const RETRY: Backoff = Backoff::from_secs(30, 3600);
+/// A backup is late once the next one is due too, within these bounds.
+const GRACE_MIN_MS: u64 = 300_000;
+const GRACE_MAX_MS: u64 = 3 * 3_600_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Status {
+    Ok,
+    /// It has no backup yet.
+    Missing,
+    Late,
+    Failed,
+    OptedOut,
+    Off,
+    Deleted,
+}
+
+impl Status {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Status::Ok => "ok",
+            Status::Missing => "none",
+            Status::Late => "late",
+            Status::Failed => "failed",
+            Status::OptedOut => "opted-out",
+            Status::Off => "off",
+            Status::Deleted => "deleted",
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct Series {
+    pub repository: Repository,
+    pub policy: Policy,
+    /// `None` for the cluster, and for a volume that was deleted.
+    pub record: Option<Arc<VolumeRecord>>,
+    /// The volume's node is down or has left.
+    pub is_lost: bool,
+    /// The time of the next attempt; `None` unless it is backed up on a schedule.
+    pub next_at_ms: Option<u64>,
+    pub is_late: bool,
+    is_on: bool,
+}
+
+impl Series {
+    /// Every volume, every repository of a deleted volume, and the cluster if it has a recovery key.
+    pub fn all(state: &ClusterState, store: &Store, now_ms: u64) -> Vec<Self> {
+        subjects(state).iter().map(|subject| Self::of(state, store, subject, now_ms)).collect()
+    }
+
+    pub fn of(state: &ClusterState, store: &Store, subject: &Subject, now_ms: u64) -> Self {
+        let record = subject.volume().and_then(|key| state.volumes.get(key)).cloned();
+        let mut series = Self {
+            repository: state.repository(store, subject),
+            policy: state.backup_policy(store, subject),
+            is_lost: record.as_ref().is_some_and(|record| !is_up(state, record.node)),
+            record,
+            next_at_ms: None,
+            is_late: false,
+            is_on: store.is_on,
+        };
+        if !series.is_scheduled() {
+            return series;
+        }
+
+        let Some(due_ms) = series.due_ms(store, now_ms) else { return series };
+        let interval_ms = series.policy.due_after(due_ms).map_or(u64::MAX, |next_ms| next_ms - due_ms);
+        series.is_late = now_ms.saturating_sub(due_ms) > interval_ms.clamp(GRACE_MIN_MS, GRACE_MAX_MS);
+
+        let failure = series.repository.backup_failure.as_ref();
+        series.next_at_ms = Some(failure.map_or(due_ms, |failure| retry_at_ms(failure, store, now_ms)));
+        series
+    }
+
+    pub fn subject(&self) -> &Subject {
+        &self.repository.subject
+    }
+
+    pub fn is_deleted(&self) -> bool {
+        self.record.is_none() && self.subject().volume().is_some()
+    }
+
+    fn is_scheduled(&self) -> bool {
+        self.is_on && !self.is_deleted() && !self.policy.spec.is_opted_out
+    }
+
+    /// Nothing is due before backups were turned on, or before the volume existed.
+    fn due_ms(&self, store: &Store, now_ms: u64) -> Option<u64> {
+        let created_ms = self.record.as_ref().map_or(0, |record| record.created_at.unix_ms);
+        let last_ms = self.repository.scheduled_at_ms;
+
+        // A time in the future is from clocks that ran ahead.
+        if self.repository.latest.is_none() || last_ms == 0 || last_ms > now_ms {
+            return Some(store.set_at_ms.max(created_ms).min(now_ms));
+        }
+        Some(self.policy.due_after(last_ms)?.max(store.set_at_ms.min(now_ms)))
+    }
+
+    /// The current failure, as a sentence.
+    pub fn problem(&self) -> Option<String> {
+        let repository = &self.repository;
+        let backup = repository.backup_failure.as_ref().filter(|failure| !failure.message.is_empty());
+        if let Some(failure) = backup.filter(|_| self.is_scheduled()) {
+            return Some(failure.message.clone());
+        }
+        if !repository.damage.is_empty() {
+            return Some(repository.damage.clone());
+        }
+        let failure = repository.upkeep_failure.as_ref()?;
+        Some(format!("could not list or expire its backups: {}", failure.message))
+    }
+
+    pub fn status(&self) -> Status {
+        if !self.is_on {
+            Status::Off
+        } else if self.problem().is_some() {
+            Status::Failed
+        } else if self.is_deleted() {
+            Status::Deleted
+        } else if self.policy.spec.is_opted_out {
+            Status::OptedOut
+        } else if self.is_late && !self.has_no_data() {
+            Status::Late
+        } else if self.repository.latest.is_none() {
+            Status::Missing
+        } else {
+            Status::Ok
+        }
+    }
+
+    fn has_no_data(&self) -> bool {
+        self.repository.backup_failure.as_ref().is_some_and(|failure| failure.message.is_empty())
+    }
+}
+
+/// The subjects of [`Series::all`].
+pub fn subjects(state: &ClusterState) -> BTreeSet<Subject> {
+    let volumes = state.volumes.keys().cloned().map(Subject::Volume);
+    let recorded = state.repository_paths().filter_map(|path| state.repository_subject(path));
+    volumes.chain(recorded).chain(state.recovery_key.map(|_| Subject::Cluster)).collect()
+}
+
+/// New settings may have removed the cause, so they end the wait.
+pub(super) fn retry_at_ms(failure: &Failure, store: &Store, now_ms: u64) -> u64 {
+    if failure.at_ms < store.set_at_ms || failure.at_ms > now_ms {
+        return now_ms;
+    }
+    failure.at_ms.saturating_add(RETRY.delay_ms(failure.count.saturating_sub(1)))
+}
+
+pub(super) fn is_up(state: &ClusterState, node: NodeId) -> bool {
+    state.nodes.get(&node).is_some_and(|node| node.status == NodeStatus::Up)
+}

@@ -1,0 +1,312 @@
+//! Drives the pure parts of the loop against the real state machine and scheduler, with a store in memory.
+
+use super::operation::{Operation, Task, enqueue};
+use super::plan::{Job, Work, plan};
+use super::series::{Series, Status};
+use super::{Outcome, record, restore};
+use nodectl_model::app::trash::VolumeChange;
+use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
+use nodectl_model::backup::{STORE_KEY, Store, Subject};
+use nodectl_model::cluster::Maintenance;
+use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::Action;
+use nodectl_model::ids::NodeId;
+use nodectl_model::instance::Desired;
+use nodectl_model::resources::Resources;
+use nodectl_proto::v1;
+use nodectl_proto::v1::backup_job_failure::Kind;
+use nodectl_scheduler::testing::{World, key};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+struct Cluster {
+    world: World,
+    store: Store,
+    snapshots: BTreeMap<Subject, Vec<v1::StoredSnapshot>>,
+    is_broken: bool,
+}
+
+fn volume(name: &str) -> VolumeKey {
+    VolumeKey { app: key("shop"), name: name.into(), slot: 1 }
+}
+
+impl Cluster {
+    /// Two nodes, and the app `shop` with these volumes.
+    fn new(volumes: &str) -> Self {
+        let mut world = World::new();
+        let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 1 << 40 };
+        world.add_node("node-1", "a", capacity);
+        world.add_node("node-2", "a", capacity);
+        world.state.feature_level = LEVEL_3;
+
+        let text = format!("app = 'shop'\n[process.db]\nvolumes = [{volumes}]");
+        world.deploy("shop", nodectl_model::manifest::parse("nodectl.toml", &text).unwrap().spec, false);
+        let store =
+            Store { url: "/backups".into(), is_on: true, set_at_ms: world.now.unix_ms, ..Store::default() };
+        world.act(Action::ChangeSettings(vec![SettingChange::json(STORE_KEY, &store)]));
+
+        let mut cluster = Self { world, store, snapshots: BTreeMap::new(), is_broken: false };
+        cluster.schedule();
+        cluster
+    }
+
+    fn schedule(&mut self) {
+        for _ in 0..5 {
+            let plan = self.world.plan();
+            self.world.apply(&plan);
+            self.world.all_gone();
+            self.world.all_ready();
+        }
+    }
+
+    fn act(&mut self, action: Action) {
+        self.world.act(action).into_result().unwrap();
+    }
+
+    fn begin(&mut self, running: &[Job]) -> Vec<Job> {
+        let now_ms = self.world.now.unix_ms;
+        self.act(record::clean_up(&self.world.state, running, now_ms).into_action());
+
+        let jobs = plan(&self.world.state, running, now_ms);
+        for job in &jobs {
+            self.act(record::begin(&self.world.state, job).into_action());
+        }
+        jobs
+    }
+
+    /// Runs jobs until none is due, and returns their names.
+    fn work(&mut self) -> Vec<&'static str> {
+        let mut names = Vec::new();
+        loop {
+            let jobs = self.begin(&[]);
+            if jobs.is_empty() {
+                return names;
+            }
+            for job in jobs {
+                let outcome = self.execute(&job);
+                self.act(
+                    record::finish(&self.world.state, &job, &outcome, self.world.now.unix_ms).into_action(),
+                );
+                names.push(job.work.name());
+            }
+            assert!(names.len() < 20, "the loop does not come to rest: {names:?}");
+        }
+    }
+
+    fn execute(&mut self, job: &Job) -> Outcome {
+        if self.is_broken {
+            return Err(v1::BackupJobFailure::new(Kind::StoreFull, "the store is full"));
+        }
+
+        let mut reply = v1::BackupJobReply::default();
+        for subject in &job.subjects {
+            let stored = self.snapshots.entry(subject.clone()).or_default();
+            if let Work::Prune(ids) = &job.work {
+                stored.retain(|snapshot| !ids.contains(&snapshot.id));
+            }
+            if job.work != Work::BackUp {
+                reply.snapshots = stored.clone();
+                continue;
+            }
+
+            stored.push(v1::StoredSnapshot {
+                id: format!("{:x}", self.world.state.index),
+                time_ms: job.started_ms,
+                consistency: v1::SnapshotConsistency::Paused.into(),
+                labels: super::execute::labels(&self.world.state, job, subject),
+                ..Default::default()
+            });
+            reply.snapshots.extend(stored.last().cloned());
+        }
+        Ok(reply)
+    }
+
+    fn series(&self, name: &str) -> Series {
+        Series::of(&self.world.state, &self.store, &Subject::Volume(volume(name)), self.world.now.unix_ms)
+    }
+
+    fn queue(&mut self, task: Task) -> String {
+        let (state, now_ms) = (&self.world.state, self.world.now.unix_ms);
+        let (operations, changes) = enqueue(state, vec![task], || state.index.to_string(), now_ms).unwrap();
+        self.act(Action::ChangeSettings(changes));
+        operations[0].id.clone()
+    }
+
+    fn plan_restore(&self, name: &str) -> Result<restore::Plan, String> {
+        let request = restore::Request { sources: vec![volume(name)], ..Default::default() };
+        restore::plan(&self.world.state, &self.store, &request).map_err(|refusal| refusal.to_string())
+    }
+
+    /// Commits the restores, as if their copies were staged.
+    fn commit(&mut self, plan: restore::Plan) {
+        for task in plan.tasks {
+            let Task::Restore(replacements) = task else { panic!("{task:?} is no restore") };
+            let records = replacements.into_iter().map(|it| VolumeRecord {
+                key: it.target,
+                process: it.process,
+                node: it.node,
+                created_at: self.world.now,
+                modified: it.replaces,
+            });
+            let change = VolumeChange::Restore(records.collect());
+            self.act(Action::Maintain(Maintenance::ChangeVolumes(change)));
+        }
+    }
+
+    fn home(&self, name: &str) -> NodeId {
+        self.world.state.volumes[&volume(name)].node
+    }
+}
+
+#[test]
+fn volumes_of_an_instance_are_backed_up_together_at_once_and_then_daily() {
+    let mut cluster =
+        Cluster::new("'data:/data', 'wal:/wal', { name = 'cache', path = '/c', backup = false }");
+    assert_eq!(cluster.series("data").status(), Status::Missing);
+
+    assert_eq!(cluster.work(), ["discover", "list", "list", "backup"]);
+    assert_eq!(["data", "wal", "cache"].map(|name| cluster.series(name).repository.count), [1, 1, 0]);
+    assert_eq!(cluster.series("cache").status(), Status::OptedOut);
+
+    for _ in 0..40 {
+        cluster.world.advance(DAY);
+        assert_eq!(cluster.work().iter().filter(|name| **name == "backup").count(), 1);
+    }
+    assert_eq!((cluster.series("data").status(), cluster.series("data").repository.count), (Status::Ok, 30));
+}
+
+#[test]
+fn failures_back_off_keep_the_last_backup_and_end_by_themselves() {
+    let mut cluster = Cluster::new("'data:/data'");
+    cluster.work();
+    cluster.is_broken = true;
+    cluster.world.advance(100 * DAY);
+
+    assert_eq!(cluster.work(), ["backup", "list"]);
+    assert_eq!(cluster.series("data").problem().as_deref(), Some("the store is full"));
+    cluster.world.advance(Duration::from_secs(30));
+    assert_eq!(cluster.work().len(), 2);
+    cluster.world.advance(Duration::from_secs(30));
+    assert!(cluster.work().is_empty());
+    assert_eq!(cluster.series("data").repository.count, 1);
+
+    cluster.is_broken = false;
+    cluster.world.advance(Duration::from_secs(30));
+    assert_eq!(cluster.work(), ["list", "backup", "prune"]);
+    assert_eq!(cluster.series("data").status(), Status::Ok);
+}
+
+#[test]
+fn a_new_leader_adopts_an_unrecorded_backup_and_repeats_the_operation() {
+    let mut cluster = Cluster::new("'data:/data'");
+    cluster.work();
+    let task = Task::BackUp(vec![Subject::Volume(volume("data"))]);
+    let id = cluster.queue(task.clone());
+    assert_eq!(cluster.queue(task), id);
+
+    let running = cluster.begin(&[]);
+    cluster.queue(Task::Verify(Subject::Volume(volume("data"))));
+    assert!(cluster.begin(&running).is_empty(), "a repository has one job at a time");
+    cluster.execute(&running[0]).unwrap();
+
+    assert_eq!(cluster.work().len(), 3);
+    assert_eq!(cluster.series("data").repository.count, 3);
+    assert_eq!(Operation::get(&cluster.world.state, &id).unwrap().status(), "done");
+}
+
+#[test]
+fn a_restored_cluster_lists_the_store_again_and_drops_queued_operations() {
+    let mut cluster = Cluster::new("'data:/data'");
+    cluster.work();
+    let subject = Subject::Volume(volume("data"));
+    let ids = vec![cluster.snapshots[&subject][0].id.clone()];
+    cluster.queue(Task::Remove { subject, ids });
+
+    cluster.world.state.incarnation += 1;
+
+    assert_eq!(cluster.work(), ["discover", "list"]);
+    assert_eq!(cluster.series("data").repository.count, 1);
+}
+
+#[test]
+fn backups_that_vanish_from_the_store_are_reported_and_made_again() {
+    let mut cluster = Cluster::new("'data:/data'");
+    cluster.work();
+    cluster.snapshots.clear();
+
+    let id = cluster.queue(Task::Verify(Subject::Volume(volume("data"))));
+
+    assert_eq!(cluster.work(), ["verify", "backup"]);
+    assert_eq!(Operation::get(&cluster.world.state, &id).unwrap().error, "1 backup vanished from the store");
+    assert_eq!(cluster.series("data").status(), Status::Failed);
+}
+
+#[test]
+fn the_last_backup_outlives_its_app_and_can_be_restored() {
+    let mut cluster = Cluster::new("'data:/data'");
+    cluster.work();
+
+    cluster.act(Action::RemoveApp { app: key("shop"), volumes: true });
+    cluster.schedule();
+    cluster.world.advance(1000 * DAY);
+    cluster.work();
+
+    assert_eq!(
+        (cluster.series("data").status(), cluster.series("data").repository.count),
+        (Status::Deleted, 1)
+    );
+    cluster.commit(cluster.plan_restore("data").unwrap());
+    assert!(cluster.world.state.volumes.contains_key(&volume("data")));
+}
+
+#[test]
+fn a_restore_stops_the_writer_before_its_successor_starts_and_keeps_the_old_data() {
+    let mut cluster = Cluster::new("'data:/data'");
+    cluster.work();
+    let old = cluster.world.state.instances().next().unwrap().id;
+
+    cluster.commit(cluster.plan_restore("data").unwrap());
+    let plan = cluster.world.plan();
+    cluster.world.apply(&plan);
+
+    let instances: Vec<_> = cluster.world.state.instances().map(|it| (it.id, it.desired)).collect();
+    assert_eq!(instances, [(old, Desired::Stop)]);
+    assert_eq!(cluster.world.state.trash.len(), 1);
+    cluster.schedule();
+    assert!(cluster.world.state.instances().any(|it| it.id != old && it.is_ready()));
+}
+
+#[test]
+fn lost_volumes_are_restored_on_one_node_and_stay_there_when_the_old_node_returns() {
+    let mut cluster = Cluster::new("'data:/data', 'wal:/wal'");
+    cluster.work();
+    let lost = cluster.home("data");
+    cluster.act(Action::SetNodeStatus { node: lost, status: NodeStatus::Down });
+    cluster.world.advance(2 * DAY);
+    assert!(cluster.work().is_empty());
+    assert_eq!(cluster.series("data").status(), Status::Late);
+
+    cluster.commit(cluster.plan_restore("data").unwrap());
+    cluster.schedule();
+    cluster.act(Action::SetNodeStatus { node: lost, status: NodeStatus::Up });
+    cluster.schedule();
+
+    let nodes: Vec<NodeId> = cluster.world.state.instances().map(|instance| instance.node).collect();
+    assert_eq!((nodes, cluster.home("wal")), (vec![cluster.home("data")], cluster.home("data")));
+    assert_ne!(cluster.home("data"), lost);
+}
+
+#[test]
+fn a_restore_that_would_leave_the_instance_without_a_place_is_refused() {
+    let mut cluster = Cluster::new("'data:/data'");
+    cluster.work();
+    let node = cluster.home("data");
+    let (cordoned, draining) = (Some(true), None);
+    cluster.act(Action::SetNodeMode { node, cordoned, draining, drain_deadline: None, drain_parallel: None });
+
+    assert!(cluster.plan_restore("data").unwrap_err().contains("cordoned"));
+}
