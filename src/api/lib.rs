@@ -144,6 +144,7 @@ struct Api {
 impl Api {
     fn spawn_loops(&self, tasks: &mut Tasks) {
         self.spawn_task_recovery();
+        self.spawn_backup_loop(tasks);
         if self.tasks.is_some() {
             leader::spawn_job_loops(tasks, self.store.clone(), Arc::new(self.clone()));
         }
@@ -262,6 +263,7 @@ pub fn supervised_routes(
         .add_service(bounded!(v1::rebalancer_server::RebalancerServer<Api>))
         .add_service(bounded!(v1::volume_data_server::VolumeDataServer<Api>))
         .add_service(bounded!(v1::volume_lifecycle_server::VolumeLifecycleServer<Api>))
+        .add_service(bounded!(v1::backups_server::BackupsServer<Api>))
         .add_service(bounded!(v1::join_preview_server::JoinPreviewServer<Api>))
         .add_service(bounded!(v1::routing_server::RoutingServer<Api>))
         .add_service(bounded!(v1::tasks_server::TasksServer<Api>))
@@ -328,6 +330,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Volumes",
     "nodectl.v1.VolumeData",
     "nodectl.v1.VolumeLifecycle",
+    "nodectl.v1.Backups",
     "nodectl.v1.Rebalancer",
     "nodectl.v1.Config",
     "nodectl.v1.Secrets",

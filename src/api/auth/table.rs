@@ -47,6 +47,11 @@ const PUBLIC: &[(&str, Rules)] = &[
         ("ListDeleted", VIEW_APP), ("Undelete", OPERATE_APP), ("Purge", OPERATE_APP), ("PurgeApp", OPERATE_APP),
         ("Reset", OPERATE_APP), ("ListOnNode", VIEW_CLUSTER), ("PreviewRollback", VIEW_APP),
     ]),
+    ("Backups", &[
+        ("List", VIEW_APP), ("GetOperations", VIEW_APP), ("Run", OPERATE_APP), ("Verify", OPERATE_APP),
+        ("Restore", OPERATE_APP), ("GetStore", VIEW_CLUSTER), ("SetStore", ADMINISTER), ("TurnOff", ADMINISTER),
+        ("GetPassword", ADMINISTER), ("Remove", ADMINISTER),
+    ]),
     ("Jobs", &[
         ("List", VIEW_APP), ("History", VIEW_APP), ("Run", OPERATE_APP), ("Stop", OPERATE_APP),
     ]),

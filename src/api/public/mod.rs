@@ -2,6 +2,7 @@
 
 pub(super) mod alerts;
 pub(super) mod audit;
+pub(super) mod backups;
 pub(super) mod cluster;
 pub(super) mod distribution;
 pub(super) mod git;

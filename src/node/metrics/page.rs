@@ -4,6 +4,7 @@
 use crate::state::source::StateSource;
 use nodectl_agent::containers;
 use nodectl_base::telemetry::figures::{self, Taken};
+use nodectl_controller::backups::series::{Series, Status};
 use nodectl_model::cluster::condition::Condition;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessKey, RaftId};
@@ -34,6 +35,7 @@ pub async fn page(
     if let Some(raft) = state_source.store() {
         families.extend(of_raft(&raft.metrics()));
         families.extend(of_cluster(raft));
+        families.extend(of_backups(raft));
         families.extend(of_conditions(raft).await);
     }
 
@@ -202,6 +204,32 @@ fn of_cluster(raft: &nodectl_raft::Handle) -> Vec<Family> {
             figures::CHANGES_REFUSED.get(),
         ),
     ]
+}
+
+/// Empty unless a backup store is set.
+fn of_backups(raft: &nodectl_raft::Handle) -> Vec<Family> {
+    let state = raft.view().state;
+    let Some(store) = state.backup_store() else { return Vec::new() };
+    let mut made =
+        Family::new("nodectl_backup_timestamp", "Time of the last good backup, or 0", Some(Unit::Seconds));
+    let mut size = Family::new("nodectl_backup_size", "Data in the last good backup", Some(Unit::Bytes));
+    let mut failing = Family::new("nodectl_backup_failing", "Whether backups fail or are late", None);
+
+    for series in Series::all(&state, &store, raft.now().unix_ms) {
+        if series.is_deleted() || series.policy.spec.is_opted_out {
+            continue;
+        }
+        let mut labels = vec![("subject", series.subject().to_string())];
+        labels.extend(series.subject().app().and_then(tenant_label));
+
+        let is_failing = matches!(series.status(), Status::Failed | Status::Late);
+        let latest = series.repository.latest.unwrap_or_default();
+        made = made.with(labels.clone(), Value::Gauge((latest.at_ms / 1000) as f64));
+        size = size.with(labels.clone(), Value::Gauge(latest.size_bytes as f64));
+        failing = failing.with(labels, Value::Gauge(f64::from(u8::from(is_failing))));
+    }
+
+    vec![made, size, failing]
 }
 
 async fn of_conditions(raft: &nodectl_raft::Handle) -> [Family; 2] {

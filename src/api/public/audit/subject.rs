@@ -55,6 +55,7 @@ pub(super) fn of_request(method: &str, message: &Bytes, state: &ClusterState) ->
         "Access" | "Tokens" | "SshKeys" | "Tenants" => of_access(method, message, state),
         "VolumeLifecycle" => of_volume_lifecycle(method, message),
         "GitDeploys" => decode(message).map(of_repository),
+        "Backups" => of_backups(method, message),
         "Network" => of_network(method, message),
         "Alerts" if method == "Alerts/Silence" => decode(message).map(of_silence),
         _ => of_cluster(method, message),
@@ -264,6 +265,30 @@ fn of_volume_lifecycle(method: &str, message: &Bytes) -> Option<Subject> {
         }
         "VolumeLifecycle/PurgeApp" => decode(message).map(|it: v1::AppRequest| in_app(it.tenant, it.app)),
         "VolumeLifecycle/Reset" => decode(message).map(|it: v1::VolumeRequest| in_app(it.tenant, it.volume)),
+        _ => None,
+    }
+}
+
+fn of_backups(method: &str, message: &Bytes) -> Option<Subject> {
+    let of_volume = |tenant: String, volume: String| match volume.is_empty() {
+        true => whole_scope(tenant).or_cluster(),
+        false => in_app(tenant, volume),
+    };
+    match method {
+        "Backups/Run" | "Backups/Verify" => {
+            decode(message).map(|it: v1::BackupSelection| of_volume(it.tenant, it.volume))
+        }
+        "Backups/Restore" => decode(message).map(|it: v1::RestoreBackupRequest| {
+            let subject = of_volume(it.tenant, it.volume).with(&it.backup_id).with(flag("lost", it.lost));
+            subject.with(flag("to", !it.to.is_empty())).with(&it.to).with(flag("dry run", it.dry_run))
+        }),
+        "Backups/Remove" => decode(message).map(|it: v1::RemoveBackupsRequest| {
+            of_volume(it.tenant, it.volume).with(&it.backup_id).with(flag("all", it.all))
+        }),
+        "Backups/SetStore" => {
+            decode(message).map(|it: Name| whole_scope(String::new()).with(without_credentials(&it.name)))
+        }
+        "Backups/TurnOff" | "Backups/GetPassword" => Some(whole_scope(String::new())),
         _ => None,
     }
 }

@@ -20,6 +20,7 @@ impl Api {
             lines.extend(view.state.app(key).into_iter().flat_map(|app| view.state.explain_network(app)));
         }
         lines.extend(self.explain_autoscaling(&view.state, &subject));
+        lines.extend(crate::public::backups::explain(&view.state, &subject, self.store.now()));
         lines.extend(crate::public::alerts::explain(&view.state, &subject, self.store.now()));
 
         let mut conditions = view.state.conditions(self.store.now());

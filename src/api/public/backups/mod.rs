@@ -1,0 +1,165 @@
+//! The Backups service. Handlers authorize a request and queue operations; the leader's loop in
+//! `controller::backups` carries them out through this module's [`Runner`].
+
+mod requests;
+mod select;
+mod show;
+mod store;
+
+pub(crate) use show::{explain, overview};
+
+use super::scope::Scope;
+use crate::{Api, Fault};
+use nodectl_base::background::Tasks;
+use nodectl_controller::backups::operation::Operation;
+use nodectl_controller::backups::series::Series;
+use nodectl_controller::backups::{Access, Backups, Outcome, Runner};
+use nodectl_controller::leader;
+use nodectl_model::ClusterState;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::backup::Subject;
+use nodectl_model::ids::NodeId;
+use nodectl_proto::v1;
+use select::Selector;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tonic::{Request, Response, Status};
+
+type Reply<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl v1::backups_server::Backups for Api {
+    async fn set_store(&self, request: Request<v1::SetBackupStoreRequest>) -> Reply<v1::BackupStoreView> {
+        Ok(Response::new(Box::pin(self.set_backup_store(request.into_inner())).await?))
+    }
+
+    async fn get_store(&self, _: Request<v1::GetBackupStoreRequest>) -> Reply<v1::BackupStoreView> {
+        let store = self.view(false).await?.state.backup_store().unwrap_or_default();
+        Ok(Response::new(show::store(&store)))
+    }
+
+    async fn turn_off(&self, _: Request<v1::TurnOffBackupsRequest>) -> Reply<v1::ChangeReply> {
+        let changed = self.turn_backups_off().await?;
+        Ok(Response::new(v1::ChangeReply {
+            changed,
+            index: self.store.view().state.index,
+            notes: Vec::new(),
+        }))
+    }
+
+    async fn get_password(&self, _: Request<v1::GetBackupPasswordRequest>) -> Reply<v1::BackupPassword> {
+        let access = self.open_backup_store(&self.view(false).await?.state)?;
+        let password = String::from_utf8_lossy(access.password.expose()).into_owned();
+        Ok(Response::new(v1::BackupPassword { password }))
+    }
+
+    async fn list(&self, request: Request<v1::ListBackupsRequest>) -> Reply<v1::ListBackupsReply> {
+        let request = request.into_inner();
+        let selector = Selector::read(&request.tenant, &request.volume, request.all_tenants)?;
+        let state = self.view(request.stale).await?.state;
+        let (store, now_ms) = (state.backup_store().unwrap_or_default(), self.store.now().unix_ms);
+
+        let mut reply = v1::ListBackupsReply { is_on: store.is_on, now_ms, ..Default::default() };
+        for subject in selector.find(&state)? {
+            let view =
+                show::series(&state, &Series::of(&state, &store, &subject, now_ms), request.latest_only);
+            match subject {
+                Subject::Cluster => reply.cluster = Some(view),
+                Subject::Volume(_) => reply.volumes.push(view),
+            }
+        }
+        Ok(Response::new(reply))
+    }
+
+    async fn run(&self, request: Request<v1::BackupSelection>) -> Reply<v1::BackupOperations> {
+        let selector = Selector::of(request.get_ref())?;
+        let now_ms = self.store.now().unix_ms;
+        Ok(Response::new(
+            self.queue_backup_work(false, &|state| requests::back_up(state, &selector, now_ms)).await?,
+        ))
+    }
+
+    async fn verify(&self, request: Request<v1::BackupSelection>) -> Reply<v1::BackupOperations> {
+        let selector = Selector::of(request.get_ref())?;
+        Ok(Response::new(self.queue_backup_work(false, &|state| requests::verify(state, &selector)).await?))
+    }
+
+    async fn restore(&self, request: Request<v1::RestoreBackupRequest>) -> Reply<v1::BackupOperations> {
+        let request = request.into_inner();
+        let selector = Selector::read(&request.tenant, &request.volume, true)?;
+        let queued = self
+            .queue_backup_work(request.dry_run, &|state| requests::restore(state, &selector, &request))
+            .await?;
+        Ok(Response::new(queued))
+    }
+
+    async fn remove(&self, request: Request<v1::RemoveBackupsRequest>) -> Reply<v1::BackupOperations> {
+        let request = request.into_inner();
+        let selector = Selector::read(&request.tenant, &request.volume, false)?;
+        Ok(Response::new(
+            self.queue_backup_work(false, &|state| requests::remove(state, &selector, &request)).await?,
+        ))
+    }
+
+    async fn get_operations(
+        &self,
+        request: Request<v1::GetBackupOperationsRequest>,
+    ) -> Reply<v1::BackupOperations> {
+        let request = request.into_inner();
+        let scope = Scope::of(&request.tenant)?;
+        let state = self.view(false).await?.state;
+
+        let mut found = match request.ids.is_empty() {
+            true => Operation::all(&state),
+            false => request.ids.iter().filter_map(|id| Operation::get(&state, id)).collect(),
+        };
+        found.retain(|operation| is_visible(&state, &scope, operation));
+        let operations = found.iter().map(|operation| show::operation(&state, operation)).collect();
+        Ok(Response::new(v1::BackupOperations { operations, notes: Vec::new() }))
+    }
+}
+
+fn is_visible(state: &ClusterState, scope: &Scope, operation: &Operation) -> bool {
+    operation.task.subjects().iter().all(|subject| match subject.app() {
+        None => scope.is_cluster(),
+        // An earlier tenant may have had the name.
+        Some(app) => {
+            let created_ms = state.tenant_created_at(&app.tenant).map_or(0, |at| at.unix_ms);
+            scope.shows(app) && created_ms <= operation.requested_at_ms
+        }
+    })
+}
+
+impl Api {
+    pub(crate) fn spawn_backup_loop(&self, tasks: &mut Tasks) {
+        if let Some(vault) = self.vault.clone() {
+            let backups = Backups { store: self.store.clone(), vault, runner: Arc::new(self.clone()) };
+            leader::spawn_backup_loop(tasks, backups);
+        }
+    }
+
+    fn open_backup_store(&self, state: &ClusterState) -> Result<Access, Fault> {
+        Access::open(state, self.vault()?).map_err(|failure| Fault::Conflict(failure.message))
+    }
+}
+
+#[tonic::async_trait]
+impl Runner for Api {
+    async fn run_job(&self, node: Option<NodeId>, job: v1::BackupJob) -> Outcome {
+        self.host.run_backup_job(node, job).await
+    }
+
+    async fn save_cluster(
+        &self,
+        job: v1::BackupJob,
+        labels: BTreeMap<String, String>,
+    ) -> Result<v1::StoredSnapshot, v1::BackupJobFailure> {
+        self.back_up_cluster(job, labels).await
+    }
+
+    async fn discard_staged(&self, record: &VolumeRecord) {
+        if let Err(error) = self.host.discard_staged_volume(record).await {
+            tracing::warn!(volume = %record.key, %error, "could not delete an unused copy of a volume");
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! Turns requests to run, verify, restore and remove backups into queued operations.
+
+use super::select::Selector;
+use super::show;
+use crate::public::cluster::nodes;
+use crate::{Api, Fault, StoreError, auth};
+use nodectl_base::clock;
+use nodectl_controller::backups::operation::{Operation, Task, enqueue};
+use nodectl_controller::backups::restore::{self, Plan, find_backup};
+use nodectl_controller::backups::retention::reached_manual_limit;
+use nodectl_controller::backups::series::Series;
+use nodectl_controller::backups::take_group;
+use nodectl_model::ClusterState;
+use nodectl_model::app::volume::VolumeKey;
+use nodectl_model::backup::{Store, Subject};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::{Action, Rejection};
+use nodectl_proto::v1;
+
+/// Bounds the retries after losing a race with another request.
+const ATTEMPTS: u32 = 16;
+
+type Planner<'a> = &'a (dyn Fn(&ClusterState) -> Result<Plan, Fault> + Send + Sync);
+
+impl Api {
+    /// Queues the tasks that `plan` finds in the latest state. A dry run only describes them.
+    pub(super) async fn queue_backup_work(
+        &self,
+        is_dry_run: bool,
+        plan: Planner<'_>,
+    ) -> Result<v1::BackupOperations, Fault> {
+        let mut attempt = 1;
+        loop {
+            let state = self.view(false).await?.state;
+            let Plan { tasks, notes } = plan(&state)?;
+            let new_id = || if is_dry_run { String::new() } else { format!("{:016x}", clock::random_u64()) };
+            let (operations, changes) = enqueue(&state, tasks, new_id, self.store.now().unix_ms)?;
+
+            if !is_dry_run && !operations.is_empty() {
+                match self.store.propose(&self.by(), Action::ChangeSettings(changes)).await {
+                    Err(StoreError::Rejected(Rejection::Conflict(_))) if attempt < ATTEMPTS => {
+                        attempt += 1;
+                        continue;
+                    }
+                    Err(error) => return Err(error.into()),
+                    Ok(_) => {}
+                }
+            }
+
+            let show = |operation: &Operation| show::operation(&state, operation);
+            return Ok(v1::BackupOperations { operations: operations.iter().map(show).collect(), notes });
+        }
+    }
+}
+
+pub(super) fn back_up(state: &ClusterState, selector: &Selector, now_ms: u64) -> Result<Plan, Fault> {
+    let store = active_store(state)?;
+    let (mut plan, mut subjects) = (Plan::default(), Vec::new());
+
+    for subject in selector.find(state)? {
+        let series = Series::of(state, &store, &subject, now_ms);
+        let backups = state.catalogue(&series.repository);
+        if series.is_deleted() {
+            continue;
+        }
+
+        if series.policy.spec.is_opted_out && selector.name.is_none() {
+            plan.notes.push(format!("{} is left out: its manifest has backup = false", subject.qualified()));
+        } else if let Some(limit) = reached_manual_limit(&backups, auth::is_administrator(), now_ms) {
+            return Err(Fault::Conflict(format!(
+                "{subject} has {limit} manual backups, which is the limit: most expire within two days, and \
+                 scheduled backups continue"
+            )));
+        } else {
+            subjects.push(subject);
+        }
+    }
+    if subjects.is_empty() {
+        return Err(Fault::Conflict("there is nothing to back up: see `nodectl backups status`".into()));
+    }
+
+    // A restored cluster needs the app and the secrets that go with the data.
+    let is_outdated = state.repository(&store, &Subject::Cluster).fingerprint != state.recovery_fingerprint();
+    if selector.sees_cluster && selector.app.is_some() && state.recovery_key.is_some() && is_outdated {
+        subjects.insert(0, Subject::Cluster);
+    }
+
+    while !subjects.is_empty() {
+        plan.tasks.push(Task::BackUp(take_group(state, &mut subjects)));
+    }
+    Ok(plan)
+}
+
+pub(super) fn verify(state: &ClusterState, selector: &Selector) -> Result<Plan, Fault> {
+    let store = known_store(state)?;
+    let mut subjects = selector.find(state)?;
+    subjects.retain(|subject| {
+        let repository = state.repository(&store, subject);
+        repository.count > 0 || !repository.damage.is_empty()
+    });
+
+    if subjects.is_empty() {
+        return Err(Fault::NotFound("there are no backups to verify: see `nodectl backups status`".into()));
+    }
+    Ok(Plan { tasks: subjects.into_iter().map(Task::Verify).collect(), notes: Vec::new() })
+}
+
+pub(super) fn remove(
+    state: &ClusterState,
+    selector: &Selector,
+    request: &v1::RemoveBackupsRequest,
+) -> Result<Plan, Fault> {
+    let store = active_store(state)?;
+    let key = selector.find_one(state)?;
+    let subject = Subject::Volume(key.clone());
+    let backups = state.catalogue(&state.repository(&store, &subject));
+
+    let ids: Vec<String> = match (request.backup_id.trim(), request.all) {
+        ("", true) => backups.iter().map(|backup| backup.id.clone()).collect(),
+        ("", false) | (_, true) => return Err(Fault::Invalid("give either --id or --all".into())),
+        (id, false) => vec![find_backup(&backups, &key, id)?.id.clone()],
+    };
+    if ids.is_empty() {
+        return Err(Fault::NotFound(format!("volume {key} has no backups")));
+    }
+    Ok(Plan { tasks: vec![Task::Remove { subject, ids }], notes: Vec::new() })
+}
+
+pub(super) fn restore(
+    state: &ClusterState,
+    selector: &Selector,
+    request: &v1::RestoreBackupRequest,
+) -> Result<Plan, Fault> {
+    let is_lost = request.lost || !request.lost_node.is_empty();
+    if (is_lost || !request.node.is_empty()) && !auth::is_administrator() {
+        return Err(Fault::Denied("--lost and --node are only for cluster administrators".into()));
+    }
+    let store = known_store(state)?;
+
+    let names_one = selector.name.is_some() || !request.to.is_empty() || !request.backup_id.is_empty();
+    let sources = if is_lost && !names_one {
+        lost_volumes(state, selector, &request.lost_node)?
+    } else if names_one || selector.app.is_none() {
+        vec![selector.find_one(state)?]
+    } else {
+        volumes_of_app(state, selector)?
+    };
+
+    let node = Some(&request.node).filter(|name| !name.is_empty()).map(|name| nodes::find(state, name));
+    let request = restore::Request {
+        at_ms: request.at_ms,
+        backup_id: request.backup_id.trim().to_owned(),
+        to: sources.first().map(|source| destination(state, source, &request.to)).transpose()?.flatten(),
+        node: node.transpose()?.map(|node| node.id),
+        is_best_effort: is_lost,
+        sources,
+    };
+    Ok(restore::plan(state, &store, &request)?)
+}
+
+fn lost_volumes(state: &ClusterState, selector: &Selector, node: &str) -> Result<Vec<VolumeKey>, Fault> {
+    let only = match node {
+        "" => None,
+        name => Some(nodes::find(state, name).map_err(|fault| {
+            Fault::NotFound(format!("{fault}; for a node that was removed, give --lost without a name"))
+        })?),
+    };
+    if let Some(node) = only.filter(|node| node.status == NodeStatus::Up) {
+        return Err(Fault::Conflict(format!("node {} is up, so its volumes are not lost", node.name)));
+    }
+
+    let is_lost = |key: &&VolumeKey| {
+        state.volumes.get(*key).is_some_and(|record| match only {
+            Some(node) => record.node == node.id,
+            None => state.nodes.get(&record.node).is_none_or(|node| node.status != NodeStatus::Up),
+        })
+    };
+    let found = selector.find(state)?;
+    let lost: Vec<VolumeKey> = found.iter().filter_map(Subject::volume).filter(is_lost).cloned().collect();
+    if lost.is_empty() {
+        return Err(Fault::NotFound("no volume is on a lost node: see `nodectl volume ls`".into()));
+    }
+    Ok(lost)
+}
+
+/// The app's volumes that are backed up or, if it has none left, those that it had.
+fn volumes_of_app(state: &ClusterState, selector: &Selector) -> Result<Vec<VolumeKey>, Fault> {
+    let store = known_store(state)?;
+    let mut found = selector.find(state)?;
+    found.retain(|subject| !state.backup_policy(&store, subject).spec.is_opted_out);
+
+    let mut keys: Vec<VolumeKey> = found.iter().filter_map(Subject::volume).cloned().collect();
+    if keys.iter().any(|key| state.volumes.contains_key(key)) {
+        keys.retain(|key| state.volumes.contains_key(key));
+    }
+    if keys.is_empty() {
+        return Err(Fault::NotFound(
+            "that app has no volume with backups: see `nodectl backups status`".into(),
+        ));
+    }
+    Ok(keys)
+}
+
+/// Reads and authorizes `--to`, which is always in the tenant of the source. A name or slot that it leaves out is
+/// the source's, or the target's only slot.
+fn destination(state: &ClusterState, source: &VolumeKey, text: &str) -> Result<Option<VolumeKey>, Fault> {
+    let Selector { app, name, slot, .. } = Selector::read(source.app.tenant.as_str(), text, false)?;
+    let Some(app) = app else { return Ok(None) };
+    let name = name.unwrap_or_else(|| source.name.clone());
+
+    // The name becomes a directory on a node, and no manifest has checked it.
+    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    if name.len() > 40 || !name.chars().all(is_plain) || name.starts_with('-') || slot == Some(0) {
+        return Err(Fault::Invalid(format!("invalid volume {text:?}: use APP/NAME or APP/NAME.SLOT")));
+    }
+
+    let slots: Vec<u32> = state
+        .volumes_of(&app)
+        .filter(|record| record.key.name == name)
+        .map(|record| record.key.slot)
+        .collect();
+    let slot = match (slot, &slots[..]) {
+        (Some(slot), _) | (None, &[slot]) => slot,
+        (None, []) => 1,
+        (None, _) => {
+            return Err(Fault::Invalid(format!(
+                "{text} has several slots: name one, such as {app}/{name}.1"
+            )));
+        }
+    };
+    Ok(Some(VolumeKey { app, name, slot }).filter(|key| key != source))
+}
+
+fn known_store(state: &ClusterState) -> Result<Store, Fault> {
+    state.backup_store().ok_or_else(|| {
+        Fault::Conflict(
+            "there is no backup store: an administrator sets one with `nodectl backups set`".into(),
+        )
+    })
+}
+
+fn active_store(state: &ClusterState) -> Result<Store, Fault> {
+    Some(known_store(state)?).filter(|store| store.is_on).ok_or_else(|| {
+        Fault::Conflict("backups are off: an administrator turns them on with `nodectl backups set`".into())
+    })
+}

@@ -1,0 +1,191 @@
+//! Backups as the API shows them: in lists, in `cluster status` and in `why`.
+
+use nodectl_controller::backups::operation::{Operation, Replacement, Task};
+use nodectl_controller::backups::series::{Series, Status};
+use nodectl_model::ClusterState;
+use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::backup::{Backup, Store, Subject};
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::time::Timestamp;
+use nodectl_proto::v1;
+use nodectl_scheduler::explain::Subject as Question;
+
+pub(super) fn store(store: &Store) -> v1::BackupStoreView {
+    v1::BackupStoreView {
+        url: store.url.clone(),
+        endpoint: store.endpoint.clone(),
+        region: store.region.clone(),
+        has_ca: !store.ca_pem.is_empty(),
+        is_on: store.is_on,
+        schedule: store.schedule.clone(),
+        retention_ms: store.retention_ms,
+        restic_prefix: store.restic_prefix(),
+        ..Default::default()
+    }
+}
+
+pub(super) fn series(state: &ClusterState, series: &Series, latest_only: bool) -> v1::BackupSeries {
+    let (repository, policy, app) = (&series.repository, &series.policy, series.subject().app());
+    let backups = match latest_only {
+        true => Vec::from_iter(repository.latest.clone()),
+        false => state.catalogue(repository),
+    };
+    let zone = policy.spec.timezone.as_ref().map(|zone| format!(" in {zone}")).unwrap_or_default();
+
+    v1::BackupSeries {
+        tenant: app.map(|app| app.tenant.to_string()).unwrap_or_default(),
+        app: app.map(ToString::to_string).unwrap_or_default(),
+        volume: series.subject().volume().map(ToString::to_string).unwrap_or_default(),
+        status: series.status().as_str().into(),
+        schedule: format!("{}{zone}", policy.schedule),
+        retention_ms: policy.retention.as_secs() * 1000,
+        next_at_ms: series.next_at_ms,
+        backups: backups.iter().map(backup).collect(),
+        count: repository.count,
+        error: series.problem().unwrap_or_default(),
+        is_running: repository.is_running,
+        verified_at_ms: repository.verified_at_ms,
+        repository: repository.path.clone(),
+        is_lost: series.is_lost,
+        warning: repository.warning.clone(),
+    }
+}
+
+fn backup(backup: &Backup) -> v1::BackupView {
+    v1::BackupView {
+        id: backup.id.clone(),
+        at_ms: backup.at_ms,
+        consistency: backup.consistency.as_str().into(),
+        is_consistent: backup.consistency.is_consistent(),
+        size_bytes: backup.size_bytes,
+        added_bytes: backup.added_bytes,
+        duration_ms: backup.duration_ms,
+        expires_at_ms: backup.expires_at_ms,
+        is_manual: backup.is_manual,
+        release: backup.release,
+        is_damaged: backup.is_damaged,
+        has_dump: backup.has_dump,
+    }
+}
+
+pub(super) fn operation(state: &ClusterState, operation: &Operation) -> v1::BackupOperation {
+    let subjects = match &operation.task {
+        Task::Restore(replacements) => {
+            replacements.iter().map(|it| Subject::Volume(it.target.clone())).collect()
+        }
+        task => task.subjects(),
+    };
+    let subject = subjects.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let summary = match &operation.task {
+        Task::BackUp(_) => format!("back up {subject}"),
+        Task::Verify(_) => format!("verify the backups of {subject}"),
+        Task::Remove { ids, .. } => format!("delete {} of the backups of {subject}", ids.len()),
+        Task::Restore(replacements) => {
+            replacements.iter().map(|it| describe_replacement(state, it)).collect::<Vec<_>>().join("; ")
+        }
+    };
+
+    v1::BackupOperation {
+        id: operation.id.clone(),
+        kind: operation.task.kind().into(),
+        tenant: subjects.first().and_then(Subject::app).map(|app| app.tenant.to_string()).unwrap_or_default(),
+        subject,
+        status: operation.status().into(),
+        summary,
+        error: operation.error.clone(),
+        requested_at_ms: operation.requested_at_ms,
+        finished_at_ms: operation.finished_at_ms,
+        backups: operation.backups.iter().map(backup).collect(),
+        warnings: operation.warnings.clone(),
+    }
+}
+
+fn describe_replacement(state: &ClusterState, replacement: &Replacement) -> String {
+    let Replacement { source, backup, target, node, .. } = replacement;
+    let node = state.nodes.get(node).map(|node| format!(" on {}", node.name)).unwrap_or_default();
+    let of = if source == target { String::new() } else { format!(" of {source}") };
+    let (time, consistency) = (format_time(backup.at_ms, "UTC"), backup.consistency.as_str());
+    format!("restore {target}{node} from backup {}{of} ({time}, {consistency})", backup.short_id())
+}
+
+/// For `cluster status`; `None` if there is nothing to say.
+pub(crate) fn overview(state: &ClusterState, now_ms: u64) -> Option<v1::BackupOverview> {
+    let store = state.backup_store().or_else(|| (!state.volumes.is_empty()).then(Store::default))?;
+    let mut overview = v1::BackupOverview { is_on: store.is_on, ..Default::default() };
+
+    for series in Series::all(state, &store, now_ms) {
+        let latest = series.repository.latest.as_ref();
+        if matches!(series.status(), Status::Failed | Status::Late) {
+            overview.failing.push(series.subject().qualified());
+        }
+        if *series.subject() == Subject::Cluster {
+            overview.cluster_at_ms = latest.map(|latest| latest.at_ms);
+        }
+        if series.record.is_none() {
+            continue;
+        }
+
+        overview.volumes += 1;
+        if series.policy.spec.is_opted_out {
+            overview.opted_out += 1;
+        } else if latest.is_none() {
+            overview.without_backup.push(series.subject().qualified());
+        }
+    }
+    Some(overview)
+}
+
+/// For each volume whose data is out of reach: the age of its backup, and the command that restores it.
+pub(crate) fn explain(state: &ClusterState, question: &Question, now: Timestamp) -> Vec<String> {
+    if state.backup_store().is_none() {
+        return Vec::new();
+    }
+    let is_asked = |record: &&VolumeRecord| match question {
+        Question::App(app) => record.key.app == *app,
+        Question::Process(process) => record.key.app == process.app,
+        Question::Instance { process, slot } => record.key.app == process.app && record.key.slot == *slot,
+        Question::Node(name) => state.nodes.get(&record.node).is_some_and(|node| node.name == *name),
+    };
+
+    let records = state.volumes.values().map(|record| &**record).filter(is_asked);
+    let mut lines: Vec<String> = records.filter_map(|record| explain_volume(state, record, now)).collect();
+    if let Question::Node(name) = question
+        && state.nodes.values().any(|node| node.name == *name && node.status != NodeStatus::Up)
+        && !lines.is_empty()
+    {
+        lines
+            .push(format!("`nodectl backups restore --lost {name}` restores all its volumes on other nodes"));
+    }
+    lines
+}
+
+fn explain_volume(state: &ClusterState, record: &VolumeRecord, now: Timestamp) -> Option<String> {
+    let key = &record.key;
+    let (place, remedy) = match state.nodes.get(&record.node) {
+        None => ("is on a node that left the cluster".to_owned(), "restores it on another node"),
+        Some(node) if node.status != NodeStatus::Up => {
+            (format!("is on {}, which is down", node.name), "restores it on another node")
+        }
+        Some(_) if state.user_of(record).is_some_and(|user| record.is_reported_missing(user)) => {
+            ("is missing".to_owned(), "restores it")
+        }
+        Some(_) => return None,
+    };
+    let Some(backup) = state.latest_backup(key) else {
+        return Some(format!("volume {key} {place}, and has no backup"));
+    };
+
+    let age = match now.unix_ms.saturating_sub(backup.at_ms) / 1000 {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ 120..7200 => format!("{} min", seconds / 60),
+        seconds @ 7200..172_800 => format!("{} h", seconds / 3600),
+        seconds => format!("{} days", seconds / 86_400),
+    };
+    let tenant =
+        if key.app.tenant.is_default() { String::new() } else { format!("--tenant {} ", key.app.tenant) };
+    Some(format!(
+        "volume {key} {place}; its last backup is {age} old ({}), and `nodectl {tenant}backups restore {key}` {remedy}",
+        backup.consistency.as_str()
+    ))
+}

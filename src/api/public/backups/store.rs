@@ -1,0 +1,271 @@
+//! Sets the backup store, after proving that it works from every node and belongs to this cluster.
+
+use super::show;
+use crate::{Api, Fault};
+use futures_util::future::join_all;
+use nodectl_base::clock;
+use nodectl_controller::backups::Access;
+use nodectl_model::ClusterState;
+use nodectl_model::app::backup::{parse_retention, parse_schedule};
+use nodectl_model::app::secret::SecretValue;
+use nodectl_model::backup::{Credentials, PASSWORD_KEY, STORE_KEY, Store};
+use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::cluster::settings::SettingWrite;
+use nodectl_model::command::Action;
+use nodectl_proto::v1;
+use nodectl_proto::v1::backup_job::Operation;
+use nodectl_proto::v1::backup_job_failure::Kind;
+
+const CREDENTIAL_BYTES_MAX: usize = 8192;
+const CONCURRENT_CHECKS: usize = 16;
+
+impl Api {
+    pub(super) async fn set_backup_store(
+        &self,
+        request: v1::SetBackupStoreRequest,
+    ) -> Result<v1::BackupStoreView, Fault> {
+        let state = self.view(false).await?.state;
+        state.require_level(LEVEL_3, "a backup store")?;
+        let old = state.backup_store();
+        let mut store = changed_store(old.as_ref(), &request)?;
+        let credentials = self.store_credentials(&state, &store, &request)?;
+        let recovery_key = self.needed_recovery_key(&state, &request)?;
+
+        let password = self.backup_password(&state).await?;
+        if store.owner.is_empty() {
+            // Derived, so that a first attempt which fails after writing the marker can be repeated.
+            let hash = blake3::derive_key("nodectl backup store owner", password.expose());
+            let token = u64::from_le_bytes(std::array::from_fn(|at| hash[at]));
+            store.owner = Store::owner_text(state.cluster_id, token);
+        }
+        let mut access = Access { store, credentials, password };
+        self.claim_store(&state, &access, request.take_over).await?;
+        let mut notes = self.check_nodes(&state, &access).await?;
+
+        access.store.set_at_ms = self.store.now().unix_ms;
+        let write = access.store.write(&access.credentials).if_version(state.setting_version(STORE_KEY));
+        self.write_settings(vec![write]).await?;
+
+        // Last, so that the cluster never has a key that a failed command kept from its user.
+        if let Some(key) = recovery_key {
+            self.store.propose(&self.by(), Action::SetRecoveryKey { key }).await?;
+        }
+
+        notes.extend(self.store_notes(old.as_ref(), &access));
+        Ok(v1::BackupStoreView {
+            notes,
+            has_new_recovery_key: recovery_key.is_some(),
+            ..show::store(&access.store)
+        })
+    }
+
+    /// Returns whether backups were on.
+    pub(super) async fn turn_backups_off(&self) -> Result<bool, Fault> {
+        let state = self.view(false).await?.state;
+        let Some(store) = state.backup_store().filter(|store| store.is_on) else { return Ok(false) };
+        let credentials = self.open_backup_store(&state)?.credentials;
+
+        let write = Store { is_on: false, ..store }.write(&credentials);
+        self.write_settings(vec![write.if_version(state.setting_version(STORE_KEY))]).await?;
+        Ok(true)
+    }
+
+    /// The request's credentials, or the stored ones as long as they go to the same service.
+    fn store_credentials(
+        &self,
+        state: &ClusterState,
+        store: &Store,
+        request: &v1::SetBackupStoreRequest,
+    ) -> Result<Credentials, Fault> {
+        let [id, key, token] = [&request.access_key_id, &request.secret_access_key, &request.session_token]
+            .map(|text| text.trim());
+        if store.is_directory() {
+            return Ok(Credentials::default());
+        }
+
+        if id.is_empty() && key.is_empty() {
+            return match state
+                .backup_store()
+                .filter(|old| !old.is_directory() && old.endpoint == store.endpoint)
+            {
+                Some(_) => Ok(self.open_backup_store(state)?.credentials),
+                None => Err(Fault::Invalid(
+                    "the store needs credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give \
+                     --credentials FILE"
+                        .into(),
+                )),
+            };
+        }
+
+        let is_invalid = |text: &&str| text.len() > CREDENTIAL_BYTES_MAX || text.contains(char::is_control);
+        if id.is_empty() || key.is_empty() || [id, key, token].iter().any(is_invalid) {
+            return Err(Fault::Invalid(format!(
+                "the credentials need an access key id and a secret access key, each one line of at most \
+                 {CREDENTIAL_BYTES_MAX} bytes"
+            )));
+        }
+        Ok(Credentials {
+            access_key_id: id.into(),
+            secret_access_key: key.into(),
+            session_token: token.into(),
+        })
+    }
+
+    /// The request's key, if the cluster has none to seal its state to.
+    fn needed_recovery_key(
+        &self,
+        state: &ClusterState,
+        request: &v1::SetBackupStoreRequest,
+    ) -> Result<Option<[u8; 32]>, Fault> {
+        if state.recovery_key.is_some() || self.gatekeeper.is_none() {
+            return Ok(None);
+        }
+        <[u8; 32]>::try_from(&request.recovery_key[..]).map(Some).map_err(|_| {
+            Fault::Conflict(
+                "the cluster has no recovery key: create one with `nodectl backup --new-key`".into(),
+            )
+        })
+    }
+
+    /// Generates and stores the password on first use.
+    async fn backup_password(&self, state: &ClusterState) -> Result<SecretValue, Fault> {
+        if state.setting(PASSWORD_KEY).is_some() {
+            let password = self.vault()?.open_setting(state, PASSWORD_KEY);
+            return password.map_err(|error| Fault::Internal(error.to_string()));
+        }
+
+        let password = SecretValue::new(hex::encode(clock::random_bytes::<24>()).into_bytes());
+        let write = SettingWrite::set(PASSWORD_KEY, "").with_secret(password.clone()).if_version(0);
+        self.write_settings(vec![write]).await?;
+        Ok(password)
+    }
+
+    async fn claim_store(&self, state: &ClusterState, access: &Access, take_over: bool) -> Result<(), Fault> {
+        let url = &access.store.url;
+        let refuse =
+            |failure: v1::BackupJobFailure| Fault::Conflict(format!("the store was not set: {failure}"));
+        let claim = |take_over: bool| access.job(Operation::ClaimStore(v1::ClaimStoreJob { take_over }));
+
+        let marker = self.host.run_backup_job(None, claim(false)).await.map_err(refuse)?.marker;
+        let is_own = marker == access.store.owner;
+        if !is_own && !marker.starts_with(&format!("{:032x}", state.cluster_id)) {
+            return Err(Fault::Conflict(format!(
+                "{url} holds the backups of another cluster: choose another prefix or directory, or rebuild that \
+                 cluster with `nodectl restore --from`"
+            )));
+        }
+        if !is_own && !take_over {
+            return Err(Fault::Conflict(format!(
+                "{url} is used by another copy of this cluster: if that one is gone, or is to stop making backups, \
+                 add --take-over"
+            )));
+        }
+
+        // Writing with another password would lock everybody out of the existing backups.
+        let list = Operation::ListSnapshots(v1::ListSnapshotsJob { repository: "cluster".into() });
+        match self.host.run_backup_job(None, access.unchecked_job(list)).await {
+            Err(failure) if failure.kind() == Kind::WrongKey || !is_own => return Err(refuse(failure)),
+            _ => {}
+        }
+        if !is_own {
+            self.host.run_backup_job(None, claim(true)).await.map_err(refuse)?;
+        }
+        Ok(())
+    }
+
+    /// Has every other node try the store. Returns a note for each that is down.
+    async fn check_nodes(&self, state: &ClusterState, access: &Access) -> Result<Vec<String>, Fault> {
+        let (mut up, mut notes): (Vec<&Node>, Vec<String>) = (Vec::new(), Vec::new());
+        for node in state.nodes.values().filter(|node| Some(node.id) != self.node) {
+            match node.status == NodeStatus::Up {
+                true => up.push(node),
+                false => {
+                    notes.push(format!("node {} is down, so its access to the store is unchecked", node.name))
+                }
+            }
+        }
+
+        for nodes in up.chunks(CONCURRENT_CHECKS) {
+            let mut checks = Vec::new();
+            for node in nodes {
+                let job = access.job(Operation::CheckStore(v1::CheckStoreJob {}));
+                checks.push(self.host.run_backup_job(Some(node.id), job));
+            }
+
+            let results = join_all(checks).await;
+            let failed = nodes.iter().zip(results).find_map(|(node, result)| Some((node, result.err()?)));
+            if let Some((node, failure)) = failed {
+                let advice = match access.store.is_directory() {
+                    true => "; every node must have the same file system mounted there",
+                    false => "",
+                };
+                return Err(Fault::Conflict(format!(
+                    "the store was not set, because node {} cannot use it: {failure}{advice}",
+                    node.name
+                )));
+            }
+        }
+        Ok(notes)
+    }
+
+    fn store_notes(&self, old: Option<&Store>, access: &Access) -> Vec<String> {
+        let store = &access.store;
+        let is_new = old.is_none_or(|old| old.url != store.url);
+        let mut notes = Vec::new();
+
+        if let Some(old) = old.filter(|_| is_new) {
+            notes.push(format!("earlier backups stay in {}; set that store again to restore them", old.url));
+        }
+        if is_new && store.is_directory() {
+            notes.push(
+                "a directory survives the loss of a node only if it is on another machine, as with NFS"
+                    .into(),
+            );
+        }
+        if is_new && self.gatekeeper.is_none() {
+            notes.push(
+                "a standalone node backs up only its volumes, and has the only copy of their password: keep the \
+                 output of `nodectl backups password` elsewhere"
+                    .into(),
+            );
+        }
+        if !access.credentials.session_token.is_empty() {
+            notes.push("these credentials are temporary, and backups will fail when they expire".into());
+        }
+        notes
+    }
+}
+
+/// The settings after the request. Those of the connection carry over only for the same store.
+fn changed_store(old: Option<&Store>, request: &v1::SetBackupStoreRequest) -> Result<Store, Fault> {
+    let url = match (request.url.as_str(), old) {
+        ("", None) => {
+            return Err(Fault::Invalid("name the store: --store s3://BUCKET/PREFIX or --store DIR".into()));
+        }
+        ("", Some(old)) => old.url.clone(),
+        (url, _) => Store::locate(url, "", "", "").map_err(Fault::Invalid)?.url,
+    };
+    let old = old.cloned().unwrap_or_default();
+    let same = if old.url == url { old.clone() } else { Store::default() };
+
+    let located = Store::locate(
+        &url,
+        request.endpoint.as_deref().unwrap_or(&same.endpoint),
+        request.region.as_deref().unwrap_or(&same.region),
+        request.ca_pem.as_deref().unwrap_or(&same.ca_pem),
+    );
+    let schedule = request.schedule.as_deref().map(parse_schedule).transpose();
+    let schedule = schedule.map_err(|problem| Fault::Invalid(format!("the schedule {problem}")))?;
+    let retention = request.retention.as_deref().map(parse_retention).transpose();
+    let retention = retention.map_err(|problem| Fault::Invalid(format!("the retention {problem}")))?;
+
+    Ok(Store {
+        path_style: request.path_style.or(same.path_style),
+        owner: old.owner,
+        is_on: true,
+        schedule: schedule.unwrap_or(old.schedule),
+        retention_ms: retention.map_or(old.retention_ms, |retention| retention.as_secs() * 1000),
+        ..located.map_err(Fault::Invalid)?
+    })
+}
