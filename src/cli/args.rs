@@ -94,6 +94,12 @@ pub enum Verb {
     #[command(after_help = "Examples:\n  nodectl login 10.0.0.1 --token nodectl1-operator-…\n  \
         nodectl login eu.example.com --token nodectl1-operator-… --context eu --tenant billing")]
     Login(LoginArguments),
+    /// Back up the cluster and its volumes to a store on a schedule, and restore volumes
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  nodectl backups set --store s3://acme-backups/prod\n  nodectl backups status"
+    )]
+    Backups(super::commands::backups::Verb),
     /// Write an encrypted backup of the cluster's state and keys
     #[command(after_help = "Examples:\n  nodectl backup shop-2026-11.nodectl-backup\n  \
         nodectl backup - | ssh vault 'cat > today.nodectl-backup'\n  nodectl backup --new-key")]

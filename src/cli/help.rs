@@ -53,7 +53,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         ],
     ),
     ("Teams and regions", &["tenant", "user", "audit", "context"]),
-    ("Backup and recovery", &["backup", "restore", "recover"]),
+    ("Backup and recovery", &["backups", "backup", "restore", "recover"]),
     ("Local development", &["dev", "chaos"]),
 ];
 

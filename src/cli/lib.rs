@@ -228,6 +228,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         | Verb::Node(NodeVerb::Run(_) | NodeVerb::Address(_)) => {
             unreachable!("parse hands nodes and the runtime to main")
         }
+        Verb::Backups(verb) => return Box::pin(commands::backups::run(verb, client)).await,
         Verb::Backup(args) => commands::nodes::backup::run(args, client).await?,
         Verb::Upgrade(args) => commands::nodes::upgrade::run(args, client).await?,
         Verb::Chaos(verb) => commands::nodes::chaos::run(verb, client).await?,

@@ -1,6 +1,7 @@
 //! The commands, grouped by subject.
 
 pub(super) mod apps;
+pub(super) mod backups;
 pub(super) mod completions;
 pub(super) mod deployments;
 pub(super) mod images;

@@ -176,6 +176,9 @@ pub struct Cluster {
     /// Why this status may be stale; omitted if a leader has confirmed it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unconfirmed: Option<String>,
+    /// Omitted if the cluster has neither a backup store nor volumes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backups: Option<crate::commands::backups::Overview>,
     pub conditions: Vec<Condition>,
     pub nodes: Vec<Node>,
 }

@@ -53,6 +53,7 @@ pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
             leader,
             nodes: reply.nodes.iter().map(views::Node::new).collect(),
             conditions: reply.conditions.into_iter().map(Into::into).collect(),
+            backups: reply.backups.map(Into::into),
             cluster_id: reply.cluster_id,
             term: reply.term,
             index: reply.index,
@@ -84,6 +85,9 @@ pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
     line("apps", reply.apps.to_string())?;
     line("instances", format!("{} of {} ready", reply.instances_ready, reply.instances))?;
     line("version", reply.version)?;
+    if let Some(overview) = &reply.backups {
+        line("backups", crate::commands::backups::describe_overview(&out, overview))?;
+    }
 
     if reply.nodes.len() > 1 {
         let said: Vec<String> = [("any 1 node", &reply.any_node), ("any 1 zone", &reply.any_zone)]
