@@ -10,4 +10,6 @@ pub mod clock;
 pub mod files;
 #[doc(hidden)]
 pub mod outbound;
+#[doc(hidden)]
+pub mod shared_socket;
 pub mod telemetry;
