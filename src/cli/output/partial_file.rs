@@ -1,6 +1,6 @@
 //! An output file that appears under its name only once it is complete.
 
-use rustix::fs::{AtFlags, CWD, Mode, OFlags};
+use rustix::fs::{AtFlags, CWD};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -18,9 +18,8 @@ pub struct PartialFile {
 impl PartialFile {
     pub fn create(destination: &Path) -> io::Result<Self> {
         let directory = directory_of(destination);
-        let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-        let (file, temporary) = match rustix::fs::open(directory, flags, Mode::RUSR | Mode::WUSR) {
-            Ok(file) => (file.into(), None),
+        let (file, temporary) = match create_unnamed(directory) {
+            Ok(file) => (file, None),
             Err(_) => {
                 let (file, path) = NamedTempFile::new_in(directory)?.into_parts();
                 (file, Some(path))
@@ -51,6 +50,18 @@ impl PartialFile {
         }
         Ok(self.file.metadata()?.len())
     }
+}
+
+#[cfg(target_os = "linux")]
+fn create_unnamed(directory: &Path) -> io::Result<File> {
+    use rustix::fs::{Mode, OFlags};
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+    Ok(rustix::fs::open(directory, flags, Mode::RUSR | Mode::WUSR)?.into())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn create_unnamed(_: &Path) -> io::Result<File> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 fn directory_of(file: &Path) -> &Path {

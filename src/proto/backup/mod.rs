@@ -7,6 +7,7 @@
 //! The chunks form one HPKE stream (RFC 9180) that is bound to the header, so modifying, omitting, reordering
 //! or truncating them is detected.
 
+#[cfg(target_os = "linux")]
 #[doc(hidden)]
 pub mod archive;
 mod file;

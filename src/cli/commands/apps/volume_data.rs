@@ -7,14 +7,12 @@ use crate::output::{Out, OutputArguments, print_warnings, units};
 use anyhow::Context;
 use clap::{Args, Subcommand, ValueHint};
 use futures_util::{StreamExt, stream};
-use nodectl_proto::backup::archive;
 use nodectl_proto::backup::pipe::{self, Chunks};
 use nodectl_proto::v1;
 use nodectl_proto::v1::volume_data_client::VolumeDataClient;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 #[derive(Subcommand, Debug)]
 pub enum VolumeDataVerb {
@@ -227,14 +225,20 @@ fn former_content(from: &Path, tenant: &str, volume: &str) -> anyhow::Result<Fil
 }
 
 /// The cluster cannot know whether a container of the former node still writes to the files.
+#[cfg(target_os = "linux")]
 fn pack_former(content: &File, out: &mut dyn Write) -> io::Result<()> {
-    let started_at = SystemTime::now();
-    if archive::pack(content, out)? >= started_at {
+    let started_at = std::time::SystemTime::now();
+    if nodectl_proto::backup::archive::pack(content, out)? >= started_at {
         print_warnings(&["files changed during the copy, so it is not a snapshot: stop the former node's \
                           containers and adopt the volume again"
             .into()]);
     }
     Ok(())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn pack_former(_: &File, _: &mut dyn Write) -> io::Result<()> {
+    Err(io::Error::other("a node's data directory can be read only on Linux"))
 }
 
 fn print_location(output: OutputArguments, location: &v1::VolumeLocation) -> anyhow::Result<()> {
