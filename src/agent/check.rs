@@ -25,8 +25,16 @@ pub async fn tcp(address: SocketAddr, timeout: Duration) -> Answer {
 }
 
 async fn connect(address: SocketAddr, timeout: Duration) -> Result<TcpStream, String> {
-    let port = address.port();
-    match tokio::time::timeout(timeout, TcpStream::connect(address)).await {
+    connect_by(TcpStream::connect(address), address.port(), timeout).await
+}
+
+/// Waits for a connection to `port`, and describes a failure.
+pub async fn connect_by(
+    connecting: impl Future<Output = std::io::Result<TcpStream>>,
+    port: u16,
+    timeout: Duration,
+) -> Result<TcpStream, String> {
+    match tokio::time::timeout(timeout, connecting).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
             Err(format!("nothing listens on port {port}"))
@@ -38,13 +46,23 @@ async fn connect(address: SocketAddr, timeout: Duration) -> Result<TcpStream, St
 
 /// Sends a GET for `path`. A status from 200 to 399 passes, unless `Server-Status` says otherwise.
 pub async fn http(address: SocketAddr, path: &str, target: &ProbeTarget, timeout: Duration) -> Answer {
+    match connect(address, timeout).await {
+        Ok(stream) => http_over(stream, address, path, target, timeout).await,
+        Err(reason) => Answer::Failed(reason),
+    }
+}
+
+/// As [`http`], over an open connection to `address`.
+pub async fn http_over(
+    stream: TcpStream,
+    address: SocketAddr,
+    path: &str,
+    target: &ProbeTarget,
+    timeout: Duration,
+) -> Answer {
     // Viewers read the reason for a failure, and a query may contain a credential.
     let shown = path.split_once('?').map_or(path, |(path, _)| path);
     let request_line = format!("GET {shown} on port {}", address.port());
-    let stream = match connect(address, timeout).await {
-        Ok(stream) => stream,
-        Err(reason) => return Answer::Failed(reason),
-    };
     let answered = async {
         // A server may send informational responses (RFC 9110, 15.2) forever.
         let (reader, writer) = stream.into_split();

@@ -1,6 +1,7 @@
 //! Implements the agent's container operations with the runtime and the image store.
 
 mod peers;
+mod scratch;
 mod shutdown;
 mod tasks;
 mod uptests;
@@ -11,6 +12,8 @@ mod environment;
 use environment::{environment, secret_files};
 #[doc(hidden)]
 pub use peers::Peers;
+#[doc(hidden)]
+pub use scratch::ScratchOutcome;
 pub use uptests::OnFailure;
 
 use super::leases::{Confirmed, Leases};

@@ -274,6 +274,13 @@ impl Container {
         self.shared.runtime.wiring.detach(self.key()).await
     }
 
+    /// Creates a socket in its network, through which to reach its loopback interface.
+    #[doc(hidden)]
+    pub async fn loopback_socket(&self) -> std::io::Result<tokio::net::TcpSocket> {
+        let (pid, start_time) = (self.pid(), self.start_time());
+        tokio::task::spawn_blocking(move || crate::network::loopback::socket(pid, start_time)).await?
+    }
+
     pub fn mounts(&self) -> &[crate::Mount] {
         &self.shared.order.mounts
     }

@@ -228,6 +228,16 @@ impl Runtime {
     /// # Cancel safety
     /// If the future is dropped, the start completes and the container is then removed.
     pub async fn start(&self, launch: Launch) -> Result<Container, Error> {
+        self.start_with(launch, false).await
+    }
+
+    /// Like [`start`](Self::start), but the container never has a network interface besides loopback.
+    #[doc(hidden)]
+    pub async fn start_offline(&self, launch: Launch) -> Result<Container, Error> {
+        self.start_with(launch, true).await
+    }
+
+    async fn start_with(&self, launch: Launch, is_offline: bool) -> Result<Container, Error> {
         if launch.lease.is_some_and(|asked_at| asked_at.age() >= EXCLUSIVE_LIFE) {
             return Err(Error::WordTooOld);
         }
@@ -235,7 +245,7 @@ impl Runtime {
         let (sender, receiver) = oneshot::channel();
         let inner = self.inner.clone();
         self.inner.under_way.spawn(async move {
-            let started = inner.start(launch).await;
+            let started = inner.start(launch, is_offline).await;
             if let Err(Ok(unwanted)) = sender.send(started) {
                 let _ = unwanted.remove().await;
             }
@@ -290,7 +300,7 @@ impl Runtime {
 }
 
 impl Inner {
-    async fn start(self: Arc<Self>, launch: Launch) -> Result<Container, Error> {
+    async fn start(self: Arc<Self>, launch: Launch, is_offline: bool) -> Result<Container, Error> {
         let key = format!("{}.{}", launch.instance, launch.attempt);
         let mut order = self.order(&launch, &key)?;
         let volumes = self.volume_locks.acquire(&self.config.run_dir, &launch.name, &order.mounts).await;
@@ -307,7 +317,7 @@ impl Inner {
         }
         let mut remains = self.remains(&key, None);
         let mut shim_ended = None;
-        let started = self.clone().run(&mut order, &mut remains, &launch, &mut shim_ended).await;
+        let started = self.clone().run(&mut order, &mut remains, &launch, is_offline, &mut shim_ended).await;
         if started.is_err() {
             let _ = self.wiring.detach(&key).await;
             let cgroup = remains.cgroup.clone();
@@ -326,6 +336,7 @@ impl Inner {
         order: &mut ContainerConfig,
         remains: &mut Leftovers,
         launch: &Launch,
+        is_offline: bool,
         shim_ended: &mut Option<JoinHandle<()>>,
     ) -> Result<Container, Error> {
         let failed =
@@ -351,7 +362,7 @@ impl Inner {
             .await
             .unwrap_or_else(|_| Err("the host took too long".to_owned()))
             .map_err(&failed)?;
-        let attachment = self.plug(&remains.key, snapshot.pid).await.map_err(&failed)?;
+        let attachment = self.plug(&remains.key, snapshot.pid, is_offline).await.map_err(&failed)?;
         let address = attachment.map(|a| a.address);
         if let Some(address) = address {
             let identified = self.wiring.identify(&remains.key, address, order.identity()).await;
@@ -366,7 +377,13 @@ impl Inner {
         Ok(Container::new(self.clone(), order.clone(), remains.clone(), &snapshot, address, link))
     }
 
-    async fn plug(&self, key: &str, pid: i32) -> Result<Option<Attachment>, String> {
+    async fn plug(&self, key: &str, pid: i32, is_offline: bool) -> Result<Option<Attachment>, String> {
+        if is_offline {
+            let set_up = tokio::task::spawn_blocking(move || crate::network::loopback::set_up(pid)).await;
+            let set_up = set_up.unwrap_or_else(|panic| Err(panic.into()));
+            return set_up.map(|()| None).map_err(|error| format!("could not set up its loopback: {error}"));
+        }
+
         let netns =
             File::open(format!("/proc/{pid}/ns/net")).map_err(|e| format!("its network is gone: {e}"))?;
         self.wiring

@@ -8,7 +8,7 @@ use nodectl_runtime::{Container, Launch};
 use tokio::sync::OwnedRwLockReadGuard;
 
 /// Set in the ids of task containers. Instance ids count up from 1 and never reach it.
-const TASK_BIT: u64 = 1 << 63;
+pub(super) const TASK_BIT: u64 = 1 << 63;
 
 /// Whether a container belongs to a task. A task ends with the node process, so none is adopted.
 pub(super) fn is_task(container: &Container) -> bool {

@@ -40,10 +40,19 @@ impl Host {
         assignment: &Assignment,
         on_failure: OnFailure,
     ) -> Option<Vec<UptestResult>> {
+        self.run_uptests_against(self.running(assignment.instance.id)?, assignment, on_failure).await
+    }
+
+    pub(super) async fn run_uptests_against(
+        &self,
+        instance: Container,
+        assignment: &Assignment,
+        on_failure: OnFailure,
+    ) -> Option<Vec<UptestResult>> {
         let process = assignment.process()?;
         let run = Run {
             host: self.clone(),
-            instance: self.running(assignment.instance.id)?,
+            instance,
             assignment: without_volumes(assignment),
             spec: process.uptests.clone()?,
             port: process.port.unwrap_or(0),

@@ -218,7 +218,7 @@ fn to_wire(id: String, outcome: Outcome) -> v1::Task {
     v1::Task { id, state: state.name().into(), exit_status, message, attempts, ..Default::default() }
 }
 
-fn to_run(task: v1::DelegatedTask) -> Result<Run> {
+pub(super) fn to_run(task: v1::DelegatedTask) -> Result<Run> {
     let release = Release::try_from(task.release.unwrap_or_default()).map_err(|error| Failure::of(&error))?;
     let process = release.spec.processes.keys().next().cloned();
     let process = process.ok_or_else(|| Failure("the task's release has no process".into()))?;

@@ -6,6 +6,7 @@
 
 mod build;
 mod download;
+mod drill;
 mod executor;
 mod memory;
 mod redact;
@@ -17,6 +18,8 @@ mod session;
 pub use build::{Build, Method};
 #[doc(hidden)]
 pub use download::is_closed_to_containers;
+#[doc(hidden)]
+pub use drill::run_drill;
 #[doc(hidden)]
 pub use executor::{Executor, outcome_of};
 #[doc(hidden)]

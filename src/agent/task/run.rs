@@ -28,7 +28,7 @@ pub struct Run {
     pub secrets: Option<Given>,
 }
 
-struct SentSecrets(Given);
+pub(super) struct SentSecrets(pub Given);
 
 impl Secrets for SentSecrets {
     fn open(&self, _: &Assignment) -> std::result::Result<Given, String> {
@@ -121,7 +121,7 @@ impl Run {
     }
 
     /// Describes the task as an instance, so that the agent prepares it exactly like one.
-    fn assignment(&self, task: &Task) -> Assignment {
+    pub(super) fn assignment(&self, task: &Task) -> Assignment {
         let mut release = Release::clone(&self.release);
         let process =
             Arc::make_mut(&mut release.spec).processes.get_mut(&self.process).expect("checked by the caller");

@@ -50,7 +50,7 @@ impl Namespace {
 }
 
 /// The first two match Docker: ping and listening on port 80 need no capability.
-const SETTINGS: [(&str, &str); 5] = [
+pub(super) const SETTINGS: [(&str, &str); 5] = [
     ("ipv4/ping_group_range", "0 2147483647"),
     ("ipv4/ip_unprivileged_port_start", "0"),
     // Containers get no IPv6 address and must not autoconfigure one. `lo` keeps ::1.

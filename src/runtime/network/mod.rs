@@ -29,6 +29,7 @@ mod inside;
 mod inspect;
 mod isolation;
 mod links;
+pub(crate) mod loopback;
 mod netlink;
 mod nft;
 mod records;

@@ -4,6 +4,7 @@
 //!  DATA/volumes/TENANT/APP/NAME.SLOT/record   ownership record (`Claim`)
 //!                                    data/    the content, ids unshifted (`runtime/rootfs/mounts.rs`)
 //!              .trash/KIND-MS-NUMBER/         deleted volumes (`trash.rs`)
+//!              .scratch/NAME/                 the volumes of a restore drill (`scratch.rs`)
 //!  DATA/volume-ledger/                         the volumes that have held data (`ledger.rs`)
 //! ```
 //!
@@ -11,6 +12,7 @@
 //! `agent::volumes` decides which volumes to create or remove. All operations block.
 
 mod ledger;
+mod scratch;
 mod space;
 mod staging;
 mod trash;

@@ -1,0 +1,184 @@
+//! Runs the scratch instance of a restore drill, with its health check and uptests.
+//!
+//! The container has no network interface but loopback, so it reaches nothing and nothing reaches it; probes
+//! use a socket inside its namespace. It holds a lease, so its shim kills it if this process dies.
+
+use super::tasks::TASK_BIT;
+use super::{Given, Host, LAST_WORDS, OnFailure, exit_of, remove, start_failure};
+use crate::redact::hide;
+use crate::{Answer, check};
+use nodectl_base::clock;
+use nodectl_model::app::{Check, ProcessSpec};
+use nodectl_model::ids::InstanceId;
+use nodectl_model::project::Assignment;
+use nodectl_model::syntax::quantity::Span;
+use nodectl_runtime::{BootTime, Container, ExecSpec, Launch, Mount};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+
+/// No app can have this name, so `nodectl logs` never lists the container.
+const NAME: &str = "_tasks/drill.0";
+const RENEW_INTERVAL: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// An open port says little: a database opens it first, and then finds its files damaged.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+
+/// The result of running a scratch instance.
+#[derive(Debug, Default)]
+pub struct ScratchOutcome {
+    /// `None` if it passed.
+    pub failure: Option<String>,
+    /// The last output of the instance or of the failed uptest, with secrets redacted.
+    pub output: String,
+    /// The time until the health check passed.
+    pub start_time: Duration,
+    pub uptests_passed: u32,
+}
+
+impl ScratchOutcome {
+    fn failed(failure: String) -> Self {
+        Self { failure: Some(failure), ..Self::default() }
+    }
+}
+
+impl Host {
+    /// Starts the instance with `volumes` added to its mounts, checks it and removes it.
+    ///
+    /// # Errors
+    /// The node interrupted the run, which therefore says nothing about the instance.
+    ///
+    /// # Cancel safety
+    /// Must be polled to completion. Use `cancel` to end it early.
+    pub(crate) async fn run_scratch(
+        &self,
+        assignment: &Assignment,
+        volumes: Vec<Mount>,
+        secrets: &Given,
+        cancel: &CancellationToken,
+    ) -> Result<ScratchOutcome, String> {
+        let began = Instant::now();
+        let process = assignment.process().ok_or("its process is not defined in its release")?;
+        let mut launch = self.prepare_task(assignment).await?;
+        launch.mounts.extend(volumes);
+
+        let is_closed = self.is_closed.clone().read_owned().await;
+        if *is_closed {
+            return Err("the node is stopping".into());
+        }
+        let launch = Launch {
+            instance: InstanceId(clock::random_u64() | TASK_BIT),
+            name: NAME.into(),
+            hosts: vec![(Ipv4Addr::LOCALHOST.into(), launch.hostname.clone())],
+            lease: Some(BootTime::now()),
+            ..launch
+        };
+        let container = match self.runtime.start_offline(launch).await {
+            Ok(container) => container,
+            Err(error) => {
+                return Ok(ScratchOutcome::failed(format!("it could not start: {}", start_failure(error))));
+            }
+        };
+
+        let result = tokio::select! {
+            biased;
+            () = cancel.cancelled() => Err("it was cancelled".to_owned()),
+            () = self.closing.cancelled() => Err("the node is stopping".to_owned()),
+            exit = hold_lease(&container) => match exit {
+                nodectl_runtime::Exit::Unconfirmed => Err("the node stalled".to_owned()),
+                exit => Ok(ScratchOutcome::failed(format!("it did not keep running: {}", exit_of(exit)))),
+            },
+            outcome = self.check_scratch(&container, assignment, process, began) => Ok(outcome),
+        };
+
+        let log_dir = self.runtime.log_dir(NAME).unwrap_or_default();
+        let log_tail = nodectl_runtime::logs::reader::last_words(&log_dir, container.key(), LAST_WORDS);
+        remove(&container).await;
+        let _ = tokio::fs::remove_dir_all(&log_dir).await;
+
+        let mut outcome = result?;
+        outcome.failure = outcome.failure.map(|failure| hide(vec![failure], secrets).concat());
+        if outcome.failure.is_some() && outcome.output.is_empty() {
+            outcome.output = hide(log_tail, secrets).join("\n");
+        }
+        Ok(outcome)
+    }
+
+    async fn check_scratch(
+        &self,
+        container: &Container,
+        assignment: &Assignment,
+        process: &ProcessSpec,
+        began: Instant,
+    ) -> ScratchOutcome {
+        if let Err(failure) = wait_until_healthy(container, process).await {
+            return ScratchOutcome::failed(failure);
+        }
+        let mut outcome = ScratchOutcome { start_time: began.elapsed(), ..ScratchOutcome::default() };
+        if process.health.check == Check::Tcp {
+            tokio::time::sleep(SETTLE_TIME).await;
+        }
+        if process.uptests.is_none() {
+            return outcome;
+        }
+
+        let Some(results) = self.run_uptests_against(container.clone(), assignment, OnFailure::Stop).await
+        else {
+            // The instance or the node has stopped, which the caller sees too.
+            return std::future::pending().await;
+        };
+        for result in results {
+            match result.summary() {
+                Some(summary) => (outcome.failure, outcome.output) = (Some(summary), result.output),
+                None => outcome.uptests_passed += 1,
+            }
+        }
+
+        outcome
+    }
+}
+
+/// Renews the container's lease until it exits.
+async fn hold_lease(container: &Container) -> nodectl_runtime::Exit {
+    loop {
+        let _ = container.renew(BootTime::now()).await;
+        if let Ok(exit) = tokio::time::timeout(RENEW_INTERVAL, container.wait()).await {
+            return exit;
+        }
+    }
+}
+
+async fn wait_until_healthy(container: &Container, process: &ProcessSpec) -> Result<(), String> {
+    let (health, began) = (&process.health, Instant::now());
+    loop {
+        let reason = match probe(container, process).await {
+            Answer::Well | Answer::Degraded(_) => return Ok(()),
+            Answer::Maintenance(reason) | Answer::Unwell(reason) | Answer::Failed(reason) => reason,
+        };
+        if began.elapsed() >= health.grace {
+            return Err(format!("it was not healthy within {} (health.grace): {reason}", Span(health.grace)));
+        }
+
+        // Often at first, so that a quick start is timed well.
+        tokio::time::sleep((began.elapsed() / 10).min(health.interval).max(PROBE_INTERVAL)).await;
+    }
+}
+
+async fn probe(container: &Container, process: &ProcessSpec) -> Answer {
+    let health = &process.health;
+    if let Check::Command { command } = &health.check {
+        let spec = ExecSpec { command: command.clone(), ..ExecSpec::default() };
+        return check::command(container, spec, health.timeout).await;
+    }
+    let Some(port) = health.target.port.or(process.port) else { return Answer::Well };
+
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+    let connecting = async { container.loopback_socket().await?.connect(address).await };
+    match (check::connect_by(connecting, port, health.timeout).await, &health.check) {
+        (Err(reason), _) => Answer::Failed(reason),
+        (Ok(stream), Check::Http { path }) => {
+            check::http_over(stream, address, path, &health.target, health.timeout).await
+        }
+        (Ok(_), _) => Answer::Well,
+    }
+}

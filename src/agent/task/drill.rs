@@ -1,0 +1,50 @@
+//! Turns a server's request for a restore drill into a scratch instance, on volumes that are already restored.
+
+use super::executor::to_run;
+use super::run::SentSecrets;
+use crate::containers::{Host, ScratchOutcome};
+use nodectl_model::app::volume::Source;
+use nodectl_model::task::Task;
+use nodectl_proto::v1;
+use nodectl_runtime::{Mount, MountSource};
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+
+/// Runs the one process of `task` as instance `slot`, with this node's scratch volumes in place of its own.
+///
+/// # Errors
+/// The drill could not be run, for a reason that has nothing to do with the backup.
+///
+/// # Cancel safety
+/// Must be polled to completion. Use `cancel` to end it early.
+pub async fn run_drill(
+    containers: Host,
+    task: v1::DelegatedTask,
+    slot: u32,
+    cancel: CancellationToken,
+) -> Result<ScratchOutcome, String> {
+    let record = Task { id: task.id.clone(), ..Task::default() };
+    let mut run = to_run(task).map_err(|failure| failure.0)?;
+
+    let spec = Arc::make_mut(&mut Arc::make_mut(&mut run.release).spec);
+    let process = spec.processes.get_mut(&run.process).ok_or("its process is not defined in its release")?;
+    // A host path leads to production even when it is read-only, since it may hold a socket.
+    process.mounts.retain(|mount| !matches!(mount.source, Source::Host { .. }));
+    process.env.insert("NODECTL_DRILL".into(), "1".into());
+
+    let mut volumes = Vec::new();
+    for mount in &process.mounts {
+        let Some(name) = mount.volume() else { continue };
+        let folder = containers.volumes().scratch_folder(name);
+        let folder = folder.map_err(|error| format!("could not create a scratch volume: {error}"))?;
+        let source = MountSource::Volume { folder };
+        volumes.push(Mount { path: mount.path.clone(), read_only: mount.read_only, source });
+    }
+
+    let mut assignment = run.assignment(&record);
+    Arc::make_mut(&mut assignment.instance).slot = slot;
+    let secrets = run.secrets.unwrap_or_default();
+    let containers = containers.with_secrets(Arc::new(SentSecrets(secrets.clone())));
+
+    containers.run_scratch(&assignment, volumes, &secrets, &cancel).await
+}
