@@ -148,6 +148,7 @@ impl Api {
         if self.tasks.is_some() {
             leader::spawn_job_loops(tasks, self.store.clone(), Arc::new(self.clone()));
         }
+        leader::spawn_drill_loop(tasks, self.store.clone(), Arc::new(self.clone()));
         leader::spawn_uptest_loop(tasks, self.store.clone(), Arc::new(self.clone()));
     }
 
@@ -204,6 +205,7 @@ pub fn supervised_routes(
         .map_err(|source| ServeError::UploadDir { path: deps.upload_dir, source })?;
     let deps_host = deps.machine;
     let backup_jobs = peer::backup_jobs::BackupJobs::server(deps_host.clone());
+    let node_drills = peer::drills::NodeDrills::server(deps_host.clone());
     let runner = deps_host.create_task_runner().map(Arc::new);
     let api = Api {
         audit: public::audit::Recorder::spawn(deps.store.clone(), &stopping),
@@ -269,6 +271,8 @@ pub fn supervised_routes(
         .add_service(bounded!(v1::tasks_server::TasksServer<Api>))
         .add_service(bounded!(v1::jobs_server::JobsServer<Api>))
         .add_service(bounded!(v1::uptests_server::UptestsServer<Api>))
+        .add_service(bounded!(v1::drills_server::DrillsServer<Api>))
+        .add_service(node_drills)
         .add_service(bounded!(v1::usage_server::UsageServer<Api>))
         .add_service(bounded!(v1::alerts_server::AlertsServer<Api>))
         .add_service(bounded!(v1::tenants_server::TenantsServer<Api>))
@@ -298,12 +302,13 @@ pub fn machine_routes(host: Arc<dyn Host>) -> Routes {
 #[doc(hidden)]
 pub fn worker_routes(host: Arc<dyn Host>, stopping: &CancellationToken) -> Routes {
     let backup_jobs = peer::backup_jobs::BackupJobs::server(host.clone());
+    let node_drills = peer::drills::NodeDrills::server(host.clone());
     let tasks = NodeTasks::new(host.create_task_runner().map(Arc::new), stopping);
     let machine = v1::machine_server::MachineServer::new(Machine { host, tasks })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let mut routes = Routes::builder();
-    routes.add_service(machine).add_service(backup_jobs);
+    routes.add_service(machine).add_service(node_drills).add_service(backup_jobs);
     routes.routes()
 }
 
@@ -341,6 +346,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Tasks",
     "nodectl.v1.Jobs",
     "nodectl.v1.Uptests",
+    "nodectl.v1.Drills",
     "nodectl.v1.Usage",
     "nodectl.v1.Alerts",
     "nodectl.v1.Tenants",

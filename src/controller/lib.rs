@@ -24,6 +24,8 @@ pub mod canary_analysis;
 pub mod counts;
 pub mod detector;
 #[doc(hidden)]
+pub mod drills;
+#[doc(hidden)]
 pub mod jobs;
 #[doc(hidden)]
 pub mod leader;

@@ -58,6 +58,7 @@ const PUBLIC: &[(&str, Rules)] = &[
     ("Uptests", &[
         ("Get", VIEW_APP), ("Run", OPERATE_APP),
     ]),
+    ("Drills", &[("Get", VIEW_APP), ("Run", OPERATE_APP)]),
     ("Events", &[
         ("Watch", VIEW_APP),
     ]),
@@ -149,6 +150,7 @@ const INTERNAL: &[(&str, &[(&str, Callers)])] = &[
         ("Metrics", SERVERS), ("AccessLog", SERVERS), ("ProbePort", SERVERS), ("ExportVolume", SERVERS),
         ("StageVolume", SERVERS), ("DiscardStagedVolume", SERVERS),
     ]),
+    ("NodeDrills", &[("Run", SERVERS)]),
     ("Agents", &[
         ("Heartbeat", NODES), ("Register", NODES), ("Report", NODES), ("Project", NODES),
         ("Confirm", NODES), ("Claim", NODES), ("ReportDuplicate", NODES), ("Membership", NODES),

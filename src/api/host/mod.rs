@@ -156,6 +156,15 @@ pub trait Host: Send + Sync + 'static {
         Err(HostError::Unable("this host cannot run uptests".into()))
     }
 
+    /// Runs a restore drill on this node. Dropping the future ends it.
+    #[doc(hidden)]
+    async fn run_drill(
+        &self,
+        _request: nodectl_proto::v1::NodeDrillRequest,
+    ) -> Result<nodectl_proto::v1::NodeDrillReply, HostError> {
+        Err(HostError::Unable("this host cannot run drills".into()))
+    }
+
     /// Starts a command in a running instance, confined as the instance is.
     async fn exec(&self, request: ExecRequest) -> Result<ExecSession, HostError>;
 }

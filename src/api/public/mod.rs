@@ -5,6 +5,7 @@ pub(super) mod audit;
 pub(super) mod backups;
 pub(super) mod cluster;
 pub(super) mod distribution;
+pub(super) mod drills;
 pub(super) mod git;
 pub(super) mod images;
 pub(super) mod ingress;

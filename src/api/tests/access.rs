@@ -41,6 +41,8 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "VolumeData" | "Rebalancer" | "Routing" | "Jobs" | "Uptests" | "Usage" | "Alerts" => operators,
         "Raft" | "Machine" => [CallerKind::Server].into(),
         "BackupJobs" => [CallerKind::Server].into(),
+        "Drills" => operators,
+        "NodeDrills" => [CallerKind::Server].into(),
         "Agents" if method == "Ages" => [CallerKind::Server].into(),
         "Blobs" if matches!(method, "Keep" | "Collect") => [CallerKind::Server].into(),
         "Agents" | "Blobs" => [CallerKind::Server, CallerKind::Worker].into(),

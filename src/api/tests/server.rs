@@ -52,6 +52,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                     "nodectl.v1.AuditChain",
                     "nodectl.v1.Cluster",
                     "nodectl.v1.Config",
+                    "nodectl.v1.Drills",
                     "nodectl.v1.Events",
                     "nodectl.v1.GitDeploys",
                     "nodectl.v1.Images",

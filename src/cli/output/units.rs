@@ -14,7 +14,7 @@ pub fn age(at_ms: u64) -> String {
     short_duration(Duration::from_millis(now_ms().saturating_sub(at_ms)))
 }
 
-fn short_duration(duration: Duration) -> String {
+pub fn short_duration(duration: Duration) -> String {
     match duration.as_secs() {
         seconds @ ..60 => format!("{seconds}s"),
         seconds @ 60..3600 => format!("{}m", seconds / 60),

@@ -262,6 +262,36 @@ pub struct Simulation {
     /// The quorum would be lost, so nothing would move until enough servers return.
     pub without_quorum: bool,
     pub interruptions: Vec<Interruption>,
+    pub volumes: Vec<VolumeLoss>,
+}
+
+#[derive(Serialize)]
+pub struct VolumeLoss {
+    pub volume: String,
+    pub node: String,
+    /// `None` if it has no backup.
+    pub backup_age_ms: Option<u64>,
+    pub backup_size_bytes: u64,
+    pub consistent: bool,
+    /// `None` if no drill has passed.
+    pub recovery_ms: Option<u64>,
+    pub drilled_at: Option<String>,
+    pub drill_failed: bool,
+}
+
+impl VolumeLoss {
+    fn new(loss: &v1::SimulatedVolumeLoss) -> Self {
+        Self {
+            volume: loss.volume.clone(),
+            node: loss.node.clone(),
+            backup_age_ms: loss.backup_age_ms,
+            backup_size_bytes: loss.backup_size_bytes,
+            consistent: loss.is_consistent,
+            recovery_ms: loss.recovery_ms,
+            drilled_at: loss.drilled_at_ms.map(crate::output::units::rfc3339),
+            drill_failed: loss.has_failed_drill,
+        }
+    }
 }
 
 #[derive(Serialize)]
@@ -287,6 +317,7 @@ impl Simulation {
             settles: reply.settles,
             interruptions: reply.interruptions.iter().map(Interruption::new).collect(),
             without_quorum: reply.without_quorum,
+            volumes: reply.volumes.iter().map(VolumeLoss::new).collect(),
         }
     }
 }

@@ -7,6 +7,7 @@ mod tests;
 
 use crate::backups::Backups;
 use crate::counts::Ledger;
+use crate::drills::{self, Driller};
 use crate::jobs::{self, Executors};
 use crate::nodes::{self, Peers};
 use crate::replicas::{self, ImageStores};
@@ -113,6 +114,13 @@ pub fn spawn_job_loops(tasks: &mut Tasks, store: Arc<dyn Store>, executors: Arc<
     spawn_while_leader(tasks, "task sweep", Policy::Essential, leader.clone(), start);
 
     spawn_while_leader(tasks, "jobs", Policy::Essential, leader, move |_| jobs.clone().run());
+}
+
+/// Starts the loop that runs the periodic restore drills.
+pub fn spawn_drill_loop(tasks: &mut Tasks, store: Arc<dyn Store>, driller: Arc<dyn Driller>) {
+    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_3);
+    let start = move |_| drills::run(store.clone(), driller.clone());
+    spawn_while_leader(tasks, "drills", Policy::Essential, leader, start);
 }
 
 /// Starts the loop that repeats uptests.

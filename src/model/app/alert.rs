@@ -23,13 +23,15 @@ pub const BACKUP_FAILED: &str = "backup-failed";
 #[doc(hidden)]
 pub const BACKUP_LATE: &str = "backup-late";
 #[doc(hidden)]
+pub const DRILL_FAILED: &str = "drill-failed";
+#[doc(hidden)]
 pub const UPTEST_FAILED: &str = "uptest-failed";
 #[doc(hidden)]
 pub const CERTIFICATE_MISSING: &str = "certificate-missing";
 
 /// The rules that a manifest can disable.
 #[doc(hidden)]
-pub const APP_RULES: [&str; 11] = [
+pub const APP_RULES: [&str; 12] = [
     TOO_FEW_REPLICAS,
     CRASH_LOOP,
     OOM,
@@ -39,6 +41,7 @@ pub const APP_RULES: [&str; 11] = [
     JOB_LATE,
     BACKUP_FAILED,
     BACKUP_LATE,
+    DRILL_FAILED,
     UPTEST_FAILED,
     CERTIFICATE_MISSING,
 ];

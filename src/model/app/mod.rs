@@ -10,6 +10,8 @@ pub mod config;
 mod container;
 pub mod describe;
 #[doc(hidden)]
+pub mod drill;
+#[doc(hidden)]
 pub mod edit;
 pub mod job;
 pub mod network;

@@ -197,6 +197,13 @@ impl Host for ClusterHost {
         }
     }
 
+    async fn run_drill(
+        &self,
+        request: nodectl_proto::v1::NodeDrillRequest,
+    ) -> Result<nodectl_proto::v1::NodeDrillReply, HostError> {
+        self.here.run_drill(request).await
+    }
+
     async fn run_uptests(&self, instance: InstanceId) -> Result<Vec<UptestResult>, HostError> {
         match self.elsewhere(instance) {
             Some(node) => self.remote(node).run_uptests(instance).await,

@@ -29,6 +29,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 pub struct LocalHost {
     pub containers: containers::Host,
+    pub drills: crate::storage::drills::Drills,
     pub images: nodectl_images::Store,
     pub node: NodeId,
     pub state_source: StateSource,
@@ -279,6 +280,13 @@ impl Host for LocalHost {
         });
         let usage = measured.await.unwrap_or_else(|error| Err(HostError::Failed(error.to_string())))?;
         Ok(usage.map(|usage| VolumeUsage { bytes: usage.bytes, files: usage.files }))
+    }
+
+    async fn run_drill(
+        &self,
+        request: nodectl_proto::v1::NodeDrillRequest,
+    ) -> Result<nodectl_proto::v1::NodeDrillReply, HostError> {
+        self.drills.run(self, request).await
     }
 
     async fn run_uptests(&self, instance: InstanceId) -> Result<Vec<UptestResult>, HostError> {

@@ -30,6 +30,7 @@ pub(crate) fn create_host(
     http_port: u16,
 ) -> LocalHost {
     LocalHost {
+        drills: crate::storage::drills::Drills::new(containers.clone()),
         containers,
         images: images.local.clone(),
         node: context.node,

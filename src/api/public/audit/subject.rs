@@ -50,7 +50,7 @@ struct TenantAndName {
 pub(super) fn of_request(method: &str, message: &Bytes, state: &ClusterState) -> Option<Subject> {
     match method.split_once('/')?.0 {
         "Apps" => of_apps(method, message),
-        "Instances" | "Tasks" | "Jobs" | "Uptests" => of_commands(method, message, state),
+        "Instances" | "Tasks" | "Jobs" | "Uptests" | "Drills" => of_commands(method, message, state),
         "Config" | "Secrets" | "Volumes" | "VolumeData" | "Images" | "Registry" => of_data(method, message),
         "Access" | "Tokens" | "SshKeys" | "Tenants" => of_access(method, message, state),
         "VolumeLifecycle" => of_volume_lifecycle(method, message),
@@ -172,6 +172,7 @@ fn of_commands(method: &str, message: &Bytes, state: &ClusterState) -> Option<Su
         "Jobs/Stop" => {
             decode(message).map(|it: v1::StopJobRequest| in_app(it.tenant, it.app).with(&it.job))?
         }
+        "Drills/Run" => decode(message).map(|it: v1::DrillRequest| in_app(it.tenant, it.target))?,
         "Uptests/Run" => decode(message).map(|it: v1::UptestRequest| in_app(it.tenant, it.target))?,
         _ => return None,
     })

@@ -55,6 +55,7 @@ impl Api {
             .servers()
             .filter(|node| node.raft_id.is_some_and(|id| voters.contains(&id)) && is_lost(node));
         let without_quorum = lost.count() * 2 >= voters.len().max(1);
+        let volumes = crate::public::drills::losses::volume_losses(&state, is_lost, self.store.now());
 
         let loses_nodes = what.iter().any(|what| !matches!(what, What::AddNodes { .. }));
         let detection = if loses_nodes { detection_time(state.timing) } else { Duration::ZERO };
@@ -86,6 +87,7 @@ impl Api {
             settles: !simulation.unsettled,
             interruptions: interruptions(interrupted, detection),
             without_quorum,
+            volumes,
         })
     }
 

@@ -101,7 +101,12 @@ impl Api {
 fn current_images(state: &ClusterState) -> BTreeMap<Digest, String> {
     let current = state.apps.values().flat_map(|app| state.current_releases(app));
     let running = state.instances().filter_map(|instance| state.release(&instance.app, instance.release));
-    current.chain(running).map(|release| (release.image.clone(), release.image_name.clone())).collect()
+
+    let mut images = BTreeMap::new();
+    for release in current.chain(running) {
+        images.extend(release.all_images().map(|image| (image.clone(), release.image_name.clone())));
+    }
+    images
 }
 
 fn seal_password(password: &str, recipient: [u8; 32], header: v1::BackupHeader) -> io::Result<Vec<u8>> {

@@ -14,7 +14,7 @@ const ALLOWED: &[(&str, &str)] = &[
         "Apps/WatchDeployment Apps/Releases Apps/Compare Apps/List Apps/Status Apps/Why Instances/Logs \
          Config/Show Config/History Secrets/List Volumes/List Volumes/Inspect Jobs/List Jobs/History \
          Backups/List Backups/GetOperations \
-         Uptests/Get Events/Watch Tasks/List Tasks/Logs Images/List Images/Inspect Registry/Save \
+         Uptests/Get Drills/Get Events/Watch Tasks/List Tasks/Logs Images/List Images/Inspect Registry/Save \
          Routing/List Routing/Explain Routing/AccessLog Usage/Current Usage/History Alerts/List \
          SshKeys/List Network/ExplainConnection VolumeLifecycle/ListDeleted VolumeLifecycle/PreviewRollback",
     ),
@@ -25,7 +25,7 @@ const ALLOWED: &[(&str, &str)] = &[
          Apps/Rollback Apps/Scale Apps/Restart Apps/Stop Apps/Start Apps/Remove Instances/Exec \
          Config/Change Volumes/Remove VolumeData/Export VolumeData/Import Jobs/Run Jobs/Stop Uptests/Run \
          Backups/Run Backups/Verify Backups/Restore \
-         Tasks/Start Tasks/Cancel Tasks/PruneCache Images/Load Images/BuildStatic Images/Remove \
+         Drills/Run Tasks/Start Tasks/Cancel Tasks/PruneCache Images/Load Images/BuildStatic Images/Remove \
          Images/Tag Registry/Pull Alerts/Silence Alerts/Unsilence SshKeys/Add SshKeys/Remove \
          VolumeLifecycle/Undelete VolumeLifecycle/Purge VolumeLifecycle/PurgeApp VolumeLifecycle/Reset",
     ),

@@ -2,6 +2,7 @@
 //! `operations.rs` runs, verifies, restores and deletes them.
 
 mod credentials;
+mod drill;
 mod list;
 mod operations;
 pub(crate) mod store;
@@ -44,6 +45,9 @@ pub enum Verb {
         nodectl backups restore shop/data --at 'yesterday 18:00'\n  \
         nodectl backups restore shop/data --to shop-staging/data\n  nodectl backups restore --lost node-2")]
     Restore(operations::RestoreArguments),
+    /// Start an app on its newest backups in a scratch instance without a network, and check it
+    #[command(after_help = "Examples:\n  nodectl backups drill db\n  nodectl backups drill db --last")]
+    Drill(drill::DrillArguments),
     /// Delete a volume's backups from the store
     #[command(
         after_help = "Examples:\n  nodectl backups rm shop/data --id 5f3a09c1\n  nodectl backups rm old/data --all"
@@ -89,6 +93,7 @@ pub async fn run(verb: Verb, client: Client) -> anyhow::Result<ExitCode> {
         Verb::Run(args) => return operations::run(args, &client).await,
         Verb::Verify(args) => return operations::verify(args, &client).await,
         Verb::Restore(args) => return operations::restore(args, &client).await,
+        Verb::Drill(args) => return drill::run(args, client).await,
         Verb::Rm(args) => return operations::remove(args, &client).await,
     }
     Ok(ExitCode::SUCCESS)

@@ -7,7 +7,8 @@ use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
 use crate::views;
 use clap::{Args, Subcommand};
 use nodectl_proto::v1::{
-    AddNodes, ClusterCondition, ClusterStatusRequest, MetricsRequest, Resources, SimulateRequest, Survival,
+    AddNodes, ClusterCondition, ClusterStatusRequest, MetricsRequest, Resources, SimulateRequest,
+    SimulatedVolumeLoss, Survival,
 };
 
 #[derive(Args, Debug)]
@@ -217,6 +218,11 @@ pub async fn simulate(args: SimulateArguments, client: Client) -> anyhow::Result
         out.line(out.paint.paint(Tone::Warn, &text))?;
     }
 
+    for loss in &reply.volumes {
+        let is_recoverable = loss.backup_age_ms.is_some() && !loss.has_failed_drill;
+        out.line(out.paint.paint(if is_recoverable { Tone::Warn } else { Tone::Bad }, &describe_loss(loss)))?;
+    }
+
     for line in &reply.unplaced {
         out.line(out.paint.paint(Tone::Bad, &format!("unschedulable: {line}")))?;
     }
@@ -231,6 +237,25 @@ pub async fn simulate(args: SimulateArguments, client: Client) -> anyhow::Result
     }
 
     Ok(())
+}
+
+fn describe_loss(loss: &SimulatedVolumeLoss) -> String {
+    let volume = &loss.volume;
+    let Some(age_ms) = loss.backup_age_ms else {
+        return format!("data loss: {volume} has no backup and would lose everything");
+    };
+
+    let age = units::short_duration(std::time::Duration::from_millis(age_ms));
+    let caveat = if loss.is_consistent { "" } else { ", copied while it changed" };
+    let recovery = match loss.recovery_ms.zip(loss.drilled_at_ms) {
+        _ if loss.has_failed_drill => "its last drill failed".to_owned(),
+        Some((ms, at_ms)) => {
+            format!("recovery took {} in a drill {} ago", units::duration(ms), units::age(at_ms))
+        }
+        None => "time its recovery with `nodectl backups drill`".to_owned(),
+    };
+    let size = units::bytes(loss.backup_size_bytes);
+    format!("data loss: {volume} would lose its last {age} of changes (backup of {size}{caveat}); {recovery}")
 }
 
 /// `3x8GB`, `3x8GB,4cpu`, `2x16GB@b`.

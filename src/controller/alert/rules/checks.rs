@@ -1,9 +1,9 @@
-//! Rules for the results of jobs and uptests.
+//! Rules for the results of jobs, uptests and restore drills.
 
 use super::cluster::{OUTAGE_WINDOW, Outages};
 use super::{Inputs, Observation};
 use crate::alert::records::Alert;
-use nodectl_model::app::alert::{JOB_FAILED, JOB_LATE, UPTEST_FAILED};
+use nodectl_model::app::alert::{DRILL_FAILED, JOB_FAILED, JOB_LATE, UPTEST_FAILED};
 use std::collections::BTreeMap;
 
 /// A job that keeps failing is one alert, so its notifications back off.
@@ -34,5 +34,15 @@ pub(super) fn uptests(inputs: &Inputs<'_>, found: &mut Vec<Observation>) {
     for ((app, subject), reports) in by_process {
         let alert = Alert::new(UPTEST_FAILED, Some(&app), &subject, &format!("{subject} fails its uptests"));
         found.push(alert.critical(true).with_details(&reports.join("\n")).into());
+    }
+}
+
+/// One alert for each instance whose backups did not come back to life.
+pub(super) fn drills(inputs: &Inputs<'_>, found: &mut Vec<Observation>) {
+    for (target, problem) in inputs.state.drill_problems() {
+        let (app, subject) = (&target.release.app, target.name());
+        let alert =
+            Alert::new(DRILL_FAILED, Some(app), &subject, &format!("the restore drill of {subject} failed"));
+        found.push(alert.with_details(&problem).into());
     }
 }

@@ -64,6 +64,7 @@ pub(super) fn evaluate(inputs: &Inputs<'_>) -> Vec<Observation> {
     backups::evaluate(inputs, &outages, &mut found);
     checks::jobs(inputs, &outages, &mut found);
     checks::uptests(inputs, &mut found);
+    checks::drills(inputs, &mut found);
 
     found.retain_mut(|Observation { alert, .. }| {
         let Some(spec) = alert.app.as_ref().and_then(|app| spec_of(inputs.state, app)) else { return true };
@@ -107,6 +108,9 @@ pub fn fix(alert: &Alert) -> String {
         }
         JOB_FAILED | JOB_LATE => format!("see `nodectl job history {subject}`"),
         UPTEST_FAILED => format!("correct the cause, then run `nodectl uptest {app}`"),
+        nodectl_model::app::alert::DRILL_FAILED => {
+            format!("read `nodectl backups drill {app} --last`, correct the cause, and run the drill again")
+        }
         ZONE_DOWN => {
             "restore the zone's power or network, or remove lost nodes with `nodectl node rm`".into()
         }

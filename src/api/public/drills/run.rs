@@ -1,0 +1,144 @@
+//! Places one drill, and has its node run it.
+
+use super::notes;
+use crate::{Api, MESSAGE_BYTES_MAX};
+use nodectl_agent::task::Run;
+use nodectl_controller::backups::Access;
+use nodectl_controller::drills::Driller;
+use nodectl_model::ClusterState;
+use nodectl_model::app::drill::{Drill, DrillTarget, Verdict};
+use nodectl_model::backup::Subject;
+use nodectl_model::ids::{Digest, NodeId};
+use nodectl_model::task::Limits;
+use nodectl_proto::v1::backup_job::Operation;
+use nodectl_proto::v1::{self, node_drills_client::NodeDrillsClient};
+use nodectl_scheduler::task::{self, Requirements};
+use std::time::Instant;
+
+/// The nodes to try. Only a node knows whether its disk has space.
+const ATTEMPTS_MAX: usize = 3;
+/// The value of `NODECTL_TASK` in the scratch instance.
+const TASK_ID: &str = "drill";
+
+#[tonic::async_trait]
+impl Driller for Api {
+    async fn drill(&self, target: &DrillTarget) -> Drill {
+        let (state, began) = (self.store.view().state, Instant::now());
+        let size_bytes = target.backups().fold(0, |sum: u64, (_, it)| sum.saturating_add(it.size_bytes));
+        tracing::info!(instance = target.name(), "starting a restore drill");
+
+        let drill = match self.drill_on_some_node(&state, target, size_bytes).await {
+            Err(message) => Drill { verdict: Verdict::NotRun, message, ..Drill::default() },
+            Ok((node, reply)) => Drill {
+                verdict: if reply.failure.is_empty() { Verdict::Passed } else { Verdict::Failed },
+                message: reply.failure,
+                output: reply.output,
+                node,
+                restore_ms: reply.restore_ms,
+                start_ms: reply.start_ms,
+                uptests: reply.uptests,
+                notes: notes::limits(target),
+                ..Drill::default()
+            },
+        };
+
+        tracing::info!(instance = target.name(), result = drill.verdict.as_str(), "a restore drill ended");
+        Drill {
+            release: target.release.number.0,
+            finished_at_ms: self.store.now().unix_ms,
+            backup_at_ms: target.backups().map(|(_, backup)| backup.at_ms).min().unwrap_or(0),
+            size_bytes,
+            duration_ms: u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
+            ..drill
+        }
+    }
+}
+
+impl Api {
+    /// Returns the name of the node that ran the drill and its reply, or the reasons that none did.
+    async fn drill_on_some_node(
+        &self,
+        state: &ClusterState,
+        target: &DrillTarget,
+        size_bytes: u64,
+    ) -> Result<(String, v1::NodeDrillReply), String> {
+        let request = self.drill_request(state, target, size_bytes)?;
+        let image = self.host.image(&target.release.image).await.map_err(|error| error.to_string())?;
+        let mut needs = Requirements {
+            memory_bytes: target.spec().memory_bytes,
+            placement: Some(target.spec().placement.clone()),
+            platform: Some(image.platform),
+            // Another node spares the live instance's disk, and is where a real recovery would run.
+            avoided: target.volumes.iter().map(|(record, _)| record.node).collect(),
+            ..Requirements::default()
+        }
+        .with_variants_of(&target.release);
+
+        let mut reasons = Vec::new();
+        while reasons.len() < ATTEMPTS_MAX {
+            let node = match task::place(state, &needs) {
+                Ok(node) => node,
+                Err(reason) if reasons.is_empty() => return Err(reason),
+                Err(_) => break,
+            };
+
+            let name = state.nodes.get(&node).map(|node| node.name.to_string()).unwrap_or_default();
+            match self.drill_on(node, state.image_on(&target.release, node), request.clone()).await {
+                Ok(reply) => return Ok((name, reply)),
+                Err(reason) => reasons.push(format!("{name}: {reason}")),
+            }
+            needs.unreachable.push(node);
+        }
+
+        Err(reasons.join("; "))
+    }
+
+    fn drill_request(
+        &self,
+        state: &ClusterState,
+        target: &DrillTarget,
+        size_bytes: u64,
+    ) -> Result<v1::NodeDrillRequest, String> {
+        let vault = self.vault.as_ref().ok_or("this node cannot decrypt secrets")?;
+        let access = Access::open(state, vault).map_err(|failure| failure.message)?;
+        let restores = target.backups().map(|(record, backup)| {
+            let restore = v1::RestoreDirectoryJob {
+                repository: state.repository_path(&Subject::Volume(record.key.clone())),
+                snapshot: backup.id.clone(),
+                directory: String::new(),
+            };
+            let job = access.unchecked_job(Operation::RestoreDirectory(restore));
+            (record.key.name.clone(), self.host.narrow_backup_job(job))
+        });
+
+        let run = Run::new(&target.release, &target.process, target.spec(), v1::ExecStart::default());
+        Ok(v1::NodeDrillRequest {
+            process: Some(self.delegated_task(state, TASK_ID, run, Limits::default())),
+            slot: target.slot,
+            restores: restores.collect(),
+            size_bytes,
+        })
+    }
+
+    async fn drill_on(
+        &self,
+        node: NodeId,
+        image: &Digest,
+        request: v1::NodeDrillRequest,
+    ) -> Result<v1::NodeDrillReply, String> {
+        self.host.prefetch_image(image, node).await.map_err(|error| error.to_string())?;
+        let Some(dialer) = self.dialer.as_ref().filter(|_| self.node != Some(node)) else {
+            return self.host.run_drill(request).await.map_err(|error| error.to_string());
+        };
+
+        // There is no deadline, since the time depends on the volumes' size. Keepalive pings detect a dead node.
+        let mut peer =
+            NodeDrillsClient::new(dialer.channel(node)).max_encoding_message_size(MESSAGE_BYTES_MAX);
+        peer.run(request).await.map(tonic::Response::into_inner).map_err(|status| {
+            match std::error::Error::source(&status) {
+                Some(_) => "the connection to it was lost".to_owned(),
+                None => status.message().to_owned(),
+            }
+        })
+    }
+}
