@@ -30,6 +30,9 @@ pub struct EdgeConfig {
     pub has_ssh_keys: bool,
     /// The port on which clients reach this node's HTTPS listener.
     pub https_port: Option<u16>,
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dashboard: Option<crate::sign_in::edge::DashboardEdge>,
 }
 
 impl EdgeConfig {

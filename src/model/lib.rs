@@ -26,6 +26,8 @@ pub mod planted;
 pub mod project;
 pub mod resources;
 pub mod routes;
+#[doc(hidden)]
+pub mod sign_in;
 pub mod state;
 pub mod syntax;
 #[doc(hidden)]

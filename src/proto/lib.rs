@@ -37,6 +37,12 @@ impl std::fmt::Debug for v1::DeployRepositoryRequest {
     }
 }
 
+impl std::fmt::Debug for v1::SetProviderRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "SetProviderRequest({}, {})", self.issuer(), self.client_id())
+    }
+}
+
 impl std::fmt::Debug for v1::AddCertificateRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "AddCertificateRequest({})", self.name)

@@ -22,9 +22,7 @@ impl Credential {
         match self {
             Credential::None | Credential::SshKey(_) => None,
             Credential::Local => Some(Rights::Administrator),
-            Credential::Login(id) => {
-                Rights::of_memberships(state.operators.get(id)?.memberships.as_deref(), now)
-            }
+            Credential::Login(id) => state.operators.get(id)?.rights(now),
             Credential::Token(id) => {
                 let token = state.tokens.get(id)?;
                 token.expires_at.is_none_or(|at| at > now).then(|| Rights::of_grant(token.grant.as_ref()))

@@ -7,6 +7,8 @@ use nodectl_model::ids::NodeId;
 use nodectl_model::ingress::certificates::{CERTIFICATES, CHALLENGES, Certificate};
 use nodectl_model::ingress::options::IngressOption;
 use nodectl_model::ingress::{SSH_KEYS, edge_differs, is_draining};
+use nodectl_model::sign_in::edge::{DashboardEdge, KEY_PURPOSE};
+use nodectl_model::sign_in::signed::Key;
 use std::collections::BTreeSet;
 
 impl Vault {
@@ -35,6 +37,7 @@ impl Vault {
             is_draining: is_draining(state, node),
             has_ssh_keys: state.settings_under(SSH_KEYS).next().is_some(),
             https_port: None,
+            dashboard: DashboardEdge::of(state, node, Key(*self.derive_key(KEY_PURPOSE))),
         })
     }
 

@@ -182,6 +182,7 @@ impl ClusterState {
                 let reply = self.change_settings(changes)?;
                 self.touch_setting_users(fx, changes);
                 self.note_task_mounts(fx, changes);
+                self.follow_sign_in_settings(fx, changes);
                 Ok(reply)
             }
             Action::Record { changes, notices } => {

@@ -2,6 +2,7 @@
 //! The records are cluster settings; `model::edge` is the form in which a proxy receives them.
 
 pub mod certificates;
+pub mod dashboard;
 pub mod options;
 
 use super::app::AppSpec;
@@ -51,6 +52,7 @@ pub fn is_draining(state: &ClusterState, node: NodeId) -> bool {
 pub fn edge_differs(old: &ClusterState, new: &ClusterState, node: NodeId) -> bool {
     is_draining(old, node) != is_draining(new, node)
         || differing(&old.settings, &new.settings).any(|(key, _)| key.starts_with(PREFIX))
+        || crate::sign_in::edge::differs(old, new, node)
         || differing(&old.apps, &new.apps).any(|(app, _)| {
             old.public_ports(app) != new.public_ports(app) || old.acme_hosts_of(app) != new.acme_hosts_of(app)
         })
@@ -90,10 +92,11 @@ impl ClusterState {
         written.chain(self.domain_host(app, spec)).filter(|(_, tls)| *tls != TlsMode::Off).collect()
     }
 
-    /// [`Self::tls_hosts`] of all apps, including releases that are still being deployed.
+    /// [`Self::tls_hosts`] of all apps, including releases that are still being deployed, and the dashboard.
     #[doc(hidden)]
     pub fn all_tls_hosts(&self) -> BTreeSet<(String, TlsMode)> {
-        self.live_specs().flat_map(|(app, spec)| self.tls_hosts(app, spec)).collect()
+        let of_apps = self.live_specs().flat_map(|(app, spec)| self.tls_hosts(app, spec));
+        of_apps.chain(self.dashboard_tls_host()).collect()
     }
 
     /// [`Self::all_tls_hosts`] of one tenant.

@@ -19,6 +19,9 @@ const DOMAIN_BYTES_MAX: usize = 189;
 pub enum IngressOption {
     Domain,
     DomainTls,
+    /// `HOST` or `HOST:PORT`.
+    DashboardHost,
+    DashboardTls,
     TrustedProxies,
     ProxyProtocol,
     AcmeDirectory,
@@ -31,9 +34,11 @@ pub enum IngressOption {
 }
 
 impl IngressOption {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 12] = [
         Self::Domain,
         Self::DomainTls,
+        Self::DashboardHost,
+        Self::DashboardTls,
         Self::TrustedProxies,
         Self::ProxyProtocol,
         Self::AcmeDirectory,
@@ -49,6 +54,8 @@ impl IngressOption {
         match self {
             Self::Domain => "ingress/domain",
             Self::DomainTls => "ingress/domain-tls",
+            Self::DashboardHost => "ingress/dashboard-host",
+            Self::DashboardTls => "ingress/dashboard-tls",
             Self::TrustedProxies => "ingress/trusted-proxies",
             Self::ProxyProtocol => "ingress/proxy-protocol",
             Self::AcmeDirectory => "ingress/acme-directory",
@@ -85,6 +92,8 @@ impl IngressOption {
         let normal = match self {
             Self::Domain => domain(value),
             Self::DomainTls => one_of(value, &["auto", "manual", "off"]),
+            Self::DashboardHost => dashboard_host(value),
+            Self::DashboardTls => one_of(value, &["auto", "manual"]),
             Self::TrustedProxies => networks(value),
             Self::ProxyProtocol => switch(value),
             Self::AcmeDirectory => directory(value),
@@ -133,6 +142,23 @@ fn domain(value: &str) -> Result<String, String> {
     }
 
     Ok(domain)
+}
+
+/// Also accepts the URL that a browser shows.
+fn dashboard_host(value: &str) -> Result<String, String> {
+    const ADVICE: &str =
+        "use one host name for HTTPS, such as nodectl.example.com or nodectl.example.com:8443";
+
+    let value = value.to_ascii_lowercase();
+    let authority = value.trim_start_matches("https://").trim_end_matches('/').trim_end_matches("/ui");
+    let (host, port) = authority.split_once(':').map_or((authority, None), |(host, port)| (host, Some(port)));
+    let host = domain(host).ok().filter(|_| !host.starts_with('*')).ok_or(ADVICE)?;
+
+    match port.map(str::parse::<std::num::NonZeroU16>) {
+        None => Ok(host),
+        Some(Ok(port)) => Ok(format!("{host}:{port}")),
+        Some(Err(_)) => Err(ADVICE.into()),
+    }
 }
 
 fn networks(value: &str) -> Result<String, String> {
@@ -185,6 +211,7 @@ mod tests {
     fn values_are_accepted_as_commonly_written() {
         for (option, typed, stored) in [
             (Domain, "*.Apps.Example.com.", "apps.example.com"),
+            (DashboardHost, "https://Dash.Example.com:8443/ui/", "dash.example.com:8443"),
             (TrustedProxies, "10.1.2.3/8, 192.0.2.1\r\nfd00::/8", "10.0.0.0/8,192.0.2.1/32,fd00::/8"),
             (ProxyProtocol, "True", "on"),
             (AcmeEmail, "mailto:ops@example.com", "ops@example.com"),
@@ -199,6 +226,8 @@ mod tests {
         for (option, typed, cause) in [
             (Domain, "https://example.com", "without scheme"),
             (Domain, "corp.internal", "already has a name"),
+            (DashboardHost, "http://dash.example.com", "for HTTPS"),
+            (DashboardHost, "*.example.com", "one host name"),
             (TrustedProxies, "10.0.0.0/8,10.0.0.0/33", "\"10.0.0.0/33\" is not"),
             (AcmeDirectory, "http://ca.example/dir", "https://"),
             (AcmeChallenge, "dns-01", "http-01, tls-alpn-01"),

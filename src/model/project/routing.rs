@@ -49,7 +49,8 @@ pub(crate) fn implicit_rules_to(key: &AppKey, spec: &AppSpec, host: &str, main: 
     let rewriting = to_main().find(|route| route.options.restricts_access() && route.options.changes_path());
     routes.extend(rewriting.map(|route| {
         let (basic_auth, allow) = (route.options.basic_auth.clone(), route.options.allow.clone());
-        catch_all(RouteOptions { basic_auth, allow, protocol, ..RouteOptions::default() })
+        let sign_in = route.options.sign_in.clone();
+        catch_all(RouteOptions { basic_auth, allow, sign_in, protocol, ..RouteOptions::default() })
     }));
     // In an app with only hosts and prefixes, the whole implicit host goes to the main process.
     let without_host = || spec.routes.iter().filter(|route| route.host.is_none());

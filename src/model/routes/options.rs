@@ -59,12 +59,31 @@ pub struct RouteOptions {
     pub basic_auth: BTreeMap<String, String>,
     /// Client networks in CIDR notation. Empty: all clients.
     pub allow: Vec<String>,
+    /// Admits only users of the cluster's identity provider.
+    pub sign_in: Option<SignIn>,
     pub maintenance: Option<Maintenance>,
 
     /// `None`: on.
     pub access_log: Option<bool>,
     /// Starts a W3C trace for requests without a valid `traceparent`.
     pub trace: bool,
+}
+
+/// The users that a route admits.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SignIn {
+    /// A user must be in one of these. Empty: every user.
+    pub groups: Vec<String>,
+}
+
+/// A node or proxy of version 0.2 ignores `sign_in`, and would serve the route to everyone. The encoded `allow`
+/// of such a route is therefore this list, which matches no client, and the real one has another name.
+const ALLOW_NOBODY: [&str; 1] = ["sign-in"];
+
+#[derive(Deserialize)]
+struct MovedAllow {
+    #[serde(default)]
+    allow_signed_in: Vec<String>,
 }
 
 /// A condition on a header or a query parameter.
@@ -145,12 +164,14 @@ impl RouteOptions {
 
     /// Whether the route is closed to some clients.
     pub fn restricts_access(&self) -> bool {
-        !self.basic_auth.is_empty() || !self.allow.is_empty()
+        !self.basic_auth.is_empty() || !self.allow.is_empty() || self.sign_in.is_some()
     }
 
     /// Whether `other` may admit clients that these options refuse.
     pub fn is_bypassed_by(&self, other: &Self) -> bool {
-        self.restricts_access() && (&self.basic_auth, &self.allow) != (&other.basic_auth, &other.allow)
+        self.restricts_access()
+            && (&self.basic_auth, &self.allow, &self.sign_in)
+                != (&other.basic_auth, &other.allow, &other.sign_in)
     }
 
     /// Whether the app sees another path than the client sent.
@@ -165,7 +186,17 @@ impl RouteOptions {
     /// Returns canonical JSON without the fields that have their default, or the empty string if all do.
     /// A field added later therefore changes no release hash.
     pub fn encode(&self) -> String {
-        if self.is_default() { String::new() } else { Value::Object(self.changed_fields()).to_string() }
+        if self.is_default() {
+            return String::new();
+        }
+
+        let mut fields = self.changed_fields();
+        if self.sign_in.is_some()
+            && let Some(allow) = fields.insert("allow".into(), ALLOW_NOBODY.to_vec().into())
+        {
+            fields.insert("allow_signed_in".into(), allow);
+        }
+        Value::Object(fields).to_string()
     }
 
     /// Reads the output of [`Self::encode`].
@@ -173,7 +204,15 @@ impl RouteOptions {
     /// # Errors
     /// The text is not JSON of this type.
     pub fn decode(json: &str) -> Result<Arc<Self>, serde_json::Error> {
-        if json.is_empty() { Ok(Arc::clone(&DEFAULT)) } else { serde_json::from_str(json) }
+        if json.is_empty() {
+            return Ok(Arc::clone(&DEFAULT));
+        }
+
+        let mut options: Self = serde_json::from_str(json)?;
+        if options.sign_in.is_some() {
+            options.allow = serde_json::from_str::<MovedAllow>(json)?.allow_signed_in;
+        }
+        Ok(Arc::new(options))
     }
 
     /// These options with `placeholder` for every value that may be a credential. A condition on a header
@@ -205,6 +244,10 @@ impl RouteOptions {
         let describe = |(name, value): (String, Value)| match (name.as_str(), &value) {
             (_, Value::Bool(true)) => name,
             (_, Value::String(text)) => format!("{name}={text}"),
+            ("sign_in", _) => match self.sign_in.as_ref().filter(|sign_in| !sign_in.groups.is_empty()) {
+                Some(sign_in) => format!("{name}={}", sign_in.groups.join(",")),
+                None => name,
+            },
             ("basic_auth" | "request_headers" | "maintenance", Value::Object(entries)) => {
                 let keys: Vec<&str> = entries.keys().map(String::as_str).collect();
                 let fingerprint = blake3::hash(value.to_string().as_bytes()).to_hex();
@@ -245,6 +288,20 @@ mod tests {
             r#"{"headers":{"x-beta":"present"},"response_headers":{"server":null},"retries":0,"tls":"auto"}"#;
         assert_eq!(options.encode(), json);
         assert_eq!(*RouteOptions::decode(json).unwrap(), options);
+    }
+
+    #[test]
+    fn reader_that_ignores_sign_in_finds_an_allow_list_that_matches_nobody() {
+        for allow in [vec![], vec!["10.0.0.0/8".to_owned()]] {
+            let options = RouteOptions { sign_in: Some(SignIn::default()), allow, ..RouteOptions::default() };
+            let json = options.encode();
+
+            assert_eq!(
+                serde_json::from_str::<Value>(&json).unwrap()["allow"],
+                serde_json::json!(["sign-in"])
+            );
+            assert_eq!(*RouteOptions::decode(&json).unwrap(), options);
+        }
     }
 
     #[test]

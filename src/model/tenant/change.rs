@@ -11,6 +11,7 @@ use crate::cluster::settings::SettingChange;
 use crate::command::{Action, Rejection, Reply};
 use crate::event::EventKind;
 use crate::ids::TenantName;
+use crate::sign_in::External;
 
 /// Tenants share the limit on settings with everything else.
 const TENANTS_MAX: usize = 10_000;
@@ -48,6 +49,16 @@ pub enum TenantChange {
     RevokeToken {
         id: String,
     },
+    /// Records a sign-in at the identity provider. `new_id` is for a user who has no login.
+    SignIn {
+        new_id: u128,
+        external: Box<External>,
+    },
+    /// Ends one browser session of a login.
+    EndSession {
+        user: u128,
+        expires_at_ms: u64,
+    },
     /// The change, unless a tenant would lose its last owner. Two owners may step down at the same time,
     /// so the check cannot be left to the API.
     KeepingOwner(Box<TenantChange>),
@@ -69,6 +80,8 @@ impl ClusterState {
             TenantChange::SetRole { user, tenant, role } => self.set_role(fx, *user, tenant, *role),
             TenantChange::RemoveUser { user, tenant } => self.remove_user(fx, *user, tenant.as_ref()),
             TenantChange::RevokeToken { id } => self.revoke_token(fx, id),
+            TenantChange::SignIn { new_id, external } => self.sign_in(fx, *new_id, external),
+            TenantChange::EndSession { user, expires_at_ms } => Ok(self.end_session(*user, *expires_at_ms)),
             TenantChange::KeepingOwner(change) => {
                 self.check_owner_remains(change, self.now)?;
                 self.change_tenant(fx, change)

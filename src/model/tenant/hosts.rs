@@ -44,6 +44,7 @@ impl ClusterState {
     /// Refuses a release whose hosts, paths or public ports belong to another tenant or app.
     pub(crate) fn check_routes(&self, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
         let domain = IngressOption::Domain.get(self);
+        self.check_app_avoids_dashboard(key, spec)?;
         self.check_default_hosts(key, spec, domain)?;
         self.check_claims(&key.tenant, routed_hosts(spec))?;
         self.check_ingress(key, spec)?;
@@ -67,6 +68,7 @@ impl ClusterState {
 
         let certificate: Certificate = serde_json::from_str(value)
             .map_err(|_| Rejection::Invalid(format!("certificate {name} is malformed")))?;
+        self.check_certificate_avoids_dashboard(&certificate.hosts)?;
         self.check_claims(&tenant, certificate.hosts.iter().map(String::as_str))
     }
 
@@ -271,11 +273,11 @@ impl ClusterState {
 /// Hosts and wildcards, each with its tenant.
 type Claims = Vec<(TenantName, String)>;
 
-fn routed_hosts(spec: &AppSpec) -> impl Iterator<Item = &str> {
+pub(super) fn routed_hosts(spec: &AppSpec) -> impl Iterator<Item = &str> {
     spec.routes.iter().filter_map(|route| route.host.as_deref())
 }
 
-fn default_hosts(key: &AppKey, domain: Option<&str>) -> Vec<String> {
+pub(super) fn default_hosts(key: &AppKey, domain: Option<&str>) -> Vec<String> {
     domains(domain).map(|domain| key.default_host(domain)).collect()
 }
 
@@ -299,6 +301,6 @@ fn covers(pattern: &str, host: &str) -> bool {
 }
 
 /// Whether some request could match both hosts or wildcards.
-fn overlaps(one: &str, other: &str) -> bool {
+pub(super) fn overlaps(one: &str, other: &str) -> bool {
     one == other || covers(one, other) || covers(other, one)
 }

@@ -1,6 +1,7 @@
 //! Tenants: who may act in one, what it may use, and who may connect to its apps.
 
 pub mod change;
+mod dashboard_host;
 mod handover;
 pub mod hosts;
 pub mod network;

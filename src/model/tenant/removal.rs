@@ -20,6 +20,7 @@ const AREAS: &[&str] = &[
     "oci/",
     "registry/tenant-login/",
     "ingress/ssh-key/tenant/",
+    crate::sign_in::ROLES,
     "ingress/cert/tenant/",
 ];
 

@@ -22,7 +22,7 @@ impl Operator {
     /// `ann#1a2b3c4d`.
     #[doc(hidden)]
     pub fn label(&self) -> String {
-        if self.memberships.is_none() {
+        if self.memberships.is_none() && self.external.is_none() {
             return self.name.clone();
         }
         // A name must not imitate an ID, reorder the text or push the real ID out of a column.
@@ -98,6 +98,13 @@ impl ClusterState {
     ) -> Result<Reply, Rejection> {
         let mut user = self.user(id)?;
         let label = user.label();
+        if user.has_group_role_in(tenant) {
+            return Err(Rejection::Conflict(format!(
+                "the role of {label} in tenant {tenant} comes from a group of the identity provider: change \
+                 the user's groups there, or ask an administrator to use `nodectl oidc map`"
+            )));
+        }
+
         let mut grants = user.memberships.iter_mut().flatten().map(|membership| &mut membership.grant);
         let grant =
             grants.find(|grant| grant.tenant == *tenant).ok_or_else(|| not_a_member(&label, tenant))?;

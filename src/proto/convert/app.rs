@@ -342,6 +342,7 @@ impl From<&RouteSpec> for v1::RouteSpec {
 
         v1::RouteSpec {
             options_json,
+            requires_sign_in: route.options.sign_in.is_some(),
             host: route.host.clone(),
             path: route.path.clone(),
             process: route.process.to_string(),

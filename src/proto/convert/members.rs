@@ -77,6 +77,8 @@ impl From<&Operator> for v1::Operator {
                 .memberships
                 .as_ref()
                 .map(|all| v1::Memberships { items: all.iter().map(Into::into).collect() }),
+            external: operator.external.as_ref().map(Into::into),
+            ended_sessions: operator.ended_sessions.clone(),
         }
     }
 }
@@ -90,6 +92,8 @@ impl TryFrom<v1::Operator> for Operator {
             token: operator.token_id,
             created_at: timestamp(operator.created_at_ms),
             memberships: operator.memberships.map(|all| list(all.items, "memberships")).transpose()?,
+            external: operator.external.map(Into::into),
+            ended_sessions: operator.ended_sessions,
         })
     }
 }

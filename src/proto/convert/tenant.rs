@@ -3,8 +3,11 @@
 use super::members::hash;
 use super::{Error, hex_u128, known, name, required};
 use crate::v1;
-use crate::v1::tenant_change::{Kind, Limits, Redemption, RoleChange, UserRemoval};
+use crate::v1::tenant_change::{
+    Authentication, Kind, Limits, Redemption, RoleChange, SessionEnd, UserRemoval,
+};
 use nodectl_model::ids::{AppName, TenantName};
+use nodectl_model::sign_in::{External, Profile};
 use nodectl_model::tenant::change::TenantChange;
 use nodectl_model::tenant::quota::Quota;
 use nodectl_model::tenant::reservation::Reservation;
@@ -71,6 +74,22 @@ impl TryFrom<v1::TenantMembership> for Membership {
     }
 }
 
+impl From<&External> for v1::ExternalIdentity {
+    fn from(external: &External) -> Self {
+        let Profile { issuer, subject, name, email, groups } = external.profile.clone();
+        let groups = groups.into_iter().collect();
+        Self { issuer, subject, name, email, groups, expires_at_ms: super::ms(external.expires_at) }
+    }
+}
+
+impl From<v1::ExternalIdentity> for External {
+    fn from(identity: v1::ExternalIdentity) -> Self {
+        let v1::ExternalIdentity { issuer, subject, name, email, groups, expires_at_ms } = identity;
+        let profile = Profile { issuer, subject, name, email, groups: groups.into_iter().collect() };
+        Self { profile, expires_at: super::timestamp(expires_at_ms) }
+    }
+}
+
 impl From<Quota> for v1::Quota {
     fn from(Quota { cpu_milli, memory_bytes, instances }: Quota) -> Self {
         Self { cpu_milli, memory_bytes, instances }
@@ -114,6 +133,14 @@ impl From<&TenantChange> for v1::TenantChange {
                 tenant: tenant.as_ref().map(ToString::to_string),
             }),
             TenantChange::RevokeToken { id } => Kind::RevokeToken(id.clone()),
+            TenantChange::SignIn { new_id, external } => Kind::SignIn(Authentication {
+                new_user_id: format!("{new_id:032x}"),
+                identity: Some(v1::ExternalIdentity::from(&**external)),
+            }),
+            TenantChange::EndSession { user, expires_at_ms } => Kind::EndSession(SessionEnd {
+                user_id: format!("{user:032x}"),
+                expires_at_ms: *expires_at_ms,
+            }),
             TenantChange::KeepingOwner(change) => return Self { keeps_owner: true, ..Self::from(&**change) },
         };
 
@@ -155,6 +182,16 @@ impl TryFrom<v1::TenantChange> for TenantChange {
                 tenant: removal.tenant.as_deref().map(tenant).transpose()?,
             },
             Kind::RevokeToken(id) => Self::RevokeToken { id },
+            Kind::SignIn(signed_in) => Self::SignIn {
+                new_id: hex_u128(&signed_in.new_user_id, "new_user_id")?,
+                external: Box::new(External::from(
+                    signed_in.identity.ok_or_else(|| Error::missing("identity"))?,
+                )),
+            },
+            Kind::EndSession(end) => Self::EndSession {
+                user: hex_u128(&end.user_id, "user_id")?,
+                expires_at_ms: end.expires_at_ms,
+            },
         })
     }
 }
@@ -167,6 +204,14 @@ mod tests {
     fn every_tenant_change_round_trips() {
         let tenant = || TenantName::new("billing").unwrap();
         let quota = Quota { cpu_milli: Some(0), memory_bytes: None, instances: Some(3) };
+        let profile = Profile {
+            issuer: "i".into(),
+            subject: "s".into(),
+            name: "n".into(),
+            email: Some("e".into()),
+            groups: ["g".into()].into(),
+        };
+        let external = Box::new(External { profile, expires_at: crate::convert::timestamp(5) });
         for change in [
             TenantChange::Create { tenant: tenant(), quota },
             TenantChange::SetQuota { tenant: tenant(), quota },
@@ -175,6 +220,8 @@ mod tests {
             TenantChange::SetRole { user: u128::MAX, tenant: tenant(), role: Role::Deployer },
             TenantChange::RemoveUser { user: 7, tenant: Some(tenant()) },
             TenantChange::RemoveUser { user: 7, tenant: None },
+            TenantChange::SignIn { new_id: 7, external },
+            TenantChange::EndSession { user: 7, expires_at_ms: 5 },
             TenantChange::KeepingOwner(Box::new(TenantChange::RevokeToken { id: "t".into() })),
         ] {
             assert_eq!(TenantChange::try_from(v1::TenantChange::from(&change)), Ok(change));

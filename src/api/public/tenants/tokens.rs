@@ -113,9 +113,20 @@ impl Api {
 
         // Built from the proposal: the token exists even if this node's store fails before showing it.
         let made = Some(without_hash(&record));
-        let addresses =
-            servers(&self.store.view().state).into_iter().flat_map(|server| server.addresses).collect();
-        Ok(v1::CreateTokenReply { token: token.reveal(), record: made, addresses })
+        let state = self.store.view().state;
+        let addresses = servers(&state).into_iter().flat_map(|server| server.addresses).collect();
+
+        // Browsers send a fragment to no server, so a link preview learns nothing and uses nothing up.
+        let dashboard = state.dashboard_address().filter(|_| kind == TokenKind::Operator);
+        let page = if record.uses_left.is_some() { "invite" } else { "login" };
+        let link = dashboard.map(|dashboard| dashboard.url(&format!("/ui/{page}#code={}", token.reveal())));
+
+        Ok(v1::CreateTokenReply {
+            token: token.reveal(),
+            record: made,
+            addresses,
+            link: link.unwrap_or_default(),
+        })
     }
 }
 
@@ -183,6 +194,7 @@ fn token_view(state: &ClusterState, token: &Record) -> v1::TokenView {
     let operators = users.into_iter().map(|user| {
         // The user's other tokens and memberships may belong to other tenants.
         let mut view = v1::Operator { token_id: token.id.clone(), ..(&**user).into() };
+        (view.external, view.ended_sessions) = (None, Vec::new());
         if let Some(memberships) = &mut view.memberships {
             memberships.items.retain(|membership| membership.token_id == token.id);
         }

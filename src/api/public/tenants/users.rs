@@ -176,6 +176,8 @@ mod tests {
             token: String::new(),
             created_at: Timestamp::default(),
             memberships: Some(Vec::new()),
+            external: None,
+            ended_sessions: Vec::new(),
         }
     }
 

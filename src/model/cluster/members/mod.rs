@@ -8,6 +8,7 @@ use crate::command::{NodeFacts, Rejection, Reply};
 use crate::event::EventKind;
 use crate::ids::{NodeId, NodeName, ProcessKey, RaftId};
 use crate::resources::Resources;
+use crate::sign_in::External;
 use crate::state::ClusterState;
 use crate::tenant::rights::{Grant, Membership};
 use crate::time::Timestamp;
@@ -91,6 +92,12 @@ pub struct Operator {
     pub created_at: Timestamp,
     /// `None` for an administrator.
     pub memberships: Option<Vec<Membership>>,
+    /// Set for a user of the identity provider.
+    #[doc(hidden)]
+    pub external: Option<External>,
+    /// The browser sessions that the user has ended. A session is known by the time at which it expires.
+    #[doc(hidden)]
+    pub ended_sessions: Vec<u64>,
 }
 
 /// The role that a joining node asks for.
@@ -363,6 +370,8 @@ impl ClusterState {
             token: token.to_owned(),
             created_at,
             memberships,
+            external: None,
+            ended_sessions: Vec::new(),
         };
 
         let name = made.label();

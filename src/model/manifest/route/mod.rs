@@ -52,6 +52,7 @@ pub(super) const ROUTE_KEYS: Keys = Keys {
         "basic_auth",
         "auth",
         "allow",
+        "sign_in",
         "maintenance",
         "maintenance_html",
         "access_log",
@@ -113,6 +114,10 @@ pub(super) fn read(section: &Section<'_>) -> Option<Vec<Route>> {
         section.fail(
             "tls = \"auto\" needs a host without a wildcard: name each host, or use `nodectl cert add` and tls = \"manual\"".into(),
         );
+    }
+
+    if options.sign_in.is_some() && hosts.iter().flatten().any(|host| host.starts_with('*')) {
+        section.fail("sign_in needs a host without a wildcard: name each host".into());
     }
 
     if options.encode().len() * hosts.len() > MAX_OPTIONS_BYTES {

@@ -2,7 +2,8 @@
 
 use super::{as_boolean, either, flag, non_empty_strings};
 use crate::manifest::reader::{Field, Keys, Section};
-use crate::routes::options::{Maintenance, Protocol, RateLimit, RouteOptions, TlsMode};
+use crate::routes::options::{Maintenance, Protocol, RateLimit, RouteOptions, SignIn, TlsMode};
+use crate::sign_in::parse_group;
 use crate::syntax::quantity::{parse_bytes, parse_duration};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
@@ -38,6 +39,7 @@ pub(super) fn read(section: &Section<'_>, options: &mut RouteOptions) {
     options.basic_auth =
         either(section, "basic_auth", "auth").and_then(|field| users(&field)).unwrap_or_default();
     options.allow = section.get("allow").and_then(|field| networks(&field)).unwrap_or_default();
+    options.sign_in = section.get("sign_in").and_then(|field| sign_in(&field));
     options.maintenance = maintenance(section);
     options.access_log = section.get("access_log").and_then(|field| field.boolean());
     options.trace = flag(section, "trace");
@@ -195,6 +197,22 @@ fn networks(field: &Field<'_>) -> Option<Vec<String>> {
     };
 
     non_empty_strings(field, "a list of networks", "[\"10.0.0.0/8\"]")?.iter().map(parse).collect()
+}
+
+fn sign_in(field: &Field<'_>) -> Option<SignIn> {
+    if let Some(is_on) = as_boolean(field) {
+        return is_on.then(SignIn::default);
+    }
+
+    let typed = non_empty_strings(field, "true, false or a list of groups", "[\"staff\"]")?;
+    if field.is_string() && matches!(typed[0].as_str(), "true" | "false") {
+        field.fail("names a group: write true or false without quotes");
+    }
+
+    let parse = |group: &String| {
+        parse_group(group).map_err(|problem| field.fail(format_args!("is invalid: {problem}"))).ok()
+    };
+    Some(SignIn { groups: typed.iter().map(parse).collect::<Option<_>>()? })
 }
 
 fn maintenance(section: &Section<'_>) -> Option<Maintenance> {

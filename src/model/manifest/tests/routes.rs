@@ -40,6 +40,9 @@ fn invalid_options_are_refused_with_their_cause() {
         ("timeout = '0s'", "1ms to 24h"),
         ("rate_limit = '0/s'", "requests per period"),
         ("basic_auth = 'ann:hunter2'", "htpasswd -nB"),
+        ("sign_in = []", "must not be empty"),
+        ("sign_in = 'true'", "without quotes"),
+        ("sign_in = ['email:ann']", "whole address"),
         ("allow = '10.0.0.0/33'", "not an IP address"),
     ] {
         let errors = faults(&format!("app = 'shop'\n[[route]]\nhost = '*.example'\n{keys}"));

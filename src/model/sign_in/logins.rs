@@ -1,0 +1,294 @@
+//! The logins of the provider's users. Their roles follow from their groups at each sign-in, and whenever
+//! the mapping changes.
+
+use super::{ADMINISTRATORS, External, GROUP_TOKEN, GroupRoles, PROVIDER, Profile, ROLES};
+use crate::ClusterState;
+use crate::apply::Effects;
+use crate::cluster::members::Operator;
+use crate::cluster::settings::SettingChange;
+use crate::command::{Rejection, Reply};
+use crate::event::EventKind;
+use crate::ids::TenantName;
+use crate::tenant::rights::{Grant, Membership, Rights};
+use crate::time::Timestamp;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Every proxy holds each of these users in memory. The limit does not keep out users with a role.
+const USERS_MAX: usize = 5000;
+/// A user with a role keeps the ID that the audit log shows for this long after the last session.
+const IDLE_MAX: Duration = Duration::from_secs(90 * 86_400);
+const ENDED_SESSIONS_MAX: usize = 64;
+
+/// The groups that have roles.
+struct Mapping {
+    administrators: BTreeSet<String>,
+    tenants: BTreeMap<TenantName, GroupRoles>,
+}
+
+impl Mapping {
+    fn of(state: &ClusterState) -> Self {
+        Self { administrators: state.administrator_groups(), tenants: state.group_roles() }
+    }
+
+    /// The memberships of a user, or `None` for an administrator. Those from invitations stay, and take precedence.
+    fn memberships(&self, profile: &Profile, known: Option<&Operator>) -> Option<Vec<Membership>> {
+        if self.administrators.iter().any(|group| profile.is_in(group)) {
+            return None;
+        }
+
+        let held = known.and_then(|login| login.memberships.as_ref()).into_iter().flatten();
+        let mut memberships: Vec<Membership> =
+            held.filter(|held| held.token != GROUP_TOKEN).cloned().collect();
+        for (tenant, groups) in &self.tenants {
+            let role = groups.iter().filter(|(group, _)| profile.is_in(group)).map(|(_, role)| *role).max();
+            if let Some(role) = role.filter(|_| memberships.iter().all(|held| held.grant.tenant != *tenant)) {
+                let grant = Grant { tenant: tenant.clone(), role, app: None };
+                memberships.push(Membership { grant, token: GROUP_TOKEN.to_owned(), expires_at: None });
+            }
+        }
+
+        Some(memberships)
+    }
+}
+
+impl Operator {
+    /// `None` if the login has expired or has no role.
+    #[doc(hidden)]
+    pub fn rights(&self, now: Timestamp) -> Option<Rights> {
+        if self.external.as_ref().is_some_and(|external| external.expires_at <= now) {
+            return None;
+        }
+        Rights::of_memberships(self.memberships.as_deref(), now)
+    }
+
+    /// Whether the user's role in `tenant` comes from a group of the provider.
+    #[doc(hidden)]
+    pub fn has_group_role_in(&self, tenant: &TenantName) -> bool {
+        self.memberships
+            .iter()
+            .flatten()
+            .any(|held| held.grant.tenant == *tenant && held.token == GROUP_TOKEN)
+    }
+
+    fn is_abandoned(&self, now: Timestamp) -> bool {
+        let Some(external) = self.external.as_ref().filter(|external| external.expires_at <= now) else {
+            return false;
+        };
+
+        match self.memberships.as_deref() {
+            Some([]) => true,
+            Some(all) if all.iter().any(|held| held.token != GROUP_TOKEN) => false,
+            _ => now.since(external.expires_at) > IDLE_MAX,
+        }
+    }
+}
+
+impl ClusterState {
+    /// The login of the user with the issuer and subject of `profile`. Names and addresses identify nobody.
+    #[doc(hidden)]
+    pub fn login_of(&self, profile: &Profile) -> Option<&Arc<Operator>> {
+        let is_same = |other: &Profile| other.issuer == profile.issuer && other.subject == profile.subject;
+        self.operators.values().find(|login| login.external.as_ref().is_some_and(|it| is_same(&it.profile)))
+    }
+
+    /// Creates the user's login with the ID `new_id`, or updates the existing one.
+    pub(crate) fn sign_in(
+        &mut self,
+        fx: &mut Effects<'_>,
+        new_id: u128,
+        external: &External,
+    ) -> Result<Reply, Rejection> {
+        let profile = &external.profile;
+        if !self.identity_provider().is_some_and(|provider| provider.admits(profile)) {
+            return Err(Rejection::Conflict(
+                "the provider's settings have just changed: sign in again".into(),
+            ));
+        }
+
+        self.end_expired_memberships();
+        let known = self.login_of(profile).cloned();
+        let memberships = Mapping::of(self).memberships(profile, known.as_deref());
+        self.remove_abandoned_logins();
+        fx.touched.members = true;
+
+        let users = self.operators.values().filter(|login| login.external.is_some()).count();
+        if known.is_none() && users >= USERS_MAX && memberships.as_ref().is_some_and(Vec::is_empty) {
+            return Err(Rejection::Conflict(format!("the limit of {USERS_MAX} signed-in users is reached")));
+        }
+
+        // A certificate says whether its holder is an administrator, so that change needs a new login.
+        if let Some(known) = &known {
+            self.operators.remove(&known.id);
+        }
+        let kept = known.filter(|known| known.memberships.is_none() == memberships.is_none());
+        let login = Operator {
+            id: kept.as_ref().map_or(new_id, |kept| kept.id),
+            name: profile.name.clone(),
+            token: GROUP_TOKEN.to_owned(),
+            created_at: kept.as_ref().map_or(self.now, |kept| kept.created_at),
+            memberships,
+            external: Some(external.clone()),
+            ended_sessions: kept.as_ref().map(|kept| kept.ended_sessions.clone()).unwrap_or_default(),
+        };
+
+        if kept.map_or(login.rights(self.now).is_some(), |kept| kept.memberships != login.memberships) {
+            let message = format!("{} signed in, with the roles of their groups", login.label());
+            fx.event(EventKind::AccessChanged, None, login.label(), message);
+        }
+        self.operators.insert(login.id, Arc::new(login));
+
+        Ok(Reply::Done)
+    }
+
+    /// Ends the browser session of a login that would last until `expires_at_ms`.
+    pub(crate) fn end_session(&mut self, id: u128, expires_at_ms: u64) -> Reply {
+        let now_ms = self.now.unix_ms;
+        let Some(login) = self.operators.get_mut(&id) else { return Reply::Unchanged };
+
+        let ended = &mut Arc::make_mut(login).ended_sessions;
+        ended.retain(|other| *other > now_ms && *other != expires_at_ms);
+        if ended.len() >= ENDED_SESSIONS_MAX {
+            ended.remove(0);
+        }
+        ended.push(expires_at_ms);
+
+        Reply::Done
+    }
+
+    /// Applies a change of the provider or of the mapping to the users who are signed in.
+    pub(crate) fn follow_sign_in_settings(&mut self, fx: &mut Effects<'_>, changes: &[SettingChange]) {
+        let is_relevant = |key: &str| key == PROVIDER || key == ADMINISTRATORS || key.starts_with(ROLES);
+        if !changes.iter().any(|change| is_relevant(&change.key)) {
+            return;
+        }
+
+        let (provider, mapping) = (self.identity_provider(), Mapping::of(self));
+        let logins: Vec<Arc<Operator>> = self.operators.values().cloned().collect();
+        for login in logins {
+            let Some(External { profile, .. }) = &login.external else { continue };
+            let memberships = mapping.memberships(profile, Some(&*login));
+            let is_admitted = provider.as_ref().is_some_and(|provider| provider.admits(profile));
+
+            if !is_admitted || memberships.is_none() != login.memberships.is_none() {
+                self.operators.remove(&login.id);
+            } else if memberships != login.memberships {
+                self.operators
+                    .insert(login.id, Arc::new(Operator { memberships, ..Operator::clone(&login) }));
+            }
+        }
+        fx.touched.members = true;
+    }
+
+    fn remove_abandoned_logins(&mut self) {
+        let abandoned = self.operators.values().filter(|login| login.is_abandoned(self.now));
+        for id in abandoned.map(|login| login.id).collect::<Vec<_>>() {
+            self.operators.remove(&id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::{Action, Command};
+    use crate::sign_in::Provider;
+    use crate::tenant::change::TenantChange;
+    use crate::tenant::rights::Role;
+
+    const ISSUER: &str = "https://id.test";
+    const EXPIRY: Timestamp = Timestamp::from_unix_ms(1000);
+
+    fn apply(state: &mut ClusterState, action: Action) -> bool {
+        state.apply(state.index + 1, &Command::new(state.now, "test", action)).0.into_result().is_ok()
+    }
+
+    fn set(state: &mut ClusterState, key: &str, json: &str) {
+        assert!(apply(state, Action::ChangeSettings(vec![SettingChange::set(key, json)])));
+    }
+
+    fn cluster() -> ClusterState {
+        let mut state = ClusterState::default();
+        set(&mut state, PROVIDER, r#"{"issuer": "https://id.test"}"#);
+        set(&mut state, ADMINISTRATORS, r#"["ops", "email:boss@corp.test"]"#);
+        set(&mut state, "sign-in/role/default", r#"{"staff": "viewer", "dev": "deployer"}"#);
+        state
+    }
+
+    fn sign_in(state: &mut ClusterState, new_id: u128, subject: &str, groups: &[&str]) -> u128 {
+        let profile = Profile {
+            issuer: ISSUER.into(),
+            subject: subject.into(),
+            name: "ann".into(),
+            email: None,
+            groups: groups.iter().map(|group| (*group).to_owned()).collect(),
+        };
+        let external = Box::new(External { profile: profile.clone(), expires_at: EXPIRY });
+        assert!(apply(state, Action::ChangeTenant(TenantChange::SignIn { new_id, external })));
+        state.login_of(&profile).unwrap().id
+    }
+
+    fn role(state: &ClusterState, id: u128) -> Option<Role> {
+        state.operators[&id].grant_in(&TenantName::default_tenant()).map(|grant| grant.role)
+    }
+
+    #[test]
+    fn roles_follow_the_groups_at_each_sign_in_and_expire() {
+        let state = &mut cluster();
+
+        assert_eq!(sign_in(state, 1, "a", &["staff", "dev"]), 1);
+        assert_eq!(role(state, 1), Some(Role::Deployer));
+        assert!(state.operators[&1].rights(state.now).is_some());
+        assert_eq!(state.operators[&1].rights(EXPIRY), None);
+
+        assert_eq!(sign_in(state, 2, "a", &[]), 1);
+        assert_eq!(state.operators[&1].rights(state.now), None);
+    }
+
+    #[test]
+    fn same_name_or_a_group_named_like_an_address_takes_over_nobody() {
+        let state = &mut cluster();
+        sign_in(state, 1, "a", &["ops"]);
+
+        assert_eq!(sign_in(state, 2, "b", &["email:boss@corp.test"]), 2);
+
+        assert_eq!(state.operators[&1].rights(state.now), Some(Rights::Administrator));
+        assert_eq!(state.operators[&2].rights(state.now), None);
+        assert_eq!(state.operators[&1].label(), "ann#00000000");
+    }
+
+    #[test]
+    fn administrator_who_leaves_the_group_gets_another_login() {
+        let state = &mut cluster();
+        sign_in(state, 1, "a", &["ops"]);
+
+        assert_eq!(sign_in(state, 2, "a", &["staff"]), 2);
+        assert!(!state.operators.contains_key(&1));
+    }
+
+    #[test]
+    fn changed_settings_apply_to_users_who_are_signed_in() {
+        let state = &mut cluster();
+        sign_in(state, 1, "a", &["staff", "dev"]);
+        sign_in(state, 2, "b", &["ops"]);
+
+        set(state, "sign-in/role/default", r#"{"staff": "viewer"}"#);
+        assert_eq!(role(state, 1), Some(Role::Viewer));
+        set(state, ADMINISTRATORS, "[]");
+        assert!(!state.operators.contains_key(&2));
+        set(state, PROVIDER, r#"{"issuer": "https://other.test"}"#);
+        assert!(state.operators.is_empty());
+    }
+
+    #[test]
+    fn email_domains_need_a_verified_address_in_exactly_that_domain() {
+        let provider = Provider { email_domains: vec!["corp.test".into()], ..Provider::default() };
+        let admits = |email: Option<&str>| {
+            provider.admits(&Profile { email: email.map(str::to_owned), ..Profile::default() })
+        };
+
+        assert!(admits(Some("ann@corp.test")));
+        assert!(!admits(None) && !admits(Some("ann@xcorp.test")) && !admits(Some("a@corp.test@other.test")));
+    }
+}
