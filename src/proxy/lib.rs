@@ -20,6 +20,7 @@ mod access;
 mod by_release;
 mod confine;
 mod control;
+mod dashboard;
 mod direct;
 pub mod discovery;
 mod edge;

@@ -4,7 +4,7 @@
 use super::access::Access;
 use super::http::pages::Problem;
 use super::routing::access_log::AccessLog;
-use super::routing::{Index, InternalRoutes, Route};
+use super::routing::{Index, InternalRoutes, Route, sign_in};
 use super::stats::ServiceCounters;
 use super::upstream::backend::Backend;
 use super::upstream::balance::Balance;
@@ -89,6 +89,10 @@ impl Table {
             services.push(Rc::new(Service::new(key, backends, lasting(key), service, &random)));
         }
 
+        let with_sign_in = table.rules.iter().filter(|rule| rule.options.sign_in.is_some());
+        let mut sign_in_hosts: Vec<&str> = with_sign_in.filter_map(|rule| rule.host.as_deref()).collect();
+        sign_in_hosts.dedup();
+
         let mut routes = Vec::with_capacity(table.rules.len());
         for rule in &table.rules {
             // A rule may come before its service: then it leads to a service without backends.
@@ -100,7 +104,10 @@ impl Table {
             if rule.options.restricts_access() {
                 services[service].has_restricted_route.set(true);
             }
-            routes.push(Rc::new(Route::new(rule.clone(), Rc::clone(&services[service]))));
+
+            let mut route = Route::new(rule.clone(), Rc::clone(&services[service]));
+            route.receives_cookies = sign_in::receives_cookies(rule, &sign_in_hosts);
+            routes.push(Rc::new(route));
         }
 
         for service in &services {

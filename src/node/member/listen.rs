@@ -93,10 +93,16 @@ impl Cluster {
 fn may_connect(raft: &nodectl_raft::Handle, caller: &Caller) -> Entry {
     let peer = match caller {
         Caller::Local | Caller::Stranger => return Entry::AsItself,
-        Caller::Member(peer) if peer.identity.role == Role::Proxy => return Entry::Never,
         Caller::Member(peer) => peer,
     };
     let state = raft.view().state;
+
+    // A proxy connects only to relay the dashboard's host.
+    if peer.identity.role == Role::Proxy {
+        let may_relay =
+            state.dashboard_address().is_some() && !peer.expired && is_member(&state, &peer.identity);
+        return if may_relay { Entry::AsItself } else { Entry::Never };
+    }
 
     // An operator may log in again; a node that was removed while offline stops when it learns of that.
     let was_member = peer.identity.role.is_login()

@@ -155,7 +155,9 @@ impl Ingress {
     /// Covers each routed host that has no stored certificate.
     fn add_local_certificates(&mut self, config: &mut EdgeConfig, table: &RoutingTable) {
         let Some(ca) = &self.local_ca else { return };
+        let dashboard = config.dashboard.as_ref().map(|dashboard| dashboard.address.host.clone());
         let mut hosts: BTreeSet<&str> = table.rules.iter().filter_map(|rule| rule.host.as_deref()).collect();
+        hosts.extend(dashboard.as_deref());
         hosts.insert("localhost");
         hosts.retain(|host| !config.certificates.iter().any(|stored| covers(&stored.hosts, host)));
         self.issued.retain(|host, _| hosts.remove(host.as_str()));

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use ipnet::IpNet;
 use nodectl_model::edge::{EdgeConfig, TcpTarget};
+use nodectl_model::sign_in::edge::DashboardEdge;
 use rustls::ServerConfig;
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -32,6 +33,7 @@ pub struct Edge {
     proxy_protocol: bool,
     is_draining: bool,
     https_port: Option<u16>,
+    dashboard: Option<DashboardEdge>,
 }
 
 impl Edge {
@@ -56,6 +58,7 @@ impl Edge {
             proxy_protocol: config.proxy_protocol,
             is_draining: config.is_draining,
             https_port: config.https_port,
+            dashboard: config.dashboard,
         })
     }
 
@@ -69,6 +72,10 @@ impl Edge {
 
     pub fn https_port(&self) -> Option<u16> {
         self.https_port
+    }
+
+    pub fn dashboard(&self) -> Option<&DashboardEdge> {
+        self.dashboard.as_ref()
     }
 
     /// The response of a built-in endpoint, on any host. Unknown challenge tokens go on to the app,

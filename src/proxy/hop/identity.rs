@@ -65,6 +65,19 @@ impl Tls {
         Ok((stream, met))
     }
 
+    /// Performs the client handshake with the API port of any server, for HTTP/1.1.
+    ///
+    /// # Errors
+    /// The peer is not a server of this cluster, or the connection broke.
+    pub async fn connect_to_server(&self, stream: TcpStream) -> io::Result<client::TlsStream<TcpStream>> {
+        let expect = Expect { roles: vec![Role::Server], id: None };
+        let mut config = nodectl_pki::client_config(&self.credentials, expect).map_err(io::Error::other)?;
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+
+        let name = ServerName::try_from(nodectl_pki::SERVERS).map_err(io::Error::other)?;
+        TlsConnector::from(Arc::new(config)).connect(name, stream).await
+    }
+
     /// Performs the server handshake on an accepted connection.
     ///
     /// # Errors

@@ -31,11 +31,12 @@ const REPLAY_BYTES: usize = crate::hop::STREAM_WINDOW as usize + 2 * super::conn
 /// The total for all uploads of a worker. Beyond it, uploads cannot be retried once they have started.
 const REPLAY_BYTES_IN_ALL: usize = 32 << 20;
 
-/// Strips proxy-internal fields from a trailers frame.
+/// Strips proxy-internal fields and identity headers from a trailers frame.
 fn passed(frame: Frame<Bytes>) -> Frame<Bytes> {
     match frame.into_trailers() {
         Ok(mut trailers) => {
             headers::remove_ours(&mut trailers);
+            headers::remove_identity(&mut trailers);
             Frame::trailers(trailers)
         }
         Err(frame) => frame,
@@ -415,6 +416,11 @@ pub enum Reply {
         _active: Active,
     },
     Download(Download),
+    /// From a server, for the dashboard's host.
+    Relayed {
+        body: Incoming,
+        _held: (crate::dashboard::Slot, Active),
+    },
     Gzip(Box<Gzip>),
     Timed(Box<IdleTimeout>),
     /// Raw bytes of a tunnelled connection, sent to another proxy.
@@ -429,6 +435,9 @@ impl Body for Reply {
         match self.get_mut() {
             Reply::Empty { .. } => Poll::Ready(None),
             Reply::Gzip(gzip) => gzip.poll(cx),
+            Reply::Relayed { body, .. } => {
+                Pin::new(body).poll_frame(cx).map(|frame| frame.map(|f| f.map_err(Cut::from)))
+            }
             Reply::Timed(timed) => timed.poll(cx),
             Reply::Raw(raw) => raw.poll(cx).map(|frame| frame.map(|f| f.map_err(Cut::from))),
             Reply::Page { page, .. } => Poll::Ready(page.take().map(|page| Ok(Frame::data(page)))),
@@ -463,6 +472,7 @@ impl Body for Reply {
             Reply::Empty { .. } => true,
             Reply::Raw(_) | Reply::Gzip(_) => false,
             Reply::Timed(timed) => timed.inner.is_end_stream(),
+            Reply::Relayed { body, .. } => body.is_end_stream(),
             Reply::Page { page, .. } => page.is_none(),
             Reply::Download(download) => download.held.is_empty() && download.body.is_end_stream(),
         }
@@ -473,6 +483,7 @@ impl Body for Reply {
             Reply::Empty { .. } => SizeHint::with_exact(0),
             Reply::Raw(_) | Reply::Gzip(_) => SizeHint::default(),
             Reply::Timed(timed) => timed.inner.size_hint(),
+            Reply::Relayed { body, .. } => body.size_hint(),
             Reply::Page { page, .. } => {
                 SizeHint::with_exact(page.as_ref().map_or(0, |page| page.len() as u64))
             }

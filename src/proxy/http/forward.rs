@@ -9,21 +9,23 @@ use super::pages::{self, Problem};
 use super::{host, spelling, tunnel};
 use crate::inside::Entered;
 use crate::routing::forwarded::Origin;
-use crate::routing::{Route, compress};
+use crate::routing::{Route, compress, sign_in};
 use crate::stats::{InFlightGuard, count};
 use crate::table::Service;
 use crate::upstream::exchange::{Backends, Failed, UpstreamRequest, UpstreamResponse, exchange};
 use crate::upstream::idle_timeout::IdleTimeout;
 use crate::upstream::{pending, sticky};
 use crate::worker::{ConnectionRegistration, Worker};
-use crate::{access, hop, upstream};
+use crate::{access, dashboard, hop, upstream};
 use http::header::{CONNECTION, EXPECT, UPGRADE};
 use http::request::Parts;
 use http::{HeaderValue, Request, Response, StatusCode, Version};
 use http_body::Body;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
+use nodectl_base::clock;
 use nodectl_model::routes::matcher::RequestFacts;
+use nodectl_model::routes::options::SignIn;
 use nodectl_model::routes::path;
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -66,7 +68,7 @@ pub async fn handle(
 
     let origin = client.peer.origin(&parts.headers, |ip| worker.edge().is_trusted(ip));
     let mut response = match find_route(&worker, &client, &parts, origin, number) {
-        Ok((host, route)) => {
+        Ok((host, Destination::App(route))) => {
             let (began, id) =
                 (Instant::now(), headers::request_id(&parts.headers, || worker.fresh_request_id()));
             let (service, only_failures) = (&route.service, route.options().access_log == Some(false));
@@ -92,6 +94,13 @@ pub async fn handle(
 
             response
         }
+        Ok((host, Destination::Dashboard)) => {
+            Box::pin(dashboard::relay(&worker, &client, (parts, body), host, origin, active)).await
+        }
+        Ok((host, Destination::SignIn)) => {
+            let problem = Box::pin(sign_in::answer(&worker, &parts, &host.name)).await;
+            problem.response(active)
+        }
         Err(problem) => {
             count(&worker.unrouted, 1);
             problem.response(active)
@@ -104,14 +113,21 @@ pub async fn handle(
     Ok(response)
 }
 
-/// Validates the head of the connection's request `number`, and returns its host and route.
+enum Destination {
+    App(Rc<Route>),
+    Dashboard,
+    /// A path of the proxy's own, on an app's host.
+    SignIn,
+}
+
+/// Validates the head of the connection's request `number`, and returns its host and destination.
 fn find_route(
     worker: &Worker,
     client: &Client,
     parts: &Parts,
     origin: Origin,
     number: u64,
-) -> Result<(Host, Rc<Route>), Problem> {
+) -> Result<(Host, Destination), Problem> {
     // A body that arrived together with its head has been scanned already.
     if client.watched.broke_body_of(number) {
         return Err(BROKEN_BODY);
@@ -128,6 +144,16 @@ fn find_route(
         headers::check_length(&parts.headers).map_err(Problem::Malformed)?;
     }
 
+    // Before the routes, so that none can take the dashboard's host.
+    if let Some(dashboard) = worker.edge().dashboard().filter(|_| client.inside.is_none()) {
+        if host.name == dashboard.address.host {
+            return Ok((host, Destination::Dashboard));
+        }
+        if sign_in::is_own_path(parts.uri.path()) {
+            return Ok((host, Destination::SignIn));
+        }
+    }
+
     // No host is known before the first table arrives.
     let table = worker.table().ok_or(Problem::NothingReady)?;
     let path = path::normalize(parts.uri.path());
@@ -142,7 +168,7 @@ fn find_route(
         }
         Some((_, None)) => return Err(Problem::NoRule { host: host.name }),
     };
-    Ok((host, Rc::clone(route)))
+    Ok((host, Destination::App(Rc::clone(route))))
 }
 
 fn facts<'a>(parts: &'a Parts, host: &'a Host, path: &'a [u8]) -> RequestFacts<'a> {
@@ -172,8 +198,16 @@ impl Call<'_> {
     async fn admit(&self, parts: &mut Parts, host: &Host, body: &Incoming) -> Result<(), Problem> {
         let path = path::normalize(parts.uri.path());
         let request = facts(parts, host, &path);
+        let mut identity = None;
         if self.client.inside.is_none() {
-            self.route.admit(&request, self.origin, || self.https_port(host)).await?;
+            let check_sign_in = |required: &SignIn| -> Result<(), Problem> {
+                let (edge, rule) = (self.worker.edge(), &self.route.matcher.rule);
+                let now_ms = clock::now().unix_ms;
+                identity =
+                    Some(sign_in::check(edge.dashboard(), (rule, required), &request, self.origin, now_ms)?);
+                Ok(())
+            };
+            self.route.admit(&request, self.origin, || self.https_port(host), check_sign_in).await?;
         }
         if self.route.options().max_body_bytes.is_some_and(|max| body.size_hint().lower() > max) {
             return Err(Problem::BodyTooLarge);
@@ -183,6 +217,9 @@ impl Call<'_> {
             parts.uri = target
                 .try_into()
                 .map_err(|_| Problem::Malformed("its rewritten target is not a valid URL"))?;
+        }
+        if let Some(identity) = identity {
+            parts.extensions.insert(identity);
         }
 
         Ok(())
@@ -213,6 +250,9 @@ impl Call<'_> {
         let had = service.cookie.as_ref().and_then(|name| sticky::release(&parts.headers, name));
         let pinned = options.sticky.then(|| sticky::instance(&parts.headers, &service.key)).flatten();
         self.route.edit_request(&mut parts, || self.worker.random());
+        if self.route.receives_cookies {
+            sign_in::edit_request(&mut parts);
+        }
 
         let upload = has_body.then(|| {
             let upload = Upload::new(body, Rc::clone(&service.counters), Rc::clone(&self.worker.kept_bytes));
@@ -370,7 +410,7 @@ fn answer(
 }
 
 /// Builds the 101 response for the client.
-fn changing_over(
+pub(crate) fn changing_over(
     client: &Rc<Client>,
     mut parts: http::response::Parts,
     protocol: HeaderValue,

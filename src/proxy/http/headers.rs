@@ -5,6 +5,7 @@ use super::host::Host;
 use super::spelling;
 use crate::hop;
 use crate::routing::forwarded::Origin;
+use crate::routing::sign_in::is_identity_header;
 use http::header::{
     self, CONNECTION, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, PROXY_AUTHENTICATE,
     PROXY_AUTHORIZATION, TE, TRANSFER_ENCODING, UPGRADE,
@@ -134,6 +135,14 @@ pub fn remove_ours(headers: &mut HeaderMap) {
     }
 }
 
+/// Removes the fields that describe a signed-in user, for trailers. [`prepare_request`] does it for a head.
+pub fn remove_identity(trailers: &mut HeaderMap) {
+    let names = trailers.keys().filter(|name| is_identity_header(name.as_str().as_bytes()));
+    for name in names.cloned().collect::<Vec<HeaderName>>() {
+        trailers.remove(name);
+    }
+}
+
 /// Validates `Content-Length` in an HTTP/2 request. It bypasses the HTTP/1 scanner but is forwarded as
 /// HTTP/1, where two lengths are ambiguous.
 ///
@@ -214,6 +223,7 @@ fn remove_claims(headers: &mut HeaderMap, is_trusted: bool) {
                 && bytes.iter().zip(with.bytes()).all(|(b, w)| *b == w || (*b == b'_' && w == b'-'))
         };
         match bytes.first() {
+            Some(b'x') if is_identity_header(bytes) => true,
             // A trusted proxy cleans the usual spelling only.
             Some(b'x' | b'f') if is_trusted && !bytes.contains(&b'_') => false,
             Some(b'x') => {
@@ -282,6 +292,8 @@ mod tests {
                 .header("proxy", "http://6.6.6.6")
                 .header("nodectl-hop", "6.6.6.6")
                 .header("nodectl_upgrade", "6.6.6.6")
+                .header("X-Nodectl-User", "6.6.6.6")
+                .header("x_nodectl.groups", "6.6.6.6")
                 .header("x-request-id", "theirs")
                 .header("x-original-url", "/6.6.6.6")
                 .header("x-original-filename", "stays"),

@@ -3,7 +3,8 @@
 use super::body::{Active, Reply};
 use bytes::Bytes;
 use http::header::{
-    CACHE_CONTROL, CONNECTION, CONTENT_TYPE, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
+    CACHE_CONTROL, CONNECTION, CONTENT_TYPE, LOCATION, RETRY_AFTER, SET_COOKIE, WWW_AUTHENTICATE,
+    X_CONTENT_TYPE_OPTIONS,
 };
 use http::{HeaderValue, Response, StatusCode};
 use nodectl_model::routes::options::Maintenance;
@@ -32,6 +33,13 @@ pub enum Problem {
         status: StatusCode,
         location: String,
     },
+    /// A step of a sign-in: the location, and the value of `Set-Cookie`.
+    RedirectWithCookie(Box<(String, String)>),
+    /// A fixed page about sign-in or the dashboard.
+    Notice {
+        status: StatusCode,
+        html: &'static str,
+    },
     Unauthorized,
     /// The client's address is not on the route's allow-list.
     Forbidden,
@@ -56,7 +64,8 @@ impl Problem {
             }
             Problem::Unreachable => StatusCode::BAD_GATEWAY,
             Problem::TimedOut => StatusCode::GATEWAY_TIMEOUT,
-            Problem::Redirect { status, .. } => *status,
+            Problem::Redirect { status, .. } | Problem::Notice { status, .. } => *status,
+            Problem::RedirectWithCookie(_) => StatusCode::FOUND,
             Problem::Unauthorized => StatusCode::UNAUTHORIZED,
             Problem::Forbidden | Problem::Denied(_) => StatusCode::FORBIDDEN,
             Problem::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
@@ -72,6 +81,7 @@ impl Problem {
             Problem::Unreachable => Some("no valid response from the app"),
             Problem::TimedOut => Some("timeout"),
             Problem::Maintenance(_) => Some("the route is under maintenance"),
+            Problem::Notice { status, html } if status.is_server_error() => Some(*html),
             _ => None,
         }
     }
@@ -93,6 +103,8 @@ impl Problem {
             Problem::Unreachable => "The app refused or closed the connection.".into(),
             Problem::TimedOut => "The app did not respond in time.".into(),
             Problem::Redirect { location, .. } => format!("This page is at {}.", escape(location)),
+            Problem::RedirectWithCookie(_) => "Open this page in a browser to sign in.".into(),
+            Problem::Notice { html, .. } => (*html).into(),
             Problem::Unauthorized => "A user name and password are required.".into(),
             Problem::Forbidden => "Your address is not allowed to access this page.".into(),
             Problem::Denied(reason) => format!("Denied by the network policy: {}.", escape(reason)),
@@ -137,6 +149,12 @@ impl Problem {
             )),
             _ => None,
         });
+
+        if let Problem::RedirectWithCookie(redirect) = self {
+            for (name, value) in [(LOCATION, &redirect.0), (SET_COOKIE, &redirect.1)] {
+                headers.extend(HeaderValue::from_bytes(value.as_bytes()).ok().map(|value| (name, value)));
+            }
+        }
 
         if matches!(
             self,

@@ -1,9 +1,6 @@
 //! Copies bytes in both directions after a 101 response, propagating half-close.
 
-use super::body::Active;
-use super::forward::Client;
 use crate::stats::{ServiceCounters, count};
-use crate::upstream::backend::Lease;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use std::rc::Rc;
@@ -12,11 +9,11 @@ use std::rc::Rc;
 const BUFFER_BYTES: usize = 16 * 1024;
 
 /// Copies between the two sides once both have upgraded. The request counts as in flight until the copy ends.
-pub fn spawn(
+pub fn spawn<Held: 'static>(
     client: OnUpgrade,
     backend: OnUpgrade,
     counters: Rc<ServiceCounters>,
-    held: (Rc<Client>, Lease, Active),
+    held: Held,
 ) {
     tokio::task::spawn_local(async move {
         let _held = held;

@@ -9,6 +9,7 @@ mod index;
 mod internal;
 mod policy;
 mod rate_limit;
+pub mod sign_in;
 mod trace;
 
 pub use index::Index;
@@ -28,6 +29,8 @@ pub struct Route {
     pub service: Rc<Service>,
     /// It has no options, so requests skip the policies.
     pub is_plain: bool,
+    /// A route on the same host requires sign-in, so requests may carry the proxy's cookies.
+    pub receives_cookies: bool,
     /// Built on first use, and never for a route that needs none of it.
     parsed: OnceCell<Box<policy::Parsed>>,
 }
@@ -36,6 +39,7 @@ impl Route {
     pub fn new(rule: Rule, service: Rc<Service>) -> Self {
         Self {
             is_plain: rule.options.is_default(),
+            receives_cookies: false,
             matcher: Matcher::new(rule),
             service,
             parsed: OnceCell::new(),

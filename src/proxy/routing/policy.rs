@@ -8,6 +8,7 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use ipnet::IpNet;
 use nodectl_model::routes::matcher::RequestFacts;
+use nodectl_model::routes::options::SignIn;
 use std::net::IpAddr;
 
 const X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
@@ -46,6 +47,7 @@ impl Route {
         request: &RequestFacts<'_>,
         origin: Origin,
         https_port: impl FnOnce() -> Option<u16>,
+        check_sign_in: impl FnOnce(&SignIn) -> Result<(), Problem>,
     ) -> Result<(), Problem> {
         let options = self.options();
         if !options.allow.is_empty()
@@ -76,6 +78,9 @@ impl Route {
         }
         if !options.basic_auth.is_empty() {
             Box::pin(basic_auth::check(&options.basic_auth, request.headers.get(AUTHORIZATION))).await?;
+        }
+        if let Some(required) = &options.sign_in {
+            check_sign_in(required)?;
         }
 
         match self.matcher.redirect_location(request) {
