@@ -18,6 +18,7 @@ mod host;
 mod http;
 mod listen;
 mod middleware;
+mod oidc;
 mod peer;
 mod public;
 mod schema;
@@ -276,6 +277,7 @@ pub fn supervised_routes(
         .add_service(bounded!(v1::usage_server::UsageServer<Api>))
         .add_service(bounded!(v1::alerts_server::AlertsServer<Api>))
         .add_service(bounded!(v1::tenants_server::TenantsServer<Api>))
+        .add_service(bounded!(v1::sign_in_server::SignInServer<Api>))
         .add_service(bounded!(v1::audit_server::AuditServer<Api>))
         .add_service(bounded!(v1::audit_chain_server::AuditChainServer<Api>))
         .add_service(bounded!(v1::network_server::NetworkServer<Api>))
@@ -350,6 +352,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Usage",
     "nodectl.v1.Alerts",
     "nodectl.v1.Tenants",
+    "nodectl.v1.SignIn",
     "nodectl.v1.Audit",
     "nodectl.v1.AuditChain",
     "nodectl.v1.Network",

@@ -1,10 +1,11 @@
 //! Request checks, cookies, form fields, responses and the embedded assets.
 
-use super::SESSION_LIFETIME;
+use super::sign_in::{HOST_COOKIE, OwnHost};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use maud::Markup;
+use nodectl_model::sign_in::signed;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tonic::body::Body;
@@ -100,30 +101,36 @@ fn text<'a>(request: &'a Parts, name: &str) -> &'a str {
     request.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
-/// Cookies ignore ports, so each loopback dashboard needs its own name.
-fn cookie_name(loopback_port: Option<u16>) -> String {
-    loopback_port.map_or("__Secure-nodectl".to_owned(), |port| format!("nodectl-{port}"))
+/// Cookies ignore ports, so each loopback dashboard needs its own name. On the API port the cookie needs a path,
+/// to stay away from an app of the same host name, and `__Host-` allows none.
+fn cookie_name(request: &Parts, loopback_port: Option<u16>) -> String {
+    match loopback_port {
+        Some(port) => format!("nodectl-{port}"),
+        None if request.extensions.get::<OwnHost>().is_some() => HOST_COOKIE.to_owned(),
+        None => "__Secure-nodectl".to_owned(),
+    }
 }
 
 pub(super) fn cookie(request: &Parts, loopback_port: Option<u16>) -> &str {
-    let prefix = cookie_name(loopback_port) + "=";
-    let headers = request.headers.get_all(header::COOKIE).iter().filter_map(|value| value.to_str().ok());
-    headers
-        .flat_map(|line| line.split(';'))
-        .find_map(|pair| pair.trim().strip_prefix(&prefix))
-        .unwrap_or_default()
+    signed::cookie(&request.headers, &cookie_name(request, loopback_port)).unwrap_or_default()
 }
 
-/// Sets the session cookie, or with `None` removes it.
+/// Sets the session cookie. A lifetime of zero removes it.
 pub(super) fn with_cookie(
     mut response: Response<Body>,
+    request: &Parts,
     loopback_port: Option<u16>,
-    session: Option<&str>,
+    value: &str,
+    lifetime: Duration,
 ) -> Response<Body> {
-    let (name, value) = (cookie_name(loopback_port), session.unwrap_or_default());
-    let age = session.map_or(0, |_| SESSION_LIFETIME.as_secs());
-    let secure = if loopback_port.is_some() { "" } else { "; Secure" };
-    let cookie = format!("{name}={value}; Path=/ui; Max-Age={age}; HttpOnly; SameSite=Strict{secure}");
+    let (name, age) = (cookie_name(request, loopback_port), lifetime.as_secs());
+    let cookie = if name == HOST_COOKIE {
+        signed::host_cookie(&name, value, age)
+    } else {
+        let secure = if loopback_port.is_some() { "" } else { "; Secure" };
+        format!("{name}={value}; Path=/ui; Max-Age={age}; HttpOnly; SameSite=Strict{secure}")
+    };
+
     if let Ok(cookie) = HeaderValue::try_from(cookie) {
         response.headers_mut().insert(header::SET_COOKIE, cookie);
     }

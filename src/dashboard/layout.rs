@@ -1,4 +1,4 @@
-//! The HTML document around a page, and the login page.
+//! The HTML document around a page.
 
 use super::pages::{Context, Page};
 use super::{scope, widgets};
@@ -90,41 +90,11 @@ pub(super) fn denied(reason: &str) -> Markup {
     shell("No access", body)
 }
 
-pub(super) fn login(is_loopback: bool, notice: &str) -> Markup {
-    let body = html! {
-        main class="login" {
-            (brand())
-            h1 { "Log in" }
-            form id="login" method="post" action="/ui/login" {
-                p class="error" role="alert" { (notice) }
-                @if is_loopback {
-                    p {
-                        "Open the link that " code { "nodectl dashboard" }
-                        " prints. It works once, for 60 seconds."
-                    }
-                    p { "For a new link, press Enter in that terminal, or run the command again." }
-                } @else {
-                    label {
-                        "Operator token" input type="password" name="code" required autofocus autocomplete="off";
-                    }
-                    button class="primary" { "Log in" }
-                    p class="dim" {
-                        "Create one with " code { "nodectl token create --kind operator" } ", or run "
-                        code { "nodectl dashboard" } ", which logs you in."
-                    }
-                }
-            }
-        }
-    };
-
-    shell("Log in", body)
-}
-
-fn brand() -> Markup {
+pub(super) fn brand() -> Markup {
     html! { span class="brand" { img src="/ui/assets/icon.svg" alt="" width="18" height="18"; "nodectl" } }
 }
 
-fn shell(title: &str, body: Markup) -> Markup {
+pub(super) fn shell(title: &str, body: Markup) -> Markup {
     html! {
         (DOCTYPE)
         html lang="en" {

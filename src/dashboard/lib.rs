@@ -22,6 +22,7 @@ mod loopback;
 mod pages;
 mod scope;
 mod shell;
+pub mod sign_in;
 mod states;
 mod takeover;
 mod widgets;
@@ -37,7 +38,7 @@ use feed::{Denial, Feeds};
 use futures_util::future::BoxFuture;
 use nodectl_proto::raw::RawClient;
 use nodectl_proto::v1;
-use serde_json::json;
+use sign_in::{LoginForm, Session};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -58,10 +59,26 @@ pub struct Viewer {
 pub trait Sessions: Send + Sync {
     /// The port, if the dashboard is served over plain HTTP on loopback.
     fn loopback_port(&self) -> Option<u16>;
-    /// Exchanges a login code or a token for the value of the cookie. The error is for the user.
-    async fn log_in(&self, request: &Parts, secret: &str, host: &str) -> Result<String, String>;
+    /// Opens a session. `cookie` is the browser's current one, if any. The error is for the user.
+    async fn log_in(
+        &self,
+        request: &Parts,
+        form: LoginForm<'_>,
+        cookie: &str,
+        host: &str,
+    ) -> Result<Session, String>;
     fn viewer(&self, request: &Parts, cookie: &str, host: &str) -> Option<Viewer>;
-    fn log_out(&self, cookie: &str);
+    async fn log_out(&self, cookie: &str, host: &str);
+
+    /// The URL that starts a sign-in at the identity provider, if there is one.
+    fn provider_url(&self) -> Option<String> {
+        None
+    }
+
+    /// The key with which a user who has just accepted an invitation logs in again.
+    fn sign_in_key(&self, _cookie: &str, _host: &str) -> Option<String> {
+        None
+    }
 }
 
 /// A Git repository to deploy from. Empty fields take their defaults.
@@ -112,19 +129,11 @@ impl Dashboard {
 
         let mut fields = Fields::parse(request.uri.query().unwrap_or_default().as_bytes());
         let is_post = request.method == Method::POST;
-        if path == "login" {
-            return if is_post {
-                self.log_in(&request, body).await
-            } else {
-                self.login_page(StatusCode::OK, "")
-            };
-        }
-        if path == "logout" && is_post {
-            self.sessions.log_out(http::cookie(&request, port));
-            return http::with_cookie(http::json(&json!({"location": "/ui/login"})), port, None);
+        if Self::is_sign_in_path(path) {
+            return self.serve_sign_in(path, &request, body).await;
         }
         let Some(viewer) = self.viewer(&request) else {
-            return self.login_page(StatusCode::UNAUTHORIZED, "");
+            return self.login_page(&request, StatusCode::UNAUTHORIZED, "");
         };
 
         // Changes use this request's client, not the feed's, so that the audit log has its address.
@@ -132,8 +141,11 @@ impl Dashboard {
         let feed = self.feeds.of(viewer.name, tenant, &client);
         match feed.loaded().await.denial {
             Some(Denial::Credentials) => {
-                return self
-                    .login_page(StatusCode::UNAUTHORIZED, "Your credentials were revoked or have expired.");
+                return self.login_page(
+                    &request,
+                    StatusCode::UNAUTHORIZED,
+                    "Your credentials were revoked or have expired.",
+                );
             }
             Some(Denial::Tenant(reason)) if path.starts_with("do/") => {
                 return http::error(StatusCode::FORBIDDEN, &reason);
@@ -169,24 +181,5 @@ impl Dashboard {
             http::cookie(request, self.sessions.loopback_port()),
             http::host(request),
         )
-    }
-
-    fn login_page(&self, status: StatusCode, notice: &str) -> Response<Body> {
-        http::html(status, layout::login(self.sessions.loopback_port().is_some(), notice))
-    }
-
-    async fn log_in(&self, request: &Parts, body: Body) -> Response<Body> {
-        let mut fields = Fields::default();
-        if let Err((status, message)) = fields.read_form(body, http::LOGIN_BYTES_MAX).await {
-            return http::error(status, message);
-        }
-
-        match self.sessions.log_in(request, fields.get("code").trim(), http::host(request)).await {
-            Ok(session) => {
-                let response = http::json(&json!({"location": PREFIX}));
-                http::with_cookie(response, self.sessions.loopback_port(), Some(&session))
-            }
-            Err(message) => http::error(StatusCode::UNAUTHORIZED, &message),
-        }
     }
 }

@@ -1,6 +1,7 @@
 //! Sessions of `nodectl dashboard`: a single-use code in the URL's fragment becomes a cookie.
 
-use super::{SESSION_LIFETIME, Sessions, Viewer};
+use super::sign_in::{LoginForm, Session};
+use super::{PREFIX, SESSION_LIFETIME, Sessions, Viewer};
 use http::request::Parts;
 use nodectl_proto::raw::RawClient;
 use std::collections::HashMap;
@@ -36,11 +37,18 @@ impl Sessions for LoopbackSessions {
         Some(self.port)
     }
 
-    async fn log_in(&self, _request: &Parts, secret: &str, _host: &str) -> Result<String, String> {
-        if !self.codes.take(secret) {
+    async fn log_in(
+        &self,
+        _request: &Parts,
+        form: LoginForm<'_>,
+        _cookie: &str,
+        _host: &str,
+    ) -> Result<Session, String> {
+        if !self.codes.take(form.secret) {
             return Err("this login link was already used or has expired".to_owned());
         }
-        Ok(self.sessions.issue(SESSION_LIFETIME))
+        let cookie = self.sessions.issue(SESSION_LIFETIME);
+        Ok(Session { cookie, lifetime: SESSION_LIFETIME, location: PREFIX.to_owned() })
     }
 
     fn viewer(&self, _request: &Parts, cookie: &str, _host: &str) -> Option<Viewer> {
@@ -49,7 +57,7 @@ impl Sessions for LoopbackSessions {
             .then(|| Viewer { name: self.name.clone(), client: self.client.clone() })
     }
 
-    fn log_out(&self, cookie: &str) {
+    async fn log_out(&self, cookie: &str, _host: &str) {
         self.sessions.take(cookie);
     }
 }

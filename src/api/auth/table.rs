@@ -111,6 +111,7 @@ const PUBLIC: &[(&str, Rules)] = &[
         ("Upload", ADMINISTER), ("Stage", ADMINISTER), ("Activate", ADMINISTER), ("Status", VIEW_CLUSTER),
     ]),
     ("Tenants", tenants::RULES),
+    ("SignIn", crate::public::sign_in::RULES),
     ("Network", network::RULES),
     ("Audit", audit::RULES),
     ("AuditChain", &[("Verify", VIEW_ACCESS)]),

@@ -6,7 +6,7 @@
 mod json;
 mod web;
 
-pub(super) use web::with_web;
+pub(super) use web::{CALLBACK_PATH, with_web};
 
 use super::Api;
 use super::auth::authorizer::Principal;
@@ -36,10 +36,15 @@ const PREFIXES: &[&str] = &[
 /// The `WWW-Authenticate` value that makes docker and git send their credentials.
 pub(super) const BASIC_CHALLENGE: &str = "Basic realm=\"nodectl\"";
 
-/// Whether `path` belongs to a plain HTTP endpoint.
-pub(super) fn is_mounted(path: &str) -> bool {
-    let mut below = PREFIXES.iter().filter_map(|prefix| path.strip_prefix(prefix));
+/// Whether `path` belongs to a plain HTTP endpoint that is open to `caller`. A proxy relays only the dashboard.
+pub(super) fn is_mounted(path: &str, caller: &Caller) -> bool {
+    let prefixes: &[&str] = if is_proxy(caller) { &[nodectl_dashboard::PREFIX] } else { PREFIXES };
+    let mut below = prefixes.iter().filter_map(|prefix| path.strip_prefix(prefix));
     below.any(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+fn is_proxy(caller: &Caller) -> bool {
+    matches!(caller, Caller::Member(peer) if peer.identity.role == Role::Proxy)
 }
 
 /// Sends `prefix` and every path below it to `handler`, which sees the whole path.

@@ -100,7 +100,7 @@ impl Service<Request<Body>> for Access<Routes> {
         let AccessLayer { authorizer, principal, .. } = self.layer.clone();
         let gate = Gate { routes: self.inner.clone(), authorizer, origin, principal };
         Box::pin(CALLER.scope(origin.caller, async move {
-            if gate.principal.is_none() && crate::http::is_mounted(request.uri().path()) {
+            if gate.principal.is_none() && crate::http::is_mounted(request.uri().path(), &origin.caller) {
                 return Ok(gate.handle_http(request).await);
             }
             Ok(gate.handle_grpc(request).await.unwrap_or_else(Status::into_http))

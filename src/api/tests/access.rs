@@ -34,7 +34,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         }
         "VolumeLifecycle" => operators,
         "Access" | "JoinPreview" => [CallerKind::Stranger].into(),
-        "Tenants" | "Audit" | "AuditChain" | "Network" => operators,
+        "Tenants" | "SignIn" | "Audit" | "AuditChain" | "Network" => operators,
         "GitDeploys" => operators,
         "Tasks" if method == "List" => operators,
         "Tasks" | "Upgrades" => [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into(),

@@ -139,7 +139,17 @@ async fn invite(context: &Context) -> Result<Outcome, Status> {
 
     Ok(Outcome::Dialog(html! { div class="fields" {
         h2 id="dialog-title" { "Invitation" }
-        p { "Send this command to the user. It works once, for 24 hours, and is not shown again." }
+        @if reply.link.is_empty() {
+            p { "Send this command to the user. It works once, for 24 hours, and is not shown again." }
+            p class="dim" {
+                "A user without nodectl enters its token on this server's page " code { "/ui/invite" } ". For links, "
+                "an administrator runs " code { "nodectl ingress set --dashboard-host HOST" } "."
+            }
+        } @else {
+            p { "Send this link to the user. It works once, for 24 hours, and is not shown again." }
+            (crate::sign_in::copyable(&reply.link))
+            p { "Or, for a terminal instead of a browser:" }
+        }
         (widgets::verbatim_command(&format!("nodectl login {address} --token {}", reply.token)))
         p class="dim" { "A user who is logged in already runs " code { "nodectl tenant join TOKEN" } "." }
         div class="actions" { button type="button" data-close data-focus { "Close" } }

@@ -3,20 +3,31 @@
 //! A request is authenticated as a [`Principal`]. Its calls then pass the same access layer and reach
 //! the same services as calls from the network.
 
+mod logins;
 mod sessions;
+mod sign_in;
+
+pub(crate) use sign_in::CALLBACK_PATH;
 
 pub(super) use crate::auth::authorizer::Principal;
 
-use super::mount;
+use super::{header_text, is_proxy, mount};
 use crate::Api;
 use crate::listen::Origin;
 use crate::middleware::access::AccessLayer;
+use futures_util::FutureExt;
 use http::request::Parts;
+use http::{HeaderName, Response};
+use logins::LoginCookie;
 use nodectl_dashboard::Dashboard;
+use nodectl_dashboard::sign_in::{OwnHost, session_of};
 use nodectl_model::cluster::members::{Token, TokenKind};
 use nodectl_model::tenant::rights::Rights;
+use nodectl_pki::mesh::Caller;
 use nodectl_proto::raw::RawClient;
+use sign_in::SignIn;
 use std::sync::Arc;
+use tonic::body::Body;
 use tonic::service::Routes;
 use tower::{Layer, ServiceExt};
 
@@ -24,8 +35,41 @@ use tower::{Layer, ServiceExt};
 pub(crate) fn with_web(routes: Routes, api: Api) -> Routes {
     let sessions = Arc::new(sessions::TokenSessions::new(api.clone()));
     let ui = Dashboard::new(sessions, None, api.stopping.clone());
-    let routes = mount(routes, nodectl_dashboard::PREFIX, move |request, body| ui.handle(request, body));
+    let web = Arc::new(Web { api: api.clone(), ui, sign_in: SignIn::new(api.clone()) });
+    let routes = mount(routes, nodectl_dashboard::PREFIX, move |request, body| {
+        web.clone().handle(request, body).boxed()
+    });
     super::json::with_json(routes, api)
+}
+
+/// Everything below `/ui`.
+struct Web {
+    api: Api,
+    ui: Dashboard,
+    sign_in: SignIn,
+}
+
+impl Web {
+    async fn handle(self: Arc<Self>, mut request: Parts, body: Body) -> Response<Body> {
+        // A proxy relays for anyone, so its certificate vouches only for the client's address.
+        if is_proxy(&Origin::of(&request.extensions).caller) {
+            let source =
+                header_text(&request, HeaderName::from_static("x-real-ip")).and_then(|ip| ip.parse().ok());
+            request.extensions.insert(Origin { caller: Caller::Stranger, source });
+            request.extensions.insert(Caller::Stranger);
+            request.extensions.insert(OwnHost);
+        }
+
+        let session = self.api.verify_signed::<LoginCookie>(session_of(&request).0);
+        if let Some(session) = session {
+            self.api.catch_up_with(&session.login).await;
+        }
+
+        if SignIn::handles(request.uri.path()) {
+            return self.sign_in.handle(&request, body).await;
+        }
+        self.ui.handle(request, body).await
+    }
 }
 
 impl Api {
@@ -39,7 +83,7 @@ impl Api {
         let token = token.ok_or(INVALID)?;
         let known = self.verify_token(&token, TokenKind::Operator).await.ok_or(INVALID)?;
         if known.uses_left.is_some() {
-            return Err("a token with --uses works only for `nodectl login`: create one without that limit");
+            return Err("a token with --uses works only for logging in: create one without that limit");
         }
         Ok(known)
     }

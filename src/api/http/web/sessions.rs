@@ -1,18 +1,21 @@
-//! Dashboard sessions on the API port, opened with an operator token.
+//! Dashboard sessions on a server. Those of users are in `logins.rs`; this file has those of operator tokens.
 //!
 //! A worker relays each connection to any server, so a session cannot live in one server's memory.
 //! The cookie is `TOKEN_ID.EXPIRY.MAC`, which every server can verify. It never contains the token.
 
 use super::Principal;
-use crate::Api;
-use crate::auth::{Call, Requirement, Rule};
-use crate::listen::Origin;
-use http::HeaderMap;
+use super::logins::{KEY_PREFIX, LOGIN_METHOD};
+use super::sign_in::START_PATH;
+use crate::{Api, Fault};
 use http::request::Parts;
-use nodectl_dashboard::{SESSION_LIFETIME, Sessions, Viewer};
-use nodectl_model::cluster::members::Token;
+use nodectl_dashboard::sign_in::{LoginForm, Session};
+use nodectl_dashboard::{PREFIX, SESSION_LIFETIME, Sessions, Viewer};
+use nodectl_model::cluster::members::{Token, TokenKind};
+use nodectl_model::sign_in::PROVIDER;
 use nodectl_pki::mesh::Caller;
-use std::sync::Arc;
+
+const INVALID: &str = "this is not a valid invitation or operator token; it may have expired or been revoked: \
+    ask for a new invitation, or create a token with `nodectl token create --kind operator`";
 
 pub(super) struct TokenSessions {
     api: Api,
@@ -23,27 +26,34 @@ impl TokenSessions {
         Self { api }
     }
 
-    async fn record_login(&self, request: &Parts, token: &Result<Arc<Token>, &str>) {
-        const METHOD: &str = "Dashboard/Login";
-
-        let origin = Origin::of(&request.extensions);
-        let token = match token {
-            Ok(token) => token.clone(),
-            Err(reason) => {
-                return self.api.audit.record_refusal(&Call::anonymous(origin, METHOD), "", reason);
-            }
-        };
-
-        // The rule decides whether the entry belongs to a tenant.
-        let requires =
-            if token.grant.is_some() { Requirement::Authenticated } else { Requirement::Administrator };
-        let (authorizer, principal, headers) =
-            (self.api.authorizer(), Principal::Token(token), HeaderMap::new());
-        if let Ok(Some(call)) =
-            authorizer.call(&principal, origin, &headers, METHOD, Rule::write(requires)).await
-        {
-            self.api.audit.record(&call, "").await;
+    async fn open(
+        &self,
+        request: &Parts,
+        form: LoginForm<'_>,
+        cookie: &str,
+        host: &str,
+    ) -> Result<Session, Fault> {
+        if let Some(key) = form.secret.strip_prefix(KEY_PREFIX) {
+            return self.api.log_in_with_key(request, key, host).await;
         }
+
+        // Users paste a whole link, or the `nodectl login` command that `token create` prints.
+        let mut words = form.secret.split(|c: char| c.is_whitespace() || c == '=');
+        let token = words.find_map(|word| word.parse::<nodectl_pki::Token>().ok());
+        let token = token.ok_or_else(|| Fault::Denied(INVALID.into()))?;
+        let token = self.api.verify_token(&token, TokenKind::Operator).await;
+        let token = token.ok_or_else(|| Fault::Denied(INVALID.into()))?;
+        if token.uses_left.is_some() {
+            return self.api.accept_in_browser(request, &token, form.name, (cookie, host)).await;
+        }
+
+        self.api.record_login(request, Principal::Token(token.clone()), LOGIN_METHOD, None).await;
+        let expires_at_ms = self.api.store.now().saturating_add(SESSION_LIFETIME).unix_ms;
+        let mac = self.mac(&token, expires_at_ms, host);
+        let mac = mac.ok_or_else(|| Fault::Denied("this node does not accept tokens".into()))?;
+
+        let cookie = format!("{}.{expires_at_ms}.{}", token.id, mac.to_hex());
+        Ok(Session { cookie, lifetime: SESSION_LIFETIME, location: PREFIX.to_owned() })
     }
 
     /// Covers the host, so that a session is valid only under the name for which it was opened.
@@ -62,15 +72,15 @@ impl Sessions for TokenSessions {
         None
     }
 
-    async fn log_in(&self, request: &Parts, secret: &str, host: &str) -> Result<String, String> {
-        // `token create` prints a whole `nodectl login` command, which users paste as it is.
-        let token = secret.split_whitespace().find_map(|word| word.parse().ok());
-        let token = self.api.operator_token(token).await;
-        self.record_login(request, &token).await;
-        let token = token?;
-        let expires_at_ms = self.api.store.now().saturating_add(SESSION_LIFETIME).unix_ms;
-        let mac = self.mac(&token, expires_at_ms, host).ok_or("this node does not accept tokens")?;
-        Ok(format!("{}.{expires_at_ms}.{}", token.id, mac.to_hex()))
+    async fn log_in(
+        &self,
+        request: &Parts,
+        form: LoginForm<'_>,
+        cookie: &str,
+        host: &str,
+    ) -> Result<Session, String> {
+        let session = self.open(request, form, cookie, host).await.map_err(|fault| fault.to_string());
+        session.inspect_err(|reason| self.api.record_failed_login(request, LOGIN_METHOD, reason))
     }
 
     fn viewer(&self, request: &Parts, cookie: &str, host: &str) -> Option<Viewer> {
@@ -79,6 +89,13 @@ impl Sessions for TokenSessions {
         if request.extensions.get::<Caller>() == Some(&Caller::Local) {
             let client = self.api.client_for(Principal::Connection(Caller::Local), request);
             return Some(Viewer { name: crate::OPERATOR.to_owned(), client });
+        }
+
+        if let Some((login, _)) = self.api.login_of_session(cookie, host) {
+            let (name, principal) =
+                (format!("{}#{:08x}", login.name, login.id >> 96), self.api.principal_of(&login));
+            let is_current = self.api.is_current(&principal);
+            return is_current.then(|| Viewer { name, client: self.api.client_for(principal, request) });
         }
 
         let (id, rest) = cookie.split_once('.')?;
@@ -93,6 +110,18 @@ impl Sessions for TokenSessions {
             .then(|| Viewer { name: format!("token {id}"), client: self.api.client_for(principal, request) })
     }
 
-    /// No server stores the session, so removing the cookie is all there is to do.
-    fn log_out(&self, _cookie: &str) {}
+    /// No server stores the session of a token, so only the cookie of that is removed.
+    async fn log_out(&self, cookie: &str, host: &str) {
+        self.api.end_session(cookie, host).await;
+    }
+
+    fn provider_url(&self) -> Option<String> {
+        let state = self.api.store.view().state;
+        state.setting(PROVIDER)?;
+        Some(state.dashboard_address()?.url(START_PATH))
+    }
+
+    fn sign_in_key(&self, cookie: &str, host: &str) -> Option<String> {
+        self.api.new_sign_in_key(cookie, host)
+    }
 }

@@ -57,6 +57,7 @@ pub(super) fn of_request(method: &str, message: &Bytes, state: &ClusterState) ->
         "GitDeploys" => decode(message).map(of_repository),
         "Backups" => of_backups(method, message),
         "Network" => of_network(method, message),
+        "SignIn" => of_sign_in(method, message),
         "Alerts" if method == "Alerts/Silence" => decode(message).map(of_silence),
         _ => of_cluster(method, message),
     }
@@ -380,6 +381,20 @@ fn redeeming(token_id: &str, state: &ClusterState) -> Subject {
         ..Subject::default()
     };
     subject.with_all(grant.map(|grant| format!("as {}", grant.role)))
+}
+
+fn of_sign_in(method: &str, message: &Bytes) -> Option<Subject> {
+    Some(match method {
+        "SignIn/MapGroup" | "SignIn/UnmapGroup" => {
+            let it: v1::GroupMapping = decode(message)?;
+            let role = enum_word(it.role().as_str_name());
+            named(it.tenant, it.group).with(&role).with(flag("administrator", it.is_administrator))
+        }
+        "SignIn/SetProvider" => {
+            whole_scope(String::new()).with(without_credentials(&decode::<Name>(message)?.name))
+        }
+        _ => whole_scope(String::new()),
+    })
 }
 
 fn of_network(method: &str, message: &Bytes) -> Option<Subject> {

@@ -12,6 +12,7 @@ use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::TenantName;
 use nodectl_model::ingress::acme_directory;
 use nodectl_model::ingress::certificates::{OrderRecord, acme_key, manual_key, order_key, tenant_key};
+use nodectl_model::ingress::options::IngressOption;
 use nodectl_pki::public;
 use nodectl_proto::v1;
 use report::IngressReport;
@@ -102,7 +103,13 @@ impl v1::ingress_server::Ingress for Api {
         request: Request<v1::IngressOptions>,
     ) -> Result<Response<v1::IngressOptions>, Status> {
         let state = self.view(false).await?.state;
-        let writes = options::writes(&state, request.into_inner().values).map_err(Fault::Invalid)?;
+        let mut values = request.into_inner().values;
+        if values.get(IngressOption::DashboardHost.name()).is_some_and(|host| !host.is_empty()) {
+            self.gatekeeper()?;
+            options::add_dashboard_port(&state, &mut values, self.host.ingress().https_port);
+        }
+
+        let writes = options::writes(&state, values).map_err(Fault::Invalid)?;
         if !writes.is_empty() {
             self.write_settings(writes).await?;
         }

@@ -5,7 +5,9 @@ use nodectl_model::app::secret::SecretValue;
 use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ingress::certificates::{ORDERS, order_key};
+use nodectl_model::ingress::dashboard::DashboardAddress;
 use nodectl_model::ingress::options::{EAB_KEY, IngressOption};
+use nodectl_model::sign_in::PROVIDER;
 use nodectl_pki::public;
 use std::collections::BTreeMap;
 
@@ -39,6 +41,26 @@ pub(super) fn writes(
         }
     });
     Ok(writes.chain(orders.map(|(host, _)| SettingWrite::remove(order_key(host)))).collect())
+}
+
+/// Adds the node's unusual HTTPS port to a dashboard host that has none, unless a load balancer hides that port.
+pub(super) fn add_dashboard_port(
+    state: &ClusterState,
+    values: &mut BTreeMap<String, String>,
+    port: Option<u16>,
+) {
+    let (option, balancers) = (IngressOption::DashboardHost, IngressOption::TrustedProxies);
+    let has_balancer =
+        values.get(balancers.name()).map_or(balancers.get(state).is_some(), |list| !list.is_empty());
+    let host = values.get(option.name()).and_then(|typed| option.normalize(typed).ok());
+
+    if let Some((host, port)) = host.zip(port)
+        && port != 443
+        && !has_balancer
+        && !host.contains(':')
+    {
+        values.insert(option.name().to_owned(), format!("{host}:{port}"));
+    }
 }
 
 /// Removes the external account's key from `values`. It is stored as the secret of its key id, so a
@@ -90,8 +112,23 @@ fn check(state: &ClusterState, changes: &[Change], has_eab_key: bool) -> Result<
         return Err("proxy-protocol needs trusted-proxies: only those addresses may send the header".into());
     }
 
+    let is_changed = |wanted: IngressOption| changes.iter().any(|(option, _)| *option == wanted);
+    if is_changed(IngressOption::DashboardHost) || is_changed(IngressOption::Domain) {
+        match after(IngressOption::DashboardHost).map(DashboardAddress::parse) {
+            Some(dashboard) => state
+                .check_dashboard_host(&dashboard.host, after(IngressOption::Domain))
+                .map_err(|conflict| conflict.to_string())?,
+            None if state.setting(PROVIDER).is_some() => {
+                return Err("sign-in needs the dashboard's host: first run `nodectl oidc rm`".into());
+            }
+            None => {}
+        }
+    }
+
     for (option, value) in changes {
         let checked = match (option, value) {
+            // An older proxy would give the host to an app.
+            (IngressOption::DashboardHost, Some(_)) => state.require_level(LEVEL_3, option.name()),
             (IngressOption::Domain, Some(domain)) => state.check_domain(domain),
             (IngressOption::AcmeEabKid, Some(_)) if !has_eab_key => {
                 return Err(format!("acme-eab-kid needs {EAB_KEY}, the key that the CA issued with it"));

@@ -178,7 +178,7 @@ impl<'a> IngressReport<'a> {
     /// Every option with its effective value.
     pub fn options(&self) -> BTreeMap<String, String> {
         let default = |option| match option {
-            IngressOption::DomainTls | IngressOption::AcmeChallenge => "auto",
+            IngressOption::DomainTls | IngressOption::DashboardTls | IngressOption::AcmeChallenge => "auto",
             IngressOption::ProxyProtocol => "off",
             IngressOption::AcmeDirectory => self.directory().unwrap_or_default(),
             _ => "",

@@ -56,8 +56,17 @@ impl Api {
         let state = self.view(false).await?.state;
         let user = find_user(users_of(&state, tenant.as_ref()), &request.user)?;
         let removed = user_view(user, tenant.as_ref());
+        let may_return =
+            tenant.as_ref().map_or(user.external.is_some(), |tenant| user.has_group_role_in(tenant));
         let change = TenantChange::RemoveUser { user: user.id, tenant };
-        let warnings = self.reduce_access(&state, change, request.force).await?;
+        let mut warnings = self.reduce_access(&state, change, request.force).await?;
+        if may_return {
+            warnings.push(format!(
+                "{} can sign in again and gets the roles of their groups: also remove them at the identity provider",
+                user.label()
+            ));
+        }
+
         Ok(v1::RemoveUserReply { user: Some(removed), warnings })
     }
 

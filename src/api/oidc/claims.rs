@@ -1,0 +1,187 @@
+//! Verifies an ID token (OpenID Connect Core 1.0, section 3.1.3.7), and reads a profile from its claims.
+
+use super::Error;
+use jsonwebtoken::jwk::Jwk;
+use jsonwebtoken::{AlgorithmFamily, DecodingKey, Validation};
+use nodectl_model::sign_in::{Profile, Provider};
+use serde_json::Value;
+use std::collections::BTreeSet;
+
+/// The limit of the specification.
+const SUBJECT_BYTES_MAX: usize = 255;
+const EMAIL_BYTES_MAX: usize = 254;
+const NAME_CHARACTERS_MAX: usize = 64;
+/// Servers and proxies keep every user's groups in memory.
+const GROUPS_BYTES_MAX: usize = 16 << 10;
+
+/// Returns the claims of a token that one of `keys` signed for this client and attempt.
+pub(super) fn verify(token: &str, keys: &[Value], provider: &Provider, nonce: &str) -> Result<Value, Error> {
+    let invalid = |problem: &str| Error::Invalid(format!("the ID token {problem}"));
+    let header =
+        jsonwebtoken::decode_header(token).map_err(|error| invalid(&format!("cannot be read ({error})")))?;
+    if matches!(header.alg.family(), AlgorithmFamily::Hmac) {
+        return Err(invalid("is signed with a shared secret: configure the provider to use RS256 or ES256"));
+    }
+
+    let mut validation = Validation::new(header.alg);
+    validation.set_issuer(&[&provider.issuer]);
+    validation.set_audience(&[&provider.client_id]);
+    validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
+    validation.validate_nbf = true;
+
+    // A set may also hold keys of kinds that are unknown here.
+    let mut result = Err(invalid("is signed with a key that the provider does not publish"));
+    for key in keys {
+        let is_named = header.kid.as_deref().is_none_or(|id| key["kid"] == id);
+        let jwk = serde_json::from_value::<Jwk>(key.clone()).ok().filter(|_| is_named && key["use"] != "enc");
+        let Some(key) = jwk.and_then(|jwk| DecodingKey::from_jwk(&jwk).ok()) else { continue };
+
+        let decoded = jsonwebtoken::decode::<Value>(token, &key, &validation);
+        result = decoded.map(|data| data.claims).map_err(|error| invalid(&format!("was refused ({error})")));
+        if result.is_ok() {
+            break;
+        }
+    }
+
+    let claims = result?;
+    let has_other_audiences = claims["aud"].as_array().is_some_and(|all| all.len() > 1);
+    if (has_other_audiences || !claims["azp"].is_null()) && claims["azp"] != provider.client_id.as_str() {
+        return Err(invalid("was issued to another client"));
+    }
+    if claims["nonce"] != nonce {
+        return Err(invalid("belongs to another attempt to sign in"));
+    }
+
+    Ok(claims)
+}
+
+/// Whether the provider's user info may say more than these claims.
+pub(super) fn is_incomplete(claims: &Value, provider: &Provider) -> bool {
+    claims["email"].is_null() || find(claims, &provider.groups_claim).is_none()
+}
+
+/// The user of a verified token. `details` fills in the claims that the token lacks.
+pub(super) fn profile(token: &Value, details: &Value, provider: &Provider) -> Result<Profile, Error> {
+    let subject = token["sub"].as_str().filter(|subject| (1..=SUBJECT_BYTES_MAX).contains(&subject.len()));
+    let subject = subject.ok_or_else(|| Error::Invalid("the ID token has no usable subject".into()))?;
+    if details["sub"] != subject {
+        return Err(Error::Invalid("the user info describes another user than the ID token".into()));
+    }
+
+    let sources = [token, details];
+    let email = sources.into_iter().find_map(verified_email);
+    let text =
+        |name: &str| sources.into_iter().find_map(|claims| claims[name].as_str().filter(|it| !it.is_empty()));
+    let name =
+        email.as_deref().or_else(|| text("preferred_username")).or_else(|| text("name")).unwrap_or(subject);
+    let name: String = name.chars().filter(|c| !c.is_control()).take(NAME_CHARACTERS_MAX).collect();
+
+    let groups: BTreeSet<String> =
+        match sources.into_iter().find_map(|claims| find(claims, &provider.groups_claim)) {
+            Some(Value::Array(all)) => all.iter().filter_map(Value::as_str).map(str::to_owned).collect(),
+            Some(Value::String(one)) => BTreeSet::from([one.clone()]),
+            Some(Value::Object(by_name)) => by_name.keys().cloned().collect(),
+            _ => BTreeSet::new(),
+        };
+    if groups.iter().map(|group| group.len() + 1).sum::<usize>() > GROUPS_BYTES_MAX {
+        return Err(Error::Invalid(format!(
+            "the user's groups exceed {GROUPS_BYTES_MAX} bytes: configure the provider to send only those that \
+             this cluster uses"
+        )));
+    }
+
+    Ok(Profile { issuer: provider.issuer.clone(), subject: subject.to_owned(), name, email, groups })
+}
+
+/// Some providers send the flag as a string.
+fn verified_email(claims: &Value) -> Option<String> {
+    let is_verified = claims["email_verified"].as_bool() == Some(true) || claims["email_verified"] == "true";
+    let email = claims["email"].as_str().filter(|email| is_verified && email.len() <= EMAIL_BYTES_MAX);
+    email.map(str::to_ascii_lowercase)
+}
+
+/// The claim of this name, which may be a URL, or else the one at this path.
+fn find<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
+    let found = claims.get(name).or_else(|| name.split('.').try_fold(claims, |inner, part| inner.get(part)));
+    found.filter(|value| !value.is_null())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
+    use jsonwebtoken::{Algorithm, EncodingKey, Header};
+    use serde_json::json;
+
+    /// The first key of RFC 8032, section 7.1, with the private half in PKCS #8.
+    const PRIVATE: &str =
+        "302e020100300506032b6570042204209d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60";
+    const PUBLIC: &str = "d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a";
+
+    fn provider(groups_claim: &str) -> Provider {
+        let (issuer, client_id) = ("https://id.test".into(), "nodectl".into());
+        Provider { issuer, client_id, groups_claim: groups_claim.into(), ..Provider::default() }
+    }
+
+    fn is_accepted(kid: &str, (name, value): (&str, Value)) -> bool {
+        let mut claims =
+            json!({"iss": "https://id.test", "aud": "nodectl", "sub": "1", "nonce": "n", "exp": 1_u64 << 33});
+        claims[name] = value;
+        let mut header = Header::new(Algorithm::EdDSA);
+        header.kid = Some(kid.to_owned());
+        let key = EncodingKey::from_ed_der(&HEXLOWER.decode(PRIVATE.as_bytes()).unwrap());
+        let token = jsonwebtoken::encode(&header, &claims, &key).unwrap();
+
+        let public = BASE64URL_NOPAD.encode(&HEXLOWER.decode(PUBLIC.as_bytes()).unwrap());
+        let keys = [
+            json!({"kty": "future"}),
+            json!({"kty": "OKP", "crv": "Ed25519", "kid": "old", "x": BASE64URL_NOPAD.encode(&[9; 32])}),
+            json!({"kty": "OKP", "crv": "Ed25519", "kid": "new", "x": public}),
+        ];
+        verify(&token, &keys, &provider("groups"), "n").is_ok()
+    }
+
+    #[test]
+    fn token_must_be_signed_by_the_provider_for_this_client_and_attempt() {
+        assert!(is_accepted("new", ("azp", json!("nodectl"))));
+        assert!(!is_accepted("old", ("sub", json!("1"))) && !is_accepted("unknown", ("sub", json!("1"))));
+
+        for change in [
+            ("iss", json!("https://other.test")),
+            ("aud", json!("other")),
+            ("aud", json!(["nodectl", "other"])),
+            ("azp", json!("other")),
+            ("nonce", json!("other")),
+            ("nonce", Value::Null),
+            ("exp", json!(1000)),
+            ("sub", Value::Null),
+        ] {
+            assert!(!is_accepted("new", change.clone()), "{change:?}");
+        }
+    }
+
+    #[test]
+    fn address_counts_only_if_its_own_source_has_verified_it() {
+        let token = json!({"sub": "1", "email": "boss@corp.test", "preferred_username": "ann"});
+        let read = |details: Value| profile(&token, &details, &provider("groups"));
+
+        let unverified = read(json!({"sub": "1", "email_verified": true})).unwrap();
+        assert_eq!((unverified.name.as_str(), unverified.email), ("ann", None));
+        let verified = read(json!({"sub": "1", "email": "Ann@Corp.test", "email_verified": "true"})).unwrap();
+        assert_eq!(verified.email.as_deref(), Some("ann@corp.test"));
+        assert!(read(json!({"sub": "2"})).is_err());
+    }
+
+    #[test]
+    fn groups_are_found_as_providers_send_them() {
+        for (claim, claims) in [
+            ("groups", json!({"sub": "1", "groups": ["ops", 7]})),
+            ("groups", json!({"sub": "1", "groups": "ops"})),
+            ("realm_access.roles", json!({"sub": "1", "realm_access": {"roles": ["ops"]}})),
+            ("https://corp.test/roles", json!({"sub": "1", "https://corp.test/roles": {"ops": {}}})),
+        ] {
+            let groups = profile(&json!({"sub": "1"}), &claims, &provider(claim)).unwrap().groups;
+            assert_eq!(groups, BTreeSet::from(["ops".to_owned()]), "{claims}");
+        }
+    }
+}

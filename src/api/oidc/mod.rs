@@ -1,0 +1,231 @@
+//! The client's side of OpenID Connect: discovery, and the code flow with PKCE. `claims.rs` reads the result.
+//!
+//! The provider's keys are fetched for each sign-in, so a rotation needs no handling.
+
+mod claims;
+
+use data_encoding::BASE64URL_NOPAD;
+use nodectl_base::outbound::{self, tls};
+use nodectl_model::sign_in::{Profile, Provider};
+use reqwest::{RequestBuilder, StatusCode, Url};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+use std::net::IpAddr;
+use std::time::Duration;
+
+pub(crate) const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
+const TIMEOUT: Duration = Duration::from_secs(10);
+const REPLY_BYTES_MAX: usize = 1 << 20;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("could not reach the identity provider at {url}: {cause}")]
+    Unreachable { url: String, cause: String },
+    #[error("the identity provider answered {status} at {url}{detail}")]
+    Refused { url: String, status: StatusCode, detail: String },
+    #[error("the identity provider's reply is invalid: {0}")]
+    Invalid(String),
+}
+
+/// The provider's description of itself (OpenID Connect Discovery 1.0, section 3).
+#[derive(Deserialize)]
+struct Metadata {
+    issuer: String,
+    authorization_endpoint: String,
+    token_endpoint: String,
+    jwks_uri: String,
+    userinfo_endpoint: Option<String>,
+    #[serde(default)]
+    scopes_supported: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Tokens {
+    id_token: String,
+    access_token: String,
+}
+
+#[derive(Deserialize)]
+struct KeySet {
+    keys: Vec<Value>,
+}
+
+/// The values that tie the provider's answer to one attempt to sign in.
+pub(crate) struct Attempt<'a> {
+    pub redirect_uri: String,
+    pub state: &'a str,
+    pub nonce: &'a str,
+    pub verifier: &'a str,
+}
+
+pub(crate) struct Client {
+    /// With the issuer as the provider spells it.
+    pub provider: Provider,
+    metadata: Metadata,
+    http: reqwest::Client,
+}
+
+impl Client {
+    /// Reads and checks the provider's discovery document.
+    pub async fn discover(provider: Provider) -> Result<Self, Error> {
+        let base = provider.issuer.trim_end_matches('/');
+        let url = secure_url(&format!("{base}{DISCOVERY_PATH}")).map_err(Error::Invalid)?;
+        let mut builder = outbound::http_client()
+            .user_agent(concat!("nodectl/", env!("CARGO_PKG_VERSION")))
+            // A redirect could take the client secret elsewhere.
+            .redirect(reqwest::redirect::Policy::none())
+            .timeout(TIMEOUT)
+            .tls_backend_preconfigured(tls::client_config(&provider.ca_pem));
+        if is_loopback(&url) {
+            builder = builder.no_proxy();
+        }
+        let http = builder.build().map_err(|error| unreachable(url.as_str(), &error))?;
+
+        let metadata: Metadata = fetch(http.get(url.clone()), url.as_str()).await?;
+        if metadata.issuer.trim_end_matches('/') != base {
+            return Err(Error::Invalid(format!("its issuer is {:?}, not {base:?}", metadata.issuer)));
+        }
+        let endpoints = [&metadata.authorization_endpoint, &metadata.token_endpoint, &metadata.jwks_uri];
+        for endpoint in endpoints.into_iter().chain(&metadata.userinfo_endpoint) {
+            secure_url(endpoint).map_err(Error::Invalid)?;
+        }
+
+        Ok(Self { provider: Provider { issuer: metadata.issuer.clone(), ..provider }, metadata, http })
+    }
+
+    /// The provider's page at which the user signs in.
+    pub fn authorization_url(&self, attempt: &Attempt<'_>) -> String {
+        let scopes = if !self.provider.scopes.is_empty() {
+            self.provider.scopes.join(" ")
+        } else if self.metadata.scopes_supported.iter().any(|scope| scope == "groups") {
+            "openid email profile groups".to_owned()
+        } else {
+            "openid email profile".to_owned()
+        };
+
+        let challenge = BASE64URL_NOPAD.encode(&Sha256::digest(attempt.verifier.as_bytes()));
+        let query = form(&[
+            ("response_type", "code"),
+            ("client_id", self.provider.client_id.as_str()),
+            ("redirect_uri", attempt.redirect_uri.as_str()),
+            ("scope", scopes.as_str()),
+            ("state", attempt.state),
+            ("nonce", attempt.nonce),
+            ("code_challenge", challenge.as_str()),
+            ("code_challenge_method", "S256"),
+        ]);
+
+        let endpoint = &self.metadata.authorization_endpoint;
+        format!("{endpoint}{}{query}", if endpoint.contains('?') { '&' } else { '?' })
+    }
+
+    /// Redeems the code that the browser brought back. `secret` is `None` for a public client.
+    pub async fn identify(
+        &self,
+        attempt: &Attempt<'_>,
+        code: &str,
+        secret: Option<&str>,
+    ) -> Result<Profile, Error> {
+        let tokens = self.redeem(attempt, code, secret).await?;
+        let keys: KeySet =
+            fetch(self.http.get(self.metadata.jwks_uri.as_str()), &self.metadata.jwks_uri).await?;
+        let identity = claims::verify(&tokens.id_token, &keys.keys, &self.provider, attempt.nonce)?;
+
+        // Many providers put only the subject into the token.
+        let details: Value = match &self.metadata.userinfo_endpoint {
+            Some(url) if claims::is_incomplete(&identity, &self.provider) => {
+                fetch(self.http.get(url.as_str()).bearer_auth(&tokens.access_token), url).await?
+            }
+            _ => identity.clone(),
+        };
+
+        claims::profile(&identity, &details, &self.provider)
+    }
+
+    async fn redeem(&self, attempt: &Attempt<'_>, code: &str, secret: Option<&str>) -> Result<Tokens, Error> {
+        let (url, client_id) = (self.metadata.token_endpoint.as_str(), self.provider.client_id.as_str());
+        let post = |credentials: &[(&str, &str)]| {
+            let mut fields = vec![
+                ("grant_type", "authorization_code"),
+                ("code", code),
+                ("redirect_uri", attempt.redirect_uri.as_str()),
+                ("code_verifier", attempt.verifier),
+            ];
+            fields.extend(credentials.iter().copied());
+            self.http
+                .post(url)
+                .header("content-type", "application/x-www-form-urlencoded")
+                .body(form(&fields))
+        };
+        let Some(secret) = secret else { return fetch(post(&[("client_id", client_id)]), url).await };
+
+        // RFC 6749, section 2.3.1. Each client has one of the two methods, and discovery does not tell which.
+        let encode = |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
+        let first: Result<Tokens, Error> =
+            fetch(post(&[]).basic_auth(encode(client_id), Some(encode(secret))), url).await;
+        match first {
+            Err(Error::Refused { status, detail, .. })
+                if status.is_client_error() && !detail.contains("invalid_grant") =>
+            {
+                fetch(post(&[("client_id", client_id), ("client_secret", secret)]), url).await
+            }
+            result => result,
+        }
+    }
+}
+
+/// Parses a URL that is safe to send a secret to.
+pub(crate) fn secure_url(text: &str) -> Result<Url, String> {
+    let is_secure = |url: &Url| url.scheme() == "https" || (url.scheme() == "http" && is_loopback(url));
+    let url = Url::parse(text).ok().filter(is_secure);
+    url.ok_or_else(|| format!("{text:?} is not an https:// URL"))
+}
+
+fn is_loopback(url: &Url) -> bool {
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}
+
+fn form(fields: &[(&str, &str)]) -> String {
+    form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).finish()
+}
+
+async fn fetch<T: DeserializeOwned>(request: RequestBuilder, url: &str) -> Result<T, Error> {
+    let sent = request.header("accept", "application/json").send().await;
+    let mut response = sent.map_err(|error| unreachable(url, &error))?;
+
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await.map_err(|error| unreachable(url, &error))? {
+        body.extend_from_slice(&chunk);
+        if body.len() > REPLY_BYTES_MAX {
+            return Err(Error::Invalid(format!("{url} sent more than {REPLY_BYTES_MAX} bytes")));
+        }
+    }
+
+    let status = response.status();
+    if !status.is_success() {
+        let reply: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let texts = ["error", "error_description"].into_iter().filter_map(|name| reply[name].as_str());
+        let detail = texts.map(|text| format!(": {text:.200}")).collect::<Vec<_>>().concat();
+        return Err(Error::Refused { url: url.to_owned(), status, detail });
+    }
+    serde_json::from_slice(&body)
+        .map_err(|error| Error::Invalid(format!("{url} sent unexpected JSON ({error})")))
+}
+
+fn unreachable(url: &str, error: &(dyn std::error::Error + 'static)) -> Error {
+    let mut deepest = error;
+    while let Some(source) = deepest.source() {
+        deepest = source;
+    }
+
+    let cause = match deepest.to_string() {
+        cause if tls::is_untrusted(&cause) => {
+            "its certificate is not trusted: name its CA with `nodectl oidc set --ca FILE`".to_owned()
+        }
+        cause => cause,
+    };
+    Error::Unreachable { url: url.to_owned(), cause }
+}
