@@ -92,6 +92,7 @@ pub enum Verb {
     Leave(LeaveArguments),
     /// Log in to a cluster from this machine
     #[command(after_help = "Examples:\n  nodectl login 10.0.0.1 --token nodectl1-operator-…\n  \
+        nodectl login nodectl.example.com --oidc\n  \
         nodectl login eu.example.com --token nodectl1-operator-… --context eu --tenant billing")]
     Login(LoginArguments),
     /// Back up the cluster and its volumes to a store on a schedule, and restore volumes
@@ -129,6 +130,9 @@ pub enum Verb {
     /// Manage tenants, their quotas and invitations
     #[command(subcommand)]
     Tenant(super::commands::teams::tenant::TenantVerb),
+    /// Set up sign-in through an OpenID Connect provider, and give its groups roles
+    #[command(subcommand)]
+    Oidc(super::commands::teams::oidc::OidcVerb),
     /// List and remove users, and change their roles
     #[command(subcommand)]
     User(super::commands::teams::user::UserVerb),

@@ -52,7 +52,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "upgrade",
         ],
     ),
-    ("Teams and regions", &["tenant", "user", "audit", "context"]),
+    ("Teams and regions", &["tenant", "user", "oidc", "audit", "context"]),
     ("Backup and recovery", &["backups", "backup", "restore", "recover"]),
     ("Local development", &["dev", "chaos"]),
 ];

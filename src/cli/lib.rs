@@ -243,6 +243,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Deploy(args) => return commands::deployments::deploy::run(args, client, true).await,
         Verb::Tenant(args) => return commands::teams::tenant::run(args, client).await,
         Verb::User(args) => return commands::teams::user::run(args, client).await,
+        Verb::Oidc(verb) => commands::teams::oidc::run(verb, client).await?,
         Verb::Audit(args) => return commands::teams::audit::run(args, client).await,
         Verb::Network(args) => return commands::routing::network::run(args, client).await,
         Verb::Apply(args) => return commands::deployments::apply::run(args, client).await,

@@ -93,6 +93,9 @@ pub struct CreatedToken {
     pub kind: &'static str,
     pub token: String,
     pub addresses: Vec<String>,
+    /// Logs a browser in. Omitted unless the dashboard has a host.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub link: String,
     pub expires_at: Option<String>,
     pub uses_left: Option<u32>,
     /// Omitted for a cluster-wide token.

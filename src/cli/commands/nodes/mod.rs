@@ -9,6 +9,7 @@ pub(crate) mod devcluster;
 pub(crate) mod doctor;
 pub(crate) mod enrol;
 pub(crate) mod login;
+mod login_oidc;
 pub(crate) mod node;
 pub(crate) mod rebalance;
 pub(crate) mod service;

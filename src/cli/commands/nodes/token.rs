@@ -162,6 +162,7 @@ pub fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
             kind: views::token_kind(record.kind),
             token: reply.token,
             addresses: reply.addresses,
+            link: reply.link,
             expires_at: record.expires_at_ms.map(units::rfc3339),
             uses_left: record.uses_left,
             grant: record.grant.as_ref().map(views::Grant::new),
@@ -190,6 +191,11 @@ pub fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
         record.id,
         login_lifetime(&record)
     ));
+
+    // Scripts run the output as a command, so the link is a note.
+    if !reply.link.is_empty() {
+        eprintln!("or, in a browser: {}", crate::output::plain(&reply.link));
+    }
 
     if record.kind() == v1::TokenKind::Push {
         out.note(format!(

@@ -41,6 +41,12 @@ pub struct SetArguments {
     /// Certificates for APP.DOMAIN: auto, manual or off
     #[arg(long, value_name = "MODE")]
     domain_tls: Option<String>,
+    /// Serve the dashboard at this host name, over HTTPS
+    #[arg(long, value_name = "HOST")]
+    dashboard_host: Option<String>,
+    /// Certificate for the dashboard's host: auto or manual
+    #[arg(long, value_name = "MODE")]
+    dashboard_tls: Option<String>,
     /// Load balancers whose forwarding headers are kept; replaces the list
     #[arg(long, value_name = "CIDR,...")]
     trusted_proxies: Vec<String>,
@@ -117,6 +123,8 @@ impl SetArguments {
         let given = [
             ("domain", self.domain),
             ("domain-tls", self.domain_tls),
+            ("dashboard-host", self.dashboard_host),
+            ("dashboard-tls", self.dashboard_tls),
             ("trusted-proxies", (!self.trusted_proxies.is_empty()).then(|| self.trusted_proxies.join(","))),
             ("proxy-protocol", self.proxy_protocol),
             ("acme-directory", self.acme_directory),

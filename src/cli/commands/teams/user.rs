@@ -180,5 +180,8 @@ fn roles(user: &views::User) -> String {
     if user.is_administrator {
         return "administrator".into();
     }
+    if user.grants.is_empty() {
+        return "no role".into();
+    }
     user.grants.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
