@@ -106,6 +106,10 @@ fn write_policies(options: &RouteOptions, table: &mut Table) {
     let users = options.basic_auth.iter().map(|(user, hash)| format!("{user}:{hash}"));
     table.put_filled("basic_auth", Value::texts(users));
     table.put_filled("allow", Value::texts(&options.allow));
+    if let Some(sign_in) = &options.sign_in {
+        let value = if sign_in.groups.is_empty() { Value::from(true) } else { Value::texts(&sign_in.groups) };
+        table.put("sign_in", value);
+    }
 
     match &options.maintenance {
         None => {}
