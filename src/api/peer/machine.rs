@@ -366,44 +366,50 @@ impl Remote {
         let stream = tokio_stream::wrappers::ReceiverStream::new(said);
         let mut outputs = self.within(client.exec(stream)).await?;
 
-        let (input, mut inputs) = mpsc::channel(16);
+        let (input, mut inputs) = mpsc::channel::<ExecInput>(16);
         let (sender, output) = mpsc::channel(16);
         let name = self.clone();
-        tokio::spawn(async move {
-            let mut input_sender = Some(input_sender);
+        let send_input = async move {
+            // The inputs end when the caller disconnects, which ends the call.
+            while let Some(input) = inputs.recv().await {
+                let wire = match input {
+                    ExecInput::Stdin(data) => Input::Stdin(data),
+                    ExecInput::Eof => Input::Eof(v1::Nothing {}),
+                    ExecInput::Resize(size) => Input::Resize(v1::TerminalSize {
+                        rows: size.rows.into(),
+                        columns: size.columns.into(),
+                    }),
+                    ExecInput::Signal(number) => Input::Signal(number),
+                };
+                // If the node has stopped reading, its output says why.
+                let _ = input_sender.send(message(wire)).await;
+            }
+        };
+        let receive_output = async move {
+            use v1::exec_output::Output;
             loop {
-                tokio::select! {
-                    input = inputs.recv(), if input_sender.is_some() => {
-                        let wire = match input {
-                            // The caller disconnected, so end the call.
-                            None => return,
-                            Some(ExecInput::Stdin(data)) => Input::Stdin(data),
-                            Some(ExecInput::Eof) => Input::Eof(v1::Nothing {}),
-                            Some(ExecInput::Resize(size)) => Input::Resize(v1::TerminalSize {
-                                rows: size.rows.into(), columns: size.columns.into(),
-                            }),
-                            Some(ExecInput::Signal(number)) => Input::Signal(number),
-                        };
-                        if let Some(open) = &input_sender && open.send(message(wire)).await.is_err() {
-                            input_sender = None;
-                        }
-                    }
-                    output = outputs.message() => {
-                        use v1::exec_output::Output;
-                        let said = match output {
-                            Ok(Some(v1::ExecOutput { output: Some(Output::Stdout(data)) })) => ExecOutput::Stdout(data),
-                            Ok(Some(v1::ExecOutput { output: Some(Output::Stderr(data)) })) => ExecOutput::Stderr(data),
-                            Ok(Some(v1::ExecOutput { output: Some(Output::ExitStatus(status)) })) => ExecOutput::Exit(status),
-                            Ok(Some(_)) => continue,
-                            Ok(None) => return,
-                            Err(status) => ExecOutput::Failed(name.to_host_error(&status).to_string()),
-                        };
-                        let over = matches!(said, ExecOutput::Exit(_) | ExecOutput::Failed(_));
-                        if sender.send(said).await.is_err() || over {
-                            return;
-                        }
-                    }
+                let said = match outputs.message().await {
+                    Ok(Some(v1::ExecOutput { output })) => match output {
+                        Some(Output::Stdout(data)) => ExecOutput::Stdout(data),
+                        Some(Output::Stderr(data)) => ExecOutput::Stderr(data),
+                        Some(Output::ExitStatus(status)) => ExecOutput::Exit(status),
+                        None => continue,
+                    },
+                    Ok(None) => return,
+                    Err(status) => ExecOutput::Failed(name.to_host_error(&status).to_string()),
+                };
+                let over = matches!(said, ExecOutput::Exit(_) | ExecOutput::Failed(_));
+                if sender.send(said).await.is_err() || over {
+                    return;
                 }
+            }
+        };
+
+        // Neither direction waits for the other: a command may read more only after it has written.
+        tokio::spawn(async move {
+            tokio::select! {
+                () = send_input => {}
+                () = receive_output => {}
             }
         });
 

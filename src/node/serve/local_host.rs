@@ -21,9 +21,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
 
-/// Chunk size of exec output. A terminal screen fits in one or two chunks.
-const PIECE: usize = 16 * 1024;
+/// Chunk size of exec output: the default capacity of a pipe.
+const PIECE: usize = 64 * 1024;
+/// The most that an unprivileged process can leave in a pipe.
+const PIPE_BYTES_MAX: usize = 1 << 20;
 /// Poll interval for a followed log, short enough to go unnoticed.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
@@ -408,8 +411,11 @@ fn converse(mut session: nodectl_runtime::ExecSession) -> ExecSession {
     let (sender, output) = mpsc::channel(16);
     tokio::spawn(async move {
         let mut stdin = session.take_stdin();
-        let out = session.take_stdout().map(|stream| carry(stream, sender.clone(), ExecOutput::Stdout));
-        let err = session.take_stderr().map(|stream| carry(stream, sender.clone(), ExecOutput::Stderr));
+        let exited = CancellationToken::new();
+        let out =
+            session.take_stdout().map(|it| carry(it, sender.clone(), ExecOutput::Stdout, exited.clone()));
+        let err =
+            session.take_stderr().map(|it| carry(it, sender.clone(), ExecOutput::Stderr, exited.clone()));
 
         let status = loop {
             tokio::select! {
@@ -425,15 +431,16 @@ fn converse(mut session: nodectl_runtime::ExecSession) -> ExecSession {
                         tokio::select! {
                             written = pipe.write_all(&bytes) => if written.is_err() { stdin = None },
                             status = session.wait() => break status,
+                            () = sender.closed() => return,
                         }
                     }
                 },
             }
         };
 
-        // Drain the remaining output, with a timeout: a child process may hold the pipes open.
+        exited.cancel();
         for stream in [out, err].into_iter().flatten() {
-            let _ = tokio::time::timeout(Duration::from_millis(500), stream).await;
+            let _ = stream.await;
         }
         let _ = sender.send(ExecOutput::Exit(status)).await;
     });
@@ -441,15 +448,30 @@ fn converse(mut session: nodectl_runtime::ExecSession) -> ExecSession {
     ExecSession { input, output }
 }
 
+/// Sends all that the command wrote, however slow the reader is. A child process may hold the pipe open after
+/// the command has `exited`, so its output is limited in time and size.
 fn carry(
     mut stream: nodectl_runtime::exec::client::Output,
     sender: mpsc::Sender<ExecOutput>,
     as_output: fn(Bytes) -> ExecOutput,
+    exited: CancellationToken,
 ) -> tokio::task::JoinHandle<()> {
     tokio::spawn(async move {
         let mut buffer = vec![0; PIECE];
-        while let Ok(read @ 1..) = stream.read(&mut buffer).await {
-            if sender.send(as_output(Bytes::copy_from_slice(&buffer[..read]))).await.is_err() {
+        let mut late_bytes = 0;
+        let mut patience = std::pin::pin!(async {
+            exited.cancelled().await;
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        });
+
+        while late_bytes <= PIPE_BYTES_MAX {
+            let read = tokio::select! {
+                biased;
+                read = stream.read(&mut buffer) => read.unwrap_or(0),
+                () = &mut patience => 0,
+            };
+            late_bytes += if exited.is_cancelled() { read } else { 0 };
+            if read == 0 || sender.send(as_output(Bytes::copy_from_slice(&buffer[..read]))).await.is_err() {
                 return;
             }
         }
