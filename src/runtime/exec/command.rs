@@ -4,6 +4,7 @@
 //! terminal, limits, ids, capabilities, `no_new_privs`, working directory, filters.
 
 use super::Refused;
+use super::builtin::Builtin;
 use super::enter::become_user;
 use crate::create::confine::Confinement;
 use crate::host::sys;
@@ -11,7 +12,7 @@ use crate::shim::chain;
 use nix::sys::resource::{Resource, setrlimit};
 use std::ffi::CString;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 
 /// Why the command was not executed.
 pub(crate) enum Stopped {
@@ -65,13 +66,8 @@ impl Command {
     /// # Safety
     /// Other descriptors are closed behind their owners' backs: the caller ends in `_exit` without touching them.
     pub(crate) unsafe fn execute(&self, streams: Option<&Streams<'_>>, errors: &OwnedFd) -> Stopped {
-        let _ = rustix::process::setsid();
         // SAFETY: as the caller promises.
-        let close =
-            |()| unsafe { sys::close_all_but(3 + self.keep_fds, &[errors]) }.map_err(step("close files"));
-        if let Err(reason) =
-            streams.map_or(Ok(()), Streams::connect).and_then(close).and_then(|()| self.prepare())
-        {
+        if let Err(reason) = unsafe { self.confine(streams, errors) } {
             return Stopped::Failed(reason);
         }
 
@@ -92,6 +88,43 @@ impl Command {
         };
 
         Stopped::Refused(Refused { status, why: reason })
+    }
+
+    /// As [`Self::execute`], for a command that this binary implements.
+    ///
+    /// # Safety
+    /// As for [`Self::execute`].
+    pub(super) unsafe fn run_builtin(
+        &self,
+        builtin: Builtin,
+        streams: &Streams<'_>,
+        errors: &OwnedFd,
+    ) -> Stopped {
+        // SAFETY: as the caller promises.
+        if let Err(reason) = unsafe { self.confine(Some(streams), errors) } {
+            return Stopped::Failed(reason);
+        }
+        let work = match builtin.start() {
+            Ok(work) => work,
+            Err(why) => return Stopped::Refused(Refused { status: 1, why }),
+        };
+
+        // SAFETY: closing `errors` tells the parent that the command runs, as execve would. Its owner is never
+        // dropped, because the process ends here without running what the parent registered.
+        unsafe {
+            libc::close(errors.as_raw_fd());
+            libc::_exit(super::builtin::finish(work))
+        }
+    }
+
+    /// # Safety
+    /// As for [`Self::execute`].
+    unsafe fn confine(&self, streams: Option<&Streams<'_>>, errors: &OwnedFd) -> Result<(), String> {
+        let _ = rustix::process::setsid();
+        streams.map_or(Ok(()), Streams::connect)?;
+        // SAFETY: as the caller promises.
+        unsafe { sys::close_all_but(3 + self.keep_fds, &[errors]) }.map_err(step("close files"))?;
+        self.prepare()
     }
 
     fn prepare(&self) -> Result<(), String> {

@@ -3,6 +3,7 @@
 //! `nodectl exec-helper FOLDER PID START_TIME`, with a socket as standard input. One thread.
 //! [`enter`](super::enter) joins the container; [`command`](super::command) reapplies its confinement.
 
+use super::builtin::Builtin;
 use super::client::{receive, send_order};
 use super::command::{Command, Stopped, Streams, c_strings};
 use super::enter::Target;
@@ -86,6 +87,10 @@ fn run(socket: &mut UnixStream, dir: &Path, pid: i32, start_time: u64) -> Result
     };
     let identity = users::resolve(user, &text("etc/passwd")?, &text("etc/group")?, private)
         .map_err(|e| e.to_string())?;
+    let builtin = Builtin::parse(&order.args, || {
+        let [passwd, group] = ["etc/passwd", "etc/group"].map(|path| root.read(path).unwrap_or_default());
+        users::resolve(&container.user, &passwd, &group, private).map_or((0, 0), |own| (own.uid, own.gid))
+    });
     drop(root);
     let mut master = Vec::new();
     if order.terminal {
@@ -113,7 +118,12 @@ fn run(socket: &mut UnixStream, dir: &Path, pid: i32, start_time: u64) -> Result
             // Only the child joins the cgroup: the helper must not count against its limits or be OOM-killed.
             let entered = group.enter().map_err(into_group);
             // SAFETY: only `errors_write` is used between this and `_exit`.
-            let execute = |()| unsafe { command.execute(Some(&streams), &errors_write) };
+            let execute = |()| unsafe {
+                match builtin {
+                    Some(builtin) => command.run_builtin(builtin, &streams, &errors_write),
+                    None => command.execute(Some(&streams), &errors_write),
+                }
+            };
             let error = match entered.map_or_else(|reason| reason, execute) {
                 Stopped::Refused(refused) => Word { say: Some(Say::Refused(refused)) },
                 Stopped::Failed(reason) => Word { say: Some(Say::Failed(reason)) },

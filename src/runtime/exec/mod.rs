@@ -6,6 +6,7 @@
 //! They talk over a socket: one [`ExecConfig`] with descriptors, then [`Word`]s both ways. Closing
 //! the socket kills the process.
 
+mod builtin;
 pub mod client;
 #[doc(hidden)]
 pub mod command;
