@@ -75,6 +75,8 @@ pub struct Host {
     running: Arc<Mutex<BTreeMap<(InstanceId, u32), WatchedContainer>>>,
     /// Volume directories that starts in progress are about to mount.
     mounting: Arc<Mutex<Vec<PathBuf>>>,
+    /// Volume directories that one-off commands have.
+    lent: Arc<Mutex<Vec<PathBuf>>>,
     ended: mpsc::UnboundedSender<Ended>,
     /// Each start holds a read lock while it runs. `true` once no more containers may start.
     is_closed: Arc<tokio::sync::RwLock<bool>>,
@@ -117,6 +119,7 @@ impl Host {
             peers: None,
             running: Arc::default(),
             mounting: Arc::default(),
+            lent: Arc::default(),
             volumes,
             leases,
             ended,
@@ -504,6 +507,7 @@ impl Containers for Host {
             return Err("its node is stopping".into());
         }
 
+        self.await_lent_volumes(assignment).await?;
         let (launch, mounting) = self.launch(assignment, attempt).await?;
         let began = std::time::Instant::now();
         let container = self.runtime.start(launch).await.map_err(|error| {

@@ -247,7 +247,9 @@ pub fn supervised_routes(
             bounded!(v1::apps_server::AppsServer<Api>)
                 .max_encoding_message_size(nodectl_proto::STATUS_BYTES_MAX),
         )
+        .add_service(bounded!(v1::edits_server::EditsServer<Api>))
         .add_service(bounded!(v1::instances_server::InstancesServer<Api>))
+        .add_service(bounded!(v1::tunnels_server::TunnelsServer<Api>))
         .add_service(bounded!(v1::images_server::ImagesServer<Api>))
         .add_service(bounded!(v1::registry_server::RegistryServer<Api>))
         .add_service(bounded!(v1::nodes_server::NodesServer<Api>))
@@ -327,7 +329,9 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
 
 const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Apps",
+    "nodectl.v1.Edits",
     "nodectl.v1.Instances",
+    "nodectl.v1.Tunnels",
     "nodectl.v1.Images",
     "nodectl.v1.Registry",
     "nodectl.v1.Nodes",

@@ -1,14 +1,24 @@
 //! The agent's services to tasks, whose containers it does not supervise.
 
-use super::Host;
+use super::{Host, MountReservation};
 use nodectl_base::clock;
 use nodectl_model::ids::InstanceId;
 use nodectl_model::project::Assignment;
 use nodectl_runtime::{Container, Launch};
+use std::time::Duration;
 use tokio::sync::OwnedRwLockReadGuard;
 
 /// Set in the ids of task containers. Instance ids count up from 1 and never reach it.
 pub(super) const TASK_BIT: u64 = 1 << 63;
+
+/// A start cannot be cancelled, so a stop waits this long at most.
+const LENT_PATIENCE: Duration = Duration::from_secs(10);
+const LENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Holds the volumes of a command.
+pub(crate) struct TaskVolumes {
+    _reservations: [MountReservation; 2],
+}
 
 /// Whether a container belongs to a task. A task ends with the node process, so none is adopted.
 pub(super) fn is_task(container: &Container) -> bool {
@@ -20,6 +30,52 @@ impl Host {
     #[doc(hidden)]
     pub async fn prepare_task(&self, assignment: &Assignment) -> Result<Launch, String> {
         Ok(self.launch(assignment, 1).await?.0)
+    }
+
+    /// As [`Self::prepare_task`], with the volumes of the assignment. While the guard lives, they are neither
+    /// replaced nor given to an instance.
+    pub(crate) async fn prepare_command(
+        &self,
+        assignment: &Assignment,
+    ) -> Result<(Launch, TaskVolumes), String> {
+        let mut lent = MountReservation { dirs: Vec::new(), mounting: self.lent.clone() };
+        for record in &assignment.volumes {
+            lent.add(self.volumes.folder(&record.key));
+            // An instance would create or install the volume. A command's record may be outdated, so it does not.
+            if !self
+                .volumes
+                .claim(&record.key)
+                .is_ok_and(|claim| claim.is_some_and(|claim| claim.is_of(record)))
+            {
+                return Err(format!(
+                    "volume {} is not on its node's disk: see `nodectl volume ls`",
+                    record.key
+                ));
+            }
+        }
+
+        let (launch, mounting) = self.launch(assignment, 1).await?;
+        Ok((launch, TaskVolumes { _reservations: [lent, mounting] }))
+    }
+
+    /// Waits a while for the commands that have the instance's volumes, so that it starts soon after they end.
+    pub(super) async fn await_lent_volumes(&self, assignment: &Assignment) -> Result<(), String> {
+        let lent = || {
+            let lent = self.lent.lock().expect("no panic while it is held");
+            assignment.volumes.iter().find(|record| lent.contains(&self.volumes.folder(&record.key)))
+        };
+
+        let deadline = tokio::time::Instant::now() + LENT_PATIENCE;
+        while let Some(record) = lent() {
+            if tokio::time::Instant::now() >= deadline || self.closing.is_cancelled() {
+                return Err(format!(
+                    "its volume {} is mounted by `nodectl run --volumes`; it starts when that command ends (see `nodectl task ls`)",
+                    record.key
+                ));
+            }
+            tokio::time::sleep(LENT_POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Starts a container that the caller must remove. The node's shutdown waits for the guard.

@@ -10,6 +10,7 @@ use futures_util::{StreamExt, stream};
 use nodectl_build::executor::{Failure, Result};
 use nodectl_model::app::Release;
 use nodectl_model::app::secret::SecretValue;
+use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::ids::SecretName;
 use nodectl_model::task::{Limits, Outcome, State, Task};
 use nodectl_proto::v1::{self, task_event::Event};
@@ -227,5 +228,14 @@ pub(super) fn to_run(task: v1::DelegatedTask) -> Result<Run> {
     });
     let v1::RunSpec { exec, entrypoint, .. } = task.run.unwrap_or_default();
     let exec = exec.unwrap_or_default();
-    Ok(Run { release: Arc::new(release), process, exec, entrypoint, secrets: Some(secrets.collect()) })
+    let volumes = task.volumes.into_iter().map(|record| VolumeRecord::try_from(record).map(Arc::new));
+    Ok(Run {
+        release: Arc::new(release),
+        process,
+        exec,
+        entrypoint,
+        secrets: Some(secrets.collect()),
+        volumes: volumes.collect::<std::result::Result<_, _>>().map_err(|error| Failure::of(&error))?,
+        incarnation: task.incarnation,
+    })
 }

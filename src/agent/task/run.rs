@@ -6,6 +6,7 @@ use crate::containers::{Given, Secrets};
 use futures_util::{StreamExt, stream};
 use nodectl_build::executor::{Failure, Result};
 use nodectl_model::app::network::NetworkSpec;
+use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::app::{AppSpec, ProcessSpec, Release};
 use nodectl_model::backoff::Backoff;
 use nodectl_model::ids::{InstanceId, ProcessName};
@@ -26,6 +27,10 @@ pub struct Run {
     pub entrypoint: Option<String>,
     /// Sent by a server; `None` if this node decrypts them itself.
     pub secrets: Option<Given>,
+    /// The volumes of one slot, which no instance may be using. If empty, no volume is mounted.
+    pub volumes: Vec<Arc<VolumeRecord>>,
+    /// The incarnation of the cluster that recorded the volumes.
+    pub incarnation: u64,
 }
 
 pub(super) struct SentSecrets(pub Given);
@@ -49,8 +54,8 @@ impl Runner {
             Some(secrets) => self.containers.clone().with_secrets(Arc::new(SentSecrets(secrets.clone()))),
             None => self.containers.clone(),
         };
-        let mut launch =
-            session.interruptible(containers.prepare_task(&assignment)).await?.map_err(Failure)?;
+        let (mut launch, _volumes) =
+            session.interruptible(containers.prepare_command(&assignment)).await?.map_err(Failure)?;
         let _pin = self
             .images
             .pin(run.release.image_for(&nodectl_images::Platform::of_this_machine().to_string()))?;
@@ -117,7 +122,15 @@ impl Run {
         };
 
         let release = Arc::new(Release { spec: Arc::new(spec), ..release.clone() });
-        Self { release, process: name.clone(), exec, entrypoint: None, secrets: None }
+        Self {
+            release,
+            process: name.clone(),
+            exec,
+            entrypoint: None,
+            secrets: None,
+            volumes: Vec::new(),
+            incarnation: 0,
+        }
     }
 
     /// Describes the task as an instance, so that the agent prepares it exactly like one.
@@ -127,7 +140,7 @@ impl Run {
             Arc::make_mut(&mut release.spec).processes.get_mut(&self.process).expect("checked by the caller");
 
         // A volume belongs to one instance, which may be writing to it.
-        process.mounts.retain(|mount| mount.volume().is_none());
+        process.mounts.retain(|mount| mount.volume().is_none() || !self.volumes.is_empty());
         process.placement.exclusive = false;
         process.secrets.retain(|name, _| !self.exec.env.contains_key(name));
         process.env.extend(self.exec.env.clone());
@@ -148,7 +161,7 @@ impl Run {
             id: InstanceId(0),
             app: release.app.clone(),
             process: self.process.clone(),
-            slot: 0,
+            slot: self.volumes.first().map_or(0, |record| record.key.slot),
             release: release.number,
             generation: 0,
             node: task.node(),
@@ -160,6 +173,6 @@ impl Run {
             modified: 0,
         };
 
-        Assignment::new(Arc::new(instance), Arc::new(release), &[], 0)
+        Assignment::new(Arc::new(instance), Arc::new(release), &self.volumes, self.incarnation)
     }
 }

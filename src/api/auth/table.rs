@@ -27,6 +27,13 @@ const PUBLIC: &[(&str, Rules)] = &[
         ("WatchDeployment", VIEW_APP), ("Releases", VIEW_APP), ("Compare", VIEW_APP), ("List", VIEW_APP),
         ("Status", VIEW_APP), ("Why", VIEW_APP),
     ]),
+    ("Edits", &[
+        ("Export", OPERATE_APP), ("Set", OPERATE_APP), ("AddDomain", OPERATE_APP), ("RemoveDomain", OPERATE_APP),
+        ("SetSecret", OPERATE_APP), ("ListDomains", VIEW_APP),
+    ]),
+    ("Tunnels", &[
+        ("Forward", OPERATE_APP), ("Copy", OPERATE_APP),
+    ]),
     ("Instances", &[
         ("Logs", VIEW_APP), ("Exec", OPERATE_APP),
     ]),

@@ -42,7 +42,7 @@ impl ClusterState {
         let name = Task::volume_name(key);
         match self.tasks_with_volumes(&key.app).iter().find(|task| task.volumes.contains(&name)) {
             Some(Task { id, created_by, .. }) => Err(Rejection::Conflict(format!(
-                "volume {key} is in use by the command {id} of {created_by}: wait for it, or run `nodectl run cancel {id}`"
+                "volume {key} is in use by the command {id} of {created_by}: wait for it, or run `nodectl task cancel {id}`"
             ))),
             None => Ok(()),
         }

@@ -7,6 +7,7 @@
 //!              └─ refusal ─► refusals ─────┘
 //! ```
 
+mod edit_subjects;
 mod entry;
 mod origin;
 mod other_subjects;

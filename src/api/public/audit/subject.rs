@@ -51,6 +51,7 @@ pub(super) fn of_request(method: &str, message: &Bytes, state: &ClusterState) ->
     match method.split_once('/')?.0 {
         "Apps" => of_apps(method, message),
         "Instances" | "Tasks" | "Jobs" | "Uptests" | "Drills" => of_commands(method, message, state),
+        "Edits" | "Tunnels" => super::edit_subjects::of_request(method, message),
         "Config" | "Secrets" | "Volumes" | "VolumeData" | "Images" | "Registry" => of_data(method, message),
         "Access" | "Tokens" | "SshKeys" | "Tenants" => of_access(method, message, state),
         "VolumeLifecycle" => of_volume_lifecycle(method, message),
@@ -154,7 +155,7 @@ fn of_commands(method: &str, message: &Bytes, state: &ClusterState) -> Option<Su
                     if let Some(entrypoint) = run.entrypoint.filter(|entrypoint| !entrypoint.is_empty()) {
                         exec.command.insert(0, entrypoint);
                     }
-                    of_exec(exec)
+                    of_exec(exec).with(flag("with volumes", run.volumes))
                 }
                 Some(Work::Build(build)) => named(String::new(), build.tags.join(" ")).with("build"),
                 None => Subject::default(),

@@ -84,6 +84,27 @@ impl<'a> IngressReport<'a> {
         self.state.tls_hosts(app, spec).into_iter().filter_map(problem).chain(closed).collect()
     }
 
+    /// The certificate source for a new domain: an uploaded certificate, else one that can be issued.
+    pub fn default_tls(&self, tenant: &TenantName, host: &str) -> TlsMode {
+        let is_uploaded =
+            self.covering(tenant, host).iter().any(|certificate| certificate.directory.is_none());
+        // With this option, a proxy in front of the cluster ends TLS.
+        let is_wanted = IngressOption::DomainTls.get(self.state) != Some("off");
+        match self.node.https_port {
+            Some(_) if is_uploaded => TlsMode::Manual,
+            Some(_) if is_wanted && is_orderable(host) && host.contains('.') => TlsMode::Auto,
+            _ => TlsMode::Off,
+        }
+    }
+
+    /// `valid`, or the host's problem in one word. Empty without TLS.
+    pub fn certificate_status(&self, tenant: &TenantName, host: &str, tls: TlsMode) -> &'static str {
+        if tls == TlsMode::Off {
+            return "";
+        }
+        self.host_problem(host, tls, &self.covering(tenant, host)).map_or("valid", |(status, _)| status)
+    }
+
     /// The CA's rate limits that the cluster is close to or above.
     pub fn limit_warnings(&self) -> Vec<String> {
         let Some(directory) = self.directory() else { return Vec::new() };

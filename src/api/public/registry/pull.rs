@@ -136,6 +136,9 @@ impl Api {
 
         let mut done = v1::PullProgress { stage: "done".into(), ..Default::default() };
         let Some(reference) = reference else { return Ok(done) };
+        if self.release_with_image(&scope.tenant, &reference).await?.is_some() {
+            return Ok(done);
+        }
 
         if let Some(pulled) = self.pull_by_policy(&scope, &reference, policy, progress).await? {
             done.image = Some(loaded_image(&self.store.view().state, pulled.image));

@@ -42,6 +42,7 @@ impl Api {
             Some(v1::NodeSecret { tenant: tenant.to_string(), name, version: secret.version, value })
         });
         let secrets = secrets.collect();
+        let volumes = run.volumes.iter().map(|record| v1::VolumeRecord::from(&**record)).collect();
         v1::DelegatedTask {
             id: id.to_owned(),
             release: Some((&*run.release).into()),
@@ -58,7 +59,8 @@ impl Api {
             disk_bytes: limits.disk_bytes,
             timeout_ms: limits.timeout.as_millis() as u64,
             is_job: false,
-            ..Default::default()
+            volumes,
+            incarnation: run.incarnation,
         }
     }
 

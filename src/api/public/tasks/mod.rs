@@ -13,6 +13,7 @@ mod executors;
 pub mod machine;
 mod prepare;
 mod start;
+mod volumes;
 
 use crate::public::images::ImageScope;
 use crate::stream::Reply;

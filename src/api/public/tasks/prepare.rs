@@ -11,7 +11,7 @@ use nodectl_build::executor::Failure;
 use nodectl_images::Pin;
 use nodectl_model::app::ProcessSpec;
 use nodectl_model::app::secret::{SecretId, SecretValue};
-use nodectl_model::ids::{AppKey, Digest, ProcessName, SecretName, TenantName};
+use nodectl_model::ids::{AppKey, Digest, NodeId, ProcessName, SecretName, TenantName};
 use nodectl_model::project::main_process;
 use nodectl_model::syntax::quantity::{parse_bytes, parse_cpu_milli, parse_duration};
 use nodectl_model::task::{DEFAULT_DISK_BYTES, Kind, Limits, Task};
@@ -38,6 +38,16 @@ pub(super) struct Prepared {
 pub(super) enum Work {
     Run(Run),
     Build { build: Build, tags: Vec<String> },
+}
+
+impl Prepared {
+    /// The node that has the task's volumes, if it mounts any.
+    pub fn pinned_node(&self) -> Option<NodeId> {
+        match &self.work {
+            Work::Run(run) => run.volumes.first().map(|record| record.node),
+            Work::Build { .. } => None,
+        }
+    }
 }
 
 impl Api {
@@ -84,7 +94,10 @@ impl Api {
         let jobs = release.spec.jobs.iter().map(|job| (&job.name, &job.process));
         let processes: Vec<(&ProcessName, &ProcessSpec)> =
             release.spec.processes.iter().chain(jobs).collect();
-        let wanted = target.process.as_ref().or_else(|| main_process(&release.spec));
+        let wanted = match &target.process {
+            None if spec.volumes => Some(super::volumes::default_process(&app.key, &release.spec)?),
+            named => named.as_ref().or_else(|| main_process(&release.spec)),
+        };
         let found = processes.iter().find(|(name, _)| wanted.is_none_or(|wanted| wanted == *name));
         let Some(&(name, process)) = found else {
             let names: Vec<_> = processes.iter().map(|(name, _)| name.as_str()).collect();
@@ -94,8 +107,14 @@ impl Api {
             )));
         };
 
+        let volumes = match spec.volumes {
+            true => super::volumes::find(state, &app.key, (name, process), target.slot.unwrap_or(1))?,
+            false => Vec::new(),
+        };
+
         let task = Task {
             kind: Kind::Run,
+            volumes: volumes.iter().map(|record| Task::volume_name(&record.key)).collect(),
             owner: app.key.app.to_string(),
             image: release.image.to_string(),
             command: exec.command.clone(),
@@ -118,7 +137,12 @@ impl Api {
         let placement = Some(process.placement.clone());
         let requirements = Requirements { placement, platform, needs_server, ..Requirements::default() }
             .with_variants_of(&release);
-        let work = Work::Run(Run { entrypoint: spec.entrypoint, ..Run::new(&release, name, process, exec) });
+        let work = Work::Run(Run {
+            entrypoint: spec.entrypoint,
+            volumes,
+            incarnation: state.incarnation,
+            ..Run::new(&release, name, process, exec)
+        });
         Ok(Prepared { tenant, task, requirements, work, is_detached: spec.detach })
     }
 

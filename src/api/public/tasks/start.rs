@@ -49,8 +49,12 @@ impl Api {
         let mut prepared = self.prepare_task(&state, scope, start.clone()).await?;
         let mut worker = None;
         while !is_forwarded() {
-            let node =
-                nodectl_scheduler::task::place(&state, &prepared.requirements).map_err(Fault::Conflict)?;
+            let node = match prepared.pinned_node() {
+                Some(node) => node,
+                None => {
+                    nodectl_scheduler::task::place(&state, &prepared.requirements).map_err(Fault::Conflict)?
+                }
+            };
             if state.nodes.get(&node).is_some_and(|node| node.raft_id.is_none()) && self.node != Some(node) {
                 worker = Some(node);
                 break;
@@ -208,7 +212,7 @@ impl Api {
     pub(super) async fn record_result(&self, task: &Task) {
         loop {
             match self.store.propose(&task.created_by, Action::ChangeSettings(vec![task.write()])).await {
-                Ok(_) => return,
+                Ok(_) => return self.resume_waiting_instance(task).await,
                 Err(StoreError::NoLeader(_)) if !self.stopping.is_cancelled() => {
                     tokio::time::sleep(RETRY_INTERVAL).await
                 }

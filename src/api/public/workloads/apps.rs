@@ -228,7 +228,15 @@ impl v1::apps_server::Apps for Api {
     }
 
     async fn start(&self, request: Request<v1::AppRequest>) -> Result<Response<v1::ChangeReply>, Status> {
-        self.change_app(request, |app| Action::SetStopped { app, stopped: false }).await
+        let (tenant, app) = (tenant(&request.get_ref().tenant)?, target::app_name(&request.get_ref().app)?);
+        let mut reply = self.change_app(request, |app| Action::SetStopped { app, stopped: false }).await?;
+
+        let state = self.store.view().state;
+        reply
+            .get_mut()
+            .notes
+            .extend(super::volume_warnings::opened_by_tasks(&state, &AppKey { tenant, app }));
+        Ok(reply)
     }
 
     async fn remove(&self, request: Request<v1::AppRequest>) -> Result<Response<v1::ChangeReply>, Status> {

@@ -2,10 +2,11 @@
 
 use super::redeploy::Roll;
 use super::{release_changes, target};
+use crate::public::edits::variables;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
-use nodectl_model::app::config::{ConfigKey, Owner};
+use nodectl_model::app::config::{ConfigKey, Origin, Owner};
 use nodectl_model::app::secret::SecretRef;
 use nodectl_model::command::{Action, Command, Reply};
 use nodectl_model::ids::{AppKey, ConfigSetName, TenantName};
@@ -89,7 +90,24 @@ impl Api {
     async fn change_config(&self, request: v1::ChangeConfigRequest) -> Result<v1::ChangeConfigReply, Fault> {
         let key = key_of(request.key)?;
         let state = self.view(false).await?.state;
-        let values = wanted(&state, &key, request.set, request.unset)?;
+        let is_in_manifest =
+            |name: &str| key.app().is_some_and(|app| variables::is_in_manifest(&state, &app, name));
+        let (of_manifest, unset): (Vec<String>, Vec<String>) = request.unset.into_iter().partition(|name| {
+            !is_in_config(&state, &key, name) && !request.set.contains_key(name) && is_in_manifest(name)
+        });
+        let uncovered: Vec<String> = unset
+            .iter()
+            .filter(|name| is_in_manifest(name))
+            .map(|name| {
+                format!("{name} now has its value from the manifest; unset it again to remove that too")
+            })
+            .collect();
+
+        let values = wanted(&state, &key, request.set, unset)?;
+        // An empty set can be created, because a manifest may reference it before it has variables.
+        if values.is_empty() && of_manifest.is_empty() && matches!(key.owner, Owner::App(_)) {
+            return Err(Fault::Invalid("specify a change, such as LOG_LEVEL=debug".into()));
+        }
 
         let touched = touched(&state, &key);
         let requested = request.roll.unwrap_or_default();
@@ -103,6 +121,10 @@ impl Api {
                  the rollout with --force",
                 running.target.unwrap_or_default()
             )));
+        }
+
+        if let Some(app) = key.app().filter(|_| !of_manifest.is_empty()) {
+            return Box::pin(self.unset_in_manifest(state, &app, of_manifest, values, requested)).await;
         }
 
         let roll = Roll::new(Some(requested), &key.to_string(), &touched)?;
@@ -139,7 +161,11 @@ impl Api {
             changed_variables: changed,
             apps,
             number: after.config(&key).map_or(0, |record| record.number),
-            notes: mistyped(&after, &key).into_iter().chain(side_effects.filter(|_| has_release)).collect(),
+            notes: mistyped(&after, &key)
+                .into_iter()
+                .chain(side_effects.filter(|_| has_release))
+                .chain(uncovered)
+                .collect(),
         })
     }
 }
@@ -158,12 +184,13 @@ fn wanted(
     let mut values: BTreeMap<_, _> = set.into_iter().map(|(name, value)| (name, Some(value))).collect();
     for name in unset {
         let known = state.config(key).map(|record| &record.values);
-        if known.is_none_or(|known| !known.contains_key(&name)) {
+        if !is_in_config(state, key, &name) {
             let names = known.into_iter().flat_map(|known| known.keys().map(String::as_str));
             let hint = match nearest(&name, names) {
                 Some(suggestion) => format!("did you mean {suggestion}?"),
                 None => "see `nodectl config show --origin`".to_owned(),
             };
+            let hint = source_hint(state, key, &name).unwrap_or(hint);
             return Err(Fault::NotFound(format!("{name} is not set in the config of {key}: {hint}")));
         }
         if values.insert(name.clone(), None).is_some() {
@@ -171,17 +198,29 @@ fn wanted(
         }
     }
 
-    // An empty set can be created, because a manifest may reference it before it has variables.
-    if values.is_empty() && matches!(key.owner, Owner::App(_)) {
-        return Err(Fault::Invalid("specify a change, such as LOG_LEVEL=debug".into()));
-    }
-
     Ok(values)
+}
+
+fn is_in_config(state: &ClusterState, key: &ConfigKey, name: &str) -> bool {
+    state
+        .config(key)
+        .is_some_and(|record| record.values.contains_key(name) || record.secrets.contains_key(name))
+}
+
+/// The way to remove a variable that the app has from elsewhere.
+fn source_hint(state: &ClusterState, key: &ConfigKey, name: &str) -> Option<String> {
+    match state.base_release(state.app(&key.app()?)?)?.spec.origin(name) {
+        Origin::Set(set) => {
+            Some(format!("it comes from the shared set {set}; use `nodectl config unset {name} --set {set}`"))
+        }
+        Origin::Dependency(dependency) => Some(format!("it comes from {dependency} in depends_on")),
+        Origin::Manifest | Origin::App => None,
+    }
 }
 
 /// Warns if the app does not exist but one with a similar name does. This is not an error, because an app may
 /// have a config before its first deploy.
-fn mistyped(state: &ClusterState, key: &ConfigKey) -> Option<String> {
+pub(crate) fn mistyped(state: &ClusterState, key: &ConfigKey) -> Option<String> {
     let wanted = key.app().filter(|app| state.app(app).is_none())?;
     let names = target::visible_apps(state, &key.tenant).map(|known| known.key.app.as_str());
     let suggestion = nearest(wanted.app.as_str(), names)?;

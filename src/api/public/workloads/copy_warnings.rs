@@ -18,7 +18,9 @@ pub(crate) fn live_copy(
 ) -> Option<String> {
     let app = &record.key.app;
     let modified = |state: &ClusterState| state.app(app).map(|app| app.modified);
-    let cause = if before.user_of(record).or(after.user_of(record)).is_some() {
+    let cause = if before.user_of(record).or(after.user_of(record)).is_some()
+        || before.check_no_task_mounts(&record.key).is_err()
+    {
         "was in use"
     } else if modified(before) != modified(after) {
         // It may have been started and stopped again.

@@ -1,8 +1,8 @@
 //! Converts a manifest or an image name to a complete spec, its content hash, and the deploy command.
 
 use super::{capacity, show, target};
-use crate::public::registry::PullPolicy;
-use crate::{Api, Fault, Progress, StoreError, tenant};
+use crate::public::edits::undo;
+use crate::{Api, Fault, StoreError, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::Missing;
 use nodectl_model::app::AppSpec;
@@ -10,7 +10,7 @@ use nodectl_model::app::variants::{Platforms, without_cpu_variant};
 use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::{Action, ImageRecord, Rejection, Reply};
-use nodectl_model::ids::{AppKey, AppName, Digest};
+use nodectl_model::ids::{AppKey, AppName, Digest, TenantName};
 use nodectl_model::manifest::{self, ImageFacts, Manifest, Overrides, Resolved};
 use nodectl_proto::v1;
 use nodectl_proto::v1::deploy_request::Source;
@@ -88,12 +88,16 @@ impl Api {
         }
     }
 
-    /// Whether a deploy was rejected because a config or secret that it read has changed.
+    /// Whether a deploy was rejected because a config, secret or release that it read has changed.
     pub(crate) fn has_moved(&self, action: &Action, error: &StoreError) -> bool {
         let Action::Deploy { app, spec, reads, .. } = action else { return false };
         let state = self.store.view().state;
+        let base = state.app(app).and_then(|app| state.base_release(app)).map(|release| release.number);
+        let is_outdated = spec.basis.as_ref().is_some_and(|basis| Some(basis.release) != base);
         matches!(error, StoreError::Rejected(Rejection::Conflict(_)))
-            && (state.has_config_moved(reads) || state.missing_secret(&app.tenant, spec).is_some())
+            && (is_outdated
+                || state.has_config_moved(reads)
+                || state.missing_secret(&app.tenant, spec).is_some())
     }
 
     /// Prepares a deploy without proposing it: finds the image, and parses and resolves the manifest.
@@ -104,21 +108,48 @@ impl Api {
     /// As [`Api::prepare_deploy`], in a simulated state if one is given.
     pub(super) async fn prepare_deploy_in(
         &self,
-        request: v1::DeployRequest,
+        mut request: v1::DeployRequest,
         simulated: Option<&ClusterState>,
     ) -> Result<Prepared, Fault> {
         let tenant = tenant(&request.tenant)?;
         let source = request
             .source
+            .take()
             .ok_or_else(|| Fault::Invalid("nothing to deploy: give a manifest or an image".into()))?;
         let environment = Some(request.environment.as_str()).filter(|name| !name.is_empty());
-        let deploy_source = DeploySource::read(source, request.image_override, environment)?;
+        let deploy_source = DeploySource::read(source, request.image_override.clone(), environment)?;
         crate::auth::check_app(&AppKey { tenant: tenant.clone(), app: deploy_source.app.clone() })?;
-        let (image_name, record) = self
-            .ensure_image(&tenant, &deploy_source.image, PullPolicy::IfMissing, &Progress::new().0)
-            .await?;
+        let image = self.image_to_deploy(&tenant, &deploy_source.image).await?;
+
         // Finding the image made a linearizable read, so the local view is current.
         let state = simulated.cloned().unwrap_or_else(|| self.store.view().state);
+        Box::pin(self.prepare_source(state, tenant, deploy_source, image, request)).await
+    }
+
+    /// Prepares the deploy of an edited manifest. The caller sets the basis.
+    pub(crate) async fn prepare_edited(
+        &self,
+        state: ClusterState,
+        tenant: TenantName,
+        manifest: Manifest,
+        image: (String, Arc<ImageRecord>),
+        force: bool,
+    ) -> Result<Prepared, Fault> {
+        let (app, by) = (manifest.app.clone(), By::Manifest(Box::new(manifest)));
+        let source = DeploySource { app, image: image.0.clone(), by, notes: Vec::new() };
+        let request = v1::DeployRequest { force, ..v1::DeployRequest::default() };
+        Box::pin(self.prepare_source(state, tenant, source, image, request)).await
+    }
+
+    /// `request` supplies only the options.
+    async fn prepare_source(
+        &self,
+        state: ClusterState,
+        tenant: TenantName,
+        deploy_source: DeploySource,
+        (image_name, record): (String, Arc<ImageRecord>),
+        request: v1::DeployRequest,
+    ) -> Result<Prepared, Fault> {
         check_platform(&state, &image_name, &record)?;
         let image = self.host.image(&record.digest).await?;
         let facts = image.facts();
@@ -155,12 +186,22 @@ impl Api {
         let urls = ingress.urls(&app, &configured.spec);
         let spec = Arc::new(configured.spec);
         let takes_routes_from = route_givers(&state, &app, &request.takes_routes_from)?;
+        let (basis, undone) = match deploy_source.by {
+            By::Image { .. } => {
+                (current.and_then(|release| undo::basis_with_new_image(&state, release)), Vec::new())
+            }
+            By::Manifest(_) => {
+                let own_image = request.image_override.is_none().then_some(&record.digest);
+                (None, undo::warnings(&state, &app, &spec, own_image))
+            }
+        };
         let action = Action::Deploy {
             app: app.clone(),
             image: record.digest.clone(),
             image_name,
             spec: Arc::new(AppSpec {
                 takes_routes_from,
+                basis,
                 ..without_pending(&spec, &app, &request.deployed_first)
             }),
             hash: hash.clone(),
@@ -187,6 +228,8 @@ impl Api {
             manifest::volume_warnings(&spec, &facts.volumes).iter().map(|text| format!("warning: {text}")),
         );
         notes.extend(super::volume_warnings::unmounted(&state, &app, &spec));
+        notes.extend(super::volume_warnings::opened_by_tasks(&state, &app));
+        notes.extend(undone);
         Ok(Prepared { app, action, spec, hash, image: record.digest.clone(), notes, urls, state })
     }
 }
@@ -205,7 +248,7 @@ pub(crate) struct Prepared {
 }
 
 /// Rejects a deploy while an app of the same name is still being removed.
-fn check_not_leaving(state: &ClusterState, key: &AppKey) -> Result<(), Fault> {
+pub(crate) fn check_not_leaving(state: &ClusterState, key: &AppKey) -> Result<(), Fault> {
     if state.app(key).is_none_or(|app| !app.removing) {
         return Ok(());
     }

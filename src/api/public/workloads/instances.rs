@@ -49,7 +49,7 @@ impl v1::instances_server::Instances for Api {
 }
 
 /// Timeout for the first message, which a working client sends with the call.
-const START_WITHIN: Duration = Duration::from_secs(10);
+pub(crate) const START_WITHIN: Duration = Duration::from_secs(10);
 
 impl Api {
     /// Returns a linearizable view if there is a leader, otherwise the local one, since instances keep
@@ -86,7 +86,7 @@ impl Api {
 
 /// Chooses the instance for a command: the named one, else the first ready one, else the first running one
 /// (an instance that never gets ready needs debugging). Also returns whether it was the only candidate.
-fn choose(
+pub(crate) fn choose(
     state: &ClusterState,
     tenant: &TenantName,
     target: &Target,

@@ -12,7 +12,7 @@ pub mod plan;
 pub(crate) mod privileges;
 pub(crate) mod redact;
 pub(crate) mod redeploy;
-mod release_changes;
+pub(crate) mod release_changes;
 pub(crate) mod releases;
 pub mod secrets;
 pub(crate) mod show;

@@ -5,7 +5,7 @@ use super::deploy::{MERGE_TRIES, content_hash};
 use super::{capacity, show, target};
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
-use nodectl_model::app::Release;
+use nodectl_model::app::{AppSpec, Release};
 use nodectl_model::command::{Action, Reply};
 use nodectl_model::ids::AppKey;
 use nodectl_proto::v1;
@@ -95,7 +95,7 @@ fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
         app: key.clone(),
         image: current.image.clone(),
         image_name: current.image_name.clone(),
-        spec: Arc::new(configured.spec),
+        spec: Arc::new(AppSpec { basis: state.basis_of(&current), ..configured.spec }),
         hash,
         force,
         reset_scale: false,

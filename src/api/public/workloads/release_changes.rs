@@ -43,7 +43,7 @@ pub(super) fn rollback_notes(before: &ClusterState, after: &ClusterState, releas
 }
 
 /// Warns if the app's next release changes more than the `requested` variables.
-pub(super) fn side_effects(state: &ClusterState, key: &AppKey, requested: &[String]) -> Option<String> {
+pub(crate) fn side_effects(state: &ClusterState, key: &AppKey, requested: &[String]) -> Option<String> {
     let current = super::target::base_of(state, state.app(key)?)?;
     let names = pending(state, current, requested)?;
     Some(format!("warning: compared with v{}, this release also changes {names}", current.number))

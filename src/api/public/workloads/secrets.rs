@@ -25,7 +25,7 @@ impl v1::secrets_server::Secrets for Api {
         &self,
         request: Request<v1::SetSecretRequest>,
     ) -> Result<Response<v1::SetSecretReply>, Status> {
-        Ok(Response::new(self.set_secret(request.into_inner()).await?))
+        Ok(Response::new(self.store_secret(request.into_inner()).await?))
     }
 
     async fn list(
@@ -79,7 +79,10 @@ impl Api {
         self.vault.as_ref().ok_or_else(|| Fault::Internal("this server has no key for secrets".into()))
     }
 
-    async fn set_secret(&self, request: v1::SetSecretRequest) -> Result<v1::SetSecretReply, Fault> {
+    pub(crate) async fn store_secret(
+        &self,
+        request: v1::SetSecretRequest,
+    ) -> Result<v1::SetSecretReply, Fault> {
         let v1::SetSecretRequest { tenant, name, value, roll } = request;
         let value = SecretValue::new(value);
         let id = id_of(&tenant, &name)?;

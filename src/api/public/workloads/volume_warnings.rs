@@ -4,6 +4,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::ids::{AppKey, NodeName};
+use nodectl_model::task::Task;
 use nodectl_proto::UNMOUNT_WARNING;
 use std::sync::Arc;
 
@@ -24,6 +25,17 @@ pub(crate) fn unmounted(state: &ClusterState, app: &AppKey, spec: &AppSpec) -> V
         )
     };
     state.volumes_of(app).filter(is_unmounted).map(warning).collect()
+}
+
+/// The commands of `run --volumes` that keep the app's instances from starting.
+pub(crate) fn opened_by_tasks(state: &ClusterState, app: &AppKey) -> Vec<String> {
+    let warning = |Task { id, volumes, created_by, .. }: Task| {
+        format!(
+            "warning: the command {id} of {created_by} has mounted volume {app}/{}, so its instance cannot start before that ends: `nodectl task cancel {id}` ends it",
+            volumes.join(", ")
+        )
+    };
+    state.tasks_with_volumes(app).into_iter().map(warning).collect()
 }
 
 fn mounts(spec: &AppSpec, record: &VolumeRecord) -> bool {

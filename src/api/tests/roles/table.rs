@@ -30,6 +30,11 @@ const ALLOWED: &[(&str, &str)] = &[
          VolumeLifecycle/Undelete VolumeLifecycle/Purge VolumeLifecycle/PurgeApp VolumeLifecycle/Reset",
     ),
     ("deployer app owner", "GitDeploys/Deploy"),
+    ("viewer deployer app owner", "Edits/ListDomains"),
+    (
+        "deployer app owner",
+        "Edits/Export Edits/Set Edits/AddDomain Edits/RemoveDomain Edits/SetSecret Tunnels/Forward Tunnels/Copy",
+    ),
     ("deployer owner", "Config/RemoveSet Secrets/Set Secrets/Remove"),
     (
         "owner",

@@ -1,0 +1,159 @@
+//! Checks whether a domain's name resolves to this cluster, as seen by the server that answers.
+
+use crate::{Api, auth};
+use futures_util::{StreamExt, stream};
+use nodectl_base::outbound::names;
+use nodectl_model::ClusterState;
+use nodectl_model::ids::{AppKey, AppName, TenantName};
+use nodectl_model::ingress::options::IngressOption;
+use nodectl_proto::v1;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, UdpSocket};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// For all names together. A slow resolver must not hold up the command.
+const TIMEOUT: Duration = Duration::from_secs(4);
+const CONCURRENT_LOOKUPS: usize = 32;
+/// Keeps the advice readable in a large cluster.
+const SHOWN_MAX: usize = 3;
+
+enum Answer {
+    Addresses(Vec<IpAddr>),
+    NoRecord,
+    /// With the cause.
+    Unknown(String),
+}
+
+impl Api {
+    /// Fills in `dns`, `addresses` and `advice`.
+    pub(super) async fn check_names(
+        &self,
+        state: &ClusterState,
+        tenant: &TenantName,
+        domains: &mut [v1::DomainView],
+    ) {
+        let Some(first) = domains.first() else { return };
+        // Behind NAT or a load balancer, the cluster domain knows the public address and the nodes do not.
+        let app = AppName::new(&first.app).ok().map(|app| AppKey { tenant: tenant.clone(), app });
+        let own_host =
+            app.zip(IngressOption::Domain.get(state)).map(|(app, domain)| app.default_host(domain));
+        let nodes = state.nodes.values().filter(|node| !node.witness).flat_map(|node| &node.addresses);
+        let node_hosts = nodes.filter_map(|address| Some(address.rsplit_once(':')?.0.to_owned()));
+        let cluster_names: Vec<String> = own_host.into_iter().chain(node_hosts).collect();
+        let hosts: Vec<String> = domains.iter().map(|domain| domain.host.replace('*', "any-name")).collect();
+
+        let deadline = Instant::now() + TIMEOUT;
+        let (of_cluster, answers) = tokio::join!(look_up(cluster_names, deadline), look_up(hosts, deadline));
+        let mut cluster = BTreeSet::new();
+        for answer in of_cluster {
+            if let Answer::Addresses(addresses) = answer {
+                cluster.extend(addresses);
+            }
+        }
+
+        // A development node is reached at this machine's loopback address.
+        let is_local = self.host.ingress().has_local_ca;
+        let is_own = |address: &IpAddr| {
+            cluster.contains(address)
+                || ((is_local || !address.is_loopback()) && UdpSocket::bind((*address, 0)).is_ok())
+        };
+        let is_shown = |address: &IpAddr| auth::is_administrator() || is_public(address);
+        let mut targets: Vec<IpAddr> = cluster.iter().copied().filter(is_shown).collect();
+        if targets.iter().any(is_public) {
+            targets.retain(is_public);
+        }
+
+        for (domain, answer) in domains.iter_mut().zip(answers) {
+            judge(domain, answer, &is_own, &is_shown, &targets);
+        }
+    }
+}
+
+async fn look_up(hosts: Vec<String>, deadline: Instant) -> Vec<Answer> {
+    stream::iter(hosts).map(|host| look_up_one(host, deadline)).buffered(CONCURRENT_LOOKUPS).collect().await
+}
+
+async fn look_up_one(host: String, deadline: Instant) -> Answer {
+    // Browsers never ask DNS for these (RFC 6761).
+    if host == "localhost" || host.ends_with(".localhost") {
+        return Answer::Addresses(Vec::new());
+    }
+
+    // The final dot keeps the resolver from trying its search domains.
+    let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    let name =
+        if is_address || !host.contains('.') { host } else { format!("{}.", host.trim_end_matches('.')) };
+    match tokio::time::timeout_at(deadline, names::resolve_all(&name)).await {
+        Ok(Ok(addresses)) => Answer::Addresses(addresses),
+        Ok(Err(names::Error::NotFound)) => Answer::NoRecord,
+        Ok(Err(error)) => Answer::Unknown(error.to_string()),
+        Err(_) => Answer::Unknown(names::Error::Timeout.to_string()),
+    }
+}
+
+fn judge(
+    domain: &mut v1::DomainView,
+    answer: Answer,
+    is_own: &dyn Fn(&IpAddr) -> bool,
+    is_shown: &dyn Fn(&IpAddr) -> bool,
+    targets: &[IpAddr],
+) {
+    let list = |addresses: &[IpAddr]| {
+        addresses.iter().take(SHOWN_MAX).map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    };
+    let host = &domain.host;
+    let target = if targets.is_empty() { "the public address of a node".to_owned() } else { list(targets) };
+
+    let (status, advice) = match answer {
+        Answer::Addresses(addresses) => {
+            domain.addresses = addresses.iter().filter(|it| is_shown(it)).map(ToString::to_string).collect();
+            let foreign: Vec<IpAddr> = addresses.into_iter().filter(|it| !is_own(it)).collect();
+            let shown: Vec<IpAddr> = foreign.iter().copied().filter(|it| is_shown(it)).collect();
+            let place = if shown.is_empty() { "a private address".to_owned() } else { list(&shown) };
+            let advice = format!(
+                "{host} points to {place}, which is not an address of this cluster: unless that is its NAT address \
+                 or a proxy in front of it, change the DNS record to {target}"
+            );
+            if foreign.is_empty() { ("ok", String::new()) } else { ("elsewhere", advice) }
+        }
+        Answer::NoRecord => {
+            ("missing", format!("{host} has no DNS record yet: add an A or AAAA record with {target}"))
+        }
+        Answer::Unknown(cause) => ("unknown", format!("could not check where {host} points: {cause}")),
+    };
+    (domain.dns, domain.advice) = (status.to_owned(), advice);
+}
+
+/// Members of tenants do not learn the addresses of the cluster's private network.
+fn is_public(address: &IpAddr) -> bool {
+    match address {
+        IpAddr::V4(ip) => !(ip.is_private() || ip.is_loopback() || ip.is_link_local()),
+        IpAddr::V6(ip) => !(ip.is_unique_local() || ip.is_loopback() || ip.is_unicast_link_local()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_right_only_if_all_its_addresses_are_the_clusters() {
+        let own: IpAddr = "192.0.2.1".parse().unwrap();
+        let addresses =
+            |texts: &[&str]| Answer::Addresses(texts.iter().map(|it| it.parse().unwrap()).collect());
+        for (answer, status, advice) in [
+            (addresses(&["192.0.2.1"]), "ok", ""),
+            (addresses(&["192.0.2.1", "2001:db8::1"]), "elsewhere", "points to 2001:db8::1, which"),
+            (addresses(&["10.0.0.9"]), "elsewhere", "points to a private address"),
+            (Answer::NoRecord, "missing", "record with 192.0.2.1"),
+            (Answer::Unknown("timeout".into()), "unknown", "points: timeout"),
+        ] {
+            let mut domain = v1::DomainView { host: "shop.example.com".into(), ..Default::default() };
+            judge(&mut domain, answer, &|address: &IpAddr| *address == own, &is_public, &[own]);
+
+            assert_eq!((domain.dns.as_str(), domain.advice.is_empty()), (status, advice.is_empty()));
+            assert!(domain.advice.contains(advice), "{}", domain.advice);
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! The hosts of an app's routes, with their certificates and the check of their DNS records.
+
+use super::rollout::Change;
+use super::{app_key, base_release, check_count};
+use crate::public::ingress::report::IngressReport;
+use crate::public::workloads::target;
+use crate::{Api, Fault, tenant};
+use nodectl_model::ClusterState;
+use nodectl_model::app::AppSpec;
+use nodectl_model::ids::{AppKey, ProcessName};
+use nodectl_model::manifest::edit::{add_host, check_host, remove_host};
+use nodectl_model::routes::options::TlsMode;
+use nodectl_model::syntax::suggest::nearest;
+use nodectl_model::tenant::hosts::LOCALHOST;
+use nodectl_proto::v1;
+use std::collections::BTreeSet;
+
+/// Far more than any address that somebody pastes.
+const WRITTEN_BYTES_MAX: usize = 2048;
+const TLS_MODES: [(&str, TlsMode); 3] =
+    [("auto", TlsMode::Auto), ("manual", TlsMode::Manual), ("off", TlsMode::Off)];
+
+pub(super) struct NewDomains {
+    hosts: Vec<String>,
+    process: Option<ProcessName>,
+    /// `None` keeps the mode of an existing host, and chooses one for a new host.
+    tls: Option<TlsMode>,
+}
+
+impl NewDomains {
+    pub fn add_to(&self, ingress: &IngressReport<'_>, key: &AppKey, spec: &mut AppSpec) -> Result<(), Fault> {
+        for host in &self.hosts {
+            let tls = self
+                .tls
+                .or_else(|| tls_of(spec, host))
+                .unwrap_or_else(|| ingress.default_tls(&key.tenant, host));
+            add_host(key, spec, host, self.process.as_ref(), tls)?;
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn remove_from(
+    state: &ClusterState,
+    key: &AppKey,
+    spec: &mut AppSpec,
+    hosts: &[String],
+) -> Result<(), Fault> {
+    for host in hosts {
+        if remove_host(spec, host) {
+            continue;
+        }
+
+        let is_own = *host == key.default_host(LOCALHOST)
+            || state.domain_host(key, spec).is_some_and(|own| own.0 == *host);
+        let hint = match nearest(host, hosts_of(spec)) {
+            _ if is_own => {
+                format!("it is the app's own host, which `nodectl app set public=false -a {key}` removes")
+            }
+            Some(suggestion) => format!("did you mean {suggestion}?"),
+            None => "see `nodectl domain ls`".to_owned(),
+        };
+        return Err(Fault::NotFound(format!("app {key} has no route for {host}: {hint}")));
+    }
+    Ok(())
+}
+
+impl Api {
+    pub(super) async fn add_domains(&self, request: v1::DomainRequest) -> Result<v1::EditReply, Fault> {
+        let key = app_key(&request.tenant, &request.app)?;
+        let hosts = read_hosts(&request.hosts)?;
+        let process =
+            Some(&request.process).filter(|name| !name.is_empty()).map(|name| target::process_name(name));
+        let new =
+            NewDomains { hosts: hosts.clone(), process: process.transpose()?, tls: read_tls(&request.tls)? };
+        let is_tls_chosen = new.tls.is_some();
+        let edited =
+            self.edit_app(&key, &Change::AddDomains(new), request.options.unwrap_or_default()).await?;
+
+        let state = self.store.view().state;
+        let mut reply = edited.reply;
+        reply.domains = {
+            let ingress = self.ingress_report(&state);
+            hosts.iter().map(|host| view(&ingress, &key, &edited.spec, host)).collect()
+        };
+        self.check_names(&state, &key.tenant, &mut reply.domains).await;
+
+        for domain in &reply.domains {
+            let host = &domain.host;
+            if domain.tls == "off" && !is_tls_chosen {
+                reply
+                    .notes
+                    .push(format!("{host} is served without HTTPS: see --tls in `nodectl help domain add`"));
+            }
+            if domain.certificate == "missing" {
+                reply
+                    .notes
+                    .push(format!("warning: {host} has no certificate: upload one with `nodectl cert add`"));
+            }
+            reply.notes.extend((!domain.advice.is_empty()).then(|| format!("warning: {}", domain.advice)));
+        }
+        Ok(reply)
+    }
+
+    pub(super) async fn remove_domains(&self, request: v1::DomainRequest) -> Result<v1::EditReply, Fault> {
+        let key = app_key(&request.tenant, &request.app)?;
+        let hosts = read_hosts(&request.hosts)?;
+        let before = base_release(&self.view(false).await?.state, &key)?;
+        let change = Change::RemoveDomains(hosts.clone());
+        let mut edited = self.edit_app(&key, &change, request.options.unwrap_or_default()).await?;
+
+        // The app's own host takes its restrictions from the routes.
+        let is_restricted = |spec: &AppSpec| spec.routes.iter().any(|route| route.options.restricts_access());
+        if is_restricted(&before.spec) && !is_restricted(&edited.spec) {
+            edited.reply.notes.push(format!(
+                "warning: no route restricts access to app {key} any more, so its own host is open to everyone"
+            ));
+        }
+        let removed = |host: String| v1::DomainView { host, app: key.app.to_string(), ..Default::default() };
+        edited.reply.domains = hosts.into_iter().map(removed).collect();
+        Ok(edited.reply)
+    }
+
+    pub(super) async fn domains(
+        &self,
+        request: v1::ListDomainsRequest,
+    ) -> Result<v1::ListDomainsReply, Fault> {
+        let tenant = tenant(&request.tenant)?;
+        let state = self.view(false).await?.state;
+        let apps = match request.app.as_str() {
+            "" => target::visible_apps(&state, &tenant).collect(),
+            name => vec![target::app(&state, &tenant, &target::app_name(name)?)?],
+        };
+
+        let mut domains = Vec::new();
+        let ingress = self.ingress_report(&state);
+        for app in apps {
+            let Some(release) = target::base_of(&state, app) else { continue };
+            domains.extend(
+                hosts_of(&release.spec).into_iter().map(|host| view(&ingress, &app.key, &release.spec, host)),
+            );
+        }
+        if request.check_dns {
+            self.check_names(&state, &tenant, &mut domains).await;
+        }
+        Ok(v1::ListDomainsReply { domains })
+    }
+}
+
+/// The host in an address as people paste it: `https://Bücher.example/cart` is `xn--bcher-kva.example`.
+pub(crate) fn read_host(written: &str) -> Result<String, Fault> {
+    let text = written.trim().trim_matches(['<', '>', '"', '\'', ',']);
+    let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
+    let (wildcard, rest) = rest.strip_prefix("*.").map_or(("", rest), |rest| ("*.", rest));
+
+    let is_plausible = text.len() <= WRITTEN_BYTES_MAX
+        && ["http", "https"].contains(&scheme.to_ascii_lowercase().as_str())
+        && !rest.contains(char::is_whitespace);
+    let url = reqwest::Url::parse(&format!("http://{rest}")).ok().filter(|_| is_plausible);
+    // A name before an `@` is more likely an email address than a login.
+    let url = url.filter(|url| url.username().is_empty() || text.contains("://"));
+    match url.as_ref().and_then(|url| url.host_str()).filter(|host| !host.starts_with('[')) {
+        Some(host) => Ok(check_host(&format!("{wildcard}{host}"))?),
+        None => {
+            let shown: String = text.chars().take(100).collect();
+            Err(Fault::Invalid(format!(
+                "{shown:?} is not a domain: write a host name such as shop.example.com"
+            )))
+        }
+    }
+}
+
+fn read_hosts(written: &[String]) -> Result<Vec<String>, Fault> {
+    let written: Vec<&str> = written.iter().flat_map(|list| split_hosts(list)).collect();
+    check_count(written.len(), "a domain, such as shop.example.com")?;
+    let hosts: BTreeSet<String> = written.into_iter().map(read_host).collect::<Result<_, _>>()?;
+    Ok(hosts.into_iter().collect())
+}
+
+/// `a.example,b.example`. After a slash, a comma may belong to a path.
+fn split_hosts(list: &str) -> Vec<&str> {
+    if list.contains('/') {
+        vec![list]
+    } else {
+        list.split(',').filter(|host| !host.trim().is_empty()).collect()
+    }
+}
+
+fn read_tls(text: &str) -> Result<Option<TlsMode>, Fault> {
+    match TLS_MODES.iter().find(|(name, _)| *name == text) {
+        None if !text.is_empty() => {
+            Err(Fault::Invalid(format!("tls must be auto, manual or off; it is {text:?}")))
+        }
+        found => Ok(found.map(|(_, mode)| *mode)),
+    }
+}
+
+fn hosts_of(spec: &AppSpec) -> BTreeSet<&str> {
+    spec.routes.iter().filter_map(|route| route.host.as_deref()).collect()
+}
+
+/// `None` if the app has no route for `host`.
+fn tls_of(spec: &AppSpec, host: &str) -> Option<TlsMode> {
+    spec.routes
+        .iter()
+        .filter(|route| route.host.as_deref() == Some(host))
+        .map(|route| route.options.tls)
+        .max()
+}
+
+fn view(ingress: &IngressReport<'_>, key: &AppKey, spec: &AppSpec, host: &str) -> v1::DomainView {
+    let routes = spec.routes.iter().filter(|route| route.host.as_deref() == Some(host));
+    let forwarding = routes.filter(|route| route.options.redirect.is_none());
+    let processes: BTreeSet<String> = forwarding.map(|route| route.process.to_string()).collect();
+
+    let tls = tls_of(spec, host).unwrap_or_default();
+    let is_its = |url: &String| url.split(['/', ':']).nth(3) == Some(host);
+    v1::DomainView {
+        host: host.to_owned(),
+        app: key.app.to_string(),
+        url: ingress.urls(key, spec).into_iter().find(is_its).unwrap_or_default(),
+        processes: processes.into_iter().collect(),
+        tls: TLS_MODES.iter().find(|(_, mode)| *mode == tls).map_or("", |(name, _)| *name).to_owned(),
+        certificate: ingress.certificate_status(&key.tenant, host, tls).to_owned(),
+        ..Default::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_are_read_as_people_paste_them() {
+        for (written, host) in [
+            (" Shop.Example.COM. ", "shop.example.com"),
+            ("HTTPS://shop.example.com:8443/cart?a=1,2#top", "shop.example.com"),
+            ("https://ann:password@shop.example.com", "shop.example.com"),
+            ("<https://shop.example.com>", "shop.example.com"),
+            ("shop.example.com/", "shop.example.com"),
+            ("*.example.com", "*.example.com"),
+            ("Bücher.example", "xn--bcher-kva.example"),
+        ] {
+            assert_eq!(read_host(written).as_deref(), Ok(host), "{written}");
+        }
+
+        for written in [
+            "",
+            "ann@example.com",
+            "a b.example",
+            "a_b.example",
+            "ftp://a.example",
+            "db.internal",
+            "a.*.example",
+        ] {
+            assert!(read_host(written).is_err(), "{written}");
+        }
+    }
+}

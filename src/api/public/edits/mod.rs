@@ -1,0 +1,106 @@
+//! The Edits service: changes to a deployed app without its manifest.
+//!
+//! ```text
+//!   release ──export──▶ draft ──change──▶ draft ──parse──▶ the checks of a deploy ──▶ Action::Deploy
+//! ```
+//!
+//! `rollout.rs` has these steps. The command names the release that it started from, so an edit that loses a
+//! race is made again on top of the winner.
+
+mod dns;
+pub(crate) mod domains;
+mod export;
+mod image;
+mod rollout;
+mod secret;
+pub(crate) mod undo;
+pub(crate) mod variables;
+
+use super::workloads::{deploy, target};
+use crate::{Api, Fault, auth, tenant};
+use nodectl_model::ClusterState;
+use nodectl_model::app::Release;
+use nodectl_model::ids::AppKey;
+use nodectl_model::manifest::edit;
+use nodectl_proto::v1;
+use rollout::Change;
+use std::sync::Arc;
+use tonic::{Request, Response, Status};
+
+/// More keys or hosts than anybody changes at once; a manifest is the way to set more.
+const CHANGES_MAX: usize = 100;
+
+#[tonic::async_trait]
+impl v1::edits_server::Edits for Api {
+    async fn export(&self, request: Request<v1::AppRequest>) -> Result<Response<v1::ExportReply>, Status> {
+        let key = app_key(&request.get_ref().tenant, &request.get_ref().app)?;
+        Ok(Response::new(Box::pin(self.export_app(&key)).await?))
+    }
+
+    async fn set(&self, request: Request<v1::EditRequest>) -> Result<Response<v1::EditReply>, Status> {
+        let v1::EditRequest { tenant, app, set, unset, options } = request.into_inner();
+        let key = app_key(&tenant, &app)?;
+        check_count(set.len() + unset.len(), "a key, such as web.memory=512MB")?;
+
+        let change = Change::Keys { set, unset };
+        Ok(Response::new(self.edit_app(&key, &change, options.unwrap_or_default()).await?.reply))
+    }
+
+    async fn add_domain(
+        &self,
+        request: Request<v1::DomainRequest>,
+    ) -> Result<Response<v1::EditReply>, Status> {
+        Ok(Response::new(self.add_domains(request.into_inner()).await?))
+    }
+
+    async fn remove_domain(
+        &self,
+        request: Request<v1::DomainRequest>,
+    ) -> Result<Response<v1::EditReply>, Status> {
+        Ok(Response::new(self.remove_domains(request.into_inner()).await?))
+    }
+
+    async fn list_domains(
+        &self,
+        request: Request<v1::ListDomainsRequest>,
+    ) -> Result<Response<v1::ListDomainsReply>, Status> {
+        Ok(Response::new(self.domains(request.into_inner()).await?))
+    }
+
+    async fn set_secret(
+        &self,
+        request: Request<v1::SetAppSecretRequest>,
+    ) -> Result<Response<v1::SetAppSecretReply>, Status> {
+        Ok(Response::new(Box::pin(self.set_app_secret(request.into_inner())).await?))
+    }
+}
+
+impl From<edit::Error> for Fault {
+    fn from(error: edit::Error) -> Self {
+        Fault::Invalid(error.0)
+    }
+}
+
+/// Authorizes the app that a request names.
+fn app_key(tenant_name: &str, app: &str) -> Result<AppKey, Fault> {
+    let key = AppKey { tenant: tenant(tenant_name)?, app: target::app_name(app)? };
+    auth::check_app(&key)?;
+    Ok(key)
+}
+
+fn base_release(state: &ClusterState, key: &AppKey) -> Result<Arc<Release>, Fault> {
+    let app = target::app(state, &key.tenant, &key.app)?;
+    deploy::check_not_leaving(state, key)?;
+    let release = state.base_release(app).cloned();
+    release.ok_or_else(|| Fault::Conflict(format!("app {key} has no release: deploy it first")))
+}
+
+fn check_count(count: usize, expected: &str) -> Result<(), Fault> {
+    match count {
+        0 => Err(Fault::Invalid(format!("specify {expected}"))),
+        1..=CHANGES_MAX => Ok(()),
+        _ => Err(Fault::Invalid(format!(
+            "{count} changes are too many for one request: the limit is {CHANGES_MAX}"
+        ))),
+    }
+}

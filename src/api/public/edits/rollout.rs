@@ -1,0 +1,278 @@
+//! Applies a change to an app's exported manifest, and deploys the result.
+
+use super::base_release;
+use super::domains::{self, NewDomains};
+use crate::public::workloads::deploy::{Prepared, content_hash};
+use crate::public::workloads::plan::{foresee, image_difference, to_plan_differences};
+use crate::public::workloads::{capacity, show};
+use crate::{Api, Fault, StoreError};
+use futures_util::future::BoxFuture;
+use nodectl_model::ClusterState;
+use nodectl_model::app::describe::differences;
+use nodectl_model::app::edit::Basis;
+use nodectl_model::app::{App, AppSpec, Release};
+use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::command::{Action, Rejection, Reply};
+use nodectl_model::ids::AppKey;
+use nodectl_model::manifest::edit::Draft;
+use nodectl_proto::UNDO_WARNING;
+use nodectl_proto::v1::{self, rolled_app::What};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const WAIT_MAX: Duration = Duration::from_secs(600);
+/// Each attempt fails only because another change succeeded.
+const ATTEMPTS_MAX: u32 = 50;
+
+pub(super) enum Change {
+    Keys { set: Vec<String>, unset: Vec<String> },
+    AddDomains(NewDomains),
+    RemoveDomains(Vec<String>),
+    UnsetVariables(Vec<String>),
+}
+
+pub(super) struct Edited {
+    pub reply: v1::EditReply,
+    /// The app's spec with the change.
+    pub spec: Arc<AppSpec>,
+}
+
+/// An edit that is ready to be proposed.
+struct Plan {
+    prepared: Prepared,
+    /// Everything but the rollout.
+    reply: v1::EditReply,
+    base: Arc<Release>,
+    is_stopped: bool,
+}
+
+impl Api {
+    pub(super) fn edit_app<'a>(
+        &'a self,
+        key: &'a AppKey,
+        change: &'a Change,
+        options: v1::EditOptions,
+    ) -> BoxFuture<'a, Result<Edited, Fault>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + Duration::from_millis(options.wait_ms).min(WAIT_MAX);
+            for _ in 0..ATTEMPTS_MAX {
+                if let Some(edited) = self.try_edit(key, change, options).await? {
+                    return Ok(edited);
+                }
+                if !options.force {
+                    self.await_deployment(key, deadline).await?;
+                }
+            }
+            Err(Fault::Conflict(format!("app {key} keeps being changed, so nothing was changed: try again")))
+        })
+    }
+
+    /// `None` if another deployment is in the way, or came first.
+    async fn try_edit(
+        &self,
+        key: &AppKey,
+        change: &Change,
+        options: v1::EditOptions,
+    ) -> Result<Option<Edited>, Fault> {
+        // As in a deploy, this keeps a newly pulled image from being collected.
+        let _naming = self.naming.read().await;
+        let state = self.view(false).await?.state;
+        let version = state.app(key).map(|app| app.modified);
+        let is_busy = state.app(key).is_some_and(|app| app.deployment.is_some());
+
+        // A mistake is reported before any waiting.
+        let plan = self.plan_edit(state, key, change, options.force || options.dry_run).await?;
+        let Plan { prepared, mut reply, base, is_stopped } = plan;
+        let Prepared { action, spec, image, urls, state, .. } = prepared;
+        if is_busy && !options.force && !options.dry_run {
+            return Ok(None);
+        }
+        if reply.changed && !is_stopped {
+            capacity::check_capacity(&state, key, &action, "`nodectl node ls` shows the free capacity")
+                .await?;
+        }
+
+        let what = if !reply.changed {
+            What::Skipped(format!("is unchanged: v{} has these settings", base.number))
+        } else if options.dry_run {
+            foresee(&state, key, action).await?;
+            What::Pending(true)
+        } else {
+            if image != base.image {
+                reply.notes.extend(self.prefetch_for_rollout(&state, key, &image, &spec).await?);
+            }
+            match self.store.propose(&self.by(), action.clone()).await {
+                Ok(Reply::Deployed { release, .. }) if is_stopped => {
+                    What::Skipped(format!("is stopped: it runs v{release} after `nodectl start {key}`"))
+                }
+                Ok(Reply::Deployed { release, deployment, reused }) => {
+                    let inside = state.app(key).map(|app| show::tcp_names(app, &spec)).unwrap_or_default();
+                    What::Started(v1::RollStarted {
+                        release: release.0,
+                        deployment: deployment.0,
+                        urls,
+                        inside,
+                        reused,
+                    })
+                }
+                Ok(_) => return Err(Fault::Internal("the store returned no release for the edit".into())),
+                Err(error @ StoreError::Rejected(Rejection::Conflict(_))) => {
+                    let current = self.view(false).await?.state.app(key).map(|app| app.modified);
+                    let has_lost_race = current != version || self.has_moved(&action, &error);
+                    return if has_lost_race { Ok(None) } else { Err(error.into()) };
+                }
+                Err(error) => return Err(error.into()),
+            }
+        };
+
+        reply.rollout = Some(v1::RolledApp { app: key.app.to_string(), what: Some(what) });
+        Ok(Some(Edited { reply, spec }))
+    }
+
+    async fn plan_edit(
+        &self,
+        state: ClusterState,
+        key: &AppKey,
+        change: &Change,
+        force: bool,
+    ) -> Result<Plan, Fault> {
+        let base = base_release(&state, key)?;
+        state.require_level(LEVEL_3, "editing an app")?;
+        let is_static_site = self.host.image(&base.image).await?.facts().is_static_site;
+        let draft = self.draft(&state, &base, change, is_static_site)?;
+
+        let manifest = draft.parse()?;
+        let image = match manifest.image.as_deref().filter(|_| draft.has_new_image()) {
+            Some(reference) => self.image_to_deploy(&key.tenant, reference).await?,
+            None => self.image_of_release(&base).await?,
+        };
+        let prepared = self.prepare_edited(state, key.tenant.clone(), manifest, image, force).await;
+        let mut prepared = prepared.map_err(|fault| match fault {
+            Fault::Manifest(errors) => Fault::from(nodectl_model::manifest::edit::Error::from(errors)),
+            other => other,
+        })?;
+
+        // Config changes that wait for a deploy are rolled out too, but they are not edits.
+        let state = &prepared.state;
+        let configured =
+            state.configure(key, &base.spec).map_or_else(|_| base.spec.clone(), |it| Arc::new(it.spec));
+        let unedited = Release { spec: configured, ..Release::clone(&base) };
+        let app = state.app(key).ok_or_else(|| Fault::Internal("the app vanished from a view".into()))?;
+        let unscaled: Vec<_> =
+            draft.recounted().iter().filter(|it| app.scale.contains_key(*it)).cloned().collect();
+        let changed = !unscaled.is_empty() || prepared.hash != content_hash(&base.image, &unedited.spec);
+        if changed && app.stopped {
+            check_stopped(app, &base, &prepared)?;
+        }
+
+        let mut listed = differences(Some(&base.spec), &prepared.spec);
+        listed.splice(0..0, image_difference(Some(&base.image), &prepared.image));
+        let is_relevant = |note: &&String| note.starts_with("warning: ") && !note.starts_with(UNDO_WARNING);
+        let mut notes: Vec<String> = prepared.notes.iter().filter(is_relevant).cloned().collect();
+        notes.extend(
+            unscaled.iter().map(|process| format!("{process}: this replaces the count from `nodectl scale`")),
+        );
+        notes.extend(hidden_variables(&base.spec, &prepared.spec, key));
+        let reply = match changed {
+            true => v1::EditReply {
+                changed,
+                differences: to_plan_differences(listed, false),
+                notes,
+                ..Default::default()
+            },
+            false => v1::EditReply::default(),
+        };
+
+        let edited = state.edits_after(&unedited, &prepared.image, &prepared.spec);
+        let is_stopped = app.stopped;
+        if let Action::Deploy { spec, .. } = &mut prepared.action {
+            Arc::make_mut(spec).basis =
+                Some(Basis { release: base.number, edited, unscaled, keeps_stopped: true });
+        }
+        Ok(Plan { prepared, reply, base, is_stopped })
+    }
+
+    /// The manifest of `base` with the change.
+    fn draft(
+        &self,
+        state: &ClusterState,
+        base: &Release,
+        change: &Change,
+        is_static_site: bool,
+    ) -> Result<Draft, Fault> {
+        let mut spec = AppSpec::clone(&base.spec);
+        match change {
+            Change::AddDomains(new) => new.add_to(&self.ingress_report(state), &base.app, &mut spec)?,
+            Change::RemoveDomains(hosts) => domains::remove_from(state, &base.app, &mut spec, hosts)?,
+            Change::Keys { .. } | Change::UnsetVariables(_) => {}
+        }
+
+        let mut draft = Draft::new(&base.app.app, &base.image_name, &spec, is_static_site);
+        match change {
+            Change::Keys { set, unset } => {
+                unset.iter().try_for_each(|key| draft.unset(key))?;
+                set.iter().try_for_each(|assignment| draft.set(assignment))?;
+            }
+            Change::UnsetVariables(names) => {
+                for name in names {
+                    draft.unset_variable(name);
+                }
+            }
+            Change::AddDomains(_) | Change::RemoveDomains(_) => {}
+        }
+        Ok(draft)
+    }
+
+    /// Returns once the app is not being deployed.
+    async fn await_deployment(&self, key: &AppKey, deadline: Instant) -> Result<(), Fault> {
+        let (mut watch, mut state) = (self.store.watch(), self.store.view().state);
+        loop {
+            let running = state.app(key).and_then(|app| app.deployment);
+            let Some(deployment) = running.and_then(|id| state.deployments.get(&(key.clone(), id))) else {
+                return Ok(());
+            };
+            let busy = Fault::Conflict(format!(
+                "app {key} is being deployed (v{}), so nothing was changed: wait for it (`nodectl status {key} \
+                 --watch`), or supersede the rollout with --force",
+                deployment.release
+            ));
+
+            // Only a person ends these.
+            let is_promoted_by_hand =
+                state.release(key, deployment.release).is_some_and(|it| !it.spec.deploy.auto_promote);
+            if deployment.paused_at.is_some() || (is_promoted_by_hand && !deployment.promoted) {
+                return Err(busy);
+            }
+            let view = tokio::select! {
+                view = tokio::time::timeout_at(deadline, watch.changed()) => view.map_err(|_| busy)?,
+                () = self.stopping.cancelled() => None,
+            };
+            state = view.ok_or_else(crate::stream::stopped)?.state;
+        }
+    }
+}
+
+/// A stopped app gets its release without a rollout, so without a release command and a way back.
+fn check_stopped(app: &App, base: &Release, prepared: &Prepared) -> Result<(), Fault> {
+    let skips_command = prepared.image != base.image && prepared.spec.release_command().is_some();
+    if app.serving.is_some() && !skips_command {
+        return Ok(());
+    }
+    Err(Fault::Conflict(format!(
+        "app {} is stopped, and this change needs a rollout: start or deploy the app first",
+        app.key
+    )))
+}
+
+/// Warns of the changed variables of `[env]` that the app's config overrides.
+fn hidden_variables(before: &AppSpec, after: &AppSpec, key: &AppKey) -> Vec<String> {
+    let changed =
+        after.manifest_env().iter().filter(|(name, value)| before.manifest_env().get(*name) != Some(*value));
+    let hidden = changed.filter(|(name, _)| after.origin(name) == nodectl_model::app::config::Origin::App);
+    hidden
+        .map(|(name, _)| {
+            format!("warning: the app's config overrides {name}: see `nodectl config unset {name} -a {key}`")
+        })
+        .collect()
+}

@@ -1,0 +1,99 @@
+//! Chooses the volumes of `run --volumes`, and checks that no instance or other command has them.
+
+use crate::{Api, Fault};
+use nodectl_model::ClusterState;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::app::{AppSpec, ProcessSpec};
+use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::command::Action;
+use nodectl_model::ids::{AppKey, AppName, ProcessName, TenantName};
+use nodectl_model::instance::{Desired, Phase};
+use nodectl_model::task::Task;
+use std::sync::Arc;
+
+/// The only process with volumes.
+pub(super) fn default_process<'a>(key: &AppKey, spec: &'a AppSpec) -> Result<&'a ProcessName, Fault> {
+    let owners = spec.processes.iter().filter(|(_, process)| process.volumes().next().is_some());
+    match owners.map(|(name, _)| name).collect::<Vec<_>>()[..] {
+        [only] => Ok(only),
+        [] => Err(Fault::Conflict(format!("app {key} mounts no volumes: see `nodectl volume ls`"))),
+        ref several => {
+            let names: Vec<&str> = several.iter().map(|name| name.as_str()).collect();
+            Err(Fault::Invalid(format!(
+                "several processes have volumes: choose --process {}",
+                names.join(" or ")
+            )))
+        }
+    }
+}
+
+/// The volumes of the process in `slot`. There is at least one, and all are on one node, which is up.
+pub(super) fn find(
+    state: &ClusterState,
+    key: &AppKey,
+    (name, process): (&ProcessName, &ProcessSpec),
+    slot: u32,
+) -> Result<Vec<Arc<VolumeRecord>>, Fault> {
+    state.require_level(LEVEL_3, "run --volumes")?;
+    let find = |volume: &str| {
+        let missing =
+            || Fault::NotFound(format!("there is no volume {key}/{volume}.{slot}: see `nodectl volume ls`"));
+        state.volume(key, volume, slot).cloned().ok_or_else(missing)
+    };
+    let records = process.volumes().map(find).collect::<Result<Vec<_>, _>>()?;
+    let Some(first) = records.first() else {
+        return Err(Fault::Conflict(format!(
+            "process {key}/{name} mounts no volumes: see `nodectl volume ls`"
+        )));
+    };
+
+    let volume = &first.key;
+    if records.iter().any(|record| record.node != first.node) {
+        return Err(Fault::Conflict(format!(
+            "the volumes of {key}/{name}.{slot} are on different nodes: see `nodectl help volume move`"
+        )));
+    }
+    if state.nodes.get(&first.node).is_none_or(|node| node.status != NodeStatus::Up) {
+        return Err(Fault::Conflict(format!("the node of volume {volume} is down: see `nodectl why {key}`")));
+    }
+    records.iter().try_for_each(|record| check_unused(state, record))?;
+    Ok(records)
+}
+
+fn check_unused(state: &ClusterState, record: &VolumeRecord) -> Result<(), Fault> {
+    state.check_no_task_mounts(&record.key)?;
+    let Some(user) = state.user_of(record) else { return Ok(()) };
+
+    let (volume, app, user_name) = (&record.key, &record.key.app, user.name());
+    let is_stopping = user.desired == Desired::Stop || state.app(app).is_some_and(|app| app.stopped);
+    Err(Fault::Conflict(match is_stopping {
+        true => format!(
+            "volume {volume} is in use by {user_name}, which is still stopping: try again in a moment"
+        ),
+        false => format!(
+            "volume {volume} is in use by {user_name}, and a second writer would corrupt it: run `nodectl stop {app}` \
+             first, or use `nodectl exec {user_name} sh`"
+        ),
+    }))
+}
+
+impl Api {
+    /// Ends the backoff of an instance that could not start while the task had its volumes.
+    pub(super) async fn resume_waiting_instance(&self, task: &Task) {
+        if let Some(restart) = restart_after(&self.store.view().state, task) {
+            // If this is refused, the instance's next attempt succeeds by itself.
+            let _ = self.store.propose(&task.created_by, restart).await;
+        }
+    }
+}
+
+fn restart_after(state: &ClusterState, task: &Task) -> Option<Action> {
+    let name = task.volumes.first()?;
+    let app = AppKey { tenant: TenantName::new(&task.tenant).ok()?, app: AppName::new(&task.owner).ok()? };
+    let record = state.volumes_of(&app).find(|record| Task::volume_name(&record.key) == *name)?;
+    let user = state
+        .user_of(record)
+        .filter(|it| it.desired == Desired::Run && it.observed.phase == Phase::Backoff)?;
+    Some(Action::Restart { app: app.clone(), process: Some(user.process.clone()), slot: Some(user.slot) })
+}

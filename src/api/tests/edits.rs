@@ -1,0 +1,214 @@
+//! Edits, exports, an app's own secrets and domains, through the API.
+
+use super::World;
+use nodectl_model::app::{App, AppSpec};
+use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_proto::UNDO_WARNING;
+use nodectl_proto::v1::{self, edits_client::EditsClient, rolled_app::What};
+use nodectl_scheduler::testing::key;
+use tonic::Status;
+use tonic::transport::Channel;
+
+const SHOP: &str = "app = 'shop'\nenv.MODE = 'plain'";
+
+async fn shop() -> World {
+    let world = World::new().await;
+    world.store.change(|state| state.feature_level = LEVEL_3);
+    world.deployed(SHOP).await;
+    world
+}
+
+fn edits(world: &World) -> EditsClient<Channel> {
+    EditsClient::new(world.channel.clone())
+}
+
+fn app(world: &World) -> App {
+    App::clone(world.store.state().app(&key("shop")).unwrap())
+}
+
+fn spec(world: &World, name: &str) -> AppSpec {
+    let state = world.store.state();
+    AppSpec::clone(&state.base_release(state.app(&key(name)).unwrap()).unwrap().spec)
+}
+
+async fn try_set(world: &World, pair: &str, force: bool) -> Result<v1::EditReply, Status> {
+    let options = Some(v1::EditOptions { force, ..Default::default() });
+    let request =
+        v1::EditRequest { app: "shop".into(), set: vec![pair.into()], options, ..Default::default() };
+    Ok(edits(world).set(request).await?.into_inner())
+}
+
+async fn set(world: &World, pair: &str) -> v1::EditReply {
+    let reply = try_set(world, pair, false).await.unwrap();
+    world.settle();
+    reply
+}
+
+fn rolling() -> Option<v1::RollRequest> {
+    Some(v1::RollRequest { deploy: true, ..Default::default() })
+}
+
+async fn change_config(world: &World, set: &[(&str, &str)], unset: &[&str]) {
+    let request = v1::ChangeConfigRequest {
+        key: Some(v1::ConfigKey {
+            tenant: String::new(),
+            owner: Some(v1::config_key::Owner::App("shop".into())),
+        }),
+        set: set.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect(),
+        unset: unset.iter().map(|name| (*name).to_owned()).collect(),
+        roll: rolling(),
+    };
+    v1::config_client::ConfigClient::new(world.channel.clone()).change(request).await.unwrap();
+    world.settle();
+}
+
+async fn set_secret(world: &World, app: &str, value: &str) {
+    let request = v1::SetAppSecretRequest {
+        tenant: String::new(),
+        app: app.into(),
+        variable: "KEY".into(),
+        value: value.as_bytes().to_vec(),
+        roll: rolling(),
+    };
+    edits(world).set_secret(request).await.unwrap();
+    world.settle();
+}
+
+async fn roll_back(world: &World) {
+    world.apps().rollback(v1::RollbackRequest { app: "shop".into(), ..Default::default() }).await.unwrap();
+    world.settle();
+}
+
+async fn plan(world: &World, text: &str) -> v1::PlanReply {
+    let source = v1::ManifestSource { file_name: String::new(), text: text.into() };
+    let request = v1::DeployRequest {
+        source: Some(v1::deploy_request::Source::Manifest(source)),
+        ..Default::default()
+    };
+    world.apps().plan(request).await.unwrap().into_inner()
+}
+
+/// The edits that a deploy of the original manifest would undo.
+async fn undone(world: &World) -> Vec<String> {
+    let notes = plan(world, &format!("image = 'shop'\n{SHOP}")).await.notes;
+    notes.iter().filter_map(|note| note.strip_prefix(UNDO_WARNING)).map(str::to_owned).collect()
+}
+
+async fn assert_export_changes_nothing(world: &World) {
+    let request = v1::AppRequest { app: "shop".into(), ..Default::default() };
+    let export = edits(world).export(request).await.unwrap().into_inner();
+    let planned = plan(world, &export.manifest).await;
+
+    assert_eq!((planned.release, planned.reused), (export.release, true), "{}", export.manifest);
+    assert_eq!(export.notes, [""; 0]);
+}
+
+#[tokio::test]
+async fn a_deploy_names_the_edits_that_it_undoes_until_they_are_gone() {
+    let world = shop().await;
+    set(&world, "web.memory=512MB").await;
+    let memory = ["process.web.memory goes from 512 MB to 256 MB"];
+    assert_eq!(undone(&world).await, memory);
+
+    change_config(&world, &[("OTHER", "1")], &[]).await;
+    assert_eq!(undone(&world).await, memory, "a config change keeps the edit");
+
+    world.deployed(SHOP).await;
+    assert_eq!(undone(&world).await, [""; 0]);
+    roll_back(&world).await;
+    assert_eq!(undone(&world).await, memory, "a rollback brings it back");
+
+    set(&world, "web.memory=256MB").await;
+    assert!(world.store.state().edits_of(world.store.state().base_release(&app(&world)).unwrap()).is_empty());
+    change_config(&world, &[], &["MODE"]).await;
+    assert_eq!(undone(&world).await, ["env.MODE is set again"]);
+}
+
+#[tokio::test]
+async fn an_export_changes_nothing_after_edits_config_and_a_rollback_to_a_renamed_image() {
+    let world = shop().await;
+    set(&world, "job.nightly.command=report").await;
+    change_config(&world, &[("MODE", "config")], &[]).await;
+    set_secret(&world, "shop", "one").await;
+    assert_export_changes_nothing(&world).await;
+
+    let old = world.store.state().base_release(&app(&world)).unwrap().image.clone();
+    world.name_image("shop:latest", &world.host.add_image("linux/amd64", &["81/tcp"], &["/newer"]));
+    world.deployed(SHOP).await;
+    roll_back(&world).await;
+    assert_export_changes_nothing(&world).await;
+
+    set(&world, "web.cpu=1").await;
+    assert_eq!(world.store.state().base_release(&app(&world)).unwrap().image, old);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_edits_are_all_kept_or_refused() {
+    let world = shop().await;
+    let pairs: Vec<String> = (0..8).map(|number| format!("env.V{number}=1")).collect();
+    let replies = futures_util::future::join_all(pairs.iter().map(|pair| try_set(&world, pair, true))).await;
+
+    assert!(replies.iter().all(Result::is_ok), "{replies:?}");
+    assert_eq!(spec(&world, "shop").env.len(), 1 + pairs.len());
+    let refusal = try_set(&world, "web.cpu=1", false).await.unwrap_err();
+    assert!(refusal.message().contains("is being deployed"), "{refusal}");
+}
+
+#[tokio::test]
+async fn an_edit_ends_a_scale_and_leaves_a_stopped_app_stopped() {
+    let world = shop().await;
+    let scale =
+        v1::ScaleRequest { app: "shop".into(), counts: [("web".into(), 3)].into(), ..Default::default() };
+    world.apps().scale(scale).await.unwrap();
+    assert!(set(&world, "web.count=1").await.changed);
+    assert!(app(&world).scale.is_empty());
+    assert!(!set(&world, "web.count=1").await.changed);
+
+    world.apps().stop(v1::AppRequest { app: "shop".into(), ..Default::default() }).await.unwrap();
+    let reply = try_set(&world, "web.memory=1GB", false).await.unwrap();
+    assert!(matches!(reply.rollout.unwrap().what, Some(What::Skipped(_))));
+    let app = app(&world);
+    assert_eq!((app.stopped, app.deployment, app.serving.map(|it| it.0)), (true, None, Some(2)));
+}
+
+#[tokio::test]
+async fn an_apps_secret_is_its_own_and_follows_deploys_rollbacks_and_unset() {
+    let world = shop().await;
+    set_secret(&world, "blog", "early").await;
+    world.deployed("app = 'blog'").await;
+    set_secret(&world, "shop", "good").await;
+    let good = spec(&world, "shop").secrets;
+    assert_ne!(good["KEY"].name, spec(&world, "blog").secrets["KEY"].name);
+
+    set_secret(&world, "shop", "bad").await;
+    assert_ne!(spec(&world, "shop").secrets, good);
+    roll_back(&world).await;
+    world.deployed("app = 'shop'\nenv.KEY = 'placeholder'").await;
+    assert_eq!(spec(&world, "shop").secrets, good);
+
+    change_config(&world, &[], &["KEY"]).await;
+    assert_eq!(spec(&world, "shop").env["KEY"], "placeholder");
+    change_config(&world, &[], &["KEY"]).await;
+    let spec = spec(&world, "shop");
+    assert!(spec.env.is_empty() && spec.secrets.is_empty());
+}
+
+#[tokio::test]
+async fn a_domain_is_added_once_and_never_taken_from_another_app() {
+    let world = shop().await;
+    world.deployed("app = 'blog'\nroute = [{ host = 'blog.localhost' }, { host = 'taken.localhost' }]").await;
+    let domain =
+        |host: &str| v1::DomainRequest { app: "shop".into(), hosts: vec![host.into()], ..Default::default() };
+
+    for is_new in [true, false] {
+        let reply =
+            edits(&world).add_domain(domain("https://New.localhost/cart")).await.unwrap().into_inner();
+        world.settle();
+        assert_eq!((reply.changed, reply.domains[0].host.as_str()), (is_new, "new.localhost"));
+    }
+    assert_eq!(undone(&world).await, ["route.new.localhost/ is removed"]);
+    edits(&world).add_domain(domain("taken.localhost")).await.unwrap_err();
+
+    edits(&world).remove_domain(domain("new.localhost")).await.unwrap();
+    assert!(spec(&world, "shop").routes.is_empty());
+}
