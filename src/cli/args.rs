@@ -228,9 +228,29 @@ pub enum Verb {
         echo hello | nodectl exec -i shop/web -- cat"
     )]
     Exec(ExecArguments),
+    /// Forward a local port to an instance
+    #[command(
+        long_about = "Forward local TCP ports to an instance, until Ctrl-C. The connections go through the API, \
+         so the app needs no route, and may listen on localhost only. Each connection goes to an instance \
+         that is running at that time.",
+        after_help = "Examples:\n  nodectl port-forward db 5432\n  nodectl port-forward shop/web.2 9000:8080\n  \
+        nodectl port-forward db :5432     choose a free local port"
+    )]
+    PortForward(super::commands::apps::port_forward::PortForwardArguments),
+    /// Copy files to or from an instance
+    #[command(
+        long_about = "Copy a file or directory to or from a running instance; its image needs no tar and no \
+         shell. An existing directory receives the source; any other destination is its new name. \
+         DIR/. copies only the contents, and - is a tar archive on standard input or output.\n\nFiles \
+         outside a volume are lost when the instance restarts.",
+        after_help = "Examples:\n  nodectl cp db:/data/dump.sql .\n  nodectl cp ./uploads shop/web.1:/data\n  \
+        nodectl cp shop:/data/. - | gzip > data.tar.gz"
+    )]
+    Cp(super::commands::apps::copy::CopyArguments),
     /// Run a one-off command in a new container with an app's image, config and secrets
     #[command(
-        after_help = "Examples:\n  nodectl run -a shop -- python manage.py migrate\n  nodectl run -a shop sh"
+        after_help = "Examples:\n  nodectl run -a shop -- python manage.py migrate\n  nodectl run -a shop sh\n  \
+        nodectl run -a db --volumes     a shell on the data of a stopped app"
     )]
     Run(super::commands::apps::task::RunArguments),
     /// List, read and cancel one-off commands and builds
@@ -275,7 +295,7 @@ pub enum Verb {
     /// Start a stopped app
     #[command(after_help = "Example:\n  nodectl start shop")]
     Start(TargetOnly),
-    /// List and remove apps
+    /// List, change, export and remove apps
     #[command(subcommand)]
     App(AppVerb),
     /// Manage environment variables and shared config sets
@@ -284,6 +304,9 @@ pub enum Verb {
     /// Manage secrets such as passwords and keys
     #[command(subcommand)]
     Secret(super::commands::apps::secret::SecretVerb),
+    /// Add, remove and check an app's domains
+    #[command(subcommand)]
+    Domain(super::commands::routing::domain::DomainVerb),
     /// Manage HTTPS certificates
     #[command(subcommand)]
     Cert(super::commands::routing::cert::CertVerb),

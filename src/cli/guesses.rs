@@ -7,8 +7,7 @@ use clap::{ArgMatches, Command};
 use std::ffi::OsString;
 
 /// Other names of a command.
-const SYNONYMS: &[(&str, &str)] =
-    &[("env", "config"), ("info", "status"), ("log", "logs"), ("domains", "routes")];
+const SYNONYMS: &[(&str, &str)] = &[("env", "config"), ("info", "status"), ("log", "logs")];
 
 /// Guesses that only get advice, because they delete something or take other arguments.
 const ADVICE: &[(&[&str], &str)] = &[
@@ -145,7 +144,7 @@ mod tests {
             ("ps:scale web=2", "scale"),
             ("ps:restart -a shop", "restart"),
             ("secrets -a shop", "secret ls"),
-            ("domains -a shop", "route ls"),
+            ("domains -a shop", "domain ls"),
             ("rollback shop", "rollback"),
         ] {
             assert_eq!(parse(line).as_deref(), Ok(command), "{line}");

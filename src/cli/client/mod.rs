@@ -15,6 +15,7 @@ use login::{Contexts, Login};
 use nodectl_proto::v1::apps_client::AppsClient;
 use nodectl_proto::v1::cluster_client::ClusterClient;
 use nodectl_proto::v1::config_client::ConfigClient;
+use nodectl_proto::v1::edits_client::EditsClient;
 use nodectl_proto::v1::events_client::EventsClient;
 use nodectl_proto::v1::images_client::ImagesClient;
 use nodectl_proto::v1::ingress_client::IngressClient;
@@ -24,6 +25,7 @@ use nodectl_proto::v1::registry_client::RegistryClient;
 use nodectl_proto::v1::secrets_client::SecretsClient;
 use nodectl_proto::v1::ssh_keys_client::SshKeysClient;
 use nodectl_proto::v1::tokens_client::TokensClient;
+use nodectl_proto::v1::tunnels_client::TunnelsClient;
 use nodectl_proto::v1::volume_lifecycle_client::VolumeLifecycleClient;
 use nodectl_proto::v1::volumes_client::VolumesClient;
 use std::io;
@@ -111,6 +113,12 @@ impl Client {
     }
     pub async fn instances(&self) -> anyhow::Result<InstancesClient<Channel>> {
         Ok(InstancesClient::new(self.channel().await?))
+    }
+    pub async fn edits(&self) -> anyhow::Result<EditsClient<Channel>> {
+        Ok(EditsClient::new(self.channel().await?))
+    }
+    pub async fn tunnels(&self) -> anyhow::Result<TunnelsClient<Channel>> {
+        Ok(TunnelsClient::new(self.channel().await?))
     }
     pub async fn images(&self) -> anyhow::Result<ImagesClient<Channel>> {
         Ok(ImagesClient::new(self.channel().await?))

@@ -20,6 +20,29 @@ pub enum AppVerb {
     /// List apps
     #[command(after_help = "Example:\n  nodectl app ls -o json")]
     Ls(ReadArguments),
+    /// Change keys of an app's manifest, and roll out the change
+    #[command(
+        long_about = "Change keys of an app's manifest without having the manifest, and roll out the change. A \
+         key is written with dots, and may start with the name of a process or job. A value is TOML, or \
+         text without quotes.\n\nThe deploy of a manifest that lacks the change warns before it undoes it; \
+         `nodectl app export` prints a manifest that has it.",
+        after_help = "Examples:\n  nodectl app set web.memory=512MB -a shop\n  \
+        nodectl app set web.health=/up deploy.strategy=recreate\n  \
+        nodectl app set route.shop.example.com.compress=true\n  nodectl app set 'depends_on=[\"db\"]'"
+    )]
+    Set(super::edit::SetArguments),
+    /// Remove keys from an app's manifest, so that they have their defaults
+    #[command(
+        after_help = "Examples:\n  nodectl app unset web.cpu_max -a shop\n  nodectl app unset process.worker"
+    )]
+    Unset(super::edit::UnsetArguments),
+    /// Print a manifest of the app as it runs now
+    #[command(
+        long_about = "Print a manifest whose deploy changes nothing. It has the values of [env], but not those \
+         of `config set` and of secrets, which stay in the cluster.",
+        after_help = "Example:\n  nodectl app export shop > nodectl.toml"
+    )]
+    Export(super::edit::ExportArguments),
     /// Remove an app and its releases, and wait until it is gone
     #[command(after_help = "Example:\n  nodectl app rm shop")]
     Rm(AppRmArguments),

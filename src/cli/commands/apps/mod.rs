@@ -3,12 +3,15 @@
 mod access_log;
 pub(crate) mod app;
 pub(crate) mod config;
+pub(crate) mod copy;
+pub(crate) mod edit;
 pub(crate) mod events;
 pub(crate) mod exec;
 pub(crate) mod job;
 pub(crate) mod lifecycle;
 pub(crate) mod logs;
 pub(crate) mod open;
+pub(crate) mod port_forward;
 mod run_flags;
 pub(crate) mod scale;
 pub(crate) mod secret;

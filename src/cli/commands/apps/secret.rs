@@ -8,7 +8,8 @@ use crate::target::{parse_app, parse_secret};
 use crate::terminal;
 use clap::{Args, Subcommand};
 use nodectl_proto::v1::{
-    ListSecretsRequest, RemoveSecretRequest, RotateKeyRequest, SecretView, SetSecretRequest,
+    ListSecretsRequest, RemoveSecretRequest, RotateKeyRequest, SecretView, SetAppSecretRequest,
+    SetSecretRequest,
 };
 use serde::Serialize;
 use std::ffi::OsString;
@@ -17,6 +18,8 @@ use std::process::ExitCode;
 
 /// Larger than the size limit of a secret, so that the server reports that limit.
 const READ_BYTES_MAX: u64 = 1 << 20;
+const VALUE_AS_ARGUMENT: &str =
+    "a secret value cannot be passed as an argument: other users of the machine could see it";
 
 #[derive(Subcommand, Debug)]
 pub enum SecretVerb {
@@ -24,9 +27,11 @@ pub enum SecretVerb {
     #[command(
         long_about = "Set a secret. The value is read from standard input or a hidden prompt, never \
          from an argument, which other users of the machine could see. One trailing newline is removed \
-         unless --exact is given.\n\nExisting releases keep their value. The apps that use the secret \
+         unless --exact is given.\n\nWith --app, NAME is a variable of that app alone, which keeps it across \
+         deploys; `nodectl config unset` removes it. Without, the secret is shared by the apps whose \
+         manifests name it.\n\nExisting releases keep their value. The apps that use the secret \
          are listed; --deploy rolls out the new value to them.",
-        after_help = "Examples:\n  nodectl secret set db-password\n  pass show db | nodectl secret set db-password --deploy\n  \
+        after_help = "Examples:\n  nodectl secret set STRIPE_KEY -a shop\n  nodectl secret set db-password\n  pass show db | nodectl secret set db-password --deploy\n  \
         nodectl secret set tls-key --exact < key.pem\n\n\
         In a manifest:  [env]            DB_PASSWORD = { secret = \"db-password\" }\n                \
         [process.web]    secrets = [\"tls-key\"]     the file /run/secrets/tls-key"
@@ -55,9 +60,12 @@ pub struct SetArguments {
     // Captures extra arguments, which may be a secret value, so that clap does not print them.
     #[arg(hide = true, allow_hyphen_values = true, num_args = 0..)]
     values: Vec<OsString>,
-    /// Roll out the value to this app, whose manifest names the secret (same as --deploy --only APP)
+    /// Give the secret to this app as the variable NAME, and roll it out
     #[arg(short, long, value_parser = parse_app, conflicts_with = "only")]
     app: Option<String>,
+    /// With --app: save it for the app's next deploy
+    #[arg(long, requires = "app", conflicts_with = "deploy")]
+    no_deploy: bool,
     /// Keep a trailing newline
     #[arg(long)]
     exact: bool,
@@ -84,8 +92,11 @@ pub struct ListArguments {
 
 #[derive(Args, Debug)]
 pub struct RemoveArguments {
-    #[arg(value_name = "NAME", value_parser = parse_secret)]
+    #[arg(value_name = "NAME")]
     name: String,
+    /// Remove the app's secret variable NAME instead, as `config unset` does
+    #[arg(short, long, value_parser = parse_app)]
+    app: Option<String>,
     #[command(flatten)]
     output: OutputArguments,
 }
@@ -94,6 +105,9 @@ pub async fn run(verb: SecretVerb, client: Client) -> anyhow::Result<ExitCode> {
     match verb {
         SecretVerb::Set(args) => return set(args, client).await,
         SecretVerb::Ls(args) => list(args, client).await?,
+        SecretVerb::Rm(RemoveArguments { name, app: Some(app), output }) => {
+            return super::config::unset_in_app(app, variable_of(&name), output, client).await;
+        }
         SecretVerb::Rm(args) => remove(args, client).await?,
         SecretVerb::RotateKey(args) => rotate(args, client).await?,
     }
@@ -113,8 +127,11 @@ async fn set(mut args: SetArguments, client: Client) -> anyhow::Result<ExitCode>
     let out = Out::new(args.output).surviving_reader();
     let name = name_alone(&args)?;
     if let Some(app) = args.app.take() {
-        check_is_used(&name, &app, &client).await?;
-        (args.roll.deploy, args.roll.only) = (true, vec![app]);
+        args.roll.deploy = !args.no_deploy;
+        if !is_shared_with(&name, &app, &client).await? {
+            return set_for_app(&out, &client, &app, &name, &args).await;
+        }
+        args.roll.only.extend(args.roll.deploy.then_some(app));
     }
     args.roll.check()?;
 
@@ -151,18 +168,55 @@ async fn set(mut args: SetArguments, client: Client) -> anyhow::Result<ExitCode>
     redeploy::show(&out, &client, &reply.apps, &args.roll, how).await
 }
 
-/// Fails before the value is asked for, because only a manifest gives a secret to an app.
-async fn check_is_used(name: &str, app: &str, client: &Client) -> anyhow::Result<()> {
-    if secrets_of(Some(app), client).await?.iter().any(|secret| secret.name == name) {
-        return Ok(());
+/// Whether `name` is that of a secret which the app uses already, as opposed to that of a variable.
+async fn is_shared_with(name: &str, app: &str, client: &Client) -> anyhow::Result<bool> {
+    Ok(parse_secret(name).is_ok()
+        && secrets_of(Some(app), client).await?.iter().any(|secret| secret.name == name))
+}
+
+#[derive(Serialize)]
+struct SetForAppView {
+    variable: String,
+    #[serde(flatten)]
+    set: SetView,
+}
+
+async fn set_for_app(
+    out: &Out,
+    client: &Client,
+    app: &str,
+    name: &str,
+    args: &SetArguments,
+) -> anyhow::Result<ExitCode> {
+    args.roll.check()?;
+    let variable = variable_of(name);
+    let message = SetAppSecretRequest {
+        tenant: String::new(),
+        app: app.to_owned(),
+        value: read_value(&variable, args.exact)?,
+        variable: variable.clone(),
+        roll: Some(args.roll.request()),
+    };
+    let reply = client.edits().await?.set_secret(request(message)).await.map_err(from_status)?.into_inner();
+
+    let (version, changed, dry_run) = (reply.version, reply.changed, args.roll.dry_run);
+    if out.is_json() {
+        let apps = reply.apps.iter().map(RolledView::new).collect();
+        let set = SetView { secret: reply.secret, version, changed, dry_run, apps };
+        out.json_line(&SetForAppView { variable, set })?;
+        return redeploy::follow(out, client, &reply.apps, &args.roll).await;
     }
 
-    let variable = name.to_uppercase().replace('-', "_");
-    Err(Failure::new(format!("app {app} does not use a secret {name}: nothing was changed"))
-        .hint(format!(
-            "store it with `nodectl secret set {name}`, then deploy with {variable} = {{ secret = \"{name}\" }} in [env]"
-        ))
-        .into())
+    out.line(match (changed, dry_run) {
+        (false, _) => format!("secret {variable} of {app} is unchanged"),
+        (true, true) => format!("would set secret {variable} of {app}"),
+        (true, false) => format!("set secret {variable} of {app}"),
+    })?;
+    if reply.apps.is_empty() {
+        out.note("the app does not exist yet; this applies to its first deploy");
+    }
+    reply.notes.iter().for_each(|note| out.note(note));
+    redeploy::show(out, client, &reply.apps, &args.roll, "nodectl deploy").await
 }
 
 /// The secrets that `app` uses, or all of them.
@@ -175,18 +229,36 @@ async fn secrets_of(app: Option<&str>, client: &Client) -> anyhow::Result<Vec<Se
 
 /// Returns the name if it is the only argument. Errors never quote invalid input, which may be a value.
 fn name_alone(args: &SetArguments) -> Result<String, Failure> {
-    let name = args.name.to_str().and_then(|name| parse_secret(name).ok());
-    match name {
+    let written = args.name.to_str().unwrap_or_default();
+    let flag = args.app.as_ref().map(|app| format!(" -a {app}")).unwrap_or_default();
+    let is_valid = parse_secret(written).is_ok() || (args.app.is_some() && is_variable(written));
+    match is_valid.then(|| written.to_owned()) {
         Some(name) if args.values.is_empty() => Ok(name),
-        Some(name) => Err(Failure::usage(
-            "a secret value cannot be passed as an argument: other users of the machine could see it",
-        )
+        Some(name) => Err(Failure::usage(VALUE_AS_ARGUMENT)
         .hint(format!(
-            "nodectl secret set {name}, and type it; or pass show db | nodectl secret set {name}"
+            "nodectl secret set {name}{flag}, and type it; or pass show db | nodectl secret set {name}{flag}"
         ))),
+        None if is_variable(written) && !args.values.is_empty() => {
+            Err(Failure::usage(VALUE_AS_ARGUMENT).hint("nodectl secret set NAME -a APP, and type it"))
+        }
+        None if args.app.is_some() => Err(Failure::usage(
+            "invalid variable name: use letters, digits and underscores, and no value, which other users of the machine could see",
+        )
+        .hint(format!("run nodectl secret set NAME{flag} and type the value at the prompt"))),
+        None if is_variable(written) => Err(Failure::usage("invalid secret name: use a-z, 0-9 and hyphens, at most 40 characters")
+            .hint("to give one app a secret variable such as STRIPE_KEY, add -a APP")),
         None => Err(Failure::usage("invalid secret name: use a-z, 0-9 and hyphens, at most 40 characters")
             .hint("run nodectl secret set NAME and type the value at the prompt")),
     }
+}
+
+/// `api-key` becomes `API_KEY`, because a shell cannot read a variable with a hyphen.
+fn variable_of(name: &str) -> String {
+    if name.contains('-') { name.to_uppercase().replace('-', "_") } else { name.to_owned() }
+}
+
+fn is_variable(name: &str) -> bool {
+    !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-'))
 }
 
 fn read_value(name: &str, exact: bool) -> anyhow::Result<Vec<u8>> {
@@ -303,6 +375,9 @@ struct Removed {
 
 async fn remove(args: RemoveArguments, client: Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
+    parse_secret(&args.name)
+        .map_err(|problem| Failure::usage(problem).hint("for an app's secret variable, add -a APP"))?;
+
     let message = RemoveSecretRequest { tenant: String::new(), name: args.name.clone() };
     client.secrets().await?.remove(request(message)).await.map_err(from_status)?;
     if out.is_json() {

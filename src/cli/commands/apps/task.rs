@@ -5,7 +5,7 @@ use crate::client::{Channel, Client, request};
 use crate::failure::{Failure, from_status, is_broken_pipe};
 use crate::output::{Cell, Out, OutputArguments, Table, Tone, units};
 use crate::signals::Signals;
-use crate::target::{choose_app, parse_app, parse_process};
+use crate::target::{Target, choose_app, parse_app, parse_process};
 use crate::terminal::{self, RawMode};
 use clap::{Args, Subcommand};
 use nodectl_proto::v1::tasks_client::TasksClient;
@@ -28,6 +28,12 @@ pub struct RunArguments {
     /// Use the environment and limits of this process [default: web]
     #[arg(long, value_parser = parse_process)]
     process: Option<String>,
+    /// Mount the volumes of the stopped app; without CMD, open a shell
+    #[arg(long)]
+    volumes: bool,
+    /// With --volumes: the instance whose volumes to mount, as the N of PROCESS.N [default: 1]
+    #[arg(long, value_name = "N", requires_all = ["volumes", "process"], value_parser = clap::value_parser!(u32).range(1..))]
+    slot: Option<u32>,
     /// Pass standard input to the command
     #[arg(short, long)]
     interactive: bool,
@@ -58,7 +64,7 @@ pub struct RunArguments {
     #[command(flatten)]
     limits: LimitArguments,
     /// The command and its arguments
-    #[arg(trailing_var_arg = true, required_unless_present_any = ["process", "entrypoint"], value_name = "CMD")]
+    #[arg(trailing_var_arg = true, required_unless_present_any = ["process", "entrypoint", "volumes"], value_name = "CMD")]
     command: Vec<String>,
 }
 
@@ -116,10 +122,16 @@ pub async fn run(mut args: RunArguments, client: Client) -> anyhow::Result<ExitC
         (args.interactive, args.tty) = (true, true);
     }
 
+    // The process's own command would start the database that was stopped for this.
+    if args.volumes && args.command.is_empty() && args.entrypoint.is_none() {
+        args.entrypoint = Some("sh".into());
+        args.interactive |= !is_mode_chosen;
+    }
+
     let app = choose_app(args.app.as_ref())?.target.app;
     let exec = v1::ExecStart {
         tenant: String::new(),
-        target: args.process.map_or(app.clone(), |process| format!("{app}/{process}")),
+        target: Target { app, process: args.process, slot: args.slot }.to_string(),
         command: args.command,
         terminal: args.tty,
         size: terminal::size().filter(|_| args.tty),
@@ -133,7 +145,7 @@ pub async fn run(mut args: RunArguments, client: Client) -> anyhow::Result<ExitC
         entrypoint: args.entrypoint,
         retries: args.retries,
         detach: args.detach,
-        volumes: false,
+        volumes: args.volumes,
     };
 
     let is_raw = args.tty && args.interactive;
@@ -150,6 +162,9 @@ pub async fn run(mut args: RunArguments, client: Client) -> anyhow::Result<ExitC
     let session = async {
         let (task, events) =
             start(&client, Work::Run(spec), args.limits, ReceiverStream::new(receiver)).await?;
+        if args.volumes && task.volumes.is_empty() {
+            return Err(Failure::new("the node is too old for --volumes").hint("upgrade it").into());
+        }
         if args.detach {
             exec::write(&mut io::stdout(), format!("{}\n", task.id).as_bytes())?;
             return Ok(0);

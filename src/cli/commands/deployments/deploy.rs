@@ -67,7 +67,7 @@ pub struct DeployArguments {
     /// Supersede a rollout in progress
     #[arg(long)]
     pub force: bool,
-    /// Deploy even if it removes a process, route or volume, or instances cannot be placed yet
+    /// Deploy even if it removes a process, route or volume, undoes an edit, or instances cannot be placed yet
     #[arg(short, long)]
     pub yes: bool,
     #[command(flatten)]

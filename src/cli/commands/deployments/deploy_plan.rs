@@ -4,8 +4,8 @@ use crate::confirm::is_interactive;
 use crate::failure::Failure;
 use crate::output::{Out, Tone, plain, say};
 use crate::views::{DeployLine, Plan};
-use nodectl_proto::UNMOUNT_WARNING;
 use nodectl_proto::v1::{PlanDifference, PlanReply};
+use nodectl_proto::{UNDO_WARNING, UNMOUNT_WARNING};
 use std::collections::BTreeSet;
 use std::io::{self, Write};
 
@@ -21,7 +21,7 @@ pub fn show(out: &Out, plan: &PlanReply, notes: &[String]) -> anyhow::Result<()>
 }
 
 /// Returns if the deploy may proceed. On a terminal, asks for confirmation only for likely mistakes: a
-/// removed process, route or volume, or instances that cannot be placed. A script may remove things without
+/// removed process, route or volume, an undone edit, or instances that cannot be placed. A script may remove things without
 /// confirmation, but needs `--yes` for unplaced instances, since that rollout would wait and fail at its
 /// deadline.
 ///
@@ -29,7 +29,8 @@ pub fn show(out: &Out, plan: &PlanReply, notes: &[String]) -> anyhow::Result<()>
 /// The deploy was declined or refused; nothing was changed.
 pub fn confirm(out: &Out, plan: &PlanReply) -> anyhow::Result<()> {
     let gone = taken_away(plan);
-    if gone.is_empty() && plan.unplaced.is_empty() {
+    let undoes_edits = plan.notes.iter().any(|note| note.starts_with(UNDO_WARNING));
+    if gone.is_empty() && plan.unplaced.is_empty() && !undoes_edits {
         return Ok(());
     }
     if !is_interactive(out) {
@@ -46,6 +47,9 @@ pub fn confirm(out: &Out, plan: &PlanReply) -> anyhow::Result<()> {
     }
     if !gone.is_empty() {
         say(Tone::Warn, &format!("this removes {}", plain(&gone.join(", "))));
+    }
+    if undoes_edits {
+        say(Tone::Warn, "this undoes changes that were made without the manifest");
     }
     if prompt_yes_no("deploy anyway? [y/N] ")? {
         return Ok(());

@@ -1,6 +1,7 @@
 //! Commands for routes, certificates and incoming traffic.
 
 pub(crate) mod cert;
+pub(crate) mod domain;
 pub(crate) mod ingress;
 pub(crate) mod network;
 pub(crate) mod route;

@@ -36,7 +36,12 @@ pub enum ConfigVerb {
     #[command(after_help = "Example:\n  nodectl config get DATABASE_URL -a shop")]
     Get(values::GetArguments),
     /// Unset variables in an app (and roll it out) or in a shared config set
-    #[command(after_help = "Example:\n  nodectl config unset LOG_LEVEL -a shop")]
+    #[command(
+        long_about = "Unset variables in an app or in a shared config set.\n\nAn app's variable may come from \
+         `config set`, `secret set --app`, `deploy --env` or its manifest. If it comes from a manifest, the next \
+         deploy of that manifest warns before it sets it again.",
+        after_help = "Example:\n  nodectl config unset LOG_LEVEL -a shop"
+    )]
     Unset(UnsetArguments),
     /// Show the variables of an app's next release or of a config set
     #[command(after_help = "Examples:\n  nodectl config show --origin\n  nodectl config show --set common")]
@@ -176,6 +181,18 @@ pub async fn run(verb: ConfigVerb, client: Client) -> anyhow::Result<ExitCode> {
     }
 
     Ok(ExitCode::SUCCESS)
+}
+
+/// `config unset VARIABLE -a APP`.
+pub(super) async fn unset_in_app(
+    app: String,
+    variable: String,
+    output: OutputArguments,
+    client: Client,
+) -> anyhow::Result<ExitCode> {
+    let whose = ConfigOwner { app: Some(app), set: None };
+    let args = ChangeArguments { whose, roll: RollArguments::default(), no_deploy: false, output };
+    change(args, BTreeMap::new(), vec![variable], client).await
 }
 
 #[derive(Serialize)]
