@@ -17,7 +17,7 @@ fn main() -> ExitCode {
     let args: Vec<OsString> = args.collect();
     let verb = args.first().and_then(|verb| verb.to_str());
 
-    // What `top` shows: executed from a descriptor, the kernel would call it by its number.
+    // The name in `top`. The kernel would name a program executed from a descriptor by its number.
     let _ = rustix::thread::set_name(match verb {
         Some("shim") => c"nodectl-shim",
         Some("proxy") => c"nodectl-proxy",

@@ -49,7 +49,7 @@ impl Lot {
     }
 }
 
-/// What the test needs of this machine.
+/// The host's tools that the test needs.
 struct Tools {
     kernel: PathBuf,
     modules: PathBuf,

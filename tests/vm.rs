@@ -1,5 +1,4 @@
-//! What must also hold on Debian's kernel, whose features are modules and whose cgroups are v2:
-//! tests of this crate, run once more inside a virtual machine.
+//! Reruns some of this crate's tests in a VM with Debian's kernel, which has modular features and cgroup v2.
 
 #[path = "support/skipped.rs"]
 mod skipped;
@@ -26,7 +25,7 @@ fn run(vm: Vm, command: &str) -> Output {
 /// there. `which` is what chooses it (`--lib`, `--test runtime`) and its target's name.
 fn tests(which: &[&str], name: &str) -> PathBuf {
     let mut cargo = Command::new(env!("CARGO"));
-    // What cargo told this test about its package would look to build scripts like a change.
+    // Build scripts would treat the variables that cargo set for this test as a change.
     let told = ["CARGO_PKG_", "CARGO_MANIFEST_", "CARGO_BIN_", "CARGO_CRATE_", "CARGO_PRIMARY_", "OUT_DIR"];
     for (name, _) in std::env::vars_os() {
         if told.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {

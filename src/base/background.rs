@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-/// What it means when a task ends before the node does.
+/// The consequence of a task ending before the node does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Policy {
     /// The node cannot do its work without it: it shuts down and says which task ended.

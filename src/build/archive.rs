@@ -90,7 +90,7 @@ fn add_file(archive: &mut Builder<&mut dyn Write>, name: &PathBuf, path: &Path) 
     Ok(())
 }
 
-/// What is copied, hashed again: an ETag of other content would be served for ever.
+/// Hashes a file again while it is copied, because an ETag of other content would be served forever.
 struct Checked<R> {
     inner: R,
     left: u64,

@@ -387,7 +387,7 @@ pub enum Verb {
     Version(OutputOnly),
 }
 
-/// What follows is the OCI command line's own to read.
+/// The remaining arguments, which the OCI command line parses itself.
 #[derive(Args, Debug)]
 pub struct OciArguments {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGS")]

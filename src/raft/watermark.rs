@@ -19,7 +19,7 @@ use std::path::Path;
 /// Each slot in a block of its own.
 const SLOT_BYTES: u64 = 4096;
 
-/// What the log is known to hold.
+/// The last log position known to be durable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Known {
     pub last: Option<LogId>,

@@ -1,4 +1,4 @@
-//! What changes one thing: scale, restart, stop, start, abort, app rm, node cordon and drain.
+//! Commands that make one change: scale, restart, stop, start, abort, app rm, node cordon and drain.
 
 use crate::fixtures::{change, healthy};
 use crate::node::{Node, Step};

@@ -21,7 +21,7 @@ fn reply() -> DeployReply {
     }
 }
 
-/// What the node foresees of that deploy.
+/// The node's plan for that deploy.
 pub fn plan() -> PlanReply {
     let change = |key: &str, before: Option<&str>, after: Option<&str>| PlanDifference {
         key: key.into(),

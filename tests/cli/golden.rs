@@ -8,7 +8,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 
-/// What one run said.
+/// The output and exit status of one run.
 pub struct Run {
     pub command: String,
     pub stdout: String,
@@ -30,7 +30,7 @@ impl Run {
         Self::of_child(&command, child)
     }
 
-    /// What a started run says to its end; killed if that does not come.
+    /// Collects the output of a started run, and kills it at the deadline.
     pub fn of_child(command: &Command, child: Child) -> Self {
         let pid = Pid::from_raw(child.id() as i32);
         let (ended, end) = std::sync::mpsc::channel::<()>();
@@ -91,7 +91,7 @@ impl Run {
     }
 }
 
-/// What is said only if a restart takes longer than the first attempts: for [`Run::matches`].
+/// Lines that appear only if a restart outlasts the first reconnects, for [`Run::matches`].
 pub const WHILE_AWAY: &[(&str, &str)] = &[
     ("connection to the node lost; reconnecting (Ctrl-C to stop)\n", ""),
     ("reconnected to the node\n", ""),

@@ -1,6 +1,5 @@
-//! What a user sees: standard output, standard error and exit status of the real binary, against
-//! a scripted node. The client is what is tested here, so the node is a double of the API on a
-//! Unix socket (`node.rs`); nothing runs containers.
+//! Standard output, standard error and exit status of the real binary. Only the client is tested, so the node
+//! is a scripted API on a Unix socket (`node.rs`), and no container runs.
 //!
 //! Golden texts are in `golden/`; `NODECTL_UPDATE_GOLDEN=1 cargo test --test cli` rewrites them.
 //! Read the difference before you accept it: JSON field names are a promise.

@@ -102,7 +102,7 @@ impl<Q: Clone, A: Clone + Send + 'static> Script<Q, A> {
     }
 }
 
-/// What an upload came to.
+/// A finished upload.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Received {
     pub name: String,
@@ -131,7 +131,7 @@ pub struct Scripts {
     pub remove: Script<AppRequest, ChangeReply>,
     pub why: Script<WhyRequest, WhyReply>,
     pub logs: Script<LogsRequest, LogEntry>,
-    /// What `exec` was asked for; what it plays is in [`crate::exec`].
+    /// The `exec` requests received. Their scripts are in [`crate::exec`].
     pub exec: Mutex<Vec<ExecStart>>,
     pub backup: Script<BackupRequest, BackupPiece>,
     pub recovery_key: Script<SetRecoveryKeyRequest, SetRecoveryKeyReply>,

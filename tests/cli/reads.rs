@@ -1,4 +1,4 @@
-//! What shows: status, app ls, why, events, node ls, cluster status.
+//! Read-only commands: status, app ls, why, events, node ls, cluster status.
 
 use crate::fixtures::*;
 use crate::golden::{Following, WHILE_AWAY};

@@ -60,7 +60,7 @@ impl Session {
         eventually("the end", || self.child.try_wait().expect("waited")).code()
     }
 
-    /// What is on the screen after all that was read, once the program has ended.
+    /// The remaining output, once the program has ended.
     pub fn rest(&mut self) -> String {
         self.far = None;
         let rest: Vec<u8> = std::iter::from_fn(|| self.next()).collect();

@@ -21,8 +21,7 @@ pids = 64
 stop = { grace = "0s" }
 "#;
 
-/// What is tried, what counts its success from inside where there is a limit, and the most that this may
-/// say.
+/// Each attempt to exhaust a resource, the command that counts its use inside the container, and the limit.
 const BOMBS: [(&str, &str, &str, usize); 6] = [
     ("processes", "i=0; while [ $i -lt 400 ]; do sleep 30 & i=$((i+1)); done 2>/dev/null", "", PIDS),
     ("processors", "i=0; while [ $i -lt 20 ]; do while :; do :; done & i=$((i+1)); done; sleep 30", "", 0),
@@ -58,7 +57,7 @@ fn resource_exhaustion_is_confined_to_its_container() {
 
         for (name, script, count, most) in BOMBS {
             let sh = |script: &str| node.run(&["exec", "bomb/worker.1", "--", "sh", "-c", script]);
-            // What ran out of memory may have taken its container along: there is another soon.
+            // An out-of-memory kill may have ended the container, which is restarted soon.
             wait_for(name, 60, || match text(&sh("echo here").stdout).as_str() {
                 "here\n" => Ok(()),
                 other => Err(other.to_owned()),

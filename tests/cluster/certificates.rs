@@ -76,7 +76,7 @@ impl ServerCertVerifier for Looks {
     }
 }
 
-/// What whoever answers at `address` shows, from the thread's network.
+/// The certificate served at `address`, as seen from the thread's network namespace.
 fn shown_at(address: SocketAddr) -> Result<CertificateDer<'static>, String> {
     let provider = rustls::crypto::ring::default_provider();
     let looks = Arc::new(Looks { seen: Mutex::new(None), provider: provider.clone() });
@@ -195,7 +195,7 @@ fn certificates_are_renewed_under_load_and_no_call_fails() {
             assert!(good > 0 && bad.is_empty(), "through {name} {good} were good, and: {bad:?}");
         }
 
-        // What is on the disks is good as well.
+        // The certificates on disk are valid too.
         stage.chaos("stop-process zone-a zone-b zone-c");
         writers.wait_for_more(20);
         stage.wait_for_voters(5);

@@ -117,7 +117,7 @@ fn status(stage: &Stage, at: &str) -> Result<serde_json::Value, String> {
     serde_json::from_slice(&output.stdout).map_err(|error| error.to_string())
 }
 
-/// What is where, if it is ready: instance to node and attempt.
+/// The node and attempt of each ready instance.
 fn placed(stage: &Stage, at: &str) -> Result<BTreeMap<String, String>, String> {
     let status = status(stage, at)?;
     let instances = status["apps"][0]["instances"].as_array().cloned().unwrap_or_default();
@@ -128,7 +128,7 @@ fn placed(stage: &Stage, at: &str) -> Result<BTreeMap<String, String>, String> {
     if placed.len() == 3 && instances.len() == 3 { Ok(placed) } else { Err(status.to_string()) }
 }
 
-/// What is written on the node has the time that its clock shows.
+/// Waits until the node's log lines carry the time of its shifted clock.
 fn wait_for_shown_time(stage: &Stage, node: &str, ahead_s: i32) {
     wait_for("a line of another time", SOON, || {
         let all = status(stage, node)?;
@@ -156,7 +156,7 @@ fn time_is_right(stage: &Stage) {
         assert!(off.abs() < NEAR_S, "{name} stamps what is {off} s off");
     }
 
-    // What the leader stamped into its log.
+    // The timestamps that the leader put in its log.
     let events = stage.ok_at("node-2", &["events", "-A", "-o", "json"]);
     let latest = time::OffsetDateTime::from_unix_timestamp(now_s() + NEAR_S).expect("a time");
     let latest = format!(

@@ -94,8 +94,8 @@ fn load(stage: &Stage, dir: &Path) {
 
 const ALL: &[Kind] = &[Kind::Good, Kind::Exits, Kind::Mute, Kind::Unwell, Kind::Good];
 
-/// What is deployed by which strategy. Where the old one stops first, people wait for the new one; for ten seconds
-/// at most, in which a bad one is found out and the old one back, unless the machine is as slow as this one may be.
+/// The kinds of release deployed with each strategy. If the old instance stops first, requests wait up to ten
+/// seconds. That is enough to detect a bad release and restore the old one, except on a very slow machine.
 const STRATEGIES: &[(&str, &[Kind])] = &[
     ("strategy = \"rolling\"", ALL),
     ("strategy = \"recreate\"", &[Kind::Good, Kind::Good]),

@@ -108,7 +108,7 @@ fn node_drops_out_after_failed_fsync_and_never_retries_it() {
                 });
                 writers.wait_for_more(50);
 
-                // What became of a sync that failed is not known, and no later one tells.
+                // The outcome of a failed sync is unknown, and later syncs do not reveal it.
                 let log = syncs
                     .failed()
                     .into_iter()

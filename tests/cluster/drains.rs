@@ -72,7 +72,7 @@ fn drain_reports_unmovable_instances_and_evicts_them_at_the_deadline() {
         assert!(!printed.contains("free/main"), "{printed}");
         assert!(printed.contains("no deadline is set") && printed.contains("--deadline"), "{printed}");
 
-        // What can go goes, the rest is as it was.
+        // Movable instances move, and the others stay.
         wait_for("the move", SOON, || {
             let placed = placed(stage)?;
             let moved =

@@ -49,7 +49,7 @@ impl Load {
         });
     }
 
-    /// What failed.
+    /// Stops the clients and returns their failures.
     fn finish(self) -> Vec<String> {
         self.stop.store(true, Ordering::Relaxed);
         self.threads.into_iter().flat_map(|thread| thread.join().expect("load does not panic")).collect()
@@ -106,7 +106,7 @@ fn node_sigkill_fails_no_request_and_containers_are_adopted() {
     });
 }
 
-/// What systemd does to restart the service that `service install` writes.
+/// Restarts the node as systemd does with the unit that `service install` writes.
 #[test]
 fn service_restart_keeps_containers_and_fails_no_request() {
     on_own_network(|| {

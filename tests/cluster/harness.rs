@@ -244,7 +244,7 @@ impl Node {
         id[..6].to_owned()
     }
 
-    /// What this node has on the host beside files in its data folder, each a line.
+    /// The node's resources on the host outside its data directory, one per line.
     pub fn traces(&self) -> Vec<String> {
         let tag = self.tag();
         let mut traces: Vec<String> =

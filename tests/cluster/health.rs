@@ -1,4 +1,4 @@
-//! What an app says of itself in its answer to a health check, and what becomes of it.
+//! The status that an app reports in its health check response, and its effects.
 
 use super::harness::{Node, get, on_own_network, wait_for};
 use super::image;

@@ -68,7 +68,7 @@ fn no_acknowledged_write_is_lost_when_leaders_are_killed() {
     });
 }
 
-/// What was on its way to the leader is asked of the next one, and carried out once.
+/// A write in flight to the leader is sent to the next leader, and applied once.
 #[test]
 #[ignore = "long: just test-full"]
 fn writes_through_followers_survive_leader_kills() {
@@ -132,7 +132,7 @@ fn stood_still(stage: &Stage, leader: bool) {
             })
             .collect();
         let write = tokio::spawn(async move { load::write(&socket).await });
-        // What is tested is the length of the stop itself.
+        // The length of the pause is the subject of the test.
         tokio::time::sleep(STILL).await;
         (reads, write)
     });

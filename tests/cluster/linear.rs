@@ -76,7 +76,7 @@ fn beginning(history: &[Event], calls: usize) -> Vec<Event> {
     let Some(end) = events.get(calls).map(|event| event.started) else { return events };
     events.truncate(calls);
 
-    // What was not yet answered then: a read says nothing, a write may have happened.
+    // Of the calls still open then, a read proves nothing, and a write may have happened.
     events.retain(|event| event.ended < end || matches!(event.call, Call::Write { .. }));
     for event in &mut events {
         if let Call::Write { value, .. } = event.call
@@ -89,8 +89,7 @@ fn beginning(history: &[Event], calls: usize) -> Vec<Event> {
     events
 }
 
-/// What stateright says. A write without an answer is one that a thread of its own has begun, and
-/// does not come back from.
+/// Checks the history with stateright. An unanswered write is modelled as a thread that never returns.
 fn is_linearizable_to_stateright(history: &[Event]) -> bool {
     // Of a moment, what begins before what ends: calls that touch are at once.
     let mut moments: Vec<(Duration, bool, usize)> = Vec::new();
@@ -119,7 +118,7 @@ fn is_linearizable_to_stateright(history: &[Event]) -> bool {
     tester.is_consistent()
 }
 
-/// What both say of how a real history began.
+/// Checks the start of a real history with both checkers.
 pub fn check_beginning(history: &[Event]) -> Result<(), String> {
     let begun = beginning(history, SHORT);
     if is_linearizable_to_stateright(&begun) {

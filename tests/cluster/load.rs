@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tonic::transport::{Channel, Endpoint};
 
-/// What a client of ours waits for an answer: longer than an election.
+/// The clients' timeout, which is longer than an election.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 pub fn runtime() -> tokio::runtime::Runtime {

@@ -162,7 +162,7 @@ fn apps_reach_each_other_by_internal_name() {
         is_cut(&inside, at(db, 5433));
         carries_much(&inside, at(db, 6000));
 
-        // What is not there is refused as such.
+        // Connections to closed ports are refused.
         for nobody in [at(db, 5432), at(db, 22), at(shop, 6000)] {
             let error = inside.connect(nobody).expect_err("nobody").kind();
             assert_eq!(error, ErrorKind::ConnectionRefused, "{nobody}");

@@ -102,7 +102,7 @@ fn without_quorum_stale_reads_work_and_write_errors_list_missing_servers() {
             let last = if leads { stage.leader() } else { stage.followers()[0].clone() };
             let gone: Vec<String> = stage.names().into_iter().filter(|name| *name != last).collect();
 
-            // What a stale read may not yet know is not what is tested.
+            // Wait until the node has caught up, since staleness is not the subject here.
             wait_for("the newest at the last", SOON, || {
                 let known = runtime.block_on(load::get(&stage.socket(&last), "node-1", true));
                 if known.as_ref().is_ok_and(|known| *known == number) {

@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// What became of requests.
+/// The outcomes of requests.
 #[derive(Default)]
 struct Counts {
     good: usize,
     bad: Vec<String>,
-    /// What is being done to the app, for whoever reads of a failure.
+    /// The current operation on the app, for failure messages.
     during: String,
 }
 
@@ -49,7 +49,7 @@ impl People {
         People { stop, counts, threads }
     }
 
-    /// What is done from now on.
+    /// Names the operation that starts now.
     pub fn during(&self, description: &str) {
         self.counts.lock().expect("no panic").during = format!("{description}: ");
     }

@@ -1,4 +1,4 @@
-//! What a cluster does not survive by itself: most of its servers gone, or all of them.
+//! Failures that a cluster cannot survive by itself: the loss of most or all servers.
 
 use super::harness::{HTTP, Node, get, on_own_network, text, wait_for};
 use super::image;

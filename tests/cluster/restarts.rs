@@ -1,4 +1,4 @@
-//! Who follows is not disturbed by a node that dies and comes back.
+//! Clients that follow a stream continue across a restart of the node.
 
 use crate::harness::*;
 use crate::image;
@@ -64,7 +64,7 @@ fn log_and_event_follow_survive_node_sigkill_without_gaps_or_duplicates() {
             logs.wait_until("lines", |lines| lines.len() > seen + 10);
             node.kill();
 
-            // What is written while nobody listens comes too.
+            // Lines written while the client is disconnected arrive too.
             let file = log_file(&node.data);
             let size = std::fs::metadata(&file).unwrap().len();
             wait_for("lines while the node is away", 30, || match std::fs::metadata(&file).unwrap().len() {

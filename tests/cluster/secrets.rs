@@ -198,7 +198,7 @@ fn secret_reaches_containers_and_is_never_stored_in_plaintext() {
                 assert!(!is_in(&output.stdout, value) && !is_in(&output.stderr, value), "{words:?}");
             }
         }
-        // What a backup holds is what a snapshot holds.
+        // A backup has the same contents as a snapshot.
         let dir = tempfile::tempdir().expect("a folder");
         let file = dir.path().join("all.nodectl-backup");
         stage.ok_at("node-1", &["backup", file.to_str().expect("UTF-8")]);
@@ -272,7 +272,7 @@ fn single_node_keeps_secrets_and_configs_across_a_crash() {
     });
 }
 
-/// Who has all that a worker has: its disk, its certificate, its keys.
+/// An attacker with a worker's disk, certificate and keys.
 struct Thief {
     runtime: tokio::runtime::Runtime,
     dialer: Dialer,
@@ -302,7 +302,7 @@ impl Thief {
         Thief { runtime, dialer, server, keys }
     }
 
-    /// What a server gives out, opened: names and values.
+    /// The names and decrypted values of the secrets that a server hands out.
     fn asks(&self) -> Vec<(String, Vec<u8>)> {
         let key = NodeKey::from_bytes(&self.keys.sealing_key().expect("a key"));
         let me = self.keys.credentials().expect("a certificate").identity();
@@ -390,7 +390,7 @@ fn worker_receives_only_the_secrets_of_its_instances() {
         stage.chaos("heal");
         told(stage, "node-1", "shop", PLANTED, 2);
         nowhere_below(&stage.data, PLANTED);
-        // What it runs no more, it is not given any more.
+        // The worker no longer receives the secrets of a stopped app.
         stage.ok_at("node-1", &["stop", "shop"]);
         wait_for("the box to be empty", SOON, || match asks(stage) {
             given if given.is_empty() => Ok(()),

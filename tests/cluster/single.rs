@@ -47,7 +47,7 @@ fn container_launch_state_is_kept_on_tmpfs() {
         let run = Path::new("/run/nodectl").join(node.tag());
         let kind = |path: &Path| nix::sys::statfs::statfs(path).expect("it is there").filesystem_type();
         assert_eq!(kind(&run.join("containers")), nix::sys::statfs::TMPFS_MAGIC);
-        // What runs on is found again.
+        // Running containers are adopted.
         node.kill();
         node.start_again(&[]);
         assert_eq!(get("shop.localhost", "/").unwrap().status, 200);

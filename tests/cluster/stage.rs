@@ -272,7 +272,7 @@ impl Stage {
         self.names().into_iter().filter(|name| keys(name).join("authority-key.pem").exists()).collect()
     }
 
-    /// Who leads, as soon as somebody does.
+    /// Waits for a leader and returns its name.
     pub fn leader(&self) -> String {
         wait_for("a leader", SOON, || {
             let machines = self.machines();

@@ -7,7 +7,7 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-/// What the kernel says and is told (linux/seccomp.h).
+/// A seccomp notification (linux/seccomp.h).
 #[repr(C)]
 #[derive(Clone, Copy, Default)]
 struct Asked {

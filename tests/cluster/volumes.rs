@@ -56,7 +56,7 @@ fn volume_data_survives_restarts_deploys_and_app_removal() {
         wait_for_start("the restart", 2, || log(&node));
         deploy(&node, 2);
         wait_for_start("the deploy", 3, || log(&node));
-        // What runs goes on under another node process, on the same data.
+        // The instance keeps running under a new node process, on the same data.
         node.kill();
         node.start_again(&[]);
         assert_eq!(node.json(&["volume", "ls"])["volumes"][0]["used_by"], "shop/db.1");

@@ -66,7 +66,7 @@ pub fn worker(stage: &Stage) -> String {
     workers[0].0.clone()
 }
 
-/// What the worker runs of the web servers: as they are numbered outside.
+/// The host pids of the web servers on the worker.
 fn containers(stage: &Stage, node: &str) -> Vec<i32> {
     let tag = stage.tag(node);
     let mut found = Vec::new();
@@ -205,7 +205,7 @@ fn worker_runs_apps_and_holds_no_data_of_other_nodes() {
     });
 }
 
-/// What servers alone may have, as it may lie in a file: the text, and what the text means.
+/// The secrets that only servers may hold, in the encoded and the decoded form.
 fn secrets(keys: &Path) -> BTreeMap<String, Vec<u8>> {
     use rustls::pki_types::pem::PemObject;
 

@@ -1,4 +1,4 @@
-//! What a hostile container tries against the runtime itself.
+//! Attacks of a hostile container on the runtime itself.
 
 use crate::support::{Scene, cannot_run, eventually, is_other_runtime};
 use crate::witness::Witness;
@@ -25,7 +25,7 @@ impl Victim {
     fn new(mut scene: Scene) -> Self {
         let binary = scene.path("nodectl");
         fs::copy(env!("CARGO_BIN_EXE_nodectl"), &binary).expect("a copy");
-        // What the binary needs to run in there, if it is not a static one.
+        // A dynamically linked binary needs its libraries inside the container.
         for path in ["/lib", "/lib64", "/usr/lib"].into_iter().filter(|path| Path::new(path).exists()) {
             let options = json!(["rbind", "ro"]);
             scene.mount(json!({"destination": path, "type": "bind", "source": path, "options": options}));
@@ -117,7 +117,7 @@ fn cwd_cannot_escape_through_a_leaked_fd() {
         return;
     }
 
-    // What the host has at its root and the container has not.
+    // A path that exists at the host's root but not in the container.
     let witness = Witness::new();
     let script = format!(
         "ls -d {0} .{0} ../..{0} ../../../../..{0} 2>/dev/null; echo looked",

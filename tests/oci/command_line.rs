@@ -395,7 +395,7 @@ fn callers_tty_is_not_passed_into_the_container() {
     master.write_all(b"typed\n").expect("typed");
     assert_eq!(child.wait().expect("ends").code(), Some(3));
 
-    // What hooks write before anybody follows the container does not hold it up: it is more than a pipe takes.
+    // Hook output larger than a pipe's buffer does not block a container that has no reader yet.
     let mut other = Scene::running("exit 4");
     let hook = json!({"path": "/bin/sh", "args": ["sh", "-c", "head -c 200000 /dev/zero | tr '\\0' x >&2"],
         "env": ["PATH=/bin:/usr/bin"]});
@@ -457,7 +457,7 @@ fn stdio_is_owned_by_the_container_user() {
     end(&scene);
 }
 
-/// What waits for a command is no process of the container: it takes none of its memory, and is not killed for it.
+/// The exec helper is not in the container's cgroup, so it neither uses its memory nor is killed for it.
 #[test]
 fn exec_helper_stays_outside_the_container() {
     if cannot_run() {

@@ -1,4 +1,4 @@
-//! What is bound in the place of /dev or of a device, and what the streams of a process lead to.
+//! Bind mounts over /dev or a device, and the targets of a process's standard streams.
 
 use crate::support::*;
 use serde_json::json;

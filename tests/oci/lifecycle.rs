@@ -436,7 +436,7 @@ fn force_delete_does_not_wait_for_start() {
     assert_eq!(scene.output(), "stands\n");
 }
 
-/// What is frozen is deleted by force; what waits for its start is not frozen.
+/// A paused container can be deleted by force, and a created one cannot be paused.
 #[test]
 fn paused_container_can_be_force_deleted() {
     if is_other_runtime() {

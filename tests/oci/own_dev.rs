@@ -73,7 +73,7 @@ fn rootfs_dev_is_usable_by_hooks_and_as_cwd() {
     assert_eq!(scene.run(), "/dev/sub\nmade\nbound\n", "{}", scene.errors());
 }
 
-/// What is made in it is root's, whatever the umask and the process's user are: the next container finds it, too.
+/// New entries belong to root, whatever the umask and the process's user, so the next container can use them.
 #[test]
 fn rootfs_dev_directories_are_owned_by_root() {
     if cannot_run() {
@@ -158,7 +158,7 @@ fn shared_rootfs_dev_is_rejected_to_protect_the_host() {
     .expect("it holds");
 }
 
-/// What is bound over a device leaves nothing behind, and needs nothing written where the device is there.
+/// A bind mount over an existing device writes nothing and leaves nothing behind.
 #[test]
 fn device_can_be_bind_mounted_over_rootfs_dev() {
     if cannot_run() {

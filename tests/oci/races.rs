@@ -1,5 +1,5 @@
-//! Who shares a folder with a container that is being made, and swaps what lies there for links
-//! meanwhile: CVE-2021-30465, CVE-2025-31133, CVE-2025-52881.
+//! An attacker who shares a directory with a container swaps its entries for links during creation:
+//! CVE-2021-30465, CVE-2025-31133, CVE-2025-52881.
 //!
 //! A plain run makes few containers a test, `NODECTL_RACES=1000` as many as say something of a
 //! defence that holds most of the time.
@@ -132,8 +132,8 @@ fn dev_symlink_swap_cannot_reach_the_host() {
     }
 }
 
-/// What is mounted moves with its folder. At its old place nothing is found to mask or to make read-only, and at the new
-/// one the kernel's switches would be open. A hook stands for who hits the right moment.
+/// A mount moves with its directory. Nothing would be masked or made read-only at the old path, and the
+/// kernel's settings would be writable at the new one. A hook stands in for an attacker with perfect timing.
 #[test]
 fn moving_a_mount_cannot_bypass_masked_or_readonly_paths() {
     if is_other_runtime() {
@@ -162,7 +162,7 @@ fn moving_a_mount_cannot_bypass_masked_or_readonly_paths() {
     }
 }
 
-/// What masks a path is /dev/null, and here others may put something else in its place.
+/// Paths are masked with /dev/null, which an attacker may replace here.
 #[test]
 fn dev_null_symlink_swap_cannot_unmask_paths() {
     if is_other_runtime() {
@@ -195,8 +195,7 @@ fn dev_null_symlink_swap_cannot_unmask_paths() {
     witness.is_unharmed();
 }
 
-/// What the runtime writes to /proc it writes to the kernel, whatever an image's links have put over
-/// it (CVE-2025-52881).
+/// The runtime's writes to /proc reach the kernel, whatever links an image puts there (CVE-2025-52881).
 #[test]
 fn sysctl_writes_cannot_be_redirected_by_image_symlinks() {
     if cannot_run() {

@@ -126,7 +126,7 @@ fn kill_actions_and_argument_filters_are_enforced() {
     assert!(out.contains("temporarily unavailable"), "{out}");
 }
 
-/// What can't be expressed is refused by name, and nothing runs.
+/// The error names the part of the profile that cannot be expressed, and nothing runs.
 #[test]
 fn unsupported_profile_is_rejected() {
     if is_other_runtime() {

@@ -38,7 +38,7 @@ pub struct Scene {
     pub id: String,
 }
 
-/// What a call of the runtime came to.
+/// The result of one call of the runtime.
 pub struct Answer {
     pub is_ok: bool,
     pub stdout: String,

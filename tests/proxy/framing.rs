@@ -1,11 +1,11 @@
-//! What one parser could read one way and another another way never reaches a backend.
+//! Requests that two parsers could frame differently never reach a backend.
 
 use crate::support::*;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 const HOST: &str = "Host: shop.localhost\r\n";
-/// What a smuggler would hide.
+/// A smuggled request.
 const HIDDEN: &str = "GET /hidden HTTP/1.1\r\nHost: shop.localhost\r\n\r\n";
 
 /// (request, whether its head is good, so that a part of it may have been passed on)

@@ -155,7 +155,7 @@ async fn hung_node_fails_no_idempotent_request_and_is_reused_on_recovery() {
         loads[0].all_go_on(20).await;
         loads[1].all_go_on(20).await;
 
-        // What may not happen twice is no longer sent there.
+        // Requests that are not idempotent are no longer sent there.
         let address = mesh.address(0);
         for _ in 0..50 {
             let mut client = client(address).await;

@@ -1,5 +1,4 @@
-//! Who may take and make hops: proxies of the cluster's nodes, and nobody else, for as long as
-//! they are that.
+//! Only proxies of the cluster's current members may make and accept hops.
 
 use crate::mesh::*;
 use crate::support::*;

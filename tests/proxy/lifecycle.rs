@@ -25,7 +25,7 @@ async fn proxy_outlives_the_node_process_and_is_adopted() {
     assert_eq!(proxy.supervisor().pid(), Some(pid));
     assert_eq!(proxy.supervisor().addresses(), [proxy.address]);
 
-    // What a node knows that starts from an old snapshot does not undo what is served.
+    // An older table, from a node that starts on an old snapshot, does not replace the current one.
     proxy.supervisor().publish(table(3, &[]));
     let version = proxy.supervisor().served().borrow().unwrap();
     assert_eq!(version.index, 5);

@@ -1,4 +1,4 @@
-//! Who is slow or greedy is shown out.
+//! Limits that disconnect slow or greedy clients.
 
 use crate::support::*;
 use nodectl::proxy::Limits;

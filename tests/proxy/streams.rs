@@ -1,4 +1,4 @@
-//! What flows: bodies both ways at once, upgrades, HTTP/2, trailers.
+//! Streams: full-duplex bodies, upgrades, HTTP/2 and trailers.
 
 use crate::support::*;
 use bytes::Bytes;

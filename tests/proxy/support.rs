@@ -63,7 +63,7 @@ pub fn table(index: u64, apps: &[(&str, &[(u64, SocketAddr)])]) -> RoutingTable 
     }
 }
 
-/// Who asks for what is not there hears so soon.
+/// Limits with a short wait for a missing instance.
 pub fn impatient() -> Limits {
     Limits { instance_timeout: Duration::from_millis(300), ..Limits::default() }
 }

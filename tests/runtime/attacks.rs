@@ -1,4 +1,4 @@
-//! What a hostile image or app tries against the host, each defence once.
+//! Attacks of a hostile image or app on the host, one for each defence.
 
 use super::support::{Host, cannot_run, kill_9, shim_pid, until, within};
 use nodectl::runtime::{ExecSpec, Exit};

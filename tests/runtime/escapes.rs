@@ -1,5 +1,5 @@
-//! What a container tries against the host and its neighbours once it runs: their processes, their
-//! files, the kernel's switches, devices and set-uid programs. Against the runtime itself: `attacks`.
+//! Attacks of a running container on the host and its neighbours: processes, files, kernel settings, devices
+//! and set-uid programs. Attacks on the runtime itself are in `attacks`.
 
 use super::support::{Host, cannot_run, shim_pid, until};
 use super::volumes::volume;
@@ -41,7 +41,7 @@ impl Drop for Victim {
     }
 }
 
-/// What ptrace(2) may attach to is what these files may be read of (PTRACE_MODE_READ).
+/// These files are readable exactly for the processes that ptrace(2) may attach to (PTRACE_MODE_READ).
 #[tokio::test]
 async fn container_cannot_signal_or_inspect_outside_processes() {
     if cannot_run() {
@@ -104,7 +104,7 @@ async fn other_containers_files_are_inaccessible() {
     let neighbour = host.start(launch).await;
     let places = [&host.config.run_dir, &host.config.data_dir];
     let holds = |shell: &dyn Fn(&str) -> String| {
-        // What is searched for does not stand in the search: that would find itself.
+        // The brackets keep the pattern from matching its own command line.
         let search = |place: &Path| format!("grep -rl of-a-[n]eighbour {} 2>/dev/null", place.display());
         places.map(|place| shell(&search(place)).lines().count())
     };

@@ -155,7 +155,7 @@ async fn restarted_node_adopts_running_and_exited_containers() {
     let running = host.start(host.launch(1, "sleep 100")).await;
     let ended = host.start(host.launch(2, "exit 9")).await;
     assert_eq!(within(ended.wait()).await, Exit::Code(9));
-    // What a node leaves that was killed while making a container.
+    // The remains of a node that was killed while creating a container.
     std::fs::create_dir(host.config.run_dir.join("3.1")).expect("half made");
     let scratch = host.config.data_dir.join("scratch/3.1/upper");
     std::fs::create_dir_all(&scratch).expect("half made");
@@ -342,7 +342,7 @@ async fn a_command_runs_in_a_container_without_a_readable_passwd() {
     host.close().await;
 }
 
-/// What runs a command for somebody uses none of the container's memory, and is there to say what became of it.
+/// The exec helper is outside the container's memory limit, so it survives to report the kill.
 #[tokio::test]
 async fn oom_killed_exec_reports_its_status() {
     if cannot_run() {

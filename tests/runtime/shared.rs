@@ -1,4 +1,4 @@
-//! What all containers have from one host: none of them can take it from the others, nor from the host.
+//! One container cannot take shared resources from the others or from the host.
 
 use super::support::{Host, cannot_run, until};
 use nodectl::runtime::cgroup::{CgroupPath, Layout, layout};

@@ -130,7 +130,7 @@ impl Drop for Host {
     }
 }
 
-/// What a test must not hang on.
+/// Fails the test if the future does not finish in time.
 pub async fn within<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(30), future).await.expect("this hangs")
 }

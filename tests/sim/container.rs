@@ -10,7 +10,7 @@ use nodectl::model::instance::Exit;
 use nodectl::model::project::Assignment;
 use std::net::{IpAddr, Ipv4Addr};
 
-/// What a release's program is like; said in its environment.
+/// The behaviour of a release's program, set in its environment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Behaviour {
     Good,
@@ -174,7 +174,7 @@ impl World {
         ip
     }
 
-    /// What a health check gets.
+    /// The response to a health check.
     pub fn answer(&self, node: usize, key: Key) -> Answer {
         let Some(container) = self.nodes[node].containers.get(&key).filter(|c| c.exit.is_none()) else {
             return Answer::Failed("it does not run".into());

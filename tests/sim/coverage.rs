@@ -1,5 +1,5 @@
-//! What has happened how often. A simulator in which a fault never strikes, or a transition
-//! never comes, proves nothing of it: over the default seeds each must have been counted.
+//! Counts events. The simulator proves nothing about a fault or transition that never occurs, so each must
+//! occur at least once over the default seeds.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ impl Coverage {
     }
 }
 
-/// What must have happened at least once over the default seeds.
+/// The events that must occur at least once over the default seeds.
 pub const MUST_HAPPEN: [&str; 56] = [
     "a change of leaders",
     "a change was refused",

@@ -1,4 +1,4 @@
-//! What goes wrong, until everything heals.
+//! The faults that are injected until the healing phase.
 
 use crate::world::{MachineEvent, World, WorldEvent};
 use nodectl::model::instance::Exit;

@@ -19,11 +19,11 @@ struct Feed {
     id: u64,
     node: usize,
     life: u64,
-    /// What the agent had acted on when its process started.
+    /// The last version that the agent had acted on when its process started.
     waits_for: ViewVersion,
     assigned: Assignments,
     tables: Tables,
-    /// What the proxy was last sent, which differences are made against.
+    /// The last table sent to the proxy, which is the base of the next diff.
     sent: Option<Rc<RoutingTable>>,
     sends_tables: bool,
     is_new: bool,
@@ -205,7 +205,7 @@ impl World {
         }
         self.agent_assigned(node, &message.assigned);
 
-        // What a worker keeps for its next start is written now and then.
+        // A worker saves its projection for the next start only occasionally.
         if self.rng.chance(300) {
             let taken =
                 self.nodes[node].agent.as_ref().is_some_and(|a| a.engine.view() == message.assigned.version);
@@ -263,7 +263,7 @@ impl World {
         }
     }
 
-    /// What a server's own agent, or a worker's, begins with.
+    /// The first assignments of a server's or a worker's agent.
     pub fn first_view(&mut self, node: usize) -> Rc<Assignments> {
         let id = self.nodes[node].id;
         match &self.nodes[node].server {

@@ -173,7 +173,7 @@ impl World {
                 continue;
             };
 
-            // What never gets ready is never moved off a drained node either.
+            // An instance that never becomes ready is never moved off a drained node either.
             if !truth.instances_of(&app.key).all(|i| self.behaviour_of(i.id).is_good()) {
                 continue;
             }

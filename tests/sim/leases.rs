@@ -1,5 +1,5 @@
-//! What must never run twice: a node's questions of what it may run, a server's word on it, and
-//! the deadlines to which the shims hold their containers.
+//! Leases of exclusive processes: a node's requests, a server's grants, and the deadlines that the shims
+//! enforce.
 
 use crate::world::{Event, Key, MachineEvent, ProcessEvent, World};
 use nodectl::model::app::placement::{EXCLUSIVE_FRESH, EXCLUSIVE_LIFE};
@@ -123,7 +123,7 @@ impl World {
             Some(at) if at > now => self.machine(node, at - now, MachineEvent::LeaseEnds { key }),
             Some(_) => {
                 self.cover("a shim's deadline passed");
-                // What waits for its disk takes a while to die.
+                // A process blocked on its disk takes a while to die.
                 let delay =
                     if self.rng.chance(200) { self.rng.range(100, 900) } else { self.rng.range(1, 5) };
                 self.machine(node, delay, MachineEvent::Exit { key, exit: Exit::Signal(9) });

@@ -19,7 +19,7 @@ pub struct Log {
     /// Since when the leader leads without a pause.
     pub led_since: u64,
     leaderless_since: Option<u64>,
-    /// What the leader has to have applied before it may act as one.
+    /// The index that the leader must apply before it may act.
     pub term_begins: u64,
     in_flight: BTreeMap<u64, Proposal>,
 }
@@ -41,7 +41,7 @@ struct Proposal {
     planned_from: Option<Rc<ClusterState>>,
 }
 
-/// Who proposed, and wants to hear of it.
+/// The proposer that waits for the result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplyTo {
     Nobody,
@@ -184,7 +184,7 @@ impl World {
     }
 
     fn change_leader(&mut self, chosen: usize) {
-        // What was under way is carried over by the new leader, or was never replicated.
+        // A proposal in flight is either committed by the new leader or was never replicated.
         for id in self.log.in_flight.keys().copied().collect::<Vec<_>>() {
             match self.rng.chance(500) {
                 true => {

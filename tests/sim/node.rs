@@ -41,7 +41,7 @@ pub struct Node {
     /// One for each time that the process was started or ended.
     pub life: u64,
     pub is_paused: bool,
-    /// What came while it was paused.
+    /// Events that arrived while the process was paused.
     pub held: Vec<ProcessEvent>,
     pub server: Option<Server>,
     /// The server that a worker follows, and in which of its lives.
@@ -49,10 +49,10 @@ pub struct Node {
     /// A server's assignments for its own agent.
     pub watch: Rc<Assignments>,
     pub agent: Option<Agent>,
-    // What outlives the process.
+    // State that survives the process.
     pub containers: BTreeMap<Key, Container>,
     pub proxy: Option<Proxy>,
-    // What outlives the machine's power.
+    // State that survives a power cut.
     pub memory: Memory,
     pub saved: Rc<Assignments>,
 }

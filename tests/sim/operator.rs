@@ -125,7 +125,7 @@ impl World {
         }
     }
 
-    /// What people held is let go.
+    /// Resumes the deployments that operators paused.
     pub fn resume_all(&mut self, from: usize) {
         let paused =
             self.log.truth.deployments.values().filter(|d| !d.status.is_over() && d.paused_at.is_some());

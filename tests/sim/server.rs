@@ -25,18 +25,18 @@ const BATCH: u64 = 40;
 #[derive(Default)]
 pub struct Server {
     pub state: ClusterState,
-    /// What a restart begins with.
+    /// The state that a restart begins with.
     pub snapshot: ClusterState,
     pub leadership: Leadership,
     pub memory: Memory,
 }
 
-/// What a restart forgets.
+/// State that a restart loses.
 #[derive(Default)]
 pub struct Memory {
     applies: bool,
     controller: Controller,
-    /// What was touched since the controller took it up.
+    /// Changes since the controller's last step began.
     touched: Option<Touched>,
     wake: u64,
     /// The token of the proposal that is waited for.
@@ -46,7 +46,7 @@ pub struct Memory {
     pub feeds: crate::feed::Feeds,
 }
 
-/// What proxies would have counted: every third release fails a third of its requests.
+/// Simulated proxy metrics: every third release fails a third of its requests.
 struct Figures;
 
 impl Counts for Figures {
@@ -219,7 +219,7 @@ impl World {
         }
 
         let pause = server.memory.controller.pause().map_or(0, |pause| pause.as_millis() as u64);
-        // What has changed meanwhile does not wait for the pause.
+        // Changes made meanwhile are planned without the pause.
         let delay = if server.memory.touched.is_some() { 0 } else { pause };
         self.wake_controller(node, delay);
     }
@@ -294,7 +294,7 @@ impl World {
         }
     }
 
-    /// What a node says of itself when it comes up.
+    /// Registers a node that has started.
     pub fn register(&mut self, node: usize) {
         let of = &self.nodes[node];
         let facts = NodeFacts {

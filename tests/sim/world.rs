@@ -29,7 +29,7 @@ use nodectl::model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// What names an attempt.
+/// Identifies an attempt.
 pub type Key = (InstanceId, u32);
 
 /// When every run begins, on a clock that is right.
@@ -42,7 +42,7 @@ pub enum Event {
     World(WorldEvent),
 }
 
-/// What happens to a node process.
+/// An event of a node process.
 #[derive(Clone, Debug)]
 pub enum ProcessEvent {
     // The agent and its tasks.
@@ -89,7 +89,7 @@ pub enum ProcessEvent {
     FollowServer,
     BeginTables,
     Heartbeat,
-    /// What may run of exclusive processes is asked for.
+    /// The node requests leases for its exclusive processes.
     AskLeases {
         token: u64,
     },
@@ -128,7 +128,7 @@ pub enum ProcessEvent {
     },
 }
 
-/// What happens on a machine without its node process.
+/// An event on a machine that does not involve its node process.
 #[derive(Clone, Debug)]
 pub enum MachineEvent {
     Exit {
@@ -161,7 +161,7 @@ pub enum MachineEvent {
     },
 }
 
-/// What the node process does when a gate has been closed and those inside are out.
+/// The node process's next step once a gate is closed and drained.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Then {
     Stop { life: u64, policy: StopPolicy },
@@ -184,7 +184,7 @@ pub enum WorldEvent {
     Look,
 }
 
-/// What an event has made true: invariants look at these.
+/// A result of an event, which the invariants check.
 #[derive(Clone, Debug)]
 pub enum Fact {
     /// The log grew by one: the states around it.
@@ -321,8 +321,8 @@ impl World {
         self.stamp().max(self.log.truth.now)
     }
 
-    /// What commands are stamped with: the median of the servers' clocks. It may go back when
-    /// a clock is set; the state's own time does not.
+    /// The timestamp of new commands: the median of the servers' clocks. It may go back when a clock is set;
+    /// the state's own time does not.
     pub fn stamp(&self) -> Timestamp {
         let mut offs: Vec<i64> = self.servers().map(|n| self.nodes[n].clock_off_ms).collect();
         offs.sort_unstable();

@@ -169,7 +169,7 @@ async fn propose(store: Handle, p: u64, from: u64, acked: Arc<Vec<AtomicU64>>) {
     }
 }
 
-/// What the writer has said over all its lives.
+/// The writer's reports across all its restarts.
 #[derive(Default)]
 pub struct Witness {
     acked: BTreeMap<u64, u64>,

@@ -1,4 +1,4 @@
-//! What tests with real containers need of the machine.
+//! The host requirements of tests with real containers.
 
 use crate::skipped::skipped;
 use std::fs;

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use initramfs::Initramfs;
 use tempfile::TempDir;
 
-/// What is loaded from Debian's package: as files, for the kernel to ask for when it needs them.
+/// Modules from Debian's package, provided as files for the kernel to load on demand.
 const AVAILABLE_MODULES: [&str; 30] = [
     "overlay",
     "fuse",
@@ -75,7 +75,7 @@ pub struct Vm {
     time_limit: Duration,
 }
 
-/// What a command in a machine said, and its exit status: `None` if the machine ended before it.
+/// The output of a command in a VM, and its exit status: `None` if the VM ended first.
 #[derive(Debug)]
 pub struct Output {
     pub status: Option<i32>,

@@ -1,5 +1,5 @@
-//! What an attack would change: a tree of the host that anybody may write to, so that nothing but the
-//! container's borders protects it, and the program under test. Both are compared by their digests.
+//! The targets of an attack: a world-writable tree on the host, protected only by the container's confinement,
+//! and the program under test. Both are compared by their digests.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};

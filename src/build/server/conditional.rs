@@ -4,7 +4,7 @@ use http::header::{IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMO
 use http::{HeaderMap, HeaderName, Method};
 use std::time::{Duration, SystemTime};
 
-/// What identifies a file's content.
+/// The values that identify a file's content.
 #[derive(Clone, Debug)]
 pub(super) struct Validators {
     /// Strong, quoted.

@@ -19,7 +19,7 @@ use std::task::{Context, Poll};
 /// Few system calls for large files, little memory for many readers.
 const CHUNK_BYTES: u64 = 64 * 1024;
 
-/// What a name below the root is.
+/// The result of opening a path below the root.
 pub(super) enum Opened {
     File(File, Validators),
     Folder,

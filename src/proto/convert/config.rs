@@ -150,7 +150,7 @@ impl TryFrom<v1::ConfigRecord> for ConfigRecord {
     }
 }
 
-/// What was read, for a deploy.
+/// The config versions that a deploy read.
 pub(super) fn reads_to_wire(reads: &BTreeMap<ConfigKey, u64>) -> Vec<v1::ConfigRead> {
     let wire =
         |(key, modified): (&ConfigKey, &u64)| v1::ConfigRead { key: Some(key.into()), modified: *modified };

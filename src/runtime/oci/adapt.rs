@@ -182,7 +182,7 @@ fn adapt_mount(
         Writes { flags: writes, tmpfs: is_renewed.then(|| data.join(",")) }
     });
 
-    // What is read-only for its files is so only once it has them.
+    // A tmpfs with `tmpcopyup` becomes read-only only after its files are copied.
     options.retain(|option| !(copy_up && option == "ro"));
     mount.set_options(Some(options));
     if !is_bind && mount.source().is_none() {
@@ -333,8 +333,8 @@ fn runtime_hooks(hooks: &Hooks) -> Vec<Hook> {
     [hooks.prestart(), hooks.create_runtime()].into_iter().flatten().flatten().cloned().collect()
 }
 
-/// What the hidden verb is told: hooks by their points, the state but for the pid, and the arguments of
-/// [`devices::install`] and [`host_mounts::refuse_strays`].
+/// The input of the hidden hook command: hooks by lifecycle point, the state without the pid, and the arguments
+/// of [`devices::install`] and [`host_mounts::refuse_strays`].
 pub(super) fn hooks_payload(spec: &Spec, container: &Container) -> Value {
     let hooks = spec.hooks().clone().unwrap_or_default();
     let has_terminal = spec.process().as_ref().and_then(Process::terminal).unwrap_or(false);

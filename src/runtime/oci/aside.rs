@@ -93,7 +93,7 @@ mod tests {
         let put: Vec<_> =
             aside.iter().map(|aside| (aside.place.to_str().unwrap(), aside.above.clone())).collect();
 
-        // What is itself aside is put there after it.
+        // A nested mount that is itself set aside is restored after its parent.
         assert_eq!(put[0], ("/dev", paths(&["/dev/console", "/dev/shm", "/dev/fuse"])));
         assert_eq!(put[1..], [("/dev/null", vec![])]);
 

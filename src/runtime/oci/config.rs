@@ -23,7 +23,7 @@ pub(super) struct Config {
     pub warnings: Vec<String>,
 }
 
-/// What this runtime does not do, and why: it would be wrong to run without it.
+/// Unsupported settings, with the reason. Ignoring one would run the container incorrectly.
 const UNSUPPORTED: [(&str, &str); 10] = [
     ("/linux/intelRdt", "this runtime does not manage Intel RDT"),
     ("/linux/resources/rdma", "this runtime does not limit RDMA"),
@@ -98,7 +98,7 @@ pub(super) fn is_bind(mount: &oci_spec::runtime::Mount) -> bool {
         || mount.options().iter().flatten().any(|option| option == "bind" || option == "rbind")
 }
 
-/// What nobody can read wants none: `load` says why.
+/// An unreadable config wants no terminal; `load` reports the error.
 pub(super) fn wants_terminal(bundle: &Path) -> bool {
     let config = read(&bundle.join("config.json"));
     config.is_ok_and(|config| config.spec.process().as_ref().is_some_and(|it| it.terminal().unwrap_or(false)))
@@ -209,7 +209,7 @@ fn check(spec: &Spec, value: &Value, layout: Layout) -> Result<(), String> {
     check_hooks(spec)
 }
 
-/// What libcgroups would not write anywhere.
+/// Rejects memory settings that libcgroups would silently ignore.
 fn check_memory(value: &Value, layout: Layout) -> Result<(), String> {
     let memory = value.pointer("/linux/resources/memory").unwrap_or(&Value::Null);
     if layout == Layout::V2 && memory["disableOOMKiller"] == true {

@@ -92,7 +92,7 @@ fn has_mounts_of_its_own(spec: &Spec) -> bool {
     namespaces.into_iter().flatten().any(|namespace| namespace.typ() == LinuxNamespaceType::Mount)
 }
 
-/// What is in the container's group is the container's, and dies with it: so nobody else may be.
+/// The cgroup must be empty, because all its processes are killed with the container.
 fn check_group(group: &CgroupPath) -> Result<(), Error> {
     match group.pids().len() {
         0 => Ok(()),
@@ -239,7 +239,7 @@ fn meet(container: &mut Container, socket: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Who decides about the system calls of a profile with SCMP_ACT_NOTIFY.
+/// The seccomp agent, which decides the system calls of a profile with SCMP_ACT_NOTIFY.
 struct Agent {
     path: PathBuf,
     metadata: Option<String>,
@@ -295,7 +295,7 @@ pub(super) fn host_uid(spec: &Spec, uid: u32) -> u32 {
     mapping.map_or(uid, |mapping| mapping.host_id() + (uid - mapping.container_id()))
 }
 
-/// What is made in the root belongs to the container's root.
+/// The host ids of the container's root user, who owns new files in the root file system.
 fn owner(spec: &Spec) -> (u32, u32) {
     let groups = spec.linux().as_ref().and_then(|linux| linux.gid_mappings().as_ref());
     let root = groups.into_iter().flatten().find(|mapping| mapping.container_id() == 0);
@@ -410,8 +410,8 @@ fn make(
     bundle::make(spec, bundle).map_err(|error| Error::Making(crate::shim::chain(&error)))
 }
 
-/// What failed to be made leaves nothing: its processes, control groups and folder go, and its
-/// poststop hooks are told (runtime.md, "Lifecycle", steps 4 to 6 and 13).
+/// Cleans up after a failed create: removes the processes, cgroups and directory, and runs the poststop hooks
+/// (runtime.md, "Lifecycle", steps 4 to 6 and 13).
 fn undo(container: &Container, others: &[i32], log: &Log) {
     // Its makers and its own process are children of this one.
     for child in sys::children().into_iter().filter(|child| !others.contains(child)) {

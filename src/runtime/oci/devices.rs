@@ -51,7 +51,7 @@ pub(super) fn cover(place: &str) -> oci_spec::Result<Mount> {
     MountBuilder::default().destination(place).typ("tmpfs").source("tmpfs").options(options).build()
 }
 
-/// What is mounted after all else.
+/// The mounts that come after all others.
 pub(super) fn scaffold() -> oci_spec::Result<[Mount; 2]> {
     Ok([cover("/")?, cover(DEV)?])
 }
@@ -125,7 +125,7 @@ fn gather(dir: &OwnedFd, path: &Path, made: &mut Vec<DevEntry>) -> io::Result<()
     Ok(())
 }
 
-/// What is there already stays, and so does what is bound in its place; over what is another device, or none, this one is mounted.
+/// Keeps a matching device or a bind mount at the path. Any other file is covered by a mount of the device.
 fn supply(root: &Root, made: &DevEntry) -> io::Result<()> {
     match made {
         DevEntry::Folder(path) => folder(root, path).map(drop),

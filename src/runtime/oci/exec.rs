@@ -156,7 +156,7 @@ fn check(process: &Process) -> Result<(), Error> {
 
 fn command(args: &Exec, process: &Process, spec: &Spec, container: &Container) -> Result<Command, Error> {
     let own = spec.process().as_ref();
-    // What it does not say is as for the container's own process, as in runc.
+    // Unset fields default to those of the container's own process, as in runc.
     let capabilities = process.capabilities().as_ref().or(own.and_then(|own| own.capabilities().as_ref()));
     let mut held = CapabilitySets::of(capabilities);
     for name in &args.cap {
@@ -264,7 +264,7 @@ pub(super) fn limit(limit: &PosixRlimit) -> (Resource, u64, u64) {
 /// Host resources, opened before entering the container.
 struct HostHandles {
     has_terminal: bool,
-    /// Who takes its master; `None`: it is shown at the caller's.
+    /// The socket that receives the master; with `None`, the caller's terminal is used.
     console: Option<UnixStream>,
     pid_file: Option<PidFile>,
 }
@@ -357,7 +357,7 @@ fn group_below(group: &CgroupPath, below: &str) -> Result<Option<CgroupPath>, Er
     }
 }
 
-/// What is set through the host's /proc, and inherited; as the container's own where nothing is said.
+/// Applies the inherited settings that go through the host's /proc. They default to the container's own.
 fn apply_from_outside(process: &Process, own: Option<&Process>) -> Result<(), Error> {
     if let Some(score) = process.oom_score_adj().or(own.and_then(Process::oom_score_adj)) {
         fs::write("/proc/self/oom_score_adj", score.to_string())

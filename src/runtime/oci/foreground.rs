@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-/// What is copied at once; a pipe's default capacity.
+/// The copy buffer's size, which is a pipe's default capacity.
 const PIECE: usize = 64 << 10;
 /// More than a terminal has on its way: 64 KiB and a line (drivers/tty/tty_buffer.c, `TTYB_DEFAULT_MEM_LIMIT`).
 const TERMINAL_HOLDS: usize = 128 << 10;
@@ -29,7 +29,7 @@ struct Copied {
     pipe: OwnedFd,
 }
 
-/// What stands between a caller and a container that it waits for.
+/// Relays streams and signals between a caller and the container that it waits for.
 #[derive(Default)]
 pub(super) struct Foreground {
     copied: Vec<Copied>,
@@ -231,7 +231,7 @@ fn pass_on(pid: i32, copied: Vec<Copied>, shown: Option<&AttachedTerminal>) -> i
                 shown.resize();
                 continue;
             }
-            // What is this process's own: a pipe that it writes to, a terminal that it reads from.
+            // These signals concern this process's own pipes and terminal, so they are not forwarded.
             if ![libc::SIGPIPE, libc::SIGTTIN, libc::SIGTTOU].contains(&number) {
                 // SAFETY: plain integers; the process is not yet waited for, so the pid is its.
                 unsafe { libc::kill(pid, number) };

@@ -14,7 +14,7 @@ pub(super) struct HostMounts {
     rootfs: PathBuf,
     /// Devices of the root and of what is bound.
     sources: Vec<u64>,
-    /// What is mounted at those and below them; of several at one place the last is in sight.
+    /// The mounts at and below those paths. Of several at one path, the last is visible.
     below: Vec<Line>,
 }
 

@@ -132,7 +132,7 @@ pub(super) fn kill(root: &Path, args: &Kill) -> Result<(), Error> {
     }
 
     if status == Status::Paused && number == libc::SIGKILL {
-        // What is frozen on v1 does not even die.
+        // On cgroup v1, frozen processes cannot be killed.
         freeze(&container.record.cgroup, FreezerState::Thawed)?;
     }
 
@@ -185,7 +185,7 @@ fn end(container: &Container) -> Result<(), Error> {
         send(record.pid, record.start_time, libc::SIGKILL)?;
     }
 
-    // What is frozen on v1 does not even die.
+    // On cgroup v1, frozen processes cannot be killed.
     match record.cgroup.is_frozen() {
         true => freeze(&record.cgroup, FreezerState::Thawed),
         false => Ok(()),

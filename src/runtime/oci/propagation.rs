@@ -22,7 +22,7 @@ use std::path::Path;
 
 const NAMESPACE: &str = "/proc/thread-self/ns/mnt";
 
-/// What its options say, in their order.
+/// The propagation flags among a mount's options, in order.
 pub(super) fn of(mount: &Mount) -> impl Iterator<Item = Propagation> {
     mount.options().iter().flatten().filter_map(|option| named(option))
 }
@@ -139,7 +139,7 @@ fn copy(mount: &Mount, rootfs: &Path) -> io::Result<Option<OwnedFd>> {
 
     let copy = sys::open_whole_tree(&source)?;
     for how in of(mount).filter(|how| !how.contains(Propagation::SHARED)) {
-        // What is to be unbindable has yet to be bound.
+        // An unbindable mount must stay bindable until it has been bound.
         let kind = if how.contains(Propagation::DOWNSTREAM) {
             Propagation::DOWNSTREAM
         } else {

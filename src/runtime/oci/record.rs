@@ -308,7 +308,7 @@ impl Container {
         state
     }
 
-    /// What hooks are told at a point of its life; a pid of 0 is left out.
+    /// The state that hooks receive at a lifecycle point. A pid of 0 is omitted.
     pub(super) fn state_as(&self, status: Status, pid: i32) -> Value {
         // The specification has no `paused`, and hooks never meet it.
         let mut state = json!({

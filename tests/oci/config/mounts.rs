@@ -112,8 +112,8 @@ fn relative_mount_sources_resolve_against_the_bundle() {
     scene.has_left_nothing();
 }
 
-/// What other runtimes do with a tmpfs, and podman counts on: it has the mode of the folder that it hides, and
-/// one that is made for it is everybody's; with `tmpcopyup` it is read-only only once it has its files.
+/// As in other runtimes, and as podman expects: a tmpfs has the mode of the directory that it covers, or is
+/// world-writable on a new one. With `tmpcopyup` it becomes read-only after the copy.
 #[test]
 fn tmpfs_inherits_the_mode_of_the_covered_directory() {
     if cannot_run() {

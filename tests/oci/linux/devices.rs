@@ -79,7 +79,7 @@ fn device_rules_are_enforced() {
         assert_eq!(out.contains("not permitted"), !allow, "{out}");
     }
 
-    // What takes away a range takes away each device of it.
+    // Denying a range denies each device in it.
     scene.config["linux"]["resources"] = json!({"devices": [
         {"allow": false, "access": "rwm"},
         {"allow": true, "type": "c", "major": 10, "minor": 229, "access": "rw"},

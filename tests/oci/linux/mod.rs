@@ -303,7 +303,7 @@ fn paths_are_masked_and_read_only() {
         fs::write(scene.rootfs().join(dir).join("file"), "content\n").expect("file");
     }
 
-    // What is not there needs no mask.
+    // Missing paths need no mask.
     scene.config["linux"]["maskedPaths"] = json!(["/secret", "/secrets", "/not/there"]);
     scene.config["linux"]["readonlyPaths"] = json!(["/fixed", "/not/there"]);
     assert_eq!(scene.run(), "fixed\ncontent\nfixed\n");
@@ -385,7 +385,7 @@ fn masked_paths_resolve_symlinks_after_all_mounts() {
         std::os::unix::fs::symlink(leads_to, root.join(link)).expect("a link");
     }
 
-    // What is mounted over a link takes it away.
+    // A mount over a link hides it.
     scene.mount(json!({"destination": "/links", "type": "tmpfs", "source": "tmpfs"}));
     scene.mount(json!({"destination": "/etc", "type": "tmpfs", "source": "tmpfs", "options": ["tmpcopyup"]}));
     scene.config["linux"]["maskedPaths"] = json!(["/link", "/version", "/etc/key", "/links/hidden"]);
@@ -473,7 +473,7 @@ fn mount_namespace_is_inherited_when_not_listed() {
         scene.wait_until("stopped");
         scene.delete();
 
-        // What can't be made leaves nothing either.
+        // A failed create leaves nothing behind either.
         scene.config["process"]["args"] = json!(["/no/such/program"]);
         scene.create().refused();
         if !is_other_runtime() {
@@ -495,7 +495,7 @@ fn the_personality_is_set() {
     assert_eq!(scene.run(), "i686\n");
 }
 
-/// What this runtime does not do is refused by its name (config.md, "Valid values").
+/// The error names the unsupported field (config.md, "Valid values").
 #[test]
 fn unsupported_features_are_rejected_naming_the_field() {
     if is_other_runtime() {
@@ -558,7 +558,7 @@ fn symlinked_dev_proc_or_sys_is_rejected() {
     }
 }
 
-/// What another runtime wrote where a hierarchy was unmounted. In a mount namespace of the runtime's own.
+/// Another runtime may leave files where a hierarchy was unmounted. Runs in its own mount namespace.
 #[test]
 fn plain_directory_under_cgroup_root_is_not_a_hierarchy() {
     if is_other_runtime() || !std::path::Path::new("/sys/fs/cgroup/systemd/tasks").exists() {

@@ -1,4 +1,4 @@
-//! What is placed on a node never needs more than it has.
+//! The instances on a node never need more than its capacity.
 
 use super::{Invariant, placed};
 use crate::world::{Fact, World};

@@ -21,7 +21,7 @@ impl Invariant for Floor {
     fn check(&mut self, world: &World, fact: &Fact) -> Result<(), String> {
         let Fact::Committed { index, before, after } = fact else { return Ok(()) };
         let entry = &world.log.entries[*index as usize - 1];
-        // What it knew is what it is judged by: reports go on while a proposal is on its way.
+        // Judge a plan by the state that it was made from, since reports continue while it is proposed.
         let Some(known) = &entry.planned_from else { return Ok(()) };
 
         let runs = |state: &ClusterState, id| state.instance(id).is_some_and(|i| i.desired == Desired::Run);
@@ -55,7 +55,7 @@ fn check_app(known: &ClusterState, app: &App, is_stopped: &impl Fn(&Instance) ->
         return Ok(());
     }
 
-    // What bears no second copy is stopped before its successor starts.
+    // A process that allows no second copy stops before its successor starts.
     for (name, spec) in release.spec.processes.iter().filter(|(_, spec)| !spec.stops_first()) {
         let ready: Vec<_> = known
             .instances_of(&app.key)
@@ -108,7 +108,7 @@ fn listed(state: &ClusterState, app: &App, name: &ProcessName) -> String {
     all.collect::<Vec<_>>().join("; ")
 }
 
-/// What the release before wanted, while the one that is deployed is not complete.
+/// The previous release's count, while the new deployment is incomplete.
 fn served_before(state: &ClusterState, app: &App, name: &ProcessName) -> u32 {
     let deployment = app.deployment.and_then(|id| state.deployments.get(&(app.key.clone(), id)));
     let Some(deployment) = deployment.filter(|d| d.status == DeploymentStatus::Running) else { return 0 };

@@ -1,5 +1,4 @@
-//! What always holds. Each file is one invariant; it looks at every fact, remembers what it
-//! needs, and says what is wrong.
+//! The invariants, one per file. Each sees every fact, keeps its own state, and describes a violation.
 
 mod assigned;
 mod avoided;
@@ -30,7 +29,7 @@ pub trait Invariant {
     fn name(&self) -> &'static str;
 
     /// # Errors
-    /// What is broken, for people.
+    /// Returns a description of the violation, if any.
     fn check(&mut self, world: &World, fact: &Fact) -> Result<(), String>;
 }
 

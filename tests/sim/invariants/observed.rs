@@ -1,4 +1,4 @@
-//! What is observed of an instance only rises in (attempt, step).
+//! An instance's observed (attempt, step) never decreases.
 
 use super::Invariant;
 use crate::world::{Fact, World};

@@ -21,7 +21,7 @@ impl Invariant for Serving {
     fn check(&mut self, world: &World, fact: &Fact) -> Result<(), String> {
         let Fact::Committed { index, before, after } = fact else { return Ok(()) };
         let entry = &world.log.entries[*index as usize - 1];
-        // What it knew is what it is judged by.
+        // Judge a plan by the state that it was made from.
         let Some(known) = &entry.planned_from else { return Ok(()) };
 
         let runs = |state: &ClusterState, i: &Instance| {
