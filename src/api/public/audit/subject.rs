@@ -213,9 +213,13 @@ fn of_data(method: &str, message: &Bytes) -> Option<Subject> {
         "VolumeData/Move" => of_location(decode(message)?),
         "Images/Load" => decode(message).map(|it: v1::LoadChunk| named(it.tenant, it.default_name))?,
         "Images/BuildStatic" => decode(message).map(|it: v1::BuildChunk| named(it.tenant, it.name))?,
-        "Images/Tag" => decode(message)
-            .map(|it: v1::TagImageRequest| named(it.tenant, it.name).with("from").with(&it.image))?,
-        "Images/Remove" => decode(message).map(|it: v1::ImageRequest| named(it.tenant, it.image))?,
+        "Images/Tag" => decode(message).map(|it: v1::TagImageRequest| {
+            named(it.tenant, without_credentials(&it.name).to_owned())
+                .with("from")
+                .with(without_credentials(&it.image))
+        })?,
+        "Images/Remove" => decode(message)
+            .map(|it: v1::ImageRequest| named(it.tenant, without_credentials(&it.image).to_owned()))?,
         "Images/Gc" => {
             whole_scope(String::new()).with(flag("dry run", decode::<v1::GcRequest>(message)?.dry_run))
         }
