@@ -194,6 +194,8 @@ fn manifest_app(path: &Path) -> anyhow::Result<Option<String>> {
     let text = match crate::input::read_manifest(path) {
         Ok(text) => text,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        // The directory is closed to this user, as another user's home is after `sudo -u`.
+        Err(_) if path.symlink_metadata().is_err() => return Ok(None),
         Err(error) => return Err(Failure::new(format!("could not read ./{MANIFEST}: {error}")).into()),
     };
     let table: toml::Table = toml::from_str(&text).map_err(|error| {
