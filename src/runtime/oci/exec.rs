@@ -3,7 +3,8 @@
 //! the confinement are those of a node's own `exec` ([`crate::exec`]).
 
 use super::args::Exec;
-use super::create::{PidFile, fill_descriptors, host_uid};
+use super::create::{PidFile, host_uid};
+use super::descriptors::fill_descriptors;
 use super::foreground::{Foreground, own_pipes};
 use super::log::Log;
 use super::record::{Container, Record, Status};

@@ -2,7 +2,8 @@
 //! runtime-spec 1.2, runtime.md, "Operations" and "Lifecycle".
 
 use super::args::{Delete, Kill, List, Ps, Run, Update};
-use super::create::{create, kept_descriptors};
+use super::create::create;
+use super::descriptors::kept_descriptors;
 use super::foreground::Foreground;
 use super::log::Log;
 use super::record::{Container, Status, boot_id};

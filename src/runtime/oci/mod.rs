@@ -16,6 +16,7 @@ mod args;
 mod aside;
 mod config;
 mod create;
+mod descriptors;
 mod device_rules;
 mod devices;
 mod exec;
