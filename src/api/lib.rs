@@ -292,6 +292,7 @@ pub fn supervised_routes(
         );
     let routes = public::distribution::with_registry(routes.routes(), api.clone());
     let routes = public::git::with_git(routes, api.clone());
+    let routes = http::with_binary(routes, api.clone());
     let routes = http::with_web(routes, api.clone());
     let authorizer = api.authorizer();
     Ok((public::cluster::metrics::with_page(routes, api), authorizer))

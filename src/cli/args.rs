@@ -330,7 +330,7 @@ pub enum Verb {
         after_help = "Examples:\n  nodectl events -f\n  nodectl events --after 1200 -o json     resume after index 1200"
     )]
     Events(EventsArguments),
-    /// List, drain, label and remove nodes
+    /// Add, list, drain, label and remove nodes
     #[command(subcommand)]
     Node(NodeVerb),
     /// Inspect the cluster

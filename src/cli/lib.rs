@@ -238,6 +238,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Token(TokenVerb::Ls(args)) => commands::nodes::token::list(args, client).await?,
         Verb::Token(TokenVerb::Revoke(args)) => commands::nodes::token::revoke(args, client).await?,
         Verb::Token(TokenVerb::Rotate(args)) => commands::nodes::token::rotate(args, client).await?,
+        Verb::Node(NodeVerb::Add(args)) => Box::pin(commands::nodes::add::run(*args, client)).await?,
         Verb::Node(NodeVerb::Label(args)) => commands::nodes::node::label(args, client).await?,
         Verb::Node(NodeVerb::Rm(args)) => commands::nodes::node::remove(args, client).await?,
         Verb::Deploy(args) => return commands::deployments::deploy::run(args, client, true).await,

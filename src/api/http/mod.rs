@@ -3,9 +3,11 @@
 //! To add one, list its prefix in [`PREFIXES`] and [`mount`] a handler. The gRPC access table does
 //! not apply below those prefixes, so a handler starts with [`Api::authenticate`].
 
+mod binary;
 mod json;
 mod web;
 
+pub(super) use binary::with_binary;
 pub(super) use web::{CALLBACK_PATH, with_web};
 
 use super::Api;
@@ -29,6 +31,7 @@ const PREFIXES: &[&str] = &[
     super::public::cluster::metrics::PATH,
     super::public::distribution::PREFIX,
     super::public::git::PREFIX,
+    binary::PATH,
     json::PREFIX,
     nodectl_dashboard::PREFIX,
 ];

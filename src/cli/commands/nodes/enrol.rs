@@ -64,7 +64,7 @@ pub struct MemberArguments {
     pub container_subnet: Option<String>,
 }
 
-fn parse_label(text: &str) -> Result<(String, String), String> {
+pub(super) fn parse_label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() && !key.contains(char::is_whitespace) => {
             Ok((key.to_owned(), value.to_owned()))

@@ -76,7 +76,7 @@ pub async fn login(args: LoginArguments, options: Client) -> anyhow::Result<()> 
 }
 
 /// Returns the credentials, and the addresses of the cluster's API.
-async fn with_token(
+pub(super) async fn with_token(
     server: &str,
     token: String,
     name: Option<String>,

@@ -1,5 +1,6 @@
 //! Commands that create and operate a cluster.
 
+pub(crate) mod add;
 pub(crate) mod addresses;
 pub(crate) mod backup;
 pub(crate) mod chaos;

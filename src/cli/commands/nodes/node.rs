@@ -20,6 +20,16 @@ pub enum NodeVerb {
     /// List nodes with their capacity and allocated resources
     #[command(after_help = "Example:\n  nodectl node ls")]
     Ls(ReadArguments),
+    /// Make machines nodes over ssh; without a cluster, the first one creates it
+    #[command(
+        long_about = "Make machines nodes over ssh: copy nodectl to each, run `doctor`, and start a systemd \
+         service that joins the current cluster. Without a cluster, or with a new --context, the first machine \
+         creates one and you are logged in to it. It is safe to run again.",
+        after_help = "Examples:\n  nodectl node add root@10.0.0.1 root@10.0.0.2 root@10.0.0.3 --zone a,b,c\n  \
+         nodectl node add ann@pi.example.com:2222 --worker --binary ./nodectl-arm64\n  \
+         nodectl node add --cloud-init --worker > user-data.yaml"
+    )]
+    Add(Box<super::add::AddArguments>),
     /// Mark a node as unschedulable
     #[command(after_help = "Example:\n  nodectl node cordon node-1")]
     Cordon(NodeArguments),

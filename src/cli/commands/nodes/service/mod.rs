@@ -14,9 +14,10 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use unit::{UNIT_PATH, WORKLOADS_UNIT_PATH, unit, workloads_unit};
+pub(crate) use unit::{UNIT_PATH, data_dir_of, installed_data_dir};
+use unit::{WORKLOADS_UNIT_PATH, unit, workloads_unit};
 
-const DEFAULT_DATA_DIR: &str = "/var/lib/nodectl";
+pub(crate) const DEFAULT_DATA_DIR: &str = "/var/lib/nodectl";
 
 #[derive(Subcommand, Debug)]
 pub enum ServiceVerb {

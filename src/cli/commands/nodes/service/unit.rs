@@ -91,7 +91,7 @@ pub fn installed_data_dir() -> Option<PathBuf> {
     }
 }
 
-fn data_dir_of(unit: &str) -> Option<PathBuf> {
+pub fn data_dir_of(unit: &str) -> Option<PathBuf> {
     let command = unit.lines().rev().find_map(|line| line.trim().strip_prefix("ExecStart="))?;
     let words = shlex::split(command)?;
     let mut words = words.iter().flat_map(|word| match word.strip_prefix("--data-dir=") {

@@ -1,0 +1,150 @@
+//! The flags that `node add` passes on to `doctor`, `init` and `join` on each machine.
+
+use crate::commands::nodes::enrol::parse_label;
+use crate::commands::nodes::service::DEFAULT_DATA_DIR;
+use crate::failure::Failure;
+use clap::Args;
+use nodectl_model::ids::{NodeName, Zone};
+use nodectl_proto::v1::TokenKind;
+use std::net::SocketAddr;
+
+#[derive(Args, Debug, Default)]
+pub struct MemberFlags {
+    /// Zone of all the nodes, or one for each: a,b,c
+    #[arg(long, value_name = "ZONE", value_delimiter = ',')]
+    zone: Vec<String>,
+    /// Name of each node [default: its hostname]
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    name: Vec<String>,
+    /// Address that each node advertises to the others [default: the machine's address]
+    #[arg(long, value_name = "IP[:PORT]", value_delimiter = ',')]
+    advertise: Vec<String>,
+    /// Node pool to join
+    #[arg(long, value_name = "POOL")]
+    pool: Option<String>,
+    /// Node label for placement constraints (repeatable)
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
+    label: Vec<(String, String)>,
+    /// Join as servers, even if the cluster has enough
+    #[arg(long, conflicts_with = "worker")]
+    server: bool,
+    /// Join as workers, even if the cluster needs more servers
+    #[arg(long)]
+    worker: bool,
+    /// Join as witnesses: servers that vote but run no instances
+    #[arg(long, conflicts_with = "worker")]
+    witness: bool,
+    /// Data directory on the machines [default: /var/lib/nodectl]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<String>,
+    /// Listen address for the API and cluster traffic [default: 0.0.0.0:7400]
+    #[arg(long, value_name = "ADDR")]
+    listen: Option<SocketAddr>,
+    /// Listen address for traffic from other nodes' proxies [default: 0.0.0.0:7401]
+    #[arg(long, value_name = "ADDR")]
+    hop: Option<SocketAddr>,
+    /// HTTP listen address [default: 0.0.0.0:80]
+    #[arg(long, value_name = "ADDR")]
+    http: Option<SocketAddr>,
+    /// HTTPS listen address, or off [default: port 443 of the --http address]
+    #[arg(long, value_name = "ADDR")]
+    https: Option<String>,
+    /// IPv4 network for each node's containers, /16 to /28 [default: a free private one]
+    #[arg(long, value_name = "CIDR")]
+    container_subnet: Option<String>,
+}
+
+impl MemberFlags {
+    /// Finds the mistakes that would otherwise show only after some machines have been changed.
+    pub fn check(&self, machines: usize) -> Result<(), Failure> {
+        let zones = if self.zone.len() == 1 { machines } else { self.zone.len() };
+        for (flag, count) in
+            [("--zone", zones), ("--name", self.name.len()), ("--advertise", self.advertise.len())]
+        {
+            if count != 0 && count != machines {
+                return Err(Failure::usage(format!(
+                    "{flag} needs one value for each machine: {machines}, not {count}"
+                ))
+                .hint("separate the values with commas"));
+            }
+        }
+
+        for zone in &self.zone {
+            Zone::new(zone).map_err(|error| Failure::usage(error.to_string()))?;
+        }
+        for name in &self.name {
+            NodeName::new(name).map_err(|error| Failure::usage(error.to_string()))?;
+        }
+        if !self.data_dir().starts_with('/') {
+            return Err(Failure::usage("--data-dir must be an absolute path"));
+        }
+        if self.of_init(0).iter().any(|flag| flag.contains(char::is_control)) {
+            return Err(Failure::usage("a flag's value contains a control character"));
+        }
+
+        Ok(())
+    }
+
+    pub fn data_dir(&self) -> &str {
+        self.data_dir.as_deref().unwrap_or(DEFAULT_DATA_DIR)
+    }
+
+    pub fn token_kind(&self) -> TokenKind {
+        if self.worker { TokenKind::Worker } else { TokenKind::Server }
+    }
+
+    pub fn of_doctor(&self) -> Vec<String> {
+        let ports = [("listen", self.listen), ("hop", self.hop), ("http", self.http)];
+        let ports = ports.into_iter().filter_map(|(flag, address)| Some(format!("--{flag}={}", address?)));
+        ports.chain([format!("--data-dir={}", self.data_dir())]).collect()
+    }
+
+    /// `machine` is the position of the machine on the command line.
+    pub fn of_init(&self, machine: usize) -> Vec<String> {
+        let values = [
+            ("zone", self.zone.get(machine).or(self.zone.first())),
+            ("name", self.name.get(machine)),
+            ("advertise", self.advertise.get(machine)),
+            ("pool", self.pool.as_ref()),
+            ("https", self.https.as_ref()),
+            ("container-subnet", self.container_subnet.as_ref()),
+        ];
+
+        let mut flags = self.of_doctor();
+        flags.extend(values.into_iter().filter_map(|(flag, value)| Some(format!("--{flag}={}", value?))));
+        flags.extend(self.label.iter().map(|(key, value)| format!("--label={key}={value}")));
+        flags
+    }
+
+    pub fn of_join(&self, machine: usize) -> Vec<String> {
+        let roles = [("--server", self.server), ("--worker", self.worker), ("--witness", self.witness)];
+        let mut flags = self.of_init(machine);
+        flags.extend(roles.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.to_owned()));
+        flags
+    }
+}
+
+/// Quotes words for the shell.
+pub fn quoted(words: &[String]) -> anyhow::Result<String> {
+    Ok(shlex::try_join(words.iter().map(String::as_str))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn list(text: &str) -> Vec<String> {
+        text.split(',').map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn one_zone_applies_to_all_machines_and_a_list_to_each() {
+        let shared = MemberFlags { zone: list("a"), worker: true, ..Default::default() };
+        shared.check(3).unwrap();
+        assert_eq!(shared.of_join(2), ["--data-dir=/var/lib/nodectl", "--zone=a", "--worker"]);
+
+        let each = MemberFlags { zone: list("a,b"), name: list("x,y"), ..Default::default() };
+        assert_eq!(each.of_init(1)[1..], ["--zone=b", "--name=y"]);
+        assert_eq!(each.check(3).unwrap_err().message, "--zone needs one value for each machine: 3, not 2");
+    }
+}
