@@ -104,6 +104,7 @@ pub fn parse() -> Parsed {
                 None => dev_options(args).map(Parsed::Dev),
                 Some(nodes) => stage_options(args, nodes).map(Parsed::Stage),
             };
+            let parsed = parsed.and_then(|parsed| commands::nodes::sudo::offer().map(|()| parsed));
             parsed.unwrap_or_else(|error| Parsed::Over(failure::report(&error)))
         }
         Some(Verb::Init(args)) => member(commands::nodes::enrol::init(args)),

@@ -1,6 +1,7 @@
 //! Resolves the API address: `--addr`, then the login of the context, then the default socket.
 
 use super::login::{Contexts, LOCAL, Login};
+use super::shared_socket;
 use crate::failure::Failure;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -52,11 +53,11 @@ pub fn resolve(given: Option<&str>, context: Option<&str>) -> anyhow::Result<Add
     match given {
         None | Some("") => match contexts.read(&name())? {
             Some(login) => Ok(Address::Mesh { addresses: login.addresses.clone(), login: Box::new(login) }),
-            None => Ok(Address::Socket { socket: default_data_dir()?.join("api.sock"), named: false }),
+            None => Ok(Address::Socket { socket: shared_socket::default(default_data_dir()?), named: false }),
         },
         Some(text) => match parse(text)? {
             Parsed::Socket(socket) => match context.filter(|context| *context != LOCAL) {
-                None => Ok(Address::Socket { socket, named: true }),
+                None => Ok(Address::Socket { socket: shared_socket::counterpart(&socket).unwrap_or(socket), named: true }),
                 Some(context) => Err(Failure::usage(format!("both context {context} and the socket {text} are selected"))
                     .hint("use one of --context (NODECTL_CONTEXT) and --addr (NODECTL_ADDR)")
                     .into()),

@@ -5,6 +5,7 @@ mod channel;
 pub(super) mod follow;
 pub(super) mod login;
 pub(super) mod resolve;
+pub(super) mod shared_socket;
 pub(super) mod upload;
 
 use super::failure::Failure;
@@ -301,6 +302,12 @@ fn unreachable(socket: &Path, named: bool, error: &io::Error) -> anyhow::Error {
                 }
                 failure.hint(hint)
             }
+        }
+        io::ErrorKind::PermissionDenied if socket == Path::new(nodectl_base::shared_socket::OF_GROUP) => {
+            Failure::new(format!("permission denied on the service's socket unix://{at}")).hint(
+                "use sudo, or join the group nodectl, which is as powerful as root:\n\
+                 `sudo usermod -aG nodectl $USER`, then log in again",
+            )
         }
         io::ErrorKind::PermissionDenied => {
             Failure::new(format!("permission denied on the node's socket unix://{at}"))

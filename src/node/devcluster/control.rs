@@ -33,9 +33,9 @@ pub fn bind(directory: &Path, name: &str) -> std::io::Result<UnixListener> {
 ///
 /// # Errors
 /// The socket fails.
-pub async fn serve(listener: UnixListener, machines: Machines) -> anyhow::Result<()> {
+pub async fn serve(listeners: Vec<UnixListener>, machines: Machines) -> anyhow::Result<()> {
     let service = ChaosServer::new(Control { machines, turn: tokio::sync::Mutex::new(()) });
-    let incoming = UnixListenerStream::new(listener);
+    let incoming = futures_util::stream::select_all(listeners.into_iter().map(UnixListenerStream::new));
     Ok(tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming).await?)
 }
 

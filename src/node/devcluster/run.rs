@@ -3,6 +3,7 @@
 use super::machine::{PREFIX_LEN, SWITCH};
 use super::machines::Machines;
 use super::{api_socket, control, forward};
+use crate::serve::shared_socket::bind_for_invoking_user;
 use anyhow::{Context, bail};
 use futures_util::future::OptionFuture;
 use nodectl_model::edge::HttpsListen;
@@ -180,6 +181,12 @@ where
 
     let api = control::bind(&data_dir, api_socket::NAME).context("could not make the API socket")?;
     let socket = control::bind(&data_dir, super::SOCKET).context("could not create the chaos socket")?;
+    let real_dir = data_dir.canonicalize()?;
+    let (shared_api, _api_file) = bind_for_invoking_user(&real_dir.join(api_socket::NAME)).unzip();
+    let (shared_socket, _socket_file) = bind_for_invoking_user(&real_dir.join(super::SOCKET)).unzip();
+    let forward_shared = shared_api.map(|listener| api_socket::run(listener, machines.all.to_vec()));
+    let chaos_sockets: Vec<_> = std::iter::once(socket).chain(shared_socket).collect();
+
     let up = Up {
         http,
         https_port: https.map(|address| address.port()),
@@ -195,7 +202,8 @@ where
         () = forward::run(listener, machines.all.to_vec(), forward::HTTP_PORT) => Ok(()),
         Some(()) = OptionFuture::from(forward_tls) => Ok(()),
         () = api_socket::run(api, machines.all.to_vec()) => Ok(()),
-        served = control::serve(socket, machines.clone()) => served,
+        Some(()) = OptionFuture::from(forward_shared) => Ok(()),
+        served = control::serve(chaos_sockets, machines.clone()) => served,
         failed = async {
             machines.start().await?;
             on_up(up).await?;

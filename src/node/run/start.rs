@@ -132,7 +132,7 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
     health::staging::spawn(&mut tasks, &host);
     metrics::spawn(&mut tasks, &context, &host, ledger.clone());
     spawn_leader_loops(&mut tasks, &context, &host, &images, ledger);
-    serve::spawn(&mut tasks, &context, host, images.shared, mesh_listener)?;
+    serve::spawn(&mut tasks, &context, host, images.shared, mesh_listener, options.leave_running)?;
     spawn_membership(&mut tasks, &context);
 
     let up = Up { socket: context.socket(), http, https_port, standing: None, warnings };

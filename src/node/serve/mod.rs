@@ -3,6 +3,7 @@
 mod cluster_host;
 mod git;
 pub(crate) mod local_host;
+pub(crate) mod shared_socket;
 
 use crate::member::Cluster;
 use crate::run::{Context, SOCKET_NAME};
@@ -54,12 +55,13 @@ pub(crate) fn spawn(
     host: LocalHost,
     shared: Option<Images>,
     mesh_listener: Option<TcpListener>,
+    is_service: bool,
 ) -> anyhow::Result<()> {
     git::spawn(tasks, &host, context.vault.as_ref(), context.cluster.as_ref());
 
     let mesh = context.cluster.as_ref().zip(mesh_listener);
     match &context.state_source {
-        StateSource::Server(raft) => spawn_server_api(tasks, context, raft, host, shared, mesh),
+        StateSource::Server(raft) => spawn_server_api(tasks, context, raft, host, shared, mesh, is_service),
         StateSource::Worker(_) => {
             let ((cluster, listener), images) = mesh.zip(shared).context("a worker has a cluster")?;
             spawn_worker_api(tasks, host, images, cluster, listener);
@@ -97,6 +99,7 @@ fn spawn_server_api(
     host: LocalHost,
     shared: Option<Images>,
     mesh: Option<(&Cluster, TcpListener)>,
+    is_service: bool,
 ) -> anyhow::Result<()> {
     let (node, data_dir) = (context.node, &context.data_dir);
     let listener = bind_socket(data_dir, SOCKET_NAME)
@@ -114,7 +117,13 @@ fn spawn_server_api(
         node: Some(node),
         dialer: None,
     };
+    let (for_others, socket_file) = match (is_service, &context.cluster) {
+        (true, _) => shared_socket::bind_for_group().unzip(),
+        (false, None) => shared_socket::bind_for_invoking_user(&context.socket()).unzip(),
+        (false, Some(_)) => (None, None),
+    };
     let mut listeners = vec![nodectl_api::ApiListener::Unix(listener)];
+    listeners.extend(for_others.map(nodectl_api::ApiListener::Unix));
     let mut blobs = None;
     if let Some(((cluster, listener), images)) = mesh.zip(shared) {
         blobs = Some(nodectl_api::Blobs::server(images.store.clone(), Arc::new(images.clone())));
@@ -134,6 +143,7 @@ fn spawn_server_api(
     }
 
     tasks.spawn("api", Policy::Essential, async move {
+        let _socket_file = socket_file;
         nodectl_api::serve_with(routes, Some(authorizer), listeners, stopping, shutdown.cancelled_owned())
             .await?;
         Ok(())

@@ -219,12 +219,17 @@ fn socket(data_dir: Option<&Path>, client: &Client) -> anyhow::Result<PathBuf> {
         (None, Ok(address::Address::Socket { socket, named: true })) => socket
             .ancestors()
             .take(4)
-            .find(|dir| dir.join("stage.lock").exists())
+            .find(|dir| dir.join("stage.lock").exists() || dir.join("chaos.sock").exists())
             .map_or_else(default_data_dir, |dir| Ok(dir.to_owned()))?,
         _ => default_data_dir()?,
     };
 
-    Ok(dir.join("chaos.sock"))
+    // With sudo, `dev --nodes` used root's default directory.
+    let of_root = Path::new(super::service::DEFAULT_DATA_DIR).with_file_name("nodectl-nodes");
+    let is_default = data_dir.is_none() && dir == default_data_dir().unwrap_or_default();
+    let shared =
+        crate::client::shared_socket::counterpart(&of_root.join("chaos.sock")).filter(|_| is_default);
+    Ok(shared.unwrap_or_else(|| dir.join("chaos.sock")))
 }
 
 fn not_running(socket: &Path) -> Failure {

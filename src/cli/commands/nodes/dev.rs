@@ -44,6 +44,18 @@ pub async fn is_up(
 pub fn announce_https(port: Option<u16>, data_dir: &std::path::Path) {
     if let Some(port) = port {
         let root = nodectl_pki::LocalCa::certificate_path(data_dir);
+        let root = share_with_invoking_user(&root).unwrap_or(root);
         println!("HTTPS is on port {port}, with certificates from the local CA {}", root.display());
     }
+}
+
+/// Copies a public file of the data directory next to the socket of the user who ran sudo.
+fn share_with_invoking_user(file: &std::path::Path) -> Option<PathBuf> {
+    use nodectl_base::shared_socket::{invoking_user, of_user};
+    use std::os::unix::fs::PermissionsExt;
+
+    let copy = of_user(invoking_user()?, &file.canonicalize().ok()?);
+    std::fs::copy(file, &copy).ok()?;
+    std::fs::set_permissions(&copy, std::fs::Permissions::from_mode(0o644)).ok()?;
+    Some(copy)
 }

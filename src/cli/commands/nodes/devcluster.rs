@@ -18,7 +18,7 @@ pub struct DevArguments {
     /// Directory with an index.html or a nodectl.toml to deploy once the node is up
     #[arg(value_hint = ValueHint::DirPath)]
     pub dir: Option<PathBuf>,
-    /// Data directory [default: /var/lib/nodectl for root, otherwise ~/.local/share/nodectl]
+    /// Data directory [default: /var/lib/nodectl]
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     pub data_dir: Option<PathBuf>,
     /// HTTP listen address

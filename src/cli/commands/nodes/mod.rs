@@ -15,5 +15,6 @@ pub(crate) mod node;
 pub(crate) mod rebalance;
 pub(crate) mod service;
 mod stranding;
+pub(crate) mod sudo;
 pub(crate) mod token;
 pub(crate) mod upgrade;

@@ -52,6 +52,9 @@ pub fn start(options: &MemberOptions, shows_tokens: bool) -> anyhow::Result<()> 
         "ready: the service nodectl runs {} now and at every boot; its log: journalctl -u nodectl",
         program.display()
     );
+    if nodectl_base::shared_socket::invoking_user().is_some() && options.data_dir.join("api.sock").exists() {
+        println!("to use nodectl here without sudo: `sudo usermod -aG nodectl $USER`, then log in again");
+    }
 
     Ok(())
 }

@@ -136,11 +136,24 @@ fn part(data_dir: &Path, http: Option<SocketAddr>) -> Result<Part, Failure> {
     }
 }
 
-/// Writes both units. Returns false if they were up to date.
+/// Creates the service's group and writes both units. Returns false if they were up to date.
 fn write_units(program: &Path, data_dir: &Path, part: Part) -> Result<bool, Failure> {
+    create_group();
+
     let workloads = write_if_changed(Path::new(WORKLOADS_UNIT_PATH), &workloads_unit(program, data_dir)?)?;
     let node = write_if_changed(Path::new(UNIT_PATH), &unit(program, data_dir, part)?)?;
     Ok(workloads || node)
+}
+
+/// The node opens its socket to this group when it starts. Without the group, only root can use it.
+fn create_group() {
+    let group = nodectl_base::shared_socket::GROUP;
+    let created = Command::new("groupadd").args(["--system", "--force", group]).output();
+    if !created.is_ok_and(|output| output.status.success()) {
+        crate::confirm::warn(&[format!(
+            "could not create the group {group}, so commands on this machine need sudo"
+        )]);
+    }
 }
 
 /// The test that sd_booted(3) uses.
