@@ -382,6 +382,9 @@ pub enum Verb {
     #[command(after_help = "Examples:\n  nodectl completions bash > /etc/bash_completion.d/nodectl\n  \
         source <(nodectl completions zsh)")]
     Completions(CompletionsArguments),
+    /// Write the man pages
+    #[command(hide = true)]
+    ManPages(super::commands::man_pages::ManPagesArguments),
     /// Show the client and node versions
     #[command(after_help = "Example:\n  nodectl version -o json")]
     Version(OutputOnly),

@@ -325,6 +325,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Service(ServiceVerb::Install(args)) => commands::nodes::service::install(args)?,
         Verb::Service(ServiceVerb::Uninstall(args)) => commands::nodes::service::uninstall::run(args)?,
         Verb::Completions(args) => commands::completions::run(args)?,
+        Verb::ManPages(args) => commands::man_pages::run(args)?,
         Verb::Version(args) => commands::version::run(args, client).await?,
     }
 

@@ -5,6 +5,7 @@ pub(super) mod backups;
 pub(super) mod completions;
 pub(super) mod deployments;
 pub(super) mod images;
+pub(super) mod man_pages;
 pub(super) mod monitoring;
 pub(super) mod nodes;
 pub(super) mod regions;
