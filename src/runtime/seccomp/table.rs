@@ -43,7 +43,7 @@ pub const ALLOWED: &[&[c_long]] = &[
         SYS_prlimit64 SYS_process_mrelease SYS_process_vm_readv SYS_process_vm_writev SYS_ptrace SYS_seccomp
         SYS_set_robust_list SYS_get_robust_list SYS_set_tid_address SYS_setfsgid SYS_setfsuid SYS_setgid
         SYS_setgroups SYS_setpgid SYS_setpriority SYS_setregid SYS_setresgid SYS_setresuid SYS_setreuid
-        SYS_setsid SYS_setuid SYS_tgkill SYS_tkill SYS_umask SYS_wait4 SYS_waitid SYS_getrlimit SYS_setrlimit
+        SYS_setsid SYS_setuid SYS_tgkill SYS_tkill SYS_umask SYS_wait4 SYS_waitid
         SYS_rseq SYS_restart_syscall SYS_membarrier),
     // Scheduling and time
     calls!(SYS_adjtimex SYS_clock_adjtime SYS_clock_getres SYS_clock_gettime SYS_clock_nanosleep SYS_getcpu
@@ -75,14 +75,14 @@ pub const ALLOWED: &[&[c_long]] = &[
     calls!(SYS_close SYS_close_range SYS_copy_file_range SYS_dup SYS_dup3 SYS_fadvise64 SYS_fallocate SYS_fcntl
         SYS_fdatasync SYS_flock SYS_fsync SYS_ftruncate SYS_getdents64 SYS_ioctl SYS_lseek SYS_pipe2 SYS_pread64
         SYS_preadv SYS_preadv2 SYS_pwrite64 SYS_pwritev SYS_pwritev2 SYS_read SYS_readahead SYS_readv
-        SYS_sendfile SYS_splice SYS_sync SYS_sync_file_range SYS_syncfs SYS_tee SYS_vmsplice SYS_write
+        SYS_sendfile SYS_splice SYS_sync SYS_syncfs SYS_tee SYS_vmsplice SYS_write
         SYS_writev),
     // Paths
     calls!(SYS_chdir SYS_faccessat SYS_faccessat2 SYS_fchdir SYS_fchmod SYS_fchmodat SYS_fchown SYS_fchownat
         SYS_fgetxattr SYS_flistxattr SYS_fremovexattr SYS_fsetxattr SYS_fstat SYS_fstatfs SYS_getcwd
         SYS_getxattr SYS_lgetxattr SYS_linkat SYS_listxattr SYS_llistxattr SYS_lremovexattr SYS_lsetxattr
         SYS_mkdirat SYS_mknodat SYS_name_to_handle_at SYS_newfstatat SYS_openat SYS_openat2 SYS_readlinkat
-        SYS_removexattr SYS_renameat SYS_renameat2 SYS_setxattr SYS_statfs SYS_statx SYS_symlinkat SYS_truncate
+        SYS_removexattr SYS_renameat2 SYS_setxattr SYS_statfs SYS_statx SYS_symlinkat SYS_truncate
         SYS_unlinkat SYS_utimensat),
     &[FCHMODAT2, STATMOUNT, LISTMOUNT, SETXATTRAT, GETXATTRAT, LISTXATTRAT, REMOVEXATTRAT],
     // Sockets (making one is a rule with arguments)
@@ -98,9 +98,10 @@ pub const ALLOWED_HERE: &[c_long] = calls!(SYS_access SYS_alarm SYS_arch_prctl S
     SYS_futimesat SYS_get_thread_area SYS_getdents SYS_getpgrp SYS_inotify_init SYS_lchown SYS_link SYS_lstat
     SYS_mkdir SYS_mknod SYS_modify_ldt SYS_open SYS_pause SYS_pipe SYS_poll SYS_readlink SYS_rename SYS_rmdir
     SYS_select SYS_set_thread_area SYS_signalfd SYS_stat SYS_symlink SYS_time SYS_unlink SYS_utime SYS_utimes
-    SYS_vfork);
+    SYS_vfork SYS_getrlimit SYS_setrlimit SYS_renameat SYS_sync_file_range);
+/// getrlimit, setrlimit, renameat and sync_file_range. arm64 has them, but libc lacks their names.
 #[cfg(not(target_arch = "x86_64"))]
-pub const ALLOWED_HERE: &[c_long] = &[];
+pub const ALLOWED_HERE: &[c_long] = &[163, 164, 38, 84];
 
 /// Calls allowed with a capability, by its number in linux/capability.h.
 pub const WITH_CAPABILITY: &[(u8, &[c_long])] = &[
