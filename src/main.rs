@@ -1,16 +1,31 @@
 //! Entry point: dispatches internal helper commands first, then node commands to `node` and the
 //! rest to `cli`.
 
+#[cfg(target_os = "linux")]
 mod start;
 
 use nodectl::cli::{self, Parsed};
+#[cfg(target_os = "linux")]
 use nodectl::{build, devcluster, node, proxy, runtime, upgrade};
+#[cfg(target_os = "linux")]
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+#[cfg(target_os = "linux")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// Other systems have only the client.
+#[cfg(not(target_os = "linux"))]
+fn main() -> ExitCode {
+    match cli::parse() {
+        Parsed::Client(request) => request.run(),
+        Parsed::Over(code) => code,
+        _ => unreachable!("the parser refuses a node's commands on this system"),
+    }
+}
+
+#[cfg(target_os = "linux")]
 fn main() -> ExitCode {
     let mut args = std::env::args_os();
     let name = args.next().unwrap_or_default();

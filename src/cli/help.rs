@@ -63,7 +63,7 @@ const OTHER: &str = "Other commands";
 
 /// Returns the command-line definition with grouped top-level help.
 pub(super) fn command() -> Command {
-    let command = Arguments::command();
+    let command = crate::platform::available(Arguments::command());
     let header = *command.get_styles().get_header();
     let list = command_list(&command);
     command.help_template(format!(
@@ -82,11 +82,13 @@ fn command_list(root: &Command) -> String {
 
     let section = |heading: &str, names: &[&str]| {
         let mut lines = vec![format!("{header}{heading}:{header:#}")];
-        for command in names.iter().filter_map(|name| root.find_subcommand(*name)) {
+        for command in
+            names.iter().filter_map(|name| root.find_subcommand(*name)).filter(|it| !it.is_hide_set())
+        {
             let about = command.get_about().map(ToString::to_string).unwrap_or_default();
             lines.push(format!("  {literal}{:width$}{literal:#}  {about}", command.get_name()));
         }
-        lines.join("\n") + "\n\n"
+        if lines.len() == 1 { String::new() } else { lines.join("\n") + "\n\n" }
     };
     let grouped: String = GROUPS.iter().map(|&(heading, names)| section(heading, names)).collect();
     grouped + section(OTHER, &ungrouped).as_str()

@@ -13,6 +13,7 @@ mod guesses;
 mod help;
 mod input;
 mod output;
+mod platform;
 mod signals;
 mod target;
 mod terminal;
@@ -84,6 +85,10 @@ pub struct Request {
 /// Reads the process's arguments and environment.
 pub fn parse() -> Parsed {
     let matches = guesses::matches(std::env::args_os().collect());
+    if let Some(unavailable) = matches.as_ref().ok().and_then(|matches| platform::check(matches).err()) {
+        return Parsed::Over(failure::report(&unavailable.into()));
+    }
+
     let (arguments, client) = match matches.and_then(|matches| read_arguments(&matches)) {
         Ok(read) => read,
         Err(error) => {

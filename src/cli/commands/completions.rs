@@ -12,7 +12,12 @@ pub struct CompletionsArguments {
 pub fn run(args: CompletionsArguments) -> anyhow::Result<()> {
     // Generate into memory first, because the generator panics on a broken pipe.
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut Arguments::command(), "nodectl", &mut script);
+    clap_complete::generate(
+        args.shell,
+        &mut crate::platform::available(Arguments::command()),
+        "nodectl",
+        &mut script,
+    );
     let mut stdout = io::stdout().lock();
     stdout.write_all(&script)?;
     Ok(stdout.flush()?)

@@ -13,7 +13,7 @@ pub struct ManPagesArguments {
 }
 
 pub fn run(args: ManPagesArguments) -> anyhow::Result<()> {
-    let mut root = Arguments::command().disable_help_subcommand(true);
+    let mut root = crate::platform::available(Arguments::command()).disable_help_subcommand(true);
     root.build();
 
     std::fs::create_dir_all(&args.dir)
