@@ -1,3 +1,37 @@
 //! Backup repositories in the restic format, in a directory or an S3 bucket.
+//!
+//! ```text
+//!  capture ─▶ archive ─▶ rustic_core ─▶ backend ─▶ store: directory or S3
+//!  restore, check, prune ─────┘          lock ───────┘
+//! ```
+//!
+//! Every call blocks. rustic_core chunks, packs and prunes. This crate reads and writes the volume's files
+//! itself, because rustic_core opens them by path and skips those that it cannot read. Start with
+//! [`back_up`].
 
 #![forbid(unsafe_code)]
+
+mod archive;
+mod backend;
+mod capture;
+mod check;
+mod error;
+mod key;
+mod lock;
+pub mod priority;
+mod prune;
+mod repository;
+mod restore;
+mod snapshot;
+mod store;
+mod walk;
+
+pub use capture::{NoWriters, Options, Pause, Source, Writers, back_up};
+pub use check::Verification;
+pub use error::Error;
+pub use key::Key;
+pub use prune::{Pruned, Retention};
+pub use repository::Repository;
+pub use restore::DUMP_FILE;
+pub use snapshot::{Consistency, Snapshot};
+pub use store::{S3Settings, Store};

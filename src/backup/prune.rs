@@ -1,0 +1,158 @@
+//! Retention, and the removal of data that no snapshot uses.
+
+use crate::check;
+use crate::error::{Error, Result};
+use crate::lock::{Mode, PATIENCE};
+use crate::repository::{Repository, Session};
+use crate::snapshot::{Consistency, Snapshot};
+use crate::store::TEMPORARY;
+use rustic_core::jiff::{Span, Zoned};
+use rustic_core::repofile::SnapshotFile;
+use rustic_core::{FileType, Id, KeepOptions, LimitOption, PruneOptions};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// The options of `restic forget`, in UTC. The newest snapshot, and the newest that is as of one moment, always
+/// stay.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Retention {
+    pub last: u32,
+    pub hourly: u32,
+    pub daily: u32,
+    pub weekly: u32,
+    pub monthly: u32,
+    pub yearly: u32,
+    /// Counted back from the newest snapshot, so that backups do not expire while new ones fail.
+    pub within: Duration,
+}
+
+#[derive(Debug, Default)]
+pub struct Pruned {
+    /// Oldest first.
+    pub remaining: Vec<Snapshot>,
+    pub freed_bytes: u64,
+    /// The reason that the data of the removed snapshots is still there.
+    pub warning: Option<String>,
+}
+
+impl Repository {
+    /// Removes the snapshots in `forget` and those that `keep` does not keep, then their data.
+    ///
+    /// # Errors
+    /// The store fails, or the repository is locked. The remaining snapshots are whole in any case.
+    pub fn prune(&self, forget: &[String], keep: Option<Retention>) -> Result<Pruned> {
+        if !self.exists()? {
+            return Ok(Pruned::default());
+        }
+        let session = self.lock(Mode::Exclusive, PATIENCE)?;
+        let files = self.snapshot_files()?;
+
+        let mut unwanted: BTreeSet<Id> = forget.iter().filter_map(|id| id.parse().ok()).collect();
+        let mut remaining = files.readable;
+        let stored: Vec<Id> = remaining.iter().map(|file| *file.id).chain(files.damaged.clone()).collect();
+        remaining.retain(|file| !unwanted.contains(&file.id));
+        unwanted.extend(keep.map(|keep| keep.expired(&remaining)).transpose()?.unwrap_or_default());
+        remaining.retain(|file| !unwanted.contains(&file.id));
+        for id in stored.iter().filter(|id| unwanted.contains(id)) {
+            session.0.delete(FileType::Snapshot, id)?;
+        }
+
+        // Nothing can be restored from a damaged snapshot file, so it keeps no data.
+        files.damaged.iter().for_each(|id| session.0.hide(*id));
+        let remaining = remaining.iter().map(Snapshot::of).collect();
+        match self.remove_unused_data(&session) {
+            Ok(freed_bytes) => Ok(Pruned { remaining, freed_bytes, warning: None }),
+            Err(error @ Error::Corrupt { .. }) => {
+                let warning =
+                    Some(format!("unused data stays until the damaged backups are removed: {error}"));
+                Ok(Pruned { remaining, freed_bytes: 0, warning })
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn remove_unused_data(&self, session: &Session) -> Result<u64> {
+        let packs = format!("{}/data", self.path);
+        let before = self.store.list(&packs)?;
+        for (name, _) in before.iter().filter(|(name, _)| name.contains(TEMPORARY)) {
+            self.store.delete(&format!("{packs}/{}/{name}", name.get(..2).unwrap_or_default()))?;
+        }
+
+        // Otherwise the packs of a lost index file would be taken for garbage.
+        let survey = check::Survey::take(session)?;
+        if !survey.is_sound() {
+            survey.repair(session)?;
+        }
+
+        let mut options = PruneOptions::default();
+        // The exclusive lock makes rustic's two-phase deletion needless, and stock restic does not know it.
+        options.instant_delete = true;
+        options.max_unused = LimitOption::Percentage(10);
+        options.max_repack = LimitOption::Percentage(25);
+        options.fast_repack = true;
+        let repository = session.open()?;
+        let plan = session.run(repository.prune_plan(&options))?;
+        session.run(repository.prune(&options, plan))?;
+
+        let total = |files: &[(String, u64)]| files.iter().map(|(_, size)| size).sum::<u64>();
+        Ok(total(&before).saturating_sub(total(&self.store.list(&packs)?)))
+    }
+}
+
+impl Retention {
+    /// `snapshots` are oldest first.
+    fn expired(self, snapshots: &[SnapshotFile]) -> Result<Vec<Id>> {
+        const CENTURY_SECONDS: u64 = 100 * 365 * 86_400;
+        let count = |count: u32| Some(i32::try_from(count).unwrap_or(i32::MAX));
+        let mut options = KeepOptions::default();
+        options.keep_last = count(self.last.max(1));
+        options.keep_hourly = count(self.hourly);
+        options.keep_daily = count(self.daily);
+        options.keep_weekly = count(self.weekly);
+        options.keep_monthly = count(self.monthly);
+        options.keep_yearly = count(self.yearly);
+        options.keep_within =
+            Some(Span::new().seconds(self.within.as_secs().min(CENTURY_SECONDS).cast_signed()));
+
+        let is_consistent =
+            |file: &&SnapshotFile| Snapshot::of(file).consistency.is_some_and(Consistency::is_of_one_moment);
+        options
+            .keep_ids
+            .extend(snapshots.iter().rfind(is_consistent).map(|file| file.id.to_hex().to_string()));
+
+        let verdicts = options
+            .apply(snapshots.to_vec(), &Zoned::now())
+            .map_err(|error| Error::failed(error.display_log()))?;
+        Ok(verdicts.iter().filter(|verdict| !verdict.keep).map(|verdict| *verdict.snapshot.id).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustic_core::jiff::{Timestamp, tz::TimeZone};
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn retention_keeps_its_periods_and_the_newest_consistent_snapshot() {
+        let snapshot = |number: u8| {
+            let time = Timestamp::from_second(i64::from(number) * 12 * 3600).unwrap().to_zoned(TimeZone::UTC);
+            let mut file = SnapshotFile { time, id: Id::new([number; 32]).into(), ..Default::default() };
+            let consistency = if number <= 2 { Consistency::Paused } else { Consistency::Live };
+            crate::snapshot::tag(&mut file, &BTreeMap::new(), consistency, Duration::ZERO);
+            file
+        };
+        let snapshots: Vec<_> = (1..10).map(snapshot).collect();
+        let kept = |retention: Retention| {
+            let expired = retention.expired(&snapshots).unwrap();
+            (1..10).filter(|number| !expired.contains(&Id::new([*number; 32]))).collect::<Vec<u8>>()
+        };
+
+        assert_eq!(kept(Retention::default()), [2, 9]);
+        assert_eq!(kept(Retention { daily: 3, ..Default::default() }), [2, 5, 7, 9]);
+        assert_eq!(
+            kept(Retention { within: Duration::from_secs(25 * 3600), ..Default::default() }),
+            [2, 7, 8, 9]
+        );
+    }
+}
