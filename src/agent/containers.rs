@@ -1,6 +1,8 @@
 //! Implements the agent's container operations with the runtime and the image store.
 
+mod pause;
 mod peers;
+mod probe;
 mod scratch;
 mod shutdown;
 mod tasks;
@@ -11,25 +13,26 @@ mod environment;
 
 use environment::{environment, secret_files};
 #[doc(hidden)]
+pub use pause::VolumePause;
+#[doc(hidden)]
 pub use peers::Peers;
 #[doc(hidden)]
 pub use scratch::ScratchOutcome;
 pub use uptests::OnFailure;
 
 use super::leases::{Confirmed, Leases};
-use super::redact::hide;
 use super::{Adopted, Answer, Containers, Ended};
 use nodectl_base::telemetry::figures;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::{Source, VolumeKey};
-use nodectl_model::app::{Check, ContainerOptions, Health, StopPolicy, UserNamespace};
+use nodectl_model::app::{ContainerOptions, Health, StopPolicy, UserNamespace};
 use nodectl_model::ids::{Digest, InstanceId, SecretName};
 use nodectl_model::instance::Exit;
 use nodectl_model::project::Assignment;
 use nodectl_model::tenant::network::caller_of;
 use nodectl_runtime::volumes::Volumes;
-use nodectl_runtime::{Container, ExecSpec, Launch, Runtime, State};
+use nodectl_runtime::{Container, Launch, Runtime, State};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::SocketAddr;
@@ -84,6 +87,7 @@ pub struct Host {
     closing: CancellationToken,
     volumes: Volumes,
     leases: Leases,
+    pauses: Arc<pause::Pauses>,
 }
 
 /// A container, and whether its watcher has cleaned up after it.
@@ -122,6 +126,7 @@ impl Host {
             lent: Arc::default(),
             volumes,
             leases,
+            pauses: Arc::default(),
             ended,
             is_closed: Arc::default(),
             closing: CancellationToken::new(),
@@ -254,6 +259,7 @@ impl Host {
                     let record = record.ok_or_else(|| format!("its volume {name} was removed"))?;
                     let dir = self.volumes.folder(&record.key);
                     guard.add(dir);
+                    self.pauses.note_mount();
                     let dir = super::volumes::prepare(&self.volumes, record, assignment.incarnation)?;
                     nodectl_runtime::MountSource::Volume { folder: dir }
                 }
@@ -316,12 +322,7 @@ impl Host {
     fn last_words_of(&self, container: &Container) -> Vec<String> {
         let Some(dir) = self.runtime.log_dir(container.name()) else { return Vec::new() };
         let lines = nodectl_runtime::logs::reader::last_words(&dir, container.key(), LAST_WORDS);
-        match &self.secrets {
-            Some(secrets) if !lines.is_empty() => {
-                secrets.of(container.instance()).map(|given| hide(lines, &given)).unwrap_or_default()
-            }
-            _ => lines,
-        }
+        if lines.is_empty() { lines } else { self.hide_secrets(container.instance(), lines) }
     }
 
     async fn launch(
@@ -551,32 +552,11 @@ impl Containers for Host {
         address: Option<SocketAddr>,
         health: &Health,
     ) -> Answer {
-        let timeout = health.timeout;
-        let address = match health.target.port {
-            Some(port) => self
-                .get(instance, attempt)
-                .and_then(|watched| Some(SocketAddr::new(watched.container.address()?, port))),
-            None => address,
-        };
-        let answer = match (&health.check, address) {
-            (Check::Command { command }, _) => {
-                let container = self.get(instance, attempt).map(|watched| watched.container);
-                let Some(container) = container.filter(|container| container.state() == State::Running)
-                else {
-                    return Answer::Failed("it is not running".into());
-                };
-                let spec = ExecSpec { command: command.clone(), ..ExecSpec::default() };
-                super::check::command(&container, spec, timeout).await
-            }
-            (Check::Tcp, Some(address)) => super::check::tcp(address, timeout).await,
-            (Check::Http { path }, Some(address)) => {
-                super::check::http(address, path, &health.target, timeout).await
-            }
-            (_, None) => Answer::Failed("it has no address".into()),
-        };
-        answer.with_oom_kill(|| {
-            self.get(instance, attempt).is_some_and(|it| it.container.stats().oom_kills > 0)
-        })
+        self.run_probe(instance, attempt, address, health).await
+    }
+
+    fn paused_until(&self, instance: InstanceId) -> Option<std::time::Instant> {
+        self.pauses.end(instance)
     }
 }
 

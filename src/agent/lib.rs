@@ -82,6 +82,11 @@ pub trait Containers: Send + Sync + 'static {
         address: Option<SocketAddr>,
         health: &Health,
     ) -> impl Future<Output = Answer> + Send;
+    /// The end of the instance's latest pause for a backup, which is in the future while it lasts.
+    #[doc(hidden)]
+    fn paused_until(&self, _instance: InstanceId) -> Option<std::time::Instant> {
+        None
+    }
 }
 
 /// The proxy's admission gate: an attempt receives requests until its gate is closed.

@@ -89,7 +89,24 @@ pub async fn run<C: Containers>(
     }
 }
 
+/// Repeats a check that failed while the instance was paused for a backup.
 async fn run_check(containers: &impl Containers, probe: &Probe, health: &Health) -> Answer {
+    let is_paused_after =
+        |moment: std::time::Instant| containers.paused_until(probe.instance).is_some_and(|end| end > moment);
+    loop {
+        let began = std::time::Instant::now();
+        let answer = check_once(containers, probe, health).await;
+        if !answer.is_failure() || !is_paused_after(began) {
+            return answer;
+        }
+
+        while is_paused_after(std::time::Instant::now()) {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
+
+async fn check_once(containers: &impl Containers, probe: &Probe, health: &Health) -> Answer {
     let check = containers.probe(probe.instance, probe.attempt, probe.address, health);
     let limit = health.timeout + Duration::from_millis(500);
     let answer = tokio::time::timeout(limit, check).await;

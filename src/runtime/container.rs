@@ -407,6 +407,13 @@ impl Container {
         }
     }
 
+    /// Freezes its processes until the result is dropped, but for no longer than `limit`. Pauses of one
+    /// container must not overlap.
+    #[doc(hidden)]
+    pub async fn pause(&self, limit: Duration) -> std::io::Result<crate::pause::Paused> {
+        crate::pause::Paused::begin(&self.shared.runtime.exe, &self.shared.order.cgroup, limit).await
+    }
+
     /// Whether it has run into its own memory limit; `None` after exit.
     #[doc(hidden)]
     pub fn reached_memory_limit(&self) -> Option<bool> {

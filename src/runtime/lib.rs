@@ -26,6 +26,8 @@ pub mod logs;
 pub mod manager;
 pub mod network;
 pub mod oci;
+#[doc(hidden)]
+pub mod pause;
 mod reclaim;
 pub mod redact;
 pub mod rootfs;

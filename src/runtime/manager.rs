@@ -261,6 +261,8 @@ impl Runtime {
         let entries = fs::read_dir(&self.inner.config.run_dir).into_iter().flatten().flatten();
         let keys: Vec<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
         for key in keys {
+            // The previous node and its helper may have been killed during a pause.
+            self.inner.base.child(&key).thaw();
             match self.inner.adopt(&key).await {
                 Some(container) => containers.push(container),
                 None => {

@@ -8,6 +8,7 @@
 
 pub(super) mod cpu_weights;
 pub(super) mod device_filter;
+mod freezer;
 #[doc(hidden)]
 pub mod memory;
 pub(super) mod v1;

@@ -18,7 +18,7 @@ mod staging;
 mod trash;
 
 #[doc(hidden)]
-pub use {ledger::Presence, space::DiskSpace, trash::TrashEntry};
+pub use {ledger::Presence, space::DiskSpace, staging::Scratch, trash::TrashEntry};
 
 use crate::rootfs::mounts::CONTENT;
 use crate::rootfs::remove::remove_all;

@@ -16,6 +16,20 @@ use std::path::{Path, PathBuf};
 
 const STAGED: &str = ".staged";
 const PARTIAL: &str = "partial";
+/// No volume's area has this name, since it has no dots.
+const SCRATCH: &str = "scratch";
+
+/// A directory that is deleted when this is dropped, or by the sweep after a crash.
+pub struct Scratch {
+    directory: tempfile::TempDir,
+    _lock: File,
+}
+
+impl Scratch {
+    pub fn path(&self) -> &Path {
+        self.directory.path()
+    }
+}
 
 impl Volumes {
     fn staging_area(&self, key: &VolumeKey) -> PathBuf {
@@ -49,6 +63,20 @@ impl Volumes {
             area.sync_all()
         };
         finish().inspect_err(|_| drop(remove_all(&partial)))
+    }
+
+    /// Creates a private directory on the volumes' file system. To the sweep it is a partial copy.
+    #[doc(hidden)]
+    pub fn create_scratch(&self) -> io::Result<Scratch> {
+        let area = self.root.join(STAGED).join(SCRATCH);
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(self.root.join(STAGED))?;
+
+        let _staging_lock = lock(&self.root.join(STAGED))?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&area)?;
+        let directory =
+            tempfile::Builder::new().prefix("work-").suffix(&format!(".{PARTIAL}")).tempdir_in(area)?;
+        let copy_lock = lock(directory.path())?;
+        Ok(Scratch { directory, _lock: copy_lock })
     }
 
     /// Deletes partial copies that have no writer, and the complete ones in `abandoned`, which the cluster
@@ -139,6 +167,17 @@ mod tests {
             created_at: Timestamp::from_unix_ms(created_ms),
             modified: 1,
         }
+    }
+
+    #[test]
+    fn sweep_spares_a_scratch_directory_that_is_in_use() {
+        let directory = tempfile::tempdir().unwrap();
+        let volumes = Volumes::new(directory.path(), NodeId(1));
+        let Scratch { directory: scratch, _lock: held } = volumes.create_scratch().unwrap();
+        assert!(volumes.sweep_staged(&[]).unwrap().is_empty() && scratch.path().exists());
+
+        held.unlock().unwrap();
+        assert!(volumes.sweep_staged(&[]).unwrap().is_empty() && !scratch.path().exists());
     }
 
     #[test]

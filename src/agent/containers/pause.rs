@@ -1,0 +1,126 @@
+//! Keeps volumes still for the last step of a backup, and remembers the pauses for health checks.
+
+use super::{Host, is_at};
+use crate::redact::hide;
+use nodectl_model::app::volume::VolumeKey;
+use nodectl_model::ids::InstanceId;
+use nodectl_runtime::pause::Paused;
+use nodectl_runtime::{Container, State};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+/// Longer than any health check.
+const REMEMBERED_FOR: Duration = Duration::from_secs(3600);
+
+#[derive(Default)]
+pub(super) struct Pauses {
+    /// One pause at a time, so that none thaws the container of another.
+    turn: Arc<tokio::sync::Mutex<()>>,
+    /// The end of each instance's latest pause, which is in the future while it lasts.
+    ends: Mutex<BTreeMap<InstanceId, Instant>>,
+    /// Counts the volumes that starts have claimed.
+    mounts: AtomicU64,
+}
+
+impl Pauses {
+    /// Call after the volume is reserved, and before its container starts.
+    pub(super) fn note_mount(&self) {
+        self.mounts.fetch_add(1, Ordering::SeqCst);
+    }
+
+    pub(super) fn end(&self, instance: InstanceId) -> Option<Instant> {
+        self.ends.lock().expect("no panic while it is held").get(&instance).copied()
+    }
+
+    fn set_end(&self, instance: InstanceId, end: Instant) {
+        let mut ends = self.ends.lock().expect("no panic while it is held");
+        ends.retain(|_, end| end.elapsed() < REMEMBERED_FOR);
+        ends.insert(instance, end);
+    }
+}
+
+/// A time in which nothing should write to some volumes. Dropping it ends the pause.
+pub struct VolumePause {
+    /// `None` if no container has the volumes.
+    frozen: Option<(Container, Paused)>,
+    pauses: Arc<Pauses>,
+    mounts_before: u64,
+    _turn: Option<tokio::sync::OwnedMutexGuard<()>>,
+}
+
+impl VolumePause {
+    pub fn frozen(&self) -> Option<&Paused> {
+        self.frozen.as_ref().map(|(_, paused)| paused)
+    }
+
+    /// Ends the pause. Returns whether nothing could write to the volumes during it.
+    pub async fn resume(mut self) -> bool {
+        let Some((container, paused)) = self.frozen.take() else {
+            return self.pauses.mounts.load(Ordering::SeqCst) == self.mounts_before;
+        };
+
+        let was_frozen = paused.resume().await;
+        self.pauses.set_end(container.instance(), Instant::now());
+        // Once it has ended, a successor may have the volumes.
+        was_frozen && container.state() == State::Running
+    }
+}
+
+#[doc(hidden)]
+impl Host {
+    /// The containers that mount one of the volumes.
+    pub fn volume_users(&self, keys: &[VolumeKey]) -> Vec<Container> {
+        let dirs: Vec<_> = keys.iter().map(|key| self.volumes.folder(key)).collect();
+        let running = self.running.lock().expect("no panic while it is held");
+        let containers = running.values().map(|watched| watched.container.clone());
+        containers
+            .filter(|container| {
+                container.mounts().iter().any(|mount| dirs.iter().any(|dir| is_at(mount, dir)))
+            })
+            .collect()
+    }
+
+    /// Freezes the container that mounts the volumes, if there is one, for at most `limit`.
+    ///
+    /// # Errors
+    /// A user-facing reason.
+    pub async fn pause_volumes(&self, keys: &[VolumeKey], limit: Duration) -> Result<VolumePause, String> {
+        let turn = self.pauses.turn.clone().lock_owned().await;
+        let mounts_before = self.pauses.mounts.load(Ordering::SeqCst);
+        let mut pause = VolumePause { frozen: None, pauses: self.pauses.clone(), mounts_before, _turn: None };
+
+        // In this order: a start adds its container to `running` before it releases its reservation.
+        if self.is_mounting(keys) {
+            return Err("it is starting".into());
+        }
+        let mut users = self.volume_users(keys);
+        let Some(container) = users.pop() else { return Ok(pause) };
+        if !users.is_empty() {
+            return Err("several instances use the volumes".into());
+        }
+
+        let instance = container.instance();
+        self.pauses.set_end(instance, Instant::now() + limit);
+        let paused = container.pause(limit).await.map_err(|error| error.to_string())?;
+        self.pauses.set_end(instance, Instant::now() + limit);
+
+        pause.frozen = Some((container, paused));
+        pause._turn = Some(turn);
+        Ok(pause)
+    }
+
+    /// Removes the instance's secrets from its output; returns nothing if they cannot be determined.
+    pub fn hide_secrets(&self, instance: InstanceId, lines: Vec<String>) -> Vec<String> {
+        match &self.secrets {
+            Some(secrets) => secrets.of(instance).map(|given| hide(lines, &given)).unwrap_or_default(),
+            None => lines,
+        }
+    }
+
+    fn is_mounting(&self, keys: &[VolumeKey]) -> bool {
+        let mounting = self.mounting.lock().expect("no panic while it is held");
+        keys.iter().any(|key| mounting.contains(&self.volumes.folder(key)))
+    }
+}

@@ -1,0 +1,45 @@
+//! Runs one health check against a container.
+
+use super::Host;
+use crate::{Answer, check};
+use nodectl_model::app::{Check, Health};
+use nodectl_model::ids::InstanceId;
+use nodectl_runtime::{ExecSpec, State};
+use std::net::SocketAddr;
+
+impl Host {
+    pub(super) async fn run_probe(
+        &self,
+        instance: InstanceId,
+        attempt: u32,
+        address: Option<SocketAddr>,
+        health: &Health,
+    ) -> Answer {
+        let timeout = health.timeout;
+        let address = match health.target.port {
+            Some(port) => self
+                .get(instance, attempt)
+                .and_then(|watched| Some(SocketAddr::new(watched.container.address()?, port))),
+            None => address,
+        };
+        let answer = match (&health.check, address) {
+            (Check::Command { command }, _) => {
+                let container = self.get(instance, attempt).map(|watched| watched.container);
+                let Some(container) = container.filter(|container| container.state() == State::Running)
+                else {
+                    return Answer::Failed("it is not running".into());
+                };
+                let spec = ExecSpec { command: command.clone(), ..ExecSpec::default() };
+                check::command(&container, spec, timeout).await
+            }
+            (Check::Tcp, Some(address)) => check::tcp(address, timeout).await,
+            (Check::Http { path }, Some(address)) => {
+                check::http(address, path, &health.target, timeout).await
+            }
+            (_, None) => Answer::Failed("it has no address".into()),
+        };
+        answer.with_oom_kill(|| {
+            self.get(instance, attempt).is_some_and(|it| it.container.stats().oom_kills > 0)
+        })
+    }
+}
