@@ -35,6 +35,7 @@ fn main() -> ExitCode {
     // The name in `top`. The kernel would name a program executed from a descriptor by its number.
     let _ = rustix::thread::set_name(match verb {
         Some("shim") => c"nodectl-shim",
+        Some(node::BACKUP_JOB_VERB) => c"nodectl-backup",
         Some("proxy") => c"nodectl-proxy",
         Some(devcluster::OUTSIDE | devcluster::INSIDE) => c"nodectl-stage",
         _ => c"nodectl",
@@ -49,6 +50,8 @@ fn main() -> ExitCode {
         _ if nodectl::git::hook::is_called(&name) => return nodectl::git::hook::main(),
         Some("shim") => return runtime::shim::main(&args[1..]),
         Some("exec-helper") => return runtime::exec::helper::main(&args[1..]),
+        Some(runtime::pause::VERB) => return runtime::pause::main(&args[1..]),
+        Some(node::BACKUP_JOB_VERB) => return node::backup_job_main(),
         Some("proxy") => return proxy::main(),
         Some("static-server") => return build::static_server_main(args.into_iter().skip(1)),
         Some(upgrade::SUPERVISOR_VERB) => return upgrade::supervisor_main(&args[1..]),

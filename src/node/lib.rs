@@ -22,6 +22,8 @@ pub use crate::setup::recovery::{Holdings, Voter, holdings, recover};
 #[doc(hidden)]
 pub use run::teardown::{TEARDOWN_VERB, teardown_main};
 pub use run::{Options, Part, Standing, Up};
+#[doc(hidden)]
+pub use storage::jobs::{VERB as BACKUP_JOB_VERB, main as backup_job_main};
 
 use crate::setup::enrol;
 use crate::setup::settings::Settings;

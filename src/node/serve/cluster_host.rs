@@ -171,6 +171,23 @@ impl Host for ClusterHost {
         }
     }
 
+    async fn run_backup_job(
+        &self,
+        node: Option<NodeId>,
+        job: nodectl_proto::v1::BackupJob,
+    ) -> crate::storage::jobs::Outcome {
+        let Some(node) = node.filter(|node| *node != self.node) else {
+            return self.here.run_backup_job(None, job).await;
+        };
+        let name = self.raft.view().state.nodes.get(&node).map(|known| known.name.to_string());
+        let name = name.unwrap_or_else(|| node.to_string());
+        crate::storage::jobs::run_at(self.dialer.channel(node), &name, job).await
+    }
+
+    fn narrow_backup_job(&self, job: nodectl_proto::v1::BackupJob) -> nodectl_proto::v1::BackupJob {
+        crate::storage::jobs::narrow(job)
+    }
+
     async fn stage_volume(&self, volume: &VolumeRecord, tar: Chunks) -> Result<(), HostError> {
         match volume.node == self.node {
             true => self.here.stage_volume(volume, tar).await,

@@ -267,6 +267,18 @@ impl Host for LocalHost {
         crate::storage::transfer::export_volume(self.containers.volumes(), volume)
     }
 
+    async fn run_backup_job(
+        &self,
+        _node: Option<NodeId>,
+        job: nodectl_proto::v1::BackupJob,
+    ) -> crate::storage::jobs::Outcome {
+        crate::storage::jobs::run_on(&self.containers, job).await
+    }
+
+    fn narrow_backup_job(&self, job: nodectl_proto::v1::BackupJob) -> nodectl_proto::v1::BackupJob {
+        crate::storage::jobs::narrow(job)
+    }
+
     async fn stage_volume(&self, volume: &VolumeRecord, tar: Chunks) -> Result<(), HostError> {
         crate::storage::transfer::stage_volume(self.containers.volumes().clone(), volume.clone(), tar).await
     }

@@ -3,6 +3,7 @@
 pub(crate) mod backups;
 pub(crate) mod drills;
 pub(crate) mod images;
+pub(crate) mod jobs;
 mod replicas;
 pub(crate) mod transfer;
 

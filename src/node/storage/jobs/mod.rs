@@ -1,0 +1,214 @@
+//! Runs jobs on the backup store, each in a child process.
+//!
+//! ```text
+//!  node: this module, `dump` ── `process`: JSON lines on pipes ──▶ `child`: nodectl_backup
+//!            pauses the instance ◀── requests ──┘
+//! ```
+//!
+//! The child's memory returns to the system when it exits, and its secrets arrive on its standard input.
+
+mod child;
+mod dump;
+mod process;
+
+pub use child::{VERB, main};
+
+use super::transfer::locate_volume;
+use nodectl_agent::containers::Host;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_proto::v1::backup_job::Operation;
+use nodectl_proto::v1::backup_job_failure::Kind;
+use nodectl_proto::v1::{self, BackupJob, BackupJobFailure as Failure};
+use nodectl_runtime::volumes::DiskSpace;
+use process::{Files, Writers};
+use std::path::Path;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+pub(crate) type Outcome = Result<v1::BackupJobReply, Failure>;
+
+/// Bounds the memory and the disk space of backups, verifications and prunes. Restores do not wait for them.
+static MAINTENANCE: Semaphore = Semaphore::const_new(2);
+
+/// Runs a job that names no volume. Dropping the future stops it.
+#[allow(dead_code)]
+pub(crate) async fn run(job: BackupJob) -> Outcome {
+    detach(move |cancelled| async move { process::run(job, Files::default(), None, &cancelled).await }).await
+}
+
+/// Like [`run`], for a thread that may block, whether or not it belongs to a runtime.
+#[allow(dead_code)]
+pub(crate) fn run_blocking(job: BackupJob) -> Outcome {
+    let work = move || -> Outcome {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(other)?;
+        runtime.block_on(run(job))
+    };
+    std::thread::spawn(work).join().unwrap_or_else(|_| Err(other("the backup job crashed")))
+}
+
+/// Runs any job. Dropping the future stops it.
+pub(crate) async fn run_on(host: &Host, job: BackupJob) -> Outcome {
+    let is_maintenance = matches!(
+        job.operation,
+        Some(
+            Operation::BackUpVolumes(_)
+                | Operation::BackUpDirectory(_)
+                | Operation::Verify(_)
+                | Operation::Prune(_)
+        )
+    );
+    let permit = if is_maintenance { MAINTENANCE.acquire().await.ok() } else { None };
+
+    let host = host.clone();
+    detach(move |cancelled| async move {
+        let _permit = permit;
+        match job.operation.clone() {
+            Some(Operation::BackUpVolumes(request)) => back_up(&host, job, &request, &cancelled).await,
+            Some(Operation::RestoreVolume(request)) => restore(&host, job, request, cancelled).await,
+            _ => process::run(job, Files::default(), None, &cancelled).await,
+        }
+    })
+    .await
+}
+
+/// Replaces the password with the keys of the repositories that the job names.
+pub(crate) fn narrow(mut job: BackupJob) -> BackupJob {
+    let password = std::mem::take(&mut job.password);
+    let paths: Vec<String> = match &job.operation {
+        _ if password.is_empty() => Vec::new(),
+        Some(Operation::BackUpVolumes(it)) => {
+            it.volumes.iter().map(|volume| volume.repository.clone()).collect()
+        }
+        Some(Operation::RestoreVolume(it)) => vec![it.repository.clone()],
+        Some(Operation::BackUpDirectory(it)) => vec![it.repository.clone()],
+        Some(Operation::RestoreDirectory(it)) => vec![it.repository.clone()],
+        Some(Operation::ListSnapshots(it)) => vec![it.repository.clone()],
+        Some(Operation::Verify(it)) => vec![it.repository.clone()],
+        Some(Operation::Prune(it)) => vec![it.repository.clone()],
+        _ => Vec::new(),
+    };
+
+    for path in paths {
+        let key = nodectl_backup::Key::derive(&password, &path);
+        let (master_key, key_file) = key.parts();
+        job.keys
+            .insert(path, v1::BackupJobKey { master_key: master_key.to_vec(), key_file: key_file.to_vec() });
+    }
+    job
+}
+
+/// Has another node run a job.
+pub(crate) async fn run_at(channel: tonic::transport::Channel, node_name: &str, job: BackupJob) -> Outcome {
+    let mut client = v1::backup_jobs_client::BackupJobsClient::new(channel);
+    match client.run(narrow(job)).await {
+        Ok(response) => split(response.into_inner()),
+        Err(status) => {
+            let problem = match status.code() {
+                tonic::Code::PermissionDenied | tonic::Code::Unimplemented => {
+                    "is too old for backups: upgrade it"
+                }
+                tonic::Code::InvalidArgument => return Err(Failure::new(Kind::Invalid, status.message())),
+                _ => "stopped answering",
+            };
+            tracing::warn!(node = node_name, %status, "could not run a backup job on another node");
+            Err(Failure::new(Kind::Node, format!("node {node_name} {problem}")))
+        }
+    }
+}
+
+/// Runs the work in a task that outlives the caller's future, so that it can end the child and clean up.
+async fn detach<F>(work: impl FnOnce(CancellationToken) -> F) -> Outcome
+where
+    F: Future<Output = Outcome> + Send + 'static,
+{
+    let cancelled = CancellationToken::new();
+    let _cancel_on_drop = cancelled.clone().drop_guard();
+    tokio::spawn(work(cancelled)).await.unwrap_or_else(|_| Err(other("the backup job crashed")))
+}
+
+async fn back_up(
+    host: &Host,
+    job: BackupJob,
+    request: &v1::BackUpVolumesJob,
+    cancelled: &CancellationToken,
+) -> Outcome {
+    // Without one, such as on a full disk, a volume that does not change can still be backed up.
+    let scratch = host.volumes().create_scratch().ok();
+    let scratch_path = scratch.as_ref().map(|scratch| scratch.path().to_owned());
+    // Above the threshold of disk pressure, at which the node empties its trash.
+    let space = scratch_path.as_deref().and_then(|path| DiskSpace::of(path).ok());
+    let reserve_bytes = space.map_or(0, |space| space.low_bytes / 4 * 5);
+
+    let work = async {
+        let mut files = Files { volumes: Vec::new(), scratch: scratch_path.clone(), reserve_bytes };
+        let mut keys = Vec::new();
+        for (number, volume) in request.volumes.iter().enumerate() {
+            let record = parse_record(host, volume.record.clone())?;
+            let never_used = || Failure::new(Kind::NoData, format!("volume {} has no data yet", record.key));
+            let directory = locate_volume(host.volumes(), &record).map_err(other)?.ok_or_else(never_used)?;
+
+            let path = scratch_path.as_ref().map(|scratch| scratch.join(format!("dump-{number}")));
+            let dump = tokio::select! {
+                dump = dump::run(host, &record.key, volume, path, reserve_bytes) => dump?,
+                () = cancelled.cancelled() => return Err(other("the backup was cancelled")),
+            };
+            files.volumes.push((directory, dump));
+            keys.push(record.key);
+        }
+        process::run(job, files, Some(Writers { host, keys: &keys }), cancelled).await
+    };
+
+    let outcome: Outcome = work.await;
+    let _ = tokio::task::spawn_blocking(move || drop(scratch)).await;
+    outcome
+}
+
+/// Stages the snapshot, as an import does.
+async fn restore(
+    host: &Host,
+    mut job: BackupJob,
+    request: v1::RestoreVolumeJob,
+    cancelled: CancellationToken,
+) -> Outcome {
+    let v1::RestoreVolumeJob { repository, snapshot, record } = request;
+    let record = parse_record(host, record)?;
+    let (volumes, runtime) = (host.volumes().clone(), tokio::runtime::Handle::current());
+
+    let stage = move || -> Outcome {
+        let mut outcome: Outcome = Ok(Default::default());
+        let fill = |directory: &Path| -> std::io::Result<()> {
+            let directory = directory.to_str().ok_or(std::io::ErrorKind::InvalidFilename)?.to_owned();
+            let operation = v1::RestoreDirectoryJob { repository, snapshot, directory };
+            job.operation = Some(Operation::RestoreDirectory(operation));
+
+            outcome = runtime.block_on(process::run(job, Files::default(), None, &cancelled));
+            if outcome.is_ok() { Ok(()) } else { Err(std::io::ErrorKind::Other.into()) }
+        };
+        let staged = volumes.stage(&record, fill).and_then(|()| volumes.expect_data(&record));
+
+        let reply = outcome?;
+        staged.map_err(|error| other(format!("could not restore volume {}: {error}", record.key)))?;
+        Ok(reply)
+    };
+    tokio::task::spawn_blocking(stage).await.map_err(other)?
+}
+
+fn parse_record(host: &Host, record: Option<v1::VolumeRecord>) -> Result<VolumeRecord, Failure> {
+    let record = VolumeRecord::try_from(record.unwrap_or_default());
+    let record = record.map_err(|error| Failure::new(Kind::Invalid, error.to_string()))?;
+    match record.node == host.volumes().node {
+        true => Ok(record),
+        false => Err(Failure::new(Kind::Invalid, format!("volume {} is on another node", record.key))),
+    }
+}
+
+fn split(mut reply: v1::BackupJobReply) -> Outcome {
+    match reply.failure.take() {
+        Some(failure) => Err(failure),
+        None => Ok(reply),
+    }
+}
+
+fn other(error: impl std::fmt::Display) -> Failure {
+    Failure::new(Kind::Other, error.to_string())
+}

@@ -1,0 +1,146 @@
+//! The node's end of the conversation with a job's child process.
+
+use super::{Outcome, VERB, narrow, other, split};
+use nodectl_agent::containers::{Host, VolumePause};
+use nodectl_model::app::volume::VolumeKey;
+use nodectl_proto::v1;
+use prost::Message;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::process::{ChildStdin, ChildStdout, Command};
+use tokio_util::sync::CancellationToken;
+
+/// The time that a child has to remove its locks after its input has closed.
+pub(super) const EXIT_GRACE: Duration = Duration::from_secs(5);
+/// The child gets no other variables, since the node's may hold secrets.
+const INHERITED: [&str; 7] =
+    ["SSL_CERT_FILE", "HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy", "NO_PROXY", "no_proxy"];
+
+/// The child's first line of input. Its input closes to cancel the job.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Order {
+    /// An encoded `BackupJob`.
+    pub job: Vec<u8>,
+    pub files: Files,
+}
+
+/// The local paths of a backup of volumes.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Files {
+    /// Each volume's content, and the output of its dump command.
+    pub volumes: Vec<(PathBuf, Option<PathBuf>)>,
+    pub scratch: Option<PathBuf>,
+    pub reserve_bytes: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Request {
+    AreRunning,
+    Pause(Duration),
+    Resume,
+    /// An encoded `BackupJobReply`.
+    Finish(Vec<u8>),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Response {
+    Yes,
+    No,
+    Frozen { pids: Vec<i32>, elapsed: Duration },
+    Refused(String),
+}
+
+/// The volumes whose instance the child may have paused.
+pub(super) struct Writers<'a> {
+    pub host: &'a Host,
+    pub keys: &'a [VolumeKey],
+}
+
+/// Returns only when the child has exited.
+pub(super) async fn run(
+    job: v1::BackupJob,
+    files: Files,
+    writers: Option<Writers<'_>>,
+    cancelled: &CancellationToken,
+) -> Outcome {
+    let order = Order { job: narrow(job).encode_to_vec(), files };
+    let inherited: Vec<_> =
+        INHERITED.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))).collect();
+    let mut child = Command::new("/proc/self/exe")
+        .arg0("nodectl")
+        .arg(VERB)
+        .env_clear()
+        .envs(inherited)
+        // Ctrl-C must reach only the node, which then closes the child's input.
+        .process_group(0)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .map_err(|error| other(format!("could not start the backup process: {error}")))?;
+
+    let (input, output) =
+        (child.stdin.take().expect("it is piped"), child.stdout.take().expect("it is piped"));
+    let reply = tokio::select! {
+        reply = converse(input, output, order, writers) => reply,
+        () = cancelled.cancelled() => Err(io::Error::other("it was cancelled")),
+    };
+    if tokio::time::timeout(EXIT_GRACE, child.wait()).await.is_err() {
+        let _ = child.kill().await;
+    }
+
+    let status = child.wait().await.map_err(other)?;
+    split(reply.map_err(|error| other(format!("the backup process failed: {error} ({status})")))?)
+}
+
+async fn converse(
+    mut input: ChildStdin,
+    output: ChildStdout,
+    order: Order,
+    writers: Option<Writers<'_>>,
+) -> io::Result<v1::BackupJobReply> {
+    input.write_all(&to_line(&order)?).await?;
+    let mut lines = BufReader::new(output).lines();
+    let mut pause: Option<VolumePause> = None;
+
+    while let Some(line) = lines.next_line().await? {
+        let request: Request = serde_json::from_str(&line)?;
+        let response = match (request, &writers) {
+            (Request::Finish(reply), _) => {
+                return v1::BackupJobReply::decode(&reply[..]).map_err(io::Error::other);
+            }
+            (_, None) => Response::Refused("the job has no volumes".into()),
+            (Request::AreRunning, Some(writers)) => {
+                answer(!writers.host.volume_users(writers.keys).is_empty())
+            }
+            (Request::Pause(limit), Some(writers)) => {
+                match writers.host.pause_volumes(writers.keys, limit).await {
+                    Ok(begun) => match pause.insert(begun).frozen() {
+                        Some(frozen) => Response::Frozen { pids: frozen.pids(), elapsed: frozen.elapsed },
+                        None => Response::No,
+                    },
+                    Err(reason) => Response::Refused(reason),
+                }
+            }
+            (Request::Resume, Some(_)) => match pause.take() {
+                Some(ended) => answer(ended.resume().await),
+                None => Response::No,
+            },
+        };
+        input.write_all(&to_line(&response)?).await?;
+    }
+    Err(io::Error::other("it ended without a result"))
+}
+
+fn answer(is_yes: bool) -> Response {
+    if is_yes { Response::Yes } else { Response::No }
+}
+
+pub(super) fn to_line(message: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut line = serde_json::to_vec(message)?;
+    line.push(b'\n');
+    Ok(line)
+}
