@@ -1,0 +1,90 @@
+//! The JSON bodies of OTLP over HTTP (`ExportLogsServiceRequest`) and of Loki's push API.
+
+use super::{Record, pieces, split_name};
+use crate::block::{Channel, Line};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::fmt::Write;
+
+/// Half of the longest line that Loki takes by default.
+const TEXT_BYTES_MAX: usize = 128 << 10;
+
+pub fn otlp(node: &str, records: &[Record]) -> Vec<u8> {
+    let attribute = |key: &str, value: &str| json!({"key": key, "value": {"stringValue": value}});
+
+    let resources = groups(records).into_iter().map(|(first, lines)| {
+        let ((app, tenant), source) = (split_name(&first.app), &first.line.source);
+        let mut resource = vec![
+            attribute("service.name", app),
+            attribute("service.namespace", tenant),
+            attribute("host.name", node),
+            attribute("nodectl.process", &source.process),
+        ];
+        let key = match first.line.channel {
+            Channel::Access => "nodectl.log",
+            Channel::Stdout | Channel::Stderr => {
+                resource.push(attribute("service.instance.id", &source.label()));
+                resource.push(attribute("service.version", &format!("v{}", source.release)));
+                "log.iostream"
+            }
+        };
+
+        let attributes = json!([attribute(key, first.line.channel.as_str())]).to_string();
+        let entries = entries(&lines, |time, text| {
+            format!(
+                r#"{{"timeUnixNano":"{time}","observedTimeUnixNano":"{time}","body":{{"stringValue":{text}}},"attributes":{attributes}}}"#
+            )
+        });
+        format!(
+            r#"{{"resource":{{"attributes":{}}},"scopeLogs":[{{"scope":{{"name":"nodectl"}},"logRecords":[{entries}]}}]}}"#,
+            Value::from(resource)
+        )
+    });
+
+    format!(r#"{{"resourceLogs":[{}]}}"#, resources.collect::<Vec<_>>().join(",")).into_bytes()
+}
+
+pub fn loki(node: &str, records: &[Record]) -> Vec<u8> {
+    let streams = groups(records).into_iter().map(|(first, lines)| {
+        let ((app, tenant), source) = (split_name(&first.app), &first.line.source);
+        let mut labels = json!({
+            "app": app, "tenant": tenant, "process": source.process, "node": node,
+            "stream": first.line.channel.as_str(),
+        });
+        if first.line.channel != Channel::Access {
+            labels["instance"] = source.label().into();
+            labels["release"] = format!("v{}", source.release).into();
+        }
+
+        let values = entries(&lines, |time, text| format!(r#"["{time}",{text}]"#));
+        format!(r#"{{"stream":{labels},"values":[{values}]}}"#)
+    });
+
+    format!(r#"{{"streams":[{}]}}"#, streams.collect::<Vec<_>>().join(",")).into_bytes()
+}
+
+/// The lines of each container and channel, with the first record of each group.
+fn groups(records: &[Record]) -> Vec<(&Record, Vec<&Line>)> {
+    let mut groups = BTreeMap::new();
+    for record in records {
+        let (line, source) = (&record.line, &record.line.source);
+        let key = (&record.app, &source.process, source.instance, line.channel);
+        groups.entry(key).or_insert_with(|| (record, Vec::new())).1.push(line);
+    }
+    groups.into_values().collect()
+}
+
+/// Formats each time and JSON string with `entry`, and joins them with commas. A tree of values would take many
+/// times the memory of the lines.
+fn entries(lines: &[&Line], entry: impl Fn(u64, Value) -> String) -> String {
+    let mut joined = String::new();
+    for line in lines {
+        // Rising times keep the pieces of a long line in order, and distinct.
+        for (piece, offset) in pieces(&line.text, TEXT_BYTES_MAX).into_iter().zip(0..) {
+            let separator = if joined.is_empty() { "" } else { "," };
+            let _ =
+                write!(joined, "{separator}{}", entry(line.at_nanos.saturating_add(offset), piece.into()));
+        }
+    }
+    joined
+}

@@ -1,0 +1,140 @@
+//! Outboxes, and the bytes that each protocol sends.
+
+use super::*;
+use crate::Policy;
+use crate::sink::{Outbox, Protocol, Record, Sink, Status};
+use serde_json::{Value, json};
+
+fn sink() -> Sink {
+    Sink { name: "main".into(), ships_access_log: true, created_ms: NOW_MS, ..Sink::default() }
+}
+
+fn take(outbox: &mut Outbox, bytes_max: usize) -> Vec<String> {
+    let records = outbox.take(bytes_max).unwrap();
+    records.iter().map(|record| String::from_utf8_lossy(&record.line.text).into_owned()).collect()
+}
+
+fn status(node: &Node) -> Status {
+    node.archive.sink_statuses().remove("main").unwrap()
+}
+
+#[test]
+fn unconfirmed_lines_are_sent_again_after_a_failure_or_a_restart() {
+    let mut node = Node::new();
+    let web = node.start("shop", 1, 1);
+    web.write(NOW_MS - 1000, "from before the sink");
+    ["one", "two", "three"].iter().for_each(|text| web.write(NOW_MS, text));
+    node.collect("shop");
+
+    let mut outbox = Outbox::open(node.archive.clone(), sink());
+    assert_eq!(take(&mut outbox, 1), ["one"]);
+    outbox.confirm();
+    assert_eq!([take(&mut outbox, 1), take(&mut outbox, 1)], [["two"], ["three"]]);
+    outbox.fail("refused".into());
+    assert_eq!(
+        status(&node),
+        Status { is_working: Some(false), sent: 1, waiting: 2, dropped: 0, error: "refused".into() }
+    );
+    assert_eq!(take(&mut outbox, 1), ["two"]);
+
+    node.restart();
+    let mut outbox = Outbox::open(node.archive.clone(), sink());
+    assert_eq!(take(&mut outbox, 1000), ["two", "three"]);
+    outbox.reject(Some(1), "too old");
+    assert_eq!(
+        status(&node),
+        Status { is_working: Some(true), sent: 2, waiting: 0, dropped: 1, error: "too old".into() }
+    );
+}
+
+#[test]
+fn a_backlog_is_bounded_counted_and_does_not_delay_other_apps() {
+    let node = Node::new();
+    node.archive.set_policy(&Policy { node_bytes: 400_000, ..Policy::default() }).unwrap();
+    let mut outbox = Outbox::open(node.archive.clone(), sink());
+    let loud = node.start("a-loud", 1, 1);
+    for round in 0..20 {
+        loud.flood(NOW_MS + round, round * 2000..(round + 1) * 2000);
+        node.collect("a-loud");
+        node.archive.enforce(EMPTY_DISK, NOW_MS).unwrap();
+    }
+    node.start("quiet", 1, 2).write(NOW_MS + 100, "hello");
+    node.collect("quiet");
+
+    assert_eq!(take(&mut outbox, 1), ["hello"]);
+    while !take(&mut outbox, 100_000).is_empty() {
+        outbox.confirm();
+    }
+    let Status { sent, waiting, dropped, .. } = status(&node);
+    assert!(dropped > 0 && waiting == 0 && sent + dropped == 40_001, "{:?}", status(&node));
+}
+
+#[test]
+fn a_sink_gets_only_its_tenant_and_each_request_once() {
+    let mut node = Node::new();
+    for (instance, app) in (1..).zip(["shop", "shop.red", "shop.blue"]) {
+        node.start(app, 1, instance).write(NOW_MS, app);
+        node.collect(app);
+    }
+    let request = json!({"app": "shop", "process": "web"}).to_string();
+    for tenant in ["red", "blue", "red"] {
+        node.archive.add_requests(tenant, &[(nanos(NOW_MS), request.clone())], NOW_MS).unwrap();
+        node.restart();
+    }
+
+    let red = Sink { tenant: Some("red".into()), ..sink() };
+    assert_eq!(take(&mut Outbox::open(node.archive.clone(), red.clone()), 1000), ["shop.red", &request]);
+    let without_requests = Sink { ships_access_log: false, ..red };
+    assert_eq!(take(&mut Outbox::open(node.archive.clone(), without_requests), 1000), ["shop.red"]);
+}
+
+fn records(text: &[u8]) -> Vec<Record> {
+    let node = Node::new();
+    node.start("shop.red", 2, 7).write_entry(NOW_MS, "stderr F", text);
+    node.collect("shop.red");
+    Outbox::open(node.archive.clone(), sink()).take(1).unwrap()
+}
+
+#[test]
+fn syslog_frames_count_octets_and_fit_a_default_receiver() {
+    let message = r#"<11>1 2027-01-15T08:00:00.000000Z node-1 shop.red web.2 stderr [nodectl@32473 tenant="red" app="shop" release="7" instance="7"] é"#;
+    let frame = String::from_utf8(Protocol::Syslog.encode("node-1", &records("é\r".as_bytes()))).unwrap();
+    assert_eq!(frame, format!("{} {message}", message.len()));
+
+    let frames =
+        String::from_utf8(Protocol::Syslog.encode("node-1", &records("€".repeat(9000).as_bytes()))).unwrap();
+    let (mut rest, mut count) = (frames.as_str(), 0);
+    while let Some((length, after)) = rest.split_once(' ') {
+        let (message, after) = after.split_at(length.parse().unwrap());
+        assert!(message.len() < 8096);
+        (rest, count) = (after, count + message.matches('€').count());
+    }
+    assert_eq!(count, 9000);
+}
+
+#[test]
+fn json_bodies_have_the_documented_shape() {
+    let records = records(b"say \"hi\" \xff");
+    let body =
+        |protocol: Protocol| serde_json::from_slice::<Value>(&protocol.encode("node-1", &records)).unwrap();
+    let (time, text) = ("1800000000000000000", "say \"hi\" \u{fffd}");
+
+    let labels = json!({
+        "app": "shop", "tenant": "red", "process": "web", "instance": "web.2", "release": "v7",
+        "node": "node-1", "stream": "stderr",
+    });
+    assert_eq!(body(Protocol::Loki), json!({"streams": [{"stream": labels, "values": [[time, text]]}]}));
+
+    let resource = &body(Protocol::Otlp)["resourceLogs"][0];
+    assert_eq!(
+        resource["resource"]["attributes"][0],
+        json!({"key": "service.name", "value": {"stringValue": "shop"}})
+    );
+    assert_eq!(
+        resource["scopeLogs"][0]["logRecords"],
+        json!([{
+            "timeUnixNano": time, "observedTimeUnixNano": time, "body": {"stringValue": text},
+            "attributes": [{"key": "log.iostream", "value": {"stringValue": "stderr"}}],
+        }])
+    );
+}
