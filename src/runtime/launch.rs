@@ -138,9 +138,10 @@ pub struct LogLimits {
 }
 
 impl Default for LogLimits {
-    /// 4 × 8 MiB: a few days of a typical app's logs, at negligible disk cost.
+    /// The node archives the files and keeps four. The rest hold half a minute of 50,000 lines a second while
+    /// it restarts.
     fn default() -> Self {
-        Self { file_bytes: 8 << 20, files: 4 }
+        Self { file_bytes: 8 << 20, files: 32 }
     }
 }
 

@@ -1,5 +1,5 @@
 //! The shim's log writer: splits, timestamps, appends and rotates. It never blocks the app for long and never
-//! fails it: on a full disk, lines are dropped and counted.
+//! fails it: on a full disk, lines are dropped and counted, and a `missed` entry later tells the log archive since when.
 
 use super::format::{Cutter, Stream, timestamp};
 use super::{FileName, files};
@@ -21,6 +21,8 @@ pub struct Writer {
     stdout: Cutter,
     stderr: Cutter,
     lost: u64,
+    /// The time of the first failed write since the last successful one.
+    lost_since: Option<SystemTime>,
     buffer: Vec<u8>,
 }
 
@@ -38,6 +40,7 @@ impl Writer {
             stdout: Cutter::new(Stream::Stdout),
             stderr: Cutter::new(Stream::Stderr),
             lost: 0,
+            lost_since: None,
             buffer: Vec::new(),
         }
     }
@@ -48,7 +51,7 @@ impl Writer {
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
         self.cutter(stream).feed(bytes, &time, &mut buffer);
-        self.append(&buffer);
+        self.append(&buffer, now);
         self.buffer = buffer;
     }
 
@@ -56,7 +59,7 @@ impl Writer {
     pub fn finish(&mut self, stream: Stream, now: SystemTime) {
         let mut buffer = Vec::new();
         self.cutter(stream).finish(&timestamp(now), &mut buffer);
-        self.append(&buffer);
+        self.append(&buffer, now);
     }
 
     fn cutter(&mut self, stream: Stream) -> &mut Cutter {
@@ -66,7 +69,7 @@ impl Writer {
         }
     }
 
-    fn append(&mut self, lines: &[u8]) {
+    fn append(&mut self, lines: &[u8], now: SystemTime) {
         if lines.is_empty() {
             return;
         }
@@ -74,10 +77,25 @@ impl Writer {
             self.rotate();
         }
 
+        // The leading newline ends a line that the failure cut short.
+        let note =
+            self.lost_since.map(|since| format!("\n{} missed F {}\n", timestamp(now), timestamp(since)));
+        let note = note.unwrap_or_default();
+
         // One write for whole lines: a reader never sees two of them mixed.
-        match self.file.as_mut().map(|file| file.write_all(lines)) {
-            Some(Ok(())) => self.written += lines.len() as u64,
-            Some(Err(_)) | None => self.lost += 1,
+        match self
+            .file
+            .as_mut()
+            .map(|file| file.write_all(note.as_bytes()).and_then(|()| file.write_all(lines)))
+        {
+            Some(Ok(())) => {
+                self.written += (note.len() + lines.len()) as u64;
+                self.lost_since = None;
+            }
+            Some(Err(_)) | None => {
+                self.lost += 1;
+                self.lost_since.get_or_insert(now);
+            }
         }
     }
 
@@ -134,12 +152,18 @@ mod tests {
     }
 
     #[test]
-    fn write_failure_only_counts_lost_lines() {
+    fn write_failure_is_counted_and_noted_in_the_next_write() {
         let dir = tempfile::tempdir().expect("tempdir");
         let not_a_dir = dir.path().join("file");
         fs::write(&not_a_dir, "").expect("write");
         let mut writer = Writer::new(not_a_dir.join("logs"), "1.1", LogLimits::default(), SystemTime::now());
         writer.feed(Stream::Stderr, b"hello\n", SystemTime::now());
         assert_eq!(writer.lost(), 1);
+
+        fs::remove_file(&not_a_dir).expect("remove");
+        writer.feed(Stream::Stderr, b"again\n", SystemTime::now());
+        let logs = not_a_dir.join("logs");
+        let text = fs::read_to_string(logs.join(files(&logs)[0].to_string())).expect("read");
+        assert!(text.contains("Z missed F 2") && text.ends_with("Z stderr F again\n"), "{text}");
     }
 }
