@@ -54,6 +54,8 @@ pub use peer::machine::{Machine, Remote};
 pub use public::cluster::backup::write_backup;
 pub use public::cluster::members::{Gatekeeper, is_member};
 pub use public::ingress::IngressStatus;
+#[doc(hidden)]
+pub use public::logs::settings::log_config;
 pub use public::workloads::deploy::content_hash;
 pub use status::Fault;
 
@@ -250,6 +252,8 @@ pub fn supervised_routes(
         .add_service(bounded!(v1::edits_server::EditsServer<Api>))
         .add_service(bounded!(v1::instances_server::InstancesServer<Api>))
         .add_service(bounded!(v1::tunnels_server::TunnelsServer<Api>))
+        .add_service(bounded!(v1::logs_server::LogsServer<Api>))
+        .add_service(peer::logs::NodeLogs::server(api.host.log_archive(), Some(api.clone())))
         .add_service(bounded!(v1::images_server::ImagesServer<Api>))
         .add_service(bounded!(v1::registry_server::RegistryServer<Api>))
         .add_service(bounded!(v1::nodes_server::NodesServer<Api>))
@@ -308,11 +312,13 @@ pub fn machine_routes(host: Arc<dyn Host>) -> Routes {
 pub fn worker_routes(host: Arc<dyn Host>, stopping: &CancellationToken) -> Routes {
     let backup_jobs = peer::backup_jobs::BackupJobs::server(host.clone());
     let node_drills = peer::drills::NodeDrills::server(host.clone());
+    let logs = peer::logs::NodeLogs::server(host.log_archive(), None);
     let tasks = NodeTasks::new(host.create_task_runner().map(Arc::new), stopping);
     let machine = v1::machine_server::MachineServer::new(Machine { host, tasks })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let mut routes = Routes::builder();
+    routes.add_service(logs);
     routes.add_service(machine).add_service(node_drills).add_service(backup_jobs);
     routes.routes()
 }
@@ -332,6 +338,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Apps",
     "nodectl.v1.Edits",
     "nodectl.v1.Instances",
+    "nodectl.v1.Logs",
     "nodectl.v1.Tunnels",
     "nodectl.v1.Images",
     "nodectl.v1.Registry",

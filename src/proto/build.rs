@@ -5,6 +5,8 @@
 /// these have a Debug of their own, in `lib.rs` and `backup/jobs.rs`.
 const SECRET: &[&str] = &[
     ".nodectl.v1.AddCertificateRequest",
+    ".nodectl.v1.AddLogSinkRequest",
+    ".nodectl.v1.NodeLogConfig",
     ".nodectl.v1.BackupJob",
     ".nodectl.v1.BackupJobKey",
     ".nodectl.v1.BackupJobStore",

@@ -43,6 +43,18 @@ impl std::fmt::Debug for v1::SetProviderRequest {
     }
 }
 
+impl std::fmt::Debug for v1::AddLogSinkRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "AddLogSinkRequest({}, {})", self.name, self.kind)
+    }
+}
+
+impl std::fmt::Debug for v1::NodeLogConfig {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "NodeLogConfig({} bytes)", self.json.len())
+    }
+}
+
 impl std::fmt::Debug for v1::AddCertificateRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "AddCertificateRequest({})", self.name)

@@ -37,6 +37,11 @@ const PUBLIC: &[(&str, Rules)] = &[
     ("Instances", &[
         ("Logs", VIEW_APP), ("Exec", OPERATE_APP),
     ]),
+    ("Logs", &[
+        ("Search", VIEW_APP), ("GetRetention", VIEW_APP), ("SetRetention", MANAGE_TENANT),
+        ("SetDefaultRetention", ADMINISTER), ("AddSink", ADMINISTER), ("ListSinks", VIEW_CLUSTER),
+        ("RemoveSink", ADMINISTER),
+    ]),
     ("Config", &[
         ("Change", OPERATE_APP), ("Show", VIEW_APP), ("History", VIEW_APP), ("ListSets", VIEW_TENANT),
         ("RemoveSet", OPERATE_TENANT),
@@ -166,6 +171,9 @@ const INTERNAL: &[(&str, &[(&str, Callers)])] = &[
         ("ConfirmVolumes", NODES),
     ]),
     ("BackupJobs", &[("Run", SERVERS)]),
+    ("NodeLogs", &[
+        ("Search", SERVERS), ("SinkStatus", SERVERS), ("StoreCopy", NODES), ("GetConfig", NODES),
+    ]),
     ("Blobs", &[
         ("Has", NODES), ("Fetch", NODES), ("Keep", SERVERS), ("Collect", SERVERS),
     ]),

@@ -45,6 +45,12 @@ pub trait Host: Send + Sync + 'static {
         None
     }
 
+    /// This node's archive of application logs.
+    #[doc(hidden)]
+    fn log_archive(&self) -> Option<std::sync::Arc<nodectl_logs::Archive>> {
+        None
+    }
+
     /// Creates the executor of tasks and builds; `None` if this host runs no containers.
     fn create_task_runner(&self) -> Option<nodectl_agent::task::Runner> {
         None

@@ -19,7 +19,7 @@ use std::time::Duration;
 use tonic::{Request, Response, Status};
 
 /// Returns the calling node. The access table admits only nodes to these methods.
-fn node_of<T>(request: &Request<T>) -> Result<NodeId, Fault> {
+pub(super) fn node_of<T>(request: &Request<T>) -> Result<NodeId, Fault> {
     let caller = request.extensions().get::<Caller>().copied();
     caller
         .as_ref()

@@ -6,5 +6,6 @@ pub(super) mod blobs;
 pub(super) mod blobs_remote;
 pub(super) mod drills;
 pub(super) mod identity;
+pub(super) mod logs;
 pub(super) mod machine;
 pub(super) mod projection;

@@ -11,6 +11,7 @@ pub(super) mod git;
 pub(super) mod images;
 pub(super) mod ingress;
 pub(super) mod jobs;
+pub(super) mod logs;
 pub(super) mod network;
 pub(super) mod prefetch;
 pub(super) mod registry;

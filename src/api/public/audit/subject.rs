@@ -58,6 +58,7 @@ pub(super) fn of_request(method: &str, message: &Bytes, state: &ClusterState) ->
         "GitDeploys" => decode(message).map(of_repository),
         "Backups" => of_backups(method, message),
         "Network" => of_network(method, message),
+        "Logs" => of_logs(method, message),
         "SignIn" => of_sign_in(method, message),
         "Alerts" if method == "Alerts/Silence" => decode(message).map(of_silence),
         _ => of_cluster(method, message),
@@ -418,6 +419,16 @@ fn of_network(method: &str, message: &Bytes) -> Option<Subject> {
         "Network/RemoveGroup" => {
             decode(message).map(|it: v1::RemoveCidrGroupRequest| named(it.tenant, it.name))?
         }
+        _ => return None,
+    })
+}
+
+fn of_logs(method: &str, message: &Bytes) -> Option<Subject> {
+    Some(match method {
+        "Logs/SetRetention" => decode(message).map(|it: TenantAndName| in_app(it.tenant, it.name))?,
+        "Logs/SetDefaultRetention" => whole_scope(String::new()),
+        "Logs/AddSink" => decode(message).map(|it: TenantAndName| named(it.tenant, it.name))?.or_cluster(),
+        "Logs/RemoveSink" => named(String::new(), decode::<Name>(message)?.name).or_cluster(),
         _ => return None,
     })
 }

@@ -49,14 +49,22 @@ impl Api {
             match Source::open(self, &app, source, query.clone()).await {
                 Ok(open) => kept.push(open),
                 // One unreachable node must not block the logs of the others.
-                Err(fault) if chosen.len() > 1 => {
-                    let label = Label::new(&app, source);
+                Err(fault) => {
+                    let (label, mut reason) = (Label::new(&app, source), fault.to_string());
+                    // A follower gets the error instead, and retries until the node is back.
+                    let copy = match query.follow && chosen.len() == 1 {
+                        true => Vec::new(),
+                        false => Box::pin(self.copied_log(&state, source.instance, &query)).await,
+                    };
+                    if !copy.is_empty() {
+                        reason.push_str("; showing its last minutes from another node's copy");
+                        kept.push(Source::of_lines(label.clone(), copy));
+                    }
                     missing.push_back((
-                        v1::LogEntry { missing: fault.to_string(), ..label.entry(LogLine::default()) },
+                        v1::LogEntry { missing: reason, ..label.entry(LogLine::default()) },
                         fault,
                     ));
                 }
-                Err(fault) => return Err(fault),
             }
         }
 
@@ -170,6 +178,12 @@ impl Source {
             Err(error) => return Err(error.into()),
         };
         Ok(Source { label: Label::new(app, source), stream, head: None, is_caught_up: false, is_over: false })
+    }
+
+    fn of_lines(label: Label, lines: Vec<LogLine>) -> Self {
+        let items: Vec<Result<LogItem, HostError>> = lines.into_iter().map(LogItem::Line).map(Ok).collect();
+        let stream: LogStream = Box::pin(futures_util::stream::iter(items));
+        Source { label, stream, head: None, is_caught_up: false, is_over: false }
     }
 
     /// Buffers the next stored line, if there is one.

@@ -18,6 +18,8 @@ const ALLOWED: &[(&str, &str)] = &[
          Routing/List Routing/Explain Routing/AccessLog Usage/Current Usage/History Alerts/List \
          SshKeys/List Network/ExplainConnection VolumeLifecycle/ListDeleted VolumeLifecycle/PreviewRollback",
     ),
+    ("viewer deployer app owner", "Logs/Search Logs/GetRetention"),
+    ("owner", "Logs/SetRetention"),
     ("viewer deployer owner", "Config/ListSets Registry/List Ingress/ListCertificates Network/GetPolicy"),
     (
         "deployer app owner",

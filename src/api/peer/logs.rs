@@ -1,0 +1,187 @@
+//! The NodeLogs service: a node's log archive for servers, and a server's settings and copies for nodes.
+
+use super::agents::node_of;
+use crate::public::logs::settings::log_config;
+use crate::stream::Reply;
+use crate::{Api, Fault, MESSAGE_BYTES_MAX};
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt};
+use nodectl_base::clock;
+use nodectl_logs::{Archive, Line, Query, Search, Summary};
+use nodectl_proto::v1;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+use tonic::{Request, Response, Status};
+use v1::node_logs_server::NodeLogsServer;
+
+/// Searches take turns, so that many of them cannot take every CPU from the apps.
+static SEARCH_STEPS: Semaphore = Semaphore::const_new(2);
+
+/// A step of a search. The lines have no node names yet.
+pub(crate) struct Page {
+    pub summary: Option<Summary>,
+    pub lines: Vec<v1::FoundLogLine>,
+}
+
+pub(crate) type Pages = BoxStream<'static, Result<Page, Fault>>;
+
+pub(crate) struct NodeLogs {
+    archive: Option<Arc<Archive>>,
+    /// `None` on a worker.
+    server: Option<Api>,
+}
+
+impl NodeLogs {
+    pub fn server(archive: Option<Arc<Archive>>, server: Option<Api>) -> NodeLogsServer<Self> {
+        NodeLogsServer::new(Self { archive, server })
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    fn archive(&self) -> Result<Arc<Archive>, Fault> {
+        self.archive.clone().ok_or_else(|| Fault::Conflict("this node has no log archive".into()))
+    }
+
+    fn api(&self) -> Result<&Api, Fault> {
+        self.server.as_ref().ok_or_else(|| Fault::Conflict("this node is not a server".into()))
+    }
+}
+
+#[tonic::async_trait]
+impl v1::node_logs_server::NodeLogs for NodeLogs {
+    type SearchStream = Reply<v1::NodeLogPage>;
+
+    async fn search(
+        &self,
+        request: Request<v1::NodeLogSearch>,
+    ) -> Result<Response<Self::SearchStream>, Status> {
+        let query = serde_json::from_str(&request.get_ref().query)
+            .map_err(|error| Fault::Invalid(format!("invalid log query: {error}")))?;
+
+        let pages = search(self.archive()?, query).map_err(Status::from).map_ok(|page| v1::NodeLogPage {
+            summary: page.summary.and_then(|it| serde_json::to_string(&it).ok()).unwrap_or_default(),
+            lines: page.lines,
+        });
+        Ok(Response::new(Box::pin(pages)))
+    }
+
+    async fn sink_status(
+        &self,
+        _: Request<v1::ListLogSinksRequest>,
+    ) -> Result<Response<v1::NodeLogSinks>, Status> {
+        let archive = self.archive()?;
+        Ok(Response::new(v1::NodeLogSinks { sinks: sink_statuses(&archive) }))
+    }
+
+    async fn store_copy(&self, request: Request<v1::LogCopy>) -> Result<Response<v1::LogCopyStored>, Status> {
+        let (id, archive) = (node_of(&request)?, self.archive()?);
+        let name = self.api()?.store.view().state.nodes.get(&id).map(|node| node.name.to_string());
+        let name = name.ok_or_else(|| Fault::Unavailable("this server does not know the node yet".into()))?;
+
+        let (origin, blocks) = (format!("{id}.{name}"), request.into_inner().blocks);
+        blocking(move || {
+            for copy in blocks {
+                match archive.store_copy(&origin, &copy.app, &copy.block, clock::now().unix_ms) {
+                    // Sending a damaged block again would hold up the others.
+                    Err(nodectl_logs::Error::Invalid(reason)) => {
+                        tracing::warn!(node = name.as_str(), reason, "skipped a block of copied logs");
+                    }
+                    result => result?,
+                }
+            }
+            Ok(())
+        })
+        .await?;
+        Ok(Response::new(v1::LogCopyStored {}))
+    }
+
+    async fn get_config(
+        &self,
+        request: Request<v1::NodeLogConfigRequest>,
+    ) -> Result<Response<v1::NodeLogConfig>, Status> {
+        let (node, api) = (node_of(&request)?, self.api()?);
+        // An outdated retention policy would delete lines.
+        let state = api.store.read().await.map_err(Fault::from)?.state;
+
+        let json = serde_json::to_vec(&log_config(&state, api.vault()?, node));
+        let json = json.map_err(|error| Fault::Internal(error.to_string()))?;
+        Ok(Response::new(v1::NodeLogConfig { json }))
+    }
+}
+
+/// Searches this node's archive. Each page is computed when it is asked for.
+pub(crate) fn search(archive: Arc<Archive>, query: Query) -> Pages {
+    let steps = futures_util::stream::try_unfold(None, move |search: Option<Search>| {
+        let (archive, query) = (archive.clone(), query.clone());
+        async move {
+            let _turn = SEARCH_STEPS.acquire().await;
+            blocking(move || step(&archive, query, search)).await
+        }
+    });
+    steps.boxed()
+}
+
+fn step(
+    archive: &Archive,
+    query: Query,
+    search: Option<Search>,
+) -> Result<Option<(Page, Option<Search>)>, nodectl_logs::Error> {
+    let app = query.app.split('.').next().unwrap_or_default().to_owned();
+    let mut search = match search {
+        Some(search) => search,
+        None => archive.search(query, clock::now().unix_ms)?,
+    };
+    let Some(page) = search.step()? else { return Ok(None) };
+
+    let lines = page.lines.into_iter().map(|line| to_wire(&app, line)).collect();
+    Ok(Some((Page { summary: page.summary, lines }, Some(search))))
+}
+
+fn to_wire(app: &str, line: Line) -> v1::FoundLogLine {
+    v1::FoundLogLine {
+        target: format!("{app}/{}.{}", line.source.process, line.source.slot),
+        at_unix_nanos: line.at_nanos,
+        stream: line.channel as u32,
+        line: line.text.into(),
+        partial: line.is_partial,
+        instance: line.source.instance,
+        attempt: line.source.attempt,
+        release: line.source.release,
+        node: String::new(),
+    }
+}
+
+/// Without node names.
+pub(crate) fn sink_statuses(archive: &Archive) -> Vec<v1::LogSinkStatus> {
+    let statuses = archive.sink_statuses().into_iter().map(|(sink, status)| v1::LogSinkStatus {
+        sink,
+        node: String::new(),
+        state: match status.is_working {
+            None => "starting",
+            Some(true) => "ok",
+            Some(false) => "failing",
+        }
+        .to_owned(),
+        sent: status.sent,
+        waiting: status.waiting,
+        dropped: status.dropped,
+        error: status.error,
+    });
+    statuses.collect()
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, nodectl_logs::Error> + Send + 'static,
+) -> Result<T, Fault> {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(result) => result.map_err(to_fault),
+        Err(error) => Err(Fault::Internal(format!("the log archive failed: {error}"))),
+    }
+}
+
+pub(crate) fn to_fault(error: nodectl_logs::Error) -> Fault {
+    match error {
+        nodectl_logs::Error::Invalid(reason) => Fault::Invalid(reason),
+        other => Fault::Internal(other.to_string()),
+    }
+}

@@ -1,0 +1,71 @@
+//! The Logs service: search, retention and sinks. The archives are on the nodes; see `peer/logs.rs`.
+
+mod nodes;
+mod request;
+mod search;
+pub(crate) mod settings;
+mod sinks;
+
+use crate::Api;
+use crate::stream::Reply;
+use nodectl_proto::v1;
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl v1::logs_server::Logs for Api {
+    type SearchStream = Reply<v1::SearchLogsReply>;
+
+    async fn search(
+        &self,
+        request: Request<v1::SearchLogsRequest>,
+    ) -> Result<Response<Self::SearchStream>, Status> {
+        let plan = self.plan_log_search(request.into_inner()).await?;
+        if self.host.log_archive().is_none() {
+            return Err(Status::unimplemented("this server has no log archive"));
+        }
+        Ok(Response::new(self.until_stopped(search::start(self.clone(), plan))))
+    }
+
+    async fn get_retention(
+        &self,
+        request: Request<v1::GetLogRetentionRequest>,
+    ) -> Result<Response<v1::LogRetention>, Status> {
+        Ok(Response::new(self.show_log_retention(request.into_inner()).await?))
+    }
+
+    async fn set_retention(
+        &self,
+        request: Request<v1::SetLogRetentionRequest>,
+    ) -> Result<Response<v1::LogRetention>, Status> {
+        Ok(Response::new(self.store_log_retention(request.into_inner()).await?))
+    }
+
+    async fn set_default_retention(
+        &self,
+        request: Request<v1::SetDefaultLogRetentionRequest>,
+    ) -> Result<Response<v1::LogRetention>, Status> {
+        Ok(Response::new(self.store_default_log_retention(request.into_inner()).await?))
+    }
+
+    async fn add_sink(
+        &self,
+        request: Request<v1::AddLogSinkRequest>,
+    ) -> Result<Response<v1::LogSink>, Status> {
+        Ok(Response::new(self.store_log_sink(request.into_inner()).await?))
+    }
+
+    async fn list_sinks(
+        &self,
+        _: Request<v1::ListLogSinksRequest>,
+    ) -> Result<Response<v1::LogSinkList>, Status> {
+        Ok(Response::new(v1::LogSinkList { sinks: self.list_log_sinks().await? }))
+    }
+
+    async fn remove_sink(
+        &self,
+        request: Request<v1::LogSinkName>,
+    ) -> Result<Response<v1::LogSinkName>, Status> {
+        self.delete_log_sink(&request.get_ref().name).await?;
+        Ok(Response::new(request.into_inner()))
+    }
+}
