@@ -4,6 +4,7 @@
 pub mod devcluster;
 mod health;
 mod instances;
+mod logs;
 mod member;
 mod metrics;
 mod network;

@@ -130,6 +130,7 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
         network::endpoints::HostNetwork::spawn(&mut tasks, context.network.clone(), &context.supervisor);
     health::spawn(&mut tasks, &host, &runtime, host_network, context.cluster.as_ref());
     health::staging::spawn(&mut tasks, &host);
+    crate::logs::spawn(&mut tasks, &context, host.logs.clone());
     metrics::spawn(&mut tasks, &context, &host, ledger.clone());
     spawn_leader_loops(&mut tasks, &context, &host, &images, ledger);
     serve::spawn(&mut tasks, &context, host, images.shared, mesh_listener, options.leave_running)?;

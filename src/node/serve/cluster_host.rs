@@ -64,6 +64,10 @@ impl Host for ClusterHost {
         self.here.git()
     }
 
+    fn log_archive(&self) -> Option<Arc<nodectl_logs::Archive>> {
+        self.here.log_archive()
+    }
+
     fn usage(&self) -> nodectl_controller::usage::History {
         self.here.usage()
     }

@@ -42,6 +42,7 @@ pub struct LocalHost {
     pub fresh: RecentImages,
     pub data_dir: PathBuf,
     pub http_port: u16,
+    pub logs: Arc<nodectl_logs::Archive>,
     pub usage: nodectl_controller::usage::History,
     pub git: Arc<nodectl_api::git::Receiver>,
     pub ingress: tokio::sync::watch::Receiver<nodectl_api::IngressStatus>,
@@ -140,6 +141,10 @@ impl Host for LocalHost {
 
     fn git(&self) -> Option<Arc<nodectl_api::git::Receiver>> {
         Some(self.git.clone())
+    }
+
+    fn log_archive(&self) -> Option<Arc<nodectl_logs::Archive>> {
+        Some(self.logs.clone())
     }
 
     fn usage(&self) -> nodectl_controller::usage::History {

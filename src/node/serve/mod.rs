@@ -41,6 +41,7 @@ pub(crate) fn create_host(
         fresh: images.shared.as_ref().map(|shared| shared.fresh.clone()).unwrap_or_default(),
         data_dir: context.data_dir.clone(),
         http_port,
+        logs: Arc::new(nodectl_logs::Archive::new(&context.data_dir, nodectl_base::clock::now().unix_ms)),
         usage: Default::default(),
         ingress,
         git: nodectl_api::git::Receiver::new(context.data_dir.join("git")),

@@ -39,6 +39,7 @@ pub struct AccessQuery {
     pub request: u64,
     #[prost(string, tag = "2")]
     pub tenant: String,
+    /// Empty: all of the tenant's apps.
     #[prost(string, tag = "3")]
     pub app: String,
     /// Empty: all processes.
@@ -72,7 +73,7 @@ pub struct AccessEntry {
 impl AccessQuery {
     pub(crate) fn selects(&self, key: &ProcessKey) -> bool {
         key.app.tenant.as_str() == self.tenant
-            && key.app.app.as_str() == self.app
+            && (self.app.is_empty() || key.app.app.as_str() == self.app)
             && (self.process.is_empty() || key.process.as_str() == self.process)
     }
 }

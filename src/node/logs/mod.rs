@@ -1,0 +1,84 @@
+//! Runs the log archive: collection, retention, the copy on a server, and the sinks.
+//!
+//! None of it is essential to the node, and none of it can delay an app: shims only write their files.
+
+mod collect;
+mod config;
+mod copy;
+mod http;
+mod requests;
+mod ship;
+mod syslog;
+
+use crate::run::Context;
+use nodectl_base::background::{Policy, Tasks};
+use nodectl_base::clock;
+use nodectl_logs::{Archive, Config, Instance};
+use nodectl_model::ids::ViewVersion;
+use nodectl_model::project::Assignments;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// `None` until the cluster's settings are known.
+type Configs = watch::Receiver<Option<Config>>;
+
+pub(crate) fn spawn(tasks: &mut Tasks, context: &Context, archive: Arc<Archive>) {
+    let mut assignments = context.state_source.assignments(context.node, ViewVersion::default(), tasks);
+    announce(&archive, &assignments.borrow_and_update());
+    let announced = archive.clone();
+    tasks.spawn_until_shutdown("log instances", Policy::Finite, async move {
+        while assignments.changed().await.is_ok() {
+            announce(&announced, &assignments.borrow_and_update());
+        }
+        Ok(())
+    });
+
+    let configs = config::spawn(tasks, context, archive.clone());
+    let collector = collect::run(archive.clone(), context.data_dir.clone());
+    tasks.spawn_until_shutdown("log collector", Policy::Finite, collector);
+    let requests = requests::run(archive.clone(), configs.clone(), context.supervisor.clone());
+    tasks.spawn_until_shutdown("access log", Policy::Finite, requests);
+
+    if let Some(cluster) = &context.cluster {
+        let copies = copy::run(archive.clone(), configs.clone(), cluster.dialer.clone());
+        tasks.spawn_until_shutdown("log copies", Policy::Finite, copies);
+    }
+    tasks.spawn_until_shutdown(
+        "log sinks",
+        Policy::Finite,
+        ship::run(archive, configs, context.name.clone()),
+    );
+}
+
+fn announce(archive: &Archive, assignments: &Assignments) {
+    let instances = assignments.instances.iter().map(|assignment| {
+        let (app, release) = (assignment.instance.app.dotted(), &assignment.release);
+        let instance = Instance { app, release: release.number.0, created_ms: release.created_at.unix_ms };
+        (assignment.instance.id.0, instance)
+    });
+    archive.set_instances(instances.collect(), now_ms());
+}
+
+fn now_ms() -> u64 {
+    clock::now().unix_ms
+}
+
+/// Logs when a repeated step starts to fail and when it recovers, not on every repetition.
+struct Health {
+    step: &'static str,
+    is_failing: bool,
+}
+
+impl Health {
+    fn new(step: &'static str) -> Self {
+        Self { step, is_failing: false }
+    }
+
+    fn record<E: std::fmt::Display>(&mut self, result: Result<(), E>) {
+        match (std::mem::replace(&mut self.is_failing, result.is_err()), result) {
+            (false, Err(error)) => tracing::warn!(%error, "{} failed", self.step),
+            (true, Ok(())) => tracing::info!("{} works again", self.step),
+            _ => {}
+        }
+    }
+}
