@@ -217,8 +217,16 @@ pub enum Verb {
     /// Show the logs of instances
     #[command(after_help = "Examples:\n  nodectl logs -f shop\n  \
          nodectl logs shop/web.1 --since 5m --timestamps\n  \
-         nodectl logs --tail 50 --previous     include crashed attempts")]
+         nodectl logs --tail 50 --previous     include crashed attempts\n  \
+         nodectl logs shop --since yesterday --until 9:00 --grep 'timeout|refused'\n\n\
+         A time of day is in this machine's time zone, and a bare date is midnight UTC.")]
     Logs(LogsArguments),
+    /// Ship logs to syslog, OTLP or Loki
+    #[command(subcommand, after_help = "Example:\n  nodectl log-sink ls")]
+    LogSink(super::commands::monitoring::log_sink::SinkVerb),
+    /// Show or set how long logs are kept
+    #[command(subcommand, after_help = "Example:\n  nodectl log-retention set --age 14d")]
+    LogRetention(super::commands::monitoring::log_retention::RetentionVerb),
     /// Run a command inside an instance
     #[command(
         long_about = "Run a command inside an instance, with the same isolation as the instance. \

@@ -25,6 +25,8 @@ const GROUPS: &[(&str, &[&str])] = &[
             "dashboard",
             "top",
             "logs",
+            "log-sink",
+            "log-retention",
             "events",
             "alert",
             "why",

@@ -289,6 +289,8 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Status(args) => commands::apps::status::run(args, client).await?,
         Verb::Open(args) => commands::apps::open::run(args, client).await?,
         Verb::Logs(args) => commands::apps::logs::run(args, client).await?,
+        Verb::LogSink(verb) => commands::monitoring::log_sink::run(verb, client).await?,
+        Verb::LogRetention(verb) => commands::monitoring::log_retention::run(verb, client).await?,
         Verb::Scale(args) => commands::apps::scale::run(args, client).await?,
         Verb::App(AppVerb::Ls(args)) => commands::apps::app::list(args, client).await?,
         Verb::App(AppVerb::Set(args)) => return commands::apps::edit::set(args, client).await,

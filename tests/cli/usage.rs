@@ -73,7 +73,7 @@ fn usage_errors_exit_with_2_and_show_a_hint() {
         ("usage-two-counts", &["scale", "web=1", "web=2", "-a", "shop"]),
         ("usage-no-target", &["restart"]),
         ("usage-part-of-app", &["stop", "shop/web"]),
-        ("usage-bad-since", &["logs", "shop", "--since", "yesterday"]),
+        ("usage-bad-since", &["logs", "shop", "--since", "lately"]),
         ("usage-two-sources", &["deploy", ".", "--image", "x"]),
         ("usage-port-without-image", &["deploy", "--port", "80"]),
         ("usage-nothing-to-deploy", &["deploy"]),

@@ -1,5 +1,6 @@
 //! Output formatting: aligned tables, JSON, colour on terminals, and notes on standard error.
 
+pub(super) mod escapes;
 pub(super) mod partial_file;
 pub(super) mod states;
 pub(super) mod units;
@@ -78,6 +79,11 @@ impl Paint {
     /// One of six colours, the same for the same number.
     pub fn rotate(self, number: usize, text: &str) -> String {
         self.escape(["36", "33", "32", "35", "34", "31"][number % 6], text)
+    }
+
+    /// A line that an app wrote, made harmless. It keeps its colours if these are enabled.
+    pub fn app_output(self, line: &[u8]) -> String {
+        escapes::harmless(line, self.on)
     }
 
     fn escape(self, code: &str, text: &str) -> String {

@@ -311,6 +311,11 @@ pub struct LogLine {
     pub line: String,
     pub instance: u64,
     pub attempt: u32,
+    /// This and the next are known only in a search.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub release: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
 }
 
 #[derive(Serialize)]

@@ -1,13 +1,17 @@
 //! `nodectl logs`: prints logs, prefixed by instance when there are several. `-f` resumes across
-//! node restarts without losing or repeating lines.
+//! node restarts without losing or repeating lines. `search.rs` reads the archives, for a period or a filter.
+
+mod search;
+pub(crate) mod time;
 
 use crate::client::follow::{Backoff, in_words};
 use crate::client::{Client, request};
-use crate::output::{Out, OutputArguments, Tone, say, units};
+use crate::commands::deployments::releases::parse_release;
+use crate::output::{Out, OutputArguments, Tone, escapes, plain, say, units};
 use crate::target::TargetArguments;
 use crate::{target, views};
 use clap::Args;
-use nodectl_proto::v1::{LogEntry, LogsRequest, StatusRequest};
+use nodectl_proto::v1::{FoundLogLine, LogEntry, LogsRequest, StatusRequest};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Args, Debug)]
@@ -20,9 +24,27 @@ pub struct LogsArguments {
     /// Show only the last N lines of each instance [default: all]
     #[arg(short = 'n', long, value_name = "N")]
     pub tail: Option<u32>,
-    /// Show only lines newer than a duration (90s, 5m, 2h, 1d) or a time (2026-11-21T13:00:00Z)
-    #[arg(long, value_name = "TIME", value_parser = crate::output::units::parse_since)]
-    pub since: Option<crate::output::units::Since>,
+    /// Search from this time on, across restarts and deploys: 5m, 2d, yesterday, 14:30, 2026-11-21T13:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = time::parse_time, allow_hyphen_values = true)]
+    pub since: Option<u64>,
+    /// Search up to this time
+    #[arg(long, value_name = "TIME", value_parser = time::parse_time, allow_hyphen_values = true)]
+    pub until: Option<u64>,
+    /// Search for lines that match a regular expression
+    #[arg(long, value_name = "PATTERN", allow_hyphen_values = true)]
+    pub grep: Option<String>,
+    /// Ignore case in --grep
+    #[arg(short, long, requires = "grep")]
+    pub ignore_case: bool,
+    /// Take --grep as plain text
+    #[arg(short = 'F', long, requires = "grep")]
+    pub fixed_strings: bool,
+    /// Search the lines of one release, such as v3
+    #[arg(long, value_name = "RELEASE", value_parser = parse_release)]
+    pub release: Option<u64>,
+    /// Search the lines of one node
+    #[arg(long, value_name = "NODE")]
+    pub node: Option<String>,
     /// Show the HTTP requests that the app received instead of its output
     #[arg(long, conflicts_with = "previous")]
     pub access: bool,
@@ -34,6 +56,13 @@ pub struct LogsArguments {
     pub timestamps: bool,
     #[command(flatten)]
     pub output: OutputArguments,
+}
+
+impl LogsArguments {
+    /// Whether it has options that only a search supports.
+    pub(super) fn has_filters(&self) -> bool {
+        self.until.is_some() || self.grep.is_some() || self.release.is_some() || self.node.is_some()
+    }
 }
 
 pub async fn run(args: LogsArguments, client: Client) -> anyhow::Result<()> {
@@ -51,7 +80,7 @@ pub async fn run(args: LogsArguments, client: Client) -> anyhow::Result<()> {
         target: chosen.target.to_string(),
         tail: args.tail,
         follow: args.follow,
-        since_ms: args.since.map(units::Since::to_ms),
+        since_ms: args.since,
         previous: args.previous,
     };
 
@@ -64,10 +93,20 @@ pub async fn run(args: LogsArguments, client: Client) -> anyhow::Result<()> {
     let first = request.clone();
     let mut seen = LogCursor::default();
     let mut backoff = Backoff::default();
+    let mut searches = args.has_filters() || args.since.is_some() || args.previous;
     loop {
-        match stream(&client, &request, &mut seen, &mut printer, &mut backoff).await {
+        let result = match searches {
+            true => search::stream(&client, &args, &request, &mut seen, &mut printer, &mut backoff).await,
+            false => stream(&client, &request, &mut seen, &mut printer, &mut backoff).await.map(|()| true),
+        };
+
+        match result {
             // A node that shuts down sends an error, so a clean end of the stream is the end of the log.
-            Ok(()) => return printer.flush(),
+            Ok(true) => return printer.flush(),
+            Ok(false) => {
+                searches = false;
+                continue;
+            }
             Err(error) if !args.follow => {
                 printer.flush()?;
                 return Err(in_words(error));
@@ -103,9 +142,25 @@ async fn stream(
 
     while let Some(entry) = stream.message().await? {
         if !entry.missing.is_empty() {
-            say(Tone::Warn, &format!("could not read the logs of {}: {}", entry.target, entry.missing));
-        } else if seen.is_new(&entry) {
-            printer.entry(entry)?;
+            say(
+                Tone::Warn,
+                &plain(&format!("could not read the logs of {}: {}", entry.target, entry.missing)),
+            );
+        } else if seen.is_new(entry.instance, entry.at_unix_nanos) {
+            let LogEntry { target, at_unix_nanos, stream, line, partial, instance, attempt, .. } = entry;
+            let (release, node) = (0, String::new());
+            printer.entry(FoundLogLine {
+                target,
+                at_unix_nanos,
+                stream,
+                line,
+                partial,
+                instance,
+                attempt,
+                release,
+                node,
+            })?;
+            printer.write()?;
         }
     }
 
@@ -146,24 +201,23 @@ struct Mark {
 }
 
 impl LogCursor {
-    fn is_new(&mut self, entry: &LogEntry) -> bool {
-        let at = entry.at_unix_nanos;
-        let Some(mark) = self.instances.get_mut(&entry.instance) else {
-            self.instances.insert(entry.instance, Mark { at_unix_nanos: at, entries: 1 });
+    fn is_new(&mut self, instance: u64, at: u64) -> bool {
+        let Some(mark) = self.instances.get_mut(&instance) else {
+            self.instances.insert(instance, Mark { at_unix_nanos: at, entries: 1 });
             return true;
         };
         if at < mark.at_unix_nanos {
             // An older timestamp is a duplicate while catching up after a reconnect. Otherwise the clock was
             // set back, and the line is new.
-            return !self.resumed || !self.again.contains_key(&entry.instance);
+            return !self.resumed || !self.again.contains_key(&instance);
         }
         if at > mark.at_unix_nanos {
             *mark = Mark { at_unix_nanos: at, entries: 1 };
-            self.again.remove(&entry.instance);
+            self.again.remove(&instance);
             return true;
         }
 
-        if let Some(again) = self.again.get_mut(&entry.instance) {
+        if let Some(again) = self.again.get_mut(&instance) {
             *again += 1;
             if *again <= mark.entries {
                 return false;
@@ -195,12 +249,14 @@ struct Printer<'a> {
     labels: Vec<String>,
     width: usize,
     /// Partial lines that are waiting for their remainder.
-    open: BTreeMap<(u64, u32, u32), LogEntry>,
+    open: BTreeMap<(u64, u32, u32), FoundLogLine>,
+    /// Formatted lines that [`Printer::write`] has yet to print.
+    text: String,
 }
 
 impl<'a> Printer<'a> {
     fn new(out: &'a Out, timestamps: bool) -> Self {
-        Self { out, timestamps, labels: Vec::new(), width: 0, open: BTreeMap::new() }
+        Self { out, timestamps, labels: Vec::new(), width: 0, open: BTreeMap::new(), text: String::new() }
     }
 
     /// Registers the expected instances, so that prefixes have the same width from the first line.
@@ -219,14 +275,14 @@ impl<'a> Printer<'a> {
         self.labels.len() - 1
     }
 
-    fn entry(&mut self, entry: LogEntry) -> anyhow::Result<()> {
+    fn entry(&mut self, entry: FoundLogLine) -> anyhow::Result<()> {
         let key = (entry.instance, entry.attempt, entry.stream);
         let goes_on = entry.partial;
         let whole = match self.open.remove(&key) {
             None => entry,
             Some(before) => {
                 let line = [before.line.as_ref(), entry.line.as_ref()].concat();
-                LogEntry { line: line.into(), ..before }
+                FoundLogLine { line: line.into(), ..before }
             }
         };
         if goes_on && whole.line.len() < LONGEST_LINE {
@@ -242,38 +298,43 @@ impl<'a> Printer<'a> {
         for (_, entry) in std::mem::take(&mut self.open) {
             self.line(&entry)?;
         }
-        Ok(())
+        self.write()
     }
 
-    fn line(&mut self, entry: &LogEntry) -> anyhow::Result<()> {
+    fn write(&mut self) -> anyhow::Result<()> {
+        self.out.write(std::mem::take(&mut self.text).as_bytes())
+    }
+
+    fn line(&mut self, entry: &FoundLogLine) -> anyhow::Result<()> {
         if self.out.is_json() {
-            return self.out.json_line(&view(entry));
+            self.text.push_str(&escapes::harmless_json(serde_json::to_string(&view(entry))?));
+            self.text.push('\n');
+            return Ok(());
         }
 
         let paint = self.out.paint;
         let label = entry.target.split_once('/').map_or(entry.target.as_str(), |(_, label)| label);
         let place = self.place(label);
 
-        let mut line = Vec::with_capacity(entry.line.len() + 32);
         if self.labels.len() > 1 {
             let prefix = format!("{label:<width$} |", width = self.width);
-            line.extend_from_slice(paint.rotate(place, &prefix).as_bytes());
-            line.push(b' ');
+            self.text.push_str(&paint.rotate(place, &prefix));
+            self.text.push(' ');
         }
 
         if self.timestamps {
             let at = units::rfc3339(entry.at_unix_nanos / 1_000_000);
-            line.extend_from_slice(paint.paint(Tone::Dim, &at).as_bytes());
-            line.push(b' ');
+            self.text.push_str(&paint.paint(Tone::Dim, &at));
+            self.text.push(' ');
         }
 
-        line.extend_from_slice(&entry.line);
-        line.push(b'\n');
-        self.out.write(&line)
+        self.text.push_str(&paint.app_output(&entry.line));
+        self.text.push('\n');
+        Ok(())
     }
 }
 
-fn view(entry: &LogEntry) -> views::LogLine {
+fn view(entry: &FoundLogLine) -> views::LogLine {
     views::LogLine {
         target: entry.target.clone(),
         at: units::rfc3339(entry.at_unix_nanos / 1_000_000),
@@ -282,6 +343,8 @@ fn view(entry: &LogEntry) -> views::LogLine {
         line: String::from_utf8_lossy(&entry.line).into_owned(),
         instance: entry.instance,
         attempt: entry.attempt,
+        release: (entry.release > 0).then_some(entry.release),
+        node: (!entry.node.is_empty()).then(|| entry.node.clone()),
     }
 }
 
@@ -289,21 +352,17 @@ fn view(entry: &LogEntry) -> views::LogLine {
 mod tests {
     use super::*;
 
-    fn entry(instance: u64, at: u64) -> LogEntry {
-        LogEntry { instance, at_unix_nanos: at, ..LogEntry::default() }
-    }
-
     #[test]
     fn reconnect_deduplicates_lines_including_equal_timestamps() {
         let mut seen = LogCursor::default();
         for (instance, at) in [(1, 5), (1, 9), (1, 9), (2, 7)] {
-            assert!(seen.is_new(&entry(instance, at)));
+            assert!(seen.is_new(instance, at));
         }
 
         seen.begin_again();
         let came: Vec<bool> = [(1, 5), (2, 7), (1, 9), (1, 9), (1, 9), (2, 8), (1, 10), (3, 1)]
             .into_iter()
-            .map(|(instance, at)| seen.is_new(&entry(instance, at)))
+            .map(|(instance, at)| seen.is_new(instance, at))
             .collect();
         assert_eq!(came, [false, false, false, false, true, true, true, true]);
     }
@@ -311,8 +370,8 @@ mod tests {
     #[test]
     fn clock_rollback_drops_no_log_lines() {
         let mut seen = LogCursor::default();
-        assert!(seen.is_new(&entry(1, 9)));
-        assert!(seen.is_new(&entry(1, 3)));
+        assert!(seen.is_new(1, 9));
+        assert!(seen.is_new(1, 3));
     }
 
     #[test]
@@ -320,7 +379,7 @@ mod tests {
         let first = LogsRequest { tail: Some(0), follow: true, ..LogsRequest::default() };
         let mut seen = LogCursor::default();
         assert_eq!(resume(&first, &mut seen, 77_000).since_ms, Some(77_000));
-        seen.is_new(&entry(1, 50_000_000_000));
+        seen.is_new(1, 50_000_000_000);
         let again = resume(&first, &mut seen, 77_000);
         assert_eq!((again.since_ms, again.tail), (Some(40_000), None));
         let since = LogsRequest { since_ms: Some(45_000), ..first };

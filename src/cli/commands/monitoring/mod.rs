@@ -2,4 +2,6 @@
 
 pub(crate) mod alert;
 pub(crate) mod dashboard;
+pub(crate) mod log_retention;
+pub(crate) mod log_sink;
 pub(crate) mod top;

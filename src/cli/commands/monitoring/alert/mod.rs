@@ -1,6 +1,6 @@
 //! `nodectl alert`: lists and silences alerts. `receiver.rs` manages and tests their receivers.
 
-mod receiver;
+pub(super) mod receiver;
 
 use crate::client::{Channel, Client, request};
 use crate::failure::from_status;

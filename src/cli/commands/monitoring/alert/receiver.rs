@@ -204,7 +204,7 @@ fn to_request(args: AddArguments) -> anyhow::Result<v1::SetAlertReceiverRequest>
     })
 }
 
-fn read_secret(description: &str) -> anyhow::Result<String> {
+pub(crate) fn read_secret(description: &str) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
     if io::stdin().is_terminal() {
         bytes = terminal::EchoGuard::enter()?.read(&format!("{description} (not shown): "))?;
