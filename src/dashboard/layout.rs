@@ -6,9 +6,10 @@ use maud::{DOCTYPE, Markup, html};
 use nodectl_proto::v1::TenantRole;
 use std::collections::BTreeSet;
 
-const NAVIGATION: [(&str, &str); 8] = [
+const NAVIGATION: [(&str, &str); 9] = [
     ("", "Overview"),
     ("apps", "Apps"),
+    ("volumes", "Volumes"),
     ("nodes", "Nodes"),
     ("alerts", "Alerts"),
     ("activity", "Activity"),

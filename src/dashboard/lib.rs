@@ -17,6 +17,7 @@ mod http;
 mod identity;
 mod layout;
 mod live;
+mod log_search;
 mod logs;
 mod loopback;
 mod pages;

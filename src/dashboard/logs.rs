@@ -2,6 +2,7 @@
 
 use super::client::{decode, encode};
 use super::live::Events;
+use super::log_search;
 use super::pages::Context;
 use futures_util::StreamExt;
 use nodectl_proto::v1::{self, task_event::Event};
@@ -21,9 +22,16 @@ const OVERLAP_MS: u64 = 2000;
 /// Sends the page's log, if it has one. With `follows`, it never returns.
 pub(super) async fn send(context: &Context, events: &Events, follows: bool) {
     // For an app, the time of the last line in nanoseconds; for a task, the number of lines.
-    let mut position = context.field("since").parse().unwrap_or(0);
+    let mut position: u64 = context.field("since").parse().unwrap_or(0);
     loop {
         let result = match context.path.split_once('/') {
+            Some(("apps", target)) if context.field("tab") == "logs" && log_search::is_search(context) => {
+                // A tab that has the result sends a position.
+                if position == 0 {
+                    log_search::send(context, target, events).await;
+                }
+                Ok(())
+            }
             Some(("apps", target)) if context.field("tab") == "logs" => {
                 send_app(context, target, &mut position, events, follows).await
             }
@@ -130,7 +138,7 @@ async fn send_task(
     }
 }
 
-fn text(line: &[u8]) -> String {
+pub(super) fn text(line: &[u8]) -> String {
     let text = String::from_utf8_lossy(&line[..line.len().min(LINE_BYTES_MAX)]);
     format!("{}{}", text.trim_end(), if line.len() > LINE_BYTES_MAX { " …" } else { "" })
 }

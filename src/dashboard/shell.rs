@@ -199,8 +199,12 @@ impl Kind {
             Self::Exec => ("Instances/Exec", self.input(Input::Start(exec))),
             Self::Run => {
                 // The image's entrypoint may be the app itself.
-                let run =
-                    v1::RunSpec { exec: Some(exec), entrypoint: Some(String::new()), ..Default::default() };
+                let run = v1::RunSpec {
+                    exec: Some(exec),
+                    entrypoint: Some(String::new()),
+                    volumes: context.field("in") == "volumes",
+                    ..Default::default()
+                };
                 let start =
                     v1::TaskStart { work: Some(v1::task_start::Work::Run(run)), ..Default::default() };
                 ("Tasks/Start", encode(v1::TaskInput { start: Some(start), input: None }))

@@ -27,7 +27,7 @@ impl Tone {
             "failed" | "timed_out" | "lost" | "expired" | "missing" | "critical" => Tone::Failed,
             "reverted" | "expiring" | "warning" => Tone::Degraded,
             "running" | "queued" | "deploying" | "pending" | "renewing" => Tone::Changing,
-            "succeeded" | "serving" | "valid" | "passed" => Tone::Ready,
+            "succeeded" | "serving" | "valid" | "passed" | "done" => Tone::Ready,
             _ => Tone::Stopped,
         }
     }
@@ -37,6 +37,14 @@ pub(super) type State = (Tone, &'static str);
 
 pub(super) fn app_name(status: &v1::AppStatus) -> &str {
     status.app.as_ref().and_then(|app| app.key.as_ref()).map_or("", |key| &key.app)
+}
+
+pub(super) fn spec(status: &v1::AppStatus) -> Option<&v1::AppSpec> {
+    status.release.as_ref()?.spec.as_ref()
+}
+
+pub(super) fn is_private(status: &v1::AppStatus) -> bool {
+    spec(status).and_then(|spec| spec.network.as_ref()).is_some_and(|network| network.is_private)
 }
 
 /// `Zone a`, but not `Zone zone-a`.

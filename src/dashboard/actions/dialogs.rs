@@ -90,11 +90,7 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
         "secret-set" => {
             let body = html! {
                 (name_field(name))
-                label {
-                    "Value" textarea class="secret" name="value" rows="3" required spellcheck="false"
-                        autocomplete="off" {}
-                }
-                p class="dim" { "The value is stored encrypted, and is never shown again." }
+                (secret_value_field())
                 (checkbox("deploy", "Deploy the apps that use it", false))
             };
 
@@ -109,7 +105,7 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
                     "Type the app's name to confirm" input name="confirm" required autocomplete="off"
                         autocapitalize="off";
                 }
-                (checkbox("volumes", "Also delete its volumes; `nodectl volume undelete` can bring them back for a week", false))
+                (checkbox("volumes", "Also delete its volumes; they stay in the trash for a week", false))
             };
             (format!("Remove {app}"), format!("app rm {}", quote(app)), body)
         }
@@ -140,11 +136,15 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
         }
     };
 
+    let verb = if action == "rollback" { "Roll back" } else { title.split(' ').next().unwrap_or_default() };
+    Ok(dialog(&title, &dialog_url(context), body, &command, verb, DESTRUCTIVE.contains(&action)))
+}
+
+/// A dialog posts to the URL that opened it.
+pub(super) fn dialog_url(context: &Context) -> String {
     let parameters: Vec<_> =
         context.fields.0.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-    let verb = if action == "rollback" { "Roll back" } else { title.split(' ').next().unwrap_or_default() };
-    let url = widgets::url(&context.path, &parameters);
-    Ok(dialog(&title, &url, body, &command, verb, DESTRUCTIVE.contains(&action)))
+    widgets::url(&context.path, &parameters)
 }
 
 pub(super) fn dialog(
@@ -170,6 +170,15 @@ pub(super) fn dialog(
 
 pub(super) fn checkbox(name: &str, label: &str, is_checked: bool) -> Markup {
     html! { label class="check" { input type="checkbox" name=(name) checked[is_checked]; (label) } }
+}
+
+pub(super) fn secret_value_field() -> Markup {
+    html! {
+        label {
+            "Value" textarea class="secret" name="value" rows="3" required spellcheck="false" autocomplete="off" {}
+        }
+        p class="dim" { "The value is stored encrypted, and is never shown again." }
+    }
 }
 
 fn name_field(name: &str) -> Markup {

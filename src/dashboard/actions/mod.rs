@@ -5,8 +5,10 @@
 
 mod deploy;
 mod dialogs;
+mod edits;
 mod repository;
 mod tenants;
+mod volumes;
 
 use super::http;
 use super::pages::Context;
@@ -27,7 +29,14 @@ enum Outcome {
 }
 
 pub(super) async fn open_dialog(action: &str, context: &Context) -> Response<Body> {
-    respond(context, dialogs::render(action, context).await.map(Outcome::Dialog))
+    let dialog = if edits::ACTIONS.contains(&action) {
+        edits::open_dialog(action, context).await
+    } else if volumes::ACTIONS.contains(&action) {
+        volumes::open_dialog(action, context).await
+    } else {
+        dialogs::render(action, context).await
+    };
+    respond(context, dialog.map(Outcome::Dialog))
 }
 
 pub(super) async fn perform(action: &str, context: &Context) -> Response<Body> {
@@ -44,6 +53,8 @@ pub(super) async fn perform(action: &str, context: &Context) -> Response<Body> {
         "config-set" | "config-unset" => change_config(context, action == "config-set").await,
         "secret-set" => set_secret(context).await,
         "cordon" | "uncordon" | "drain" => set_node_mode(context, action).await,
+        _ if edits::ACTIONS.contains(&action) => Box::pin(edits::perform(action, context)).await,
+        _ if volumes::ACTIONS.contains(&action) => Box::pin(volumes::perform(action, context)).await,
         _ if tenants::ACTIONS.contains(&action) => tenants::perform(action, context).await,
         _ => call(action, context).await.map(Outcome::Done),
     };
@@ -220,10 +231,14 @@ async fn change_config(context: &Context, is_set: bool) -> Result<Outcome, Statu
     Ok(Outcome::Done([vec![headline], rolled(&reply.apps), reply.notes].concat().join("\n")))
 }
 
+/// As in the CLI, one trailing newline is not part of the value.
+fn secret_value(context: &Context) -> Vec<u8> {
+    let value = context.field("value");
+    value.strip_suffix('\n').unwrap_or(value).as_bytes().to_vec()
+}
+
 async fn set_secret(context: &Context) -> Result<Outcome, Status> {
-    let (name, value) = (context.field("name").trim(), context.field("value"));
-    // As in the CLI, one trailing newline is not part of the value.
-    let value = value.strip_suffix('\n').unwrap_or(value).as_bytes().to_vec();
+    let (name, value) = (context.field("name").trim(), secret_value(context));
     let request =
         v1::SetSecretRequest { tenant: String::new(), name: name.to_owned(), value, roll: roll(context) };
     let reply: v1::SetSecretReply = context.client.write("Secrets/Set", request).await?;

@@ -84,11 +84,21 @@ export function toast(text) {
 
 document.addEventListener("submit", (event) => {
   event.preventDefault();
-  submit(event.target);
+  const form = event.target;
+  if (form.getAttribute("method") !== "get") return submit(form);
+
+  // A search goes into the URL, with the zone that its times are in.
+  const fields = new URLSearchParams([...new FormData(form)].filter(([, value]) => value));
+  if (fields.has("from") || fields.has("until")) fields.set("zone", Intl.DateTimeFormat().resolvedOptions().timeZone);
+  location.assign(`${form.action}?${fields}`);
 });
 
 document.addEventListener("click", async ({ target }) => {
   if (target.matches("[data-close]")) dialog.close();
+  if (target.matches("[data-download]")) {
+    const href = URL.createObjectURL(new Blob([dialog.querySelector("pre").textContent], { type: "application/toml" }));
+    Object.assign(document.createElement("a"), { href, download: target.dataset.download }).click();
+  }
   if (!target.matches("[data-dialog]")) return;
   const reply = await request(target.dataset.dialog);
   if (reply.html) open(reply.html);

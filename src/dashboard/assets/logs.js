@@ -18,6 +18,11 @@ export function position() {
 
 export function handle(name, data) {
   if (!byId("logs")) return;
+  if (name === "log-found") {
+    latest.set("", 1n);
+    held = data.lines.map(([text, source, line]) => [BigInt(text), source, line]);
+    return handle("log-notice", data.notice);
+  }
   if (name === "log-start") resumed = new Map(latest);
   if (name !== "log") {
     byId("log-notice").textContent = data ?? "";
@@ -74,7 +79,10 @@ function render([at, source, line]) {
   const row = document.createElement("div");
   if (source) {
     const prefix = row.appendChild(document.createElement("span"));
-    prefix.textContent = `${new Date(Number(at / 1_000_000n)).toTimeString().slice(0, 8)} ${source} `;
+    const time = new Date(Number(at / 1_000_000n));
+    const isToday = time.toDateString() === new Date().toDateString();
+    const day = isToday ? "" : `${time.toLocaleDateString(undefined, { month: "short", day: "numeric" })} `;
+    prefix.textContent = `${day}${time.toTimeString().slice(0, 8)} ${source} `;
   }
   row.append(line.replace(ANSI_ESCAPE, ""));
   row.hidden = !matches(row);

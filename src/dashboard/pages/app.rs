@@ -6,13 +6,15 @@ use crate::widgets::{self, badge, button, link, section};
 use maud::{Markup, html};
 use nodectl_proto::v1;
 
-const TABS: [(&str, &str); 10] = [
+const TABS: [(&str, &str); 12] = [
     ("", "Status"),
     ("logs", "Logs"),
     ("shell", "Shell"),
     ("releases", "Releases"),
     ("config", "Config"),
-    ("routes", "Routes"),
+    ("settings", "Settings"),
+    ("routes", "Domains"),
+    ("volumes", "Volumes"),
     ("builds", "Builds"),
     ("jobs", "Jobs"),
     ("uptests", "Uptests"),
@@ -25,7 +27,11 @@ pub(super) async fn render(context: &Context, target: &str) -> Page {
 
     let (tab, quoted) = (context.field("tab"), widgets::quote(target));
     let (command, body) = match tab {
-        "logs" => (format!("nodectl logs -f {quoted}"), logs(context, target)),
+        "logs" => super::logs::render(context, target),
+        "settings" => (format!("nodectl app export -a {app}"), super::settings::render(status)),
+        "volumes" => {
+            (format!("nodectl backups ls {app}"), Box::pin(super::volumes::of_app(context, app)).await)
+        }
         "shell" => (format!("nodectl exec {quoted} sh"), super::shell::render(context, status, target)),
         "releases" => (format!("nodectl releases {app}"), releases::render(context, app).await),
         "config" => (format!("nodectl config show --origin -a {app}"), config::render(context, app).await),
@@ -58,6 +64,7 @@ fn heading(status: &v1::AppStatus, target: &str) -> Markup {
         (badge(states::app(status)))
         @if wanted > 0 { span { (ready) " of " (wanted) " ready" } }
         @if let Some(release) = &status.release { span { "v" (release.number) } }
+        @if states::is_private(status) { span { "private" } }
         @if let Some(url) = status.urls.first() { (widgets::external_link(url, url)) }
     };
 
@@ -107,19 +114,4 @@ pub(super) async fn why(context: &Context, target: &str) -> Markup {
         Err(error) => widgets::unavailable(&error),
     };
     section("Why", widgets::hint(&format!("nodectl why {}", widgets::quote(target))), body)
-}
-
-fn logs(context: &Context, target: &str) -> Vec<Markup> {
-    let (previous, label) = if context.field("previous").is_empty() {
-        ("1", "Include earlier instances")
-    } else {
-        ("", "Current instances only")
-    };
-
-    let toggle = [("tab", "logs"), ("previous", previous), ("q", context.field("q"))];
-    let controls = html! {
-        a href=(widgets::url(&format!("apps/{target}"), &toggle)) { (label) }
-        (widgets::filter("Search logs", context.field("q")))
-    };
-    vec![section("Logs", controls, widgets::log_view())]
 }

@@ -20,6 +20,7 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
     let actions = html! {
         (widgets::filter("Filter variables", context.field("q")))
         (button("Set variable", "config-set", &[("app", app)]))
+        (button("Set secret variable", "app-secret", &[("app", app)]))
     };
     vec![section("Variables", actions, body), secrets(context).await]
 }
@@ -34,8 +35,8 @@ fn variables(context: &Context, app: &str, reply: &v1::ShowConfigReply) -> Marku
             td class="wrap" { @if it.is_secret { span class="dim" { (it.value) } } @else { code { (it.value) } } }
             td { (it.origin) @if it.pending { " " (badge((Tone::Changing, "not deployed"))) } }
             td class="end" {
-                @if !it.is_secret { (button("Edit", "config-set", &parameters)) }
-                @if it.origin == "config set" { (button("Unset", "config-unset", &parameters)) }
+                (button("Edit", if it.is_secret { "app-secret" } else { "config-set" }, &parameters))
+                @if matches!(it.origin.as_str(), "config set" | "[env]") { (button("Unset", "config-unset", &parameters)) }
             }
         } }
     });

@@ -6,20 +6,24 @@ mod alerts;
 mod app;
 mod apps;
 mod audit;
+mod backups;
 mod config;
 mod jobs;
+mod logs;
 mod new_app;
 mod nodes;
 mod overview;
 mod releases;
 mod rollout;
 mod routes;
+mod settings;
 mod shell;
 mod tasks;
 mod tenants;
 mod topology;
 mod uptests;
 mod usage;
+mod volumes;
 
 use super::client::{Client, decode, encode};
 use super::feed::{Feed, Snapshot};
@@ -100,6 +104,8 @@ pub(super) async fn render(context: &Context) -> Page {
         ("nodes", "") => nodes::list(context),
         ("nodes", name) => nodes::render(context, name).await,
         ("zones", name) => nodes::zone(context, name).await,
+        ("volumes", "") => Box::pin(volumes::render(context)).await,
+        ("volumes", name) => Box::pin(backups::render(context, name)).await,
         ("alerts", "") => alerts::render(context).await,
         ("activity", "") => activity::render(context),
         ("access", "") => access::render(context).await,

@@ -33,6 +33,7 @@ pub(super) async fn render(context: &Context) -> Page {
     let events = activity::table(&events);
 
     let app_table = super::apps::table(context, ITEMS_MAX).await;
+    let backups = super::volumes::summary(context).await;
     let parts = vec![
         widgets::heading("Overview", facts, new_app),
         attention(context),
@@ -42,6 +43,7 @@ pub(super) async fn render(context: &Context) -> Page {
             (section("Zones", topology::legend(), topology::render(context, instances, is_administrator)))
         } },
         html! { @if !apps.is_empty() { (section("Apps", html! { a href="/ui/apps" { "All apps" } }, app_table)) } },
+        backups,
         section("Recent events", html! { a href="/ui/activity" { "All activity" } }, events),
     ];
 

@@ -1,8 +1,8 @@
-//! An app's addresses, routing rules and certificates.
+//! An app's addresses, domains, routing rules and certificates.
 
 use super::Context;
-use crate::states;
-use crate::widgets::{self, section};
+use crate::states::{self, Tone};
+use crate::widgets::{self, badge, button, section};
 use maud::{Markup, html};
 use nodectl_proto::v1;
 
@@ -22,11 +22,57 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Mar
         Ok(reply) => (rules(&reply.routes), certificates(context, &reply.routes).await),
         Err(error) => (widgets::unavailable(&error), widgets::unavailable(&error)),
     };
+
+    let app = states::app_name(status);
+    let visibility = if states::is_private(status) {
+        html! { span class="dim" { "Private" } (button("Make public", "visibility", &[("app", app), ("public", "1")])) }
+    } else {
+        button("Make private", "visibility", &[("app", app)])
+    };
+    let domains = domains(context, app).await;
     vec![
-        section("Addresses", html! {}, addresses),
+        section("Addresses", visibility, addresses),
+        section("Domains", button("Add domain", "domain-add", &[("app", app)]), domains),
         section("Routes", html! {}, rules),
         section("Certificates", html! {}, certificates),
     ]
+}
+
+async fn domains(context: &Context, app: &str) -> Markup {
+    let request = v1::ListDomainsRequest { app: app.to_owned(), ..Default::default() };
+    let domains = match context.read::<v1::ListDomainsReply>("Edits/ListDomains", request.clone()).await {
+        Ok(reply) => reply.domains,
+        Err(error) => return widgets::unavailable(&error),
+    };
+
+    // DNS may be slow, so its answers follow when they are in.
+    let request = v1::ListDomainsRequest { check_dns: true, ..request };
+    let checked =
+        context.sample::<v1::ListDomainsReply>("Edits/ListDomains", request).await.unwrap_or_default();
+    let mut rows = domains.iter().map(|it| {
+        let check = checked.domains.iter().find(|other| other.host == it.host);
+        let dns: (Tone, &str) = match check.map(|check| check.dns.as_str()) {
+            None => (Tone::Changing, "checking"),
+            Some("ok") => (Tone::Ready, "points here"),
+            Some("elsewhere") => (Tone::Degraded, "points elsewhere"),
+            Some("missing") => (Tone::Failed, "no record"),
+            Some(_) => (Tone::Stopped, "unknown"),
+        };
+        html! { tr id={ "domain-" (it.host) } {
+            td { (widgets::external_link(&it.url, &it.host)) }
+            td { (badge(dns)) }
+            td { @if it.certificate.is_empty() { "none" } @else { (widgets::word_badge(&it.certificate)) } }
+            td { (it.processes.join(", ")) }
+            td class="wrap dim" { @if let Some(check) = check { (widgets::prose(&check.advice)) } }
+            td class="end" { (button("Remove", "domain-remove", &[("app", app), ("host", it.host.as_str())])) }
+        } }
+    });
+
+    widgets::table(
+        &["Host", "DNS", "Certificate", "Process", "Note", ""],
+        "No domains of its own.",
+        &mut rows,
+    )
 }
 
 fn rules(routes: &[v1::RouteView]) -> Markup {

@@ -25,7 +25,11 @@ pub(super) fn render(context: &Context, status: &v1::AppStatus, target: &str) ->
         select id="shell-target" aria-label="Container" {
             @for name in instances.iter().take(widgets::ROWS_MAX) { (option(name.clone(), name, "")) }
             @for it in &status.processes {
-                (option(format!("A new container of {}", it.process), &format!("{app}/{}", it.process), "new"))
+                @let process = format!("{app}/{}", it.process);
+                (option(format!("A new container of {}", it.process), &process, "new"))
+                @if it.wanted == 0 {
+                    (option(format!("A new container of {}, with its volumes", it.process), &process, "volumes"))
+                }
             }
         }
         button type="button" class="primary" id="shell-open" { "Open shell" }

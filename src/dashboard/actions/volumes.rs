@@ -1,0 +1,100 @@
+//! Backups, restores and drills, and the return of a deleted volume.
+
+use super::dialogs::{dialog, dialog_url};
+use super::{Outcome, report, unknown_action};
+use crate::pages::Context;
+use crate::widgets::{self, plural, quote};
+use maud::{Markup, html};
+use nodectl_proto::v1;
+use tonic::Status;
+
+pub(super) const ACTIONS: [&str; 5] = ["backup-run", "backup-verify", "restore", "drill", "undelete"];
+
+pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Markup, Status> {
+    let (volume, url) = (context.field("volume"), dialog_url(context));
+    let (subject, argument) = if volume.is_empty() {
+        ("all volumes", String::new())
+    } else {
+        (volume, format!(" {}", quote(volume)))
+    };
+
+    let (verb, command, effect) = match action {
+        "restore" => return restore_dialog(context).await,
+        "backup-run" => {
+            ("Back up", "backups run", "A backup is made now, outside the schedule. The app keeps serving.")
+        }
+        "backup-verify" => ("Verify", "backups verify", "All stored backups are read back and checked."),
+        "drill" => (
+            "Drill",
+            "backups drill",
+            "The newest backups are restored into a scratch instance without a network, which must pass its health \
+             check and uptests. The app itself is not touched. Keep this page open until the drill ends.",
+        ),
+        "undelete" => ("Undelete", "volume undelete", "It leaves the trash, and its app can mount it again."),
+        _ => return Err(unknown_action()),
+    };
+    let (title, command) = (format!("{verb} {subject}"), format!("{command}{argument}"));
+    Ok(dialog(&title, &url, html! { p { (effect) } }, &command, verb, false))
+}
+
+async fn restore_dialog(context: &Context) -> Result<Markup, Status> {
+    let request = v1::RestoreBackupRequest { dry_run: true, ..restore_request(context) };
+    let plan: v1::BackupOperations = context.client.write("Backups/Restore", request).await?;
+    let body = html! {
+        @for it in &plan.operations {
+            p { (widgets::prose(&it.summary)) }
+            @for warning in &it.warnings { p class="banner" { (widgets::prose(warning)) } }
+        }
+        @for note in &plan.notes { p class="banner" { (widgets::prose(note)) } }
+        p { "The instances that use the volume restart, and its current data moves to the trash." }
+        label {
+            "Replace another volume instead" input name="to" placeholder="APP/NAME" spellcheck="false"
+                autocomplete="off" autocapitalize="off";
+        }
+    };
+
+    let volume = context.field("volume");
+    let command =
+        format!("backups restore {} --id {}", quote(volume), quote(&format!("{:.8}", context.field("id"))));
+    Ok(dialog(&format!("Restore {volume}"), &dialog_url(context), body, &command, "Restore", true))
+}
+
+fn restore_request(context: &Context) -> v1::RestoreBackupRequest {
+    v1::RestoreBackupRequest {
+        volume: context.field("volume").to_owned(),
+        backup_id: context.field("id").to_owned(),
+        to: context.field("to").trim().to_owned(),
+        ..Default::default()
+    }
+}
+
+pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, Status> {
+    let (client, volume) = (&context.client, context.field("volume").to_owned());
+    let selection = v1::BackupSelection { volume: volume.clone(), ..Default::default() };
+    let queued: v1::BackupOperations = match action {
+        "backup-run" => client.write("Backups/Run", selection).await?,
+        "backup-verify" => client.write("Backups/Verify", selection).await?,
+        "restore" => client.write("Backups/Restore", restore_request(context)).await?,
+        "drill" => {
+            let request = v1::DrillRequest { target: volume, ..Default::default() };
+            let reply: v1::DrillReport = client.write("Drills/Run", request).await?;
+            let passed = reply.drills.iter().filter(|drill| drill.result == "passed").count();
+            let headline = format!("{passed} of {} passed.", plural(reply.drills.len(), "drill"));
+            return Ok(Outcome::Done([vec![headline], reply.notes].concat().join("\n")));
+        }
+        "undelete" => {
+            let done = format!("Undeleted {volume}.");
+            let request = v1::UndeleteVolumeRequest {
+                volume,
+                id: context.field("id").parse().ok(),
+                ..Default::default()
+            };
+            return Ok(Outcome::Done(report(client.write("VolumeLifecycle/Undelete", request).await?, done)));
+        }
+        _ => return Err(unknown_action()),
+    };
+
+    let headline =
+        format!("Queued {}. This page shows the progress.", plural(queued.operations.len(), "operation"));
+    Ok(Outcome::Done([vec![headline], queued.notes].concat().join("\n")))
+}
