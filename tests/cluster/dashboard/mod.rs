@@ -1,6 +1,7 @@
 //! The dashboard on three nodes: a smoke test in a browser, its security rules, and a lost quorum.
 
 mod browser;
+mod repository;
 mod tenants;
 
 use super::harness::{text, wait_for};
@@ -12,7 +13,7 @@ use std::process::{Child, ChildStdout, Stdio};
 
 const HTML: &str = "<img src=x id=injected>";
 const SECRET: &str = "hunter2-not-for-browsers";
-const PAGES: [&str; 21] = [
+const PAGES: [&str; 26] = [
     "",
     "apps",
     "new",
@@ -30,6 +31,11 @@ const PAGES: [&str; 21] = [
     "apps/shop?tab=releases",
     "apps/shop?tab=config",
     "apps/shop?tab=routes",
+    "apps/shop?tab=settings",
+    "apps/shop?tab=shell",
+    "apps/shop?tab=volumes",
+    "apps/shop?tab=logs&search=1",
+    "volumes",
     "apps/shop?tab=builds",
     "apps/shop?tab=jobs",
     "apps/shop?tab=uptests",
@@ -113,6 +119,7 @@ fn the_dashboard_deploys_guards_its_sessions_and_opens_without_a_quorum() {
         same_origin(&anonymous).post("/ui/login", &format!("code={code}")).expect(401, "already used");
         refuses_foreign_requests(&anonymous, &session, 403);
         shows_text_and_no_secrets(&session);
+        edits_the_app(&session);
         let mut stream = session.follow("/ui/apps?live=stream");
         stream.find("event: parts");
         same_origin(&session).post("/ui/logout", "").expect(200, "");
@@ -150,6 +157,19 @@ fn deploys_and_follows_in_a_browser(stage: &Stage, browser: &Browser, url: &str)
     browser.click("a[href$='tab=logs']");
     browser.sees(HTML);
     browser.until("return $('#injected') === null");
+
+    browser.click("a[href$='search=1']");
+    browser.sees(HTML);
+    browser.fill("[name=text]", "no such line");
+    browser.click(".search .primary");
+    browser.sees("0 lines");
+
+    browser.click("a[href$='tab=shell']");
+    browser.until("return $('.xterm') !== null");
+    browser.click("#shell-open");
+    browser.until("return $('.xterm-rows').textContent.includes('#')");
+    browser.click("[data-key]:nth-child(4)");
+    browser.sees("The shell exited with status 0.");
 }
 
 fn refuses_foreign_requests(anonymous: &Curl, session: &Curl, wrong_host_status: u16) {
@@ -209,6 +229,32 @@ fn shows_text_and_no_secrets(session: &Curl) {
     }
 }
 
+fn edits_the_app(session: &Curl) {
+    let post =
+        |action: &str, body: &str| same_origin(session).post(&format!("/ui/do/{action}?app=shop"), body);
+    post("settings", "key.web.memory=64MB").expect(200, "process.web.memory");
+    assert!(!session.get("/ui/do/export?app=shop").expect(200, "process.web").body.contains("64MB"));
+    post("settings-apply", "set=web.memory%3D64MB").expect(200, "Deploying shop");
+    post("settings", "set=web.memroy%3D1GB").expect(400, "memroy");
+
+    post("domain-add", "host=store.localhost&tls=off").expect(200, "Deploying shop");
+    let manifest = session.get("/ui/do/export?app=shop").expect(200, "64MB").expect(200, "store.localhost");
+    assert!(!manifest.body.contains(SECRET));
+}
+
+/// The browser has tested the shell on loopback. The API port hands over its connections in another way.
+fn opens_a_shell_only_for_its_own_origin(anonymous: &Curl, session: &Curl) {
+    let open = |curl: &Curl| {
+        let handshake = curl.with(&["--http1.1"]).header("Connection: Upgrade").header("Upgrade: websocket");
+        let handshake = handshake.header("Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==");
+        handshake.header("Sec-WebSocket-Version: 13").get("/ui/shell?target=absent")
+    };
+    open(&same_origin(anonymous)).expect(401, "");
+    open(session).expect(403, "origin");
+    open(&session.header("Origin: https://other.test")).expect(403, "origin");
+    open(&same_origin(session)).expect(101, "there is no app absent");
+}
+
 fn servers_share_a_session_until_it_is_revoked(stage: &Stage) {
     let (anonymous, (id, secret)) = (Curl::of_node(stage, "node-1"), token(stage, &["--kind", "operator"]));
     // Otherwise a browser's user could never get past the certificate warning.
@@ -220,6 +266,7 @@ fn servers_share_a_session_until_it_is_revoked(stage: &Stage) {
     let cookie = log_in(&anonymous, &secret);
     let session = anonymous.header(&cookie);
     refuses_foreign_requests(&anonymous, &session, 401);
+    opens_a_shell_only_for_its_own_origin(&anonymous, &session);
     session.get("/api/v1/Apps/List").expect(401, "a token is required");
     anonymous.header(&cookie.replacen('.', ".1", 1)).get("/ui").expect(401, "Log in");
 

@@ -1,0 +1,85 @@
+//! A server deploys a repository from the dashboard's form. BusyBox and `git http-backend` stand in for a forge.
+
+use crate::containers::load;
+use crate::harness::{Node, get, on_own_network, wait_for};
+use crate::json_api::Curl;
+use crate::stage::SOON;
+use serde_json::json;
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::{Child, Command};
+
+const ADDRESS: &str = "127.0.0.1:3000";
+const TOKEN: &str = "t0ken-for-the-forge";
+
+/// `git` serves the repository to those with the token, and `moved` redirects to another port.
+const SETUP: &str = r#"
+git init -q -b main shop && cd shop && mkdir api
+printf 'FROM base:1\nCOPY page /www/index.html\nCMD httpd -f -p $PORT -h /www\n' > api/Dockerfile
+echo one > api/page && git add . && git -c user.name=Ada -c user.email=ada@git.test commit -qm one && git tag v1
+echo two > api/page && git -c user.name=Ada -c user.email=ada@git.test commit -qam two
+cd .. && mkdir cgi-bin
+printf '#!/bin/sh\nGIT_PROJECT_ROOT=%s GIT_HTTP_EXPORT_ALL=1 exec %s http-backend\n' "$PWD" "$(command -v git)" > cgi-bin/git
+printf '#!/bin/sh\nprintf "Status: 302\\r\\nLocation: http://127.0.0.1:8080/a/info/refs\\r\\n\\r\\n"\n' > cgi-bin/moved
+chmod +x cgi-bin/*
+echo "/cgi-bin/git:x-token-auth:$TOKEN" > httpd.conf
+"#;
+
+struct Forge(Child);
+
+impl Forge {
+    fn start(directory: &Path) -> Self {
+        let mut setup = Command::new("sh");
+        setup.args(["-ec", SETUP]).current_dir(directory).env("HOME", directory).env("TOKEN", TOKEN);
+        assert!(setup.status().unwrap().success());
+
+        let mut httpd = Command::new(crate::busybox::busybox().unwrap());
+        httpd.args(["httpd", "-f", "-p", ADDRESS, "-c", "httpd.conf"]).current_dir(directory);
+        let forge = Self(httpd.spawn().unwrap());
+        wait_for("the forge", SOON, || TcpStream::connect(ADDRESS).map_err(|error| error.to_string()));
+        forge
+    }
+}
+
+impl Drop for Forge {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn a_server_deploys_a_directory_of_a_private_repository() {
+    on_own_network(|| {
+        let (node, directory) = (Node::start(), tempfile::tempdir().unwrap());
+        let _forge = Forge::start(directory.path());
+        load(&node, "base:1", json!({}));
+
+        let socket = node.data.join("api.sock");
+        let curl = Curl::new("http://localhost").with(&["--unix-socket", socket.to_str().unwrap()]);
+        let curl = curl.header("Origin: https://localhost");
+        let deploy = |program: &str, fields: &str| {
+            let form = format!("url=http://{ADDRESS}/cgi-bin/{program}/shop&directory=api&{fields}");
+            let reply = curl.post("/ui/do/plan?from=repository", &form);
+            assert!(!reply.body.contains(TOKEN), "{reply:?}");
+            reply
+        };
+        let page = || get("api.localhost", "/").unwrap().body_text();
+
+        deploy("git", "").expect(200, "needs a token");
+        deploy("git", &format!("token={TOKEN}&ref=absent")).expect(200, "no branch, tag or commit");
+        deploy("git", "directory=../..").expect(400, "not a directory inside");
+        deploy("moved", "").expect(200, "apps cannot reach");
+
+        deploy("git", &format!("token={TOKEN}&ref=v1&env=A%3Db")).expect(200, "v1 serves");
+        assert_eq!(page(), "one\n");
+        assert_eq!(node.ok(&["config", "get", "A", "-a", "api"]), "b\n");
+
+        deploy("git", &format!("token={TOKEN}")).expect(409, "already exists");
+        deploy("git", &format!("token={TOKEN}&replace=on")).expect(200, "v2 serves");
+        assert_eq!(page(), "two\n");
+
+        let audit = node.ok(&["audit"]);
+        assert!(audit.contains("GitDeploys/Deploy") && !audit.contains(TOKEN), "{audit}");
+    });
+}
