@@ -46,8 +46,12 @@ pub(super) async fn deploy(context: &Context) -> Result<Response<Body>, Status> 
 
     let location = context.scope().location(&format!("/ui/apps/{app}"));
     let done = json!({"message": format!("Deployed {app}."), "location": location});
-    // The browser stops reading at an error.
     let lines = replies.map(output).chain(futures_util::stream::iter([done]));
+    let mut has_failed = false;
+    let lines = lines.take_while(move |line| {
+        let follows_error = std::mem::replace(&mut has_failed, line.get("error").is_some());
+        std::future::ready(!follows_error)
+    });
     let frames = lines.map(|line| Ok::<_, Status>(Frame::data(Bytes::from(format!("{line}\n")))));
     Ok(http::response(StatusCode::OK, "application/x-ndjson", Body::new(StreamBody::new(frames))))
 }

@@ -62,6 +62,7 @@ fn a_server_deploys_a_directory_of_a_private_repository() {
             let form = format!("url=http://{ADDRESS}/cgi-bin/{program}/shop&directory=api&{fields}");
             let reply = curl.post("/ui/do/plan?from=repository", &form);
             assert!(!reply.body.contains(TOKEN), "{reply:?}");
+            assert_ne!(reply.body.contains("{\"error\""), reply.body.contains("Deployed api"), "{reply:?}");
             reply
         };
         let page = || get("api.localhost", "/").unwrap().body_text();
