@@ -1,0 +1,83 @@
+# A tag such as v1.2.3 builds the packages, and drafts a release with them, their checksums and install.sh.
+name: release
+
+on:
+  push:
+    tags: ["v[0-9]*"]
+
+permissions:
+  contents: read
+
+env:
+  # The workspace's rust-version.
+  RUSTUP_TOOLCHAIN: "1.95"
+
+jobs:
+  linux:
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: cargo build --locked --profile dist
+      - name: Check that the tag is the version
+        run: test "$(target/dist/nodectl --version)" = "nodectl ${GITHUB_REF_NAME#v}"
+      - run: tools/package target/dist/nodectl target/packages
+      - uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.runner }}
+          path: target/packages/nodectl*
+          if-no-files-found: error
+
+  # The client has never been built on a Mac, so its failure does not hold back the nodes' packages.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 90
+    continue-on-error: true
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: cargo build --locked --profile dist
+      - name: Pack the client
+        run: |
+          name=nodectl-${GITHUB_REF_NAME#v}-darwin-arm64
+          mkdir "$name"
+          cp target/dist/nodectl README.md CHANGELOG.md LICENSE "$name"
+          "$name/nodectl" man-pages "$name/man1"
+          tar -czf "$name.tar.gz" "$name"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: macos
+          path: nodectl-*.tar.gz
+          if-no-files-found: error
+
+  draft:
+    needs: [linux, macos]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v4
+        with:
+          path: release
+          merge-multiple: true
+      - name: Add install.sh and the checksums
+        working-directory: release
+        run: |
+          cp ../install.sh .
+          sha256sum nodectl* install.sh >SHA256SUMS
+      - name: Draft the release
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: gh release create "$GITHUB_REF_NAME" release/* --draft --verify-tag --notes "See CHANGELOG.md."
