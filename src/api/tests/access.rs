@@ -406,6 +406,14 @@ async fn metrics_require_an_operator_or_a_metrics_token() {
     assert_eq!(send_request(None, "GET", "/metrics?node=nobody", Some(&good)).await.status(), 404);
     assert_eq!(send_request(None, "POST", "/metrics", Some(&good)).await.status(), 405);
 
+    // The binary is for the holders of a join token that is still valid.
+    let joining = make(Kind::Worker, TokenKind::Worker, 4, None);
+    let expired = make(Kind::Server, TokenKind::Server, 5, Some(1));
+    assert_eq!(send_request(None, "GET", "/binary", Some(&joining)).await.status(), 200);
+    for token in [None, Some(good.as_str()), Some(&expired), Some(&operators)] {
+        assert_eq!(send_request(None, "GET", "/binary", token).await.status(), 401, "{token:?}");
+    }
+
     // A metrics token authorizes nothing else.
     let channel = world.channel(None).await.unwrap();
     let mut client = v1::cluster_client::ClusterClient::new(channel);

@@ -7,6 +7,7 @@ mod host_claims;
 mod image_retention;
 mod internal_names;
 mod network_policy;
+mod platforms;
 mod projections;
 mod reverts;
 mod rewinds;
