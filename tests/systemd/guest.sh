@@ -156,6 +156,28 @@ purge_keeps_only_the_data() {
     test ! -e "$data"
 }
 
+as_op() { runuser -u op -- env -C /home/op -u NODECTL_ADDR HOME=/home/op "$@"; }
+
+node_add_installs_a_service_for_a_sudo_user() {
+    useradd --create-home --password '*' op
+    echo 'op ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/op
+    install copy /home/op/nodectl
+    as_op mkdir .ssh
+    as_op ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519
+    as_op cp .ssh/id_ed25519.pub .ssh/authorized_keys
+
+    local add=(./nodectl node add op@10.0.2.15 --ssh-option StrictHostKeyChecking=no --ssh-option Compression=no)
+    expect 'is now node guest' as_op "${add[@]}"
+    expect 'is already node guest' as_op "${add[@]}"
+    expect '^enabled' systemctl is-enabled nodectl
+
+    expect 'usermod -aG nodectl' as_op nodectl node ls --context local
+    usermod -aG nodectl op
+    expect '^guest ' as_op nodectl node ls --context local
+    nodectl service uninstall --delete-data
+    expect_clean_host
+}
+
 boot_1() {
     check install_node
     check limits_hold_with_swap
@@ -185,6 +207,7 @@ boot_3() {
     expect_record quick 'INT done'
     check uninstall_keeps_only_the_data
     check purge_keeps_only_the_data
+    check node_add_installs_a_service_for_a_sudo_user
 
     echo "all checks passed"
     systemctl poweroff
