@@ -9,15 +9,19 @@ test-long filter="":
     tools/build-released
     cargo test --no-fail-fast --lib --test cluster -- --ignored --skip child_process --skip jobs::simulation {{filter}}
 
-# Every test, under full load: also the VM suites, a real systemd, repeated power cuts, soaks and planted bugs.
+# Every test, under full load: also the VM suites, real sshds and systemd, an arm64 node, repeated power cuts, soaks and planted bugs.
 test-full:
     .ci/install
+    apt-get install -y -qq --no-install-recommends gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-system-arm openssh-server sudo
     cargo test --no-run
     tools/build-released
     CI=true RUST_TEST_THREADS=2 NODECTL_FULL_LOAD=1 NODECTL_DAMAGE_ROUNDS=40 \
         NODECTL_POWER_CUTS=6 NODECTL_KILL_ROUNDS=40 NODECTL_SIM_SEEDS=300 \
         cargo test --no-fail-fast -- --include-ignored --skip child_process --skip limits_above_the_callers
+    tests/ssh/run target/debug/nodectl
     tests/systemd/run target/debug/nodectl
+    tools/build-arm64
+    tests/arm64/run target/aarch64-unknown-linux-gnu/debug/nodectl
 
 fix:
     cargo fmt
