@@ -65,7 +65,8 @@ fn main() -> ExitCode {
         _ => {}
     }
 
-    match cli::parse() {
+    let mut restore_source = None;
+    match cli::parse_with_source(&mut restore_source) {
         Parsed::Client(request) => request.run(),
         Parsed::Over(code) => code,
         Parsed::Oci(args) => runtime::oci::main(&args),
@@ -77,7 +78,7 @@ fn main() -> ExitCode {
             if !options.service {
                 runtime::run_from_sealed_copy();
             }
-            start::member(*options)
+            start::member(*options, restore_source)
         }
         Parsed::Stage(options) => {
             runtime::run_from_sealed_copy();

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 /// Enrols the node if that is asked for, and runs it.
-pub fn member(options: MemberOptions) -> ExitCode {
+pub fn member(options: MemberOptions, restore_source: Option<cli::RestoreSource>) -> ExitCode {
     let choice = choice(&options);
     let is_new = match &options.how {
         How::Run => false,
@@ -43,7 +43,17 @@ pub fn member(options: MemberOptions) -> ExitCode {
     let enrolment = match options.how.clone() {
         How::Run => None,
         How::Init { recovery_key_file, .. } => Some(node::Enrolment::Init { recovery_key_file }),
-        How::Restore { file, key } => Some(node::Enrolment::Restore { file, key }),
+        How::Restore { file, key } => match restore_source {
+            None => Some(node::Enrolment::Restore { file, key }),
+            Some(cli::RestoreSource { store, credentials, is_read_only }) => {
+                let from = node::StoreRestore { store, credentials, key, is_read_only };
+                let restored = node::restore_from_store(&choice, from);
+                if restored != ExitCode::SUCCESS {
+                    return restored;
+                }
+                None
+            }
+        },
         How::Join { address, token } => Some(node::Enrolment::Join { address, token: *token }),
     };
     if options.service {

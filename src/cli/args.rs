@@ -107,9 +107,10 @@ pub enum Verb {
     Backup(super::commands::nodes::backup::BackupArguments),
     /// Restore a cluster from a backup and run this machine as its only node
     #[command(
-        after_help = "Example:\n  nodectl restore today.nodectl-backup --zone a --recovery-key-file key.txt"
+        after_help = "Examples:\n  nodectl restore today.nodectl-backup --zone a --recovery-key-file key.txt\n  \
+        nodectl restore --from s3://acme-backups/prod --credentials keys.env --recovery-key-file key.txt"
     )]
-    Restore(super::commands::nodes::backup::RestoreArguments),
+    Restore(super::commands::nodes::restore::RestoreArguments),
     /// Recover from quorum loss using one stopped server (dry run without --yes)
     #[command(after_help = "Examples:\n  nodectl recover          preview recovery from this server\n  \
      nodectl recover --yes    make it the only server")]

@@ -32,6 +32,8 @@ pub use commands::nodes::devcluster::{StageOptions, StageUp, is_up as stage_is_u
 pub use commands::nodes::doctor::{DoctorCheck, DoctorOptions};
 pub use commands::nodes::enrol::{How, MemberOptions, MemberUp, Role, is_up as member_is_up};
 use commands::nodes::node::NodeVerb;
+#[doc(hidden)]
+pub use commands::nodes::restore::RestoreSource;
 use commands::nodes::service::ServiceVerb;
 pub use commands::nodes::service::enable::start as start_service;
 use commands::nodes::token::TokenVerb;
@@ -84,6 +86,12 @@ pub struct Request {
 
 /// Reads the process's arguments and environment.
 pub fn parse() -> Parsed {
+    parse_with_source(&mut None)
+}
+
+/// As [`parse`], and sets `source` for `restore --from`, which the released [`How`] has no place for.
+#[doc(hidden)]
+pub fn parse_with_source(source: &mut Option<RestoreSource>) -> Parsed {
     let matches = guesses::matches(std::env::args_os().collect());
     if let Some(unavailable) = matches.as_ref().ok().and_then(|matches| platform::check(matches).err()) {
         return Parsed::Over(failure::report(&unavailable.into()));
@@ -114,7 +122,7 @@ pub fn parse() -> Parsed {
         }
         Some(Verb::Init(args)) => member(commands::nodes::enrol::init(args)),
         Some(Verb::Join(args)) => member(commands::nodes::enrol::join(args)),
-        Some(Verb::Restore(args)) => member(commands::nodes::backup::restore(args)),
+        Some(Verb::Restore(args)) => member(commands::nodes::restore::options(args, source)),
         Some(Verb::Recover(args)) => match commands::nodes::backup::recover(args) {
             Ok((data_dir, options)) => Parsed::Recover(data_dir, options),
             Err(error) => Parsed::Over(failure::report(&error)),

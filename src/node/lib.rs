@@ -21,6 +21,8 @@ pub use crate::setup::addresses::{Addresses, NewAddresses, addresses};
 pub use crate::setup::enrol::{Choice, Enrolment};
 pub use crate::setup::recovery::{Holdings, Voter, holdings, recover};
 #[doc(hidden)]
+pub use crate::setup::restore::StoreRestore;
+#[doc(hidden)]
 pub use run::teardown::{TEARDOWN_VERB, teardown_main};
 pub use run::{Options, Part, Standing, Up};
 #[doc(hidden)]
@@ -92,6 +94,16 @@ pub fn enrol_for_service(choice: &Choice, enrolment: Option<Enrolment>) -> ExitC
     foreground(async {
         enrol::check_host(choice)?;
         enrol::enrol(choice, enrolment).await
+    })
+}
+
+/// Enrols a node as the only one of the cluster in a backup store, without running it.
+#[doc(hidden)]
+pub fn restore_from_store(choice: &Choice, from: StoreRestore) -> ExitCode {
+    foreground(async {
+        enrol::check_host(choice)?;
+        let choice = choice.clone();
+        tokio::task::spawn_blocking(move || setup::restore::restore(&choice, from)).await?
     })
 }
 

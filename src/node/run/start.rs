@@ -144,6 +144,10 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
 /// Opens the data directory, and rejects one that does not match `options.part`.
 fn open_data_dir(options: &Options) -> anyhow::Result<DataDir> {
     let dir = options.data_dir.display();
+    if crate::setup::restore::is_unfinished(&options.data_dir) {
+        anyhow::bail!("{dir} holds an unfinished restore: run `nodectl restore --from` again to finish it");
+    }
+
     match (&options.part, Settings::is_there(&options.data_dir)) {
         (Part::Alone { .. }, true) => anyhow::bail!(
             "{dir} belongs to a cluster node: run it with `nodectl node run`, or choose \

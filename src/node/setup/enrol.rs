@@ -377,6 +377,12 @@ fn parent_of(dir: &Path) -> &Path {
 }
 
 pub(crate) fn check_empty(dir: &Path) -> anyhow::Result<()> {
+    if super::restore::is_unfinished(dir) {
+        bail!(
+            "{} holds an unfinished restore: run `nodectl restore --from` again, or delete the directory",
+            dir.display()
+        );
+    }
     if dir.join("identity").exists() {
         bail!(
             "{} is in use: a standalone node (`nodectl dev`) cannot become a cluster node; \

@@ -7,4 +7,5 @@ pub(crate) mod enrol;
 pub(crate) mod machine;
 pub(crate) mod recovery;
 pub(crate) mod reserve;
+pub(crate) mod restore;
 pub(crate) mod settings;

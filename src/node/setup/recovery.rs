@@ -49,10 +49,10 @@ pub fn restore(choice: &Choice, file: &Path, key: &RecoveryKey) -> anyhow::Resul
     let advertise = advertised(choice, None)?;
     let chosen = choice.name.clone().unwrap_or_else(machine::host_name);
     settings(choice, chosen, advertise, None, false).check_new()?;
-    let keys = &opened.keys;
-    let authority = Authority::from_parts(keys.authority_certificate.to_vec().into(), &keys.authority_key)?;
-    let cluster_key: [u8; 32] =
-        keys.cluster_key[..].try_into().ok().context("the backup holds no cluster key")?;
+    let (authority, cluster_key) = server_keys(&opened.keys)?;
+    if !opened.header.with_images {
+        eprintln!("warning: the backup has no images: load them again");
+    }
 
     let dir = fresh_dir(&choice.data_dir, None)?;
     let made = rest
@@ -60,7 +60,7 @@ pub fn restore(choice: &Choice, file: &Path, key: &RecoveryKey) -> anyhow::Resul
         .with_context(|| format!("could not restore {name}"))
         .and_then(|()| {
             warn_of_stranded_volumes(&view.state, dir.node);
-            found_again(choice, &dir, view, &authority, ClusterKey(cluster_key), advertise)
+            found_again(choice, &dir, view, &authority, cluster_key, advertise)
         });
     if made.is_err() {
         for part in ["raft", "images", "volumes", "volume-ledger"] {
@@ -69,6 +69,13 @@ pub fn restore(choice: &Choice, file: &Path, key: &RecoveryKey) -> anyhow::Resul
         withdraw(dir);
     }
     made
+}
+
+pub(super) fn server_keys(keys: &nodectl_proto::v1::BackupKeys) -> anyhow::Result<(Authority, ClusterKey)> {
+    let authority = Authority::from_parts(keys.authority_certificate.to_vec().into(), &keys.authority_key)?;
+    let cluster_key: [u8; 32] =
+        keys.cluster_key[..].try_into().ok().context("the backup holds no cluster key")?;
+    Ok((authority, ClusterKey(cluster_key)))
 }
 
 fn warn_of_stranded_volumes(state: &ClusterState, restored_on: NodeId) {
@@ -83,7 +90,7 @@ fn warn_of_stranded_volumes(state: &ClusterState, restored_on: NodeId) {
     }
 }
 
-fn found_again(
+pub(super) fn found_again(
     choice: &Choice,
     dir: &DataDir,
     view: View,

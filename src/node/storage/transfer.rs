@@ -106,10 +106,10 @@ pub(crate) fn restore_sections(
     node: NodeId,
 ) -> anyhow::Result<()> {
     let volumes = Volumes::new(data_dir, node);
-    let blobs = Arc::new(BlobFolder(tempfile::tempdir_in(data_dir)?));
+    let blobs = tempfile::tempdir_in(data_dir)?;
     while let Some(name) = from.next_section()? {
         if let Ok(digest) = Digest::new(&name) {
-            io::copy(&mut from, &mut File::create(blobs.path(&digest))?)?;
+            io::copy(&mut from, &mut File::create(blobs.path().join(digest.hex()))?)?;
             continue;
         }
 
@@ -127,19 +127,32 @@ pub(crate) fn restore_sections(
     state.volumes_on(node).try_for_each(|record| volumes.expect_data(record))?;
 
     let store = nodectl_images::Store::open(&data_dir.join("images"))?;
-    for image in state.needed_images().iter().filter(|image| blobs.path(image).exists()) {
-        store.fetch(image, &[blobs.clone() as Arc<dyn Peer>], &Limits::default(), &|_| {})?;
+    for image in state.needed_images() {
+        import_image(&store, &image, blobs.path())?;
     }
 
     Ok(())
 }
 
+/// Imports an image from a backup's blobs, each named by its hex digest. Skips one that has no manifest there.
+pub(crate) fn import_image(
+    store: &nodectl_images::Store,
+    image: &Digest,
+    blobs: &Path,
+) -> Result<(), nodectl_images::Error> {
+    let blobs = BlobFolder(blobs.to_owned());
+    if blobs.path(image).exists() {
+        store.fetch(image, &[Arc::new(blobs) as Arc<dyn Peer>], &Limits::default(), &|_| {})?;
+    }
+    Ok(())
+}
+
 /// Offers a backup's blobs as a peer would, so that they are verified and unpacked the same way.
-struct BlobFolder(tempfile::TempDir);
+struct BlobFolder(std::path::PathBuf);
 
 impl BlobFolder {
     fn path(&self, digest: &Digest) -> std::path::PathBuf {
-        self.0.path().join(digest.hex())
+        self.0.join(digest.hex())
     }
 }
 

@@ -1,7 +1,5 @@
-//! The disaster recovery commands: `backup`, `restore` and `recover`.
+//! The disaster recovery commands: `backup` and `recover`.
 
-use super::enrol::MemberArguments;
-use super::enrol::{How, MemberOptions, member};
 use crate::client::{Client, request};
 use crate::failure::{Failure, from_status};
 use crate::output::partial_file::PartialFile;
@@ -13,7 +11,6 @@ use nodectl_proto::backup::{RecoveryKey, Sealed};
 use nodectl_proto::v1;
 use std::io::{self, Seek, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 #[derive(Args, Debug)]
 pub struct BackupArguments {
@@ -34,18 +31,6 @@ pub struct BackupArguments {
     pub new_key: bool,
     #[command(flatten)]
     pub output: OutputArguments,
-}
-
-#[derive(Args, Debug)]
-pub struct RestoreArguments {
-    /// File from `nodectl backup`, or from `backups` in a server's data directory
-    #[arg(value_hint = ValueHint::FilePath)]
-    pub file: PathBuf,
-    /// File containing the recovery key from `nodectl init`, or - for standard input
-    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
-    pub recovery_key_file: PathBuf,
-    #[command(flatten)]
-    pub member: MemberArguments,
 }
 
 #[derive(Args, Debug)]
@@ -215,15 +200,6 @@ fn print_summary(
 
 fn counted(count: u32, description: &str) -> String {
     format!("{count} {description}{}", if count == 1 { "" } else { "s" })
-}
-
-pub fn restore(args: RestoreArguments) -> anyhow::Result<MemberOptions> {
-    // The key is never an argument: any local user can read those for as long as the node runs.
-    let text = crate::input::read_text(&args.recovery_key_file, crate::input::CREDENTIAL_BYTES_MAX)
-        .with_context(|| format!("could not read {}", args.recovery_key_file.display()))?;
-    let key = text.parse::<RecoveryKey>().map_err(|error| Failure::usage(error.to_string()))?;
-    let file = std::path::absolute(args.file)?;
-    member(args.member, How::Restore { file, key: Arc::new(key) })
 }
 
 /// The options of `recover`.

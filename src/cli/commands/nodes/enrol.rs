@@ -346,9 +346,6 @@ pub async fn is_up(up: MemberUp) -> anyhow::Result<()> {
 
     if up.is_restored {
         println!(
-            "  (without `backup --with-images --with-volumes`, load the images again and see `nodectl help volume adopt`)"
-        );
-        println!(
             "  (all previous nodes were removed from the cluster: stop any that are still \
              running, or exclusive processes may run twice)"
         );

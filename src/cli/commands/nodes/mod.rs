@@ -13,6 +13,7 @@ pub(crate) mod login;
 mod login_oidc;
 pub(crate) mod node;
 pub(crate) mod rebalance;
+pub(crate) mod restore;
 pub(crate) mod service;
 mod stranding;
 pub(crate) mod sudo;

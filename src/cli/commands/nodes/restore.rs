@@ -1,0 +1,83 @@
+//! `nodectl restore`, from a backup file or from a backup store. `node` does the work.
+
+use super::enrol::{How, MemberArguments, MemberOptions, member};
+use crate::commands::backups::store::StoreArguments;
+use crate::failure::Failure;
+use anyhow::Context;
+use clap::{Args, ValueHint};
+use nodectl_model::backup::{Credentials, Store};
+use nodectl_proto::backup::RecoveryKey;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+#[derive(Args, Debug)]
+pub struct RestoreArguments {
+    /// File from `nodectl backup`, or from `backups` in a server's data directory
+    #[arg(value_hint = ValueHint::FilePath, required_unless_present = "from", conflicts_with = "StoreArguments")]
+    pub file: Option<PathBuf>,
+    /// Store of scheduled backups, as given to `nodectl backups set`: s3://BUCKET/PREFIX or a directory
+    #[arg(long, value_name = "STORE", conflicts_with = "file")]
+    pub from: Option<String>,
+    /// File containing the recovery key from `nodectl init`, or - for standard input
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub recovery_key_file: PathBuf,
+    /// Rehearse: leave the store to the cluster that uses it, and keep backups off in the restored one
+    #[arg(long, conflicts_with = "file")]
+    pub read_only: bool,
+    #[command(flatten)]
+    pub connection: StoreArguments,
+    #[command(flatten)]
+    pub member: MemberArguments,
+}
+
+/// The store of `restore --from`.
+pub struct RestoreSource {
+    /// Only its address is set.
+    pub store: Store,
+    pub credentials: Credentials,
+    pub is_read_only: bool,
+}
+
+/// With `--from`, also sets `source`; the file in the options is then only the store's name.
+pub fn options(args: RestoreArguments, source: &mut Option<RestoreSource>) -> anyhow::Result<MemberOptions> {
+    if let Some(url) = args.file.as_ref().and_then(|file| file.to_str()).filter(|it| it.starts_with("s3://"))
+    {
+        return Err(Failure::usage(format!("{url} is a store, not a file: use --from {url}")).into());
+    }
+
+    // The key is never an argument: any local user can read those for as long as the node runs.
+    let text = crate::input::read_text(&args.recovery_key_file, crate::input::CREDENTIAL_BYTES_MAX)
+        .with_context(|| format!("could not read {}", args.recovery_key_file.display()))?;
+    let key = text.parse::<RecoveryKey>().map_err(|error| Failure::usage(error.to_string()))?;
+
+    let file = match args.file {
+        Some(file) => std::path::absolute(file)?,
+        None => {
+            let located = locate(&args.from.unwrap_or_default(), &args.connection, args.read_only)?;
+            PathBuf::from(&source.insert(located).store.url)
+        }
+    };
+    member(args.member, How::Restore { file, key: Arc::new(key) })
+}
+
+fn locate(url: &str, connection: &StoreArguments, is_read_only: bool) -> anyhow::Result<RestoreSource> {
+    let given = connection.request(url)?;
+    let mut store = Store::locate(&given.url, given.endpoint(), given.region(), given.ca_pem())
+        .map_err(Failure::usage)?;
+    store.path_style = given.path_style;
+
+    let credentials = Credentials {
+        access_key_id: given.access_key_id.clone(),
+        secret_access_key: given.secret_access_key.clone(),
+        session_token: given.session_token.clone(),
+    };
+    if !store.is_directory()
+        && (credentials.access_key_id.is_empty() || credentials.secret_access_key.is_empty())
+    {
+        let hint = "give --credentials FILE, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; sudo drops them \
+                    unless it is run with -E";
+        return Err(Failure::usage("the bucket's credentials are missing").hint(hint).into());
+    }
+
+    Ok(RestoreSource { store, credentials, is_read_only })
+}

@@ -1,0 +1,196 @@
+//! `nodectl restore --from STORE`: rebuilds a cluster on this machine from its backup store.
+//!
+//! ```text
+//! recovery key ─► password ─► state, images (`source.rs`) ─► volumes (`volumes.rs`) ─► take-over ─► node.toml
+//! ```
+//!
+//! The directory becomes a node's only with the last step, so no app can start before its data is there. Until
+//! then `DATA/restore/` marks it as unfinished, and another run keeps whatever is complete.
+
+mod forecast;
+mod source;
+mod volumes;
+
+use super::data_dir::DataDir;
+use super::enrol::{Choice, advertised, fresh_dir, keyring_dir, settings};
+use super::settings::Settings;
+use super::{machine, recovery};
+use crate::storage::transfer;
+use anyhow::{Context, bail};
+use nodectl_base::clock;
+use nodectl_controller::vault::Vault;
+use nodectl_model::ClusterState;
+use nodectl_model::app::Deployment;
+use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::backup::{Credentials, Store};
+use nodectl_model::command::{Action, Command};
+use nodectl_model::time::Timestamp;
+use nodectl_proto::backup::{RecoveryKey, layout};
+use nodectl_runtime::remove_all;
+use source::{SavedCluster, Source};
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+
+/// In the data directory, for as long as the restore is unfinished.
+const WORK_DIR: &str = "restore";
+
+/// The store to restore from, and the key that opens it.
+pub struct StoreRestore {
+    /// Only its address counts.
+    pub store: Store,
+    pub credentials: Credentials,
+    pub key: Arc<RecoveryKey>,
+    /// Leave the store to the cluster that has it, and turn backups off in the restored one.
+    pub is_read_only: bool,
+}
+
+/// Makes this machine the only node of the cluster in the store. Blocks.
+///
+/// # Errors
+/// The directory is in use, the store cannot be read or holds no cluster, or an I/O error.
+pub(crate) fn restore(choice: &Choice, from: StoreRestore) -> anyhow::Result<()> {
+    if Settings::is_there(&choice.data_dir) {
+        bail!(
+            "{} already belongs to a node: start it with `nodectl node run`, or restore into an empty \
+             directory with --data-dir",
+            choice.data_dir.display()
+        );
+    }
+    let advertise = advertised(choice, None)?;
+    let name = choice.name.clone().unwrap_or_else(machine::host_name);
+    settings(choice, name.clone(), advertise, None, false).check_new()?;
+
+    // Before anything is created, so that a mistake in the command leaves no trace.
+    let url = from.store.url.clone();
+    let source = Source::open(from.store, from.credentials, from.key)
+        .with_context(|| format!("could not restore from {url}"))?;
+    let dir = open_dir(&choice.data_dir)?;
+
+    let rebuild = || -> anyhow::Result<()> {
+        let SavedCluster { mut view, keys, made_at_ms, directory } =
+            source.cluster(&dir.path.join(WORK_DIR))?;
+        let (authority, cluster_key) = recovery::server_keys(&keys)?;
+        println!("restoring the cluster as of {}", format_time(made_at_ms, "UTC"));
+
+        let mut warnings = restore_images(&view.state, &directory.join(layout::BLOBS_DIRECTORY), &dir.path)?;
+        warnings.extend(volumes::restore(&source, &mut view.state, &dir, made_at_ms)?);
+        extend_deadlines(&mut view.state, clock::now());
+        warnings.extend(forecast::unplaced(&view.state, choice, &name, dir.node));
+
+        let vault = Vault::new(cluster_key.clone());
+        warnings.extend(adopt_store(&source, &mut view.state, &vault, from.is_read_only)?);
+        warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+        recovery::found_again(choice, &dir, view, &authority, cluster_key, advertise)
+    };
+    if let Err(error) = rebuild() {
+        bail!(
+            "could not restore from {url}: {error:#}\n  run the same command again to continue where it stopped"
+        );
+    }
+
+    remove_all(&dir.path.join(WORK_DIR)).context("could not delete the restore's temporary files")
+}
+
+/// Whether a restore into the directory has begun, and has not made it a node's.
+pub(crate) fn is_unfinished(path: &Path) -> bool {
+    path.join(WORK_DIR).is_dir() && path.join("identity").exists() && !Settings::is_there(path)
+}
+
+/// Opens an empty directory, or that of an unfinished restore.
+fn open_dir(path: &Path) -> anyhow::Result<DataDir> {
+    let work_dir = path.join(WORK_DIR);
+    if !is_unfinished(path) {
+        let dir = fresh_dir(path, None)?;
+        fs::create_dir(&work_dir).with_context(|| format!("could not create {}", work_dir.display()))?;
+        return Ok(dir);
+    }
+
+    let dir = DataDir::open(path)?;
+    println!("continuing the unfinished restore in {}", path.display());
+    // The last step may have begun, and the state may be another this time.
+    for part in [keyring_dir(path), path.join("raft"), path.join("volume-ledger")] {
+        remove_all(&part).with_context(|| format!("could not delete {}", part.display()))?;
+    }
+    Ok(dir)
+}
+
+/// Returns a warning for each current release whose image is not in the backup.
+fn restore_images(state: &ClusterState, blobs: &Path, data_dir: &Path) -> anyhow::Result<Vec<String>> {
+    let store = nodectl_images::Store::open(&data_dir.join("images"))?;
+    let mut failures = BTreeMap::new();
+    for image in state.needed_images() {
+        match transfer::import_image(&store, &image, blobs) {
+            Err(error @ nodectl_images::Error::DiskFull { .. }) => return Err(error.into()),
+            Err(error) => drop(failures.insert(image, error.to_string())),
+            Ok(()) => {}
+        }
+    }
+
+    let platform = machine::platform();
+    let mut warnings = Vec::new();
+    for release in state.apps.values().flat_map(|app| state.current_releases(app)) {
+        let image = release.image_for(&platform);
+        if !store.contains(image) {
+            warnings.push(format!(
+                "image {} of {} could not be restored ({}): load or build it again, then deploy",
+                release.image_name,
+                release.app.qualified(),
+                failures.get(image).map_or("the backup lacks it", String::as_str)
+            ));
+        }
+    }
+
+    warnings.dedup();
+    Ok(warnings)
+}
+
+/// Gives each deployment that was running the time that it had left. It would otherwise fail at once.
+fn extend_deadlines(state: &mut ClusterState, now: Timestamp) {
+    let outage = now.since(state.now);
+    let running: Vec<_> = state.deployments.values().filter(|it| !it.status.is_over()).cloned().collect();
+    for deployment in running {
+        let deadline_at = deployment.deadline_at.saturating_add(outage);
+        let extended = Deployment { deadline_at, ..Deployment::clone(&deployment) };
+        state.deployments.insert((extended.app.clone(), extended.id), Arc::new(extended));
+    }
+}
+
+/// Points the cluster's backups at the store as it was reached just now, under a new owner. The old cluster
+/// may still be alive somewhere, and only one of the two may write. Returns a warning if backups cannot go on.
+fn adopt_store(
+    source: &Source,
+    state: &mut ClusterState,
+    vault: &Vault,
+    is_read_only: bool,
+) -> anyhow::Result<Option<String>> {
+    let saved = state.backup_store().unwrap_or_default();
+    let store = Store {
+        owner: Store::owner_text(state.cluster_id, clock::random_u64()),
+        is_on: saved.is_on && !is_read_only,
+        schedule: saved.schedule,
+        retention_ms: saved.retention_ms,
+        set_at_ms: saved.set_at_ms,
+        ..source.access.store.clone()
+    };
+
+    let change = vault.seal_setting(state, &store.write(&source.access.credentials))?;
+    let command = Command::new(state.now, "operator", Action::ChangeSettings(vec![change]));
+    let index = state.index + 1;
+    state.apply(index, &command).0.into_result()?;
+
+    if is_read_only {
+        println!("the store is unchanged, and backups are off in this cluster");
+        return Ok(None);
+    }
+    if let Err(failure) = source.take_over(&store.owner) {
+        return Ok(Some(format!(
+            "could not take over the store, so this cluster cannot make backups: {failure}; correct that, then \
+             run `nodectl backups set --take-over`"
+        )));
+    }
+
+    println!("this cluster has taken over the store: no other can write to it");
+    Ok(None)
+}

@@ -1,0 +1,190 @@
+//! Reads the backup store without a running node: its password, its snapshots and the cluster's state.
+
+use crate::storage::jobs::run_blocking;
+use anyhow::{Context, anyhow, bail};
+use nodectl_controller::backups::Access;
+use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::app::secret::SecretValue;
+use nodectl_model::backup::{Credentials, Store};
+use nodectl_proto::backup::{self, RecoveryKey, Sealed, layout};
+use nodectl_proto::v1::backup_job::Operation;
+use nodectl_proto::v1::backup_job_failure::Kind;
+use nodectl_proto::v1::{self, BackupJobFailure, StoredSnapshot};
+use nodectl_raft::View;
+use nodectl_runtime::remove_all;
+use std::fs::{self, File};
+use std::io::{BufReader, Read};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// A store whose password is known.
+pub(super) struct Source {
+    pub access: Access,
+    key: Arc<RecoveryKey>,
+    /// Of the cluster, oldest first.
+    snapshots: Vec<StoredSnapshot>,
+}
+
+/// A downloaded snapshot of the cluster.
+pub(super) struct SavedCluster {
+    pub view: View,
+    pub keys: v1::BackupKeys,
+    pub made_at_ms: u64,
+    pub directory: PathBuf,
+}
+
+impl Source {
+    pub fn open(store: Store, credentials: Credentials, key: Arc<RecoveryKey>) -> anyhow::Result<Self> {
+        let access = Access { store, credentials, password: SecretValue::new(Vec::new()) };
+        let mut source = Self { access, key, snapshots: Vec::new() };
+
+        let read = Operation::ReadFile(v1::ReadFileJob { path: layout::PASSWORD_FILE.into() });
+        let Some(sealed) = source.run(read)?.content else { return Err(source.explain_missing_password()) };
+        source.access.password = open_password(&sealed, &source.key)?;
+
+        source.snapshots = source.snapshots(layout::CLUSTER_REPOSITORY)?;
+        if source.snapshots.is_empty() {
+            bail!("its directory `{}` holds no backup of the cluster", layout::CLUSTER_REPOSITORY);
+        }
+        Ok(source)
+    }
+
+    /// Downloads the newest snapshot of the cluster whose state can be read.
+    pub fn cluster(&self, work_dir: &Path) -> anyhow::Result<SavedCluster> {
+        for snapshot in self.snapshots.iter().rev() {
+            let directory = work_dir.join(format!("cluster-{}", snapshot.id));
+            let damage = if directory.exists() { None } else { self.download(snapshot, &directory)? };
+
+            // Snapshots share their images, so a damaged image must not rule out a state that is whole.
+            match self.read_state(&directory) {
+                Ok((view, keys)) => {
+                    return Ok(SavedCluster { view, keys, made_at_ms: snapshot.time_ms, directory });
+                }
+                Err(error) => eprintln!(
+                    "warning: skipping the cluster's backup of {}: {}",
+                    format_time(snapshot.time_ms, "UTC"),
+                    damage.unwrap_or_else(|| format!("{error:#}"))
+                ),
+            }
+            remove_all(&directory)?;
+        }
+
+        bail!("none of the cluster's backups can be read")
+    }
+
+    /// Oldest first.
+    pub fn snapshots(&self, repository: &str) -> Result<Vec<StoredSnapshot>, BackupJobFailure> {
+        let list = v1::ListSnapshotsJob { repository: repository.into() };
+        Ok(self.run(Operation::ListSnapshots(list))?.snapshots)
+    }
+
+    pub fn volume_repositories(&self) -> Result<Vec<String>, BackupJobFailure> {
+        let list = v1::ListRepositoriesJob { under: "volumes".into() };
+        Ok(self.run(Operation::ListRepositories(list))?.repositories)
+    }
+
+    pub fn restore(&self, repository: &str, snapshot: &str, into: &Path) -> Result<(), BackupJobFailure> {
+        let restore = v1::RestoreDirectoryJob {
+            repository: repository.into(),
+            snapshot: snapshot.into(),
+            directory: into.to_string_lossy().into_owned(),
+        };
+        self.run(Operation::RestoreDirectory(restore)).map(drop)
+    }
+
+    /// Replaces the store's marker, which ends the writes of its former owner.
+    pub fn take_over(&self, owner: &str) -> Result<(), BackupJobFailure> {
+        let mut job = self.access.unchecked_job(Operation::ClaimStore(v1::ClaimStoreJob { take_over: true }));
+        if let Some(store) = &mut job.store {
+            store.marker = owner.to_owned();
+        }
+        run_blocking(job).map(drop)
+    }
+
+    fn run(&self, operation: Operation) -> Result<v1::BackupJobReply, BackupJobFailure> {
+        run_blocking(self.access.unchecked_job(operation))
+    }
+
+    /// Puts as much of the snapshot as can be read into `directory`, and describes any damage.
+    fn download(&self, snapshot: &StoredSnapshot, directory: &Path) -> anyhow::Result<Option<String>> {
+        let partial = directory.with_extension("partial");
+        remove_all(&partial)?;
+        fs::create_dir(&partial)?;
+
+        let damage = match self.restore(layout::CLUSTER_REPOSITORY, &snapshot.id, &partial) {
+            Ok(()) => None,
+            Err(failure) if is_damage(&failure) => Some(failure.message),
+            Err(failure) => return Err(failure.into()),
+        };
+
+        fs::create_dir_all(&partial)?;
+        rustix::fs::syncfs(File::open(&partial)?)?;
+        fs::rename(&partial, directory)?;
+        Ok(damage)
+    }
+
+    fn read_state(&self, directory: &Path) -> anyhow::Result<(View, v1::BackupKeys)> {
+        let file = File::open(directory.join(layout::STATE_FILE)).context("it holds no state")?;
+        let mut opened = Sealed::read(BufReader::new(file))?.open(&self.key)?;
+        let view = nodectl_raft::read_view(&mut opened.body)?;
+        Ok((view, opened.keys))
+    }
+
+    fn explain_missing_password(&self) -> anyhow::Error {
+        match self.volume_repositories() {
+            Ok(repositories) if !repositories.is_empty() => anyhow!(
+                "it has backups of volumes, but lacks {}: the cluster itself was never backed up, as with \
+                 `nodectl dev`, or the file was deleted. With the password from `nodectl backups password`, \
+                 restic can still restore the volumes",
+                layout::PASSWORD_FILE
+            ),
+            _ => anyhow!("it holds no backup of a cluster: give the same path as to `nodectl backups set`"),
+        }
+    }
+}
+
+/// Whether trying again would not help, while another snapshot might.
+pub(super) fn is_damage(failure: &BackupJobFailure) -> bool {
+    matches!(failure.kind(), Kind::Corrupt | Kind::NotFound | Kind::WrongKey)
+}
+
+fn open_password(sealed: &[u8], key: &RecoveryKey) -> anyhow::Result<SecretValue> {
+    let damaged = || format!("its file {} is damaged", layout::PASSWORD_FILE);
+    let sealed = Sealed::read(sealed).with_context(damaged)?;
+    let (cluster, made_at_ms) = (sealed.header.cluster_id.clone(), sealed.header.made_at_ms);
+
+    let mut opened = match sealed.open(key) {
+        Err(backup::Error::OtherKey) => bail!(
+            "this is the wrong recovery key: use the one that cluster {cluster} had at {}, from `nodectl init` \
+             or the last `nodectl backup --new-key`",
+            format_time(made_at_ms, "UTC")
+        ),
+        opened => opened.with_context(damaged)?,
+    };
+
+    let mut password = Vec::new();
+    opened.body.read_to_end(&mut password).with_context(damaged)?;
+    Ok(SecretValue::new(password))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn password_opens_only_with_its_key_and_only_if_whole() {
+        let key = RecoveryKey::generate();
+        let header = v1::BackupHeader { cluster_id: "c1".into(), ..Default::default() };
+        let no_keys = v1::BackupKeys::default();
+        let sealed =
+            backup::write(Vec::new(), key.recipient(), header, &no_keys, |body| body.write_all(b"hunter2"))
+                .unwrap();
+        let error = |sealed: &[u8], key: &RecoveryKey| open_password(sealed, key).err().unwrap().to_string();
+
+        assert_eq!(open_password(&sealed, &key).unwrap().expose(), b"hunter2");
+        assert!(error(&sealed, &RecoveryKey::generate()).starts_with("this is the wrong recovery key"));
+        for length in [0, 20, sealed.len() - 1] {
+            assert_eq!(error(&sealed[..length], &key), "its file password.nodectl-backup is damaged");
+        }
+    }
+}
