@@ -71,7 +71,8 @@ impl Drills {
             tracing::warn!(%failure, "could not restore a volume for a drill");
             return Err(HostError::Unable(reason.into()));
         }
-        let restore_ms = millis(began.elapsed());
+        // Never 0, which stands for a restore that failed.
+        let restore_ms = millis(began.elapsed()).max(1);
 
         // In a task of its own, so that the container is removed first, even if this future is dropped.
         let cancel = CancellationToken::new();

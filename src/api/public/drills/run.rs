@@ -29,6 +29,11 @@ impl Driller for Api {
 
         let drill = match self.drill_on_some_node(&state, target, size_bytes).await {
             Err(message) => Drill { verdict: Verdict::NotRun, message, ..Drill::default() },
+            // A restore takes no lock, so a prune can delete a file that it was about to read.
+            Ok((_, reply)) if reply.restore_ms == 0 && self.has_job_on_repositories(&state, target) => {
+                let message = "another job changed the repository during the restore".into();
+                Drill { verdict: Verdict::NotRun, message, output: reply.output, ..Drill::default() }
+            }
             Ok((node, reply)) => Drill {
                 verdict: if reply.failure.is_empty() { Verdict::Passed } else { Verdict::Failed },
                 message: reply.failure,
@@ -91,6 +96,16 @@ impl Api {
         }
 
         Err(reasons.join("; "))
+    }
+
+    /// Whether the leader has worked on one of the target's repositories since the state `before`.
+    fn has_job_on_repositories(&self, before: &ClusterState, target: &DrillTarget) -> bool {
+        let (now, store) = (self.store.view().state, before.backup_store().unwrap_or_default());
+        target.backups().any(|(record, _)| {
+            let subject = Subject::Volume(record.key.clone());
+            let repository = now.repository(&store, &subject);
+            repository.is_running || repository.version != before.repository(&store, &subject).version
+        })
     }
 
     fn drill_request(
