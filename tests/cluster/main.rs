@@ -14,6 +14,7 @@ mod compatibility;
 mod containers;
 mod dashboard;
 mod deploys;
+mod disasters;
 mod disks;
 mod drains;
 mod examples;
