@@ -16,9 +16,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-/// A restore that was just killed may still be creating a file.
-const CLEAR_ATTEMPTS: u32 = 5;
-const CLEAR_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The process of a cancelled restore may write for five more seconds, until it is killed.
+const RESTORE_EXIT_TIME: Duration = Duration::from_secs(6);
 
 pub struct Drills {
     containers: containers::Host,
@@ -29,13 +28,14 @@ pub struct Drills {
 struct Scratch {
     volumes: Volumes,
     turn: Option<OwnedSemaphorePermit>,
+    is_restoring: bool,
 }
 
 impl Drills {
     /// Call it after containers have been adopted, which removes an earlier process's scratch instance.
     pub fn new(containers: containers::Host) -> Self {
         let turn = Arc::new(Semaphore::new(1));
-        drop(Scratch { volumes: containers.volumes().clone(), turn: turn.clone().try_acquire_owned().ok() });
+        drop(Scratch::new(&containers, turn.clone().try_acquire_owned().ok()));
         Self { containers, turn }
     }
 
@@ -49,10 +49,11 @@ impl Drills {
         request: v1::NodeDrillRequest,
     ) -> Result<v1::NodeDrillReply, HostError> {
         let turn = self.turn.clone().acquire_owned().await.expect("the semaphore is never closed");
-        let scratch = Scratch { volumes: self.containers.volumes().clone(), turn: Some(turn) };
+        let mut scratch = Scratch::new(&self.containers, Some(turn));
         scratch.check_capacity(request.size_bytes)?;
 
         let began = Instant::now();
+        scratch.is_restoring = true;
         for (name, job) in request.restores {
             let Err(failure) = host.run_backup_job(None, scratch.direct(job, &name)?).await else { continue };
             let reason = match failure.kind() {
@@ -71,6 +72,7 @@ impl Drills {
             tracing::warn!(%failure, "could not restore a volume for a drill");
             return Err(HostError::Unable(reason.into()));
         }
+        scratch.is_restoring = false;
         // Never 0, which stands for a restore that failed.
         let restore_ms = millis(began.elapsed()).max(1);
 
@@ -97,6 +99,10 @@ impl Drills {
 }
 
 impl Scratch {
+    fn new(containers: &containers::Host, turn: Option<OwnedSemaphorePermit>) -> Self {
+        Self { volumes: containers.volumes().clone(), turn, is_restoring: false }
+    }
+
     fn check_capacity(&self, size_bytes: u64) -> Result<(), HostError> {
         let capacity = self.volumes.scratch_capacity().map_err(disk_failure)?;
         if size_bytes <= capacity {
@@ -127,15 +133,13 @@ impl Scratch {
 impl Drop for Scratch {
     fn drop(&mut self) {
         let (volumes, turn) = (self.volumes.clone(), self.turn.take());
+        let delay = if self.is_restoring { RESTORE_EXIT_TIME } else { Duration::ZERO };
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn_blocking(move || {
             let _turn = turn;
-            for attempt in 1..=CLEAR_ATTEMPTS {
-                match volumes.clear_scratch() {
-                    Ok(()) => return,
-                    Err(_) if attempt < CLEAR_ATTEMPTS => std::thread::sleep(CLEAR_RETRY_DELAY),
-                    Err(error) => tracing::warn!(%error, "could not delete the volumes of a drill"),
-                }
+            std::thread::sleep(delay);
+            if let Err(error) = volumes.clear_scratch() {
+                tracing::warn!(%error, "could not delete the volumes of a drill");
             }
         });
     }
