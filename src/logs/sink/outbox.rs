@@ -146,9 +146,14 @@ impl Outbox {
     /// As [`Outbox::confirm`], but the receiver has refused `lines` for good, or all if that is `None`.
     pub fn reject(&mut self, lines: Option<u64>, reason: &str) {
         let lines = lines.unwrap_or(u64::MAX).min(self.taken_lines);
+        let is_total = lines > 0 && lines == self.taken_lines;
         self.taken_lines -= lines;
         self.drop_lines(lines, reason);
         self.confirm();
+
+        if is_total {
+            self.fail(reason.to_owned());
+        }
     }
 
     /// The lines that were taken must be sent again.
@@ -165,6 +170,10 @@ impl Outbox {
         let mut backlogs = Vec::new();
         for (name, app, shared) in streams {
             let stream = lock(&shared);
+            if stream.next() == stream.origin() {
+                continue;
+            }
+
             let confirmed = match self.progress.positions.get(&name) {
                 Some(position) => (*position).clamp(stream.origin(), stream.next()),
                 None => self.start_of(&stream)?,

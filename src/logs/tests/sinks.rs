@@ -48,6 +48,19 @@ fn unconfirmed_lines_are_sent_again_after_a_failure_or_a_restart() {
 }
 
 #[test]
+fn a_sink_that_rejects_a_whole_batch_is_failing_and_moves_on() {
+    let node = Node::new();
+    node.start("shop", 1, 1).write(NOW_MS, "invalid");
+    node.collect("shop");
+
+    let mut outbox = Outbox::open(node.archive.clone(), sink());
+    take(&mut outbox, 1000);
+    outbox.reject(None, "bad labels");
+    assert_eq!((status(&node).is_working, status(&node).dropped), (Some(false), 1));
+    assert_eq!(take(&mut outbox, 1000), [""; 0]);
+}
+
+#[test]
 fn a_backlog_is_bounded_counted_and_does_not_delay_other_apps() {
     let node = Node::new();
     node.archive.set_policy(&Policy { node_bytes: 400_000, ..Policy::default() }).unwrap();
