@@ -5,6 +5,7 @@
 //! shown as escapes such as `\x07`, so that they hide no text.
 
 use std::fmt::Write;
+use std::io::IsTerminal;
 
 const ESCAPE: char = '\x1b';
 
@@ -37,6 +38,15 @@ pub fn harmless(line: &[u8], keeps_colours: bool) -> String {
         shown.push_str("\x1b[0m");
     }
     shown
+}
+
+/// As [`harmless`], for a part of a stream. Only a terminal needs it: a pipe may carry binary output.
+pub fn harmless_stdout(data: &[u8]) -> Vec<u8> {
+    if !std::io::stdout().is_terminal() {
+        return data.to_vec();
+    }
+    let lines: Vec<String> = data.split(|byte| *byte == b'\n').map(|line| harmless(line, true)).collect();
+    lines.join("\n").into_bytes()
 }
 
 /// Escapes the control characters that JSON allows in strings. The value stays the same.

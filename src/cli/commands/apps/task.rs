@@ -3,6 +3,7 @@
 use super::{exec, run_flags};
 use crate::client::{Channel, Client, request};
 use crate::failure::{Failure, from_status, is_broken_pipe};
+use crate::output::escapes::harmless_stdout;
 use crate::output::{Cell, Out, OutputArguments, Table, Tone, units};
 use crate::signals::Signals;
 use crate::target::{Target, choose_app, parse_app, parse_process};
@@ -225,7 +226,7 @@ pub(crate) async fn finish(
     events: Streaming<v1::TaskEvent>,
     stdout: &mut impl io::Write,
 ) -> anyhow::Result<v1::Task> {
-    let task = copy_output(events, stdout).await?;
+    let task = copy_output(events, stdout, <[u8]>::to_vec).await?;
     task.ok_or_else(|| {
         Failure::new("the connection ended before the task did").hint("see `nodectl task ls`").into()
     })
@@ -234,10 +235,11 @@ pub(crate) async fn finish(
 async fn copy_output(
     mut events: Streaming<v1::TaskEvent>,
     stdout: &mut impl io::Write,
+    convert: fn(&[u8]) -> Vec<u8>,
 ) -> anyhow::Result<Option<v1::Task>> {
     while let Some(message) = events.message().await.map_err(from_status)? {
         match message.event {
-            Some(Event::Stdout(data)) => exec::write(stdout, &data)?,
+            Some(Event::Stdout(data)) => exec::write(stdout, &convert(&data))?,
             Some(Event::Stderr(data)) => exec::write(&mut io::stderr(), &data)?,
             Some(Event::Finished(task)) => return Ok(Some(task)),
             Some(Event::Started(_)) | None => {}
@@ -277,7 +279,7 @@ pub async fn manage(verb: TaskVerb, kind: &str, client: Client) -> anyhow::Resul
                 .logs(v1::TaskRequest { tenant: String::new(), id, follow })
                 .await
                 .map_err(from_status)?;
-            copy_output(events.into_inner(), &mut io::stdout()).await.map(drop)
+            copy_output(events.into_inner(), &mut io::stdout(), harmless_stdout).await.map(drop)
         }
         TaskVerb::Cancel { id, .. } => {
             tasks

@@ -2,6 +2,7 @@
 
 use super::Target;
 use crate::failure::{Failure, from_status, may_pass};
+use crate::output::escapes::harmless_stdout;
 use nodectl_proto::v1::{self, task_event::Event, tasks_client::TasksClient};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -150,7 +151,7 @@ async fn copy_task(
         read.bytes += new.len();
         match target.out.is_json() {
             true => read.held.extend_from_slice(new),
-            false => crate::commands::apps::exec::write(&mut std::io::stdout(), new)?,
+            false => crate::commands::apps::exec::write(&mut std::io::stdout(), &harmless_stdout(new))?,
         }
     }
 }
