@@ -33,6 +33,7 @@ mod leaders;
 mod leaving;
 mod linear;
 mod load;
+mod logs;
 mod names;
 mod operations;
 mod partitions;
