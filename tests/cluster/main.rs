@@ -44,6 +44,7 @@ mod regions;
 mod registry;
 mod restarts;
 mod routing;
+mod s3;
 mod secrets;
 mod single;
 #[path = "../support/skipped.rs"]

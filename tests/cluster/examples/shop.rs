@@ -1,6 +1,8 @@
-//! `examples/shop` on three nodes, with real Postgres and Redis pulled from a registry.
+//! `examples/shop` on three nodes, with real Postgres and Redis pulled from a registry, and backups in
+//! a real S3 server.
 
-use crate::harness::{BINARY, HTTP, get, missing, text, wait_for};
+use crate::harness::{BINARY, HTTP, Node, get, missing, text, wait_for};
+use crate::s3::{self, S3};
 use crate::skipped::skipped;
 use crate::stage::{SOON, Stage, with_nodes};
 use serde_json::{Value, json};
@@ -13,7 +15,7 @@ const REGISTRY: &str = "127.0.0.1:5000";
 
 #[test]
 #[ignore = "long: just test-full"]
-fn an_order_survives_redeploys_and_a_restart_of_every_node() {
+fn an_order_survives_redeploys_a_restart_and_the_loss_of_every_machine() {
     if let Some(reason) = missing() {
         return skipped(reason);
     }
@@ -46,7 +48,57 @@ fn an_order_survives_redeploys_and_a_restart_of_every_node() {
         stage.stop();
         stage.start_again(3, &[]);
         wait_for_shipped(&["teapot", "crème brûlée"]);
+
+        if !S3::is_installed() {
+            return skipped("the restore from a bucket needs seaweedfs (`weed`)");
+        }
+        back_up_and_destroy(stage, dir);
+        restore(dir);
     });
+}
+
+/// Leaves only the bucket and the recovery key, both in `dir`.
+fn back_up_and_destroy(stage: &mut Stage, dir: &Path) {
+    let network = stage.inside();
+    let start = || {
+        network.enter();
+        S3::start(&dir.join("s3"))
+    };
+    let bucket = std::thread::scope(|scope| scope.spawn(start).join().unwrap());
+    let [a, b, c, _] = stage.addresses()["node-1"].octets();
+    let endpoint = format!("http://{a}.{b}.{c}.1:{}", s3::PORT);
+
+    let (store, credentials) = (format!("s3://{}/shop", s3::BUCKET), bucket.credentials_file());
+    let set = ["backups", "set", "--store", &store, "--endpoint", &endpoint, "--credentials", &credentials];
+    stage.ok_at("node-1", &set);
+    stage.ok_at("node-1", &["backups", "run"]);
+    stage.ok_at("node-2", &["backups", "drill", "db"]);
+
+    // This backup is newer than the state's catalogue.
+    order("umbrella");
+    wait_for_shipped(&["teapot", "crème brûlée", "umbrella"]);
+    stage.ok_at("node-1", &["backups", "run", "db"]);
+
+    fs::copy(stage.data.join("recovery-key"), dir.join("recovery-key")).unwrap();
+    stage.stop();
+    fs::remove_dir_all(&stage.data).unwrap();
+}
+
+fn restore(dir: &Path) {
+    let bucket = S3::start(&dir.join("s3"));
+    let (store, endpoint) = (format!("s3://{}/shop", s3::BUCKET), format!("http://127.0.0.1:{}", s3::PORT));
+    let (credentials, key) = (bucket.credentials_file(), dir.join("recovery-key"));
+
+    let from = ["restore", "--from", &store, "--endpoint", &endpoint, "--credentials", &credentials];
+    let addresses = ["--listen", "127.0.0.1:7400", "--hop", "127.0.0.1:7401", "--http", HTTP];
+    let node =
+        Node::start_as(&[&from[..], &["--recovery-key-file", key.to_str().unwrap()], &addresses].concat());
+
+    wait_for_shipped(&["teapot", "crème brûlée", "umbrella"]);
+    wait_for("Redis", SOON, || run(&mut node.command(&["exec", "cache", "--", "redis-cli", "ping"])));
+    order("kettle");
+    wait_for_shipped(&["teapot", "crème brûlée", "umbrella", "kettle"]);
+    node.ok(&["backups", "run"]);
 }
 
 /// A new `round` replaces every instance.
