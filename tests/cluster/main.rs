@@ -46,6 +46,7 @@ mod restarts;
 mod routing;
 mod s3;
 mod secrets;
+mod sign_in;
 mod single;
 #[path = "../support/skipped.rs"]
 mod skipped;
