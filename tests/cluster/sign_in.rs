@@ -4,6 +4,7 @@
 use super::harness::{text, wait_for};
 use super::https::{has_tools, wait_for_text};
 use super::image;
+use super::json_api::Curl;
 use super::stage::{SOON, Stage, with_nodes};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
@@ -190,7 +191,10 @@ fn invitation_works_once_and_ends_with_its_user(site: &Site<'_>) {
     let invitation: Value =
         serde_json::from_str(&site.nodectl("tenant invite default --role viewer -o json")).unwrap();
     let (page, code) = invitation["link"].as_str().unwrap().split_once('#').unwrap();
-    site.expect("preview", &[page], 200, "You are invited");
+    // Once for each node.
+    for _ in 0..2 {
+        wait_for_text("You are invited", || Ok(site.browse("preview", &[page])));
+    }
     site.expect("preview", &["--path-as-is", &format!("{DASHBOARD}/ui/../api/v1/Apps/List")], 401, "Log in");
 
     site.post("bob", "/ui/login", &format!("{code}&name=Bob"), 200, "/ui/welcome");
@@ -205,6 +209,15 @@ fn invitation_works_once_and_ends_with_its_user(site: &Site<'_>) {
     wait_for_text("[401]", || Ok(site.browse("copy", &[DASHBOARD])));
     site.post("bob", "/ui/login", &format!("code={key}"), 200, "");
     site.expect("bob", &[DASHBOARD], 200, "Bob");
+
+    // An app may get a host that the dashboard has left, and with it the cookie.
+    let jar = std::fs::read_to_string(site.path("bob.jar")).unwrap();
+    let cookie = format!("Cookie: __Secure-nodectl={}", jar.split_whitespace().last().unwrap());
+    let api_port = Curl::of_node(site.stage, "node-1").header("Host: dash.corp.localhost").header(&cookie);
+    api_port.get("/ui").expect(200, "Bob");
+    site.nodectl("ingress unset dashboard-host");
+    api_port.get("/ui").expect(401, "Log in");
+    site.nodectl("ingress set --dashboard-host dash.corp.localhost:443");
 
     site.nodectl("user rm Bob");
     wait_for_text("[401]", || Ok(site.browse("bob", &[DASHBOARD])));

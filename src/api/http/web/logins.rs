@@ -15,8 +15,10 @@ use nodectl_dashboard::sign_in::{Session, WELCOME_PATH};
 use nodectl_model::cluster::members::{Operator, Token};
 use nodectl_model::command::Action;
 use nodectl_model::ids::TenantName;
+use nodectl_model::routes::normal_host;
 use nodectl_model::sign_in::signed::{Key, Signed};
 use nodectl_model::tenant::change::TenantChange;
+use nodectl_model::tenant::rights::Rights;
 use nodectl_pki::mesh::Caller;
 use nodectl_pki::{Identity, Peer, Role};
 use nodectl_proto::raw::TENANT_KEY;
@@ -39,6 +41,7 @@ const NAME_CHARACTERS_MAX: usize = 64;
 pub(super) struct LoginCookie {
     /// 32 hex digits.
     pub login: String,
+    /// From [`Api::session_binding`].
     pub host: String,
     pub expires_at_ms: u64,
 }
@@ -70,6 +73,16 @@ impl Api {
         Some(Key(blake3::derive_key("nodectl 2026 dashboard logins", &cluster_key.0)))
     }
 
+    /// The text that ties a session to `host`. It changes when the dashboard gives the host up, because an app may
+    /// then get the host, and with it the cookies of browsers that return.
+    pub(super) fn session_binding(&self, host: &str) -> String {
+        let dashboard = self.store.view().state.dashboard_address();
+        let is_own =
+            dashboard.is_some_and(|dashboard| normal_host(host).is_some_and(|name| name == dashboard.host));
+        // No header can contain the line break.
+        if is_own { format!("{host}\ndashboard") } else { host.to_owned() }
+    }
+
     pub(super) fn verify_signed<T: Signed>(&self, text: &str) -> Option<T> {
         self.session_key()?.verify(text, self.store.now().unix_ms)
     }
@@ -80,7 +93,9 @@ impl Api {
 
     /// The login of a session that is still open, and the session's expiry. The login may have no role.
     pub(super) fn login_of_session(&self, cookie: &str, host: &str) -> Option<(Arc<Operator>, u64)> {
-        let session = self.verify_signed::<LoginCookie>(cookie).filter(|session| session.host == host)?;
+        let session = self
+            .verify_signed::<LoginCookie>(cookie)
+            .filter(|session| session.host == self.session_binding(host))?;
         let login = self.login_by_id(&session.login)?;
 
         let has_expired =
@@ -191,8 +206,7 @@ impl Api {
         }
 
         // The rule decides whether the entry belongs to a tenant.
-        let is_administrator =
-            self.rights_of(&principal) == Some(nodectl_model::tenant::rights::Rights::Administrator);
+        let is_administrator = self.rights_of(&principal) == Some(Rights::Administrator);
         let rule = Rule::write(if is_administrator {
             Requirement::Administrator
         } else {
@@ -223,7 +237,8 @@ impl Api {
         self.record_login(request, self.principal_of(&login), LOGIN_METHOD, None).await;
 
         let expires_at_ms = now.saturating_add(INVITED_SESSION_LIFETIME).unix_ms;
-        let cookie = key.sign(&LoginCookie { login: id.to_owned(), host: host.to_owned(), expires_at_ms });
+        let cookie =
+            key.sign(&LoginCookie { login: id.to_owned(), host: self.session_binding(host), expires_at_ms });
         Ok(Session { cookie, lifetime: INVITED_SESSION_LIFETIME, location: location.to_owned() })
     }
 }

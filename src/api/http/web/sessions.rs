@@ -61,6 +61,7 @@ impl TokenSessions {
         let cluster_key = &self.api.gatekeeper.as_ref()?.cluster_key;
         let mut hasher =
             blake3::Hasher::new_keyed(&blake3::derive_key("nodectl dashboard session", &cluster_key.0));
+        let host = self.api.session_binding(host);
         hasher.update(&token.secret_hash).update(&expires_at_ms.to_be_bytes()).update(host.as_bytes());
         Some(hasher.finalize())
     }

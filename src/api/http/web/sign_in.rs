@@ -260,7 +260,11 @@ impl SignIn {
         set_cookie(&mut response, &flow_cookie, "", 0);
         if opens_session {
             self.api.record_login(request, self.api.principal_of(&login), METHOD, None).await;
-            let session = site.key.sign(&LoginCookie { login: id, host: host.to_owned(), expires_at_ms });
+            let session = site.key.sign(&LoginCookie {
+                login: id,
+                host: self.api.session_binding(host),
+                expires_at_ms,
+            });
             set_cookie(
                 &mut response,
                 HOST_COOKIE,
