@@ -63,7 +63,9 @@ async fn h2c_app_streams_both_ways_with_trailers() {
         }
         let mut trailers = HeaderMap::new();
         trailers.insert("grpc-status", http::HeaderValue::from_static("5"));
-        frames.send(Ok(Frame::trailers(trailers.clone()))).await.unwrap();
+        let mut with_identity = trailers.clone();
+        with_identity.insert("x_nodectl_user", http::HeaderValue::from_static("forged"));
+        frames.send(Ok(Frame::trailers(with_identity))).await.unwrap();
         assert_eq!(replies.collect().await.unwrap().trailers(), Some(&trailers));
     }
     mesh.end().await;

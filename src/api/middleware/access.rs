@@ -37,7 +37,7 @@ const STRANGER: &str = "nodectl-stranger";
 
 fn unauthenticated_status() -> Status {
     let mut status = Status::unauthenticated(
-        "a cluster certificate is required: log in with `nodectl login ADDR --token …`",
+        "a cluster certificate is required: log in with `nodectl login ADDR --token …` or `nodectl login HOST --oidc`",
     );
     status.metadata_mut().insert(STRANGER, tonic::metadata::MetadataValue::from_static("1"));
     status
@@ -168,7 +168,8 @@ impl Gate {
         let (parts, body) = request.into_parts();
         let principal = self.principal.clone().unwrap_or(Principal::Connection(self.origin.caller));
         let call = authorizer.call(&principal, self.origin, &parts.headers, method, rule).await?;
-        let call = call.ok_or_else(|| self.record(method, revoked()))?;
+        let call =
+            call.ok_or_else(|| self.record(method, without_rights(&authorizer, self.origin.caller)))?;
 
         let names_tenant =
             parts.headers.contains_key(TENANT_KEY) && rule.requires != Requirement::Authenticated;
@@ -208,6 +209,19 @@ impl Gate {
             authorizer.audit.record_refusal(&Call::anonymous(self.origin, method), "", refusal.message());
         }
         refusal
+    }
+}
+
+/// The refusal of valid credentials that give no rights. The provider's users meet it at the end of each session.
+fn without_rights(authorizer: &Authorizer, caller: Caller) -> Status {
+    let state = authorizer.store.view().state;
+    let login = caller.identity().and_then(|identity| state.operators.get(&identity.id));
+    match state.dashboard_address().filter(|_| login.is_some_and(|login| login.external.is_some())) {
+        Some(dashboard) => Status::unauthenticated(format!(
+            "your sign-in has expired, or your groups have no role: run `nodectl login {} --oidc`",
+            dashboard.url("").trim_start_matches("https://")
+        )),
+        None => revoked(),
     }
 }
 

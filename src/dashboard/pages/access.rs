@@ -53,12 +53,12 @@ pub(super) async fn render(context: &Context) -> Page {
 fn users(context: &Context, users: &[v1::UserView]) -> Markup {
     let mut roles: Vec<(&v1::UserView, Option<&v1::Grant>)> = Vec::new();
     for user in users {
-        roles.extend(user.is_administrator.then_some((user, None)));
+        roles.extend(user.grants.is_empty().then_some((user, None)));
         roles.extend(user.grants.iter().map(|grant| (user, Some(grant))));
     }
 
     roles.retain(|(user, grant)| {
-        context.matches(&|| format!("{} {} {}", user.name, user.id, identity::describe(*grant)))
+        context.matches(&|| format!("{} {} {}", user.name, user.id, role_of(user, *grant)))
     });
 
     let mut rows = roles.into_iter().map(|(user, grant)| {
@@ -70,7 +70,7 @@ fn users(context: &Context, users: &[v1::UserView]) -> Markup {
             td { (user.name) }
             td { code { (format!("{:.8}", user.id)) } }
             td {
-                (identity::describe(grant))
+                (role_of(user, grant))
                 @if let Some(at) = user.expires_at_ms.get(tenant) { div class="dim" { "Expiry: " (widgets::time(*at)) } }
             }
             td { (widgets::time(user.created_at_ms)) }
@@ -82,6 +82,11 @@ fn users(context: &Context, users: &[v1::UserView]) -> Markup {
     });
 
     widgets::table(&["User", "ID", "Role", "First login", ""], "No users.", &mut rows)
+}
+
+/// A user of the identity provider who only visits apps has no role.
+fn role_of(user: &v1::UserView, grant: Option<&v1::Grant>) -> String {
+    if grant.is_none() && !user.is_administrator { "no role".to_owned() } else { identity::describe(grant) }
 }
 
 fn tokens(context: &Context, views: Vec<v1::TokenView>) -> Markup {

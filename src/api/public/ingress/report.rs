@@ -71,7 +71,8 @@ impl<'a> IngressReport<'a> {
         candidates
     }
 
-    /// One sentence for each closed port, and each certificate that is absent, expired or failing to renew.
+    /// One sentence for each closed port, and each certificate that is absent, expired or failing to renew,
+    /// and one if sign-in cannot work.
     pub fn problems(&self, app: &AppKey, spec: &AppSpec) -> Vec<String> {
         let problem = |(host, tls): (String, TlsMode)| {
             let (status, detail) = self.host_problem(&host, tls, &self.covering(&app.tenant, &host))?;
@@ -81,7 +82,20 @@ impl<'a> IngressReport<'a> {
             spec.tcp.iter().filter_map(|tcp| self.node.closed_ports.get_key_value(&tcp.public_port?));
         let closed =
             closed.map(|(port, cause)| format!("public port {port} is closed on this node: {cause}"));
-        self.state.tls_hosts(app, spec).into_iter().filter_map(problem).chain(closed).collect()
+        let lacks_provider = spec.routes.iter().any(|route| route.options.sign_in.is_some())
+            && self.state.identity_provider().is_none();
+        let refusing = lacks_provider.then(|| {
+            "routes with sign_in refuse every request: an administrator must first run `nodectl oidc set`"
+                .to_owned()
+        });
+
+        self.state
+            .tls_hosts(app, spec)
+            .into_iter()
+            .filter_map(problem)
+            .chain(closed)
+            .chain(refusing)
+            .collect()
     }
 
     /// The certificate source for a new domain: an uploaded certificate, else one that can be issued.
