@@ -17,6 +17,7 @@ mod deploys;
 mod disasters;
 mod disks;
 mod drains;
+mod edits;
 mod examples;
 mod exclusive;
 mod faults;
