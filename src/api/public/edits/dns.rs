@@ -55,8 +55,10 @@ impl Api {
         // A development node is reached at this machine's loopback address.
         let is_local = self.host.ingress().has_local_ca;
         let is_own = |address: &IpAddr| {
-            cluster.contains(address)
-                || ((is_local || !address.is_loopback()) && UdpSocket::bind((*address, 0)).is_ok())
+            // Every host can bind these, and DNS filters answer with the unspecified one.
+            let is_bindable_anywhere =
+                address.is_unspecified() || address.is_multicast() || (address.is_loopback() && !is_local);
+            cluster.contains(address) || (!is_bindable_anywhere && UdpSocket::bind((*address, 0)).is_ok())
         };
         let is_shown = |address: &IpAddr| auth::is_administrator() || is_public(address);
         let mut targets: Vec<IpAddr> = cluster.iter().copied().filter(is_shown).collect();
