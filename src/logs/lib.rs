@@ -32,7 +32,7 @@ pub use merge::{Merge, Surplus};
 pub use pattern::{Matcher, Pattern};
 pub use query::{Gap, Query, Summary, Tail, TailScope};
 pub use retention::{Disk, Limits, Policy};
-pub use search::{Page, Search};
+pub use search::{Page, Search, TAIL_LINES_MAX};
 
 use serde::{Deserialize, Serialize};
 

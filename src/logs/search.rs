@@ -22,7 +22,7 @@ const PAGE_BYTES: usize = 256 << 10;
 /// The size of a line on the wire besides its text.
 const LINE_OVERHEAD: usize = 128;
 /// Each takes 16 bytes during the first pass.
-const TAIL_LINES_MAX: usize = 1_000_000;
+pub const TAIL_LINES_MAX: usize = 1_000_000;
 /// Enough for a slot's whole spool. It ends the wait for an app that writes faster than the node reads.
 const CATCH_UP_ROUNDS: usize = 512;
 

@@ -5,6 +5,7 @@
 mod collect;
 mod config;
 mod copy;
+pub(crate) mod earlier;
 mod http;
 mod requests;
 mod ship;

@@ -1,5 +1,6 @@
 //! Implements the API's host interface for local images and instances.
 
+use crate::logs::earlier::EarlierLines;
 use crate::state::source::StateSource;
 use bytes::Bytes;
 use nodectl_agent::containers;
@@ -259,11 +260,14 @@ impl Host for LocalHost {
     async fn log(&self, instance: InstanceId, query: LogQuery) -> Result<LogStream, HostError> {
         let data_dir = self.data_dir.clone();
         let state_source = self.state_source.clone();
+        // A follower wants the present, not days of history first.
+        let assignment = state_source.assignment(self.node, instance).filter(|_| !query.follow);
+        let earlier = assignment.map(|assignment| EarlierLines { archive: self.logs.clone(), assignment });
         // Bounds the lines buffered for a slow reader.
         let (sender, receiver) = mpsc::channel(256);
         tokio::spawn(async move {
             let is_gone = || state_source.is_gone(instance);
-            send_log(&data_dir, instance, &query, &sender, is_gone).await;
+            send_log(&data_dir, instance, &query, earlier, &sender, is_gone).await;
         });
         Ok(Box::pin(tokio_stream::wrappers::ReceiverStream::new(receiver)))
     }
@@ -366,6 +370,7 @@ async fn send_log(
     data_dir: &std::path::Path,
     instance: InstanceId,
     query: &LogQuery,
+    earlier: Option<EarlierLines>,
     sender: &mpsc::Sender<Result<LogItem, HostError>>,
     is_gone: impl Fn() -> bool,
 ) {
@@ -375,6 +380,10 @@ async fn send_log(
         since: query.since_unix_nanos.map(|nanos| UNIX_EPOCH + Duration::from_nanos(nanos)),
     };
     let mut entries = reader.begin(wanted);
+    let oldest = entries.iter().min_by_key(|entry| entry.time).cloned().map(line);
+    if let Some((earlier, first)) = earlier.zip(oldest) {
+        Box::pin(earlier.send(query, &first, entries.len(), sender)).await;
+    }
 
     let mut caught_up = false;
     loop {

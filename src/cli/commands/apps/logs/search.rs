@@ -54,7 +54,9 @@ pub(super) async fn stream(
         for missing in &reply.missing {
             say(Tone::Warn, &describe(missing));
         }
-        for line in reply.lines {
+        for mut line in reply.lines {
+            // The rest of the line may not match, and another line would be joined to it.
+            line.partial &= args.grep.is_none();
             if seen.is_new(line.instance, line.at_unix_nanos) {
                 printer.entry(line)?;
             }
