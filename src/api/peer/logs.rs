@@ -7,10 +7,12 @@ use crate::{Api, Fault, MESSAGE_BYTES_MAX};
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
 use nodectl_base::clock;
-use nodectl_logs::{Archive, Line, Query, Search, Summary};
+use nodectl_logs::{Archive, Line, Query, Summary};
 use nodectl_proto::v1;
 use std::sync::Arc;
-use tokio::sync::Semaphore;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use v1::node_logs_server::NodeLogsServer;
 
@@ -109,32 +111,48 @@ impl v1::node_logs_server::NodeLogs for NodeLogs {
     }
 }
 
-/// Searches this node's archive. Each page is computed when it is asked for.
+/// Searches this node's archive, until the result ends or the stream is dropped.
+///
+/// A search has a thread of its own. On the shared pool, each thread that ran a step would keep its buffers.
 pub(crate) fn search(archive: Arc<Archive>, query: Query) -> Pages {
-    let steps = futures_util::stream::try_unfold(None, move |search: Option<Search>| {
-        let (archive, query) = (archive.clone(), query.clone());
-        async move {
-            let _turn = SEARCH_STEPS.acquire().await;
-            blocking(move || step(&archive, query, search)).await
+    // One page is prepared while another is sent.
+    let (sender, pages) = mpsc::channel::<Result<Page, Fault>>(1);
+    let runtime = Handle::current();
+    let work = move || {
+        if let Err(error) = send_pages(&archive, query, &runtime, &sender) {
+            let _ = sender.blocking_send(Err(to_fault(error)));
         }
-    });
-    steps.boxed()
+    };
+
+    match std::thread::Builder::new().name("log search".to_owned()).spawn(work) {
+        Ok(_) => ReceiverStream::new(pages).boxed(),
+        Err(error) => {
+            let fault = Fault::Unavailable(format!("could not start the search: {error}"));
+            futures_util::stream::iter([Err::<Page, Fault>(fault)]).boxed()
+        }
+    }
 }
 
-fn step(
+fn send_pages(
     archive: &Archive,
     query: Query,
-    search: Option<Search>,
-) -> Result<Option<(Page, Option<Search>)>, nodectl_logs::Error> {
+    runtime: &Handle,
+    sender: &mpsc::Sender<Result<Page, Fault>>,
+) -> Result<(), nodectl_logs::Error> {
     let app = query.app.split('.').next().unwrap_or_default().to_owned();
-    let mut search = match search {
-        Some(search) => search,
-        None => archive.search(query, clock::now().unix_ms)?,
-    };
-    let Some(page) = search.step()? else { return Ok(None) };
+    let mut search = in_turn(runtime, || archive.search(query, clock::now().unix_ms))?;
+    while let Some(page) = in_turn(runtime, || search.step())? {
+        let lines = page.lines.into_iter().map(|line| to_wire(&app, line)).collect();
+        if sender.blocking_send(Ok(Page { summary: page.summary, lines })).is_err() {
+            break;
+        }
+    }
+    Ok(())
+}
 
-    let lines = page.lines.into_iter().map(|line| to_wire(&app, line)).collect();
-    Ok(Some((Page { summary: page.summary, lines }, Some(search))))
+fn in_turn<T>(runtime: &Handle, work: impl FnOnce() -> T) -> T {
+    let _turn = runtime.block_on(SEARCH_STEPS.acquire());
+    work()
 }
 
 fn to_wire(app: &str, line: Line) -> v1::FoundLogLine {
