@@ -1,17 +1,19 @@
 #!/usr/bin/env python3
 """Measures one node's log archive: loss at a steady rate, search time beside zstdgrep, and the node's memory.
 
-An app writes --rate lines a second, numbered, until it has written --megabytes. The same lines, compressed
+--rate lines a second are written to an app's standard output, up to --megabytes. The same lines, compressed
 with zstd, are zstdgrep's input. Debian: busybox-static iproute2 zstd.
 """
 
 import argparse
+import contextlib
 import os
 import random
 import subprocess
 import threading
 import time
 from collections.abc import Callable
+from itertools import islice
 from pathlib import Path
 from statistics import median
 
@@ -45,13 +47,21 @@ def memory_megabytes(pid: int) -> float:
     return int(status.split("RssAnon:")[1].split()[0]) * 1024 / 1e6
 
 
-def feed(command: list[str], environment: dict[str, str], lines: Path, rate: int) -> float:
-    """Passes the lines to `command` at `rate` a second, and returns the seconds that took."""
-    with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE) as app, lines.open("rb") as file:
-        assert app.stdin
+def stdout_of(marker: str) -> Path:
+    """The standard output of the process that has `marker` among its arguments."""
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if marker.encode() in (process / "cmdline").read_bytes().split(b"\0"):
+                return process / "fd/1"
+    raise common.Failed("the app is not running")
+
+
+def feed(stdout: Path, lines: Path, rate: int) -> float:
+    """Writes the lines to `stdout` at `rate` a second, and returns the seconds that took."""
+    with stdout.open("wb") as pipe, lines.open("rb") as file:
         start, sent = time.monotonic(), 0
-        while chunk := [line for _, line in zip(range(rate // TICKS_PER_SECOND), file)]:
-            app.stdin.write(b"".join(chunk))
+        while chunk := list(islice(file, rate // TICKS_PER_SECOND)):
+            pipe.write(b"".join(chunk))
             sent += len(chunk)
             time.sleep(max(0.0, start + sent / rate - time.monotonic()))
     return time.monotonic() - start
@@ -96,7 +106,9 @@ def main() -> None:
         count = write_lines(lines, args.megabytes * 1_000_000)
         common.run("zstd", "-q", str(lines))
 
-        nodectl("image", "load", common.busybox_archive(f"{root}/image.tar"))
+        marker = f"bench-logs-{os.getpid()}"
+        command = ("httpd", "-f", "-p", "8080", "-h", "/www", "-r", marker)
+        nodectl("image", "load", common.busybox_archive(f"{root}/image.tar", command=command))
         nodectl("deploy", "--image", "shop:1", "--name", "shop")
         time.sleep(3)
         samples, done = [memory_megabytes(node.pid)], threading.Event()
@@ -106,8 +118,8 @@ def main() -> None:
                 samples.append(memory_megabytes(node.pid))
 
         threading.Thread(target=sample, daemon=True).start()
-        to_stdout = [common.NODECTL, "exec", "-i", "shop/web", "--", "sh", "-c", "busybox cat >/proc/1/fd/1"]
-        seconds = feed(to_stdout, environment, lines, args.rate)
+        seconds = feed(stdout_of(marker), lines, args.rate)
+        time.sleep(1)
         while_writing = max(samples) - samples[0]
 
         missing = count_missing([common.NODECTL, "logs", "shop", "--since", "1d"], environment, lines)
