@@ -105,8 +105,8 @@ fn describe(plan: &v1::PlanReply) -> Markup {
 
     let places: Vec<String> =
         by_node.iter().take(20).map(|(node, count)| format!("{count} on {node}")).collect();
-    let (unmounted, notes): (Vec<String>, Vec<String>) =
-        plan.notes.iter().cloned().partition(|note| note.starts_with(nodectl_proto::UNMOUNT_WARNING));
+    let (warnings, notes): (Vec<String>, Vec<String>) =
+        plan.notes.iter().cloned().partition(|note| note.starts_with("warning: "));
 
     html! {
         @if let Some(release) = plan.compared_with {
@@ -126,7 +126,7 @@ fn describe(plan: &v1::PlanReply) -> Markup {
         @if !plan.unplaced.is_empty() {
             div class="banner" { "These cannot be placed yet:" (widgets::list(&plan.unplaced)) }
         }
-        @for warning in &unmounted { p class="banner" { (warning) } }
+        @for warning in &warnings { p class="banner" { (warning) } }
         div class="dim" { (widgets::list(&notes)) }
     }
 }

@@ -40,7 +40,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
                 (
                     "private",
                     false,
-                    "It loses its default hosts. Other apps still reach it at its internal name.",
+                    "Only other apps can then reach it, at its internal name. Remove its domains first.",
                 )
             };
             let (title, command) =
@@ -205,9 +205,12 @@ async fn preview(context: &Context) -> Result<Outcome, Status> {
         return Ok(Outcome::Done("Nothing would change.".to_owned()));
     }
 
+    let is_warning = |note: &String| note.starts_with("warning: ");
+    let (warnings, notes): (Vec<String>, Vec<String>) = reply.notes.iter().cloned().partition(is_warning);
     let body = html! {
         (widgets::differences(&reply.differences))
-        div class="dim" { (widgets::list(&reply.notes)) }
+        @for warning in &warnings { p class="banner" { (widgets::prose(warning)) } }
+        div class="dim" { (widgets::list(&notes)) }
         @if !request.set.is_empty() && !request.unset.is_empty() {
             p class="dim" { "In the CLI, the defaults return with " code { "nodectl app unset" } "." }
         }

@@ -1,7 +1,7 @@
 //! Backups, restores and drills, and the return of a deleted volume.
 
-use super::dialogs::{dialog, dialog_url};
-use super::{Outcome, report, unknown_action};
+use super::dialogs::{checkbox, dialog, dialog_url};
+use super::{Outcome, is_checked, report, unknown_action};
 use crate::pages::Context;
 use crate::widgets::{self, plural, quote};
 use maud::{Markup, html};
@@ -34,7 +34,13 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
         _ => return Err(unknown_action()),
     };
     let (title, command) = (format!("{verb} {subject}"), format!("{command}{argument}"));
-    Ok(dialog(&title, &url, html! { p { (effect) } }, &command, verb, false))
+    let body = html! {
+        p { (effect) }
+        @if action == "undelete" {
+            (checkbox("replace", "Move a newer volume of this name to the trash; stop its app first (--replace)", false))
+        }
+    };
+    Ok(dialog(&title, &url, body, &command, verb, false))
 }
 
 async fn restore_dialog(context: &Context) -> Result<Markup, Status> {
@@ -87,6 +93,7 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
             let request = v1::UndeleteVolumeRequest {
                 volume,
                 id: context.field("id").parse().ok(),
+                replace: is_checked(context, "replace"),
                 ..Default::default()
             };
             return Ok(Outcome::Done(report(client.write("VolumeLifecycle/Undelete", request).await?, done)));

@@ -54,6 +54,7 @@ function connect() {
     if (typeof data === "string") reason = data;
     else if (current === socket) terminal.write(new Uint8Array(data), () => current === socket && send("ack"));
   };
+  byId("shell").scrollIntoView({ block: "nearest" });
   terminal.focus();
 }
 

@@ -63,5 +63,6 @@ pub(super) async fn secrets(context: &Context) -> Markup {
             Err(error) => widgets::unavailable(&error),
         };
 
-    section("Secrets", button("Set secret", "secret-set", &[]), body)
+    let is_allowed = context.identity().has_in_whole_tenant(v1::TenantRole::Deployer);
+    section("Secrets", html! { @if is_allowed { (button("Set secret", "secret-set", &[])) } }, body)
 }
