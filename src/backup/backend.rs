@@ -175,13 +175,15 @@ impl ReadBackend for Backend {
 
     fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
         match kind {
-            // A session starts only in a repository that has one.
             FileType::Config => Ok(vec![(Id::default(), 0)]),
             _ => self.files(kind).map_err(to_rustic),
         }
     }
 
     fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
+        if kind == FileType::Config {
+            return Ok(self.repository.sealed_config());
+        }
         let draft = self.state().drafts.get(id).cloned();
         draft.map_or_else(|| self.read(kind, id, None), Ok).map_err(to_rustic)
     }

@@ -38,16 +38,11 @@ impl Repository {
         if !self.exists()? {
             return Ok(Verification::default());
         }
-        let mut session = self.lock(Mode::Shared, PATIENCE)?;
-        let mut survey = Survey::take(&session)?;
+        let replaced_files = self.create()?;
+        let session = self.lock(Mode::Shared, PATIENCE)?;
+        let mut survey = Survey { replaced_files, ..Survey::take(&session)? };
         let read_bytes = survey.read_all(&session)?;
-
-        let warning = survey.damage();
-        if warning.is_some() {
-            drop(session);
-            session = self.lock(Mode::Exclusive, PATIENCE)?;
-            survey.repair(&session)?;
-        }
+        let (session, warning) = (self.repair_if_needed(session, &survey)?, survey.damage());
 
         let files = self.snapshot_files()?;
         let indexed = session.run(session.open()?.to_indexed())?;
@@ -62,22 +57,27 @@ impl Repository {
     /// Starts the session of a backup, with an index that lists no data known to be damaged. Also returns a
     /// description of the damage that was found.
     pub(crate) fn prepare_backup(&self) -> Result<(Session, Option<String>)> {
-        self.create()?;
+        let replaced_files = self.create()?;
         let session = self.lock(Mode::Shared, PATIENCE)?;
-        let mut survey = Survey::take(&session)?;
+        let mut survey = Survey { replaced_files, ..Survey::take(&session)? };
         survey.read_sample(&session)?;
+        Ok((self.repair_if_needed(session, &survey)?, survey.damage()))
+    }
+
+    /// Takes and returns a session with a shared lock.
+    fn repair_if_needed(&self, session: Session, survey: &Survey) -> Result<Session> {
         if survey.is_sound() {
-            return Ok((session, None));
+            return Ok(session);
         }
 
         // Packs of an interrupted backup are adopted to save their upload, which is not worth a wait.
         drop(session);
-        let damage = survey.damage();
-        match self.lock(Mode::Exclusive, if damage.is_some() { PATIENCE } else { Duration::ZERO }) {
-            Err(Error::Locked { .. }) if damage.is_none() => {}
+        let is_damaged = survey.damage().is_some();
+        match self.lock(Mode::Exclusive, if is_damaged { PATIENCE } else { Duration::ZERO }) {
+            Err(Error::Locked { .. }) if !is_damaged => {}
             exclusive => survey.repair(&exclusive?)?,
         }
-        Ok((self.lock(Mode::Shared, PATIENCE)?, damage))
+        self.lock(Mode::Shared, PATIENCE)
     }
 }
 
@@ -90,6 +90,8 @@ pub(crate) struct Survey {
     indexed_packs: Vec<(Id, u32)>,
     unindexed_packs: Vec<Id>,
     missing_packs: usize,
+    /// The config and key files that were written again.
+    replaced_files: usize,
     damaged_packs: BTreeSet<Id>,
 }
 
@@ -127,7 +129,8 @@ impl Survey {
     }
 
     fn damage(&self) -> Option<String> {
-        let count = self.damaged_indexes.len() + self.missing_packs + self.damaged_packs.len();
+        let count =
+            self.damaged_indexes.len() + self.missing_packs + self.damaged_packs.len() + self.replaced_files;
         let files = if count == 1 { "file of this repository was" } else { "files of this repository were" };
         (count > 0).then(|| format!("{count} {files} missing or damaged in the store"))
     }

@@ -22,8 +22,13 @@ pub mod priority;
 mod prune;
 mod repository;
 mod restore;
+#[cfg(test)]
+#[path = "../../tests/support/skipped.rs"]
+mod skipped;
 mod snapshot;
 mod store;
+#[cfg(test)]
+mod tests;
 mod walk;
 
 pub use capture::{NoWriters, Options, Pause, Source, Writers, back_up};

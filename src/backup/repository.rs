@@ -70,29 +70,28 @@ impl Repository {
 
     /// Whether the repository exists. Fails if the key does not open it.
     pub(crate) fn exists(&self) -> Result<bool> {
-        let config = self.store.get(&self.file(FileType::Config, &Id::default()), None)?;
-        if config.as_ref().is_some_and(|config| self.key.decrypt_json::<ConfigFile>(config).is_some()) {
+        let config = self.config()?;
+        if config == Some(true) {
             return Ok(true);
         }
 
-        let snapshot = self.files(FileType::Snapshot)?.pop();
-        let is_right_key = match &snapshot {
-            Some((id, _)) => self.read_json::<serde_json::Value>(FileType::Snapshot, id)?.is_some(),
-            None => false,
-        };
-        match (config, snapshot) {
-            (None, None) => Ok(false),
-            _ if is_right_key => Err(self.corrupt("the file config is missing or damaged")),
-            _ => Err(Error::WrongKey { repository: self.url() }),
+        let snapshots = self.snapshot_files()?;
+        match snapshots.readable.is_empty() {
+            false => Ok(true),
+            true if config.is_none() && snapshots.damaged.is_empty() => Ok(false),
+            true => Err(Error::WrongKey { repository: self.url() }),
         }
     }
 
-    /// Creates the repository unless it exists, and replaces a lost key file or config.
-    pub(crate) fn create(&self) -> Result<()> {
-        let has_config = match self.exists() {
-            Err(Error::Corrupt { .. }) => false,
-            exists => exists?,
-        };
+    /// Whether the key opens the config; `None` if there is none.
+    fn config(&self) -> Result<Option<bool>> {
+        let config = self.store.get(&self.file(FileType::Config, &Id::default()), None)?;
+        Ok(config.map(|config| self.key.decrypt_json::<ConfigFile>(&config).is_some()))
+    }
+
+    /// Creates the repository, or replaces its key file and config if they are lost. Returns the number replaced.
+    pub(crate) fn create(&self) -> Result<usize> {
+        let (existed, has_config) = (self.exists()?, self.config()? == Some(true));
 
         // Stock restic needs the key file, and gives up at a damaged one.
         let mut has_key_file = false;
@@ -109,10 +108,14 @@ impl Repository {
         }
 
         if !has_config {
-            let config = self.key.encrypt_json(&self.new_config());
-            self.store.put(&self.file(FileType::Config, &Id::default()), &[config.into()])?;
+            self.store.put(&self.file(FileType::Config, &Id::default()), &[self.sealed_config()])?;
         }
-        Ok(())
+        Ok(if existed { usize::from(!has_config) + usize::from(!has_key_file) } else { 0 })
+    }
+
+    /// Sessions use this instead of the stored config, which is only for stock restic.
+    pub(crate) fn sealed_config(&self) -> bytes::Bytes {
+        self.key.encrypt_json(&self.new_config()).into()
     }
 
     fn new_config(&self) -> ConfigFile {
@@ -167,7 +170,7 @@ impl Drop for Session {
 }
 
 /// The chunker's polynomial: irreducible, of degree 53, and secret, so that the sizes of chunks reveal nothing.
-/// It follows from the key, so that a replaced config finds the same chunks.
+/// It follows from the key, so that no backup depends on the config.
 fn polynomial(key: &[u8]) -> u64 {
     const DEGREE: u32 = 53;
     let square = |value: u64, modulus: u64| {

@@ -3,6 +3,7 @@
 mod directory;
 mod s3;
 
+pub(crate) use directory::Directory;
 pub use s3::S3Settings;
 
 use crate::error::{Error, Result};
@@ -60,7 +61,7 @@ impl Store {
                 path.display()
             )));
         }
-        Ok(Self::new(path.display().to_string(), Box::new(directory::Directory::new(path))))
+        Ok(Self::new(path.display().to_string(), Box::new(Directory::new(path))))
     }
 
     /// Sends no request yet. `client` should follow no redirects.

@@ -157,8 +157,13 @@ impl Files for Bucket {
                 let _ = content.try_reserve_exact(usize::try_from(length).unwrap_or(0));
             }
             content.extend_from_slice(piece);
-        })?;
-        Ok(exists.then(|| content.into()))
+        });
+
+        match exists {
+            // The range starts at or beyond the end.
+            Err(Error::Corrupt { .. }) => Ok(Some(Bytes::new())),
+            exists => Ok(exists?.then(|| content.into())),
+        }
     }
 
     fn put(&self, path: &str, content: &[Bytes]) -> Result<()> {
