@@ -13,17 +13,19 @@ struct Server {
 
 impl Server {
     fn start() -> Self {
-        let home = tempfile::tempdir().unwrap();
+        let home = tempfile::tempdir_in("/var/tmp").unwrap();
         let identity = serde_json::json!({
             "name": "test", "actions": ["Admin"], "credentials": [{ "accessKey": "test", "secretKey": SECRET }]
         });
         fs::write(home.path().join("s3.json"), serde_json::json!({ "identities": [identity] }).to_string())
             .unwrap();
 
-        let mut command = Command::new(weed());
+        // Servers with the same ports would meet at their sockets in /tmp. The program itself may be below it.
+        let script = r#"exec 9<"$(command -v "$0")"; mount -t tmpfs tmpfs /tmp; exec /proc/self/fd/9 "$@""#;
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-ec", script, weed()]);
         command.args(["server", "-dir=.", "-ip=127.0.0.1", "-master.peers=none", "-master.telemetry=false"]);
         command.args(["-master.volumeSizeLimitMB=64", "-volume.max=40", "-s3", "-s3.config=s3.json"]);
-        command.args(["-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock"]);
         command.current_dir(home.path()).stdout(Stdio::null()).stderr(Stdio::null());
         let server = Self { process: command.spawn().unwrap(), _home: home };
 
