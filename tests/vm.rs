@@ -149,8 +149,8 @@ fn run_on_disk(program: &str, choice: &str, least: usize) -> io::Result<()> {
 fn limits_and_confinement_work_on_pure_cgroup_v2() -> io::Result<()> {
     run_on_disk(
         "runtime",
-        "limits_are_what_the_kernel memory_beyond_the_limit a_container_is_confined command_that_exhausts",
-        4,
+        "limits_are_what_the_kernel memory_beyond_the_limit a_container_is_confined command_that_exhausts pause_ends",
+        5,
     )
 }
 

@@ -112,3 +112,54 @@ async fn check_once(containers: &impl Containers, probe: &Probe, health: &Health
     let answer = tokio::time::timeout(limit, check).await;
     answer.unwrap_or_else(|_| Answer::Failed(format!("no answer within {} ms", health.timeout.as_millis())))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nodectl_model::app::StopPolicy;
+    use nodectl_model::app::uptest::UptestResult;
+    use std::time::Instant;
+
+    /// Instance 1 is paused until this time and healthy afterwards. Others always fail.
+    struct Paused(Instant);
+
+    impl Containers for Paused {
+        async fn start(&self, _: &Assignment, _: u32) -> Result<Option<SocketAddr>, String> {
+            Ok(None)
+        }
+
+        async fn stop(&self, _: InstanceId, _: u32, _: &StopPolicy) {}
+
+        async fn kill(&self, _: InstanceId, _: u32) {}
+
+        fn last_words(&self, _: InstanceId, _: u32) -> Vec<String> {
+            Vec::new()
+        }
+
+        async fn uptest(&self, _: &Assignment) -> Option<Vec<UptestResult>> {
+            None
+        }
+
+        async fn probe(&self, instance: InstanceId, _: u32, _: Option<SocketAddr>, _: &Health) -> Answer {
+            match instance == InstanceId(1) && Instant::now() > self.0 {
+                true => Answer::Well,
+                false => Answer::Failed("no answer".into()),
+            }
+        }
+
+        fn paused_until(&self, _: InstanceId) -> Option<Instant> {
+            Some(self.0)
+        }
+    }
+
+    #[tokio::test]
+    async fn check_that_fails_during_a_pause_is_repeated_once_after_it() {
+        for (instance, is_healthy) in [(InstanceId(1), true), (InstanceId(2), false)] {
+            let containers = Paused(Instant::now() + Duration::from_millis(100));
+            let health = Health::default();
+            let probe = Probe { instance, attempt: 1, address: None, health, liveness: None, proved: true };
+
+            assert_eq!(run_check(&containers, &probe, &probe.health).await.serves(), is_healthy);
+        }
+    }
+}
