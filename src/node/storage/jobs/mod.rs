@@ -30,18 +30,11 @@ pub(crate) type Outcome = Result<v1::BackupJobReply, Failure>;
 /// Bounds the memory and the disk space of backups, verifications and prunes. Restores do not wait for them.
 static MAINTENANCE: Semaphore = Semaphore::const_new(2);
 
-/// Runs a job that names no volume. Dropping the future stops it.
-#[allow(dead_code)]
-pub(crate) async fn run(job: BackupJob) -> Outcome {
-    detach(move |cancelled| async move { process::run(job, Files::default(), None, &cancelled).await }).await
-}
-
-/// Like [`run`], for a thread that may block, whether or not it belongs to a runtime.
-#[allow(dead_code)]
+/// Runs a job that names no volume, on a thread that may block, whether or not it belongs to a runtime.
 pub(crate) fn run_blocking(job: BackupJob) -> Outcome {
     let work = move || -> Outcome {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(other)?;
-        runtime.block_on(run(job))
+        runtime.block_on(process::run(job, Files::default(), None, &CancellationToken::new()))
     };
     std::thread::spawn(work).join().unwrap_or_else(|_| Err(other("the backup job crashed")))
 }
