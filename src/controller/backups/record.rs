@@ -144,6 +144,12 @@ impl Ending<'_> {
             (Err(failure), _) => self.failed(&mut repository, failure),
         }
 
+        // Such as damage that the job has repaired. Nobody else would hear of it.
+        let warnings = outcome.iter().flat_map(|reply| &reply.warnings).take(WARNINGS_MAX);
+        for warning in warnings.filter(|_| position == 0 && job.operation.is_none()) {
+            self.decision.announce(&repository.subject, plain_text(warning, MESSAGE_BYTES_MAX));
+        }
+
         backups.sort_by_key(|backup| backup.at_ms);
         repository.is_running = false;
         repository.count = u32::try_from(backups.len()).unwrap_or(u32::MAX);
