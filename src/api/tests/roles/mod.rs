@@ -1,5 +1,6 @@
 //! Members of tenants, calling over TLS with certificates and tokens.
 
+mod backups;
 mod members;
 mod revocation;
 mod scoping;
