@@ -156,10 +156,7 @@ fn volumes_job(state: &ClusterState, job: &Job) -> Result<v1::BackUpVolumesJob, 
         let record = subject.volume().and_then(|key| state.volumes.get(key));
         let record = record.ok_or_else(|| failure(format!("volume {subject} was removed")))?;
         if Some(record.node) != job.node {
-            return Err(failure(format!(
-                "volume {subject} is on {}, which is down",
-                node_name(state, record.node)
-            )));
+            return Err(failure(format!("the data is on {}, which is down", node_name(state, record.node))));
         }
 
         let spec = state.backup_policy(&job.store, subject).spec;

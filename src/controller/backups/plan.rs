@@ -117,6 +117,8 @@ impl Planner<'_> {
     fn start(&mut self, work: Work, subjects: Vec<Subject>, operation: Option<String>) {
         let node = match &work {
             Work::Restore(replacements) => replacements.first().map(|first| first.node),
+            // It follows a failure, which may be that of a node not yet known to be down.
+            Work::List => None,
             _ => subjects.first().and_then(|subject| self.home(subject)),
         };
 
