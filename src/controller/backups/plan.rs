@@ -190,6 +190,18 @@ impl Planner<'_> {
         due.sort_by_key(|series| series.next_at_ms);
 
         let mut subjects: Vec<Subject> = due.iter().map(|series| series.subject().clone()).collect();
+        for series in &due {
+            // Their retries would otherwise drift apart, and the copies would show different moments.
+            for other in series.subject().volume().into_iter().flat_map(|key| companions(self.state, key)) {
+                let subject = Subject::Volume(other.key);
+                let other = Series::of(self.state, &self.store, &subject, self.now_ms);
+                let is_alike = other.next_at_ms.is_some() && other.policy.schedule == series.policy.schedule;
+                if is_alike && !other.is_lost && !subjects.contains(&subject) {
+                    subjects.push(subject);
+                }
+            }
+        }
+
         while !subjects.is_empty() && self.jobs.len() < JOBS_MAX {
             let group = take_group(self.state, &mut subjects);
             self.start(Work::BackUp, group, None);

@@ -13,6 +13,9 @@ use nodectl_scheduler::volume_move::{companions, obstacle};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// The snapshots of one job have the same time, give or take this.
+const SAME_MOMENT_MS: u64 = 1000;
+
 #[derive(Clone, Debug, Default)]
 pub struct Request {
     pub sources: Vec<VolumeKey>,
@@ -213,6 +216,15 @@ impl Planner<'_> {
         let target = &replacement.target;
         for other in companions(&self.after, target) {
             let key = &other.key;
+            let is_older = |planned: &Replacement| {
+                planned.target == *key && planned.backup.at_ms + SAME_MOMENT_MS < replacement.backup.at_ms
+            };
+            if all.iter().any(is_older) {
+                self.notes.push(format!(
+                    "the backup of {key} is older than that of {target}: choose a common time with --at"
+                ));
+            }
+
             if !is_up(&self.after, other.node) {
                 self.notes.push(format!("the instance of {target} also needs volume {key}, which is lost"));
             } else if other.node != replacement.node {

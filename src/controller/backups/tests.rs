@@ -180,6 +180,21 @@ fn volumes_of_an_instance_are_backed_up_together_at_once_and_then_daily() {
 }
 
 #[test]
+fn a_retry_takes_the_other_volumes_of_the_instance_along() {
+    let mut cluster = Cluster::new("'data:/data', 'wal:/wal'");
+    cluster.work();
+    cluster.is_broken = true;
+    cluster.queue(Task::BackUp(vec![Subject::Volume(volume("wal"))]));
+    cluster.work();
+
+    cluster.is_broken = false;
+    cluster.world.advance(Duration::from_secs(30));
+    cluster.work();
+
+    assert_eq!(["data", "wal"].map(|name| cluster.series(name).repository.count), [2, 2]);
+}
+
+#[test]
 fn failures_back_off_keep_the_last_backup_and_end_by_themselves() {
     let mut cluster = Cluster::new("'data:/data'");
     cluster.work();

@@ -16,6 +16,7 @@ use nodectl_model::backup::{Store, Subject};
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::{Action, Rejection};
 use nodectl_proto::v1;
+use nodectl_scheduler::volume_move::companions;
 
 /// Bounds the retries after losing a race with another request.
 const ATTEMPTS: u32 = 16;
@@ -57,7 +58,17 @@ pub(super) fn back_up(state: &ClusterState, selector: &Selector, now_ms: u64) ->
     let store = active_store(state)?;
     let (mut plan, mut subjects) = (Plan::default(), Vec::new());
 
-    for subject in selector.find(state)? {
+    let mut selected = selector.find(state)?;
+    if selector.name.is_some() {
+        // The volumes of an instance are of most use as of one moment.
+        let keys = selected.iter().filter_map(Subject::volume);
+        let beside = keys.flat_map(|key| companions(state, key)).map(|other| Subject::Volume(other.key));
+        let beside: Vec<Subject> =
+            beside.filter(|other| !state.backup_policy(&store, other).spec.is_opted_out).collect();
+        selected.extend(beside);
+    }
+
+    for subject in selected {
         let series = Series::of(state, &store, &subject, now_ms);
         let backups = state.catalogue(&series.repository);
         if series.is_deleted() {
