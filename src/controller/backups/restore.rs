@@ -162,6 +162,12 @@ impl Planner<'_> {
         if backups.last() != Some(chosen) {
             self.notes.push(format!("a newer backup of {source} is damaged"));
         }
+        if backups.iter().any(|other| other.size_bytes / 100 > chosen.size_bytes) {
+            self.notes.push(format!(
+                "backup {} is far smaller than another of {source}: see `nodectl backups ls {source}`",
+                chosen.short_id()
+            ));
+        }
         if !chosen.consistency.is_consistent() {
             let consistent = backups.iter().rfind(|it| !it.is_damaged && it.consistency.is_consistent());
             let other = consistent.map(|it| format!("; an older one is, with --id {}", it.short_id()));

@@ -100,12 +100,15 @@ impl Series {
     /// Nothing is due before backups were turned on, or before the volume existed.
     fn due_ms(&self, store: &Store, now_ms: u64) -> Option<u64> {
         let created_ms = self.record.as_ref().map_or(0, |record| record.created_at.unix_ms);
-        let last_ms = self.repository.scheduled_at_ms;
+        let scheduled_ms = self.repository.scheduled_at_ms;
 
-        // A time in the future is from clocks that ran ahead.
-        if self.repository.latest.is_none() || last_ms == 0 || last_ms > now_ms {
-            return Some(store.set_at_ms.max(created_ms).min(now_ms));
-        }
+        let last_ms = match &self.repository.latest {
+            // A volume that was created again is empty, and its owner may be about to restore the newest backup.
+            Some(latest) if latest.at_ms < created_ms => created_ms.max(scheduled_ms).min(now_ms),
+            // A time in the future is from clocks that ran ahead.
+            Some(_) if (1..=now_ms).contains(&scheduled_ms) => scheduled_ms,
+            _ => return Some(store.set_at_ms.max(created_ms).min(now_ms)),
+        };
         Some(self.policy.due_after(last_ms)?.max(store.set_at_ms.min(now_ms)))
     }
 

@@ -4,7 +4,7 @@ use super::operation::{Operation, Task, enqueue};
 use super::plan::{Job, Work, plan};
 use super::series::{Series, Status};
 use super::{Outcome, record, restore};
-use nodectl_model::app::trash::VolumeChange;
+use nodectl_model::app::trash::{Selection, VolumeChange};
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::backup::{STORE_KEY, Store, Subject};
 use nodectl_model::cluster::Maintenance;
@@ -276,6 +276,20 @@ fn the_last_backup_outlives_its_app_and_can_be_restored() {
     );
     cluster.commit(cluster.plan_restore("data").unwrap());
     assert!(cluster.world.state.volumes.contains_key(&volume("data")));
+}
+
+#[test]
+fn a_volume_that_starts_empty_again_waits_for_its_next_scheduled_backup() {
+    let mut cluster = Cluster::new("'data:/data'");
+    cluster.work();
+    cluster.world.advance(3 * DAY);
+
+    let selection = Selection { app: key("shop"), name: "data".into(), slot: None, id: None };
+    cluster.act(Action::Maintain(Maintenance::ChangeVolumes(VolumeChange::Reset(selection))));
+
+    assert!(cluster.work().is_empty());
+    cluster.world.advance(DAY);
+    assert_eq!(cluster.work(), ["backup"]);
 }
 
 #[test]
