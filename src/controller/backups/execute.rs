@@ -7,21 +7,25 @@ use super::{AUTHOR, Access, Backups, Outcome, TICK, record, retention};
 use crate::store::StoreError;
 use nodectl_model::ClusterState;
 use nodectl_model::app::trash::VolumeChange;
-use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::backup::Subject;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
+use nodectl_model::instance::Desired;
 use nodectl_model::time::Timestamp;
 use nodectl_proto::v1::backup_job::Operation as Request;
 use nodectl_proto::v1::backup_job_failure::Kind;
 use nodectl_proto::v1::{self, BackupJobFailure};
+use nodectl_scheduler::volume_move::companions;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// A node deletes a staged copy that is not committed within ten minutes.
 const STAGED_AGE_MAX: Duration = Duration::from_secs(480);
+/// Covers an ordinary grace period and start.
+const RESTART_WAIT: Duration = Duration::from_secs(60);
 
 impl Backups {
     pub(super) async fn execute(&self, job: &Job) -> Outcome {
@@ -92,10 +96,13 @@ impl Backups {
 
         let mut staged = Vec::new();
         let outcome = match self.stage(state, access, job, replacements, &mut staged).await {
-            Ok(reply) => {
+            Ok(mut reply) => {
                 let change = Maintenance::ChangeVolumes(VolumeChange::Restore(staged.clone()));
                 match self.store.propose(AUTHOR, Action::Maintain(change)).await {
-                    Ok(_) => return Ok(reply),
+                    Ok(_) => {
+                        reply.warnings.extend(self.await_restart(&staged[0].key).await);
+                        return Ok(reply);
+                    }
                     Err(StoreError::Rejected(rejection)) => Err(failure(rejection.to_string())),
                     // The command may still take effect, so the copies stay.
                     Err(error) => {
@@ -103,6 +110,9 @@ impl Backups {
                     }
                 }
             }
+            Err(error) if error.kind() == Kind::Corrupt => Err(failure(format!(
+                "{error}; after `nodectl backups verify`, restores skip damaged backups"
+            ))),
             failed => failed,
         };
 
@@ -110,6 +120,21 @@ impl Backups {
             self.runner.discard_staged(record).await;
         }
         outcome
+    }
+
+    /// Waits until the volume's instance serves the restored data. Returns a warning if it does not.
+    async fn await_restart(&self, key: &VolumeKey) -> Option<String> {
+        let since = Instant::now();
+        while is_restarting(&self.store.view().state, key) {
+            if since.elapsed() > RESTART_WAIT {
+                let app = &key.app;
+                return Some(format!(
+                    "volume {key} is restored, but its instance is not ready: see `nodectl why {app}`"
+                ));
+            }
+            tokio::time::sleep(TICK).await;
+        }
+        None
     }
 
     async fn stage(
@@ -146,6 +171,20 @@ impl Backups {
         check_still_lost(&self.store.view().state, replacements)?;
         Ok(reply)
     }
+}
+
+/// Whether an instance is still to stop, or to become ready with the volume.
+fn is_restarting(state: &ClusterState, key: &VolumeKey) -> bool {
+    let (Some(record), Some(app)) = (state.volumes.get(key), state.app(&key.app)) else { return false };
+    if let Some(user) = state.user_of(record) {
+        return user.desired == Desired::Stop || !user.is_ready();
+    }
+
+    let mut processes = state.current_releases(app).flat_map(|release| &release.spec.processes);
+    let is_wanted = processes.any(|(name, spec)| {
+        spec.volumes().any(|volume| volume == key.name) && key.slot <= app.count(name, spec)
+    });
+    is_wanted && !app.stopped && companions(state, key).iter().all(|other| other.node == record.node)
 }
 
 fn volumes_job(state: &ClusterState, job: &Job) -> Result<v1::BackUpVolumesJob, BackupJobFailure> {

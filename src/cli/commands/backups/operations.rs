@@ -140,9 +140,7 @@ pub async fn restore(args: RestoreArguments, client: &Client) -> anyhow::Result<
     let is_queued_only = args.detach || args.dry_run;
     let code = follow(&out, client, queued, is_queued_only).await?;
     if code == ExitCode::SUCCESS && !is_queued_only {
-        out.note(
-            "instances restart with the restored data; `nodectl volume ls --deleted` lists the replaced data",
-        );
+        out.note("`nodectl volume ls --deleted` lists any data that was replaced");
         out.next("nodectl status");
     }
     Ok(code)
