@@ -43,6 +43,7 @@ pub async fn list(args: ListArguments, client: &Client) -> anyhow::Result<()> {
     let out = Out::new(args.selection.output);
     out.note_age(args.stale);
     let reply = fetch(&args, client, false).await?;
+    let name = |series: &v1::BackupSeries| display_name(&reply, series);
     let all = || reply.cluster.iter().chain(&reply.volumes);
 
     if out.is_json() {
@@ -108,13 +109,16 @@ pub async fn status(args: ListArguments, client: &Client) -> anyhow::Result<()> 
     let all: Vec<&v1::BackupSeries> = reply.cluster.iter().chain(&reply.volumes).collect();
     if !all.is_empty() {
         out.line("")?;
-        out.table(&status_table(&all, reply.now_ms))?;
+        out.table(&status_table(&reply))?;
     }
 
     for series in &all {
         for (text, tone) in [(&series.error, Tone::Bad), (&series.warning, Tone::Warn)] {
             if !text.is_empty() {
-                out.prose(format!("\n{}: {}", out.paint.paint(tone, &name(series)), plain(text)), 2)?;
+                out.prose(
+                    format!("\n{}: {}", out.paint.paint(tone, &display_name(&reply, series)), plain(text)),
+                    2,
+                )?;
             }
         }
     }
@@ -143,11 +147,12 @@ async fn fetch_details(
     Ok((store.filter(|store| !store.url.is_empty()), operations))
 }
 
-fn status_table(all: &[&v1::BackupSeries], now_ms: u64) -> Table {
+fn status_table(reply: &v1::ListBackupsReply) -> Table {
+    let now_ms = reply.now_ms;
     let headers =
         ["VOLUME", "STATUS", "LAST BACKUP", "CONSISTENCY", "SIZE", "COUNT", "NEXT", "KEPT", "SCHEDULE"];
     let mut table = Table::new(&headers);
-    for series in all {
+    for series in reply.cluster.iter().chain(&reply.volumes) {
         let tone = match series.status.as_str() {
             "ok" => Tone::Good,
             "failed" | "late" => Tone::Bad,
@@ -166,7 +171,7 @@ fn status_table(all: &[&v1::BackupSeries], now_ms: u64) -> Table {
         let retention = format_period(Duration::from_millis(series.retention_ms));
 
         table.row(vec![
-            Cell::toned(name(series), Tone::Bold),
+            Cell::toned(display_name(reply, series), Tone::Bold),
             Cell::toned(series.status.as_str(), tone),
             latest.map_or_else(|| "never".to_owned(), |it| format!("{} ago", units::age(it.at_ms))).into(),
             latest.map(consistency).unwrap_or_default(),
@@ -184,8 +189,10 @@ fn subject(series: &v1::BackupSeries) -> &str {
     if series.volume.is_empty() { "cluster" } else { &series.volume }
 }
 
-fn name(series: &v1::BackupSeries) -> String {
-    with_tenant(&series.tenant, subject(series))
+/// Names the tenant only in a list that reaches beyond it, so that a member can pass the name to a command.
+fn display_name(reply: &v1::ListBackupsReply, series: &v1::BackupSeries) -> String {
+    let is_mixed = reply.cluster.is_some() || reply.volumes.iter().any(|other| other.tenant != series.tenant);
+    with_tenant(if is_mixed { series.tenant.as_str() } else { "" }, subject(series))
 }
 
 fn consistency(backup: &v1::BackupView) -> Cell {

@@ -2,7 +2,7 @@
 //! client goes away.
 
 use super::list::{backup_json, short_id};
-use super::{Selection, connect, time, with_tenant};
+use super::{Selection, connect, time};
 use crate::client::{Client, request};
 use crate::confirm;
 use crate::failure::{Failure, from_status, may_pass};
@@ -238,8 +238,8 @@ fn report(out: &Out, operation: &v1::BackupOperation) -> anyhow::Result<()> {
 
     for (name, backup) in operation.subject.split(", ").zip(&operation.backups) {
         out.line(format!(
-            "backed up {} as {}: {}, {} ({} new) in {}",
-            with_tenant(&operation.tenant, name),
+            "backed up {name}{} as {}: {}, {} ({} new) in {}",
+            in_tenant(operation),
             short_id(backup),
             backup.consistency,
             units::bytes(backup.size_bytes),
@@ -251,9 +251,13 @@ fn report(out: &Out, operation: &v1::BackupOperation) -> anyhow::Result<()> {
 }
 
 fn summary(operation: &v1::BackupOperation) -> String {
+    plain(&format!("{}{}", operation.summary, in_tenant(operation)))
+}
+
+fn in_tenant(operation: &v1::BackupOperation) -> String {
     match operation.tenant.as_str() {
-        "" | "default" => plain(&operation.summary),
-        tenant => plain(&format!("{} in tenant {tenant}", operation.summary)),
+        "" | "default" => String::new(),
+        tenant => format!(" in tenant {tenant}"),
     }
 }
 
