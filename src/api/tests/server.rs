@@ -50,6 +50,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                     "nodectl.v1.Apps",
                     "nodectl.v1.Audit",
                     "nodectl.v1.AuditChain",
+                    "nodectl.v1.Backups",
                     "nodectl.v1.Cluster",
                     "nodectl.v1.Config",
                     "nodectl.v1.Drills",
