@@ -5,11 +5,11 @@ use std::io::{self, IsTerminal, Write};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// Replaces this process if the user agrees. Returns for root, in a script and after a no; the node
-/// then refuses a user other than root by itself.
+/// Replaces this process if the user agrees. Returns for root and in a script; the node then refuses
+/// a user other than root by itself.
 ///
 /// # Errors
-/// sudo could not be run.
+/// The user declined, or sudo could not be run.
 pub fn offer() -> anyhow::Result<()> {
     let is_in_foreground =
         rustix::termios::tcgetpgrp(io::stdin()).is_ok_and(|group| group == rustix::process::getpgrp());
@@ -22,7 +22,7 @@ pub fn offer() -> anyhow::Result<()> {
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
     if !is_yes(&answer) {
-        return Ok(());
+        return Err(Failure::new("a node needs root for its containers: try again with sudo").into());
     }
 
     // sudo searches its own PATH, which has neither `target/debug` nor `~/.cargo/bin`.
