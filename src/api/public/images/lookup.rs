@@ -25,11 +25,15 @@ impl Api {
 
     fn find_among(&self, images: BTreeMap<&str, &Arc<ImageRecord>>, written: &str) -> Found {
         let by_digest = |digest: &str, repository: Option<&str>| {
-            let found = images.iter().find(|(_, record)| record.digest.as_str() == digest);
+            // A manifest's digest vouches for none of the variants that a name has beside it.
+            if let Some((name, record)) = images.iter().find(|(_, record)| record.digest.as_str() == digest) {
+                let alone = ImageRecord { variants: Default::default(), ..ImageRecord::clone(record) };
+                return Some((*name, Arc::new(alone)));
+            }
+
             // The digest of an index appears only in a name.
-            let found =
-                found.or_else(|| images.iter().find(|(name, _)| names_digest(name, digest, repository)));
-            found.map(|(name, record)| (*name, *record))
+            let found = images.iter().find(|(name, _)| names_digest(name, digest, repository));
+            found.map(|(name, record)| (*name, Arc::clone(record)))
         };
         if Digest::new(written).is_ok() {
             let (name, record) = by_digest(written, None).ok_or_else(|| {
@@ -38,17 +42,17 @@ impl Api {
                      a concurrent build has taken its name, so deploy again"
                 ))
             })?;
-            return Ok((name.to_owned(), record.clone()));
+            return Ok((name.to_owned(), record));
         }
 
         let name = self.host.image_name(written).map_err(Fault::Invalid)?;
-        let named = images.get(name.as_str()).copied();
+        let named = images.get(name.as_str()).copied().cloned();
         let pinned = named.or_else(|| {
             let (tagged, digest) = name.split_once('@')?;
             Some(by_digest(digest, Some(without_tag(tagged)))?.1)
         });
         match pinned {
-            Some(record) => Ok((name, record.clone())),
+            Some(record) => Ok((name, record)),
             None => Err(no_image(&name, images.keys().copied())),
         }
     }
