@@ -351,7 +351,13 @@ async fn prepare(
         Source::Manifest { file_name, text, dir } => {
             // An invalid manifest is sent as it is, and the server reports its errors.
             let project = Project::new(&dir).with_manifest(&file_name, &text).ok();
-            if let Some(project) =
+            let page = page_app(&file_name, &text, &dir).filter(|_| !args.build.selects_method());
+            if let Some(app) = page.filter(|_| project.as_ref().is_some_and(|project| !project.needs_build()))
+            {
+                notes.push("the manifest names no image: its directory is served (found index.html)".into());
+                message.image_override =
+                    Some(build_site(client, out, &dir, options.site_files(), &app, notes).await?);
+            } else if let Some(project) =
                 project.filter(|project| project.needs_build() || args.build.selects_method())
             {
                 let app = project.app().unwrap_or_default();
@@ -377,6 +383,19 @@ fn static_build(text: &str) -> Option<(String, PathBuf)> {
     let dir = table.get("build")?.get("static")?.as_str()?;
     let app = parse_app(table.get("app")?.as_str()?).ok()?;
     Some((app, PathBuf::from(dir)))
+}
+
+/// Returns the app name if the manifest only adds settings, such as a route, to a directory with an `index.html`.
+/// A manifest with another file name would itself be served.
+fn page_app(file_name: &str, text: &str, dir: &Path) -> Option<String> {
+    let table: toml::Table = toml::from_str(text).ok()?;
+    let mut processes =
+        table.get("process").and_then(toml::Value::as_table).into_iter().flat_map(|it| it.values());
+    let names_program = ["image", "build", "job"].iter().any(|key| table.contains_key(*key))
+        || processes.any(|process| process.get("command").or(process.get("entrypoint")).is_some());
+
+    let is_page = Path::new(file_name).ends_with(MANIFEST) && dir.join("index.html").is_file();
+    parse_app(table.get("app")?.as_str()?).ok().filter(|_| is_page && !names_program)
 }
 
 /// Checks the directory that `[build] static` names.
@@ -497,6 +516,20 @@ fn show_detached(out: &Out, rollout: &Rollout) -> anyhow::Result<ExitCode> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_manifest_that_names_no_program_serves_the_page_beside_it() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let app = |file: &str, rest: &str| page_app(file, &format!("app = 'docs'\n{rest}"), dir.path());
+        assert_eq!(app(MANIFEST, ""), None);
+
+        std::fs::write(dir.path().join("index.html"), "").expect("written");
+        assert_eq!(app("docs/nodectl.toml", "[[route]]\nhost = 'a.example'").as_deref(), Some("docs"));
+        assert_eq!(app("other.toml", ""), None);
+        for rest in ["image = 'x'", "[build]", "[process.web]\ncommand = 'serve'"] {
+            assert_eq!(app(MANIFEST, rest), None, "{rest}");
+        }
+    }
 
     #[test]
     fn static_build_is_detected_only_in_a_valid_manifest() {
