@@ -46,6 +46,7 @@ impl Api {
         let scope = authorize_and_annotate(&mut start.tenant, &mut start.forwarded_grant)?;
         state.require_level(LEVEL_2, "running tasks and builds").map_err(Fault::from)?;
 
+        let state = Box::pin(self.await_stopping_instances(state, &scope.tenant, &start)).await;
         let mut prepared = self.prepare_task(&state, scope, start.clone()).await?;
         let mut worker = None;
         while !is_forwarded() {

@@ -1,5 +1,6 @@
 //! Chooses the volumes of `run --volumes`, and checks that no instance or other command has them.
 
+use crate::public::workloads::target;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeRecord;
@@ -8,9 +9,15 @@ use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, AppName, ProcessName, TenantName};
-use nodectl_model::instance::{Desired, Phase};
+use nodectl_model::instance::{Desired, Instance, Phase};
 use nodectl_model::task::Task;
+use nodectl_proto::v1;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Longer than the grace period of most databases.
+const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The only process with volumes.
 pub(super) fn default_process<'a>(key: &AppKey, spec: &'a AppSpec) -> Result<&'a ProcessName, Fault> {
@@ -66,8 +73,7 @@ fn check_unused(state: &ClusterState, record: &VolumeRecord) -> Result<(), Fault
     let Some(user) = state.user_of(record) else { return Ok(()) };
 
     let (volume, app, user_name) = (&record.key, &record.key.app, user.name());
-    let is_stopping = user.desired == Desired::Stop || state.app(app).is_some_and(|app| app.stopped);
-    Err(Fault::Conflict(match is_stopping {
+    Err(Fault::Conflict(match is_stopping(state, user) {
         true => format!(
             "volume {volume} is in use by {user_name}, which is still stopping: try again in a moment"
         ),
@@ -78,7 +84,49 @@ fn check_unused(state: &ClusterState, record: &VolumeRecord) -> Result<(), Fault
     }))
 }
 
+fn is_stopping(state: &ClusterState, instance: &Instance) -> bool {
+    instance.desired == Desired::Stop || state.app(&instance.app).is_some_and(|app| app.stopped)
+}
+
+/// Whether a volume of the app is about to be released. An instance on a node that is down releases nothing.
+fn is_releasing(state: &ClusterState, app: &AppKey) -> bool {
+    state.volumes_of(app).any(|record| {
+        state.nodes.get(&record.node).is_some_and(|node| node.status == NodeStatus::Up)
+            && state.user_of(record).is_some_and(|user| is_stopping(state, user))
+    })
+}
+
 impl Api {
+    /// Returns the state in which the app's instances have stopped, since `nodectl stop` does not wait for that.
+    /// Every error is left to the checks that follow.
+    pub(super) async fn await_stopping_instances(
+        &self,
+        mut state: ClusterState,
+        tenant: &TenantName,
+        start: &v1::TaskStart,
+    ) -> ClusterState {
+        let Some(v1::task_start::Work::Run(v1::RunSpec { volumes: true, exec: Some(exec), .. })) =
+            &start.work
+        else {
+            return state;
+        };
+        let Ok(target) = target::parse(&exec.target) else { return state };
+        let Ok(app) = target::app(&state, tenant, &target.app).map(|app| app.key.clone()) else {
+            return state;
+        };
+
+        let (mut watch, deadline) = (self.store.watch(), Instant::now() + STOP_TIMEOUT);
+        while is_releasing(&state, &app) {
+            let view = tokio::select! {
+                view = tokio::time::timeout_at(deadline, watch.changed()) => view.ok().flatten(),
+                () = self.stopping.cancelled() => None,
+            };
+            let Some(view) = view else { break };
+            state = view.state;
+        }
+        state
+    }
+
     /// Ends the backoff of an instance that could not start while the task had its volumes.
     pub(super) async fn resume_waiting_instance(&self, task: &Task) {
         if let Some(restart) = restart_after(&self.store.view().state, task) {
