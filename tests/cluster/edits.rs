@@ -73,7 +73,7 @@ fn files_ports_and_stopped_volumes_are_reached_from_another_node() {
         let mut shell =
             Client::start(stage, &["run", "--volumes", "-i", "-a", "db", "--", "sh", "-c", script]);
         assert_eq!(shell.first_line(), "open\n");
-        ok(&["start", "db", "--detach"]);
+        ok(&["start", "db"]);
         wait_for("the instance to wait for its volume", SOON, || {
             let status = ok(&["status", "db"]);
             status.contains("run --volumes").then_some(()).ok_or(status)
