@@ -66,7 +66,7 @@ fn output(reply: Result<Bytes, Status>) -> Value {
 /// The last name in the directory or else the URL, as a DNS label.
 fn app_name(url: &str, directory: &str) -> String {
     let path = format!("{}/{}", url.trim().split(['?', '#']).next().unwrap_or_default(), directory.trim());
-    let name = path.rsplit('/').find(|name| !matches!(*name, "" | ".")).unwrap_or_default();
+    let name = path.rsplit('/').find(|name| !matches!(*name, "" | "." | "..")).unwrap_or_default();
     let label =
         name.trim_end_matches(".git").to_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     label.trim_matches('-').to_owned()
@@ -81,5 +81,6 @@ mod tests {
         assert_eq!(app_name("https://git.test/team/My_Shop.git/", ""), "my-shop");
         assert_eq!(app_name("https://git.test/team/shop?tab=code", "."), "shop");
         assert_eq!(app_name("https://git.test/team/shop", "services/api/"), "api");
+        assert_eq!(app_name("https://git.test/team/shop", "../.."), "shop");
     }
 }
