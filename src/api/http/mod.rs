@@ -39,11 +39,18 @@ const PREFIXES: &[&str] = &[
 /// The `WWW-Authenticate` value that makes docker and git send their credentials.
 pub(super) const BASIC_CHALLENGE: &str = "Basic realm=\"nodectl\"";
 
-/// Whether `path` belongs to a plain HTTP endpoint that is open to `caller`. A proxy relays only the dashboard.
-pub(super) fn is_mounted(path: &str, caller: &Caller) -> bool {
-    let prefixes: &[&str] = if is_proxy(caller) { &[nodectl_dashboard::PREFIX] } else { PREFIXES };
-    let mut below = prefixes.iter().filter_map(|prefix| path.strip_prefix(prefix));
-    below.any(|rest| rest.is_empty() || rest.starts_with('/'))
+/// Whether `path` belongs to a plain HTTP endpoint.
+pub(super) fn is_mounted(path: &str) -> bool {
+    PREFIXES.iter().any(|prefix| is_below(path, prefix))
+}
+
+/// Whether `caller` may reach the endpoint at `path`. A proxy relays only the dashboard.
+pub(super) fn is_open_to(caller: &Caller, path: &str) -> bool {
+    !is_proxy(caller) || is_below(path, nodectl_dashboard::PREFIX)
+}
+
+fn is_below(path: &str, prefix: &str) -> bool {
+    path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 fn is_proxy(caller: &Caller) -> bool {

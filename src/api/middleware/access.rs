@@ -100,7 +100,7 @@ impl Service<Request<Body>> for Access<Routes> {
         let AccessLayer { authorizer, principal, .. } = self.layer.clone();
         let gate = Gate { routes: self.inner.clone(), authorizer, origin, principal };
         Box::pin(CALLER.scope(origin.caller, async move {
-            if gate.principal.is_none() && crate::http::is_mounted(request.uri().path(), &origin.caller) {
+            if gate.principal.is_none() && crate::http::is_mounted(request.uri().path()) {
                 return Ok(gate.handle_http(request).await);
             }
             Ok(gate.handle_grpc(request).await.unwrap_or_else(Status::into_http))
@@ -119,6 +119,12 @@ struct Gate {
 impl Gate {
     /// Plain HTTP endpoints authenticate for themselves.
     async fn handle_http(self, mut request: Request<Body>) -> Response<Body> {
+        if !crate::http::is_open_to(&self.origin.caller, request.uri().path()) {
+            let mut refused = Response::new(Body::empty());
+            *refused.status_mut() = http::StatusCode::UNAUTHORIZED;
+            return refused;
+        }
+
         let lease = Lease::default();
         // The JSON API and the dashboard call the services, some of which are added after them.
         request.extensions_mut().insert(self.routes.clone());
