@@ -121,6 +121,7 @@ mod running {
             wait_for_new_level(&server);
             server.ok(&deploy);
             assert_database_is_intact(&server, &worker);
+            assert_exports_change_nothing(&server, &["db", "jobs"]);
         });
     }
 
@@ -141,6 +142,7 @@ mod running {
             assert_database_is_intact(&server, &worker);
             assert_shop_serves();
             assert_keeps_json_output(V0_2, &server);
+            assert_exports_change_nothing(&server, &["db", "shop", "jobs"]);
         });
     }
 
@@ -180,6 +182,15 @@ mod running {
 
         assert_eq!(fs::read_to_string(format!("{root}/data/table")).unwrap(), "row\n");
         assert_eq!(fs::read_to_string(format!("{root}/run/secrets/password")).unwrap(), "fixture-value");
+    }
+
+    fn assert_exports_change_nothing(server: &Node, apps: &[&str]) {
+        let manifest = server.data.with_file_name("exported.toml");
+        for app in apps {
+            fs::write(&manifest, server.ok(&["app", "export", app])).unwrap();
+            let plan = server.ok(&["plan", "-f", manifest.to_str().unwrap()]);
+            assert!(plan.contains("no changes"), "{plan}");
+        }
     }
 
     /// The app `shop` serves, with the options of its route.
