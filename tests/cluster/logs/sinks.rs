@@ -88,6 +88,9 @@ fn otlp_and_loki_get_the_backlog_once_the_token_is_corrected() {
         });
         wait_for_sink(&node, "the counts", |sink| sink["state"] == "ok" && sink["sent"] == 501);
 
+        let narrower = node.run(&["log-sink", "add", "loki", "--loki", &receiver.url, "-a", "shop"]);
+        assert!(text(&narrower.stderr).contains("ships other apps"), "{narrower:?}");
+
         let mut grep = std::process::Command::new("grep");
         let found = grep.args(["-rlF", "--devices=skip", TOKEN]).arg(&node.data).output().unwrap();
         assert_eq!(text(&found.stdout), "", "the token is stored only encrypted");

@@ -44,9 +44,15 @@ impl Api {
         if old.is_none() && known.len() >= SINKS_MAX {
             return Err(Fault::Invalid(format!("the limit is {SINKS_MAX} log sinks: remove one first")));
         }
+
         // A corrected address or password must deliver the lines that are waiting.
-        let continued =
-            old.filter(|old| old.tenant == sink.tenant && old.app == sink.app && !is_orphaned(&state, old));
+        let continued = old.filter(|old| !is_orphaned(&state, old));
+        if continued.is_some_and(|old| old.tenant != sink.tenant || old.app != sink.app) {
+            return Err(Fault::Conflict(format!(
+                "the log sink {0} ships other apps: choose another name, or run `nodectl log-sink rm {0}` first",
+                sink.name
+            )));
+        }
         sink.created_ms = continued.map_or(self.store.now().unix_ms, |old| old.created_ms);
 
         let secret = serde_json::to_vec(&endpoint).map_err(|error| Fault::Internal(error.to_string()))?;

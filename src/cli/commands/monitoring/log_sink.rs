@@ -23,7 +23,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(1300);
 #[derive(Subcommand, Debug)]
 pub enum SinkVerb {
     /// Add a sink, or replace the one of the same name
-    #[command(after_help = "A sink gets the logs of every tenant, unless --tenant or -a selects fewer.\n\
+    #[command(after_help = "A sink gets the logs of every tenant, unless -a or a tenant other than default is selected.\n\
         A URL or header of - is read from standard input, which keeps it out of the shell's history.\n\n\
         Examples:\n  \
         nodectl log-sink add archive --syslog syslog+tls://logs.example.com:6514 --ca ca.pem\n  \
@@ -187,7 +187,7 @@ fn show_list(out: &Out, sinks: &[v1::LogSink]) -> anyhow::Result<()> {
 
 fn scope(sink: &v1::LogSink) -> String {
     match (sink.tenant.as_str(), sink.app.as_str()) {
-        ("", _) => "all apps".to_owned(),
+        ("", _) => "all tenants".to_owned(),
         (tenant, "") => format!("tenant {tenant}"),
         ("default", app) => format!("app {app}"),
         (tenant, app) => format!("app {tenant}/{app}"),
