@@ -4,7 +4,7 @@ use super::operation::{Operation, Replacement, Task};
 use super::retention::expendable;
 use super::series::{Series, is_up, retry_at_ms};
 use nodectl_model::ClusterState;
-use nodectl_model::backup::{Failure, Store, Subject};
+use nodectl_model::backup::{Failure, Repository, Store, Subject};
 use nodectl_model::ids::NodeId;
 use nodectl_scheduler::volume_move::companions;
 use serde::{Deserialize, Serialize};
@@ -190,13 +190,14 @@ impl Planner<'_> {
         due.sort_by_key(|series| series.next_at_ms);
 
         let mut subjects: Vec<Subject> = due.iter().map(|series| series.subject().clone()).collect();
-        for series in &due {
+        for series in due.iter().filter(|series| !goes_alone(&series.repository)) {
             // Their retries would otherwise drift apart, and the copies would show different moments.
             for other in series.subject().volume().into_iter().flat_map(|key| companions(self.state, key)) {
                 let subject = Subject::Volume(other.key);
                 let other = Series::of(self.state, &self.store, &subject, self.now_ms);
                 let is_alike = other.next_at_ms.is_some() && other.policy.schedule == series.policy.schedule;
-                if is_alike && !other.is_lost && !subjects.contains(&subject) {
+                let is_usable = !other.is_lost && !goes_alone(&other.repository);
+                if is_alike && is_usable && !subjects.contains(&subject) {
                     subjects.push(subject);
                 }
             }
@@ -249,14 +250,23 @@ impl Planner<'_> {
 /// Removes the first subject and those that its instance also mounts. They are copied as of one moment.
 pub fn take_group(state: &ClusterState, subjects: &mut Vec<Subject>) -> Vec<Subject> {
     let Some(first) = subjects.first().cloned() else { return Vec::new() };
+    let store = state.backup_store().unwrap_or_default();
+    let may_join = |subject: &Subject| !goes_alone(&state.repository(&store, subject));
+
     let mut together = vec![first.clone()];
-    if let Some(record) = first.volume().and_then(|key| state.volumes.get(key)) {
+    if let Some(record) = first.volume().and_then(|key| state.volumes.get(key)).filter(|_| may_join(&first)) {
         let beside = companions(state, &record.key).into_iter().filter(|other| other.node == record.node);
-        together.extend(beside.map(|other| Subject::Volume(other.key)));
+        together.extend(beside.map(|other| Subject::Volume(other.key)).filter(may_join));
     }
 
     together.retain(|subject| subjects.contains(subject));
     subjects.retain(|subject| !together.contains(subject));
     together.sort();
     together
+}
+
+/// A job fails as a whole, so a volume that keeps failing while the store answers must not hold back the others.
+fn goes_alone(repository: &Repository) -> bool {
+    let keeps_failing = repository.backup_failure.as_ref().is_some_and(|failure| failure.count >= 2);
+    keeps_failing && repository.upkeep_failure.is_none()
 }

@@ -66,7 +66,8 @@ pub(super) fn finish(state: &ClusterState, job: &Job, outcome: &Outcome, now_ms:
         Ending { state, job, now_ms, decision: Decision::default(), summary: Summary::default() };
     match outcome {
         Ok(reply) => ending.summary.warnings.clone_from(&reply.warnings),
-        Err(failure) if failure.kind() == Kind::NoData => {
+        // Beside other volumes it is a failure, since those have data.
+        Err(failure) if failure.kind() == Kind::NoData && job.subjects.len() == 1 => {
             ending.summary.warnings.push(failure.message.clone())
         }
         Err(failure) => ending.summary.error = plain_text(&failure.message, MESSAGE_BYTES_MAX),

@@ -28,6 +28,8 @@ struct Cluster {
     store: Store,
     snapshots: BTreeMap<Subject, Vec<v1::StoredSnapshot>>,
     is_broken: bool,
+    /// Fails every backup that includes it.
+    without_data: Option<Subject>,
 }
 
 fn volume(name: &str) -> VolumeKey {
@@ -49,7 +51,8 @@ impl Cluster {
             Store { url: "/backups".into(), is_on: true, set_at_ms: world.now.unix_ms, ..Store::default() };
         world.act(Action::ChangeSettings(vec![SettingChange::json(STORE_KEY, &store)]));
 
-        let mut cluster = Self { world, store, snapshots: BTreeMap::new(), is_broken: false };
+        let mut cluster =
+            Self { world, store, snapshots: BTreeMap::new(), is_broken: false, without_data: None };
         cluster.schedule();
         cluster
     }
@@ -100,6 +103,11 @@ impl Cluster {
     fn execute(&mut self, job: &Job) -> Outcome {
         if self.is_broken {
             return Err(v1::BackupJobFailure::new(Kind::StoreFull, "the store is full"));
+        }
+
+        if job.work == Work::BackUp && self.without_data.as_ref().is_some_and(|it| job.subjects.contains(it))
+        {
+            return Err(v1::BackupJobFailure::new(Kind::NoData, "it has never held data"));
         }
 
         let mut reply = v1::BackupJobReply::default();
@@ -192,6 +200,19 @@ fn a_retry_takes_the_other_volumes_of_the_instance_along() {
     cluster.work();
 
     assert_eq!(["data", "wal"].map(|name| cluster.series(name).repository.count), [2, 2]);
+}
+
+#[test]
+fn a_volume_that_keeps_failing_does_not_hold_back_the_others() {
+    let mut cluster = Cluster::new("'data:/data', 'new:/new'");
+    cluster.without_data = Some(Subject::Volume(volume("new")));
+
+    for _ in 0..3 {
+        cluster.work();
+        cluster.world.advance(Duration::from_secs(60));
+    }
+
+    assert_eq!(["data", "new"].map(|name| cluster.series(name).status()), [Status::Ok, Status::Missing]);
 }
 
 #[test]
