@@ -140,6 +140,12 @@ impl Ending<'_> {
                 if let Some(snapshot) = reply.snapshots.get(position) {
                     backups.push(self.backed_up(&mut repository, snapshot));
                 }
+                // A backup also samples older data, which earlier backups may still need.
+                if let Some(warning) = reply.warnings.first() {
+                    let text =
+                        format!("{warning}; `nodectl backups verify` shows which backups are affected");
+                    repository.damage = plain_text(&text, MESSAGE_BYTES_MAX);
+                }
             }
             (Ok(reply), _) => backups = self.listed(&mut repository, &backups, &reply.snapshots),
             (Err(failure), _) => self.failed(&mut repository, failure),
@@ -223,6 +229,7 @@ impl Ending<'_> {
             self.decision.announce(&subject, format!("{} of {subject} deleted", counted(deleted.len())));
         }
 
+        let has_deleted_damage = deleted.iter().any(|old| old.is_damaged || backups.is_empty());
         let damaged: Vec<&v1::StoredSnapshot> = snapshots.iter().filter(|it| !it.damage.is_empty()).collect();
         if let Some(first) = damaged.first() {
             let text = format!(
@@ -234,7 +241,7 @@ impl Ending<'_> {
             self.note_damage(repository, &text);
         } else if !vanished.is_empty() {
             self.note_damage(repository, &format!("{} vanished from the store", counted(vanished.len())));
-        } else if is_verified || !deleted.is_empty() && !backups.iter().any(|backup| backup.is_damaged) {
+        } else if is_verified || has_deleted_damage && !backups.iter().any(|backup| backup.is_damaged) {
             repository.damage.clear();
         }
 
