@@ -63,11 +63,20 @@ impl v1::tunnels_server::Tunnels for Api {
             .into());
         }
 
-        let (instance, _) = choose(&state, &tenant, &target)?;
+        let (instance, is_only) = choose(&state, &tenant, &target)?;
         let data = stream::iter([Ok(first.data)]).chain(inputs.map(|input| input.map(|input| input.data)));
         let command = [if start.upload { "unpack" } else { "pack" }, start.path.as_str()];
         // The container's root can read and write every file, as with `docker cp`.
-        Ok(self.open_tunnel(&instance, command, "0:0", data).await?)
+        let session = self.open_tunnel(&instance, command, "0:0", data).await?;
+        if is_only || !start.upload {
+            return Ok(session);
+        }
+
+        let text =
+            format!("warning: {target} has several instances, and only {} gets the copy\n", instance.name());
+        let warning = v1::ExecOutput { output: Some(Output::Stderr(text.into())) };
+        Ok(session
+            .map(|outputs| -> Reply<v1::ExecOutput> { Box::pin(stream::iter([Ok(warning)]).chain(outputs)) }))
     }
 }
 
