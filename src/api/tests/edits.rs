@@ -212,3 +212,20 @@ async fn a_domain_is_added_once_and_never_taken_from_another_app() {
     edits(&world).remove_domain(domain("new.localhost")).await.unwrap();
     assert!(spec(&world, "shop").routes.is_empty());
 }
+
+#[tokio::test]
+async fn removing_a_domain_never_opens_a_restricted_app() {
+    let world = shop().await;
+    world.deployed("app = 'wiki'\nroute = [{ host = 'old.localhost', allow = ['192.0.2.0/24'] }]").await;
+    let domain =
+        |host: &str| v1::DomainRequest { app: "wiki".into(), hosts: vec![host.into()], ..Default::default() };
+
+    let refusal = edits(&world).remove_domain(domain("old.localhost")).await.unwrap_err();
+    assert!(refusal.message().contains("open app wiki to everyone"), "{refusal}");
+
+    edits(&world).add_domain(domain("new.localhost")).await.unwrap();
+    world.settle();
+    edits(&world).remove_domain(domain("old.localhost")).await.unwrap();
+    let routes = spec(&world, "wiki").routes;
+    assert!(matches!(&routes[..], [route] if route.options.restricts_access()), "{routes:?}");
+}

@@ -1,7 +1,7 @@
 //! The hosts of an app's routes, with their certificates and the check of their DNS records.
 
 use super::rollout::Change;
-use super::{app_key, base_release, check_count};
+use super::{app_key, check_count};
 use crate::public::ingress::report::IngressReport;
 use crate::public::workloads::target;
 use crate::{Api, Fault, tenant};
@@ -46,6 +46,7 @@ pub(super) fn remove_from(
     spec: &mut AppSpec,
     hosts: &[String],
 ) -> Result<(), Fault> {
+    let was_restricted = is_restricted(spec);
     for host in hosts {
         if remove_host(spec, host) {
             continue;
@@ -62,7 +63,19 @@ pub(super) fn remove_from(
         };
         return Err(Fault::NotFound(format!("app {key} has no route for {host}: {hint}")));
     }
+
+    if was_restricted && !is_restricted(spec) {
+        return Err(Fault::Conflict(format!(
+            "this would open app {key} to everyone, because its own host takes its access restrictions from \
+             these routes: add the next domain first, or remove the restrictions with `nodectl app unset`"
+        )));
+    }
     Ok(())
+}
+
+/// Whether a route restricts access, and with it the app's own host.
+pub(super) fn is_restricted(spec: &AppSpec) -> bool {
+    spec.routes.iter().any(|route| route.options.restricts_access())
 }
 
 impl Api {
@@ -105,17 +118,9 @@ impl Api {
     pub(super) async fn remove_domains(&self, request: v1::DomainRequest) -> Result<v1::EditReply, Fault> {
         let key = app_key(&request.tenant, &request.app)?;
         let hosts = read_hosts(&request.hosts)?;
-        let before = base_release(&self.view(false).await?.state, &key)?;
         let change = Change::RemoveDomains(hosts.clone());
         let mut edited = self.edit_app(&key, &change, request.options.unwrap_or_default()).await?;
 
-        // The app's own host takes its restrictions from the routes.
-        let is_restricted = |spec: &AppSpec| spec.routes.iter().any(|route| route.options.restricts_access());
-        if is_restricted(&before.spec) && !is_restricted(&edited.spec) {
-            edited.reply.notes.push(format!(
-                "warning: no route restricts access to app {key} any more, so its own host is open to everyone"
-            ));
-        }
         let removed = |host: String| v1::DomainView { host, app: key.app.to_string(), ..Default::default() };
         edited.reply.domains = hosts.into_iter().map(removed).collect();
         Ok(edited.reply)

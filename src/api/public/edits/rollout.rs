@@ -174,6 +174,12 @@ impl Api {
             unscaled.iter().map(|process| format!("{process}: this replaces the count from `nodectl scale`")),
         );
         notes.extend(hidden_variables(&base.spec, &prepared.spec, key));
+        let is_open = !prepared.spec.network.is_private && !domains::is_restricted(&prepared.spec);
+        if is_open && domains::is_restricted(&base.spec) {
+            notes.push(format!(
+                "warning: no route restricts access any more, so app {key} is open to everyone"
+            ));
+        }
         let reply = match changed {
             true => v1::EditReply {
                 changed,
