@@ -4,7 +4,7 @@ use nodectl_model::app::Check;
 use nodectl_model::app::drill::DrillTarget;
 use nodectl_model::app::volume::Source;
 
-pub(super) fn limits(target: &DrillTarget) -> Vec<String> {
+pub(super) fn limits(target: &DrillTarget, has_passed: bool) -> Vec<String> {
     let mut notes = Vec::new();
     for (record, backup) in &target.volumes {
         let key = &record.key;
@@ -31,7 +31,7 @@ pub(super) fn limits(target: &DrillTarget) -> Vec<String> {
         notes.push(format!("{} is a host path, which a drill does not mount", mount.path));
     }
 
-    if spec.uptests.is_none() {
+    if has_passed && spec.uptests.is_none() {
         notes.push(match spec.health.check {
             Check::Tcp => {
                 "the process has no health check or uptests, so this shows only that it starts".into()
@@ -87,15 +87,15 @@ mod tests {
     fn drill_of_a_dump_says_that_the_dump_was_not_loaded() {
         let paused = Backup { consistency: Consistency::Paused, ..Backup::default() };
         assert_eq!(
-            limits(&target(Some(paused))),
+            limits(&target(Some(paused)), true),
             ["the process has no health check or uptests, so this shows only that it starts"]
         );
 
         let dump = Backup { consistency: Consistency::Dump, has_dump: true, ..Backup::default() };
-        let notes = limits(&target(Some(dump)));
+        let notes = limits(&target(Some(dump)), true);
         assert!(notes[0].starts_with("the files of db/data.1 changed while"), "{notes:?}");
         assert!(notes[1].contains("but not loaded"), "{notes:?}");
 
-        assert_eq!(limits(&target(None))[0], "db/data.1 has no backup, so it started empty");
+        assert_eq!(limits(&target(None), false), ["db/data.1 has no backup, so it started empty"]);
     }
 }

@@ -36,13 +36,13 @@ impl Driller for Api {
             }
             Ok((node, reply)) => Drill {
                 verdict: if reply.failure.is_empty() { Verdict::Passed } else { Verdict::Failed },
+                notes: notes::limits(target, reply.failure.is_empty()),
                 message: reply.failure,
                 output: reply.output,
                 node,
                 restore_ms: reply.restore_ms,
                 start_ms: reply.start_ms,
                 uptests: reply.uptests,
-                notes: notes::limits(target),
                 ..Drill::default()
             },
         };
