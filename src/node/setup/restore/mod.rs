@@ -123,6 +123,9 @@ fn restore_images(state: &ClusterState, blobs: &Path, data_dir: &Path) -> anyhow
     for image in state.needed_images() {
         match transfer::import_image(&store, &image, blobs) {
             Err(error @ nodectl_images::Error::DiskFull { .. }) => return Err(error.into()),
+            Err(nodectl_images::Error::NoSource { .. }) => {
+                failures.insert(image, "it is damaged in the backup".to_owned());
+            }
             Err(error) => drop(failures.insert(image, error.to_string())),
             Ok(()) => {}
         }

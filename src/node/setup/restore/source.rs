@@ -57,9 +57,7 @@ impl Source {
 
             // Snapshots share their images, so a damaged image must not rule out a state that is whole.
             match self.read_state(&directory) {
-                Ok((view, keys)) => {
-                    return Ok(SavedCluster { view, keys, made_at_ms: snapshot.time_ms, directory });
-                }
+                Ok(saved) => return Ok(saved),
                 Err(error) => eprintln!(
                     "warning: skipping the cluster's backup of {}: {}",
                     format_time(snapshot.time_ms, "UTC"),
@@ -123,11 +121,14 @@ impl Source {
         Ok(damage)
     }
 
-    fn read_state(&self, directory: &Path) -> anyhow::Result<(View, v1::BackupKeys)> {
+    fn read_state(&self, directory: &Path) -> anyhow::Result<SavedCluster> {
         let file = File::open(directory.join(layout::STATE_FILE)).context("it holds no state")?;
         let mut opened = Sealed::read(BufReader::new(file))?.open(&self.key)?;
         let view = nodectl_raft::read_view(&mut opened.body)?;
-        Ok((view, opened.keys))
+
+        // The snapshot's own time is later, by as long as it took to gather the images.
+        let made_at_ms = opened.header.made_at_ms;
+        Ok(SavedCluster { view, keys: opened.keys, made_at_ms, directory: directory.to_owned() })
     }
 
     fn explain_missing_password(&self) -> anyhow::Error {
@@ -143,9 +144,9 @@ impl Source {
     }
 }
 
-/// Whether trying again would not help, while another snapshot might.
+/// Whether trying again would not help, while another snapshot might. One that stock restic made is invalid.
 pub(super) fn is_damage(failure: &BackupJobFailure) -> bool {
-    matches!(failure.kind(), Kind::Corrupt | Kind::NotFound | Kind::WrongKey)
+    matches!(failure.kind(), Kind::Corrupt | Kind::NotFound | Kind::WrongKey | Kind::Invalid)
 }
 
 fn open_password(sealed: &[u8], key: &RecoveryKey) -> anyhow::Result<SecretValue> {

@@ -15,10 +15,14 @@ use nodectl_model::resources::Bytes;
 use nodectl_proto::v1::{SnapshotConsistency, StoredSnapshot};
 use nodectl_runtime::remove_all;
 use nodectl_runtime::volumes::Volumes;
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+
+/// Snapshots of one job differ by less.
+const SKEW_MAX_MS: u64 = 1000;
 
 struct Restorer<'a> {
     source: &'a Source,
@@ -47,21 +51,27 @@ pub(super) fn restore(
     volumes.sweep_staged(&abandoned)?;
 
     let mut restorer = Restorer { source, volumes, work_dir: dir.path.join(WORK_DIR), warnings: Vec::new() };
+    let mut times = Vec::new();
     for record in records {
         let repository = state.repository_path(&Subject::Volume(record.key.clone()));
-        restorer
-            .restore(&record, &repository)
-            .with_context(|| format!("volume {}", qualified(&record.key)))?;
+        let restored = restorer.restore(&record, &repository);
+        if let Some(time_ms) = restored.with_context(|| format!("volume {}", qualified(&record.key)))? {
+            restorer.warnings.extend(opt_out_warning(state, &record.key, time_ms));
+            times.push((record.clone(), time_ms));
+        }
+
         restorer.volumes.expect_data(&record)?;
         state.volumes.insert(record.key.clone(), Arc::new(record));
     }
 
+    restorer.warnings.extend(skew_warnings(&times));
     restorer.warn_of_unknown_volumes(state, state_at_ms)?;
     Ok(restorer.warnings)
 }
 
 impl Restorer<'_> {
-    fn restore(&mut self, record: &VolumeRecord, repository: &str) -> anyhow::Result<()> {
+    /// Returns the time of the backup that it staged, if any.
+    fn restore(&mut self, record: &VolumeRecord, repository: &str) -> anyhow::Result<Option<u64>> {
         let name = qualified(&record.key);
         let snapshots = match self.source.snapshots(repository) {
             Err(failure) if is_damage(&failure) => {
@@ -71,18 +81,23 @@ impl Restorer<'_> {
             listed => listed?,
         };
 
-        for (position, snapshot) in snapshots.iter().enumerate().rev() {
+        let (mut remaining, mut first_damage) = (&snapshots[..], None);
+        while let [older @ .., snapshot] = remaining {
             let time = format_time(snapshot.time_ms, "UTC");
             println!("restoring volume {name} as of {time} ({})", Bytes(snapshot.size_bytes));
-            match self.stage(record, repository, snapshot)? {
-                Some(damage) => {
-                    self.warnings.push(format!("skipped the backup of volume {name} of {time}: {damage}"));
-                }
-                None => {
-                    self.warnings.extend(consistency_warning(&record.key, &snapshots[..=position]));
-                    return Ok(());
-                }
-            }
+            let Some(damage) = self.stage(record, repository, snapshot)? else { break };
+            first_damage = first_damage.or(Some(damage));
+            remaining = older;
+        }
+
+        if let Some(damage) = first_damage {
+            let (skipped, all) = (snapshots.len() - remaining.len(), snapshots.len());
+            self.warnings
+                .push(format!("skipped the newest {skipped} of {all} backups of volume {name}: {damage}"));
+        }
+        if let Some(restored) = remaining.last() {
+            self.warnings.extend(consistency_warning(&record.key, remaining));
+            return Ok(Some(restored.time_ms));
         }
 
         remove_all(&self.volumes.staged(record))?;
@@ -91,7 +106,7 @@ impl Restorer<'_> {
             "volume {name} has no usable backup and is missing: its instance waits for `{nodectl} volume import \
              {key} FILE`, or for `{nodectl} volume reset {key}` to start empty"
         ));
-        Ok(())
+        Ok(None)
     }
 
     /// Stages a snapshot unless an earlier run did. Describes the damage if it cannot be read.
@@ -134,9 +149,14 @@ impl Restorer<'_> {
 
             let snapshots = self.source.snapshots(&repository).unwrap_or_default();
             if snapshots.last().is_some_and(|newest| newest.time_ms > state_at_ms) {
+                let advice = match subject {
+                    Some(_) => "deploy its app again, then run `nodectl backups restore`",
+                    None => {
+                        "so is its tenant, so only restic can restore it, with `nodectl backups password`"
+                    }
+                };
                 self.warnings.push(format!(
-                    "{repository} has backups of a volume that is newer than the restored state: deploy its \
-                     app again, then run `nodectl backups restore`"
+                    "{repository} has backups of a volume that is newer than the restored state: {advice}"
                 ));
             }
         }
@@ -167,6 +187,43 @@ fn consistency_warning(key: &VolumeKey, snapshots: &[StoredSnapshot]) -> Option<
     Some(warning)
 }
 
+/// The last backup of a volume outlives its opt-out, and may be very old.
+fn opt_out_warning(state: &ClusterState, key: &VolumeKey, time_ms: u64) -> Option<String> {
+    let policy = state.backup_policy(&state.backup_store()?, &Subject::Volume(key.clone()));
+    policy.spec.is_opted_out.then(|| {
+        let time = format_time(time_ms, "UTC");
+        format!(
+            "volume {} is opted out of backups, and was restored from its last, of {time}",
+            qualified(key)
+        )
+    })
+}
+
+/// Warns of each instance whose volumes were restored from different moments, which can corrupt a database
+/// that keeps its log apart from its data.
+fn skew_warnings(restored: &[(VolumeRecord, u64)]) -> Vec<String> {
+    let mut by_instance: BTreeMap<_, Vec<(u64, &VolumeKey)>> = BTreeMap::new();
+    for (VolumeRecord { key, process, .. }, time_ms) in restored {
+        by_instance.entry((&key.app, process, key.slot)).or_default().push((*time_ms, key));
+    }
+
+    let warnings = by_instance.into_values().filter_map(|volumes| {
+        let ((oldest_ms, oldest), (newest_ms, newest)) = (*volumes.iter().min()?, *volumes.iter().max()?);
+        let time = format_time(oldest_ms.next_multiple_of(1000), "UTC");
+        (newest_ms - oldest_ms > SKEW_MAX_MS).then(|| {
+            format!(
+                "one instance uses the volumes {} and {}, whose backups are from different moments: if they \
+                 must match, run `{} backups restore {} --at {time}`",
+                qualified(oldest),
+                qualified(newest),
+                command(oldest),
+                oldest.app
+            )
+        })
+    });
+    warnings.collect()
+}
+
 fn qualified(key: &VolumeKey) -> String {
     Subject::Volume(key.clone()).qualified()
 }
@@ -180,7 +237,28 @@ fn command(key: &VolumeKey) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nodectl_model::ids::{AppKey, AppName, TenantName};
+    use nodectl_model::ids::{AppKey, AppName, NodeId, ProcessName, TenantName};
+
+    #[test]
+    fn volumes_of_one_instance_from_different_moments_get_a_warning() {
+        let app = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("db").unwrap() };
+        let volume = |name: &str, slot: u32| VolumeRecord {
+            key: VolumeKey { app: app.clone(), name: name.into(), slot },
+            process: ProcessName::new("postgres").unwrap(),
+            node: NodeId(1),
+            created_at: Default::default(),
+            modified: 1,
+        };
+
+        let matching = [(volume("data", 1), 5000), (volume("wal", 1), 5000), (volume("wal", 2), 9000)];
+        assert!(skew_warnings(&matching).is_empty());
+
+        let warnings = skew_warnings(&[(volume("data", 1), 5000), (volume("wal", 1), 9000)]);
+        assert!(
+            warnings[0].ends_with("`nodectl backups restore db --at 1970-01-01T00:00:05Z`"),
+            "{warnings:?}"
+        );
+    }
 
     #[test]
     fn inconsistent_backup_names_its_dump_and_the_last_consistent_one() {
