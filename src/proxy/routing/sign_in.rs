@@ -102,7 +102,7 @@ pub fn check(
     }
     if !origin.is_https {
         let location = dashboard.address.url_on(request.host, &target(request));
-        return Err(Problem::Redirect { status: StatusCode::PERMANENT_REDIRECT, location });
+        return Err(Problem::Redirect { status: StatusCode::TEMPORARY_REDIRECT, location });
     }
 
     let session = cookie(request.headers, SESSION_COOKIE)

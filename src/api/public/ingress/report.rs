@@ -82,19 +82,13 @@ impl<'a> IngressReport<'a> {
             spec.tcp.iter().filter_map(|tcp| self.node.closed_ports.get_key_value(&tcp.public_port?));
         let closed =
             closed.map(|(port, cause)| format!("public port {port} is closed on this node: {cause}"));
-        let lacks_provider = spec.routes.iter().any(|route| route.options.sign_in.is_some())
-            && self.state.identity_provider().is_none();
-        let refusing = lacks_provider.then(|| {
-            "routes with sign_in refuse every request: an administrator must first run `nodectl oidc set`"
-                .to_owned()
-        });
 
         self.state
             .tls_hosts(app, spec)
             .into_iter()
             .filter_map(problem)
             .chain(closed)
-            .chain(refusing)
+            .chain(self.sign_in_problem(app, spec))
             .collect()
     }
 
@@ -117,6 +111,26 @@ impl<'a> IngressReport<'a> {
             return "";
         }
         self.host_problem(host, tls, &self.covering(tenant, host)).map_or("valid", |(status, _)| status)
+    }
+
+    fn sign_in_problem(&self, app: &AppKey, spec: &AppSpec) -> Option<String> {
+        let mut routes = spec.routes.iter().filter(|route| route.options.sign_in.is_some()).peekable();
+        routes.peek()?;
+        if self.state.identity_provider().is_none() {
+            let advice = "an administrator must first run `nodectl oidc set`";
+            return Some(format!("routes with sign_in refuse every request: {advice}"));
+        }
+
+        // A load balancer may end TLS.
+        if self.node.has_local_ca || IngressOption::TrustedProxies.get(self.state).is_some() {
+            return None;
+        }
+        let secured = self.state.tls_hosts(app, spec);
+        let host = routes.filter_map(|route| route.host.as_deref()).find(|host| {
+            secured.iter().all(|(other, _)| other.as_str() != *host)
+                && self.covering(&app.tenant, host).is_empty()
+        })?;
+        Some(format!("sign_in needs HTTPS, but {host} has no certificate: add tls = \"auto\" to its route"))
     }
 
     /// The CA's rate limits that the cluster is close to or above.
