@@ -240,6 +240,11 @@ fn edits_the_app(session: &Curl) {
     post("domain-add", "host=store.localhost&tls=off").expect(200, "Deploying shop");
     let manifest = session.get("/ui/do/export?app=shop").expect(200, "64MB").expect(200, "store.localhost");
     assert!(!manifest.body.contains(SECRET));
+
+    wait_for("the rollout", SOON, || {
+        let page = session.get("/ui/apps/shop").body;
+        (page.contains("<span>v4</span>") && !page.contains("Rollout of")).then_some(()).ok_or(page)
+    });
 }
 
 /// The browser has tested the shell on loopback. The API port hands over its connections in another way.
