@@ -158,9 +158,7 @@ async fn forward(socket: TcpStream, start: ForwardStart, client: &Client) -> any
         match message.output {
             Some(Output::Stdout(data)) => {
                 // The local client has left, which is no failure.
-                if writing.write_all(&data).await.is_err() {
-                    return Ok(());
-                }
+                let Ok(()) = writing.write_all(&data).await else { return Ok(()) };
             }
             Some(Output::Stderr(text)) => problem.extend_from_slice(&text),
             Some(Output::ExitStatus(0)) => return Ok(()),
