@@ -38,14 +38,14 @@ pub(super) struct Staging {
     free_bytes_min: u64,
     can_clone: Option<bool>,
     /// By device and inode.
-    copies: BTreeMap<(u64, u64), Copy>,
+    copies: BTreeMap<(u64, u64), StagedFile>,
     next_number: u64,
     /// The last round's entries, each with the number of its copy unless the draft has its content.
     listing: Vec<(Entry, Option<u64>)>,
 }
 
 #[derive(Clone, Copy)]
-struct Copy {
+struct StagedFile {
     number: u64,
     /// The stamp that proves the copy to be current, if there is one.
     proof: Option<Stamp>,
@@ -178,7 +178,7 @@ impl Staging {
         let earlier = self.copies.get(&id).filter(|_| !can_clone).map(|copy| copy.number);
         let number = earlier.unwrap_or(self.next_number);
         self.next_number += 1;
-        self.copies.insert(id, Copy { number, proof: is_settled.then_some(*stamp) });
+        self.copies.insert(id, StagedFile { number, proof: is_settled.then_some(*stamp) });
         let copy =
             File::options().read(true).write(true).create(true).truncate(false).open(self.path(number))?;
 

@@ -276,7 +276,7 @@ impl<'a> Comparison<'a> {
         true
     }
 
-    fn is_complete(mut self) -> bool {
+    fn is_complete(&mut self) -> bool {
         self.current.is_empty() && self.rest.all(Bytes::is_empty)
     }
 }
