@@ -105,7 +105,7 @@ impl Store {
             None => {
                 let advice = match store.starts_with('/') {
                     true => "every node must mount the same file system there",
-                    false => "it may have been emptied",
+                    false => "if it was emptied, run `nodectl backups set` again",
                 };
                 Err(Error::NoStore { store, cause: format!("it has no file {MARKER}; {advice}") })
             }

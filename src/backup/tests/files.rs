@@ -30,6 +30,7 @@ fn fill(fixture: &Fixture) {
         lchown(at(name), Some(999), Some(70)).unwrap();
         fs::set_permissions(at(name), fs::Permissions::from_mode(mode)).unwrap();
     }
+    rustix::fs::setxattr(at("a b"), "user.color", b"blue", XattrFlags::empty()).unwrap();
     lchown(at("absolute"), Some(5), Some(6)).unwrap();
     File::open(at("-rf")).unwrap().set_modified(std::time::UNIX_EPOCH - Duration::new(86_400, 5)).unwrap();
 }
