@@ -30,7 +30,7 @@ pub(crate) struct Backend {
 struct State {
     failure: Option<Error>,
     drafts: BTreeMap<Id, Bytes>,
-    /// Damaged index files, which are left out of listings.
+    /// Damaged files, which are left out of listings.
     hidden: BTreeSet<Id>,
     /// The packs that were written after the last index file.
     unindexed: Vec<Id>,
@@ -64,8 +64,8 @@ impl Backend {
         self.state().uploaded_bytes
     }
 
-    pub fn hide(&self, index: Id) {
-        self.state().hidden.insert(index);
+    pub fn hide(&self, id: Id) {
+        self.state().hidden.insert(id);
     }
 
     /// Prefers the store's failure to rustic_core's account of it. Its other errors are about damaged data.

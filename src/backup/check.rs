@@ -17,6 +17,8 @@ use std::time::Duration;
 
 /// Each backup also reads this much of the older data, chosen at random: all of it, for a small volume.
 const SAMPLE_BYTES: u64 = 128 << 20;
+/// A pack ends with the length of its header.
+const PACK_BYTES_MIN: u32 = 4;
 
 pub(crate) type Indexed = rustic_core::Repository<IndexedFullStatus>;
 
@@ -96,7 +98,7 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
-    /// Also hides damaged index files from the session.
+    /// Also hides damaged index files and truncated packs from the session.
     pub fn take(session: &Session) -> Result<Self> {
         let mut survey = Self::default();
         let mut indexed = BTreeMap::new();
@@ -113,8 +115,14 @@ impl Survey {
             }
         }
 
-        for (id, size) in session.0.files(FileType::Pack)? {
-            match indexed.remove(&id) {
+        for (id, size) in session.repository().files(FileType::Pack)? {
+            let expected = indexed.remove(&id);
+            // rustic_core would look for the header before the start of the file.
+            if size < PACK_BYTES_MIN || expected.is_some_and(|expected| expected != size) {
+                session.0.hide(id);
+            }
+
+            match expected {
                 Some(expected) if expected == size => survey.indexed_packs.push((id, size)),
                 Some(_) => drop(survey.damaged_packs.insert(id)),
                 None => survey.unindexed_packs.push(id),
@@ -172,7 +180,10 @@ impl Survey {
         let mut current = Self::take(session)?;
         current.damaged_packs.extend(&self.damaged_packs);
         for id in &current.unindexed_packs {
-            if hash(&read_pack(session, id)?) != *id {
+            let content = read_pack(session, id)?;
+            if content.len() < PACK_BYTES_MIN as usize {
+                session.0.delete(FileType::Pack, id)?;
+            } else if hash(&content) != *id {
                 current.damaged_packs.insert(*id);
             }
         }

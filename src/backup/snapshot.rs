@@ -126,8 +126,17 @@ impl Repository {
     /// # Errors
     /// The store fails, or the key is wrong.
     pub fn snapshots(&self) -> Result<Vec<Snapshot>> {
+        Ok(self.list()?.0)
+    }
+
+    /// Like [`Repository::snapshots`], with a warning for each snapshot that is left out.
+    ///
+    /// # Errors
+    /// The store fails, or the key is wrong.
+    pub fn list(&self) -> Result<(Vec<Snapshot>, Vec<String>)> {
         let files = if self.exists()? { self.snapshot_files()? } else { SnapshotFiles::default() };
-        Ok(files.readable.iter().map(Snapshot::of).collect())
+        let warn = |id: &Id| format!("backup {id} in {} is left out: its file is damaged", self.url());
+        Ok((files.readable.iter().map(Snapshot::of).collect(), files.damaged.iter().map(warn).collect()))
     }
 
     pub(crate) fn snapshot_files(&self) -> Result<SnapshotFiles> {

@@ -183,6 +183,23 @@ fn restore_works_without_the_index_and_the_config() {
 }
 
 #[test]
+fn emptied_pack_is_damage_with_or_without_its_index() {
+    let fixture = Fixture::new();
+    fixture.write("file", noise(1, 100_000));
+    let first = fixture.back_up();
+    let restore = || fixture.repository.restore(&first.id, &fixture.new_directory());
+
+    File::create(&fixture.stored("data")[0]).unwrap();
+    assert!(matches!(restore(), Err(Error::Corrupt { .. })));
+    fs::remove_file(&fixture.stored("index")[0]).unwrap();
+    assert!(matches!(restore(), Err(Error::Corrupt { .. })));
+
+    assert_eq!(damaged(&fixture), [first.id.as_str()]);
+    fixture.back_up();
+    restore().unwrap();
+}
+
+#[test]
 fn damaged_snapshot_file_is_reported_and_can_be_removed() {
     let fixture = Fixture::new();
     let first = fixture.back_up();
@@ -194,6 +211,7 @@ fn damaged_snapshot_file_is_reported_and_can_be_removed() {
         fixture.repository.restore(&first.id, &fixture.new_directory()),
         Err(Error::Corrupt { .. })
     ));
+    assert!(fixture.repository.list().unwrap().1[0].contains(&first.id[..8]));
     assert_eq!(fixture.repository.prune(&[first.id], None).unwrap().remaining[0].id, second.id);
     assert_eq!(fixture.stored("snapshots").len(), 1);
 }
@@ -268,7 +286,7 @@ fn exclusive_lock_excludes_all_others_but_no_reader() {
     assert!(matches!(lock(Mode::Shared), Err(Error::Locked { .. })));
     fixture.restore(&snapshot);
     drop(exclusive);
-    assert_eq!(fixture.stored("locks"), [Path::new(""); 0]);
+    assert!(fixture.stored("locks").is_empty());
 }
 
 #[test]

@@ -96,7 +96,7 @@ fn execute(job: v1::BackupJob, files: Files, node: &mut Node) -> Result<Reply, E
         Operation::RestoreDirectory(job) => {
             snapshots.push(open(&job.repository)?.restore(&job.snapshot, Path::new(&job.directory))?);
         }
-        Operation::ListSnapshots(job) => snapshots = open(&job.repository)?.snapshots()?,
+        Operation::ListSnapshots(job) => (snapshots, reply.warnings) = open(&job.repository)?.list()?,
         Operation::Verify(job) => {
             let verification = open(&job.repository)?.verify()?;
             (snapshots, reply.bytes) = (verification.snapshots, verification.read_bytes);
