@@ -53,6 +53,7 @@ impl Remote {
             })?;
 
         let in_url = percent_encoding::percent_decode_str(user_info).decode_utf8_lossy();
+        let token: &str = if token.is_empty() { &in_url } else { token };
         let origin = format!("{scheme}://{}", address.to_ascii_lowercase());
         Ok(Self {
             url: format!("{origin}/{path}"),
@@ -60,7 +61,7 @@ impl Remote {
             host,
             port,
             reference: checked_reference(reference)?,
-            credentials: credentials(if token.is_empty() { &*in_url } else { token })?,
+            credentials: credentials(token)?,
         })
     }
 }
