@@ -60,7 +60,7 @@ fn files_ports_and_stopped_volumes_are_reached_from_another_node() {
         ok(&["cp", "db:/data/sent", utf8(&received)]);
         assert!(std::fs::read(received.join("large")).expect("copied") == content);
 
-        let mut tunnel = Client::start(stage, &["port-forward", "db", ":5432", "--json"]);
+        let mut tunnel = Client::start(stage, &["port-forward", "db", ":5432", "-o", "json"]);
         let listening: serde_json::Value = serde_json::from_str(&tunnel.first_line()).expect("JSON");
         let response = get_at(listening["local"].as_str().expect("an address"), "db", "/sent/large");
         assert!(response.expect("a response").body == content);
