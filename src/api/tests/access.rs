@@ -41,7 +41,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "VolumeData" | "Rebalancer" | "Routing" | "Jobs" | "Uptests" | "Usage" | "Alerts" => operators,
         "Raft" | "Machine" => [CallerKind::Server].into(),
         "BackupJobs" => [CallerKind::Server].into(),
-        "Drills" => operators,
+        "Backups" | "Drills" | "Edits" | "Tunnels" => operators,
         "NodeDrills" => [CallerKind::Server].into(),
         "NodeLogs" if matches!(method, "Search" | "SinkStatus") => [CallerKind::Server].into(),
         "NodeLogs" => [CallerKind::Server, CallerKind::Worker].into(),
