@@ -55,7 +55,8 @@ impl StoreArguments {
         let keys = file.as_ref().unwrap_or(&environment);
         let setting = |names: &[&str]| keys.get(names).or_else(|| environment.get(names));
 
-        let ca = self.ca.clone().or_else(|| setting(&["ca_bundle"]).map(PathBuf::from));
+        let bundle = setting(&["ca_bundle"]).map(PathBuf::from).filter(|path| !is_system_bundle(path));
+        let ca = self.ca.clone().or(bundle);
         let ca_pem = ca.map(|path| {
             read_text(&path, CREDENTIAL_BYTES_MAX)
                 .with_context(|| format!("could not read {}", path.display()))
@@ -76,6 +77,13 @@ impl StoreArguments {
             ..Default::default()
         })
     }
+}
+
+/// `AWS_CA_BUNDLE` often names all of the system's certificates. They are too many to store, and nodes trust
+/// their own system's anyway.
+fn is_system_bundle(path: &std::path::Path) -> bool {
+    const STORED_BYTES_MAX: u64 = 32 << 10;
+    std::fs::metadata(path).is_ok_and(|file| file.len() > STORED_BYTES_MAX)
 }
 
 #[derive(Args, Debug)]
