@@ -55,9 +55,12 @@ pub(super) fn verify(token: &str, keys: &[Value], provider: &Provider, nonce: &s
     Ok(claims)
 }
 
-/// Whether the provider's user info may say more than these claims.
+/// Whether the provider's user info may say more than these claims. Okta's tokens have the address, but only its
+/// user info says whether that is verified.
 pub(super) fn is_incomplete(claims: &Value, provider: &Provider) -> bool {
-    claims["email"].is_null() || find(claims, &provider.groups_claim).is_none()
+    claims["email"].is_null()
+        || verification_flag(claims).is_none()
+        || find(claims, &provider.groups_claim).is_none()
 }
 
 /// The user of a verified token. `details` fills in the claims that the token lacks.
@@ -95,9 +98,16 @@ pub(super) fn profile(token: &Value, details: &Value, provider: &Provider) -> Re
 
 /// Some providers send the flag as a string.
 fn verified_email(claims: &Value) -> Option<String> {
-    let is_verified = claims["email_verified"].as_bool() == Some(true) || claims["email_verified"] == "true";
+    let flag = verification_flag(claims)?;
+    let is_verified = flag.as_bool() == Some(true) || flag.as_str() == Some("true");
     let email = claims["email"].as_str().filter(|email| is_verified && email.len() <= EMAIL_BYTES_MAX);
     email.map(str::to_ascii_lowercase)
+}
+
+/// Microsoft Entra ID never sends `email_verified`. Its optional claim `xms_edov` means that the owner of the
+/// address's domain is verified.
+fn verification_flag(claims: &Value) -> Option<&Value> {
+    find(claims, "email_verified").or_else(|| find(claims, "xms_edov"))
 }
 
 /// The claim of this name, which may be a URL, or else the one at this path.
@@ -170,6 +180,24 @@ mod tests {
         let verified = read(json!({"sub": "1", "email": "Ann@Corp.test", "email_verified": "true"})).unwrap();
         assert_eq!(verified.email.as_deref(), Some("ann@corp.test"));
         assert!(read(json!({"sub": "2"})).is_err());
+    }
+
+    #[test]
+    fn user_info_is_needed_if_the_token_does_not_say_whether_the_address_is_verified() {
+        let mut token = json!({"sub": "1", "email": "ann@corp.test", "groups": ["ops"]});
+        assert!(is_incomplete(&token, &provider("groups")));
+
+        token["email_verified"] = json!(false);
+        assert!(!is_incomplete(&token, &provider("groups")));
+    }
+
+    #[test]
+    fn entra_verifies_an_address_with_its_own_claim() {
+        let is_verified = |claims: Value| verified_email(&claims).is_some();
+
+        assert!(is_verified(json!({"email": "ann@corp.test", "xms_edov": true})));
+        assert!(!is_verified(json!({"email": "ann@corp.test", "xms_edov": false})));
+        assert!(!is_verified(json!({"email": "ann@corp.test", "xms_edov": true, "email_verified": false})));
     }
 
     #[test]
