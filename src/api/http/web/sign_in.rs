@@ -9,6 +9,7 @@
 //! An attempt lives in a signed cookie, so any server can finish the one that another has started.
 
 use super::logins::LoginCookie;
+use super::sessions::TokenSessions;
 use crate::http::query;
 use crate::oidc::{self, Attempt};
 use crate::public::cluster::members::servers;
@@ -20,8 +21,8 @@ use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use nodectl_base::clock;
-use nodectl_dashboard::PREFIX;
 use nodectl_dashboard::sign_in::{self as pages, HOST_COOKIE, OwnHost};
+use nodectl_dashboard::{PREFIX, Sessions};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::members::Operator;
 use nodectl_model::command::Action;
@@ -235,10 +236,13 @@ impl SignIn {
         let (login, expires_at_ms) = self.authenticate(site, request, &flow).await?;
         let id = format!("{:032x}", login.id);
         let (session, host) = pages::session_of(request);
-        // A visit to an app must not log an invited user out of the dashboard.
+        // A visit to an app must not replace the dashboard session of an invited user or a token.
         let opens_session = match flow.purpose {
             Purpose::Dashboard { .. } => true,
-            Purpose::App(_) => self.api.login_of_session(session, host).is_none(),
+            Purpose::App(_) => {
+                self.api.login_of_session(session, host).is_none()
+                    && TokenSessions::new(self.api.clone()).viewer(request, session, host).is_none()
+            }
             Purpose::Cli { .. } => false,
         };
 
