@@ -149,12 +149,13 @@ impl Archive {
         known.values().map(|(instance, _)| instance.app.clone()).collect()
     }
 
-    /// The apps that have spool files or had them until now.
+    /// The apps that have spool files or had them until now. A name that starts with `_` is not an app's: tasks
+    /// and restore drills of all tenants share that directory, so its lines must not reach a sink.
     pub fn spooled_apps(&self) -> Result<BTreeSet<String>, Error> {
         let spooled = list_directory(&self.spool_dir)?.into_iter();
         let stored = self.streams().into_iter().filter(|(key, _)| key.kind == Kind::Output);
         let apps = spooled.chain(stored.map(|(key, _)| key.app));
-        Ok(apps.filter(|app| Key::new(Kind::Output, app).is_valid()).collect())
+        Ok(apps.filter(|app| !app.starts_with('_') && Key::new(Kind::Output, app).is_valid()).collect())
     }
 
     /// Archives a bounded amount of each container's new output. Returns whether more is waiting.

@@ -36,6 +36,16 @@ fn the_first_crash_outlives_many_restarts() {
 }
 
 #[test]
+fn output_of_tasks_and_drills_is_not_collected() {
+    let node = Node::new();
+    node.start("_tasks", 0, 1).write(NOW_MS, "of another tenant");
+    node.start("shop", 1, 2).write(NOW_MS, "hello");
+
+    let apps: Vec<String> = node.archive.spooled_apps().unwrap().into_iter().collect();
+    assert_eq!(apps, ["shop"]);
+}
+
+#[test]
 fn a_torn_archive_is_completed_from_the_spool() {
     let mut node = Node::new();
     let web = node.start("shop", 1, 7);
