@@ -194,6 +194,19 @@ async fn an_apps_secret_is_its_own_and_follows_deploys_rollbacks_and_unset() {
 }
 
 #[tokio::test]
+async fn an_apps_secret_cannot_be_replaced_under_its_stored_name() {
+    let world = shop().await;
+    set_secret(&world, "shop", "old").await;
+
+    let name = spec(&world, "shop").secrets["KEY"].name.to_string();
+    let request =
+        v1::SetSecretRequest { name, value: b"new".to_vec(), roll: rolling(), ..Default::default() };
+    let mut client = v1::secrets_client::SecretsClient::new(world.channel.clone());
+    let refusal = client.set(request).await.unwrap_err();
+    assert!(refusal.message().contains("nodectl secret set KEY -a shop"), "{refusal}");
+}
+
+#[tokio::test]
 async fn a_domain_is_added_once_and_never_taken_from_another_app() {
     let world = shop().await;
     world.deployed("app = 'blog'\nroute = [{ host = 'blog.localhost' }, { host = 'taken.localhost' }]").await;

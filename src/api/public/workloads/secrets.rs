@@ -25,7 +25,11 @@ impl v1::secrets_server::Secrets for Api {
         &self,
         request: Request<v1::SetSecretRequest>,
     ) -> Result<Response<v1::SetSecretReply>, Status> {
-        Ok(Response::new(self.store_secret(request.into_inner()).await?))
+        let request = request.into_inner();
+        let id = id_of(&request.tenant, &request.name)?;
+        check_is_shared(&self.view(false).await?.state, &id)?;
+
+        Ok(Response::new(self.store_secret(request).await?))
     }
 
     async fn list(
@@ -269,6 +273,15 @@ fn broken(error: Error) -> Fault {
 fn id_of(tenant_name: &str, name: &str) -> Result<SecretId, Fault> {
     let name = SecretName::new(name).map_err(|error| Fault::Invalid(error.to_string()))?;
     Ok(SecretId { tenant: tenant(tenant_name)?, name })
+}
+
+/// An app's config pins the version of its own secret, so a value that is only stored would never reach the app.
+fn check_is_shared(state: &ClusterState, id: &SecretId) -> Result<(), Fault> {
+    let Some((app, variable)) = state.owner_of_secret(id) else { return Ok(()) };
+    Err(Fault::Conflict(format!(
+        "the secret {id} is the variable {variable} of app {app}: change that variable, with `nodectl secret set \
+         {variable} -a {app}`"
+    )))
 }
 
 fn unknown(state: &ClusterState, id: &SecretId) -> Fault {
