@@ -266,7 +266,7 @@ pub fn take_group(state: &ClusterState, subjects: &mut Vec<Subject>) -> Vec<Subj
 }
 
 /// A job fails as a whole, so a volume that keeps failing while the store answers must not hold back the others.
-fn goes_alone(repository: &Repository) -> bool {
+pub(super) fn goes_alone(repository: &Repository) -> bool {
     let keeps_failing = repository.backup_failure.as_ref().is_some_and(|failure| failure.count >= 2);
     keeps_failing && repository.upkeep_failure.is_none()
 }

@@ -2,7 +2,7 @@
 
 use super::Outcome;
 use super::operation::{Operation, Task};
-use super::plan::{DISCOVERY_KEY, Discovery, Job, Work};
+use super::plan::{DISCOVERY_KEY, Discovery, Job, Work, goes_alone};
 use super::retention::expendable;
 use crate::alert::records::plain_text;
 use nodectl_model::ClusterState;
@@ -12,6 +12,7 @@ use nodectl_model::command::Action;
 use nodectl_model::event::{EventKind, Notice};
 use nodectl_proto::v1::backup_job_failure::Kind;
 use nodectl_proto::v1::{self, SnapshotConsistency};
+use nodectl_scheduler::volume_move::companions;
 
 pub(super) const EXPIRES_LABEL: &str = "expires_ms";
 pub(super) const MANUAL_LABEL: &str = "manual";
@@ -175,7 +176,7 @@ impl Ending<'_> {
         };
         let warning = plain_text(&snapshot.warning, MESSAGE_BYTES_MAX);
 
-        if !backup.is_manual {
+        if !backup.is_manual && !self.needs_joint_copy(repository) {
             repository.scheduled_at_ms = job.started_ms;
         }
         if subject == Subject::Cluster {
@@ -199,6 +200,17 @@ impl Ending<'_> {
         self.summary.warnings.extend((!warning.is_empty()).then(|| format!("{subject}: {warning}")));
         self.summary.backups.push(backup.clone());
         backup
+    }
+
+    /// Whether failures made this job copy the volume apart from the others of its instance. It then stays due,
+    /// so that a copy of one moment follows: once in each period, since joint copies may be the ones that fail.
+    fn needs_joint_copy(&self, repository: &Repository) -> bool {
+        let (state, subject) = (self.state, &repository.subject);
+        let has_companions = subject.volume().is_some_and(|key| !companions(state, key).is_empty());
+        let due_ms = state.backup_policy(&self.job.store, subject).due_after(repository.scheduled_at_ms);
+        let is_first = repository.latest.as_ref().is_none_or(|latest| latest.at_ms < due_ms.unwrap_or(0));
+
+        self.job.subjects.len() == 1 && goes_alone(repository) && has_companions && is_first
     }
 
     /// The catalogue that the store's own list gives.

@@ -216,6 +216,25 @@ fn a_volume_that_keeps_failing_does_not_hold_back_the_others() {
 }
 
 #[test]
+fn volumes_of_an_instance_are_copied_together_again_after_an_outage_of_the_store() {
+    let mut cluster = Cluster::new("'data:/data', 'wal:/wal'");
+    cluster.work();
+    cluster.is_broken = true;
+    for wait in [DAY, Duration::from_secs(30)] {
+        cluster.world.advance(wait);
+        cluster.work();
+    }
+
+    cluster.is_broken = false;
+    cluster.world.advance(Duration::from_secs(60));
+    cluster.work();
+
+    // The snapshots of one job have the same id in this store.
+    let [data, wal] = ["data", "wal"].map(|name| cluster.series(name).repository.latest.unwrap());
+    assert_eq!((data.id, data.at_ms), (wal.id, cluster.world.now.unix_ms));
+}
+
+#[test]
 fn failures_back_off_keep_the_last_backup_and_end_by_themselves() {
     let mut cluster = Cluster::new("'data:/data'");
     cluster.work();
