@@ -70,10 +70,13 @@ impl Source {
         bail!("none of the cluster's backups can be read")
     }
 
-    /// Oldest first.
+    /// Oldest first. Warns of each snapshot whose file is damaged, since an older one takes its place.
     pub fn snapshots(&self, repository: &str) -> Result<Vec<StoredSnapshot>, BackupJobFailure> {
         let list = v1::ListSnapshotsJob { repository: repository.into() };
-        Ok(self.run(Operation::ListSnapshots(list))?.snapshots)
+        let reply = self.run(Operation::ListSnapshots(list))?;
+
+        reply.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+        Ok(reply.snapshots)
     }
 
     pub fn volume_repositories(&self) -> Result<Vec<String>, BackupJobFailure> {
