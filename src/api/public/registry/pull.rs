@@ -136,7 +136,7 @@ impl Api {
 
         let mut done = v1::PullProgress { stage: "done".into(), ..Default::default() };
         let Some(reference) = reference else { return Ok(done) };
-        if self.release_with_image(&scope.tenant, &reference).await?.is_some() {
+        if request.if_missing && self.release_with_image(&scope.tenant, &reference).await?.is_some() {
             return Ok(done);
         }
 
