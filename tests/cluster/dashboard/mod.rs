@@ -300,6 +300,6 @@ fn opens_without_a_quorum(stage: &Stage) {
             (page.contains("id=\"stale\"") && page.contains("1 of 3 nodes up")).then_some(()).ok_or(page)
         });
         session.get("/ui/apps/shop?tab=config").expect(200, "id=\"stale\"").expect(200, "NOTE");
-        session.get("/ui/apps/shop?tab=releases").expect(200, "Changes from v1 to v2");
+        session.get("/ui/apps/shop?tab=releases").expect(200, "Changes from v3 to v4");
     }
 }
