@@ -72,7 +72,7 @@ pub(super) fn profile(token: &Value, details: &Value, provider: &Provider) -> Re
     }
 
     let sources = [token, details];
-    let email = sources.into_iter().find_map(verified_email);
+    let email = sources.into_iter().find_map(verified_email).filter(|email| is_vouched_for(email, token));
     let text =
         |name: &str| sources.into_iter().find_map(|claims| claims[name].as_str().filter(|it| !it.is_empty()));
     let name =
@@ -102,6 +102,12 @@ fn verified_email(claims: &Value) -> Option<String> {
     let is_verified = flag.as_bool() == Some(true) || flag.as_str() == Some("true");
     let email = claims["email"].as_str().filter(|email| is_verified && email.len() <= EMAIL_BYTES_MAX);
     email.map(str::to_ascii_lowercase)
+}
+
+/// Anyone can register a personal Google account with a company's address, and keeps it after leaving. Google
+/// vouches only for Gmail addresses and for Workspace accounts, which have the claim `hd`.
+fn is_vouched_for(email: &str, token: &Value) -> bool {
+    token["iss"] != "https://accounts.google.com" || email.ends_with("@gmail.com") || token["hd"].is_string()
 }
 
 /// Microsoft Entra ID never sends `email_verified`. Its optional claim `xms_edov` means that the owner of the
@@ -198,6 +204,19 @@ mod tests {
         assert!(is_verified(json!({"email": "ann@corp.test", "xms_edov": true})));
         assert!(!is_verified(json!({"email": "ann@corp.test", "xms_edov": false})));
         assert!(!is_verified(json!({"email": "ann@corp.test", "xms_edov": true, "email_verified": false})));
+    }
+
+    #[test]
+    fn personal_google_account_has_no_company_address() {
+        let has_email = |email: &str, hd: Option<&str>| {
+            let iss = "https://accounts.google.com";
+            let token = json!({"iss": iss, "sub": "1", "email": email, "email_verified": true, "hd": hd});
+            profile(&token, &token, &provider("groups")).unwrap().email.is_some()
+        };
+
+        assert!(has_email("ann@corp.test", Some("corp.test")));
+        assert!(has_email("ann@gmail.com", None));
+        assert!(!has_email("ann@corp.test", None));
     }
 
     #[test]
