@@ -253,6 +253,14 @@ fn import_on_a_full_disk_reports_it_and_cleans_up() {
             }
         }
 
+        // A child that another test has forked holds copies of our descriptors until it executes its program.
+        let deadline = Instant::now() + Duration::from_secs(10);
+        let free_bytes = || rustix::fs::statvfs(&disk).map(|disk| disk.f_bavail * disk.f_frsize).unwrap();
+        while free_bytes() < 5 << 19 {
+            assert!(Instant::now() < deadline, "the failed imports still take space");
+            thread::sleep(Duration::from_millis(10));
+        }
+
         let small = import(&store, &archive(&at, "small", &[layer_of("small")]));
         small.expect("what fits is loaded");
     });
