@@ -23,12 +23,14 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(1300);
 #[derive(Subcommand, Debug)]
 pub enum SinkVerb {
     /// Add a sink, or replace the one of the same name
-    #[command(after_help = "A sink gets the logs of every tenant, unless -a or a tenant other than default is selected.\n\
+    #[command(
+        after_help = "A sink gets the logs of every tenant, unless -a or a tenant other than default is selected.\n\
         A URL or header of - is read from standard input, which keeps it out of the shell's history.\n\n\
         Examples:\n  \
         nodectl log-sink add archive --syslog syslog+tls://logs.example.com:6514 --ca ca.pem\n  \
         nodectl log-sink add otel --otlp http://collector.example.com:4318\n  \
-        nodectl log-sink add grafana --loki https://1234@logs.example.com --password-stdin")]
+        nodectl log-sink add grafana --loki https://1234@logs.example.com --password-stdin"
+    )]
     Add(Box<AddArguments>),
     /// List sinks with their backlogs and errors
     #[command(after_help = "Example:\n  nodectl log-sink ls")]
