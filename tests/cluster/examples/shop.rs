@@ -96,8 +96,15 @@ fn restore(dir: &Path) {
 
     wait_for_shipped(&["teapot", "crème brûlée", "umbrella"]);
     wait_for("Redis", SOON, || run(&mut node.command(&["exec", "cache", "--", "redis-cli", "ping"])));
+
+    // A sequence skips some values after crash recovery, so the new order's id is not known.
     order("kettle");
-    wait_for_shipped(&["teapot", "crème brûlée", "umbrella", "kettle"]);
+    wait_for_orders(|orders| {
+        orders.len() == 4
+            && orders[..3] == shipped(&["teapot", "crème brûlée", "umbrella"])[..]
+            && orders[3]["item"] == "kettle"
+            && orders[3]["shipped"] == true
+    });
     node.ok(&["backups", "run"]);
 }
 
@@ -128,12 +135,18 @@ fn order(item: &str) {
     .unwrap();
 }
 
+fn shipped(items: &[&str]) -> Vec<Value> {
+    items.iter().zip(1..).map(|(item, id)| json!({"id": id, "item": item, "shipped": true})).collect()
+}
+
 fn wait_for_shipped(items: &[&str]) {
-    let expected: Value =
-        items.iter().zip(1..).map(|(item, id)| json!({"id": id, "item": item, "shipped": true})).collect();
+    wait_for_orders(|orders| orders == shipped(items));
+}
+
+fn wait_for_orders(are_right: impl Fn(&[Value]) -> bool) {
     wait_for("the shipped orders", 2 * SOON, || {
         let page = get("shop.localhost", "/orders").map_err(|error| error.to_string())?;
-        let matches = serde_json::from_slice::<Value>(&page.body).is_ok_and(|orders| orders == expected);
+        let matches = serde_json::from_slice::<Vec<Value>>(&page.body).is_ok_and(|orders| are_right(&orders));
         if matches { Ok(()) } else { Err(page.body_text()) }
     });
 }
