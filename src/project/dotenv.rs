@@ -47,7 +47,7 @@ fn decode(bytes: &[u8]) -> Option<String> {
 }
 
 /// An error is a line number and a message. It never quotes a value, which may be a password.
-fn parse(text: &str) -> Result<Variables, (usize, String)> {
+pub fn parse(text: &str) -> Result<Variables, (usize, String)> {
     let (mut variables, mut total) = (Variables::new(), 0);
     let mut rest = text.trim_start();
     while !rest.is_empty() {

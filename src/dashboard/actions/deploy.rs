@@ -82,19 +82,9 @@ pub(super) fn port(context: &Context) -> Result<Option<u32>, Status> {
 }
 
 pub(super) fn variables(text: &str) -> Result<BTreeMap<String, String>, Status> {
-    let lines = text
-        .lines()
-        .map(str::trim)
-        .enumerate()
-        .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-
-    let pair = |(index, line): (usize, &str)| match line.split_once('=') {
-        Some((name, value)) => Ok((name.trim().to_owned(), value.trim().to_owned())),
-        None => {
-            Err(Status::invalid_argument(format!("line {} of the variables must be KEY=value", index + 1)))
-        }
-    };
-    lines.map(pair).collect()
+    nodectl_project::dotenv::parse(&text.replace("\r\n", "\n")).map_err(|(line, problem)| {
+        Status::invalid_argument(format!("line {line} of the variables: {problem}"))
+    })
 }
 
 fn describe(plan: &v1::PlanReply) -> Markup {
@@ -158,4 +148,16 @@ async fn started(context: &Context, reply: v1::DeployReply) -> Outcome {
     });
     let _ = tokio::time::timeout(std::time::Duration::from_secs(2), is_listed).await;
     Outcome::Moved(format!("Deploying {} v{}.", reply.app, reply.release), format!("/ui/apps/{}", reply.app))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variables_are_read_like_a_dotenv_file() {
+        let read = variables("# note\r\nexport URL=\"postgres://db/x\"\r\nA=b\r\n").unwrap();
+        assert_eq!((read["URL"].as_str(), read["A"].as_str()), ("postgres://db/x", "b"));
+        assert!(variables("A=b\nnot an assignment").unwrap_err().message().starts_with("line 2 "));
+    }
 }
