@@ -1,0 +1,1 @@
+//! The members of managed Postgres databases.
