@@ -2,6 +2,8 @@
 //! Start with `state.rs` (what the cluster knows), then `command.rs` (what may change it)
 //! and `apply/mod.rs` (how).
 
+#[doc(hidden)]
+pub mod address;
 pub mod app;
 mod apply;
 #[doc(hidden)]

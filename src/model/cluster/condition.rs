@@ -36,6 +36,7 @@ pub enum Kind {
     ImageUnavailable,
     VolumeStranded,
     VolumeMissing,
+    AddressUnavailable,
     LinkBlocked,
     ContainerNetwork,
     NoUserNamespaces,
@@ -61,7 +62,7 @@ impl Kind {
 
     #[doc(hidden)]
     pub fn all() -> impl Iterator<Item = Kind> {
-        Kind::ALL.into_iter().chain([Kind::VolumeMissing, Kind::ContainerNetwork])
+        Kind::ALL.into_iter().chain([Kind::VolumeMissing, Kind::AddressUnavailable, Kind::ContainerNetwork])
     }
 
     pub fn as_str(self) -> &'static str {
@@ -72,6 +73,7 @@ impl Kind {
             Kind::ImageUnavailable => "image-unavailable",
             Kind::VolumeStranded => "volume-stranded",
             Kind::VolumeMissing => "volume-missing",
+            Kind::AddressUnavailable => "address-unavailable",
             Kind::LinkBlocked => "link-blocked",
             Kind::ContainerNetwork => "container-network",
             Kind::NoUserNamespaces => "no-user-namespaces",
@@ -105,6 +107,9 @@ impl Kind {
             }
             Kind::VolumeMissing => {
                 "mount its disk or put its directory back, then run `nodectl restart`; or stop the app and use `nodectl volume import`; or start empty with `nodectl volume reset`"
+            }
+            Kind::AddressUnavailable => {
+                "start or repair a node on that network, or remove the address with `nodectl address rm`"
             }
             Kind::LinkBlocked => "allow that TCP port between the two nodes",
             Kind::ContainerNetwork => {
@@ -220,6 +225,11 @@ impl ClusterState {
             all.push(Condition::of_app(Kind::VolumeStranded, &record.key.app, message));
         }
         all.extend(self.missing_volumes());
+        all.extend(self.floating_addresses().into_iter().filter_map(|record| {
+            let message =
+                format!("no node serves the floating address {}: {}", record.address, record.problem?);
+            Some(Condition { kind: Kind::AddressUnavailable, node: None, app: None, message })
+        }));
 
         let unavailable = self.unavailable_images();
         for app in self.apps.values().filter(|app| !app.stopped && !unavailable.is_empty()) {
