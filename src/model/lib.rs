@@ -17,6 +17,8 @@ pub mod command;
 mod dependencies;
 pub mod edge;
 pub mod event;
+#[doc(hidden)]
+pub mod forge;
 pub mod idempotency;
 pub mod ids;
 #[doc(hidden)]

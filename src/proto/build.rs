@@ -11,6 +11,8 @@ const SECRET: &[&str] = &[
     ".nodectl.v1.BackupJobKey",
     ".nodectl.v1.BackupJobStore",
     ".nodectl.v1.DeployRepositoryRequest",
+    ".nodectl.v1.ConnectRepositoryRequest",
+    ".nodectl.v1.ConnectRepositoryReply",
     ".nodectl.v1.RegistryLoginRequest",
     ".nodectl.v1.SetAlertReceiverRequest",
     ".nodectl.v1.SetAppSecretRequest",

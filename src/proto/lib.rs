@@ -37,6 +37,18 @@ impl std::fmt::Debug for v1::DeployRepositoryRequest {
     }
 }
 
+impl std::fmt::Debug for v1::ConnectRepositoryRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "ConnectRepositoryRequest({})", self.app)
+    }
+}
+
+impl std::fmt::Debug for v1::ConnectRepositoryReply {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "ConnectRepositoryReply({})", self.webhook_url)
+    }
+}
+
 impl std::fmt::Debug for v1::SetProviderRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "SetProviderRequest({}, {})", self.issuer(), self.client_id())

@@ -44,6 +44,7 @@ impl Access {
                 return "the address belongs to another tenant, which has not allowed this caller".into();
             }
             Refusal::NotAllowed => format!("{name} is in another tenant, which has not allowed this caller"),
+            Refusal::Isolated => format!("a preview may not connect to {name}"),
             Refusal::NotDeclared => format!("{name} accepts only callers that list it in depends_on"),
         };
         match &caller.app {

@@ -37,6 +37,8 @@ pub struct Build {
     pub method: Method,
     pub options: Options,
     pub revision: String,
+    /// The build is that of a preview, so its steps reach none of the tenant's apps.
+    pub is_isolated: bool,
     pub fetch_image: FetchImage,
 }
 
@@ -176,7 +178,8 @@ impl Executor for Job {
             keep_layer: Some(layer),
         };
 
-        let launch = launch(command, Caller::of_tenant(self.build.options.tenant.clone()));
+        let caller = Caller::of_tenant(self.build.options.tenant.clone());
+        let launch = launch(command, Caller { is_isolated: self.build.is_isolated, ..caller });
         let exit = self.runtime.block_on(sandbox.execute(launch, &mut stream::empty().boxed()))?;
         match (exit.status, exit.reason) {
             (0, _) => Ok(exit.id_base),

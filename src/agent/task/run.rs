@@ -116,6 +116,7 @@ impl Run {
             network: NetworkSpec {
                 depends_on: release.spec.network.depends_on.clone(),
                 egress: release.spec.network.egress.clone(),
+                is_isolated: release.spec.network.is_isolated,
                 ..NetworkSpec::default()
             },
             ..AppSpec::default()

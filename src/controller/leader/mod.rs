@@ -123,6 +123,18 @@ pub fn spawn_drill_loop(tasks: &mut Tasks, store: Arc<dyn Store>, driller: Arc<d
     spawn_while_leader(tasks, "drills", Policy::Essential, leader, start);
 }
 
+/// Starts the loop that follows connected repositories. `api` supplies it, because it deploys as a client.
+pub fn spawn_repository_loop<F>(
+    tasks: &mut Tasks,
+    store: Arc<dyn Store>,
+    start: impl FnMut(u64) -> F + Send + 'static,
+) where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let leader = LeaderWatch::of_store(store).at_level(LEVEL_3);
+    spawn_while_leader(tasks, "repositories", Policy::Essential, leader, start);
+}
+
 /// Starts the loop that repeats uptests.
 pub fn spawn_uptest_loop(tasks: &mut Tasks, store: Arc<dyn Store>, tester: Arc<dyn Tester>) {
     let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_2);

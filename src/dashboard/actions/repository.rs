@@ -39,6 +39,7 @@ pub(super) async fn deploy(context: &Context) -> Result<Response<Body>, Status> 
         reference: field("ref"),
         directory: field("directory"),
         token: field("token"),
+        allow_http: is_checked(context, "allow_http"),
         port: deploy::port(context)?,
         env: deploy::variables(context.field("env"))?,
     };

@@ -79,6 +79,10 @@ fn repository(context: &Context) -> Markup {
             "Access token" input class="secret" name="token" placeholder="for a private repository; it is not stored"
                 autocomplete="off" spellcheck="false" autocapitalize="off";
         }
+        label class="check" {
+            input type="checkbox" name="allow_http";
+            "Send the token even if the URL is plain http"
+        }
         (name_and_port(app, if is_local { "from nodectl.toml, or the repository's name" } else { "the repository's name" }))
         (variables())
         label class="check" {

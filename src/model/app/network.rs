@@ -9,6 +9,9 @@ pub struct NetworkSpec {
     pub depends_on: Vec<Dependency>,
     /// Only apps that list this one in `depends_on` may connect to it.
     pub declared_callers_only: bool,
+    /// Set for a preview: within the cluster, it may connect only to itself and its dependencies.
+    #[doc(hidden)]
+    pub is_isolated: bool,
     /// `public = false`: the app gets no host under `localhost` or the cluster domain.
     #[doc(hidden)]
     pub is_private: bool,

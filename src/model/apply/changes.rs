@@ -193,6 +193,7 @@ impl ClusterState {
         }
 
         self.forget_failed_deploys(key);
+        self.forget_repository(key);
         let own_secrets = self.own_secret_names(key);
         self.configs.remove(&ConfigKey::of_app(key));
         if let Some(app) = self.apps.remove(key) {

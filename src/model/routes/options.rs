@@ -153,7 +153,8 @@ impl RouteOptions {
         !self.has_same_conditions(&DEFAULT)
     }
 
-    pub(crate) fn has_same_conditions(&self, other: &Self) -> bool {
+    #[doc(hidden)]
+    pub fn has_same_conditions(&self, other: &Self) -> bool {
         self.path_suffix == other.path_suffix
             && self.path_regex == other.path_regex
             && self.methods == other.methods

@@ -20,6 +20,9 @@ pub struct Caller {
     pub tenant: TenantName,
     /// `None` for a build.
     pub app: Option<AppName>,
+    /// A preview or its build, which may connect only to its own app and to `depends_on`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_isolated: bool,
     pub depends_on: BTreeSet<AppKey>,
     /// The instance that the container runs. The runtime fills it in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -50,12 +53,14 @@ pub enum Refusal {
     NotAllowed,
     /// The callee accepts only declared callers.
     NotDeclared,
+    /// The caller is a preview, and does not depend on the callee.
+    Isolated,
 }
 
 impl Caller {
     /// A container that belongs to no app, such as a build step.
     pub fn of_tenant(tenant: TenantName) -> Self {
-        Self { tenant, app: None, depends_on: BTreeSet::new(), instance: None }
+        Self { tenant, app: None, is_isolated: false, depends_on: BTreeSet::new(), instance: None }
     }
 }
 
@@ -70,6 +75,9 @@ impl CallerPolicy {
             return Err(Refusal::NotAllowed);
         }
 
+        if caller.is_isolated && !caller.depends_on.contains(callee) {
+            return Err(Refusal::Isolated);
+        }
         if self.declared_only && !caller.depends_on.contains(callee) {
             return Err(Refusal::NotDeclared);
         }
@@ -140,6 +148,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_isolated_caller_reaches_only_itself_and_its_dependencies() {
+        let key =
+            |app: &str| AppKey { tenant: TenantName::default_tenant(), app: AppName::new(app).unwrap() };
+        let preview = Caller {
+            app: Some(key("shop-pr-1").app),
+            is_isolated: true,
+            depends_on: [key("search")].into(),
+            ..Caller::of_tenant(TenantName::default_tenant())
+        };
+
+        let verdicts =
+            ["shop-pr-1", "search", "shop"].map(|app| CallerPolicy::default().check(&preview, &key(app)));
+
+        assert_eq!(verdicts, [Ok(()), Ok(()), Err(Refusal::Isolated)]);
+    }
+
+    #[test]
     fn caller_policy_enforces_cross_tenant_allowlist_and_declared_dependencies() {
         let callee =
             AppKey { tenant: TenantName::new("billing").unwrap(), app: AppName::new("api").unwrap() };
@@ -164,7 +189,7 @@ mod tests {
             let depends_on = declares.then(|| callee.clone()).into_iter().collect();
             let sources = allowed.split_whitespace().map(|source| source.parse().unwrap());
             let policy = CallerPolicy { declared_only, allowed: sources.collect() };
-            let verdict = policy.check(&Caller { tenant, app, depends_on, instance: None }, &callee);
+            let verdict = policy.check(&Caller { app, depends_on, ..Caller::of_tenant(tenant) }, &callee);
             assert_eq!(verdict, expected, "{from} (declares: {declares}) against {policy:?}");
             assert_eq!(CallerPolicy::decode(&policy.encode()).unwrap(), policy);
         }

@@ -10,6 +10,7 @@ impl From<&NetworkSpec> for v1::NetworkSpec {
         Self {
             depends_on: spec.depends_on.iter().map(Into::into).collect(),
             declared_callers_only: spec.declared_callers_only,
+            is_isolated: spec.is_isolated,
             egress: spec
                 .egress
                 .as_ref()
@@ -34,6 +35,7 @@ impl TryFrom<v1::NetworkSpec> for NetworkSpec {
         Ok(Self {
             depends_on: list(spec.depends_on, "depends_on")?,
             declared_callers_only: spec.declared_callers_only,
+            is_isolated: spec.is_isolated,
             egress: spec.egress.map(|egress| egress.groups.into_iter().collect()),
             is_private: spec.is_private,
             published: spec.published,

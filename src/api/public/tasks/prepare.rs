@@ -218,7 +218,7 @@ impl Api {
         let api = self.clone();
         let fetch_image =
             Box::new(move |name| api.clone().base_image(scope.clone(), name, spec.pull).boxed());
-        let build = Build { method, options, revision: spec.revision, fetch_image };
+        let build = Build { method, options, revision: spec.revision, is_isolated: false, fetch_image };
         Ok(Prepared { tenant, task, requirements, work: Work::Build { build, tags }, is_detached: false })
     }
 

@@ -60,6 +60,11 @@ impl fmt::Display for Denial {
                 from = relative_name(caller, &callee.tenant),
                 tenant = callee.tenant,
             ),
+            Refusal::Isolated => write!(
+                f,
+                "{caller} is a preview; allow {name} with `nodectl repo connect --preview-dependency {name}`, \
+                 and add it to depends_on"
+            ),
             Refusal::NotDeclared => write!(
                 f,
                 "{name} accepts only declared callers; add \"{name}\" to depends_on in the manifest of \
@@ -77,7 +82,13 @@ pub(crate) fn relative_name(key: &AppKey, viewer: &TenantName) -> String {
 /// The identity of the containers of a release that has `spec`.
 pub fn caller_of(app: &AppKey, spec: &NetworkSpec) -> Caller {
     let depends_on = spec.depends_on.iter().map(|dependency| dependency.key(&app.tenant)).collect();
-    Caller { tenant: app.tenant.clone(), app: Some(app.app.clone()), depends_on, instance: None }
+    Caller {
+        tenant: app.tenant.clone(),
+        app: Some(app.app.clone()),
+        is_isolated: spec.is_isolated,
+        depends_on,
+        instance: None,
+    }
 }
 
 impl ClusterState {
