@@ -243,6 +243,13 @@ pub enum Action {
         /// `None` means every slot.
         slot: Option<u32>,
     },
+    /// Changes a database's record and then applies `steps`, atomically; see `database/change.rs`.
+    #[doc(hidden)]
+    ChangeDatabase {
+        app: AppKey,
+        change: Box<super::database::Change>,
+        steps: Vec<Action>,
+    },
 
     /// Changes planned by the leader's controller. Each is applied or rejected independently.
     Apply {

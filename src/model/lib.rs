@@ -14,6 +14,8 @@ pub mod backoff;
 pub mod backup;
 pub mod cluster;
 pub mod command;
+#[doc(hidden)]
+pub mod database;
 mod dependencies;
 pub mod edge;
 pub mod event;

@@ -16,6 +16,7 @@ use super::cluster::members::{Operator, Timing, Token};
 use super::cluster::node::{Node, NodeStatus};
 use super::cluster::settings::Setting;
 use super::command::ImageRecord;
+use super::database::Database;
 use super::idempotency::Caller;
 use super::ids::{AppKey, DeploymentId, Digest, InstanceId, NodeId, ProcessKey, ReleaseNumber, TenantName};
 use super::instance::{Instance, Phase};
@@ -76,6 +77,9 @@ pub struct ClusterState {
     /// Deleted volumes, by key and id; see `apply/trash.rs`.
     #[doc(hidden)]
     pub trash: OrdMap<(VolumeKey, u64), Arc<DeletedVolume>>,
+    /// Managed databases, by the key of their app.
+    #[doc(hidden)]
+    pub databases: OrdMap<AppKey, Arc<Database>>,
     /// The time until which a lost copy of an exclusive process may still be running.
     pub fences: OrdMap<ProcessKey, Timestamp>,
     /// Recent callers and their outcomes; see `idempotency.rs`.

@@ -15,6 +15,7 @@ mod backup;
 mod command;
 mod config;
 mod container;
+mod database;
 mod edit;
 mod event;
 mod instance;

@@ -222,6 +222,9 @@ fn write_records(out: &mut impl Write, applied: &Applied) -> io::Result<()> {
     for volume in state.volumes.values() {
         put(Record::Volume((&**volume).into()))?;
     }
+    for database in state.databases.values() {
+        put(Record::Database((&**database).into()))?;
+    }
     for deleted in state.trash.values() {
         put(Record::DeletedVolume((&**deleted).into()))?;
     }
@@ -410,6 +413,10 @@ fn restore(
         Record::Volume(volume) => {
             let volume = VolumeRecord::try_from(volume).map_err(sense)?;
             state.volumes.insert(volume.key.clone(), Arc::new(volume));
+        }
+        Record::Database(record) => {
+            let database = nodectl_model::database::Database::try_from(record).map_err(sense)?;
+            state.databases.insert(database.key.clone(), Arc::new(database));
         }
         Record::DeletedVolume(deleted) => {
             let deleted = DeletedVolume::try_from(deleted).map_err(sense)?;

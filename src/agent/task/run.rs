@@ -115,6 +115,7 @@ impl Run {
             images: release.spec.images.clone(),
             network: NetworkSpec {
                 depends_on: release.spec.network.depends_on.clone(),
+                attached: release.spec.network.attached.clone(),
                 egress: release.spec.network.egress.clone(),
                 is_isolated: release.spec.network.is_isolated,
                 ..NetworkSpec::default()

@@ -135,6 +135,10 @@ fn of_network(network: &NetworkSpec, lines: &mut Lines) {
         let names: Vec<String> = network.depends_on.iter().map(ToString::to_string).collect();
         lines.insert("depends_on".into(), names.join(", ").into());
     }
+    if !network.databases.is_empty() {
+        let names: Vec<&str> = network.databases.iter().map(|entry| entry.database.as_str()).collect();
+        lines.insert("databases".into(), names.join(", ").into());
+    }
     if network.is_private {
         lines.insert("public".into(), "false".to_owned().into());
     }

@@ -1,5 +1,6 @@
 //! An app's dependencies, and the limits on its connections.
 
+use crate::database::DatabaseUse;
 use crate::ids::{AppKey, AppName, SecretName, TenantName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -7,6 +8,12 @@ use std::fmt;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetworkSpec {
     pub depends_on: Vec<Dependency>,
+    /// The manifest's `databases`.
+    #[doc(hidden)]
+    pub databases: Vec<DatabaseUse>,
+    /// The release's databases by variable: those of the manifest and of `db attach`. Set with the config.
+    #[doc(hidden)]
+    pub attached: BTreeMap<String, AppName>,
     /// Only apps that list this one in `depends_on` may connect to it.
     pub declared_callers_only: bool,
     /// Set for a preview: within the cluster, it may connect only to itself and its dependencies.

@@ -194,7 +194,8 @@ impl ClusterState {
 
         self.forget_failed_deploys(key);
         self.forget_repository(key);
-        let own_secrets = self.own_secret_names(key);
+        let mut own_secrets = self.own_secret_names(key);
+        own_secrets.extend(self.forget_database(fx, key));
         self.configs.remove(&ConfigKey::of_app(key));
         if let Some(app) = self.apps.remove(key) {
             self.forget_volumes(fx, &app);

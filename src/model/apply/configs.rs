@@ -71,6 +71,7 @@ impl ClusterState {
         }
 
         let mut warnings = self.inject_dependencies(app, spec, &mut merged);
+        let attached = self.inject_databases(app, spec, &mut merged);
         for set in spec.config_sets() {
             let key = ConfigKey::of_set(&app.tenant, set);
             let record = self.config(&key).ok_or_else(|| Missing::Set(set.clone()))?;
@@ -91,8 +92,10 @@ impl ClusterState {
             merged.lay_secrets(&Origin::App, &names.collect());
         }
         warnings.retain(|variable, _| !merged.origins.contains_key(variable));
-        let is_merged =
-            record.is_some() || !spec.config_sets().is_empty() || !spec.network.depends_on.is_empty();
+        let is_merged = record.is_some()
+            || !spec.config_sets().is_empty()
+            || !spec.network.depends_on.is_empty()
+            || !attached.is_empty();
 
         // Record an absent config too, so that creating one concurrently causes a conflict.
         reads.insert(own, record.map_or(0, |record| record.modified));
@@ -106,6 +109,7 @@ impl ClusterState {
             origins: merged.origins,
         });
         result.env = merged.values;
+        result.network.attached = attached;
 
         let newest = merged.secrets.into_iter().map(|(variable, name)| (variable, SecretRef::newest(name)));
         result.secrets = newest.collect();

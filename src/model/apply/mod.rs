@@ -95,7 +95,8 @@ impl ClusterState {
             events: Vec::new(),
             filled: BTreeMap::new(),
         };
-        let result = self.within_quota(&mut effects, Self::act);
+        let allowed = self.check_spares_databases(&command.action);
+        let result = allowed.and_then(|()| self.within_quota(&mut effects, Self::act));
 
         let mut outcome =
             Outcome { touched: effects.touched, refused: effects.refused, ..Outcome::default() };
@@ -114,7 +115,7 @@ impl ClusterState {
         (outcome, effects.events)
     }
 
-    fn act(&mut self, fx: &mut Effects<'_>) -> Result<Reply, Rejection> {
+    pub(crate) fn act(&mut self, fx: &mut Effects<'_>) -> Result<Reply, Rejection> {
         let command = fx.command;
         self.check_tenant_exists(&command.action)?;
 
@@ -218,6 +219,7 @@ impl ClusterState {
             Action::RemoveVolume { app, name, slot } => {
                 self.remove_volumes(fx, app, name, *slot, trash::Disposal::Trash)
             }
+            Action::ChangeDatabase { app, change, steps } => self.change_database(fx, app, change, steps),
             Action::Apply { changes, .. } => {
                 for change in changes {
                     self.apply_change(fx, change);

@@ -30,12 +30,13 @@ impl ClusterState {
         unresolved.collect()
     }
 
-    /// Refuses a new release that has an unresolved dependency or an unknown egress group.
+    /// Refuses a new release that has an unresolved dependency or database, or an unknown egress group.
     #[doc(hidden)]
     pub fn check_dependencies(&self, app: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
         if let Some((_, problem)) = self.unresolved_dependencies(app, spec).into_iter().next() {
             return Err(Rejection::Conflict(problem));
         }
+        self.resolve_databases(app, spec).map_err(Rejection::Conflict)?;
         self.check_egress(&app.tenant, &spec.network).map_err(Rejection::Conflict)
     }
 

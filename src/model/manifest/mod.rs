@@ -19,6 +19,7 @@ mod cache;
 mod canary;
 mod config;
 mod container;
+mod databases;
 mod deploy;
 #[doc(hidden)]
 pub mod edit;
@@ -123,6 +124,7 @@ const TOP_KEYS: Keys = Keys {
         "job",
         "alerts",
         "depends_on",
+        "databases",
         "network",
         "public",
         "publish",

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const NETWORK_KEYS: Keys = Keys {
     known: &["callers", "egress"],
     later: &[],
-    elsewhere: &[(&["depends_on", "public"], "the top level, above the first [table]")],
+    elsewhere: &[(&["depends_on", "databases", "public"], "the top level, above the first [table]")],
 };
 
 const DEPENDENCIES_MAX: usize = 50;
@@ -23,6 +23,7 @@ const PUBLISHED_BYTES_MAX: usize = 16 * 1024;
 pub(super) struct Lines {
     dependencies: BTreeMap<Dependency, usize>,
     egress: usize,
+    databases: usize,
 }
 
 pub(super) fn read(top: &Section<'_>, app: Option<&AppName>) -> (NetworkSpec, Lines) {
@@ -32,6 +33,8 @@ pub(super) fn read(top: &Section<'_>, app: Option<&AppName>) -> (NetworkSpec, Li
         // Sorted, so that reordering the list makes no new release.
         spec.depends_on = lines.dependencies.keys().cloned().collect();
     }
+
+    (spec.databases, lines.databases) = super::databases::read(top);
 
     if let Some(section) = top.get("network").and_then(|f| f.section("in [network]".into(), "[network]")) {
         section.check_keys(&NETWORK_KEYS);
@@ -56,6 +59,13 @@ impl Manifest {
     pub fn dependency_error(&self, dependency: &Dependency, message: String) -> ManifestError {
         let line = self.network_lines.dependencies.get(dependency).copied().unwrap_or(1);
         ManifestError { file: self.file.clone(), line, key: "depends_on".into(), message }
+    }
+
+    /// An error at `databases`.
+    #[doc(hidden)]
+    pub fn databases_error(&self, message: String) -> ManifestError {
+        let line = self.network_lines.databases.max(1);
+        ManifestError { file: self.file.clone(), line, key: "databases".into(), message }
     }
 
     /// An error at `egress` in `[network]`.

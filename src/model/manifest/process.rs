@@ -75,7 +75,7 @@ pub(super) const PROCESS_KEYS: Keys = Keys {
     elsewhere: &[
         (&["host", "path", "domains"], "[[route]]"),
         (&["tcp"], "[[tcp]]"),
-        (&["depends_on"], "the top level, above the first [table]"),
+        (&["depends_on", "databases"], "the top level, above the first [table]"),
         (
             &["strategy", "max_surge", "max_unavailable", "deadline", "auto_revert", "release_command"],
             "[deploy]",

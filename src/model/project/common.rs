@@ -58,6 +58,11 @@ impl Changed {
             changed.assigned.extend(new.instances_of(app).filter(is_of).map(|instance| instance.node));
         }
 
+        for (key, _) in differing(&old.databases, &new.databases) {
+            changed.apps.insert(key.clone());
+            changed.assigned.extend(new.instances_of(key).map(|instance| instance.node));
+        }
+
         changed.assigned.extend(differing(&old.volumes, &new.volumes).map(|(_, record)| record.node));
         changed.assigned.extend(differing(&old.trash, &new.trash).map(|(_, deleted)| deleted.record.node));
         changed

@@ -43,7 +43,7 @@ impl TryFrom<v1::Command> for Command {
     }
 }
 
-fn action_to_wire(action: &Action) -> Wire {
+pub(super) fn action_to_wire(action: &Action) -> Wire {
     match action {
         Action::InitCluster { cluster_id, timing } => Wire::InitCluster(v1::InitCluster {
             cluster_id: format!("{cluster_id:032x}"),
@@ -190,6 +190,9 @@ fn action_to_wire(action: &Action) -> Wire {
         Action::RemoveVolume { app, name, slot } => {
             Wire::RemoveVolume(v1::RemoveVolume { app: Some(app.into()), name: name.clone(), slot: *slot })
         }
+        Action::ChangeDatabase { app, change, steps } => {
+            Wire::ChangeDatabase(super::database::change_to_wire(app, change, steps))
+        }
         Action::Apply { term, changes } => {
             Wire::Apply(v1::ApplyChanges { term: *term, changes: changes.iter().map(Into::into).collect() })
         }
@@ -200,7 +203,7 @@ fn action_to_wire(action: &Action) -> Wire {
     }
 }
 
-fn action_from_wire(action: Wire) -> Result<Action, Error> {
+pub(super) fn action_from_wire(action: Wire) -> Result<Action, Error> {
     Ok(match action {
         Wire::InitCluster(a) => Action::InitCluster {
             cluster_id: hex_u128(&a.cluster_id, "init_cluster.cluster_id")?,
@@ -331,6 +334,7 @@ fn action_from_wire(action: Wire) -> Result<Action, Error> {
             name: a.name,
         },
         Wire::SetHolders(a) => Action::SetHolders { changes: list(a.changes, "set_holders.changes")? },
+        Wire::ChangeDatabase(a) => super::database::change_from_wire(a).within("change_database")?,
         Wire::Apply(a) => Action::Apply { term: a.term, changes: list(a.changes, "apply.changes")? },
         Wire::Observe(a) => Action::Observe {
             node: node_id(&a.node_id, "observe.node_id")?,

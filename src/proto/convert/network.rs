@@ -9,6 +9,12 @@ impl From<&NetworkSpec> for v1::NetworkSpec {
     fn from(spec: &NetworkSpec) -> Self {
         Self {
             depends_on: spec.depends_on.iter().map(Into::into).collect(),
+            databases: spec.databases.iter().map(Into::into).collect(),
+            attached: spec
+                .attached
+                .iter()
+                .map(|(variable, name)| (variable.clone(), name.to_string()))
+                .collect(),
             declared_callers_only: spec.declared_callers_only,
             is_isolated: spec.is_isolated,
             egress: spec
@@ -32,8 +38,13 @@ impl TryFrom<v1::NetworkSpec> for NetworkSpec {
         let secrets = spec.published_secrets.into_iter().map(|(variable, secret)| {
             Ok::<_, Error>((variable, name(SecretName::new(&secret), "published_secrets")?))
         });
+        let attached = spec.attached.into_iter().map(|(variable, database)| {
+            Ok::<_, Error>((variable, name(AppName::new(&database), "attached")?))
+        });
         Ok(Self {
             depends_on: list(spec.depends_on, "depends_on")?,
+            databases: list(spec.databases, "databases")?,
+            attached: attached.collect::<Result<_, _>>()?,
             declared_callers_only: spec.declared_callers_only,
             is_isolated: spec.is_isolated,
             egress: spec.egress.map(|egress| egress.groups.into_iter().collect()),

@@ -24,6 +24,7 @@ pub(super) fn write(app: &AppName, image: &str, spec: &AppSpec, is_static_site: 
     let mut top = Table::default().with("app", app.as_str()).with("image", image);
     top.put_filled("config", Value::texts(spec.config_sets()));
     top.put_filled("depends_on", Value::texts(&network.depends_on));
+    top.put_filled("databases", super::databases::write(&network.databases));
 
     // An app with a public route or port can only hide the process that would get its own host.
     let is_exposed = !spec.routes.is_empty() || spec.tcp.iter().any(|service| service.public_port.is_some());

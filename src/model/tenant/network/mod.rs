@@ -81,7 +81,10 @@ pub(crate) fn relative_name(key: &AppKey, viewer: &TenantName) -> String {
 
 /// The identity of the containers of a release that has `spec`.
 pub fn caller_of(app: &AppKey, spec: &NetworkSpec) -> Caller {
-    let depends_on = spec.depends_on.iter().map(|dependency| dependency.key(&app.tenant)).collect();
+    let databases =
+        spec.attached.values().map(|name| AppKey { tenant: app.tenant.clone(), app: name.clone() });
+    let depends_on =
+        spec.depends_on.iter().map(|dependency| dependency.key(&app.tenant)).chain(databases).collect();
     Caller {
         tenant: app.tenant.clone(),
         app: Some(app.app.clone()),

@@ -1,0 +1,215 @@
+//! Applies `Action::ChangeDatabase`: a change to the record, then ordinary commands on the database's app,
+//! secrets and volumes. Either all of them take effect or none.
+
+use super::{Database, Engine, Origin};
+use crate::apply::Effects;
+use crate::command::{Action, Command, Rejection, Reply, Touched};
+use crate::ids::{AppKey, AppName, SecretName};
+use crate::state::ClusterState;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// A change to a database's record. The log stores it as JSON.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Change {
+    /// The steps store the secrets and deploy the app.
+    Create(Box<Database>),
+    /// The steps deploy and scale the app.
+    Update {
+        members: u32,
+        major: u32,
+    },
+    Attach {
+        app: AppName,
+        variable: String,
+    },
+    Detach {
+        app: AppName,
+    },
+    /// The steps remove the app, and the record goes with it.
+    Remove,
+    /// Leaves the record as it is.
+    Steps,
+}
+
+impl Change {
+    /// The command for this change to `database`. The `steps` follow it, and no guard refuses them.
+    pub fn of(self, database: &AppKey, steps: Vec<Action>) -> Action {
+        Action::ChangeDatabase { app: database.clone(), change: Box::new(self), steps }
+    }
+}
+
+impl ClusterState {
+    /// Returns the reply of the step that deployed, if one did.
+    pub(crate) fn change_database(
+        &mut self,
+        fx: &mut Effects<'_>,
+        key: &AppKey,
+        change: &Change,
+        steps: &[Action],
+    ) -> Result<Reply, Rejection> {
+        let before = self.clone();
+        let changed = self.change_database_record(fx, key, change);
+        let result = changed.and_then(|reply| self.run_database_steps(fx, steps, reply));
+
+        if result.is_err() {
+            *self = before;
+            fx.touched = Touched::default();
+        }
+        result
+    }
+
+    fn change_database_record(
+        &mut self,
+        fx: &mut Effects<'_>,
+        key: &AppKey,
+        change: &Change,
+    ) -> Result<Reply, Rejection> {
+        match change {
+            Change::Create(database) => self.create_database(fx, key, database),
+            Change::Update { members, major } => self.update_database(fx, key, *members, *major),
+            Change::Attach { app, variable } => self.attach_database(fx, key, app, variable),
+            Change::Detach { app } => self.detach_database(fx, key, app),
+            Change::Remove => self.check_unattached(&self.cloned_database(key)?).map(|()| Reply::Done),
+            Change::Steps => self.cloned_database(key).map(|_| Reply::Unchanged),
+        }
+    }
+
+    fn run_database_steps(
+        &mut self,
+        fx: &mut Effects<'_>,
+        steps: &[Action],
+        mut reply: Reply,
+    ) -> Result<Reply, Rejection> {
+        for step in steps {
+            let command = Command::new(fx.command.at, fx.command.by.clone(), step.clone());
+            let mut inner = Effects {
+                index: fx.index,
+                command: &command,
+                touched: Touched::default(),
+                refused: 0,
+                events: std::mem::take(&mut fx.events),
+                filled: BTreeMap::new(),
+            };
+            let result = self.within_quota(&mut inner, Self::act);
+            fx.events = inner.events;
+            fx.touched.merge(inner.touched);
+            fx.refused += inner.refused;
+
+            let step_reply = result?;
+            if reply == Reply::Unchanged || matches!(step_reply, Reply::Deployed { .. }) {
+                reply = step_reply;
+            }
+        }
+
+        Ok(reply)
+    }
+
+    fn create_database(
+        &mut self,
+        fx: &mut Effects<'_>,
+        key: &AppKey,
+        database: &Database,
+    ) -> Result<Reply, Rejection> {
+        self.check_new_database(key, &database.origin)?;
+        database.engine.check_members(database.members)?;
+
+        self.put_database(fx, Database { key: key.clone(), created_at: fx.command.at, ..database.clone() });
+        Ok(Reply::Done)
+    }
+
+    /// Checks that a database with this origin can take the name.
+    #[doc(hidden)]
+    pub fn check_new_database(&self, key: &AppKey, origin: &Origin) -> Result<(), Rejection> {
+        let has_volumes = self.volumes_of(key).next().is_some();
+        let problem = match self.app(key) {
+            Some(app) if app.removing => format!("{key} is being removed: try again in a moment"),
+            Some(_) if self.databases.contains_key(key) => {
+                format!("database {key} exists already: see `nodectl db status {key}`")
+            }
+            Some(_) => {
+                format!("an app is named {key}, and apps and databases share their names: choose another")
+            }
+            None if *origin == Origin::Volumes && !has_volumes => format!(
+                "there are no volumes of {key} to reuse: `nodectl volume undelete {key}/data` brings back those \
+                 of a removed database"
+            ),
+            None if *origin != Origin::Volumes && has_volumes => format!(
+                "volumes of an earlier {key} still exist (see `nodectl volume ls`): remove them, choose another \
+                 name, or add --reuse-volumes if they are a database's"
+            ),
+            None => return Ok(()),
+        };
+        Err(Rejection::Conflict(problem))
+    }
+
+    fn update_database(
+        &mut self,
+        fx: &mut Effects<'_>,
+        key: &AppKey,
+        members: u32,
+        major: u32,
+    ) -> Result<Reply, Rejection> {
+        let database = self.cloned_database(key)?;
+        self.living_app(key)?;
+        database.engine.check_members(members)?;
+        if members < database.members {
+            return Err(Rejection::Invalid(format!(
+                "database {key} cannot shrink from {} members: make a smaller copy with \
+                 `nodectl db fork {key} NEW --members {members}`",
+                database.members
+            )));
+        }
+        if (members, major) == (database.members, database.major) {
+            return Ok(Reply::Unchanged);
+        }
+
+        self.put_database(fx, Database { members, major, ..database });
+        Ok(Reply::Done)
+    }
+
+    pub(crate) fn cloned_database(&self, key: &AppKey) -> Result<Database, Rejection> {
+        let database = self.database(key).map(|database| Database::clone(database));
+        database
+            .ok_or_else(|| Rejection::NotFound(format!("there is no database {key}: see `nodectl db ls`")))
+    }
+
+    pub(crate) fn put_database(&mut self, fx: &mut Effects<'_>, mut database: Database) {
+        database.modified = fx.index;
+        fx.touch(&database.key);
+        self.databases.insert(database.key.clone(), Arc::new(database));
+    }
+
+    /// Deletes a removed app's attachments and, if it is a database, its record. Returns the secrets to delete.
+    pub(crate) fn forget_database(&mut self, fx: &mut Effects<'_>, key: &AppKey) -> BTreeSet<SecretName> {
+        let attached = self.databases_of(&key.tenant).filter(|it| it.attachments.contains_key(&key.app));
+        let attached: Vec<Database> = attached.map(|database| Database::clone(database)).collect();
+        for mut database in attached {
+            database.attachments.remove(&key.app);
+            self.put_database(fx, database);
+        }
+
+        match self.databases.remove(key) {
+            Some(database) => database.secrets().collect(),
+            None => BTreeSet::new(),
+        }
+    }
+}
+
+impl Engine {
+    /// # Errors
+    /// The engine cannot run with this many members.
+    pub fn check_members(self, members: u32) -> Result<(), Rejection> {
+        let problem = match (self, members) {
+            (_, 1) | (Engine::Postgres, 3) => return Ok(()),
+            (Engine::Postgres, 2) => {
+                "Postgres runs with 1 or 3 members: with 2, losing either would stop commits"
+            }
+            (Engine::Postgres, _) => "Postgres runs with 1 or 3 members",
+            (Engine::Valkey, _) => "Valkey runs with 1 member",
+        };
+        Err(Rejection::Invalid(problem.to_owned()))
+    }
+}

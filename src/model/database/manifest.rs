@@ -1,0 +1,187 @@
+//! Builds the spec of a database's app.
+
+use super::{APP_DATABASE, APP_USER, Credential, Database, Engine, Origin, VOLUME, settings};
+use crate::app::backup::BackupSpec;
+use crate::app::network::NetworkSpec;
+use crate::app::placement::{Attribute, Placement};
+use crate::app::secret::{SECRETS_DIR, SecretFile, SecretRef};
+use crate::app::volume::{Mount, Source};
+use crate::app::{AppSpec, ContainerOptions, DeployPolicy, Health, ProcessSpec, Share, StopPolicy, TcpSpec};
+use crate::command::Rejection;
+use crate::resources::Bytes;
+use crate::state::ClusterState;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The variable of a Postgres member that holds lines of `postgresql.conf`.
+pub const SETTINGS_VARIABLE: &str = "NODECTL_POSTGRES_SETTINGS";
+
+// Files in `SECRETS_DIR`.
+pub const SUPERUSER_PASSWORD_FILE: &str = "superuser-password";
+pub const REPLICATION_PASSWORD_FILE: &str = "replication-password";
+pub const APP_PASSWORD_FILE: &str = "app-password";
+const VALKEY_CONFIG_FILE: &str = "valkey.conf";
+
+const VALKEY_DATA_DIR: &str = "/data";
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// The resources of each member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Size {
+    pub memory_bytes: u64,
+    pub cpu_milli: u64,
+}
+
+impl Size {
+    pub fn default_of(engine: Engine) -> Self {
+        match engine {
+            Engine::Postgres => Self { memory_bytes: 512_000_000, cpu_milli: 100 },
+            Engine::Valkey => Self { memory_bytes: 256_000_000, cpu_milli: 100 },
+        }
+    }
+
+    /// The size in a release of a database's app.
+    pub fn of(spec: &AppSpec) -> Option<Self> {
+        let process = spec.processes.values().next()?;
+        Some(Self { memory_bytes: process.memory_bytes, cpu_milli: process.cpu_milli })
+    }
+
+    /// # Errors
+    /// The engine cannot work with so little.
+    pub fn check(self, engine: Engine) -> Result<(), Rejection> {
+        let least = match engine {
+            Engine::Postgres => 128_000_000,
+            Engine::Valkey => 32_000_000,
+        };
+        if self.memory_bytes < least {
+            let (least, given) = (Bytes(least), Bytes(self.memory_bytes));
+            return Err(Rejection::Invalid(format!(
+                "{engine} needs at least {least} of memory; {given} is too little"
+            )));
+        }
+        if self.cpu_milli == 0 {
+            return Err(Rejection::Invalid("a database needs at least 1m of CPU".into()));
+        }
+        Ok(())
+    }
+}
+
+#[doc(hidden)]
+impl ClusterState {
+    /// The spec of [`app_spec`] with its secrets pinned. No config is merged into it.
+    ///
+    /// # Errors
+    /// One of the database's secrets does not exist.
+    pub fn database_spec(&self, database: &Database, size: Size) -> Result<AppSpec, Rejection> {
+        let mut spec = app_spec(database, size);
+        self.pin_secrets(&database.key.tenant, &mut spec).map_err(|name| {
+            Rejection::Conflict(format!("the secret {name} of database {} does not exist", database.key))
+        })?;
+        Ok(spec)
+    }
+}
+
+/// The count is always 1. The members are set by scaling the app, so that adding some restarts none.
+pub fn app_spec(database: &Database, size: Size) -> AppSpec {
+    let engine = database.engine;
+    let common = ProcessSpec {
+        cpu_milli: size.cpu_milli,
+        memory_bytes: size.memory_bytes,
+        port: Some(engine.port()),
+        // Replaying a log after a crash can take long, and a restart would only repeat it.
+        health: Health { grace: HOUR, ..Health::default() },
+        stop: StopPolicy { signal: None, grace: Duration::from_secs(60) },
+        placement: Placement { max_per: BTreeMap::from([(Attribute::Node, 1)]), ..Placement::default() },
+        ..ProcessSpec::default()
+    };
+    let process = match engine {
+        Engine::Postgres => postgres_process(database, common),
+        Engine::Valkey => valkey_process(database, common),
+    };
+
+    AppSpec {
+        processes: BTreeMap::from([(engine.process(), process)]),
+        tcp: vec![TcpSpec { process: engine.process(), port: Some(engine.port()), public_port: None }],
+        deploy: DeployPolicy {
+            max_unavailable: Share::Count(1),
+            // A copy's first rollout includes fetching its data.
+            deadline: if database.origin == Origin::Empty { HOUR } else { 24 * HOUR },
+            watch: Some(Duration::ZERO),
+            ..DeployPolicy::default()
+        },
+        network: network(database),
+        ..AppSpec::default()
+    }
+}
+
+fn postgres_process(database: &Database, common: ProcessSpec) -> ProcessSpec {
+    let file =
+        |name: &str, credential| SecretFile { mode: Some(0o400), ..secret_file(database, name, credential) };
+    ProcessSpec {
+        container: ContainerOptions {
+            entrypoint: Some(vec!["/.nodectl/nodectl".into(), "database-member".into()]),
+            shm_bytes: Some(settings::postgres_shm_bytes(common.memory_bytes)),
+            ..ContainerOptions::default()
+        },
+        env: BTreeMap::from([(SETTINGS_VARIABLE.to_owned(), settings::postgres(common.memory_bytes))]),
+        mounts: vec![volume("/var/lib/postgresql")],
+        // Base backups and the WAL archive take the place of volume backups.
+        backups: BTreeMap::from([(
+            VOLUME.to_owned(),
+            BackupSpec { is_opted_out: true, ..BackupSpec::default() },
+        )]),
+        secret_files: vec![
+            file(SUPERUSER_PASSWORD_FILE, Credential::Superuser),
+            file(REPLICATION_PASSWORD_FILE, Credential::Replication),
+            file(APP_PASSWORD_FILE, Credential::Password),
+        ],
+        ..common
+    }
+}
+
+/// Every write is synced before its reply, and a full database refuses writes instead of dropping keys.
+fn valkey_process(database: &Database, common: ProcessSpec) -> ProcessSpec {
+    let command = format!(
+        "valkey-server {SECRETS_DIR}/{VALKEY_CONFIG_FILE} --dir {VALKEY_DATA_DIR} --appendonly yes \
+         --appendfsync always --maxmemory {} --maxmemory-policy noeviction",
+        settings::valkey_data_bytes(common.memory_bytes)
+    );
+    let mut command: Vec<String> = command.split(' ').map(str::to_owned).collect();
+    // The log has all the data, so periodic snapshots would only cost memory and disk.
+    command.extend(["--save".to_owned(), String::new()]);
+
+    ProcessSpec {
+        command: Some(command),
+        mounts: vec![volume(VALKEY_DATA_DIR)],
+        secret_files: vec![
+            secret_file(database, VALKEY_CONFIG_FILE, Credential::ConfigFile),
+            secret_file(database, APP_PASSWORD_FILE, Credential::Password),
+        ],
+        ..common
+    }
+}
+
+/// An app that lists the database in `depends_on` gets the parts of the URL too.
+fn network(database: &Database) -> NetworkSpec {
+    let mut network = NetworkSpec { is_private: true, ..NetworkSpec::default() };
+    let mut secrets = vec![("URL", Credential::Url), ("PASSWORD", Credential::Password)];
+    if database.engine == Engine::Postgres {
+        secrets.push(("REPLICA_URL", Credential::ReplicaUrl));
+        network.published.insert("USER".into(), APP_USER.into());
+        network.published.insert("NAME".into(), APP_DATABASE.into());
+    }
+
+    for (variable, credential) in secrets {
+        network.published_secrets.insert(variable.to_owned(), database.secret(credential));
+    }
+    network
+}
+
+fn volume(path: &str) -> Mount {
+    let source = Source::Volume { name: VOLUME.to_owned(), size_bytes: None };
+    Mount { path: path.to_owned(), read_only: false, source }
+}
+
+fn secret_file(database: &Database, name: &str, credential: Credential) -> SecretFile {
+    SecretFile::new(name.to_owned(), SecretRef::newest(database.secret(credential)))
+}

@@ -1,0 +1,60 @@
+//! Protobuf conversions for databases, whose records and changes are stored as JSON.
+
+use super::command::{action_from_wire, action_to_wire};
+use super::{Error, name, required};
+use crate::v1;
+use nodectl_model::command::Action;
+use nodectl_model::database::{Change, Database, DatabaseUse};
+use nodectl_model::ids::{AppKey, AppName};
+
+impl From<&Database> for v1::DatabaseRecord {
+    fn from(database: &Database) -> Self {
+        Self { json: serde_json::to_string(database).expect("a database serializes to JSON") }
+    }
+}
+
+impl TryFrom<v1::DatabaseRecord> for Database {
+    type Error = Error;
+    fn try_from(record: v1::DatabaseRecord) -> Result<Self, Error> {
+        serde_json::from_str(&record.json).map_err(|error| Error::unknown("json", error.to_string()))
+    }
+}
+
+impl From<&DatabaseUse> for v1::DatabaseUse {
+    fn from(entry: &DatabaseUse) -> Self {
+        Self { database: entry.database.to_string(), variable: entry.variable.clone() }
+    }
+}
+
+impl TryFrom<v1::DatabaseUse> for DatabaseUse {
+    type Error = Error;
+    fn try_from(entry: v1::DatabaseUse) -> Result<Self, Error> {
+        Ok(Self { database: name(AppName::new(&entry.database), "database")?, variable: entry.variable })
+    }
+}
+
+pub(super) fn change_to_wire(app: &AppKey, change: &Change, steps: &[Action]) -> v1::ChangeDatabase {
+    let step =
+        |action: &Action| v1::Command { action: Some(action_to_wire(action)), ..v1::Command::default() };
+    v1::ChangeDatabase {
+        app: Some(app.into()),
+        change_json: serde_json::to_string(change).expect("a change serializes to JSON"),
+        steps: steps.iter().map(step).collect(),
+    }
+}
+
+pub(super) fn change_from_wire(wire: v1::ChangeDatabase) -> Result<Action, Error> {
+    let change: Change = serde_json::from_str(&wire.change_json)
+        .map_err(|error| Error::unknown("change_json", error.to_string()))?;
+    let step = |step: v1::Command| {
+        action_from_wire(
+            step.action.ok_or_else(|| Error::unknown("steps", "has an action of an unknown kind"))?,
+        )
+    };
+
+    Ok(Action::ChangeDatabase {
+        app: required(wire.app, "app")?,
+        change: Box::new(change),
+        steps: wire.steps.into_iter().map(step).collect::<Result<_, _>>()?,
+    })
+}
