@@ -266,6 +266,10 @@ impl Control {
                 self.take_callers(&callers);
                 Some(wire::Body::CallersApplied(wire::Number { value: callers.version }))
             }
+            wire::Body::EndKeepAlive(duration) => {
+                self.broadcast(|| ToWorker::EndKeepAlive { duration_ms: duration.value });
+                None
+            }
             wire::Body::KeepListeners(keep) => {
                 self.listeners.retain(|address, _| keep.addresses.contains(&address.to_string()));
                 self.share_listeners();

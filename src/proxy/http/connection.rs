@@ -47,7 +47,13 @@ pub async fn serve<S: Transport>(
     let worker = Rc::clone(&registration.worker);
     let client = Rc::new(Client { peer, watched: Arc::clone(&watched), inside, _registration: registration });
     let io = TokioIo::new(Guard::new(stream, prefix, !is_http2, watched));
-    let service = service_fn(move |request| forward::handle(Rc::clone(&worker), Rc::clone(&client), request));
+    let last_request = Rc::clone(&finish);
+    let service = service_fn(move |request| {
+        if worker.ends_keep_alive() {
+            last_request.notify_one();
+        }
+        forward::handle(Rc::clone(&worker), Rc::clone(&client), request)
+    });
     // Connection errors are the client's concern, so they are not logged.
     if is_http2 {
         let connection = pin!(http2_builder().serve_connection(io, service));

@@ -12,6 +12,8 @@ use tokio::task::AbortHandle;
 
 /// The idle and head timeout at the connection limit, so that idle or slow clients cannot lock others out.
 const IDLE_WHEN_FULL: Duration = Duration::from_secs(2);
+/// The idle timeout while keep-alive is off. A busier client is told to close with its next response.
+const IDLE_WHEN_CLOSING: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub(super) struct Connection {
@@ -80,6 +82,7 @@ impl Worker {
         let over = |ms: u64, limit: Duration| u128::from(ms) > limit.as_millis();
         let most = if self.is_full() { IDLE_WHEN_FULL } else { Duration::MAX };
         let idle_timeout = self.limits.idle_timeout.min(most);
+        let is_closing = self.ends_keep_alive();
         let head_timeout = self.limits.head_timeout.min(most);
         for connection in self.connections.borrow().values() {
             let watched = &connection.watched;
@@ -95,7 +98,8 @@ impl Worker {
                 connection.task.abort();
             } else if watched.phase() == Phase::Between
                 && !watched.is_active()
-                && over(in_phase, idle_timeout)
+                && (over(in_phase, idle_timeout)
+                    || is_closing && !watched.is_opening() && over(in_phase, IDLE_WHEN_CLOSING))
             {
                 connection.finish.notify_one();
             }
@@ -121,6 +125,10 @@ impl Worker {
     /// Signals that a client or peer connection ended, which frees a slot or advances the drain.
     pub fn one_ended(&self) {
         self.ended.notify_waiters();
+    }
+
+    pub fn ends_keep_alive(&self) -> bool {
+        tick::now_ms() < self.closing_until_ms.get()
     }
 
     pub fn is_draining(&self) -> bool {

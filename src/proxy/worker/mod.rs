@@ -71,6 +71,9 @@ pub enum ToWorker {
     },
     /// Start accepting. Until then, clients wait in the listen backlog.
     Accept,
+    EndKeepAlive {
+        duration_ms: u64,
+    },
     Drain {
         drained: oneshot::Sender<()>,
     },
@@ -111,6 +114,8 @@ pub struct Worker {
     ended: Notify,
     draining: Cell<bool>,
     drain_begins: Notify,
+    /// Until then, connections are not kept alive, because a floating address is moving.
+    closing_until_ms: Cell<u64>,
     /// Messages to the node, which are dropped if it does not keep up.
     hints: mpsc::Sender<wire::Body>,
     random: Cell<u64>,
@@ -221,6 +226,9 @@ async fn obey(
             }
             ToWorker::Identity(tls) => worker.hops.take_identity(tls),
             ToWorker::Suspect { node, suspected } => worker.hops.suspect(node, suspected),
+            ToWorker::EndKeepAlive { duration_ms } => {
+                worker.closing_until_ms.set(tick::now_ms() + duration_ms)
+            }
             ToWorker::Drain { drained } => {
                 let worker = Rc::clone(&worker);
                 tokio::task::spawn_local(async move {
@@ -292,6 +300,7 @@ impl Worker {
             ended: Notify::new(),
             draining: Cell::new(false),
             drain_begins: Notify::new(),
+            closing_until_ms: Cell::new(0),
             hints,
             random: Cell::new(rand::random::<u64>() | 1),
             budget: Cell::new(BUDGET_MAX),

@@ -55,6 +55,7 @@ enum SupervisorRequest {
     Gate { instance: InstanceId, attempt: u32, drain: Duration, reply: oneshot::Sender<GateClosed> },
     Stats { reply: oneshot::Sender<Stats> },
     AccessLog { query: AccessQuery, reply: oneshot::Sender<AccessPage> },
+    EndKeepAlive { duration: Duration },
     Shutdown { reply: oneshot::Sender<()> },
 }
 
@@ -242,6 +243,13 @@ impl Supervisor {
         }
 
         Ok(sums)
+    }
+
+    /// For `duration`, closes client connections as soon as that fails no request. Returns at once.
+    #[doc(hidden)]
+    pub fn end_keep_alive(&self, duration: Duration) {
+        // The queue is full only while there is no proxy, and so no connection.
+        let _ = self.requests.try_send(SupervisorRequest::EndKeepAlive { duration });
     }
 
     /// The proxy's process id; `None` while no proxy is running.

@@ -253,6 +253,9 @@ impl Task {
                 self.waiting_logs.insert(request, reply);
                 wire::Body::AccessQuery(AccessQuery { request, ..query })
             }
+            SupervisorRequest::EndKeepAlive { duration } => {
+                wire::Body::EndKeepAlive(wire::Number { value: duration.as_millis() as u64 })
+            }
             SupervisorRequest::Shutdown { .. } => unreachable!("the caller ends on it"),
         }
     }

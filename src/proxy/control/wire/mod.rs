@@ -309,7 +309,7 @@ pub struct Boot {
 pub struct Frame {
     #[prost(
         oneof = "Body",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 16, 17, 18, 19, 20, 21, 22, 28, 29, 30"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 15, 16, 17, 18, 19, 20, 21, 22, 28, 29, 30"
     )]
     pub body: Option<Body>,
 }
@@ -345,6 +345,9 @@ pub enum Body {
     AccessQuery(crate::AccessQuery),
     #[prost(message, tag = "13")]
     Callers(Callers),
+    /// For this many milliseconds, end each connection after its next response.
+    #[prost(message, tag = "15")]
+    EndKeepAlive(Number),
     // From the proxy.
     #[prost(message, tag = "16")]
     Hello(Hello),
