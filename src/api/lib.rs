@@ -151,6 +151,7 @@ impl Api {
         if self.tasks.is_some() {
             leader::spawn_job_loops(tasks, self.store.clone(), Arc::new(self.clone()));
         }
+        leader::spawn_address_loop(tasks, self.store.clone(), Arc::new(self.clone()));
         leader::spawn_drill_loop(tasks, self.store.clone(), Arc::new(self.clone()));
         leader::spawn_uptest_loop(tasks, self.store.clone(), Arc::new(self.clone()));
     }
@@ -263,6 +264,8 @@ pub fn supervised_routes(
         .add_service(bounded!(v1::volumes_server::VolumesServer<Api>))
         .add_service(bounded!(v1::secrets_server::SecretsServer<Api>))
         .add_service(bounded!(v1::ingress_server::IngressServer<Api>))
+        .add_service(bounded!(v1::addresses_server::AddressesServer<Api>))
+        .add_service(peer::addresses::NodeAddresses::server(api.host.clone()))
         .add_service(bounded!(v1::ssh_keys_server::SshKeysServer<Api>))
         .add_service(bounded!(v1::config_server::ConfigServer<Api>))
         .add_service(bounded!(v1::access_server::AccessServer<Api>))
@@ -312,13 +315,14 @@ pub fn machine_routes(host: Arc<dyn Host>) -> Routes {
 pub fn worker_routes(host: Arc<dyn Host>, stopping: &CancellationToken) -> Routes {
     let backup_jobs = peer::backup_jobs::BackupJobs::server(host.clone());
     let node_drills = peer::drills::NodeDrills::server(host.clone());
+    let addresses = peer::addresses::NodeAddresses::server(host.clone());
     let logs = peer::logs::NodeLogs::server(host.log_archive(), None);
     let tasks = NodeTasks::new(host.create_task_runner().map(Arc::new), stopping);
     let machine = v1::machine_server::MachineServer::new(Machine { host, tasks })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let mut routes = Routes::builder();
-    routes.add_service(logs);
+    routes.add_service(logs).add_service(addresses);
     routes.add_service(machine).add_service(node_drills).add_service(backup_jobs);
     routes.routes()
 }
@@ -336,6 +340,7 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
 
 const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Apps",
+    "nodectl.v1.Addresses",
     "nodectl.v1.Edits",
     "nodectl.v1.Instances",
     "nodectl.v1.Logs",

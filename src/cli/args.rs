@@ -316,6 +316,9 @@ pub enum Verb {
     /// Add, remove and check an app's domains
     #[command(subcommand)]
     Domain(super::commands::routing::domain::DomainVerb),
+    /// Manage floating addresses, which follow a healthy node
+    #[command(subcommand)]
+    Address(super::commands::routing::address::AddressVerb),
     /// Manage HTTPS certificates
     #[command(subcommand)]
     Cert(super::commands::routing::cert::CertVerb),

@@ -38,7 +38,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "doctor",
         ],
     ),
-    ("Networking", &["domain", "route", "cert", "ingress", "network"]),
+    ("Networking", &["domain", "route", "address", "cert", "ingress", "network"]),
     ("Images", &["build", "image", "registry"]),
     (
         "Manage the cluster",

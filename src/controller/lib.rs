@@ -15,6 +15,8 @@
 
 mod acme;
 #[doc(hidden)]
+pub mod addresses;
+#[doc(hidden)]
 pub mod alert;
 #[doc(hidden)]
 pub mod autoscale;

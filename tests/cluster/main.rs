@@ -1,6 +1,7 @@
 //! The product as users run it: the real binary, real containers, real requests.
 
 mod acme;
+mod addresses;
 mod alerts;
 mod autoscale;
 mod bad_nodes;

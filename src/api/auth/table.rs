@@ -116,6 +116,7 @@ const PUBLIC: &[(&str, Rules)] = &[
         ("Status", ANY_LOGIN), ("Simulate", VIEW_CLUSTER), ("Metrics", VIEW_CLUSTER),
         ("Backup", ADMINISTER), ("SetRecoveryKey", ADMINISTER),
     ]),
+    ("Addresses", &[("Add", ADMINISTER), ("List", VIEW_CLUSTER), ("Remove", ADMINISTER)]),
     ("Rebalancer", &[
         ("Step", ADMINISTER), ("Configure", ADMINISTER),
     ]),
@@ -164,6 +165,7 @@ const INTERNAL: &[(&str, &[(&str, Callers)])] = &[
         ("StageVolume", SERVERS), ("DiscardStagedVolume", SERVERS),
     ]),
     ("NodeDrills", &[("Run", SERVERS)]),
+    ("NodeAddresses", &[("Exchange", SERVERS)]),
     ("Agents", &[
         ("Heartbeat", NODES), ("Register", NODES), ("Report", NODES), ("Project", NODES),
         ("Confirm", NODES), ("Claim", NODES), ("ReportDuplicate", NODES), ("Membership", NODES),

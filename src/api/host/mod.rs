@@ -7,6 +7,7 @@ use nodectl_proto::v1::{NodeAccessLogReply, NodeAccessLogRequest};
 mod image_config;
 
 use bytes::Bytes;
+use nodectl_model::address::{NodeReply, NodeRequest};
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, ProcessName};
@@ -42,6 +43,12 @@ pub trait Host: Send + Sync + 'static {
 
     /// The repositories that take a `git push`.
     fn git(&self) -> Option<std::sync::Arc<crate::git::Receiver>> {
+        None
+    }
+
+    /// Answers a server's request about floating addresses; `None` if this host cannot hold any.
+    #[doc(hidden)]
+    async fn answer_addresses(&self, _request: NodeRequest) -> Option<NodeReply> {
         None
     }
 

@@ -1,5 +1,6 @@
 //! The services that nodes call on each other.
 
+pub(super) mod addresses;
 pub(super) mod agents;
 pub(super) mod backup_jobs;
 pub(super) mod blobs;

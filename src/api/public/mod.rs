@@ -1,5 +1,6 @@
 //! The services that operators call, grouped by subject.
 
+pub(super) mod addresses;
 pub(super) mod alerts;
 pub(super) mod audit;
 pub(super) mod backups;

@@ -46,6 +46,8 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "NodeLogs" if matches!(method, "Search" | "SinkStatus") => [CallerKind::Server].into(),
         "NodeLogs" => [CallerKind::Server, CallerKind::Worker].into(),
         "Logs" => operators,
+        "Addresses" => operators,
+        "NodeAddresses" => [CallerKind::Server].into(),
         "Agents" if method == "Ages" => [CallerKind::Server].into(),
         "Blobs" if matches!(method, "Keep" | "Collect") => [CallerKind::Server].into(),
         "Agents" | "Blobs" => [CallerKind::Server, CallerKind::Worker].into(),

@@ -46,6 +46,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                 [
                     "grpc.health.v1.Health",
                     "grpc.reflection.v1.ServerReflection",
+                    "nodectl.v1.Addresses",
                     "nodectl.v1.Alerts",
                     "nodectl.v1.Apps",
                     "nodectl.v1.Audit",

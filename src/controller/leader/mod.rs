@@ -5,6 +5,7 @@ mod supervise;
 #[cfg(test)]
 mod tests;
 
+use crate::addresses::{self, Hosts};
 use crate::backups::Backups;
 use crate::counts::Ledger;
 use crate::drills::{self, Driller};
@@ -96,6 +97,13 @@ pub fn spawn_cluster_loops(tasks: &mut Tasks, raft: &Handle, peers: Peers, image
     let store = raft.clone();
     let start = move |_| rebalance::run(store.clone());
     spawn_while_leader(tasks, "rebalancing", Policy::Essential, leader, start);
+}
+
+/// Starts the loop that places floating addresses.
+pub fn spawn_address_loop(tasks: &mut Tasks, store: Arc<dyn Store>, hosts: Arc<dyn Hosts>) {
+    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_3);
+    let start = move |_| addresses::run(store.clone(), hosts.clone());
+    spawn_while_leader(tasks, "floating addresses", Policy::Essential, leader, start);
 }
 
 /// Starts the loop that makes and restores backups.

@@ -3,6 +3,7 @@
 pub(crate) mod bridge;
 pub(crate) mod egress;
 pub(crate) mod endpoints;
+pub(crate) mod floating;
 pub(crate) mod frontend;
 pub(crate) mod ingress;
 

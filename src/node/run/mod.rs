@@ -37,6 +37,7 @@ struct Node {
     agent_shutdown: tokio_util::sync::CancellationToken,
     containers: containers::Host,
     runtime: Runtime,
+    floating: crate::network::floating::Floating,
     /// Holds the directory's lock.
     _data_dir: DataDir,
 }

@@ -26,6 +26,7 @@ impl Node {
 
     /// Stops only the node. Its workloads keep running as after `kill -9`, but no operation is cut short.
     pub(super) async fn leave(self) {
+        self.floating.hand_over(true).await;
         let _ = std::fs::remove_file(self.context.socket());
         self.context.state_source.shutdown().await;
     }
@@ -35,6 +36,7 @@ impl Node {
     pub(super) async fn stop_with_host(self, shutdown: &CancellationToken) {
         tracing::info!("systemd is stopping the workloads; draining and stopping all instances");
         systemd::extend_stop_timeout();
+        self.floating.hand_over(false).await;
         self.agent_shutdown.cancel();
 
         waited_for("instances to stop", crate::instances::drain_and_stop(&self.context, &self.containers))
@@ -44,6 +46,7 @@ impl Node {
 
     /// Stops everything in order: new work, new requests, containers, then the network.
     pub(super) async fn stop(self, shutdown: &CancellationToken) {
+        self.floating.hand_over(false).await;
         shutdown.cancel();
         let _ = std::fs::remove_file(self.context.socket());
 

@@ -129,6 +129,8 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
     let host_network =
         network::endpoints::HostNetwork::spawn(&mut tasks, context.network.clone(), &context.supervisor);
     health::spawn(&mut tasks, &host, &runtime, host_network, context.cluster.as_ref());
+    let floating = host.floating.clone();
+    floating.spawn(&mut tasks);
     health::staging::spawn(&mut tasks, &host);
     crate::logs::spawn(&mut tasks, &context, host.logs.clone());
     metrics::spawn(&mut tasks, &context, &host, ledger.clone());
@@ -137,7 +139,7 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
     spawn_membership(&mut tasks, &context);
 
     let up = Up { socket: context.socket(), http, https_port, standing: None, warnings };
-    let node = Node { context, agent, agent_shutdown, containers, runtime, _data_dir: data_dir };
+    let node = Node { context, agent, agent_shutdown, containers, runtime, floating, _data_dir: data_dir };
     Ok(Started { node, tasks, failures, up })
 }
 

@@ -7,6 +7,7 @@ use nodectl_api::{
     ExecRequest, ExecSession, Freed, Host, HostError, Image, Loaded, LogQuery, LogSource, LogStream,
     Progress, Remote, Secured, VolumeUsage,
 };
+use nodectl_model::address::{NodeReply, NodeRequest};
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::node::NodeStatus;
@@ -58,6 +59,10 @@ impl Host for ClusterHost {
 
     fn http_port(&self) -> Option<u16> {
         self.here.http_port()
+    }
+
+    async fn answer_addresses(&self, request: NodeRequest) -> Option<NodeReply> {
+        self.here.answer_addresses(request).await
     }
 
     fn git(&self) -> Option<Arc<nodectl_api::git::Receiver>> {

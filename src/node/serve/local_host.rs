@@ -9,6 +9,7 @@ use nodectl_api::{
     LogLine, LogQuery, LogSource, LogStream, Progress, VolumeUsage,
 };
 use nodectl_images::Limits;
+use nodectl_model::address::{NodeReply, NodeRequest};
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::ids::{AppKey, AppName, Digest, InstanceId, NodeId, ProcessName, TenantName};
@@ -38,6 +39,7 @@ pub struct LocalHost {
     pub node: NodeId,
     pub state_source: StateSource,
     pub supervisor: Arc<Supervisor>,
+    pub floating: crate::network::floating::Floating,
     pub started: std::time::SystemTime,
     /// Pins recently loaded images until their names are recorded.
     pub fresh: RecentImages,
@@ -138,6 +140,10 @@ impl Host for LocalHost {
 
     fn http_port(&self) -> Option<u16> {
         Some(self.http_port)
+    }
+
+    async fn answer_addresses(&self, request: NodeRequest) -> Option<NodeReply> {
+        self.floating.answer(request).await
     }
 
     fn git(&self) -> Option<Arc<nodectl_api::git::Receiver>> {

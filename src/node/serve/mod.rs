@@ -37,6 +37,7 @@ pub(crate) fn create_host(
         node: context.node,
         state_source: context.state_source.clone(),
         supervisor: context.supervisor.clone(),
+        floating: crate::network::floating::Floating::new(context),
         started: std::time::SystemTime::now(),
         fresh: images.shared.as_ref().map(|shared| shared.fresh.clone()).unwrap_or_default(),
         data_dir: context.data_dir.clone(),

@@ -29,6 +29,7 @@ const FAMILY_BRIDGE: u8 = 7;
 const FAMILY_INET: u8 = 2;
 const IF_UP: u32 = 1;
 const IF_NO_ARP: u32 = 0x80;
+const IF_LOWER_UP: u32 = 0x1_0000;
 
 // IFLA_*
 const LINK_ADDRESS: u16 = 1;
@@ -69,6 +70,8 @@ pub struct Link {
     pub name: String,
     /// Whether the link passes packets: it is up, has a carrier, and the kernel has processed both.
     pub is_operational: bool,
+    /// Whether the link is up and connected. Unlike `is_operational`, it also holds for most tunnels.
+    pub has_carrier: bool,
     /// Whether the link is a bridge port in the forwarding state.
     pub is_forwarding: bool,
     pub is_bridge: bool,
@@ -78,6 +81,13 @@ pub struct Link {
 pub fn list(socket: &mut Socket) -> io::Result<Vec<Link>> {
     let found = socket.dump(Message::new(GET_LINK, 0, &link_header(0, 0, 0, 0)))?;
     Ok(found.iter().filter_map(|payload| parse_link(payload)).collect())
+}
+
+/// As [`list`], with the address of each Ethernet link.
+pub fn list_with_macs(socket: &mut Socket) -> io::Result<Vec<(Link, Option<Mac>)>> {
+    let found = socket.dump(Message::new(GET_LINK, 0, &link_header(0, 0, 0, 0)))?;
+    let mac = |payload: &[u8]| Mac::try_from(find(payload.get(16..)?, LINK_ADDRESS)?).ok();
+    Ok(found.iter().filter_map(|payload| Some((parse_link(payload)?, mac(payload)))).collect())
 }
 
 fn parse_link(payload: &[u8]) -> Option<Link> {
@@ -94,7 +104,8 @@ fn parse_link(payload: &[u8]) -> Option<Link> {
     let kind = find(attributes, LINK_INFO).and_then(|info| find(info, INFO_KIND));
     let is_bridge = kind.is_some_and(|kind| text(kind) == "bridge");
     let mtu = find(attributes, LINK_MTU).and_then(|value| u32_at(value, 0)).unwrap_or(ETHERNET_MTU);
-    Some(Link { index, name, is_operational, is_forwarding, is_bridge, mtu })
+    let has_carrier = u32_at(payload, 8)? & IF_LOWER_UP != 0;
+    Some(Link { index, name, is_operational, has_carrier, is_forwarding, is_bridge, mtu })
 }
 
 /// The link called `name`, or `None`.

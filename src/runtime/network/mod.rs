@@ -22,6 +22,8 @@
 
 mod egress;
 mod firewalld;
+#[doc(hidden)]
+pub mod floating;
 mod foreign;
 mod forwarding;
 mod host;

@@ -69,6 +69,11 @@ impl Rule {
         self.load_meta(META_NETWORK_PROTOCOL, REGISTER).compare(true, &[libc::NFPROTO_IPV4 as u8])
     }
 
+    /// As [`Rule::ipv4_only`].
+    pub fn ipv6_only(self) -> Rule {
+        self.load_meta(META_NETWORK_PROTOCOL, REGISTER).compare(true, &[libc::NFPROTO_IPV6 as u8])
+    }
+
     pub fn transport_is(self, protocol: u8) -> Rule {
         self.load_meta(META_TRANSPORT_PROTOCOL, REGISTER).compare(true, &[protocol])
     }

@@ -451,6 +451,7 @@ fn of_cluster(method: &str, message: &Bytes) -> Option<Subject> {
                 .with(flag("with images", it.with_images))
                 .with(flag("with volumes", it.with_volumes))
         }
+        "Addresses/Add" | "Addresses/Remove" => named(String::new(), decode::<Name>(message)?.name),
         "Rebalancer/Step" => {
             whole_scope(String::new()).with(flag("dry run", decode::<v1::RebalanceRequest>(message)?.dry_run))
         }

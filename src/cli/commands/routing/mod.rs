@@ -1,5 +1,6 @@
 //! Commands for routes, certificates and incoming traffic.
 
+pub(crate) mod address;
 pub(crate) mod cert;
 pub(crate) mod domain;
 pub(crate) mod ingress;
