@@ -9,6 +9,8 @@ mod change;
 mod guard;
 pub mod image;
 pub mod manifest;
+pub mod protocol;
+pub mod roles;
 mod settings;
 
 pub use attach::DatabaseUse;
@@ -50,6 +52,9 @@ pub struct Database {
     pub origin: Origin,
     /// The apps that `db attach` named, each with its variable. An app need not exist yet.
     pub attachments: BTreeMap<AppName, String>,
+    /// Stays at its default for Valkey.
+    #[serde(default)]
+    pub roles: roles::Roles,
     pub created_at: Timestamp,
     /// Log index of the last change.
     pub modified: u64,
@@ -97,6 +102,7 @@ impl Database {
             members,
             origin,
             attachments: BTreeMap::new(),
+            roles: roles::Roles::default(),
             created_at: Timestamp::default(),
             modified: 0,
         }

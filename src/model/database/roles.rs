@@ -1,0 +1,125 @@
+//! The replicated roles of a database's members. `failover` decides how they change.
+//!
+//! ```text
+//! Unassigned ─► Creating ─────────────────► Syncing ─► Opening ─► Serving ─► SteppingDown
+//!     │                                        ▲                     │            │
+//!     └─ from the disks ─► Fencing ─► Promoting┘                     │            │
+//!                             ▲──────────────── the primary is lost ─┴────────────┘
+//! ```
+
+use super::protocol::{Commits, Fork, Lsn, Member, Role, Version};
+use serde::{Deserialize, Serialize};
+
+/// The slot that creates a database's data.
+pub const SEED_SLOT: u32 = 1;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Roles {
+    pub version: Version,
+    /// The cluster's incarnation when they were written. Those of an earlier one may be older than the disks'.
+    pub incarnation: u64,
+    pub phase: Phase,
+    /// Postgres's system identifier, once the data exists.
+    pub system_id: Option<u64>,
+    /// While fencing, the previous one.
+    pub primary: Option<Member>,
+    /// The standbys whose confirmation lets the primary acknowledge a commit.
+    pub standbys: Vec<Member>,
+    /// Each acknowledged commit beyond `floor` is on at least one of these members. A standby enters before the
+    /// primary may count on it, and leaves once another has all that it confirmed.
+    pub holders: Vec<Member>,
+    /// The commits that were acknowledged before the last election end at or before this position.
+    pub floor: Lsn,
+    /// Commits need a standby. Set by the first standby, and cleared only by an operator who accepts data loss.
+    pub is_replicated: bool,
+    /// The latest timelines that lead to the current one, oldest first.
+    pub history: Vec<Fork>,
+    /// The highest timeline that was assigned, including those of abandoned promotions.
+    pub last_timeline: u32,
+
+    // Members ignore the fields below, so a change to them keeps the version.
+    /// The slot that a switchover was requested to.
+    pub successor: Option<u32>,
+    /// An operator lets the next election choose the best member that answers, whatever it lacks.
+    pub accepts_loss: bool,
+    /// The id of the only instance that a rollout or a drain may stop now.
+    pub stoppable: Option<u64>,
+    /// The reason that the database is down and stays down, for people.
+    pub blocked: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Phase {
+    /// The members have not been asked yet whether their disks have roles.
+    #[default]
+    Unassigned,
+    /// The primary creates the data.
+    Creating,
+    /// All members stop replicating and report where their WAL ends.
+    Fencing,
+    /// The winner starts a new timeline.
+    Promoting,
+    /// The others follow the primary, until one has every acknowledged commit.
+    Syncing,
+    /// The primary may acknowledge commits, and gets clients once it admits them.
+    Opening,
+    Serving,
+    /// A planned switchover: new connections wait while the primary shuts down.
+    SteppingDown,
+}
+
+impl Roles {
+    /// A new disk in the primary's slot is not the primary, and waits for an election.
+    pub fn role_of(&self, member: Member) -> Role {
+        let Some(primary) = self.primary else { return Role::Fenced };
+        let is_primary = member == primary;
+        let as_primary = |commits| Role::Primary { timeline: self.last_timeline, commits };
+
+        match self.phase {
+            Phase::Creating if is_primary => Role::Seed,
+            Phase::Promoting if is_primary => as_primary(Commits::Refused),
+            Phase::Unassigned | Phase::Creating | Phase::Fencing | Phase::Promoting => Role::Fenced,
+            Phase::SteppingDown if is_primary => Role::SteppingDown,
+            _ if is_primary => as_primary(self.commits()),
+            _ if member.slot == primary.slot => Role::Fenced,
+            _ => Role::Standby { upstream: primary.slot },
+        }
+    }
+
+    /// The slot that `NAME.internal` leads to; `None` while connections have to wait.
+    pub fn serving_slot(&self) -> Option<u32> {
+        self.primary.filter(|_| self.phase == Phase::Serving).map(|primary| primary.slot)
+    }
+
+    /// Whether the primary may acknowledge commits, or is about to stop doing so. Its timeline is then final.
+    pub fn is_writable(&self) -> bool {
+        matches!(self.phase, Phase::Opening | Phase::Serving | Phase::SteppingDown)
+    }
+
+    /// The state of the database in a few words.
+    pub fn summary(&self) -> String {
+        let summary = match (&self.blocked, self.phase) {
+            (Some(reason), _) => return format!("down: {reason}"),
+            (None, Phase::Unassigned) => "waiting for its members",
+            (None, Phase::Creating) => "creating its data",
+            (None, Phase::Fencing) => "choosing a primary",
+            (None, Phase::Promoting) => "promoting a new primary",
+            (None, Phase::Syncing) if self.is_replicated => "waiting for a standby",
+            (None, Phase::Syncing | Phase::Opening) => "waiting for the primary to accept connections",
+            (None, Phase::Serving) => "serving",
+            (None, Phase::SteppingDown) => "switching over",
+        };
+        summary.to_owned()
+    }
+
+    fn commits(&self) -> Commits {
+        if self.is_writable() && !self.is_replicated {
+            Commits::Alone
+        } else if self.is_writable() && !self.standbys.is_empty() {
+            Commits::AnyOf(self.standbys.clone())
+        } else {
+            Commits::Refused
+        }
+    }
+}
