@@ -251,6 +251,7 @@ pub fn supervised_routes(
                 .max_encoding_message_size(nodectl_proto::STATUS_BYTES_MAX),
         )
         .add_service(bounded!(v1::edits_server::EditsServer<Api>))
+        .add_service(bounded!(v1::databases_server::DatabasesServer<Api>))
         .add_service(bounded!(v1::instances_server::InstancesServer<Api>))
         .add_service(bounded!(v1::tunnels_server::TunnelsServer<Api>))
         .add_service(bounded!(v1::logs_server::LogsServer<Api>))
@@ -342,6 +343,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Apps",
     "nodectl.v1.Addresses",
     "nodectl.v1.Edits",
+    "nodectl.v1.Databases",
     "nodectl.v1.Instances",
     "nodectl.v1.Logs",
     "nodectl.v1.Tunnels",

@@ -31,6 +31,10 @@ const PUBLIC: &[(&str, Rules)] = &[
         ("Export", OPERATE_APP), ("Set", OPERATE_APP), ("AddDomain", OPERATE_APP), ("RemoveDomain", OPERATE_APP),
         ("SetSecret", OPERATE_APP), ("ListDomains", VIEW_APP),
     ]),
+    ("Databases", &[
+        ("Create", OPERATE_TENANT), ("Update", OPERATE_TENANT), ("Attach", OPERATE_TENANT), ("Detach", OPERATE_TENANT),
+        ("Remove", OPERATE_TENANT), ("List", VIEW_APP),
+    ]),
     ("Tunnels", &[
         ("Forward", OPERATE_APP), ("Copy", OPERATE_APP),
     ]),

@@ -5,6 +5,7 @@ pub(super) mod alerts;
 pub(super) mod audit;
 pub(super) mod backups;
 pub(super) mod cluster;
+pub(super) mod databases;
 pub(super) mod distribution;
 pub(super) mod drills;
 pub(super) mod edits;

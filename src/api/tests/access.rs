@@ -42,6 +42,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "Raft" | "Machine" => [CallerKind::Server].into(),
         "BackupJobs" => [CallerKind::Server].into(),
         "Backups" | "Drills" | "Edits" | "Tunnels" => operators,
+        "Databases" => operators,
         "NodeDrills" => [CallerKind::Server].into(),
         "NodeLogs" if matches!(method, "Search" | "SinkStatus") => [CallerKind::Server].into(),
         "NodeLogs" => [CallerKind::Server, CallerKind::Worker].into(),

@@ -70,8 +70,8 @@ fn with_target(mut entry: AuditEntry, action: &Action) -> AuditEntry {
 /// With one of these, the entry would report a change that a crash could still prevent.
 fn is_preparation(method: &str, action: &Action) -> bool {
     match action {
-        Action::Deploy { .. } => false,
+        Action::Deploy { .. } | Action::ChangeDatabase { .. } => false,
         Action::AddDataKey { .. } => method != "Secrets/RotateKey",
-        _ => method == "Apps/Deploy",
+        _ => matches!(method, "Apps/Deploy" | "Databases/Create" | "Databases/Update"),
     }
 }

@@ -134,18 +134,6 @@ impl Database {
     pub fn secrets(&self) -> impl Iterator<Item = SecretName> {
         self.engine.credentials().iter().map(|credential| self.secret(*credential))
     }
-
-    /// The URL with which an app connects to `host`. `password` must need no escaping.
-    pub fn url(&self, host: &str, password: &str) -> String {
-        let port = self.engine.port();
-        match self.engine {
-            // SQLAlchemy refuses `postgres://`, and Go's lib/pq requires TLS unless the URL says otherwise.
-            Engine::Postgres => {
-                format!("postgresql://{APP_USER}:{password}@{host}:{port}/{APP_DATABASE}?sslmode=disable")
-            }
-            Engine::Valkey => format!("redis://default:{password}@{host}:{port}"),
-        }
-    }
 }
 
 impl Engine {
@@ -173,6 +161,18 @@ impl Engine {
         match self {
             Engine::Postgres => "DATABASE_URL",
             Engine::Valkey => "REDIS_URL",
+        }
+    }
+
+    /// The URL with which an app connects to `host`. `password` must need no escaping.
+    pub fn url(self, host: &str, password: &str) -> String {
+        let port = self.port();
+        match self {
+            // SQLAlchemy refuses `postgres://`, and Go's lib/pq requires TLS unless the URL says otherwise.
+            Engine::Postgres => {
+                format!("postgresql://{APP_USER}:{password}@{host}:{port}/{APP_DATABASE}?sslmode=disable")
+            }
+            Engine::Valkey => format!("redis://default:{password}@{host}:{port}"),
         }
     }
 

@@ -7,6 +7,7 @@
 //!              └─ refusal ─► refusals ─────┘
 //! ```
 
+mod database_subjects;
 mod edit_subjects;
 mod entry;
 mod origin;

@@ -51,6 +51,7 @@ pub(super) fn of_request(method: &str, message: &Bytes, state: &ClusterState) ->
     match method.split_once('/')?.0 {
         "Apps" => of_apps(method, message),
         "Instances" | "Tasks" | "Jobs" | "Uptests" | "Drills" => of_commands(method, message, state),
+        "Databases" => super::database_subjects::of_request(method, message),
         "Edits" | "Tunnels" => super::edit_subjects::of_request(method, message),
         "Config" | "Secrets" | "Volumes" | "VolumeData" | "Images" | "Registry" => of_data(method, message),
         "Access" | "Tokens" | "SshKeys" | "Tenants" => of_access(method, message, state),

@@ -50,7 +50,7 @@ impl Api {
         Ok(found.cloned())
     }
 
-    pub(super) async fn image_of_release(&self, release: &Release) -> Result<Image, Fault> {
+    pub(crate) async fn image_of_release(&self, release: &Release) -> Result<Image, Fault> {
         let platform = self.host.image(&release.image).await?.platform;
         let mut images = release.spec.images.clone();
         images.retain(|_, image| *image != release.image);

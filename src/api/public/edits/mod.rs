@@ -90,6 +90,7 @@ fn app_key(tenant_name: &str, app: &str) -> Result<AppKey, Fault> {
 
 fn base_release(state: &ClusterState, key: &AppKey) -> Result<Arc<Release>, Fault> {
     let app = target::app(state, &key.tenant, &key.app)?;
+    state.check_not_database(key)?;
     deploy::check_not_leaving(state, key)?;
     let release = state.base_release(app).cloned();
     release.ok_or_else(|| Fault::Conflict(format!("app {key} has no release: deploy it first")))

@@ -86,6 +86,7 @@ fn as_text(value: &[u8]) -> Result<&str, Fault> {
 /// Refuses before anything is stored.
 fn check_can_roll(state: &ClusterState, key: &AppKey, roll: &v1::RollRequest) -> Result<(), Fault> {
     let Some(app) = state.app(key) else { return Ok(()) };
+    state.check_not_database(key)?;
     if app.removing {
         return Err(Fault::Conflict(format!("app {key} is being removed")));
     }

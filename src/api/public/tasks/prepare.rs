@@ -11,6 +11,7 @@ use nodectl_build::executor::Failure;
 use nodectl_images::Pin;
 use nodectl_model::app::ProcessSpec;
 use nodectl_model::app::secret::{SecretId, SecretValue};
+use nodectl_model::database::Engine;
 use nodectl_model::ids::{AppKey, Digest, NodeId, ProcessName, SecretName, TenantName};
 use nodectl_model::project::main_process;
 use nodectl_model::syntax::quantity::{parse_bytes, parse_cpu_milli, parse_duration};
@@ -85,6 +86,13 @@ impl Api {
 
         let target = target::parse(&exec.target)?;
         let app = target::app(state, &tenant, &target.app)?;
+        if state.database(&app.key).is_some_and(|database| database.engine == Engine::Postgres) {
+            return Err(Fault::Conflict(format!(
+                "{0} is a managed database: use `nodectl db connect {0}`, or `nodectl exec {0}`",
+                app.key
+            )));
+        }
+
         // After a failed first deploy, a one-off command is the way to find out why.
         let release = app.serving.and_then(|number| state.release(&app.key, number));
         let release = release.or_else(|| state.releases_of(&app.key).last()).cloned();

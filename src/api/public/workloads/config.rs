@@ -213,6 +213,9 @@ fn source_hint(state: &ClusterState, key: &ConfigKey, name: &str) -> Option<Stri
         Origin::Set(set) => {
             Some(format!("it comes from the shared set {set}; use `nodectl config unset {name} --set {set}`"))
         }
+        Origin::Dependency(dependency) if state.database(&dependency.key(&key.tenant)).is_some() => {
+            Some(format!("it comes from database {dependency}; see `nodectl db detach`"))
+        }
         Origin::Dependency(dependency) => Some(format!("it comes from {dependency} in depends_on")),
         Origin::Manifest | Origin::App => None,
     }

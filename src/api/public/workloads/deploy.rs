@@ -155,6 +155,7 @@ impl Api {
         let facts = image.facts();
 
         let app = AppKey { tenant, app: deploy_source.app.clone() };
+        state.check_not_database(&app)?;
         check_not_leaving(&state, &app)?;
         if request.refuse_if_superseded {
             super::superseded::check(&state, &app, &record.digest)?;
@@ -380,6 +381,9 @@ impl DeploySource {
             unresolved.map(|(dependency, problem)| manifest.dependency_error(dependency, problem)).collect();
         let egress = state.check_egress(&app.tenant, &spec.network);
         errors.extend(egress.err().map(|problem| manifest.egress_error(problem)));
+        errors.extend(
+            state.resolve_databases(app, spec).err().map(|problem| manifest.databases_error(problem)),
+        );
         errors.sort_by_key(|error| error.line);
 
         if errors.is_empty() { Ok(()) } else { Err(Fault::Manifest(errors)) }
@@ -438,7 +442,7 @@ pub(crate) fn app_of_image(image: &str) -> Result<AppName, Fault> {
 }
 
 /// Checks that some node supports the image's platform. The scheduler chooses the node.
-fn check_platform(state: &ClusterState, name: &str, record: &ImageRecord) -> Result<(), Fault> {
+pub(crate) fn check_platform(state: &ClusterState, name: &str, record: &ImageRecord) -> Result<(), Fault> {
     let nodes: BTreeSet<&str> = state
         .nodes
         .values()

@@ -18,6 +18,7 @@ pub(crate) fn check(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Resul
         return Ok(());
     }
     check_routes(state, key, spec)?;
+    check_databases(state, key, spec)?;
 
     // Secrets and config sets belong to the tenant, and naming one in a manifest reveals its value.
     let used = current_spec(state, key).map(AppSpec::config_sets).unwrap_or_default();
@@ -57,6 +58,31 @@ fn check_routes(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<()
              host: deploy this manifest once as a deployer of the tenant",
             route.host.as_deref().unwrap_or("*"),
             route.path
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Refuses a database that the app does not use yet, because naming it reveals its password.
+fn check_databases(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
+    let named = |spec: &AppSpec| -> Vec<AppKey> {
+        let network = &spec.network;
+        let databases = network
+            .databases
+            .iter()
+            .map(|entry| AppKey { tenant: key.tenant.clone(), app: entry.database.clone() });
+        databases.chain(network.depends_on.iter().map(|dependency| dependency.key(&key.tenant))).collect()
+    };
+
+    let current = current_spec(state, key).map(named).unwrap_or_default();
+    let is_new = |name: &AppKey| {
+        let database = state.database(name).filter(|_| name.tenant == key.tenant && !current.contains(name));
+        database.is_some_and(|database| !database.attachments.contains_key(&key.app))
+    };
+    match named(spec).into_iter().find(is_new) {
+        Some(database) => Err(Fault::Denied(format!(
+            "a token that is limited to app {key} cannot add database {database} to it: a deployer of the tenant \
+             can run `nodectl db attach {database} -a {key}`"
         ))),
         None => Ok(()),
     }

@@ -152,7 +152,7 @@ impl Api {
 
     /// Returns the actions that set a secret. They add a data key if the cluster has none yet, or if the
     /// current one cannot be unwrapped.
-    fn actions_to_set(
+    pub(crate) fn actions_to_set(
         &self,
         state: &ClusterState,
         id: &SecretId,

@@ -85,6 +85,7 @@ impl v1::volume_data_server::VolumeData for Api {
             Err(fault @ Fault::NotFound(_)) => declared(&state, &target).ok_or(fault)?,
             found => found?,
         };
+        state.check_not_member_data(&record.key.app).map_err(Fault::from)?;
 
         let home = state.nodes.get(&record.node);
         if let Some(home) = home.filter(|_| !first.force) {

@@ -37,6 +37,11 @@ const ALLOWED: &[(&str, &str)] = &[
         "deployer app owner",
         "Edits/Export Edits/Set Edits/AddDomain Edits/RemoveDomain Edits/SetSecret Tunnels/Forward Tunnels/Copy",
     ),
+    ("viewer deployer app owner", "Databases/List"),
+    (
+        "deployer owner",
+        "Databases/Create Databases/Update Databases/Attach Databases/Detach Databases/Remove",
+    ),
     ("deployer owner", "Config/RemoveSet Secrets/Set Secrets/Remove"),
     (
         "owner",

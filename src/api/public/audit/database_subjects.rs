@@ -1,0 +1,46 @@
+//! The audited fields of changes to databases.
+
+use super::subject::{Subject, in_app, without_credentials};
+use bytes::Bytes;
+use nodectl_model::resources::{self, Cpu};
+use nodectl_proto::v1;
+use prost::Message;
+
+pub(super) fn of_request(method: &str, message: &Bytes) -> Option<Subject> {
+    let message = message.clone();
+    let (tenant, name, detail) = match method {
+        "Databases/Create" => {
+            let it = v1::CreateDatabaseRequest::decode(message).ok()?;
+            let settings = settings(it.members, &it.image, it.memory_bytes, it.cpu_milli);
+            (it.tenant, it.name, format!("{} {settings}", it.engine))
+        }
+        "Databases/Update" => {
+            let it = v1::UpdateDatabaseRequest::decode(message).ok()?;
+            let settings = settings(it.members, it.image(), it.memory_bytes, it.cpu_milli);
+            (it.tenant, it.name, settings)
+        }
+        "Databases/Attach" | "Databases/Detach" => {
+            let it = v1::AttachDatabaseRequest::decode(message).ok()?;
+            (it.tenant, it.name, format!("app {}", it.app))
+        }
+        "Databases/Remove" => {
+            let it = v1::RemoveDatabaseRequest::decode(message).ok()?;
+            let flags = [("purge", it.purge), ("dry run", it.dry_run)];
+            let flags: Vec<&str> =
+                flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag).collect();
+            (it.tenant, it.name, flags.join(" "))
+        }
+        _ => return None,
+    };
+    Some(Subject { detail: detail.trim().to_owned(), ..in_app(tenant, name) })
+}
+
+fn settings(members: Option<u32>, image: &str, memory_bytes: Option<u64>, cpu_milli: Option<u64>) -> String {
+    let words = [
+        members.map(|members| format!("members {members}")),
+        (!image.is_empty()).then(|| without_credentials(image).to_owned()),
+        memory_bytes.map(|bytes| format!("memory {}", resources::Bytes(bytes))),
+        cpu_milli.map(|milli| format!("cpu {}", Cpu(milli))),
+    ];
+    words.into_iter().flatten().collect::<Vec<_>>().join(" ")
+}

@@ -1,0 +1,186 @@
+//! Creates a database: its record, its passwords and its app, in one command.
+
+use super::release::{self, EngineImage};
+use crate::public::workloads::capacity;
+use crate::{Api, Fault, StoreError};
+use futures_util::future::BoxFuture;
+use nodectl_base::clock;
+use nodectl_model::ClusterState;
+use nodectl_model::app::Release;
+use nodectl_model::app::secret::{SecretId, SecretValue};
+use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::command::{Action, Rejection};
+use nodectl_model::database::manifest::Size;
+use nodectl_model::database::{Change, Credential, Database, Engine, Origin};
+use nodectl_model::ids::AppKey;
+use nodectl_proto::v1;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use zeroize::Zeroizing;
+
+/// An attempt fails if the key that encrypts secrets changes meanwhile, as with the cluster's first secret.
+const ATTEMPTS_MAX: u32 = 4;
+
+/// The choices for a new database. `None` selects a default.
+pub(crate) struct NewDatabase {
+    pub key: AppKey,
+    pub engine: Engine,
+    pub members: Option<u32>,
+    pub image: Option<String>,
+    pub memory_bytes: Option<u64>,
+    pub cpu_milli: Option<u64>,
+    pub origin: Origin,
+    /// The release of another database, which supplies the default image and size.
+    pub like: Option<Arc<Release>>,
+}
+
+impl Api {
+    /// Does not authorize.
+    pub(crate) fn create_database(
+        &self,
+        new: NewDatabase,
+    ) -> BoxFuture<'_, Result<v1::DatabaseChangeReply, Fault>> {
+        Box::pin(async move {
+            // As in a deploy, this keeps a newly pulled image from being collected.
+            let _naming = self.naming.read().await;
+
+            // A mistake is reported before the image is pulled.
+            new.check(&self.view(false).await?.state)?;
+            let found = match (&new.image, &new.like) {
+                (None, Some(release)) => self.image_of_release(release).await?,
+                (image, _) => {
+                    let reference = image.as_deref().unwrap_or(new.engine.default_image());
+                    Box::pin(self.image_to_deploy(&new.key.tenant, reference)).await?
+                }
+            };
+            let image = self.engine_image(new.engine, found).await?;
+
+            let mut attempt = 1;
+            loop {
+                let state = self.view(false).await?.state;
+                let members = new.check(&state)?;
+                let action = self.creation(&state, &new, members, &image)?;
+                let hint = "choose less with --memory, or see the free capacity in `nodectl node ls`";
+                capacity::check_capacity(&state, &new.key, &action, hint).await?;
+
+                match self.store.propose(&self.by(), action).await {
+                    Ok(reply) => {
+                        return self
+                            .database_change_reply(&new.key, &reply, new.notes(&state, members))
+                            .await;
+                    }
+                    Err(StoreError::Rejected(Rejection::Conflict(_))) if attempt < ATTEMPTS_MAX => {
+                        attempt += 1
+                    }
+                    Err(error) => return Err(error.into()),
+                }
+            }
+        })
+    }
+
+    fn creation(
+        &self,
+        state: &ClusterState,
+        new: &NewDatabase,
+        members: u32,
+        image: &EngineImage,
+    ) -> Result<Action, Fault> {
+        let id = format!("{:032x}", clock::random_u128());
+        let database =
+            Database::new(new.key.clone(), id, new.engine, image.version.major, members, new.origin.clone());
+
+        // Each secret is encrypted for the state that the steps before it produce.
+        let (mut after, mut steps) = (state.clone(), Vec::new());
+        let password = random_password();
+        for credential in new.engine.credentials() {
+            let id = SecretId { tenant: new.key.tenant.clone(), name: database.secret(*credential) };
+            for action in
+                self.actions_to_set(&after, &id, &secret_value(&database, *credential, &password))?
+            {
+                self.apply_to_copy(&mut after, action.clone())?;
+                steps.push(action);
+            }
+        }
+
+        let spec = image.spec(&after, &database, new.size())?;
+        steps.push(image.deploy(&after, &database, spec));
+        steps.push(release::scale(&database, members));
+        Ok(Change::Create(Box::new(database)).of(&new.key, steps))
+    }
+}
+
+impl NewDatabase {
+    /// Returns the number of members.
+    fn check(&self, state: &ClusterState) -> Result<u32, Fault> {
+        state.require_level(LEVEL_3, "a managed database")?;
+        state.check_new_database(&self.key, &self.origin)?;
+        self.size().check(self.engine)?;
+
+        let last_slot = state.volumes_of(&self.key).map(|record| record.key.slot).max();
+        let members = match (self.members, last_slot) {
+            (Some(members), Some(slot)) if members < slot => {
+                return Err(Fault::Invalid(format!(
+                    "the volumes of {} are those of 3 members: leave out --members",
+                    self.key
+                )));
+            }
+            (Some(members), _) => members,
+            (None, Some(1)) => 1,
+            (None, Some(_)) => 3,
+            (None, None) if self.engine == Engine::Postgres && release::usable_nodes(state).len() >= 3 => 3,
+            (None, None) => 1,
+        };
+
+        self.engine.check_members(members)?;
+        release::check_nodes(state, members)?;
+        Ok(members)
+    }
+
+    fn size(&self) -> Size {
+        let like = self.like.as_ref().and_then(|release| Size::of(&release.spec));
+        let default = like.unwrap_or_else(|| Size::default_of(self.engine));
+        Size {
+            memory_bytes: self.memory_bytes.unwrap_or(default.memory_bytes),
+            cpu_milli: self.cpu_milli.unwrap_or(default.cpu_milli),
+        }
+    }
+
+    fn notes(&self, state: &ClusterState, members: u32) -> Vec<String> {
+        let (key, mut notes) = (&self.key, Vec::new());
+        if self.engine == Engine::Postgres && members == 1 && self.members.is_none() {
+            notes.push(format!(
+                "one member, so no failover; with three nodes, `nodectl db resize {key} --members 3` adds it"
+            ));
+        }
+
+        let zones: BTreeSet<_> = release::usable_nodes(state).into_iter().map(|node| &node.zone).collect();
+        if members == 3 && zones.len() == 2 {
+            notes
+                .push("warning: two members share a zone, so losing that zone stops the database".to_owned());
+        }
+        if !state.backup_store().is_some_and(|store| store.is_on) {
+            notes.push(
+                "warning: backups are off; an administrator turns them on with `nodectl backups set --store URL`"
+                    .to_owned(),
+            );
+        }
+        notes
+    }
+}
+
+/// 128 bits, in characters that need no escaping in a URL or a configuration file.
+fn random_password() -> Zeroizing<String> {
+    Zeroizing::new(hex::encode(clock::random_bytes::<16>()))
+}
+
+/// `password` is the one that apps use.
+fn secret_value(database: &Database, credential: Credential, password: &str) -> SecretValue {
+    let text = match credential {
+        Credential::Superuser | Credential::Replication => random_password().as_str().to_owned(),
+        Credential::Password => password.to_owned(),
+        Credential::Url => database.engine.url(&database.host(), password),
+        Credential::ReplicaUrl => database.engine.url(&database.replica_host(), password),
+        Credential::ConfigFile => format!("requirepass {password}\n"),
+    };
+    SecretValue::new(text.into_bytes())
+}

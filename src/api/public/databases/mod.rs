@@ -1,0 +1,203 @@
+//! The Databases service. `model::database` has the rules; the handlers find images, generate passwords and
+//! turn each request into one command.
+
+mod attach;
+mod create;
+mod release;
+mod show;
+mod update;
+
+pub(crate) use create::NewDatabase;
+
+use super::workloads::volume_warnings;
+use crate::{Api, Fault, auth, tenant};
+use futures_util::future::BoxFuture;
+use nodectl_model::ClusterState;
+use nodectl_model::app::trash::VolumeChange;
+use nodectl_model::cluster::Maintenance;
+use nodectl_model::command::{Action, Command, Reply};
+use nodectl_model::database::{Change, Database, Engine, Origin};
+use nodectl_model::ids::{AppKey, AppName, TenantName};
+use nodectl_model::syntax::suggest::nearest;
+use nodectl_proto::v1;
+use std::sync::Arc;
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl v1::databases_server::Databases for Api {
+    async fn create(
+        &self,
+        request: Request<v1::CreateDatabaseRequest>,
+    ) -> Result<Response<v1::DatabaseChangeReply>, Status> {
+        let request = request.into_inner();
+        let new = NewDatabase {
+            key: AppKey { tenant: tenant(&request.tenant)?, app: database_name(&request.name)? },
+            engine: parse_engine(&request.engine)?,
+            members: request.members,
+            image: Some(request.image).filter(|image| !image.is_empty()),
+            memory_bytes: request.memory_bytes,
+            cpu_milli: request.cpu_milli,
+            origin: if request.reuse_volumes { Origin::Volumes } else { Origin::Empty },
+            like: None,
+        };
+        Ok(Response::new(self.create_database(new).await?))
+    }
+
+    async fn list(
+        &self,
+        request: Request<v1::ListDatabasesRequest>,
+    ) -> Result<Response<v1::ListDatabasesReply>, Status> {
+        let request = request.into_inner();
+        let tenant = tenant(&request.tenant)?;
+        let state = self.view(request.stale).await?.state;
+        let chosen: Vec<Arc<Database>> = match request.name.as_str() {
+            "" => state.databases_of(&tenant).filter(|it| auth::sees_app(&it.key)).cloned().collect(),
+            name => vec![find(&state, &tenant, name)?.clone()],
+        };
+
+        let mut statuses = Vec::new();
+        for database in &chosen {
+            statuses.push(self.database_status(&state, database));
+        }
+        let databases = futures_util::future::join_all(statuses).await;
+        Ok(Response::new(v1::ListDatabasesReply { databases }))
+    }
+
+    async fn update(
+        &self,
+        request: Request<v1::UpdateDatabaseRequest>,
+    ) -> Result<Response<v1::DatabaseChangeReply>, Status> {
+        Ok(Response::new(self.update_database(request.into_inner()).await?))
+    }
+
+    async fn attach(
+        &self,
+        request: Request<v1::AttachDatabaseRequest>,
+    ) -> Result<Response<v1::AttachDatabaseReply>, Status> {
+        Ok(Response::new(self.change_attachment(request.into_inner(), true).await?))
+    }
+
+    async fn detach(
+        &self,
+        request: Request<v1::AttachDatabaseRequest>,
+    ) -> Result<Response<v1::AttachDatabaseReply>, Status> {
+        Ok(Response::new(self.change_attachment(request.into_inner(), false).await?))
+    }
+
+    async fn remove(
+        &self,
+        request: Request<v1::RemoveDatabaseRequest>,
+    ) -> Result<Response<v1::DatabaseChangeReply>, Status> {
+        let request = request.into_inner();
+        let tenant = tenant(&request.tenant)?;
+        let state = self.view(false).await?.state;
+        let database = find(&state, &tenant, &request.name)?.clone();
+        let key = &database.key;
+        let status = Some(self.database_status(&state, &database).await);
+
+        let changed = if !request.dry_run {
+            self.remove_database(key, request.purge).await?
+        } else if let Some(action) = removal(&state, key, request.purge) {
+            self.apply_to_copy(&mut state.clone(), action)?;
+            true
+        } else {
+            false
+        };
+
+        let notes = match request.purge {
+            true => volume_warnings::purged(state.volumes_of(key)),
+            false => volume_warnings::deleted(&state, state.volumes_of(key), "volume"),
+        };
+        Ok(Response::new(v1::DatabaseChangeReply { changed, deployment: 0, database: status, notes }))
+    }
+}
+
+impl Api {
+    /// Starts the removal; false if it has started already. Does not authorize.
+    pub(crate) fn remove_database<'a>(
+        &'a self,
+        key: &'a AppKey,
+        purge: bool,
+    ) -> BoxFuture<'a, Result<bool, Fault>> {
+        Box::pin(async move {
+            let state = self.view(false).await?.state;
+            let Some(action) = removal(&state, key, purge) else { return Ok(false) };
+            self.store.propose(&self.by(), action).await?;
+            Ok(true)
+        })
+    }
+
+    /// Applies `action` to a private copy of the state.
+    fn apply_to_copy(&self, state: &mut ClusterState, action: Action) -> Result<Reply, Fault> {
+        let command = Command::new(self.store.now(), self.by(), action);
+        let index = state.index + 1;
+        Ok(state.apply(index, &command).0.into_result()?)
+    }
+
+    /// The reply to a change that the store answered with `reply`.
+    async fn database_change_reply(
+        &self,
+        key: &AppKey,
+        reply: &Reply,
+        notes: Vec<String>,
+    ) -> Result<v1::DatabaseChangeReply, Fault> {
+        let state = self.view(false).await?.state;
+        let database = match state.database(key) {
+            Some(database) => Some(self.database_status(&state, database).await),
+            None => None,
+        };
+
+        let deployment = match reply {
+            Reply::Deployed { deployment, .. } => deployment.0,
+            _ => 0,
+        };
+        Ok(v1::DatabaseChangeReply { changed: *reply != Reply::Unchanged, deployment, database, notes })
+    }
+}
+
+/// The database of that name, if the caller may use it.
+pub(crate) fn find<'a>(
+    state: &'a ClusterState,
+    tenant: &TenantName,
+    name: &str,
+) -> Result<&'a Arc<Database>, Fault> {
+    let key = AppKey { tenant: tenant.clone(), app: database_name(name)? };
+    auth::check_app(&key)?;
+    if let Some(database) = state.database(&key) {
+        return Ok(database);
+    }
+
+    let visible = state.databases_of(tenant).filter(|database| auth::sees_app(&database.key));
+    let hint = match nearest(name, visible.map(|database| database.key.app.as_str())) {
+        _ if state.app(&key).is_some() => format!("{key} is an ordinary app"),
+        Some(suggestion) => format!("did you mean {suggestion}?"),
+        None => "see `nodectl db ls`".to_owned(),
+    };
+    Err(Fault::NotFound(format!("there is no database {key}: {hint}")))
+}
+
+/// Databases and apps share their names.
+fn database_name(text: &str) -> Result<AppName, Fault> {
+    AppName::new(text).map_err(|error| Fault::Invalid(format!("database name {text:?} {}", error.problem)))
+}
+
+fn parse_engine(text: &str) -> Result<Engine, Fault> {
+    match text.to_ascii_lowercase().as_str() {
+        "postgres" | "postgresql" | "pg" => Ok(Engine::Postgres),
+        "valkey" | "redis" => Ok(Engine::Valkey),
+        _ => Err(Fault::Invalid(format!("the engine must be postgres or valkey; it is {text:?}"))),
+    }
+}
+
+/// `None` if the database is being removed already.
+fn removal(state: &ClusterState, key: &AppKey, purge: bool) -> Option<Action> {
+    if state.app(key).is_some_and(|app| app.removing) {
+        return None;
+    }
+
+    let step = match purge {
+        true => Action::Maintain(Maintenance::ChangeVolumes(VolumeChange::PurgeApp(key.clone()))),
+        false => Action::RemoveApp { app: key.clone(), volumes: true },
+    };
+    Some(Change::Remove.of(key, vec![step]))
+}

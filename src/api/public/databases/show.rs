@@ -1,0 +1,175 @@
+//! The status of a database: its members, its overall state and its backups.
+
+use crate::{Api, auth};
+use futures_util::future::BoxFuture;
+use nodectl_controller::backups::series::Series;
+use nodectl_model::ClusterState;
+use nodectl_model::app::DeploymentStatus;
+use nodectl_model::app::volume::VolumeKey;
+use nodectl_model::backup::Subject;
+use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::database::manifest::Size;
+use nodectl_model::database::{Credential, Database, Engine, VOLUME};
+use nodectl_model::ids::AppKey;
+use nodectl_model::instance::{Desired, Instance, Phase};
+use nodectl_proto::v1;
+use std::time::Duration;
+
+/// The image may have to come from another node, which a status does not wait for.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Api {
+    pub(crate) fn database_status<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        database: &'a Database,
+    ) -> BoxFuture<'a, v1::DatabaseStatus> {
+        Box::pin(async move {
+            let (key, engine) = (&database.key, database.engine);
+            let release = state.app(key).and_then(|app| state.base_release(app));
+            let size = release.and_then(|release| Size::of(&release.spec));
+            let mut version = database.major.to_string();
+            if let Some(release) = release {
+                let read = self.engine_version(engine, &release.image_name, &release.image);
+                if let Ok(Ok(found)) = tokio::time::timeout(VERSION_TIMEOUT, read).await {
+                    version = found.number;
+                }
+            }
+
+            let members = members(state, database);
+            let (summary, reason) = summarize(state, database, &members);
+            v1::DatabaseStatus {
+                name: key.to_string(),
+                engine: engine.to_string(),
+                version,
+                image: release.map(|release| release.image_name.clone()).unwrap_or_default(),
+                state: summary.to_owned(),
+                reason,
+                last_failure: last_failure(state, key).unwrap_or_default(),
+                wanted_members: database.members,
+                members,
+                memory_bytes: size.map_or(0, |size| size.memory_bytes),
+                cpu_milli: size.map_or(0, |size| size.cpu_milli),
+                host: database.host(),
+                replica_host: if engine == Engine::Postgres {
+                    database.replica_host()
+                } else {
+                    String::new()
+                },
+                port: engine.port().into(),
+                attachments: attachments(state, database),
+                backups: Some(backups(state, database, self.store.now().unix_ms)),
+                created_at_ms: database.created_at.unix_ms,
+                url_secret: database.secret(Credential::Url).to_string(),
+            }
+        })
+    }
+}
+
+/// The members as far as the replicated state knows them.
+fn members(state: &ClusterState, database: &Database) -> Vec<v1::DatabaseMember> {
+    let (key, roles) = (&database.key, &database.roles);
+    let member = |slot: u32| {
+        let instance = state.instances_of(key).filter(|instance| instance.slot == slot).last();
+        let volume_node = state.volume(key, VOLUME, slot).map(|record| record.node);
+        let node = instance.map(|instance| instance.node).or(volume_node).and_then(|id| state.nodes.get(&id));
+
+        let is_postgres = database.engine == Engine::Postgres;
+        let (role, has_role) = match roles.primary {
+            _ if !is_postgres => ("primary", true),
+            Some(primary) if primary.slot == slot => ("primary", roles.serving_slot().is_some()),
+            Some(_) => ("standby", roles.standbys.iter().any(|standby| standby.slot == slot)),
+            None => ("", false),
+        };
+        let problem = match instance {
+            _ if node.is_some_and(|node| node.status != NodeStatus::Up) => Some("node down".to_owned()),
+            Some(instance) => instance_problem(instance),
+            None => Some("not running".to_owned()),
+        };
+
+        v1::DatabaseMember {
+            name: format!("{key}/{}.{slot}", database.engine),
+            slot,
+            node: node.map(|node| node.name.to_string()).unwrap_or_default(),
+            zone: node.map(|node| node.zone.to_string()).unwrap_or_default(),
+            role: role.to_owned(),
+            ready: has_role && problem.is_none(),
+            state: problem.unwrap_or_else(|| String::from(if has_role { "running" } else { "joining" })),
+            lag_bytes: None,
+        }
+    };
+    (1..=database.members).map(member).collect()
+}
+
+fn instance_problem(instance: &Instance) -> Option<String> {
+    let observed = &instance.observed;
+    Some(match (observed.phase, &observed.last_exit) {
+        _ if instance.desired == Desired::Stop => "stopping".to_owned(),
+        _ if instance.is_ready() => return None,
+        (Phase::Backoff, Some(exit)) => exit.to_string(),
+        _ => "starting".to_owned(),
+    })
+}
+
+/// One word for the database's state, and the cause unless it is `ready`.
+fn summarize(
+    state: &ClusterState,
+    database: &Database,
+    members: &[v1::DatabaseMember],
+) -> (&'static str, String) {
+    let key = &database.key;
+    let Some(app) = state.app(key).filter(|app| !app.removing) else { return ("removing", String::new()) };
+
+    let unready = members.iter().filter(|member| !member.ready);
+    let problems: Vec<String> = unready.map(|member| format!("{}: {}", member.name, member.state)).collect();
+    let problems = problems.join("; ");
+    let serves = members.iter().any(|member| member.role == "primary" && member.ready);
+    let has_no_data = database.engine == Engine::Postgres && database.roles.system_id.is_none();
+
+    if app.stopped {
+        ("stopped", format!("`nodectl start {key}` starts it"))
+    } else if app.target.is_none() {
+        let cause = last_failure(state, key).unwrap_or_default();
+        ("failed", format!("{cause}; `nodectl db resize` or `nodectl db upgrade` tries again"))
+    } else if let Some(blocked) = &database.roles.blocked {
+        ("unavailable", blocked.clone())
+    } else if app.serving.is_none() || has_no_data {
+        ("creating", problems)
+    } else if app.deployment.is_some() {
+        ("updating", problems)
+    } else if !serves {
+        ("unavailable", problems)
+    } else if !problems.is_empty() {
+        ("degraded", problems)
+    } else {
+        ("ready", problems)
+    }
+}
+
+/// The message of the last rollout, if it ended without success.
+fn last_failure(state: &ClusterState, key: &AppKey) -> Option<String> {
+    let last = state.deployments_of(key).last()?;
+    (last.status.is_over() && last.status != DeploymentStatus::Done).then(|| last.message.clone())
+}
+
+fn attachments(state: &ClusterState, database: &Database) -> Vec<v1::DatabaseAttachment> {
+    let users = state.users_of_database(database).into_iter();
+    users
+        .filter(|(app, _)| auth::sees_app(&AppKey { tenant: database.key.tenant.clone(), app: app.clone() }))
+        .map(|(app, variable)| v1::DatabaseAttachment { app: app.to_string(), variable })
+        .collect()
+}
+
+fn backups(state: &ClusterState, database: &Database, now_ms: u64) -> v1::DatabaseBackupSummary {
+    let Some(store) = state.backup_store() else { return v1::DatabaseBackupSummary::default() };
+    let mut summary = v1::DatabaseBackupSummary { enabled: store.is_on, ..Default::default() };
+
+    if database.engine == Engine::Valkey {
+        let volume = VolumeKey { app: database.key.clone(), name: VOLUME.to_owned(), slot: 1 };
+        let series = Series::of(state, &store, &Subject::Volume(volume), now_ms);
+        let own = series.repository.latest.as_ref().filter(|it| it.at_ms >= database.created_at.unix_ms);
+        summary.last_backup_ms = own.map_or(0, |backup| backup.at_ms);
+        summary.problem = series.problem().unwrap_or_default();
+    }
+    summary
+}

@@ -1,0 +1,100 @@
+//! Changes a database's members, size or image.
+
+use super::{find, release};
+use crate::public::registry::PullPolicy;
+use crate::public::workloads::capacity;
+use crate::public::workloads::deploy::content_hash;
+use crate::{Api, Fault, Progress, tenant};
+use futures_util::future::BoxFuture;
+use nodectl_model::app::Release;
+use nodectl_model::command::Reply;
+use nodectl_model::database::manifest::Size;
+use nodectl_model::database::{Change, Database};
+use nodectl_proto::v1;
+
+impl Api {
+    pub(super) fn update_database(
+        &self,
+        request: v1::UpdateDatabaseRequest,
+    ) -> BoxFuture<'_, Result<v1::DatabaseChangeReply, Fault>> {
+        Box::pin(async move {
+            let tenant = tenant(&request.tenant)?;
+            let _naming = self.naming.read().await;
+            let state = self.view(false).await?.state;
+            let database = find(&state, &tenant, &request.name)?.clone();
+            let key = &database.key;
+
+            let app = state.app(key).filter(|app| !app.removing);
+            let app = app.ok_or_else(|| Fault::Conflict(format!("database {key} is being removed")))?;
+            if app.stopped {
+                return Err(Fault::Conflict(format!(
+                    "database {key} is stopped: run `nodectl start {key}` first"
+                )));
+            }
+            let base =
+                state.base_release(app).ok_or_else(|| Fault::Internal(format!("{key} has no release")))?;
+
+            let members = request.members.unwrap_or(database.members);
+            database.engine.check_members(members)?;
+            if members > database.members {
+                release::check_nodes(&state, members)?;
+            }
+
+            let current = Size::of(&base.spec).unwrap_or_else(|| Size::default_of(database.engine));
+            let size = Size {
+                memory_bytes: request.memory_bytes.unwrap_or(current.memory_bytes),
+                cpu_milli: request.cpu_milli.unwrap_or(current.cpu_milli),
+            };
+            let image = self.next_database_image(&database, base, request.image.as_deref()).await?;
+            let spec = image.spec(&state, &database, size)?;
+
+            // Adding members restarts none, even if this version would build another spec.
+            let is_new = content_hash(&image.record.digest, &spec) != base.hash
+                && (size != current || request.image.is_some());
+            let (mut steps, mut notes) = (Vec::new(), Vec::new());
+            if is_new || app.target.is_none() {
+                notes = self.prefetch_for_rollout(&state, key, &image.record.digest, &spec).await?;
+                notes.extend(
+                    (database.members == 1)
+                        .then(|| format!("{key} is unavailable while its member restarts")),
+                );
+                steps.push(image.deploy(&state, &database, spec));
+            }
+            if members != database.members {
+                steps.push(release::scale(&database, members));
+            }
+            if steps.is_empty() {
+                return self.database_change_reply(key, &Reply::Unchanged, notes).await;
+            }
+
+            let action = Change::Update { members, major: image.version.major }.of(key, steps);
+            capacity::check_capacity(&state, key, &action, "`nodectl node ls` shows the free capacity")
+                .await?;
+            let reply = self.store.propose(&self.by(), action).await?;
+            self.database_change_reply(key, &reply, notes).await
+        })
+    }
+
+    /// The image after an update. An empty `reference` pulls the current one's tag again.
+    async fn next_database_image(
+        &self,
+        database: &Database,
+        base: &Release,
+        reference: Option<&str>,
+    ) -> Result<release::EngineImage, Fault> {
+        let (tenant, engine) = (&database.key.tenant, database.engine);
+        let current = self.engine_image(engine, self.image_of_release(base).await?).await?;
+        let found = match reference {
+            None => return Ok(current),
+            Some("") => {
+                let progress = Progress::new().0;
+                Box::pin(self.ensure_image(tenant, &base.image_name, PullPolicy::Always, &progress)).await?
+            }
+            Some(reference) => Box::pin(self.image_to_deploy(tenant, reference)).await?,
+        };
+
+        let next = self.engine_image(engine, found).await?;
+        current.version.check_upgrade(database, &next.version, &next.name)?;
+        Ok(next)
+    }
+}
