@@ -331,6 +331,12 @@ pub enum Verb {
     /// Set up deploys with git push
     #[command(subcommand)]
     Git(super::commands::images::git::GitVerb),
+    /// Create and manage Postgres and Valkey databases
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  nodectl db create postgres main\n  nodectl db attach main -a shop"
+    )]
+    Db(super::commands::databases::Verb),
     /// List, inspect and delete volumes
     #[command(subcommand)]
     Volume(VolumeVerb),

@@ -15,7 +15,10 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
     (
         "Manage apps",
-        &["app", "scale", "restart", "stop", "start", "run", "task", "job", "config", "secret", "volume"],
+        &[
+            "app", "scale", "restart", "stop", "start", "run", "task", "job", "config", "secret", "volume",
+            "db",
+        ],
     ),
     (
         "Inspect and debug",

@@ -242,6 +242,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         | Verb::Node(NodeVerb::Run(_) | NodeVerb::Address(_)) => {
             unreachable!("parse hands nodes and the runtime to main")
         }
+        Verb::Db(verb) => return Box::pin(commands::databases::run(verb, client)).await,
         Verb::Backups(verb) => return Box::pin(commands::backups::run(verb, client)).await,
         Verb::Backup(args) => commands::nodes::backup::run(args, client).await?,
         Verb::Upgrade(args) => commands::nodes::upgrade::run(args, client).await?,

@@ -3,6 +3,7 @@
 pub(super) mod apps;
 pub(super) mod backups;
 pub(super) mod completions;
+pub(super) mod databases;
 pub(super) mod deployments;
 pub(super) mod images;
 pub(super) mod man_pages;

@@ -178,7 +178,7 @@ fn progress(out: &Out) -> ProgressBar {
 }
 
 /// Waits until the app is gone, or a new app has taken its name.
-async fn until_gone(app: &str, client: &Client, bar: &ProgressBar) -> anyhow::Result<()> {
+pub(crate) async fn until_gone(app: &str, client: &Client, bar: &ProgressBar) -> anyhow::Result<()> {
     // The removal request succeeded, so reconnect if the connection is lost from now on.
     let mut backoff = if bar.is_hidden() { Backoff::default() } else { Backoff::quiet() };
     backoff.succeeded();

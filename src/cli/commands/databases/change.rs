@@ -1,0 +1,265 @@
+//! `db create`, `db resize`, `db upgrade` and `db rm`.
+
+use super::status::DatabaseView;
+use super::{failure, parse_name, service, wait};
+use crate::client::{Client, request, request_within};
+use crate::commands::apps::app::until_gone;
+use crate::commands::deployments::deploy::DEPLOY_WITHIN;
+use crate::commands::deployments::deploy_watch::INTERRUPTED;
+use crate::confirm;
+use crate::failure::Failure;
+use crate::output::{Out, OutputArguments, plain, units};
+use clap::{ArgGroup, Args, ValueEnum};
+use indicatif::ProgressBar;
+use nodectl_model::syntax::quantity::{parse_bytes, parse_cpu_milli};
+use nodectl_proto::v1::{
+    CreateDatabaseRequest, DatabaseChangeReply, DatabaseStatus, RemoveDatabaseRequest, UpdateDatabaseRequest,
+};
+use serde::Serialize;
+use std::process::ExitCode;
+
+#[derive(ValueEnum, Clone, Copy, Debug)]
+enum Engine {
+    #[value(alias = "postgresql", alias = "pg")]
+    Postgres,
+    #[value(alias = "redis")]
+    Valkey,
+}
+
+#[derive(Args, Debug)]
+pub struct CreateArguments {
+    /// The kind of database
+    #[arg(value_enum, ignore_case = true)]
+    engine: Engine,
+    /// The database's name; apps reach it at NAME.internal
+    #[arg(value_parser = parse_name)]
+    name: String,
+    /// 1, or 3 for failover [default: 3 for Postgres if there are three nodes]
+    #[arg(long, value_name = "N")]
+    members: Option<u32>,
+    /// The official image, or one built from it [default: postgres:18 or valkey/valkey:9]
+    #[arg(long, value_name = "REF")]
+    image: Option<String>,
+    /// Memory of each member [default: 512MB for Postgres, 256MB for Valkey]
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
+    memory: Option<u64>,
+    /// CPU reserved for each member [default: 100m]
+    #[arg(long, value_name = "CORES", value_parser = parse_cpu_milli)]
+    cpu: Option<u64>,
+    /// Start on the undeleted volumes of a removed database with this name
+    #[arg(long)]
+    reuse_volumes: bool,
+    #[command(flatten)]
+    follow: FollowArguments,
+}
+
+#[derive(Args, Debug)]
+#[command(group = ArgGroup::new("change").required(true).multiple(true))]
+pub struct ResizeArguments {
+    /// The database
+    #[arg(value_parser = parse_name)]
+    name: String,
+    /// Memory of each member; the settings follow it
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes, group = "change")]
+    memory: Option<u64>,
+    /// CPU reserved for each member
+    #[arg(long, value_name = "CORES", value_parser = parse_cpu_milli, group = "change")]
+    cpu: Option<u64>,
+    /// Grow from 1 member to 3, while serving
+    #[arg(long, value_name = "N", group = "change")]
+    members: Option<u32>,
+    /// Also change the image, as `db upgrade` does
+    #[arg(long, value_name = "REF", group = "change")]
+    image: Option<String>,
+    #[command(flatten)]
+    follow: FollowArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct UpgradeArguments {
+    /// The database
+    #[arg(value_parser = parse_name)]
+    name: String,
+    /// The new image [default: the newest under the current tag]
+    #[arg(long, value_name = "REF")]
+    image: Option<String>,
+    #[command(flatten)]
+    follow: FollowArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct RemoveArguments {
+    /// The database
+    #[arg(value_parser = parse_name)]
+    name: String,
+    /// Delete its volumes at once instead of keeping them in the trash for a week
+    #[arg(long)]
+    purge: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    follow: FollowArguments,
+}
+
+#[derive(Args, Debug)]
+struct FollowArguments {
+    /// Return once the change has started
+    #[arg(long)]
+    detach: bool,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Serialize)]
+struct ChangeView {
+    changed: bool,
+    notes: Vec<String>,
+    #[serde(flatten)]
+    database: DatabaseView,
+}
+
+pub async fn create(args: CreateArguments, client: &Client) -> anyhow::Result<ExitCode> {
+    let (out, name) = (Out::new(args.follow.output).surviving_reader(), args.name);
+    let message = CreateDatabaseRequest {
+        tenant: String::new(),
+        name: name.clone(),
+        engine: String::from(match args.engine {
+            Engine::Postgres => "postgres",
+            Engine::Valkey => "valkey",
+        }),
+        members: args.members,
+        image: args.image.unwrap_or_default(),
+        memory_bytes: args.memory,
+        cpu_milli: args.cpu,
+        reuse_volumes: args.reuse_volumes,
+    };
+    let reply = service(client).await?.create(request_within(message, DEPLOY_WITHIN)).await;
+    let reply = reply.map_err(failure)?.into_inner();
+
+    let mut status = announce(&out, "creating", &reply)?;
+    if !args.follow.detach {
+        let Some(ready) = wait::until_ready(&out, client, &name).await? else {
+            return Ok(INTERRUPTED.into());
+        };
+        status = ready;
+    }
+
+    finish(&out, reply, status)?;
+    out.next(format!("nodectl db attach {name} -a APP"));
+    Ok(ExitCode::SUCCESS)
+}
+
+pub async fn resize(args: ResizeArguments, client: &Client) -> anyhow::Result<ExitCode> {
+    let ResizeArguments { name, memory, cpu, members, image, follow } = args;
+    let message = UpdateDatabaseRequest {
+        tenant: String::new(),
+        name,
+        members,
+        image,
+        memory_bytes: memory,
+        cpu_milli: cpu,
+    };
+    update(message, &follow, client).await
+}
+
+pub async fn upgrade(args: UpgradeArguments, client: &Client) -> anyhow::Result<ExitCode> {
+    let image = Some(args.image.unwrap_or_default());
+    update(UpdateDatabaseRequest { name: args.name, image, ..Default::default() }, &args.follow, client).await
+}
+
+async fn update(
+    message: UpdateDatabaseRequest,
+    follow: &FollowArguments,
+    client: &Client,
+) -> anyhow::Result<ExitCode> {
+    let (out, name) = (Out::new(follow.output).surviving_reader(), message.name.clone());
+    let reply = service(client).await?.update(request_within(message, DEPLOY_WITHIN)).await;
+    let reply = reply.map_err(failure)?.into_inner();
+
+    let mut status = announce(&out, if reply.changed { "updating" } else { "unchanged:" }, &reply)?;
+    if reply.changed && !follow.detach {
+        let is_over: fn(&DatabaseStatus) -> bool = match reply.deployment {
+            0 => |status| status.state == "ready",
+            _ => |status| status.state == "ready" || !status.last_failure.is_empty(),
+        };
+        let Some(last) = wait::until(&out, client, &name, is_over).await? else {
+            return Ok(INTERRUPTED.into());
+        };
+        if reply.deployment != 0 && !last.last_failure.is_empty() {
+            return Err(Failure::new(format!(
+                "database {name} was not changed: {}",
+                plain(&last.last_failure)
+            ))
+            .hint(format!("see `nodectl db status {name}` and `nodectl logs {name} --previous`"))
+            .into());
+        }
+        status = last;
+    }
+
+    finish(&out, reply, status)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Prints the database that a change asks for, and returns its status.
+fn announce(out: &Out, verb: &str, reply: &DatabaseChangeReply) -> anyhow::Result<DatabaseStatus> {
+    let status = reply.database.clone().unwrap_or_default();
+    if !out.is_json() {
+        let members = match status.wanted_members {
+            1 => "1 member".to_owned(),
+            count => format!("{count} members"),
+        };
+        let (version, memory) = (plain(&status.version), units::bytes(status.memory_bytes));
+        out.line(format!("{verb} {}: {} {version}, {members} of {memory}", status.name, status.engine))?;
+    }
+
+    reply.notes.iter().for_each(|note| out.note(plain(note)));
+    Ok(status)
+}
+
+fn finish(out: &Out, reply: DatabaseChangeReply, status: DatabaseStatus) -> anyhow::Result<()> {
+    if out.is_json() {
+        return out.json(&ChangeView { changed: reply.changed, notes: reply.notes, database: status.into() });
+    }
+
+    if !reply.changed {
+        Ok(())
+    } else if status.state == "ready" {
+        out.line(format!("{} is ready at {}:{}", status.name, status.host, status.port))
+    } else {
+        out.next(format!("nodectl db status {}", status.name));
+        Ok(())
+    }
+}
+
+pub async fn remove(args: RemoveArguments, client: &Client) -> anyhow::Result<ExitCode> {
+    let (out, name) = (Out::new(args.follow.output), &args.name);
+    let message = RemoveDatabaseRequest { name: name.clone(), purge: args.purge, ..Default::default() };
+    let mut databases = service(client).await?;
+    if !args.yes && confirm::is_interactive(&out) {
+        let preview = RemoveDatabaseRequest { dry_run: true, ..message.clone() };
+        databases.remove(request(preview)).await.map_err(failure)?;
+        let fate = if args.purge { "delete its data for good" } else { "move its data to the trash" };
+        confirm::require(&format!("remove database {name}, and {fate}?"))?;
+    }
+
+    let reply = databases.remove(request_within(message, DEPLOY_WITHIN)).await.map_err(failure)?.into_inner();
+    confirm::warn(&reply.notes);
+    if !args.follow.detach {
+        until_gone(name, client, &ProgressBar::hidden()).await?;
+    }
+
+    if out.is_json() {
+        out.json(&serde_json::json!({ "name": name, "changed": reply.changed }))?;
+    } else {
+        out.line(format!("{} {name}", if args.follow.detach { "removing" } else { "removed" }))?;
+    }
+    if let Some(old) = reply.database.filter(|_| !args.purge && !reply.notes.is_empty()) {
+        out.note(format!(
+            "to undo: nodectl volume undelete {name}/data && nodectl db create {} {name} --reuse-volumes --image {}",
+            old.engine,
+            plain(&old.image)
+        ));
+    }
+    Ok(ExitCode::SUCCESS)
+}

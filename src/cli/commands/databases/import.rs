@@ -1,0 +1,274 @@
+//! `db import`: streams a dump into psql or pg_restore in the primary's container, in one transaction.
+//!
+//! A dump may create extensions that need a superuser, yet the app's role must own its tables. It is therefore
+//! loaded by a temporary superuser, whose objects then pass to the app's role.
+
+use super::parse_name;
+use super::session::{Primary, postgres_command};
+use super::sql_filter::SqlFilter;
+use crate::client::Client;
+use crate::failure::Failure;
+use crate::output::{Out, OutputArguments, units};
+use anyhow::Context;
+use clap::Args;
+use flate2::read::MultiGzDecoder;
+use nodectl_model::database::{APP_USER, Engine, SUPERUSER};
+use nodectl_proto::v1::ExecInput;
+use nodectl_proto::v1::exec_input::Input;
+use std::io::{self, BufRead, BufReader, BufWriter, Cursor, IsTerminal, Read, Write};
+use std::path::{Path, PathBuf};
+use tokio::sync::{mpsc, oneshot};
+
+const ROLE: &str = "nodectl_import";
+const CHUNK_BYTES: usize = 64 * 1024;
+/// Postgres's own limit for a row or a statement.
+const LINE_BYTES_MAX: u64 = 1 << 30;
+/// Enough to recognize every format; a tar archive has its mark at byte 257.
+const HEAD_BYTES: u64 = 512;
+
+#[derive(Args, Debug)]
+pub struct ImportArguments {
+    /// The database
+    #[arg(value_parser = parse_name)]
+    name: String,
+    /// The dump [default: standard input]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    output: OutputArguments,
+    /// Arguments for pg_restore, or for psql if the dump is plain SQL
+    #[arg(last = true, value_name = "ARGS")]
+    arguments: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Format {
+    Plain,
+    Custom,
+    Tar,
+}
+
+type Source = Box<dyn Read + Send>;
+
+/// The amounts of a dump that was sent completely.
+struct Sent {
+    bytes: u64,
+    omitted_statements: u64,
+}
+
+pub async fn run(args: ImportArguments, client: &Client) -> anyhow::Result<()> {
+    let (out, name) = (Out::new(args.output), &args.name);
+    let source = open(args.file.as_deref())?;
+    let primary = Primary::find(client, name).await?;
+    if primary.engine == Engine::Valkey {
+        return Err(Failure::new(format!("{name} is a Valkey database, and `db import` loads Postgres dumps"))
+            .hint(format!("to load commands: nodectl db connect {name} --pipe < FILE\nfor an RDB file, see docs/databases.md"))
+            .into());
+    }
+    let (format, source) = recognize(source)?;
+
+    let (done, mut outcome) = oneshot::channel();
+    let feed = move |sender: mpsc::Sender<ExecInput>| {
+        // A read of standard input cannot be cancelled, so it needs a thread that the process does not wait for.
+        std::thread::spawn(move || {
+            let mut writer = BufWriter::with_capacity(CHUNK_BYTES, InputWriter(sender));
+            // The outcome is known before the input ends, and so before the command does.
+            _ = done.send(send(format, source, &mut writer));
+        });
+    };
+    let status = primary.run(client, command(format, args.arguments), feed, &mut io::sink()).await?;
+
+    let sent = match outcome.try_recv() {
+        Ok(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => {
+            return Err(Failure::new(format!("nothing was imported into {name}: {error}")).into());
+        }
+        _ if status != 0 => {
+            return Err(Failure::new(format!("the import into {name} failed"))
+                .hint("the cause is above; a dump that fails is rolled back completely")
+                .into());
+        }
+        Ok(Ok(sent)) => Some(sent),
+        // pg_restore may stop reading once it has all that it needs.
+        _ if format != Format::Plain => None,
+        _ => {
+            return Err(
+                Failure::new(format!("nothing was imported into {name}: the script quit early")).into()
+            );
+        }
+    };
+
+    let omitted = sent.as_ref().map_or(0, |sent| sent.omitted_statements);
+    if out.is_json() {
+        return out.json(&serde_json::json!({ "name": name, "bytes": sent.map(|sent| sent.bytes) }));
+    }
+    if omitted > 0 {
+        out.note(format!(
+            "left out {omitted} statements on owners, grants and databases; {APP_USER} owns everything"
+        ));
+    }
+    let size = sent.map_or("the dump".to_owned(), |sent| units::bytes(sent.bytes));
+    out.line(format!("imported {size} into {name}"))
+}
+
+fn open(file: Option<&Path>) -> anyhow::Result<Source> {
+    let Some(path) = file.filter(|path| *path != Path::new("-")) else {
+        if io::stdin().is_terminal() {
+            return Err(Failure::usage("no dump specified").hint("name a file, or pipe one in").into());
+        }
+        return Ok(Box::new(io::stdin()));
+    };
+
+    if path.is_dir() {
+        return Err(Failure::new(format!("{} is a directory", path.display()))
+            .hint("for pg_dump's directory format: pg_restore -f - DIR | nodectl db import NAME")
+            .into());
+    }
+    let file = std::fs::File::open(path).with_context(|| format!("could not read {}", path.display()))?;
+    Ok(Box::new(file))
+}
+
+/// Returns the format, and the uncompressed dump from its start.
+fn recognize(source: Source) -> anyhow::Result<(Format, Source)> {
+    let (mut head, mut source) = peek(source)?;
+    if head.starts_with(&[0x1f, 0x8b]) {
+        (head, source) = peek(Box::new(MultiGzDecoder::new(source)))?;
+    }
+    Ok((format_of(&head).map_err(Failure::new)?, source))
+}
+
+fn peek(mut source: Source) -> anyhow::Result<(Vec<u8>, Source)> {
+    let mut head = Vec::new();
+    source.by_ref().take(HEAD_BYTES).read_to_end(&mut head).context("could not read the dump")?;
+
+    let whole: Source = Box::new(Cursor::new(head.clone()).chain(source));
+    Ok((head, whole))
+}
+
+fn format_of(head: &[u8]) -> Result<Format, String> {
+    let compressed = |tool: &str| Err(format!("the dump is compressed: pipe it through `{tool}`"));
+    match head {
+        [] => Err("the dump is empty".to_owned()),
+        [b'P', b'G', b'D', b'M', b'P', ..] => Ok(Format::Custom),
+        _ if head.get(257..262) == Some(b"ustar".as_slice()) => Ok(Format::Tar),
+        [0x28, 0xb5, 0x2f, 0xfd, ..] => compressed("zstd -dc"),
+        [0xfd, b'7', b'z', ..] => compressed("xz -dc"),
+        [b'B', b'Z', b'h', ..] => compressed("bzip2 -dc"),
+        [b'P', b'K', 3, 4, ..] => compressed("funzip"),
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
+            Err("the dump is UTF-16, as PowerShell's > writes it: make it again with pg_dump -f FILE"
+                .to_owned())
+        }
+        _ if head.contains(&0) => Err("the file is neither SQL nor an archive of pg_dump".to_owned()),
+        _ => Ok(Format::Plain),
+    }
+}
+
+/// A shell script that creates the temporary role, runs the loader with `arguments`, and removes the role.
+fn command(format: Format, arguments: Vec<String>) -> Vec<String> {
+    let psql = postgres_command("psql -X -q -v ON_ERROR_STOP=1", SUPERUSER).join(" ");
+    let restore = postgres_command("pg_restore", SUPERUSER).join(" ");
+    let options = format!("--single-transaction --no-owner --no-acl --role={ROLE}");
+    let load = match format {
+        // The input ends with COMMIT only if it is complete. `--single-transaction` would commit any part.
+        Format::Plain => format!("PGOPTIONS='-c role={ROLE}' {psql} \"$@\" -c BEGIN -f -"),
+        Format::Custom => format!("{restore} {options} \"$@\""),
+        Format::Tar => format!("{restore} {options} --format=tar \"$@\""),
+    };
+
+    let create =
+        format!("DO $$ BEGIN CREATE ROLE {ROLE} SUPERUSER; EXCEPTION WHEN duplicate_object THEN END $$");
+    // Only a superuser may own event triggers and foreign data wrappers.
+    let hand_over = format!(
+        "DO $$ DECLARE object text; BEGIN FOR object IN \
+         SELECT $q$EVENT TRIGGER $q$ || quote_ident(evtname) FROM pg_event_trigger WHERE evtowner = to_regrole($q${ROLE}$q$) \
+         UNION SELECT $q$FOREIGN DATA WRAPPER $q$ || quote_ident(fdwname) FROM pg_foreign_data_wrapper \
+         WHERE fdwowner = to_regrole($q${ROLE}$q$) \
+         LOOP EXECUTE format($q$ALTER %s OWNER TO {SUPERUSER}$q$, object); END LOOP; END $$; \
+         REASSIGN OWNED BY {ROLE} TO {APP_USER}; DROP OWNED BY {ROLE}; DROP ROLE {ROLE}"
+    );
+    // A client that hangs up after the commit must not keep the objects from the app's role.
+    let script = format!(
+        "trap : HUP; {psql} -c '{create}' || exit; {load}; status=$?; \
+         {psql} -c '{hand_over}' || exit; [ $status = 0 ] && {psql} -c ANALYZE"
+    );
+    ["sh".to_owned(), "-c".to_owned(), script, "import".to_owned()].into_iter().chain(arguments).collect()
+}
+
+fn send(format: Format, mut source: Source, writer: &mut impl Write) -> io::Result<Sent> {
+    let sent = match format {
+        Format::Plain => send_sql(source, writer)?,
+        Format::Custom | Format::Tar => Sent { bytes: io::copy(&mut source, writer)?, omitted_statements: 0 },
+    };
+    writer.flush()?;
+    Ok(sent)
+}
+
+fn send_sql(source: Source, writer: &mut impl Write) -> io::Result<Sent> {
+    let mut reader = BufReader::with_capacity(CHUNK_BYTES, source);
+    let (mut filter, mut line, mut bytes) = (SqlFilter::default(), Vec::new(), 0);
+    loop {
+        line.clear();
+        match reader.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line)? as u64 {
+            0 => break,
+            LINE_BYTES_MAX => return Err(io::Error::other("a line of the dump is longer than 1 GiB")),
+            count => bytes += count,
+        }
+        writer.write_all(filter.line(&line).map_err(io::Error::other)?)?;
+    }
+
+    let omitted_statements = filter.finish().map_err(io::Error::other)?;
+    writer.write_all(b"\n;COMMIT;\n")?;
+    Ok(Sent { bytes, omitted_statements })
+}
+
+/// The standard input of a command in a container.
+struct InputWriter(mpsc::Sender<ExecInput>);
+
+impl Write for InputWriter {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        let chunk = &data[..data.len().min(CHUNK_BYTES)];
+        let input = ExecInput { input: Some(Input::Stdin(bytes::Bytes::copy_from_slice(chunk))) };
+        self.0.blocking_send(input).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
+        Ok(chunk.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn formats_are_recognized_by_their_content() {
+        let tar = [vec![0; 257], b"ustar".to_vec()].concat();
+        assert_eq!(format_of(b"PGDMP\x01\x0f\0"), Ok(Format::Custom));
+        assert_eq!(format_of(&tar), Ok(Format::Tar));
+        assert_eq!(format_of(b"CREATE TABLE t ();"), Ok(Format::Plain));
+
+        let refused: [(&[u8], &str); 4] = [
+            (b"", "empty"),
+            (b"\x28\xb5\x2f\xfd", "zstd"),
+            (b"\xff\xfe-\0", "UTF-16"),
+            (b"SQLite format 3\0", "neither"),
+        ];
+        for (head, cause) in refused {
+            assert!(format_of(head).unwrap_err().contains(cause), "{cause}");
+        }
+    }
+
+    #[test]
+    fn truncated_gzip_file_is_not_committed() {
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        encoder.write_all("SELECT 1;\n".repeat(20_000).as_bytes()).unwrap();
+        let whole = encoder.finish().unwrap();
+
+        for (length, commits) in [(whole.len(), true), (whole.len() - 10, false)] {
+            let (format, source) = recognize(Box::new(Cursor::new(whole[..length].to_vec()))).unwrap();
+            let mut sent = Vec::new();
+            assert_eq!(send(format, source, &mut sent).is_ok(), commits);
+            assert_eq!(sent.ends_with(b"COMMIT;\n"), commits);
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! `nodectl db`: managed Postgres and Valkey databases.
+
+mod attach;
+mod change;
+mod import;
+mod session;
+mod sql_filter;
+mod status;
+pub(crate) mod wait;
+
+use crate::client::{Channel, Client, request};
+use crate::failure::{Failure, from_status};
+use crate::output::ReadArguments;
+use crate::target::parse_app;
+use clap::Subcommand;
+use nodectl_proto::v1::databases_client::DatabasesClient;
+use nodectl_proto::v1::{DatabaseStatus, ListDatabasesRequest};
+use std::process::ExitCode;
+use tonic::{Code, Status};
+
+#[derive(Subcommand, Debug)]
+pub enum Verb {
+    /// Create a database, and wait until it is ready
+    #[command(after_help = "Examples:\n  nodectl db create postgres main\n  \
+        nodectl db create postgres main --members 3 --memory 2GB --image postgres:17\n  \
+        nodectl db create valkey cache")]
+    Create(change::CreateArguments),
+    /// List databases
+    #[command(after_help = "Example:\n  nodectl db ls -o json")]
+    Ls(ReadArguments),
+    /// Show a database's members, their lag, and its backups
+    #[command(after_help = "Example:\n  nodectl db status main")]
+    Status(status::StatusArguments),
+    /// Give an app the database's URL, and roll the app out
+    #[command(
+        long_about = "Give an app the database's URL, as DATABASE_URL or REDIS_URL, and roll the app out. Its \
+         release command, jobs and `nodectl run` get it too. The app need not be deployed yet.",
+        after_help = "Examples:\n  nodectl db attach main -a shop\n  nodectl db attach stats -a shop --as STATS_URL"
+    )]
+    Attach(attach::AttachArguments),
+    /// Take the database's URL from an app, and roll the app out
+    #[command(after_help = "Example:\n  nodectl db detach main -a shop")]
+    Detach(attach::DetachArguments),
+    /// Open psql or valkey-cli on the primary
+    #[command(
+        after_help = "Examples:\n  nodectl db connect main\n  nodectl db connect main -c 'SELECT now()'\n  \
+        nodectl db connect main --superuser -c 'CREATE EXTENSION vector'\n  nodectl db connect cache GET visits"
+    )]
+    Connect(session::ConnectArguments),
+    /// Print the URL that apps connect with, including the password
+    #[command(after_help = "Example:\n  nodectl db url main --host 127.0.0.1     for `nodectl port-forward`")]
+    Url(session::UrlArguments),
+    /// Write a dump of a database to a file or to standard output
+    #[command(
+        after_help = "Examples:\n  nodectl db dump main > main.sql\n  nodectl db dump main main.dump\n  \
+        nodectl db dump main -- --schema-only"
+    )]
+    Dump(session::DumpArguments),
+    /// Load a pg_dump file into a Postgres database, completely or not at all
+    #[command(
+        long_about = "Load a dump in the plain, custom or tar format, gzipped or not, in one transaction. The \
+         app's role becomes the owner of everything; the dump's owners and grants are left out.",
+        after_help = "Examples:\n  nodectl db import main latest.dump\n  pg_dump \"$OLD_URL\" | nodectl db import main\n  \
+        nodectl db import main latest.dump -- --clean --if-exists"
+    )]
+    Import(import::ImportArguments),
+    /// Change a database's memory, CPU or members
+    #[command(
+        after_help = "Examples:\n  nodectl db resize main --memory 4GB\n  nodectl db resize main --members 3"
+    )]
+    Resize(change::ResizeArguments),
+    /// Roll out another minor version
+    #[command(after_help = "Examples:\n  nodectl db upgrade main                  pull its tag again\n  \
+        nodectl db upgrade main --image postgres:18.2")]
+    Upgrade(change::UpgradeArguments),
+    /// Remove a database; its backups stay
+    #[command(after_help = "Example:\n  nodectl db rm main")]
+    Rm(change::RemoveArguments),
+}
+
+pub async fn run(verb: Verb, client: Client) -> anyhow::Result<ExitCode> {
+    match verb {
+        Verb::Create(args) => change::create(args, &client).await,
+        Verb::Ls(args) => status::list(args, &client).await.map(|()| ExitCode::SUCCESS),
+        Verb::Status(args) => status::show(args, &client).await.map(|()| ExitCode::SUCCESS),
+        Verb::Attach(args) => attach::attach(args, &client).await,
+        Verb::Detach(args) => attach::detach(args, &client).await,
+        Verb::Connect(args) => session::connect(args, client).await,
+        Verb::Url(args) => session::url(args, &client).await.map(|()| ExitCode::SUCCESS),
+        Verb::Dump(args) => session::dump(args, &client).await.map(|()| ExitCode::SUCCESS),
+        Verb::Import(args) => import::run(args, &client).await.map(|()| ExitCode::SUCCESS),
+        Verb::Resize(args) => change::resize(args, &client).await,
+        Verb::Upgrade(args) => change::upgrade(args, &client).await,
+        Verb::Rm(args) => change::remove(args, &client).await,
+    }
+}
+
+/// Reads a database's name.
+pub(crate) fn parse_name(text: &str) -> Result<String, String> {
+    parse_app(text).map_err(|problem| problem.replacen("the app name", "the database name", 1))
+}
+
+async fn service(client: &Client) -> anyhow::Result<DatabasesClient<Channel>> {
+    Ok(DatabasesClient::new(client.channel().await?))
+}
+
+/// As [`from_status`]. A node of version 0.2 denies the service to everyone.
+fn failure(status: Status) -> anyhow::Error {
+    if status.code() == Code::PermissionDenied && status.message().contains("may not call") {
+        return Failure::new(status.message())
+            .hint("databases need nodectl 0.3: check `nodectl version`")
+            .into();
+    }
+    from_status(status)
+}
+
+/// All databases if `name` is empty.
+async fn fetch(client: &Client, name: &str, stale: bool) -> anyhow::Result<Vec<DatabaseStatus>> {
+    let message = ListDatabasesRequest { tenant: String::new(), name: name.to_owned(), stale };
+    Ok(service(client).await?.list(request(message)).await.map_err(failure)?.into_inner().databases)
+}
+
+async fn fetch_one(client: &Client, name: &str, stale: bool) -> anyhow::Result<DatabaseStatus> {
+    let found = fetch(client, name, stale).await?.pop();
+    found.ok_or_else(|| Failure::new(format!("the node returned no status for database {name}")).into())
+}

@@ -1,0 +1,251 @@
+//! `db connect`, `db url` and `db dump`. They run the image's own clients in the primary's container, so this
+//! machine needs none, and the versions always match.
+
+use super::{fetch_one, parse_name};
+use crate::client::Client;
+use crate::commands::apps::exec::{self, AHEAD, ExecArguments};
+use crate::failure::{Failure, from_status};
+use crate::output::partial_file::PartialFile;
+use crate::output::{Out, OutputArguments, Tone, plain, say, units};
+use crate::terminal;
+use anyhow::Context;
+use clap::{Args, ValueEnum};
+use nodectl_model::app::secret::SECRETS_DIR;
+use nodectl_model::database::manifest::APP_PASSWORD_FILE;
+use nodectl_model::database::{APP_DATABASE, APP_USER, Engine, SUPERUSER};
+use nodectl_proto::v1::exec_input::Input;
+use nodectl_proto::v1::exec_output::Output;
+use nodectl_proto::v1::{ExecInput, ExecStart};
+use std::io::{self, IsTerminal, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_stream::wrappers::ReceiverStream;
+
+/// Longer than a failover.
+const PRIMARY_WAIT: Duration = Duration::from_secs(15);
+const SOCKET_DIR: &str = "/var/run/postgresql";
+
+#[derive(Args, Debug)]
+pub struct ConnectArguments {
+    /// The database
+    #[arg(value_parser = parse_name)]
+    name: String,
+    /// Connect as the Postgres superuser instead of the app's role
+    #[arg(long)]
+    superuser: bool,
+    /// Arguments for psql or valkey-cli; put -- before them if they start with -h
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGS")]
+    arguments: Vec<String>,
+}
+
+#[derive(Args, Debug)]
+pub struct UrlArguments {
+    /// The database
+    #[arg(value_parser = parse_name)]
+    name: String,
+    /// The host in the URL [default: NAME.internal]
+    #[arg(long)]
+    host: Option<String>,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct DumpArguments {
+    /// The database
+    #[arg(value_parser = parse_name)]
+    name: String,
+    /// The file to write [default: standard output]
+    file: Option<PathBuf>,
+    /// pg_dump's format [default: custom for .dump and .backup, otherwise plain]
+    #[arg(short = 'F', long, value_enum)]
+    format: Option<DumpFormat>,
+    /// Arguments for pg_dump
+    #[arg(last = true, value_name = "ARGS")]
+    arguments: Vec<String>,
+}
+
+#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+enum DumpFormat {
+    #[value(alias = "p", alias = "sql")]
+    Plain,
+    #[value(alias = "c")]
+    Custom,
+    #[value(alias = "t")]
+    Tar,
+}
+
+/// The member that takes writes.
+pub(super) struct Primary {
+    pub engine: Engine,
+    /// Such as `main/postgres.2`.
+    target: String,
+    host: String,
+}
+
+pub async fn connect(args: ConnectArguments, client: Client) -> anyhow::Result<ExitCode> {
+    let primary = Primary::find(&client, &args.name).await?;
+    let mut command = match primary.engine {
+        Engine::Postgres => postgres_command("psql", if args.superuser { SUPERUSER } else { APP_USER }),
+        Engine::Valkey => valkey_command(),
+    };
+    command.extend(args.arguments);
+
+    let exec = ExecArguments {
+        interactive: true,
+        tty: terminal::is_attended(),
+        no_tty: false,
+        user: None,
+        workdir: None,
+        env: Vec::new(),
+        app: None,
+        target: primary.target,
+        command,
+    };
+    exec::run(exec, client).await
+}
+
+pub async fn url(args: UrlArguments, client: &Client) -> anyhow::Result<()> {
+    let primary = Primary::find(client, &args.name).await?;
+    let command = vec!["cat".to_owned(), format!("{SECRETS_DIR}/{APP_PASSWORD_FILE}")];
+    let mut password = Vec::new();
+    if primary.run(client, command, drop, &mut password).await? != 0 {
+        return Err(Failure::new(format!("could not read the password in {}", primary.target)).into());
+    }
+
+    let password = plain(&String::from_utf8_lossy(&password));
+    let url = primary.engine.url(args.host.as_deref().unwrap_or(&primary.host), &password);
+    let out = Out::new(args.output);
+    if out.is_json() { out.json(&serde_json::json!({ "url": url })) } else { out.line(url) }
+}
+
+pub async fn dump(args: DumpArguments, client: &Client) -> anyhow::Result<()> {
+    let file = args.file.as_deref().filter(|path| *path != Path::new("-"));
+    let primary = Primary::find(client, &args.name).await?;
+    let (mut command, is_text) = match primary.engine {
+        Engine::Postgres => pg_dump_command(args.format, file),
+        Engine::Valkey if args.format.is_some() => {
+            return Err(Failure::usage("--format is for Postgres; a Valkey dump is an RDB file").into());
+        }
+        Engine::Valkey => ([valkey_command(), vec!["--rdb".to_owned(), "-".to_owned()]].concat(), false),
+    };
+    command.extend(args.arguments);
+
+    let check = |status: i32| match status {
+        0 => Ok(()),
+        _ => Err(Failure::new(format!("the dump of {} failed, with exit status {status}", args.name))),
+    };
+    let Some(path) = file else {
+        if !is_text && io::stdout().is_terminal() {
+            return Err(Failure::usage("this dump is not text")
+                .hint("name a file, or redirect the output")
+                .into());
+        }
+        return Ok(check(primary.run(client, command, drop, &mut io::stdout()).await?)?);
+    };
+
+    let writing = || format!("could not write {}", path.display());
+    // A device or a pipe, such as /dev/stdout, must be written to instead of being replaced.
+    if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
+        let mut stream = std::fs::OpenOptions::new().write(true).open(path).with_context(writing)?;
+        return Ok(check(primary.run(client, command, drop, &mut stream).await?)?);
+    }
+
+    let mut partial = PartialFile::create(path).with_context(writing)?;
+    check(primary.run(client, command, drop, &mut partial.file).await?)?;
+    let size = partial.persist().with_context(writing)?;
+    say(Tone::Plain, &format!("wrote {} ({})", path.display(), units::bytes(size)));
+    Ok(())
+}
+
+/// Returns the command, and whether its output is text. The superuser also reads rows that policies hide.
+fn pg_dump_command(format: Option<DumpFormat>, file: Option<&Path>) -> (Vec<String>, bool) {
+    let extension =
+        file.and_then(Path::extension).and_then(|extension| extension.to_str()).unwrap_or_default();
+    let format = format.unwrap_or(match extension {
+        "dump" | "backup" | "pgdump" => DumpFormat::Custom,
+        "tar" => DumpFormat::Tar,
+        _ => DumpFormat::Plain,
+    });
+
+    let mut command = postgres_command("pg_dump", SUPERUSER);
+    command.push("--no-owner".to_owned());
+    command.push(String::from(match format {
+        DumpFormat::Plain if extension == "gz" => "--compress=6",
+        DumpFormat::Plain => "--format=plain",
+        DumpFormat::Custom => "--format=custom",
+        DumpFormat::Tar => "--format=tar",
+    }));
+    (command, format == DumpFormat::Plain)
+}
+
+/// Members trust their Unix socket, which only processes in their container can reach.
+pub(super) fn postgres_command(program: &str, user: &str) -> Vec<String> {
+    [program, "-h", SOCKET_DIR, "-U", user, "-d", APP_DATABASE].map(str::to_owned).into()
+}
+
+/// The password stays in the container, and off the command line.
+fn valkey_command() -> Vec<String> {
+    let script = format!("REDISCLI_AUTH=$(cat {SECRETS_DIR}/{APP_PASSWORD_FILE}) exec valkey-cli \"$@\"");
+    vec!["sh".to_owned(), "-c".to_owned(), script, "valkey-cli".to_owned()]
+}
+
+impl Primary {
+    /// Waits for a switch that is in progress. Works without a quorum, as the database does.
+    pub async fn find(client: &Client, name: &str) -> anyhow::Result<Self> {
+        let deadline = Instant::now() + PRIMARY_WAIT;
+        loop {
+            let status = match fetch_one(client, name, true).await {
+                Ok(status) => status,
+                // This server may not have heard of a new database yet.
+                Err(_) => fetch_one(client, name, false).await?,
+            };
+            if let Some(member) =
+                status.members.iter().find(|member| member.role == "primary" && member.ready)
+            {
+                let engine =
+                    if status.engine == Engine::Valkey.as_str() { Engine::Valkey } else { Engine::Postgres };
+                return Ok(Self { engine, target: member.name.clone(), host: status.host.clone() });
+            }
+
+            if Instant::now() > deadline || matches!(status.state.as_str(), "stopped" | "failed" | "removing")
+            {
+                let message =
+                    format!("database {name} has no primary ({}): {}", status.state, plain(&status.reason));
+                return Err(Failure::new(message).hint(format!("nodectl db status {name}")).into());
+            }
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+    }
+
+    /// Runs `command` in the container and returns its exit status. Its input ends when `feed` has dropped the
+    /// sender; its errors go to standard error.
+    pub async fn run(
+        &self,
+        client: &Client,
+        command: Vec<String>,
+        feed: impl FnOnce(mpsc::Sender<ExecInput>),
+        stdout: &mut dyn Write,
+    ) -> anyhow::Result<i32> {
+        let mut instances = client.instances().await?;
+        let (sender, receiver) = mpsc::channel(AHEAD);
+        let start = ExecStart { target: self.target.clone(), command, ..Default::default() };
+        exec::send(&sender, Input::Start(start)).await;
+        feed(sender);
+
+        let mut outputs =
+            instances.exec(ReceiverStream::new(receiver)).await.map_err(from_status)?.into_inner();
+        while let Some(message) = outputs.message().await.map_err(from_status)? {
+            match message.output {
+                Some(Output::Stdout(data)) => exec::write(stdout, &data)?,
+                Some(Output::Stderr(data)) => exec::write(&mut io::stderr(), &data)?,
+                Some(Output::ExitStatus(status)) => return Ok(status),
+                None => {}
+            }
+        }
+        Err(Failure::new("the node ended the session without the command's exit status").into())
+    }
+}
