@@ -6,9 +6,10 @@ use maud::{DOCTYPE, Markup, html};
 use nodectl_proto::v1::TenantRole;
 use std::collections::BTreeSet;
 
-const NAVIGATION: [(&str, &str); 9] = [
+const NAVIGATION: [(&str, &str); 10] = [
     ("", "Overview"),
     ("apps", "Apps"),
+    ("databases", "Databases"),
     ("volumes", "Volumes"),
     ("nodes", "Nodes"),
     ("alerts", "Alerts"),

@@ -98,6 +98,7 @@ async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> 
                 (widgets::list(problems)) (widgets::omitted(status.problems.len(), problems.len()))
             }
         } },
+        super::databases::notice(context, app).await,
         super::alerts::summary(context, app).await,
         rollout::render(context, status).await,
         super::usage::charts(context, app).await,

@@ -8,6 +8,7 @@ mod apps;
 mod audit;
 mod backups;
 mod config;
+mod databases;
 mod jobs;
 mod logs;
 mod new_app;
@@ -104,6 +105,8 @@ pub(super) async fn render(context: &Context) -> Page {
         ("nodes", "") => nodes::list(context),
         ("nodes", name) => nodes::render(context, name).await,
         ("zones", name) => nodes::zone(context, name).await,
+        ("databases", "") => Box::pin(databases::list(context)).await,
+        ("databases", name) => Box::pin(databases::render(context, name)).await,
         ("volumes", "") => Box::pin(volumes::render(context)).await,
         ("volumes", name) => Box::pin(backups::render(context, name)).await,
         ("alerts", "") => alerts::render(context).await,
