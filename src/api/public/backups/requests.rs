@@ -166,6 +166,9 @@ pub(super) fn restore(
         is_best_effort: is_lost,
         sources,
     };
+    if let Some(target) = &request.to {
+        state.check_not_member_data(&target.app)?;
+    }
     Ok(restore::plan(state, &store, &request)?)
 }
 
