@@ -39,7 +39,15 @@ impl TestHost {
             entrypoint: strings(entrypoint),
             ..Image::default()
         };
+        self.add(image)
+    }
 
+    /// An image that sets one variable, given as `NAME=value`.
+    pub fn add_image_with_variable(&self, variable: &str) -> Digest {
+        self.add(Image { platform: "linux/amd64".into(), env: vec![variable.into()], ..Image::default() })
+    }
+
+    fn add(&self, image: Image) -> Digest {
         let digest = digest_of(format!("{image:?}").as_bytes());
         self.images.lock().expect("no panic").insert(digest.clone(), image);
         digest

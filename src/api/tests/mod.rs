@@ -6,6 +6,7 @@ mod apps;
 mod batch;
 mod blobs;
 mod config;
+mod databases;
 mod edits;
 mod events;
 mod host;

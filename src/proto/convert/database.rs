@@ -58,3 +58,23 @@ pub(super) fn change_from_wire(wire: v1::ChangeDatabase) -> Result<Action, Error
         steps: wire.steps.into_iter().map(step).collect::<Result<_, _>>()?,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nodectl_model::database::{Engine, Origin};
+    use nodectl_scheduler::testing::key;
+
+    #[test]
+    fn change_round_trips_with_its_steps_and_an_unknown_one_is_from_a_newer_version() {
+        let database = Database::new(key("main"), "7".into(), Engine::Postgres, 18, 3, Origin::Empty);
+        let (change, steps) =
+            (Change::Create(Box::new(database)), vec![Action::Promote { app: key("main") }]);
+
+        let wire = change_to_wire(&key("main"), &change, &steps);
+        assert_eq!(change_from_wire(wire.clone()), Ok(change.of(&key("main"), steps)));
+
+        let newer = v1::ChangeDatabase { change_json: "\"shard\"".into(), ..wire };
+        assert!(change_from_wire(newer).unwrap_err().newer);
+    }
+}

@@ -1,0 +1,255 @@
+//! Creating, attaching, changing and removing databases, and the guards around them.
+
+use super::{World, node_facts};
+use nodectl_controller::vault::Vault;
+use nodectl_model::app::AppSpec;
+use nodectl_model::app::secret::SecretId;
+use nodectl_model::app::trash::{Selection, VolumeChange};
+use nodectl_model::cluster::Maintenance;
+use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::command::{Action, NodeFacts};
+use nodectl_model::database::Credential;
+use nodectl_model::ids::{NodeId, NodeName, ReleaseNumber, TenantName};
+use nodectl_model::tenant::change::TenantChange;
+use nodectl_model::tenant::network::caller_of;
+use nodectl_model::tenant::quota::Quota;
+use nodectl_proto::v1::{self, databases_client::DatabasesClient};
+use nodectl_scheduler::testing::key;
+use tonic::Status;
+use tonic::transport::Channel;
+
+async fn world() -> World {
+    let world = World::new().await;
+    world.store.change(|state| state.feature_level = LEVEL_3);
+    for (name, variable) in [
+        ("postgres:18", "PG_VERSION=18.1-1.pgdg13+2"),
+        ("postgres:18.2", "PG_VERSION=18.2-1.pgdg13+1"),
+        ("postgres:17", "PG_VERSION=17.6-1.pgdg13+1"),
+        ("valkey/valkey:9", "VALKEY_VERSION=9.0.0"),
+    ] {
+        world.name_image(name, &world.host.add_image_with_variable(variable));
+    }
+    world
+}
+
+fn add_nodes(world: &World) {
+    for number in [2, 3] {
+        let name = NodeName::new(&format!("node-{number}")).unwrap();
+        let facts =
+            NodeFacts { id: NodeId(number), name, raft_id: None, version: String::new(), ..node_facts() };
+        world.propose(Action::RegisterNode(facts));
+    }
+}
+
+fn databases(world: &World) -> DatabasesClient<Channel> {
+    DatabasesClient::new(world.channel.clone())
+}
+
+fn creating(engine: &str, name: &str) -> v1::CreateDatabaseRequest {
+    v1::CreateDatabaseRequest { engine: engine.into(), name: name.into(), ..Default::default() }
+}
+
+async fn create(world: &World, engine: &str, name: &str) -> v1::DatabaseStatus {
+    let reply = databases(world).create(creating(engine, name)).await.unwrap().into_inner();
+    world.settle();
+    reply.database.unwrap()
+}
+
+fn attaching(name: &str, variable: &str) -> v1::AttachDatabaseRequest {
+    v1::AttachDatabaseRequest {
+        name: name.into(),
+        app: "shop".into(),
+        variable: variable.into(),
+        roll: Some(v1::RollRequest { deploy: true, ..Default::default() }),
+        ..Default::default()
+    }
+}
+
+fn removing(name: &str) -> v1::RemoveDatabaseRequest {
+    v1::RemoveDatabaseRequest { name: name.into(), ..Default::default() }
+}
+
+fn updating(name: &str) -> v1::UpdateDatabaseRequest {
+    v1::UpdateDatabaseRequest { name: name.into(), ..Default::default() }
+}
+
+fn spec(world: &World, name: &str) -> AppSpec {
+    let state = world.store.state();
+    AppSpec::clone(&state.base_release(state.app(&key(name)).unwrap()).unwrap().spec)
+}
+
+/// The value of a secret variable of the app `shop`.
+fn variable(world: &World, name: &str) -> Option<String> {
+    let secret = spec(world, "shop").secrets.remove(name)?;
+    let id = SecretId { tenant: TenantName::default_tenant(), name: secret.name };
+    let value = Vault::new(nodectl_pki::ClusterKey([7; 32])).open(&world.store.state(), &id, secret.version);
+    value.unwrap().as_variable().map(str::to_owned)
+}
+
+#[track_caller]
+fn assert_refused<T: std::fmt::Debug>(result: Result<T, Status>, part: &str) {
+    let status = result.unwrap_err();
+    assert!(status.message().contains(part), "{status:?}");
+}
+
+#[tokio::test]
+async fn postgres_gets_three_members_where_there_are_three_nodes() {
+    let world = world().await;
+    assert_eq!(create(&world, "postgres", "small").await.wanted_members, 1);
+    let three = v1::CreateDatabaseRequest { members: Some(3), ..creating("postgres", "main") };
+    assert_refused(databases(&world).create(three).await, "a node of its own");
+
+    add_nodes(&world);
+    let status = create(&world, "postgres", "main").await;
+    assert_eq!((status.wanted_members, status.version.as_str()), (3, "18.1"));
+    assert_eq!(create(&world, "valkey", "cache").await.wanted_members, 1);
+
+    let state = world.store.state();
+    let nodes: std::collections::BTreeSet<_> = state.instances_of(&key("main")).map(|it| it.node).collect();
+    assert_eq!(nodes.len(), 3);
+
+    let (view, mut snapshot) = (crate::Store::view(&*world.store), Vec::new());
+    nodectl_raft::write_view(&mut snapshot, &view).unwrap();
+    assert_eq!(nodectl_raft::read_view(&snapshot[..]).unwrap().state.databases, view.state.databases);
+}
+
+#[tokio::test]
+async fn refused_creation_leaves_nothing_behind() {
+    let world = world().await;
+    world.deployed("app = 'shop'").await;
+    let tenant = TenantName::default_tenant();
+    let quota = Quota { memory_bytes: Some(600_000_000), ..Quota::default() };
+    world.propose(Action::ChangeTenant(TenantChange::SetQuota { tenant, quota }));
+
+    let main = creating("postgres", "main");
+    for (request, cause) in [
+        (main.clone(), "quota"),
+        (creating("mysql", "main"), "postgres or valkey"),
+        (creating("postgres", "shop"), "an app is named shop"),
+        (v1::CreateDatabaseRequest { members: Some(2), ..main.clone() }, "1 or 3"),
+        (v1::CreateDatabaseRequest { image: "shop".into(), ..main.clone() }, "not a postgres image"),
+        (v1::CreateDatabaseRequest { memory_bytes: Some(1_000_000), ..main.clone() }, "at least 128 MB"),
+        (v1::CreateDatabaseRequest { reuse_volumes: true, ..main.clone() }, "no volumes"),
+    ] {
+        assert_refused(databases(&world).create(request).await, cause);
+    }
+
+    let state = world.store.state();
+    assert!(state.databases.is_empty() && state.secrets.is_empty() && state.app(&key("main")).is_none());
+}
+
+#[tokio::test]
+async fn attachment_precedes_the_first_deploy_and_outlives_manifests() {
+    let world = world().await;
+    create(&world, "postgres", "main").await;
+    databases(&world).attach(attaching("main", "")).await.unwrap();
+
+    for manifest in ["app = 'shop'", "app = 'shop'\nenv.A = '1'"] {
+        world.deployed(manifest).await;
+        let url = variable(&world, "DATABASE_URL").unwrap();
+        let password = url.strip_prefix("postgresql://app:").unwrap();
+        assert_eq!(password.strip_suffix("@main.internal:5432/app?sslmode=disable").unwrap().len(), 32);
+    }
+    assert!(caller_of(&key("shop"), &spec(&world, "shop").network).depends_on.contains(&key("main")));
+    assert_refused(databases(&world).remove(removing("main")).await, "attached to shop");
+
+    databases(&world).detach(attaching("main", "")).await.unwrap();
+    world.settle();
+    assert_eq!(variable(&world, "DATABASE_URL"), None);
+    assert_eq!(spec(&world, "shop").env["A"], "1");
+}
+
+#[tokio::test]
+async fn manifest_names_databases_and_their_variables() {
+    let world = world().await;
+    for (engine, name) in [("postgres", "main"), ("postgres", "stats"), ("valkey", "cache")] {
+        create(&world, engine, name).await;
+    }
+
+    assert_refused(world.deploy("app = 'shop'\ndatabases = ['mian']").await, "nodectl.toml:2");
+    assert_refused(
+        world.deploy("app = 'shop'\ndatabases = ['main', 'stats']").await,
+        "both set DATABASE_URL",
+    );
+    world.deployed("app = 'shop'\ndatabases = ['main', 'cache']").await;
+    assert!(variable(&world, "REDIS_URL").unwrap().ends_with("@cache.internal:6379"));
+
+    assert_refused(databases(&world).attach(attaching("stats", "")).await, "from database main");
+    assert_refused(databases(&world).detach(attaching("main", "")).await, "the manifest of app shop");
+
+    world.deployed("app = 'shop'\nenv.OWN = 'x'\n[databases]\nSTATS_URL = 'stats'").await;
+    assert!(variable(&world, "STATS_URL").unwrap().contains("@stats.internal"));
+    assert_eq!(variable(&world, "DATABASE_URL"), None);
+    assert_refused(databases(&world).attach(attaching("main", "OWN")).await, "from [env]");
+}
+
+#[tokio::test]
+async fn minor_upgrade_rolls_and_growth_restarts_nothing() {
+    let world = world().await;
+    create(&world, "postgres", "main").await;
+    add_nodes(&world);
+    let to_image = |image: &str| v1::UpdateDatabaseRequest { image: Some(image.into()), ..updating("main") };
+    let to_members = |members| v1::UpdateDatabaseRequest { members: Some(members), ..updating("main") };
+
+    let grown = databases(&world).update(to_members(3)).await.unwrap().into_inner();
+    assert_eq!((grown.changed, grown.deployment), (true, 0));
+    assert!(!databases(&world).update(to_image("postgres:18")).await.unwrap().into_inner().changed);
+    assert_refused(databases(&world).update(to_members(1)).await, "cannot shrink");
+    assert_refused(databases(&world).update(to_image("postgres:17")).await, "nodectl db dump main");
+
+    let request = v1::UpdateDatabaseRequest { memory_bytes: Some(1 << 30), ..to_image("postgres:18.2") };
+    let upgraded = databases(&world).update(request).await.unwrap().into_inner();
+    assert_ne!(upgraded.deployment, 0);
+    assert_eq!(upgraded.database.unwrap().version, "18.2");
+    assert!(format!("{:?}", spec(&world, "main")).contains("shared_buffers = 256MB"));
+}
+
+#[tokio::test]
+async fn app_and_volume_commands_cannot_harm_a_database() {
+    let world = world().await;
+    create(&world, "postgres", "main").await;
+    assert_refused(world.deploy("app = 'main'").await, "managed database");
+
+    let (app, before) = (key("main"), world.store.state());
+    let url = before.database(&app).unwrap().secret(Credential::Url);
+    let selection = Selection { app: app.clone(), name: "data".into(), slot: None, id: None };
+    let on_volumes = |change| Action::Maintain(Maintenance::ChangeVolumes(change));
+    let record = before.volume(&app, "data", 1).unwrap().as_ref().clone();
+    for action in [
+        Action::Rollback { app: app.clone(), release: ReleaseNumber(1), force: true },
+        Action::Scale { app: app.clone(), counts: Default::default() },
+        Action::RemoveApp { app: app.clone(), volumes: false },
+        Action::RemoveSecret { id: SecretId { tenant: app.tenant.clone(), name: url } },
+        Action::RemoveVolume { app: app.clone(), name: "data".into(), slot: None },
+        on_volumes(VolumeChange::PurgeApp(app.clone())),
+        on_volumes(VolumeChange::Reset(selection)),
+        on_volumes(VolumeChange::Restore(vec![record])),
+    ] {
+        let refusal = world.store.apply("test", action.clone()).unwrap_err().to_string();
+        assert!(refusal.contains("database"), "{action:?}: {refusal}");
+    }
+}
+
+#[tokio::test]
+async fn removed_database_leaves_only_its_trash_and_can_be_brought_back() {
+    let world = world().await;
+    create(&world, "valkey", "cache").await;
+    databases(&world).remove(removing("cache")).await.unwrap();
+    world.plan();
+    for instance in world.store.state().instances() {
+        world.report(instance, nodectl_model::instance::Phase::Stopped, false, "");
+    }
+    world.plan();
+
+    let state = world.store.state();
+    assert!(state.databases.is_empty() && state.secrets.is_empty() && state.apps.is_empty());
+    let selection = Selection { app: key("cache"), name: "data".into(), slot: None, id: None };
+    world.propose(Action::Maintain(Maintenance::ChangeVolumes(VolumeChange::Undelete {
+        selection,
+        replace: false,
+    })));
+
+    assert_refused(databases(&world).create(creating("valkey", "cache")).await, "--reuse-volumes");
+    let reusing = v1::CreateDatabaseRequest { reuse_volumes: true, ..creating("valkey", "cache") };
+    databases(&world).create(reusing).await.unwrap();
+}
