@@ -85,6 +85,9 @@ pub enum EventKind {
     Job,
     Uptest,
     Alert,
+    /// A change of a database's members or their roles. Not in [`EventKind::ALL`], whose length is released.
+    #[doc(hidden)]
+    Database,
 }
 
 impl EventKind {
@@ -115,7 +118,7 @@ impl EventKind {
 
     /// The inverse of `as_str`; `None` for a name that this version doesn't know.
     pub fn from_name(name: &str) -> Option<EventKind> {
-        EventKind::ALL.into_iter().find(|kind| kind.as_str() == name)
+        EventKind::ALL.into_iter().chain([EventKind::Database]).find(|kind| kind.as_str() == name)
     }
 
     pub fn as_str(self) -> &'static str {
@@ -142,6 +145,7 @@ impl EventKind {
             EventKind::Job => "job",
             EventKind::Uptest => "uptest",
             EventKind::Alert => "alert",
+            EventKind::Database => "database",
         }
     }
 }

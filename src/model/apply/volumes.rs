@@ -203,7 +203,7 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    pub(super) fn drop_volume(&mut self, fx: &mut Effects<'_>, record: &VolumeRecord, disposal: Disposal) {
+    pub(crate) fn drop_volume(&mut self, fx: &mut Effects<'_>, record: &VolumeRecord, disposal: Disposal) {
         self.volumes.remove(&record.key);
         fx.touched.nodes.insert(record.node);
         let is_in_trash = disposal == Disposal::Trash && self.add_to_trash(fx, record);

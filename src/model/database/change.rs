@@ -28,6 +28,18 @@ pub enum Change {
     Detach {
         app: AppName,
     },
+    /// Refused unless `modified` is that of the record, so that a decision applies only to the state that it saw.
+    SetRoles {
+        roles: Box<super::roles::Roles>,
+        modified: u64,
+        event: Option<String>,
+    },
+    /// Moves a member's volume to the trash, so that its slot is placed again. Refused like `SetRoles`.
+    ReplaceMember {
+        slot: u32,
+        modified: u64,
+        reason: String,
+    },
     /// The steps remove the app, and the record goes with it.
     Remove,
     /// Leaves the record as it is.
@@ -72,6 +84,12 @@ impl ClusterState {
             Change::Update { members, major } => self.update_database(fx, key, *members, *major),
             Change::Attach { app, variable } => self.attach_database(fx, key, app, variable),
             Change::Detach { app } => self.detach_database(fx, key, app),
+            Change::SetRoles { roles, modified, event } => {
+                self.set_roles(fx, key, roles, *modified, event.as_deref())
+            }
+            Change::ReplaceMember { slot, modified, reason } => {
+                self.replace_member(fx, key, *slot, *modified, reason)
+            }
             Change::Remove => self.check_unattached(&self.cloned_database(key)?).map(|()| Reply::Done),
             Change::Steps => self.cloned_database(key).map(|_| Reply::Unchanged),
         }

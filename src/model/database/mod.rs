@@ -6,9 +6,11 @@
 
 mod attach;
 mod change;
+pub mod failover;
 mod guard;
 pub mod image;
 pub mod manifest;
+pub mod members;
 pub mod protocol;
 pub mod roles;
 mod settings;

@@ -4,7 +4,6 @@
 //! converges on [`Roles::role_of`], and sends a [`Report`] several times a second. It keeps that role across
 //! restarts, so a database needs no leader to keep serving.
 
-use super::Engine;
 use super::roles::{Phase, Roles};
 use crate::instance::Instance;
 use crate::state::ClusterState;
@@ -13,7 +12,7 @@ use std::fmt;
 
 /// The directive for an instance; `None` unless it is a Postgres member.
 pub fn directive(state: &ClusterState, instance: &Instance) -> Option<Directive> {
-    let database = state.database(&instance.app).filter(|database| database.engine == Engine::Postgres)?;
+    let database = state.postgres(&instance.app)?;
     let roles = &database.roles;
     let is_current = roles.phase != Phase::Unassigned && roles.incarnation == state.incarnation;
     Some(Directive { roles: is_current.then(|| roles.clone()), members: database.members })
