@@ -90,9 +90,18 @@ fn take(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
         worker.spawn_connection(|registration, watched, _| async move {
             let worker = Rc::clone(&registration.worker);
             stream::resets_when_dropped(&stream);
+            let is_service = |index| {
+                worker
+                    .table()
+                    .is_some_and(|it| it.inside(number).and_then(|app| app.service_at(index)).is_some())
+            };
+            let instance_index = index.filter(|index| !is_service(*index));
             let carry = async move {
-                match index {
-                    None => stream::serve(registration, stream, number, port, watched).await,
+                match instance_index {
+                    None => {
+                        let to = stream::Destination { app_number: number, index, port };
+                        stream::serve_at(registration, stream, to, watched).await;
+                    }
                     Some(index) => {
                         let to = direct::Destination { app_number: number, index, port };
                         direct::serve(registration, stream, to, watched).await;

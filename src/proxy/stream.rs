@@ -17,6 +17,7 @@ use super::table::Service;
 use super::upstream::backend::{Backend, StreamLease, Way};
 use super::worker::{ConnectionRegistration, Worker};
 use nodectl_model::backoff::Backoff;
+use nodectl_model::ids::InstanceId;
 use socket2::{SockRef, TcpKeepalive};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -41,33 +42,87 @@ enum UpstreamConnection {
     There(hop::Opened, StreamLease),
 }
 
-/// Serves one client's connection until it ends.
+/// A TCP service, at its app's address or at the one with `index`.
+#[derive(Clone, Copy, Debug)]
+pub struct Destination {
+    pub app_number: u16,
+    pub index: Option<u16>,
+    pub port: u16,
+}
+
+impl Destination {
+    fn service(self, worker: &Worker) -> Option<Rc<Service>> {
+        let table = worker.table()?;
+        let app = table.inside(self.app_number)?;
+        let on_port = app.tcp(self.port)?;
+        self.index.map_or(Some(on_port), |index| app.service_at(index)).cloned()
+    }
+}
+
+/// Serves one client's connection to an app's address until it ends.
 pub async fn serve(
     registration: ConnectionRegistration,
-    mut client: TcpStream,
+    client: TcpStream,
     app_number: u16,
     port: u16,
+    watched: Arc<Watched>,
+) {
+    serve_at(registration, client, Destination { app_number, index: None, port }, watched).await;
+}
+
+/// Serves one client's connection until it ends.
+pub async fn serve_at(
+    registration: ConnectionRegistration,
+    mut client: TcpStream,
+    to: Destination,
     watched: Arc<Watched>,
 ) {
     watched.becomes_raw();
     resets_when_dropped(&client);
     let worker = Rc::clone(&registration.worker);
     let reached = tokio::select! {
-        reached = reach(&worker, app_number, port) => reached,
+        reached = reach(&worker, to) => reached,
         // The client has gone.
         _ = client.ready(Interest::ERROR) => None,
     };
-    let Some((reached, counters)) = reached else { return };
+    let Some((reached, service)) = reached else { return };
 
-    match reached {
-        UpstreamConnection::Here(mut backend, lease) => {
-            let _lease = lease;
-            join(&mut client, &mut backend, &counters).await;
+    let (UpstreamConnection::Here(_, lease) | UpstreamConnection::There(_, lease)) = &reached;
+    let (instance, has_roles, counters) =
+        (lease.instance(), service.chosen.is_some(), Rc::clone(&service.counters));
+    // The service belongs to one table, which a long connection must not keep in memory.
+    drop(service);
+
+    let carry = async move {
+        match reached {
+            UpstreamConnection::Here(mut backend, lease) => {
+                let _lease = lease;
+                join(&mut client, &mut backend, &counters).await;
+            }
+            UpstreamConnection::There(opened, lease) => {
+                let _lease = lease;
+                hop::join(client, opened, counters).await;
+            }
         }
-        UpstreamConnection::There(opened, lease) => {
-            let _lease = lease;
-            hop::join(client, opened, counters).await;
+    };
+    tokio::select! {
+        biased;
+        () = carry => {}
+        () = role_lost(&worker, to, instance), if has_roles => {}
+    }
+}
+
+/// Completes when a database no longer sends this destination's clients to the instance. A frozen or isolated
+/// primary would never close their connections itself.
+async fn role_lost(worker: &Worker, to: Destination, instance: InstanceId) {
+    loop {
+        let changed = worker.table_changed.notified();
+        let is_chosen =
+            |service: Rc<Service>| service.chosen.as_ref().is_none_or(|ids| ids.contains(&instance));
+        if !to.service(worker).is_some_and(is_chosen) {
+            return;
         }
+        changed.await;
     }
 }
 
@@ -108,11 +163,7 @@ pub fn configure(stream: TcpStream) -> std::io::Result<TcpStream> {
 }
 
 /// Connects to an instance. Returns `None` if there is none, or none became ready in time.
-async fn reach(
-    worker: &Rc<Worker>,
-    number: u16,
-    port: u16,
-) -> Option<(UpstreamConnection, Rc<ServiceCounters>)> {
+async fn reach(worker: &Rc<Worker>, to: Destination) -> Option<(UpstreamConnection, Rc<Service>)> {
     let began = Instant::now();
     let mut held = None;
     let mut pause = RETRY.first;
@@ -122,9 +173,15 @@ async fn reach(
 
         // Register now, so that a table that arrives during the attempt is not missed.
         changed.as_mut().enable();
-        let service = worker.table()?.inside(number)?.tcp(port).cloned()?;
+        let service = to.service(worker)?;
         if let Some(reached) = connect_backend(worker, &service).await {
-            return Some((reached, Rc::clone(&service.counters)));
+            let (UpstreamConnection::Here(_, lease) | UpstreamConnection::There(_, lease)) = &reached;
+            let chosen = to.service(worker)?.chosen.clone();
+            // The roles may have changed during the attempt.
+            if chosen.is_none_or(|ids| ids.contains(&lease.instance())) {
+                return Some((reached, service));
+            }
+            continue;
         }
         if !service.may_come() {
             return None;
@@ -138,7 +195,8 @@ async fn reach(
             () = changed => {}
             () = tokio::time::sleep(pause) => pause = RETRY.after(pause),
         }
-        if began.elapsed() >= if service.on_demand { service.wake_timeout } else { PATIENCE } {
+        let has_own_timeout = service.on_demand || service.chosen.is_some();
+        if began.elapsed() >= if has_own_timeout { service.wake_timeout } else { PATIENCE } {
             return None;
         }
     }

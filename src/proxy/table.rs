@@ -10,8 +10,8 @@ use super::upstream::backend::Backend;
 use super::upstream::balance::Balance;
 use super::upstream::pending::{ON_DEMAND_TIMEOUT, Queue};
 use super::upstream::sticky;
-use nodectl_model::ids::{AppKey, NodeId, ProcessKey, ProcessName, ViewVersion};
-use nodectl_model::routes::instances::NamedSlots;
+use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ViewVersion};
+use nodectl_model::routes::instances::{NamedSlots, SERVICE_SLOT};
 use nodectl_model::routes::internal::is_internal;
 use nodectl_model::routes::matcher::RequestFacts;
 use nodectl_model::routes::{self, Backend as Listed, RoutingTable};
@@ -38,6 +38,8 @@ pub struct Inside {
     pub routes: InternalRoutes,
     pub slots: NamedSlots,
     tcp: HashMap<u16, Rc<Service>>,
+    /// The services that have an address of their own, by its index.
+    by_index: HashMap<u16, Rc<Service>>,
 }
 
 /// A process with its backends.
@@ -56,8 +58,10 @@ pub struct Service {
     pub leaving: bool,
     /// It scales to zero, and a waiting request starts it.
     pub on_demand: bool,
-    /// With `on_demand`: how long a request waits.
+    /// With `on_demand` or `chosen`: how long a request waits.
     pub wake_timeout: Duration,
+    /// For a database: the only instances that may keep their connections.
+    pub chosen: Option<Vec<InstanceId>>,
     /// The name of the release affinity cookie, if the service is sticky and its traffic is split.
     pub cookie: Option<Box<str>>,
 }
@@ -185,9 +189,11 @@ fn inside(table: &RoutingTable, routes: &[Rc<Route>], services: &[Rc<Service>]) 
         let of =
             |process: &ProcessName| services.iter().find(|service| service.key.process == *process).cloned();
         let tcp = listed.tcp.iter().filter_map(|(port, process)| Some((*port, of(process)?))).collect();
+        let whole = listed.slots.iter().filter(|(_, named)| named.slot == SERVICE_SLOT);
+        let by_index = whole.filter_map(|(index, named)| Some((*index, of(&named.process)?))).collect();
         let routes = InternalRoutes::new(app, listed.main.clone(), routes, &services);
         let access = Access::new(app, &listed.callers, has_tenants);
-        inside.insert(listed.number, Inside { access, routes, slots: listed.slots.clone(), tcp });
+        inside.insert(listed.number, Inside { access, routes, slots: listed.slots.clone(), tcp, by_index });
     }
 
     inside
@@ -196,6 +202,11 @@ fn inside(table: &RoutingTable, routes: &[Rc<Route>], services: &[Rc<Service>]) 
 impl Inside {
     pub fn tcp(&self, port: u16) -> Option<&Rc<Service>> {
         self.tcp.get(&port)
+    }
+
+    /// The service behind the address with this index, unless that is a single instance's.
+    pub fn service_at(&self, index: u16) -> Option<&Rc<Service>> {
+        self.by_index.get(&index)
     }
 }
 
@@ -226,6 +237,7 @@ impl Service {
             leaving,
             on_demand: listed.on_demand,
             wake_timeout: listed.wake_timeout_ms.map_or(ON_DEMAND_TIMEOUT, Duration::from_millis),
+            chosen: listed.chosen.clone(),
             cookie,
         }
     }

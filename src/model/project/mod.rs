@@ -1,6 +1,7 @@
 //! Derives each consumer's projection from a state snapshot.
 
 pub mod common;
+mod databases;
 #[doc(hidden)]
 pub mod instances;
 pub(super) mod routing;
@@ -252,7 +253,7 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
         services.insert(name.clone(), standing);
     }
 
-    let internal = Internal {
+    let mut internal = Internal {
         number: app.number,
         main: main_process(spec).cloned(),
         tcp: tcp_services(app, spec),
@@ -260,6 +261,9 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
         egress: state.egress_ranges(app),
         slots: instances::named_slots(state, app),
     };
+    if let Some(database) = state.postgres(key) {
+        databases::route_by_role(state, database, &mut services, &mut internal.slots);
+    }
 
     let mut rules = rules(key, spec);
     for route in state.routes_not_yet_taken(app, spec) {

@@ -21,6 +21,9 @@ pub const RANGE_PREFIX_LEN: u8 = 5;
 const INDEX_BITS: u32 = 11;
 /// The number of slots of one app that can have a name.
 pub const SLOTS_MAX: u16 = 1 << INDEX_BITS;
+/// A slot with this number stands for its whole process: `PROCESS.APP.internal` has its address, which leads to the
+/// process's service on the app's TCP ports.
+pub const SERVICE_SLOT: u32 = 0;
 
 /// An app's slots by index. Shared, because every table of every node holds them.
 pub type NamedSlots = Arc<BTreeMap<u16, NamedSlot>>;

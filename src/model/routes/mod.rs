@@ -82,9 +82,13 @@ pub struct Service {
     /// It scales to zero: a waiting request starts it, and may wait longer than usual.
     #[serde(default)]
     pub on_demand: bool,
-    /// With `on_demand`: how long a request waits. `None` for the proxy's default.
+    /// With `on_demand` or `chosen`: how long a request waits. `None` for the proxy's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wake_timeout_ms: Option<u64>,
+    /// For a database: only these instances may be backends, and connections to any other are reset.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub chosen: Option<Vec<InstanceId>>,
 }
 
 /// A ready instance. (instance, attempt) names it; an address alone never does, since

@@ -4,7 +4,7 @@ use nodectl_agent::Agent;
 use nodectl_agent::reporter::Sightings;
 use nodectl_model::ClusterState;
 use nodectl_model::command::Touched;
-use nodectl_model::ids::{NodeId, ProcessKey, ViewVersion};
+use nodectl_model::ids::{NodeId, ViewVersion};
 use nodectl_model::instance::Desired;
 use nodectl_model::project::common::{Changed, CommonTable};
 use nodectl_model::project::{self, Assignment, Assignments};
@@ -145,9 +145,17 @@ impl Tables {
 pub fn with_sightings(mut table: RoutingTable, assigned: &Assignments, seen: &Sightings) -> RoutingTable {
     for Assignment { instance, .. } in &assigned.instances {
         let Some(now) = seen.get(&instance.id) else { continue };
-        let key = ProcessKey { app: instance.app.clone(), process: instance.process.clone() };
-        let has_changed = (now.attempt, now.step) > (instance.observed.attempt, instance.observed.step);
-        let Some(service) = table.services.get_mut(&key).filter(|_| has_changed) else { continue };
+        if (now.attempt, now.step) <= (instance.observed.attempt, instance.observed.step) {
+            continue;
+        }
+
+        // A database member belongs to the services of its role, whatever its process.
+        let mut of_app = table.services.iter_mut().filter(|(key, _)| key.app == instance.app);
+        let own = of_app.find(|(key, service)| match &service.chosen {
+            Some(chosen) => chosen.contains(&instance.id),
+            None => key.process == instance.process,
+        });
+        let Some((_, service)) = own else { continue };
         service.backends.retain(|backend| backend.instance != instance.id);
 
         let is_wanted = instance.desired == Desired::Run;

@@ -120,6 +120,10 @@ fn service_to_wire((key, service): (&ProcessKey, &Service)) -> v1::WireService {
         sticky: service.sticky,
         on_demand: service.on_demand,
         wake_timeout_ms: service.wake_timeout_ms,
+        chosen: service
+            .chosen
+            .as_ref()
+            .map(|ids| v1::WireInstances { ids: ids.iter().map(|id| id.0).collect() }),
     }
 }
 
@@ -150,6 +154,7 @@ fn service(wire: v1::WireService) -> Result<(ProcessKey, Service), Error> {
         sticky,
         on_demand: wire.on_demand,
         wake_timeout_ms: wire.wake_timeout_ms,
+        chosen: wire.chosen.map(|chosen| chosen.ids.into_iter().map(InstanceId).collect()),
     };
     Ok((required(wire.key, "key")?, service))
 }

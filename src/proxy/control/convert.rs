@@ -185,6 +185,10 @@ fn service_to_wire((key, service): (&ProcessKey, &Service)) -> wire::Service {
         sticky: service.sticky,
         on_demand: service.on_demand,
         wake_timeout_ms: service.wake_timeout_ms,
+        chosen: service
+            .chosen
+            .as_ref()
+            .map(|ids| wire::Instances { ids: ids.iter().map(|id| id.0).collect() }),
         ..wire::Service::default()
     };
 
@@ -235,9 +239,10 @@ fn service_from_wire(service: wire::Service) -> Result<(ProcessKey, Service), Ma
     let shares = service.shares.into_iter().map(|(release, share)| (ReleaseNumber(release), share)).collect();
     let (expected, leaving, sticky) = (service.expected, service.leaving, service.sticky);
     let (on_demand, wake_timeout_ms) = (service.on_demand, service.wake_timeout_ms);
+    let chosen = service.chosen.map(|chosen| chosen.ids.into_iter().map(InstanceId).collect());
     Ok((
         key_from_wire(&service.key)?,
-        Service { backends, expected, leaving, shares, sticky, on_demand, wake_timeout_ms },
+        Service { backends, expected, leaving, shares, sticky, on_demand, wake_timeout_ms, chosen },
     ))
 }
 

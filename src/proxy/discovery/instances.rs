@@ -1,6 +1,6 @@
 //! Lookup of single instances, by their full name or by their container's host name. Pure.
 
-use nodectl_model::routes::instances::{NamedSlots, address_of};
+use nodectl_model::routes::instances::{NamedSlots, SERVICE_SLOT, address_of};
 use std::net::Ipv4Addr;
 
 /// The instances of one app.
@@ -14,6 +14,15 @@ impl Instances {
     /// The address of `SLOT.PROCESS`, given as DNS labels.
     pub fn address(&self, process: &str, slot: &str) -> Option<Ipv4Addr> {
         let number = slot.parse::<u32>().ok().filter(|number| number.to_string() == slot)?;
+        self.slot_address(process, number).filter(|_| number != SERVICE_SLOT)
+    }
+
+    /// The address of a whole process, if it has one of its own.
+    pub fn service_address(&self, process: &str) -> Option<Ipv4Addr> {
+        self.slot_address(process, SERVICE_SLOT)
+    }
+
+    fn slot_address(&self, process: &str, number: u32) -> Option<Ipv4Addr> {
         let mut slots = self.slots.iter();
         let (index, _) =
             slots.find(|(_, named)| named.slot == number && named.process.as_str() == process)?;

@@ -166,7 +166,9 @@ impl App {
         match labels {
             [] => Some(Found::Address(self.address)),
             ["_tcp"] => Some(Found::Empty),
-            [process] if self.processes.contains_key(*process) => Some(Found::Address(self.address)),
+            [process] if self.processes.contains_key(*process) => {
+                Some(Found::Address(self.instances.service_address(process).unwrap_or(self.address)))
+            }
             // NXDOMAIN would deny the names below it too (RFC 8020).
             [process] => self.instances.has_process(process).then_some(Found::Empty),
             [service, "_tcp"] => {

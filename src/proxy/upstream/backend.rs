@@ -344,6 +344,12 @@ pub struct StreamLease {
     _alive: oneshot::Sender<()>,
 }
 
+impl StreamLease {
+    pub fn instance(&self) -> InstanceId {
+        self.backend.key.0
+    }
+}
+
 impl Drop for StreamLease {
     fn drop(&mut self) {
         self.backend.streams.set(self.backend.streams.get() - 1);

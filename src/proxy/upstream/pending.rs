@@ -369,6 +369,7 @@ mod tests {
             leaving: false,
             on_demand: false,
             wake_timeout: ON_DEMAND_TIMEOUT,
+            chosen: None,
             cookie: None,
         })
     }

@@ -16,7 +16,8 @@ mod table;
 use prost::{Message, Oneof};
 use std::io;
 pub use table::{
-    App, Backend, Delta, Internal, Peer, Peers, Process, Remote, Rule, Rules, Service, Slot, Table, Version,
+    App, Backend, Delta, Instances, Internal, Peer, Peers, Process, Remote, Rule, Rules, Service, Slot,
+    Table, Version,
 };
 use tokio::io::{AsyncRead, AsyncReadExt};
 

@@ -97,6 +97,14 @@ pub struct Service {
     pub on_demand: bool,
     #[prost(uint64, optional, tag = "65")]
     pub wake_timeout_ms: Option<u64>,
+    #[prost(message, optional, tag = "235")]
+    pub chosen: Option<Instances>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Instances {
+    #[prost(uint64, repeated, tag = "1")]
+    pub ids: Vec<u64>,
 }
 
 #[derive(Clone, PartialEq, Message)]
