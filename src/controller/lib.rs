@@ -24,6 +24,8 @@ pub mod autoscale;
 pub mod backups;
 pub mod canary_analysis;
 pub mod counts;
+#[doc(hidden)]
+pub mod databases;
 pub mod detector;
 #[doc(hidden)]
 pub mod drills;

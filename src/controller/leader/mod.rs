@@ -8,6 +8,7 @@ mod tests;
 use crate::addresses::{self, Hosts};
 use crate::backups::Backups;
 use crate::counts::Ledger;
+use crate::databases::{self, Members};
 use crate::drills::{self, Driller};
 use crate::jobs::{self, Executors};
 use crate::nodes::{self, Peers};
@@ -122,6 +123,13 @@ pub fn spawn_job_loops(tasks: &mut Tasks, store: Arc<dyn Store>, executors: Arc<
     spawn_while_leader(tasks, "task sweep", Policy::Essential, leader.clone(), start);
 
     spawn_while_leader(tasks, "jobs", Policy::Essential, leader, move |_| jobs.clone().run());
+}
+
+/// Starts the loop that decides the roles of database members.
+pub fn spawn_database_loop(tasks: &mut Tasks, store: Arc<dyn Store>, members: Arc<dyn Members>) {
+    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_3);
+    let start = move |_| databases::run(store.clone(), members.clone());
+    spawn_while_leader(tasks, "database roles", Policy::Essential, leader, start);
 }
 
 /// Starts the loop that runs the periodic restore drills.

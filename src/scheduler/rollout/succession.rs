@@ -55,6 +55,9 @@ impl Succession {
             succession.find_places(ctx, of_process, pool, &mut forecast);
         }
 
+        let outdated = processes.iter().flat_map(|process| &process.old).map(|(instance, _)| *instance);
+        succession.kept.extend(outdated.filter(|it| ctx.state.awaits_turn(it)).map(|instance| instance.id));
+
         succession.keep_together(&successors);
         if recreates {
             succession.keep_release_whole(processes);

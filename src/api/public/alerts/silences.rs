@@ -207,6 +207,7 @@ fn resolve(
             || keys.iter().any(|key| state.setting(key).is_some());
 
     let is_app_rule = APP_RULES.contains(&rule)
+        || rule.starts_with("database-")
         || matches!(
             Kind::from_name(rule),
             Some(Kind::ImageUnavailable | Kind::VolumeStranded | Kind::VolumeMissing)

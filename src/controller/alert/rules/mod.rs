@@ -5,6 +5,7 @@ mod backups;
 mod certificates;
 mod checks;
 mod cluster;
+mod databases;
 
 pub(super) use certificates::Certificates;
 
@@ -22,6 +23,8 @@ use nodectl_model::time::Timestamp;
 use std::time::Duration;
 
 pub const RECEIVER_FAILING: &str = "receiver-failing";
+const DATABASE_DOWN: &str = "database-down";
+const DATABASE_DEGRADED: &str = "database-degraded";
 const ZONE_DOWN: &str = "zone-down";
 const CERTIFICATE_EXPIRY: &str = "certificate-expiry";
 
@@ -62,6 +65,7 @@ pub(super) fn evaluate(inputs: &Inputs<'_>) -> Vec<Observation> {
     found.extend(inputs.certificates.missing(inputs.state));
     apps::evaluate(inputs, &outages, &mut found);
     backups::evaluate(inputs, &outages, &mut found);
+    databases::evaluate(inputs, &outages, &mut found);
     checks::jobs(inputs, &outages, &mut found);
     checks::uptests(inputs, &mut found);
     checks::drills(inputs, &mut found);
@@ -89,7 +93,7 @@ fn spec_of<'a>(state: &'a ClusterState, key: &AppKey) -> Option<&'a AlertSpec> {
 
 /// The name of every rule.
 pub fn rule_names() -> impl Iterator<Item = &'static str> {
-    let others = [ZONE_DOWN, CERTIFICATE_EXPIRY, RECEIVER_FAILING];
+    let others = [DATABASE_DOWN, DATABASE_DEGRADED, ZONE_DOWN, CERTIFICATE_EXPIRY, RECEIVER_FAILING];
     APP_RULES.into_iter().chain(others).chain(Kind::all().map(Kind::as_str))
 }
 
@@ -97,7 +101,7 @@ pub fn rule_names() -> impl Iterator<Item = &'static str> {
 pub fn fix(alert: &Alert) -> String {
     let (subject, app) = (&alert.subject, alert.app.as_ref().map_or("", |key| key.app.as_str()));
     let fix = match alert.rule.as_str() {
-        TOO_FEW_REPLICAS => format!("run `nodectl why {subject}`"),
+        TOO_FEW_REPLICAS | DATABASE_DOWN | DATABASE_DEGRADED => format!("run `nodectl why {subject}`"),
         CRASH_LOOP | ERROR_RATIO => {
             format!("read `nodectl logs {subject}`; `nodectl rollback -a {app}` undoes a deploy")
         }

@@ -1,0 +1,41 @@
+//! Rules for Postgres databases that admit no clients, or have too few members to survive a loss.
+
+use super::cluster::Outages;
+use super::{DATABASE_DEGRADED, DATABASE_DOWN, Inputs, Observation};
+use crate::alert::records::Alert;
+use nodectl_model::database::roles::Phase;
+use std::time::Duration;
+
+/// A failover ends well within this time.
+const DOWN_DELAY: Duration = Duration::from_secs(30);
+/// So does the return of a member after its restart.
+const DEGRADED_DELAY: Duration = Duration::from_secs(60);
+
+pub(super) fn evaluate(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<Observation>) {
+    let state = inputs.state;
+    for database in state.databases.keys().filter_map(|key| state.postgres(key)) {
+        let (key, roles) = (&database.key, &database.roles);
+        let is_created = roles.system_id.is_some() || roles.blocked.is_some();
+        if !is_created || state.app(key).is_none_or(|app| app.stopped || app.removing) {
+            continue;
+        }
+
+        let alert = |rule, summary: String| Alert::new(rule, Some(key), key.app.as_str(), &summary);
+        let members = roles.standbys.len() + 1;
+        if roles.blocked.is_some() || roles.phase != Phase::Serving {
+            // No outage covers it: the database is meant to survive one.
+            let alert = alert(DATABASE_DOWN, format!("database {key} accepts no connections"));
+            let delay = if roles.blocked.is_some() { Duration::ZERO } else { DOWN_DELAY };
+            found.push(Observation { alert: alert.critical(true).with_details(&roles.summary()), delay });
+        } else if members < database.members as usize {
+            let summary = format!("database {key} has {members} of {} members", database.members);
+            let details = match roles.is_replicated {
+                true => "the loss of another one would stop it",
+                false => "its commits are on one disk only",
+            };
+            let covered_by = state.volumes_of(key).find_map(|record| outages.of_node(record.node));
+            let alert = Alert { covered_by, ..alert(DATABASE_DEGRADED, summary).with_details(details) };
+            found.push(Observation { alert, delay: DEGRADED_DELAY });
+        }
+    }
+}
