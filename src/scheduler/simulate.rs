@@ -457,7 +457,9 @@ fn compare(before: &SettledState, after: &SettledState, start: Timestamp) -> Sim
 
     let mut unplaced = Vec::new();
     let mut short = Resources::default();
-    for one in &after.unplaced {
+    let is_down = |node: &Node| node.status == NodeStatus::Down;
+    // The leader replaces a lost member of a database, which serves meanwhile.
+    for one in after.unplaced.iter().filter(|one| !after.state.survives_loss(&one.app, is_down)) {
         let mut new = one.clone();
         new.slots.retain(|slot| !known.contains(&(&one.app, one.process.as_str(), *slot)));
         if new.refusal.wants_room() {

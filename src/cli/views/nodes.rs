@@ -266,6 +266,14 @@ pub struct Simulation {
     pub without_quorum: bool,
     pub interruptions: Vec<Interruption>,
     pub volumes: Vec<VolumeLoss>,
+    pub databases: Vec<DatabaseLoss>,
+}
+
+#[derive(Serialize)]
+pub struct DatabaseLoss {
+    pub database: String,
+    /// `loses-standby`, `fails-over`, `pauses` or `stays-down`.
+    pub outcome: String,
 }
 
 #[derive(Serialize)]
@@ -321,6 +329,9 @@ impl Simulation {
             interruptions: reply.interruptions.iter().map(Interruption::new).collect(),
             without_quorum: reply.without_quorum,
             volumes: reply.volumes.iter().map(VolumeLoss::new).collect(),
+            databases: (reply.databases.iter())
+                .map(|loss| DatabaseLoss { database: loss.database.clone(), outcome: loss.outcome.clone() })
+                .collect(),
         }
     }
 }

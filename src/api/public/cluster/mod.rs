@@ -2,6 +2,7 @@
 
 pub mod backup;
 pub(crate) mod conditions;
+mod database_losses;
 pub(crate) mod events;
 pub mod members;
 pub mod metrics;

@@ -56,6 +56,7 @@ impl Api {
             .filter(|node| node.raft_id.is_some_and(|id| voters.contains(&id)) && is_lost(node));
         let without_quorum = lost.count() * 2 >= voters.len().max(1);
         let volumes = crate::public::drills::losses::volume_losses(&state, is_lost, self.store.now());
+        let databases = super::database_losses::describe(&state, is_lost, without_quorum);
 
         let loses_nodes = what.iter().any(|what| !matches!(what, What::AddNodes { .. }));
         let detection = if loses_nodes { detection_time(state.timing) } else { Duration::ZERO };
@@ -88,6 +89,7 @@ impl Api {
             interruptions: interruptions(interrupted, detection),
             without_quorum,
             volumes,
+            databases,
         })
     }
 
@@ -136,7 +138,9 @@ fn pinned(state: &ClusterState, is_lost: impl Fn(&Node) -> bool) -> Vec<String> 
 
     let lost = state.nodes.values().filter(|node| node.status == NodeStatus::Up && is_lost(node));
     let instances = lost.flat_map(|node| state.instances_on(node.id));
-    instances.filter(|i| i.desired == Desired::Run && has_volumes(i)).map(|i| i.qualified_name()).collect()
+    let is_pinned =
+        |i: &Instance| i.desired == Desired::Run && has_volumes(i) && !state.survives_loss(&i.app, &is_lost);
+    instances.filter(|i| is_pinned(i)).map(|i| i.qualified_name()).collect()
 }
 
 /// The longest silence that the failure detector tolerates: ten heartbeats.

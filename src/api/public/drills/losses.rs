@@ -15,6 +15,11 @@ pub(crate) fn volume_losses(
 ) -> Vec<v1::SimulatedVolumeLoss> {
     let losses = state.volumes.values().filter_map(|record| {
         let node = state.nodes.get(&record.node).filter(|node| is_lost(node))?;
+        // The other members of a database have the same data.
+        if state.postgres(&record.key.app).is_some() {
+            return None;
+        }
+
         let (key, backup) = (&record.key, state.latest_backup(&record.key));
         let drills = backup.as_ref().and_then(|_| drills_of(state, record)).unwrap_or_default();
 

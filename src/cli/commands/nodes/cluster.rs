@@ -218,6 +218,10 @@ pub async fn simulate(args: SimulateArguments, client: Client) -> anyhow::Result
         out.line(out.paint.paint(Tone::Warn, &text))?;
     }
 
+    for loss in &reply.databases {
+        let survives = matches!(loss.outcome.as_str(), "loses-standby" | "fails-over");
+        out.line(out.paint.paint(if survives { Tone::Warn } else { Tone::Bad }, &loss.message))?;
+    }
     for loss in &reply.volumes {
         let is_recoverable = loss.backup_age_ms.is_some() && !loss.has_failed_drill;
         out.line(out.paint.paint(if is_recoverable { Tone::Warn } else { Tone::Bad }, &describe_loss(loss)))?;
