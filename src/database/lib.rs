@@ -1,1 +1,87 @@
-//! The members of managed Postgres databases.
+//! The supervisor of a managed Postgres member. It is the main process of a container of the unmodified
+//! Postgres image, so it keeps the member in its role while the node process is stopped.
+//!
+//! ```text
+//!  node ── Directive ──► link ──► supervisor ──► status ──► decide ──► Step
+//!       ◄── Report ─────            │   ▲        (pure)     (pure)      │
+//!                           config  ▼   │ Sample                        ▼
+//!                                  Postgres ◄───────────── server, session, jobs
+//! ```
+//!
+//! Start reading at `status/decide.rs`. docs/design/0012-postgres-members.md gives the reasons.
+
+mod config;
+mod control;
+mod history;
+mod jobs;
+mod layout;
+mod link;
+mod program;
+mod server;
+mod session;
+mod status;
+mod stored;
+mod supervisor;
+
+use layout::Layout;
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use supervisor::Supervisor;
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error("could not {action} {}: {cause}", .path.display())]
+    File { action: &'static str, path: PathBuf, cause: std::io::Error },
+    #[error("{program} failed: {reason}")]
+    Program { program: String, reason: String },
+    #[error("a query failed: {0}")]
+    Query(String),
+    #[error("{0} did not answer in time")]
+    Timeout(&'static str),
+    #[error("{0}")]
+    Other(String),
+}
+
+/// Runs the supervisor until it is told to stop. With arguments, runs them instead, as the image's own
+/// entrypoint does.
+#[doc(hidden)]
+pub fn main(args: &[OsString]) -> ExitCode {
+    if let Some((program, args)) = args.split_first() {
+        let error = std::process::Command::new(program).args(args).exec();
+        eprintln!("could not run {}: {error}", program.display());
+        return ExitCode::from(127);
+    }
+
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+    let ended = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime.block_on(run()),
+        Err(error) => Err(Error::Other(format!("could not start: {error}"))),
+    };
+
+    match ended {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            log(error);
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn run() -> Result<(), Error> {
+    let layout = Layout::create()?;
+    let requests = link::listen().await?;
+
+    Supervisor::open(layout).await?.run(requests).await
+}
+
+/// Writes a line to the container's log, where it appears among those of Postgres.
+fn log(message: impl std::fmt::Display) {
+    eprintln!("nodectl: {message}");
+}
+
+fn file_error(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Error + use<> {
+    let path = path.to_owned();
+    move |cause| Error::File { action, path, cause }
+}

@@ -1,12 +1,14 @@
 //! Builds the spec of a database's app.
 
-use super::{APP_DATABASE, APP_USER, Credential, Database, Engine, Origin, VOLUME, settings};
+use super::{APP_DATABASE, APP_USER, Credential, Database, Engine, Origin, VOLUME, layout, settings};
 use crate::app::backup::BackupSpec;
 use crate::app::network::NetworkSpec;
 use crate::app::placement::{Attribute, Placement};
 use crate::app::secret::{SECRETS_DIR, SecretFile, SecretRef};
 use crate::app::volume::{Mount, Source};
-use crate::app::{AppSpec, ContainerOptions, DeployPolicy, Health, ProcessSpec, Share, StopPolicy, TcpSpec};
+use crate::app::{
+    AppSpec, ContainerOptions, DeployPolicy, Health, ProbeTarget, ProcessSpec, Share, StopPolicy, TcpSpec,
+};
 use crate::command::Rejection;
 use crate::resources::Bytes;
 use crate::state::ClusterState;
@@ -119,12 +121,32 @@ fn postgres_process(database: &Database, common: ProcessSpec) -> ProcessSpec {
         |name: &str, credential| SecretFile { mode: Some(0o400), ..secret_file(database, name, credential) };
     ProcessSpec {
         container: ContainerOptions {
-            entrypoint: Some(vec!["/.nodectl/nodectl".into(), "database-member".into()]),
+            entrypoint: Some(vec![layout::PROGRAM.into(), layout::VERB.into()]),
+            // The user's id differs between the variants of the image.
+            user: Some("postgres".into()),
+            init: true,
             shm_bytes: Some(settings::postgres_shm_bytes(common.memory_bytes)),
             ..ContainerOptions::default()
         },
-        env: BTreeMap::from([(SETTINGS_VARIABLE.to_owned(), settings::postgres(common.memory_bytes))]),
-        mounts: vec![volume("/var/lib/postgresql")],
+        // The instance is ready while its supervisor runs. Routing follows the roles instead.
+        health: Health {
+            target: ProbeTarget { port: Some(layout::SUPERVISOR_PORT), ..ProbeTarget::default() },
+            ..common.health.clone()
+        },
+        // Allows for the shutdown checkpoint.
+        stop: StopPolicy { signal: None, grace: Duration::from_secs(120) },
+        env: BTreeMap::from([
+            (SETTINGS_VARIABLE.to_owned(), settings::postgres(common.memory_bytes)),
+            ("PGDATA".to_owned(), format!("{}/{}", layout::MOUNT, layout::DATA_DIR)),
+        ]),
+        mounts: vec![
+            volume(layout::MOUNT),
+            Mount {
+                path: layout::SOCKET_DIR.to_owned(),
+                read_only: false,
+                source: Source::Tmpfs { size_bytes: 4 << 20 },
+            },
+        ],
         // Base backups and the WAL archive take the place of volume backups.
         backups: BTreeMap::from([(
             VOLUME.to_owned(),

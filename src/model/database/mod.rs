@@ -9,6 +9,7 @@ mod change;
 pub mod failover;
 mod guard;
 pub mod image;
+pub mod layout;
 pub mod manifest;
 pub mod members;
 pub mod protocol;

@@ -1,0 +1,175 @@
+//! Renders `postgresql.conf`, `pg_hba.conf` and connection strings.
+//!
+//! The data directory's own `postgresql.conf` comes first, so that a derived image keeps its settings. The
+//! release's follow, and then the managed ones. Postgres reads those of `ALTER SYSTEM` last, so managed settings
+//! are removed from its file.
+
+use crate::layout::{Environment, Layout};
+use crate::status::{Upstream, Wanted};
+use nodectl_model::database::layout::SOCKET_DIR;
+use nodectl_model::database::{Engine, REPLICATION_USER, SUPERUSER};
+
+/// The managed settings whose values never change.
+const FIXED: [(&str, &str); 20] = [
+    ("listen_addresses", "*"),
+    ("unix_socket_directories", SOCKET_DIR),
+    ("password_encryption", "scram-sha-256"),
+    ("fsync", "on"),
+    ("full_page_writes", "on"),
+    ("synchronous_commit", "on"),
+    // Postgres's own restart would leave the gate open.
+    ("restart_after_crash", "off"),
+    ("hot_standby", "on"),
+    // pg_rewind needs it.
+    ("wal_log_hints", "on"),
+    // The node reads the WAL from the volume.
+    ("archive_mode", "off"),
+    ("restore_command", ""),
+    ("recovery_target_timeline", "latest"),
+    ("recovery_min_apply_delay", "0"),
+    ("max_wal_senders", "20"),
+    ("max_replication_slots", "20"),
+    // The primary's gate depends on these replies.
+    ("wal_receiver_status_interval", "1s"),
+    ("wal_receiver_timeout", "3s"),
+    ("wal_receiver_create_temp_slot", "off"),
+    ("logging_collector", "off"),
+    ("log_destination", "stderr"),
+];
+
+/// Slots that retain WAL for a standby have this prefix and its slot number.
+pub(crate) const SLOT_PREFIX: &str = "member_";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Files {
+    pub settings: String,
+    pub hba: String,
+}
+
+pub(crate) fn render(layout: &Layout, environment: &Environment, wanted: &Wanted) -> Files {
+    let own = layout.data.join("postgresql.conf");
+    let mut lines = vec![format!("include_if_exists {}", quote(&own.to_string_lossy()))];
+    lines.push(environment.settings.clone());
+    let managed = managed(layout, environment, wanted);
+    lines.extend(managed.iter().map(|(name, value)| format!("{name} = {}", quote(value))));
+
+    Files { settings: lines.join("\n") + "\n", hba: hba(wanted.is_open) }
+}
+
+/// Returns the text of `postgresql.auto.conf` without the managed settings, if it has any.
+pub(crate) fn without_managed(text: &str, layout: &Layout, environment: &Environment) -> Option<String> {
+    let managed = managed(layout, environment, &Wanted::default());
+    let is_managed = |line: &&str| {
+        let (name, value) = line.split_once('=').unwrap_or((*line, ""));
+        let name = name.trim().to_ascii_lowercase();
+        managed.iter().any(|(known, _)| *known == name)
+            || name.starts_with("recovery_target")
+            || (name == "wal_level" && value.to_ascii_lowercase().contains("minimal"))
+    };
+
+    let has_managed = text.lines().any(|line| is_managed(&line));
+    let kept = text.lines().filter(|line| !is_managed(line));
+    has_managed.then(|| kept.fold(String::new(), |text, line| text + line + "\n"))
+}
+
+/// Connects to the member in `slot`. The password is in a file, so it appears in no argument or variable.
+pub(crate) fn conninfo(layout: &Layout, environment: &Environment, slot: u32) -> String {
+    format!(
+        "host={slot}.{} port={} user={REPLICATION_USER} dbname=postgres passfile={} sslmode=disable \
+         gssencmode=disable connect_timeout=2 keepalives_idle=5 keepalives_interval=2 keepalives_count=3",
+        environment.peer_domain,
+        Engine::Postgres.port(),
+        layout.password_file().display()
+    )
+}
+
+pub(crate) fn password_file(password: &str) -> String {
+    format!("*:*:*:{REPLICATION_USER}:{}\n", password.replace('\\', "\\\\").replace(':', "\\:"))
+}
+
+fn managed(layout: &Layout, environment: &Environment, wanted: &Wanted) -> Vec<(&'static str, String)> {
+    // The short timeout is for standbys only: pg_basebackup is silent while it syncs a file.
+    let streaming = |upstream: &Upstream| {
+        let base = conninfo(layout, environment, upstream.slot);
+        format!("{base} application_name={} options=-cwal_sender_timeout=5s", upstream.standby_name)
+    };
+    let retained_mib = (environment.disk_bytes >> 20).div_ceil(4).clamp(64, 16 * 1024);
+    // A new primary has no slots yet, so every member keeps some WAL for the others.
+    let kept_mib = if wanted.is_replicated { (retained_mib / 4).min(256) } else { 0 };
+
+    let mut settings = Vec::from(FIXED.map(|(name, value)| (name, value.to_owned())));
+    settings.extend([
+        ("port", Engine::Postgres.port().to_string()),
+        ("hba_file", layout.hba_file().to_string_lossy().into_owned()),
+        ("synchronous_standby_names", wanted.synchronous_names.clone()),
+        ("primary_conninfo", wanted.upstream.as_ref().map(streaming).unwrap_or_default()),
+        ("primary_slot_name", format!("{SLOT_PREFIX}{}", environment.slot)),
+        ("max_slot_wal_keep_size", format!("{retained_mib}MB")),
+        ("wal_keep_size", format!("{kept_mib}MB")),
+        // Postgres logs every retry. A reload or a promotion ends the wait at once.
+        ("wal_retrieve_retry_interval", String::from(if wanted.is_idle { "60s" } else { "100ms" })),
+    ]);
+    settings
+}
+
+/// The gate. While it is closed, only the other members and the local superuser can connect.
+fn hba(is_open: bool) -> String {
+    let members = format!(
+        "local all {SUPERUSER} trust\nlocal replication {SUPERUSER} trust\n\
+         host postgres {REPLICATION_USER} all scram-sha-256\nhost replication {REPLICATION_USER} all scram-sha-256\n"
+    );
+    let clients = "local all all trust\nhost all all all scram-sha-256\n";
+    if is_open { members + clients } else { members }
+}
+
+fn quote(value: &str) -> String {
+    format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member() -> (Layout, Environment) {
+        let layout = Layout { volume: "/v".into(), data: "/v/pgdata".into(), run: "/run".into() };
+        let settings = "work_mem = 4MB\nfsync = off\n".to_owned();
+        (
+            layout,
+            Environment {
+                slot: 2,
+                peer_domain: "postgres.db.internal".into(),
+                settings,
+                disk_bytes: 8 << 30,
+            },
+        )
+    }
+
+    #[test]
+    fn managed_settings_come_last_and_cap_the_retained_wal() {
+        let (layout, environment) = member();
+        let upstream = Upstream { slot: 1, timeline: 1, standby_name: "m2".into() };
+        let wanted = Wanted { upstream: Some(upstream), is_replicated: true, ..Wanted::default() };
+
+        let Files { settings, hba } = render(&layout, &environment, &wanted);
+        assert!(settings.find("fsync = off") < settings.find("fsync = 'on'"));
+        for expected in
+            ["= 'host=1.postgres.db.internal ", "max_slot_wal_keep_size = '2048MB'", "= 'member_2'"]
+        {
+            assert!(settings.contains(expected), "{expected} is not in {settings}");
+        }
+        assert!(!hba.contains("host all"));
+    }
+
+    #[test]
+    fn alter_system_cannot_change_replication() {
+        let (layout, environment) = member();
+        let harmless = "# comment\nwork_mem = '8MB'\nwal_level = 'logical'\n";
+        assert_eq!(without_managed(harmless, &layout, &environment), None);
+
+        let harmful = format!(
+            "synchronous_standby_names = ''\n{harmless}Synchronous_Commit = 'off'\nwal_level = 'minimal'\n\
+             primary_conninfo = 'host=x'\nrecovery_target_lsn = '0/1'\n"
+        );
+        assert_eq!(without_managed(&harmful, &layout, &environment).as_deref(), Some(harmless));
+    }
+}

@@ -1,0 +1,124 @@
+//! The member's directories, and the facts that its container's environment supplies.
+//!
+//! ```text
+//!  volume/member.json   the roles and the disk's id (`stored.rs`)
+//!         pgdata/       Postgres's data
+//!         pgdata.new/   an unfinished initdb or clone
+//!         pgdata.old/   the data that the latest clone replaced
+//!  run/                 on a tmpfs: postgresql.conf, pg_hba.conf and pgpass
+//! ```
+
+use crate::{Error, file_error};
+use nodectl_model::app::secret::SECRETS_DIR;
+use nodectl_model::database::layout::{DATA_DIR, MOUNT, SOCKET_DIR};
+use nodectl_model::database::manifest::SETTINGS_VARIABLE;
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+/// Too little for the few WAL segments that Postgres needs to make progress.
+const FULL_BELOW_BYTES: u64 = 64 << 20;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Layout {
+    pub volume: PathBuf,
+    pub data: PathBuf,
+    pub run: PathBuf,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Environment {
+    pub slot: u32,
+    /// The name of the member in slot N is `N.` and this.
+    pub peer_domain: String,
+    /// Lines of `postgresql.conf` from the release.
+    pub settings: String,
+    pub disk_bytes: u64,
+}
+
+impl Layout {
+    pub fn create() -> Result<Self, Error> {
+        let volume = PathBuf::from(MOUNT);
+        let layout = Self { data: volume.join(DATA_DIR), volume, run: Path::new(SOCKET_DIR).join("member") };
+
+        fs::create_dir_all(&layout.run).map_err(file_error("create", &layout.run))?;
+        Ok(layout)
+    }
+
+    pub fn staging(&self) -> PathBuf {
+        self.data.with_extension("new")
+    }
+
+    pub fn aside(&self) -> PathBuf {
+        self.data.with_extension("old")
+    }
+
+    pub fn wal(&self) -> PathBuf {
+        self.data.join("pg_wal")
+    }
+
+    pub fn config_file(&self) -> PathBuf {
+        self.run.join("postgresql.conf")
+    }
+
+    pub fn hba_file(&self) -> PathBuf {
+        self.run.join("pg_hba.conf")
+    }
+
+    pub fn password_file(&self) -> PathBuf {
+        self.run.join("pgpass")
+    }
+
+    pub fn is_disk_full(&self) -> bool {
+        let space = rustix::fs::statvfs(&self.volume);
+        space.is_ok_and(|space| space.f_bavail.saturating_mul(space.f_frsize) < FULL_BELOW_BYTES)
+    }
+}
+
+impl Environment {
+    pub fn read(layout: &Layout) -> Result<Self, Error> {
+        let host = std::env::var("NODECTL_HOST").unwrap_or_default();
+        let name = host.split_once('.').and_then(|(slot, domain)| Some((slot.parse().ok()?, domain)));
+        let (slot, peer_domain) =
+            name.ok_or_else(|| Error::Other("the supervisor runs only in a database's instance".into()))?;
+
+        let space = rustix::fs::statvfs(&layout.volume).map_err(std::io::Error::from);
+        let space = space.map_err(file_error("measure", &layout.volume))?;
+
+        Ok(Self {
+            slot,
+            peer_domain: peer_domain.to_owned(),
+            settings: std::env::var(SETTINGS_VARIABLE).unwrap_or_default(),
+            disk_bytes: space.f_blocks.saturating_mul(space.f_frsize),
+        })
+    }
+}
+
+pub(crate) fn read_secret(name: &str) -> Result<String, Error> {
+    let path = Path::new(SECRETS_DIR).join(name);
+    Ok(fs::read_to_string(&path).map_err(file_error("read", &path))?.trim_end_matches('\n').to_owned())
+}
+
+/// Replaces a file so that no reader sees a part of it. The rename itself is not synced.
+pub(crate) fn replace_file(path: &Path, text: &str) -> Result<(), Error> {
+    let temporary = path.with_extension("next");
+    let replace = || {
+        fs::write(&temporary, text)?;
+        File::open(&temporary)?.sync_all()?;
+        fs::rename(&temporary, path)
+    };
+    replace().map_err(file_error("write", path))
+}
+
+/// Removes a file or a directory, if it exists.
+pub(crate) fn remove(path: &Path) -> Result<(), Error> {
+    let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+    match removed {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed.map_err(file_error("remove", path)),
+    }
+}
+
+pub(crate) fn sync_dir(dir: &Path) -> Result<(), Error> {
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(file_error("sync", dir))
+}

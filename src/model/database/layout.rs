@@ -1,0 +1,18 @@
+//! The paths and ports in a Postgres member's container, on which the node and the supervisor agree.
+
+/// The node's own binary, which it adds to the image as a layer.
+pub const PROGRAM: &str = "/.nodectl/nodectl";
+/// The hidden command that runs the supervisor.
+pub const VERB: &str = "database-member";
+
+/// The mount point of the volume.
+pub const MOUNT: &str = "/var/lib/postgresql";
+/// `PGDATA`, relative to the volume's root. It is the same for every version and variant of the image.
+pub const DATA_DIR: &str = "pgdata";
+/// The directory of the Unix socket. It is a tmpfs, so the supervisor can change settings on a full disk.
+pub const SOCKET_DIR: &str = "/var/run/postgresql";
+
+/// The supervisor's port. It accepts health checks from anywhere, and directives only over loopback.
+pub const SUPERVISOR_PORT: u16 = 5431;
+/// The limit for a directive or a report, each of which is one line of JSON.
+pub const MESSAGE_BYTES_MAX: u64 = 64 * 1024;
