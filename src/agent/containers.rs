@@ -1,5 +1,6 @@
 //! Implements the agent's container operations with the runtime and the image store.
 
+mod member;
 mod pause;
 mod peers;
 mod probe;
@@ -95,6 +96,7 @@ pub struct Host {
 struct WatchedContainer {
     container: Container,
     removed: watch::Receiver<bool>,
+    link: member::Link,
 }
 
 impl WatchedContainer {
@@ -305,7 +307,7 @@ impl Host {
     fn watch(&self, container: Container) {
         let key = (container.instance(), container.attempt());
         let (tell_removed, removed) = watch::channel(false);
-        let watched = WatchedContainer { container: container.clone(), removed };
+        let watched = WatchedContainer { container: container.clone(), removed, link: Arc::default() };
         self.running.lock().expect("no panic while it is held").insert(key, watched);
 
         let host = self.clone();
@@ -352,6 +354,7 @@ impl Host {
             return Err(format!("its image is for {}, which this node cannot run", image.platform));
         }
 
+        let layers = self.with_supervisor(&process, layers).await?;
         let (host, of) = (self.clone(), assignment.clone());
         let claimed = tokio::task::spawn_blocking(move || host.claim_volumes(&of)).await;
         let (mut mounts, mounting) = claimed.map_err(|error| error.to_string())??;

@@ -209,6 +209,7 @@ pub fn supervised_routes(
         .map_err(|source| ServeError::UploadDir { path: deps.upload_dir, source })?;
     let deps_host = deps.machine;
     let backup_jobs = peer::backup_jobs::BackupJobs::server(deps_host.clone());
+    let database_members = peer::database_members::DatabaseMembers::server(deps_host.clone());
     let node_drills = peer::drills::NodeDrills::server(deps_host.clone());
     let runner = deps_host.create_task_runner().map(Arc::new);
     let api = Api {
@@ -284,6 +285,7 @@ pub fn supervised_routes(
         .add_service(bounded!(v1::uptests_server::UptestsServer<Api>))
         .add_service(bounded!(v1::drills_server::DrillsServer<Api>))
         .add_service(node_drills)
+        .add_service(database_members)
         .add_service(bounded!(v1::usage_server::UsageServer<Api>))
         .add_service(bounded!(v1::alerts_server::AlertsServer<Api>))
         .add_service(bounded!(v1::tenants_server::TenantsServer<Api>))
@@ -315,6 +317,7 @@ pub fn machine_routes(host: Arc<dyn Host>) -> Routes {
 #[doc(hidden)]
 pub fn worker_routes(host: Arc<dyn Host>, stopping: &CancellationToken) -> Routes {
     let backup_jobs = peer::backup_jobs::BackupJobs::server(host.clone());
+    let database_members = peer::database_members::DatabaseMembers::server(host.clone());
     let node_drills = peer::drills::NodeDrills::server(host.clone());
     let addresses = peer::addresses::NodeAddresses::server(host.clone());
     let logs = peer::logs::NodeLogs::server(host.log_archive(), None);
@@ -324,6 +327,7 @@ pub fn worker_routes(host: Arc<dyn Host>, stopping: &CancellationToken) -> Route
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let mut routes = Routes::builder();
     routes.add_service(logs).add_service(addresses);
+    routes.add_service(database_members);
     routes.add_service(machine).add_service(node_drills).add_service(backup_jobs);
     routes.routes()
 }

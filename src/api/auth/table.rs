@@ -168,6 +168,7 @@ const INTERNAL: &[(&str, &[(&str, Callers)])] = &[
         ("Metrics", SERVERS), ("AccessLog", SERVERS), ("ProbePort", SERVERS), ("ExportVolume", SERVERS),
         ("StageVolume", SERVERS), ("DiscardStagedVolume", SERVERS),
     ]),
+    ("DatabaseMembers", &[("Exchange", SERVERS)]),
     ("NodeDrills", &[("Run", SERVERS)]),
     ("NodeAddresses", &[("Exchange", SERVERS)]),
     ("Agents", &[

@@ -169,6 +169,16 @@ pub trait Host: Send + Sync + 'static {
         Err(HostError::Unable("this host cannot run uptests".into()))
     }
 
+    /// Sends a directive to a Postgres member on this node and returns its report, both as JSON.
+    #[doc(hidden)]
+    async fn exchange_with_member(
+        &self,
+        _instance: InstanceId,
+        _directive: Vec<u8>,
+    ) -> Result<Vec<u8>, HostError> {
+        Err(HostError::Unable("this host runs no databases".into()))
+    }
+
     /// Runs a restore drill on this node. Dropping the future ends it.
     #[doc(hidden)]
     async fn run_drill(

@@ -5,6 +5,7 @@ pub(super) mod agents;
 pub(super) mod backup_jobs;
 pub(super) mod blobs;
 pub(super) mod blobs_remote;
+pub(super) mod database_members;
 pub(super) mod drills;
 pub(super) mod identity;
 pub(super) mod logs;

@@ -43,7 +43,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "BackupJobs" => [CallerKind::Server].into(),
         "Backups" | "Drills" | "Edits" | "Tunnels" => operators,
         "Databases" => operators,
-        "NodeDrills" => [CallerKind::Server].into(),
+        "DatabaseMembers" | "NodeDrills" => [CallerKind::Server].into(),
         "NodeLogs" if matches!(method, "Search" | "SinkStatus") => [CallerKind::Server].into(),
         "NodeLogs" => [CallerKind::Server, CallerKind::Worker].into(),
         "Logs" => operators,

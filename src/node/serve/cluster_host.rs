@@ -223,6 +223,14 @@ impl Host for ClusterHost {
         }
     }
 
+    async fn exchange_with_member(
+        &self,
+        instance: InstanceId,
+        directive: Vec<u8>,
+    ) -> Result<Vec<u8>, HostError> {
+        self.here.exchange_with_member(instance, directive).await
+    }
+
     async fn run_drill(
         &self,
         request: nodectl_proto::v1::NodeDrillRequest,

@@ -312,6 +312,15 @@ impl Host for LocalHost {
         Ok(usage.map(|usage| VolumeUsage { bytes: usage.bytes, files: usage.files }))
     }
 
+    async fn exchange_with_member(
+        &self,
+        instance: InstanceId,
+        directive: Vec<u8>,
+    ) -> Result<Vec<u8>, HostError> {
+        let report = self.containers.exchange_with_member(instance, directive).await;
+        report.map_err(|error| HostError::Unable(error.to_string()))
+    }
+
     async fn run_drill(
         &self,
         request: nodectl_proto::v1::NodeDrillRequest,
