@@ -40,6 +40,7 @@ mod names;
 mod operations;
 mod partitions;
 mod people;
+mod postgres_image;
 mod pull;
 mod recovery;
 mod regions;
