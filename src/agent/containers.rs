@@ -1,6 +1,7 @@
 //! Implements the agent's container operations with the runtime and the image store.
 
 mod member;
+mod mounts;
 mod pause;
 mod peers;
 mod probe;
@@ -12,7 +13,7 @@ mod uptests;
 #[doc(hidden)]
 mod environment;
 
-use environment::{environment, secret_files};
+use environment::{environment, hosts, secret_files};
 #[doc(hidden)]
 pub use pause::VolumePause;
 #[doc(hidden)]
@@ -26,7 +27,7 @@ use super::{Adopted, Answer, Containers, Ended};
 use nodectl_base::telemetry::figures;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::app::uptest::UptestResult;
-use nodectl_model::app::volume::{Source, VolumeKey};
+use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::app::{ContainerOptions, Health, StopPolicy, UserNamespace};
 use nodectl_model::ids::{Digest, InstanceId, SecretName};
 use nodectl_model::instance::Exit;
@@ -81,6 +82,8 @@ pub struct Host {
     mounting: Arc<Mutex<Vec<PathBuf>>>,
     /// Volume directories that one-off commands have.
     lent: Arc<Mutex<Vec<PathBuf>>>,
+    /// Held while a shared volume is prepared, since its users may start together.
+    sharing: Arc<Mutex<()>>,
     ended: mpsc::UnboundedSender<Ended>,
     /// Each start holds a read lock while it runs. `true` once no more containers may start.
     is_closed: Arc<tokio::sync::RwLock<bool>>,
@@ -126,6 +129,7 @@ impl Host {
             running: Arc::default(),
             mounting: Arc::default(),
             lent: Arc::default(),
+            sharing: Arc::default(),
             volumes,
             leases,
             pauses: Arc::default(),
@@ -236,47 +240,6 @@ impl Host {
         work().map(|()| true)
     }
 
-    /// Prepares an instance's mounts. Its volume directories are not removed while the guard lives.
-    fn claim_volumes(
-        &self,
-        assignment: &Assignment,
-    ) -> Result<(Vec<nodectl_runtime::Mount>, MountReservation), String> {
-        let mut guard = MountReservation { dirs: Vec::new(), mounting: self.mounting.clone() };
-        let mut mounts = Vec::new();
-        let process = assignment.process().ok_or("its process is not defined in its release")?;
-        if process.volumes().next().is_some() {
-            super::volumes::check_present(&self.volumes, assignment)?;
-        }
-
-        for mount in &process.mounts {
-            let source = match &mount.source {
-                Source::Host { path } => nodectl_runtime::MountSource::Host { path: path.into() },
-                Source::Tmpfs { size_bytes } => {
-                    nodectl_runtime::MountSource::Tmpfs { size_bytes: *size_bytes, mode: TMPFS_MODE }
-                }
-                Source::Volume { name, .. } => {
-                    let record = assignment.volumes.iter().find(|record| record.key.name == *name);
-                    // The record is created with the instance, so it is missing only if the volume was
-                    // removed.
-                    let record = record.ok_or_else(|| format!("its volume {name} was removed"))?;
-                    let dir = self.volumes.folder(&record.key);
-                    guard.add(dir);
-                    self.pauses.note_mount();
-                    let dir = super::volumes::prepare(&self.volumes, record, assignment.incarnation)?;
-                    nodectl_runtime::MountSource::Volume { folder: dir }
-                }
-            };
-
-            mounts.push(nodectl_runtime::Mount {
-                path: mount.path.clone(),
-                read_only: mount.read_only,
-                source,
-            });
-        }
-
-        Ok((mounts, guard))
-    }
-
     /// Current resource usage of each running container.
     pub fn usage(&self) -> Vec<(InstanceId, u32, nodectl_runtime::Stats)> {
         let running = self.running.lock().expect("no panic while it is held").clone();
@@ -334,13 +297,8 @@ impl Host {
     ) -> Result<(Launch, MountReservation), String> {
         let process = assignment.process().ok_or("its process is not defined in its release")?.clone();
         let digest = assignment.release.image_for(&nodectl_images::Platform::of_this_machine().to_string());
-        let _kept = match &self.source {
-            Some(source) if !self.images.contains(digest) => Some(tokio::select! {
-                brought = source.bring(digest) => brought?,
-                () = self.closing.cancelled() => return Err("its node is stopping".into()),
-            }),
-            _ => None,
-        };
+        let _kept = self.bring_image(digest).await?;
+        let files = self.unpack_files(assignment, &process).await?;
 
         let (images, digest) = (self.images.clone(), digest.clone());
         let unpacked = tokio::task::spawn_blocking(move || {
@@ -354,10 +312,15 @@ impl Host {
             return Err(format!("its image is for {}, which this node cannot run", image.platform));
         }
 
-        let layers = self.with_supervisor(&process, layers).await?;
+        let mut layers = self.with_supervisor(&process, layers).await?;
         let (host, of) = (self.clone(), assignment.clone());
         let claimed = tokio::task::spawn_blocking(move || host.claim_volumes(&of)).await;
-        let (mut mounts, mounting) = claimed.map_err(|error| error.to_string())??;
+        let (mut mounts, mut mounting) = claimed.map_err(|error| error.to_string())??;
+        if let Some((layer, pin)) = files {
+            mounts.extend(mounts::file_mounts(&process, &layer));
+            layers.insert(0, layer);
+            mounting.files = Some(pin);
+        }
         let given = match &self.secrets {
             Some(secrets) => secrets.open(assignment)?,
             None => Given::new(),
@@ -370,13 +333,14 @@ impl Host {
             false => None,
         };
 
-        let instance = &assignment.instance;
+        let (instance, hostname) = (&assignment.instance, process.container.hostname.clone());
         let launch = Launch {
             instance: instance.id,
             attempt,
             // The name decides the log directory, so it must differ between tenants.
             name: format!("{}/{}.{}", instance.app.dotted(), instance.process, instance.slot),
-            hostname: format!("{}-{}-{}", instance.app, instance.process, instance.slot),
+            hostname: hostname
+                .unwrap_or_else(|| format!("{}-{}-{}", instance.app, instance.process, instance.slot)),
             layers,
             image: with_overrides(image.config.config().clone().unwrap_or_default(), &process.container),
             command: process.command.clone(),
@@ -395,7 +359,7 @@ impl Host {
                 UserNamespace::Host => nodectl_runtime::UserNamespace::Host,
             },
             stop: nodectl_runtime::Stop { signal: process.stop.signal, grace: process.stop.grace },
-            hosts: Vec::new(),
+            hosts: hosts(assignment, &process),
             options: nodectl_runtime::Options {
                 shm_bytes: process.container.shm_bytes,
                 init: process.container.init,
@@ -427,9 +391,6 @@ fn with_overrides(mut image: oci_spec::image::Config, options: &ContainerOptions
 /// A healthy shim responds immediately.
 const RENEWED_WITHIN: Duration = Duration::from_secs(1);
 
-/// Docker's default: writable by any user in the container.
-const TMPFS_MODE: u32 = 0o1777;
-
 fn is_at(mount: &nodectl_runtime::Mount, dir: &Path) -> bool {
     matches!(&mount.source, nodectl_runtime::MountSource::Volume { folder: of } if of == dir)
 }
@@ -438,6 +399,8 @@ fn is_at(mount: &nodectl_runtime::Mount, dir: &Path) -> bool {
 struct MountReservation {
     dirs: Vec<PathBuf>,
     mounting: Arc<Mutex<Vec<PathBuf>>>,
+    /// Keeps the release's files for a task, since no instance on this node may need them.
+    files: Option<nodectl_images::Pin>,
 }
 
 impl MountReservation {
@@ -449,6 +412,7 @@ impl MountReservation {
 
 impl Drop for MountReservation {
     fn drop(&mut self) {
+        drop(self.files.take());
         let mut mounting = self.mounting.lock().expect("no panic while it is held");
         for dir in &self.dirs {
             if let Some(at) = mounting.iter().position(|of| of == dir) {

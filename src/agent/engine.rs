@@ -10,7 +10,7 @@
 //! ```
 
 use super::Adopted;
-use super::probe::{Probe, with_route_host};
+use super::probe::{Probe, with_defaults};
 use super::step::{Action, step_withholding};
 use super::track::{Seen, State, Track};
 use nodectl_model::app::StopPolicy;
@@ -309,8 +309,8 @@ impl Engine {
 
             self.probed.insert(instance, track.attempt);
             let (attempt, address) = (track.attempt, track.address());
-            let health = with_route_host(&process.health, assignment);
-            let liveness = process.liveness.as_ref().map(|liveness| with_route_host(liveness, assignment));
+            let health = with_defaults(&process.health, assignment);
+            let liveness = process.liveness.as_ref().map(|liveness| with_defaults(liveness, assignment));
             let proved = track.ready;
             effects.push(Effect::Probe(Probe { instance, attempt, address, health, liveness, proved }));
         }

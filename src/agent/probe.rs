@@ -3,7 +3,7 @@
 
 use super::track::Seen;
 use super::{Answer, Containers};
-use nodectl_model::app::Health;
+use nodectl_model::app::{Check, Health};
 use nodectl_model::ids::InstanceId;
 use nodectl_model::project::Assignment;
 use std::net::SocketAddr;
@@ -30,12 +30,17 @@ pub struct Probe {
 }
 
 /// Defaults the Host header to the process's first route: frameworks reject hosts they don't serve.
-pub(super) fn with_route_host(health: &Health, assignment: &Assignment) -> Health {
+/// In a project, a command also needs the port open, since a database's check may pass while it initializes.
+pub(super) fn with_defaults(health: &Health, assignment: &Assignment) -> Health {
     let routes = assignment.release.spec.routes.iter();
     let own = routes.filter(|route| route.process == assignment.instance.process);
     let host = own.filter_map(|route| route.host.as_deref()).min_by_key(|host| host.starts_with('*'));
     let mut health = health.clone();
     health.target.host = health.target.host.or_else(|| host.map(|host| host.replace('*', "health")));
+
+    if assignment.release.spec.network.project.is_some() && matches!(health.check, Check::Command { .. }) {
+        health.target.port = assignment.process().and_then(|process| process.port);
+    }
     health
 }
 

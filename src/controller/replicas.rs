@@ -202,9 +202,10 @@ impl<'a> Plan<'a> {
         self.runs.get_or_init(|| {
             let runs = self.state.instances().filter_map(|instance| {
                 let release = self.state.release(&instance.app, instance.release)?;
-                Some((self.state.image_on(release, instance.node).clone(), instance.node))
+                let node = instance.node;
+                Some(self.state.images_on(release, node).map(move |image| (image.clone(), node)))
             });
-            runs.collect()
+            runs.flatten().collect()
         })
     }
 }

@@ -68,7 +68,7 @@ pub fn allot_ports(app: &App, spec: &AppSpec) -> Result<BTreeMap<ProcessName, u1
     let mut seen = BTreeSet::new();
     for tcp in &spec.tcp {
         let process = &tcp.process;
-        if !seen.insert(process) {
+        if tcp.target_port.is_none() && !seen.insert(process) {
             return Err(Rejection::Invalid(format!(
                 "process {process} has two TCP services: a process can have only one"
             )));

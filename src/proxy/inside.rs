@@ -1,7 +1,7 @@
 //! Accepts container connections to internal app addresses, redirected here by the firewall. The
 //! kernel supplies the original destination. Port 80 is proxied as HTTP and other ports as TCP
-//! (`stream.rs`), as is every port of an instance's own address (`direct.rs`). Connections that were not
-//! redirected are closed.
+//! (`stream.rs`), as is every port of an instance's own address (`direct.rs`) and of an app's address in its
+//! project (`project.rs`). Connections that were not redirected are closed.
 
 use super::http::connection;
 use super::http::headers::Peer;
@@ -93,7 +93,7 @@ fn take(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
             let is_service = |index| {
                 worker
                     .table()
-                    .is_some_and(|it| it.inside(number).and_then(|app| app.service_at(index)).is_some())
+                    .is_some_and(|it| it.inside(number).is_some_and(|app| app.is_service_address(index)))
             };
             let instance_index = index.filter(|index| !is_service(*index));
             let carry = async move {

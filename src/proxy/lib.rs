@@ -28,6 +28,7 @@ mod hop;
 pub mod http;
 mod inside;
 mod process;
+mod project;
 mod routing;
 mod stats;
 mod stream;

@@ -12,6 +12,7 @@
 
 use super::hop;
 use super::http::guard::Watched;
+use super::project::Target;
 use super::stats::{ServiceCounters, count};
 use super::table::Service;
 use super::upstream::backend::{Backend, StreamLease, Way};
@@ -32,14 +33,21 @@ const PATIENCE: Duration = Duration::from_secs(15);
 /// Backoff between attempts while backends refuse connections, as they do during an in-place restart.
 const RETRY: Backoff = Backoff::from_millis(20, 500);
 /// Maximum backends tried for one connection in one round.
-const MAX_TRIED: usize = 24;
+pub(super) const MAX_TRIED: usize = 24;
 /// Two for each connection; thousands of quiet ones should cost little.
 const BUFFER_BYTES: usize = 16 * 1024;
 
-/// The backend side of a proxied connection.
-enum UpstreamConnection {
-    Here(TcpStream, StreamLease),
-    There(hop::Opened, StreamLease),
+/// The backend side of a proxied connection. An instance that is not ready has no lease.
+pub(super) enum UpstreamConnection {
+    Here(TcpStream, Option<StreamLease>),
+    There(hop::Opened, Option<StreamLease>),
+}
+
+impl UpstreamConnection {
+    fn leased_instance(&self) -> Option<InstanceId> {
+        let (Self::Here(_, lease) | Self::There(_, lease)) = self;
+        lease.as_ref().map(|lease| lease.instance())
+    }
 }
 
 /// A TCP service, at its app's address or at the one with `index`.
@@ -51,11 +59,8 @@ pub struct Destination {
 }
 
 impl Destination {
-    fn service(self, worker: &Worker) -> Option<Rc<Service>> {
-        let table = worker.table()?;
-        let app = table.inside(self.app_number)?;
-        let on_port = app.tcp(self.port)?;
-        self.index.map_or(Some(on_port), |index| app.service_at(index)).cloned()
+    fn target(self, worker: &Worker) -> Option<Target> {
+        Target::find(worker.table()?.inside(self.app_number)?, self.index, self.port)
     }
 }
 
@@ -87,11 +92,10 @@ pub async fn serve_at(
     };
     let Some((reached, service)) = reached else { return };
 
-    let (UpstreamConnection::Here(_, lease) | UpstreamConnection::There(_, lease)) = &reached;
-    let (instance, has_roles, counters) =
-        (lease.instance(), service.chosen.is_some(), Rc::clone(&service.counters));
+    let instance = reached.leased_instance();
+    let has_roles = service.as_ref().is_some_and(|service| service.chosen.is_some());
     // The service belongs to one table, which a long connection must not keep in memory.
-    drop(service);
+    let counters = service.map(|service| Rc::clone(&service.counters)).unwrap_or_default();
 
     let carry = async move {
         match reached {
@@ -114,12 +118,10 @@ pub async fn serve_at(
 
 /// Completes when a database no longer sends this destination's clients to the instance. A frozen or isolated
 /// primary would never close their connections itself.
-async fn role_lost(worker: &Worker, to: Destination, instance: InstanceId) {
+async fn role_lost(worker: &Worker, to: Destination, instance: Option<InstanceId>) {
     loop {
         let changed = worker.table_changed.notified();
-        let is_chosen =
-            |service: Rc<Service>| service.chosen.as_ref().is_none_or(|ids| ids.contains(&instance));
-        if !to.service(worker).is_some_and(is_chosen) {
+        if !to.target(worker).is_some_and(|target| target.allows(instance)) {
             return;
         }
         changed.await;
@@ -163,7 +165,7 @@ pub fn configure(stream: TcpStream) -> std::io::Result<TcpStream> {
 }
 
 /// Connects to an instance. Returns `None` if there is none, or none became ready in time.
-async fn reach(worker: &Rc<Worker>, to: Destination) -> Option<(UpstreamConnection, Rc<Service>)> {
+async fn reach(worker: &Rc<Worker>, to: Destination) -> Option<(UpstreamConnection, Option<Rc<Service>>)> {
     let began = Instant::now();
     let mut held = None;
     let mut pause = RETRY.first;
@@ -173,21 +175,22 @@ async fn reach(worker: &Rc<Worker>, to: Destination) -> Option<(UpstreamConnecti
 
         // Register now, so that a table that arrives during the attempt is not missed.
         changed.as_mut().enable();
-        let service = to.service(worker)?;
-        if let Some(reached) = connect_backend(worker, &service).await {
-            let (UpstreamConnection::Here(_, lease) | UpstreamConnection::There(_, lease)) = &reached;
-            let chosen = to.service(worker)?.chosen.clone();
+        let target = to.target(worker)?;
+        let service = target.service.as_ref();
+        if let Some(reached) = target.connect(worker).await {
             // The roles may have changed during the attempt.
-            if chosen.is_none_or(|ids| ids.contains(&lease.instance())) {
-                return Some((reached, service));
+            if to.target(worker)?.allows(reached.leased_instance()) {
+                return Some((reached, service.cloned()));
             }
             continue;
         }
-        if !service.may_come() {
+        if !target.may_come() {
             return None;
         }
 
-        worker.wake(&service);
+        if let Some(service) = service {
+            worker.wake(service);
+        }
         if held.is_none() {
             held = Some(worker.inside.hold()?);
         }
@@ -195,15 +198,15 @@ async fn reach(worker: &Rc<Worker>, to: Destination) -> Option<(UpstreamConnecti
             () = changed => {}
             () = tokio::time::sleep(pause) => pause = RETRY.after(pause),
         }
-        let has_own_timeout = service.on_demand || service.chosen.is_some();
-        if began.elapsed() >= if has_own_timeout { service.wake_timeout } else { PATIENCE } {
+        let with_own_timeout = service.filter(|service| service.on_demand || service.chosen.is_some());
+        if began.elapsed() >= with_own_timeout.map_or(PATIENCE, |service| service.wake_timeout) {
             return None;
         }
     }
 }
 
 /// Tries backends until one accepts the connection.
-async fn connect_backend(worker: &Rc<Worker>, service: &Service) -> Option<UpstreamConnection> {
+pub(super) async fn connect_backend(worker: &Rc<Worker>, service: &Service) -> Option<UpstreamConnection> {
     let mut tried = Vec::new();
     let drawn = service.backends.draw(None);
     for _ in 0..MAX_TRIED {
@@ -216,14 +219,14 @@ async fn connect_backend(worker: &Rc<Worker>, service: &Service) -> Option<Upstr
                 // The gate may have closed while the connection was made.
                 Ok(stream) if backend.is_open() => {
                     backend.answered();
-                    return Some(UpstreamConnection::Here(stream, lease));
+                    return Some(UpstreamConnection::Here(stream, Some(lease)));
                 }
                 Ok(_) => {}
                 Err(error) => worker.refused(&backend, || format!("could not connect: {error}")),
             },
             Way::There(peer) => {
                 if let Some(opened) = hop::open(worker, &backend, peer).await {
-                    return Some(UpstreamConnection::There(opened, lease));
+                    return Some(UpstreamConnection::There(opened, Some(lease)));
                 }
             }
         }

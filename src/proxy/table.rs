@@ -14,10 +14,12 @@ use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, Vi
 use nodectl_model::routes::instances::{NamedSlots, SERVICE_SLOT};
 use nodectl_model::routes::internal::is_internal;
 use nodectl_model::routes::matcher::RequestFacts;
+use nodectl_model::routes::project::{ProjectService, SERVICE_INDEX};
 use nodectl_model::routes::{self, Backend as Listed, RoutingTable};
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 #[derive(Debug)]
@@ -40,6 +42,10 @@ pub struct Inside {
     tcp: HashMap<u16, Rc<Service>>,
     /// The services that have an address of their own, by its index.
     by_index: HashMap<u16, Rc<Service>>,
+    /// For the ports in `tcp` that do not lead to their process's own port: the port in the container.
+    pub target_ports: BTreeMap<u16, u16>,
+    /// The app as a service of its project, with the backends of a process that has a port.
+    pub project: Option<(Arc<ProjectService>, Option<Rc<Service>>)>,
 }
 
 /// A process with its backends.
@@ -191,9 +197,11 @@ fn inside(table: &RoutingTable, routes: &[Rc<Route>], services: &[Rc<Service>]) 
         let tcp = listed.tcp.iter().filter_map(|(port, process)| Some((*port, of(process)?))).collect();
         let whole = listed.slots.iter().filter(|(_, named)| named.slot == SERVICE_SLOT);
         let by_index = whole.filter_map(|(index, named)| Some((*index, of(&named.process)?))).collect();
+        let project = listed.project.as_ref().map(|project| (Arc::clone(project), of(&project.process)));
+        let (slots, target_ports) = (listed.slots.clone(), listed.target_ports.clone());
         let routes = InternalRoutes::new(app, listed.main.clone(), routes, &services);
         let access = Access::new(app, &listed.callers, has_tenants);
-        inside.insert(listed.number, Inside { access, routes, slots: listed.slots.clone(), tcp, by_index });
+        inside.insert(listed.number, Inside { access, routes, slots, tcp, by_index, target_ports, project });
     }
 
     inside
@@ -207,6 +215,11 @@ impl Inside {
     /// The service behind the address with this index, unless that is a single instance's.
     pub fn service_at(&self, index: u16) -> Option<&Rc<Service>> {
         self.by_index.get(&index)
+    }
+
+    /// Whether the address with this index leads to a whole process, and not to a single instance.
+    pub fn is_service_address(&self, index: u16) -> bool {
+        self.by_index.contains_key(&index) || (index == SERVICE_INDEX && self.project.is_some())
     }
 }
 

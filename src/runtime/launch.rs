@@ -11,6 +11,10 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::time::Duration;
 
+/// In [`Launch::hosts`], this stands for the container's own address, which it gets only when it starts.
+#[doc(hidden)]
+pub const OWN_ADDRESS: std::net::IpAddr = std::net::IpAddr::V4(std::net::Ipv4Addr::BROADCAST);
+
 /// One container to run.
 #[derive(Clone, Debug)]
 pub struct Launch {
@@ -71,7 +75,8 @@ pub struct Mount {
 pub enum MountSource {
     /// A volume's directory: see [`crate::volumes`].
     Volume { folder: PathBuf },
-    /// A file or directory of the node. It must be on the node's allow-list.
+    /// A file or directory of the node. It must be on the node's allow-list, or in one of the container's layers.
+    /// The latter is mounted as the container's own copy, or seeds a new volume that has the same path.
     Host { path: PathBuf },
     /// A tmpfs, counted against the container's memory limit.
     Tmpfs { size_bytes: u64, mode: u32 },

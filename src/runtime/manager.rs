@@ -13,7 +13,8 @@ use crate::host::exe::SealedExe;
 use crate::host::ids::{self, Pool};
 use crate::host::nameservers;
 use crate::launch::{
-    self, ContainerConfig, Launch, LogLimits, MountSource, ORDER_FORMAT, ProcessError, UserNamespace,
+    self, ContainerConfig, Launch, LogLimits, MountSource, ORDER_FORMAT, OWN_ADDRESS, ProcessError,
+    UserNamespace,
 };
 use crate::logs;
 use crate::reclaim::Leftovers;
@@ -416,9 +417,9 @@ impl Inner {
             env: launch::env(&launch.image, &launch.env).map_err(cannot)?.into(),
             cwd: launch::cwd(&launch.image).map_err(cannot)?,
             volumes: launch::volumes(&launch.image),
-            mounts: host_paths::authorize(&self.config.data_dir, &launch.mounts).map_err(|reason| {
-                Error::Container { action: "start", name: launch.name.clone(), why: reason }
-            })?,
+            mounts: host_paths::authorize(&self.config.data_dir, &launch.mounts, &launch.layers).map_err(
+                |reason| Error::Container { action: "start", name: launch.name.clone(), why: reason },
+            )?,
             options: launch.options,
             caller: launch.caller.clone(),
             lease: launch.lease,
@@ -515,7 +516,8 @@ impl Inner {
 fn hosts(hostname: &str, address: Option<IpAddr>, extra: &[(IpAddr, String)]) -> String {
     let mut text = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n".to_owned();
     let own = address.map(|address| (address, hostname.to_owned()));
-    for (address, names) in own.iter().chain(extra) {
+    for (listed, names) in own.iter().chain(extra) {
+        let Some(address) = (if *listed == OWN_ADDRESS { address } else { Some(*listed) }) else { continue };
         text.push_str(&format!("{address}\t{names}\n"));
     }
     text
@@ -531,5 +533,8 @@ mod tests {
         let text = hosts("web-1", Some("10.0.0.2".parse().expect("ip")), &extra);
         assert!(text.contains("10.0.0.2\tweb-1\n") && text.contains("10.0.0.9\tdb db.internal\n"));
         assert!(!hosts("web-1", None, &[]).contains("web-1"));
+
+        let own = [(OWN_ADDRESS, "db".to_owned())];
+        assert!(hosts("web-1", Some("10.0.0.2".parse().expect("ip")), &own).ends_with("10.0.0.2\tdb\n"));
     }
 }

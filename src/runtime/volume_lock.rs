@@ -1,4 +1,5 @@
 //! Keeps a volume from being mounted by two containers at once, whatever the scheduler has decided.
+//! A volume that is marked as shared is exempt.
 //!
 //! A container has a volume while its configuration in the run directory mounts it and its cgroup has a
 //! process. Both outlive the node process and the shim, and every version has written them. A lock file
@@ -6,6 +7,7 @@
 
 use crate::cgroup::CgroupPath;
 use crate::launch::{Mount, MountSource};
+use crate::rootfs::mounts::SHARED;
 use crate::shim;
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -53,7 +55,8 @@ impl VolumeLocks {
     /// # Errors
     /// Another container still has one of them.
     pub async fn acquire(&self, run_dir: &Path, name: &str, mounts: &[Mount]) -> Result<Guard, InUse> {
-        let volumes = volumes_of(mounts);
+        let mut volumes = volumes_of(mounts);
+        volumes.retain(|volume| !volume.join(SHARED).exists());
         if volumes.is_empty() {
             return Ok(Guard { locks: self.clone(), volumes });
         }

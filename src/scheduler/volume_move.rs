@@ -7,25 +7,46 @@ use super::placement::requirements::PlacementRequirements;
 use nodectl_model::ClusterState;
 use nodectl_model::app::placement::Extent;
 use nodectl_model::app::variants::Platforms;
-use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
+use nodectl_model::app::volume::{SHARED_SLOT, VolumeKey, VolumeRecord};
 use nodectl_model::app::{App, AppSpec, ProcessSpec};
 use nodectl_model::cluster::node::Node;
 use nodectl_model::ids::{NodeId, ProcessName};
 use nodectl_model::resources::Resources;
 use std::collections::BTreeMap;
 
-/// The volumes that the same instance mounts beside `key`. They must be on one node.
+/// The volumes that must be on the node of `key`: those that the same instance mounts and, through shared volumes,
+/// those of other instances.
 pub fn companions(state: &ClusterState, key: &VolumeKey) -> Vec<VolumeRecord> {
-    let names = Owner::of(state, key).into_iter().flat_map(|owner| owner.process.volumes());
-    let records =
-        names.filter(|name| *name != key.name).filter_map(|name| state.volume(&key.app, name, key.slot));
-    records.map(|record| VolumeRecord::clone(record)).collect()
+    let mut keys = vec![key.clone()];
+    let mut next = 0;
+    while let Some(key) = keys.get(next).cloned() {
+        for other in Owner::all_of(state, &key).iter().flat_map(|owner| owner.volumes_beside(&key)) {
+            if !keys.contains(&other) {
+                keys.push(other);
+            }
+        }
+        next += 1;
+    }
+
+    keys[1..]
+        .iter()
+        .filter_map(|key| state.volumes.get(key))
+        .map(|record| VolumeRecord::clone(record))
+        .collect()
 }
 
-/// Why the instance that mounts `key` could not start on `node`, given its volumes there. `None` if it could,
-/// or if the app's release does not mount the volume.
+/// Why an instance that mounts `key` could not start on `node`, given its volumes there. `None` if it could,
+/// or if no app's release mounts the volume.
 pub fn obstacle(state: &ClusterState, key: &VolumeKey, node: &Node) -> Option<String> {
-    let owner = Owner::of(state, key)?;
+    Owner::all_of(state, key).iter().find_map(|owner| obstacle_for(state, owner, key, node))
+}
+
+fn obstacle_for<'a>(
+    state: &'a ClusterState,
+    owner: &Owner<'a>,
+    key: &VolumeKey,
+    node: &Node,
+) -> Option<String> {
     let ctx = Context::new(state, state.now);
 
     let mut peers = owner.slots(state, owner.name, owner.process);
@@ -36,13 +57,13 @@ pub fn obstacle(state: &ClusterState, key: &VolumeKey, node: &Node) -> Option<St
     requirements.platforms = owner.platforms;
     if owner.app.stopped {
         // Its other processes have no location yet.
-        requirements.relations.retain(|relation| relation.affinity.app != key.app.app);
+        requirements.relations.retain(|relation| relation.affinity.app != owner.app.key.app);
     }
 
     let offer = Offer { node, free: owner.free_on(state, node, key.slot) };
     filter::check(&requirements, &offer).err()?;
     let causes = refusal::refusal(&requirements, std::iter::once(offer)).causes().join("; ");
-    Some(format!("{}/{}.{} could not start on {}: {causes}", key.app, owner.name, key.slot, node.name))
+    Some(format!("{}/{}.{} could not start on {}: {causes}", owner.app.key, owner.name, key.slot, node.name))
 }
 
 /// The number of instances that a drain leaves on the node until its deadline, if any of them has volumes:
@@ -51,11 +72,11 @@ pub fn unmovable_instances(state: &ClusterState, node: NodeId) -> usize {
     let ctx = Context::new(state, state.now);
     state
         .instances_on(node)
-        .filter(|i| state.volume_names(i).next().is_some() || ctx.is_everywhere(i))
+        .filter(|i| state.spec_of(i).is_some_and(ProcessSpec::has_volumes) || ctx.is_everywhere(i))
         .count()
 }
 
-/// The process that mounts a volume in the release that its app runs, or would run if started.
+/// A process that mounts a volume in the release that its app runs, or would run if started.
 struct Owner<'a> {
     app: &'a App,
     spec: &'a AppSpec,
@@ -65,14 +86,36 @@ struct Owner<'a> {
 }
 
 impl<'a> Owner<'a> {
-    fn of(state: &'a ClusterState, key: &VolumeKey) -> Option<Self> {
-        let app = state.app(&key.app)?;
+    /// Several only for a shared volume.
+    fn all_of(state: &'a ClusterState, key: &VolumeKey) -> Vec<Self> {
+        let own = state.app(&key.app).map(|app| Self::in_app(state, app, key)).unwrap_or_default();
+        if own.iter().any(|owner| !owner.process.shares_volume(&key.app, key)) {
+            return own;
+        }
+        state.sharers_of(key).into_iter().flat_map(|app| Self::in_app(state, app, key)).collect()
+    }
+
+    fn in_app(state: &'a ClusterState, app: &'a App, key: &VolumeKey) -> Vec<Self> {
         let number = if app.deployment.is_some() { app.target } else { app.serving.or(app.target) };
-        let release = state.release(&app.key, number?)?;
-        let spec = &*release.spec;
-        let (name, process) =
-            spec.processes.iter().find(|(_, p)| p.volumes().any(|name| name == key.name))?;
-        Some(Self { app, spec, name, process, platforms: state.platforms_of(release) })
+        let Some(release) = number.and_then(|number| state.release(&app.key, number)) else {
+            return Vec::new();
+        };
+
+        let (spec, platforms) = (&*release.spec, state.platforms_of(release));
+        let mounting =
+            spec.processes.iter().filter(|(_, process)| process.mounts_volume(&app.key, key.slot, key));
+        mounting.map(|(name, process)| Self { app, spec, name, process, platforms }).collect()
+    }
+
+    /// The volumes of those of its instances that mount `key`.
+    fn volumes_beside(&self, key: &VolumeKey) -> Vec<VolumeKey> {
+        let app = &self.app.key;
+        let slots = match self.process.shares_volume(app, key) {
+            true => SHARED_SLOT..=self.app.count(self.name, self.process).max(SHARED_SLOT),
+            false => key.slot..=key.slot,
+        };
+        let mounts = &self.process.mounts;
+        slots.flat_map(|slot| mounts.iter().filter_map(move |mount| mount.volume_key(app, slot))).collect()
     }
 
     /// The wanted slots of one of the app's processes that have volumes, with their nodes.
@@ -94,7 +137,7 @@ impl<'a> Owner<'a> {
     fn free_on(&self, state: &'a ClusterState, node: &Node, slot: u32) -> Resources {
         let mut used = state.used_on(node.id);
         for instance in state.instances_on(node.id).filter(|instance| instance.app == self.app.key) {
-            if self.app.stopped || state.volume_names(instance).next().is_some() {
+            if self.app.stopped || state.spec_of(instance).is_some_and(ProcessSpec::has_volumes) {
                 used = used.saturating_sub(state.need_of(instance));
             }
         }

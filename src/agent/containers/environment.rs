@@ -1,11 +1,13 @@
-//! A container's environment variables and secret files.
+//! A container's environment variables, host names and secret files.
 
 use super::Given;
 use super::peers::{self, Peers};
 use nodectl_model::app::ProcessSpec;
 use nodectl_model::app::secret::{SECRETS_DIR, SecretRef, SecretValue};
 use nodectl_model::project::Assignment;
+use nodectl_runtime::launch::OWN_ADDRESS;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 /// The app's variables, overridden by the process's, then by the platform's.
 pub(super) fn environment(
@@ -28,7 +30,8 @@ pub(super) fn environment(
         }
     }
 
-    if let Some(port) = process.port {
+    // Images in a project expect only the variables that their Compose file gives them.
+    if let Some(port) = process.port.filter(|_| spec.network.project.is_none()) {
         env.insert("PORT".into(), port.to_string());
     }
     env.insert("NODECTL_APP".into(), instance.app.to_string());
@@ -44,6 +47,17 @@ pub(super) fn environment(
     let slots = peers.map(|peers| peers.slots(&key)).unwrap_or_default();
     env.extend(peers::variables(&key, instance.slot, slots));
     Ok(env.into_iter().collect())
+}
+
+/// The extra lines of /etc/hosts. An instance's names in its project lead to the instance itself, so that its
+/// health check tests no other, and so that it can listen on them.
+pub(super) fn hosts(assignment: &Assignment, process: &ProcessSpec) -> Vec<(IpAddr, String)> {
+    let spec = &assignment.release.spec;
+    let is_named = spec.named_process() == Some(&assignment.instance.process);
+    let own = spec.network.project.iter().filter(|_| is_named).flat_map(|project| &project.names);
+
+    let extra = process.container.extra_hosts.iter().map(|(name, address)| (*address, name.clone()));
+    extra.chain(own.map(|name| (OWN_ADDRESS, name.clone()))).collect()
 }
 
 /// Whether the process defines the variable itself, which shadows the app's secret.

@@ -43,28 +43,35 @@ impl Pauses {
 
 /// A time in which nothing should write to some volumes. Dropping it ends the pause.
 pub struct VolumePause {
-    /// `None` if no container has the volumes.
-    frozen: Option<(Container, Paused)>,
+    /// The containers that have the volumes.
+    frozen: Vec<(Container, Paused)>,
+    /// Another container can mount them beside those.
+    is_shared: bool,
     pauses: Arc<Pauses>,
     mounts_before: u64,
     _turn: Option<tokio::sync::OwnedMutexGuard<()>>,
 }
 
 impl VolumePause {
-    pub fn frozen(&self) -> Option<&Paused> {
-        self.frozen.as_ref().map(|(_, paused)| paused)
+    /// The frozen processes, and the time that freezing them took; `None` if no container has the volumes.
+    pub fn frozen(&self) -> Option<(Vec<i32>, Duration)> {
+        let paused = || self.frozen.iter().map(|(_, paused)| paused);
+        let elapsed: Duration = paused().map(|paused| paused.elapsed).sum();
+        (!self.frozen.is_empty()).then(|| (paused().flat_map(Paused::pids).collect(), elapsed))
     }
 
     /// Ends the pause. Returns whether nothing could write to the volumes during it.
     pub async fn resume(mut self) -> bool {
-        let Some((container, paused)) = self.frozen.take() else {
-            return self.pauses.mounts.load(Ordering::SeqCst) == self.mounts_before;
-        };
+        let has_one_writer = !self.frozen.is_empty() && !self.is_shared;
+        let mut was_still = has_one_writer || self.pauses.mounts.load(Ordering::SeqCst) == self.mounts_before;
 
-        let was_frozen = paused.resume().await;
-        self.pauses.set_end(container.instance(), Instant::now());
-        // Once it has ended, a successor may have the volumes.
-        was_frozen && container.state() == State::Running
+        for (container, paused) in std::mem::take(&mut self.frozen) {
+            let was_frozen = paused.resume().await;
+            self.pauses.set_end(container.instance(), Instant::now());
+            // Once it has ended, a successor may have the volumes.
+            was_still &= was_frozen && container.state() == State::Running;
+        }
+        was_still
     }
 }
 
@@ -82,32 +89,40 @@ impl Host {
             .collect()
     }
 
-    /// Freezes the container that mounts the volumes, if there is one, for at most `limit`.
+    /// Freezes the containers that mount the volumes, each for at most `limit`.
     ///
     /// # Errors
     /// A user-facing reason.
     pub async fn pause_volumes(&self, keys: &[VolumeKey], limit: Duration) -> Result<VolumePause, String> {
         let turn = self.pauses.turn.clone().lock_owned().await;
         let mounts_before = self.pauses.mounts.load(Ordering::SeqCst);
-        let mut pause = VolumePause { frozen: None, pauses: self.pauses.clone(), mounts_before, _turn: None };
+        let is_shared = keys.iter().any(|key| self.volumes.is_shared(key));
+        let mut pause = VolumePause {
+            frozen: Vec::new(),
+            is_shared,
+            pauses: self.pauses.clone(),
+            mounts_before,
+            _turn: None,
+        };
 
         // In this order: a start adds its container to `running` before it releases its reservation.
         if self.is_mounting(keys) {
             return Err("it is starting".into());
         }
-        let mut users = self.volume_users(keys);
-        let Some(container) = users.pop() else { return Ok(pause) };
-        if !users.is_empty() {
+        let users = self.volume_users(keys);
+        if users.len() > 1 && !is_shared {
             return Err("several instances use the volumes".into());
         }
 
-        let instance = container.instance();
-        self.pauses.set_end(instance, Instant::now() + limit);
-        let paused = container.pause(limit).await.map_err(|error| error.to_string())?;
-        self.pauses.set_end(instance, Instant::now() + limit);
+        pause._turn = (!users.is_empty()).then_some(turn);
+        for container in users {
+            let instance = container.instance();
+            self.pauses.set_end(instance, Instant::now() + limit);
+            let paused = container.pause(limit).await.map_err(|error| error.to_string())?;
+            self.pauses.set_end(instance, Instant::now() + limit);
+            pause.frozen.push((container, paused));
+        }
 
-        pause.frozen = Some((container, paused));
-        pause._turn = Some(turn);
         Ok(pause)
     }
 

@@ -30,7 +30,11 @@ impl Host {
                     return Answer::Failed("it is not running".into());
                 };
                 let spec = ExecSpec { command: command.clone(), ..ExecSpec::default() };
-                check::command(&container, spec, timeout).await
+                let answer = check::command(&container, spec, timeout).await;
+                match address.filter(|_| health.target.port.is_some() && answer.serves()) {
+                    Some(address) => check::tcp(address, timeout).await,
+                    None => answer,
+                }
             }
             (Check::Tcp, Some(address)) => check::tcp(address, timeout).await,
             (Check::Http { path }, Some(address)) => {

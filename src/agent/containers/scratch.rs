@@ -12,6 +12,7 @@ use nodectl_model::app::{Check, ProcessSpec};
 use nodectl_model::ids::InstanceId;
 use nodectl_model::project::Assignment;
 use nodectl_model::syntax::quantity::Span;
+use nodectl_runtime::launch::OWN_ADDRESS;
 use nodectl_runtime::{BootTime, Container, ExecSpec, Launch, Mount};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -61,6 +62,10 @@ impl Host {
         let process = assignment.process().ok_or("its process is not defined in its release")?;
         let mut launch = self.prepare_task(assignment).await?;
         launch.mounts.extend(volumes);
+        launch.hosts.push((OWN_ADDRESS, launch.hostname.clone()));
+        for (address, _) in launch.hosts.iter_mut().filter(|(address, _)| *address == OWN_ADDRESS) {
+            *address = Ipv4Addr::LOCALHOST.into();
+        }
 
         let is_closed = self.is_closed.clone().read_owned().await;
         if *is_closed {
@@ -69,7 +74,6 @@ impl Host {
         let launch = Launch {
             instance: InstanceId(clock::random_u64() | TASK_BIT),
             name: NAME.into(),
-            hosts: vec![(Ipv4Addr::LOCALHOST.into(), launch.hostname.clone())],
             lease: Some(BootTime::now()),
             ..launch
         };

@@ -4,6 +4,7 @@ use super::{Host, MountReservation};
 use nodectl_base::clock;
 use nodectl_model::ids::InstanceId;
 use nodectl_model::project::Assignment;
+use nodectl_runtime::launch::OWN_ADDRESS;
 use nodectl_runtime::{Container, Launch};
 use std::time::Duration;
 use tokio::sync::OwnedRwLockReadGuard;
@@ -38,9 +39,12 @@ impl Host {
         &self,
         assignment: &Assignment,
     ) -> Result<(Launch, TaskVolumes), String> {
-        let mut lent = MountReservation { dirs: Vec::new(), mounting: self.lent.clone() };
+        let mut lent = MountReservation { dirs: Vec::new(), mounting: self.lent.clone(), files: None };
         for record in &assignment.volumes {
-            lent.add(self.volumes.folder(&record.key));
+            let app = &assignment.instance.app;
+            if !assignment.process().is_some_and(|process| process.shares_volume(app, &record.key)) {
+                lent.add(self.volumes.folder(&record.key));
+            }
             // An instance would create or install the volume. A command's record may be outdated, so it does not.
             if !self
                 .volumes
@@ -82,12 +86,15 @@ impl Host {
     #[doc(hidden)]
     pub async fn start_task(
         &self,
-        launch: Launch,
+        mut launch: Launch,
     ) -> Result<(Container, OwnedRwLockReadGuard<bool>), String> {
         let is_closed = self.is_closed.clone().read_owned().await;
         if *is_closed {
             return Err("the node is stopping".into());
         }
+
+        // A task calls its app's instances by the app's names, and does not stand in for them.
+        launch.hosts.retain(|(address, _)| *address != OWN_ADDRESS);
 
         // No app can have this name, so `nodectl logs` never lists the container.
         let launch = Launch {

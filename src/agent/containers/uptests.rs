@@ -192,7 +192,7 @@ async fn list_tests(container: &Container, directory: &str) -> Result<Vec<String
 fn without_volumes(assignment: &Assignment) -> Assignment {
     let mut release = Release::clone(&assignment.release);
     if let Some(process) = Arc::make_mut(&mut release.spec).processes.get_mut(&assignment.instance.process) {
-        process.mounts.retain(|mount| mount.volume().is_none());
+        process.mounts.retain(|mount| mount.volume_name().is_none());
         process.placement.exclusive = false;
     }
     Assignment { release: Arc::new(release), ..assignment.clone() }

@@ -34,7 +34,7 @@ pub async fn run_drill(
 
     let mut volumes = Vec::new();
     for mount in &process.mounts {
-        let Some(name) = mount.volume() else { continue };
+        let Some(name) = mount.volume_name() else { continue };
         let folder = containers.volumes().scratch_folder(name);
         let folder = folder.map_err(|error| format!("could not create a scratch volume: {error}"))?;
         let source = MountSource::Volume { folder };

@@ -27,7 +27,7 @@ pub struct Run {
     pub entrypoint: Option<String>,
     /// Sent by a server; `None` if this node decrypts them itself.
     pub secrets: Option<Given>,
-    /// The volumes of one slot, which no instance may be using. If empty, no volume is mounted.
+    /// The volumes of one slot, which no instance may be using unless they are shared. If empty, no volume is mounted.
     pub volumes: Vec<Arc<VolumeRecord>>,
     /// The incarnation of the cluster that recorded the volumes.
     pub incarnation: u64,
@@ -113,10 +113,12 @@ impl Run {
             env: release.spec.env.clone(),
             secrets: release.spec.secrets.clone(),
             images: release.spec.images.clone(),
+            stored_files: release.spec.stored_files.clone(),
             network: NetworkSpec {
                 depends_on: release.spec.network.depends_on.clone(),
                 attached: release.spec.network.attached.clone(),
                 egress: release.spec.network.egress.clone(),
+                project: release.spec.network.project.clone(),
                 is_isolated: release.spec.network.is_isolated,
                 ..NetworkSpec::default()
             },
@@ -142,7 +144,7 @@ impl Run {
             Arc::make_mut(&mut release.spec).processes.get_mut(&self.process).expect("checked by the caller");
 
         // A volume belongs to one instance, which may be writing to it.
-        process.mounts.retain(|mount| mount.volume().is_none() || !self.volumes.is_empty());
+        process.mounts.retain(|mount| mount.volume_name().is_none() || !self.volumes.is_empty());
         process.placement.exclusive = false;
         process.secrets.retain(|name, _| !self.exec.env.contains_key(name));
         process.env.extend(self.exec.env.clone());
@@ -163,7 +165,8 @@ impl Run {
             id: InstanceId(0),
             app: release.app.clone(),
             process: self.process.clone(),
-            slot: self.volumes.first().map_or(0, |record| record.key.slot),
+            // Shared volumes are in the first slot, whichever slot mounts them.
+            slot: self.volumes.iter().map(|record| record.key.slot).max().unwrap_or(0),
             release: release.number,
             generation: 0,
             node: task.node(),

@@ -32,15 +32,22 @@ impl Api {
             let is_unlisted = spec.images.is_empty() || node.platform.is_empty();
             let variant =
                 if is_unlisted { image } else { spec.images.get(without_cpu_variant(&node.platform))? };
-            (!state.images_run_on(id).contains(variant)).then(|| (id, variant.clone()))
+            let present = state.images_run_on(id);
+            let needed = std::iter::once(variant).chain(&spec.stored_files);
+            Some(Vec::from_iter(
+                needed.filter(|image| !present.contains(*image)).map(|image| (id, image.clone())),
+            ))
         };
-        let missing: Vec<(NodeId, Digest)> = nodes.into_iter().filter_map(missing_on).collect();
+        let missing: Vec<(NodeId, Digest)> = nodes.into_iter().filter_map(missing_on).flatten().collect();
 
         let mut results = futures_util::stream::iter(missing)
             .map(|(node, image)| async move { (node, self.host.prefetch_image(&image, node).await) })
             .buffer_unordered(CONCURRENT_NODES);
-        let has_volume =
-            |node| state.volumes.values().any(|volume| volume.node == node && volume.key.app == *app);
+        let shared = spec.shared_volumes(app);
+        let has_volume = |node: NodeId| {
+            let mut volumes = state.volumes_on(node);
+            volumes.any(|volume| volume.key.app == *app || shared.contains(&volume.key))
+        };
 
         let mut notes = Vec::new();
         while let Some((node, result)) = results.next().await {

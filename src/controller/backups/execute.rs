@@ -181,9 +181,8 @@ fn is_restarting(state: &ClusterState, key: &VolumeKey) -> bool {
     }
 
     let mut processes = state.current_releases(app).flat_map(|release| &release.spec.processes);
-    let is_wanted = processes.any(|(name, spec)| {
-        spec.volumes().any(|volume| volume == key.name) && key.slot <= app.count(name, spec)
-    });
+    let is_wanted = processes
+        .any(|(name, spec)| spec.mounts_volume(&key.app, key.slot, key) && key.slot <= app.count(name, spec));
     is_wanted && !app.stopped && companions(state, key).iter().all(|other| other.node == record.node)
 }
 
@@ -200,17 +199,35 @@ fn volumes_job(state: &ClusterState, job: &Job) -> Result<v1::BackUpVolumesJob, 
 
         let spec = state.backup_policy(&job.store, subject).spec;
         pauses.extend(spec.max_pause);
+        let dump_instance = dump_instance(state, &record.key, &spec.dump);
         volumes.push(v1::VolumeToBackUp {
             record: Some((&**record).into()),
             repository: state.repository_path(subject),
             labels: labels(state, job, subject),
-            dump_command: spec.dump,
+            dump_command: if dump_instance.is_some() { spec.dump } else { Vec::new() },
+            dump_instance: dump_instance.unwrap_or(0),
             dump_timeout_ms: spec.dump_timeout.map_or(0, millis),
         });
     }
 
     let max_pause_ms = pauses.into_iter().min().map(|pause| u32::try_from(millis(pause)).unwrap_or(u32::MAX));
     Ok(v1::BackUpVolumesJob { volumes, max_pause_ms })
+}
+
+/// The id of the instance that runs the dump command, or 0 for the only writer. Other users of a shared volume may
+/// not have the program, so this is `None` if no process that declares the command is running.
+fn dump_instance(state: &ClusterState, key: &VolumeKey, command: &[String]) -> Option<u64> {
+    let mut is_shared = false;
+    for user in state.users_of(key) {
+        let Some(spec) = state.spec_of(user).filter(|spec| spec.shares_volume(&user.app, key)) else {
+            continue;
+        };
+        if spec.backups.get(&key.name).is_some_and(|backup| backup.dump == command) {
+            return Some(user.id.0);
+        }
+        is_shared = true;
+    }
+    (!is_shared).then_some(0)
 }
 
 /// The facts that let the catalogue be rebuilt from the store.

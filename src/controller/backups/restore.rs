@@ -272,7 +272,9 @@ fn owner(
     let app = state.app(&target.app);
     let releases = app.into_iter().flat_map(|app| state.current_releases(app));
     let mut processes = releases.flat_map(|release| &release.spec.processes);
-    if let Some((name, spec)) = processes.find(|(_, spec)| spec.volumes().any(|name| name == target.name)) {
+    if let Some((name, spec)) =
+        processes.find(|(_, spec)| spec.mounts_volume(&target.app, target.slot, target))
+    {
         return Ok((name.clone(), spec.memory_bytes));
     }
 

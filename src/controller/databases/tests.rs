@@ -68,7 +68,7 @@ fn serving() -> World {
     let mut process = ProcessSpec { count: 3, port: Some(5432), mounts, ..ProcessSpec::default() };
     process.placement.max_per.insert(nodectl_model::app::placement::Attribute::Node, 1);
     let name = Engine::Postgres.process();
-    let tcp = vec![TcpSpec { process: name.clone(), port: Some(5432), public_port: None }];
+    let tcp = vec![TcpSpec { process: name.clone(), port: Some(5432), public_port: None, target_port: None }];
     world.deploy("main", AppSpec { processes: [(name, process)].into(), tcp, ..AppSpec::default() }, false);
     settle(&mut world);
 

@@ -173,11 +173,12 @@ impl Jobs {
 
         let is_worker = state.nodes.get(&node).is_some_and(|node| node.raft_id.is_none());
         // The task may be running already. If not, the node reports the missing image.
-        if let Some(command) = command.as_ref().filter(|_| is_worker)
-            && let Err(error) =
-                self.executors.prefetch_image(state.image_on(command.release, node), node).await
-        {
-            tracing::warn!(%error, job = %assigned.job, "could not copy a job's image to a worker");
+        if let Some(command) = command.as_ref().filter(|_| is_worker) {
+            for image in Vec::from_iter(state.images_on(command.release, node)) {
+                if let Err(error) = self.executors.prefetch_image(image, node).await {
+                    tracing::warn!(%error, job = %assigned.job, "could not copy a job's image to a worker");
+                }
+            }
         }
 
         self.executors.execute(node, &assigned.task.id, command).await

@@ -1,6 +1,8 @@
 //! Process settings that override the image's defaults, and the target of a health probe.
 
+use super::files::FileMount;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 /// The counterparts of `docker run` flags. The default value overrides nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -16,6 +18,14 @@ pub struct ContainerOptions {
     pub init: bool,
     /// The health check is the image's HEALTHCHECK, and changes with the image.
     pub image_health: bool,
+    #[doc(hidden)]
+    pub files: Vec<FileMount>,
+    /// `None` is `APP-PROCESS-SLOT`.
+    #[doc(hidden)]
+    pub hostname: Option<String>,
+    /// Entries for /etc/hosts.
+    #[doc(hidden)]
+    pub extra_hosts: Vec<(String, IpAddr)>,
 }
 
 /// Overrides for TCP and HTTP probes.

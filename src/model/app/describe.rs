@@ -89,15 +89,22 @@ pub fn describe(spec: &AppSpec) -> Lines {
 
     for service in &spec.tcp {
         let port = service.port.map_or("allotted".to_owned(), |port| port.to_string());
-        lines.insert(format!("tcp.{}", service.process), port.into());
+        let (key, value) = match service.target_port {
+            Some(target) => (format!("tcp.{}.{port}", service.process), format!("to port {target}")),
+            None => (format!("tcp.{}", service.process), port),
+        };
         if let Some(port) = service.public_port {
-            lines.insert(format!("tcp.{}.public_port", service.process), port.to_string().into());
+            lines.insert(format!("{key}.public_port"), port.to_string().into());
         }
+        lines.insert(key, value.into());
+    }
+    if let Some(digest) = &spec.stored_files {
+        lines.insert("stored_files".into(), digest.to_string().into());
     }
 
     for (name, process) in &spec.processes {
         // Derived from the main process, which is already described.
-        if process.once {
+        if process.once && name.as_str() == crate::manifest::PROCESS_OF_RELEASE {
             let command = process.command.iter().flatten().map(String::as_str).collect::<Vec<_>>().join(" ");
             lines.insert("deploy.release_command".into(), command.into());
             continue;
@@ -108,6 +115,9 @@ pub fn describe(spec: &AppSpec) -> Lines {
             lines.insert(format!("process.{name}.{key}"), value.into());
         };
         of_process(process, &mut put);
+        if process.once {
+            put("once", "true".into());
+        }
         of_container(process, &mut put);
         of_placement(&process.placement, &mut put);
         process.uptests.iter().for_each(|uptests| uptests.describe(&mut put));
@@ -138,6 +148,10 @@ fn of_network(network: &NetworkSpec, lines: &mut Lines) {
     if !network.databases.is_empty() {
         let names: Vec<&str> = network.databases.iter().map(|entry| entry.database.as_str()).collect();
         lines.insert("databases".into(), names.join(", ").into());
+    }
+    if let Some(project) = &network.project {
+        lines.insert("project.name".into(), project.name.to_string().into());
+        lines.insert("project.names".into(), project.names.join(", ").into());
     }
     if network.is_private {
         lines.insert("public".into(), "false".to_owned().into());
@@ -249,11 +263,13 @@ fn of_process(process: &ProcessSpec, put: &mut impl FnMut(&str, String)) {
             Source::Volume { name, size_bytes: Some(size) } => {
                 format!("volume {name}, {}{access}", Bytes(*size))
             }
+            Source::Shared { name, owner: None } => format!("volume {name}, shared{access}"),
+            Source::Shared { name, owner: Some(owner) } => format!("volume {owner}/{name}, shared{access}"),
             Source::Host { path } => format!("host path {path}{access}"),
             Source::Tmpfs { size_bytes } => format!("tmpfs of {}{access}", Bytes(*size_bytes)),
         };
         put(&format!("volumes.{}", mount.path), source);
-        if let Some(backup) = mount.volume().and_then(|name| process.backups.get(name)) {
+        if let Some(backup) = mount.volume_name().and_then(|name| process.backups.get(name)) {
             put(&format!("volumes.{}.backup", mount.path), backup.to_toml());
         }
     }

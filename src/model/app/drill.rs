@@ -170,17 +170,29 @@ impl ClusterState {
         else {
             return Vec::new();
         };
-        if release.spec.processes.values().all(|process| process.volumes().next().is_none()) {
+        if release.spec.processes.values().all(|process| !process.has_volumes()) {
             return Vec::new();
         }
 
         let mut by_instance: BTreeMap<(&ProcessName, u32), Vec<_>> = BTreeMap::new();
         for record in self.volumes.values().filter(|record| record.key.app == app.key) {
-            let mut processes = release.spec.processes.iter();
-            let user = processes.find(|(_, process)| process.volumes().any(|name| name == record.key.name));
-            if let Some((process, _)) = user {
-                let volume = (record.clone(), self.latest_backup(&record.key));
-                by_instance.entry((process, record.key.slot)).or_default().push(volume);
+            for (name, process) in release.spec.processes.iter().filter(|(_, process)| !process.once) {
+                if process.volumes().any(|name| name == record.key.name) {
+                    let volume = (record.clone(), self.latest_backup(&record.key));
+                    by_instance.entry((name, record.key.slot)).or_default().push(volume);
+                }
+            }
+        }
+
+        // A shared volume is drilled with each instance that has others too, or else with the first slot.
+        for (name, process) in release.spec.processes.iter().filter(|(_, process)| !process.once) {
+            for record in process.shared_volumes(&app.key).iter().filter_map(|key| self.volumes.get(key)) {
+                if by_instance.keys().all(|(other, _)| *other != name) {
+                    by_instance.insert((name, record.key.slot), Vec::new());
+                }
+                for (_, volumes) in by_instance.iter_mut().filter(|((other, _), _)| *other == name) {
+                    volumes.push((record.clone(), self.latest_backup(&record.key)));
+                }
             }
         }
 

@@ -13,10 +13,15 @@ pub mod describe;
 pub mod drill;
 #[doc(hidden)]
 pub mod edit;
+#[doc(hidden)]
+pub mod files;
 pub mod job;
+#[doc(hidden)]
+pub mod membership;
 pub mod network;
 pub mod placement;
 pub mod secret;
+mod shared_volumes;
 #[doc(hidden)]
 pub mod trash;
 pub mod uptest;
@@ -124,12 +129,15 @@ pub struct AppSpec {
     /// The sources of `env` and `secrets`; `None` if the manifest is the only one.
     pub config: Option<Config>,
     pub deploy: DeployPolicy,
-    /// TCP services at the app's internal address; at most one per process.
+    /// TCP services at the app's internal address; at most one for each process's own port.
     pub tcp: Vec<TcpSpec>,
     pub jobs: Vec<job::JobSpec>,
     /// The image's manifest for each platform that it runs on. Empty before feature level 3.
     #[doc(hidden)]
     pub images: BTreeMap<String, Digest>,
+    /// The image that holds the content of the processes' `files`; `None` if they have none.
+    #[doc(hidden)]
+    pub stored_files: Option<Digest>,
     pub alerts: Option<alert::AlertSpec>,
     pub network: network::NetworkSpec,
     /// Only in a deploy command, never in a release: apps of the tenant whose routes it may take over.
@@ -221,13 +229,13 @@ impl ProcessSpec {
     pub fn need(&self) -> Resources {
         let disk = self.mounts.iter().map(|mount| match mount.source {
             Source::Volume { size_bytes, .. } => size_bytes.unwrap_or(0),
-            Source::Tmpfs { .. } | Source::Host { .. } => 0,
+            Source::Shared { .. } | Source::Tmpfs { .. } | Source::Host { .. } => 0,
         });
         let disk_bytes = disk.fold(0, u64::saturating_add);
         Resources { cpu_milli: self.cpu_milli, memory_bytes: self.memory_bytes, disk_bytes }
     }
 
-    /// The names of its persistent volumes.
+    /// The names of the persistent volumes that each instance has for itself.
     pub fn volumes(&self) -> impl Iterator<Item = &str> {
         self.mounts.iter().filter_map(Mount::volume)
     }
@@ -235,7 +243,7 @@ impl ProcessSpec {
     /// Whether an instance must be gone before the next one in its slot starts, because the process is
     /// exclusive or has volumes.
     pub fn stops_first(&self) -> bool {
-        self.placement.exclusive || self.volumes().next().is_some()
+        self.placement.exclusive || self.has_volumes()
     }
 }
 
@@ -317,6 +325,9 @@ pub struct TcpSpec {
     pub port: Option<u16>,
     /// Also served at this port of every node, to anyone.
     pub public_port: Option<u16>,
+    /// The port in the container; `None` is the process's own. If it is set, so is `port`.
+    #[doc(hidden)]
+    pub target_port: Option<u16>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

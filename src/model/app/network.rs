@@ -1,5 +1,6 @@
 //! An app's dependencies, and the limits on its connections.
 
+use super::membership::Membership;
 use crate::database::DatabaseUse;
 use crate::ids::{AppKey, AppName, SecretName, TenantName};
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,6 +9,8 @@ use std::fmt;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetworkSpec {
     pub depends_on: Vec<Dependency>,
+    #[doc(hidden)]
+    pub project: Option<Membership>,
     /// The manifest's `databases`.
     #[doc(hidden)]
     pub databases: Vec<DatabaseUse>,

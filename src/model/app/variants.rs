@@ -92,9 +92,10 @@ impl Release {
         self.spec.images.get(without_cpu_variant(platform)).unwrap_or(&self.image)
     }
 
+    /// Its image, the variants of that image, and its stored files.
     pub fn all_images(&self) -> impl Iterator<Item = &Digest> {
         let variants = self.spec.images.values().filter(|image| **image != self.image);
-        std::iter::once(&self.image).chain(variants)
+        std::iter::once(&self.image).chain(variants).chain(&self.spec.stored_files)
     }
 }
 
@@ -113,6 +114,15 @@ impl ClusterState {
     /// The variant of the release's image that the node runs.
     pub fn image_on<'a>(&self, release: &'a Release, node: NodeId) -> &'a Digest {
         self.nodes.get(&node).map_or(&release.image, |node| release.image_for(&node.platform))
+    }
+
+    /// The images that the node needs to run the release: its variant, and the stored files.
+    pub fn images_on<'a>(
+        &self,
+        release: &'a Release,
+        node: NodeId,
+    ) -> impl Iterator<Item = &'a Digest> + use<'a> {
+        std::iter::once(self.image_on(release, node)).chain(&release.spec.stored_files)
     }
 }
 

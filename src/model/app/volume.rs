@@ -2,10 +2,14 @@
 //! its node: the record is made when the slot is first placed, outlives its instances, and is
 //! removed only by name.
 
-use crate::ids::{AppKey, NodeId, ProcessName};
+use crate::ids::{AppKey, AppName, NodeId, ProcessName};
 use crate::instance::{Exit, Instance, Phase};
 use crate::time::Timestamp;
 use std::fmt;
+
+/// The slot in the key of a shared volume.
+#[doc(hidden)]
+pub const SHARED_SLOT: u32 = 1;
 
 /// Something that is mounted into the instances of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,6 +28,13 @@ pub enum Source {
         /// The disk space reserved on the node; `None` reserves nothing.
         size_bytes: Option<u64>,
     },
+    /// A persistent directory that all slots, and all processes that ask for it, mount together.
+    #[doc(hidden)]
+    Shared {
+        name: String,
+        /// The app in the volume's key; `None` is this app. A deploy fills it in.
+        owner: Option<AppName>,
+    },
     /// Backed by the instance's memory, and lost when it stops.
     Tmpfs { size_bytes: u64 },
     /// A path on the node, which must be on that node's allow-list.
@@ -31,10 +42,48 @@ pub enum Source {
 }
 
 impl Mount {
-    /// The volume's name, if the mount is a persistent volume.
+    /// The volume's name, if the mount is a persistent volume with one writer.
     pub fn volume(&self) -> Option<&str> {
         match &self.source {
             Source::Volume { name, .. } => Some(name),
+            Source::Shared { .. } | Source::Tmpfs { .. } | Source::Host { .. } => None,
+        }
+    }
+}
+
+#[doc(hidden)]
+impl Mount {
+    /// The volume's name, if the mount is a persistent volume, shared or not.
+    pub fn volume_name(&self) -> Option<&str> {
+        match &self.source {
+            Source::Volume { name, .. } | Source::Shared { name, .. } => Some(name),
+            Source::Tmpfs { .. } | Source::Host { .. } => None,
+        }
+    }
+
+    pub fn is_shared(&self) -> bool {
+        matches!(self.source, Source::Shared { .. })
+    }
+
+    /// The volume that an instance in `slot` of `app` mounts here.
+    pub fn volume_key(&self, app: &AppKey, slot: u32) -> Option<VolumeKey> {
+        let (owner, name, slot) = self.locate(app, slot)?;
+        let app = AppKey { tenant: app.tenant.clone(), app: owner.clone() };
+        Some(VolumeKey { app, name: name.to_owned(), slot })
+    }
+
+    /// Whether [`Self::volume_key`] is `key`.
+    pub fn is_of(&self, app: &AppKey, slot: u32, key: &VolumeKey) -> bool {
+        app.tenant == key.app.tenant
+            && self.locate(app, slot) == Some((&key.app.app, key.name.as_str(), key.slot))
+    }
+
+    fn locate<'a>(&'a self, app: &'a AppKey, slot: u32) -> Option<(&'a AppName, &'a str, u32)> {
+        match &self.source {
+            Source::Volume { name, .. } => Some((&app.app, name.as_str(), slot)),
+            Source::Shared { name, owner } => {
+                Some((owner.as_ref().unwrap_or(&app.app), name.as_str(), SHARED_SLOT))
+            }
             Source::Tmpfs { .. } | Source::Host { .. } => None,
         }
     }
@@ -48,7 +97,7 @@ pub fn is_copied_attribute(name: &[u8]) -> bool {
         || matches!(name, b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default")
 }
 
-/// A volume's name in the cluster: within an app, a name belongs to one process.
+/// A volume's name in the cluster: within an app, a name belongs to one process unless it is shared.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct VolumeKey {
     pub app: AppKey,

@@ -53,9 +53,7 @@ impl ClusterState {
     /// Stops the instances that use the volume. One whose node is down cannot confirm that, so it is forgotten:
     /// it can never mount the restored copy, and its node stops it on return.
     fn release_volume(&mut self, fx: &mut Effects<'_>, key: &VolumeKey) {
-        let users =
-            self.instances_of(&key.app).filter(|user| self.may_have_mounted(user, &key.name, key.slot));
-        let users: Vec<_> = users.cloned().collect();
+        let users: Vec<_> = self.users_of(key).into_iter().cloned().collect();
         let reason = format!("volume {key} was restored from a backup");
 
         for user in users {

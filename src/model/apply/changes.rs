@@ -197,9 +197,11 @@ impl ClusterState {
         let mut own_secrets = self.own_secret_names(key);
         own_secrets.extend(self.forget_database(fx, key));
         self.configs.remove(&ConfigKey::of_app(key));
+        let project = self.project_of(key);
         if let Some(app) = self.apps.remove(key) {
             self.forget_volumes(fx, &app);
         }
+        self.note_former_project(key, project);
 
         let releases: Vec<_> = self.releases_of(key).map(|r| r.number).collect();
         let mut secrets = BTreeSet::new();

@@ -50,6 +50,10 @@ impl ClusterState {
         }
         self.check_routes(key, spec)?;
         self.check_dependencies(key, spec)?;
+        if spec.basis.is_none() {
+            self.check_not_replacing(key, spec)?;
+        }
+        self.check_project(key, spec)?;
 
         let at = fx.command.at;
         let mut app = match self.apps.get(key).cloned() {

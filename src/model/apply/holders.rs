@@ -39,7 +39,7 @@ impl ClusterState {
     pub fn images_run_on(&self, node: NodeId) -> BTreeSet<Digest> {
         let releases = self.instances_on(node);
         let releases = releases.filter_map(|instance| self.release(&instance.app, instance.release));
-        releases.map(|release| self.image_on(release, node).clone()).collect()
+        releases.flat_map(|release| self.images_on(release, node)).cloned().collect()
     }
 
     /// The images of recent releases of the node's apps, kept so that a rollback needs no fetch.
@@ -48,7 +48,7 @@ impl ClusterState {
         let last = apps.into_iter().flat_map(|app| {
             let releases: Vec<_> = self.releases_of(app).collect();
             let older = releases.len().saturating_sub(RELEASES_AT_HAND);
-            releases.into_iter().skip(older).map(|release| self.image_on(release, node).clone())
+            releases.into_iter().skip(older).flat_map(|release| self.images_on(release, node)).cloned()
         });
         last.collect()
     }

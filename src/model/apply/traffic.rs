@@ -170,6 +170,7 @@ impl ClusterState {
             )));
         }
         self.check_routes(key, &release.spec)?;
+        self.check_project(key, &release.spec)?;
         self.check_groups_exist(&key.tenant, &release.spec.network).map_err(Rejection::Conflict)?;
 
         Ok(release)
@@ -182,7 +183,7 @@ fn check_bears_second(release: &Release) -> Result<(), Rejection> {
     for (name, process) in release.spec.processes.iter().filter(|(_, process)| !process.once) {
         let reason = if process.placement.exclusive {
             "is exclusive"
-        } else if process.volumes().next().is_some() {
+        } else if process.has_volumes() {
             "has a volume, which only one instance can use at a time"
         } else if process.placement.extent.follows_nodes() {
             "has its place on each node or in each zone"

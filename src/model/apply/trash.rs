@@ -231,8 +231,9 @@ impl ClusterState {
             volume_event(fx, &old, "reset: it starts empty");
 
             // This only skips the instance's backoff. If it is refused, the next attempt uses the new volume.
-            if let Some(process) = self.user_of(&old).map(|user| user.process.clone()) {
-                let _ = self.restart(fx, app, Some(&process), Some(old.key.slot));
+            let users: Vec<_> = self.users_of(&old.key).into_iter().cloned().collect();
+            for user in users {
+                let _ = self.restart(fx, &user.app, Some(&user.process), Some(user.slot));
             }
         }
         fx.touch(app);

@@ -3,7 +3,7 @@
 use super::Effects;
 use super::trash::{Disposal, volume_event};
 use crate::app::placement::{EXCLUSIVE_DEADLINE, Extent};
-use crate::app::volume::{VolumeKey, VolumeRecord};
+use crate::app::volume::{SHARED_SLOT, VolumeKey, VolumeRecord};
 use crate::app::{App, ProcessSpec};
 use crate::cluster::features::LEVEL_3;
 use crate::cluster::node::NodeStatus;
@@ -40,22 +40,41 @@ impl ClusterState {
         live.chain(deleted).filter(move |record| record.node == node)
     }
 
-    /// The instance that uses the volume: one in its slot that has not stopped.
+    /// An instance that uses the volume and has not stopped. Only a shared volume has several.
     pub fn user_of(&self, record: &VolumeRecord) -> Option<&Arc<Instance>> {
         let key = &record.key;
-        self.instances_of(&key.app).find(|i| self.may_have_mounted(i, &key.name, key.slot))
+        let own = self.instances_of(&key.app).find(|instance| self.may_have_mounted(instance, key));
+        own.or_else(|| self.users_of(key).into_iter().next())
     }
 
-    /// The names of the volumes that the instance mounts.
+    /// The instances that use the volume and have not stopped, those of its own app first.
+    #[doc(hidden)]
+    pub fn users_of(&self, key: &VolumeKey) -> Vec<&Arc<Instance>> {
+        let record = self.volumes.get(key).filter(|_| key.slot == SHARED_SLOT);
+        let nearby = record.into_iter().flat_map(|record| self.instances_on(record.node));
+        let guests =
+            nearby.filter(|instance| instance.app.tenant == key.app.tenant && instance.app != key.app);
+        self.instances_of(&key.app)
+            .chain(guests)
+            .filter(|instance| self.may_have_mounted(instance, key))
+            .collect()
+    }
+
+    /// The instance's process in its release.
+    #[doc(hidden)]
+    pub fn spec_of(&self, instance: &Instance) -> Option<&ProcessSpec> {
+        self.release(&instance.app, instance.release)?.spec.processes.get(&instance.process)
+    }
+
+    /// The names of the volumes that the instance has for itself.
     #[doc(hidden)]
     pub fn volume_names<'a>(&'a self, instance: &Instance) -> impl Iterator<Item = &'a str> + use<'a> {
-        let release = self.release(&instance.app, instance.release);
-        let spec = release.and_then(|release| release.spec.processes.get(&instance.process));
-        spec.into_iter().flat_map(ProcessSpec::volumes)
+        self.spec_of(instance).into_iter().flat_map(ProcessSpec::volumes)
     }
 
-    /// Whether `instance` may have mounted a volume that `process` needs in `slot`. A volume has one writer,
-    /// so the slot cannot be placed until then. After a rename, the instance is of another process.
+    /// Whether `instance` may have mounted a volume that `process` needs in `slot`. A volume has one writer
+    /// unless both share it, so the slot cannot be placed until then. After a rename, the instance is of another
+    /// process of the same app.
     #[doc(hidden)]
     pub fn holds_volume_of(
         &self,
@@ -66,13 +85,26 @@ impl ClusterState {
     ) -> bool {
         let is_overlooked =
             is_volume_bug_planted(VolumeBug::IgnoresOtherProcesses) && instance.process != *process;
-        spec.volumes().any(|name| self.may_have_mounted(instance, name, slot)) && !is_overlooked
+        if is_overlooked || instance.observed.phase == Phase::Stopped {
+            return false;
+        }
+        // Volumes in different slots are the same only if one of them is shared.
+        if instance.slot != slot && instance.slot != SHARED_SLOT && slot != SHARED_SLOT {
+            return false;
+        }
+
+        let (app, Some(held)) = (&instance.app, self.spec_of(instance)) else { return false };
+        spec.volume_keys(app, slot).iter().any(|key| {
+            held.mounts_volume(app, instance.slot, key)
+                && !(held.shares_volume(app, key) && spec.shares_volume(app, key))
+        })
     }
 
-    pub(super) fn may_have_mounted(&self, instance: &Instance, name: &str, slot: u32) -> bool {
-        instance.slot == slot
-            && instance.observed.phase != Phase::Stopped
-            && self.volume_names(instance).any(|mounted| mounted == name)
+    fn may_have_mounted(&self, instance: &Instance, key: &VolumeKey) -> bool {
+        instance.observed.phase != Phase::Stopped
+            && self
+                .spec_of(instance)
+                .is_some_and(|spec| spec.mounts_volume(&instance.app, instance.slot, key))
     }
 
     /// Whether `instance` of an exclusive process is certainly gone at `at`: it was reported stopped, or its
@@ -98,12 +130,13 @@ impl ClusterState {
         node: NodeId,
         at: Timestamp,
     ) -> bool {
+        let keys = spec.volume_keys(app, slot);
         let bound_elsewhere =
-            spec.volumes().any(|name| self.volume(app, name, slot).is_some_and(|record| record.node != node));
+            keys.iter().filter_map(|key| self.volumes.get(key)).any(|record| record.node != node);
 
         // A plan that is applied late or twice may not have seen the current writer.
         let is_in_use = self.feature_level >= LEVEL_3
-            && spec.volumes().any(|name| self.volume(app, name, slot).is_some())
+            && keys.iter().any(|key| self.volumes.contains_key(key))
             && self.instances_of(app).any(|instance| self.holds_volume_of(instance, process, spec, slot));
         if bound_elsewhere || is_in_use {
             return false;
@@ -125,8 +158,7 @@ impl ClusterState {
     pub(crate) fn bind_volumes(&mut self, fx: &mut Effects<'_>, spec: &ProcessSpec, instance: &Instance) {
         let key = ProcessKey { app: instance.app.clone(), process: instance.process.clone() };
         self.fences.remove(&key);
-        for name in spec.volumes() {
-            let key = VolumeKey { app: instance.app.clone(), name: name.to_owned(), slot: instance.slot };
+        for key in spec.mounts.iter().filter_map(|mount| mount.volume_key(&instance.app, instance.slot)) {
             if self.volumes.contains_key(&key) {
                 continue;
             }
@@ -186,9 +218,10 @@ impl ClusterState {
         }
         if let Some((record, user)) = chosen.iter().find_map(|record| Some((record, self.user_of(record)?))) {
             return Err(Rejection::Conflict(format!(
-                "volume {} is in use by {}: stop it first, with `nodectl stop {app}` or `nodectl scale`",
+                "volume {} is in use by {}: stop it first, with `nodectl stop {}` or `nodectl scale`",
                 record.key,
-                user.name()
+                user.name(),
+                user.app
             )));
         }
 
@@ -222,11 +255,25 @@ impl ClusterState {
 
         if app.discard {
             let disposal = self.take_disposal(&app.key);
-            let records: Vec<_> = self.volumes_of(&app.key).cloned().collect();
-            for record in records {
+            for record in self.volumes_removed_with(&app.key) {
                 self.drop_volume(fx, &record, disposal);
             }
         }
+    }
+
+    /// The volumes that `app rm --volumes` deletes. A shared volume goes with its last user, whoever owns it.
+    #[doc(hidden)]
+    pub fn volumes_removed_with(&self, app: &AppKey) -> Vec<Arc<VolumeRecord>> {
+        let shared: std::collections::BTreeSet<VolumeKey> =
+            self.releases_of(app).flat_map(|release| release.spec.shared_volumes(app)).collect();
+        let orphaned = shared.iter().filter(|key| key.app != *app && self.app(&key.app).is_none());
+        let records = self.volumes_of(app).chain(orphaned.filter_map(|key| self.volumes.get(key)));
+
+        let is_needed = |key: &VolumeKey| {
+            self.sharers_of(key).iter().any(|other| other.key != *app)
+                || self.users_of(key).iter().any(|user| user.app != *app)
+        };
+        records.filter(|record| !is_needed(&record.key)).cloned().collect()
     }
 
     /// Checks that the process can be scaled to `count`.

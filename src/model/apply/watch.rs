@@ -6,7 +6,7 @@
 
 use super::Effects;
 use crate::app::volume::Source;
-use crate::app::{App, AppSpec, Deployment, DeploymentStatus, ProcessSpec, UserNamespace};
+use crate::app::{App, AppSpec, Deployment, DeploymentStatus, UserNamespace};
 use crate::cluster::features::LEVEL_3;
 use crate::event::EventKind;
 use crate::ids::{AppKey, ReleaseNumber};
@@ -121,8 +121,9 @@ impl ClusterState {
 /// Whether a return from `new` to `previous` needs no user's decision. It must not switch volumes, which
 /// may have been written to or deleted since, nor restore access to the host that `new` gave up.
 fn is_reversible(previous: &AppSpec, new: &AppSpec) -> bool {
-    let volumes = |spec: &AppSpec| -> BTreeSet<String> {
-        spec.processes.values().flat_map(ProcessSpec::volumes).map(str::to_owned).collect()
+    let volumes = |spec: &AppSpec| -> BTreeSet<(String, bool)> {
+        let mounts = spec.processes.values().flat_map(|process| &process.mounts);
+        mounts.filter_map(|mount| Some((mount.volume_name()?.to_owned(), mount.is_shared()))).collect()
     };
     volumes(previous) == volumes(new) && host_access(previous).is_subset(&host_access(new))
 }

@@ -14,6 +14,7 @@ mod store;
 pub use repository::{Backup, Consistency, Failure, Repository};
 pub use store::{Credentials, PASSWORD_KEY, STORE_KEY, Store};
 
+use crate::app::ProcessSpec;
 use crate::app::backup::BackupSpec;
 use crate::app::job::schedule::{Schedule, find_zone};
 use crate::app::volume::VolumeKey;
@@ -97,15 +98,31 @@ impl ClusterState {
         }
     }
 
-    /// From the release that serves, or else the newest one that mounts the volume.
+    /// A shared volume has the settings of the first app that gives it any, starting with its owner.
     fn backup_spec(&self, key: &VolumeKey) -> Option<BackupSpec> {
+        if let Some(process) = self.only_writer(key) {
+            return process.backups.get(&key.name).cloned();
+        }
+
+        let mut sharers = self.sharers_of(key);
+        sharers.sort_by_key(|app| app.key != key.app);
+        let mut releases =
+            sharers.into_iter().filter_map(|app| self.release(&app.key, app.serving.or(app.target)?));
+        releases.find_map(|release| {
+            let sharing = release.spec.processes.values().filter(|it| it.shares_volume(&release.app, key));
+            sharing.filter_map(|process| process.backups.get(&key.name)).next().cloned()
+        })
+    }
+
+    /// From the release that serves, or else the newest one that mounts the volume. `None` if that shares it.
+    fn only_writer<'a>(&'a self, key: &'a VolumeKey) -> Option<&'a ProcessSpec> {
         let app = self.app(&key.app)?;
         let mut releases: Vec<_> = self.releases_of(&key.app).collect();
         releases.extend(app.serving.and_then(|number| self.release(&key.app, number)));
 
         let mut processes = releases.into_iter().rev().flat_map(|release| release.spec.processes.values());
-        let process = processes.find(|process| process.volumes().any(|name| name == key.name))?;
-        process.backups.get(&key.name).cloned()
+        let process = processes.find(|process| process.mounts_volume(&key.app, key.slot, key))?;
+        Some(process).filter(|process| !process.shares_volume(&key.app, key))
     }
 
     /// The path of the subject's repository in the store. It has a tenant's creation time, so that a later

@@ -254,8 +254,9 @@ impl ClusterState {
         let mut conditions = BTreeSet::new();
         for instance in self.instances().filter(|instance| start_failure(instance).is_some()) {
             let Some(node) = self.nodes.get(&instance.node) else { continue };
-            for record in self.volumes_of(&instance.app).filter(|record| record.is_reported_missing(instance))
-            {
+            let keys = self.spec_of(instance).map(|spec| spec.volume_keys(&instance.app, instance.slot));
+            let records = keys.iter().flatten().filter_map(|key| self.volumes.get(key));
+            for record in records.filter(|record| record.is_reported_missing(instance)) {
                 let message =
                     format!("volume {} held data, but is missing from the disk of {}", record.key, node.name);
                 conditions.insert(Condition::of_app(Kind::VolumeMissing, &instance.app, message));
@@ -274,7 +275,9 @@ impl ClusterState {
         if !images.is_empty() {
             let running = self.instances().filter(|i| i.observed.phase == Phase::Running && is_up(&i.node));
             for (release, node) in running.filter_map(|i| Some((self.release(&i.app, i.release)?, i.node))) {
-                images.remove(self.image_on(release, node));
+                for image in self.images_on(release, node) {
+                    images.remove(image);
+                }
             }
         }
 

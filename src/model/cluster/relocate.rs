@@ -1,6 +1,6 @@
 //! Moves an instance or a volume to another node.
 
-use crate::app::volume::VolumeRecord;
+use crate::app::volume::{VolumeKey, VolumeRecord};
 use crate::apply::Effects;
 use crate::command::{Change, ChangeKind, Rejection, Reply};
 use crate::event::EventKind;
@@ -64,8 +64,15 @@ impl ClusterState {
             "volume {} is in use by {}: run `nodectl stop {}` first, or `nodectl node rm` if its node is gone for good",
             record.key,
             user.name(),
-            record.key.app
+            user.app
         )))
+    }
+
+    /// The log index of the last change to an app that mounts the volume.
+    #[doc(hidden)]
+    pub fn users_modified(&self, key: &VolumeKey) -> u64 {
+        let own = self.app(&key.app).map_or(0, |app| app.modified);
+        self.sharers_of(key).iter().map(|app| app.modified).fold(own, u64::max)
     }
 
     pub(crate) fn bind_volume(
@@ -80,9 +87,7 @@ impl ClusterState {
 
         let old = self.volumes.get(key);
         // An app that was started and stopped meanwhile may have written data that the copy lacks.
-        if old.map_or(0, |old| old.modified) != record.modified
-            || self.app(&key.app).map_or(0, |app| app.modified) != app_modified
-        {
+        if old.map_or(0, |old| old.modified) != record.modified || self.users_modified(key) != app_modified {
             return Err(Rejection::Conflict(format!(
                 "volume {key} or its app changed during the copy, so the copy was not used: try again"
             )));

@@ -103,7 +103,12 @@ pub fn app_spec(database: &Database, size: Size) -> AppSpec {
 
     AppSpec {
         processes: BTreeMap::from([(engine.process(), process)]),
-        tcp: vec![TcpSpec { process: engine.process(), port: Some(engine.port()), public_port: None }],
+        tcp: vec![TcpSpec {
+            process: engine.process(),
+            port: Some(engine.port()),
+            public_port: None,
+            target_port: None,
+        }],
         deploy: DeployPolicy {
             max_unavailable: Share::Count(1),
             // A copy's first rollout includes fetching its data.

@@ -197,7 +197,9 @@ fn plain_variables(app: &App, spec: &AppSpec, host: &str) -> BTreeMap<String, St
     let mut variables = BTreeMap::new();
     if let Some(main) = main_process(spec) {
         let (mut port, mut url) = (HTTP_PORT, format!("http://{host}"));
-        for (tcp_port, process) in tcp_services(app, spec) {
+        let is_extra =
+            |port: u16| spec.tcp.iter().any(|tcp| tcp.port == Some(port) && tcp.target_port.is_some());
+        for (tcp_port, process) in tcp_services(app, spec).into_iter().filter(|(port, _)| !is_extra(*port)) {
             if process == *main {
                 (port, url) = (tcp_port, format!("tcp://{host}:{tcp_port}"));
             } else {

@@ -138,8 +138,10 @@ impl ClusterState {
         let app = self.apps.get(key).filter(|app| !app.removing);
         let release = app.and_then(|app| self.release(key, app.serving.or(app.target)?));
         let Some((app, release)) = app.zip(release) else { return BTreeMap::new() };
-        let publish = |(port, process)| {
-            let public_port = release.spec.tcp.iter().find(|tcp| tcp.process == process)?.public_port?;
+        let publish = |(port, process): (u16, crate::ids::ProcessName)| {
+            let of_process = || release.spec.tcp.iter().filter(|tcp| tcp.process == process);
+            let service = of_process().find(|tcp| tcp.port == Some(port));
+            let public_port = service.or_else(|| of_process().find(|tcp| tcp.port.is_none()))?.public_port?;
             Some((public_port, TcpTarget { app_number: app.number, port }))
         };
         tcp_services(app, &release.spec).into_iter().filter_map(publish).collect()

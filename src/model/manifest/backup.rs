@@ -17,7 +17,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// The volume's name and settings, unless it has the default ones.
 pub(super) fn read(volume: &Section<'_>, mount: &Mount) -> Option<(String, BackupSpec)> {
     let field = volume.get("backup")?;
-    let Some(name) = mount.volume() else {
+    let Some(name) = mount.volume_name() else {
         field.fail("needs a named volume: a tmpfs or a host path is never backed up");
         return None;
     };

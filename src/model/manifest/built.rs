@@ -113,7 +113,8 @@ impl Resolved {
         }
 
         let main = main_process(spec).or_else(|| spec.processes.keys().next());
-        if let Some((main, command)) = main.zip(release_command) {
+        if let Some((main, command)) = main.zip(release_command).filter(|_| spec.release_command().is_none())
+        {
             let mut process = release::of_main(&spec.processes[main], command);
             process.env.insert(PROCFILE_VARIABLE.into(), "1".into());
             spec.processes.entry(parse(PROCESS_OF_RELEASE)?).or_insert(process);

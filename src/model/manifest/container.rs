@@ -2,6 +2,7 @@
 
 use super::reader::{Field, Section};
 use super::volumes::size_of;
+use super::{files, project};
 use crate::app::ContainerOptions;
 use crate::resources::Bytes;
 
@@ -48,9 +49,12 @@ container_keys! {
         "user" => user, user, show_plain;
         "working_dir" => working_dir, working_dir, show_plain;
         "shm_size" => shm_bytes, size_of, show_size;
+        "files" => files, files::read, files::show;
+        "extra_hosts" => extra_hosts, project::extra_hosts, project::show_extra_hosts;
     }
     processes_only {
         "init" => init, Field::boolean, show_flag;
+        "hostname" => hostname, project::hostname, show_plain;
     }
 }
 
@@ -140,11 +144,11 @@ mod tests {
             ("shm_size = '1GB'", "it belongs in [process.web]"),
             (
                 "[process.web]\nzzzzzz = 1",
-                "are command, entrypoint, user, working_dir, shm_size, init, count",
+                "are command, entrypoint, user, working_dir, shm_size, files, extra_hosts, init, hostname, count",
             ),
             (
                 "[[job]]\nname = 'j'\ncommand = 'x'\nzzzzzz = 1",
-                "pids, entrypoint, user, working_dir, shm_size, stop",
+                "pids, entrypoint, user, working_dir, shm_size, files, extra_hosts, stop",
             ),
         ] {
             let errors = parse("f", &format!("app = 'shop'\n{text}")).unwrap_err();

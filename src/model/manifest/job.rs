@@ -294,7 +294,9 @@ fn base_process<'a>(section: &Section<'_>, app: &'a AppSpec) -> Option<(&'a Proc
 /// The settings of `base`, overridden by the job's own keys.
 fn read_process(section: &Section<'_>, name: &ProcessName, base: Option<&ProcessSpec>) -> ProcessSpec {
     let own = process::read_settings(name, section).spec;
-    if let Some((field, volume)) = section.get("volumes").zip(own.volumes().next()) {
+    if let Some((field, volume)) =
+        section.get("volumes").zip(own.mounts.iter().find_map(|mount| mount.volume_name()))
+    {
         field
             .fail(format_args!("has the named volume {volume:?}; a job can only mount host paths and tmpfs"));
     }

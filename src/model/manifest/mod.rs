@@ -25,6 +25,7 @@ mod deploy;
 pub mod edit;
 mod environment;
 mod export;
+mod files;
 mod health;
 mod job;
 mod key_list;
@@ -33,6 +34,7 @@ mod overrides;
 mod pipeline;
 mod placement;
 mod process;
+mod project;
 mod public;
 mod reader;
 mod release;
@@ -124,6 +126,8 @@ const TOP_KEYS: Keys = Keys {
         "job",
         "alerts",
         "depends_on",
+        "project",
+        "stored_files",
         "databases",
         "network",
         "public",
@@ -273,6 +277,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         config,
         deploy,
         images: Default::default(),
+        stored_files: None,
         tcp,
         jobs: Vec::new(),
         alerts: alert::read(top),
@@ -281,6 +286,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         basis: None,
     };
     job::read(top, &mut spec, &mut notes);
+    spec.stored_files = files::read_stored(top, &spec);
     site::read_spa(top, &mut spec);
     public::read(top, &mut spec, &mut notes);
     let mentions = top.reader.mentions();
@@ -504,20 +510,8 @@ fn read_deploy(top: &Section<'_>, notes: &mut Vec<String>) -> DeployPolicy {
 
 /// Checks across processes: volume ownership, affinities and the deploy strategy.
 fn check_together(top: &Section<'_>, app: &AppName, processes: &BTreeMap<ProcessName, Process>) {
-    let mut owners: BTreeMap<&str, &ProcessName> = BTreeMap::new();
-    for (name, process) in processes {
-        for volume in process.spec.volumes() {
-            if let Some(owner) = owners.insert(volume, name) {
-                let key = format!("process.{name}.volumes");
-                top.reader.error(process.line, &key, || {
-                    format!(
-                        "the volume {volume:?} of process {name} is already used by {owner}: a \
-                     volume belongs to one process"
-                    )
-                });
-            }
-        }
-    }
+    volumes::check_owners(top, processes);
+    release::check_one_runs_once(top, processes);
 
     let placements = processes.iter().map(|(name, p)| (name.clone(), &p.spec.placement)).collect();
     for (name, problem) in placement::check_apart(app.as_str(), &placements) {
@@ -554,6 +548,9 @@ fn check_strategy(top: &Section<'_>, processes: &BTreeMap<ProcessName, Process>)
 
     let reason = match process.spec.volumes().next() {
         Some(volume) => format!("has the volume {volume:?}, which only one instance can use at a time"),
+        None if process.spec.has_volumes() => {
+            "has a shared volume, so it stops before it is replaced".to_owned()
+        }
         None => "is exclusive".to_owned(),
     };
     field.fail(format_args!(
@@ -567,7 +564,8 @@ fn check_strategy(top: &Section<'_>, processes: &BTreeMap<ProcessName, Process>)
 fn check_port_variable(top: &Section<'_>, env: &Env, processes: &BTreeMap<ProcessName, Process>) {
     const WHY: &str = "is set by nodectl to the process's port: remove it, and write port = 8080 instead";
 
-    let Some(main) = main_process(processes) else { return };
+    // The apps of a project get no such variable.
+    let Some(main) = main_process(processes).filter(|_| top.get("project").is_none()) else { return };
     let variable =
         |section: &Section<'_>| section.get("env")?.section(String::new(), "")?.get("PORT").map(|f| f.line);
     if (env.values.contains_key("PORT") || env.secrets.contains_key("PORT"))

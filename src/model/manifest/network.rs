@@ -28,6 +28,7 @@ pub(super) struct Lines {
 
 pub(super) fn read(top: &Section<'_>, app: Option<&AppName>) -> (NetworkSpec, Lines) {
     let (mut spec, mut lines) = (NetworkSpec::default(), Lines::default());
+    spec.project = super::project::read(top, app);
     if let Some(field) = top.get("depends_on") {
         lines.dependencies = read_dependencies(&field, app);
         // Sorted, so that reordering the list makes no new release.

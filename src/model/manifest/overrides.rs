@@ -51,6 +51,10 @@ fn add_volume(spec: &mut AppSpec, text: &str) -> Result<(), String> {
     let mut mount = volumes::parse_short(text)?;
     let primary = primary_process(spec).ok_or("the app has no process")?.clone();
     if let Some(volume) = mount.volume() {
+        let mut mounts = spec.processes.values().flat_map(|process| &process.mounts);
+        if mounts.any(|other| other.is_shared() && other.volume_name() == Some(volume)) {
+            return Err("the app has a shared volume of that name".into());
+        }
         let mut others = spec.processes.iter().filter(|(name, _)| **name != primary);
         if let Some((owner, _)) = others.find(|(_, process)| process.volumes().any(|name| name == volume)) {
             return Err(format!("the volume belongs to process {owner}"));

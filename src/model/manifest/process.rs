@@ -58,6 +58,7 @@ pub(super) const PROCESS_KEYS: Keys = Keys {
             "secrets",
             "uptests",
             "autoscale",
+            "once",
         ]
     ),
     later: &[
@@ -99,7 +100,9 @@ pub(super) struct Process {
 
 pub(super) fn read(name: &ProcessName, section: &Section<'_>) -> Process {
     section.check_keys(&PROCESS_KEYS);
-    read_settings(name, section)
+    let mut process = read_settings(name, section);
+    super::release::read_once(name, section, &mut process);
+    process
 }
 
 /// Reads the process keys of a table that may have other keys too.
@@ -201,6 +204,15 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
         }
     }
 
+    if let Some(field) = section.get("volumes").filter(|_| spec.placement.extent.follows_nodes())
+        && spec.mounts.iter().any(|mount| mount.is_shared())
+    {
+        field.fail(
+            "has a shared volume, which is on one node, so it cannot be combined with per_zone or everywhere",
+        );
+    }
+
+    super::files::check_against_mounts(section, &spec);
     super::uptest::read(section, &mut spec);
     super::autoscale::read(name, section, &mut spec, &mut defaults);
     Process { spec, defaults, checks_port, line: section.line }

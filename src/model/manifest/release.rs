@@ -1,5 +1,6 @@
 //! Turns `[deploy] release_command` into a process named `release`, derived from the main process.
-//! It runs once before the rollout, typically for migrations.
+//! It runs once before the rollout, typically for migrations. `once = true` gives that role to a process of
+//! its own.
 
 use super::process::Process;
 use super::reader::{Field, Keys, Section};
@@ -25,11 +26,15 @@ pub(super) fn add(
             "runs as a process named {name}, which conflicts with [process.{name}]: rename that process"
         ));
     }
+    if let Some((other, _)) = processes.iter().find(|(_, process)| process.spec.once) {
+        return field
+            .fail(format_args!("cannot be combined with once = true in [process.{other}]: an app has one"));
+    }
     let Some((command, entrypoint)) = read_command(&field) else { return };
     let Some(main) = main_process(processes).or_else(|| processes.keys().next()).cloned() else { return };
 
     let spec = &processes[&main].spec;
-    if spec.volumes().next().is_some() {
+    if spec.has_volumes() {
         notes.push(format!("release_command: without the volumes of {main}, which its instances are using"));
     }
     if processes.len() > 1 {
@@ -40,6 +45,43 @@ pub(super) fn add(
     spec.container.entrypoint = entrypoint.or(spec.container.entrypoint);
     let process = Process { spec, defaults: Vec::new(), checks_port: None, line: field.line };
     processes.insert(name, process);
+}
+
+/// Reads a process's `once` key.
+pub(super) fn read_once(name: &ProcessName, section: &Section<'_>, process: &mut Process) {
+    const LONG_RUNNING: [&str; 9] = [
+        "count",
+        "autoscale",
+        "per_zone",
+        "everywhere",
+        "exclusive",
+        "port",
+        "health",
+        "liveness",
+        "uptests",
+    ];
+
+    let Some(field) = section.get("once").filter(|field| field.boolean() == Some(true)) else { return };
+    if ["web", PROCESS_OF_RELEASE].contains(&name.as_str()) {
+        field
+            .fail(format_args!("is not for a process named {name}: name it after its task, such as migrate"));
+    }
+    for other in LONG_RUNNING.into_iter().filter_map(|key| section.get(key)) {
+        other.fail("cannot be combined with once = true");
+    }
+
+    (process.spec.once, process.spec.count) = (true, 0);
+    process.defaults.retain(|default| !default.starts_with("count "));
+}
+
+/// A deployment waits for one command.
+pub(super) fn check_one_runs_once(top: &Section<'_>, processes: &BTreeMap<ProcessName, Process>) {
+    let mut once = processes.iter().filter(|(_, process)| process.spec.once);
+    if let Some(((first, _), (second, process))) = once.next().zip(once.next()) {
+        top.reader.error(process.line, &format!("process.{second}.once"), || {
+            format!("processes {first} and {second} both have once = true: an app has one such process")
+        });
+    }
 }
 
 /// A command, or `{ command, entrypoint }` to bypass the main process's entrypoint.
@@ -74,7 +116,7 @@ pub(super) fn of_main(main: &ProcessSpec, command: Vec<String>) -> ProcessSpec {
         liveness: None,
         container: ContainerOptions { image_health: false, ..main.container.clone() },
         // A volume belongs to one instance, which may be writing to it at this very moment.
-        mounts: main.mounts.iter().filter(|mount| mount.volume().is_none()).cloned().collect(),
+        mounts: main.mounts.iter().filter(|mount| mount.volume_name().is_none()).cloned().collect(),
         backups: Default::default(),
         // Keep the rules that select nodes; rules on counts and spreading do not apply.
         placement: Placement {

@@ -87,7 +87,7 @@ impl Manifest {
         }
 
         let has_port = resolved.spec.processes.values().any(|process| process.port.is_some());
-        if !has_port && primary_process(&resolved.spec).is_some() {
+        if !has_port && resolved.spec.network.project.is_none() && primary_process(&resolved.spec).is_some() {
             resolved.notes.push(
                 "no process has a port, so the app has no URL: name one web, or add port = 8080".into(),
             );
@@ -154,10 +154,15 @@ pub fn with_new_image(current: &AppSpec, image: &ImageFacts, port: Option<u16>) 
 pub fn volume_warnings(spec: &AppSpec, declared: &[String]) -> Vec<String> {
     let Some(process) = primary_process(spec) else { return Vec::new() };
     let mounts = || spec.processes.values().flat_map(|process| &process.mounts);
-    let taken: BTreeSet<&str> = mounts().filter_map(|mount| mount.volume()).collect();
+    let taken: BTreeSet<&str> = mounts().filter_map(|mount| mount.volume_name()).collect();
     let names = (1..).map(|n| if n == 1 { "data".to_owned() } else { format!("data{n}") });
+    let paths = || {
+        mounts()
+            .map(|mount| &mount.path)
+            .chain(spec.file_mounts().filter(|it| it.read_only).map(|it| &it.path))
+    };
     let unmounted =
-        declared.iter().filter(|path| !mounts().any(|mount| super::volumes::overlap(&mount.path, path)));
+        declared.iter().filter(|path| !paths().any(|mounted| super::volumes::overlap(mounted, path)));
 
     let warning = |(path, name): (&String, String)| {
         let path = path.escape_debug();
@@ -209,6 +214,7 @@ fn advice(spec: &AppSpec, image: &ImageFacts) -> Vec<String> {
         if let Some(port) = process.port
             && let Some(protocol) = protocol_of(port)
             && !spec.tcp.iter().any(|service| service.process == *name)
+            && spec.network.project.is_none()
         {
             notes.push(format!(
                 "{name}: port {port} is usually {protocol}, not HTTP; to reach it from other apps, \

@@ -65,7 +65,7 @@ fn one(field: &Field<'_>) -> Option<SecretFile> {
 }
 
 /// Always octal, as for chmod: `"0440"`, `0o440` and `440` are the same.
-fn mode(field: &Field<'_>) -> Option<u32> {
+pub(super) fn mode(field: &Field<'_>) -> Option<u32> {
     let written = field.as_written();
     let digits = written.trim_matches(['"', '\'']).trim_start_matches("0o");
     let mode = u32::from_str_radix(digits, 8).ok().filter(|mode| *mode <= 0o777);

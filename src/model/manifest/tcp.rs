@@ -9,10 +9,13 @@ use crate::syntax::suggest::nearest;
 use std::collections::BTreeMap;
 
 pub(super) const TCP_KEYS: Keys = Keys {
-    known: &["process", "port", "public_port"],
+    known: &["process", "port", "target_port", "public_port"],
     later: &["host", "hosts", "tls", "sni", "proxy_protocol", "idle_timeout"],
     elsewhere: &[(&["path"], "[[route]]")],
 };
+
+/// Each is an entry in the firewall of every node, and may be a listener there.
+const SERVICES_MAX: usize = 200;
 
 /// Reads every `[[tcp]]`. `processes` are those of the app, each with whether it has a port.
 pub(super) fn read(
@@ -21,11 +24,18 @@ pub(super) fn read(
     notes: &mut Vec<String>,
 ) -> Vec<TcpSpec> {
     let mut services: Vec<TcpSpec> = Vec::new();
+    if let Some(section) = sections.get(SERVICES_MAX) {
+        section
+            .fail(format!("there are {} [[tcp]] tables; an app has at most {SERVICES_MAX}", sections.len()));
+        return services;
+    }
+
     for section in sections {
         let Some(service) = read_one(section, processes, notes) else { continue };
-        if services.iter().any(|other| other.process == service.process) {
+        let is_own_port = |tcp: &TcpSpec| tcp.process == service.process && tcp.target_port.is_none();
+        if is_own_port(&service) && services.iter().any(is_own_port) {
             section.fail(format!(
-                "process {} already has a [[tcp]]: only one per process is allowed",
+                "process {} already has a [[tcp]] for its port: set target_port to reach another",
                 service.process
             ));
         } else if let Some(other) = services.iter().find(|o| o.port.is_some() && o.port == service.port) {
@@ -84,7 +94,22 @@ fn read_one(
         Some(field) => Some(read_public_port(&field)?),
         None => None,
     };
-    Some(TcpSpec { process, port, public_port })
+    let target_port = match section.get("target_port") {
+        Some(field) => Some(read_target_port(&field, port)?),
+        None => None,
+    };
+    Some(TcpSpec { process, port: port.or(target_port), public_port, target_port })
+}
+
+fn read_target_port(field: &Field<'_>, port: Option<u16>) -> Option<u16> {
+    let target = u16::try_from(field.integer(1..=65_535, 9001)?).ok()?;
+    if port.is_none() && target == HTTP_PORT {
+        field.fail(
+            "is 80, which the app's address reserves for HTTP: add another for it, such as port = 8080",
+        );
+        return None;
+    }
+    Some(target)
 }
 
 fn read_public_port(field: &Field<'_>) -> Option<u16> {

@@ -1,15 +1,17 @@
-//! `volumes = ["NAME:PATH", { name, path, size, read_only, backup }, { tmpfs, path }, { host, path }]`.
+//! `volumes = ["NAME:PATH", { name, path, size, read_only, shared, backup }, { tmpfs, path }, { host, path }]`.
 
+use super::process::Process;
 use super::reader::{Field, Keys, Section};
 use crate::app::backup::BackupSpec;
 use crate::app::volume::{Mount, Source};
+use crate::ids::ProcessName;
 use crate::syntax::quantity::parse_bytes;
 use std::collections::BTreeMap;
 use std::path::Path;
 
 pub(super) const VOLUME_KEYS: Keys = Keys {
-    known: &["name", "path", "size", "read_only", "backup", "tmpfs", "host"],
-    later: &["owner", "shared"],
+    known: &["name", "path", "size", "read_only", "shared", "backup", "tmpfs", "host"],
+    later: &["owner"],
     elsewhere: &[],
 };
 const VOLUMES_MAX: usize = 32;
@@ -107,6 +109,9 @@ fn check_name(name: &str) -> Result<(), String> {
 fn one(section: &Section<'_>) -> Option<Mount> {
     section.check_keys(&VOLUME_KEYS);
     let (name, tmpfs) = (section.get("name"), section.get("tmpfs"));
+    if let Some(field) = section.get("shared").filter(|_| name.is_none()) {
+        field.fail("needs a named volume");
+    }
     let source = match (&name, &tmpfs, section.get("host")) {
         (_, _, Some(field)) => host(section, &field),
         (Some(field), None, _) => volume(section, field),
@@ -146,6 +151,15 @@ fn one(section: &Section<'_>) -> Option<Mount> {
 fn volume(section: &Section<'_>, field: &Field<'_>) -> Option<Source> {
     let name = field.string("a name", "\"data\"")?;
     check_name(name).map_err(|problem| field.fail(problem)).ok()?;
+    if section.get("shared").and_then(|field| field.boolean()) == Some(true) {
+        if let Some(size) = section.get("size") {
+            size.fail(
+                "cannot be combined with \"shared\", since it is reserved for each instance: remove it",
+            );
+        }
+        return Some(Source::Shared { name: name.to_owned(), owner: None });
+    }
+
     let size_bytes = match section.get("size") {
         Some(field) => Some(size_of(&field)?),
         None => None,
@@ -163,7 +177,7 @@ pub(super) fn size_of(field: &Field<'_>) -> Option<u64> {
 }
 
 /// Validates a mount path, rejecting those that the runtime manages.
-fn check_path(path: &str) -> Result<(), String> {
+pub(super) fn check_path(path: &str) -> Result<(), String> {
     if !path.starts_with('/') || path.contains('\0') || path.len() > 1024 {
         return Err(format!("must be an absolute path, such as \"/data\"; it is {path:?}"));
     }
@@ -189,4 +203,31 @@ fn check_path(path: &str) -> Result<(), String> {
     }
 
     Ok(())
+}
+
+/// Refuses a volume that several processes mount, unless each of them shares it.
+pub(super) fn check_owners(top: &Section<'_>, processes: &BTreeMap<ProcessName, Process>) {
+    let mut owners: BTreeMap<&str, &ProcessName> = BTreeMap::new();
+    for (name, process) in processes {
+        for volume in process.spec.volumes() {
+            if let Some(owner) = owners.insert(volume, name) {
+                let key = format!("process.{name}.volumes");
+                top.reader.error(process.line, &key, || {
+                    format!(
+                        "the volume {volume:?} of process {name} is already used by {owner}: a \
+                     volume belongs to one process, unless each sets shared = true"
+                    )
+                });
+            }
+        }
+    }
+
+    for (name, process) in processes {
+        let shared = process.spec.mounts.iter().filter(|mount| mount.is_shared());
+        for (volume, owner) in shared.filter_map(|mount| owners.get_key_value(mount.volume_name()?)) {
+            top.reader.error(process.line, &format!("process.{name}.volumes"), || {
+                format!("process {name} shares the volume {volume:?}, but {owner} does not: add shared = true there")
+            });
+        }
+    }
 }

@@ -5,6 +5,7 @@ use crate::ids::ProcessName;
 use crate::instance::{Desired, Instance, Phase};
 use crate::internal::fnv;
 use crate::routes::instances::{NamedSlot, NamedSlots, SLOTS_MAX};
+use crate::routes::project::SERVICE_INDEX;
 use crate::state::ClusterState;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -19,7 +20,8 @@ type Slots = BTreeMap<(u32, ProcessName), NamedSlot>;
 pub fn named_slots(state: &ClusterState, app: &App) -> NamedSlots {
     let mut slots = occupied(state, app);
     add_vacant(&mut slots, state, app);
-    Arc::new(assign_indexes(slots))
+    let is_member = state.current_releases(app).any(|release| release.spec.network.project.is_some());
+    Arc::new(assign_indexes(slots, is_member.then_some(SERVICE_INDEX)))
 }
 
 fn occupied(state: &ClusterState, app: &App) -> Slots {
@@ -69,21 +71,22 @@ fn add_vacant(slots: &mut Slots, state: &ClusterState, app: &App) {
 }
 
 /// A slot's index is the hash of its process plus its number, so it needs no stored state and survives scaling.
-/// Where two processes overlap, the higher slot takes the next index that no slot claims.
-fn assign_indexes(slots: Slots) -> BTreeMap<u16, NamedSlot> {
+/// Where two processes overlap, the higher slot takes the next index that no slot claims. No slot gets
+/// `reserved`.
+fn assign_indexes(slots: Slots, reserved: Option<u16>) -> BTreeMap<u16, NamedSlot> {
     let mut indexed = BTreeMap::new();
     let mut displaced = Vec::new();
     for named in slots.into_values().take(SLOTS_MAX.into()) {
         let sum = fnv(named.process.as_str().bytes()).wrapping_add(named.slot.into());
         match indexed.entry((sum % u64::from(SLOTS_MAX)) as u16) {
-            Entry::Vacant(free) => _ = free.insert(named),
-            Entry::Occupied(taken) => displaced.push((*taken.key(), named)),
+            Entry::Vacant(free) if Some(*free.key()) != reserved => _ = free.insert(named),
+            taken => displaced.push((*taken.key(), named)),
         }
     }
 
     for (first, named) in displaced {
         let mut indexes = (first..SLOTS_MAX).chain(0..first);
-        if let Some(index) = indexes.find(|index| !indexed.contains_key(index)) {
+        if let Some(index) = indexes.find(|index| !indexed.contains_key(index) && Some(*index) != reserved) {
             indexed.insert(index, named);
         }
     }
@@ -104,7 +107,7 @@ mod tests {
                 slots.insert((slot, process.clone()), named);
             }
         }
-        let indexed = assign_indexes(slots).into_iter();
+        let indexed = assign_indexes(slots, None).into_iter();
         indexed.map(|(index, named)| ((named.process.to_string(), named.slot), index)).collect()
     }
 
@@ -114,6 +117,17 @@ mod tests {
         for (slot, index) in indexes(&[("web", 3), ("worker", 2)]) {
             assert_eq!(after[&slot], index, "{slot:?}");
         }
+    }
+
+    #[test]
+    fn no_slot_gets_the_reserved_index() {
+        let process = ProcessName::new("web").unwrap();
+        let named = |slot| NamedSlot { process: process.clone(), slot, is_wanted: true, instance: None };
+        let slots: Slots = (1..=2048).map(|slot| ((slot, process.clone()), named(slot))).collect();
+
+        let indexed = assign_indexes(slots, Some(SERVICE_INDEX));
+
+        assert_eq!((indexed.len(), indexed.get(&SERVICE_INDEX)), (2047, None));
     }
 
     #[test]

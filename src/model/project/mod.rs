@@ -17,6 +17,7 @@ use super::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNum
 use super::instance::{Desired, Instance, Phase};
 use super::internal::tcp_services;
 use super::routes::internal::Internal;
+use super::routes::project::ProjectService;
 use super::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service};
 use super::state::ClusterState;
 use super::time::Timestamp;
@@ -40,7 +41,7 @@ pub struct Assignments {
 pub struct Assignment {
     pub instance: Arc<Instance>,
     pub release: Arc<Release>,
-    /// The volumes of the instance's slot, ordered by name.
+    /// The volumes of the instance's slot and those that it shares, ordered by key.
     pub volumes: Vec<Arc<VolumeRecord>>,
     /// The incarnation of the cluster that made the assignment.
     pub incarnation: u64,
@@ -78,10 +79,9 @@ impl Assignment {
     ) -> Self {
         let mut assignment = Assignment { instance, release, volumes: Vec::new(), incarnation };
         let instance = &assignment.instance;
-        let names: Vec<&str> = assignment.process().into_iter().flat_map(ProcessSpec::volumes).collect();
+        let process = assignment.process().filter(|process| process.has_volumes());
         let is_its = |record: &&Arc<VolumeRecord>| {
-            let key = &record.key;
-            key.app == instance.app && key.slot == instance.slot && names.contains(&key.name.as_str())
+            process.is_some_and(|process| process.mounts_volume(&instance.app, instance.slot, &record.key))
         };
         let volumes = kept.iter().filter(is_its).cloned().collect();
         assignment.volumes = volumes;
@@ -257,6 +257,8 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
         number: app.number,
         main: main_process(spec).cloned(),
         tcp: tcp_services(app, spec),
+        target_ports: spec.tcp.iter().filter_map(|tcp| tcp.port.zip(tcp.target_port)).collect(),
+        project: project_service(state, app).map(Arc::new),
         callers: state.caller_policy(key),
         egress: state.egress_ranges(app),
         slots: instances::named_slots(state, app),
@@ -271,6 +273,22 @@ pub(super) fn app_part(state: &ClusterState, key: &AppKey) -> Option<AppPart> {
     }
     rules.extend(state.domain_rules(key, spec));
     Some(AppPart { rules, internal, services })
+}
+
+/// The target release comes first, because its instances may need their names to become ready.
+fn project_service(state: &ClusterState, app: &App) -> Option<ProjectService> {
+    let spec = &state.current_releases(app).find(|release| release.spec.network.project.is_some())?.spec;
+    let (project, process) = spec.network.project.as_ref().zip(spec.named_process())?;
+
+    // While a rollout changes the port, the backends do not all have the same one.
+    let mut ports = state.current_releases(app).map(|release| release.spec.processes.get(process)?.port);
+    let port = ports.next().flatten().filter(|first| ports.all(|other| other == Some(*first)));
+    Some(ProjectService {
+        project: project.name.clone(),
+        names: project.names.clone(),
+        process: process.clone(),
+        port,
+    })
 }
 
 /// The traffic weight of each release; empty if all ready instances are treated equally.

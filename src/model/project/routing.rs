@@ -144,7 +144,12 @@ mod tests {
                 processes: all.map(|text| (name(text), serving.clone())).collect(),
                 tcp: tcp
                     .split_whitespace()
-                    .map(|text| TcpSpec { process: name(text), port: None, public_port: None })
+                    .map(|text| TcpSpec {
+                        process: name(text),
+                        port: None,
+                        public_port: None,
+                        target_port: None,
+                    })
                     .collect(),
                 ..AppSpec::default()
             };

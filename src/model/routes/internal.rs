@@ -4,10 +4,12 @@
 use super::super::ids::{AppKey, ProcessName};
 use super::instances::NamedSlots;
 use super::policy::CallerPolicy;
+use super::project::ProjectService;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 /// The range of app addresses: 240.209.0.0/16. Like Istio's, it is in 240/4 (RFC 1112's class E), which no
 /// network uses. 198.18.0.0/15 would collide with the fake addresses of Clash, Surge and OrbStack, which a
@@ -34,6 +36,13 @@ pub struct Internal {
     pub main: Option<ProcessName>,
     /// TCP services by port.
     pub tcp: BTreeMap<u16, ProcessName>,
+    /// For the ports in `tcp` that do not lead to their process's own port: the port in the container.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub target_ports: BTreeMap<u16, u16>,
+    #[doc(hidden)]
+    #[serde(default)]
+    pub project: Option<Arc<ProjectService>>,
     /// The containers that may connect to the address.
     #[serde(default)]
     pub callers: CallerPolicy,

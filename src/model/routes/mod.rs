@@ -11,6 +11,8 @@ pub mod options;
 pub mod path;
 #[doc(hidden)]
 pub mod policy;
+#[doc(hidden)]
+pub mod project;
 
 use super::cluster::endpoints::Endpoints;
 use super::ids::{AppKey, InstanceId, NodeId, ProcessKey, ReleaseNumber, ViewVersion, Zone};

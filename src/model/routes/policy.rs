@@ -24,6 +24,10 @@ pub struct Caller {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_isolated: bool,
     pub depends_on: BTreeSet<AppKey>,
+    /// The project whose short names the container resolves.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<AppName>,
     /// The instance that the container runs. The runtime fills it in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<InstanceId>,
@@ -60,7 +64,14 @@ pub enum Refusal {
 impl Caller {
     /// A container that belongs to no app, such as a build step.
     pub fn of_tenant(tenant: TenantName) -> Self {
-        Self { tenant, app: None, is_isolated: false, depends_on: BTreeSet::new(), instance: None }
+        Self {
+            tenant,
+            app: None,
+            is_isolated: false,
+            depends_on: BTreeSet::new(),
+            project: None,
+            instance: None,
+        }
     }
 }
 

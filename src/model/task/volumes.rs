@@ -19,6 +19,11 @@ impl Task {
         format!("{}.{}", key.name, key.slot)
     }
 
+    /// The entry of [`Task::volumes`] for a volume that a task of `app` mounts, which may be another app's.
+    pub fn volume_entry(app: &AppKey, key: &VolumeKey) -> String {
+        if key.app == *app { Self::volume_name(key) } else { key.to_string() }
+    }
+
     fn app(&self) -> Option<AppKey> {
         Some(AppKey { tenant: TenantName::new(&self.tenant).ok()?, app: AppName::new(&self.owner).ok()? })
     }
@@ -28,19 +33,25 @@ impl Task {
 impl ClusterState {
     /// The running tasks that mount volumes of the app.
     pub fn tasks_with_volumes(&self, app: &AppKey) -> Vec<Task> {
+        self.mounting_tasks().filter(|task| task.app().as_ref() == Some(app)).collect()
+    }
+
+    fn mounting_tasks(&self) -> impl Iterator<Item = Task> {
         let records = self.settings_under(KEY_PREFIX).filter(|(_, record)| record.value.contains(FIELD));
         let tasks = records.filter_map(|(_, record)| record.json::<Task>());
-        let is_running = |task: &Task| task.state == State::Running && self.nodes.contains_key(&task.node());
-        tasks
-            .filter(|task| !task.volumes.is_empty() && is_running(task) && task.app().as_ref() == Some(app))
-            .collect()
+        tasks.filter(move |task| {
+            !task.volumes.is_empty() && task.state == State::Running && self.nodes.contains_key(&task.node())
+        })
     }
 
     /// # Errors
     /// Names the task that mounts the volume.
     pub fn check_no_task_mounts(&self, key: &VolumeKey) -> Result<(), Rejection> {
-        let name = Task::volume_name(key);
-        match self.tasks_with_volumes(&key.app).iter().find(|task| task.volumes.contains(&name)) {
+        let mounts = |task: &Task| {
+            let app = task.app().filter(|app| app.tenant == key.app.tenant);
+            app.is_some_and(|app| task.volumes.contains(&Task::volume_entry(&app, key)))
+        };
+        match self.mounting_tasks().find(mounts) {
             Some(Task { id, created_by, .. }) => Err(Rejection::Conflict(format!(
                 "volume {key} is in use by the command {id} of {created_by}: wait for it, or run `nodectl task cancel {id}`"
             ))),

@@ -28,8 +28,10 @@ impl Wiring for Bridge {
 
     fn identify(&self, key: &str, address: IpAddr, caller: Caller) -> Reply<'_, ()> {
         // Without a policy the proxy treats all containers alike, so a slow proxy need not delay a start.
-        let must_wait =
-            !caller.tenant.is_default() || caller.is_isolated || self.proxy.may_have_caller_policy();
+        let must_wait = !caller.tenant.is_default()
+            || caller.is_isolated
+            || caller.project.is_some()
+            || self.proxy.may_have_caller_policy();
         self.proxy.callers().insert(key, address, caller.clone());
 
         let key = key.to_owned();

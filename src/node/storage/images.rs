@@ -224,7 +224,7 @@ fn likely_holders(state: &ClusterState, image: &Digest, own: NodeId) -> Vec<Arc<
     let holds: BTreeSet<NodeId> = state.holders_of(image).map(|node| node.id).collect();
     let is_of_image = |instance: &nodectl_model::instance::Instance| {
         let release = state.release(&instance.app, instance.release);
-        release.is_some_and(|release| state.image_on(release, instance.node) == image)
+        release.is_some_and(|release| state.images_on(release, instance.node).any(|other| other == image))
     };
     let runs: BTreeSet<NodeId> =
         state.instances().filter(|instance| is_of_image(instance)).map(|instance| instance.node).collect();

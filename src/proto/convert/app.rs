@@ -81,6 +81,7 @@ impl From<&TcpSpec> for v1::TcpSpec {
             process: tcp.process.to_string(),
             port: tcp.port.map(u32::from),
             public_port: tcp.public_port.map(u32::from),
+            target_port: tcp.target_port.map(u32::from),
         }
     }
 }
@@ -90,7 +91,13 @@ impl TryFrom<v1::TcpSpec> for TcpSpec {
     fn try_from(tcp: v1::TcpSpec) -> Result<Self, Error> {
         let port = tcp.port.map(|port| narrow(port, "port")).transpose()?;
         let public_port = tcp.public_port.map(|port| narrow(port, "public_port")).transpose()?;
-        Ok(TcpSpec { process: name(ProcessName::new(&tcp.process), "process")?, port, public_port })
+        let target_port = tcp.target_port.map(|port| narrow(port, "target_port")).transpose()?;
+        Ok(TcpSpec {
+            process: name(ProcessName::new(&tcp.process), "process")?,
+            port,
+            public_port,
+            target_port,
+        })
     }
 }
 
@@ -142,6 +149,7 @@ impl From<&AppSpec> for v1::AppSpec {
             tcp: spec.tcp.iter().map(Into::into).collect(),
             jobs: spec.jobs.iter().map(Into::into).collect(),
             images: super::node::images_to_wire(&spec.images),
+            stored_files: spec.stored_files.as_ref().map(ToString::to_string),
             alerts: spec.alerts.as_ref().map(Into::into),
             network: (spec.network != Default::default()).then(|| (&spec.network).into()),
             takes_routes_from: spec.takes_routes_from.iter().map(ToString::to_string).collect(),
@@ -179,6 +187,7 @@ impl TryFrom<v1::AppSpec> for AppSpec {
             routes,
             env: spec.env,
             images: super::node::images_from_wire(spec.images, "images")?,
+            stored_files: spec.stored_files.map(|text| digest(&text, "stored_files")).transpose()?,
             secrets,
             config,
             deploy,
@@ -249,7 +258,12 @@ impl TryFrom<v1::ProcessSpec> for ProcessSpec {
             secrets: refs_from_wire(process.secrets)?,
             secret_files: list(process.secret_files, "secret_files")?,
             once: process.once,
-            container: process.container.map(ContainerOptions::from).unwrap_or_default(),
+            container: process
+                .container
+                .map(super::container::checked)
+                .transpose()
+                .within("container")?
+                .unwrap_or_default(),
             uptests: process.uptests.map(TryInto::try_into).transpose().within("uptests")?,
             autoscale: process.autoscale.map(TryInto::try_into).transpose().within("autoscale")?,
         })

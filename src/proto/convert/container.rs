@@ -1,27 +1,100 @@
 //! Wire mapping of a process's container options.
 
+use super::Error;
 use crate::v1;
 use nodectl_model::app::ContainerOptions;
+use nodectl_model::app::files::{FileMount, FileSource};
+use std::net::IpAddr;
 
 impl From<&ContainerOptions> for v1::ContainerOptions {
     fn from(options: &ContainerOptions) -> Self {
-        let ContainerOptions { entrypoint, user, working_dir, shm_bytes, init, image_health } =
-            options.clone();
-        let entrypoint = entrypoint.map(|items| v1::StringList { items });
-        Self { entrypoint, user, working_dir, shm_bytes, init, image_health }
+        Self {
+            entrypoint: options.entrypoint.clone().map(|items| v1::StringList { items }),
+            user: options.user.clone(),
+            working_dir: options.working_dir.clone(),
+            shm_bytes: options.shm_bytes,
+            init: options.init,
+            image_health: options.image_health,
+            files: options.files.iter().map(file_to_wire).collect(),
+            hostname: options.hostname.clone(),
+            extra_hosts: options
+                .extra_hosts
+                .iter()
+                .map(|(name, address)| format!("{name}={address}"))
+                .collect(),
+        }
     }
 }
 
+/// Leaves out an entry of `extra_hosts` that is invalid, which only [`checked`] reports.
 impl From<v1::ContainerOptions> for ContainerOptions {
     fn from(wire: v1::ContainerOptions) -> Self {
-        let v1::ContainerOptions { entrypoint, user, working_dir, shm_bytes, init, image_health } = wire;
         Self {
-            entrypoint: entrypoint.map(|list| list.items),
-            user,
-            working_dir,
-            shm_bytes,
-            init,
-            image_health,
+            entrypoint: wire.entrypoint.map(|list| list.items),
+            user: wire.user,
+            working_dir: wire.working_dir,
+            shm_bytes: wire.shm_bytes,
+            init: wire.init,
+            image_health: wire.image_health,
+            files: wire.files.into_iter().map(file_from_wire).collect(),
+            hostname: wire.hostname,
+            extra_hosts: wire.extra_hosts.iter().filter_map(|entry| host_from_wire(entry)).collect(),
         }
+    }
+}
+
+pub(super) fn checked(wire: v1::ContainerOptions) -> Result<ContainerOptions, Error> {
+    if wire.extra_hosts.iter().any(|entry| host_from_wire(entry).is_none()) {
+        return Err(Error::new("extra_hosts", "has an entry that is not NAME=ADDRESS"));
+    }
+    Ok(wire.into())
+}
+
+fn host_from_wire(entry: &str) -> Option<(String, IpAddr)> {
+    let (name, address) = entry.split_once('=')?;
+    Some((name.to_owned(), address.parse().ok()?))
+}
+
+fn file_to_wire(file: &FileMount) -> v1::FileMount {
+    let (source, content) = match &file.source {
+        FileSource::Path(path) => (path.clone(), String::new()),
+        FileSource::Content(text) => (String::new(), text.clone()),
+    };
+    v1::FileMount {
+        source,
+        content,
+        path: file.path.clone(),
+        read_only: file.read_only,
+        mode: file.mode,
+        exclude: file.exclude.clone(),
+    }
+}
+
+fn file_from_wire(wire: v1::FileMount) -> FileMount {
+    let source = if wire.source.is_empty() {
+        FileSource::Content(wire.content)
+    } else {
+        FileSource::Path(wire.source)
+    };
+    FileMount { source, path: wire.path, read_only: wire.read_only, mode: wire.mode, exclude: wire.exclude }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::v1;
+    use nodectl_model::app::AppSpec;
+    use nodectl_model::manifest;
+
+    #[test]
+    fn spec_with_files_a_project_and_a_shared_volume_round_trips() {
+        let text = format!(
+            "app = 'shop'\nstored_files = 'sha256:{:064x}'\nproject = {{ name = 'p', names = ['a', 'b_c'] }}\n\
+             [process.web]\nhostname = 'a'\nextra_hosts = ['db=::1']\n\
+             files = ['./a:/a:ro', {{ content = '', path = '/b', mode = '0400' }}]\n\
+             volumes = [{{ name = 'v', path = '/v', shared = true }}]\n[[tcp]]\ntarget_port = 22",
+            1
+        );
+        let spec = manifest::parse("nodectl.toml", &text).unwrap().spec;
+        assert_eq!(AppSpec::try_from(v1::AppSpec::from(&spec)).unwrap(), spec);
     }
 }

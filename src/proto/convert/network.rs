@@ -2,6 +2,7 @@
 
 use super::{Error, list, name};
 use crate::v1;
+use nodectl_model::app::membership::Membership;
 use nodectl_model::app::network::{Dependency, NetworkSpec};
 use nodectl_model::ids::{AppName, SecretName, TenantName};
 
@@ -9,6 +10,7 @@ impl From<&NetworkSpec> for v1::NetworkSpec {
     fn from(spec: &NetworkSpec) -> Self {
         Self {
             depends_on: spec.depends_on.iter().map(Into::into).collect(),
+            project: spec.project.as_ref().map(Into::into),
             databases: spec.databases.iter().map(Into::into).collect(),
             attached: spec
                 .attached
@@ -43,6 +45,7 @@ impl TryFrom<v1::NetworkSpec> for NetworkSpec {
         });
         Ok(Self {
             depends_on: list(spec.depends_on, "depends_on")?,
+            project: spec.project.map(Membership::try_from).transpose()?,
             databases: list(spec.databases, "databases")?,
             attached: attached.collect::<Result<_, _>>()?,
             declared_callers_only: spec.declared_callers_only,
@@ -52,6 +55,19 @@ impl TryFrom<v1::NetworkSpec> for NetworkSpec {
             published: spec.published,
             published_secrets: secrets.collect::<Result<_, _>>()?,
         })
+    }
+}
+
+impl From<&Membership> for v1::ProjectSpec {
+    fn from(project: &Membership) -> Self {
+        Self { name: project.name.to_string(), names: project.names.clone() }
+    }
+}
+
+impl TryFrom<v1::ProjectSpec> for Membership {
+    type Error = Error;
+    fn try_from(project: v1::ProjectSpec) -> Result<Self, Error> {
+        Ok(Self { name: name(AppName::new(&project.name), "project")?, names: project.names })
     }
 }
 

@@ -148,6 +148,10 @@ impl From<&Mount> for v1::Mount {
             Source::Volume { name, size_bytes } => {
                 Wire::Volume(v1::NamedVolume { name: name.clone(), size_bytes: *size_bytes })
             }
+            Source::Shared { name, owner } => Wire::Shared(v1::SharedVolume {
+                name: name.clone(),
+                owner: owner.as_ref().map(ToString::to_string),
+            }),
             Source::Host { path } => Wire::HostPath(path.clone()),
             Source::Tmpfs { size_bytes } => Wire::Tmpfs(v1::TmpfsMount { size_bytes: *size_bytes }),
         };
@@ -161,6 +165,10 @@ impl TryFrom<v1::Mount> for Mount {
         use v1::mount::Source as Wire;
         let source = match mount.source.ok_or_else(|| Error::unknown("source", "is of an unknown kind"))? {
             Wire::Volume(v) => Source::Volume { name: v.name, size_bytes: v.size_bytes },
+            Wire::Shared(shared) => Source::Shared {
+                name: shared.name,
+                owner: shared.owner.map(|owner| name(AppName::new(&owner), "owner")).transpose()?,
+            },
             Wire::HostPath(path) => Source::Host { path },
             Wire::Tmpfs(t) => Source::Tmpfs { size_bytes: t.size_bytes },
         };

@@ -11,6 +11,7 @@ use nodectl_model::routes::instances::NamedSlot;
 use nodectl_model::routes::internal::Internal;
 use nodectl_model::routes::options::RouteOptions;
 use nodectl_model::routes::policy::CallerPolicy;
+use nodectl_model::routes::project::ProjectService;
 use nodectl_model::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service, TableDelta};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -184,6 +185,8 @@ fn internal_to_wire((app, internal): (&AppKey, &Internal)) -> v1::WireInternal {
         number: internal.number.into(),
         main: internal.main.as_ref().map(ToString::to_string),
         tcp: internal.tcp.iter().map(|(port, process)| ((*port).into(), process.to_string())).collect(),
+        target_ports: internal.target_ports.iter().map(|(port, to)| ((*port).into(), (*to).into())).collect(),
+        project_json: ProjectService::encode(internal.project.as_deref()),
         callers_json: internal.callers.encode(),
         slots: internal.slots.iter().map(slot_to_wire).collect(),
         egress: internal
@@ -226,10 +229,18 @@ fn internals(wire: Vec<v1::WireInternal>) -> Result<BTreeMap<AppKey, Internal>, 
     let process = |text: &str| name(ProcessName::new(text), "process");
     let read = |wire: v1::WireInternal| {
         let tcp = wire.tcp.into_iter().map(|(port, to)| Ok((narrow(port, "port")?, process(&to)?)));
+        let target_ports = wire
+            .target_ports
+            .into_iter()
+            .map(|(port, to)| Ok((narrow(port, "port")?, narrow(to, "target_port")?)));
+        let project = ProjectService::decode(&wire.project_json)
+            .map_err(|error| Error::new("project_json", format!("is invalid: {error}")))?;
         let internal = Internal {
             number: narrow(wire.number, "number")?,
             main: wire.main.as_deref().map(process).transpose()?,
             tcp: tcp.collect::<Result<_, Error>>()?,
+            target_ports: target_ports.collect::<Result<_, Error>>()?,
+            project: project.map(Arc::new),
             callers: CallerPolicy::decode(&wire.callers_json)
                 .map_err(|error| Error::new("callers_json", format!("is invalid: {error}")))?,
             egress: wire.egress.map(egress).transpose()?,

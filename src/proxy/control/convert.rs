@@ -11,6 +11,7 @@ use nodectl_model::routes::instances::NamedSlot;
 use nodectl_model::routes::internal::Internal;
 use nodectl_model::routes::options::RouteOptions;
 use nodectl_model::routes::policy::CallerPolicy;
+use nodectl_model::routes::project::ProjectService;
 use nodectl_model::routes::{Backend, BackendLocation, Peer, RoutingTable, Rule, Service, TableDelta};
 use nodectl_pki::Credentials;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -77,6 +78,8 @@ fn internal_to_wire((app, internal): (&AppKey, &Internal)) -> wire::Internal {
         tcp: tcp.collect(),
         callers_json: internal.callers.encode(),
         slots: internal.slots.iter().map(slot_to_wire).collect(),
+        target_ports: internal.target_ports.iter().map(|(port, to)| ((*port).into(), (*to).into())).collect(),
+        project_json: ProjectService::encode(internal.project.as_deref()),
     }
 }
 
@@ -105,10 +108,13 @@ fn internals_from_wire(wire: Vec<wire::Internal>) -> Result<BTreeMap<AppKey, Int
     let narrow = |number: u32| u16::try_from(number).map_err(|_| Malformed::Number(number));
     let read = |wire: wire::Internal| {
         let tcp = wire.tcp.iter().map(|(port, to)| Ok((narrow(*port)?, ProcessName::new(to)?)));
+        let target_ports = wire.target_ports.iter().map(|(port, to)| Ok((narrow(*port)?, narrow(*to)?)));
         let internal = Internal {
             number: narrow(wire.number)?,
             main: wire.main.as_deref().map(ProcessName::new).transpose()?,
             tcp: tcp.collect::<Result<_, Malformed>>()?,
+            target_ports: target_ports.collect::<Result<_, Malformed>>()?,
+            project: ProjectService::decode(&wire.project_json).map_err(Malformed::Policy)?.map(Arc::new),
             callers: CallerPolicy::decode(&wire.callers_json).map_err(Malformed::Policy)?,
             // The firewall limits egress, so the proxy does not receive it.
             egress: None,
@@ -413,7 +419,14 @@ mod tests {
         let internal = Internal {
             number: 7,
             main: Some(web.clone()),
+            project: Some(Arc::new(ProjectService {
+                project: AppName::new("store").unwrap(),
+                names: vec!["db".into()],
+                process: web.clone(),
+                port: Some(5432),
+            })),
             tcp: [(5432, web)].into(),
+            target_ports: [(5432, 22)].into(),
             callers,
             egress: None,
             slots,

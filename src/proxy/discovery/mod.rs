@@ -13,6 +13,7 @@
 mod answer;
 mod instances;
 mod names;
+mod projects;
 mod serve;
 mod tcp;
 mod upstream;

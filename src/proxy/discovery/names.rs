@@ -3,6 +3,7 @@
 //! An app of another tenant has a name only for callers that it allows or that depend on it.
 
 use super::instances::{Instances, split_host_name};
+use super::projects::Projects;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::routes::RoutingTable;
 use nodectl_model::routes::internal::{DOMAIN, Internal, TENANT_ZONE, qualified_host, range};
@@ -15,6 +16,7 @@ use std::net::Ipv4Addr;
 pub struct Names {
     apps: BTreeMap<AppKey, App>,
     by_number: BTreeMap<u16, AppKey>,
+    projects: Projects,
     /// Stands in for an unknown source while all apps are in the default tenant.
     unknown: Option<Caller>,
 }
@@ -48,7 +50,7 @@ pub enum Found {
 impl Names {
     pub fn of(table: &RoutingTable) -> Self {
         let unknown = (!table.has_tenants()).then(|| Caller::of_tenant(TenantName::default_tenant()));
-        let mut names = Self { unknown, ..Self::default() };
+        let mut names = Self { unknown, projects: Projects::of(table), ..Self::default() };
         for (key, internal) in &table.internal {
             let app = App {
                 address: internal.address(),
@@ -75,6 +77,9 @@ impl Names {
     pub fn find(&self, caller: Option<&Caller>, labels: &[Vec<u8>]) -> Option<Found> {
         let caller = caller.or(self.unknown.as_ref());
         let labels: Vec<&[u8]> = labels.iter().map(Vec::as_slice).collect();
+        if let Some(address) = caller.and_then(|caller| self.projects.find(caller, &labels)) {
+            return Some(Found::Address(address));
+        }
         if let Some(host) = reverse(&labels) {
             return Some(self.pointer(caller, host));
         }

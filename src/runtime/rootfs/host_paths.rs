@@ -4,6 +4,7 @@
 //! include access to the node's files. It is read at every container start.
 
 use crate::launch::{Mount, MountSource};
+use crate::rootfs::layer_files::path_in_root;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -12,10 +13,11 @@ const ALLOW_LIST: &str = "allowed-host-paths";
 /// Holds every container's environment and control socket.
 const RUN_DIR: &str = "/run/nodectl";
 
-/// Returns the mounts with every host path checked and its symlinks resolved.
-pub(crate) fn authorize(data_dir: &Path, mounts: &[Mount]) -> Result<Vec<Mount>, String> {
+/// Returns the mounts with every host path checked and its symlinks resolved. A path in one of the container's
+/// own `layers` gives no access to the host, and stays as it is.
+pub(crate) fn authorize(data_dir: &Path, mounts: &[Mount], layers: &[PathBuf]) -> Result<Vec<Mount>, String> {
     let mut mounts = mounts.to_vec();
-    for mount in &mut mounts {
+    for mount in mounts.iter_mut().filter(|mount| path_in_root(mount, layers).is_none()) {
         if let MountSource::Host { path } = &mut mount.source {
             *path = resolve(data_dir, path, mount.read_only)?;
         }

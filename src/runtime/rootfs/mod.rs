@@ -3,6 +3,7 @@
 pub(crate) mod executables;
 pub(super) mod host_paths;
 pub(super) mod inner_mounts;
+pub(crate) mod layer_files;
 pub(super) mod masks;
 pub(super) mod mount_identity;
 pub(super) mod mounts;

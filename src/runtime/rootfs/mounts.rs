@@ -8,39 +8,54 @@
 
 use crate::host::sys;
 use crate::launch::{Mount, MountSource, MountedFile};
+use crate::rootfs::layer_files::{self, path_in_root};
 use crate::rootfs::remove::remove_all;
 use crate::rootfs::rootdir::{Error, Root, io_error};
 use crate::rootfs::staging;
 use crate::rootfs::users::{self, Identity};
 use crate::rootfs::volume_content;
-use rustix::fs::{CWD, Gid, Mode, OFlags, ResolveFlags, Uid};
+use rustix::fs::{CWD, FlockOperation, Gid, Mode, OFlags, ResolveFlags, Uid};
 use rustix::io::Errno;
 use rustix::mount::MountAttrFlags;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Names in a volume's directory: the content, and the content while it is being filled.
 pub(crate) const CONTENT: &str = "data";
 pub(crate) const FILLING: &str = "new";
+/// An empty file that is present while several containers may mount the volume.
+pub(crate) const SHARED: &str = "shared";
 
 /// A configured mount with its source, opened before the host's paths are hidden.
 pub(crate) struct Opened<'a> {
     mount: &'a Mount,
     /// A volume's directory, or a detached mount of a host path.
     source: Option<OwnedFd>,
+    /// The source's path in the container's root, or that of a volume's seed; see `layer_files`.
+    in_root: Option<&'a Path>,
 }
 
 /// Opens the mounts' sources, outermost path first: an image's symlinks may nest one mount in another.
-pub fn open(mounts: &[Mount]) -> Result<Vec<Opened<'_>>, Error> {
-    let mut mounts: Vec<&Mount> = mounts.iter().collect();
+pub fn open<'a>(all: &'a [Mount], layers: &[PathBuf]) -> Result<Vec<Opened<'a>>, Error> {
+    let is_volume = |mount: &Mount| matches!(mount.source, MountSource::Volume { .. });
+    let is_seed = |mount: &Mount| {
+        path_in_root(mount, layers).is_some()
+            && all.iter().any(|other| other.path == mount.path && is_volume(other))
+    };
+    let in_root = |path: &str| {
+        all.iter().filter(|mount| mount.path == path).find_map(|mount| path_in_root(mount, layers))
+    };
+
+    let mut mounts: Vec<&Mount> = all.iter().filter(|mount| !is_seed(mount)).collect();
     mounts.sort_by_key(|mount| (mount.path.matches('/').count(), &mount.path));
-    mounts.into_iter().map(open_one).collect()
+    mounts.into_iter().map(|mount| open_one(mount, in_root(&mount.path))).collect()
 }
 
-fn open_one(mount: &Mount) -> Result<Opened<'_>, Error> {
+fn open_one<'a>(mount: &'a Mount, in_root: Option<&'a Path>) -> Result<Opened<'a>, Error> {
     let source = match &mount.source {
+        MountSource::Host { .. } if in_root.is_some() => None,
         MountSource::Volume { folder: dir } => {
             let opened = File::open(dir).map_err(io_error(format!("open the volume {}", dir.display())))?;
             Some(opened.into())
@@ -51,7 +66,7 @@ fn open_one(mount: &Mount) -> Result<Opened<'_>, Error> {
         MountSource::Tmpfs { .. } | MountSource::Files { .. } => None,
     };
 
-    Ok(Opened { mount, source })
+    Ok(Opened { mount, source, in_root })
 }
 
 /// A detached bind mount. The path was resolved when it was checked against the allow-list, so a
@@ -106,51 +121,113 @@ fn files_of(files: &[MountedFile], root: &Root, owner: u32, user: &Identity) -> 
 }
 
 impl Opened<'_> {
-    /// Seeds a new volume with the image's files at its path, preserving owners, or else with an empty
-    /// directory owned by the container's user.
+    /// Gives a new volume its first content. An empty shared one gets it from any later container too, as in
+    /// Docker, because the first to start may be the one whose image has nothing there.
     pub(crate) fn fill(&self, root: &Root, user: &Identity, id_base: Option<u32>) -> Result<(), Error> {
         let (MountSource::Volume { .. }, Some(dir)) = (&self.mount.source, &self.source) else {
             return Ok(());
         };
 
-        let path = &self.mount.path;
-        let wrap = || io_error::<io::Error>(format!("make the volume for {path}"));
-        match sys::open_dir(dir, CONTENT) {
-            Ok(_) => return Ok(()),
-            Err(Errno::NOENT) => {}
-            Err(error) => return Err(wrap()(error.into())),
-        }
-
-        let filling = sys::fd_path(dir).join(FILLING);
-        remove_all(&filling).map_err(wrap())?;
-
         let fill = || -> io::Result<()> {
-            rustix::fs::mkdirat(dir, FILLING, Mode::from_raw_mode(0o755))?;
-            let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let new = rustix::fs::openat(dir, FILLING, flags, Mode::empty())?;
-            match root.folder(path)? {
-                Some(image) => volume_content::copy(&image, &new, id_base)?,
-                None => {
-                    let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
-                    rustix::fs::fchown(&new, Some(uid), Some(gid))?;
-                }
+            let is_shared = sys::fd_path(dir).join(SHARED).try_exists()?;
+            if is_shared {
+                rustix::fs::flock(dir, FlockOperation::LockExclusive)?;
             }
 
-            // Sync before the rename: the final name marks the volume as filled.
-            rustix::fs::syncfs(&new)?;
-            rustix::fs::renameat(dir, FILLING, dir, CONTENT)?;
-            Ok(rustix::fs::fsync(dir)?)
+            match sys::open_dir(dir, CONTENT) {
+                Ok(_) if is_shared => self.fill_if_empty(dir, root, user, id_base)?,
+                Ok(_) => {}
+                Err(Errno::NOENT) => self.fill_new(dir, root, user, id_base)?,
+                Err(error) => return Err(error.into()),
+            }
+
+            // After an error, the end of this process releases the lock.
+            if is_shared {
+                rustix::fs::flock(dir, FlockOperation::Unlock)?;
+            }
+            Ok(())
         };
 
-        fill().map_err(wrap())
+        fill().map_err(io_error(format!("make the volume for {}", self.mount.path)))
+    }
+
+    fn fill_new(&self, dir: &OwnedFd, root: &Root, user: &Identity, id_base: Option<u32>) -> io::Result<()> {
+        remove_all(&sys::fd_path(dir).join(FILLING))?;
+        rustix::fs::mkdirat(dir, FILLING, Mode::from_raw_mode(0o755))?;
+        let new = open_for_copy(dir, FILLING)?;
+        match self.first_content(root)? {
+            Some(content) => self.copy_content(&content, &new, user, id_base)?,
+            None => rustix::fs::fchown(&new, Some(Uid::from_raw(user.uid)), Some(Gid::from_raw(user.gid)))?,
+        }
+
+        // Sync before the rename: the final name marks the volume as filled.
+        rustix::fs::syncfs(&new)?;
+        rustix::fs::renameat(dir, FILLING, dir, CONTENT)?;
+        Ok(rustix::fs::fsync(dir)?)
+    }
+
+    /// Copies in place, since other containers may have the directory mounted.
+    fn fill_if_empty(
+        &self,
+        dir: &OwnedFd,
+        root: &Root,
+        user: &Identity,
+        id_base: Option<u32>,
+    ) -> io::Result<()> {
+        let is_empty =
+            |dir: &OwnedFd| std::fs::read_dir(sys::fd_path(dir)).map(|mut entries| entries.next().is_none());
+        let volume = open_for_copy(dir, CONTENT)?;
+        if !is_empty(&volume)? {
+            return Ok(());
+        }
+        let Some(content) = self.first_content(root)? else { return Ok(()) };
+
+        // An empty directory of the image must not take the volume from the user that it was given to.
+        if !is_empty(&content)? || rustix::fs::fstat(&volume)?.st_uid == 0 {
+            self.copy_content(&content, &volume, user, id_base)?;
+            rustix::fs::syncfs(&volume)?;
+        }
+        Ok(())
+    }
+
+    /// The volume's seed, or else the image's directory at its path.
+    fn first_content(&self, root: &Root) -> io::Result<Option<OwnedFd>> {
+        let path = self.in_root.and_then(Path::to_str).unwrap_or(&self.mount.path);
+        Ok(root.folder(path)?)
+    }
+
+    /// The image's files keep their owners. A seed has none of its own, so it goes to the container's user.
+    fn copy_content(
+        &self,
+        from: &OwnedFd,
+        to: &OwnedFd,
+        user: &Identity,
+        id_base: Option<u32>,
+    ) -> io::Result<()> {
+        volume_content::copy(from, to, id_base)?;
+        match self.in_root {
+            Some(_) => layer_files::set_owner(to, user.uid, user.gid),
+            None => Ok(()),
+        }
+    }
+
+    /// Opens a source that lies in the container's root. Call before other mounts hide it.
+    pub(crate) fn open_in_root(&mut self, root: &Root, user: &Identity, owner: u32) -> Result<(), Error> {
+        let mount = self.mount;
+        if let (MountSource::Host { .. }, Some(path)) = (&mount.source, self.in_root) {
+            let tree = layer_files::open(root, path, mount, user, owner);
+            self.source = Some(tree.map_err(io_error(format!("open the files for {}", mount.path)))?);
+        }
+        Ok(())
     }
 
     /// Creates the mount points of those `mounts` that lie inside this one. That is impossible once it is
     /// attached: it may be read-only, and the host's root has no id in an id-mapped mount.
-    pub(crate) fn make_inner_mount_points(&self, mounts: &[Mount]) {
-        let content = match (&self.mount.source, &self.source) {
-            (MountSource::Volume { .. }, Some(dir)) => sys::fd_path(dir).join(CONTENT),
-            (MountSource::Host { .. }, Some(tree)) if !self.mount.read_only => sys::fd_path(tree),
+    pub(crate) fn make_inner_mount_points(&self, mounts: &[Mount], owner: u32) {
+        let (content, owner) = match (&self.mount.source, &self.source) {
+            (MountSource::Volume { .. }, Some(dir)) => (sys::fd_path(dir).join(CONTENT), 0),
+            (MountSource::Host { .. }, Some(tree)) if self.in_root.is_some() => (sys::fd_path(tree), owner),
+            (MountSource::Host { .. }, Some(tree)) if !self.mount.read_only => (sys::fd_path(tree), 0),
             _ => return,
         };
 
@@ -160,7 +237,7 @@ impl Opened<'_> {
             let is_file = matches!(&inner.source, MountSource::Host { path } if !path.is_dir());
 
             // A symlink may resolve only in the container's root. Attaching `inner` reports any real failure.
-            let _ = Root::open(&content, 0).and_then(|root| {
+            let _ = Root::open(&content, owner).and_then(|root| {
                 if is_file { root.ensure_file(&relative) } else { root.ensure_dir(&relative) }
             });
         }
@@ -204,7 +281,8 @@ impl Opened<'_> {
                 tree
             }
             (MountSource::Host { .. }, Some(tree)) => {
-                restrict_host_path(&tree, bind_attributes, user_namespace)
+                // The overlay has mapped the owners of its files already.
+                restrict_host_path(&tree, bind_attributes, user_namespace.filter(|_| self.in_root.is_none()))
                     .map_err(io_error(format!("prepare the host path for {path}")))?;
                 tree
             }
@@ -215,4 +293,9 @@ impl Opened<'_> {
         let target = if is_dir { root.mount_point(path)? } else { root.file_mount_point(path)? };
         staging::mount_over(&tree, target).map_err(io_error(format!("mount at {path}")))
     }
+}
+
+fn open_for_copy(dir: &OwnedFd, name: &str) -> io::Result<OwnedFd> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(rustix::fs::openat(dir, name, flags, Mode::empty())?)
 }

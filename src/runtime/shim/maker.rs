@@ -37,7 +37,7 @@ pub(super) fn make(
     let userns = order.id_base.map(rootdir::user_namespace).transpose()?;
     let layers = rootdir::open_layers(&order.layers, userns.as_ref())?;
     let scratch = rootdir::open_scratch(&order.scratch, &layers, owner)?;
-    let volumes = mounts::open(&order.mounts)?;
+    let mut volumes = mounts::open(&order.mounts, &order.layers)?;
     let place = stage.attach()?;
     let rootfs = rootdir::mount_overlay(&place, &layers, &scratch)?;
     drop((layers, scratch));
@@ -51,15 +51,16 @@ pub(super) fn make(
         order.id_base.is_some(),
     )?;
     // Seed new volumes before modifying the root, so that they get only the image's content.
-    for volume in &volumes {
+    for volume in &mut volumes {
         volume.fill(&root, &identity, order.id_base)?;
+        volume.open_in_root(&root, &identity, owner)?;
     }
     for path in std::iter::once(&order.cwd).chain(&order.volumes) {
         root.ensure_dir(path)?;
     }
     inner_mounts::make(&root, stage, order)?;
     for mount in volumes {
-        mount.make_inner_mount_points(&order.mounts);
+        mount.make_inner_mount_points(&order.mounts, owner);
         mount.attach(&root, owner, &identity, userns.as_ref())?;
     }
     drop(root);

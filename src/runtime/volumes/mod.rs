@@ -3,6 +3,7 @@
 //! ```text
 //!  DATA/volumes/TENANT/APP/NAME.SLOT/record   ownership record (`Claim`)
 //!                                    data/    the content, ids unshifted (`runtime/rootfs/mounts.rs`)
+//!                                    shared   present if several containers may mount it
 //!              .trash/KIND-MS-NUMBER/         deleted volumes (`trash.rs`)
 //!              .scratch/NAME/                 the volumes of a restore drill (`scratch.rs`)
 //!  DATA/volume-ledger/                         the volumes that have held data (`ledger.rs`)
@@ -20,7 +21,7 @@ mod trash;
 #[doc(hidden)]
 pub use {ledger::Presence, space::DiskSpace, staging::Scratch, trash::TrashEntry};
 
-use crate::rootfs::mounts::CONTENT;
+use crate::rootfs::mounts::{CONTENT, SHARED};
 use crate::rootfs::remove::remove_all;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::ids::{AppKey, AppName, NodeId, ProcessName, TenantName};
@@ -149,6 +150,26 @@ impl Volumes {
 
         self.install_staged(record)?;
         Ok(directory)
+    }
+
+    /// Whether several containers may mount the volume.
+    #[doc(hidden)]
+    pub fn is_shared(&self, key: &VolumeKey) -> bool {
+        self.folder(key).join(SHARED).exists()
+    }
+
+    /// Lifts or restores the rule of one writer for a prepared volume. Every start sets it, so it needs no sync.
+    ///
+    /// # Errors
+    /// Disk I/O fails.
+    #[doc(hidden)]
+    pub fn set_shared(&self, key: &VolumeKey, is_shared: bool) -> io::Result<()> {
+        let marker = self.folder(key).join(SHARED);
+        match (self.is_shared(key), is_shared) {
+            (false, true) => fs::write(marker, ""),
+            (true, false) => fs::remove_file(marker),
+            _ => Ok(()),
+        }
     }
 
     /// Reads the ownership record of a volume directory.

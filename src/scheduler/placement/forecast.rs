@@ -10,7 +10,7 @@ use crate::rollout::goal::Goal;
 use crate::rollout::process::Process;
 use crate::rollout::successor::Successor;
 use nodectl_model::app::App;
-use nodectl_model::ids::{InstanceId, NodeId};
+use nodectl_model::ids::{AppKey, InstanceId, NodeId};
 use nodectl_model::instance::{Desired, Instance, Phase};
 use nodectl_model::resources::Resources;
 use std::collections::{BTreeMap, BTreeSet};
@@ -127,12 +127,24 @@ pub(crate) fn pool_with_reservations<'a>(ctx: &Context<'a>) -> Pool<'a> {
     let mut keys: Vec<_> = state.volumes.keys().map(|volume| &volume.app).collect();
     keys.dedup();
 
-    for app in keys.into_iter().filter_map(|key| state.app(key)).filter(|app| has_unused_volume(ctx, app)) {
+    let owners = keys.iter().filter_map(|key| state.app(key)).filter(|app| has_unused_volume(ctx, app));
+    let mut apps: BTreeMap<&AppKey, &'a App> = owners.map(|app| (&app.key, &**app)).collect();
+    if !keys.is_empty() {
+        // An app whose volumes belong to others has no record of its own.
+        let deploying = state.apps.values().filter(|app| app.deployment.is_some());
+        apps.extend(deploying.filter(|app| shares_volumes(ctx, app)).map(|app| (&app.key, &**app)));
+    }
+
+    for app in apps.into_values() {
         for goal in Goal::all_of(state, app) {
             reserve(ctx, &Process::all_of(ctx, &goal), &mut pool);
         }
     }
     pool
+}
+
+fn shares_volumes(ctx: &Context<'_>, app: &App) -> bool {
+    ctx.state.current_releases(app).any(|release| !release.spec.shared_volumes(&app.key).is_empty())
 }
 
 /// Whether a running app has a volume that no instance will go on using. Most have none.

@@ -2,6 +2,7 @@
 //! change records the versions it read, so that `apply` rejects only stale changes.
 
 mod replacement;
+mod shared;
 mod volumes;
 
 use super::context::Context;
@@ -52,7 +53,14 @@ pub struct Plan {
 /// gives no changes.
 pub fn plan(state: &ClusterState, dirty: Option<&BTreeSet<AppKey>>, now: Timestamp) -> Plan {
     let ctx = Context::new(state, now);
-    let mut planner = Planner { state, ctx: &ctx, pool: None, weight: 0, plan: Plan::default() };
+    let mut planner = Planner {
+        state,
+        ctx: &ctx,
+        pool: None,
+        shared: Default::default(),
+        weight: 0,
+        plan: Plan::default(),
+    };
     match dirty {
         Some(keys) => planner.apps(keys.iter().filter_map(|key| state.app(key)).map(|app| &**app)),
         None => planner.apps(state.apps.values().map(|app| &**app)),
@@ -65,6 +73,7 @@ struct Planner<'c, 'a> {
     ctx: &'c Context<'a>,
     /// Built when the first instance needs placing.
     pool: Option<Pool<'a>>,
+    shared: shared::NewSharedVolumes,
     /// The size of the changes so far, in units of `COMMON_BYTES`.
     weight: usize,
     plan: Plan,

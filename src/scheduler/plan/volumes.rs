@@ -1,6 +1,7 @@
 //! Places instances with volumes: the slot is chosen first, and often determines the node.
 
 use super::Planner;
+use super::shared::Unrecorded;
 use crate::placement::forecast::pool_with_reservations;
 use crate::placement::placer::Placer;
 use crate::placement::requirements::PlacementRequirements;
@@ -33,6 +34,7 @@ impl<'a> Planner<'_, 'a> {
         // Place pinned slots first, so that the others are spread around them.
         let (pinned, new): (Vec<u32>, Vec<u32>) =
             starts.slots().into_iter().partition(|slot| !process.data_of(ctx, *slot).is_empty());
+        let unrecorded = Unrecorded::of(ctx, goal, process);
         let mut placed = Vec::new();
         let mut unplaced = Vec::new();
         for slot in pinned.into_iter().chain(new) {
@@ -47,6 +49,7 @@ impl<'a> Planner<'_, 'a> {
             // A volume has one writer. The slot waits for any other instance that mounts it, whatever its
             // process, and is reported only if that instance's node cannot confirm the stop.
             placer.requirements.bound = process.data_of(ctx, slot);
+            placer.requirements.bound.extend(self.shared.nodes_of(&unrecorded));
             let users = if placer.requirements.bound.is_empty() {
                 Vec::new()
             } else {
@@ -59,8 +62,14 @@ impl<'a> Planner<'_, 'a> {
             let node = match placer.requirements.bound.first().copied().or(starts.home_of(slot)) {
                 _ if !users.is_empty() => None,
                 Some(node) => placer.place_pinned(node, slot),
-                None => placer.place(),
+                None => {
+                    let preferred = self.shared.preferred_node(ctx, &unrecorded);
+                    preferred.and_then(|node| placer.place_on(node)).or_else(|| placer.place())
+                }
             };
+            if let Some(node) = node {
+                self.shared.add(&unrecorded, node.id);
+            }
             match node {
                 Some(node) => placed.push((node, starts.fill(ctx, slot, goal))),
                 None => unplaced.push(Unplaced {

@@ -7,6 +7,7 @@ use crate::extent;
 use crate::placement::requirements::{Placed, PlacementRequirements};
 use nodectl_model::app::placement::{EXCLUSIVE_DEADLINE, Extent};
 use nodectl_model::app::variants::Platforms;
+use nodectl_model::app::volume::{Mount, SHARED_SLOT};
 use nodectl_model::app::{ProcessSpec, Release, Stage, Strategy};
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::{AppKey, InstanceId, NodeId, ProcessKey, ProcessName, ReleaseNumber};
@@ -249,7 +250,7 @@ impl<'a> Process<'a> {
 
     /// Whether volumes bind each slot to a node.
     pub fn is_bound(&self) -> bool {
-        self.spec.is_some_and(|spec| spec.volumes().next().is_some())
+        self.spec.is_some_and(ProcessSpec::has_volumes)
     }
 
     /// The number of current instances that must stop because their slots are beyond the count. Volumes belong
@@ -265,15 +266,21 @@ impl<'a> Process<'a> {
         slots.len().saturating_sub(self.most as usize).min(beyond)
     }
 
-    /// The nodes that hold the slot's volumes. More than one only after a process's volumes were renamed.
+    /// The nodes that hold the slot's volumes, shared ones included. More than one only after a release has
+    /// combined volumes that were apart.
     pub fn data_of(&self, ctx: &Context<'_>, slot: u32) -> BTreeSet<NodeId> {
-        let names = self.spec.into_iter().flat_map(|spec| spec.volumes());
-        names.filter_map(|name| ctx.state.volume(self.app, name, slot)).map(|record| record.node).collect()
+        let keys = self.spec.into_iter().flat_map(|spec| spec.volume_keys(self.app, slot));
+        keys.filter_map(|key| ctx.state.volumes.get(&key)).map(|record| record.node).collect()
     }
 
-    /// The instances of any process that may have one of the slot's volumes mounted.
+    /// The instances of any process that may have one of the slot's volumes mounted, unless both share it.
     pub fn volume_users(&self, ctx: &Context<'a>, slot: u32) -> Vec<&'a Instance> {
-        let mut users = ctx.instances_in_slot(self.app, slot);
+        // A release may turn the volume of the first slot into a shared one, or back.
+        let shares = self.spec.is_some_and(|spec| spec.mounts.iter().any(Mount::is_shared));
+        let mut users = match shares || slot == SHARED_SLOT {
+            true => ctx.state.instances_of(self.app).map(|instance| &**instance).collect(),
+            false => ctx.instances_in_slot(self.app, slot),
+        };
         users.retain(|i| self.spec.is_some_and(|spec| ctx.state.holds_volume_of(i, self.name, spec, slot)));
         users
     }

@@ -96,7 +96,7 @@ fn with_routes(mut spec: AppSpec, app: &str, version: u32) -> AppSpec {
         spec.routes = vec![route(&format!("/{app}")), route(&format!("/{app}/{version}"))];
     }
     if version == 2 {
-        spec.tcp = vec![TcpSpec { process: name("web"), port: None, public_port: None }];
+        spec.tcp = vec![TcpSpec { process: name("web"), port: None, public_port: None, target_port: None }];
     }
 
     spec

@@ -442,6 +442,7 @@ impl Script {
                 config: None,
                 deploy,
                 images: Default::default(),
+                stored_files: None,
                 tcp: vec![],
                 jobs: Vec::new(),
                 alerts: None,

@@ -133,7 +133,7 @@ fn pinned(state: &ClusterState, is_lost: impl Fn(&Node) -> bool) -> Vec<String> 
     let has_volumes = |instance: &Instance| {
         let release = state.release(&instance.app, instance.release);
         let process = release.and_then(|release| release.spec.processes.get(&instance.process));
-        process.is_some_and(|process| process.volumes().next().is_some())
+        process.is_some_and(|process| process.has_volumes())
     };
 
     let lost = state.nodes.values().filter(|node| node.status == NodeStatus::Up && is_lost(node));

@@ -88,7 +88,8 @@ impl Api {
             };
 
             let name = state.nodes.get(&node).map(|node| node.name.to_string()).unwrap_or_default();
-            match self.drill_on(node, state.image_on(&target.release, node), request.clone()).await {
+            let images = Vec::from_iter(state.images_on(&target.release, node));
+            match self.drill_on(node, &images, request.clone()).await {
                 Ok(reply) => return Ok((name, reply)),
                 Err(reason) => reasons.push(format!("{name}: {reason}")),
             }
@@ -138,10 +139,12 @@ impl Api {
     async fn drill_on(
         &self,
         node: NodeId,
-        image: &Digest,
+        images: &[&Digest],
         request: v1::NodeDrillRequest,
     ) -> Result<v1::NodeDrillReply, String> {
-        self.host.prefetch_image(image, node).await.map_err(|error| error.to_string())?;
+        for image in images {
+            self.host.prefetch_image(image, node).await.map_err(|error| error.to_string())?;
+        }
         let Some(dialer) = self.dialer.as_ref().filter(|_| self.node != Some(node)) else {
             return self.host.run_drill(request).await.map_err(|error| error.to_string());
         };

@@ -32,6 +32,9 @@ impl Api {
         {
             comments.push("To build from source again, remove `image`.".into());
         }
+        if release.spec.stored_files.is_some() {
+            comments.push("To upload the files from their sources again, remove `stored_files`.".into());
+        }
         comments.extend(kept_outside(&state, key));
 
         let comments: String = comments.iter().map(|comment| format!("# {comment}\n")).collect();

@@ -1,9 +1,10 @@
 //! Receives an upload, imports it, and names its images, with a stream of progress.
 
-use super::{ImageScope, holders, variants};
+use super::{ImageScope, files, holders, variants};
 use crate::host::{Loaded, Progress, Secured, Step};
 use crate::public::registry::blocking;
 use crate::public::upload::Upload;
+use crate::public::workloads::target;
 use crate::stream::Reply;
 use crate::{Api, Fault, auth};
 use futures_util::{Stream, StreamExt};
@@ -12,7 +13,7 @@ use nodectl_images::{Imported, Limits, Pin, Reuse};
 use nodectl_model::ClusterState;
 use nodectl_model::app::variants::Variants;
 use nodectl_model::command::{Action, HolderChange, ImageRecord};
-use nodectl_model::ids::{Digest, TenantName};
+use nodectl_model::ids::{AppKey, Digest, TenantName};
 use nodectl_proto::v1;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -26,6 +27,8 @@ use tonic::Status;
 pub(super) struct Chunk {
     pub tenant: String,
     pub name: String,
+    /// A directory holds the files of the app `name`, not a site.
+    pub is_files: bool,
     pub data: bytes::Bytes,
 }
 
@@ -60,7 +63,12 @@ impl Api {
         };
         let scope = ImageScope::of_request(&first.tenant)?;
         // Checked before the upload, which may take minutes.
+        let files_of = match first.is_files {
+            true => Some(AppKey { tenant: scope.tenant.clone(), app: target::app_name(&first.name)? }),
+            false => None,
+        };
         let name = match (first.name.as_str(), kind) {
+            (app, _) if first.is_files => Some(files::image_name(app)),
             ("", Kind::Archive) => None,
             ("", Kind::StaticFolder) => return Err(Fault::Invalid("the image to build has no name".into())),
             (written, _) => Some(self.host.image_name(written).map_err(Fault::Invalid)?),
@@ -88,8 +96,13 @@ impl Api {
                 (loaded.into_iter().map(|image| (image, Variants::default())).collect(), pins)
             }
             Kind::StaticFolder => {
-                let image = self.host.build_static(archive, progress.clone()).await?;
-                (vec![(image, Variants::default())], Vec::new())
+                let (image, pins) = match &files_of {
+                    Some(app) => Box::pin(self.store_files(app, archive))
+                        .await
+                        .map(|(image, pin)| (image, vec![pin]))?,
+                    None => (self.host.build_static(archive, progress.clone()).await?, Vec::new()),
+                };
+                (vec![(image, Variants::default())], pins)
             }
         };
         drop(upload);
@@ -138,9 +151,14 @@ impl Api {
         progress.set("waiting", 0);
 
         let mut upload = self.uploads.create().await?;
+        let is_files = first.is_files;
         let mut chunk = Some(first);
         while let Some(piece) = chunk {
             upload.write(&piece.data).await?;
+            if is_files && upload.bytes > files::ARCHIVE_BYTES_MAX {
+                let limit = nodectl_model::app::files::BYTES_MAX >> 20;
+                return Err(Fault::TooLarge(format!("the files of a release may have {limit} MiB in all")));
+            }
             progress.set("receiving", upload.bytes);
             chunk = next(&mut chunks).await?;
         }

@@ -1,5 +1,6 @@
 //! The Images service: upload, list, inspect, tag, remove and garbage collection.
 
+mod files;
 mod import;
 mod lookup;
 mod scope;
@@ -31,7 +32,12 @@ impl v1::images_server::Images for Api {
         request: Request<Streaming<v1::LoadChunk>>,
     ) -> Result<Response<Self::LoadStream>, Status> {
         let chunks = request.into_inner().map(|chunk| {
-            chunk.map(|chunk| Chunk { tenant: chunk.tenant, name: chunk.default_name, data: chunk.data })
+            chunk.map(|chunk| Chunk {
+                tenant: chunk.tenant,
+                name: chunk.default_name,
+                is_files: false,
+                data: chunk.data,
+            })
         });
         Ok(Response::new(self.import(Kind::Archive, Box::pin(chunks))))
     }
@@ -41,7 +47,12 @@ impl v1::images_server::Images for Api {
         request: Request<Streaming<v1::BuildChunk>>,
     ) -> Result<Response<Self::BuildStaticStream>, Status> {
         let chunks = request.into_inner().map(|chunk| {
-            chunk.map(|chunk| Chunk { tenant: chunk.tenant, name: chunk.name, data: chunk.data })
+            chunk.map(|chunk| Chunk {
+                tenant: chunk.tenant,
+                name: chunk.name,
+                is_files: chunk.is_files,
+                data: chunk.data,
+            })
         });
         Ok(Response::new(self.import(Kind::StaticFolder, Box::pin(chunks))))
     }
@@ -205,7 +216,9 @@ fn nameless(state: &ClusterState, scope: &ImageScope) -> BTreeMap<Digest, String
 fn users(state: &ClusterState, scope: &ImageScope) -> BTreeMap<Digest, Vec<String>> {
     let mut newest = BTreeMap::new();
     for release in apps(state, scope).flat_map(|app| state.releases_of(&app.key)) {
-        newest.insert((release.image.clone(), release.app.app.clone()), release.number);
+        for image in std::iter::once(&release.image).chain(&release.spec.stored_files) {
+            newest.insert((image.clone(), release.app.app.clone()), release.number);
+        }
     }
     let mut users: BTreeMap<Digest, Vec<String>> = BTreeMap::new();
     for ((image, app), number) in newest {

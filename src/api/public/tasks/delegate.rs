@@ -120,8 +120,10 @@ impl Api {
     ) -> Result<Reply<v1::TaskEvent>, Fault> {
         if let Work::Run(run) = &prepared.work {
             // A worker may fetch only the images of its instances by itself.
-            let image = self.store.view().state.image_on(&run.release, worker);
-            self.host.prefetch_image(image, worker).await?;
+            let images = Vec::from_iter(self.store.view().state.images_on(&run.release, worker));
+            for image in images {
+                self.host.prefetch_image(image, worker).await?;
+            }
         }
         self.assign_task(&mut prepared, worker);
 

@@ -122,7 +122,7 @@ impl Api {
 
         let task = Task {
             kind: Kind::Run,
-            volumes: volumes.iter().map(|record| Task::volume_name(&record.key)).collect(),
+            volumes: volumes.iter().map(|record| Task::volume_entry(&app.key, &record.key)).collect(),
             owner: app.key.app.to_string(),
             image: release.image.to_string(),
             command: exec.command.clone(),

@@ -3,7 +3,7 @@
 use crate::public::workloads::target;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
-use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::app::{AppSpec, ProcessSpec};
 use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::node::NodeStatus;
@@ -21,7 +21,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The only process with volumes.
 pub(super) fn default_process<'a>(key: &AppKey, spec: &'a AppSpec) -> Result<&'a ProcessName, Fault> {
-    let owners = spec.processes.iter().filter(|(_, process)| process.volumes().next().is_some());
+    let owners = spec.processes.iter().filter(|(_, process)| process.has_volumes());
     match owners.map(|(name, _)| name).collect::<Vec<_>>()[..] {
         [only] => Ok(only),
         [] => Err(Fault::Conflict(format!("app {key} mounts no volumes: see `nodectl volume ls`"))),
@@ -43,12 +43,11 @@ pub(super) fn find(
     slot: u32,
 ) -> Result<Vec<Arc<VolumeRecord>>, Fault> {
     state.require_level(LEVEL_3, "run --volumes")?;
-    let find = |volume: &str| {
-        let missing =
-            || Fault::NotFound(format!("there is no volume {key}/{volume}.{slot}: see `nodectl volume ls`"));
-        state.volume(key, volume, slot).cloned().ok_or_else(missing)
+    let find = |volume: &VolumeKey| {
+        let missing = || Fault::NotFound(format!("there is no volume {volume}: see `nodectl volume ls`"));
+        state.volumes.get(volume).cloned().ok_or_else(missing)
     };
-    let records = process.volumes().map(find).collect::<Result<Vec<_>, _>>()?;
+    let records = process.volume_keys(key, slot).iter().map(find).collect::<Result<Vec<_>, _>>()?;
     let Some(first) = records.first() else {
         return Err(Fault::Conflict(format!(
             "process {key}/{name} mounts no volumes: see `nodectl volume ls`"
@@ -64,7 +63,8 @@ pub(super) fn find(
     if state.nodes.get(&first.node).is_none_or(|node| node.status != NodeStatus::Up) {
         return Err(Fault::Conflict(format!("the node of volume {volume} is down: see `nodectl why {key}`")));
     }
-    records.iter().try_for_each(|record| check_unused(state, record))?;
+    let mut own = records.iter().filter(|record| !process.shares_volume(key, &record.key));
+    own.try_for_each(|record| check_unused(state, record))?;
     Ok(records)
 }
 

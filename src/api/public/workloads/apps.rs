@@ -255,8 +255,11 @@ impl v1::apps_server::Apps for Api {
         let mut reply = self.change_app(request, |app| Action::RemoveApp { app, volumes }).await?;
         if volumes {
             let key = AppKey { tenant, app };
-            reply.get_mut().notes =
-                super::volume_warnings::deleted(&view.state, view.state.volumes_of(&key), "volume");
+            reply.get_mut().notes = super::volume_warnings::deleted(
+                &view.state,
+                &view.state.volumes_removed_with(&key),
+                "volume",
+            );
         }
 
         Ok(reply)

@@ -17,7 +17,7 @@ pub(crate) fn live_copy(
     record: &VolumeRecord,
 ) -> Option<String> {
     let app = &record.key.app;
-    let modified = |state: &ClusterState| state.app(app).map(|app| app.modified);
+    let modified = |state: &ClusterState| state.users_modified(&record.key);
     let cause = if before.user_of(record).or(after.user_of(record)).is_some()
         || before.check_no_task_mounts(&record.key).is_err()
     {

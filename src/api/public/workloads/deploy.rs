@@ -170,7 +170,14 @@ impl Api {
         resolved.spec.images =
             if state.feature_level >= LEVEL_3 { record.by_platform() } else { Default::default() };
         resolved.spec.deploy.auto_revert |= request.always_revert;
+        if !request.stored_files.is_empty() && resolved.spec.file_mounts().next().is_some() {
+            let digest =
+                Digest::new(&request.stored_files).map_err(|error| Fault::Invalid(error.to_string()))?;
+            resolved.spec.stored_files = Some(digest);
+        }
         super::privileges::check(&state, &app, &resolved.spec)?;
+        state.resolve_shared_volumes(&app, &mut resolved.spec)?;
+        Box::pin(self.check_stored_files(&state, &app, &resolved.spec)).await?;
         deploy_source.check_network(
             &state,
             &app,
@@ -216,6 +223,7 @@ impl Api {
         notes.extend(configured.warnings);
         notes.extend(state.note_outdated_dependents(&app, &spec));
         notes.extend(own_env(&spec));
+        notes.extend(joins_project(&state, &app, &spec));
         notes.extend(excluded_nodes(&state, &spec));
         notes.extend(ingress.problems(&app, &spec));
         notes.extend(ingress.limit_warnings_for(&app, &spec).iter().map(|text| format!("warning: {text}")));
@@ -413,6 +421,15 @@ impl DeploySource {
             (By::Image { port }, None) => manifest::from_image(facts, *port).map_err(invalid),
         }
     }
+}
+
+/// Warns that an app without a project is replaced by a member, which may be a coincidence of names.
+fn joins_project(state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Option<String> {
+    let project = spec.project_name()?;
+    let is_outside = state.app(app).is_some() && state.project_of(app).is_none();
+    is_outside.then(|| {
+        format!("warning: app {app} is in no project so far; with its volumes, it joins project {project}")
+    })
 }
 
 /// Notes each variable that a process's own `env` overrides, which would otherwise surprise the user.

@@ -10,6 +10,7 @@ use nodectl_model::app::{AppSpec, ProcessSpec, RouteSpec, UserNamespace};
 use nodectl_model::ids::AppKey;
 use nodectl_model::tenant::rights::Role;
 use nodectl_model::{ClusterState, Missing};
+use std::collections::BTreeMap;
 
 /// Checks the spec of a deploy.
 pub(crate) fn check(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
@@ -19,6 +20,7 @@ pub(crate) fn check(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Resul
     }
     check_routes(state, key, spec)?;
     check_databases(state, key, spec)?;
+    check_project(current_spec(state, key), key, spec)?;
 
     // Secrets and config sets belong to the tenant, and naming one in a manifest reveals its value.
     let used = current_spec(state, key).map(AppSpec::config_sets).unwrap_or_default();
@@ -86,6 +88,33 @@ fn check_databases(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result
         ))),
         None => Ok(()),
     }
+}
+
+/// A name in a project takes requests from other apps, and a shared volume holds their data.
+fn check_project(current: Option<&AppSpec>, key: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
+    let Some(project) = &spec.network.project else { return Ok(()) };
+    let shared = |spec: &AppSpec| -> BTreeMap<String, bool> {
+        let mut is_writable = BTreeMap::<String, bool>::new();
+        for mount in spec.processes.values().flat_map(|process| &process.mounts).filter(|it| it.is_shared()) {
+            *is_writable.entry(mount.volume_name().unwrap_or_default().to_owned()).or_default() |=
+                !mount.read_only;
+        }
+        is_writable
+    };
+    let granted = current.map(shared).unwrap_or_default();
+    let is_granted =
+        |(name, is_writable): (&String, &bool)| granted.get(name).is_some_and(|may| *may || !*is_writable);
+
+    if current.is_some_and(|current| current.network.project.as_ref() == Some(project))
+        && shared(spec).iter().all(is_granted)
+    {
+        return Ok(());
+    }
+    Err(Fault::Denied(format!(
+        "a token that is limited to app {key} cannot join project {}, or change the app's names and shared volumes \
+         in it: deploy this manifest once as a deployer of the tenant",
+        project.name
+    )))
 }
 
 fn current_spec<'a>(state: &'a ClusterState, key: &AppKey) -> Option<&'a AppSpec> {

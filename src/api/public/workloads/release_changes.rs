@@ -20,7 +20,10 @@ pub(super) fn of_release(state: &ClusterState, release: &Release) -> Vec<String>
         return if release.number.0 == 1 { vec!["first release".to_owned()] } else { Vec::new() };
     };
 
-    let image = base.all_images().ne(release.all_images()).then(|| "image".to_owned());
+    let images = |of: &Release| -> Vec<_> {
+        of.all_images().filter(|image| Some(*image) != of.spec.stored_files.as_ref()).cloned().collect()
+    };
+    let image = (images(base) != images(release)).then(|| "image".to_owned());
     let changed = differences(Some(&base.spec), &release.spec);
     // Variables first: the keys of a new process would crowd them out.
     let (variables, others): (Vec<_>, Vec<_>) = changed.iter().partition(|it| variable(it).is_some());

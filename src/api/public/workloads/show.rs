@@ -38,6 +38,7 @@ pub(crate) fn app_status(
         urls: release.map(|release| ingress.urls(&app.key, &release.spec)).unwrap_or_default(),
         processes: release.map(|release| processes(state, app, release)).unwrap_or_default(),
         warnings: Vec::new(),
+        project: state.membership_of(app).map(v1::ProjectSpec::from),
         problems,
         instances: instances.into_iter().map(|it| instance(state, it)).collect(),
     }

@@ -135,7 +135,7 @@ impl Api {
         self.wait_for_stop(old).await;
         let state = self.store.view().state;
         state.check_volume_unused(old)?;
-        let app_modified = state.app(&old.key.app).map_or(0, |app| app.modified);
+        let app_modified = state.users_modified(&old.key);
         // The creation time distinguishes the new content from the old.
         let created_at = self.store.now().max(old.created_at.saturating_add(Duration::from_millis(1)));
         let record = VolumeRecord { node: node.id, created_at, ..old.clone() };
@@ -169,9 +169,13 @@ impl Api {
     /// Waits for an instance that uses the volume, if it has been told to stop.
     pub(crate) async fn wait_for_stop(&self, record: &VolumeRecord) {
         let is_stopping = |state: &ClusterState| {
-            let is_app_stopped = state.app(&record.key.app).is_some_and(|app| app.stopped);
+            let users = state.users_of(&record.key);
+            let mut stopping = users.iter().map(|user| {
+                user.desired == Desired::Stop || state.app(&user.app).is_some_and(|app| app.stopped)
+            });
             check_readable(state, record).is_ok()
-                && state.user_of(record).is_some_and(|user| is_app_stopped || user.desired == Desired::Stop)
+                && !users.is_empty()
+                && stopping.all(|is_stopping| is_stopping)
         };
         let mut watch = self.store.watch();
         let stopped = async { while watch.changed().await.is_some_and(|view| is_stopping(&view.state)) {} };
@@ -200,8 +204,8 @@ fn declared(state: &ClusterState, location: &v1::VolumeLocation) -> Option<Volum
     let wanted = VolumeSelector::read(&location.volume).ok().filter(|wanted| wanted.slot != Some(0))?;
     let app = target::app(state, &tenant(&location.tenant).ok()?, &wanted.app).ok()?;
     let processes = &target::release_of(state, app)?.spec.processes;
-    let (process, _) = processes.iter().find(|(_, spec)| spec.volumes().any(|name| name == wanted.name))?;
     let key = VolumeKey { app: app.key.clone(), name: wanted.name, slot: wanted.slot.unwrap_or(1) };
+    let (process, _) = processes.iter().find(|(_, spec)| spec.mounts_volume(&app.key, key.slot, &key))?;
     Some(VolumeRecord { key, process: process.clone(), node: NodeId(0), created_at: state.now, modified: 0 })
 }
 

@@ -108,7 +108,7 @@ impl v1::volume_lifecycle_server::VolumeLifecycle for Api {
         let state = self.view(false).await?.state;
         let app = target::app(&state, &tenant, &name)?.key.clone();
 
-        let notes = volume_warnings::purged(state.volumes_of(&app));
+        let notes = volume_warnings::purged(&state.volumes_removed_with(&app));
         let action = match state.feature_level >= LEVEL_3 {
             true => maintain(VolumeChange::PurgeApp(app)),
             false => Action::RemoveApp { app, volumes: true },

@@ -6,6 +6,7 @@ use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::ids::{AppKey, NodeName};
 use nodectl_model::task::Task;
 use nodectl_proto::UNMOUNT_WARNING;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// For deploying `spec`: the volumes that the app mounts now and would no longer. A new app is compared with
@@ -13,8 +14,11 @@ use std::sync::Arc;
 pub(crate) fn unmounted(state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Vec<String> {
     let current: Vec<_> = state.app(app).into_iter().flat_map(|app| state.current_releases(app)).collect();
     let is_unmounted = |record: &&Arc<VolumeRecord>| {
-        let was_mounted = current.is_empty() || current.iter().any(|release| mounts(&release.spec, record));
-        was_mounted && !mounts(spec, record)
+        let was_mounted =
+            current.is_empty() || current.iter().any(|release| mounts(app, &release.spec, record));
+        was_mounted
+            && !mounts(app, spec, record)
+            && state.sharers_of(&record.key).iter().all(|it| it.key == *app)
     };
 
     let warning = |record: &Arc<VolumeRecord>| {
@@ -24,7 +28,9 @@ pub(crate) fn unmounted(state: &ClusterState, app: &AppKey, spec: &AppSpec) -> V
             key.name
         )
     };
-    state.volumes_of(app).filter(is_unmounted).map(warning).collect()
+    let shared: BTreeSet<_> = current.iter().flat_map(|release| release.spec.shared_volumes(app)).collect();
+    let of_others = shared.iter().filter(|key| key.app != *app).filter_map(|key| state.volumes.get(key));
+    state.volumes_of(app).chain(of_others).filter(is_unmounted).map(warning).collect()
 }
 
 /// The commands of `run --volumes` that keep the app's instances from starting.
@@ -38,8 +44,8 @@ pub(crate) fn opened_by_tasks(state: &ClusterState, app: &AppKey) -> Vec<String>
     state.tasks_with_volumes(app).into_iter().map(warning).collect()
 }
 
-fn mounts(spec: &AppSpec, record: &VolumeRecord) -> bool {
-    spec.processes.values().any(|process| process.volumes().any(|name| name == record.key.name))
+fn mounts(app: &AppKey, spec: &AppSpec, record: &VolumeRecord) -> bool {
+    spec.processes.values().any(|process| process.mounts_volume(app, record.key.slot, &record.key))
 }
 
 /// For removing volumes without `--purge`. `noun` precedes each name.

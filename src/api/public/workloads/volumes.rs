@@ -160,12 +160,13 @@ pub(super) fn shown(state: &ClusterState, record: &VolumeRecord) -> v1::VolumeVi
         .into_iter()
         .flatten()
         .flat_map(|(name, spec)| spec.mounts.iter().map(move |mount| (name, mount)));
-    let (process, mount) = mounts.find(|(_, mount)| mount.volume() == Some(record.key.name.as_str())).unzip();
+    let (process, mount) =
+        mounts.find(|(_, mount)| mount.volume_name() == Some(record.key.name.as_str())).unzip();
     let record = &VolumeRecord { process: process.unwrap_or(&record.process).clone(), ..record.clone() };
 
     let reserved_bytes = mount.and_then(|mount| match mount.source {
         Source::Volume { size_bytes, .. } => size_bytes,
-        Source::Tmpfs { .. } | Source::Host { .. } => None,
+        Source::Shared { .. } | Source::Tmpfs { .. } | Source::Host { .. } => None,
     });
 
     v1::VolumeView {
@@ -173,7 +174,7 @@ pub(super) fn shown(state: &ClusterState, record: &VolumeRecord) -> v1::VolumeVi
         node: node.map(|node| node.name.to_string()).unwrap_or_default(),
         zone: node.map(|node| node.zone.to_string()).unwrap_or_default(),
         node_is_up: node.is_some_and(|node| node.status == NodeStatus::Up),
-        used_by: state.user_of(record).map(|user| user.name()).unwrap_or_default(),
+        used_by: state.users_of(&record.key).iter().map(|user| user.name()).collect::<Vec<_>>().join(", "),
         path: mount.map(|mount| mount.path.clone()).unwrap_or_default(),
         reserved_bytes,
         usage: None,

@@ -8,6 +8,7 @@ mod job;
 mod process;
 mod route;
 
+use super::PROCESS_OF_RELEASE;
 use super::built::{PROCFILE_VARIABLE, REVISION_VARIABLE};
 use super::site::PREFIXES_VARIABLE;
 use crate::app::alert::{AlertSpec, percent};
@@ -22,6 +23,7 @@ pub(super) fn write(app: &AppName, image: &str, spec: &AppSpec, is_static_site: 
     let spec = &without_image_settings(spec, is_static_site);
     let network = &spec.network;
     let mut top = Table::default().with("app", app.as_str()).with("image", image);
+    top.put_some("stored_files", spec.stored_files.as_ref().map(ToString::to_string));
     top.put_filled("config", Value::texts(spec.config_sets()));
     top.put_filled("depends_on", Value::texts(&network.depends_on));
     top.put_filled("databases", super::databases::write(&network.databases));
@@ -31,11 +33,17 @@ pub(super) fn write(app: &AppName, image: &str, spec: &AppSpec, is_static_site: 
     let hidden = host_process(spec).filter(|_| network.is_private && is_exposed);
     top.put_unless("public", !network.is_private || is_exposed, true);
 
+    if let Some(project) = &network.project {
+        let table = Table::default().with("name", project.name.as_str());
+        top.put("project", table.with("names", Value::texts(&project.names)));
+    }
     top.put_filled("env", variables(spec.manifest_env(), &spec.manifest_secrets()));
     top.put_filled("publish", variables(&network.published, &network.published_secrets));
 
     let mut processes = Table::default();
-    for (name, process) in spec.processes.iter().filter(|(_, process)| !process.once) {
+    for (name, process) in
+        spec.processes.iter().filter(|(name, it)| !it.once || name.as_str() != PROCESS_OF_RELEASE)
+    {
         let mut table = process::write(process);
         table.put_unless("public", hidden != Some(name), true);
         processes.put(name.as_str(), table);
@@ -61,7 +69,9 @@ pub(super) fn write(app: &AppName, image: &str, spec: &AppSpec, is_static_site: 
 /// Reverses `Resolved::with_labels` and `site::mount_at_prefixes`.
 fn without_image_settings(spec: &AppSpec, is_static_site: bool) -> AppSpec {
     let mut spec = spec.clone();
-    spec.processes.retain(|_, process| !process.once || !process.env.contains_key(PROCFILE_VARIABLE));
+    spec.processes.retain(|name, process| {
+        !process.once || name.as_str() != PROCESS_OF_RELEASE || !process.env.contains_key(PROCFILE_VARIABLE)
+    });
 
     // Jobs and the release command inherit `init` only from a manifest that sets it.
     let has_own_init = spec.all_processes().any(|process| process.once && process.container.init);
@@ -91,6 +101,7 @@ fn variables(values: &BTreeMap<String, String>, secrets: &BTreeMap<String, Secre
 fn tcp(service: &TcpSpec) -> Table {
     let mut table = Table::default().with("process", service.process.as_str());
     table.put_some("port", service.port);
+    table.put_some("target_port", service.target_port);
     table.put_some("public_port", service.public_port);
     table
 }
@@ -131,7 +142,7 @@ fn canary(canary: &Canary) -> Table {
 }
 
 fn release_command(spec: &AppSpec) -> Option<Value> {
-    let (_, release) = spec.release_command()?;
+    let (_, release) = spec.release_command().filter(|(name, _)| name.as_str() == PROCESS_OF_RELEASE)?;
     let command = Value::texts(release.command.as_ref()?);
 
     let first = || spec.processes.iter().find(|(_, process)| !process.once).map(|(name, _)| name);

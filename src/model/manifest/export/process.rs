@@ -2,6 +2,7 @@
 
 use super::document::{Table, Value};
 use crate::app::autoscale::AutoscaleSpec;
+use crate::app::files::{FileMount, FileSource};
 use crate::app::placement::{
     Affinity, Attribute, Constraint, DEFAULT_WEIGHT, Extent, Packing, Placement, Pools, Preference, Test,
 };
@@ -10,14 +11,15 @@ use crate::app::uptest::UptestSpec;
 use crate::app::volume::{Mount, Source};
 use crate::app::{Check, Health, ProcessSpec, UserNamespace};
 use crate::manifest::health::LIVENESS_INTERVAL;
-use crate::manifest::signal;
+use crate::manifest::{project, signal};
 use crate::resources::Cpu;
 
 pub(super) fn write(process: &ProcessSpec) -> Table {
     let mut table = Table::default();
     table.put_some("command", process.command.as_ref().map(Value::texts));
     table.put_some("port", process.port);
-    if process.autoscale.is_none() && !process.placement.extent.follows_nodes() {
+    table.put_unless("once", process.once, false);
+    if !process.once && process.autoscale.is_none() && !process.placement.extent.follows_nodes() {
         table.put_unless("count", process.count, 1);
     }
     table.put_some("autoscale", process.autoscale.as_ref().map(autoscale));
@@ -39,6 +41,8 @@ pub(super) fn inheritable(process: &ProcessSpec) -> Table {
     table.put_some("user", container.user.as_deref());
     table.put_some("working_dir", container.working_dir.as_deref());
     table.put("init", container.init);
+    table.put_some("hostname", container.hostname.as_deref());
+    table.put("extra_hosts", Value::texts(project::host_entries(&container.extra_hosts)));
     table.put("cpu", Cpu(process.cpu_milli).to_string());
     table.put_some("cpu_max", process.cpu_max_milli.map(|milli| Cpu(milli).to_string()));
     table.put("memory", Value::size(process.memory_bytes));
@@ -55,6 +59,7 @@ pub(super) fn inheritable(process: &ProcessSpec) -> Table {
     let secrets = process.secrets.iter().map(|(variable, secret)| (variable.clone(), secret.name.clone()));
     table.put("env", super::variables(&process.env, &secrets.collect()));
     table.put("secrets", Value::List(process.secret_files.iter().map(secret_file).collect()));
+    table.put("files", Value::tables(container.files.iter().map(file)));
     table.put("volumes", Value::tables(process.mounts.iter().map(|it| mount(it, process))));
 
     let pool = match &process.placement.pool {
@@ -139,14 +144,30 @@ fn mount(mount: &Mount, process: &ProcessSpec) -> Table {
             table.put("name", name.as_str());
             table.put_some("size", size_bytes.map(Value::size));
         }
+        Source::Shared { name, .. } => {
+            table.put("name", name.as_str());
+            table.put("shared", true);
+        }
         Source::Tmpfs { size_bytes } => table.put("tmpfs", Value::size(*size_bytes)),
         Source::Host { path } => table.put("host", path.as_str()),
     }
     table.put("path", mount.path.as_str());
     table.put_unless("read_only", mount.read_only, false);
 
-    let backup = mount.volume().and_then(|name| process.backups.get(name));
+    let backup = mount.volume_name().and_then(|name| process.backups.get(name));
     table.put_some("backup", backup.and_then(|backup| Value::parse(&backup.to_toml())));
+    table
+}
+
+fn file(file: &FileMount) -> Table {
+    let mut table = match &file.source {
+        FileSource::Path(source) => Table::default().with("source", source.as_str()),
+        FileSource::Content(text) => Table::default().with("content", text.as_str()),
+    };
+    table.put("path", file.path.as_str());
+    table.put_unless("read_only", file.read_only, false);
+    table.put_some("mode", file.mode.map(|mode| format!("{mode:04o}")));
+    table.put("exclude", Value::texts(&file.exclude));
     table
 }
 

@@ -9,8 +9,9 @@ use std::collections::BTreeMap;
 
 const EVERYTHING: &str = include_str!("everything.toml");
 /// Keys and combinations that exclude those in `everything.toml`.
-const OTHERS: [&str; 9] = [
+const OTHERS: [&str; 10] = [
     "",
+    "[process.migrate]\nonce = true\nvolumes = ['data:/data']",
     "public = false",
     "[process.web]\npublic = false\n[process.api]\nport = 1\n[[route]]\nhost = 'a.test'\nprocess = 'api'",
     "[deploy]\nstrategy = 'canary'\nauto_promote = false\nrelease_command = 'migrate'\n\

@@ -266,7 +266,12 @@ fn product_page_example_parses_without_defaults() {
 #[test]
 fn tcp_service_resolves_its_target_process() {
     let spec = |text: &str| read(&format!("app = \"db\"\n{text}")).spec;
-    let tcp = |process: &str, port| crate::app::TcpSpec { process: name(process), port, public_port: None };
+    let tcp = |process: &str, port| crate::app::TcpSpec {
+        process: name(process),
+        port,
+        public_port: None,
+        target_port: None,
+    };
     let one = spec("[process.pg]\nport = 5432\n[process.job]\n[[tcp]]");
     assert_eq!(one.tcp, [tcp("pg", None)], "the only one that has a port");
     let web = spec("[process.web]\n[[tcp]]\nport = 9000");

@@ -90,6 +90,7 @@ pub fn caller_of(app: &AppKey, spec: &NetworkSpec) -> Caller {
         app: Some(app.app.clone()),
         is_isolated: spec.is_isolated,
         depends_on,
+        project: spec.project.as_ref().map(|project| project.name.clone()),
         instance: None,
     }
 }

@@ -27,7 +27,8 @@ pub(super) async fn run(
     path: Option<PathBuf>,
     reserve_bytes: u64,
 ) -> Result<Option<PathBuf>, v1::BackupJobFailure> {
-    let user = host.volume_users(std::slice::from_ref(key)).pop();
+    let is_meant = |user: &Container| volume.dump_instance == 0 || user.instance().0 == volume.dump_instance;
+    let user = host.volume_users(std::slice::from_ref(key)).into_iter().rfind(is_meant);
     let Some(container) = user.filter(|_| !volume.dump_command.is_empty()) else { return Ok(None) };
     let failed = |reason: String| other(format!("the dump command of volume {key} failed: {reason}"));
     let path = path.ok_or_else(|| failed("the node's disk has no space for its output".into()))?;

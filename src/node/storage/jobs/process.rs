@@ -119,7 +119,7 @@ async fn converse(
             (Request::Pause(limit), Some(writers)) => {
                 match writers.host.pause_volumes(writers.keys, limit).await {
                     Ok(begun) => match pause.insert(begun).frozen() {
-                        Some(frozen) => Response::Frozen { pids: frozen.pids(), elapsed: frozen.elapsed },
+                        Some((pids, elapsed)) => Response::Frozen { pids, elapsed },
                         None => Response::No,
                     },
                     Err(reason) => Response::Refused(reason),

@@ -139,6 +139,7 @@ fn container() -> impl Strategy<Value = ContainerOptions> {
             shm_bytes,
             init,
             image_health,
+            ..ContainerOptions::default()
         })
         .boxed()
 }
@@ -263,6 +264,7 @@ pub(super) fn spec() -> impl Strategy<Value = AppSpec> {
         process,
         port,
         public_port: port.map(u16::swap_bytes),
+        target_port: port.filter(|port| port % 2 == 1),
     });
 
     (
@@ -282,6 +284,7 @@ pub(super) fn spec() -> impl Strategy<Value = AppSpec> {
             config,
             deploy,
             images: Default::default(),
+            stored_files: None,
             tcp,
             jobs: Vec::new(),
             alerts: None,

@@ -143,6 +143,11 @@ pub struct Internal {
     pub callers_json: String,
     #[prost(message, repeated, tag = "80")]
     pub slots: Vec<Slot>,
+    #[prost(btree_map = "uint32, uint32", tag = "170")]
+    pub target_ports: std::collections::BTreeMap<u32, u32>,
+    /// `ProjectService::encode`.
+    #[prost(string, tag = "171")]
+    pub project_json: String,
 }
 
 /// A slot that has a name and an address of its own.

@@ -262,6 +262,12 @@ impl Root {
         }
     }
 
+    /// Opens a file or directory without following any symlink.
+    pub(crate) fn open_plain(&self, path: &Path) -> Result<OwnedFd, Errno> {
+        let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
+        rustix::fs::openat2(&self.dir, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve)
+    }
+
     /// Opens the directory at `path` as a mount point, creating it if needed. Even through symlinks, the
     /// result is inside the root and is not a path that must stay visible.
     pub(crate) fn mount_point(&self, path: &str) -> Result<OwnedFd, Error> {

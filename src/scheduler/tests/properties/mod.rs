@@ -112,6 +112,7 @@ impl Spec {
             config: None,
             deploy,
             images: Default::default(),
+            stored_files: None,
             tcp: vec![],
             jobs: Vec::new(),
             alerts: None,

@@ -17,7 +17,12 @@ fn spec(ports: &[(&str, u16)], tcp: &[(&str, Option<u16>)]) -> AppSpec {
         processes: ports.iter().map(|(text, port)| (name(text), process(*port))).collect(),
         tcp: tcp
             .iter()
-            .map(|(text, port)| TcpSpec { process: name(text), port: *port, public_port: None })
+            .map(|(text, port)| TcpSpec {
+                process: name(text),
+                port: *port,
+                public_port: None,
+                target_port: None,
+            })
             .collect(),
         ..AppSpec::default()
     }

@@ -253,7 +253,7 @@ pub(super) fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process.a]\nvolumes = [{ name = \"d\", path = \"/d\" }]\n[process.b]\nvolumes = [{ name = \"d\", path = \"/d\" }]",
-            "4: the volume \"d\" of process b is already used by a: a volume belongs to one process",
+            "4: the volume \"d\" of process b is already used by a: a volume belongs to one process, unless each sets shared = true",
         ),
         (
             "[process.web]\nvolumes = [{ name = \"d\", path = \"/d\" }]\n[deploy]\nmax_surge = 1",
@@ -562,7 +562,7 @@ pub(super) fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process.a]\nport = 1\n[[tcp]]\nport = 5\n[[tcp]]\nport = 6",
-            "6: process a already has a [[tcp]]: only one per process is allowed",
+            "6: process a already has a [[tcp]] for its port: set target_port to reach another",
         ),
         (
             "[process.a]\nport = 1\n[process.b]\nport = 2\n[[tcp]]\nprocess = \"a\"\nport = 5\n[[tcp]]\nprocess = \"b\"\nport = 5",
@@ -570,7 +570,7 @@ pub(super) fn cases() -> Vec<(&'static str, &'static str)> {
         ),
         (
             "[process.a]\nport = 1\n[[tcp]]\nlisten = 5",
-            "5: unknown key \"listen\" in [[tcp]]: known keys are process, port, public_port",
+            "5: unknown key \"listen\" in [[tcp]]: known keys are process, port, target_port, public_port",
         ),
         ("[process.a]\ntcp = 5", "3: unknown key \"tcp\" in [process.a]: it belongs in [[tcp]]"),
         (
