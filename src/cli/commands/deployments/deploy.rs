@@ -349,6 +349,10 @@ async fn prepare(
             v1::deploy_request::Source::Image(ImageSource { image, app, port: None })
         }
         Source::Manifest { file_name, text, dir } => {
+            // Before the build, which may take minutes: a missing source is found at once.
+            let sources = super::files::Sources { dir: &dir, is_confined: options.is_commit() };
+            message.stored_files = Box::pin(super::files::upload(&text, sources, client, out, notes)).await?;
+
             // An invalid manifest is sent as it is, and the server reports its errors.
             let project = Project::new(&dir).with_manifest(&file_name, &text).ok();
             let page = page_app(&file_name, &text, &dir).filter(|_| !args.build.selects_method());
@@ -448,7 +452,7 @@ pub async fn build_site(
     let mut name = Some(app.to_owned());
     let chunks = chunks.map(move |data| {
         counting.sent(data.len());
-        BuildChunk { tenant: String::new(), data, name: name.take().unwrap_or_default() }
+        BuildChunk { tenant: String::new(), data, name: name.take().unwrap_or_default(), is_files: false }
     });
     let call = async {
         let stream = images.build_static(chunks).await.map_err(from_status)?.into_inner();

@@ -7,6 +7,7 @@ pub(crate) mod deploy_end;
 pub(crate) mod deploy_plan;
 pub(crate) mod deploy_screen;
 pub(crate) mod deploy_watch;
+mod files;
 pub(crate) mod plan;
 pub(crate) mod redeploy;
 pub(crate) mod releases;

@@ -220,7 +220,7 @@ impl Scan<'_> {
     }
 }
 
-fn is_executable(metadata: &fs::Metadata) -> bool {
+pub(super) fn is_executable(metadata: &fs::Metadata) -> bool {
     use std::os::unix::fs::PermissionsExt;
     metadata.permissions().mode() & 0o111 != 0
 }
@@ -230,10 +230,10 @@ fn cannot_read(path: &Path, error: &io::Error) -> Failure {
 }
 
 /// Reads exactly the length given in the tar header, or fails.
-struct ExactLengthReader<'a> {
-    file: File,
-    left: u64,
-    path: &'a Path,
+pub(super) struct ExactLengthReader<'a> {
+    pub file: File,
+    pub left: u64,
+    pub path: &'a Path,
 }
 
 impl Read for ExactLengthReader<'_> {

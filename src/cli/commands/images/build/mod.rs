@@ -106,6 +106,11 @@ impl BuildOptions {
         self.dockerfile.is_some() || self.target.is_some() || self.selects_buildpack()
     }
 
+    /// Whether the directory is a checkout of a commit, which may be somebody else's.
+    pub(crate) fn is_commit(&self) -> bool {
+        self.revision.is_some()
+    }
+
     pub(crate) fn site_files(&self) -> Choice {
         if self.revision.is_some() { Choice::CommittedSite } else { Choice::Site }
     }

@@ -31,6 +31,12 @@ pub enum Source {
 impl Source {
     /// Reads every file of a build, but contacts no cluster.
     pub fn of(pipeline: &Pipeline) -> anyhow::Result<Self> {
+        if pipeline.first().manifest.spec.file_mounts().next().is_some() {
+            let failure = Failure::usage("a pipeline promotes one image, so its manifest cannot have files");
+            return Err(failure
+                .hint("copy them into the image, or run `nodectl deploy` in each context")
+                .into());
+        }
         if let Some(name) = &pipeline.image {
             return Ok(Source::Named(name.clone()));
         }
