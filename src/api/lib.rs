@@ -152,6 +152,7 @@ impl Api {
             leader::spawn_job_loops(tasks, self.store.clone(), Arc::new(self.clone()));
         }
         leader::spawn_address_loop(tasks, self.store.clone(), Arc::new(self.clone()));
+        leader::spawn_database_loop(tasks, self.store.clone(), Arc::new(self.clone()));
         leader::spawn_drill_loop(tasks, self.store.clone(), Arc::new(self.clone()));
         leader::spawn_uptest_loop(tasks, self.store.clone(), Arc::new(self.clone()));
     }
@@ -282,6 +283,7 @@ pub fn supervised_routes(
         .add_service(bounded!(v1::routing_server::RoutingServer<Api>))
         .add_service(bounded!(v1::tasks_server::TasksServer<Api>))
         .add_service(bounded!(v1::jobs_server::JobsServer<Api>))
+        .add_service(bounded!(v1::database_roles_server::DatabaseRolesServer<Api>))
         .add_service(bounded!(v1::uptests_server::UptestsServer<Api>))
         .add_service(bounded!(v1::drills_server::DrillsServer<Api>))
         .add_service(node_drills)
@@ -370,6 +372,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.GitDeploys",
     "nodectl.v1.Tasks",
     "nodectl.v1.Jobs",
+    "nodectl.v1.DatabaseRoles",
     "nodectl.v1.Uptests",
     "nodectl.v1.Drills",
     "nodectl.v1.Usage",

@@ -50,7 +50,9 @@ struct TenantAndName {
 pub(super) fn of_request(method: &str, message: &Bytes, state: &ClusterState) -> Option<Subject> {
     match method.split_once('/')?.0 {
         "Apps" => of_apps(method, message),
-        "Instances" | "Tasks" | "Jobs" | "Uptests" | "Drills" => of_commands(method, message, state),
+        "Instances" | "Tasks" | "Jobs" | "Uptests" | "Drills" | "DatabaseRoles" => {
+            of_commands(method, message, state)
+        }
         "Databases" => super::database_subjects::of_request(method, message),
         "Edits" | "Tunnels" => super::edit_subjects::of_request(method, message),
         "Config" | "Secrets" | "Volumes" | "VolumeData" | "Images" | "Registry" => of_data(method, message),
@@ -177,6 +179,9 @@ fn of_commands(method: &str, message: &Bytes, state: &ClusterState) -> Option<Su
             decode(message).map(|it: v1::StopJobRequest| in_app(it.tenant, it.app).with(&it.job))?
         }
         "Drills/Run" => decode(message).map(|it: v1::DrillRequest| in_app(it.tenant, it.target))?,
+        "DatabaseRoles/Switchover" | "DatabaseRoles/Failover" => {
+            decode(message).map(|it: TenantAndName| in_app(it.tenant, it.name))?
+        }
         "Uptests/Run" => decode(message).map(|it: v1::UptestRequest| in_app(it.tenant, it.target))?,
         _ => return None,
     })

@@ -1,5 +1,6 @@
 //! The status of a database: its members, its overall state and its backups.
 
+use crate::public::failover::show::add_reports;
 use crate::{Api, auth};
 use futures_util::future::BoxFuture;
 use nodectl_controller::backups::series::Series;
@@ -36,7 +37,8 @@ impl Api {
                 }
             }
 
-            let members = members(state, database);
+            let mut members = members(state, database);
+            add_reports(&mut members, &database.roles, &self.member_reports(state, database).await);
             let (summary, reason) = summarize(state, database, &members);
             v1::DatabaseStatus {
                 name: key.to_string(),

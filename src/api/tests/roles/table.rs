@@ -20,6 +20,8 @@ const ALLOWED: &[(&str, &str)] = &[
     ),
     ("viewer deployer app owner", "Logs/Search Logs/GetRetention"),
     ("owner", "Logs/SetRetention"),
+    ("deployer app owner", "DatabaseRoles/Switchover"),
+    ("owner", "DatabaseRoles/Failover"),
     ("viewer deployer owner", "Config/ListSets Registry/List Ingress/ListCertificates Network/GetPolicy"),
     (
         "deployer app owner",

@@ -3,6 +3,7 @@
 mod attach;
 mod change;
 mod import;
+mod primary;
 mod session;
 mod sql_filter;
 mod status;
@@ -73,6 +74,19 @@ pub enum Verb {
     #[command(after_help = "Examples:\n  nodectl db upgrade main                  pull its tag again\n  \
         nodectl db upgrade main --image postgres:18.2")]
     Upgrade(change::UpgradeArguments),
+    /// Make a standby the primary, without losing a commit
+    #[command(
+        after_help = "Examples:\n  nodectl db switchover main\n  nodectl db switchover main --to node-2"
+    )]
+    Switchover(primary::SwitchoverArguments),
+    /// Promote a member of a database that stays down because promotion is unsafe
+    #[command(
+        long_about = "A database fails over by itself whenever no acknowledged commit can be lost. Otherwise it \
+         stays down until its missing members return. If they never will, this promotes the most advanced member \
+         that answers. Make sure first that the missing members are off.",
+        after_help = "Example:\n  nodectl db failover main --accept-data-loss"
+    )]
+    Failover(primary::FailoverArguments),
     /// Remove a database; its backups stay
     #[command(after_help = "Example:\n  nodectl db rm main")]
     Rm(change::RemoveArguments),
@@ -91,6 +105,8 @@ pub async fn run(verb: Verb, client: Client) -> anyhow::Result<ExitCode> {
         Verb::Import(args) => import::run(args, &client).await.map(|()| ExitCode::SUCCESS),
         Verb::Resize(args) => change::resize(args, &client).await,
         Verb::Upgrade(args) => change::upgrade(args, &client).await,
+        Verb::Switchover(args) => primary::switchover(args, &client).await.map(|()| ExitCode::SUCCESS),
+        Verb::Failover(args) => primary::failover(args, &client).await.map(|()| ExitCode::SUCCESS),
         Verb::Rm(args) => change::remove(args, &client).await,
     }
 }

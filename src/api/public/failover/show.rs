@@ -1,0 +1,108 @@
+//! Describes the roles and states of a database's members for people.
+
+use nodectl_model::ClusterState;
+use nodectl_model::database::Database;
+use nodectl_model::database::protocol::{Report, State};
+use nodectl_model::database::roles::Roles;
+use nodectl_proto::v1;
+use nodectl_scheduler::explain::Subject;
+use std::collections::BTreeMap;
+
+/// Adds the state and the lag of the members that answer.
+pub(crate) fn add_reports(
+    members: &mut [v1::DatabaseMember],
+    roles: &Roles,
+    reports: &BTreeMap<u32, Report>,
+) {
+    let primary = roles.primary.and_then(|primary| reports.get(&primary.slot));
+    for member in members {
+        let Some(report) = reports.get(&member.slot) else { continue };
+        let (state, is_ready) = match report.state {
+            State::Empty => ("empty", false),
+            State::Copying => ("copying", false),
+            State::Starting => ("starting", false),
+            State::Fenced => ("fenced", false),
+            State::Standby { is_streaming: true } if roles.standbys.contains(&report.member) => {
+                ("streaming", true)
+            }
+            State::Standby { is_streaming: true } => ("catching up", false),
+            State::Standby { is_streaming: false } => ("disconnected", false),
+            State::Primary { is_open: true } => ("running", true),
+            State::Primary { is_open: false } => ("closed", false),
+            State::Failed => ("failed", false),
+        };
+
+        // The replicated state knows best why a member that works is not ready, such as a node that is down.
+        if member.ready || !is_ready {
+            member.state = match report.problem.as_str() {
+                problem if is_ready || problem.is_empty() => state.to_owned(),
+                problem => format!("{state}: {problem}"),
+            };
+        }
+        member.ready &= is_ready;
+        member.lag_bytes = primary.and_then(|primary| {
+            let progress = primary.standbys.iter().find(|standby| standby.member == report.member)?;
+            Some(primary.position.0.saturating_sub(progress.flushed.0))
+        });
+    }
+}
+
+/// The lines that `why` adds for a database, or for a node that has members.
+pub(crate) fn explain(state: &ClusterState, subject: &Subject) -> Vec<String> {
+    let key = match subject {
+        Subject::App(key) => key,
+        Subject::Process(process) | Subject::Instance { process, .. } => &process.app,
+        Subject::Node(name) => {
+            let has_primary = |database: &&Database| {
+                let node =
+                    database.roles.primary.and_then(|primary| state.member_node(database, primary.slot));
+                node.is_some_and(|node| node.name == *name)
+            };
+            let databases = state.databases.values().map(|database| &**database).filter(has_primary);
+            return databases
+                .map(|it| format!("{name} has the primary of database {}", it.key.qualified()))
+                .collect();
+        }
+    };
+
+    let is_running = state.app(key).is_some_and(|app| !app.stopped && !app.removing);
+    state
+        .postgres(key)
+        .filter(|_| is_running)
+        .map(|database| explain_database(state, database))
+        .unwrap_or_default()
+}
+
+fn explain_database(state: &ClusterState, database: &Database) -> Vec<String> {
+    let (key, roles) = (&database.key, &database.roles);
+    let member = |slot: u32| match state.member_node(database, slot) {
+        Some(node) => format!("member {slot} on {}", node.name),
+        None => format!("member {slot}"),
+    };
+
+    let mut lines = vec![format!("database {key} is {}", roles.summary())];
+    if roles.blocked.is_some() {
+        lines.push(format!(
+            "it recovers by itself when the missing members return; if they never will, run \
+             `nodectl db failover {key} --accept-data-loss`, or see `nodectl help db restore`"
+        ));
+    }
+    let Some(primary) = roles.serving_slot().filter(|_| roles.blocked.is_none()) else { return lines };
+
+    lines.push(format!("its primary is {}, on timeline {}", member(primary), roles.last_timeline));
+    let standbys: Vec<String> = roles.standbys.iter().map(|standby| member(standby.slot)).collect();
+    lines.push(match standbys.is_empty() {
+        true => "it has no standby, so its commits are on one disk and it cannot fail over".to_owned(),
+        false => format!("each commit is also on {}", standbys.join(" or ")),
+    });
+
+    let is_absent =
+        |slot: &u32| *slot != primary && roles.standbys.iter().all(|standby| standby.slot != *slot);
+    for slot in (1..=database.members).filter(is_absent) {
+        lines.push(format!(
+            "{} is not a standby now, and restarts of the others wait for it: see `nodectl logs {key}/postgres.{slot}`",
+            member(slot)
+        ));
+    }
+    lines
+}
