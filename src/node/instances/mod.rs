@@ -1,6 +1,7 @@
 //! Connects the agent to this node's containers, proxy, secrets and leases.
 
 mod gate;
+pub(crate) mod handover;
 mod leases;
 mod peers;
 mod secrets;

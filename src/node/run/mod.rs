@@ -15,6 +15,7 @@ mod upgrading;
 pub(crate) use context::{Context, SOCKET_NAME};
 pub use options::{Options, Part, Standing, Up};
 
+use crate::instances::handover::hand_over_primaries;
 use crate::member::identity::CLONE_ADVICE;
 use crate::setup::data_dir::DataDir;
 use crate::state::source::StateSource;
@@ -101,6 +102,7 @@ where
     let mut result = Ok(());
     match exit {
         Exit::Upgrade => {
+            hand_over_primaries(&node.context, &node.containers).await;
             node.leave().await;
             tasks.finish(STOP_TASKS).await;
             return Err(upgrading::exec_supervisor(&options));
@@ -127,8 +129,10 @@ where
     }
 
     if !leaves_workloads {
+        hand_over_primaries(&node.context, &node.containers).await;
         node.stop(&tasks.shutdown).await;
     } else if systemd::is_stopping_workloads().await {
+        hand_over_primaries(&node.context, &node.containers).await;
         node.stop_with_host(&tasks.shutdown).await;
     } else {
         node.leave().await;

@@ -318,7 +318,9 @@ impl Host for LocalHost {
         directive: Vec<u8>,
     ) -> Result<Vec<u8>, HostError> {
         let report = self.containers.exchange_with_member(instance, directive).await;
-        report.map_err(|error| HostError::Unable(error.to_string()))
+        report
+            .map(crate::instances::handover::mark_report)
+            .map_err(|error| HostError::Unable(error.to_string()))
     }
 
     async fn run_drill(
