@@ -16,7 +16,7 @@ test-full:
     cargo test --no-run
     tools/build-released
     CI=true RUST_TEST_THREADS=2 NODECTL_FULL_LOAD=1 NODECTL_DAMAGE_ROUNDS=40 NODECTL_BACKUP_ROUNDS=50 \
-        NODECTL_POWER_CUTS=6 NODECTL_KILL_ROUNDS=40 NODECTL_SIM_SEEDS=300 \
+        NODECTL_POWER_CUTS=6 NODECTL_KILL_ROUNDS=40 NODECTL_SIM_SEEDS=300 NODECTL_FAILOVERS=200 \
         cargo test --no-fail-fast -- --include-ignored --skip child_process --skip limits_above_the_callers
     tests/ssh/run target/debug/nodectl
     tests/systemd/run target/debug/nodectl

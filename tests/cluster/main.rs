@@ -21,6 +21,7 @@ mod drains;
 mod edits;
 mod examples;
 mod exclusive;
+mod failover;
 mod faults;
 mod git_push;
 mod harness;
