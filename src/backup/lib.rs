@@ -18,6 +18,7 @@ mod check;
 mod error;
 mod key;
 mod lock;
+pub mod postgres;
 pub mod priority;
 mod prune;
 mod repository;

@@ -6,6 +6,7 @@
 //!    copies and resume. The backup is that listing, with content from the draft and the copies.
 //! 4. If that needs too long a pause or too much space, read the files as they are, and say so.
 
+mod online;
 mod settle;
 mod staging;
 
