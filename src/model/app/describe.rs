@@ -373,6 +373,9 @@ fn of_policy(policy: &DeployPolicy, lines: &mut Lines) {
     if let Some(watch) = policy.watch {
         lines.insert("deploy.watch".into(), time(watch).into());
     }
+    if policy.rehearse {
+        lines.insert("deploy.rehearse".into(), "true".to_owned().into());
+    }
     if policy.strategy.tries_first() {
         lines.insert("deploy.auto_promote".into(), policy.auto_promote.to_string().into());
     }

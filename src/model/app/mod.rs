@@ -340,6 +340,9 @@ pub struct DeployPolicy {
     /// How long a finished rollout is watched for a crash loop. `None` is one minute, so that a release
     /// without the key has the same hash as in 0.2.
     pub watch: Option<Duration>,
+    /// The release command first runs against forks of the app's databases.
+    #[doc(hidden)]
+    pub rehearse: bool,
     /// Promote automatically after a successful trial; otherwise wait for `promote`.
     pub auto_promote: bool,
     /// Set only with the canary strategy.
@@ -355,6 +358,7 @@ impl Default for DeployPolicy {
             deadline: Duration::from_secs(300),
             auto_revert: true,
             watch: None,
+            rehearse: false,
             auto_promote: true,
             canary: None,
         }

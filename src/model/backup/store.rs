@@ -104,7 +104,7 @@ impl Store {
     }
 
     /// Tells stores apart. It has no endpoint, since one bucket may be reached at several.
-    pub(super) fn id(&self) -> String {
+    pub(crate) fn id(&self) -> String {
         blake3::hash(self.url.as_bytes()).to_hex()[..16].to_owned()
     }
 

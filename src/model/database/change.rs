@@ -40,6 +40,11 @@ pub enum Change {
         modified: u64,
         reason: String,
     },
+    /// The copy with this id has its data, and the steps start it; or it could not get them.
+    Fill {
+        id: String,
+        problem: Option<String>,
+    },
     /// The steps remove the app, and the record goes with it.
     Remove,
     /// Leaves the record as it is.
@@ -90,6 +95,7 @@ impl ClusterState {
             Change::ReplaceMember { slot, modified, reason } => {
                 self.replace_member(fx, key, *slot, *modified, reason)
             }
+            Change::Fill { id, problem } => self.fill_database(fx, key, id, problem.as_deref()),
             Change::Remove => self.check_unattached(&self.cloned_database(key)?).map(|()| Reply::Done),
             Change::Steps => self.cloned_database(key).map(|_| Reply::Unchanged),
         }
@@ -132,6 +138,7 @@ impl ClusterState {
         database: &Database,
     ) -> Result<Reply, Rejection> {
         self.check_new_database(key, &database.origin)?;
+        database.origin.check_major(database.major)?;
         database.engine.check_members(database.members)?;
 
         self.put_database(fx, Database { key: key.clone(), created_at: fx.command.at, ..database.clone() });
@@ -173,6 +180,9 @@ impl ClusterState {
         let database = self.cloned_database(key)?;
         self.living_app(key)?;
         database.engine.check_members(members)?;
+        if let Some(status) = database.copy_status() {
+            return Err(Rejection::Conflict(format!("database {key} cannot be changed yet: {status}")));
+        }
         if members < database.members {
             return Err(Rejection::Invalid(format!(
                 "database {key} cannot shrink from {} members: make a smaller copy with \

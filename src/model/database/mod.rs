@@ -4,6 +4,7 @@
 //! `change.rs` has the commands, `guard.rs` refuses the ordinary commands that would harm a database,
 //! `manifest.rs` builds its app, and `attach.rs` gives its URL to other apps.
 
+pub mod archive;
 mod attach;
 mod change;
 pub mod failover;
@@ -12,7 +13,9 @@ pub mod image;
 pub mod layout;
 pub mod manifest;
 pub mod members;
+pub mod origin;
 pub mod protocol;
+pub mod rehearsal;
 pub mod roles;
 mod settings;
 
@@ -78,6 +81,8 @@ pub enum Origin {
     Empty,
     /// The undeleted volumes of a removed database.
     Volumes,
+    /// A fork or a restore.
+    Copy(origin::Source),
 }
 
 /// A generated secret of a database.

@@ -19,6 +19,7 @@ pub(super) const DEPLOY_KEYS: Keys = Keys {
         "auto_promote",
         "canary",
         "release_command",
+        "rehearse",
     ],
     later: &["groups", "gates", "bluegreen", "pause", "zones"],
     elsewhere: &[(&["weight", "judge", "min_requests", "sticky"], "canary = { … }")],
@@ -66,6 +67,8 @@ pub(super) fn read(section: &Section<'_>) -> (DeployPolicy, Vec<String>) {
     if let Some(field) = section.get("watch") {
         policy.watch = duration(&field, Duration::ZERO, Duration::from_secs(3600), "1m");
     }
+
+    policy.rehearse = section.get("rehearse").and_then(|field| field.boolean()).unwrap_or(false);
 
     if let Some(field) = section.get("auto_promote") {
         policy.auto_promote = field.boolean().unwrap_or(policy.auto_promote);

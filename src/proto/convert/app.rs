@@ -383,6 +383,7 @@ impl From<&DeployPolicy> for v1::DeployPolicy {
             auto_revert: policy.auto_revert,
             manual_promote: !policy.auto_promote,
             watch_ms: policy.watch.map(millis),
+            rehearse: policy.rehearse,
             canary: policy.canary.as_ref().map(Into::into),
         }
     }
@@ -399,6 +400,7 @@ impl TryFrom<v1::DeployPolicy> for DeployPolicy {
             auto_revert: policy.auto_revert,
             auto_promote: !policy.manual_promote,
             watch: policy.watch_ms.map(Duration::from_millis),
+            rehearse: policy.rehearse,
             canary: policy.canary.map(Canary::try_from).transpose().within("canary")?,
         })
     }

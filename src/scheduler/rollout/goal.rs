@@ -37,10 +37,10 @@ pub(crate) enum Part<'a> {
     Whole,
     /// Enough instances for the release's share of the traffic.
     Share(&'a Split),
-    /// The release command, run once. It waits for an earlier deployment's command to finish, because
-    /// migrations are not written to run concurrently.
+    /// The release command, run once. It waits for its rehearsal, and for an earlier deployment's command,
+    /// because migrations are not written to run concurrently.
     Command {
-        is_alone: bool,
+        is_due: bool,
     },
 }
 
@@ -98,7 +98,8 @@ impl<'a> Goal<'a> {
         let serving = Goal { place: whole.previous, deployment: None, previous: None, ..whole.clone() };
         match deployment.stage {
             Stage::Preparing => {
-                let part = Part::Command { is_alone: !has_other_command(state, deployment) };
+                let is_rehearsed = state.rehearsal_outcome(deployment) == Some(Ok(()));
+                let part = Part::Command { is_due: is_rehearsed && !has_other_command(state, deployment) };
                 let command = Goal { part, scope: Scope::Nothing, ..whole };
                 vec![serving, command]
             }
@@ -154,11 +155,11 @@ impl<'a> Goal<'a> {
         match self.part {
             Part::Whole => all,
             Part::Share(split) => self.place.map_or(0, |release| split.slots(release.number, all)),
-            Part::Command { is_alone } => {
+            Part::Command { is_due } => {
                 let is_it =
                     |release: &Release| release.spec.release_command().is_some_and(|(n, _)| n == name);
                 let may_start = self.deployment.is_some_and(|d| d.command.is_none() && d.paused_at.is_none());
-                u32::from(is_alone && may_start && self.place.is_some_and(is_it))
+                u32::from(is_due && may_start && self.place.is_some_and(is_it))
             }
         }
     }

@@ -92,6 +92,10 @@ impl<'s, 'a> Deploying<'s, 'a> {
             return Some(Ok(()));
         }
 
+        if let Some(Err(reason)) = ctx.state.rehearsal_outcome(self.deployment) {
+            return Some(Err(reason));
+        }
+
         self.deployment.command?;
         let unsure = "it may not have finished and will not be rerun: check its effects, then deploy \
          again";
@@ -217,6 +221,9 @@ impl<'s, 'a> Deploying<'s, 'a> {
             }
             Stage::Preparing if matches!(self.command_outcome(ctx), Some(Ok(()))) => {
                 (format!("instances of {key} from an earlier rollout are being replaced first"), None)
+            }
+            Stage::Preparing if ctx.state.rehearsal_outcome(self.deployment).is_none() => {
+                ("its release command is being rehearsed on a fork of its database".to_owned(), None)
             }
             Stage::Preparing if self.command(ctx).is_some_and(|i| i.observed.phase == Phase::Running) => {
                 ("its release command is running".to_owned(), None)

@@ -14,7 +14,7 @@ const OTHERS: [&str; 10] = [
     "[process.migrate]\nonce = true\nvolumes = ['data:/data']",
     "public = false",
     "[process.web]\npublic = false\n[process.api]\nport = 1\n[[route]]\nhost = 'a.test'\nprocess = 'api'",
-    "[deploy]\nstrategy = 'canary'\nauto_promote = false\nrelease_command = 'migrate'\n\
+    "[deploy]\nstrategy = 'canary'\nauto_promote = false\nrelease_command = 'migrate'\nrehearse = true\n\
      canary = { weight = 20, judge = 'errors < 0.25% and p95 < 1s', for = '1m', min_requests = 5, sticky = false }",
     "[deploy]\nstrategy = 'bluegreen'",
     "[[job]]\nname = 'only'\ncommand = 'run'\nmemory = '64MB'\n[deploy]\nrelease_command = 'migrate'",

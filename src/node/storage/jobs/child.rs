@@ -1,6 +1,8 @@
 //! The child process of a job: translates its messages into calls of `nodectl_backup`.
 
+use super::database;
 use super::process::{EXIT_GRACE, Files, Order, Request, Response, to_line};
+use nodectl_backup::postgres::BackupEnd;
 use nodectl_backup::{
     Consistency, Error, Key, NoWriters, Options, Pause, Repository, Retention, S3Settings, Snapshot, Source,
     Store, Writers,
@@ -34,7 +36,10 @@ pub fn main() -> ExitCode {
     };
 
     let mut node = Node::listen();
-    nodectl_backup::priority::enter_background();
+    // WAL that waits for the CPU is data at risk, and its upload is busiest when the database is.
+    if files.confirmed.is_none() {
+        nodectl_backup::priority::enter_background();
+    }
     let reply = execute(job, files, &mut node)
         .unwrap_or_else(|error| Reply { failure: Some(to_failure(&error)), ..Reply::default() });
 
@@ -107,6 +112,11 @@ fn execute(job: v1::BackupJob, files: Files, node: &mut Node) -> Result<Reply, E
             (snapshots, reply.bytes) = (pruned.remaining, pruned.freed_bytes);
             reply.warnings.extend(pruned.warning);
         }
+        Operation::Database(job) => {
+            let stop_backup = || node.stop_backup();
+            snapshots =
+                database::child::execute(&open(&job.repository)?, job.work, &files, &mut reply, stop_backup)?;
+        }
     }
 
     reply.snapshots = snapshots.into_iter().map(to_stored).collect();
@@ -173,6 +183,14 @@ impl Node {
         Self { responses }
     }
 
+    fn stop_backup(&self) -> Result<BackupEnd, Error> {
+        match self.request(&Request::StopBackup) {
+            Response::Stopped(end) => Ok(end),
+            Response::Refused(reason) => Err(Error::Failed(reason)),
+            _ => Err(Error::Failed("the node gave an unexpected answer".into())),
+        }
+    }
+
     fn request(&self, request: &Request) -> Response {
         let response = send(request).ok().and_then(|()| self.responses.recv().ok());
         response.unwrap_or_else(|| Response::Refused("the node has stopped".into()))
@@ -188,7 +206,7 @@ impl Writers for Node {
         match self.request(&Request::Pause(limit)) {
             Response::Frozen { pids, elapsed } => Ok(Pause::Frozen { pids, elapsed }),
             Response::Refused(reason) => Err(reason),
-            Response::Yes | Response::No => Ok(Pause::Needless),
+            Response::Yes | Response::No | Response::Stopped(_) => Ok(Pause::Needless),
         }
     }
 

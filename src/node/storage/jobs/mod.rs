@@ -8,6 +8,7 @@
 //! The child's memory returns to the system when it exits, and its secrets arrive on its standard input.
 
 mod child;
+mod database;
 mod dump;
 mod process;
 
@@ -18,6 +19,7 @@ use nodectl_agent::containers::Host;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_proto::v1::backup_job::Operation;
 use nodectl_proto::v1::backup_job_failure::Kind;
+use nodectl_proto::v1::database_job::Work;
 use nodectl_proto::v1::{self, BackupJob, BackupJobFailure as Failure};
 use nodectl_runtime::volumes::DiskSpace;
 use process::{Files, Writers};
@@ -48,6 +50,10 @@ pub(crate) async fn run_on(host: &Host, job: BackupJob) -> Outcome {
                 | Operation::BackUpDirectory(_)
                 | Operation::Verify(_)
                 | Operation::Prune(_)
+                | Operation::Database(v1::DatabaseJob {
+                    work: Some(Work::BaseBackup(_) | Work::Expire(_)),
+                    ..
+                })
         )
     );
     let permit = if is_maintenance { MAINTENANCE.acquire().await.ok() } else { None };
@@ -58,6 +64,9 @@ pub(crate) async fn run_on(host: &Host, job: BackupJob) -> Outcome {
         match job.operation.clone() {
             Some(Operation::BackUpVolumes(request)) => back_up(&host, job, &request, &cancelled).await,
             Some(Operation::RestoreVolume(request)) => restore(&host, job, request, cancelled).await,
+            Some(Operation::Database(request)) => {
+                Box::pin(database::run(&host, job, request, cancelled)).await
+            }
             _ => process::run(job, Files::default(), None, &cancelled).await,
         }
     })
@@ -78,6 +87,7 @@ pub(crate) fn narrow(mut job: BackupJob) -> BackupJob {
         Some(Operation::ListSnapshots(it)) => vec![it.repository.clone()],
         Some(Operation::Verify(it)) => vec![it.repository.clone()],
         Some(Operation::Prune(it)) => vec![it.repository.clone()],
+        Some(Operation::Database(it)) => vec![it.repository.clone()],
         _ => Vec::new(),
     };
 
@@ -133,7 +143,7 @@ async fn back_up(
     let reserve_bytes = space.map_or(0, |space| space.low_bytes / 4 * 5);
 
     let work = async {
-        let mut files = Files { volumes: Vec::new(), scratch: scratch_path.clone(), reserve_bytes };
+        let mut files = Files { scratch: scratch_path.clone(), reserve_bytes, ..Files::default() };
         let mut keys = Vec::new();
         for (number, volume) in request.volumes.iter().enumerate() {
             let record = parse_record(host, volume.record.clone())?;

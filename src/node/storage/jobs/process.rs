@@ -1,7 +1,9 @@
 //! The node's end of the conversation with a job's child process.
 
+use super::database::psql::Psql;
 use super::{Outcome, VERB, narrow, other, split};
 use nodectl_agent::containers::{Host, VolumePause};
+use nodectl_backup::postgres::BackupEnd;
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_proto::v1;
 use prost::Message;
@@ -28,13 +30,17 @@ pub(super) struct Order {
     pub files: Files,
 }
 
-/// The local paths of a backup of volumes.
+/// The local paths and facts that a job needs.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Files {
     /// Each volume's content, and the output of its dump command.
     pub volumes: Vec<(PathBuf, Option<PathBuf>)>,
     pub scratch: Option<PathBuf>,
     pub reserve_bytes: u64,
+    /// The volume of a Postgres member, to read or to fill.
+    pub database: Option<PathBuf>,
+    /// The member's timeline, the end of the WAL that may be archived, and the time when that was read.
+    pub confirmed: Option<(u32, u64, u64)>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -42,6 +48,8 @@ pub(super) enum Request {
     AreRunning,
     Pause(Duration),
     Resume,
+    /// All files of a base backup were read.
+    StopBackup,
     /// An encoded `BackupJobReply`.
     Finish(Vec<u8>),
 }
@@ -51,6 +59,7 @@ pub(super) enum Response {
     Yes,
     No,
     Frozen { pids: Vec<i32>, elapsed: Duration },
+    Stopped(BackupEnd),
     Refused(String),
 }
 
@@ -65,6 +74,17 @@ pub(super) async fn run(
     job: v1::BackupJob,
     files: Files,
     writers: Option<Writers<'_>>,
+    cancelled: &CancellationToken,
+) -> Outcome {
+    run_with(job, files, writers, None, cancelled).await
+}
+
+/// Like [`run`]. `backup` is a session in which a base backup has started.
+pub(super) async fn run_with(
+    job: v1::BackupJob,
+    files: Files,
+    writers: Option<Writers<'_>>,
+    backup: Option<&mut Psql>,
     cancelled: &CancellationToken,
 ) -> Outcome {
     let order = Order { job: narrow(job).encode_to_vec(), files };
@@ -85,7 +105,7 @@ pub(super) async fn run(
     let (input, output) =
         (child.stdin.take().expect("it is piped"), child.stdout.take().expect("it is piped"));
     let reply = tokio::select! {
-        reply = converse(input, output, order, writers) => reply,
+        reply = converse(input, output, order, writers, backup) => reply,
         () = cancelled.cancelled() => Err(io::Error::other("it was cancelled")),
     };
     if tokio::time::timeout(EXIT_GRACE, child.wait()).await.is_err() {
@@ -101,6 +121,7 @@ async fn converse(
     output: ChildStdout,
     order: Order,
     writers: Option<Writers<'_>>,
+    mut backup: Option<&mut Psql>,
 ) -> io::Result<v1::BackupJobReply> {
     input.write_all(&to_line(&order)?).await?;
     let mut lines = BufReader::new(output).lines();
@@ -112,6 +133,13 @@ async fn converse(
             (Request::Finish(reply), _) => {
                 return v1::BackupJobReply::decode(&reply[..]).map_err(io::Error::other);
             }
+            (Request::StopBackup, _) => match backup.take() {
+                Some(psql) => match psql.stop_confirmed_backup().await {
+                    Ok(end) => Response::Stopped(end),
+                    Err(error) => Response::Refused(error.to_string()),
+                },
+                None => Response::Refused("the job has no database".into()),
+            },
             (_, None) => Response::Refused("the job has no volumes".into()),
             (Request::AreRunning, Some(writers)) => {
                 answer(!writers.host.volume_users(writers.keys).is_empty())

@@ -255,6 +255,7 @@ pub(super) fn spec() -> impl Strategy<Value = AppSpec> {
                 deadline,
                 auto_revert,
                 watch,
+                rehearse: watch.is_some(),
                 auto_promote,
                 canary,
             }

@@ -1,0 +1,147 @@
+//! Databases that begin as a copy: a fork of a running one, or a restore from an archive.
+//!
+//! A copy's app has no instances at first. The leader stages the first member's volume on a node, and one
+//! command then records that volume and scales the app up.
+
+use super::{Database, Origin, VOLUME};
+use crate::app::trash::VolumeChange;
+use crate::app::volume::{VolumeKey, VolumeRecord};
+use crate::apply::Effects;
+use crate::cluster::Maintenance;
+use crate::command::{Action, Rejection, Reply};
+use crate::ids::{AppKey, AppName, NodeId};
+use crate::state::ClusterState;
+use crate::time::Timestamp;
+use serde::{Deserialize, Serialize};
+
+/// The file in a staged volume that holds its [`Recovery`]. The member deletes it after the recovery.
+pub const RECOVERY_FILE: &str = "recovery.json";
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Source {
+    /// In the copy's tenant. It need not exist any more.
+    pub database: AppName,
+    pub point: Point,
+    /// The major version of Postgres that wrote the data.
+    pub major: u32,
+    pub purpose: Purpose,
+    /// The first member's volume has its data.
+    pub is_filled: bool,
+    /// The cause of repeated failures to fill it.
+    pub problem: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Point {
+    /// The present state of the database with this id.
+    Fork { id: String },
+    /// The archive at `path` in the backup store, as of a time in microseconds, or of its end.
+    Archive { path: String, at_us: Option<u64> },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Purpose {
+    /// A database like any other. The others are temporary, and have no backups.
+    Kept,
+    Preview,
+    /// For the deployment with this id, with which it is removed.
+    Rehearsal(u64),
+}
+
+/// Tells a member how far to replay the WAL in its new volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recovery {
+    pub timeline: u32,
+    /// The start of the last record to replay; `None` to stop as soon as the data is consistent.
+    pub last_lsn: Option<u64>,
+    /// The original may still be running, so the copy must not take over its logical subscriptions.
+    pub disables_subscriptions: bool,
+}
+
+impl Source {
+    pub fn new(database: AppName, point: Point, major: u32, purpose: Purpose) -> Self {
+        Self { database, point, major, purpose, is_filled: false, problem: None }
+    }
+}
+
+impl Database {
+    /// `None` unless it began as a copy.
+    pub fn source(&self) -> Option<&Source> {
+        match &self.origin {
+            Origin::Copy(source) => Some(source),
+            Origin::Empty | Origin::Volumes => None,
+        }
+    }
+
+    /// The source of a copy that has no data yet.
+    pub fn pending_source(&self) -> Option<&Source> {
+        self.source().filter(|source| !source.is_filled)
+    }
+
+    pub fn is_temporary(&self) -> bool {
+        self.source().is_some_and(|source| source.purpose != Purpose::Kept)
+    }
+
+    /// Describes a copy that has no data yet.
+    pub fn copy_status(&self) -> Option<String> {
+        let Source { database, point, problem, .. } = self.pending_source()?;
+        let verb = if matches!(point, Point::Fork { .. }) { "forked" } else { "restored" };
+        Some(match problem {
+            None => format!("its data is being {verb} from {database}"),
+            Some(problem) => format!("its data could not be {verb} from {database}: {problem}"),
+        })
+    }
+
+    /// The volume of the member that gets a copy's data.
+    pub fn first_volume(&self, node: NodeId, created_at: Timestamp) -> VolumeRecord {
+        let key = VolumeKey { app: self.key.clone(), name: VOLUME.to_owned(), slot: 1 };
+        VolumeRecord { key, process: self.engine.process(), node, created_at, modified: 0 }
+    }
+
+    /// The command that starts a copy on its staged volume.
+    pub fn start_on(&self, volume: VolumeRecord) -> Action {
+        let steps = vec![
+            Action::Maintain(Maintenance::ChangeVolumes(VolumeChange::Restore(vec![volume]))),
+            Action::Scale { app: self.key.clone(), counts: [(self.engine.process(), self.members)].into() },
+        ];
+        super::Change::Fill { id: self.id.clone(), problem: None }.of(&self.key, steps)
+    }
+}
+
+impl Origin {
+    /// Checks that an image of this major version can open the data.
+    ///
+    /// # Errors
+    /// The data is a copy that another major version wrote.
+    pub fn check_major(&self, major: u32) -> Result<(), Rejection> {
+        match self {
+            Origin::Copy(source) if source.major != major => Err(Rejection::Invalid(format!(
+                "the data of {} needs Postgres {1}, but the image has {major}: add --image postgres:{1}",
+                source.database, source.major
+            ))),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl ClusterState {
+    pub(super) fn fill_database(
+        &mut self,
+        fx: &mut Effects<'_>,
+        key: &AppKey,
+        id: &str,
+        problem: Option<&str>,
+    ) -> Result<Reply, Rejection> {
+        let mut database = self.cloned_database(key)?;
+        let is_waiting = database.id == id && database.pending_source().is_some();
+        let (true, Origin::Copy(source)) = (is_waiting, &mut database.origin) else {
+            return Err(Rejection::Conflict(format!("database {key} is not waiting for data")));
+        };
+
+        (source.is_filled, source.problem) = (problem.is_none(), problem.map(str::to_owned));
+        self.put_database(fx, database);
+        Ok(Reply::Done)
+    }
+}
