@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// These spare the store and the nodes at midnight. Restores may exceed the first, since an app waits for them.
 const JOBS_MAX: usize = 8;
 const JOBS_PER_NODE_MAX: usize = 2;
-/// A changed cluster is backed up again after this long, or as soon as a volume is.
+/// A changed cluster is backed up again after this long, or as soon as a volume or a database is.
 const CLUSTER_INTERVAL_MS: u64 = 300_000;
 /// A new volume's first backup waits this long for its instance to fill it and become ready.
 const SETTLING_MS: u64 = 60_000;
@@ -216,8 +216,11 @@ impl Planner<'_> {
         let Some(record) = &series.record else {
             let made_ms =
                 |series: &Series| series.repository.latest.as_ref().map_or(0, |latest| latest.at_ms);
+            let since = made_ms(series) + 1..=self.now_ms;
+            let mut archives = self.state.databases.values().filter_map(|it| self.state.database_archive(it));
             let is_outdated = self.now_ms >= made_ms(series) + CLUSTER_INTERVAL_MS
-                || all.iter().any(|volume| (made_ms(series) + 1..=self.now_ms).contains(&made_ms(volume)));
+                || all.iter().any(|volume| since.contains(&made_ms(volume)))
+                || archives.any(|archive| archive.base.is_some_and(|base| since.contains(&base.finished_ms)));
             let has_changed =
                 repository.fingerprint != self.fingerprint && repository.backup_failure.is_none();
             return next_ms <= self.now_ms || has_changed && is_outdated;

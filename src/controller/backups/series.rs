@@ -2,10 +2,11 @@
 //! alerts, metrics and the API all read it here.
 
 use nodectl_model::ClusterState;
-use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::backoff::Backoff;
 use nodectl_model::backup::{Failure, Policy, Repository, Store, Subject};
 use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::database::Engine;
 use nodectl_model::ids::NodeId;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -151,19 +152,22 @@ impl Series {
 
 /// The subjects of [`Series::all`].
 pub fn subjects(state: &ClusterState) -> BTreeSet<Subject> {
-    let volumes = state.volumes.keys().cloned().map(Subject::Volume);
+    // A Postgres database has an archive instead.
+    let is_member =
+        |key: &&VolumeKey| state.database(&key.app).is_some_and(|it| it.engine == Engine::Postgres);
+    let volumes = state.volumes.keys().filter(|key| !is_member(key)).cloned().map(Subject::Volume);
     let recorded = state.repository_paths().filter_map(|path| state.repository_subject(path));
     volumes.chain(recorded).chain(state.recovery_key.map(|_| Subject::Cluster)).collect()
 }
 
 /// New settings may have removed the cause, so they end the wait.
-pub(super) fn retry_at_ms(failure: &Failure, store: &Store, now_ms: u64) -> u64 {
+pub(crate) fn retry_at_ms(failure: &Failure, store: &Store, now_ms: u64) -> u64 {
     if failure.at_ms < store.set_at_ms || failure.at_ms > now_ms {
         return now_ms;
     }
     failure.at_ms.saturating_add(RETRY.delay_ms(failure.count.saturating_sub(1)))
 }
 
-pub(super) fn is_up(state: &ClusterState, node: NodeId) -> bool {
+pub(crate) fn is_up(state: &ClusterState, node: NodeId) -> bool {
     state.nodes.get(&node).is_some_and(|node| node.status == NodeStatus::Up)
 }

@@ -6,6 +6,7 @@ mod supervise;
 mod tests;
 
 use crate::addresses::{self, Hosts};
+use crate::archive::Archiver;
 use crate::backups::Backups;
 use crate::counts::Ledger;
 use crate::databases::{self, Members};
@@ -111,6 +112,14 @@ pub fn spawn_address_loop(tasks: &mut Tasks, store: Arc<dyn Store>, hosts: Arc<d
 pub fn spawn_backup_loop(tasks: &mut Tasks, backups: Backups) {
     let leader = LeaderWatch::of_store(backups.store.clone()).at_level(LEVEL_3);
     spawn_while_leader(tasks, "backups", Policy::Essential, leader, move |_| backups.clone().run());
+}
+
+/// Starts the loop that backs up, restores and forks Postgres databases.
+pub fn spawn_archive_loop(tasks: &mut Tasks, archiver: Archiver) {
+    let leader = LeaderWatch::of_store(archiver.store.clone()).at_level(LEVEL_3);
+    spawn_while_leader(tasks, "database archives", Policy::Essential, leader, move |_| {
+        archiver.clone().run()
+    });
 }
 
 /// Starts the loops that run scheduled jobs and clean up after tasks.

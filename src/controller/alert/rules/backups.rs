@@ -28,4 +28,19 @@ pub(super) fn evaluate(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<O
         let covered_by = series.record.as_ref().and_then(|record| outages.of_node(record.node));
         found.push(Alert { covered_by, ..alert.critical(series.is_late) }.into());
     }
+
+    for database in inputs.state.databases.values() {
+        let Some(archive) = inputs.state.database_archive(database) else { continue };
+        let Some(problem) = archive.problem(inputs.now.unix_ms) else { continue };
+
+        let (key, is_failing) =
+            (&database.key, archive.wal_failure.is_some() || archive.base_failure.is_some());
+        let summary = match is_failing {
+            true => format!("backups of database {key} are failing"),
+            false => format!("the backups of database {key} have a gap"),
+        };
+        let details = format!("{problem}\n`nodectl db backups {key}` shows the times that can be restored");
+        let alert = Alert::new(BACKUP_FAILED, Some(key), &key.to_string(), &summary).with_details(&details);
+        found.push(alert.critical(archive.wal_failure.is_some()).into());
+    }
 }

@@ -1,0 +1,219 @@
+//! Makes base backups when they are due, and deletes those that no retained time needs.
+
+use super::catalogue::{self, RETENTION_LABEL};
+use super::{AUTHOR, Archiver, RETRY_INTERVAL, Subject, next_failure, notice};
+use crate::backups::Access;
+use crate::backups::series::retry_at_ms;
+use nodectl_model::ClusterState;
+use nodectl_model::backup::{self, Store};
+use nodectl_model::command::Action;
+use nodectl_model::database::archive::{Archive, BaseBackup, ROOT};
+use nodectl_model::ids::AppKey;
+use nodectl_model::resources::Bytes;
+use nodectl_proto::v1::backup_job::Operation;
+use nodectl_proto::v1::database_job::Work;
+use nodectl_proto::v1::{self, BackupJobFailure, StoredSnapshot};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// A restore needs disk space and time for all WAL since its base backup, so that is kept below this or the
+/// database's size, whichever is more.
+const WAL_BYTES_PER_BASE: u64 = 4 << 30;
+const FIRST_EXPIRY_DELAY: Duration = Duration::from_secs(600);
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+
+impl Archiver {
+    pub(super) async fn back_up(self, subject: Subject) {
+        while let Some((state, database)) = self.current(&subject) {
+            let started_ms = self.store.now().unix_ms;
+            let due = state.backup_store().zip(state.database_archive(&database));
+            let due = due.filter(|(store, archive)| is_due(&state, store, archive, started_ms));
+            let (Some((store, archive)), Some(primary)) = (due, state.primary_volume(&database)) else {
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            };
+
+            let job = v1::BaseBackupJob { labels: catalogue::labels(&state, &database, store.retention_ms) };
+            let outcome = self.write_job(&archive.path, Some(primary), Work::BaseBackup(job)).await;
+            let made = outcome.map(|reply| reply.snapshots.into_iter().next().unwrap_or_default());
+            let now_ms = self.store.now().unix_ms;
+            let change = |current: &mut Archive| note_base(current, archive.run, &made, started_ms, now_ms);
+            if !self.update(&subject, &archive.path, &change).await {
+                sleep(30 * RETRY_INTERVAL).await;
+            }
+
+            let key = &database.key;
+            match &made {
+                Ok(snapshot) => {
+                    let message = format!("database {key} was backed up ({})", Bytes(snapshot.size_bytes));
+                    let action = Action::Record { changes: Vec::new(), notices: vec![notice(key, message)] };
+                    let _ = self.store.propose(AUTHOR, action).await;
+                    self.expire(key).await;
+                }
+                Err(error) => tracing::warn!(%error, database = %key, "could not make a base backup"),
+            }
+        }
+    }
+
+    /// Also reaches the archives of removed databases.
+    pub(super) async fn expire_periodically(self) {
+        sleep(FIRST_EXPIRY_DELAY).await;
+        loop {
+            match self.archive_owners().await {
+                Ok(owners) => {
+                    for key in owners {
+                        self.expire(&key).await;
+                    }
+                }
+                Err(error) => tracing::warn!(%error, "could not list the archives of databases"),
+            }
+            sleep(EXPIRY_INTERVAL).await;
+        }
+    }
+
+    async fn archive_owners(&self) -> Result<BTreeSet<AppKey>, BackupJobFailure> {
+        let state = self.store.view().state;
+        let paths = catalogue::paths(&Access::open(&state, &self.vault)?, &*self.runner, ROOT).await?;
+        Ok(paths.iter().filter_map(|path| state.archive_owner(path)).collect())
+    }
+
+    async fn expire(&self, key: &AppKey) {
+        if let Err(error) = self.try_expire(key).await {
+            tracing::warn!(%error, database = %key, "could not delete expired backups");
+        }
+    }
+
+    async fn try_expire(&self, key: &AppKey) -> Result<(), BackupJobFailure> {
+        let state = self.store.view().state;
+        let access = Access::open(&state, &self.vault)?;
+        let mut bases: Vec<(String, StoredSnapshot)> = Vec::new();
+        for path in catalogue::paths(&access, &*self.runner, &state.archive_directory(key)).await? {
+            let list = Operation::ListSnapshots(v1::ListSnapshotsJob { repository: path.clone() });
+            let snapshots = self.runner.run_job(None, access.job(list)).await?.snapshots;
+            bases.extend(snapshots.into_iter().map(|snapshot| (path.clone(), snapshot)));
+        }
+
+        // A restore takes no lock.
+        let state = self.store.view().state;
+        if is_being_restored(&state, key) {
+            return Ok(());
+        }
+
+        let live = state
+            .database(key)
+            .and_then(|database| Some((database.id.clone(), state.database_archive(database)?.path)));
+        let live_path = live.as_ref().map(|(_, path)| path.as_str());
+        for (path, forget) in expendable(&mut bases, live_path, self.store.now().unix_ms) {
+            let kept = bases.iter().find(|(other, base)| *other == path && !forget.contains(&base.id));
+            let earliest_ms = kept.map(|(_, base)| base.time_ms);
+            self.write_job(&path, None, Work::Expire(v1::ExpireArchiveJob { forget })).await?;
+
+            if let Some((id, _)) = &live {
+                let change = |archive: &mut Archive| archive.earliest_ms = earliest_ms;
+                self.update(&(key.clone(), id.clone()), &path, &change).await;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_being_restored(state: &ClusterState, key: &AppKey) -> bool {
+    let mut copies = state.databases_of(&key.tenant).filter_map(|database| database.pending_source());
+    copies.any(|source| source.database == key.app && source.problem.is_none())
+}
+
+/// A base backup waits for the first upload of WAL, so that the two leave no gap.
+fn is_due(state: &ClusterState, store: &Store, archive: &Archive, now_ms: u64) -> bool {
+    let Some((_, lsn)) = archive.end else { return false };
+    if let Some(failure) = &archive.base_failure {
+        return retry_at_ms(failure, store, now_ms) <= now_ms;
+    }
+    let Some(base) = archive.base.filter(|_| !archive.lacks_base()) else { return true };
+
+    let next_ms = state.backup_policy(store, &backup::Subject::Cluster).due_after(base.started_ms);
+    // A time in the future is from clocks that ran ahead.
+    let is_old = base.started_ms > now_ms + 60_000 || next_ms.is_some_and(|next_ms| next_ms <= now_ms);
+    is_old || lsn.saturating_sub(base.lsn) > WAL_BYTES_PER_BASE.max(base.size_bytes)
+}
+
+/// `run` is the archive's when the backup started.
+fn note_base(
+    archive: &mut Archive,
+    run: u32,
+    made: &Result<StoredSnapshot, BackupJobFailure>,
+    started_ms: u64,
+    now_ms: u64,
+) {
+    match made {
+        Ok(snapshot) => {
+            let (finished_ms, size_bytes) = (snapshot.time_ms, snapshot.size_bytes);
+            let lsn = archive.end.map_or(0, |(_, lsn)| lsn);
+            archive.base = Some(BaseBackup { started_ms, finished_ms, size_bytes, run, lsn });
+            archive.base_failure = None;
+            archive.earliest_ms = archive.earliest_ms.or(Some(finished_ms));
+            archive.latest_ms = archive.latest_ms.max(Some(finished_ms));
+        }
+        Err(failure) => {
+            archive.base_failure =
+                Some(next_failure(archive.base_failure.as_ref(), &failure.message, now_ms));
+        }
+    }
+}
+
+/// The ids of the base backups to delete, by archive. Sorts `bases`, which are all those of one name.
+///
+/// A base backup serves the times until the next one, so it stays for its retention after that. The newest never
+/// expires, and neither does the newest of the archive at `live_path`.
+fn expendable(
+    bases: &mut [(String, StoredSnapshot)],
+    live_path: Option<&str>,
+    now_ms: u64,
+) -> BTreeMap<String, Vec<String>> {
+    bases.sort_by_key(|(_, base)| base.time_ms);
+    let live_newest = bases.iter().rposition(|(path, _)| Some(path.as_str()) == live_path);
+
+    let mut expired: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (index, pair) in bases.windows(2).enumerate() {
+        let ((path, base), (_, next)) = (&pair[0], &pair[1]);
+        let retention_ms = base.labels.get(RETENTION_LABEL).and_then(|text| text.parse::<u64>().ok());
+        if Some(index) != live_newest
+            && retention_ms.is_some_and(|ms| next.time_ms.saturating_add(ms) <= now_ms)
+        {
+            expired.entry(path.clone()).or_default().push(base.id.clone());
+        }
+    }
+    expired
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each base backup is an archive's path, a time and a retention.
+    fn expired(bases: &[(&str, u64, u64)], live_path: Option<&str>, now_ms: u64) -> Vec<String> {
+        let snapshot = |(path, time_ms, retention_ms): &(&str, u64, u64)| {
+            let labels = [(RETENTION_LABEL.to_owned(), retention_ms.to_string())].into();
+            let id = format!("{path}{time_ms}");
+            (path.to_string(), StoredSnapshot { id, time_ms: *time_ms, labels, ..Default::default() })
+        };
+        let mut bases: Vec<_> = bases.iter().map(snapshot).collect();
+        expendable(&mut bases, live_path, now_ms).into_values().flatten().collect()
+    }
+
+    #[test]
+    fn base_backup_stays_while_a_retained_time_needs_it() {
+        let daily = [("a", 10, 30), ("a", 20, 30), ("a", 30, 30)];
+        assert!(expired(&daily, Some("a"), 49).is_empty(), "time 19 needs the first");
+        assert_eq!(expired(&daily, Some("a"), 50), ["a10"]);
+        assert_eq!(expired(&daily, None, 9000), ["a10", "a20"], "the newest outlives its database");
+    }
+
+    #[test]
+    fn neither_a_shorter_retention_nor_a_new_database_of_the_name_shortens_a_life() {
+        let bases = [("a", 10, 300), ("b", 20, 1), ("b", 30, 1)];
+        assert_eq!(expired(&bases, Some("b"), 319), ["b20"]);
+        assert_eq!(expired(&bases, Some("b"), 320), ["a10", "b20"]);
+        assert_eq!(expired(&bases, Some("a"), 320), ["b20"]);
+    }
+}

@@ -1,0 +1,211 @@
+//! Fills the first volume of a fork or a restore, and starts the database on it.
+
+use super::{AUTHOR, Archiver, MESSAGE_BYTES_MAX, Subject, flush, notice, operation};
+use crate::alert::records::plain_text;
+use crate::backups::Access;
+use crate::store::{Store, StoreError};
+use nodectl_model::ClusterState;
+use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::backoff::Backoff;
+use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::command::Action;
+use nodectl_model::database::origin::{Point, Source};
+use nodectl_model::database::{Change, Database};
+use nodectl_model::ids::{AppKey, NodeId};
+use nodectl_proto::v1;
+use nodectl_proto::v1::database_job::Work;
+use nodectl_scheduler::volume_move::obstacle;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const RETRY: Backoff = Backoff::from_secs(1, 300);
+/// Together these attempts outlast a failover of the original.
+const FAILURES_TO_REPORT: u32 = 5;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A volume whose content waits on its node, and how it was made.
+struct Staged {
+    volume: VolumeRecord,
+    method: &'static str,
+}
+
+/// The failure of one attempt.
+struct Failure {
+    message: String,
+    /// Waiting is unlikely to help, so it is reported at once.
+    is_lasting: bool,
+}
+
+impl From<String> for Failure {
+    fn from(message: String) -> Self {
+        Self { message, is_lasting: false }
+    }
+}
+
+impl From<v1::BackupJobFailure> for Failure {
+    fn from(failure: v1::BackupJobFailure) -> Self {
+        use v1::backup_job_failure::Kind;
+        Self {
+            is_lasting: !matches!(failure.kind(), Kind::Other | Kind::Node | Kind::Unreachable),
+            message: failure.message,
+        }
+    }
+}
+
+impl Archiver {
+    pub(super) async fn fill(self, subject: Subject) {
+        let mut failures = 0;
+        while let Some((state, database)) = self.current(&subject) {
+            let Some(source) = database.pending_source() else { return };
+            let Err(failure) = self.try_fill(&state, &database, source).await else { return };
+            tracing::warn!(database = %database.key, error = failure.message, "could not fill a copy");
+
+            let problem = Some(plain_text(&failure.message, MESSAGE_BYTES_MAX));
+            failures += 1;
+            if (failure.is_lasting || failures >= FAILURES_TO_REPORT) && problem != source.problem {
+                let action = Change::Fill { id: database.id.clone(), problem }.of(&database.key, Vec::new());
+                let _ = self.store.propose(AUTHOR, action).await;
+            }
+            sleep(RETRY.delay(failures - 1)).await;
+        }
+    }
+
+    async fn try_fill(
+        &self,
+        state: &ClusterState,
+        database: &Database,
+        source: &Source,
+    ) -> Result<(), Failure> {
+        let original = AppKey { tenant: database.key.tenant.clone(), app: source.database.clone() };
+        let Staged { volume, method } = match &source.point {
+            Point::Fork { id } => {
+                let found = state.database(&original).filter(|found| found.id == *id);
+                let found = found.ok_or_else(|| lasting(format!("database {original} was removed")))?;
+                self.stage_fork(state, database, found).await?
+            }
+            Point::Archive { path, at_us } => {
+                self.stage_restore(state, database, path, at_us.unwrap_or(u64::MAX), original != database.key)
+                    .await?
+            }
+        };
+
+        let mut action = database.start_on(volume.clone());
+        if let Action::ChangeDatabase { steps, .. } = &mut action {
+            let message = format!("database {} has the data of {original}, {method}", database.key);
+            steps.push(Action::Record { changes: Vec::new(), notices: vec![notice(&database.key, message)] });
+        }
+        match self.store.propose(AUTHOR, action).await {
+            Ok(_) => Ok(()),
+            Err(StoreError::Rejected(rejection)) => {
+                self.runner.discard_staged(&volume).await;
+                Err(lasting(rejection.to_string()))
+            }
+            // The command may still take effect. If not, the node deletes the copy by itself.
+            Err(error) => Err(error.to_string().into()),
+        }
+    }
+
+    /// On the primary's node, which can share the files' blocks; through the archive if that node has no room.
+    async fn stage_fork(
+        &self,
+        state: &ClusterState,
+        database: &Database,
+        original: &Database,
+    ) -> Result<Staged, Failure> {
+        let absent = || format!("database {} has no running primary", original.key);
+        let primary = state.primary_volume(original).ok_or_else(absent)?;
+        let volume = database.first_volume(primary.node, self.store.now());
+
+        let node = state.nodes.get(&primary.node).ok_or_else(absent)?;
+        if let Some(reason) = obstacle(state, &volume.key, node) {
+            let unable = |cause: String| {
+                lasting(format!("{reason}; another node needs the backups of {}, but {cause}", original.key))
+            };
+            let access =
+                Access::open(state, &self.vault).map_err(|_| unable("there is no backup store".into()))?;
+            flush(state, original, &access, &*self.runner).await.map_err(unable)?;
+
+            let path = state.database_archive(original).unwrap_or_default().path;
+            return self.stage_restore(state, database, &path, u64::MAX, true).await;
+        }
+
+        let operation = operation("", Some(primary), Some(&volume), Work::Fork(v1::ForkDatabaseJob {}));
+        let reply = self
+            .run_on(volume.node, v1::BackupJob { operation: Some(operation), ..Default::default() })
+            .await?;
+        let is_reflinked = reply.database.is_some_and(|reply| reply.is_reflinked);
+        Ok(Staged { volume, method: if is_reflinked { "by reflink" } else { "as a full copy" } })
+    }
+
+    async fn stage_restore(
+        &self,
+        state: &ClusterState,
+        database: &Database,
+        path: &str,
+        at_us: u64,
+        disables_subscriptions: bool,
+    ) -> Result<Staged, Failure> {
+        let volume = database.first_volume(choose_node(state, database)?, self.store.now());
+        let work = Work::Restore(v1::RestoreDatabaseJob { at_us, disables_subscriptions });
+        let job = Access::open(state, &self.vault)?.unchecked_job(operation(path, None, Some(&volume), work));
+
+        for warning in self.run_on(volume.node, job).await?.warnings {
+            tracing::warn!(database = %database.key, warning, "a restore met damage");
+        }
+        Ok(Staged { volume, method: "from its backups" })
+    }
+
+    /// Gives up if the node goes down.
+    async fn run_on(&self, node: NodeId, job: v1::BackupJob) -> Result<v1::BackupJobReply, Failure> {
+        tokio::select! {
+            outcome = self.runner.run_job(Some(node), job) => Ok(outcome?),
+            () = self.until_down(node) => Err("the node that was copying it went down".to_owned().into()),
+        }
+    }
+
+    pub(super) async fn until_down(&self, node: NodeId) {
+        while self.store.view().state.nodes.get(&node).is_some_and(|node| node.status == NodeStatus::Up) {
+            sleep(super::RETRY_INTERVAL).await;
+        }
+    }
+}
+
+/// Waits until a new fork or restore accepts connections. The caller sets the deadline.
+///
+/// # Errors
+/// It cannot be filled, or was removed.
+pub async fn await_copy(store: &dyn Store, key: &AppKey) -> Result<(), String> {
+    loop {
+        let state = store.view().state;
+        let database = state.database(key).filter(|_| state.app(key).is_some_and(|app| !app.removing));
+        let database = database.ok_or_else(|| format!("database {key} was removed"))?;
+
+        if let Some(problem) = database.pending_source().and_then(|source| source.problem.clone()) {
+            return Err(problem);
+        }
+        if database.roles.serving_slot().is_some() {
+            return Ok(());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The node with the most free memory on which the first member could start.
+fn choose_node(state: &ClusterState, database: &Database) -> Result<NodeId, Failure> {
+    let key = database.first_volume(NodeId(0), state.now).key;
+    let mut nodes: Vec<&Node> =
+        state.nodes.values().map(|node| &**node).filter(|node| node.accepts_instances()).collect();
+    nodes.sort_by_key(|node| {
+        std::cmp::Reverse(node.capacity.saturating_sub(state.used_on(node.id)).memory_bytes)
+    });
+
+    if let Some(node) = nodes.iter().find(|node| obstacle(state, &key, node).is_none()) {
+        return Ok(node.id);
+    }
+    let reason = nodes.first().and_then(|node| obstacle(state, &key, node));
+    Err(format!("no node can take it: {}", reason.unwrap_or_else(|| "none accepts instances".into())).into())
+}
+
+fn lasting(message: String) -> Failure {
+    Failure { message, is_lasting: true }
+}
