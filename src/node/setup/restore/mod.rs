@@ -7,6 +7,7 @@
 //! The directory becomes a node's only with the last step, so no app can start before its data is there. Until
 //! then `DATA/restore/` marks it as unfinished, and another run keeps whatever is complete.
 
+mod databases;
 mod forecast;
 mod source;
 mod volumes;
@@ -75,6 +76,7 @@ pub(crate) fn restore(choice: &Choice, from: StoreRestore) -> anyhow::Result<()>
         println!("restoring the cluster as of {}", format_time(made_at_ms, "UTC"));
 
         let mut warnings = restore_images(&view.state, &directory.join(layout::BLOBS_DIRECTORY), &dir.path)?;
+        warnings.extend(databases::restore(&source, &mut view.state)?);
         warnings.extend(volumes::restore(&source, &mut view.state, &dir, made_at_ms)?);
         extend_deadlines(&mut view.state, clock::now());
         warnings.extend(forecast::unplaced(&view.state, choice, &name, dir.node));

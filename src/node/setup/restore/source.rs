@@ -2,6 +2,7 @@
 
 use crate::storage::jobs::run_blocking;
 use anyhow::{Context, anyhow, bail};
+use nodectl_controller::archive::catalogue::Survey;
 use nodectl_controller::backups::Access;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::secret::SecretValue;
@@ -82,6 +83,19 @@ impl Source {
     pub fn volume_repositories(&self) -> Result<Vec<String>, BackupJobFailure> {
         let list = v1::ListRepositoriesJob { under: "volumes".into() };
         Ok(self.run(Operation::ListRepositories(list))?.repositories)
+    }
+
+    /// The archives in a database's directory. One that is damaged is left out, with a warning.
+    pub fn archives(&self, directory: &str) -> Result<Vec<Survey>, BackupJobFailure> {
+        let list = v1::ListRepositoriesJob { under: directory.into() };
+        let mut surveys = Vec::new();
+        for path in self.run(Operation::ListRepositories(list))?.repositories {
+            match run_blocking(Survey::job(&self.access, &path)) {
+                Err(failure) if is_damage(&failure) => eprintln!("warning: skipping {path}: {failure}"),
+                surveyed => surveys.push(Survey::of(path, surveyed?)),
+            }
+        }
+        Ok(surveys)
     }
 
     pub fn restore(&self, repository: &str, snapshot: &str, into: &Path) -> Result<(), BackupJobFailure> {

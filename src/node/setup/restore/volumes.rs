@@ -11,6 +11,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::backup::Subject;
+use nodectl_model::ids::AppKey;
 use nodectl_model::resources::Bytes;
 use nodectl_proto::v1::{SnapshotConsistency, StoredSnapshot};
 use nodectl_runtime::remove_all;
@@ -101,7 +102,7 @@ impl Restorer<'_> {
         }
 
         remove_all(&self.volumes.staged(record))?;
-        let (key, nodectl) = (&record.key, command(&record.key));
+        let (key, nodectl) = (&record.key, command(&record.key.app));
         self.warnings.push(format!(
             "volume {name} has no usable backup and is missing: its instance waits for `{nodectl} volume import \
              {key} FILE`, or for `{nodectl} volume reset {key}` to start empty"
@@ -180,8 +181,10 @@ fn consistency_warning(key: &VolumeKey, snapshots: &[StoredSnapshot]) -> Option<
     if let Some(consistent) = snapshots.iter().rfind(is_consistent) {
         // Rounded up, because the time is printed in whole seconds.
         let time = format_time(consistent.time_ms.next_multiple_of(1000), "UTC");
-        warning +=
-            &format!("; `{} backups restore {key} --at {time}` restores a consistent copy", command(key));
+        warning += &format!(
+            "; `{} backups restore {key} --at {time}` restores a consistent copy",
+            command(&key.app)
+        );
     }
 
     Some(warning)
@@ -216,7 +219,7 @@ fn skew_warnings(restored: &[(VolumeRecord, u64)]) -> Vec<String> {
                  must match, run `{} backups restore {} --at {time}`",
                 qualified(oldest),
                 qualified(newest),
-                command(oldest),
+                command(&oldest.app),
                 oldest.app
             )
         })
@@ -228,16 +231,16 @@ fn qualified(key: &VolumeKey) -> String {
     Subject::Volume(key.clone()).qualified()
 }
 
-/// The start of a command that acts on the volume.
-fn command(key: &VolumeKey) -> String {
-    let tenant = &key.app.tenant;
+/// The start of a command that acts on the app.
+pub(super) fn command(app: &AppKey) -> String {
+    let tenant = &app.tenant;
     if tenant.is_default() { "nodectl".to_owned() } else { format!("nodectl --tenant {tenant}") }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nodectl_model::ids::{AppKey, AppName, NodeId, ProcessName, TenantName};
+    use nodectl_model::ids::{AppName, NodeId, ProcessName, TenantName};
 
     #[test]
     fn volumes_of_one_instance_from_different_moments_get_a_warning() {
