@@ -152,14 +152,15 @@ pub enum Verb {
     /// Deploy one image through several environments
     #[command(subcommand)]
     Pipeline(super::commands::regions::pipeline::PipelineVerb),
-    /// Deploy an app from a directory, a manifest or an image
+    /// Deploy an app from a directory, a manifest or an image, or a Compose project
     #[command(
         long_about = "Deploy an app and follow its rollout to the end.\n\nIf DIR has a nodectl.toml, \
          that manifest is deployed; if it has an index.html, it is served as a static site. Otherwise \
          it is built with its Dockerfile or a buildpack. Without DIR, \
-         -f or --image, the current directory is used. Ctrl-C leaves the rollout running.",
+         -f or --image, the current directory is used. A Compose file deploys all its services. Ctrl-C leaves the rollout running.",
         after_help = "Examples:\n  nodectl deploy                          use ./nodectl.toml\n  \
          nodectl deploy ./public --name shop     a static site\n  \
+         nodectl deploy -f compose.yaml          a Compose project\n  \
          nodectl deploy --image shop:1.4 --port 8080"
     )]
     Deploy(DeployArguments),
@@ -381,7 +382,10 @@ pub enum Verb {
     Why(WhyArguments),
     /// Convert a Docker Compose file to manifests
     #[command(subcommand)]
-    Import(super::commands::deployments::compose::ImportVerb),
+    Import(super::commands::projects::import::ImportVerb),
+    /// List, inspect and remove Compose projects
+    #[command(subcommand, after_help = "Example:\n  nodectl project status shop")]
+    Project(super::commands::projects::manage::ProjectVerb),
     /// Install or remove the node's systemd service
     #[command(subcommand)]
     Service(ServiceVerb),

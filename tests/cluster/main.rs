@@ -12,6 +12,7 @@ mod busybox;
 mod certificates;
 mod clocks;
 mod compatibility;
+mod compose;
 mod containers;
 mod dashboard;
 mod deploys;

@@ -1,22 +1,23 @@
 //! Compose's variable syntax: `$NAME`, `${NAME}`, the operators `-`, `?` and `+`, and `$$`.
 
-use crate::dotenv::Variables;
 use std::collections::BTreeSet;
 
 const NESTING_MAX: usize = 16;
+/// For all the files of a project together, so that files which include each other cannot multiply it.
+const EXPANDED_BYTES_MAX: usize = 4 << 20;
 
-pub struct Interpolator<'a> {
-    variables: &'a Variables,
+/// Finds the value of a variable.
+pub type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+#[derive(Default)]
+pub struct Interpolator {
     /// Variables that were used without a value or a default.
     pub unset: BTreeSet<String>,
+    expanded_bytes: usize,
 }
 
-impl<'a> Interpolator<'a> {
-    pub fn new(variables: &'a Variables) -> Self {
-        Self { variables, unset: BTreeSet::new() }
-    }
-
-    pub fn expand(&mut self, mut text: &str) -> Result<String, String> {
+impl Interpolator {
+    pub fn expand(&mut self, mut text: &str, lookup: Lookup<'_>) -> Result<String, String> {
         let mut expanded = String::new();
         while let Some((before, after)) = text.split_once('$') {
             expanded.push_str(before);
@@ -29,29 +30,48 @@ impl<'a> Interpolator<'a> {
                     continue;
                 }
             };
-            expanded.push_str(&self.resolve(reference)?);
+            expanded.push_str(&self.resolve(reference, lookup)?);
             text = rest;
         }
 
         Ok(expanded + text)
     }
 
-    fn resolve(&mut self, reference: &str) -> Result<String, String> {
-        let (name, modifier) = split_name(reference);
-        // With a colon, an empty variable counts as unset.
-        let value = self.variables.get(name).filter(|value| !(value.is_empty() && modifier.starts_with(':')));
+    /// The value of a variable, which counts towards the limit.
+    pub fn value(&mut self, name: &str, lookup: Lookup<'_>) -> Result<Option<String>, String> {
+        let value = lookup(name);
+        self.expanded_bytes += value.as_ref().map_or(0, String::len);
+        if self.expanded_bytes > EXPANDED_BYTES_MAX {
+            return Err("variables expand to more than 4 MiB".into());
+        }
+        Ok(value)
+    }
 
+    fn resolve(&mut self, reference: &str, lookup: Lookup<'_>) -> Result<String, String> {
+        const INVALID: &str = "invalid variable reference; write $$ for a dollar sign";
+
+        let (name, modifier) = split_name(reference);
+        if !name.starts_with(|c: char| !c.is_ascii_digit()) || modifier == ":" {
+            return Err(INVALID.into());
+        }
+
+        // With a colon, an empty variable counts as unset.
+        let value =
+            self.value(name, lookup)?.filter(|value| !(value.is_empty() && modifier.starts_with(':')));
         let mut operand = modifier.strip_prefix(':').unwrap_or(modifier).chars();
         match (operand.next(), value) {
-            (None | Some('-' | '?'), Some(value)) => Ok(value.clone()),
-            (Some('-'), None) | (Some('+'), Some(_)) => self.expand(operand.as_str()),
+            (None | Some('-' | '?'), Some(value)) => Ok(value),
+            (Some('-'), None) | (Some('+'), Some(_)) => self.expand(operand.as_str(), lookup),
             (Some('+'), None) => Ok(String::new()),
-            (Some('?'), None) => Err(format!("the variable {name} is required: {}", operand.as_str())),
+            (Some('?'), None) => match operand.as_str() {
+                "" => Err(format!("the variable {name} is required; set it in the shell or in .env")),
+                reason => Err(format!("the variable {name} is required: {reason}")),
+            },
             (None, None) => {
                 self.unset.insert(name.to_owned());
                 Ok(String::new())
             }
-            _ => Err(format!("invalid variable reference ${{{reference}}}")),
+            _ => Err(format!("${{{name}…}}: {INVALID}")),
         }
     }
 }

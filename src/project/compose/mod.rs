@@ -1,138 +1,154 @@
-//! Converts a Docker Compose file into one manifest for each service, and a report on every key.
+//! Converts a Docker Compose project into one manifest for each service, and a report on every key.
 //!
-//! `yaml.rs` and `interpolate.rs` read the file, `service.rs` translates a service, and
-//! `network.rs` and `storage.rs` handle its ports and mounts.
+//! `source.rs` chooses the files and `load.rs` reads them into one document. `service.rs` translates
+//! a service, with `network.rs`, `storage.rs`, `secrets.rs` and `health.rs`; `keys.rs` has the keys
+//! without an equivalent. `volumes.rs` and `order.rs` make the decisions that span services.
 
+mod app;
+mod canonical;
+mod directory;
+mod env_file;
+mod health;
 mod interpolate;
+mod keys;
+mod load;
+mod merge;
+mod names;
 mod network;
+mod order;
+mod secrets;
 mod service;
+mod source;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod values;
+mod volumes;
 mod yaml;
 
-use crate::dotenv::{self, Variables};
+pub use app::{App, Data, Secret};
+pub use names::is_secret_of;
+pub use source::{Options, Source, is_compose_file};
+
 use serde::Serialize;
-use serde_json::Value;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use yaml::entries;
 
-#[derive(Debug, Default, Serialize)]
-pub struct Import {
-    /// Dependencies first.
-    pub manifests: Vec<Manifest>,
+/// A file is unreadable or invalid. The message names it, or the key.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Error(String);
+
+/// The use that the manifests are made for.
+#[derive(Clone, Copy)]
+pub enum Target<'a> {
+    /// Files that the user keeps. Apps and secrets are named as in the Compose file.
+    Import,
+    /// A deploy of the whole project. Names start with the project's.
+    Cluster(&'a Deployed),
+}
+
+/// The results of earlier deploys, which decide where a service finds its data.
+#[derive(Debug, Default)]
+pub struct Deployed {
+    /// The project's apps, by service.
+    pub apps: BTreeMap<String, String>,
+    /// The volumes that exist in the tenant, as app and name.
+    pub volumes: BTreeSet<(String, String)>,
+    /// The volumes that the project's apps mount without sharing them.
+    pub private: BTreeSet<(String, String)>,
+    /// The names of those that they share. These stay shared, since the data may be with any of the apps.
+    pub shared: BTreeSet<String>,
+}
+
+pub struct Project {
+    pub name: String,
+    /// Each comes after those that it waits for.
+    pub apps: Vec<App>,
     pub keys: Vec<KeyReport>,
+    /// The project's apps whose service the files no longer have.
+    pub orphans: Vec<String>,
 }
 
-#[derive(Debug, Serialize)]
-pub struct Manifest {
-    pub app: String,
-    pub path: PathBuf,
-    #[serde(skip)]
-    pub text: String,
-}
-
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 pub struct KeyReport {
     pub key: String,
     #[serde(flatten)]
     pub outcome: Outcome,
+    /// The service cannot work without this key, so the project is not deployed.
+    #[serde(rename = "refused", skip_serializing_if = "std::ops::Not::not")]
+    pub is_refused: bool,
 }
 
-#[derive(Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(tag = "outcome", content = "detail", rename_all = "lowercase")]
 pub enum Outcome {
     Kept,
     Changed(String),
     Unsupported(String),
+    /// Scripts know three outcomes, so this one differs only in `refused`.
+    #[serde(rename = "unsupported")]
+    Refused(String),
 }
 
-/// Translates a compose file with the variables of the process and of the `.env` file beside it.
-/// Writes nothing.
-///
-/// # Errors
-/// A file is unreadable or invalid. The message names it.
-pub fn read(file: &Path) -> io::Result<Import> {
-    let dir = file.parent().unwrap_or(Path::new(""));
-    let env_file = dir.join(".env");
-    let mut variables = if env_file.is_file() { dotenv::read(&env_file)? } else { Variables::new() };
-    variables.extend(
-        std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())),
-    );
-
-    translate(&dotenv::read_text(file)?, dir, &variables)
-        .map_err(|problem| io::Error::other(format!("{}: {problem}", file.display())))
+impl KeyReport {
+    fn new(key: impl Into<String>, outcome: Outcome) -> Self {
+        Self { key: key.into(), is_refused: matches!(outcome, Outcome::Refused(_)), outcome }
+    }
 }
 
-fn translate(text: &str, dir: &Path, variables: &Variables) -> Result<Import, String> {
-    // Common in text copied from a web page. YAML would take it as part of a key or a word.
-    if let Some(index) =
-        text.lines().position(|line| line.chars().take_while(|c| *c != '#').any(|c| c == '\u{a0}'))
-    {
-        return Err(format!(
-            "line {}: no-break space; use a plain space, or \\u00a0 in double quotes",
-            index + 1
-        ));
+/// The surroundings of a service that is being translated.
+#[derive(Clone, Copy)]
+struct Context<'a> {
+    source: &'a Source,
+    target: Target<'a>,
+    /// By service.
+    apps: &'a BTreeMap<String, String>,
+    volumes: &'a volumes::Volumes,
+}
+
+impl Source {
+    /// Translates the services. Reads the files and directories that they mount, and writes nothing.
+    pub fn translate(&self, target: Target<'_>) -> Result<Project, Error> {
+        self.project(target).map_err(|problem| Error(format!("{}: {problem}", self.shown_file())))
     }
 
-    let mut interpolator = interpolate::Interpolator::new(variables);
-    let document = yaml::parse(text, &mut |text| interpolator.expand(text))?;
-    let services = &document["services"];
-    if yaml::entries(services).next().is_none() {
-        return Err("it has no services".into());
-    }
+    fn project(&self, target: Target<'_>) -> Result<Project, String> {
+        let names = names::apps(self, target)?;
+        let volumes = volumes::Volumes::decide(self, target, &names)?;
+        let context = Context { source: self, target, apps: &names, volumes: &volumes };
 
-    let mut import = Import::default();
-    for name in interpolator.unset {
-        import.keys.push(KeyReport {
-            key: format!("${name}"),
-            outcome: Outcome::Changed("not set, so it is empty".into()),
-        });
-    }
+        let mut keys = self.keys.clone();
+        let top_level = entries(&self.document).filter(|(key, _)| *key != "services");
+        keys.extend(top_level.map(|(key, _)| KeyReport::new(key, keys::top_level(key))));
 
-    for (key, value) in yaml::entries(&document).filter(|(key, _)| *key != "services") {
-        import.keys.push(KeyReport { key: key.to_owned(), outcome: top_level(key, value) });
-    }
-
-    for name in deploy_order(services)? {
-        let project = service::Project { document: &document, dir, variables };
-        let (manifest, keys) = service::translate(name, project)?;
-        if import.manifests.iter().any(|other| other.app == manifest.app) {
-            return Err(format!("two services would become the app {}: rename one", manifest.app));
+        let mut apps = Vec::new();
+        for (name, waits_for) in order::start_order(context)? {
+            let (app, reports) = service::translate(name, context)?;
+            apps.push(App { waits_for, ..app });
+            keys.extend(reports);
         }
-        import.manifests.push(manifest);
-        import.keys.extend(keys);
-    }
 
-    Ok(import)
-}
-
-fn top_level(key: &str, value: &Value) -> Outcome {
-    match key {
-        "volumes" if yaml::entries(value).any(|(_, options)| yaml::entries(options).next().is_some()) => {
-            Outcome::Changed("volumes are local and start empty; their options are dropped".into())
-        }
-        "volumes" | "secrets" => Outcome::Kept,
-        "version" | "name" => Outcome::Changed("not needed".into()),
-        "networks" => Outcome::Changed(network::ONE_NETWORK.into()),
-        _ if key.starts_with("x-") => Outcome::Changed("expanded where it is used".into()),
-        _ => Outcome::Unsupported("dropped".into()),
-    }
-}
-
-fn deploy_order(services: &Value) -> Result<Vec<&str>, String> {
-    let mut waiting: Vec<&str> = yaml::entries(services).map(|(name, _)| name).collect();
-    let mut order = Vec::new();
-    while !waiting.is_empty() {
-        let is_ready = |name: &&str| {
-            yaml::pairs(&services[*name]["depends_on"]).iter().all(|(other, _)| !waiting.contains(other))
+        let orphans = match target {
+            Target::Import => Vec::new(),
+            Target::Cluster(deployed) => {
+                let is_gone = |(service, app): &(&String, &String)| {
+                    !self.disabled.contains(*service) && !names.values().any(|used| used == *app)
+                };
+                deployed.apps.iter().filter(is_gone).map(|(_, app)| app.clone()).collect()
+            }
         };
-        let next = waiting
-            .iter()
-            .position(is_ready)
-            .ok_or_else(|| format!("depends_on has a cycle among {}", waiting.join(", ")))?;
-        order.push(waiting.remove(next));
+        Ok(Project { name: self.name.clone(), apps, keys, orphans })
     }
+}
 
-    Ok(order)
+/// The way from the directory `from` to `to`. Both are absolute.
+fn relative(from: &Path, to: &Path) -> String {
+    let common = from.components().zip(to.components()).take_while(|(one, other)| one == other).count();
+    let up = from.components().skip(common).map(|_| "..".to_owned());
+    let down = to.components().skip(common).map(|part| part.as_os_str().to_string_lossy().into_owned());
+
+    let path = up.chain(down).collect::<Vec<_>>().join("/");
+    if path.is_empty() { ".".into() } else { path }
 }

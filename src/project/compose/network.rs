@@ -1,14 +1,17 @@
-//! The port of a service. Compose lets services reach each other on any port, and a nodectl process
-//! has one, so it is inferred where the file does not declare it.
+//! The names, networks and ports of a service.
+//!
+//! Within the project every TCP port is reachable, so `ports` decides only what the outside reaches:
+//! one HTTP port through the proxy, and others as public TCP ports. Databases stay inside.
 
-use super::Outcome::{Changed, Kept, Unsupported};
+use super::Outcome::{self, Changed, Kept, Refused, Unsupported};
 use super::service::Service;
-use super::yaml::{entries, items};
+use super::values::{image_name, words};
+use super::yaml::{entries, is_true, items, strings};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
-pub(super) const ONE_NETWORK: &str = "every app can reach every other by its name; aliases are dropped";
-
-/// Images that are commonly used without `ports`. None of them speaks HTTP.
+/// Images that are commonly used without `ports`. None of them speaks HTTP on this port.
 const BACKENDS: [(&[&str], u16); 7] = [
     (&["postgres", "postgresql", "postgis", "pgvector", "timescaledb"], 5432),
     (&["mysql", "mariadb"], 3306),
@@ -18,101 +21,294 @@ const BACKENDS: [(&[&str], u16); 7] = [
     (&["rabbitmq"], 5672),
     (&["nats"], 4222),
 ];
+const SERVER_PROGRAMS: [&str; 7] =
+    ["postgres", "mysqld", "mariadbd", "redis-server", "valkey-server", "mongod", "memcached"];
+/// Databases, brokers and debuggers. A file publishes them for a developer's machine, not for the internet.
+const PRIVATE_PORTS: [u16; 18] = [
+    1433, 1521, 2181, 2345, 3306, 4222, 5005, 5432, 5672, 6379, 7687, 9042, 9092, 9229, 9230, 9300, 11211,
+    27017,
+];
+const TLS_PORTS: [u16; 3] = [443, 8443, 9443];
+/// Other protocols than plain HTTP.
+const TCP_PORTS: [u16; 22] = [
+    21, 22, 25, 53, 110, 143, 389, 465, 514, 587, 636, 993, 995, 1025, 1883, 2222, 5044, 5222, 6881, 8883,
+    22000, 25565,
+];
+const NAMES_MAX: usize = 32;
+const PUBLIC_PORTS_MAX: usize = 100;
+
+/// An entry of `ports` or `expose`.
+struct Ports {
+    target: RangeInclusive<u16>,
+    /// The first port on the host. `None` lets Docker choose.
+    published: Option<u16>,
+    is_tcp: bool,
+    /// It is bound to one address of the host, usually loopback, and so not meant for everyone.
+    is_local: bool,
+}
 
 impl Service<'_> {
     /// Chooses the port and returns the name of the process. Only `web` gets a URL.
-    pub fn connect(&mut self) -> &'static str {
+    pub fn connect(&mut self) -> Result<&'static str, String> {
         let source = self.source;
-        let declared =
-            |key: &str| -> Vec<u16> { items(&source[key]).iter().filter_map(container_port).collect() };
-        let (published, exposed) = (declared("ports"), declared("expose"));
-        let backend = backend_port(source);
-        let listed = [&published[..], &exposed[..]].concat();
-        let port = backend
-            .filter(|port| listed.contains(port))
-            .or(listed.iter().copied().min_by_key(|port| [22, 443].contains(port)))
-            .or_else(|| self.referenced_port())
-            .or(backend);
+        let read = |key: &str| -> Result<Vec<Ports>, String> {
+            let all = items(&source[key]).iter().map(|entry| parse(entry).ok_or_else(|| invalid(key, entry)));
+            all.collect()
+        };
+        let (published, exposed) = (read("ports")?, read("expose")?);
+        let (port, is_web) =
+            if self.app.is_one_shot { (None, false) } else { choose(source, &published, &exposed) };
 
-        let mut public =
-            items(&source["ports"]).iter().filter(|entry| !is_loopback(entry)).filter_map(container_port);
-        let is_web = backend.is_none() && public.any(|public| Some(public) == port);
-        self.report_ports(port, is_web);
-
-        let Some(port) = port else { return "worker" };
-        if listed.is_empty() {
-            self.report("expose", Changed(format!("assuming that it listens on port {port}")));
-        }
-        self.process["port"] = port.into();
-        if self.env.remove("PORT").is_some_and(|value| value != port.to_string()) {
-            self.report("environment.PORT", Changed(format!("nodectl sets it to {port}")));
-        }
-
-        // Port 80 of an app's internal address always leads to it, as HTTP.
-        if port != 80 {
-            self.manifest["tcp"] = json!([{ "port": port }]);
-        } else if !is_web {
-            // Without a [[tcp]], a process with a port would be served publicly.
-            self.manifest["tcp"] = json!([{ "port": 8080 }]);
-        }
-
-        if is_web { "web" } else { "server" }
-    }
-
-    fn report_ports(&mut self, chosen: Option<u16>, is_web: bool) {
-        let source = self.source;
-        for key in ["ports", "expose"] {
-            for (index, entry) in items(&source[key]).iter().enumerate() {
-                let outcome = match container_port(entry).filter(|port| Some(*port) == chosen) {
-                    None => Unsupported(format!("{entry} is dropped: a process has one TCP port")),
-                    Some(_) if key == "expose" => Kept,
-                    Some(port) if is_web => Changed(format!(
-                        "port {port} is served by the HTTP proxy; add a [[route]] for your domain"
-                    )),
-                    Some(port) if is_loopback(entry) => Changed(format!(
-                        "port {port} was bound to loopback, so only other apps reach it; a [[route]] publishes it"
-                    )),
-                    Some(port) => Changed(format!("port {port} is reachable only from other apps")),
-                };
-                self.report(&format!("{key}[{index}]"), outcome);
+        if let Some(port) = port {
+            self.process["port"] = port.into();
+            // Port 80 of an app's internal address always leads to it, as HTTP. Without a [[tcp]], a process
+            // with a port would be served publicly.
+            if port != 80 || !is_web {
+                self.manifest["tcp"] = json!([{ "port": if port == 80 { 8080 } else { port } }]);
             }
         }
-    }
 
-    /// The port in a mention such as `api:3000` or `http://api/` in any environment or command.
-    fn referenced_port(&self) -> Option<u16> {
-        let services = entries(&self.project.document["services"]);
-        let settings: String = services
-            .flat_map(|(_, other)| ["environment", "command"].map(|key| other[key].to_string()))
-            .collect();
+        for (index, entry) in published.iter().enumerate() {
+            let outcome = self.publish(entry, port, is_web);
+            self.report(&format!("ports[{index}]"), outcome);
+        }
+        for (index, entry) in exposed.iter().enumerate() {
+            self.report(&format!("expose[{index}]"), if entry.is_tcp { Kept } else { no_udp(entry) });
+        }
 
-        let is_name_part = |c: char| c.is_alphanumeric() || "-_.".contains(c);
-        settings.match_indices(self.name).find_map(|(at, name)| {
-            let (before, after) = (&settings[..at], &settings[at + name.len()..]);
-            if before.ends_with(is_name_part) || after.starts_with(is_name_part) {
-                return None;
-            }
-            match after.strip_prefix(':') {
-                // Keeping the @ rules out a user and password, as in postgres:1234@host.
-                Some(rest) => rest.split(|c| !is_name_part(c) && c != '@').next()?.parse().ok(),
-                None => before.ends_with("http://").then_some(80),
-            }
+        Ok(match port {
+            Some(_) if is_web => "web",
+            Some(_) => "server",
+            None => "worker",
         })
     }
+
+    fn publish(&mut self, entry: &Ports, main: Option<u16>, is_web: bool) -> Outcome {
+        let port = *entry.target.start();
+        let inside = |reason: &str| {
+            Changed(format!(
+                "port {port} {reason}, so only other services and `nodectl port-forward` reach it"
+            ))
+        };
+
+        match entry.published {
+            _ if !entry.is_tcp => no_udp(entry),
+            _ if main.is_none() => Changed("a service that runs to completion publishes no port".into()),
+            _ if is_web && main == Some(port) && entry.target.len() == 1 => {
+                Changed(format!("port {port} is served by the HTTP proxy, at the app's URL"))
+            }
+            _ if entry.is_local => inside("was bound to one address of the host"),
+            _ if is_private(self.source, port) => inside("belongs to a database or a debugger"),
+            None => inside("has no fixed port on the host"),
+            Some(443) if is_web => {
+                Changed(format!("the proxy serves HTTPS itself, so port {port} is not published"))
+            }
+            Some(first) => self.add_public_ports(entry, first, main),
+        }
+    }
+
+    fn add_public_ports(&mut self, entry: &Ports, first: u16, main: Option<u16>) -> Outcome {
+        let mut services = items(&self.manifest["tcp"]).to_vec();
+        let pairs = entry.target.clone().zip(first..=u16::MAX);
+        if services.len() + entry.target.len() > PUBLIC_PORTS_MAX {
+            return Unsupported(format!("a service publishes at most {PUBLIC_PORTS_MAX} ports"));
+        }
+        if let Some((port, public)) =
+            pairs.clone().find(|(_, it)| matches!(it, 22 | 80 | 443 | 7400..=7403 | 7422))
+        {
+            return Unsupported(format!(
+                "the nodes use port {public} themselves; publish port {port} on another"
+            ));
+        }
+
+        for (port, public) in pairs {
+            // The same port is often listed for both IPv4 and IPv6.
+            if services.iter().any(|other| other["public_port"] == public) {
+                continue;
+            }
+
+            let is_unpublished =
+                |other: &Value| other.get("target_port").is_none() && other.get("public_port").is_none();
+            if main == Some(port) && services.first().is_some_and(is_unpublished) {
+                services[0]["public_port"] = public.into();
+            } else {
+                let is_free =
+                    |inner: &u16| *inner != 80 && services.iter().all(|other| other["port"] != *inner);
+                let inner = [port, public].into_iter().chain(10_000..u16::MAX).find(is_free);
+                services.push(json!({ "target_port": port, "port": inner, "public_port": public }));
+            }
+        }
+        self.manifest["tcp"] = services.into();
+
+        Changed(format!("port {} is public as TCP port {first} of every node", entry.target.start()))
+    }
+
+    /// The names under which other services reach this one. The service's own comes first.
+    pub fn names(&mut self) -> Vec<String> {
+        let (source, project) = (self.source, self.context.source);
+        let container = format!("{}-{}-1", project.own_name, self.name);
+        let aliases = entries(&source["networks"]).flat_map(|(_, network)| strings(&network["aliases"]));
+        let links = project.services().flat_map(|(_, other)| strings(&other["links"]));
+        let links = links.filter_map(|link| link.split_once(':')).filter(|(name, _)| *name == self.name);
+        let others = [
+            source["container_name"].as_str().unwrap_or(&container),
+            source["hostname"].as_str().unwrap_or(""),
+        ];
+
+        let mut seen: BTreeSet<String> = project.services().map(|(name, _)| name.to_lowercase()).collect();
+        let mut names = vec![self.name.to_lowercase()];
+        for name in others.into_iter().chain(aliases).chain(links.map(|(_, alias)| alias)) {
+            let fits = name.split('.').all(|part| (1..=63).contains(&part.len()));
+            if fits && seen.insert(name.to_lowercase()) {
+                names.push(name.to_lowercase());
+            }
+        }
+
+        if names.len() > NAMES_MAX {
+            names.truncate(NAMES_MAX);
+            self.report("networks", Unsupported(format!("a service has at most {NAMES_MAX} names")));
+        }
+        names
+    }
+
+    pub fn join_networks(&mut self, value: &Value) -> Outcome {
+        let project = self.context.source;
+        let defined = &project.document["networks"];
+        if entries(value).next().is_some()
+            && entries(value).all(|(name, _)| is_true(&defined[name]["internal"]))
+        {
+            self.manifest["network"]["egress"] = json!([]);
+        }
+
+        let is_apart = |other: &Value| {
+            let has = |name: &str| {
+                other["networks"].get(name).is_some() || (name == "default" && other["networks"].is_null())
+            };
+            !entries(value).any(|(name, _)| has(name))
+        };
+        let is_set = |key: &str| entries(value).any(|(_, network)| !network[key].is_null());
+        let is_on_lan =
+            |name: &str| defined[name]["driver"] == "macvlan" || defined[name]["driver"] == "ipvlan";
+        if entries(value).any(|(name, _)| is_on_lan(name)) {
+            Refused("a container cannot have an address on the node's network".into())
+        } else if is_set("ipv4_address") || is_set("ipv6_address") {
+            Unsupported("a service has no fixed address; use its name".into())
+        } else if entries(value)
+            .any(|(name, _)| defined[name]["external"].is_object() || is_true(&defined[name]["external"]))
+        {
+            Changed("apps outside the project are reached by their own names".into())
+        } else if project.services().any(|(_, other)| is_apart(other)) {
+            Changed("the project has one network, so services on different ones can reach each other".into())
+        } else {
+            Kept
+        }
+    }
+
+    pub fn set_network_mode(&mut self, mode: &str) -> Outcome {
+        match mode {
+            "" | "bridge" | "default" => Kept,
+            "host" => Refused("a container cannot use the host network; publish its ports instead".into()),
+            "none" => {
+                self.manifest["network"]["egress"] = json!([]);
+                Changed("it reaches other apps, but nothing outside the cluster".into())
+            }
+            _ if mode.contains(':') => {
+                Refused("containers cannot share a network; use the service's name".into())
+            }
+            _ => Changed("it is on the project's network".into()),
+        }
+    }
+
+    pub fn add_hosts(&mut self, value: &Value) -> Outcome {
+        let (gateways, lines): (Vec<&str>, Vec<&str>) =
+            strings(value).partition(|line| line.ends_with("host-gateway"));
+        if !lines.is_empty() {
+            self.process["extra_hosts"] = lines.iter().map(|line| line.replace(['[', ']'], "")).collect();
+        }
+        if gateways.is_empty() {
+            Kept
+        } else {
+            Unsupported("host-gateway: containers cannot reach the node's ports".into())
+        }
+    }
 }
 
-/// `None` for UDP and for ranges.
-fn container_port(entry: &Value) -> Option<u16> {
-    let text = entry.get("target").unwrap_or(entry).as_str().filter(|_| entry["protocol"] != "udp")?;
-    text.trim_end_matches("/tcp").rsplit(':').next()?.parse().ok()
+/// The well-known port of a database image, unless the service runs something else or may have moved it.
+pub fn backend_port(service: &Value) -> Option<u16> {
+    let (command, _) = words(&service["command"]).ok()?;
+    let is_server = command
+        .first()
+        .is_none_or(|first| first.starts_with('-') || SERVER_PROGRAMS.contains(&first.as_str()));
+    let (_, port) = BACKENDS.iter().find(|(names, _)| names.contains(&image_name(service)))?;
+    (is_server && service["entrypoint"].is_null()).then_some(*port)
 }
 
-fn is_loopback(entry: &Value) -> bool {
-    let address = entry.get("host_ip").unwrap_or(entry).as_str().unwrap_or_default();
-    ["127.", "::1", "[::1]"].iter().any(|prefix| address.starts_with(prefix))
+/// The port that must be open for the service to be ready, and whether it is served as HTTP.
+fn choose(service: &Value, published: &[Ports], exposed: &[Ports]) -> (Option<u16>, bool) {
+    let first = |entry: &Ports| *entry.target.start();
+    let is_http =
+        |port: &u16| !is_private(service, *port) && !TCP_PORTS.contains(port) && !TLS_PORTS.contains(port);
+    let public = published.iter().filter(|entry| entry.is_tcp && !entry.is_local && entry.target.len() == 1);
+    if let Some(port) = public.map(first).filter(is_http).min_by_key(|port| *port != 80) {
+        return (Some(port), true);
+    }
+
+    let backend = backend_port(service);
+    let listed = published.iter().chain(exposed).filter(|entry| entry.is_tcp).map(first);
+    let port = listed.min_by_key(|port| (Some(*port) != backend, !is_http(port)));
+    (port.or(backend.filter(|_| !may_move_port(service))), false)
 }
 
-fn backend_port(service: &Value) -> Option<u16> {
-    let name = service["image"].as_str()?.rsplit('/').next()?.split([':', '@']).next()?;
-    BACKENDS.iter().find(|(names, _)| names.contains(&name)).map(|(_, port)| *port)
+fn may_move_port(service: &Value) -> bool {
+    let command = service["command"].to_string();
+    ["port", "-p ", "\"-p\"", "conf", "socket"].iter().any(|word| command.contains(word))
+        || entries(&service["environment"]).any(|(name, _)| name.contains("PORT"))
+        || items(&service["volumes"])
+            .iter()
+            .any(|mount| mount["target"].as_str().is_some_and(|path| path.starts_with("/etc/")))
+        || !service["configs"].is_null()
+}
+
+fn is_private(service: &Value, port: u16) -> bool {
+    // NATS and RabbitMQ have an HTTP console.
+    let is_console = [8222, 15672].contains(&port);
+    !is_console
+        && (PRIVATE_PORTS.contains(&port)
+            || BACKENDS.iter().any(|(names, _)| names.contains(&image_name(service))))
+}
+
+fn parse(entry: &Value) -> Option<Ports> {
+    if let Some(short) = entry.as_str() {
+        let (ports, protocol) = short.split_once('/').unwrap_or((short, "tcp"));
+        let target = range(ports.rsplit(':').next()?)?;
+        return Some(Ports { target, published: None, is_tcp: protocol == "tcp", is_local: false });
+    }
+
+    let published = match entry["published"].as_str()? {
+        "" | "0" => None,
+        written => Some(*range(written)?.start()),
+    };
+    let is_local = entry["host_ip"] != "0.0.0.0" && entry["host_ip"] != "::";
+    Some(Ports {
+        target: range(entry["target"].as_str()?)?,
+        published,
+        is_tcp: entry["protocol"] == "tcp",
+        is_local,
+    })
+}
+
+fn range(text: &str) -> Option<RangeInclusive<u16>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let (first, last) = (first.trim().parse::<u16>().ok()?, last.trim().parse::<u16>().ok()?);
+    (1..=last).contains(&first).then_some(first..=last)
+}
+
+fn invalid(key: &str, entry: &Value) -> String {
+    let parts: Vec<&str> =
+        [entry, &entry["published"], &entry["target"]].into_iter().filter_map(Value::as_str).collect();
+    format!("{key}: {:?} is not a port, or a range, from 1 to 65535", parts.join(":").trim_start_matches(':'))
+}
+
+fn no_udp(entry: &Ports) -> Outcome {
+    Unsupported(format!("port {} is unreachable: nodectl carries only TCP", entry.target.start()))
 }

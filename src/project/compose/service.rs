@@ -1,68 +1,106 @@
-//! One compose service as an app with one process.
+//! One Compose service as an app with one process.
 
-use super::Outcome::{self, Changed, Kept, Unsupported};
-use super::yaml::{entries, is_true, items, pairs, text};
-use super::{KeyReport, Manifest, network};
-use crate::dotenv::{self, Variables};
-use crate::label::label_from;
+use super::Outcome::{self, Changed, Kept, Refused};
+use super::canonical::is_remote;
+use super::merge::merge;
+use super::order::{self, OneShot};
+use super::values::{bytes, cpu_milli, duration, image_name, milliseconds, number, size, words};
+use super::yaml::{entries, entries_mut, is_true, items, strings, take, text};
+use super::{App, Context, KeyReport, keys, relative};
+use crate::source::normalize;
 use serde_json::{Value, json};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-/// Compose has no default limit, and nodectl's 256 MB is too little for MySQL or a JVM.
-const DEFAULT_MEMORY: &str = "512MiB";
+/// Compose has no default limit, and nodectl's 256 MB is too little for MySQL.
+const DEFAULT_MEMORY_BYTES: u64 = 512 << 20;
+/// Parts of the names of images that do not start with the default.
+const LARGE_IMAGES: [&str; 12] = [
+    "cassandra",
+    "clickhouse",
+    "elasticsearch",
+    "gitlab",
+    "kafka",
+    "keycloak",
+    "kibana",
+    "logstash",
+    "metabase",
+    "mssql",
+    "opensearch",
+    "sonarqube",
+];
+const DEFAULT_CPU_MILLI: u64 = 100;
 
 /// Mappings whose keys are translated and reported one by one.
-const NESTED: [&str; 6] = [
-    "build",
-    "healthcheck",
-    "deploy",
-    "deploy.resources",
-    "deploy.resources.limits",
-    "deploy.resources.reservations",
-];
-
-/// The compose file and its surroundings.
-#[derive(Clone, Copy)]
-pub(super) struct Project<'a> {
-    pub document: &'a Value,
-    pub dir: &'a Path,
-    pub variables: &'a Variables,
-}
+const NESTED: [&str; 5] =
+    ["build", "deploy", "deploy.resources", "deploy.resources.limits", "deploy.resources.reservations"];
 
 /// A translation in progress.
 pub(super) struct Service<'a> {
     pub name: &'a str,
-    pub project: Project<'a>,
+    pub context: Context<'a>,
     pub source: &'a Value,
+    pub app: App,
     pub manifest: Value,
     pub process: Value,
-    pub env: Variables,
+    pub writes_host_path: bool,
+    is_built: bool,
     keys: Vec<KeyReport>,
 }
 
-pub(super) fn translate(name: &str, project: Project<'_>) -> Result<(Manifest, Vec<KeyReport>), String> {
-    let app = label_from(name).ok_or_else(|| format!("the service name {name:?} has no letter or digit"))?;
-    let source = &project.document["services"][name];
-    if source["image"].is_null() && source["build"].is_null() {
+pub(super) fn translate<'a>(name: &'a str, context: Context<'a>) -> Result<(App, Vec<KeyReport>), String> {
+    let source = context.source.service(name);
+    let has_image = source["image"].as_str().is_some_and(|image| !image.is_empty());
+    if !has_image && source["build"].is_null() && source["provider"].is_null() {
         return Err(format!("services.{name} has neither image nor build"));
     }
 
-    let (manifest, process) = (json!({ "app": app }), json!({}));
-    let mut service =
-        Service { name, project, source, manifest, process, env: Variables::new(), keys: Vec::new() };
-    if !app.eq_ignore_ascii_case(name) {
-        service
-            .report("name", Changed(format!("the app and its host name are {app}; update references to it")));
-    }
-    service.walk("", source)?;
+    // A file that is handed out without its source relies on the published image.
+    let has_source = source["build"]["context"].as_str().is_some_and(|path| Path::new(path).is_dir());
+    let is_built = source["build"].is_object() && (has_source || !has_image);
+    let one_shot = order::one_shot(name, context.source);
+    let app = App {
+        name: context.apps[name].clone(),
+        service: name.to_owned(),
+        dir: if is_built {
+            build_root(&source["build"], &context.source.dir)
+        } else {
+            context.source.dir.clone()
+        },
+        is_one_shot: one_shot.is_some(),
+        may_exit: one_shot.is_none() && !order::always_restarts(source),
+        ..App::default()
+    };
 
-    let text = toml::to_string(&service.finish()).map_err(|error| format!("services.{name}: {error}"))?;
-    Ok((Manifest { path: project.dir.join(format!("{app}.nodectl.toml")), app, text }, service.keys))
+    let (manifest, process, keys) = (json!({ "app": app.name }), json!({}), Vec::new());
+    let mut service =
+        Service { name, context, source, app, manifest, process, writes_host_path: false, is_built, keys };
+    service.walk("", source)?;
+    service.finish(one_shot).map_err(|problem| format!("services.{name}.{problem}"))?;
+    service.validate();
+
+    Ok((service.app, service.keys))
+}
+
+/// A manifest's build cannot leave its directory, so that must hold the context and the Dockerfile.
+fn build_root(build: &Value, project: &Path) -> PathBuf {
+    let context = Path::new(build["context"].as_str().unwrap_or_default());
+    let dockerfile =
+        Path::new("/").join(normalize(&context.join(build["dockerfile"].as_str().unwrap_or("Dockerfile"))));
+    let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let holds_both =
+        |dir: &&Path| [context, dockerfile.as_path()].iter().all(|path| real(path).starts_with(real(dir)));
+
+    let candidates = std::iter::once(project).chain(context.ancestors());
+    candidates.filter(|dir| dir.is_absolute()).find(holds_both).unwrap_or(project).to_owned()
 }
 
 impl Service<'_> {
     pub fn report(&mut self, key: &str, outcome: Outcome) {
-        self.keys.push(KeyReport { key: format!("services.{}.{key}", self.name), outcome });
+        self.keys.push(KeyReport::new(format!("services.{}.{key}", self.name), outcome));
+    }
+
+    pub fn push(&mut self, key: &str, item: Value) {
+        super::app::push(&mut self.process, key, item);
     }
 
     fn walk(&mut self, prefix: &str, mapping: &Value) -> Result<(), String> {
@@ -71,8 +109,13 @@ impl Service<'_> {
             let located = |problem: String| format!("services.{name}.{key}: {problem}");
             match key.as_str() {
                 _ if value.is_null() => self.report(&key, Kept),
-                "ports" | "expose" => {} // reported by `connect`
-                "volumes" | "tmpfs" | "secrets" => self.mount_all(&key, value).map_err(located)?,
+                "ports" | "expose" | "healthcheck" => {} // reported by `finish`
+                "build" if !self.is_built => {
+                    self.report(&key, Changed("its context is not here, so the image is pulled".into()))
+                }
+                "volumes" | "tmpfs" | "secrets" | "configs" | "build.secrets" => {
+                    self.each_entry(&key, value).map_err(located)?;
+                }
                 key if NESTED.contains(&key) && value.is_object() => self.walk(&format!("{key}."), value)?,
                 key => {
                     let outcome = self.translate_key(key, value).map_err(located)?;
@@ -84,184 +127,271 @@ impl Service<'_> {
         Ok(())
     }
 
+    fn each_entry(&mut self, key: &str, list: &Value) -> Result<(), String> {
+        const ENTRIES_MAX: usize = 128;
+        if items(list).len() > ENTRIES_MAX {
+            return Err(format!("it has more than {ENTRIES_MAX} entries"));
+        }
+
+        for (index, entry) in items(list).iter().enumerate() {
+            let outcome = match key {
+                "volumes" => self.mount(entry)?,
+                "tmpfs" => self.short_tmpfs(entry)?,
+                "secrets" => self.secret(entry)?,
+                "configs" => self.config(entry)?,
+                _ => self.build_secret(entry)?,
+            };
+            self.report(&format!("{key}[{index}]"), outcome);
+        }
+
+        Ok(())
+    }
+
     fn translate_key(&mut self, key: &str, value: &Value) -> Result<Outcome, String> {
         let process = &mut self.process;
         match key {
-            "image" if !self.source["build"].is_null() => {
-                return Ok(Changed("the app is built instead".into()));
-            }
+            "image" if self.is_built => {}
             "image" => self.manifest["image"] = text(value)?.into(),
-            "build" | "build.context" => self.manifest["build"]["context"] = text(value)?.into(),
-            "build.dockerfile" => self.manifest["build"]["dockerfile"] = text(value)?.into(),
-            "build.target" => self.manifest["build"]["target"] = text(value)?.into(),
-            "build.args" => self.manifest["build"]["args"] = json!(self.assignments(value)),
-            "environment" => self.env.extend(self.assignments(value)),
-            "env_file" => return self.read_env_files(value),
-            "command" if words(value)?.is_empty() => {
-                return Ok(Unsupported("it is empty; set entrypoint instead".into()));
-            }
-            "command" | "entrypoint" => process[key] = words(value)?.into(),
-            "user" | "working_dir" => process[key] = text(value)?.into(),
+            "pull_policy" => self.app.always_pulls |= value == "always",
+            "environment" => self.manifest["env"] = assignments(value)?,
+            "command" | "entrypoint" => return self.set_command(key, value),
+            // These come from variables that are not set, and mean the default to Docker.
+            "user" | "working_dir" | "hostname" if text(value)?.trim_matches(':').is_empty() => {}
+            "user" | "working_dir" | "hostname" => process[key] = text(value)?.trim_end_matches(':').into(),
             "init" | "read_only" => process[key] = is_true(value).into(),
-            "shm_size" => process[key] = size(value)?,
-            "mem_limit" | "deploy.resources.limits.memory" => process["memory"] = size(value)?,
-            "cpus" | "deploy.resources.limits.cpus" => process["cpu_max"] = text(value)?.into(),
-            "deploy.resources.reservations.cpus" => process["cpu"] = text(value)?.into(),
-            "pids_limit" | "deploy.resources.limits.pids" => process["pids"] = number(value)?,
-            "scale" | "deploy.replicas" => process["count"] = number(value)?,
-            "stop_signal" => process["stop"]["signal"] = text(value)?.trim_start_matches("SIG").into(),
-            "stop_grace_period" => process["stop"]["grace"] = duration(value)?,
-            "healthcheck.test" => {
-                if let Some(command) = health_command(value)? {
-                    process["health"]["command"] = command.into();
-                }
+            "scale" | "deploy.replicas" if self.app.is_one_shot && number(value)? != 1 => {
+                return Ok(Changed("a service that runs to completion runs once".into()));
             }
-            "healthcheck.interval" => process["health"]["interval"] = duration(value)?,
-            "healthcheck.timeout" => process["health"]["timeout"] = duration(value)?,
-            "healthcheck.retries" => process["health"]["unhealthy"] = number(value)?,
-            "healthcheck.start_period" | "healthcheck.disable" => {} // used by `finish_health`
-            "depends_on" => return Ok(self.add_dependencies(value)),
-            "restart" if value == "always" || value == "unless-stopped" => {}
-            _ => return Ok(without_equivalent(key)),
+            "scale" | "deploy.replicas" if self.app.is_one_shot => {}
+            "scale" | "deploy.replicas" => process["count"] = number(value)?.into(),
+            "stop_signal" => {
+                process["stop"]["signal"] = text(value)?.to_uppercase().trim_start_matches("SIG").into()
+            }
+            "stop_grace_period" => process["stop"]["grace"] = duration(milliseconds(value)?),
+            "networks" => return Ok(self.join_networks(value)),
+            "network_mode" => return Ok(self.set_network_mode(text(value)?)),
+            "extra_hosts" => return Ok(self.add_hosts(value)),
+            "restart" | "deploy.restart_policy" => return Ok(self.restart_outcome()),
+            "depends_on" => return dependency_outcome(value),
+            "volumes_from" if strings(value).any(|entry| entry.starts_with("container:")) => {
+                return Ok(Refused("it names a container outside the project".into()));
+            }
+            "deploy.update_config" if value["order"] == "stop-first" => {
+                self.manifest["deploy"]["strategy"] = "recreate".into();
+            }
+            // These are used while loading, or by `finish`.
+            "env_file" | "profiles" | "volumes_from" | "links" | "container_name" | "x-nodectl" => {}
+            _ if key.starts_with("build.") => return self.translate_build_key(key, value),
+            _ => return self.translate_limit(key, value),
         }
 
         Ok(Kept)
     }
 
-    fn add_dependencies(&mut self, value: &Value) -> Outcome {
-        let services = &self.project.document["services"];
-        let names = pairs(value).into_iter().map(|(name, _)| name).filter(|name| !services[*name].is_null());
-        let (one_off, lasting): (Vec<&str>, Vec<&str>) =
-            names.partition(|name| value[*name]["condition"] == "service_completed_successfully");
-        let apps: Vec<String> = lasting.into_iter().filter_map(label_from).collect();
-        if !apps.is_empty() {
-            self.manifest["depends_on"] = apps.into();
+    fn translate_build_key(&mut self, key: &str, value: &Value) -> Result<Outcome, String> {
+        let build = &mut self.manifest["build"];
+        match key {
+            "build.context" if is_remote(text(value)?) => {
+                return Ok(Refused("a remote context cannot be built; clone it and give its path".into()));
+            }
+            "build.context" if !Path::new(text(value)?).is_dir() => {
+                let context = relative(&self.context.source.dir, Path::new(text(value)?));
+                build["context"] = context.as_str().into();
+                return Ok(Refused(format!("the directory {context} does not exist")));
+            }
+            "build.context" => build["context"] = relative(&self.app.dir, Path::new(text(value)?)).into(),
+            "build.dockerfile" | "build.target" if value == "" => {}
+            "build.dockerfile" => build["dockerfile"] = text(value)?.into(),
+            "build.target" => build["target"] = text(value)?.into(),
+            "build.args" => build["args"] = assignments(value)?,
+            "build.dockerfile_inline" => {
+                let context = Path::new(text(&self.source["build"]["context"])?);
+                build["dockerfile"] = relative(context, &self.app.dockerfile_path()).into();
+                self.app.dockerfile = Some(text(value)?.to_owned());
+            }
+            "build.pull" => self.app.always_pulls |= is_true(value),
+            "build.no_cache" => self.app.skips_cache = is_true(value),
+            _ => return Ok(keys::without_equivalent(key, value)),
         }
 
-        if one_off.is_empty() {
-            Changed("each dependency also sets NAME_HOST, NAME_PORT and NAME_URL".into())
-        } else {
-            Unsupported("make the one-off service this app's [deploy] release_command".into())
-        }
+        Ok(Kept)
     }
 
-    /// A name without a value takes it from the shell, or is left out.
-    fn assignments(&self, value: &Value) -> Variables {
-        let assign = |(name, value): (&str, Option<&str>)| {
-            Some((
-                name.to_owned(),
-                value.map(str::to_owned).or_else(|| self.project.variables.get(name).cloned())?,
-            ))
-        };
-        pairs(value).into_iter().filter_map(assign).collect()
-    }
-
-    fn read_env_files(&mut self, value: &Value) -> Result<Outcome, String> {
-        // `environment` wins over the files, and a later file over an earlier one.
-        for entry in items(value).iter().rev() {
-            let path = self.project.dir.join(text(entry.get("path").unwrap_or(entry))?);
-            if entry.get("required").is_none_or(is_true) || path.exists() {
-                for (name, value) in dotenv::read(&path).map_err(|error| error.to_string())? {
-                    self.env.entry(name).or_insert(value);
+    fn translate_limit(&mut self, key: &str, value: &Value) -> Result<Outcome, String> {
+        let is_unlimited = value == "0" || value == "-1" || value == "";
+        let (name, limit): (&str, Value) = match key {
+            "shm_size" | "mem_limit" | "cpus" | "pids_limit" if is_unlimited => return Ok(Kept),
+            _ if is_unlimited && key.starts_with("deploy.resources.") => return Ok(Kept),
+            "shm_size" => (key, size(bytes(text(value)?)?).into()),
+            "mem_limit" | "deploy.resources.limits.memory" => ("memory", size(bytes(text(value)?)?).into()),
+            "pids_limit" | "deploy.resources.limits.pids" => ("pids", number(value)?.into()),
+            "cpus" | "deploy.resources.limits.cpus" => match cpu_milli(value)? {
+                0 => return Ok(Kept),
+                milli => {
+                    if milli < DEFAULT_CPU_MILLI && self.process.get("cpu").is_none() {
+                        self.process["cpu"] = format!("{milli}m").into();
+                    }
+                    ("cpu_max", format!("{milli}m").into())
                 }
+            },
+            "deploy.resources.reservations.cpus" => ("cpu", format!("{}m", cpu_milli(value)?.max(1)).into()),
+            "mem_reservation" | "deploy.resources.reservations.memory" => {
+                return Ok(Changed("the whole limit is reserved".into()));
             }
-        }
-
-        Ok(Changed("the values are copied into [env]".into()))
-    }
-
-    fn finish(&mut self) -> Value {
-        let process_name = self.connect();
-        self.finish_health();
-        if self.process.get("memory").is_none() {
-            self.process["memory"] = DEFAULT_MEMORY.into();
-            self.report(
-                "mem_limit",
-                Changed(format!("every process has a limit; memory is set to {DEFAULT_MEMORY}")),
-            );
-        }
-
-        if !self.source["build"].is_null() && self.source["build"]["dockerfile"].is_null() {
-            self.manifest["build"]["dockerfile"] = "Dockerfile".into();
-        }
-        if !self.env.is_empty() {
-            self.manifest["env"] = json!(self.env);
-        }
-        self.manifest["process"][process_name] = self.process.take();
-
-        self.manifest.take()
-    }
-
-    /// Fills in Docker's defaults, which are far more patient than nodectl's.
-    fn finish_health(&mut self) {
-        let check = &self.source["healthcheck"];
-        let Some(mut health) = self.process.as_object_mut().and_then(|process| process.remove("health"))
-        else {
-            return;
+            _ => return Ok(keys::without_equivalent(key, value)),
         };
-        if is_true(&check["disable"]) {
+        self.process[name] = limit;
+
+        Ok(Kept)
+    }
+
+    fn set_command(&mut self, key: &str, value: &Value) -> Result<Outcome, String> {
+        let (words, operator) = words(value)?;
+        // Docker uses the image's command in place of an empty one.
+        if key == "entrypoint" || !words.is_empty() {
+            self.process[key] = words.into();
+        }
+
+        let ends = |operator| {
+            Changed(format!("it ends at {operator}, as in Compose, which runs no shell; use sh -c"))
+        };
+        Ok(operator.map_or(Kept, ends))
+    }
+
+    fn restart_outcome(&self) -> Outcome {
+        if self.app.may_exit {
+            Changed(
+                "a process that exits is always restarted; for a task, set x-nodectl: {once: true}".into(),
+            )
+        } else if self.app.is_one_shot && self.source["restart"] != "no" {
+            Changed("it is not restarted; a failure stops the deploy".into())
+        } else {
+            Kept
+        }
+    }
+
+    /// An error starts with its key.
+    fn finish(&mut self, one_shot: Option<OneShot>) -> Result<(), String> {
+        self.app.process_name = self.connect()?;
+        self.check_health().map_err(|problem| format!("healthcheck: {problem}"))?;
+        self.limit_memory();
+        self.set_lifetime(one_shot);
+
+        self.manifest["project"] = json!({ "name": self.context.source.name.clone(), "names": self.names() });
+        if self.is_built && self.manifest["build"]["dockerfile"].is_null() {
+            let context = Path::new(self.source["build"]["context"].as_str().unwrap_or_default());
+            self.manifest["build"]["dockerfile"] =
+                crate::source::find_dockerfile(context).unwrap_or("Dockerfile").into();
+        }
+
+        let mut extension = self.source["x-nodectl"].clone();
+        if !extension.is_null() && !extension.is_object() {
+            return Err("x-nodectl: expected a mapping of manifest keys".into());
+        }
+        if let Some(key) = ["app", "project"].into_iter().find(|key| extension.get(*key).is_some()) {
+            return Err(format!("x-nodectl: {key} cannot be changed"));
+        }
+        take(&mut extension, "once");
+        restore_booleans(&mut extension);
+        merge(&mut self.process, take(&mut extension, "process"), &[]);
+        merge(&mut self.manifest, extension, &[]);
+
+        self.manifest["process"][self.app.process_name] = self.process.take();
+        self.app.manifest = self.manifest.take();
+        Ok(())
+    }
+
+    fn set_lifetime(&mut self, one_shot: Option<OneShot>) {
+        if let Some(evidence) = one_shot {
+            self.process["once"] = true.into();
+            self.manifest["deploy"]["deadline"] =
+                if evidence == OneShot::Declared { "1h" } else { "10m" }.into();
+        }
+
+        let has_policy =
+            !self.source["restart"].is_null() || !self.source["deploy"]["restart_policy"].is_null();
+        if one_shot == Some(OneShot::Guessed) {
+            let detail = "it seems to be a task, so the deploy waits until it exits; if not, set x-nodectl: {once: false}";
+            self.report("restart", Changed(detail.into()));
+        } else if self.app.may_exit && !has_policy && self.process.get("port").is_none() {
+            self.report("restart", self.restart_outcome());
+        }
+
+        // Compose never runs the old and the new container together. That is worth it only for requests.
+        if one_shot.is_none() && (self.writes_host_path || self.process.get("port").is_none()) {
+            self.manifest["deploy"]["strategy"] = "recreate".into();
+        }
+    }
+
+    fn limit_memory(&mut self) {
+        if self.process.get("memory").is_some() || !self.source["x-nodectl"]["process"]["memory"].is_null() {
             return;
         }
 
-        for key in ["interval", "timeout"] {
-            if health[key].is_null() {
-                health[key] = "30s".into();
+        let source = self.source;
+        let image = source["image"].as_str().unwrap_or_default();
+        let is_large = LARGE_IMAGES
+            .iter()
+            .any(|name| image_name(source).contains(name) || image.contains(&format!("{name}/server")));
+        let values = entries(&source["environment"]).filter_map(|(_, value)| value.as_str());
+        let heaps = values.flat_map(str::split_whitespace).filter_map(|word| word.strip_prefix("-Xmx"));
+        let reserved = [&source["mem_reservation"], &source["deploy"]["resources"]["reservations"]["memory"]];
+
+        let heaps = heaps.filter_map(|heap| bytes(heap).ok()).map(|heap| heap.saturating_mul(2));
+        let reserved = reserved.into_iter().filter_map(|size| bytes(size.as_str()?).ok());
+        let least = if is_large { 4 * DEFAULT_MEMORY_BYTES } else { DEFAULT_MEMORY_BYTES };
+        let memory = size(heaps.chain(reserved).fold(least, u64::max));
+        self.report("mem_limit", Changed(format!("every process has a limit; memory is set to {memory}")));
+        self.process["memory"] = memory.into();
+    }
+
+    /// Reports the values that a manifest does not take, so that they are found without a cluster.
+    fn validate(&mut self) {
+        let problems = match self.app.text() {
+            Ok(text) => {
+                let errors = nodectl_model::manifest::parse(self.name, &text).err().unwrap_or_default();
+                errors.into_iter().map(|error| error.message).collect()
             }
+            Err(error) => vec![error.to_string()],
+        };
+        for problem in problems {
+            self.keys.push(KeyReport::new(format!("services.{}", self.name), Refused(problem)));
         }
-
-        let seconds = |key: &str| milliseconds(&check[key]).map(|ms| ms.div_ceil(1000));
-        let retrying =
-            seconds("interval").unwrap_or(30).saturating_mul(health["unhealthy"].as_u64().unwrap_or(3));
-        let grace = retrying.saturating_add(seconds("start_period").unwrap_or(0));
-        health["grace"] = format!("{}s", grace.clamp(60, 3600)).into();
-        self.process["health"] = health;
     }
 }
 
-fn without_equivalent(key: &str) -> Outcome {
-    match key {
-        "restart" | "deploy.restart_policy" => Changed("a process that exits is always restarted".into()),
-        "networks" | "links" => Changed(network::ONE_NETWORK.into()),
-        "container_name" | "hostname" => Unsupported("other apps reach it only by its service name".into()),
-        "extends" => Unsupported("import the output of `docker compose config` instead".into()),
-        _ => Unsupported("dropped".into()),
+/// A variable without a value is left out.
+fn assignments(value: &Value) -> Result<Value, String> {
+    let set = entries(value).filter(|(_, value)| !value.is_null());
+    set.map(|(name, value)| match value.as_str() {
+        Some(value) => Ok((name, value)),
+        None => Err(format!("{name}: expected a single value; quote it")),
+    })
+    .collect()
+}
+
+fn dependency_outcome(value: &Value) -> Result<Outcome, String> {
+    let known = ["service_started", "service_healthy", "service_completed_successfully"];
+    let mut conditions = entries(value).filter_map(|(_, how)| how["condition"].as_str());
+    if let Some(condition) = conditions.find(|condition| !known.contains(condition)) {
+        return Err(format!("{condition:?} is not one of {}", known.join(", ")));
     }
+
+    let restarts = entries(value).any(|(_, how)| is_true(&how["restart"]));
+    Ok(if restarts {
+        Changed("it is not restarted with its dependencies, whose addresses stay the same".into())
+    } else {
+        Kept
+    })
 }
 
-/// Compose splits a string into words and never runs a shell for it.
-fn words(value: &Value) -> Result<Vec<String>, String> {
-    match value.as_str() {
-        Some(line) => shlex::split(line).ok_or_else(|| "a quote is never closed".into()),
-        None => items(value).iter().map(|item| text(item).map(str::to_owned)).collect(),
+/// The YAML reader keeps every scalar as text, and the manifest takes text for numbers but not for booleans.
+fn restore_booleans(value: &mut Value) {
+    if *value == "true" || *value == "false" {
+        *value = (*value == "true").into();
+    } else if let Value::Array(list) = value {
+        list.iter_mut().for_each(restore_booleans);
+    } else {
+        entries_mut(value).for_each(|(_, inner)| restore_booleans(inner));
     }
-}
-
-fn health_command(test: &Value) -> Result<Option<Vec<&str>>, String> {
-    let words: Vec<&str> = items(test).iter().map(text).collect::<Result<_, _>>()?;
-    match &words[..] {
-        ["NONE"] => Ok(None),
-        ["CMD", command @ ..] => Ok(Some(command.to_vec())),
-        ["CMD-SHELL", script @ ..] | script @ [_] => Ok(Some([&["/bin/sh", "-c"], script].concat())),
-        _ => Err("a list must start with CMD, CMD-SHELL or NONE".into()),
-    }
-}
-
-fn number(value: &Value) -> Result<Value, String> {
-    text(value)?.parse::<u32>().map(Value::from).map_err(|_| format!("{value} is not a whole number"))
-}
-
-/// All of compose's units are binary, like nodectl's single letters, and a bare number is bytes.
-pub(super) fn size(value: &Value) -> Result<Value, String> {
-    let size = text(value)?.trim_end_matches(['b', 'B']);
-    let unit = if size.ends_with(|c: char| c.is_ascii_digit()) { "B" } else { "" };
-    Ok(format!("{size}{unit}").into())
-}
-
-fn duration(value: &Value) -> Result<Value, String> {
-    let ms = milliseconds(value).ok_or_else(|| format!("{value} is not a duration such as 1m30s"))?;
-    Ok(if ms.is_multiple_of(1000) { format!("{}s", ms / 1000) } else { format!("{ms}ms") }.into())
-}
-
-fn milliseconds(value: &Value) -> Option<u64> {
-    value.as_str()?.parse::<jiff::SignedDuration>().ok()?.as_millis().try_into().ok()
 }

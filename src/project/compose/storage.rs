@@ -1,119 +1,229 @@
-//! The `volumes`, `tmpfs` and `secrets` of a service.
+//! The `volumes` and `tmpfs` of a service.
 
-use super::Outcome::{self, Changed, Kept, Unsupported};
-use super::service::{Service, size};
+use super::Outcome::{self, Changed, Kept, Refused, Unsupported};
+use super::directory::{Content, is_database_file};
+use super::service::Service;
+use super::values::{bytes, size};
+use super::volumes::Store;
 use super::yaml::{entries, is_true, items, text};
-use crate::label::label_from;
+use super::{Data, Target, relative};
 use serde_json::{Value, json};
 use std::path::Path;
 
-const DEFAULT_TMPFS_SIZE: &str = "64MiB";
+pub const NO_DOCKER: &str = "the Docker socket does not exist here: nodectl runs containers without Docker";
+
+const DEFAULT_TMPFS_BYTES: u64 = 64 << 20;
+/// A container that mounts one of these inspects or manages the machine itself.
+const SYSTEM_PATHS: [&str; 9] = [
+    "/proc",
+    "/sys",
+    "/dev",
+    "/run",
+    "/var/run",
+    "/boot",
+    "/lib/modules",
+    "/var/lib/docker",
+    "/tmp/.X11-unix",
+];
 
 impl Service<'_> {
-    /// Translates and reports each entry of one of the three keys.
-    pub fn mount_all(&mut self, key: &str, value: &Value) -> Result<(), String> {
-        for (index, entry) in items(value).iter().enumerate() {
-            let outcome = match key {
-                "secrets" => self.secret(entry)?,
-                "tmpfs" => {
-                    let mut parts = text(entry)?.split([':', ',']);
-                    let path = parts.next().unwrap_or_default();
-                    self.tmpfs(path, &json!(parts.find_map(|option| option.strip_prefix("size="))))?
-                }
-                _ if entry["type"] == "tmpfs" => {
-                    self.tmpfs(text(&entry["target"])?, &entry["tmpfs"]["size"])?
-                }
-                _ => self.volume(entry)?,
-            };
-            self.report(&format!("{key}[{index}]"), outcome);
+    /// `PATH[:OPTIONS]`
+    pub fn short_tmpfs(&mut self, entry: &Value) -> Result<Outcome, String> {
+        let mut parts = text(entry)?.split([':', ',']);
+        let path = parts.next().unwrap_or_default();
+        self.tmpfs(path, parts.find_map(|option| option.strip_prefix("size=")))
+    }
+
+    pub fn mount(&mut self, entry: &Value) -> Result<Outcome, String> {
+        let target = text(&entry["target"])?;
+        let volumes = self.context.volumes;
+        match (text(&entry["type"])?, volumes.get(entry)) {
+            ("tmpfs", _) => self.tmpfs(target, entry["tmpfs"]["size"].as_str()),
+            ("volume", Some(store)) => self.named_volume(entry, store),
+            ("bind", _) if is_docker_socket(entry) => Ok(Refused(NO_DOCKER.into())),
+            ("bind", Some(store)) if store.volume.is_some() => self.data_directory(entry, store),
+            ("bind", Some(store)) => self.project_files(entry, store),
+            ("bind", None) => self.host_path(entry),
+            (kind, _) => Ok(Refused(format!("mounts of type {kind} are not supported"))),
         }
+    }
+
+    fn tmpfs(&mut self, path: &str, limit: Option<&str>) -> Result<Outcome, String> {
+        let limit =
+            size(limit.map(bytes).transpose()?.filter(|bytes| *bytes > 0).unwrap_or(DEFAULT_TMPFS_BYTES));
+        if path == "/dev/shm" {
+            self.process["shm_size"] = limit.as_str().into();
+        } else {
+            self.push("volumes", json!({ "tmpfs": limit, "path": path }));
+        }
+        Ok(Changed(format!("{path} is a tmpfs of {limit}, writable by all users")))
+    }
+
+    fn named_volume(&mut self, entry: &Value, store: &Store) -> Result<Outcome, String> {
+        let project = self.context.source;
+        let name = entry["source"].as_str().unwrap_or_default();
+        let definition = &project.document["volumes"][name];
+        let options = &definition["driver_opts"];
+        if options["type"] == "tmpfs" && !store.is_shared {
+            let limit = options["o"]
+                .as_str()
+                .and_then(|list| list.split(',').find_map(|it| it.strip_prefix("size=")));
+            return self.tmpfs(text(&entry["target"])?, limit);
+        }
+
+        let has_driver = definition["driver"].as_str().is_some_and(|driver| driver != "local");
+        if has_driver || (entries(options).next().is_some() && options["type"] != "tmpfs") {
+            return Ok(Refused(format!(
+                "{name} needs a volume driver; mount it on the nodes and use that path"
+            )));
+        }
+        if !entry["volume"]["subpath"].is_null() && store.is_shared {
+            return Ok(Refused("a part of a shared volume cannot be mounted; use separate volumes".into()));
+        }
+
+        self.push_volume(entry, store)?;
+        Ok(if definition["external"].is_object() || is_true(&definition["external"]) {
+            Changed(format!("{name} starts empty; `nodectl volume import` fills it"))
+        } else if !entry["volume"]["subpath"].is_null() {
+            Changed("the volume holds only the subpath".into())
+        } else if options["type"] == "tmpfs" {
+            Changed(format!("{name} is shared, so it is kept on disk"))
+        } else if is_true(&entry["volume"]["nocopy"]) {
+            Changed("a new volume starts with the image's files at that path".into())
+        } else {
+            Kept
+        })
+    }
+
+    fn push_volume(&mut self, entry: &Value, store: &Store) -> Result<(), String> {
+        let (name, path) = (store.volume.as_deref().unwrap_or_default(), text(&entry["target"])?);
+        let mut volume = json!({ "name": name, "path": path });
+        for (key, is_on) in [("read_only", is_true(&entry["read_only"])), ("shared", store.is_shared)] {
+            if is_on {
+                volume[key] = true.into();
+            }
+        }
+        self.push("volumes", volume);
 
         Ok(())
     }
 
-    fn push(&mut self, key: &str, item: Value) {
-        match &mut self.process[key] {
-            Value::Array(list) => list.push(item),
-            absent => *absent = json!([item]),
+    fn data_directory(&mut self, entry: &Value, store: &Store) -> Result<Outcome, String> {
+        let (dir, written) = (Path::new(text(&entry["source"])?), text(&entry["written"])?);
+        let name = store.volume.as_deref().unwrap_or_default();
+        self.push_volume(entry, store)?;
+
+        let kind = if store.is_shared { "shared volume" } else { "volume" };
+        let mut detail = format!("{written} holds data, so it becomes the {kind} {name}");
+        match (store.content, self.context.target) {
+            (Some(Content::Missing | Content::Empty), _) => {}
+            (_, Target::Cluster(_)) => {
+                detail += "; its files are copied only when that is created";
+                let (volume, dir) = (name.to_owned(), dir.to_owned());
+                self.app.data.push(Data { volume, dir, is_shared: store.is_shared });
+            }
+            (Some(Content::Database), Target::Import) => {
+                let app = &self.app.name;
+                detail += &format!(", which starts empty; `nodectl volume import {app}/{name}.1` fills it");
+                return Ok(Unsupported(detail));
+            }
+            (_, Target::Import) => {
+                detail += ", which starts with its files";
+                self.push(
+                    "files",
+                    json!({ "source": relative(&self.app.dir, dir), "path": entry["target"] }),
+                );
+            }
         }
+
+        Ok(self.overlap(dir).unwrap_or(Changed(detail)))
     }
 
-    fn tmpfs(&mut self, path: &str, limit: &Value) -> Result<Outcome, String> {
-        let limit = if limit.is_null() { DEFAULT_TMPFS_SIZE.into() } else { size(limit)? };
-        self.push("volumes", json!({ "tmpfs": limit, "path": path }));
-        Ok(Changed(format!("{path} is a tmpfs of {limit}, writable by all users")))
+    /// Under Compose, a container that mounts a directory also sees what another writes below it.
+    fn overlap(&self, dir: &Path) -> Option<Outcome> {
+        let project = &self.context.source.dir;
+        let outer =
+            self.context.volumes.data_directories().find(|outer| *outer != dir && dir.starts_with(outer))?;
+        let (dir, outer) = (relative(project, dir), relative(project, outer));
+        Some(Unsupported(format!("{dir} is kept apart from the volume of {outer}, and not shared with it")))
     }
 
-    fn volume(&mut self, entry: &Value) -> Result<Outcome, String> {
-        let (source, path, read_only) = split_volume(entry)?;
-        let label = |text: &str| label_from(text).ok_or_else(|| format!("{entry} gives no volume name"));
-        let (source, outcome) = if source.is_empty() {
-            return Ok(Changed(format!(
-                "the anonymous volume {path} is not kept over restarts; name it to keep it"
-            )));
-        } else if source.starts_with('/') {
-            (source.to_owned(), Changed(format!("{source} must be in each node's allowed-host-paths file")))
-        } else if source.starts_with(['.', '~']) {
-            // A project directory is either a database's storage, which must stay persistent, or code
-            // and configuration, which a volume would freeze at its first version.
-            if read_only || !(path.starts_with("/var/lib/") || path.split('/').any(|part| part == "data")) {
-                return Ok(Unsupported(format!(
-                    "{source} is not on the nodes: copy it into the image, or mount a named volume at {path}"
+    fn project_files(&mut self, entry: &Value, store: &Store) -> Result<Outcome, String> {
+        let (source, written) = (Path::new(text(&entry["source"])?), text(&entry["written"])?);
+        let (target, is_read_only) = (text(&entry["target"])?, is_true(&entry["read_only"]));
+        let is_database = is_database_file(written) && !is_read_only && entry["x-nodectl"] != "files";
+        match store.content {
+            Some(Content::Special) => return Ok(Refused(format!("{written} is a socket or a device"))),
+            _ if is_database => {
+                return Ok(Refused(format!(
+                    "{written} is a database, which needs a volume: mount its directory"
                 )));
             }
-            (
-                label(path)?,
-                Changed(format!("{path} is a named volume; the contents of {source} are not copied")),
-            )
-        } else if self.is_shared(source) {
-            (label(source)?, Changed(format!("{source} is not shared: each service gets separate data")))
-        } else {
-            (label(source)?, Kept)
-        };
-        self.push("volumes", format!("{source}:{path}{}", if read_only { ":ro" } else { "" }).into());
-        Ok(outcome)
-    }
-
-    fn is_shared(&self, volume: &str) -> bool {
-        let others = entries(&self.project.document["services"]).filter(|(name, _)| *name != self.name);
-        others
-            .flat_map(|(_, other)| items(&other["volumes"]))
-            .flat_map(split_volume)
-            .any(|(source, ..)| source == volume)
-    }
-
-    fn secret(&mut self, entry: &Value) -> Result<Outcome, String> {
-        let source = text(entry.get("source").unwrap_or(entry))?;
-        let name = label_from(source).ok_or_else(|| format!("{source:?} gives no secret name"))?;
-        let path = Path::new("/run/secrets").join(entry["target"].as_str().unwrap_or(source));
-        if path.parent() != Some(Path::new("/run/secrets")) {
-            return Ok(Unsupported("a secret file must be in /run/secrets".into()));
+            Some(Content::Missing) => return Ok(Refused(format!("the file {written} does not exist"))),
+            _ => {}
         }
 
-        let mut secret =
-            json!({ "name": name, "path": path, "mode": entry["mode"].as_str().unwrap_or("0444") });
-        if entry["uid"].is_string() || entry["gid"].is_string() {
-            secret["user"] = ["uid", "gid"].map(|key| entry[key].as_str().unwrap_or("0")).join(":").into();
+        let mut file =
+            json!({ "source": relative(&self.app.dir, source), "path": target, "read_only": is_read_only });
+        let excluded = self.excluded(source, target);
+        let has_database = store.content == Some(Content::Database) && excluded.is_empty();
+        if !excluded.is_empty() {
+            file["exclude"] = excluded.into();
         }
-        self.push("secrets", secret);
+        self.push("files", file);
 
-        let file = self.project.document["secrets"][source]["file"].as_str().unwrap_or("FILE");
-        let file = shlex::try_quote(file).map_err(|error| error.to_string())?;
-        Ok(Changed(format!("first run: nodectl secret set {name} < {file}")))
+        let shared = if store.users.len() > 1 { "not shared, and " } else { "" };
+        Ok(match self.overlap(source).filter(|_| store.content != Some(Content::File)) {
+            Some(outcome) => outcome,
+            None if is_read_only => Kept,
+            None if has_database => {
+                Unsupported(format!("{written} has a database file, whose changes are lost at a restart"))
+            }
+            None => Changed(format!(
+                "a copy of {written}: what the container writes is {shared}lost at a restart"
+            )),
+        })
+    }
+
+    /// The parts of a directory that are not uploaded: data, and paths that other mounts hide.
+    fn excluded(&self, source: &Path, target: &str) -> Vec<String> {
+        let data = self.context.volumes.data_directories().filter_map(|dir| dir.strip_prefix(source).ok());
+        let others = items(&self.source["volumes"]).iter().filter(|mount| mount["type"] != "bind");
+        let hidden =
+            others.filter_map(|mount| Path::new(mount["target"].as_str()?).strip_prefix(target).ok());
+
+        let present = data.chain(hidden).filter(|part| *part != Path::new("") && source.join(part).exists());
+        present.map(|part| part.to_string_lossy().into_owned()).collect()
+    }
+
+    fn host_path(&mut self, entry: &Value) -> Result<Outcome, String> {
+        let (source, target) = (text(&entry["source"])?, text(&entry["target"])?);
+        let is_read_only = is_true(&entry["read_only"]);
+        Ok(match source {
+            "/etc/localtime" | "/etc/timezone" if !Path::new(source).is_file() => {
+                Changed(format!("this machine has no {source}, so the image's is used"))
+            }
+            "/etc/localtime" | "/etc/timezone" => {
+                self.push("files", json!({ "source": source, "path": target, "read_only": true }));
+                Changed(format!("a copy of this machine's {source}"))
+            }
+            "/dev/shm" if target == source => {
+                Changed("the container has its own /dev/shm; set shm_size".into())
+            }
+            _ if source == "/" || SYSTEM_PATHS.iter().any(|system| Path::new(source).starts_with(system)) => {
+                Refused(format!("{source} belongs to the node's system, which containers cannot see"))
+            }
+            _ => {
+                self.push("volumes", json!({ "host": source, "path": target, "read_only": is_read_only }));
+                self.writes_host_path |= !is_read_only;
+                Changed(format!("{source} must exist on the node, and be in its allowed-host-paths file"))
+            }
+        })
     }
 }
 
-/// The source (empty if anonymous), the path in the container, and whether it is read-only.
-fn split_volume(entry: &Value) -> Result<(&str, &str, bool), String> {
-    let Some(short) = entry.as_str() else {
-        return Ok((
-            entry["source"].as_str().unwrap_or_default(),
-            text(&entry["target"])?,
-            is_true(&entry["read_only"]),
-        ));
-    };
-
-    let (source, rest) = short.split_once(':').unwrap_or(("", short));
-    let (path, options) = rest.split_once(':').unwrap_or((rest, ""));
-    Ok((source, path, options.split(',').any(|option| option == "ro")))
+fn is_docker_socket(entry: &Value) -> bool {
+    let is_socket =
+        |path: &str| ["docker.sock", "podman.sock", "containerd.sock"].iter().any(|end| path.ends_with(end));
+    ["source", "target"].iter().filter_map(|key| entry[*key].as_str()).any(is_socket)
 }

@@ -162,7 +162,7 @@ async fn removal_question(app: &str, args: &AppRmArguments, client: &Client) -> 
     })
 }
 
-fn progress(out: &Out) -> ProgressBar {
+pub(crate) fn progress(out: &Out) -> ProgressBar {
     if !shows_progress(out) {
         return ProgressBar::hidden();
     }

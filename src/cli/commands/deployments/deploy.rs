@@ -9,6 +9,7 @@ use crate::client::{Client, request, request_within};
 use crate::commands::images::build::{self, Checkout, Project};
 use crate::commands::images::image::watch_load;
 use crate::commands::images::image_transfer::pull_for_deploy;
+use crate::commands::projects::{self, ComposeOptions};
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments, Tone};
 use crate::target::{MANIFEST, label_from, parse_app};
@@ -29,9 +30,9 @@ pub struct SourceArguments {
     /// A directory with a nodectl.toml, an index.html, a Dockerfile, or source for a buildpack
     #[arg(value_hint = ValueHint::DirPath, conflicts_with_all = ["file", "image"])]
     pub dir: Option<PathBuf>,
-    /// Manifest file [default: ./nodectl.toml]
+    /// Manifest or Compose file; further Compose files override the first [default: ./nodectl.toml]
     #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "image")]
-    pub file: Option<PathBuf>,
+    pub file: Vec<PathBuf>,
     /// Apply the overrides in the manifest's [environment.NAME] table
     #[arg(long, value_name = "NAME", conflicts_with = "image", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub environment: Option<String>,
@@ -61,6 +62,11 @@ pub struct SourceArguments {
 pub struct DeployArguments {
     #[command(flatten)]
     pub what: SourceArguments,
+    #[command(flatten)]
+    pub compose: ComposeOptions,
+    /// Remove the project's apps whose services the Compose file no longer has
+    #[arg(long, help_heading = projects::HEADING)]
+    pub remove_orphans: bool,
     /// Return once the rollout has started
     #[arg(long)]
     pub detach: bool,
@@ -98,6 +104,10 @@ pub async fn run(
     client: Client,
     leaves_on_interrupt: bool,
 ) -> anyhow::Result<ExitCode> {
+    if let Some(source) = args.compose.find(&args.what, args.remove_orphans)? {
+        return Box::pin(projects::deploy::run(source, args, client)).await;
+    }
+
     let out = Out::new(args.output).surviving_reader();
     let mut notes = Vec::new();
     let message = request_of(&args.what, &client, &out, &mut notes).await?;
@@ -165,7 +175,7 @@ pub(crate) async fn request_of(
 ) -> anyhow::Result<DeployRequest> {
     let args = &mut args.clone();
     let checkout = Checkout::apply(&mut args.build, &mut args.dir)?;
-    if let Some((checkout, file)) = checkout.as_ref().zip(args.file.as_mut()) {
+    if let Some((checkout, file)) = checkout.as_ref().zip(args.file.first_mut()) {
         *file = nodectl_project::source::confine(&checkout.root, &file)?;
     }
 
@@ -187,6 +197,21 @@ pub(crate) async fn request_of(
         message.environment = args.environment.clone().unwrap_or_default();
     }
 
+    Ok(message)
+}
+
+/// As [`request_of`], for a manifest that is not on disk. Its paths start at `dir`.
+pub(crate) async fn request_of_manifest(
+    args: &SourceArguments,
+    manifest: ManifestSource,
+    dir: PathBuf,
+    client: &Client,
+    out: &Out,
+    notes: &mut Vec<String>,
+) -> anyhow::Result<DeployRequest> {
+    let source = Source::Manifest { file_name: manifest.file_name, text: manifest.text, dir };
+    let message = Box::pin(prepare(args, source, client, out, notes)).await?;
+    notes.extend(pull_for_deploy(&message, args.build.pull, client, out).await?);
     Ok(message)
 }
 
@@ -224,8 +249,10 @@ fn find(args: &SourceArguments, notes: &mut Vec<String>) -> anyhow::Result<Sourc
     if let Some(image) = &args.image {
         return Ok(Source::Image { image: image.clone() });
     }
-    if let Some(file) = &args.file {
-        return manifest(file);
+    match &args.file[..] {
+        [] => {}
+        [file] => return manifest(file),
+        _ => return Err(Failure::usage("-f can be repeated only for Compose files").into()),
     }
 
     let dir = match &args.dir {
@@ -479,7 +506,12 @@ fn some_of(names: &[String]) -> String {
     text
 }
 
-fn show_started(out: &Out, reply: &v1::DeployReply, notes: &[String], operation: &str) -> anyhow::Result<()> {
+pub(crate) fn show_started(
+    out: &Out,
+    reply: &v1::DeployReply,
+    notes: &[String],
+    operation: &str,
+) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json_line(&views::DeployLine::Started {
             app: reply.app.clone(),

@@ -14,6 +14,11 @@ const RELEASE: &str = "release";
 pub enum Screen {
     Drawn(TerminalProgress),
     Told(RefCell<PrintedProgress>),
+    /// Other apps roll out at the same time, so only long waits are shown, with the app's name.
+    Shared {
+        app: String,
+        reason: RefCell<String>,
+    },
     /// The output is JSON, so no progress is displayed.
     Silent,
 }
@@ -38,12 +43,18 @@ impl Screen {
             Screen::Told(printed) => {
                 printed.borrow_mut().new_lines(progress).iter().for_each(|line| say(Tone::Plain, line))
             }
-            Screen::Silent => {}
+            Screen::Shared { .. } | Screen::Silent => {}
         }
     }
 
     /// Logs the reason for a long wait. A terminal shows it all the time.
     pub fn show_stall(&self, reason: &str) {
+        if let Screen::Shared { app, reason: shown } = self
+            && !reason.is_empty()
+            && shown.replace(reason.to_owned()) != reason
+        {
+            say(Tone::Plain, &format!("  {app} is waiting: {}", plain(reason)));
+        }
         if let Screen::Told(printed) = self
             && !reason.is_empty()
             && printed.borrow().asked != reason

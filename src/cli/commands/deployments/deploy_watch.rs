@@ -8,7 +8,7 @@ use crate::client::follow::{self, Backoff};
 use crate::failure::Failure;
 use crate::output::{Out, Tone, say, states, units};
 use crate::views::{self, DeployLine};
-use nodectl_proto::v1::{DeploymentProgress, WatchDeploymentRequest};
+use nodectl_proto::v1::{DeploymentProgress, DeploymentStatus, WatchDeploymentRequest};
 use std::process::ExitCode;
 use std::time::Duration;
 use tonic::Status;
@@ -35,7 +35,7 @@ pub async fn follow(
     rollout: &Rollout,
     leaves_on_interrupt: bool,
 ) -> anyhow::Result<ExitCode> {
-    let mut watch = Watch::new(out, client, rollout);
+    let mut watch = Watch::new(out, client, rollout, Screen::new(out));
     let result = tokio::select! {
         result = watch.until_over() => Some(result),
         _ = tokio::signal::ctrl_c(), if leaves_on_interrupt => None,
@@ -59,6 +59,23 @@ pub async fn follow(
     }
 }
 
+/// Follows one of several rollouts that run at the same time. Returns whether it succeeded; a failure
+/// is an error, except in JSON.
+pub async fn follow_among_others(out: &Out, client: &Client, rollout: &Rollout) -> anyhow::Result<bool> {
+    let app = &rollout.app;
+    let shared = Screen::Shared { app: app.clone(), reason: Default::default() };
+    let mut watch = Watch::new(out, client, rollout, if out.is_json() { Screen::Silent } else { shared });
+    let progress = watch.until_over().await?;
+
+    let is_done = progress.deployment.as_ref().is_some_and(|it| it.status == DeploymentStatus::Done as i32);
+    if is_done && !out.is_json() {
+        out.line(format!("{} {app} v{}", out.paint.paint(Tone::Good, "done"), rollout.release))?;
+    } else {
+        finish(out, rollout, &progress, &watch.old)?;
+    }
+    Ok(is_done)
+}
+
 struct Watch<'a> {
     out: &'a Out,
     client: &'a Client,
@@ -70,8 +87,7 @@ struct Watch<'a> {
 }
 
 impl<'a> Watch<'a> {
-    fn new(out: &'a Out, client: &'a Client, rollout: &'a Rollout) -> Self {
-        let screen = Screen::new(out);
+    fn new(out: &'a Out, client: &'a Client, rollout: &'a Rollout, screen: Screen) -> Self {
         let mut backoff = if screen.is_drawn() { Backoff::quiet() } else { Backoff::default() };
         // The deploy request succeeded, so reconnect if the connection is lost from now on.
         backoff.succeeded();

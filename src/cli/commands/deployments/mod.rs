@@ -1,7 +1,6 @@
 //! Commands that create releases and follow their rollouts.
 
 pub(crate) mod apply;
-pub(crate) mod compose;
 pub(crate) mod deploy;
 pub(crate) mod deploy_end;
 pub(crate) mod deploy_plan;

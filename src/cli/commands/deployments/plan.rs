@@ -5,6 +5,7 @@ use super::deploy::request_of;
 use super::deploy_plan::{headline, show_differences};
 use super::releases::parse_release;
 use crate::client::{Client, request};
+use crate::commands::projects::{self, ComposeOptions};
 use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments, Tone};
 use crate::target::choose_app;
@@ -18,6 +19,8 @@ use std::collections::BTreeMap;
 pub struct PlanArguments {
     #[command(flatten)]
     pub what: SourceArguments,
+    #[command(flatten)]
+    pub compose: ComposeOptions,
     /// Second release to compare, as in `plan v3 v5`; a single one is compared with the current release
     #[arg(value_parser = parse_release, value_name = "vB", requires = "dir", conflicts_with_all = ["file", "image"])]
     pub to: Option<u64>,
@@ -58,6 +61,10 @@ pub async fn run(args: PlanArguments, client: Client) -> anyhow::Result<()> {
             .into());
         }
         (None, None) => {}
+    }
+
+    if let Some(source) = args.compose.find(&args.what, false)? {
+        return Box::pin(projects::deploy::preview(source, &args.what, args.values, &client, &out)).await;
     }
 
     let mut notes = Vec::new();

@@ -16,7 +16,7 @@ use std::process::ExitCode;
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  nodectl validate\n  nodectl validate deploy shop/nodectl.toml")]
 pub struct ValidateArguments {
-    /// Manifests, or directories as for `apply`
+    /// Manifests, Compose files, or directories as for `apply`
     #[arg(value_name = "PATH", value_hint = ValueHint::AnyPath, default_value = ".")]
     paths: Vec<PathBuf>,
     #[command(flatten)]
@@ -52,8 +52,10 @@ struct ErrorView<'a> {
 pub async fn run(args: ValidateArguments, client: Client) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output);
     let tenant = client.given_tenant();
-    let (directories, mut paths): (Vec<PathBuf>, Vec<PathBuf>) =
+    let (directories, paths): (Vec<PathBuf>, Vec<PathBuf>) =
         args.paths.into_iter().partition(|path| path.is_dir());
+    let (projects, mut paths): (Vec<PathBuf>, Vec<PathBuf>) =
+        paths.into_iter().partition(|path| nodectl_project::compose::is_compose_file(path));
     let (mut files, mut errors) = order::partition(paths.iter().map(|path| ManifestFile::read(path)));
     let mut schedules: Vec<ScheduleView> = files.iter().flat_map(schedules_of).collect();
 
@@ -73,6 +75,11 @@ pub async fn run(args: ValidateArguments, client: Client) -> anyhow::Result<Exit
         errors.extend(check_together(&files, tenant));
         schedules.extend(files.iter().flat_map(schedules_of));
         paths.extend(directory.manifests);
+    }
+
+    for file in projects {
+        errors.extend(crate::commands::projects::report::validate(&file, &out));
+        paths.push(file);
     }
 
     show(&out, &paths, &errors, &schedules)

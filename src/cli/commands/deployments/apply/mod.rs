@@ -5,7 +5,7 @@
 
 pub(super) mod directory;
 pub(super) mod order;
-mod step;
+pub(crate) mod step;
 
 use super::deploy_plan;
 use super::deploy_watch::INTERRUPTED;

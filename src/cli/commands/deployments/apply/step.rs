@@ -14,7 +14,7 @@ use std::process::ExitCode;
 
 /// The action that brings an app to its manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(crate) enum Action {
     Keep,
     Deploy,
     /// The app has changes, but deploying them would start it.
@@ -84,7 +84,7 @@ impl Step {
         out: &Out,
     ) -> anyhow::Result<Self> {
         let mut source = SourceArguments {
-            file: Some(file.path.clone()),
+            file: vec![file.path.clone()],
             environment: file.environment.clone(),
             reset_scale: args.reset_scale,
             ..SourceArguments::default()
@@ -214,7 +214,7 @@ impl Step {
     }
 }
 
-fn choose_action(plan: &PlanReply, app: &App, message: &DeployRequest) -> Result<Action, Failure> {
+pub(crate) fn choose_action(plan: &PlanReply, app: &App, message: &DeployRequest) -> Result<Action, Failure> {
     let resets_scale = message.reset_scale && !app.scale.is_empty();
     let is_target = plan.reused && app.target == Some(plan.release) && !resets_scale;
     match app.deployment {

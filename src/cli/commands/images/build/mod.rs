@@ -64,7 +64,7 @@ pub struct BuildOptions {
     reference: Option<String>,
     /// The Dockerfile; - reads standard input [default: DIR/Dockerfile]
     #[arg(long, value_name = "FILE", help_heading = HEADING)]
-    dockerfile: Option<PathBuf>,
+    pub dockerfile: Option<PathBuf>,
     /// Build this stage of the Dockerfile [default: the last]
     #[arg(long, value_name = "STAGE", help_heading = HEADING)]
     target: Option<String>,
@@ -85,7 +85,7 @@ pub struct BuildOptions {
     builder: Option<String>,
     /// Run every step, even if it is cached
     #[arg(long, help_heading = HEADING)]
-    no_cache: bool,
+    pub no_cache: bool,
     /// Pull images even if the cluster has ones of the same name
     #[arg(long)]
     pub pull: bool,
@@ -98,6 +98,9 @@ pub struct BuildOptions {
     /// The variables that the deploy sets, which buildpacks see too.
     #[arg(skip)]
     pub env: BTreeMap<String, String>,
+    /// Build secrets that are already read, by id.
+    #[arg(skip)]
+    pub secret_values: BTreeMap<String, bytes::Bytes>,
 }
 
 impl BuildOptions {
@@ -109,6 +112,11 @@ impl BuildOptions {
     /// Whether the directory is a checkout of a commit, which may be somebody else's.
     pub(crate) fn is_commit(&self) -> bool {
         self.revision.is_some()
+    }
+
+    /// Whether the source is a checkout, which may come from anyone and must not name other files.
+    pub(crate) fn is_checkout(&self) -> bool {
+        self.repo.is_some() || self.revision.is_some()
     }
 
     pub(crate) fn site_files(&self) -> Choice {

@@ -105,11 +105,13 @@ impl Project {
             Some((name, value)) => Some((name.to_owned(), value.to_owned())),
             None => Some((text.clone(), std::env::var(text).ok()?)),
         });
+        let secrets = options.secret_values.clone().into_iter().map(Ok);
+        let secrets = secrets.chain(options.secret.iter().map(|text| read_secret(text)));
         let spec = v1::BuildSpec {
             tags: tags.to_vec(),
             method: Some(method),
             args: self.settings.args.clone().into_iter().chain(given).collect(),
-            secrets: options.secret.iter().map(|text| read_secret(text)).collect::<Result<_, _>>()?,
+            secrets: secrets.collect::<Result<_, _>>()?,
             stored_secrets: self.settings.secrets.clone(),
             no_cache: options.no_cache,
             pull: options.pull,

@@ -1,0 +1,111 @@
+//! Copies a project's data directories into their volumes, once, before a service first runs on them.
+//!
+//! A volume can be filled only when a release declares it, so the app is first deployed without
+//! instances. The volume exists only after a complete copy; an interrupted deploy therefore copies again.
+
+use super::step::{Step, rollout_of};
+use crate::client::Client;
+use crate::commands::deployments::deploy_watch::follow_among_others;
+use crate::confirm;
+use crate::failure::{Failure, from_status};
+use crate::output::Out;
+use anyhow::Context;
+use futures_util::{StreamExt, stream};
+use nodectl_project::compose::{Data, Deployed, Project};
+use nodectl_proto::backup::pipe;
+use nodectl_proto::v1::{self, volume_data_client::VolumeDataClient};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+/// Drops the directories whose volumes exist, and checks that the others can be copied.
+pub fn keep_missing(project: &mut Project, deployed: &Deployed) -> Result<(), Failure> {
+    let all: Vec<String> =
+        project.apps.iter().map(|app| &app.name).chain(deployed.apps.values()).cloned().collect();
+    for app in &mut project.apps {
+        let exists =
+            |owner: &String, data: &Data| deployed.volumes.contains(&(owner.clone(), data.volume.clone()));
+        app.data.retain(|data| match data.is_shared {
+            true => !all.iter().any(|owner| exists(owner, data)),
+            false => !exists(&app.name, data),
+        });
+
+        for data in &app.data {
+            check(&data.dir)?;
+        }
+    }
+
+    Ok(())
+}
+
+fn check(dir: &Path) -> Result<(), Failure> {
+    if let Err(error) = std::fs::read_dir(dir) {
+        return Err(Failure::new(format!("could not read the data in {}: {error}", dir.display()))
+            .hint("nothing was changed; deploy as a user who can read it, or move it away to start empty"));
+    }
+
+    let is_locked = |name: &str| dir.join(name).metadata().is_ok_and(|metadata| metadata.len() > 0);
+    match ["postmaster.pid", "pgdata/postmaster.pid", "mongod.lock"].into_iter().find(|name| is_locked(name))
+    {
+        Some(name) => {
+            Err(Failure::new(format!("a database may be running in {}: it has {name}", dir.display())).hint(
+                "nothing was changed; stop it with `docker compose stop`, so that the copy is consistent",
+            ))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Fills the step's volumes, except those of the directories in `filled`, which another service shares.
+pub async fn fill(
+    step: &Step,
+    filled: &mut BTreeSet<PathBuf>,
+    volumes: &[v1::VolumeView],
+    client: &Client,
+    out: &Out,
+) -> anyhow::Result<()> {
+    let missing: Vec<Data> =
+        step.app.data.iter().filter(|data| filled.insert(data.dir.clone())).cloned().collect();
+    if missing.is_empty() {
+        return Ok(());
+    }
+
+    let app = &step.app.name;
+    let rollout = rollout_of(step.send(&step.app.paused_for(&missing), client).await?);
+    out.note(format!("{app} v{} has no instances, so that its data can be copied", rollout.release));
+    anyhow::ensure!(follow_among_others(out, client, &rollout).await?, "could not prepare its volumes");
+
+    // An instance needs all its volumes on one node.
+    let is_own =
+        |view: &&v1::VolumeView| view.record.iter().flat_map(|record| &record.app).any(|key| key.app == *app);
+    let mut node = volumes.iter().find(is_own).map(|view| view.node.clone()).unwrap_or_default();
+    for data in missing {
+        let volume = format!("{app}/{}.1", data.volume);
+        out.note(format!("copying {} to the volume {volume}", data.dir.display()));
+        let copied =
+            import(&data.dir, v1::VolumeLocation { volume, node, ..Default::default() }, client).await;
+        node = copied.with_context(|| format!("could not copy {}", data.dir.display()))?.node;
+    }
+
+    Ok(())
+}
+
+async fn import(
+    dir: &Path,
+    target: v1::VolumeLocation,
+    client: &Client,
+) -> anyhow::Result<v1::VolumeLocation> {
+    let contents = dir.join(".");
+    let tar = pipe::produce(move |output| {
+        nodectl_base::files::pack(&contents, output, &mut |warning: String| confirm::warn(&[warning]))
+    });
+
+    let (data, failure) = pipe::split_error(tar);
+    let first = v1::ImportVolumeRequest { target: Some(target), ..Default::default() };
+    let messages =
+        stream::iter([first]).chain(data.map(|data| v1::ImportVolumeRequest { data, ..Default::default() }));
+    let mut service = VolumeDataClient::new(client.channel().await?);
+    tokio::select! {
+        error = failure => Err(error.into()),
+        reply = service.import(messages) => Ok(reply.map_err(from_status)?.into_inner()),
+    }
+}

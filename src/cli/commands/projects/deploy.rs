@@ -1,0 +1,220 @@
+//! `nodectl deploy` and `nodectl plan` for a Compose project.
+//!
+//! Nothing that runs is changed until every service is translated, built or pulled, and planned together
+//! with the others.
+
+use super::step::{self, Step};
+use super::{data, manage, report, rollout, secrets};
+use crate::client::{Client, request};
+use crate::commands::deployments::apply::step::Action;
+use crate::commands::deployments::deploy::{DeployArguments, SourceArguments};
+use crate::commands::deployments::deploy_plan;
+use crate::confirm;
+use crate::failure::{Failure, from_status};
+use crate::output::{Out, Table, plain};
+use anyhow::Context;
+use nodectl_project::compose::{Deployed, Project, Source, Target};
+use nodectl_proto::v1::{self, mount};
+use serde::Serialize;
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+
+/// A project that has passed every check.
+struct Checked {
+    project: Project,
+    steps: Vec<Step>,
+    volumes: Vec<v1::VolumeView>,
+    /// Secrets that are new or have a new value.
+    changed_secrets: BTreeSet<String>,
+}
+
+/// The last line of `-o json`.
+#[derive(Serialize)]
+#[serde(tag = "type", rename = "summary")]
+struct Summary<'a> {
+    project: &'a str,
+    apps: Vec<AppResult<'a>>,
+    /// Apps that stay although the files no longer have their services.
+    orphans: &'a [String],
+}
+
+#[derive(Serialize)]
+struct AppResult<'a> {
+    service: &'a str,
+    app: &'a str,
+    result: &'static str,
+    urls: &'a [String],
+}
+
+pub async fn run(source: Source, args: DeployArguments, client: Client) -> anyhow::Result<ExitCode> {
+    let out = Out::new(args.output).surviving_reader();
+    let base = v1::DeployRequest { force: args.force, ..Default::default() };
+    let Checked { mut project, mut steps, volumes, changed_secrets } =
+        check(&source, &args.what, &base, &client, &out).await?;
+
+    for step in steps.iter().filter(|step| step.action == Action::Deploy && !args.yes) {
+        deploy_plan::confirm(&out, &step.plan).map_err(|error| error.context(step.app.name.clone()))?;
+    }
+
+    secrets::store(&project, &changed_secrets, &client).await?;
+    let settings = rollout::Settings { detaches: args.detach, volumes: &volumes };
+    let mut code = rollout::run(&mut steps, &settings, &client, &out).await;
+
+    if code == ExitCode::SUCCESS && args.remove_orphans && !project.orphans.is_empty() {
+        code = manage::remove_apps(&std::mem::take(&mut project.orphans), false, &client, &out).await?;
+    }
+    if code == ExitCode::SUCCESS {
+        secrets::remove_unused(&project.name, &project.apps, &client).await;
+    }
+
+    // An app that was left alone has no reply with its URLs.
+    let apps = manage::list_apps(&client).await.map(|reply| reply.apps).unwrap_or_default();
+    show_summary(&out, &project, &steps, &apps)?;
+    if code == ExitCode::SUCCESS {
+        out.next(format!("nodectl project status {}", project.name));
+    } else {
+        out.note("the services that were deployed keep running; deploy again to continue");
+    }
+
+    Ok(code)
+}
+
+/// `nodectl plan`. It builds and pulls images, as for one app.
+pub async fn preview(
+    source: Source,
+    what: &SourceArguments,
+    values: bool,
+    client: &Client,
+    out: &Out,
+) -> anyhow::Result<()> {
+    let base = v1::DeployRequest { values, force: true, ..Default::default() };
+    let Checked { project, steps, .. } = check(&source, what, &base, client, out).await?;
+    show_summary(out, &project, &steps, &[])?;
+
+    let unplaced: Vec<&str> = steps.iter().flat_map(|step| &step.plan.unplaced).map(String::as_str).collect();
+    if unplaced.is_empty() {
+        out.next("nodectl deploy, with the same arguments");
+        return Ok(());
+    }
+    Err(Failure::new(format!("would not be deployed: {}", plain(&unplaced.join("; "))))
+        .hint("add capacity, or lower mem_limit")
+        .into())
+}
+
+/// Translates, builds and plans the project, and shows the plans. `base` has the flags of every request.
+async fn check(
+    source: &Source,
+    what: &SourceArguments,
+    base: &v1::DeployRequest,
+    client: &Client,
+    out: &Out,
+) -> anyhow::Result<Checked> {
+    // A refusal needs no cluster.
+    let offline = source.translate(Target::Cluster(&Deployed::default()))?;
+    if offline.keys.iter().any(|report| report.is_refused) {
+        report::show(out, &offline)?;
+    }
+
+    let apps = manage::list_apps(client).await?.apps;
+    let message = request(v1::ListVolumesRequest::default());
+    let volumes = client.volumes().await?.list(message).await.map_err(from_status)?.into_inner().volumes;
+    let deployed = deployed(&source.name, &apps, &volumes);
+
+    let mut project = source.translate(Target::Cluster(&deployed))?;
+    report::show(out, &project)?;
+    check_owners(&project, &apps)?;
+    data::keep_missing(&mut project, &deployed)?;
+    let secrets::Changes { new, changed } = secrets::compare(&project, client).await?;
+
+    let mut steps = Vec::new();
+    for app in &project.apps {
+        let step = Box::pin(Step::prepare(app.clone(), what, base, client, out)).await;
+        steps.push(
+            step.with_context(|| format!("could not prepare {}, so nothing was deployed", app.service))?,
+        );
+    }
+    let planned = step::plan_all(&mut steps, &new, &apps, client).await;
+    planned.context("could not plan the project, so nothing was deployed")?;
+
+    for step in &mut steps {
+        if step.app.secrets.iter().any(|secret| changed.contains(&secret.name)) {
+            step.expect_change("it gets a new secret value");
+        }
+    }
+    rollout::repeat_one_shots(&mut steps);
+    steps.iter().try_for_each(|step| step.show(out))?;
+
+    Ok(Checked { project, steps, volumes, changed_secrets: changed })
+}
+
+fn deployed(project: &str, apps: &[v1::AppStatus], volumes: &[v1::VolumeView]) -> Deployed {
+    let records = volumes.iter().filter_map(|view| view.record.as_ref());
+    let volumes = records.filter_map(|record| Some((record.app.as_ref()?.app.clone(), record.name.clone())));
+    let mut deployed = Deployed { volumes: volumes.collect(), ..Deployed::default() };
+
+    for status in apps.iter().filter(|status| manage::project_of(status) == Some(project)) {
+        let app = manage::app_of(status);
+        deployed.apps.insert(manage::service_of(status).to_lowercase(), app.to_owned());
+
+        let processes =
+            status.release.iter().flat_map(|release| &release.spec).flat_map(|spec| spec.processes.values());
+        for mount in processes.flat_map(|process| &process.mounts) {
+            match &mount.source {
+                Some(mount::Source::Volume(volume)) => {
+                    deployed.private.insert((app.to_owned(), volume.name.clone()));
+                }
+                Some(mount::Source::Shared(volume)) => _ = deployed.shared.insert(volume.name.clone()),
+                _ => {}
+            }
+        }
+    }
+
+    deployed
+}
+
+/// The server lets a project take over an app that has none, for the sake of imported manifests.
+fn check_owners(project: &Project, apps: &[v1::AppStatus]) -> Result<(), Failure> {
+    let mut foreign = apps.iter().filter(|status| manage::project_of(status) != Some(project.name.as_str()));
+    let Some(status) =
+        foreign.find(|status| project.apps.iter().any(|app| app.name == manage::app_of(status)))
+    else {
+        return Ok(());
+    };
+
+    let owner = manage::project_of(status).map_or("no project".to_owned(), |name| format!("project {name}"));
+    Err(Failure::new(format!("the app {} exists, and belongs to {owner}", manage::app_of(status)))
+        .hint("nothing was changed; choose another name with --project-name"))
+}
+
+fn show_summary(out: &Out, project: &Project, steps: &[Step], apps: &[v1::AppStatus]) -> anyhow::Result<()> {
+    let mut results = Vec::new();
+    for step in steps {
+        let status = apps.iter().find(|status| manage::app_of(status) == step.app.name);
+        let urls = status.map(|status| status.urls.as_slice()).unwrap_or_default();
+        results.push(AppResult {
+            service: &step.app.service,
+            app: &step.app.name,
+            result: step.state.name(),
+            urls,
+        });
+    }
+
+    if out.is_json() {
+        out.json_line(&Summary { project: &project.name, apps: results, orphans: &project.orphans })?;
+    } else {
+        let mut table = Table::new(&["SERVICE", "APP", "RESULT", "URL"]);
+        for AppResult { service, app, result, urls } in results {
+            table.row(vec![service.into(), app.into(), result.into(), urls.join(" ").into()]);
+        }
+        out.line("")?;
+        out.table(&table)?;
+    }
+
+    if !project.orphans.is_empty() {
+        let orphans = project.orphans.join(", ");
+        confirm::warn(&[format!(
+            "the files have no service for {orphans}; deploy --remove-orphans removes such apps"
+        )]);
+    }
+    Ok(())
+}

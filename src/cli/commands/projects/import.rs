@@ -1,0 +1,96 @@
+//! `nodectl import compose`: writes the manifests of a Compose project and reports on every key. Needs no cluster.
+
+use super::{ComposeOptions, report};
+use crate::failure::Failure;
+use crate::output::{Out, OutputArguments};
+use anyhow::Context;
+use clap::{Args, Subcommand, ValueHint};
+use nodectl_project::compose::{KeyReport, Target};
+use serde::Serialize;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+#[derive(Subcommand, Debug)]
+pub enum ImportVerb {
+    /// Write SERVICE.nodectl.toml beside a Docker Compose file, for each of its services
+    #[command(after_help = "Example:\n  nodectl import compose compose.yaml")]
+    Compose(ComposeArguments),
+}
+
+#[derive(Args, Debug)]
+pub struct ComposeArguments {
+    /// The Compose file, and any that override it [default: as for docker compose]
+    #[arg(value_hint = ValueHint::FilePath)]
+    file: Vec<PathBuf>,
+    /// The same as FILE (repeatable)
+    #[arg(short = 'f', long = "file", value_name = "FILE", value_hint = ValueHint::FilePath)]
+    file_flag: Vec<PathBuf>,
+    /// Overwrite existing manifests
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    compose: ComposeOptions,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Serialize)]
+struct Import {
+    project: String,
+    /// Dependencies first.
+    manifests: Vec<Manifest>,
+    keys: Vec<KeyReport>,
+}
+
+#[derive(Serialize)]
+struct Manifest {
+    app: String,
+    path: PathBuf,
+}
+
+pub fn run(ImportVerb::Compose(args): ImportVerb) -> anyhow::Result<()> {
+    let source = args.compose.options([args.file, args.file_flag].concat(), PathBuf::new()).load()?;
+    let project = source.translate(Target::Import)?;
+
+    let as_named = source.files[0].parent().unwrap_or(Path::new(""));
+    let (mut manifests, mut files) = (Vec::new(), Vec::new());
+    for app in &project.apps {
+        let dir = if app.dir == source.dir { as_named } else { app.dir.as_path() };
+        let path = dir.join(format!("{}.nodectl.toml", app.name));
+        files.push((path.clone(), app.text()?));
+        files.extend(app.dockerfile.clone().map(|text| (app.dockerfile_path(), text)));
+        manifests.push(Manifest { app: app.name.clone(), path });
+    }
+
+    if let Some((existing, _)) = files.iter().find(|(path, _)| !args.force && path.exists()) {
+        return Err(Failure::new(format!("{} exists", existing.display()))
+            .hint("nothing was written; --force overwrites it")
+            .into());
+    }
+    for (path, text) in &files {
+        // Private, since the environment often includes passwords.
+        let file = std::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
+        file.and_then(|mut file| file.write_all(text.as_bytes()))
+            .with_context(|| format!("could not write {}", path.display()))?;
+    }
+
+    show(&Out::new(args.output), &Import { project: project.name, manifests, keys: project.keys })
+}
+
+fn show(out: &Out, import: &Import) -> anyhow::Result<()> {
+    if out.is_json() {
+        return out.json(import);
+    }
+
+    for key in &import.keys {
+        out.line(report::line(out, key))?;
+    }
+
+    out.line("\nCheck the manifests for passwords before you commit them. Deploy in this order:")?;
+    for manifest in &import.manifests {
+        out.line(format!("  nodectl deploy -f {}", shlex::try_quote(&manifest.path.to_string_lossy())?))?;
+    }
+
+    Ok(())
+}

@@ -1,0 +1,292 @@
+//! `nodectl project ls`, `status` and `rm`. A project is the set of apps that name it.
+
+use super::secrets;
+use crate::client::{Client, request};
+use crate::commands::apps::status::{ready_text, release_text};
+use crate::commands::apps::{app, volume};
+use crate::commands::deployments::deploy_watch::INTERRUPTED;
+use crate::confirm;
+use crate::failure::{Failure, from_status};
+use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, plain, say, states};
+use crate::views;
+use clap::{Args, Subcommand};
+use nodectl_project::compose::Options;
+use nodectl_project::label::label_from;
+use nodectl_proto::v1;
+use serde::Serialize;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+#[derive(Subcommand, Debug)]
+pub enum ProjectVerb {
+    /// List projects
+    #[command(after_help = "Example:\n  nodectl project ls -o json")]
+    Ls(OutputOnly),
+    /// Show the services of a project
+    #[command(visible_alias = "ps", after_help = "Example:\n  nodectl project status shop")]
+    Status(StatusArguments),
+    /// Remove a project's apps, and wait until they are gone
+    #[command(after_help = "Example:\n  nodectl project rm shop --volumes")]
+    Rm(RmArguments),
+}
+
+#[derive(Args, Debug)]
+pub struct StatusArguments {
+    /// The project [default: that of the Compose file in this directory]
+    project: Option<String>,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct RmArguments {
+    /// The project (never read from a Compose file)
+    project: String,
+    /// Also delete its volumes; otherwise the next deploy of the project reuses them
+    #[arg(long)]
+    volumes: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Serialize)]
+struct ProjectView<'a> {
+    project: &'a str,
+    /// `running`, `deploying`, `stopped`, `removing` or `degraded`.
+    state: &'static str,
+    services: Vec<ServiceView<'a>>,
+}
+
+#[derive(Serialize)]
+struct ServiceView<'a> {
+    service: &'a str,
+    #[serde(flatten)]
+    app: views::App,
+}
+
+pub async fn run(verb: ProjectVerb, client: Client) -> anyhow::Result<ExitCode> {
+    let reply = list_apps(&client).await?;
+    let mut projects = BTreeMap::<&str, Vec<&v1::AppStatus>>::new();
+    for status in &reply.apps {
+        if let Some(project) = project_of(status) {
+            projects.entry(project).or_default().push(status);
+        }
+    }
+
+    match verb {
+        ProjectVerb::Ls(args) => list(&Out::new(args.output), &projects, &reply.nodes)?,
+        ProjectVerb::Status(args) => {
+            let name = match args.project {
+                Some(name) => name,
+                None => local_project()?,
+            };
+            let (name, apps) = find(&projects, &name)?;
+            status(&Out::new(args.output), name, apps, &reply.nodes)?;
+        }
+        ProjectVerb::Rm(args) => {
+            let (name, apps) = find(&projects, &args.project)?;
+            let apps: Vec<String> = apps.iter().map(|status| app_of(status).to_owned()).collect();
+            return remove(name, &apps, &args, &client).await;
+        }
+    }
+
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) async fn list_apps(client: &Client) -> anyhow::Result<v1::ListAppsReply> {
+    let message = request(v1::ListAppsRequest::default());
+    Ok(client.apps().await?.list(message).await.map_err(from_status)?.into_inner())
+}
+
+pub(super) fn project_of(status: &v1::AppStatus) -> Option<&str> {
+    status.project.as_ref().map(|project| project.name.as_str())
+}
+
+pub(super) fn app_of(status: &v1::AppStatus) -> &str {
+    status.app.as_ref().and_then(|app| app.key.as_ref()).map_or("", |key| key.app.as_str())
+}
+
+pub(super) fn service_of(status: &v1::AppStatus) -> &str {
+    status.project.as_ref().and_then(|project| project.names.first()).map_or(app_of(status), String::as_str)
+}
+
+fn local_project() -> anyhow::Result<String> {
+    let options = Options { profiles: vec!["*".into()], ..Options::from_shell() };
+    if !options.has_default_file() {
+        return Err(Failure::usage("name a project; this directory has no Compose file")
+            .hint("see `nodectl project ls`")
+            .into());
+    }
+    Ok(options.load()?.name)
+}
+
+/// The name may be spelled as in the Compose file, with underscores.
+fn find<'a>(
+    projects: &'a BTreeMap<&str, Vec<&v1::AppStatus>>,
+    name: &str,
+) -> Result<(&'a str, &'a [&'a v1::AppStatus]), Failure> {
+    let label = label_from(name).unwrap_or_default();
+    match projects.iter().find(|(known, _)| **known == name || **known == label) {
+        Some((name, apps)) => Ok((*name, apps.as_slice())),
+        None => {
+            Err(Failure::new(format!("project {} not found", plain(name))).hint("see `nodectl project ls`"))
+        }
+    }
+}
+
+fn list(out: &Out, projects: &BTreeMap<&str, Vec<&v1::AppStatus>>, nodes: &[v1::Node]) -> anyhow::Result<()> {
+    if out.is_json() {
+        let views: Vec<ProjectView<'_>> =
+            projects.iter().map(|(name, apps)| view(name, apps, nodes)).collect();
+        return out.json(&json!({ "projects": views }));
+    }
+    if projects.is_empty() {
+        out.line("no projects yet")?;
+        out.next("nodectl deploy -f compose.yaml");
+        return Ok(());
+    }
+
+    let mut table = Table::new(&["PROJECT", "STATE", "SERVICES"]);
+    for (name, apps) in projects {
+        let (state, tone) = project_state(apps);
+        let services: Vec<&str> = apps.iter().map(|status| service_of(status)).collect();
+        table.row(vec![Cell::toned(*name, Tone::Bold), Cell::toned(state, tone), services.join(", ").into()]);
+    }
+    out.table(&table)
+}
+
+fn status(out: &Out, name: &str, apps: &[&v1::AppStatus], nodes: &[v1::Node]) -> anyhow::Result<()> {
+    if out.is_json() {
+        return out.json(&view(name, apps, nodes));
+    }
+
+    let mut table = Table::new(&["SERVICE", "APP", "RELEASE", "STATE", "READY", "URL"]);
+    for status in apps {
+        let (state, tone) = service_state(status);
+        table.row(vec![
+            Cell::toned(service_of(status), Tone::Bold),
+            app_of(status).into(),
+            release_text(status).into(),
+            Cell::toned(state, tone),
+            if is_one_shot(status) { String::new() } else { ready_text(&status.processes) }.into(),
+            status.urls.join(" ").into(),
+        ]);
+    }
+    out.table(&table)?;
+
+    for status in apps {
+        for problem in &status.problems {
+            out.prose(format!("{}: {}", service_of(status), plain(problem)), 2)?;
+        }
+    }
+    Ok(())
+}
+
+fn view<'a>(project: &'a str, apps: &[&'a v1::AppStatus], nodes: &[v1::Node]) -> ProjectView<'a> {
+    let nodes = views::node_names(nodes);
+    let services = apps.iter().map(|&status| ServiceView {
+        service: service_of(status),
+        app: views::App { state: service_state(status).0, ..views::App::new(status, &nodes) },
+    });
+    ProjectView { project, state: project_state(apps).0, services: services.collect() }
+}
+
+fn is_one_shot(status: &v1::AppStatus) -> bool {
+    let spec = status.release.as_ref().and_then(|release| release.spec.as_ref());
+    spec.is_some_and(|spec| !spec.processes.is_empty() && spec.processes.values().all(|process| process.once))
+}
+
+fn service_state(status: &v1::AppStatus) -> (String, Tone) {
+    let is_active =
+        status.app.as_ref().is_some_and(|app| !app.removing && !app.stopped && app.deployment.is_none());
+    match status.deployment.as_ref().filter(|_| is_active && is_one_shot(status)) {
+        Some(last) if last.status == v1::DeploymentStatus::Done as i32 => ("completed".into(), Tone::Good),
+        Some(_) => ("failed".into(), Tone::Bad),
+        None => states::app_state(status),
+    }
+}
+
+fn project_state(apps: &[&v1::AppStatus]) -> (&'static str, Tone) {
+    let states: Vec<String> = apps.iter().map(|status| service_state(status).0).collect();
+    let all_in = |known: &[&str]| states.iter().all(|state| known.contains(&state.as_str()));
+    if all_in(&["removing"]) {
+        ("removing", Tone::Dim)
+    } else if states.iter().any(|state| state.starts_with("deploying")) {
+        ("deploying", Tone::Warn)
+    } else if all_in(&["running", "completed", "asleep", "jobs only", "scaled to 0"]) {
+        ("running", Tone::Good)
+    } else if all_in(&["stopped", "completed"]) {
+        ("stopped", Tone::Dim)
+    } else {
+        ("degraded", Tone::Warn)
+    }
+}
+
+async fn remove(
+    name: &str,
+    apps: &[String],
+    args: &RmArguments,
+    client: &Client,
+) -> anyhow::Result<ExitCode> {
+    let out = Out::new(args.output);
+    if !args.yes && confirm::is_interactive(&out) {
+        let volumes = if args.volumes { "delete" } else { "keep" };
+        confirm::require(&format!(
+            "remove project {name} ({}), and {volumes} its volumes?",
+            apps.join(", ")
+        ))?;
+    }
+
+    let code = remove_apps(apps, args.volumes, client, &out).await?;
+    if code != ExitCode::SUCCESS {
+        return Ok(code);
+    }
+    secrets::remove_unused(name, &[], client).await;
+
+    if out.is_json() {
+        out.json(&json!({ "project": name, "removed": apps }))?;
+    } else {
+        out.line(format!("removed project {name}"))?;
+    }
+    Ok(code)
+}
+
+/// Removes the apps together, waits until they are gone, and names the volumes that stay.
+pub(super) async fn remove_apps(
+    apps: &[String],
+    volumes: bool,
+    client: &Client,
+    out: &Out,
+) -> anyhow::Result<ExitCode> {
+    for name in apps {
+        let message = request(v1::AppRequest { app: name.clone(), volumes, ..Default::default() });
+        confirm::warn(&client.apps().await?.remove(message).await.map_err(from_status)?.into_inner().notes);
+    }
+
+    let mut kept = Vec::new();
+    for name in apps {
+        let bar = app::progress(out);
+        let gone = tokio::select! {
+            gone = app::until_gone(name, client, &bar) => Some(gone),
+            _ = tokio::signal::ctrl_c() => None,
+        };
+        bar.finish_and_clear();
+        let Some(gone) = gone else {
+            say(Tone::Warn, "\nthe removal continues in the background");
+            return Ok(ExitCode::from(INTERRUPTED));
+        };
+
+        gone?;
+        out.note(format!("removed {name}"));
+        kept.extend(volume::names_of(name, client).await);
+    }
+
+    if !kept.is_empty() && !volumes {
+        say(Tone::Dim, &format!("volumes kept: {}", kept.join(", ")));
+    }
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,101 @@
+//! Compose projects: `deploy -f compose.yaml`, `import compose` and `project`.
+//!
+//! `deploy.rs` checks a whole project with the steps of `step.rs`, and `rollout.rs` then deploys them.
+
+mod data;
+pub(crate) mod deploy;
+pub(crate) mod import;
+pub(crate) mod manage;
+pub(crate) mod report;
+mod rollout;
+mod secrets;
+mod step;
+
+use super::deployments::deploy::{SourceArguments, check_dir};
+use crate::failure::Failure;
+use clap::{Args, ValueHint};
+use nodectl_project::compose::{self, Options, Source};
+use std::path::{Path, PathBuf};
+
+pub(crate) const HEADING: &str = "Compose options";
+
+#[derive(Args, Clone, Debug, Default)]
+pub struct ComposeOptions {
+    /// Name of the project [default: the file's name key, else its directory]
+    #[arg(short, long, value_name = "NAME", help_heading = HEADING)]
+    project_name: Option<String>,
+    /// Include the services of this profile (repeatable)
+    #[arg(long, value_name = "NAME", help_heading = HEADING)]
+    profile: Vec<String>,
+    /// Read the Compose file's variables from this file instead of .env (repeatable)
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, help_heading = HEADING)]
+    env_file: Vec<PathBuf>,
+}
+
+impl ComposeOptions {
+    /// Reads the Compose project that the arguments select, if they select one. Without `-f` or a Compose
+    /// flag, that is only in a directory that has nothing else to deploy.
+    pub(crate) fn find(
+        &self,
+        what: &SourceArguments,
+        has_other_flag: bool,
+    ) -> anyhow::Result<Option<Source>> {
+        let has_flag = has_other_flag
+            || self.project_name.is_some()
+            || !self.profile.is_empty()
+            || !self.env_file.is_empty();
+        let options = self.options(what.file.clone(), what.dir.clone().unwrap_or_default());
+
+        // A Compose file can name any file and variable of this machine, which may be a server.
+        let is_compose = match what.file.first() {
+            _ if what.image.is_some() || what.build.is_checkout() => false,
+            Some(file) => compose::is_compose_file(file),
+            None if has_flag => true,
+            None => {
+                let dir = what.dir.as_deref().unwrap_or(Path::new("."));
+                !what.build.selects_method()
+                    && dir.is_dir()
+                    && check_dir(dir, "").is_err()
+                    && options.has_default_file()
+            }
+        };
+        if !is_compose && has_flag {
+            let message =
+                "--project-name, --profile, --env-file and --remove-orphans are for a local Compose file";
+            return Err(Failure::usage(message).hint("for an image's port, use --port").into());
+        }
+        if !is_compose {
+            return Ok(None);
+        }
+
+        check_flags(what)?;
+        Ok(Some(options.load()?))
+    }
+
+    fn options(&self, files: Vec<PathBuf>, dir: PathBuf) -> Options {
+        Options {
+            files,
+            dir,
+            name: self.project_name.clone(),
+            profiles: self.profile.clone(),
+            env_files: self.env_file.clone(),
+            ..Options::from_shell()
+        }
+    }
+}
+
+fn check_flags(what: &SourceArguments) -> Result<(), Failure> {
+    let for_one_app = [
+        ("--name", what.name.is_some()),
+        ("--environment", what.environment.is_some()),
+        ("--port", what.port.is_some()),
+        ("--env", !what.env.is_empty()),
+        ("--volume", !what.volume.is_empty()),
+        ("a Dockerfile, target or buildpack", what.build.selects_method()),
+    ];
+    match for_one_app.into_iter().find(|(_, is_given)| *is_given) {
+        Some((flag, _)) => Err(Failure::usage(format!("{flag} is for one app, not for a Compose project"))
+            .hint("name the project with --project-name; change a service in a second -f file")),
+        None => Ok(()),
+    }
+}

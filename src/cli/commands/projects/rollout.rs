@@ -1,0 +1,108 @@
+//! Deploys the services of a project. Each starts when those that it waits for are ready or have
+//! completed, so independent ones roll out together, as under Compose.
+
+use super::data;
+use super::step::{State, Step};
+use crate::client::Client;
+use crate::commands::deployments::apply::step::Action;
+use crate::commands::deployments::deploy_watch::{INTERRUPTED, follow_among_others};
+use crate::failure;
+use crate::output::{Out, Tone, say};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use nodectl_proto::v1;
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+
+pub struct Settings<'a> {
+    /// Do not wait for the last rollouts.
+    pub detaches: bool,
+    /// The tenant's volumes before the deploy.
+    pub volumes: &'a [v1::VolumeView],
+}
+
+/// After a failure, the rollouts that have started finish and no other starts.
+pub async fn run(steps: &mut [Step], settings: &Settings<'_>, client: &Client, out: &Out) -> ExitCode {
+    let is_interrupted = tokio::select! {
+        () = Box::pin(run_all(steps, settings, client, out)) => false,
+        _ = tokio::signal::ctrl_c() => true,
+    };
+    for step in steps.iter_mut().filter(|step| step.state == State::Pending) {
+        step.state = State::Skipped;
+    }
+
+    if is_interrupted {
+        say(Tone::Warn, "\nthe rollouts that have started continue in the background");
+        return ExitCode::from(INTERRUPTED);
+    }
+    if steps.iter().any(|step| step.state == State::Failed) { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+}
+
+/// An unchanged one-shot service runs again if a service on either side of it changes: a migration for a
+/// new database, or for the new code that waits for it.
+pub fn repeat_one_shots(steps: &mut [Step]) {
+    for index in 0..steps.len() {
+        let app = &steps[index].app;
+        let is_related = |other: &Step| {
+            app.waits_for.contains(&other.app.service) || other.app.waits_for.contains(&app.service)
+        };
+        let is_due = steps.iter().any(|other| other.action == Action::Deploy && is_related(other));
+        if app.is_one_shot && is_due && steps[index].action == Action::Keep {
+            steps[index].expect_change("a related service changes");
+        }
+    }
+}
+
+async fn run_all(steps: &mut [Step], settings: &Settings<'_>, client: &Client, out: &Out) {
+    let (mut running, mut filled) = (FuturesUnordered::new(), BTreeSet::new());
+    loop {
+        while let Some(index) = next_to_start(steps) {
+            let step = &steps[index];
+            let started = async {
+                data::fill(step, &mut filled, settings.volumes, client, out).await?;
+                step.start(client, out).await
+            };
+
+            match started.await {
+                Ok(rollout) => {
+                    steps[index].state = State::Started;
+                    running.push(async move { (index, follow_among_others(out, client, &rollout).await) });
+                }
+                Err(error) => finish(&mut steps[index], Err(error), out),
+            }
+        }
+
+        if settings.detaches && steps.iter().all(|step| step.state != State::Pending) {
+            return;
+        }
+        let Some((index, result)) = running.next().await else { return };
+        finish(&mut steps[index], result, out);
+    }
+}
+
+fn next_to_start(steps: &[Step]) -> Option<usize> {
+    if steps.iter().any(|step| step.state == State::Failed) {
+        return None;
+    }
+
+    let is_busy = |step: &&Step| matches!(step.state, State::Pending | State::Started);
+    let busy: Vec<&String> = steps.iter().filter(is_busy).map(|step| &step.app.service).collect();
+    let can_start = |step: &Step| step.app.waits_for.iter().all(|other| !busy.contains(&other));
+    steps.iter().position(|step| step.state == State::Pending && can_start(step))
+}
+
+fn finish(step: &mut Step, result: anyhow::Result<bool>, out: &Out) {
+    step.state = match result {
+        Ok(true) if step.app.is_one_shot => State::Completed,
+        Ok(true) => State::Deployed,
+        Ok(false) => State::Failed,
+        Err(error) => {
+            failure::report(&error.context(step.app.name.clone()));
+            State::Failed
+        }
+    };
+
+    if step.state == State::Failed && step.app.may_exit {
+        out.note(format!("if {} is meant to exit, give it x-nodectl: {{once: true}}", step.app.service));
+    }
+}

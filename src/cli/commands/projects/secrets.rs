@@ -1,0 +1,84 @@
+//! Keeps a project's secrets in the cluster equal to their files.
+
+use crate::client::{Client, request};
+use crate::confirm;
+use crate::failure::from_status;
+use nodectl_project::compose::{App, Project, Secret, is_secret_of};
+use nodectl_proto::v1;
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Default)]
+pub struct Changes {
+    pub new: BTreeSet<String>,
+    /// Includes the new ones.
+    pub changed: BTreeSet<String>,
+}
+
+/// Changes nothing.
+pub async fn compare(project: &Project, client: &Client) -> anyhow::Result<Changes> {
+    let (secrets, mut changes) = (by_name(&project.apps), Changes::default());
+    if secrets.is_empty() {
+        return Ok(changes);
+    }
+
+    let stored = list(client).await?;
+    for secret in secrets.into_values() {
+        if stored.iter().all(|view| view.name != secret.name) {
+            changes.new.insert(secret.name.clone());
+        }
+        if set(secret, true, client).await? {
+            changes.changed.insert(secret.name.clone());
+        }
+    }
+
+    Ok(changes)
+}
+
+/// A release keeps the versions that it was made with, so this affects no running service.
+pub async fn store(project: &Project, names: &BTreeSet<String>, client: &Client) -> anyhow::Result<()> {
+    for secret in by_name(&project.apps).into_values().filter(|secret| names.contains(&secret.name)) {
+        set(secret, false, client).await?;
+    }
+    Ok(())
+}
+
+/// Removes the project's secrets that neither a release nor one of `apps` uses. A failure is only a warning.
+pub async fn remove_unused(project: &str, apps: &[App], client: &Client) {
+    let wanted = by_name(apps);
+    let remove = async {
+        for view in list(client).await? {
+            if is_secret_of(project, &view.name)
+                && view.used_by.is_empty()
+                && !wanted.contains_key(view.name.as_str())
+            {
+                let message = request(v1::RemoveSecretRequest { name: view.name, ..Default::default() });
+                client.secrets().await?.remove(message).await.map_err(from_status)?;
+            }
+        }
+        anyhow::Ok(())
+    };
+
+    if let Err(error) = remove.await {
+        confirm::warn(&[format!("could not remove the project's unused secrets: {error:#}")]);
+    }
+}
+
+fn by_name(apps: &[App]) -> BTreeMap<&str, &Secret> {
+    apps.iter().flat_map(|app| &app.secrets).map(|secret| (secret.name.as_str(), secret)).collect()
+}
+
+async fn list(client: &Client) -> anyhow::Result<Vec<v1::SecretView>> {
+    let message = request(v1::ListSecretsRequest::default());
+    Ok(client.secrets().await?.list(message).await.map_err(from_status)?.into_inner().secrets)
+}
+
+/// Returns whether the value differs from the stored one.
+async fn set(secret: &Secret, dry_run: bool, client: &Client) -> anyhow::Result<bool> {
+    let message = request(v1::SetSecretRequest {
+        tenant: String::new(),
+        name: secret.name.clone(),
+        value: secret.value.clone(),
+        roll: Some(v1::RollRequest { dry_run, ..Default::default() }),
+    });
+    Ok(client.secrets().await?.set(message).await.map_err(from_status)?.into_inner().changed)
+}

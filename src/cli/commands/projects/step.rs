@@ -1,0 +1,204 @@
+//! One service of a project's deploy: its image, its plan, and the start of its rollout.
+
+use super::manage::app_of;
+use crate::client::{Client, request, request_within};
+use crate::commands::deployments::apply::step::{Action, choose_action};
+use crate::commands::deployments::deploy::{self, DEPLOY_WITHIN, SourceArguments};
+use crate::commands::deployments::deploy_plan;
+use crate::commands::deployments::deploy_watch::Rollout;
+use crate::failure::{Failure, from_status};
+use crate::output::Out;
+use nodectl_project::compose::App;
+use nodectl_proto::v1::{self, DeployRequest, ManifestSource, PlanReply, deploy_request};
+use std::collections::BTreeSet;
+use std::io::Write;
+use tonic::Code;
+
+pub struct Step {
+    pub app: App,
+    pub plan: PlanReply,
+    pub action: Action,
+    pub state: State,
+    request: DeployRequest,
+    notes: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum State {
+    Pending,
+    Unchanged,
+    /// Its rollout runs.
+    Started,
+    Deployed,
+    Completed,
+    Failed,
+    /// It was not started, because another one failed.
+    Skipped,
+}
+
+impl State {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Pending => "pending",
+            Self::Unchanged => "unchanged",
+            Self::Started => "started",
+            Self::Deployed => "deployed",
+            Self::Completed => "completed",
+            Self::Failed => "failed",
+            Self::Skipped => "skipped",
+        }
+    }
+}
+
+/// Plans the steps as a whole. `new_secrets` do not exist yet, and are left out.
+pub async fn plan_all(
+    steps: &mut [Step],
+    new_secrets: &BTreeSet<String>,
+    apps: &[v1::AppStatus],
+    client: &Client,
+) -> anyhow::Result<()> {
+    let mut batch = Vec::new();
+    for step in &*steps {
+        // Without `force`, the server refuses to plan beside a running rollout, even one of the same release.
+        batch
+            .push(DeployRequest { force: true, ..step.request_for(&step.app.without_secrets(new_secrets))? });
+    }
+
+    let first = batch.first().cloned().unwrap_or_default();
+    let message = request_within(DeployRequest { batch, ..first }, DEPLOY_WITHIN);
+    let plans = client.apps().await?.plan(message).await.map_err(from_status)?.into_inner().batch;
+
+    for step in steps {
+        let plan = plans.iter().find(|plan| plan.app == step.app.name);
+        step.plan = plan
+            .cloned()
+            .ok_or_else(|| Failure::new("the node is too old for projects").hint("upgrade it"))?;
+
+        let app =
+            apps.iter().find(|status| app_of(status) == step.app.name).and_then(|status| status.app.as_ref());
+        step.action = match app {
+            // As `docker compose up` does, this starts it.
+            Some(app) if !app.stopped => choose_action(&step.plan, app, &step.request)?,
+            _ => Action::Deploy,
+        };
+        if !step.app.data.is_empty() {
+            step.action = Action::Deploy;
+        }
+        step.state = if step.action == Action::Keep { State::Unchanged } else { State::Pending };
+    }
+
+    Ok(())
+}
+
+impl Step {
+    /// Builds or pulls the image, and uploads the files.
+    pub async fn prepare(
+        mut app: App,
+        what: &SourceArguments,
+        base: &DeployRequest,
+        client: &Client,
+        out: &Out,
+    ) -> anyhow::Result<Self> {
+        let mut args = SourceArguments {
+            reset_scale: what.reset_scale,
+            build: what.build.clone(),
+            ..Default::default()
+        };
+        args.build.pull |= app.always_pulls;
+        args.build.no_cache |= app.skips_cache;
+        args.build.reuse_unchanged = !args.build.no_cache;
+        let secrets =
+            app.build_secrets.iter().map(|secret| (secret.name.clone(), secret.value.clone().into()));
+        args.build.secret_values = secrets.collect();
+
+        let mut inline = None;
+        if let Some(text) = &app.dockerfile {
+            let file = inline.insert(tempfile::NamedTempFile::new()?);
+            file.write_all(text.as_bytes())?;
+            args.build.dockerfile = Some(file.path().to_owned());
+        }
+
+        let mut notes = Vec::new();
+        let request =
+            deploy::request_of_manifest(&args, source_of(&app)?, app.dir.clone(), client, out, &mut notes);
+        let request = DeployRequest { force: base.force, values: base.values, ..request.await? };
+
+        let image = request.image_override.as_deref().or(app.image()).unwrap_or_default().to_owned();
+        let paths = image_volumes(image, client).await?;
+        app.keep_image_volumes(paths.iter().map(String::as_str));
+
+        Ok(Self {
+            app,
+            plan: PlanReply::default(),
+            action: Action::Deploy,
+            state: State::Pending,
+            request,
+            notes,
+        })
+    }
+
+    /// Deploys the app even if its plan shows no change.
+    pub fn expect_change(&mut self, reason: &str) {
+        if self.action != Action::Deploy {
+            self.notes.push(format!("{} is deployed again: {reason}", self.app.name));
+        }
+        (self.action, self.state) = (Action::Deploy, State::Pending);
+    }
+
+    /// Shows the plan. The notes on defaults are left out, since the user wrote no manifest.
+    pub fn show(&self, out: &Out) -> anyhow::Result<()> {
+        let warnings = self.plan.notes.iter().filter(|note| note.starts_with("warning:"));
+        let notes: Vec<String> = self.notes.iter().chain(warnings).cloned().collect();
+        deploy_plan::show(out, &self.plan, &notes)
+    }
+
+    /// Starts the rollout, or finds the one that an earlier run started.
+    pub async fn start(&self, client: &Client, out: &Out) -> anyhow::Result<Rollout> {
+        if let Action::Follow { deployment } = self.action {
+            let (app, release) = (self.app.name.clone(), self.plan.release);
+            out.note(format!("waiting for the rollout of {app} v{release}, which has already started"));
+            return Ok(Rollout { app, release, deployment, urls: Vec::new(), inside: Vec::new() });
+        }
+
+        let reply = self.send(&self.app, client).await?;
+        deploy::show_started(out, &reply, &[], if self.app.is_one_shot { "running" } else { "deploying" })?;
+        Ok(rollout_of(reply))
+    }
+
+    /// Deploys a variant of the app with the same image and files.
+    pub async fn send(&self, app: &App, client: &Client) -> anyhow::Result<v1::DeployReply> {
+        let message = request_within(self.request_for(app)?, DEPLOY_WITHIN);
+        Ok(client.apps().await?.deploy(message).await.map_err(from_status)?.into_inner())
+    }
+
+    fn request_for(&self, app: &App) -> anyhow::Result<DeployRequest> {
+        Ok(DeployRequest {
+            source: Some(deploy_request::Source::Manifest(source_of(app)?)),
+            ..self.request.clone()
+        })
+    }
+}
+
+pub fn rollout_of(reply: v1::DeployReply) -> Rollout {
+    let v1::DeployReply { app, release, deployment, urls, inside, .. } = reply;
+    Rollout { app, release, deployment, urls, inside }
+}
+
+fn source_of(app: &App) -> anyhow::Result<ManifestSource> {
+    Ok(ManifestSource { file_name: format!("the manifest of {}", app.service), text: app.text()? })
+}
+
+/// The paths of the image's `VOLUME`. The plan reports an image that is missing.
+async fn image_volumes(image: String, client: &Client) -> anyhow::Result<Vec<String>> {
+    let message = request(v1::ImageRequest { image, ..Default::default() });
+    let reply = match client.images().await?.inspect(message).await {
+        Err(status) if status.code() == Code::NotFound => return Ok(Vec::new()),
+        reply => reply.map_err(from_status)?.into_inner(),
+    };
+
+    let config: serde_json::Value = serde_json::from_slice(&reply.config_json).unwrap_or_default();
+    Ok(config["config"]["Volumes"]
+        .as_object()
+        .map(|paths| paths.keys().cloned().collect())
+        .unwrap_or_default())
+}

@@ -1,0 +1,125 @@
+//! A translated service: its manifest, and what a deploy must do besides sending that.
+
+use super::yaml::{items, take};
+use super::{Error, names};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+#[derive(Clone, Default)]
+pub struct App {
+    pub name: String,
+    pub service: String,
+    /// The manifest's paths start here. It is the project's directory, unless the build lies outside that.
+    pub dir: PathBuf,
+    pub is_one_shot: bool,
+    /// The file does not say that it runs forever, so it may be a one-shot service that was not recognised.
+    pub may_exit: bool,
+    /// Services that must be ready, or have completed, before this one starts.
+    pub waits_for: Vec<String>,
+    /// Secrets that the deploy stores in the cluster.
+    pub secrets: Vec<Secret>,
+    /// By the id that the Dockerfile uses.
+    pub build_secrets: Vec<Secret>,
+    pub data: Vec<Data>,
+    /// The text of `dockerfile_inline`. The manifest expects it in [`Self::dockerfile_path`].
+    pub dockerfile: Option<String>,
+    pub always_pulls: bool,
+    pub skips_cache: bool,
+    pub(super) process_name: &'static str,
+    pub(super) manifest: Value,
+}
+
+/// It has no `Debug`, so that the value is never printed.
+#[derive(Clone)]
+pub struct Secret {
+    pub name: String,
+    pub value: Vec<u8>,
+}
+
+/// A directory of this machine that is the first content of a volume.
+#[derive(Clone, Debug)]
+pub struct Data {
+    pub volume: String,
+    pub dir: PathBuf,
+    pub is_shared: bool,
+}
+
+impl App {
+    pub fn text(&self) -> Result<String, Error> {
+        toml::to_string(&self.manifest).map_err(|error| Error(format!("services.{}: {error}", self.service)))
+    }
+
+    /// `None` if it is built.
+    pub fn image(&self) -> Option<&str> {
+        self.manifest["image"].as_str()
+    }
+
+    pub fn dockerfile_path(&self) -> PathBuf {
+        self.dir.join(format!("{}.nodectl.Dockerfile", self.name))
+    }
+
+    /// Gives each `VOLUME` of the image a volume, as Docker does, unless a mount covers it.
+    pub fn keep_image_volumes<'a>(&mut self, paths: impl Iterator<Item = &'a str>) {
+        for path in paths.map(|path| path.trim_end_matches('/')).filter(|path| path.starts_with('/')) {
+            let process = &self.manifest["process"][self.process_name];
+            let mounts = items(&process["volumes"]).iter().chain(items(&process["files"]));
+            let mut targets = mounts.filter_map(|mount| mount["path"].as_str());
+            let is_reserved = ["/proc", "/sys", "/dev", "/run", "/var/run"]
+                .iter()
+                .any(|it| Path::new(path).starts_with(it));
+            if self.is_one_shot
+                || is_reserved
+                || path == "/etc"
+                || targets.any(|target| Path::new(path).starts_with(target))
+            {
+                continue;
+            }
+
+            let volume = json!({ "name": names::label(&format!("anon{path}")), "path": path });
+            push(self.process(), "volumes", volume);
+        }
+    }
+
+    /// The app without some secrets, for a plan that is made before they are stored.
+    pub fn without_secrets(&self, names: &BTreeSet<String>) -> Self {
+        let mut app = self.clone();
+        if let Some(secrets) = app.process().get_mut("secrets").and_then(Value::as_array_mut) {
+            secrets.retain(|secret| !secret["name"].as_str().is_some_and(|name| names.contains(name)));
+        }
+        app
+    }
+
+    /// The app without instances, and with `data` as volumes of its own, so that they can be filled.
+    pub fn paused_for(&self, data: &[Data]) -> Self {
+        let mut app = self.clone();
+        let process = app.process();
+        for key in ["once", "autoscale", "everywhere"] {
+            take(process, key);
+        }
+        process["count"] = 0.into();
+
+        let mut seen = BTreeSet::new();
+        if let Some(volumes) = process.get_mut("volumes").and_then(Value::as_array_mut) {
+            volumes.retain_mut(|volume| {
+                let Some(data) = data.iter().find(|data| volume["name"] == data.volume) else { return true };
+                take(volume, "shared");
+                seen.insert(&data.volume)
+            });
+        }
+
+        app
+    }
+
+    fn process(&mut self) -> &mut Value {
+        &mut self.manifest["process"][self.process_name]
+    }
+}
+
+/// Adds an item to a list of a table.
+pub(super) fn push(table: &mut Value, key: &str, item: Value) {
+    match &mut table[key] {
+        Value::Array(list) => list.push(item),
+        absent => *absent = json!([item]),
+    }
+}

@@ -1,0 +1,132 @@
+//! The `secrets` and `configs` of a service, and the secrets of its build.
+
+use super::Outcome::{self, Changed, Kept, Refused};
+use super::service::Service;
+use super::values::mode;
+use super::yaml::{is_true, text};
+use super::{Secret, Target, names, relative};
+use crate::label::label_from;
+use nodectl_model::app::secret::VALUE_BYTES_MAX;
+use serde_json::{Value, json};
+use std::io::Read;
+use std::path::Path;
+
+impl Service<'_> {
+    pub fn secret(&mut self, entry: &Value) -> Result<Outcome, String> {
+        let (source, path) = (text(&entry["source"])?, text(&entry["target"])?);
+        if Path::new(path).parent() != Some(Path::new("/run/secrets")) {
+            return Ok(Refused("a secret file must be directly in /run/secrets".into()));
+        }
+
+        let (name, outcome) = match self.read_secret(source)? {
+            Origin::Named(name, outcome) => (name, outcome),
+            Origin::Invalid(reason) => return Ok(Refused(reason)),
+            Origin::Value(value) if value.is_empty() => {
+                return Ok(Refused(format!("the secret {source} is empty")));
+            }
+            Origin::Value(value) => {
+                let name = names::secret(&self.context.source.name, source);
+                self.app.secrets.push(Secret { name: name.clone(), value });
+                (name, Kept)
+            }
+        };
+
+        let mut secret =
+            json!({ "name": name, "path": path, "mode": mode(&entry["mode"]).unwrap_or("0444".into()) });
+        if entry["uid"].is_string() || entry["gid"].is_string() {
+            secret["user"] = ["uid", "gid"].map(|key| entry[key].as_str().unwrap_or("0")).join(":").into();
+        }
+        self.push("secrets", secret);
+
+        Ok(outcome)
+    }
+
+    pub fn build_secret(&mut self, entry: &Value) -> Result<Outcome, String> {
+        let source = text(entry.get("source").unwrap_or(entry))?;
+        let id = entry["target"].as_str().unwrap_or(source);
+        Ok(match self.read_secret(source)? {
+            Origin::Invalid(reason) => Refused(reason),
+            Origin::Named(name, outcome) => {
+                self.manifest["build"]["secrets"][id] = name.into();
+                outcome
+            }
+            Origin::Value(value) => {
+                self.app.build_secrets.push(Secret { name: id.to_owned(), value });
+                Kept
+            }
+        })
+    }
+
+    pub fn config(&mut self, entry: &Value) -> Result<Outcome, String> {
+        let (source, project) = (text(&entry["source"])?, self.context.source);
+        let definition =
+            project.document["configs"].get(source).ok_or_else(|| format!("there is no config {source}"))?;
+        let mut file = json!({ "path": entry["target"], "read_only": true });
+        match (definition["content"].as_str(), definition["file"].as_str().map(Path::new)) {
+            (Some(content), _) => file["content"] = content.into(),
+            (None, Some(path)) if path.exists() => file["source"] = relative(&self.app.dir, path).into(),
+            (None, Some(path)) => {
+                return Ok(Refused(format!("{} does not exist", relative(&project.dir, path))));
+            }
+            (None, None) => {
+                return Ok(Refused(format!("the config {source} is external, or its variable is not set")));
+            }
+        }
+
+        if let Some(mode) = mode(&entry["mode"]) {
+            file["mode"] = mode.into();
+        }
+        self.push("files", file);
+
+        let has_owner = entry["uid"].is_string() || entry["gid"].is_string();
+        Ok(if has_owner { Changed("the file belongs to the process's user".into()) } else { Kept })
+    }
+
+    fn read_secret(&self, source: &str) -> Result<Origin, String> {
+        let project = self.context.source;
+        let definition =
+            project.document["secrets"].get(source).ok_or_else(|| format!("there is no secret {source}"))?;
+        let label = |name: &str| label_from(name).ok_or_else(|| format!("{name:?} gives no secret name"));
+        let file = definition["file"].as_str().map(Path::new);
+
+        if definition["external"].is_object() || is_true(&definition["external"]) {
+            let name = label(definition["name"].as_str().unwrap_or(source))?;
+            let outcome = Changed(format!("it comes from `nodectl secret set {name}`"));
+            return Ok(Origin::Named(name, outcome));
+        }
+        if matches!(self.context.target, Target::Import) {
+            let (name, file) =
+                (label(source)?, file.map_or("FILE".into(), |file| relative(&project.dir, file)));
+            let file = shlex::try_quote(&file).map_err(|error| error.to_string())?;
+            let outcome = Changed(format!("first run: nodectl secret set {name} < {file}"));
+            return Ok(Origin::Named(name, outcome));
+        }
+
+        let value = match (definition["content"].as_str(), file) {
+            (Some(content), _) => Ok(content.as_bytes().to_vec()),
+            (None, Some(file)) => read(file)
+                .map_err(|error| format!("could not read {}: {error}", relative(&project.dir, file))),
+            (None, None) => Err(format!("the secret {source} has no file, or its variable is not set")),
+        };
+        Ok(match value {
+            Ok(value) if value.len() > VALUE_BYTES_MAX => {
+                Origin::Invalid(format!("{source} is larger than 64 KiB"))
+            }
+            Ok(value) => Origin::Value(value),
+            Err(reason) => Origin::Invalid(reason),
+        })
+    }
+}
+
+enum Origin {
+    /// A secret of the cluster that the user sets.
+    Named(String, Outcome),
+    Value(Vec<u8>),
+    Invalid(String),
+}
+
+fn read(file: &Path) -> std::io::Result<Vec<u8>> {
+    let mut value = Vec::new();
+    std::fs::File::open(file)?.take(VALUE_BYTES_MAX as u64 + 1).read_to_end(&mut value)?;
+    Ok(value)
+}

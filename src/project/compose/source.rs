@@ -1,0 +1,264 @@
+//! Chooses the files, the variables, the name and the profiles of a project, as `docker compose` does.
+
+use super::Outcome::Changed;
+use super::canonical::Base;
+use super::load::{Loader, shown};
+use super::yaml::{entries, entries_mut, items, strings, take};
+use super::{Error, KeyReport, names};
+use crate::dotenv::{self, Variables};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+const DEFAULT_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+const OVERRIDE_FILES: [&str; 4] = [
+    "compose.override.yml",
+    "compose.override.yaml",
+    "docker-compose.override.yml",
+    "docker-compose.override.yaml",
+];
+
+/// The command line's part in choosing a project.
+#[derive(Clone, Default)]
+pub struct Options {
+    /// Later ones override earlier ones. Without any, `COMPOSE_FILE` or the default names in `dir` apply.
+    pub files: Vec<PathBuf>,
+    /// Empty for the working directory.
+    pub dir: PathBuf,
+    pub name: Option<String>,
+    pub profiles: Vec<String>,
+    /// Read instead of `.env`.
+    pub env_files: Vec<PathBuf>,
+    pub shell: Variables,
+}
+
+/// A project's files, merged into one document that has only the enabled services.
+pub struct Source {
+    /// A DNS label.
+    pub name: String,
+    /// Absolute. Relative paths start here.
+    pub dir: PathBuf,
+    /// As they were named.
+    pub files: Vec<PathBuf>,
+    /// The name as Compose spells it, which may have underscores.
+    pub(super) own_name: String,
+    pub(super) document: Value,
+    /// Services whose profiles are not active.
+    pub(super) disabled: BTreeSet<String>,
+    pub(super) keys: Vec<KeyReport>,
+}
+
+/// Whether `deploy -f` should read the file as Compose. A manifest may have any name.
+pub fn is_compose_file(path: &Path) -> bool {
+    let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
+    let is_yaml = ["yaml", "yml", "json"].iter().any(|known| extension == *known);
+
+    // A pipe can be read only once.
+    let is_readable = extension != "toml" && path != Path::new("-") && path.is_file();
+    match is_readable.then(|| dotenv::read_text(path).ok()).flatten() {
+        Some(text) if text.parse::<toml::Table>().is_ok_and(|table| !table.is_empty()) => false,
+        Some(text) => is_yaml || text.lines().any(|line| line.starts_with("services:")),
+        None => is_yaml,
+    }
+}
+
+impl Options {
+    /// No options, and the variables of this process.
+    pub fn from_shell() -> Self {
+        let variables = std::env::vars_os();
+        let shell =
+            variables.filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+        Self { shell: shell.collect(), ..Self::default() }
+    }
+
+    /// Whether a project can be found without `files`.
+    pub fn has_default_file(&self) -> bool {
+        let variables = self.variables(&mut Loader::new(PathBuf::new()), &self.dir).unwrap_or_default();
+        setting(&variables, "COMPOSE_FILE").is_some() || first_in(&self.dir, &DEFAULT_FILES).is_some()
+    }
+
+    /// Reads the project.
+    pub fn load(&self) -> Result<Source, Error> {
+        self.read().map_err(Error)
+    }
+
+    fn read(&self) -> Result<Source, String> {
+        let home = PathBuf::from(setting(&self.shell, "HOME").unwrap_or("/root"));
+        let working_dir =
+            std::env::current_dir().map_err(|error| format!("no working directory: {error}"))?;
+        let absolute = |path: &Path| Base { dir: &working_dir, home: &home }.resolve(&path.to_string_lossy());
+        let mut loader = Loader::new(home.clone());
+
+        let (files, mut variables) = self.files_and_variables(&mut loader)?;
+        let paths: Vec<PathBuf> = files.iter().map(|file| absolute(file)).collect();
+        let dir = paths[0].parent().unwrap_or(&working_dir).to_owned();
+
+        let given =
+            self.name.clone().or_else(|| setting(&variables, "COMPOSE_PROJECT_NAME").map(str::to_owned));
+        let written = match given {
+            Some(name) => Some(name),
+            None => loader.name(&paths, &variables)?.filter(|name| !name.is_empty()),
+        };
+        let written =
+            written.unwrap_or_else(|| dir.file_name().unwrap_or_default().to_string_lossy().into_owned());
+        let (own_name, name) = names::project(&written)?;
+        variables.insert("COMPOSE_PROJECT_NAME".into(), own_name.clone());
+
+        let document = loader.model(&paths, &dir, &variables)?;
+        let mut source =
+            Source { name, dir, files, own_name, document, disabled: BTreeSet::new(), keys: Vec::new() };
+        let from_variable = list(setting(&variables, "COMPOSE_PROFILES"), ",");
+        let profiles = if self.profiles.is_empty() { &from_variable } else { &self.profiles };
+        source
+            .complete(profiles, &mut loader, &variables)
+            .map_err(|problem| format!("{}: {problem}", source.shown_file()))?;
+        source.report_reading(&loader);
+
+        Ok(source)
+    }
+
+    /// There is at least one file.
+    fn files_and_variables(&self, loader: &mut Loader) -> Result<(Vec<PathBuf>, Variables), String> {
+        if self.files.iter().any(|file| file == Path::new("-")) {
+            return Err("a Compose file cannot be read from standard input; save it first".into());
+        }
+        if let Some(first) = self.files.first() {
+            return Ok((
+                self.files.clone(),
+                self.variables(loader, first.parent().unwrap_or(Path::new("")))?,
+            ));
+        }
+
+        // `.env` may name the files, and then the one beside them adds its variables.
+        let variables = self.variables(loader, &self.dir)?;
+        let separator = setting(&variables, "COMPOSE_PATH_SEPARATOR").unwrap_or(":");
+        let named = list(setting(&variables, "COMPOSE_FILE"), separator);
+        let mut files: Vec<PathBuf> = named.iter().map(|file| self.dir.join(file)).collect();
+        if let Some(first) = files.first() {
+            let beside =
+                Some(first.with_file_name(".env")).filter(|file| file.is_file() && self.env_files.is_empty());
+            let variables = loader.variables(&variables, beside.as_slice())?;
+            return Ok((files, variables));
+        }
+
+        let missing = || "there is no compose.yaml or docker-compose.yml; name the file with -f".to_owned();
+        files.push(first_in(&self.dir, &DEFAULT_FILES).ok_or_else(missing)?);
+        files.extend(first_in(&self.dir, &OVERRIDE_FILES));
+        Ok((files, variables))
+    }
+
+    fn variables(&self, loader: &mut Loader, dir: &Path) -> Result<Variables, String> {
+        let mut files = self.env_files.clone();
+        if files.is_empty() {
+            files.extend(list(setting(&self.shell, "COMPOSE_ENV_FILES"), ",").into_iter().map(PathBuf::from));
+        }
+
+        let is_disabled = matches!(setting(&self.shell, "COMPOSE_DISABLE_ENV_FILE"), Some("1" | "true"));
+        if files.is_empty() && !is_disabled {
+            files.extend(Some(dir.join(".env")).filter(|file| file.is_file()));
+        }
+        loader.variables(&self.shell, &files)
+    }
+}
+
+impl Source {
+    pub(super) fn services(&self) -> impl Iterator<Item = (&str, &Value)> {
+        entries(&self.document["services"])
+    }
+
+    pub(super) fn service(&self, name: &str) -> &Value {
+        &self.document["services"][name]
+    }
+
+    pub(super) fn shown_file(&self) -> String {
+        self.files.first().map(|file| shown(file)).unwrap_or_default()
+    }
+
+    /// Applies the profiles, and copies into each service what it takes from files and other services.
+    fn complete(
+        &mut self,
+        profiles: &[String],
+        loader: &mut Loader,
+        variables: &Variables,
+    ) -> Result<(), String> {
+        let is_active = |profile: &str| profiles.iter().any(|active| active == profile || active == "*");
+        let is_off = |service: &Value| {
+            !items(&service["profiles"]).is_empty() && !strings(&service["profiles"]).any(is_active)
+        };
+        let disabled =
+            self.services().filter(|(_, service)| is_off(service)).map(|(name, _)| name.to_owned());
+        self.disabled = disabled.collect();
+
+        for name in &self.disabled {
+            let service = take(&mut self.document["services"], name);
+            let profile = strings(&service["profiles"]).next().unwrap_or_default();
+            let outcome = Changed(format!("left out; --profile {profile} includes it"));
+            self.keys.push(KeyReport::new(format!("services.{name}"), outcome));
+        }
+        if self.services().next().is_none() {
+            let hint =
+                if self.disabled.is_empty() { "" } else { " without a profile; choose one with --profile" };
+            return Err(format!("it has no services{hint}"));
+        }
+
+        for (name, service) in entries_mut(&mut self.document["services"]) {
+            loader
+                .apply_env_files(service, variables)
+                .map_err(|problem| format!("services.{name}.env_file: {problem}"))?;
+        }
+        self.share_builds(loader)?;
+        super::volumes::resolve_sources(self, loader)
+    }
+
+    /// A service may run the image that another one builds, which no registry has.
+    fn share_builds(&mut self, loader: &mut Loader) -> Result<(), String> {
+        let plain = |image: &str| image.trim_end_matches(":latest").to_owned();
+        let mut builds = Vec::new();
+        for (name, service) in self.services().filter(|(_, service)| service["build"].is_object()) {
+            let image = service["image"].as_str().map_or_else(|| format!("{}-{name}", self.own_name), plain);
+            builds.push((image, service["build"].clone()));
+        }
+
+        for (_, service) in entries_mut(&mut self.document["services"]) {
+            let image = service["image"].as_str().filter(|_| service["build"].is_null()).map(plain);
+            if let Some((_, build)) = builds.iter().find(|(built, _)| Some(built) == image.as_ref()) {
+                service["build"] = loader.yaml.copy(build)?;
+            }
+        }
+
+        Ok(())
+    }
+
+    fn report_reading(&mut self, loader: &Loader) {
+        for name in &loader.interpolator.unset {
+            self.keys.push(KeyReport::new(format!("${name}"), Changed("not set, so it is empty".into())));
+        }
+        for name in &loader.yaml.numbers {
+            let outcome =
+                Changed("the number is passed as it is written; Compose would shorten or convert it".into());
+            self.keys.push(KeyReport::new(name, outcome));
+        }
+
+        let first = &self.files[0];
+        let is_default = DEFAULT_FILES.iter().any(|name| first.ends_with(name));
+        let found = first_in(first.parent().unwrap_or(Path::new("")), &OVERRIDE_FILES);
+        if let Some(file) = found.filter(|_| is_default && self.files.len() == 1) {
+            let (first, file) = (first.display(), file.display());
+            let detail = format!("not applied when files are named, as in Compose; use -f {first} -f {file}");
+            self.keys.push(KeyReport::new(file.to_string(), Changed(detail)));
+        }
+    }
+}
+
+fn setting<'a>(variables: &'a Variables, name: &str) -> Option<&'a str> {
+    variables.get(name).map(String::as_str).filter(|value| !value.is_empty())
+}
+
+fn list(text: Option<&str>, separator: &str) -> Vec<String> {
+    let parts = text.unwrap_or_default().split(separator).map(str::trim);
+    parts.filter(|part| !part.is_empty()).map(str::to_owned).collect()
+}
+
+fn first_in(dir: &Path, names: &[&str]) -> Option<PathBuf> {
+    names.iter().map(|name| dir.join(name)).find(|path| path.is_file())
+}

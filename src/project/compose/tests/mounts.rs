@@ -1,0 +1,111 @@
+//! Bind mounts, volumes, secrets and configs.
+
+use super::{Deployed, Fixture};
+use crate::compose::is_secret_of;
+use serde_json::json;
+
+fn pair(one: &str, other: &str) -> (String, String) {
+    (one.to_owned(), other.to_owned())
+}
+
+#[test]
+fn a_writable_directory_is_data_unless_it_has_code_or_configuration() {
+    // The mount, a file in the project, whether it becomes a volume, and whether that is filled.
+    for (mount, file, is_volume, is_filled) in [
+        ("./new:/anywhere", "other", true, false),
+        ("./kept:/anywhere", "kept/.gitkeep", true, false),
+        ("./pg:/anywhere", "pg/18/docker/PG_VERSION", true, true),
+        ("./pictures:/srv/pictures", "pictures/a.jpg", true, true),
+        ("./state:/data", "state/users.json", true, true),
+        ("./app:/config", "app/settings.yml", true, true),
+        ("./data:/data:ro", "data/a.csv", false, false),
+        ("./users.json:/data/users.json", "users.json", false, false),
+        ("./src:/app", "src/lib/main.py", false, false),
+        ("./database:/docker-entrypoint-initdb.d", "database/1.sql", false, false),
+        (".:/data", "other", false, false),
+    ] {
+        let text = format!("services: {{a: {{image: a, volumes: ['{mount}']}}}}");
+        let project = Fixture::new(&[("compose.yaml", &text), (file, "x")]).deploy();
+
+        let table = project.table("a");
+        assert_eq!(
+            (table["volumes"].is_array(), table["files"].is_array()),
+            (is_volume, !is_volume),
+            "{mount}"
+        );
+        assert_eq!(!project.app("a").data.is_empty(), is_filled, "{mount}");
+    }
+}
+
+#[test]
+fn data_and_hidden_paths_are_not_uploaded_with_the_project() {
+    let text = "services:
+      app: {image: a, volumes: ['.:/app', /app/node_modules]}
+      db: {image: a, volumes: ['./pg:/var/lib/pg']}";
+    let project =
+        Fixture::new(&[("compose.yaml", text), ("pg/PG_VERSION", "17"), ("node_modules/", "")]).deploy();
+
+    assert_eq!(project.table("app")["files"][0]["exclude"], json!(["pg", "node_modules"]));
+    assert_eq!(project.table("app")["volumes"][0]["name"], "anon-app-node-modules");
+}
+
+#[test]
+fn only_volumes_with_several_users_are_shared() {
+    let text = "services:
+      a: {image: a, volumes: ['./uploads:/data', 'own:/own']}
+      b: {image: a, volumes: ['./uploads/:/in:ro']}
+      c: {image: a, scale: 2, volumes: ['many:/many']}
+      d: {image: a, volumes_from: ['b']}";
+    let project = Fixture::of(text).deploy();
+
+    let uploads = json!({ "name": "dir-uploads", "path": "/in", "read_only": true, "shared": true });
+    assert_eq!(project.table("a")["volumes"][1], json!({ "name": "own", "path": "/own" }));
+    assert_eq!(project.table("a")["volumes"][0]["name"], "dir-uploads");
+    assert!(project.table("b")["volumes"][0] == uploads && project.table("d")["volumes"][0] == uploads);
+    assert_eq!(project.table("c")["volumes"][0]["shared"], true);
+}
+
+#[test]
+fn data_is_found_again_after_a_rename_an_import_or_a_new_user() {
+    let deployed = Deployed {
+        apps: [pair("db", "shop-db"), pair("cache", "cache"), pair("gone", "shop-gone")].into(),
+        volumes: [pair("shop-db", "rows"), pair("cache", "data")].into(),
+        shared: ["logs".to_owned()].into(),
+        private: [pair("shop-db", "rows"), pair("cache", "data")].into(),
+    };
+    let text = "services:
+      database: {image: a, volumes: ['rows:/rows', 'logs:/logs']}
+      cache: {image: a, volumes: ['./redis:/data'], depends_on: [chown]}
+      chown: {image: a, volumes: ['./redis:/x']}";
+    let project = Fixture::of(text).deploy_over(&deployed);
+
+    assert_eq!(project.app("database").name, "shop-db");
+    assert_eq!(project.table("database")["volumes"][1]["shared"], true);
+    assert_eq!(project.orphans, ["shop-gone"]);
+    assert_eq!(project.table("chown")["volumes"][0]["name"], "data");
+    assert_eq!(project.app("chown").waits_for, ["cache"], "the holder shares its volume first");
+}
+
+#[test]
+fn volumes_of_the_image_are_kept_unless_a_mount_covers_them() {
+    let mut project = Fixture::of("services: {a: {image: a, volumes: ['v:/srv']}}").deploy();
+    project.apps[0].keep_image_volumes(["/srv/data", "/var/lib/db/", "/run"].into_iter());
+    assert!(project.process("a").volumes().eq(["v", "anon-var-lib-db"]));
+}
+
+#[test]
+fn secrets_stay_out_of_the_manifest_and_configs_become_files() {
+    let text =
+        "services: {a: {image: a, secrets: [pw, token], configs: [{source: c, target: /etc/c, mode: 0440}]}}
+secrets: {pw: {file: pw.txt}, token: {environment: TOKEN}}
+configs: {c: {content: 'name=$COMPOSE_PROJECT_NAME'}}";
+    let project =
+        Fixture::new(&[("compose.yaml", text), ("pw.txt", "hunter2"), (".env", "TOKEN=hunter3")]).deploy();
+    let app = project.app("a");
+
+    assert!(!app.text().unwrap().contains("hunter"));
+    assert!(app.secrets[0].value == b"hunter2" && app.secrets[1].value == b"hunter3");
+    assert!(is_secret_of("shop", &app.secrets[0].name) && !is_secret_of("wiki", &app.secrets[0].name));
+    let file = json!({ "content": "name=shop", "path": "/etc/c", "mode": "0440", "read_only": true });
+    assert_eq!(project.table("a")["files"][0], file);
+}

@@ -1,0 +1,272 @@
+//! Decides for the whole project which mounts become volumes, their names, and which are shared.
+
+use super::canonical::Base;
+use super::directory::{self, Content};
+use super::load::Loader;
+use super::yaml::{entries_mut, is_true, items, strings, text};
+use super::{Deployed, Source, Target, names, relative};
+use crate::label::label_from;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+/// More than the manifest takes, so that its own limits give the error.
+const MOUNTS_MAX: usize = 128;
+
+/// The store behind the mounts of one source.
+pub struct Store {
+    /// `None` if it is not a directory or file of the project.
+    pub content: Option<Content>,
+    /// `None` if the source is uploaded as files.
+    pub volume: Option<String>,
+    pub is_shared: bool,
+    /// The services that mount it.
+    pub users: BTreeSet<String>,
+    /// The service whose app has it to itself so far.
+    holder: Option<String>,
+}
+
+/// By the `id` of the mounts.
+pub struct Volumes(BTreeMap<String, Store>);
+
+/// Gives each mount that needs a store the keys `id`, which is equal for the same store, and `name`, its
+/// preferred volume name. Copies the mounts of `volumes_from`.
+pub fn resolve_sources(source: &mut Source, loader: &mut Loader) -> Result<(), String> {
+    let definitions = source.document["volumes"].clone();
+    for (name, service) in entries_mut(&mut source.document["services"]) {
+        if items(&service["volumes"]).len() > MOUNTS_MAX {
+            return Err(format!("services.{name}.volumes: it has more than {MOUNTS_MAX} entries"));
+        }
+        for mount in service.get_mut("volumes").and_then(Value::as_array_mut).into_iter().flatten() {
+            identify(mount, name, &definitions, &source.dir)?;
+        }
+    }
+
+    let names: Vec<String> = source.services().map(|(name, _)| name.to_owned()).collect();
+    let mut copied = Vec::new();
+    for name in names.into_iter().filter(|name| !source.service(name)["volumes_from"].is_null()) {
+        let mounts = all_mounts(&name, source, loader, 0);
+        copied.push((mounts.map_err(|problem| format!("services.{name}.volumes_from: {problem}"))?, name));
+    }
+    for (mounts, name) in copied {
+        source.document["services"][name]["volumes"] = mounts.into();
+    }
+
+    Ok(())
+}
+
+fn identify(mount: &mut Value, service: &str, definitions: &Value, dir: &Path) -> Result<(), String> {
+    // The local driver can mount a directory or a tmpfs under a volume's name.
+    let options = &definitions[mount["source"].as_str().unwrap_or_default()]["driver_opts"];
+    let is_bind =
+        options["o"].as_str().is_some_and(|list| list.split(',').any(|option| option.ends_with("bind")));
+    if let Some(device) = options["device"].as_str().filter(|_| is_bind) {
+        mount["source"] = Base { dir, home: dir }.resolve(device).to_string_lossy().into();
+        (mount["type"], mount["written"]) = (json!("bind"), json!(device));
+    }
+
+    let (origin, target) = (mount["source"].as_str().unwrap_or_default(), text(&mount["target"])?);
+    let is_local =
+        !mount["written"].as_str().unwrap_or_default().starts_with('/') || Path::new(origin).starts_with(dir);
+    let (id, name) = match mount["type"].as_str() {
+        Some("volume") if origin.is_empty() => {
+            (format!("{service}:{target}"), names::label(&format!("anon{target}")))
+        }
+        Some("volume") => (origin.to_owned(), label_from(origin).unwrap_or_else(|| names::hash(origin))),
+        Some("bind") if is_local => {
+            // The name must not depend on where the project is checked out.
+            let home = mount["written"].as_str().filter(|written| written.starts_with('~'));
+            let path =
+                home.map_or_else(|| relative(dir, Path::new(origin)), |path| path.replacen('~', "home", 1));
+            (origin.to_owned(), names::label(&format!("dir-{}", path.replace("..", "up"))))
+        }
+        _ => return Ok(()),
+    };
+    (mount["id"], mount["name"]) = (json!(id), json!(name));
+
+    Ok(())
+}
+
+fn all_mounts(name: &str, source: &Source, loader: &mut Loader, depth: usize) -> Result<Vec<Value>, String> {
+    let service = source.service(name);
+    if depth > 8 {
+        return Err("it has a cycle".into());
+    }
+
+    loader.yaml.count_value(service)?;
+    let mut mounts = items(&service["volumes"]).to_vec();
+    for entry in strings(&service["volumes_from"]) {
+        for mut mount in all_mounts(entry.split(':').next().unwrap_or(entry), source, loader, depth + 1)? {
+            if entry.ends_with(":ro") {
+                mount["read_only"] = "true".into();
+            }
+            if mounts.len() < MOUNTS_MAX && mounts.iter().all(|own| own["target"] != mount["target"]) {
+                mounts.push(mount);
+            }
+        }
+    }
+
+    Ok(mounts)
+}
+
+impl Volumes {
+    pub fn decide(
+        source: &Source,
+        target: Target<'_>,
+        apps: &BTreeMap<String, String>,
+    ) -> Result<Self, String> {
+        let mut mounts = BTreeMap::<&str, Vec<(&str, &Value)>>::new();
+        for (name, service) in source.services() {
+            for mount in items(&service["volumes"]) {
+                if let Some(id) = mount["id"].as_str() {
+                    mounts.entry(id).or_default().push((name, mount));
+                }
+            }
+        }
+
+        let decider = Decider { source, target, apps };
+        let stores = mounts.into_iter().map(|(id, mounts)| (id.to_owned(), decider.store(&mounts)));
+        let volumes = Self(stores.collect());
+        volumes.check_names()?;
+        Ok(volumes)
+    }
+
+    pub fn get(&self, mount: &Value) -> Option<&Store> {
+        self.0.get(mount["id"].as_str()?)
+    }
+
+    /// The project's directories that become volumes.
+    pub fn data_directories(&self) -> impl Iterator<Item = &Path> {
+        let data = self.0.iter().filter(|(_, store)| store.content.is_some() && store.volume.is_some());
+        data.map(|(id, _)| Path::new(id))
+    }
+
+    /// The holder and each further user of the volumes that were private until now.
+    pub fn newly_shared(&self) -> Vec<(&str, &str)> {
+        let mut pairs = Vec::new();
+        for store in self.0.values() {
+            let Some(holder) = store.holder.as_deref() else { continue };
+            pairs.extend(
+                store.users.iter().filter(|user| *user != holder).map(|user| (holder, user.as_str())),
+            );
+        }
+        pairs
+    }
+
+    /// Two stores with one name would be one directory if either is shared, or if a service mounts both.
+    fn check_names(&self) -> Result<(), String> {
+        let mut by_name = BTreeMap::<&str, Vec<(&str, &Store)>>::new();
+        for (id, store) in &self.0 {
+            let Some(name) = store.volume.as_deref() else { continue };
+            let earlier = by_name.entry(name).or_default();
+            let collides =
+                |other: &Store| other.is_shared || store.is_shared || !other.users.is_disjoint(&store.users);
+            if let Some((other, _)) = earlier.iter().find(|(_, other)| collides(other)) {
+                return Err(format!("{other} and {id} would both become the volume {name}: rename one"));
+            }
+            earlier.push((id.as_str(), store));
+        }
+
+        Ok(())
+    }
+}
+
+struct Decider<'a> {
+    source: &'a Source,
+    target: Target<'a>,
+    apps: &'a BTreeMap<String, String>,
+}
+
+impl Decider<'_> {
+    /// `mounts` are those of one source, each with its service.
+    fn store(&self, mounts: &[(&str, &Value)]) -> Store {
+        let (service, first) = mounts[0];
+        let origin = first["source"].as_str().unwrap_or_default();
+        let content = (first["type"] == "bind").then(|| directory::inspect(Path::new(origin)));
+        let has_replicas = |(service, _): &(&str, &Value)| {
+            let service = self.source.service(service);
+            let counts = [&service["scale"], &service["deploy"]["replicas"]];
+            counts.iter().any(|count| count.as_str().is_some_and(|count| !matches!(count, "0" | "1")))
+        };
+        let has_several_users = mounts.len() > 1 || (!origin.is_empty() && mounts.iter().any(has_replicas));
+
+        // `import compose` has always named a directory's volume after its mount point.
+        let by_target =
+            label_from(first["target"].as_str().unwrap_or_default()).filter(|_| content.is_some());
+        let by_target = by_target.filter(|name| match self.target {
+            Target::Import => !has_several_users && !self.is_named_volume(name),
+            Target::Cluster(_) => self.exists(&self.apps[service], name) && !self.is_named_volume(name),
+        });
+        let name = by_target.unwrap_or_else(|| first["name"].as_str().unwrap_or_default().to_owned());
+
+        let users: BTreeSet<String> = mounts.iter().map(|(service, _)| (*service).to_owned()).collect();
+        let is_with_a_user = users.iter().any(|user| self.exists(&self.apps[user], &name));
+        let (holder, is_elsewhere) = match self.target {
+            Target::Cluster(deployed) if !origin.is_empty() => (
+                users
+                    .iter()
+                    .find(|user| deployed.private.contains(&(self.apps[*user].clone(), name.clone())))
+                    .cloned(),
+                deployed.shared.contains(&name) || (!is_with_a_user && self.is_in_project(deployed, &name)),
+            ),
+            _ => (None, false),
+        };
+
+        let is_volume =
+            content.is_none_or(|content| self.is_volume(content, mounts, is_with_a_user || is_elsewhere));
+        let holder = holder.filter(|_| is_volume);
+        Store {
+            content,
+            volume: is_volume.then_some(name),
+            is_shared: has_several_users || is_elsewhere,
+            users,
+            holder,
+        }
+    }
+
+    /// Whether a directory of the project becomes a volume. One that already is a volume stays one.
+    fn is_volume(&self, content: Content, mounts: &[(&str, &Value)], exists: bool) -> bool {
+        let origin = Path::new(mounts[0].1["source"].as_str().unwrap_or_default());
+        let is_marked = |word: &str| mounts.iter().any(|(_, mount)| mount["x-nodectl"] == word);
+        let is_built = |(_, service): (&str, &Value)| {
+            service["build"]["context"].as_str().map(Path::new) == Some(origin)
+        };
+        let mut written =
+            mounts.iter().map(|(_, mount)| *mount).filter(|mount| !is_true(&mount["read_only"])).peekable();
+
+        match content {
+            Content::File | Content::Special => false,
+            _ if is_marked("volume") => true,
+            Content::Missing => {
+                let name = origin.to_string_lossy();
+                !directory::is_source_file(&name) && !directory::is_database_file(&name)
+            }
+            _ if is_marked("files") || written.peek().is_none() => false,
+            _ if exists => true,
+            _ if self.source.dir.starts_with(origin) || self.source.services().any(is_built) => false,
+            _ => {
+                let source = relative(&self.source.dir, origin);
+                written.any(|mount| {
+                    directory::is_data(content, &source, mount["target"].as_str().unwrap_or_default())
+                })
+            }
+        }
+    }
+
+    fn exists(&self, app: &str, volume: &str) -> bool {
+        matches!(self.target, Target::Cluster(deployed) if deployed.volumes.contains(&(app.to_owned(), volume.to_owned())))
+    }
+
+    /// Whether one of the project's apps has the volume, even one that was removed.
+    fn is_in_project(&self, deployed: &Deployed, volume: &str) -> bool {
+        let prefix = format!("{}-", self.source.name);
+        let is_member =
+            |app: &String| deployed.apps.values().any(|member| member == app) || app.starts_with(&prefix);
+        deployed.volumes.iter().any(|(app, name)| name == volume && is_member(app))
+    }
+
+    fn is_named_volume(&self, name: &str) -> bool {
+        let mut mounts = self.source.services().flat_map(|(_, service)| items(&service["volumes"]));
+        mounts.any(|mount| mount["type"] == "volume" && mount["name"] == name)
+    }
+}

@@ -1,0 +1,109 @@
+//! Compose projects, deployed as one unit.
+
+use crate::containers::load;
+use crate::harness::{Node, on_own_network, text};
+use serde_json::{Value, json};
+use std::fs;
+use std::process::Output;
+
+const PROJECT: &str = "
+services:
+  db:
+    image: box:1
+    expose: [8080]
+    volumes: ['./data:/www']
+    healthcheck: { test: 'wget -qO- http://db:8080/index.html', interval: 1s }
+  prepare:
+    image: box:1
+    command: sh -c 'wget -qO- http://db:8080/index.html >>/shared/runs'
+    volumes: ['shared:/shared']
+    depends_on: { db: { condition: service_healthy } }
+  web:
+    image: box:1
+    ports: ['80:8080']
+    secrets: [token]
+    volumes: ['shared:/shared:ro', './site.conf:/etc/site.conf:ro']
+    depends_on: { prepare: { condition: service_completed_successfully } }
+volumes: { shared: }
+secrets: { token: { file: token.txt } }
+";
+
+fn write(node: &Node, project: &str, name: &str, content: &str) -> String {
+    let path = node.data.with_file_name(project).join(name);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(&path, content).unwrap();
+    path.to_str().unwrap().to_owned()
+}
+
+fn create(node: &Node, project: &str) -> String {
+    for name in ["data/index.html", "site.conf", "token.txt"] {
+        write(node, project, name, &format!("{project} "));
+    }
+    write(node, project, "compose.yaml", PROJECT)
+}
+
+/// The result of each service, in the order of the deploy.
+#[track_caller]
+fn results(output: &Output) -> Vec<String> {
+    let stdout = text(&output.stdout);
+    let summary: Value = serde_json::from_str(stdout.lines().last().unwrap_or("{}")).unwrap();
+    let apps = summary["apps"].as_array().unwrap_or_else(|| panic!("{output:?}"));
+    apps.iter().map(|app| app["result"].as_str().unwrap().to_owned()).collect()
+}
+
+#[test]
+fn a_project_deploys_in_order_and_a_second_deploy_changes_only_what_changed() {
+    on_own_network(|| {
+        let node = Node::start();
+        load(&node, "box:1", json!({}));
+        let deploy = |file: &str| results(&node.run(&["deploy", "-f", file, "-o", "json"]));
+        let seen = |app: &str| {
+            node.ok(&["exec", "-a", app, "--", "cat", "/shared/runs", "/etc/site.conf", "/run/secrets/token"])
+        };
+
+        let (shop, wiki) = (create(&node, "shop"), create(&node, "wiki"));
+        assert_eq!(deploy(&shop), ["deployed", "completed", "deployed"]);
+        assert_eq!(deploy(&wiki), ["deployed", "completed", "deployed"]);
+        assert_eq!(deploy(&shop), ["unchanged"; 3]);
+        assert_eq!((seen("shop-web"), seen("wiki-web")), ("shop ".repeat(3), "wiki ".repeat(3)));
+
+        write(&node, "shop", "token.txt", "new");
+        write(&node, "shop", "data/index.html", "not copied again");
+        assert_eq!(deploy(&shop), ["unchanged", "completed", "deployed"]);
+        assert_eq!(seen("shop-web"), "shop shop shop new");
+
+        node.ok(&["project", "rm", "shop", "--volumes"]);
+        let projects = node.json(&["project", "ls"]);
+        assert_eq!(projects["projects"].as_array().unwrap().len(), 1);
+        assert_eq!(node.json(&["project", "status", "wiki"])["state"], "running");
+    });
+}
+
+#[test]
+fn a_refused_project_changes_nothing_and_a_failed_one_stops_there() {
+    on_own_network(|| {
+        let node = Node::start();
+        load(&node, "box:1", json!({}));
+        let file = create(&node, "shop");
+        let with = |services: &str| {
+            let other = write(&node, "shop", "other.yaml", &format!("services: {services}"));
+            node.run(&["deploy", "-f", &file, "-f", &other, "--remove-orphans", "-o", "json"])
+        };
+
+        for (services, reason) in [
+            ("{web: {network_mode: host}}", "host network"),
+            ("{web: {mem_limit: 9t}}", "nothing was deployed"),
+        ] {
+            let output = with(services);
+            assert!(!output.status.success() && text(&output.stderr).contains(reason), "{output:?}");
+            assert_eq!(node.json(&["project", "ls"])["projects"], json!([]));
+        }
+
+        let failed = with("{prepare: {command: sh -c 'exit 3'}}");
+        assert_eq!(results(&failed), ["deployed", "failed", "skipped"]);
+        assert!(!failed.status.success());
+
+        assert_eq!(results(&with("{prepare: !reset null, web: !reset null}")), ["unchanged"]);
+        assert_eq!(node.json(&["project", "status", "shop"])["services"].as_array().unwrap().len(), 1);
+    });
+}
