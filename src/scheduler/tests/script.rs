@@ -8,6 +8,7 @@ use crate::plan::{MAX_CHANGES, Plan};
 use crate::simulate::{self, What};
 use crate::testing::{World, key};
 use crate::volume_move;
+use nodectl_model::app::membership::Membership;
 use nodectl_model::app::volume::{Mount, Source, VolumeKey};
 use nodectl_model::app::{AppSpec, Check, DeployPolicy, ProcessSpec, Share, Strategy};
 use nodectl_model::cluster::node::NodeStatus;
@@ -386,6 +387,7 @@ impl Script {
         let mut env = BTreeMap::new();
         let mut command = None;
         let mut volumes = Vec::new();
+        let mut project = None;
         for (name, value) in std::mem::take(&mut settings) {
             match name {
                 "mem" => process.memory_bytes = bytes(value),
@@ -397,6 +399,7 @@ impl Script {
                 "deadline" => deploy.deadline = Duration::from_secs(number(value.trim_end_matches('s'))),
                 "recreate" => deploy.strategy = Strategy::Recreate,
                 "volume" => volumes = value.split(',').collect(),
+                "project" => project = Some(value),
                 // Manifest syntax without white space: `with=where={disk="ssd"};pool="x"`.
                 "with" => placement = value.replace(';', "\n"),
                 "env" => {
@@ -427,33 +430,20 @@ impl Script {
         }
 
         if let Some(command) = command {
-            let process =
+            let mut process =
                 ProcessSpec { command: Some(vec![command]), ..script_stages::release_command(&process) };
+            process.mounts = mounts("release", &volumes).into_iter().filter(Mount::is_shared).collect();
             processes.insert(process_name("release"), process);
         }
 
-        let outcome = self.world.deploy(
-            app,
-            AppSpec {
-                processes,
-                routes: vec![],
-                env,
-                secrets: Default::default(),
-                config: None,
-                deploy,
-                images: Default::default(),
-                stored_files: None,
-                tcp: vec![],
-                jobs: Vec::new(),
-                alerts: None,
-                network: Default::default(),
-                takes_routes_from: Vec::new(),
-                basis: None,
-            },
-            force,
-        );
-
-        if let Some(rejection) = outcome.result {
+        let mut spec = AppSpec { processes, env, deploy, ..AppSpec::default() };
+        spec.network.project =
+            project.map(|name| Membership { name: key(name).app, names: vec![app.to_owned()] });
+        let rejection = match self.world.state.resolve_shared_volumes(&key(app), &mut spec) {
+            Ok(()) => self.world.deploy(app, spec, force).result,
+            Err(rejection) => Some(rejection),
+        };
+        if let Some(rejection) = rejection {
             self.show(format!("rejected: {rejection}"));
         }
     }
@@ -499,11 +489,14 @@ impl Script {
     }
 }
 
-/// The mounts of a process. A volume is `NAME` for all processes, or `PROCESS:NAME`.
+/// The mounts of a process. A volume is `NAME` for all processes, or `PROCESS:NAME`; `+NAME` is shared.
 fn mounts(process: &str, volumes: &[&str]) -> Vec<Mount> {
     let owned = volumes.iter().map(|&volume| volume.split_once(':').unwrap_or((process, volume)));
     let mount = |(_, name): (&str, &str)| {
-        let source = Source::Volume { name: name.to_owned(), size_bytes: None };
+        let source = match name.strip_prefix('+') {
+            Some(name) => Source::Shared { name: name.to_owned(), owner: None },
+            None => Source::Volume { name: name.to_owned(), size_bytes: None },
+        };
         Mount { path: format!("/{name}"), read_only: false, source }
     };
     owned.filter(|(owner, _)| *owner == process).map(mount).collect()

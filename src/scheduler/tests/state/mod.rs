@@ -9,6 +9,7 @@ mod internal_names;
 mod network_policy;
 mod platforms;
 mod projections;
+mod projects;
 mod reverts;
 mod rewinds;
 mod secrets;

@@ -1,0 +1,125 @@
+//! The model's rules for projects.
+
+use crate::testing::{World, key};
+use nodectl_model::command::Action;
+use nodectl_model::manifest;
+use nodectl_model::resources::Resources;
+
+const PRIVATE: &str = "volumes = ['data:/data']";
+const SHARED: &str = "volumes = [{ name = 'data', path = '/data', shared = true }]";
+
+fn world() -> World {
+    let mut world = World::new();
+    let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 0 };
+    world.join("node-1", "a", capacity, Default::default(), "", false);
+    world.act(Action::RaiseFeatureLevel { level: 3 });
+    world
+}
+
+fn settle(world: &mut World) {
+    for _ in 0..10 {
+        let plan = world.plan();
+        world.apply(&plan);
+        world.all_gone();
+        world.all_ready();
+    }
+}
+
+/// Deploys an app as `PROJECT/SERVICE`, or without a project if that is empty.
+fn deploy(world: &mut World, app: &str, member: &str, keys: &str) -> Result<(), String> {
+    let project = member
+        .split_once('/')
+        .map(|(project, service)| format!("[project]\nname = '{project}'\nnames = ['{service}']"));
+    let text = format!("app = '{app}'\n{}\n[process.main]\nport = 8080\n{keys}", project.unwrap_or_default());
+    let mut spec = manifest::parse("nodectl.toml", &text).unwrap().spec;
+
+    let checked = world.state.check_not_replacing(&key(app), &spec);
+    let checked = checked.and_then(|()| world.state.resolve_shared_volumes(&key(app), &mut spec));
+    if let Some(rejection) = checked.err().or_else(|| world.deploy(app, spec, false).result) {
+        return Err(rejection.to_string());
+    }
+    settle(world);
+    Ok(())
+}
+
+fn remove(world: &mut World, app: &str, volumes: bool) {
+    world.act(Action::RemoveApp { app: key(app), volumes });
+    settle(world);
+}
+
+fn volumes(world: &World) -> Vec<String> {
+    world.state.volumes.keys().map(ToString::to_string).collect()
+}
+
+#[test]
+fn an_app_of_another_project_is_not_replaced() {
+    let mut world = world();
+    deploy(&mut world, "db", "shop/db", "").unwrap();
+
+    for member in ["blog/db", ""] {
+        assert!(deploy(&mut world, "db", member, "").unwrap_err().contains("belongs to project shop"));
+    }
+}
+
+#[test]
+fn a_removed_apps_data_stays_with_its_project() {
+    let mut world = world();
+    deploy(&mut world, "db", "shop/db", PRIVATE).unwrap();
+    remove(&mut world, "db", false);
+
+    assert!(deploy(&mut world, "db", "blog/db", PRIVATE).unwrap_err().contains("belong to project shop"));
+    deploy(&mut world, "db", "shop/db", PRIVATE).unwrap();
+}
+
+#[test]
+fn a_service_name_is_unique_only_within_its_project() {
+    let mut world = world();
+    deploy(&mut world, "shop-db", "shop/db", "").unwrap();
+    deploy(&mut world, "blog-db", "blog/db", "").unwrap();
+
+    assert!(deploy(&mut world, "other", "shop/db", "").unwrap_err().contains("a service named db"));
+}
+
+#[test]
+fn projects_do_not_share_volumes_of_the_same_name() {
+    let mut world = world();
+    for (app, member) in [("a", "shop/a"), ("b", "shop/b"), ("c", "blog/c"), ("d", "")] {
+        deploy(&mut world, app, member, SHARED).unwrap();
+    }
+    assert_eq!(volumes(&world), ["a/data.1", "c/data.1", "d/data.1"]);
+}
+
+#[test]
+fn sharing_needs_the_consent_of_the_owner() {
+    let mut world = world();
+    deploy(&mut world, "a", "shop/a", PRIVATE).unwrap();
+    assert!(deploy(&mut world, "b", "shop/b", SHARED).unwrap_err().contains("does not share it"));
+
+    deploy(&mut world, "a", "shop/a", SHARED).unwrap();
+    deploy(&mut world, "b", "shop/b", SHARED).unwrap();
+    assert_eq!(volumes(&world), ["a/data.1"], "the data is kept");
+    assert!(deploy(&mut world, "a", "shop/a", PRIVATE).unwrap_err().contains("is shared with app b"));
+}
+
+#[test]
+fn a_shared_volume_is_removed_with_its_last_user() {
+    let mut world = world();
+    deploy(&mut world, "a", "shop/a", SHARED).unwrap();
+    deploy(&mut world, "b", "shop/b", SHARED).unwrap();
+
+    remove(&mut world, "a", true);
+    assert_eq!(volumes(&world), ["a/data.1"]);
+    remove(&mut world, "b", true);
+    assert!(volumes(&world).is_empty());
+}
+
+#[test]
+fn each_target_port_has_its_own_public_port() {
+    let mut world = world();
+    let services = "[[tcp]]\npublic_port = 3000\n[[tcp]]\ntarget_port = 22\npublic_port = 2222";
+    deploy(&mut world, "git", "", services).unwrap();
+
+    let ports = world.state.public_ports(&key("git"));
+    let ports: Vec<(u16, u16)> = ports.iter().map(|(public, target)| (*public, target.port)).collect();
+    assert_eq!(ports, [(2222, 22), (3000, 8080)]);
+}
