@@ -18,6 +18,8 @@ use std::time::Duration;
 
 pub const FIRST_SEED: u64 = 2_000_000;
 pub const DEFAULT_SEEDS: u64 = 40;
+/// From here on, some releases share a volume.
+const FIRST_SHARING_SEED: u64 = 2_500_000;
 
 const PROCESSES: [&str; 3] = ["db", "pg", "queue"];
 const VOLUMES: [&str; 3] = ["data", "wal", "pgdata"];
@@ -60,6 +62,9 @@ impl World {
                 let source = Source::Volume { name: volume.into(), size_bytes: None };
                 owner.mounts.push(Mount { path: format!("/{volume}"), read_only: false, source });
             }
+        }
+        if self.seed >= FIRST_SHARING_SEED && rng.chance(700) {
+            share(processes, &names, VOLUMES[rng.below(2) as usize]);
         }
         // A process without volumes is an ordinary one, which the other invariants expect to have a count.
         for spec in processes.values_mut().filter(|spec| spec.mounts.is_empty()) {
@@ -144,14 +149,33 @@ impl World {
     }
 }
 
+/// Mounts the volume in all these processes.
+fn share(processes: &mut BTreeMap<ProcessName, ProcessSpec>, names: &[&str], volume: &str) {
+    for (_, spec) in processes.iter_mut().filter(|(name, _)| names.contains(&name.as_str())) {
+        let source = Source::Shared { name: volume.into(), owner: None };
+        spec.mounts.retain(|mount| mount.volume() != Some(volume));
+        spec.mounts.push(Mount { path: format!("/{volume}"), read_only: false, source });
+        spec.placement.extent = Extent::Count;
+    }
+}
+
 #[test]
 fn volumes_keep_the_invariants_and_converge() {
+    check_seeds(FIRST_SEED);
+}
+
+#[test]
+fn shared_volumes_keep_the_invariants_and_converge() {
+    check_seeds(FIRST_SHARING_SEED);
+}
+
+fn check_seeds(first: u64) {
     if crate::number_from_environment("NODECTL_SIM_SEED").is_some() {
         return;
     }
     let count = crate::number_from_environment("NODECTL_SIM_SEEDS").unwrap_or(DEFAULT_SEEDS);
     // Skip the large worlds, which are slow and show no more.
-    let seeds: Vec<u64> = (FIRST_SEED..FIRST_SEED + count).filter(|seed| seed % 50 != 49).collect();
+    let seeds: Vec<u64> = (first..first + count).filter(|seed| seed % 50 != 49).collect();
 
     let mut coverage = Coverage::default();
     let mut failed = Vec::new();

@@ -1,5 +1,6 @@
 //! A volume has one writer: no two instances have it in the state, and no two containers on a node. The
-//! runtime's own check is not simulated, so this holds through the scheduler alone.
+//! runtime's own check is not simulated, so this holds through the scheduler alone. Only instances that all
+//! share a volume may have it together.
 
 use super::{Invariant, placed, spec_of};
 use crate::world::{Fact, Key, World};
@@ -11,8 +12,8 @@ use std::collections::BTreeMap;
 
 #[derive(Default)]
 pub struct OneWriter {
-    /// The volumes of every instance that was ever placed.
-    mounts: BTreeMap<InstanceId, Vec<VolumeKey>>,
+    /// The volumes of every instance that was ever placed, each with whether it shares it.
+    mounts: BTreeMap<InstanceId, BTreeMap<VolumeKey, bool>>,
 }
 
 impl Invariant for OneWriter {
@@ -34,14 +35,14 @@ impl Invariant for OneWriter {
 
 impl OneWriter {
     fn check_placement(&mut self, state: &ClusterState, new: &Instance) -> Result<(), String> {
-        let names = spec_of(state, new).into_iter().flat_map(|spec| spec.volumes());
-        let key = |name: &str| VolumeKey { app: new.app.clone(), name: name.into(), slot: new.slot };
-        self.mounts.insert(new.id, names.map(key).collect());
+        let mounts = spec_of(state, new).into_iter().flat_map(|spec| &spec.mounts);
+        let volumes = mounts.filter_map(|it| Some((it.volume_key(&new.app, new.slot)?, it.is_shared())));
+        self.mounts.insert(new.id, volumes.collect());
 
         for other in
             state.instances_of(&new.app).filter(|i| i.id != new.id && i.observed.phase != Phase::Stopped)
         {
-            if let Some(volume) = self.shared(new.id, other.id) {
+            if let Some(volume) = self.contested(new.id, other.id) {
                 return Err(format!("{} was placed while {} has {volume}", new.name(), other.name()));
             }
         }
@@ -53,7 +54,9 @@ impl OneWriter {
         for instance in state.instances().filter(|i| i.observed.phase != Phase::Stopped) {
             let is_away =
                 |key: &&VolumeKey| state.volumes.get(*key).is_none_or(|record| record.node != instance.node);
-            if let Some(volume) = self.mounts.get(&instance.id).into_iter().flatten().find(is_away) {
+            if let Some(volume) =
+                self.mounts.get(&instance.id).into_iter().flat_map(|it| it.keys()).find(is_away)
+            {
                 return Err(format!("{volume} is not on the node of {}", instance.name()));
             }
         }
@@ -63,7 +66,7 @@ impl OneWriter {
     fn check_start(&self, world: &World, node: usize, key: Key) -> Result<(), String> {
         let containers = world.nodes[node].containers.iter();
         for (other, _) in containers.filter(|(other, container)| **other != key && container.exit.is_none()) {
-            if let Some(volume) = self.shared(key.0, other.0) {
+            if let Some(volume) = self.contested(key.0, other.0) {
                 return Err(format!(
                     "{}@{} started while {}@{} has {volume}",
                     key.0, key.1, other.0, other.1
@@ -74,8 +77,10 @@ impl OneWriter {
         Ok(())
     }
 
-    fn shared(&self, one: InstanceId, other: InstanceId) -> Option<&VolumeKey> {
+    fn contested(&self, one: InstanceId, other: InstanceId) -> Option<&VolumeKey> {
         let others = self.mounts.get(&other)?;
-        self.mounts.get(&one)?.iter().find(|volume| others.contains(volume))
+        let mut volumes = self.mounts.get(&one)?.iter();
+        let found = volumes.find(|(key, shares)| others.get(*key).is_some_and(|too| !(**shares && *too)));
+        found.map(|(key, _)| key)
     }
 }
