@@ -1,43 +1,37 @@
 //! Fetches one commit from another repository, and deploys it with the hook of a push.
 
 use super::protocol::PUSHED_PREFIX;
-use super::receive::{CONFIG, PUSH_TIMEOUT, ProcessGroup, Repository, SCRATCH_DIR, SOCKET_FILE, bind_socket};
-use super::{Destinations, Error, Push, Remote, hook, relay};
+use super::receive::{PUSH_TIMEOUT, ProcessGroup, Repository, SCRATCH_DIR, SOCKET_FILE, bind_socket};
+use super::{Error, Push, Source, hook};
 use bytes::Bytes;
 use futures_util::StreamExt;
-use std::fs::File;
-use std::io::{self, Write};
-use std::net::Ipv4Addr;
-use std::os::fd::AsRawFd;
-use std::path::Path;
+use std::io;
+use std::path::PathBuf;
 use std::process::Stdio;
-use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpListener;
+use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
 use tokio::sync::mpsc;
 use tokio_util::io::ReaderStream;
 
-const FETCH_TIMEOUT: Duration = Duration::from_mins(15);
-const ERROR_BYTES_MAX: u64 = 16 << 10;
-const FETCH_CONFIG: [&str; 6] = [
-    "protocol.allow=never",
-    "protocol.https.allow=always",
-    "protocol.http.allow=always",
-    // Keeps the pack, whose size is limited, instead of expanding it.
-    "fetch.unpackLimit=1",
-    "http.lowSpeedLimit=100",
-    "http.lowSpeedTime=120",
-];
+/// Enough for the most files that a checkout may have. A tiny pack can describe an endless list.
+const LISTING_BYTES_MAX: u64 = 128 << 20;
 
-/// A commit to fetch, and how to deploy it.
-pub(crate) struct Fetch {
-    pub remote: Remote,
-    pub destinations: Destinations,
+/// The way to deploy a commit.
+#[derive(Default)]
+pub(crate) struct DeployOptions {
     /// Empty for the repository's root.
     pub subdirectory: String,
     /// Further arguments for `nodectl deploy`.
     pub arguments: Vec<String>,
+}
+
+/// A commit on this server's disk.
+pub(crate) struct Fetched {
+    // Dropped before the repository's lock.
+    scratch: TempDir,
+    git_dir: PathBuf,
+    repository: Repository,
 }
 
 impl Repository {
@@ -45,115 +39,90 @@ impl Repository {
     pub async fn fetch_and_deploy(
         self,
         push: Push,
-        fetch: Fetch,
+        source: Source,
+        options: DeployOptions,
         output: mpsc::Sender<Bytes>,
     ) -> Result<(), Error> {
+        let remote = &source.remote;
+        let _ = output.send(format!("fetching {} of {}\n", remote.reference, remote.url).into()).await;
+        self.fetch(&source).await?.deploy(push, options, output).await
+    }
+
+    pub async fn fetch(self, source: &Source) -> Result<Fetched, Error> {
         let _ = tokio::fs::remove_dir_all(self.path.join(SCRATCH_DIR)).await;
         let scratch = tempfile::Builder::new().prefix(SCRATCH_DIR).rand_bytes(0).tempdir_in(&self.path)?;
-        let revoked = (push.serve)(bind_socket(scratch.path())?);
 
         // A shallow fetch into the app's own repository would spoil it as a cache for pushes.
         let git_dir = scratch.path().join("fetched.git");
-        let mut deploy = Command::new(self.path.join("hooks").join(hook::NAME));
+        let created =
+            self.git().args(["init", "--quiet", "--bare", "--template="]).arg(&git_dir).output().await?;
+        if !created.status.success() {
+            return Err(Error::Io(io::Error::other(String::from_utf8_lossy(&created.stderr).into_owned())));
+        }
+
+        source.fetch_into(&git_dir).await?;
+        Ok(Fetched { scratch, git_dir, repository: self })
+    }
+}
+
+impl Fetched {
+    /// A hash of the names, modes and contents of the files that `is_selected` accepts.
+    pub async fn fingerprint(&self, is_selected: impl Fn(&str) -> bool) -> Result<String, Error> {
+        let mut command = self.repository.git();
+        command.env("GIT_DIR", &self.git_dir).args(["ls-tree", "-r", "-z", "FETCH_HEAD"]);
+        let mut group =
+            ProcessGroup(command.stdin(Stdio::null()).stdout(Stdio::piped()).process_group(0).spawn()?);
+        let stdout = group.0.stdout.take().expect("it is piped");
+
+        let mut hasher = blake3::Hasher::new();
+        let mut entries = BufReader::new(stdout.take(LISTING_BYTES_MAX)).split(0);
+        while let Some(entry) = entries.next_segment().await? {
+            // MODE TYPE OBJECT, then a tab and the path.
+            if String::from_utf8_lossy(&entry).split_once('\t').is_some_and(|(_, path)| is_selected(path)) {
+                hasher.update(&entry).update(&[0]);
+            }
+        }
+
+        // Ends a git that has more to write.
+        drop(entries);
+        if !group.0.wait().await?.success() {
+            return Err(Error::Refused("could not list the commit's files; it may be too large".into()));
+        }
+        Ok(hasher.finalize().to_hex().to_string())
+    }
+
+    /// Sends the deploy's output to `output`. Dropping the future cancels a running build.
+    pub async fn deploy(
+        self,
+        push: Push,
+        options: DeployOptions,
+        output: mpsc::Sender<Bytes>,
+    ) -> Result<(), Error> {
+        let (home, scratch) = (&self.repository.path, self.scratch.path());
+        let revoked = (push.serve)(bind_socket(scratch)?);
+
+        let arguments = serde_json::to_string(&options.arguments).map_err(io::Error::other)?;
+        let mut deploy = Command::new(home.join("hooks").join(hook::NAME));
         deploy.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
-        deploy.env("GIT_CONFIG_NOSYSTEM", "1").env("HOME", &self.path).env("GIT_DIR", &git_dir);
-        deploy.env("NODECTL_ADDR", format!("unix://{}", scratch.path().join(SOCKET_FILE).display()));
+        deploy.env("GIT_CONFIG_NOSYSTEM", "1").env("HOME", home).env("GIT_DIR", &self.git_dir);
+        deploy.env("NODECTL_ADDR", format!("unix://{}", scratch.join(SOCKET_FILE).display()));
         deploy
             .env(hook::TENANT_VARIABLE, push.app.tenant.as_str())
             .env(hook::APP_VARIABLE, push.app.app.as_str());
-        deploy.env(hook::SCRATCH_VARIABLE, scratch.path()).env(hook::DIRECTORY_VARIABLE, &fetch.subdirectory);
-        deploy.env(
-            hook::ARGUMENTS_VARIABLE,
-            serde_json::to_string(&fetch.arguments).map_err(io::Error::other)?,
-        );
+        deploy.env(hook::SCRATCH_VARIABLE, scratch).env(hook::DIRECTORY_VARIABLE, &options.subdirectory);
+        deploy.env(hook::ARGUMENTS_VARIABLE, arguments);
 
-        let work = async {
-            let _ = output
-                .send(format!("fetching {} of {}\n", fetch.remote.reference, fetch.remote.url).into())
-                .await;
-            self.fetch(&fetch, &git_dir).await?;
-            run_hook(deploy, &output).await
-        };
         let result = tokio::select! {
-            result = tokio::time::timeout(PUSH_TIMEOUT, work) => {
+            result = tokio::time::timeout(PUSH_TIMEOUT, run_hook(deploy, &output)) => {
                 result.unwrap_or_else(|_| Err(Error::Refused("the deploy took more than 2 hours".into())))
             }
             () = revoked => Err(Error::Denied("your access was revoked during the deploy".into())),
         };
 
         // Deleting a large tree would stall the runtime.
-        let _ = tokio::fs::remove_dir_all(scratch.keep()).await;
+        let _ = tokio::fs::remove_dir_all(self.scratch.keep()).await;
         result
     }
-
-    async fn fetch(&self, fetch: &Fetch, git_dir: &Path) -> Result<(), Error> {
-        let remote = &fetch.remote;
-        let created =
-            self.git().args(["init", "--quiet", "--bare", "--template="]).arg(git_dir).output().await?;
-        if !created.status.success() {
-            return Err(Error::Io(io::Error::other(String::from_utf8_lossy(&created.stderr).into_owned())));
-        }
-
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let checks = CONFIG.iter().filter_map(|setting| setting.strip_prefix("receive.fsck"));
-        let mut settings: Vec<String> = checks.map(|check| format!("fetch.fsck{check}")).collect();
-        settings.extend(FETCH_CONFIG.map(str::to_owned));
-        settings.push(format!("http.proxy=socks5h://{}", listener.local_addr()?));
-
-        // The token reaches git through memory alone, and a redirect to another host does not get it.
-        let credentials = remote.credentials.as_ref().map(|text| memory_file(text)).transpose()?;
-        if let Some(file) = &credentials {
-            let path = std::fs::canonicalize("/proc/self")?.join(format!("fd/{}", file.as_raw_fd()));
-            let helper = format!("!f() {{ test \"$1\" = get && cat {}; }}; f", path.display());
-            settings.push(format!("credential.{}.helper={helper}", remote.origin));
-        }
-
-        let mut command = self.git();
-        for setting in &settings {
-            command.arg("-c").arg(setting);
-        }
-        command.args(["fetch", "--quiet", "--depth=1", "--no-tags", "--no-recurse-submodules", "--"]);
-        command.arg(&remote.url).arg(&remote.reference);
-        command.env("GIT_DIR", git_dir).env("GIT_TERMINAL_PROMPT", "0");
-        command.envs(std::env::var_os("SSL_CERT_FILE").map(|file| ("GIT_SSL_CAINFO", file)));
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).process_group(0);
-
-        let mut group = ProcessGroup(command.spawn()?);
-        let mut stderr = group.0.stderr.take().expect("it is piped");
-        let finished = async {
-            let mut errors = Vec::new();
-            (&mut stderr).take(ERROR_BYTES_MAX).read_to_end(&mut errors).await?;
-            tokio::io::copy(&mut stderr, &mut tokio::io::sink()).await?;
-            let status = group.0.wait().await?;
-            Ok::<_, io::Error>((status, errors))
-        };
-        let (status, errors) = tokio::select! {
-            biased;
-            error = relay::serve(listener, &fetch.destinations) => return Err(error),
-            finished = tokio::time::timeout(FETCH_TIMEOUT, finished) => {
-                finished.map_err(|_| Error::Refused("the fetch took more than 15 minutes".into()))??
-            }
-        };
-
-        if status.success() { Ok(()) } else { Err(fetch_error(remote, &String::from_utf8_lossy(&errors))) }
-    }
-}
-
-fn memory_file(text: &str) -> io::Result<File> {
-    let mut file = File::from(rustix::fs::memfd_create("credentials", rustix::fs::MemfdFlags::CLOEXEC)?);
-    file.write_all(text.as_bytes())?;
-    Ok(file)
-}
-
-fn fetch_error(remote: &Remote, errors: &str) -> Error {
-    let reason = if errors.contains("terminal prompts disabled") {
-        "it does not exist, or it is private and needs a token".to_owned()
-    } else if errors.contains("couldn't find remote ref") || errors.contains("not our ref") {
-        format!("it has no branch, tag or commit {:?}; give a commit id in full", remote.reference)
-    } else {
-        errors.trim().replace("fatal: ", "")
-    };
-    Error::Refused(format!("could not fetch {}: {reason}", remote.url))
 }
 
 /// Tells the hook that the fetched commit was pushed to `main`.

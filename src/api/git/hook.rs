@@ -67,9 +67,9 @@ fn run() -> Result<bool, Error> {
 
     if root.join(MANIFEST).symlink_metadata().is_ok() {
         adapt_manifest(&root, &app)?;
-    } else {
-        deploy.args(["--name", &app]);
     }
+    // An environment may name another app than the top level does.
+    deploy.args(["--name", &app]);
 
     Ok(deploy.status()?.success())
 }
@@ -216,8 +216,11 @@ fn adapt_manifest(root: &Path, app: &str) -> Result<(), Error> {
     let mut text = text.trim_start_matches('\u{feff}').to_owned();
     let head: ManifestHead =
         toml::from_str(&text).map_err(|error| Error::Refused(format!("{MANIFEST}: {error}")))?;
-    let site = head.build.get("static").and_then(toml::Value::as_str);
-    site.filter(|site| !site.is_empty()).map(|site| confine(root, site)).transpose()?;
+    let of_environments = head.environment.values().filter_map(|table| table.get("build")?.get("static"));
+    let sites = of_environments.chain(head.build.get("static")).filter_map(toml::Value::as_str);
+    for site in sites.filter(|site| !site.is_empty()) {
+        confine(root, site)?;
+    }
 
     // The remote names the app, so that one repository can feed staging and production.
     match head.app {
@@ -234,6 +237,8 @@ struct ManifestHead {
     app: Option<toml::Spanned<String>>,
     #[serde(default)]
     build: toml::Table,
+    #[serde(default)]
+    environment: toml::Table,
 }
 
 #[cfg(test)]
@@ -254,6 +259,10 @@ mod tests {
         {
             fs::write(root.join("real.toml"), format!("[build]\nstatic = '{site}'")).unwrap();
             assert_eq!(adapt_manifest(&root, "shop").is_ok(), is_accepted, "{site}");
+
+            fs::write(root.join("real.toml"), format!("[environment.preview]\nbuild.static = '{site}'"))
+                .unwrap();
+            assert_eq!(adapt_manifest(&root, "shop").is_ok(), is_accepted, "{site} in an environment");
         }
 
         fs::write(root.join("real.toml"), "").unwrap();

@@ -16,15 +16,17 @@ mod protocol;
 mod receive;
 mod relay;
 mod remote;
+mod source;
 #[doc(hidden)]
 pub mod ssh;
 
-pub(crate) use fetch::Fetch;
+pub(crate) use fetch::DeployOptions;
 pub(crate) use gate::{Gate, Push};
 pub(crate) use receive::Mode;
 pub use receive::Receiver;
 pub(crate) use relay::Destinations;
 pub(crate) use remote::Remote;
+pub(crate) use source::Source;
 
 use nodectl_model::ClusterState;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
@@ -66,6 +68,15 @@ pub(crate) fn destination_of(path: &str, default_tenant: &TenantName) -> Result<
 
     let subdirectory = subdirectory.trim_matches('/').to_owned();
     Ok(Destination { app: app_of(repository, default_tenant)?, subdirectory })
+}
+
+/// A directory of a repository as a user writes it, without the slashes around it. Empty for the root.
+pub(crate) fn subdirectory_of(text: &str) -> Result<String, Error> {
+    let names: Vec<&str> = text.trim().split('/').filter(|name| !matches!(*name, "" | ".")).collect();
+    if text.contains(char::is_control) || names.contains(&"..") {
+        return Err(Error::Refused(format!("{text:?} is not a directory inside the repository")));
+    }
+    Ok(names.join("/"))
 }
 
 /// The app that a repository path names: `/billing/shop.git`, or `/shop.git` in `default_tenant`.

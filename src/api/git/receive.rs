@@ -233,14 +233,18 @@ impl Repository {
         }
     }
 
-    /// Ignores the host's configuration, which could replace the hook or define filters for a pushed
-    /// `.gitattributes` to run.
     pub(super) fn git(&self) -> Command {
-        let mut command = Command::new("git");
-        command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
-        command.env("GIT_CONFIG_NOSYSTEM", "1").env("HOME", &self.path);
-        command
+        git_command(&self.path)
     }
+}
+
+/// Ignores the host's configuration, which could replace the hook or define filters for a pushed
+/// `.gitattributes` to run.
+pub(super) fn git_command(home: &Path) -> Command {
+    let mut command = Command::new("git");
+    command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+    command.env("GIT_CONFIG_NOSYSTEM", "1").env("HOME", home);
+    command
 }
 
 impl Drop for Repository {

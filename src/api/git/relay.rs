@@ -5,8 +5,10 @@
 use super::Error;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use ipnet::Ipv4Net;
 use nodectl_base::outbound::names;
 use nodectl_model::ClusterState;
+use nodectl_model::ids::TenantName;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -25,14 +27,20 @@ pub(crate) struct Destinations {
     node_addresses: BTreeSet<IpAddr>,
     /// The proxies' listeners at those addresses, behind which a forge may run as an app.
     public_listeners: BTreeSet<SocketAddr>,
-    /// A host and port that an administrator named.
-    exempt: Option<(String, u16)>,
+    /// Hosts and ports that an administrator named.
+    exempt: Vec<(String, u16)>,
+    /// The tenant's egress limit, which has no exemptions.
+    egress: Option<Vec<Ipv4Net>>,
 }
 
 impl Destinations {
-    pub fn new(state: &ClusterState, exempt: Option<(String, u16)>) -> Self {
+    pub fn new(state: &ClusterState, tenant: &TenantName, exempt: Vec<(String, u16)>) -> Self {
+        let egress = state.network_options(tenant).egress.map(|groups| {
+            groups.iter().filter_map(|name| state.cidr_group(tenant, name)).flatten().collect()
+        });
+
         let mut destinations =
-            Self { node_addresses: BTreeSet::new(), public_listeners: BTreeSet::new(), exempt };
+            Self { node_addresses: BTreeSet::new(), public_listeners: BTreeSet::new(), exempt, egress };
         for node in state.nodes.values() {
             let endpoints = &node.health.endpoints;
             let advertised = node.addresses.iter().chain(&node.hops);
@@ -44,8 +52,38 @@ impl Destinations {
         destinations
     }
 
+    /// The addresses of `host` that may be used.
+    pub async fn resolve(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, Error> {
+        let ips = match host.parse::<IpAddr>() {
+            Ok(ip) => vec![ip],
+            Err(_) => names::resolve(host)
+                .await
+                .map_err(|error| Error::Refused(format!("could not resolve {host}: {error}")))?,
+        };
+
+        let mut addresses: Vec<SocketAddr> =
+            ips.into_iter().map(|ip| SocketAddr::new(ip.to_canonical(), port)).collect();
+        if !addresses.iter().all(|address| self.allows(host, *address)) {
+            return Err(Error::Refused(format!(
+                "{host}:{port} is a private port of a node, a container or a link-local address, which apps cannot reach either"
+            )));
+        }
+
+        if let Some(ranges) = &self.egress {
+            addresses.retain(|address| {
+                matches!(address.ip(), IpAddr::V4(ip) if ranges.iter().any(|range| range.contains(&ip)))
+            });
+            if addresses.is_empty() {
+                return Err(Error::Refused(format!(
+                    "{host} is outside the tenant's egress limit: see `nodectl network ls`"
+                )));
+            }
+        }
+        Ok(addresses)
+    }
+
     fn allows(&self, host: &str, address: SocketAddr) -> bool {
-        let is_exempt = self.exempt.as_ref().is_some_and(|it| it.0 == host && it.1 == address.port());
+        let is_exempt = self.exempt.iter().any(|it| it.0 == host && it.1 == address.port());
         if is_exempt || self.public_listeners.contains(&address) {
             return true;
         }
@@ -54,20 +92,7 @@ impl Destinations {
     }
 
     async fn connect(&self, host: &str, port: u16) -> Result<TcpStream, Error> {
-        let ips = match host.parse::<IpAddr>() {
-            Ok(ip) => vec![ip],
-            Err(_) => names::resolve(host)
-                .await
-                .map_err(|error| Error::Refused(format!("could not resolve {host}: {error}")))?,
-        };
-
-        let addresses: Vec<SocketAddr> =
-            ips.into_iter().map(|ip| SocketAddr::new(ip.to_canonical(), port)).collect();
-        if !addresses.iter().all(|address| self.allows(host, *address)) {
-            return Err(Error::Refused(format!(
-                "{host}:{port} is a private port of a node, a container or a link-local address, which apps cannot reach either"
-            )));
-        }
+        let addresses = self.resolve(host, port).await?;
 
         let mut reason = "it has no address".to_owned();
         for address in addresses {
@@ -81,13 +106,18 @@ impl Destinations {
     }
 }
 
-/// Relays connections until one fails for a reason that the user should see.
-pub(super) async fn serve(listener: TcpListener, destinations: &Destinations) -> Error {
+/// Relays connections until one fails for a reason that the user should see. With `fixed_target`, as for ssh,
+/// they all go there and do not speak SOCKS.
+pub(super) async fn serve(
+    listener: TcpListener,
+    destinations: &Destinations,
+    fixed_target: Option<(&str, u16)>,
+) -> Error {
     let mut connections = FuturesUnordered::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                Ok((client, _)) => connections.push(relay(client, destinations)),
+                Ok((client, _)) => connections.push(relay(client, destinations, fixed_target)),
                 Err(error) => return Error::Io(error),
             },
             Some(result) = connections.next() => {
@@ -100,10 +130,23 @@ pub(super) async fn serve(listener: TcpListener, destinations: &Destinations) ->
 }
 
 /// Git reports a broken connection itself, so that is no error here.
-async fn relay(mut client: TcpStream, destinations: &Destinations) -> Result<(), Error> {
-    let Ok((host, port)) = read_request(&mut client).await else { return Ok(()) };
-    let mut server = destinations.connect(&host, port).await?;
-    client.write_all(&CONNECTED).await?;
+async fn relay(
+    mut client: TcpStream,
+    destinations: &Destinations,
+    fixed_target: Option<(&str, u16)>,
+) -> Result<(), Error> {
+    let mut server = match fixed_target {
+        Some((host, port)) => destinations.connect(host, port).await?,
+        None => {
+            let Ok((host, port)) = read_request(&mut client).await else { return Ok(()) };
+            let server = destinations.connect(&host, port).await?;
+            client.write_all(&CONNECTED).await?;
+            server
+        }
+    };
+    // The protocols send small messages in turn, which Nagle's algorithm would delay.
+    client.set_nodelay(true)?;
+    server.set_nodelay(true)?;
 
     let (mut from_client, mut to_client) = client.split();
     let (from_server, mut to_server) = server.split();
@@ -145,19 +188,42 @@ async fn read_counted(client: &mut TcpStream) -> io::Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nodectl_model::cluster::settings::SettingChange;
+    use nodectl_model::command::{Action, Command};
 
     #[tokio::test]
     async fn a_port_of_this_machine_is_open_only_if_an_administrator_named_it() {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = server.local_addr().unwrap().port();
-        let state = ClusterState::default();
+        let (state, tenant) = (ClusterState::default(), TenantName::default_tenant());
 
-        for exempt in [None, Some(("git.test".to_owned(), port))] {
-            let refusal = Destinations::new(&state, exempt).connect("127.0.0.1", port).await.unwrap_err();
+        for exempt in [Vec::new(), vec![("git.test".to_owned(), port)]] {
+            let refusal =
+                Destinations::new(&state, &tenant, exempt).connect("127.0.0.1", port).await.unwrap_err();
             assert!(refusal.to_string().contains("apps cannot reach"), "{refusal}");
         }
 
-        let destinations = Destinations::new(&state, Some(("127.0.0.1".to_owned(), port)));
+        let destinations = Destinations::new(&state, &tenant, vec![("127.0.0.1".to_owned(), port)]);
         destinations.connect("127.0.0.1", port).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn the_egress_limit_of_the_tenant_applies_to_administrators_too() {
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = server.local_addr().unwrap().port();
+
+        for (range, is_allowed) in [("127.0.0.1/32", true), ("127.0.0.2/32", false)] {
+            let mut state = ClusterState::default();
+            let policy = vec![
+                SettingChange::set("network/default/group/forge", range),
+                SettingChange::set("network/default/options", r#"{"egress":["forge"]}"#),
+            ];
+            let command = Command::new(state.now, "test", Action::ChangeSettings(policy));
+            state.apply(1, &command).0.into_result().unwrap();
+
+            let exempt = vec![("127.0.0.1".to_owned(), port)];
+            let destinations = Destinations::new(&state, &TenantName::default_tenant(), exempt);
+            assert_eq!(destinations.connect("127.0.0.1", port).await.is_ok(), is_allowed, "{range}");
+        }
     }
 }

@@ -8,7 +8,7 @@ const TOKEN_USER: &str = "x-token-auth";
 const TEXT_BYTES_MAX: usize = 2048;
 
 pub(crate) struct Remote {
-    /// `SCHEME://HOST[:PORT]`.
+    /// `SCHEME://HOST[:PORT]`, or the part of an SSH URL before its path.
     pub origin: String,
     pub host: String,
     pub port: u16,
@@ -64,6 +64,63 @@ impl Remote {
             credentials: credentials(token)?,
         })
     }
+
+    /// Reads `ssh://[USER@]HOST[:PORT]/PATH` or `USER@HOST:PATH`. Returns `None` for any other form.
+    pub fn parse_ssh(url: &str, reference: &str) -> Result<Option<Self>, Error> {
+        let url = url.trim();
+        let (authority, path, separator) = match url.split_once("://") {
+            Some(("ssh" | "git+ssh", rest)) => {
+                let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
+                (authority, path, '/')
+            }
+            None => match url.split_once(':').filter(|(authority, _)| authority.contains('@')) {
+                Some((authority, path)) => (authority, path, ':'),
+                None => return Ok(None),
+            },
+            Some(_) => return Ok(None),
+        };
+
+        // None of the parts may look like an option to ssh.
+        let is_plain = |text: &str| {
+            !text.is_empty()
+                && !text.starts_with('-')
+                && text.chars().all(|c| c.is_ascii_alphanumeric() || "._-/~+".contains(c))
+        };
+        let (user, address) = authority.rsplit_once('@').unwrap_or(("git", authority));
+        let is_valid =
+            is_plain(user) && is_plain(path) && !address.starts_with('-') && url.len() <= TEXT_BYTES_MAX;
+        let (host, port) = host_and_port(address, 22).filter(|_| is_valid).ok_or_else(|| {
+            Error::Refused("invalid repository URL: use one such as git@example.com:team/shop.git".into())
+        })?;
+
+        let scheme = if separator == '/' { "ssh://" } else { "" };
+        let origin = format!("{scheme}{user}@{}", address.to_ascii_lowercase());
+        let (url, reference) = (format!("{origin}{separator}{path}"), checked_reference(reference.trim())?);
+        Ok(Some(Self { origin, host, port, url, reference, credentials: None }))
+    }
+
+    /// The part of the URL after the host, without `.git`: `team/shop`.
+    pub fn path(&self) -> &str {
+        let path = self.url.get(self.origin.len() + 1..).unwrap_or_default().trim_matches('/');
+        path.strip_suffix(".git").unwrap_or(path)
+    }
+
+    /// `USER:TOKEN`, or the token alone if no user was given.
+    pub fn token(&self) -> Option<Zeroizing<String>> {
+        let (user, password) =
+            self.credentials.as_ref()?.strip_prefix("username=")?.split_once("\npassword=")?;
+        let password = password.trim_end_matches('\n');
+        Some(Zeroizing::new(if user == TOKEN_USER {
+            password.to_owned()
+        } else {
+            format!("{user}:{password}")
+        }))
+    }
+
+    /// Whether a fetch would send the credentials without encryption.
+    pub fn exposes_credentials(&self) -> bool {
+        self.credentials.is_some() && self.origin.starts_with("http://")
+    }
 }
 
 fn host_and_port(address: &str, default_port: u16) -> Option<(String, u16)> {
@@ -113,6 +170,28 @@ mod tests {
         let remote = Remote::parse("git.test/shop.git", "feature/a", "t0ken").unwrap();
         assert_eq!((remote.url.as_str(), remote.port), ("https://git.test/shop.git", 443));
         assert_eq!(remote.credentials.unwrap().as_str(), "username=x-token-auth\npassword=t0ken\n");
+    }
+
+    #[test]
+    fn ssh_urls_are_read_in_both_forms() {
+        for (url, port) in [("git@Git.test:team/shop.git", 22), ("ssh://git@git.test:2222/team/shop/", 2222)]
+        {
+            let remote = Remote::parse_ssh(url, "").unwrap().unwrap();
+            assert_eq!((remote.host.as_str(), remote.port, remote.path()), ("git.test", port, "team/shop"));
+        }
+        for url in ["https://ann@git.test/shop", "git.test:3000/team/shop"] {
+            assert!(Remote::parse_ssh(url, "").unwrap().is_none(), "{url}");
+        }
+        for url in ["-v@git.test:shop", "git@-v:shop", "git@git.test:", "ssh://git.test/a b"] {
+            assert!(Remote::parse_ssh(url, "").is_err(), "{url}");
+        }
+    }
+
+    #[test]
+    fn only_a_token_over_http_is_exposed() {
+        let exposes = |url, token| Remote::parse(url, "", token).unwrap().exposes_credentials();
+        assert!(exposes("http://git.test/a", "t0ken") && exposes("HTTP://ann:pw@git.test/a", ""));
+        assert!(!exposes("http://git.test/a", "") && !exposes("https://git.test/a", "t0ken"));
     }
 
     #[test]

@@ -59,7 +59,8 @@ fn a_server_deploys_a_directory_of_a_private_repository() {
         let curl = Curl::new("http://localhost").with(&["--unix-socket", socket.to_str().unwrap()]);
         let curl = curl.header("Origin: https://localhost");
         let deploy = |program: &str, fields: &str| {
-            let form = format!("url=http://{ADDRESS}/cgi-bin/{program}/shop&directory=api&{fields}");
+            let form =
+                format!("url=http://{ADDRESS}/cgi-bin/{program}/shop&directory=api&allow_http=on&{fields}");
             let reply = curl.post("/ui/do/plan?from=repository", &form);
             assert!(!reply.body.contains(TOKEN), "{reply:?}");
             assert_ne!(reply.body.contains("{\"error\""), reply.body.contains("Deployed api"), "{reply:?}");
@@ -67,6 +68,8 @@ fn a_server_deploys_a_directory_of_a_private_repository() {
         };
         let page = || get("api.localhost", "/").unwrap().body_text();
 
+        let exposing = format!("url=http://{ADDRESS}/cgi-bin/git/shop&token={TOKEN}");
+        curl.post("/ui/do/plan?from=repository", &exposing).expect(400, "unencrypted");
         deploy("git", "").expect(200, "needs a token");
         deploy("git", &format!("token={TOKEN}&ref=absent")).expect(200, "no branch, tag or commit");
         deploy("git", "directory=../..").expect(400, "not a directory inside");

@@ -1,7 +1,7 @@
 //! The GitDeploys service: deploys a commit that this server fetches from another repository.
 
 use super::gate::PushGate;
-use crate::git::{Destinations, Error, Fetch, Remote};
+use crate::git::{self, DeployOptions, Destinations, Error, Remote, Source};
 use crate::{Fault, auth};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
@@ -28,7 +28,7 @@ impl GitDeploys for PushGate {
         let app = AppKey { tenant, app: name };
         auth::check_app(&app)?;
 
-        let fetch = self.plan_fetch(&request).map_err(status_of)?;
+        let (source, options) = self.plan_fetch(&app, &request).map_err(status_of)?;
         let (Some(call), Some(receiver)) = (auth::current(), self.api.host.git()) else {
             return Err(Status::failed_precondition("this server cannot fetch repositories"));
         };
@@ -40,7 +40,7 @@ impl GitDeploys for PushGate {
         let (report, outcome) = oneshot::channel();
         let stopping = self.api.stopping.clone();
         tokio::spawn(async move {
-            let work = Box::pin(repository.fetch_and_deploy(push, fetch, output.clone()));
+            let work = Box::pin(repository.fetch_and_deploy(push, source, options, output.clone()));
             tokio::select! {
                 result = work => drop(report.send(result)),
                 () = output.closed() => {}
@@ -62,19 +62,26 @@ impl GitDeploys for PushGate {
 }
 
 impl PushGate {
-    fn plan_fetch(&self, request: &v1::DeployRepositoryRequest) -> Result<Fetch, Error> {
+    fn plan_fetch(
+        &self,
+        app: &AppKey,
+        request: &v1::DeployRepositoryRequest,
+    ) -> Result<(Source, DeployOptions), Error> {
         let remote = Remote::parse(&request.url, &request.reference, &request.token)?;
-        let subdirectory = request.directory.trim().trim_matches('/').to_owned();
-        if subdirectory.contains(char::is_control) || subdirectory.split('/').any(|name| name == "..") {
-            return Err(Error::Refused(format!("{subdirectory:?} is not a directory inside the repository")));
+        if remote.exposes_credentials() && !request.allow_http {
+            return Err(Error::Refused(
+                "the token would travel unencrypted: use an https URL, or allow plain http".into(),
+            ));
         }
+        let subdirectory = git::subdirectory_of(&request.directory)?;
 
         let mut arguments: Vec<String> = request.port.iter().map(|port| format!("--port={port}")).collect();
         arguments.extend(request.env.iter().map(|(name, value)| format!("--env={name}={value}")));
 
         let exempt = auth::is_administrator().then(|| (remote.host.clone(), remote.port));
-        let destinations = Destinations::new(&self.api.store.view().state, exempt);
-        Ok(Fetch { remote, destinations, subdirectory, arguments })
+        let destinations =
+            Destinations::new(&self.api.store.view().state, &app.tenant, Vec::from_iter(exempt));
+        Ok((Source::new(remote, destinations), DeployOptions { subdirectory, arguments }))
     }
 }
 
