@@ -13,6 +13,7 @@
 
 mod auth;
 mod exec;
+mod forge;
 pub mod git;
 mod host;
 mod http;
@@ -270,6 +271,8 @@ pub fn supervised_routes(
         .add_service(bounded!(v1::addresses_server::AddressesServer<Api>))
         .add_service(peer::addresses::NodeAddresses::server(api.host.clone()))
         .add_service(bounded!(v1::ssh_keys_server::SshKeysServer<Api>))
+        .add_service(bounded!(v1::repositories_server::RepositoriesServer<Api>))
+        .add_service(bounded!(v1::previews_server::PreviewsServer<Api>))
         .add_service(bounded!(v1::config_server::ConfigServer<Api>))
         .add_service(bounded!(v1::access_server::AccessServer<Api>))
         .add_service(
@@ -303,7 +306,7 @@ pub fn supervised_routes(
             reflection().build_v1alpha().expect("the descriptors are our own, checked by the build"),
         );
     let routes = public::distribution::with_registry(routes.routes(), api.clone());
-    let routes = public::git::with_git(routes, api.clone());
+    let routes = public::git::with_git(routes, api.clone(), tasks);
     let routes = http::with_binary(routes, api.clone());
     let routes = http::with_web(routes, api.clone());
     let authorizer = api.authorizer();
@@ -370,6 +373,8 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Routing",
     "nodectl.v1.SshKeys",
     "nodectl.v1.GitDeploys",
+    "nodectl.v1.Repositories",
+    "nodectl.v1.Previews",
     "nodectl.v1.Tasks",
     "nodectl.v1.Jobs",
     "nodectl.v1.DatabaseRoles",

@@ -118,6 +118,7 @@ impl Authorizer {
             Credential::Login(id) => state.operators.get(&id)?.label(),
             Credential::Token(id) => format!("token {id}"),
             Credential::SshKey(fingerprint) => format!("key {fingerprint}"),
+            Credential::Repository { .. } => "repository".to_owned(),
             Credential::Local | Credential::None => OPERATOR.to_owned(),
         };
         (!exceeds_certificate).then_some((name, rights))

@@ -14,13 +14,17 @@ pub(crate) enum Credential {
     Token(String),
     /// The fingerprint of a `git push`'s key, whose rights depend on the tenant.
     SshKey(String),
+    /// The leader deploys a commit of a connected repository.
+    Repository {
+        is_preview: bool,
+    },
 }
 
 impl Credential {
     /// `None` once the credential is revoked or has expired.
     pub fn rights(&self, state: &ClusterState, now: Timestamp) -> Option<Rights> {
         match self {
-            Credential::None | Credential::SshKey(_) => None,
+            Credential::None | Credential::SshKey(_) | Credential::Repository { .. } => None,
             Credential::Local => Some(Rights::Administrator),
             Credential::Login(id) => state.operators.get(id)?.rights(now),
             Credential::Token(id) => {

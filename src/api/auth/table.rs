@@ -111,6 +111,10 @@ const PUBLIC: &[(&str, Rules)] = &[
         ("Create", MANAGE_TENANT), ("Revoke", MANAGE_TENANT), ("List", VIEW_ACCESS),
     ]),
     ("GitDeploys", &[("Deploy", OPERATE_APP)]),
+    ("Repositories", &[("ConnectApp", OPERATE_APP), ("DisconnectApp", OPERATE_APP), ("List", VIEW_APP)]),
+    ("Previews", &[
+        ("Create", OPERATE_TENANT), ("Approve", OPERATE_TENANT), ("Remove", OPERATE_TENANT), ("List", VIEW_APP),
+    ]),
     ("SshKeys", &[
         ("Add", OPERATE_APP), ("Remove", OPERATE_APP), ("List", VIEW_APP),
     ]),

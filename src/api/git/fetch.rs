@@ -18,12 +18,13 @@ use tokio_util::io::ReaderStream;
 const LISTING_BYTES_MAX: u64 = 128 << 20;
 
 /// The way to deploy a commit.
-#[derive(Default)]
 pub(crate) struct DeployOptions {
     /// Empty for the repository's root.
     pub subdirectory: String,
     /// Further arguments for `nodectl deploy`.
     pub arguments: Vec<String>,
+    /// Selects `[environment.preview]`, if the manifest has it.
+    pub is_preview: bool,
 }
 
 /// A commit on this server's disk.
@@ -111,6 +112,7 @@ impl Fetched {
             .env(hook::APP_VARIABLE, push.app.app.as_str());
         deploy.env(hook::SCRATCH_VARIABLE, scratch).env(hook::DIRECTORY_VARIABLE, &options.subdirectory);
         deploy.env(hook::ARGUMENTS_VARIABLE, arguments);
+        deploy.envs(options.is_preview.then_some((hook::PREVIEW_VARIABLE, "1")));
 
         let result = tokio::select! {
             result = tokio::time::timeout(PUSH_TIMEOUT, run_hook(deploy, &output)) => {

@@ -18,6 +18,8 @@ pub(super) const TENANT_VARIABLE: &str = "NODECTL_TENANT";
 pub(super) const DIRECTORY_VARIABLE: &str = "NODECTL_GIT_DIRECTORY";
 /// Further arguments for `deploy`, as a JSON list. Unset in a push.
 pub(super) const ARGUMENTS_VARIABLE: &str = "NODECTL_GIT_ARGUMENTS";
+/// Set if the commit is deployed as a preview.
+pub(super) const PREVIEW_VARIABLE: &str = "NODECTL_GIT_PREVIEW";
 /// A private directory, which the node deletes afterwards.
 pub(super) const SCRATCH_VARIABLE: &str = "NODECTL_GIT_SCRATCH";
 pub(super) const BRANCHES: [&str; 2] = ["refs/heads/main", "refs/heads/master"];
@@ -66,7 +68,10 @@ fn run() -> Result<bool, Error> {
     }
 
     if root.join(MANIFEST).symlink_metadata().is_ok() {
-        adapt_manifest(&root, &app)?;
+        let environments = adapt_manifest(&root, &app)?;
+        if std::env::var_os(PREVIEW_VARIABLE).is_some() && environments.contains_key("preview") {
+            deploy.arg("--environment=preview");
+        }
     }
     // An environment may name another app than the top level does.
     deploy.args(["--name", &app]);
@@ -203,8 +208,8 @@ fn warn_of_lfs(root: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes the manifest deploy `app`, and keeps its paths off the server's own files.
-fn adapt_manifest(root: &Path, app: &str) -> Result<(), Error> {
+/// Makes the manifest deploy `app`, and keeps its paths off the server's own files. Returns its environments.
+fn adapt_manifest(root: &Path, app: &str) -> Result<toml::Table, Error> {
     let file = confine(root, MANIFEST)?;
     let (size, limit) = (fs::metadata(&file)?.len(), nodectl_model::manifest::TEXT_BYTES_MAX as u64);
     if size > limit {
@@ -228,7 +233,8 @@ fn adapt_manifest(root: &Path, app: &str) -> Result<(), Error> {
         None => text.insert_str(0, &format!("app = \"{app}\"\n")),
     }
 
-    Ok(fs::write(file, text)?)
+    fs::write(file, text)?;
+    Ok(head.environment)
 }
 
 /// The keys that the hook looks at; `deploy` validates the rest.

@@ -20,7 +20,7 @@ mod source;
 #[doc(hidden)]
 pub mod ssh;
 
-pub(crate) use fetch::DeployOptions;
+pub(crate) use fetch::{DeployOptions, Fetched};
 pub(crate) use gate::{Gate, Push};
 pub(crate) use receive::Mode;
 pub use receive::Receiver;

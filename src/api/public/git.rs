@@ -5,16 +5,17 @@ mod fetch;
 mod gate;
 mod keys;
 
+pub(crate) use gate::PushGate;
 pub(crate) use keys::sponsor_of_key;
 
 use crate::Api;
 use crate::git::{self, Mode};
 use crate::http::{BASIC_CHALLENGE, header_text, mount, query};
 use futures_util::TryStreamExt;
-use gate::PushGate;
 use http::request::Parts;
 use http::{HeaderValue, StatusCode, header};
 use http_body_util::{BodyExt, Limited, StreamBody};
+use nodectl_base::background::Tasks;
 use nodectl_model::cluster::members::TokenKind;
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -33,9 +34,11 @@ const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 type Refusal = (StatusCode, String);
 
-/// `routes`, plus `/git/[TENANT/]APP.git/…`. Pushes deploy through the services of `routes`.
-pub(crate) fn with_git(routes: Routes, api: Api) -> Routes {
+/// `routes`, plus `/git/[TENANT/]APP.git/…`. Pushes and connected repositories deploy through the services of
+/// `routes`.
+pub(crate) fn with_git(routes: Routes, api: Api, tasks: &mut Tasks) -> Routes {
     let gate = Arc::new(PushGate { api: api.clone(), services: routes.clone() });
+    crate::forge::leader::spawn(tasks, gate.clone());
     if let Some(receiver) = api.host.git() {
         receiver.set_gate(Some(gate.clone()));
         // The gate refers to the receiver, so neither would ever be dropped.

@@ -10,6 +10,7 @@ pub(super) mod distribution;
 pub(super) mod drills;
 pub(super) mod edits;
 pub(super) mod failover;
+pub(super) mod forge;
 pub(super) mod git;
 pub(super) mod images;
 pub(super) mod ingress;

@@ -35,7 +35,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "VolumeLifecycle" => operators,
         "Access" | "JoinPreview" => [CallerKind::Stranger].into(),
         "Tenants" | "SignIn" | "Audit" | "AuditChain" | "Network" => operators,
-        "GitDeploys" => operators,
+        "GitDeploys" | "Repositories" | "Previews" => operators,
         "DatabaseRoles" => operators,
         "Tasks" if method == "List" => operators,
         "Tasks" | "Upgrades" => [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into(),

@@ -51,6 +51,10 @@ struct Web {
 
 impl Web {
     async fn handle(self: Arc<Self>, mut request: Parts, body: Body) -> Response<Body> {
+        if request.uri.path().starts_with(crate::forge::webhook::PREFIX) {
+            return self.api.receive_webhook(&request, body).await;
+        }
+
         // A proxy relays for anyone, so its certificate vouches only for the client's address.
         if is_proxy(&Origin::of(&request.extensions).caller) {
             let source =

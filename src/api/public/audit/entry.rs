@@ -81,6 +81,7 @@ fn credential(call: &Call) -> Option<String> {
         Credential::Local => Some("local".to_owned()),
         Credential::Login(id) => Some(format!("login {:08x}", id >> 96)),
         Credential::Token(id) => Some(format!("token {id}")),
+        Credential::Repository { .. } => Some("repository".to_owned()),
         Credential::SshKey(fingerprint) => Some(format!("key {fingerprint}")),
     }
 }

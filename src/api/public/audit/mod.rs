@@ -10,6 +10,7 @@
 mod database_subjects;
 mod edit_subjects;
 mod entry;
+mod forge_subjects;
 mod origin;
 mod other_subjects;
 mod recorder;

@@ -24,7 +24,7 @@ pub(super) fn of_call(store: &dyn Store, call: &Call, tenant: Option<&TenantName
             Some(Credential::Token(id)) => Some(id),
             _ => None,
         },
-        Credential::Token(_) | Credential::Local | Credential::None => None,
+        Credential::Token(_) | Credential::Local | Credential::None | Credential::Repository { .. } => None,
     };
 
     token.map(|id| format!("token {id}")).unwrap_or_default()

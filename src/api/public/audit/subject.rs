@@ -58,6 +58,7 @@ pub(super) fn of_request(method: &str, message: &Bytes, state: &ClusterState) ->
         "Config" | "Secrets" | "Volumes" | "VolumeData" | "Images" | "Registry" => of_data(method, message),
         "Access" | "Tokens" | "SshKeys" | "Tenants" => of_access(method, message, state),
         "VolumeLifecycle" => of_volume_lifecycle(method, message),
+        "Repositories" | "Previews" => super::forge_subjects::of_request(method, message),
         "GitDeploys" => decode(message).map(of_repository),
         "Backups" => of_backups(method, message),
         "Network" => of_network(method, message),

@@ -81,7 +81,7 @@ impl PushGate {
         let exempt = auth::is_administrator().then(|| (remote.host.clone(), remote.port));
         let destinations =
             Destinations::new(&self.api.store.view().state, &app.tenant, Vec::from_iter(exempt));
-        Ok((Source::new(remote, destinations), DeployOptions { subdirectory, arguments }))
+        Ok((Source::new(remote, destinations), DeployOptions { subdirectory, arguments, is_preview: false }))
     }
 }
 

@@ -23,7 +23,7 @@ const METHOD: &str = "Git/Push";
 /// The time by which a push can outlive its credentials.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) struct PushGate {
+pub(crate) struct PushGate {
     pub api: Api,
     pub services: Routes,
 }
@@ -101,7 +101,13 @@ impl PushGate {
         Ok(self.push(call, app, is_valid))
     }
 
-    fn push(&self, call: Call, app: AppKey, is_valid: impl Fn(&dyn Store) -> bool + Send + 'static) -> Push {
+    /// The deploy has the rights of `call` for as long as `is_valid` holds.
+    pub fn push(
+        &self,
+        call: Call,
+        app: AppKey,
+        is_valid: impl Fn(&dyn Store) -> bool + Send + 'static,
+    ) -> Push {
         let directory = git::directory_name(&self.api.store.view().state, &app);
         let (api, services) = (self.api.clone(), self.services.clone());
         let serve = move |listener: UnixListener| serve_hook(api, services, call, listener, is_valid).boxed();

@@ -46,7 +46,9 @@ impl Sponsor {
             _ if call.rights == Rights::Administrator => None,
             Credential::Login(id) => Some(Sponsor::Login(*id)),
             Credential::Token(id) => Some(Sponsor::Token(id.clone())),
-            Credential::Local | Credential::None | Credential::SshKey(_) => None,
+            Credential::Local | Credential::None | Credential::SshKey(_) | Credential::Repository { .. } => {
+                None
+            }
         }
     }
 }

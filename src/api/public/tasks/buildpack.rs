@@ -1,5 +1,6 @@
 //! Derives the inputs of a buildpack build from the app that it is for.
 
+use crate::forge::confine::Confinement;
 use crate::public::workloads::target;
 use crate::{Fault, auth};
 use nodectl_build::buildpack::Plan;
@@ -46,6 +47,9 @@ pub(super) fn plan(
     plan.has_commands = has_commands(&spec);
 
     Overrides { env, ..Overrides::default() }.apply(&mut spec).map_err(Fault::Invalid)?;
+    if let Some(preview) = Confinement::of(state, &app)? {
+        preview.apply(&mut spec);
+    }
     let configured = state.configure(&app, &spec);
     plan.env =
         configured.map_err(|missing| Fault::NotFound(format!("the {missing} does not exist")))?.spec.env;

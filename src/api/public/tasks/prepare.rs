@@ -1,5 +1,6 @@
 //! Validates a request for a task, and derives its record, its requirements and its work.
 
+use crate::forge::confine::Confinement;
 use crate::public::images::ImageScope;
 use crate::public::registry::PullPolicy;
 use crate::public::workloads::target;
@@ -12,7 +13,7 @@ use nodectl_images::Pin;
 use nodectl_model::app::ProcessSpec;
 use nodectl_model::app::secret::{SecretId, SecretValue};
 use nodectl_model::database::Engine;
-use nodectl_model::ids::{AppKey, Digest, NodeId, ProcessName, SecretName, TenantName};
+use nodectl_model::ids::{AppKey, AppName, Digest, NodeId, ProcessName, SecretName, TenantName};
 use nodectl_model::project::main_process;
 use nodectl_model::syntax::quantity::{parse_bytes, parse_cpu_milli, parse_duration};
 use nodectl_model::task::{DEFAULT_DISK_BYTES, Kind, Limits, Task};
@@ -182,8 +183,10 @@ impl Api {
             return Err(Fault::Invalid("a revision has at most 128 ASCII characters and no spaces".into()));
         }
 
+        let app = AppName::new(&owner).ok().map(|app| AppKey { tenant: tenant.clone(), app });
+        let preview = app.as_ref().map(|app| Confinement::of(state, app)).transpose()?.flatten();
         let mut options = dockerfile::Options {
-            secrets: self.build_secrets(state, &scope, &spec)?,
+            secrets: self.build_secrets(state, &scope, &spec, preview.as_ref())?,
             args: spec.args,
             no_cache: spec.no_cache,
             cache_namespace: scope.cache_namespace(state),
@@ -226,7 +229,8 @@ impl Api {
         let api = self.clone();
         let fetch_image =
             Box::new(move |name| api.clone().base_image(scope.clone(), name, spec.pull).boxed());
-        let build = Build { method, options, revision: spec.revision, is_isolated: false, fetch_image };
+        let build =
+            Build { method, options, revision: spec.revision, is_isolated: preview.is_some(), fetch_image };
         Ok(Prepared { tenant, task, requirements, work: Work::Build { build, tags }, is_detached: false })
     }
 
@@ -241,11 +245,16 @@ impl Api {
         state: &ClusterState,
         scope: &ImageScope,
         spec: &v1::BuildSpec,
+        preview: Option<&Confinement<'_>>,
     ) -> Result<BTreeMap<String, SecretValue>, Fault> {
         let mut secrets = BTreeMap::new();
         for (id, name) in spec.stored_secrets.iter().filter(|(id, _)| !spec.secrets.contains_key(*id)) {
             let name = SecretName::new(name).map_err(|error| Fault::Invalid(error.to_string()))?;
-            check_secret_access(state, scope, &name)?;
+            match preview {
+                Some(preview) if !preview.allows_secret(&name) => continue,
+                Some(_) => {}
+                None => check_secret_access(state, scope, &name)?,
+            }
             let key = SecretId { tenant: scope.tenant.clone(), name };
             let Some((secret, vault)) = state.secret(&key).zip(self.vault.as_ref()) else {
                 return Err(Fault::NotFound(format!(

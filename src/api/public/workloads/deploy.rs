@@ -1,6 +1,7 @@
 //! Converts a manifest or an image name to a complete spec, its content hash, and the deploy command.
 
 use super::{capacity, show, target};
+use crate::forge::confine::Confinement;
 use crate::public::edits::undo;
 use crate::{Api, Fault, StoreError, tenant};
 use nodectl_model::ClusterState;
@@ -161,8 +162,10 @@ impl Api {
             super::superseded::check(&state, &app, &record.digest)?;
         }
         let current = state.app(&app).and_then(|app| target::base_of(&state, app));
+        let preview = Confinement::of(&state, &app)?;
+        let template = preview.as_ref().and_then(Confinement::template);
         let mut resolved = deploy_source
-            .resolve(&facts, current.map(|release| &*release.spec))?
+            .resolve(&facts, current.map(|release| &*release.spec).or(template.as_ref()))?
             .with_labels(&image.labels)
             .map_err(Fault::Invalid)?;
         let overrides = Overrides { env: request.env, volumes: request.volumes };
@@ -175,7 +178,10 @@ impl Api {
                 Digest::new(&request.stored_files).map_err(|error| Fault::Invalid(error.to_string()))?;
             resolved.spec.stored_files = Some(digest);
         }
-        super::privileges::check(&state, &app, &resolved.spec)?;
+        match preview {
+            Some(preview) => resolved.notes.extend(preview.apply(&mut resolved.spec)),
+            None => super::privileges::check(&state, &app, &resolved.spec)?,
+        }
         state.resolve_shared_volumes(&app, &mut resolved.spec)?;
         Box::pin(self.check_stored_files(&state, &app, &resolved.spec)).await?;
         deploy_source.check_network(

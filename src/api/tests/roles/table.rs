@@ -33,7 +33,9 @@ const ALLOWED: &[(&str, &str)] = &[
          Images/Tag Registry/Pull Alerts/Silence Alerts/Unsilence SshKeys/Add SshKeys/Remove \
          VolumeLifecycle/Undelete VolumeLifecycle/Purge VolumeLifecycle/PurgeApp VolumeLifecycle/Reset",
     ),
-    ("deployer app owner", "GitDeploys/Deploy"),
+    ("deployer app owner", "GitDeploys/Deploy Repositories/ConnectApp Repositories/DisconnectApp"),
+    ("viewer deployer app owner", "Repositories/List Previews/List"),
+    ("deployer owner", "Previews/Create Previews/Approve Previews/Remove"),
     ("viewer deployer app owner", "Edits/ListDomains"),
     (
         "deployer app owner",

@@ -1,0 +1,303 @@
+//! Carries out one step for the branch or a pull request, and records and reports its result.
+
+use super::client::{self, CommitState, CommitStatus};
+use super::leader::Follower;
+use super::paths::WatchedPaths;
+use super::plan::Step;
+use super::previews::preview_key;
+use super::records::{Attempt, Connection, Preview, Status, Target, approval_key, attempt_key};
+use crate::auth::{Call, Credential};
+use crate::git::{self, DeployOptions, Fetched, Push};
+use crate::listen::Origin;
+use crate::{Fault, Store};
+use bytes::Bytes;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::forge::{ENDED_PREVIEWS, setting_key};
+use nodectl_model::ids::AppKey;
+use nodectl_model::task::{Kind, State};
+use nodectl_model::tenant::rights::{Grant, Rights, Role};
+use nodectl_pki::mesh::Caller;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// With the delays between them, about eight minutes.
+const RETRIES_MAX: u32 = 8;
+const MESSAGE_BYTES_MAX: usize = 1500;
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+impl Follower {
+    /// An error asks for another try.
+    pub(super) async fn take_step(
+        self: Arc<Self>,
+        target: Target,
+        step: Step,
+        failures: u32,
+    ) -> Result<(), Fault> {
+        match step {
+            Step::Deploy { commit, request } => {
+                let attempt = Attempt { commit, request, ..Attempt::default() };
+                let error = match Box::pin(self.deploy(target, attempt.clone())).await {
+                    Ok(result) => return self.record(target, &result).await,
+                    Err(error) => error,
+                };
+
+                let status = if failures < RETRIES_MAX { Status::Waiting } else { Status::Failed };
+                let (message, fingerprint) =
+                    (tail(error.to_string().as_bytes()), self.fingerprint(target, request));
+                self.record(target, &Attempt { status, message, fingerprint, ..attempt }).await?;
+                Err(error)
+            }
+            Step::AwaitApproval { commit } => {
+                let status =
+                    if self.is_watched(target).await? { Status::NeedsApproval } else { Status::Skipped };
+                self.record(target, &Attempt { commit, status, ..Attempt::default() }).await
+            }
+            Step::Report => {
+                let Some(attempt) = self.attempt(target) else { return Ok(()) };
+                match self.report(target, &attempt).await {
+                    Err(error) if error.may_pass() => return Err(Fault::Unavailable(error.to_string())),
+                    Err(error) => {
+                        tracing::warn!(app = self.access.app.qualified(), %error, "could not set a commit status");
+                    }
+                    Ok(()) => {}
+                }
+                self.record(target, &Attempt { is_reported: true, ..attempt }).await
+            }
+            Step::Close => self.close(target).await,
+        }
+    }
+
+    fn attempt(&self, target: Target) -> Option<Attempt> {
+        self.state().setting(&attempt_key(&self.access.app, target))?.json()
+    }
+
+    /// That of the running code, if it was deployed for the same request.
+    fn fingerprint(&self, target: Target, request: u64) -> Option<String> {
+        self.attempt(target).filter(|last| last.request == request)?.fingerprint
+    }
+
+    async fn record(&self, target: Target, attempt: &Attempt) -> Result<(), Fault> {
+        self.write(vec![SettingChange::json(attempt_key(&self.access.app, target), attempt)]).await
+    }
+
+    async fn close(&self, target: Target) -> Result<(), Fault> {
+        let (Target::PullRequest(number), app) = (target, &self.access.app) else { return Ok(()) };
+        let mut changes: Vec<SettingChange> = [attempt_key(app, target), approval_key(app, number)]
+            .into_iter()
+            .map(SettingChange::remove)
+            .collect();
+        let preview = Preview::of_pull_requests(&self.state(), app).remove(&number);
+        changes.extend(preview.map(|key| SettingChange::set(setting_key(ENDED_PREVIEWS, &key), "")));
+        self.write(changes).await
+    }
+
+    /// Returns the attempt with its new status.
+    async fn deploy(&self, target: Target, attempt: Attempt) -> Result<Attempt, Fault> {
+        match target {
+            Target::Branch => self.deploy_branch(attempt).await,
+            Target::PullRequest(number) => self.deploy_pull_request(number, attempt).await,
+        }
+    }
+
+    async fn deploy_branch(&self, attempt: Attempt) -> Result<Attempt, Fault> {
+        let (app, connection) = (&self.access.app, &self.access.connection);
+        // A rollout may be a person's canary, or that of the previous leader.
+        if self.is_busy(app) {
+            let fingerprint = self.fingerprint(Target::Branch, attempt.request);
+            let message = "another rollout of the app has to end first".to_owned();
+            self.record(
+                Target::Branch,
+                &Attempt { message, fingerprint: fingerprint.clone(), ..attempt.clone() },
+            )
+            .await?;
+            while self.is_busy(app) {
+                tokio::time::sleep(BUSY_POLL_INTERVAL).await;
+            }
+            // The branch may have moved meanwhile, so the step is planned again.
+            return Ok(Attempt { fingerprint, ..attempt });
+        }
+
+        let fetched = self.fetch(app, &attempt.commit).await?;
+        let fingerprint = match WatchedPaths::new(&connection.directory, &connection.watch)? {
+            Some(watched) => Some(fetched.fingerprint(|path| watched.contains(path)).await?),
+            None => None,
+        };
+        if fingerprint.is_some() && fingerprint == self.fingerprint(Target::Branch, attempt.request) {
+            return Ok(Attempt { status: Status::Skipped, fingerprint, url: self.url_of(app), ..attempt });
+        }
+
+        let environment = Some(&connection.environment).filter(|name| !name.is_empty());
+        let arguments = environment.map(|name| format!("--environment={name}")).into_iter().collect();
+        let options =
+            DeployOptions { subdirectory: connection.directory.clone(), arguments, is_preview: false };
+        let result = self.roll_out(Target::Branch, app, fetched, options, attempt).await?;
+        Ok(Attempt { fingerprint: fingerprint.filter(|_| result.status == Status::Deployed), ..result })
+    }
+
+    async fn deploy_pull_request(&self, number: u64, attempt: Attempt) -> Result<Attempt, Fault> {
+        let (parent, connection) = (&self.access.app, &self.access.connection);
+        let (target, app) = (Target::PullRequest(number), preview_key(parent, &format!("pr-{number}"))?);
+        let is_wanted = attempt.request > 0 || Preview::of(&self.state(), &app).is_some();
+        if !is_wanted && !self.is_watched(target).await? {
+            return Ok(Attempt { status: Status::Skipped, ..attempt });
+        }
+        self.record(target, &attempt).await?;
+
+        let (api, options) = (self.api(), connection.previews.clone().unwrap_or_default());
+        match api.reserve_preview(parent, &app, Some(number), options, &self.name()).await {
+            Err(Fault::Conflict(message) | Fault::NotFound(message) | Fault::Invalid(message)) => {
+                return Ok(Attempt { status: Status::Failed, message: tail(message.as_bytes()), ..attempt });
+            }
+            reserved => reserved?,
+        }
+
+        let _slot = self.preview_slots.acquire().await;
+        let fetched = self.fetch(&app, &attempt.commit).await?;
+        let arguments = vec!["--force".to_owned()];
+        let options =
+            DeployOptions { subdirectory: connection.directory.clone(), arguments, is_preview: true };
+        self.roll_out(target, &app, fetched, options, attempt).await
+    }
+
+    fn is_busy(&self, app: &AppKey) -> bool {
+        self.state().app(app).is_some_and(|app| app.deployment.is_some() || app.removing)
+    }
+
+    /// Whether a pull request may change a watched path.
+    async fn is_watched(&self, target: Target) -> Result<bool, Fault> {
+        let connection = &self.access.connection;
+        let watched = WatchedPaths::new(&connection.directory, &connection.watch)?;
+        let (Some(watched), Target::PullRequest(number)) = (watched, target) else { return Ok(true) };
+
+        let Ok(Some(client)) = self.access.client(&self.state()).await else { return Ok(true) };
+        let paths = client.changed_paths(number).await.ok().flatten();
+        Ok(paths.is_none_or(|paths| paths.iter().any(|path| watched.contains(path))))
+    }
+
+    async fn fetch(&self, app: &AppKey, commit: &str) -> Result<Fetched, Fault> {
+        let receiver = self.api().host.git();
+        let receiver =
+            receiver.ok_or_else(|| Fault::Conflict("this server cannot fetch repositories".into()))?;
+
+        let state = self.state();
+        let repository = receiver.open(app, &git::directory_name(&state, app)).await?;
+        Ok(repository.fetch(&self.access.source(&state, commit)?).await?)
+    }
+
+    async fn roll_out(
+        &self,
+        target: Target,
+        app: &AppKey,
+        fetched: Fetched,
+        options: DeployOptions,
+        attempt: Attempt,
+    ) -> Result<Attempt, Fault> {
+        let running = Attempt { status: Status::Deploying, ..attempt };
+        self.record(target, &running).await?;
+        tracing::info!(app = app.qualified(), commit = running.commit, "deploying a commit of a repository");
+
+        let (sender, output) = mpsc::channel(16);
+        let deploy = Box::pin(fetched.deploy(self.push(app), options, sender));
+        // Only the final status is worth another try.
+        let (result, output, _) = tokio::join!(deploy, read_tail(output), self.report(target, &running));
+
+        let Err(error) = result else {
+            return Ok(Attempt { status: Status::Deployed, url: self.url_of(app), ..running });
+        };
+        if lost_its_build(&self.state(), app, &running.commit) || self.is_busy(app) {
+            return Err(Fault::Unavailable(format!("the deploy was interrupted\n{output}")));
+        }
+        let message = if matches!(error, git::Error::Refused(_)) && !output.is_empty() {
+            output
+        } else {
+            error.to_string()
+        };
+        Ok(Attempt { status: Status::Failed, message, ..running })
+    }
+
+    /// The rights of a deploy. Those of a preview end at its own app.
+    fn push(&self, app: &AppKey) -> Push {
+        let (parent, is_preview) = (self.access.app.clone(), *app != self.access.app);
+        let is_limited = is_preview || self.access.connection.is_limited_to_app;
+        let grant = Grant {
+            tenant: app.tenant.clone(),
+            role: Role::Deployer,
+            app: is_limited.then(|| app.app.clone()),
+        };
+        let call = Call {
+            credential: Credential::Repository { is_preview },
+            name: self.name(),
+            rights: Rights::Member(vec![grant]),
+            tenant: app.tenant.clone(),
+            ..Call::anonymous(Origin { caller: Caller::Stranger, source: None }, "Git/Push")
+        };
+
+        let is_valid = move |store: &dyn Store| {
+            let state = store.view().state;
+            Connection::of(&state, &parent).is_some_and(|it| it.is_active(&state, &parent, store.now()))
+        };
+        self.gate.push(call, app.clone(), is_valid)
+    }
+
+    fn url_of(&self, app: &AppKey) -> String {
+        self.api().main_url(&self.state(), app)
+    }
+
+    async fn report(&self, target: Target, attempt: &Attempt) -> Result<(), client::Error> {
+        if self.access.credentials.token.is_empty() {
+            return Ok(());
+        }
+        let Some(client) = self.access.client(&self.state()).await? else { return Ok(()) };
+        client.set_status(&attempt.commit, &commit_status(&self.access.app, target, attempt)).await
+    }
+}
+
+/// A repository may be public, so a status quotes no output.
+fn commit_status(app: &AppKey, target: Target, attempt: &Attempt) -> CommitStatus {
+    let (suffix, command) = if target == Target::Branch { ("", "repo") } else { ("/preview", "preview") };
+    let (state, description) = match (attempt.status, target) {
+        (Status::NeedsApproval, Target::PullRequest(number)) => {
+            let commit = attempt.commit.get(..12).unwrap_or_default();
+            (
+                CommitState::Waiting,
+                format!("To approve: nodectl preview approve {number} --commit {commit} -a {app}"),
+            )
+        }
+        (Status::Waiting | Status::NeedsApproval, _) => (CommitState::Waiting, "Waiting".to_owned()),
+        (Status::Deploying, _) => (CommitState::Running, "Building and deploying".to_owned()),
+        (Status::Deployed, _) => (CommitState::Success, "Deployed".to_owned()),
+        (Status::Skipped, _) => (CommitState::Success, "No watched path changed".to_owned()),
+        (Status::Failed, _) => (CommitState::Failure, format!("Failed: see nodectl {command} ls -a {app}")),
+    };
+
+    let context = format!("nodectl/{}{suffix}", app.qualified());
+    CommitStatus { state, context, description, url: attempt.url.clone() }
+}
+
+/// Whether the newest build of the commit ended without a result, as when its server stops.
+fn lost_its_build(state: &ClusterState, app: &AppKey, commit: &str) -> bool {
+    let builds = state.tasks().into_iter().filter(|task| {
+        task.kind == Kind::Build && task.tenant == app.tenant.as_str() && task.owner == app.app.as_str()
+    });
+    let newest = builds.max_by_key(|task| task.created_at_ms).filter(|task| task.revision == commit);
+    newest.is_some_and(|task| matches!(task.state, State::Running | State::Lost))
+}
+
+async fn read_tail(mut output: mpsc::Receiver<Bytes>) -> String {
+    let mut kept = Vec::new();
+    while let Some(chunk) = output.recv().await {
+        kept.extend_from_slice(&chunk);
+        kept.drain(..kept.len().saturating_sub(2 * MESSAGE_BYTES_MAX));
+    }
+    tail(&kept)
+}
+
+/// The last whole lines that fit a record.
+fn tail(output: &[u8]) -> String {
+    let start = output.len().saturating_sub(MESSAGE_BYTES_MAX);
+    let text = String::from_utf8_lossy(&output[start..]);
+    let text = text.trim();
+    text.split_once('\n').filter(|_| start > 0).map_or(text, |(_, rest)| rest).to_owned()
+}

@@ -1,0 +1,210 @@
+//! The leader's loops: one follower for each connection, and the removal of previews.
+
+use super::access::Access;
+use super::plan::{Observation, Recorded, Step, plan};
+use super::records::{self, Preview, Target};
+use crate::public::git::PushGate;
+use crate::{Api, Fault};
+use futures_util::FutureExt;
+use nodectl_base::background::Tasks;
+use nodectl_model::ClusterState;
+use nodectl_model::backoff::Backoff;
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::Action;
+use nodectl_model::ids::AppKey;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, watch};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+const RETRY: Backoff = Backoff::from_secs(2, 300);
+/// A server runs two builds at a time. The other one stays free for branches.
+const CONCURRENT_PREVIEWS: usize = 1;
+
+pub(crate) fn spawn(tasks: &mut Tasks, gate: Arc<PushGate>) {
+    let store = gate.api.store.clone();
+    nodectl_controller::leader::spawn_repository_loop(tasks, store, move |term| {
+        run(gate.clone(), term).boxed()
+    });
+}
+
+async fn run(gate: Arc<PushGate>, term: u64) {
+    // The records must include the last results of the previous leader.
+    while gate.api.store.read().await.is_err() {
+        tokio::time::sleep(RETRY.first).await;
+    }
+
+    let (announce, changes) = watch::channel(());
+    tokio::join!(supervise(&gate, term, &announce), gate.api.sweep_previews(changes));
+}
+
+/// Keeps one follower for the current version of each connection, and announces changes of the settings.
+async fn supervise(gate: &Arc<PushGate>, term: u64, announce: &watch::Sender<()>) {
+    let preview_slots = Arc::new(Semaphore::new(CONCURRENT_PREVIEWS));
+    let mut followers: BTreeMap<AppKey, (u64, AbortOnDropHandle<()>)> = BTreeMap::new();
+    let (mut views, mut settings) = (gate.api.store.watch(), ClusterState::default().settings);
+
+    while let Some(view) = views.changed().await {
+        if view.state.settings.ptr_eq(&settings) {
+            continue;
+        }
+        settings = view.state.settings.clone();
+        announce.send_replace(());
+
+        let connected = records::connected_apps(&view.state);
+        followers.retain(|app, (version, task)| connected.get(app) == Some(&*version) && !task.is_finished());
+        for (app, version) in connected {
+            if followers.contains_key(&app) {
+                continue;
+            }
+            match gate.api.forge_access(&view.state, &app) {
+                Ok(access) => {
+                    let (gate, preview_slots) = (gate.clone(), preview_slots.clone());
+                    let follower = Arc::new(Follower { gate, term, version, access, preview_slots });
+                    let task = tokio::spawn(follower.run(announce.subscribe()).boxed());
+                    followers.insert(app, (version, AbortOnDropHandle::new(task)));
+                }
+                Err(error) => tracing::warn!(app = app.qualified(), %error, "could not follow a repository"),
+            }
+        }
+    }
+}
+
+/// Follows one version of a connection, for one term.
+pub(super) struct Follower {
+    pub gate: Arc<PushGate>,
+    term: u64,
+    version: u64,
+    pub access: Access,
+    pub preview_slots: Arc<Semaphore>,
+}
+
+/// A step that runs, or that has failed and waits for another try.
+struct Job {
+    step: Step,
+    task: Option<AbortHandle>,
+    failures: u32,
+    retry_at: Instant,
+}
+
+impl Follower {
+    pub fn api(&self) -> &Api {
+        &self.gate.api
+    }
+
+    pub fn state(&self) -> ClusterState {
+        self.api().store.view().state
+    }
+
+    /// The author of the deploys.
+    pub fn name(&self) -> String {
+        format!("repository of {}", self.access.app)
+    }
+
+    /// A deploy also fails when its server stops or loses the lead. That must not be recorded, because the
+    /// next leader would then not repeat it.
+    pub async fn write(&self, changes: Vec<SettingChange>) -> Result<(), Fault> {
+        let (api, leader) = (self.api(), self.api().store.leader());
+        if api.stopping.is_cancelled() || !leader.is_this || leader.term != self.term {
+            return Err(Fault::Unavailable("this server is no longer the leader".into()));
+        }
+        api.store.propose(&self.name(), Action::ChangeSettings(changes)).await?;
+        Ok(())
+    }
+
+    async fn run(self: Arc<Self>, changes: watch::Receiver<()>) {
+        let (publish, observation) = watch::channel(Observation::default());
+        tokio::select! {
+            () = self.observe(&publish, changes.clone()) => {}
+            () = self.clone().reconcile(observation, changes.clone()) => {}
+        }
+    }
+
+    async fn reconcile(
+        self: Arc<Self>,
+        mut observation: watch::Receiver<Observation>,
+        mut changes: watch::Receiver<()>,
+    ) {
+        let mut jobs: BTreeMap<Target, Job> = BTreeMap::new();
+        let mut tasks: JoinSet<Result<(), Fault>> = JoinSet::new();
+        loop {
+            let observed = observation.borrow_and_update().clone();
+            let steps = plan(&observed, &self.recorded());
+            self.start_jobs(steps, &mut jobs, &mut tasks);
+
+            let retry_at = jobs.values().filter(|job| job.task.is_none()).map(|job| job.retry_at).min();
+            let retry_at = retry_at.unwrap_or_else(|| Instant::now() + Duration::from_hours(1));
+            tokio::select! {
+                Some(ended) = tasks.join_next_with_id() => {
+                    let (id, result) = match ended {
+                        Ok(ended) => ended,
+                        Err(error) if error.is_cancelled() => (error.id(), Ok(())),
+                        Err(error) => (error.id(), Err(Fault::Internal(error.to_string()))),
+                    };
+                    self.end_job(&mut jobs, id, result);
+                }
+                _ = observation.changed() => {}
+                changed = changes.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep_until(retry_at) => {}
+            }
+        }
+    }
+
+    fn recorded(&self) -> Recorded {
+        let (state, app) = (self.state(), &self.access.app);
+        let previews = Preview::of_pull_requests(&state, app).into_iter();
+        let ttl_ms = self.access.connection.previews.as_ref().map_or(0, |options| options.ttl_ms);
+        Recorded {
+            connection_version: self.version,
+            attempts: records::attempts(&state, app),
+            approvals: records::approvals(&state, app),
+            previews: previews
+                .filter(|(_, key)| !Preview::has_ended(&state, key))
+                .map(|(number, _)| number)
+                .collect(),
+            stale_before_ms: self.api().store.now().unix_ms.saturating_sub(ttl_ms),
+        }
+    }
+
+    fn start_jobs(
+        self: &Arc<Self>,
+        steps: BTreeMap<Target, Step>,
+        jobs: &mut BTreeMap<Target, Job>,
+        tasks: &mut JoinSet<Result<(), Fault>>,
+    ) {
+        jobs.retain(|target, job| job.task.is_some() || steps.get(target) == Some(&job.step));
+
+        let now = Instant::now();
+        for (target, step) in steps {
+            let new = || Job { step: step.clone(), task: None, failures: 0, retry_at: now };
+            let job = jobs.entry(target).or_insert_with(new);
+            match &job.task {
+                // A deploy of the branch runs to its end, so that frequent pushes cannot starve it.
+                Some(task) if target != Target::Branch && step != job.step && step != Step::Report => {
+                    task.abort()
+                }
+                None if job.retry_at <= now => {
+                    job.task = Some(tasks.spawn(self.clone().take_step(target, step, job.failures).boxed()));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn end_job(&self, jobs: &mut BTreeMap<Target, Job>, id: tokio::task::Id, result: Result<(), Fault>) {
+        jobs.retain(|target, job| {
+            if job.task.as_ref().is_none_or(|task| task.id() != id) {
+                return true;
+            }
+            let Err(error) = &result else { return false };
+
+            tracing::warn!(app = self.access.app.qualified(), subject = ?target, %error, "a repository step failed; retrying");
+            (job.task, job.retry_at) = (None, Instant::now() + RETRY.delay(job.failures));
+            job.failures += 1;
+            true
+        });
+    }
+}

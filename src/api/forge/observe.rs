@@ -1,0 +1,130 @@
+//! Asks the forge for the head of the branch and the open pull requests: at start, after a webhook, and on a timer.
+
+use super::client::{self, PullRequest};
+use super::leader::Follower;
+use super::plan::Observation;
+use super::records::{self, DELIVERY, PROBLEM, Preview, REFRESH, progress_key};
+use crate::Fault;
+use nodectl_base::clock;
+use nodectl_model::ClusterState;
+use nodectl_model::backoff::Backoff;
+use nodectl_model::cluster::settings::SettingChange;
+use std::time::Duration;
+use tokio::sync::watch;
+
+const RETRY: Backoff = Backoff::from_secs(2, 120);
+/// A forge's API can lag behind its webhook.
+const SECOND_LOOK: Duration = Duration::from_secs(5);
+/// Limits the requests that a flood of deliveries causes.
+const PAUSE: Duration = Duration::from_millis(250);
+const PROBLEM_CHARS_MAX: usize = 500;
+
+impl Follower {
+    /// `changes` announces each change of the settings.
+    pub(super) async fn observe(
+        &self,
+        observation: &watch::Sender<Observation>,
+        mut changes: watch::Receiver<()>,
+    ) {
+        let (mut failures, mut follows_mark) = (0, false);
+        loop {
+            let state = self.state();
+            let marks = self.marks(&state);
+            let result = self.look(&state, observation).await;
+
+            let mut delay = self.access.connection.poll_interval(&state, &self.access.app);
+            if result.is_err() {
+                delay = delay.min(RETRY.delay(failures));
+            } else if follows_mark {
+                delay = delay.min(SECOND_LOOK);
+            }
+            failures = if result.is_err() { failures.saturating_add(1) } else { 0 };
+            self.record_problem(result.err()).await;
+
+            // The jitter spreads the polls of the connections, which all start with a new leader.
+            let jitter = delay / 1000 * (clock::random_u64() % 100) as u32;
+            let marked = async {
+                tokio::time::sleep(PAUSE).await;
+                while self.marks(&self.state()) == marks && changes.changed().await.is_ok() {}
+            };
+            follows_mark = tokio::time::timeout(delay - jitter, marked).await.is_ok();
+        }
+    }
+
+    fn marks(&self, state: &ClusterState) -> [u64; 2] {
+        [DELIVERY, REFRESH].map(|name| state.setting_version(&progress_key(&self.access.app, name)))
+    }
+
+    /// Each half is published alone, so that a slow or failing API does not delay a deploy of the branch.
+    async fn look(
+        &self,
+        state: &ClusterState,
+        observation: &watch::Sender<Observation>,
+    ) -> Result<(), Fault> {
+        let (app, connection) = (&self.access.app, &self.access.connection);
+        if !connection.is_active(state, app, self.api().store.now()) {
+            return Err(Fault::Denied(
+                "the member who connected it may no longer deploy: run `nodectl repo connect` again".into(),
+            ));
+        }
+
+        let branch = async {
+            let head = self.access.source(state, "")?.head_of(&connection.branch).await?;
+            let is_missing = head.is_none();
+            observation.send_modify(|observed| observed.head = head);
+            if is_missing {
+                return Err(Fault::NotFound(format!("the repository has no branch {}", connection.branch)));
+            }
+            Ok::<_, Fault>(())
+        };
+        let pull_requests = async {
+            let open = self.open_pull_requests(state).await;
+            let open =
+                open.map_err(|error| Fault::Unavailable(format!("could not list pull requests: {error}")))?;
+            observation.send_modify(|observed| observed.pull_requests = Some(open));
+            Ok::<_, Fault>(())
+        };
+
+        let (branch, pull_requests) = tokio::join!(branch, pull_requests);
+        branch.and(pull_requests)
+    }
+
+    async fn open_pull_requests(&self, state: &ClusterState) -> Result<Vec<PullRequest>, client::Error> {
+        let (app, connection) = (&self.access.app, &self.access.connection);
+        if connection.previews.is_none() {
+            return Ok(Vec::new());
+        }
+        let Some(client) = self.access.client(state).await? else { return Ok(Vec::new()) };
+        let mut open = client.pull_requests(&connection.branch).await?;
+
+        // The list is limited and its pages can shift, so absence from it does not prove a close.
+        let mut known: Vec<u64> = Preview::of_pull_requests(state, app).into_keys().collect();
+        known.extend(records::approvals(state, app).into_keys());
+        for number in known {
+            if open.iter().all(|request| request.number != number) {
+                let found = client.pull_request(number).await?;
+                open.extend(found.filter(|request| request.base_branch == connection.branch));
+            }
+        }
+        Ok(open)
+    }
+
+    async fn record_problem(&self, problem: Option<Fault>) {
+        let key = progress_key(&self.access.app, PROBLEM);
+        let problem: Option<String> =
+            problem.map(|it| it.to_string().chars().take(PROBLEM_CHARS_MAX).collect());
+        let state = self.state();
+        let change = match (state.setting(&key), problem) {
+            (None, None) => return,
+            (Some(known), Some(problem)) if known.value == problem => return,
+            (Some(_), None) => SettingChange::remove(key),
+            (_, Some(problem)) => {
+                tracing::warn!(app = self.access.app.qualified(), problem, "could not read a repository");
+                SettingChange::set(key, problem)
+            }
+        };
+
+        // The next look tries again.
+        let _ = self.write(vec![change]).await;
+    }
+}

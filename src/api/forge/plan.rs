@@ -1,0 +1,178 @@
+//! Compares the forge's state with the recorded attempts, and decides the next step for each target. Pure.
+
+use super::client::PullRequest;
+use super::records::{Approval, Attempt, Status, Target};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The forge's state, as far as this leader has seen it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Observation {
+    pub head: Option<String>,
+    /// All open ones that have or may get a preview.
+    pub pull_requests: Option<Vec<PullRequest>>,
+}
+
+/// The cluster's state for one connection.
+#[derive(Default)]
+pub(super) struct Recorded {
+    pub connection_version: u64,
+    pub attempts: BTreeMap<Target, Attempt>,
+    pub approvals: BTreeMap<u64, Approval>,
+    /// The pull requests whose previews have not ended.
+    pub previews: BTreeSet<u64>,
+    /// A pull request that was last updated before this time gets no first preview.
+    pub stale_before_ms: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// See [`Attempt::request`].
+    Deploy {
+        commit: String,
+        request: u64,
+    },
+    AwaitApproval {
+        commit: String,
+    },
+    /// Sends the attempt's status to the forge.
+    Report,
+    /// Ends the preview, and forgets the pull request.
+    Close,
+}
+
+pub(super) fn plan(observed: &Observation, recorded: &Recorded) -> BTreeMap<Target, Step> {
+    let mut steps = BTreeMap::new();
+    if let Some(head) = &observed.head {
+        let step = plan_deploy(recorded.attempts.get(&Target::Branch), head, recorded.connection_version);
+        steps.extend(step.map(|step| (Target::Branch, step)));
+    }
+    let Some(open) = &observed.pull_requests else { return steps };
+
+    for request in open {
+        steps.extend(
+            plan_pull_request(request, recorded).map(|step| (Target::PullRequest(request.number), step)),
+        );
+    }
+
+    // An approval alone is not closed: it may be newer than the observation.
+    let previews = recorded.previews.iter().copied().map(Target::PullRequest);
+    for target in recorded.attempts.keys().copied().chain(previews) {
+        if target != Target::Branch
+            && open.iter().all(|request| Target::PullRequest(request.number) != target)
+        {
+            steps.insert(target, Step::Close);
+        }
+    }
+    steps
+}
+
+fn plan_pull_request(request: &PullRequest, recorded: &Recorded) -> Option<Step> {
+    let attempt = recorded.attempts.get(&Target::PullRequest(request.number));
+    let approval = recorded.approvals.get(&request.number).filter(|it| it.commit == request.commit);
+    if let Some(approval) = approval {
+        return plan_deploy(attempt, &request.commit, approval.version);
+    }
+
+    if attempt.is_none() && request.updated_at_ms.is_some_and(|time| time < recorded.stale_before_ms) {
+        return None;
+    }
+    // Deleting the branch of a pull request can make it look like one from a fork.
+    match attempt.filter(|attempt| attempt.commit == request.commit) {
+        _ if !request.is_from_fork => plan_deploy(attempt, &request.commit, 0),
+        Some(attempt) if !matches!(attempt.status, Status::Waiting | Status::Deploying) => {
+            plan_report(attempt)
+        }
+        _ => Some(Step::AwaitApproval { commit: request.commit.clone() }),
+    }
+}
+
+fn plan_deploy(attempt: Option<&Attempt>, commit: &str, request: u64) -> Option<Step> {
+    let is_final = |status: Status| matches!(status, Status::Deployed | Status::Failed | Status::Skipped);
+    match attempt.filter(|it| it.commit == commit && it.request >= request && is_final(it.status)) {
+        Some(attempt) => plan_report(attempt),
+        None => Some(Step::Deploy { commit: commit.to_owned(), request }),
+    }
+}
+
+fn plan_report(attempt: &Attempt) -> Option<Step> {
+    (!attempt.is_reported).then_some(Step::Report)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PULL: Target = Target::PullRequest(1);
+
+    fn attempt(commit: &str, request: u64, status: Status) -> Attempt {
+        Attempt { commit: commit.into(), request, status, is_reported: true, ..Attempt::default() }
+    }
+
+    fn deploy(commit: &str, request: u64) -> Option<Step> {
+        Some(Step::Deploy { commit: commit.into(), request })
+    }
+
+    fn open(commit: &str, is_from_fork: bool) -> Observation {
+        let (commit, base_branch) = (commit.to_owned(), "main".to_owned());
+        let request = PullRequest { number: 1, commit, base_branch, is_from_fork, updated_at_ms: Some(100) };
+        Observation { head: None, pull_requests: Some(vec![request]) }
+    }
+
+    #[test]
+    fn the_head_of_the_branch_is_deployed_once() {
+        let observed = Observation { head: Some("b".into()), pull_requests: None };
+        for (case, last, expected) in [
+            ("a new connection", None, deploy("b", 5)),
+            ("a new commit", Some(attempt("a", 5, Status::Deployed)), deploy("b", 5)),
+            ("a replayed delivery", Some(attempt("b", 5, Status::Deployed)), None),
+            ("a failed build", Some(attempt("b", 5, Status::Failed)), None),
+            ("a lost leader", Some(attempt("b", 5, Status::Deploying)), deploy("b", 5)),
+            ("connected again", Some(attempt("b", 4, Status::Failed)), deploy("b", 5)),
+            (
+                "a lost status",
+                Some(Attempt { is_reported: false, ..attempt("b", 5, Status::Deployed) }),
+                Some(Step::Report),
+            ),
+        ] {
+            let attempts = last.map(|last| (Target::Branch, last)).into_iter().collect();
+            let recorded = Recorded { connection_version: 5, attempts, ..Recorded::default() };
+            assert_eq!(plan(&observed, &recorded).remove(&Target::Branch), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn each_commit_of_a_fork_needs_its_own_approval() {
+        let mut recorded = Recorded::default();
+        let step = |commit: &str, recorded: &Recorded| plan(&open(commit, true), recorded).remove(&PULL);
+        assert_eq!(step("a", &recorded), Some(Step::AwaitApproval { commit: "a".into() }));
+
+        recorded.attempts.insert(PULL, attempt("a", 0, Status::NeedsApproval));
+        assert_eq!(step("a", &recorded), None);
+
+        recorded.approvals.insert(1, Approval { commit: "a".into(), version: 9 });
+        assert_eq!(step("a", &recorded), deploy("a", 9));
+
+        recorded.attempts.insert(PULL, attempt("a", 9, Status::Deployed));
+        assert_eq!(step("a", &recorded), None);
+        assert_eq!(step("b", &recorded), Some(Step::AwaitApproval { commit: "b".into() }));
+    }
+
+    #[test]
+    fn only_a_list_without_the_pull_request_closes_its_preview() {
+        let recorded = Recorded { previews: [1].into(), ..Recorded::default() };
+        assert!(plan(&Observation::default(), &recorded).is_empty());
+
+        let none_open = Observation { head: None, pull_requests: Some(Vec::new()) };
+        assert_eq!(plan(&none_open, &recorded).remove(&PULL), Some(Step::Close));
+    }
+
+    #[test]
+    fn an_expired_preview_returns_with_the_next_commit() {
+        let mut recorded = Recorded { stale_before_ms: 200, ..Recorded::default() };
+        assert!(plan(&open("a", false), &recorded).is_empty());
+
+        recorded.attempts.insert(PULL, attempt("a", 0, Status::Deployed));
+        assert!(plan(&open("a", false), &recorded).is_empty());
+        assert_eq!(plan(&open("b", false), &recorded).remove(&PULL), deploy("b", 0));
+    }
+}
