@@ -149,6 +149,7 @@ impl Api {
     fn spawn_loops(&self, tasks: &mut Tasks) {
         self.spawn_task_recovery();
         self.spawn_backup_loop(tasks);
+        self.spawn_archive_loop(tasks);
         if self.tasks.is_some() {
             leader::spawn_job_loops(tasks, self.store.clone(), Arc::new(self.clone()));
         }
@@ -254,6 +255,7 @@ pub fn supervised_routes(
                 .max_encoding_message_size(nodectl_proto::STATUS_BYTES_MAX),
         )
         .add_service(bounded!(v1::edits_server::EditsServer<Api>))
+        .add_service(bounded!(v1::database_archives_server::DatabaseArchivesServer<Api>))
         .add_service(bounded!(v1::databases_server::DatabasesServer<Api>))
         .add_service(bounded!(v1::instances_server::InstancesServer<Api>))
         .add_service(bounded!(v1::tunnels_server::TunnelsServer<Api>))
@@ -352,6 +354,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Apps",
     "nodectl.v1.Addresses",
     "nodectl.v1.Edits",
+    "nodectl.v1.DatabaseArchives",
     "nodectl.v1.Databases",
     "nodectl.v1.Instances",
     "nodectl.v1.Logs",

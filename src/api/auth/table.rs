@@ -75,6 +75,9 @@ const PUBLIC: &[(&str, Rules)] = &[
     ("Uptests", &[
         ("Get", VIEW_APP), ("Run", OPERATE_APP),
     ]),
+    ("DatabaseArchives", &[
+        ("List", VIEW_APP), ("Restore", OPERATE_TENANT), ("Fork", OPERATE_TENANT), ("Delete", ADMINISTER),
+    ]),
     ("Drills", &[("Get", VIEW_APP), ("Run", OPERATE_APP)]),
     ("Events", &[
         ("Watch", VIEW_APP),

@@ -42,6 +42,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "VolumeData" | "Rebalancer" | "Routing" | "Jobs" | "Uptests" | "Usage" | "Alerts" => operators,
         "Raft" | "Machine" => [CallerKind::Server].into(),
         "BackupJobs" => [CallerKind::Server].into(),
+        "DatabaseArchives" => operators,
         "Backups" | "Drills" | "Edits" | "Tunnels" => operators,
         "Databases" => operators,
         "DatabaseMembers" | "NodeDrills" => [CallerKind::Server].into(),

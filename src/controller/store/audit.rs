@@ -72,6 +72,13 @@ fn is_preparation(method: &str, action: &Action) -> bool {
     match action {
         Action::Deploy { .. } | Action::ChangeDatabase { .. } => false,
         Action::AddDataKey { .. } => method != "Secrets/RotateKey",
-        _ => matches!(method, "Apps/Deploy" | "Databases/Create" | "Databases/Update"),
+        _ => matches!(
+            method,
+            "Apps/Deploy"
+                | "Databases/Create"
+                | "Databases/Update"
+                | "DatabaseArchives/Restore"
+                | "DatabaseArchives/Fork"
+        ),
     }
 }

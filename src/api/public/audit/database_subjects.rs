@@ -2,6 +2,7 @@
 
 use super::subject::{Subject, in_app, without_credentials};
 use bytes::Bytes;
+use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::resources::{self, Cpu};
 use nodectl_proto::v1;
 use prost::Message;
@@ -29,6 +30,15 @@ pub(super) fn of_request(method: &str, message: &Bytes) -> Option<Subject> {
             let flags: Vec<&str> =
                 flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag).collect();
             (it.tenant, it.name, flags.join(" "))
+        }
+        "DatabaseArchives/Restore" | "DatabaseArchives/Fork" => {
+            let it = v1::CopyDatabaseRequest::decode(message).ok()?;
+            let time = it.at_us.map(|at_us| format!(" as of {}", format_time(at_us / 1000, "UTC")));
+            (it.tenant, it.name, format!("into {}{}", it.new_name, time.unwrap_or_default()))
+        }
+        "DatabaseArchives/Delete" => {
+            let it = v1::DeleteDatabaseArchivesRequest::decode(message).ok()?;
+            (it.tenant, it.name, String::new())
         }
         _ => return None,
     };

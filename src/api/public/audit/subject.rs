@@ -53,7 +53,7 @@ pub(super) fn of_request(method: &str, message: &Bytes, state: &ClusterState) ->
         "Instances" | "Tasks" | "Jobs" | "Uptests" | "Drills" | "DatabaseRoles" => {
             of_commands(method, message, state)
         }
-        "Databases" => super::database_subjects::of_request(method, message),
+        "Databases" | "DatabaseArchives" => super::database_subjects::of_request(method, message),
         "Edits" | "Tunnels" => super::edit_subjects::of_request(method, message),
         "Config" | "Secrets" | "Volumes" | "VolumeData" | "Images" | "Registry" => of_data(method, message),
         "Access" | "Tokens" | "SshKeys" | "Tenants" => of_access(method, message, state),

@@ -138,7 +138,7 @@ impl Api {
         }
     }
 
-    fn open_backup_store(&self, state: &ClusterState) -> Result<Access, Fault> {
+    pub(crate) fn open_backup_store(&self, state: &ClusterState) -> Result<Access, Fault> {
         Access::open(state, self.vault()?).map_err(|failure| Fault::Conflict(failure.message))
     }
 }

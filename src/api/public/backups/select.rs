@@ -66,6 +66,9 @@ impl Selector {
         let of_app = all.iter().filter_map(Subject::volume).filter(|key| key.app == *app);
         let names: Vec<&str> = of_app.map(|key| key.name.as_str()).collect();
         match &self.name {
+            _ if names.is_empty() && state.database(app).is_some() => Err(Fault::Invalid(format!(
+                "{app} is a database, which is backed up continuously: see `nodectl db backups {app}`"
+            ))),
             _ if names.is_empty() && state.app(app).is_none() => {
                 Err(target::no_app(state, &app.tenant, &app.app))
             }

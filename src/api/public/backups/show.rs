@@ -7,6 +7,7 @@ use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::backup::{Backup, Store, Subject};
 use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::database::Engine;
 use nodectl_model::time::Timestamp;
 use nodectl_proto::v1;
 use nodectl_scheduler::explain::Subject as Question;
@@ -133,6 +134,19 @@ pub(crate) fn overview(state: &ClusterState, now_ms: u64) -> Option<v1::BackupOv
             overview.without_backup.push(series.subject().qualified());
         }
     }
+
+    let databases = state.databases.values().filter(|database| database.is_archived());
+    for database in databases {
+        let archive = state.database_archive(database).unwrap_or_default();
+        if store.is_on && archive.problem(now_ms).is_some() {
+            overview.failing.push(database.key.qualified());
+        }
+
+        overview.volumes += 1;
+        if archive.base.is_none() {
+            overview.without_backup.push(database.key.qualified());
+        }
+    }
     Some(overview)
 }
 
@@ -162,6 +176,10 @@ pub(crate) fn explain(state: &ClusterState, question: &Question, now: Timestamp)
 
 fn explain_volume(state: &ClusterState, record: &VolumeRecord, now: Timestamp) -> Option<String> {
     let key = &record.key;
+    if state.database(&key.app).is_some_and(|database| database.engine == Engine::Postgres) {
+        return None;
+    }
+
     let (place, remedy) = match state.nodes.get(&record.node) {
         None => ("is on a node that left the cluster".to_owned(), "restores it on another node"),
         Some(node) if node.status != NodeStatus::Up => {

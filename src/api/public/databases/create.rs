@@ -54,6 +54,7 @@ impl Api {
                 }
             };
             let image = self.engine_image(new.engine, found).await?;
+            new.origin.check_major(image.version.major)?;
 
             let mut attempt = 1;
             loop {
@@ -104,7 +105,8 @@ impl Api {
 
         let spec = image.spec(&after, &database, new.size())?;
         steps.push(image.deploy(&after, &database, spec));
-        steps.push(release::scale(&database, members));
+        // A copy gets its members together with its data.
+        steps.push(release::scale(&database, if database.pending_source().is_some() { 0 } else { members }));
         Ok(Change::Create(Box::new(database)).of(&new.key, steps))
     }
 }

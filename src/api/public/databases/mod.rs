@@ -1,6 +1,7 @@
 //! The Databases service. `model::database` has the rules; the handlers find images, generate passwords and
 //! turn each request into one command.
 
+mod archives;
 mod attach;
 mod create;
 mod release;
@@ -95,7 +96,9 @@ impl v1::databases_server::Databases for Api {
         let key = &database.key;
         let status = Some(self.database_status(&state, &database).await);
 
+        let mut unsaved = None;
         let changed = if !request.dry_run {
+            unsaved = self.flush_before_removal(&state, &database).await;
             self.remove_database(key, request.purge).await?
         } else if let Some(action) = removal(&state, key, request.purge) {
             self.apply_to_copy(&mut state.clone(), action)?;
@@ -104,10 +107,11 @@ impl v1::databases_server::Databases for Api {
             false
         };
 
-        let notes = match request.purge {
+        let mut notes = match request.purge {
             true => volume_warnings::purged(state.volumes_of(key)),
             false => volume_warnings::deleted(&state, state.volumes_of(key), "volume"),
         };
+        notes.extend(unsaved);
         Ok(Response::new(v1::DatabaseChangeReply { changed, deployment: 0, database: status, notes }))
     }
 }

@@ -130,6 +130,11 @@ fn summarize(
 
     if app.stopped {
         ("stopped", format!("`nodectl start {key}` starts it"))
+    } else if let Some(status) = database.copy_status() {
+        match database.pending_source().is_some_and(|source| source.problem.is_some()) {
+            true => ("failed", format!("{status}; it is tried again until `nodectl db rm {key}`")),
+            false => ("creating", status),
+        }
     } else if app.target.is_none() {
         let cause = last_failure(state, key).unwrap_or_default();
         ("failed", format!("{cause}; `nodectl db resize` or `nodectl db upgrade` tries again"))
@@ -172,6 +177,13 @@ fn backups(state: &ClusterState, database: &Database, now_ms: u64) -> v1::Databa
         let own = series.repository.latest.as_ref().filter(|it| it.at_ms >= database.created_at.unix_ms);
         summary.last_backup_ms = own.map_or(0, |backup| backup.at_ms);
         summary.problem = series.problem().unwrap_or_default();
+    }
+    summary.enabled &= !database.is_temporary();
+    if let Some(archive) = state.database_archive(database) {
+        summary.problem = archive.problem(now_ms).filter(|_| store.is_on).unwrap_or_default();
+        summary.last_backup_ms = archive.base.map_or(0, |base| base.finished_ms);
+        (summary.earliest_restore_ms, summary.latest_restore_ms) =
+            archive.earliest_ms.zip(archive.latest_ms).unwrap_or_default();
     }
     summary
 }

@@ -86,7 +86,7 @@ impl Api {
         Ok(self.relay(node, response.into_inner()))
     }
 
-    pub(super) async fn delegated_log(
+    pub(crate) async fn delegated_log(
         &self,
         node: NodeId,
         request: v1::TaskRequest,

@@ -46,6 +46,8 @@ const ALLOWED: &[(&str, &str)] = &[
         "deployer owner",
         "Databases/Create Databases/Update Databases/Attach Databases/Detach Databases/Remove",
     ),
+    ("viewer deployer app owner", "DatabaseArchives/List"),
+    ("deployer owner", "DatabaseArchives/Restore DatabaseArchives/Fork"),
     ("deployer owner", "Config/RemoveSet Secrets/Set Secrets/Remove"),
     (
         "owner",

@@ -1,0 +1,398 @@
+//! The DatabaseArchives service, and the effects that `controller::archive` needs. A handler only records a
+//! fork or a restore; the leader's loop fills it.
+
+use super::{NewDatabase, database_name, find};
+use crate::{Api, Fault, auth, tenant};
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use nodectl_base::background::Tasks;
+use nodectl_controller::archive::catalogue::{self, Survey};
+use nodectl_controller::archive::{self, Archiver, Databases};
+use nodectl_controller::backups::{Access, Runner};
+use nodectl_controller::{EffectError, leader};
+use nodectl_model::ClusterState;
+use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::database::origin::{Point, Purpose, Source};
+use nodectl_model::database::{Database, Engine, Origin};
+use nodectl_model::ids::{AppKey, NodeId};
+use nodectl_proto::v1::{self, task_event::Event};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+use tonic::{Request, Response, Status};
+
+/// A store that is slower than this holds up no request.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(10);
+const OUTPUT_BYTES_KEPT: usize = 4096;
+const OUTPUT_LINES: usize = 5;
+/// The clocks of a client and the cluster may differ by this much.
+const SKEW_MS: u64 = 60_000;
+
+#[tonic::async_trait]
+impl v1::database_archives_server::DatabaseArchives for Api {
+    async fn list(
+        &self,
+        request: Request<v1::ListDatabaseArchivesRequest>,
+    ) -> Result<Response<v1::ListDatabaseArchivesReply>, Status> {
+        Ok(Response::new(Box::pin(self.list_archives(request.into_inner())).await?))
+    }
+
+    async fn restore(
+        &self,
+        request: Request<v1::CopyDatabaseRequest>,
+    ) -> Result<Response<v1::CopyDatabaseReply>, Status> {
+        Ok(Response::new(Box::pin(self.restore_database(request.into_inner())).await?))
+    }
+
+    async fn fork(
+        &self,
+        request: Request<v1::CopyDatabaseRequest>,
+    ) -> Result<Response<v1::CopyDatabaseReply>, Status> {
+        let request = request.into_inner();
+        let (original, new) = copy_names(&request)?;
+        if request.at_us.is_some() {
+            return Err(
+                Fault::Invalid("a fork has the present data: for an earlier time, restore".into()).into()
+            );
+        }
+
+        let state = self.view(false).await?.state;
+        let original = find(&state, &original.tenant, &request.name)?;
+        let fork = with_choices(new_fork(&state, original, new, Purpose::Kept)?, &request);
+        let mut notes = self.create_database(fork).await?.notes;
+        notes.retain(|note| note.starts_with("warning: "));
+        Ok(Response::new(v1::CopyDatabaseReply { as_of_ms: 0, notes }))
+    }
+
+    async fn delete(
+        &self,
+        request: Request<v1::DeleteDatabaseArchivesRequest>,
+    ) -> Result<Response<v1::DeleteDatabaseArchivesReply>, Status> {
+        Ok(Response::new(Box::pin(self.delete_archives(request.into_inner())).await?))
+    }
+}
+
+/// A name's archives, after the newest WAL of the database that has it now was uploaded.
+struct Archives {
+    surveys: Vec<Survey>,
+    /// The reason that they may lack that database's recent commits.
+    problem: Option<String>,
+}
+
+impl Api {
+    pub(crate) fn spawn_archive_loop(&self, tasks: &mut Tasks) {
+        let Some(vault) = self.vault.clone() else { return };
+        let (store, api) = (self.store.clone(), Arc::new(self.clone()));
+        let archiver = Archiver { store, vault, runner: api.clone(), executors: api.clone(), databases: api };
+        leader::spawn_archive_loop(tasks, archiver);
+    }
+
+    /// Records a fork with one member, unless `new` is that fork already. Does not authorize.
+    pub(crate) fn fork_database<'a>(
+        &'a self,
+        original: &'a AppKey,
+        new: &'a AppKey,
+        purpose: Purpose,
+    ) -> BoxFuture<'a, Result<(), Fault>> {
+        Box::pin(async move {
+            let state = self.view(false).await?.state;
+            let existing = state.database(new).filter(|_| state.app(new).is_some_and(|app| !app.removing));
+            let source = existing.and_then(|database| database.source());
+            if source.is_some_and(|source| source.database == original.app && source.purpose == purpose) {
+                return Ok(());
+            }
+
+            let found = state.database(original);
+            let found = found.ok_or_else(|| Fault::NotFound(format!("there is no database {original}")))?;
+            let fork = new_fork(&state, found, new.clone(), purpose)?;
+            self.create_database(fork).await.map(drop)
+        })
+    }
+
+    /// Waits until a new fork accepts connections. The caller sets the deadline.
+    pub(crate) fn await_database_copy<'a>(&'a self, key: &'a AppKey) -> BoxFuture<'a, Result<(), Fault>> {
+        Box::pin(async move {
+            let failed = |cause: String| Fault::Conflict(format!("could not create the fork {key}: {cause}"));
+            archive::await_copy(&*self.store, key).await.map_err(failed)
+        })
+    }
+
+    /// Uploads the last commits of a database that is about to be removed. Returns a warning if that fails.
+    pub(super) fn flush_before_removal<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        database: &'a Database,
+    ) -> BoxFuture<'a, Option<String>> {
+        Box::pin(async move {
+            let latest_ms = state.database_archive(database)?.latest_ms?;
+            let access = self.open_backup_store(state).ok()?;
+            let cause = self.flush_archive(state, database, &access).await.err()?;
+            let (key, time) = (&database.key, format_time(latest_ms, "UTC"));
+            Some(format!("the backups of {key} may lack its commits after {time}: {cause}"))
+        })
+    }
+
+    async fn flush_archive(
+        &self,
+        state: &ClusterState,
+        database: &Database,
+        access: &Access,
+    ) -> Result<u64, String> {
+        let flushed = timeout(FLUSH_TIMEOUT, archive::flush(state, database, access, self)).await;
+        flushed.unwrap_or_else(|_| Err("the upload of its WAL is too slow".into()))
+    }
+
+    async fn read_archives(&self, state: &ClusterState, key: &AppKey) -> Result<Archives, Fault> {
+        let live = state.database(key);
+        if let Some(valkey) = live.filter(|database| database.engine == Engine::Valkey) {
+            return Err(Fault::Invalid(format!(
+                "{0} is a Valkey database, whose volume is backed up: see `nodectl backups ls {0}`",
+                valkey.key
+            )));
+        }
+
+        let access = self.open_backup_store(state)?;
+        let flushed = match live {
+            Some(database) if database.is_temporary() => {
+                Some(Err("a temporary fork has no backups".to_owned()))
+            }
+            Some(database) => Some(self.flush_archive(state, database, &access).await),
+            None => None,
+        };
+        let directory = state.archive_directory(key);
+        let mut surveys = catalogue::survey(&access, self, &directory).await.map_err(store_fault)?;
+
+        // An idle database uploads nothing, so the store does not know that its last window is still growing.
+        let path = live.and_then(|database| state.database_archive(database)).map(|archive| archive.path);
+        let own = surveys.iter_mut().find(|survey| Some(&survey.path) == path.as_ref());
+        if let (Some(Ok(complete_ms)), Some(window)) = (&flushed, own.and_then(|own| own.windows.last_mut()))
+        {
+            window.until_ms = window.until_ms.max(*complete_ms);
+        }
+        Ok(Archives { surveys, problem: flushed.and_then(Result::err) })
+    }
+
+    async fn list_archives(
+        &self,
+        request: v1::ListDatabaseArchivesRequest,
+    ) -> Result<v1::ListDatabaseArchivesReply, Fault> {
+        let tenant = tenant(&request.tenant)?;
+        let state = self.view(false).await?.state;
+        let mut reply = v1::ListDatabaseArchivesReply::default();
+        if request.name.is_empty() {
+            let (access, directory) = (self.open_backup_store(&state)?, state.tenant_archives(&tenant));
+            let paths = catalogue::paths(&access, self, &directory).await.map_err(store_fault)?;
+            let owners: BTreeSet<AppKey> =
+                paths.iter().filter_map(|path| state.archive_owner(path)).collect();
+            reply.names =
+                owners.iter().filter(|key| auth::sees_app(key)).map(|key| key.app.to_string()).collect();
+            return Ok(reply);
+        }
+
+        let key = AppKey { tenant, app: database_name(&request.name)? };
+        auth::check_app(&key)?;
+        let Archives { surveys, problem } = self.read_archives(&state, &key).await?;
+        if surveys.is_empty() && state.database(&key).is_none() {
+            return Err(no_backups(&key));
+        }
+
+        let recorded = state.database(&key).and_then(|database| state.database_archive(database));
+        reply.problem =
+            recorded.and_then(|it| it.problem(self.store.now().unix_ms)).or(problem).unwrap_or_default();
+        for Survey { path, bases, windows } in surveys {
+            reply.windows.extend(windows);
+            reply.base_backups.extend(bases.into_iter().map(|base| v1::DatabaseBaseBackup {
+                id: base.id,
+                time_ms: base.time_ms,
+                size_bytes: base.size_bytes,
+                repository: path.clone(),
+            }));
+        }
+        Ok(reply)
+    }
+
+    async fn restore_database(
+        &self,
+        request: v1::CopyDatabaseRequest,
+    ) -> Result<v1::CopyDatabaseReply, Fault> {
+        let (original, key) = copy_names(&request)?;
+        let state = self.view(false).await?.state;
+        if state.database(&key).is_some() && key == original {
+            return Err(Fault::Conflict(format!(
+                "database {key} exists, and a restore never replaces one: choose a new name with --name"
+            )));
+        }
+        state.check_new_database(&key, &Origin::Empty)?;
+        let at_ms = request.at_us.map(|at_us| at_us / 1000);
+        if let Some(at_ms) = at_ms.filter(|at_ms| *at_ms > self.store.now().unix_ms + SKEW_MS) {
+            let time = format_time(at_ms, "UTC");
+            return Err(Fault::Invalid(format!(
+                "{time} is in the future; a time without an offset is in UTC"
+            )));
+        }
+
+        let Archives { surveys, problem } = self.read_archives(&state, &original).await?;
+        if surveys.is_empty() && state.database(&original).is_none() {
+            return Err(no_backups(&original));
+        }
+        let chosen = catalogue::choose(&surveys, at_ms.unwrap_or(u64::MAX));
+        let cause = problem.as_ref().map(|problem| format!(" ({problem})")).unwrap_or_default();
+        let (survey, as_of_ms) =
+            chosen.map_err(|reason| Fault::NotFound(format!("database {original} {reason}{cause}")))?;
+
+        let new = new_restore(&state, &original, key, survey, request.at_us)?;
+        let mut notes = self.create_database(with_choices(new, &request)).await?.notes;
+        if at_ms.is_none_or(|at_ms| at_ms > as_of_ms) && problem.is_some() {
+            let time = format_time(as_of_ms, "UTC");
+            notes.push(format!("warning: the backups of {original} end at {time}{cause}"));
+        }
+        Ok(v1::CopyDatabaseReply { as_of_ms, notes })
+    }
+
+    async fn delete_archives(
+        &self,
+        request: v1::DeleteDatabaseArchivesRequest,
+    ) -> Result<v1::DeleteDatabaseArchivesReply, Fault> {
+        let key = AppKey { tenant: tenant(&request.tenant)?, app: database_name(&request.name)? };
+        let state = self.view(false).await?.state;
+        let is_read =
+            |it: &Arc<Database>| it.pending_source().is_some_and(|source| source.database == key.app);
+        let user = state.databases_of(&key.tenant).find(|it| it.key == key || is_read(it)).cloned();
+        if let Some(user) = user {
+            let name = &user.key;
+            return Err(Fault::Conflict(format!("database {name} needs these backups: remove it first")));
+        }
+
+        let Archives { surveys, .. } = self.read_archives(&state, &key).await?;
+        if surveys.is_empty() {
+            return Err(no_backups(&key));
+        }
+        let access = self.open_backup_store(&state)?;
+        for survey in &surveys {
+            self.run_job(None, survey.deletion(&access)).await.map_err(store_fault)?;
+        }
+        Ok(v1::DeleteDatabaseArchivesReply {
+            base_backups: surveys.iter().map(|it| it.bases.len() as u32).sum(),
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl Databases for Api {
+    async fn fork(&self, original: &AppKey, new: &AppKey, purpose: Purpose) -> Result<(), EffectError> {
+        Ok(self.fork_database(original, new, purpose).await?)
+    }
+
+    async fn discard(&self, key: &AppKey) -> Result<(), EffectError> {
+        self.remove_database(key, true).await?;
+        Ok(())
+    }
+
+    async fn last_output(&self, node: NodeId, task: &str) -> String {
+        let mut output: Vec<u8> = Vec::new();
+        let read = async {
+            let request = v1::TaskRequest { id: task.to_owned(), ..Default::default() };
+            let Ok(mut events) = self.delegated_log(node, request).await else { return };
+            while let Some(Ok(v1::TaskEvent { event: Some(Event::Stdout(bytes)) })) = events.next().await {
+                output.extend_from_slice(&bytes);
+                output.drain(..output.len().saturating_sub(OUTPUT_BYTES_KEPT));
+            }
+        };
+        let _ = timeout(OUTPUT_TIMEOUT, read).await;
+
+        let text = String::from_utf8_lossy(&output).into_owned();
+        let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
+        lines[lines.len().saturating_sub(OUTPUT_LINES)..].join("\n")
+    }
+}
+
+/// The original and the copy, if the caller may use both.
+fn copy_names(request: &v1::CopyDatabaseRequest) -> Result<(AppKey, AppKey), Fault> {
+    let tenant = tenant(&request.tenant)?;
+    let original = AppKey { tenant: tenant.clone(), app: database_name(&request.name)? };
+    let new = AppKey { tenant, app: database_name(&request.new_name)? };
+
+    auth::check_app(&original)?;
+    auth::check_app(&new)?;
+    Ok((original, new))
+}
+
+fn new_fork(
+    state: &ClusterState,
+    original: &Database,
+    key: AppKey,
+    purpose: Purpose,
+) -> Result<NewDatabase, Fault> {
+    let name = &original.key;
+    if original.engine != Engine::Postgres {
+        return Err(Fault::Invalid(format!("{name} is a Valkey database; only Postgres can be forked")));
+    }
+    let app =
+        state.app(name).filter(|app| !app.removing && !app.stopped && original.pending_source().is_none());
+    let app = app.ok_or_else(|| {
+        Fault::Conflict(format!(
+            "database {name} is not running: see `nodectl db status {name}`, or restore its backups"
+        ))
+    })?;
+
+    let source =
+        Source::new(name.app.clone(), Point::Fork { id: original.id.clone() }, original.major, purpose);
+    Ok(NewDatabase {
+        key,
+        engine: Engine::Postgres,
+        members: Some(1),
+        image: None,
+        memory_bytes: None,
+        cpu_milli: None,
+        origin: Origin::Copy(source),
+        like: state.base_release(app).cloned(),
+    })
+}
+
+/// The image and the size are the original's, or else those that it had at its last base backup.
+fn new_restore(
+    state: &ClusterState,
+    original: &AppKey,
+    key: AppKey,
+    survey: &Survey,
+    at_us: Option<u64>,
+) -> Result<NewDatabase, Fault> {
+    let saved = survey.description();
+    let saved =
+        saved.ok_or_else(|| Fault::Conflict(format!("the backups in {} are not nodectl's", survey.path)))?;
+    let app =
+        state.app(original).filter(|_| state.database(original).is_some_and(|live| live.id == saved.id));
+    let like = app.and_then(|app| state.base_release(app)).cloned();
+
+    let point = Point::Archive { path: survey.path.clone(), at_us };
+    Ok(NewDatabase {
+        key,
+        engine: Engine::Postgres,
+        members: None,
+        image: like.is_none().then_some(saved.image),
+        memory_bytes: like.is_none().then_some(saved.size.memory_bytes),
+        cpu_milli: like.is_none().then_some(saved.size.cpu_milli),
+        origin: Origin::Copy(Source::new(original.app.clone(), point, saved.major, Purpose::Kept)),
+        like,
+    })
+}
+
+fn with_choices(new: NewDatabase, request: &v1::CopyDatabaseRequest) -> NewDatabase {
+    NewDatabase {
+        members: request.members.or(new.members),
+        image: Some(request.image.clone()).filter(|image| !image.is_empty()).or(new.image),
+        memory_bytes: request.memory_bytes.or(new.memory_bytes),
+        cpu_milli: request.cpu_milli.or(new.cpu_milli),
+        ..new
+    }
+}
+
+fn no_backups(key: &AppKey) -> Fault {
+    Fault::NotFound(format!("there is no database {key}, and no backup of one: see `nodectl db backups`"))
+}
+
+fn store_fault(failure: v1::BackupJobFailure) -> Fault {
+    Fault::Conflict(failure.message)
+}
