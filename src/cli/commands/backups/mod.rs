@@ -6,7 +6,7 @@ mod drill;
 mod list;
 mod operations;
 pub(crate) mod store;
-mod time;
+pub(crate) mod time;
 
 pub(crate) use list::{Overview, describe_overview};
 

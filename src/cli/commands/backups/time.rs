@@ -1,4 +1,4 @@
-//! Reads the time of `backups restore --at`.
+//! Reads the time of `backups restore --at` and `db restore --at`.
 
 use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::TimeZone;
@@ -8,15 +8,32 @@ use nodectl_model::app::backup::parse_period;
 /// Returns the last millisecond of the day, minute or second that `text` names, so that a time copied from a
 /// listing selects that backup. A time without a zone is in UTC, like every time that nodectl prints.
 pub(super) fn parse(text: &str, now_ms: u64) -> Result<u64, String> {
+    parse_us(text, now_ms, Edge::End).map(|us| if us == u64::MAX { us } else { us / 1000 })
+}
+
+/// Like [`parse`], but returns microseconds, and the start of a minute or second: a restore to 14:30 must not
+/// include a mistake that was made at 14:30:20.
+pub(crate) fn parse_instant_us(text: &str, now_ms: u64) -> Result<u64, String> {
+    parse_us(text, now_ms, Edge::Start)
+}
+
+/// The instant that a minute or a second stands for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Edge {
+    Start,
+    End,
+}
+
+fn parse_us(text: &str, now_ms: u64, edge: Edge) -> Result<u64, String> {
     let lower = text.trim().to_ascii_lowercase();
     if matches!(lower.as_str(), "now" | "latest") {
         return Ok(u64::MAX);
     }
     if let Some(ago) = parse_period(lower.trim_start_matches('-').trim_end_matches("ago")) {
-        return Ok(now_ms.saturating_sub(ago.as_secs().saturating_mul(1000)));
+        return Ok(now_ms.saturating_sub(ago.as_secs().saturating_mul(1000)) * 1000);
     }
 
-    absolute(&lower, now_ms).ok_or_else(|| {
+    absolute(&lower, now_ms, edge).ok_or_else(|| {
         format!(
             "invalid time {text:?}: use \"2h ago\", yesterday, \"yesterday 18:00\", 2026-03-01, \
              \"2026-03-01 14:30\" (UTC) or 2026-03-01T14:30:00+01:00"
@@ -24,7 +41,7 @@ pub(super) fn parse(text: &str, now_ms: u64) -> Result<u64, String> {
     })
 }
 
-fn absolute(text: &str, now_ms: u64) -> Option<u64> {
+fn absolute(text: &str, now_ms: u64, edge: Edge) -> Option<u64> {
     let text = text.trim_end_matches("utc").trim_end_matches("gmt").trim_end_matches('z').trim_end();
     let now: Zoned = Timestamp::from_millisecond(now_ms.try_into().ok()?).ok()?.to_zoned(TimeZone::UTC);
 
@@ -42,7 +59,7 @@ fn absolute(text: &str, now_ms: u64) -> Option<u64> {
     let (clock, offset) = rest.split_at(rest.find(['+', '-']).unwrap_or(rest.len()));
     let time = match clock.trim() {
         "" if date.is_some() => Time::constant(23, 59, 59, 999_000_000),
-        clock => end_of(clock)?,
+        clock => time_of_day(clock, edge)?,
     };
 
     let local = DateTime::from_parts(date.unwrap_or(now.date()), time);
@@ -52,11 +69,11 @@ fn absolute(text: &str, now_ms: u64) -> Option<u64> {
     if date.is_none() && instant > now.timestamp() + 1.minute() {
         instant -= 24.hours();
     }
-    instant.as_millisecond().try_into().ok()
+    instant.as_microsecond().try_into().ok()
 }
 
-/// The last millisecond of `14:30`, `14:30:05` or `2pm`. A time with a fraction is exact.
-fn end_of(clock: &str) -> Option<Time> {
+/// Reads `14:30`, `14:30:05` or `2pm`. A time with a fraction is exact.
+fn time_of_day(clock: &str, edge: Edge) -> Option<Time> {
     let (clock, half_day) = match (clock.strip_suffix("am"), clock.strip_suffix("pm")) {
         (Some(clock), _) => (clock.trim(), Some(0)),
         (_, Some(clock)) => (clock.trim(), Some(12)),
@@ -67,9 +84,10 @@ fn end_of(clock: &str) -> Option<Time> {
     }
 
     let parts: Vec<i8> = clock.split(':').map(|part| part.parse().ok()).collect::<Option<_>>()?;
+    let (last_second, nanosecond) = if edge == Edge::End { (59, 999_000_000) } else { (0, 0) };
     let (hour, minute, second) = match parts[..] {
-        [hour] if half_day.is_some() => (hour, 0, 59),
-        [hour, minute] => (hour, minute, 59),
+        [hour] if half_day.is_some() => (hour, 0, last_second),
+        [hour, minute] => (hour, minute, last_second),
         [hour, minute, second] => (hour, minute, second),
         _ => return None,
     };
@@ -78,7 +96,7 @@ fn end_of(clock: &str) -> Option<Time> {
         Some(_) => return None,
         None => hour,
     };
-    Time::new(hour, minute, second, 999_000_000).ok()
+    Time::new(hour, minute, second, nanosecond).ok()
 }
 
 #[cfg(test)]
@@ -108,6 +126,14 @@ mod tests {
         ] {
             assert_eq!(parse(text, NOW_MS).map(rfc3339).as_deref(), Ok(expected), "{text}");
         }
+    }
+
+    #[test]
+    fn point_in_time_is_the_start_of_its_minute_and_keeps_the_microseconds_of_postgres() {
+        let after_ten = |text: &str| parse_instant_us(text, NOW_MS).unwrap() - 1_795_255_200_000_000;
+        assert_eq!(after_ten("10:00"), 0);
+        assert_eq!(after_ten("2026-11-21T10:00:05Z"), 5_000_000);
+        assert_eq!(after_ten("2026-11-21 11:00:05.123456+01"), 5_123_456);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! `nodectl db`: managed Postgres and Valkey databases.
 
+mod archive;
 mod attach;
 mod change;
 mod import;
@@ -65,6 +66,20 @@ pub enum Verb {
         nodectl db import main latest.dump -- --clean --if-exists"
     )]
     Import(import::ImportArguments),
+    /// Show the times that a Postgres database can be restored to
+    #[command(after_help = "Examples:\n  nodectl db backups main\n  nodectl db backups old --delete")]
+    Backups(archive::BackupsArguments),
+    /// Create a database with the data that another had at some time
+    #[command(
+        long_about = "Create a Postgres database from the backups of another, which stays as it is. The other \
+         may have been removed. The new database has its own passwords and backups.",
+        after_help = "Examples:\n  nodectl db restore main --at '10m ago' --name rescue\n  \
+        nodectl db restore main --at '2026-03-01 14:30:05' --name rescue\n  nodectl db restore main"
+    )]
+    Restore(archive::RestoreArguments),
+    /// Make a writable copy of a running Postgres database
+    #[command(after_help = "Example:\n  nodectl db fork main staging")]
+    Fork(archive::ForkArguments),
     /// Change a database's memory, CPU or members
     #[command(
         after_help = "Examples:\n  nodectl db resize main --memory 4GB\n  nodectl db resize main --members 3"
@@ -103,6 +118,9 @@ pub async fn run(verb: Verb, client: Client) -> anyhow::Result<ExitCode> {
         Verb::Url(args) => session::url(args, &client).await.map(|()| ExitCode::SUCCESS),
         Verb::Dump(args) => session::dump(args, &client).await.map(|()| ExitCode::SUCCESS),
         Verb::Import(args) => import::run(args, &client).await.map(|()| ExitCode::SUCCESS),
+        Verb::Backups(args) => archive::backups(args, &client).await.map(|()| ExitCode::SUCCESS),
+        Verb::Restore(args) => archive::restore(args, &client).await,
+        Verb::Fork(args) => archive::fork(args, &client).await,
         Verb::Resize(args) => change::resize(args, &client).await,
         Verb::Upgrade(args) => change::upgrade(args, &client).await,
         Verb::Switchover(args) => primary::switchover(args, &client).await.map(|()| ExitCode::SUCCESS),

@@ -1,0 +1,240 @@
+//! `db backups`, `db restore` and `db fork`.
+
+use super::status::DatabaseView;
+use super::{failure, fetch_one, parse_name, wait};
+use crate::client::{Channel, Client, request_within};
+use crate::commands::backups::time;
+use crate::commands::deployments::deploy::DEPLOY_WITHIN;
+use crate::commands::deployments::deploy_watch::INTERRUPTED;
+use crate::confirm;
+use crate::output::{Out, OutputArguments, Table, plain, units};
+use clap::Args;
+use nodectl_model::syntax::quantity::{parse_bytes, parse_cpu_milli};
+use nodectl_proto::v1::database_archives_client::DatabaseArchivesClient;
+use nodectl_proto::v1::{
+    CopyDatabaseReply, CopyDatabaseRequest, DeleteDatabaseArchivesRequest, ListDatabaseArchivesReply,
+    ListDatabaseArchivesRequest,
+};
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::process::ExitCode;
+
+#[derive(Args, Debug)]
+pub struct BackupsArguments {
+    /// The database, which may have been removed [default: list the databases that have backups]
+    #[arg(value_parser = parse_name)]
+    name: Option<String>,
+    /// Delete all backups of a removed database (administrators only)
+    #[arg(long, requires = "name")]
+    delete: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct RestoreArguments {
+    /// The database whose backups to use, which may have been removed
+    #[arg(value_parser = parse_name, value_name = "NAME")]
+    original: String,
+    /// Include the commits up to this time, such as "10m ago" or "2026-03-01 14:30:05" (UTC) [default: all]
+    #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
+    at: Option<u64>,
+    /// The new database [default: NAME, if that was removed]
+    #[arg(long, value_name = "NEW", value_parser = parse_name)]
+    name: Option<String>,
+    #[command(flatten)]
+    copy: CopyArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct ForkArguments {
+    /// The database to copy
+    #[arg(value_parser = parse_name)]
+    name: String,
+    /// The new database
+    #[arg(value_parser = parse_name)]
+    new: String,
+    #[command(flatten)]
+    copy: CopyArguments,
+}
+
+#[derive(Args, Debug)]
+struct CopyArguments {
+    /// 1, or 3 for failover [default: 1 for a fork; 3 for a restore if there are three nodes]
+    #[arg(long, value_name = "N")]
+    members: Option<u32>,
+    /// An image of the same major version [default: the original's]
+    #[arg(long, value_name = "REF")]
+    image: Option<String>,
+    /// Memory of each member [default: the original's]
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
+    memory: Option<u64>,
+    /// CPU reserved for each member [default: the original's]
+    #[arg(long, value_name = "CORES", value_parser = parse_cpu_milli)]
+    cpu: Option<u64>,
+    /// Return once the copy has started
+    #[arg(long)]
+    detach: bool,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Serialize)]
+struct CopyView {
+    /// The time of a restore's data.
+    as_of: Option<String>,
+    notes: Vec<String>,
+    #[serde(flatten)]
+    database: DatabaseView,
+}
+
+pub async fn restore(args: RestoreArguments, client: &Client) -> anyhow::Result<ExitCode> {
+    let RestoreArguments { original, at, name, copy } = args;
+    let new = name.unwrap_or_else(|| original.clone());
+    let message =
+        CopyDatabaseRequest { at_us: at.filter(|at| *at != u64::MAX), ..copy.request(&original, &new) };
+    let reply = service(client).await?.restore(request_within(message, DEPLOY_WITHIN)).await;
+    let reply = reply.map_err(failure)?.into_inner();
+
+    let headline = format!("restoring {original} as of {} into {new}", units::rfc3339(reply.as_of_ms));
+    follow(&copy, client, &new, &headline, reply).await
+}
+
+pub async fn fork(args: ForkArguments, client: &Client) -> anyhow::Result<ExitCode> {
+    let ForkArguments { name, new, copy } = args;
+    let reply = service(client).await?.fork(request_within(copy.request(&name, &new), DEPLOY_WITHIN)).await;
+    let reply = reply.map_err(failure)?.into_inner();
+
+    follow(&copy, client, &new, &format!("forking {name} into {new}"), reply).await
+}
+
+impl CopyArguments {
+    fn request(&self, original: &str, new: &str) -> CopyDatabaseRequest {
+        CopyDatabaseRequest {
+            name: original.to_owned(),
+            new_name: new.to_owned(),
+            members: self.members,
+            memory_bytes: self.memory,
+            cpu_milli: self.cpu,
+            image: self.image.clone().unwrap_or_default(),
+            ..Default::default()
+        }
+    }
+}
+
+async fn follow(
+    args: &CopyArguments,
+    client: &Client,
+    name: &str,
+    headline: &str,
+    reply: CopyDatabaseReply,
+) -> anyhow::Result<ExitCode> {
+    let out = Out::new(args.output).surviving_reader();
+    if !out.is_json() {
+        out.line(headline)?;
+    }
+    reply.notes.iter().for_each(|note| out.note(plain(note)));
+
+    let status = match args.detach {
+        true => Some(fetch_one(client, name, false).await?),
+        false => wait::until_ready(&out, client, name).await?,
+    };
+    let Some(status) = status else { return Ok(INTERRUPTED.into()) };
+
+    if out.is_json() {
+        let as_of = (reply.as_of_ms > 0).then(|| units::rfc3339(reply.as_of_ms));
+        out.json(&CopyView { as_of, notes: reply.notes, database: status.into() })?;
+    } else if args.detach {
+        out.next(format!("nodectl db status {name}"));
+    } else {
+        out.line(format!("{name} is ready at {}:{}", status.host, status.port))?;
+        out.next(format!("nodectl db connect {name}"));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub async fn backups(args: BackupsArguments, client: &Client) -> anyhow::Result<()> {
+    let (out, name) = (Out::new(args.output), args.name.unwrap_or_default());
+    if args.delete {
+        return delete(&out, client, name, args.yes).await;
+    }
+
+    let message = ListDatabaseArchivesRequest { tenant: String::new(), name: name.clone() };
+    let reply = service(client).await?.list(request_within(message, DEPLOY_WITHIN)).await;
+    let reply = reply.map_err(failure)?.into_inner();
+    match (name.is_empty(), out.is_json()) {
+        (true, true) => out.json(&json!({ "databases": reply.names })),
+        (true, false) if reply.names.is_empty() => out.line("no Postgres database has backups"),
+        (true, false) => reply.names.iter().try_for_each(|name| out.line(plain(name))),
+        (false, true) => out.json(&to_json(&name, &reply)),
+        (false, false) => show(&out, &name, &reply),
+    }
+}
+
+async fn delete(out: &Out, client: &Client, name: String, is_confirmed: bool) -> anyhow::Result<()> {
+    if !is_confirmed && confirm::is_interactive(out) {
+        confirm::require(&format!("delete all backups of database {name} for good?"))?;
+    }
+
+    let message = DeleteDatabaseArchivesRequest { tenant: String::new(), name: name.clone() };
+    let reply = service(client).await?.delete(request_within(message, DEPLOY_WITHIN)).await;
+    let count = reply.map_err(failure)?.into_inner().base_backups;
+    match out.is_json() {
+        true => out.json(&json!({ "name": name, "deleted_base_backups": count })),
+        false => out.line(format!("deleted the backups of {name}")),
+    }
+}
+
+fn show(out: &Out, name: &str, reply: &ListDatabaseArchivesReply) -> anyhow::Result<()> {
+    if !reply.problem.is_empty() {
+        out.note(format!("warning: {}", plain(&reply.problem)));
+    }
+    if reply.windows.is_empty() {
+        return out.line(format!("{name} has no backup yet"));
+    }
+
+    let mut windows = Table::new(&["RESTORABLE FROM", "UNTIL"]);
+    for window in &reply.windows {
+        windows.row(vec![units::rfc3339(window.from_ms).into(), units::rfc3339(window.until_ms).into()]);
+    }
+    let mut bases = Table::new(&["BASE BACKUP", "TIME", "SIZE"]);
+    for base in &reply.base_backups {
+        let id = plain(base.id.get(..8).unwrap_or(&base.id));
+        bases.row(vec![id.into(), units::rfc3339(base.time_ms).into(), units::bytes(base.size_bytes).into()]);
+    }
+
+    out.table(&windows)?;
+    out.line("")?;
+    out.table(&bases)?;
+    out.next(format!("nodectl db restore {name} --at TIME --name NEW"));
+    Ok(())
+}
+
+fn to_json(name: &str, reply: &ListDatabaseArchivesReply) -> Value {
+    let (mut windows, mut bases) = (Vec::new(), Vec::new());
+    for window in &reply.windows {
+        windows.push(
+            json!({ "from": units::rfc3339(window.from_ms), "until": units::rfc3339(window.until_ms) }),
+        );
+    }
+    for base in &reply.base_backups {
+        let at = units::rfc3339(base.time_ms);
+        bases.push(
+            json!({ "id": base.id, "at": at, "size_bytes": base.size_bytes, "repository": base.repository }),
+        );
+    }
+
+    let problem = Some(&reply.problem).filter(|problem| !problem.is_empty());
+    json!({ "name": name, "windows": windows, "base_backups": bases, "problem": problem })
+}
+
+fn parse_time(text: &str) -> Result<u64, String> {
+    time::parse_instant_us(text, units::now_ms())
+}
+
+async fn service(client: &Client) -> anyhow::Result<DatabaseArchivesClient<Channel>> {
+    Ok(DatabaseArchivesClient::new(client.channel().await?))
+}
