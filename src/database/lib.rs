@@ -17,6 +17,7 @@ mod jobs;
 mod layout;
 mod link;
 mod program;
+mod recovery;
 mod server;
 mod session;
 mod status;
@@ -73,6 +74,7 @@ async fn run() -> Result<(), Error> {
     let layout = Layout::create()?;
     let requests = link::listen().await?;
 
+    recovery::run(&layout).await?;
     Supervisor::open(layout).await?.run(requests).await
 }
 
