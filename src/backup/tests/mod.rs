@@ -1,5 +1,6 @@
 //! Tests of whole backups, and their fixtures.
 
+mod archives;
 mod consistency;
 mod damage;
 mod files;
