@@ -338,6 +338,12 @@ pub enum Verb {
         after_help = "Examples:\n  nodectl db create postgres main\n  nodectl db attach main -a shop"
     )]
     Db(super::commands::databases::Verb),
+    /// Deploy from GitHub, GitLab or Gitea on each push
+    #[command(subcommand)]
+    Repo(super::commands::deployments::repo::RepoVerb),
+    /// Manage temporary copies of an app, such as those of pull requests
+    #[command(subcommand)]
+    Preview(super::commands::deployments::preview::PreviewVerb),
     /// List, inspect and delete volumes
     #[command(subcommand)]
     Volume(VolumeVerb),

@@ -10,7 +10,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         "Deploy",
         &[
             "deploy", "plan", "releases", "rollback", "promote", "pause", "resume", "abort", "traffic",
-            "apply", "validate", "pipeline", "import", "project", "git", "key",
+            "apply", "validate", "pipeline", "import", "project", "repo", "preview", "git", "key",
         ],
     ),
     (

@@ -273,6 +273,8 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Secret(verb) => return commands::apps::secret::run(verb, client).await,
         Verb::Key(verb) => commands::images::git::key(verb, client).await?,
         Verb::Git(verb) => commands::images::git::run(verb, client).await?,
+        Verb::Repo(verb) => commands::deployments::repo::run(verb, client).await?,
+        Verb::Preview(verb) => return commands::deployments::preview::run(verb, client).await,
         Verb::Domain(verb) => return commands::routing::domain::run(verb, client).await,
         Verb::Address(verb) => commands::routing::address::run(verb, client).await?,
         Verb::Cert(verb) => commands::routing::cert::run(verb, client).await?,
