@@ -24,6 +24,7 @@ mod examples;
 mod exclusive;
 mod failover;
 mod faults;
+mod forge;
 mod git_push;
 mod harness;
 mod health;
