@@ -7,7 +7,7 @@ use crate::client::Client;
 use crate::commands::deployments::apply::step::Action;
 use crate::commands::deployments::deploy_watch::{INTERRUPTED, follow_among_others};
 use crate::failure;
-use crate::output::{Out, Tone, say};
+use crate::output::{Out, Tone, plain, say};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use nodectl_proto::v1;
@@ -57,7 +57,7 @@ async fn run_all(steps: &mut [Step], settings: &Settings<'_>, client: &Client, o
     let (mut running, mut filled) = (FuturesUnordered::new(), BTreeSet::new());
     loop {
         while let Some(index) = next_to_start(steps) {
-            let step = &steps[index];
+            let (step, may_retry) = (&steps[index], may_need_others(steps, index));
             let started = async {
                 data::fill(step, &mut filled, settings.volumes, client, out).await?;
                 step.start(client, out).await
@@ -66,18 +66,49 @@ async fn run_all(steps: &mut [Step], settings: &Settings<'_>, client: &Client, o
             match started.await {
                 Ok(rollout) => {
                     steps[index].state = State::Started;
-                    running.push(async move { (index, follow_among_others(out, client, &rollout).await) });
+                    running.push(async move {
+                        (index, may_retry, follow_among_others(out, client, &rollout).await)
+                    });
                 }
                 Err(error) => finish(&mut steps[index], Err(error), out),
             }
         }
 
-        if settings.detaches && steps.iter().all(|step| step.state != State::Pending) {
+        if settings.detaches
+            && steps.iter().all(|step| !matches!(step.state, State::Pending | State::Postponed))
+        {
             return;
         }
-        let Some((index, result)) = running.next().await else { return };
-        finish(&mut steps[index], result, out);
+        let Some((index, may_retry, result)) = running.next().await else { return };
+        let step = &mut steps[index];
+        if may_retry && !matches!(result, Ok(true)) {
+            let reason =
+                result.err().map(|error| format!(" ({})", plain(&error.to_string()))).unwrap_or_default();
+            out.note(format!(
+                "{} did not start{reason}; it is tried again after the other services",
+                step.app.name
+            ));
+            (step.state, step.action) = (State::Postponed, Action::Deploy);
+        } else {
+            finish(step, result, out);
+        }
     }
+}
+
+/// Whether this is the first attempt at a new service, and one that does not wait for it is not up yet.
+/// Compose restarts a service until its peers are there, so many files leave out `depends_on`.
+fn may_need_others(steps: &[Step], index: usize) -> bool {
+    let step = &steps[index];
+    let mut blocked = BTreeSet::from([&step.app.service]);
+    let mut has_peer = false;
+    for other in steps {
+        if other.app.waits_for.iter().any(|service| blocked.contains(service)) {
+            blocked.insert(&other.app.service);
+        }
+        has_peer |= !blocked.contains(&other.app.service) && other.state.is_unfinished();
+    }
+
+    has_peer && step.state == State::Pending && step.plan.compared_with.is_none() && !step.app.is_one_shot
 }
 
 fn next_to_start(steps: &[Step]) -> Option<usize> {
@@ -85,10 +116,12 @@ fn next_to_start(steps: &[Step]) -> Option<usize> {
         return None;
     }
 
-    let is_busy = |step: &&Step| matches!(step.state, State::Pending | State::Started);
+    let is_busy = |step: &&Step| step.state.is_unfinished();
     let busy: Vec<&String> = steps.iter().filter(is_busy).map(|step| &step.app.service).collect();
     let can_start = |step: &Step| step.app.waits_for.iter().all(|other| !busy.contains(&other));
-    steps.iter().position(|step| step.state == State::Pending && can_start(step))
+    let is_idle = steps.iter().all(|step| step.state != State::Started);
+    let first = steps.iter().position(|step| step.state == State::Pending && can_start(step));
+    first.or_else(|| steps.iter().position(|step| is_idle && step.state == State::Postponed))
 }
 
 fn finish(step: &mut Step, result: anyhow::Result<bool>, out: &Out) {

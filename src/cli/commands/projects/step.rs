@@ -29,6 +29,8 @@ pub enum State {
     Unchanged,
     /// Its rollout runs.
     Started,
+    /// It failed while others were not up yet, and gets a second attempt after them.
+    Postponed,
     Deployed,
     Completed,
     Failed,
@@ -37,6 +39,10 @@ pub enum State {
 }
 
 impl State {
+    pub fn is_unfinished(self) -> bool {
+        matches!(self, Self::Pending | Self::Started | Self::Postponed)
+    }
+
     pub fn name(self) -> &'static str {
         match self {
             Self::Pending => "pending",
@@ -44,7 +50,7 @@ impl State {
             Self::Started => "started",
             Self::Deployed => "deployed",
             Self::Completed => "completed",
-            Self::Failed => "failed",
+            Self::Failed | Self::Postponed => "failed",
             Self::Skipped => "skipped",
         }
     }
