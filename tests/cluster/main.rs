@@ -44,6 +44,7 @@ mod operations;
 mod partitions;
 mod people;
 mod postgres_image;
+mod postgres_members;
 mod pull;
 mod recovery;
 mod regions;
