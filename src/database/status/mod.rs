@@ -432,7 +432,8 @@ impl Server {
         if let Some((receiver, upstream)) = receiver.zip(self.upstream.as_ref()) {
             self.has_streamed |= timeline(&receiver.history) == upstream.timeline;
             (self.is_streaming, self.streamed_at) = (true, now);
-            (self.history, self.position) = (receiver.history.clone(), receiver.flushed);
+            (self.history, self.position) =
+                (receiver.history.clone(), receiver.flushed.max(recovery.replayed));
         }
 
         self.detaching_since.is_none()
