@@ -45,6 +45,7 @@ mod partitions;
 mod people;
 mod postgres_image;
 mod postgres_members;
+mod projects;
 mod pull;
 mod recovery;
 mod regions;
