@@ -18,7 +18,7 @@ use tokio_postgres::{Client, NoTls, SimpleQueryMessage, SimpleQueryRow};
 /// These override the settings of roles and databases. The supervisor must not wait for a standby, and its
 /// statements must not be logged, because some contain passwords.
 const OPTIONS: &str = "-c synchronous_commit=local -c search_path=pg_catalog -c standard_conforming_strings=on \
-    -c default_transaction_read_only=off -c statement_timeout=0 -c lock_timeout=2s -c jit=off \
+    -c default_transaction_read_only=off -c statement_timeout=0 -c lock_timeout=500ms -c jit=off \
     -c log_statement=none -c log_min_error_statement=panic -c log_min_duration_statement=-1 \
     -c log_min_duration_sample=-1 -c log_transaction_sample_rate=0 -c pg_stat_statements.track=none";
 

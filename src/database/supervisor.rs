@@ -25,7 +25,7 @@ const HURRIED_INTERVAL: Duration = Duration::from_millis(15);
 const HURRY_FOR: Duration = Duration::from_secs(3);
 
 /// A report waits for a sample, and must still reach the leader in time if Postgres hangs.
-const SAMPLE_TIMEOUT: Duration = Duration::from_millis(700);
+const SAMPLE_TIMEOUT: Duration = Duration::from_millis(1200);
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Includes `CREATE DATABASE` on a slow disk.
 const PROVISION_TIMEOUT: Duration = Duration::from_secs(30);
