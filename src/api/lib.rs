@@ -111,7 +111,7 @@ tokio::task_local! {
 /// A message in either direction. Status replies and projections have larger limits.
 const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Limit for a worker's initial projection: a table of 100,000 instances is about ten megabytes.
-const PROJECTION_BYTES_MAX: usize = 64 * 1024 * 1024;
+const PROJECTION_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Concurrent calls per connection: enough for a user with many terminals, but not for a flood.
 const STREAMS_MAX: u32 = 256;
 /// Flow-control window per stream: limits the memory an unauthenticated client can use, yet keeps snapshot
@@ -272,6 +272,8 @@ pub fn supervised_routes(
         .add_service(bounded!(v1::ingress_server::IngressServer<Api>))
         .add_service(bounded!(v1::addresses_server::AddressesServer<Api>))
         .add_service(peer::addresses::NodeAddresses::server(api.host.clone()))
+        .add_service(bounded!(v1::dns_server::DnsServer<Api>))
+        .add_service(bounded!(v1::edges_server::EdgesServer<Api>))
         .add_service(bounded!(v1::ssh_keys_server::SshKeysServer<Api>))
         .add_service(bounded!(v1::repositories_server::RepositoriesServer<Api>))
         .add_service(bounded!(v1::previews_server::PreviewsServer<Api>))
@@ -373,6 +375,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Config",
     "nodectl.v1.Secrets",
     "nodectl.v1.Ingress",
+    "nodectl.v1.Dns",
     "nodectl.v1.Routing",
     "nodectl.v1.SshKeys",
     "nodectl.v1.GitDeploys",

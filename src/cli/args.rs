@@ -320,6 +320,9 @@ pub enum Verb {
     /// Manage floating addresses, which follow a healthy node
     #[command(subcommand)]
     Address(super::commands::routing::address::AddressVerb),
+    /// Keep DNS at the healthy nodes, and get wildcard certificates
+    #[command(subcommand)]
+    Dns(super::commands::routing::dns::DnsVerb),
     /// Manage HTTPS certificates
     #[command(subcommand)]
     Cert(super::commands::routing::cert::CertVerb),

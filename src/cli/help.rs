@@ -41,7 +41,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "doctor",
         ],
     ),
-    ("Networking", &["domain", "route", "address", "cert", "ingress", "network"]),
+    ("Networking", &["domain", "route", "address", "dns", "cert", "ingress", "network"]),
     ("Images", &["build", "image", "registry"]),
     (
         "Manage the cluster",

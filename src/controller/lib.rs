@@ -30,6 +30,8 @@ pub mod counts;
 pub mod databases;
 pub mod detector;
 #[doc(hidden)]
+pub mod dns;
+#[doc(hidden)]
 pub mod drills;
 #[doc(hidden)]
 pub mod jobs;
@@ -55,7 +57,7 @@ pub mod vault;
 mod waits;
 
 #[doc(hidden)]
-pub use acme::account_url as acme_account_url;
+pub use acme::{account_url as acme_account_url, admit as admit_on_demand_name};
 
 use canary_analysis::Counts;
 use nodectl_base::telemetry::figures;

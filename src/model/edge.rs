@@ -14,10 +14,15 @@ use zeroize::{Zeroize, Zeroizing};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EdgeConfig {
+    /// Those that do not travel as a `CertificateSet`: a local CA's, and all for a peer of version 0.2.
     pub certificates: Vec<EdgeCertificate>,
     pub challenges: Vec<Challenge>,
-    /// Hosts that wait for their first automatic certificate, and get a self-signed one meanwhile.
+    /// Hosts that wait for their first automatic certificate, and get a self-signed one unless an upload
+    /// covers them.
     pub pending_hosts: Vec<String>,
+    /// Some app takes on-demand names, so the proxy asks about names that it has no certificate for.
+    #[doc(hidden)]
+    pub has_on_demand: bool,
     /// By public port.
     pub tcp: BTreeMap<u16, TcpTarget>,
     /// Networks in CIDR notation.

@@ -17,6 +17,8 @@ pub mod command;
 #[doc(hidden)]
 pub mod database;
 mod dependencies;
+#[doc(hidden)]
+pub mod dns;
 pub mod edge;
 pub mod event;
 #[doc(hidden)]

@@ -18,6 +18,8 @@ const SECRET: &[&str] = &[
     ".nodectl.v1.SetAppSecretRequest",
     ".nodectl.v1.SetBackupStoreRequest",
     ".nodectl.v1.BackupPassword",
+    ".nodectl.v1.SetDnsNotifyRequest",
+    ".nodectl.v1.SetDnsRequest",
     ".nodectl.v1.SetProviderRequest",
     ".nodectl.v1.SetSecretRequest",
     ".nodectl.v1.NodeSecret",

@@ -55,6 +55,18 @@ impl std::fmt::Debug for v1::SetProviderRequest {
     }
 }
 
+impl std::fmt::Debug for v1::SetDnsRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "SetDnsRequest({})", self.provider)
+    }
+}
+
+impl std::fmt::Debug for v1::SetDnsNotifyRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SetDnsNotifyRequest")
+    }
+}
+
 impl std::fmt::Debug for v1::AddLogSinkRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "AddLogSinkRequest({}, {})", self.name, self.kind)

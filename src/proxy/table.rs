@@ -150,6 +150,11 @@ impl Table {
             .any(|(number, new)| old.inside(*number).is_some_and(|old| old.access != new.access))
     }
 
+    /// Whether a route names `host`, exactly or with a wildcard.
+    pub fn has_host(&self, host: &str) -> bool {
+        self.index.has_host(host)
+    }
+
     /// Returns the first route that matches a public request. `draw` decides for routes with a percentage.
     ///
     /// # Errors

@@ -309,7 +309,7 @@ impl Thief {
         let part = self.runtime.block_on(async {
             let mut agents = v1::agents_client::AgentsClient::new(self.dialer.channel(self.server));
             let sealing_key = key.public().to_vec().into();
-            let message = v1::ProjectRequest { table: None, sealing_key };
+            let message = v1::ProjectRequest { sealing_key, ..Default::default() };
             let mut parts = agents.project(message).await.expect("its own part").into_inner();
             parts.message().await.expect("an answer").expect("a part")
         });

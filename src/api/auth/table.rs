@@ -102,6 +102,10 @@ const PUBLIC: &[(&str, Rules)] = &[
         ("RenewCertificate", MANAGE_TENANT), ("ListCertificates", VIEW_TENANT),
         ("GetOptions", VIEW_CLUSTER), ("SetOptions", ADMINISTER),
     ]),
+    ("Dns", &[
+        ("Status", VIEW_CLUSTER), ("GetDeparture", VIEW_CLUSTER), ("Set", ADMINISTER), ("Unset", ADMINISTER),
+        ("SetNotify", ADMINISTER), ("UnsetNotify", ADMINISTER),
+    ]),
     ("Usage", &[
         ("Current", VIEW_APP), ("History", VIEW_APP),
     ]),
@@ -186,6 +190,7 @@ const INTERNAL: &[(&str, &[(&str, Callers)])] = &[
         ("ConfirmVolumes", NODES),
     ]),
     ("BackupJobs", &[("Run", SERVERS)]),
+    ("Edges", &[("AnnounceStop", NODES), ("RequestCertificate", NODES)]),
     ("NodeLogs", &[
         ("Search", SERVERS), ("SinkStatus", SERVERS), ("StoreCopy", NODES), ("GetConfig", NODES),
     ]),

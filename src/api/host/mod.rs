@@ -31,6 +31,12 @@ pub trait Host: Send + Sync + 'static {
     /// The HTTP port of this node's proxy; `None` while it is not listening.
     fn http_port(&self) -> Option<u16>;
 
+    /// The address of the HTTP listener of this node's proxy.
+    #[doc(hidden)]
+    fn proxy_address(&self) -> Option<std::net::SocketAddr> {
+        None
+    }
+
     /// The state of this node's HTTPS and public TCP listeners.
     fn ingress(&self) -> super::IngressStatus {
         super::IngressStatus::default()

@@ -7,6 +7,8 @@ pub(super) mod blobs;
 pub(super) mod blobs_remote;
 pub(super) mod database_members;
 pub(super) mod drills;
+pub(super) mod edge_feed;
+pub(super) mod edges;
 pub(super) mod identity;
 pub(super) mod logs;
 pub(super) mod machine;

@@ -6,6 +6,7 @@
 //! ```
 //! A stream reads the newest view whenever it can send, so a slow stream skips intermediate views.
 
+use super::edge_feed::EdgeFeed;
 use crate::{Fault, Watch};
 use futures_util::Stream;
 use nodectl_controller::vault::{BoxTo, Opened, Vault};
@@ -96,6 +97,7 @@ pub(crate) struct Boxes {
     pub vault: Vault,
     /// The sealing key from the worker's request.
     pub key: [u8; 32],
+    pub edge: EdgeFeed,
 }
 
 /// The projection that a worker was sent last.
@@ -114,7 +116,7 @@ impl LastSent {
 
         let version = now.shared.version();
         let mut part = v1::Projection { version: Some(version.into()), ..Default::default() };
-        part.edge = self.edge(now.shared.state());
+        self.add_edge(&mut part, now.shared.state());
         let has_moved =
             |(before, _): &(Arc<Common>, _)| before.shared.version().incarnation != version.incarnation;
 
@@ -151,19 +153,17 @@ impl LastSent {
             || part.routes.is_some()
             || part.servers.is_some()
             || part.edge.is_some()
+            || part.certificate_changes.is_some()
             || part.secrets.is_some();
         has_changed.then_some(part)
     }
 
-    /// The node's sealed edge configuration, if it changed since the last view.
-    fn edge(&self, state: &ClusterState) -> Option<v1::SealedSecrets> {
-        let boxes = self.boxes.as_ref()?;
+    /// Adds the changes to the node's edge configuration and certificates since the last view.
+    fn add_edge(&mut self, part: &mut v1::Projection, state: &ClusterState) {
+        let Some(boxes) = &mut self.boxes else { return };
         let previous = self.last.as_ref().map(|(before, _)| before.shared.state());
-        let config = boxes.vault.edge_update(previous, state, self.node)?;
         let to = BoxTo { key: boxes.key, cluster: state.cluster_id, node: self.node };
-        to.seal_edge(&config)
-            .inspect_err(|error| tracing::warn!(%error, "could not seal certificates for a worker"))
-            .ok()
+        boxes.edge.fill(part, &boxes.vault, to, previous, state);
     }
 
     /// Seals the secrets that the node's instances need, if that set has changed. Comparing versions is
@@ -314,7 +314,7 @@ mod tests {
         let other = *nodes.iter().find(|node| **node != on).expect("there are two");
         let projections = Projections::default();
         let last_sent = |node| {
-            let boxes = Boxes { vault: vault.clone(), key: own_key.public() };
+            let boxes = Boxes { vault: vault.clone(), key: own_key.public(), edge: EdgeFeed::default() };
             LastSent { node, last: None, boxes: Some(boxes), boxed: None }
         };
 

@@ -7,6 +7,7 @@ pub(super) mod backups;
 pub(super) mod cluster;
 pub(super) mod databases;
 pub(super) mod distribution;
+pub(super) mod dns;
 pub(super) mod drills;
 pub(super) mod edits;
 pub(super) mod failover;

@@ -49,6 +49,8 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "NodeLogs" if matches!(method, "Search" | "SinkStatus") => [CallerKind::Server].into(),
         "NodeLogs" => [CallerKind::Server, CallerKind::Worker].into(),
         "Logs" => operators,
+        "Dns" => operators,
+        "Edges" => [CallerKind::Server, CallerKind::Worker].into(),
         "Addresses" => operators,
         "NodeAddresses" => [CallerKind::Server].into(),
         "Agents" if method == "Ages" => [CallerKind::Server].into(),

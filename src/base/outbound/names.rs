@@ -3,6 +3,7 @@
 
 use hickory_resolver::config::{LookupIpStrategy, NameServerConfig, ResolveHosts, ResolverConfig};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use hickory_resolver::proto::rr::{RData, RecordType};
 use hickory_resolver::{Resolver, ResolverBuilder};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -32,6 +33,16 @@ pub async fn resolve(host: &str) -> Result<Vec<IpAddr>, Error> {
 /// The addresses of both families, for a client that tries them concurrently.
 pub async fn resolve_all(host: &str) -> Result<Vec<IpAddr>, Error> {
     look_up(host, LookupIpStrategy::Ipv6AndIpv4).await
+}
+
+/// The target of the CNAME record of `name`, if it has one.
+pub async fn aliases(name: &str) -> Result<Vec<String>, Error> {
+    look_up_records(name, RecordType::CNAME).await
+}
+
+/// The TXT records of `name`.
+pub async fn texts(name: &str) -> Result<Vec<String>, Error> {
+    look_up_records(name, RecordType::TXT).await
 }
 
 /// This machine's name, with its domain if /etc/hosts gives one. `None` if it is only `localhost`.
@@ -64,6 +75,24 @@ async fn look_up(host: &str, strategy: LookupIpStrategy) -> Result<Vec<IpAddr>, 
         Err(_) if !has_servers => Err(Error::NoServers),
         Err(error) => Err(Error::Dns(error.to_string())),
     }
+}
+
+async fn look_up_records(name: &str, record_type: RecordType) -> Result<Vec<String>, Error> {
+    let builder = Resolver::builder_tokio().unwrap_or_else(|_| fallback_resolver(&read(RESOLV_CONF)).0);
+    let resolver = builder.build().map_err(|error| Error::Dns(error.to_string()))?;
+    // The final dot keeps the search domains out.
+    let found = match resolver.lookup(format!("{name}."), record_type).await {
+        Ok(found) => found,
+        Err(error) if error.is_no_records_found() => return Ok(Vec::new()),
+        Err(error) => return Err(Error::Dns(error.to_string())),
+    };
+
+    let values = found.answers().iter().filter_map(|record| match &record.data {
+        RData::CNAME(target) if record_type == RecordType::CNAME => Some(target.0.to_ascii()),
+        RData::TXT(text) => Some(String::from_utf8_lossy(&text.txt_data.concat()).into_owned()),
+        _ => None,
+    });
+    Ok(values.collect())
 }
 
 /// For a resolv.conf that hickory refuses: it lists no server, or has an invalid search domain.

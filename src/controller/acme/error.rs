@@ -21,6 +21,9 @@ pub(super) enum Error {
     /// There was no verdict, so the same order can be resumed.
     #[error("{0}")]
     Interrupted(String),
+    /// An interruption at the DNS provider.
+    #[error("the DNS provider failed: {0}")]
+    Provider(#[from] crate::dns::Error),
     #[error(transparent)]
     Store(#[from] StoreError),
 }

@@ -8,16 +8,19 @@
 //! ```
 //! Only the leader talks to the CA. The order's URL, its key, the challenge and the backoff are all
 //! in the replicated state, so a new leader resumes an order instead of placing another.
-//! `renewal` asks the CA when each certificate should be replaced.
+//! `renewal` asks the CA when each certificate should be replaced, and `on_demand` admits the names of
+//! routes with `tls = "on-demand"`. The records of dns-01 are written by `crate::dns`.
 
 mod account;
 mod error;
 mod http;
+mod on_demand;
 mod order;
 mod plan;
 mod renewal;
 
 pub use account::account_url;
+pub use on_demand::admit;
 
 use crate::settings::write_settings;
 use crate::store::StoreError;
@@ -26,8 +29,10 @@ use error::Error;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ingress::acme_directory;
+use nodectl_model::ingress::certificates::CertificateIndex;
 use nodectl_raft::Handle;
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio_util::task::AbortOnDropHandle;
@@ -42,6 +47,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 struct Issuer {
     raft: Handle,
     vault: Vault,
+    /// The HTTP listener of this node's proxy, through which apps are asked about on-demand names.
+    proxy: SocketAddr,
     /// Held while the account is loaded, so that concurrent orders register only one.
     account_lock: tokio::sync::Mutex<account::Replacements>,
 }
@@ -53,8 +60,8 @@ impl Issuer {
 }
 
 /// Issues certificates during one term. Never returns; dropping it cancels all orders.
-pub(crate) async fn run(raft: Handle, vault: Vault, has_local_ca: bool) {
-    let issuer = Arc::new(Issuer { raft, vault, account_lock: tokio::sync::Mutex::default() });
+pub(crate) async fn run(raft: Handle, vault: Vault, has_local_ca: bool, proxy: SocketAddr) {
+    let issuer = Arc::new(Issuer { raft, vault, proxy, account_lock: tokio::sync::Mutex::default() });
     tokio::join!(
         place_orders(Arc::clone(&issuer), has_local_ca),
         renewal::run(&issuer, has_local_ca),
@@ -65,6 +72,7 @@ pub(crate) async fn run(raft: Handle, vault: Vault, has_local_ca: bool) {
 async fn place_orders(issuer: Arc<Issuer>, has_local_ca: bool) {
     let mut running: BTreeMap<String, AbortOnDropHandle<()>> = BTreeMap::new();
     let mut planned: Option<(ClusterState, Instant)> = None;
+    let mut certificates = CertificateIndex::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         // Before reading the state, so that it includes the last write of every finished order.
@@ -86,12 +94,17 @@ async fn place_orders(issuer: Arc<Issuer>, has_local_ca: bool) {
             continue;
         }
 
-        let plan = plan::plan(&state, &state.acme_hosts(), directory, issuer.raft.now().unix_ms);
+        match &planned {
+            Some((seen, _)) => certificates.follow(seen, &state),
+            None => certificates = CertificateIndex::of(&state),
+        }
+        let hosts = state.hosts_to_order(&state.acme_hosts());
+        let plan = plan::plan(&state, &certificates, hosts, directory, issuer.raft.now().unix_ms);
         for host in plan.order {
             if running.len() < CONCURRENT_ORDERS && !running.contains_key(&host) {
                 let attempt =
                     order::attempt(Arc::clone(&issuer), state.clone(), directory.to_owned(), host.clone());
-                running.insert(host, AbortOnDropHandle::new(tokio::spawn(attempt)));
+                running.insert(host, AbortOnDropHandle::new(tokio::spawn(Box::pin(attempt))));
             }
         }
 

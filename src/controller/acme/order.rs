@@ -3,7 +3,9 @@
 
 use super::error::{describe, is_temporary, kind};
 use super::http::RetryAfter;
+use super::on_demand::{self, Refusal};
 use super::{Error, Issuer, plan, renewal};
+use crate::dns::challenges;
 use crate::store::StoreError;
 use instant_acme::{
     Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Identifier, NewOrder, Order, OrderStatus,
@@ -13,6 +15,7 @@ use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::cluster::settings::SettingWrite;
+use nodectl_model::dns::records::ChallengeRecord;
 use nodectl_model::edge::Challenge;
 use nodectl_model::ingress::certificates::{Certificate, OrderRecord, acme_key, challenge_key, order_key};
 use nodectl_model::ingress::options::IngressOption;
@@ -29,9 +32,11 @@ const EARLIER_ISSUES_KEPT: usize = 5;
 /// Stores either the certificate or the reason for the failure with its backoff. `state` is the
 /// snapshot in which the host was due.
 pub(super) async fn attempt(issuer: Arc<Issuer>, state: ClusterState, directory: String, host: String) {
-    let record = state.acme_order(&host).unwrap_or_default();
+    let mut record = state.acme_order(&host).unwrap_or_default();
+    // A route that names the host takes it over.
+    record.app = state.on_demand_app(&host).filter(|_| !state.acme_hosts().contains(&host));
     let mut attempt = Attempt {
-        challenge_types: challenge_types(IngressOption::AcmeChallenge.get(&state), record.rejections),
+        challenge_types: challenge_types(&state, &host, record.rejections),
         version: state.setting_version(&order_key(&host)),
         key: issuer.vault.open_setting(&state, &order_key(&host)).ok(),
         profile: IngressOption::AcmeProfile.get(&state).map(str::to_owned),
@@ -45,9 +50,7 @@ pub(super) async fn attempt(issuer: Arc<Issuer>, state: ClusterState, directory:
     };
 
     let retry_after = RetryAfter::default();
-    let Err(error) = attempt.run(&state, retry_after.clone()).await else {
-        return tracing::info!(host, "certificate issued");
-    };
+    let Err(error) = attempt.run(&state, retry_after.clone()).await else { return };
     tracing::warn!(host, %error, "could not get a certificate");
     let now_ms = attempt.issuer.raft.now().unix_ms;
     let lifetime_ms = attempt.current.as_ref().map(Certificate::lifetime_ms);
@@ -86,11 +89,29 @@ impl Attempt {
             return Ok(());
         }
 
+        if let (Some(app), None) = (&self.record.app, &self.record.url) {
+            match on_demand::confirm(planned, self.issuer.proxy, &self.host, app).await {
+                Ok(()) => {}
+                Err(Refusal::Denied(reason)) => return self.drop_name(&reason).await,
+                Err(Refusal::Unknown(reason)) => return Err(Error::Interrupted(reason)),
+            }
+        }
+
         let account = self.issuer.account(&self.directory, retry_after).await?;
         match self.complete_order(&account).await {
             Ok(()) => Ok(()),
             Err(error) => Err(self.issuer.check_account(&self.directory, &account, error).await),
         }
+    }
+
+    /// Ends an on-demand name that its app no longer approves.
+    async fn drop_name(&self, reason: &str) -> Result<(), Error> {
+        tracing::info!(host = self.host, reason, "dropping an on-demand name");
+        let writes = vec![
+            SettingWrite::remove(acme_key(&self.host)),
+            SettingWrite::remove(order_key(&self.host)).if_version(self.version),
+        ];
+        Ok(self.issuer.write(writes).await?)
     }
 
     async fn complete_order(&mut self, account: &Account) -> Result<(), Error> {
@@ -154,8 +175,9 @@ impl Attempt {
         Ok(account.new_order(&new_order()).await?)
     }
 
-    /// Publishes the challenge to all nodes, then asks the CA to validate it.
+    /// Publishes the challenge to all nodes or in DNS, then asks the CA to validate it.
     async fn answer_challenge(&mut self, order: &mut Order) -> Result<(), Error> {
+        let order_url = order.url().to_owned();
         let mut authorizations = order.authorizations();
         let Some(mut authorization) = authorizations.next().await.transpose()? else { return Ok(()) };
         if authorization.status != AuthorizationStatus::Pending {
@@ -167,6 +189,15 @@ impl Attempt {
         let kind = self.challenge_types.iter().find(is_offered).cloned();
         let unsupported = || Error::Rejected("the CA offers none of the enabled challenge types".into());
         let mut challenge = authorization.challenge(kind.ok_or_else(unsupported)?).ok_or_else(unsupported)?;
+        if challenge.r#type == ChallengeType::Dns01 {
+            if challenge.status == ChallengeStatus::Pending {
+                let text = challenge.key_authorization().dns_value();
+                self.publish_in_dns(order_url, &text).await?;
+                challenge.set_ready().await?;
+            }
+            return Ok(());
+        }
+
         let published = Challenge {
             host: self.host.clone(),
             token: challenge.token.clone(),
@@ -182,6 +213,13 @@ impl Attempt {
         Ok(())
     }
 
+    async fn publish_in_dns(&self, order_url: String, text: &str) -> Result<(), Error> {
+        let Issuer { raft, vault, .. } = &*self.issuer;
+        challenges::record(raft, text, &ChallengeRecord { host: self.host.clone(), order_url }).await?;
+        let state = raft.view().state;
+        Ok(Box::pin(challenges::publish(vault, &state, &self.host, text)).await?)
+    }
+
     async fn store_certificate(&self, chain: &str, key: &SecretValue) -> Result<(), Error> {
         let now = self.issuer.raft.now();
         let unusable =
@@ -189,6 +227,7 @@ impl Attempt {
         let (mut certificate, key) = nodectl_pki::public::validate(chain.as_bytes(), key.expose(), now)
             .map_err(|error| unusable(error.to_string()))?;
         certificate.directory = Some(self.directory.clone());
+        certificate.app = self.record.app.clone();
         let earlier: Vec<u64> = self.current.iter().flat_map(Certificate::issue_times_ms).collect();
         certificate.earlier_issues_ms = earlier[earlier.len().saturating_sub(EARLIER_ISSUES_KEPT)..].to_vec();
 
@@ -205,7 +244,9 @@ impl Attempt {
             SettingWrite::remove(order_key(&self.host)).if_version(self.version),
             SettingWrite::remove(challenge_key(&self.host)),
         ];
-        Ok(self.issuer.write(writes).await?)
+        self.issuer.write(writes).await?;
+        tracing::info!(host = self.host, "certificate issued");
+        Ok(())
     }
 
     /// Stores the record, atomically with `also`.
@@ -222,9 +263,11 @@ impl Attempt {
 }
 
 /// Alternates after each rejection, because a firewall may block just one of ports 80 and 443.
-fn challenge_types(configured: Option<&str>, rejections: u32) -> Vec<ChallengeType> {
-    use ChallengeType::{Http01, TlsAlpn01};
-    match configured {
+fn challenge_types(state: &ClusterState, host: &str, rejections: u32) -> Vec<ChallengeType> {
+    use ChallengeType::{Dns01, Http01, TlsAlpn01};
+    match IngressOption::AcmeChallenge.get(state) {
+        _ if host.starts_with('*') => vec![Dns01],
+        Some("dns-01") if state.may_validate_by_dns(host) => vec![Dns01],
         Some("http-01") => vec![Http01],
         Some("tls-alpn-01") => vec![TlsAlpn01],
         _ if rejections.is_multiple_of(2) => vec![Http01, TlsAlpn01],
@@ -253,7 +296,11 @@ async fn rejection(order: &mut Order) -> Error {
     if let Some(Ok(authorization)) = order.authorizations().next().await {
         for challenge in &authorization.challenges {
             let Some(problem) = &challenge.error else { continue };
-            let kind = if challenge.r#type == ChallengeType::Http01 { "http-01" } else { "tls-alpn-01" };
+            let kind = match challenge.r#type {
+                ChallengeType::Http01 => "http-01",
+                ChallengeType::Dns01 => "dns-01",
+                _ => "tls-alpn-01",
+            };
             return Error::Validation { challenge: kind, detail: describe(problem) };
         }
     }

@@ -3,9 +3,11 @@
 use super::Error;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingWrite;
+use nodectl_model::edge::wildcard_for;
+use nodectl_model::ids::AppKey;
 use nodectl_model::ingress::certificates::{
-    CHALLENGES, CertificateIndex, ORDERS, OrderRecord, RENEWALS, acme_key, challenge_key, order_key,
-    renewal_key,
+    CHALLENGES, Certificate, CertificateIndex, ORDERS, OrderRecord, RENEWALS, acme_key, challenge_key,
+    order_key, renewal_key,
 };
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,6 +23,8 @@ const WAITS_PER_LIFETIME: u64 = 100;
 const SHORTENED_WAIT_MIN_S: u64 = 30;
 /// Bounds a nonsensical `Retry-After`.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 86_400);
+/// About an hour of attempts. Then the name is dropped, until a client asks for it again.
+const ON_DEMAND_REJECTIONS_MAX: u32 = 5;
 const ERROR_CHARS_MAX: usize = 600;
 /// Keeps one command well below the size limit of a log entry.
 const CLEANUP_BATCH: usize = 500;
@@ -31,9 +35,17 @@ pub(super) struct Plan {
     pub cleanup: Vec<SettingWrite>,
 }
 
-/// `hosts` are those that want automatic certificates.
-pub(super) fn plan(state: &ClusterState, hosts: &BTreeSet<String>, directory: &str, now_ms: u64) -> Plan {
-    let certificates = CertificateIndex::of(state);
+/// `hosts` are the hosts and wildcards of routes that need a certificate of their own.
+pub(super) fn plan(
+    state: &ClusterState,
+    certificates: &CertificateIndex,
+    mut hosts: BTreeSet<String>,
+    directory: &str,
+    now_ms: u64,
+) -> Plan {
+    let on_demand = OnDemand::of(state, certificates, directory, now_ms);
+    hosts.extend(on_demand.due);
+
     let record = |host: &str| state.acme_order(host).unwrap_or_default();
     let is_due = |host: &str| {
         hosts.contains(host) && (record(host).is_forced || certificates.is_due(host, directory, now_ms))
@@ -48,15 +60,66 @@ pub(super) fn plan(state: &ClusterState, hosts: &BTreeSet<String>, directory: &s
     // again does not use up the CA's limits.
     let orders = names(ORDERS).filter(|host| !is_due(host) && !is_waiting(host)).map(order_key);
     let challenges = names(CHALLENGES).filter(|host| !is_due(host)).map(challenge_key);
-    let expired = certificates.all.iter().filter(|(host, certificate)| {
-        certificate.directory.is_some() && certificate.not_after_ms <= now_ms && !hosts.contains(host)
+    let has_wildcard = |host: &str| {
+        let wildcard = wildcard_for(host).filter(|name| name != host && hosts.contains(name));
+        wildcard.is_some_and(|name| !certificates.is_due(&name, directory, now_ms))
+    };
+    let unused = certificates.all().filter(|(host, certificate)| {
+        let is_replaced = || certificate.app.is_none() && has_wildcard(host);
+        certificate.directory.is_some()
+            && !hosts.contains(*host)
+            && (certificate.not_after_ms <= now_ms || is_replaced())
     });
     let advice = names(RENEWALS).filter(|host| state.setting(&acme_key(host)).is_none()).map(renewal_key);
-    let obsolete = orders.chain(challenges).chain(advice).chain(expired.map(|(host, _)| acme_key(host)));
+    let obsolete = orders.chain(challenges).chain(advice).chain(unused.map(|(host, _)| acme_key(host)));
     let remove = |key: String| SettingWrite::remove(&key).if_version(state.setting_version(&key));
-    Plan {
-        order: hosts.iter().filter(|host| is_due(host) && !is_waiting(host)).cloned().collect(),
-        cleanup: obsolete.take(CLEANUP_BATCH).map(remove).collect(),
+
+    // A client may be waiting for a first certificate, whereas a renewal has weeks.
+    let mut order: Vec<String> =
+        hosts.iter().filter(|host| is_due(host) && !is_waiting(host)).cloned().collect();
+    order.sort_by_cached_key(|host| certificates.covering(host).next().is_some());
+    Plan { order, cleanup: obsolete.chain(on_demand.orphaned).take(CLEANUP_BATCH).map(remove).collect() }
+}
+
+/// The on-demand names that need attention.
+#[derive(Default)]
+struct OnDemand {
+    due: Vec<String>,
+    /// The keys of the records of removed apps. An app that only loses its route keeps its certificates,
+    /// because a rollback may bring the route back.
+    orphaned: Vec<String>,
+}
+
+impl OnDemand {
+    fn of(state: &ClusterState, certificates: &CertificateIndex, directory: &str, now_ms: u64) -> Self {
+        let mut found = Self::default();
+        let is_wanted = |host: &str, app: &AppKey| {
+            let is_valid = |certificate: &Certificate| certificate.not_after_ms > now_ms;
+            let is_failing =
+                state.acme_order(host).is_some_and(|it| it.rejections >= ON_DEMAND_REJECTIONS_MAX);
+            state.has_on_demand_route(app) && (!is_failing || certificates.covering(host).any(is_valid))
+        };
+
+        for (host, certificate) in certificates.all() {
+            let Some(app) = &certificate.app else { continue };
+            let is_current =
+                certificate.renew_at_ms() > now_ms && certificate.directory.as_deref() == Some(directory);
+            if !state.apps.contains_key(app) {
+                found.orphaned.push(acme_key(host));
+            } else if !is_current && certificates.is_due(host, directory, now_ms) && is_wanted(host, app) {
+                found.due.push(host.to_owned());
+            }
+        }
+
+        for (host, setting) in state.settings_under(ORDERS) {
+            let Some(app) = setting.json::<OrderRecord>().and_then(|order| order.app) else { continue };
+            if !state.apps.contains_key(&app) {
+                found.orphaned.push(order_key(host));
+            } else if is_wanted(host, &app) {
+                found.due.push(host.to_owned());
+            }
+        }
+        found
     }
 }
 
@@ -79,7 +142,9 @@ pub(super) fn back_off(
             record.url = None;
             (&mut record.interruptions, AFTER_INTERRUPTION_S)
         }
-        Error::Interrupted(_) | Error::Store(_) => (&mut record.interruptions, AFTER_INTERRUPTION_S),
+        Error::Interrupted(_) | Error::Provider(_) | Error::Store(_) => {
+            (&mut record.interruptions, AFTER_INTERRUPTION_S)
+        }
     };
     let longest_s =
         lifetime_ms.map_or(u64::MAX, |ms| (ms / 1000 / WAITS_PER_LIFETIME).max(SHORTENED_WAIT_MIN_S));
@@ -94,6 +159,7 @@ pub(super) fn back_off(
     if let Error::Validation { challenge, .. } = error {
         record.validation_errors.insert((*challenge).to_owned(), text.clone());
     }
+    record.provider_error = if let Error::Provider(cause) = error { Some(cause.to_string()) } else { None };
     record.last_error = Some(text);
 }
 
@@ -102,10 +168,15 @@ mod tests {
     use super::*;
     use nodectl_model::cluster::settings::SettingChange;
     use nodectl_model::command::{Action, Command};
-    use nodectl_model::ingress::certificates::{Certificate, RenewalAdvice, manual_key};
+    use nodectl_model::ingress::certificates::{RenewalAdvice, manual_key};
+    use nodectl_scheduler::testing::{World, key};
 
     const DAY_MS: u64 = 86_400_000;
     const HOST: &str = "shop.example.com";
+
+    fn plan(state: &ClusterState, hosts: &BTreeSet<String>, directory: &str, now_ms: u64) -> Plan {
+        super::plan(state, &CertificateIndex::of(state), hosts.clone(), directory, now_ms)
+    }
 
     fn state_with(key: String, value: &impl serde::Serialize) -> ClusterState {
         let mut state = ClusterState::default();
@@ -201,6 +272,54 @@ mod tests {
         let state = state_with(acme_key(HOST), &ninety_days(HOST, Some("ca")));
         assert_eq!(plan(&state, &BTreeSet::new(), "ca", 89 * DAY_MS), Plan::default());
         assert_eq!(plan(&state, &BTreeSet::new(), "ca", 90 * DAY_MS).cleanup[0].key, acme_key(HOST));
+    }
+
+    #[test]
+    fn a_hosts_own_certificate_is_removed_once_the_wildcard_has_arrived() {
+        let wildcard: BTreeSet<String> = ["*.example.com".to_owned()].into();
+        let mut state = state_with(acme_key(HOST), &ninety_days(HOST, Some("ca")));
+        assert_eq!(
+            plan(&state, &wildcard, "ca", 0),
+            Plan { order: vec!["*.example.com".into()], cleanup: vec![] }
+        );
+
+        let change =
+            SettingChange::json(acme_key("*.example.com"), &ninety_days("*.example.com", Some("ca")));
+        state.apply(2, &Command::new(state.now, "test", Action::ChangeSettings(vec![change])));
+        let Plan { order, cleanup } = plan(&state, &wildcard, "ca", 0);
+        assert_eq!((order.len(), cleanup.len(), &cleanup[0].key), (0, 1, &acme_key(HOST)));
+    }
+
+    #[test]
+    fn on_demand_names_are_renewed_after_first_orders_and_end_with_their_app() {
+        let mut world = World::new();
+        let text =
+            "app = 'shop'\nimage = 'i'\n[process.web]\nport = 80\n[[route]]\ntls = 'on-demand'\nask = '/ask'";
+        let spec = nodectl_model::manifest::parse("nodectl.toml", text).unwrap().spec;
+        assert_eq!(world.deploy("shop", spec, false).result, None);
+
+        let issued = |host: &str, app: &str| {
+            SettingChange::json(
+                acme_key(host),
+                &Certificate { app: Some(key(app)), ..ninety_days(host, Some("ca")) },
+            )
+        };
+        let ordered = |host: &str, rejections| {
+            let order = OrderRecord { app: Some(key("shop")), rejections, ..OrderRecord::default() };
+            SettingChange::json(order_key(host), &order)
+        };
+        let changes = vec![
+            issued("a.test", "shop"),
+            issued("b.test", "gone"),
+            ordered("c.test", 0),
+            ordered("d.test", 5),
+        ];
+        world.act(Action::ChangeSettings(changes)).into_result().unwrap();
+
+        let Plan { order, cleanup } = plan(&world.state, &BTreeSet::new(), "ca", 61 * DAY_MS);
+        assert_eq!(order, ["c.test", "a.test"]);
+        let removed: Vec<String> = cleanup.into_iter().map(|write| write.key).collect();
+        assert_eq!(removed, [order_key("d.test"), acme_key("b.test")]);
     }
 
     #[test]

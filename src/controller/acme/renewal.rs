@@ -180,7 +180,8 @@ impl Schedule {
         let hosts = state.settings_under(&acme_key("")).map(|(host, _)| host);
         hosts
             .filter(|host| {
-                self.0.get(*host).is_none_or(|next| next.at_ms <= now_ms) && in_use.contains(*host)
+                self.0.get(*host).is_none_or(|next| next.at_ms <= now_ms)
+                    && (in_use.contains(*host) || state.on_demand_app(host).is_some())
             })
             .take(REQUESTS_PER_ROUND)
             .map(str::to_owned)

@@ -22,6 +22,7 @@ mod tests;
 
 pub(crate) use quorum::watch as watch_quorum;
 pub use rules::{RECEIVER_FAILING, fix, rule_names};
+pub(crate) use send::readable;
 pub use send::send_test;
 
 use crate::usage::History;

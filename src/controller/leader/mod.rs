@@ -19,10 +19,11 @@ use crate::store::scheduling::RaftStore;
 use crate::uptests::{self, Tester};
 use crate::usage::History;
 use crate::vault::Vault;
-use crate::{acme, alert, autoscale, rebalance, rewind};
+use crate::{acme, alert, autoscale, dns, rebalance, rewind};
 use nodectl_base::background::{Policy, Tasks};
 use nodectl_model::cluster::features::{LEVEL_2, LEVEL_3};
 use nodectl_raft::Handle;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use supervise::{LeaderWatch, spawn_while_leader};
 
@@ -35,11 +36,13 @@ pub struct Server {
     pub ledger: Ledger,
     /// Whether certificates come from the CA of `nodectl dev` by default.
     pub has_local_ca: bool,
+    /// The HTTP listener of this node's proxy.
+    pub proxy: SocketAddr,
 }
 
 /// Starts the loops of every server, standalone or in a cluster.
 pub fn spawn_server_loops(tasks: &mut Tasks, server: Server) {
-    let Server { raft, vault, usage, ledger, has_local_ca } = server;
+    let Server { raft, vault, usage, ledger, has_local_ca, proxy } = server;
     let leader = LeaderWatch::of_raft(&raft).at_level(LEVEL_2);
 
     // Follows the leadership itself, in steps that the simulator also drives.
@@ -59,8 +62,12 @@ pub fn spawn_server_loops(tasks: &mut Tasks, server: Server) {
     spawn_while_leader(tasks, "autoscaler", Policy::Essential, leader.clone(), start);
 
     let (store, keys) = (raft.clone(), vault.clone());
-    let start = move |_| acme::run(store.clone(), keys.clone(), has_local_ca);
+    let start = move |_| acme::run(store.clone(), keys.clone(), has_local_ca, proxy);
     spawn_while_leader(tasks, "acme", Policy::Essential, leader.clone(), start);
+
+    let (store, keys) = (raft.clone(), vault.clone());
+    let start = move |_| dns::run(store.clone(), keys.clone());
+    spawn_while_leader(tasks, "dns", Policy::Essential, leader.clone().at_level(LEVEL_3), start);
 
     let (store, keys) = (raft.clone(), vault.clone());
     let start = move |term| alert::run(store.clone(), keys.clone(), usage.clone(), term);

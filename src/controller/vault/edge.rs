@@ -1,18 +1,20 @@
-//! Derives a node's edge configuration from the state, decrypting the certificates' keys.
+//! Derives a node's edge configuration from the state, and decrypts the keys of its certificates.
 
 use super::Vault;
 use nodectl_model::ClusterState;
 use nodectl_model::edge::{EdgeCertificate, EdgeConfig, wildcard_for};
 use nodectl_model::ids::NodeId;
-use nodectl_model::ingress::certificates::{CERTIFICATES, CHALLENGES, Certificate};
+use nodectl_model::ingress::certificate_set::{CertificateChanges, ServedCertificate, StoredChanges};
+use nodectl_model::ingress::certificates::{CHALLENGES, Certificate, acme_key};
 use nodectl_model::ingress::options::IngressOption;
 use nodectl_model::ingress::{SSH_KEYS, edge_differs, is_draining};
 use nodectl_model::sign_in::edge::{DashboardEdge, KEY_PURPOSE};
 use nodectl_model::sign_in::signed::Key;
-use std::collections::BTreeSet;
+use std::sync::Arc;
 
 impl Vault {
-    /// The edge configuration of `node` in `state`, or `None` if it is the same as in `previous`.
+    /// The edge configuration of `node` in `state` without certificates, or `None` if neither they nor the
+    /// configuration can differ from those in `previous`.
     #[doc(hidden)]
     pub fn edge_update(
         &self,
@@ -24,12 +26,11 @@ impl Vault {
             return None;
         }
 
-        let names = state.settings_under(CERTIFICATES).map(|(name, _)| name);
-        let certificates: Vec<_> = names.filter_map(|name| self.edge_certificate(state, name)).collect();
         let trusted = IngressOption::TrustedProxies.get(state).into_iter().flat_map(|list| list.split(','));
         Some(EdgeConfig {
-            pending_hosts: pending_hosts(state, &certificates),
-            certificates,
+            certificates: Vec::new(),
+            pending_hosts: pending_hosts(state),
+            has_on_demand: state.apps.keys().any(|app| state.has_on_demand_route(app)),
             challenges: state.settings_under(CHALLENGES).filter_map(|(_, setting)| setting.json()).collect(),
             tcp: state.apps.keys().flat_map(|app| state.public_ports(app)).collect(),
             trusted_proxies: trusted.map(str::to_owned).collect(),
@@ -41,25 +42,38 @@ impl Vault {
         })
     }
 
-    fn edge_certificate(&self, state: &ClusterState, name: &str) -> Option<EdgeCertificate> {
-        let key = format!("{CERTIFICATES}{name}");
-        let Certificate { hosts, not_after_ms, chain_pem, .. } = state.setting(&key)?.json()?;
-        let secret = self.open_setting(state, &key);
+    /// Decrypts the added certificates.
+    #[doc(hidden)]
+    pub fn open_certificates(&self, state: &ClusterState, changes: StoredChanges) -> CertificateChanges {
+        let added =
+            changes.added.into_iter().filter_map(|(id, key)| Some((id, self.open_certificate(state, &key)?)));
+        CertificateChanges { added: added.collect(), removed: changes.removed }
+    }
+
+    fn open_certificate(&self, state: &ClusterState, key: &str) -> Option<Arc<ServedCertificate>> {
+        let Certificate { hosts, not_after_ms, chain_pem, app, .. } = state.setting(key)?.json()?;
+        let secret = self.open_setting(state, key);
         let secret = secret.inspect_err(|error| tracing::warn!(%error, "skipping a certificate")).ok()?;
-        Some(EdgeCertificate { hosts, not_after_ms, chain_pem, key_pem: secret.as_variable()?.to_owned() })
+
+        let certificate =
+            EdgeCertificate { hosts, not_after_ms, chain_pem, key_pem: secret.as_variable()?.to_owned() };
+        Some(Arc::new(ServedCertificate { certificate, app }))
     }
 }
 
-fn pending_hosts(state: &ClusterState, certificates: &[EdgeCertificate]) -> Vec<String> {
-    let names: BTreeSet<&String> = certificates.iter().flat_map(|certificate| &certificate.hosts).collect();
+/// Includes hosts that an upload covers, because finding those would mean parsing every upload.
+fn pending_hosts(state: &ClusterState) -> Vec<String> {
+    let is_issued = |name: &str| state.setting(&acme_key(name)).is_some();
     let is_covered =
-        |host: &String| names.contains(host) || wildcard_for(host).is_some_and(|name| names.contains(&name));
+        |host: &String| is_issued(host) || wildcard_for(host).is_some_and(|name| is_issued(&name));
     state.acme_hosts().into_iter().filter(|host| !is_covered(host)).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nodectl_model::cluster::settings::SettingChange;
+    use nodectl_model::command::Action;
     use nodectl_model::manifest;
     use nodectl_model::resources::Resources;
     use nodectl_scheduler::testing::World;
@@ -75,13 +89,8 @@ mod tests {
         assert_eq!(world.deploy("shop", spec, false).result, None);
 
         assert!(edge_differs(&before, &world.state, NodeId(1)));
-        assert_eq!(pending_hosts(&world.state, &[]), ["shop.example.com"]);
-        let wildcard = EdgeCertificate {
-            hosts: vec!["*.example.com".into()],
-            not_after_ms: 0,
-            chain_pem: String::new(),
-            key_pem: String::new(),
-        };
-        assert!(pending_hosts(&world.state, &[wildcard]).is_empty());
+        assert_eq!(pending_hosts(&world.state), ["shop.example.com"]);
+        world.act(Action::ChangeSettings(vec![SettingChange::set(acme_key("*.example.com"), "{}")]));
+        assert!(pending_hosts(&world.state).is_empty());
     }
 }

@@ -9,6 +9,7 @@ use hpke::{Deserializable, Kem, OpModeR, OpModeS, Serializable};
 use nodectl_model::app::secret::{SecretId, SecretValue};
 use nodectl_model::edge::EdgeConfig;
 use nodectl_model::ids::{NodeId, SecretName, TenantName};
+use nodectl_model::ingress::certificate_set::CertificateChanges;
 use nodectl_proto::v1;
 use prost::Message;
 use std::collections::BTreeMap;
@@ -69,6 +70,18 @@ impl NodeKey {
             .map_err(|_| Error::OtherNode)
     }
 
+    /// Opens a box from [`BoxTo::seal_certificates`].
+    #[doc(hidden)]
+    pub fn open_certificates(
+        &self,
+        cluster: u128,
+        node: NodeId,
+        sealed: &v1::SealedSecrets,
+    ) -> Result<CertificateChanges, Error> {
+        serde_json::from_slice(&self.decrypt(&bound("certificates", cluster, node), sealed)?)
+            .map_err(|_| Error::OtherNode)
+    }
+
     fn decrypt(&self, info: &[u8], sealed: &v1::SealedSecrets) -> Result<Zeroizing<Vec<u8>>, Error> {
         let start = <X25519HkdfSha256 as Kem>::EncappedKey::from_bytes(&sealed.encapsulated_key);
         let start = start.map_err(|_| Error::OtherNode)?;
@@ -104,6 +117,11 @@ impl BoxTo {
     #[doc(hidden)]
     pub fn seal_edge(&self, config: &EdgeConfig) -> Result<v1::SealedSecrets, Error> {
         self.encrypt("edge", &config.to_json())
+    }
+
+    #[doc(hidden)]
+    pub fn seal_certificates(&self, changes: &CertificateChanges) -> Result<v1::SealedSecrets, Error> {
+        self.encrypt("certificates", &changes.to_json())
     }
 
     fn encrypt(&self, purpose: &str, plain: &[u8]) -> Result<v1::SealedSecrets, Error> {

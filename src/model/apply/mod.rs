@@ -302,6 +302,7 @@ impl ClusterState {
         )
         .node = Some(node.id);
         fx.touched.nodes.insert(node.id);
+        self.settings.remove(&crate::ingress::serving::leaving_key(node.id));
         self.nodes.insert(node.id, Arc::new(node));
 
         Ok(Reply::Done)

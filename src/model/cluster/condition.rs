@@ -40,6 +40,8 @@ pub enum Kind {
     LinkBlocked,
     ContainerNetwork,
     NoUserNamespaces,
+    DnsFailing,
+    NotifyFailing,
     DiskPressure,
     DuplicateIdentity,
     ClockSkew,
@@ -62,7 +64,13 @@ impl Kind {
 
     #[doc(hidden)]
     pub fn all() -> impl Iterator<Item = Kind> {
-        Kind::ALL.into_iter().chain([Kind::VolumeMissing, Kind::AddressUnavailable, Kind::ContainerNetwork])
+        Kind::ALL.into_iter().chain([
+            Kind::VolumeMissing,
+            Kind::DnsFailing,
+            Kind::NotifyFailing,
+            Kind::AddressUnavailable,
+            Kind::ContainerNetwork,
+        ])
     }
 
     pub fn as_str(self) -> &'static str {
@@ -77,6 +85,8 @@ impl Kind {
             Kind::LinkBlocked => "link-blocked",
             Kind::ContainerNetwork => "container-network",
             Kind::NoUserNamespaces => "no-user-namespaces",
+            Kind::DnsFailing => "dns-failing",
+            Kind::NotifyFailing => "notify-failing",
             Kind::DiskPressure => "disk-pressure",
             Kind::DuplicateIdentity => "duplicate-identity",
             Kind::ClockSkew => "clock-skew",
@@ -119,6 +129,10 @@ impl Kind {
                 "use Linux 5.19 or later with the data directory on ext4, xfs or btrfs, \
                  then restart the node; only processes with userns = \"host\" are placed there until then"
             }
+            Kind::DnsFailing => {
+                "see `nodectl dns status`, then restore the provider or correct its settings with `nodectl dns set`"
+            }
+            Kind::NotifyFailing => "restore the webhook, or correct it with `nodectl dns notify set`",
             Kind::DiskPressure => {
                 "remove old images (`nodectl image rm`) or volumes, or enlarge the disk; unneeded image copies are collected automatically"
             }
@@ -225,6 +239,7 @@ impl ClusterState {
             all.push(Condition::of_app(Kind::VolumeStranded, &record.key.app, message));
         }
         all.extend(self.missing_volumes());
+        all.extend(self.dns_conditions());
         all.extend(self.floating_addresses().into_iter().filter_map(|record| {
             let message =
                 format!("no node serves the floating address {}: {}", record.address, record.problem?);

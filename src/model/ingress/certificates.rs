@@ -3,9 +3,10 @@
 use crate::ClusterState;
 use crate::cluster::settings::Setting;
 use crate::edge::wildcard_for;
-use crate::ids::TenantName;
+use crate::ids::{AppKey, TenantName};
+use crate::project::common::differing;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 /// Followed by `manual/NAME`, `tenant/TENANT/NAME` or `acme/HOST`. The secret is the private key in PEM.
@@ -66,6 +67,9 @@ pub struct Certificate {
     /// When the host's last few certificates from that directory became valid, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier_issues_ms: Vec<u64>,
+    /// The app that has the host as an on-demand name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub app: Option<AppKey>,
     /// Stored separately. [`CertificateIndex::of`] and `ClusterState::acme_certificate` fill it in.
     #[serde(skip)]
     pub advice: Option<RenewalAdvice>,
@@ -135,6 +139,12 @@ pub struct OrderRecord {
     /// The last failed validation of each challenge type. Often only one of them names the cause.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub validation_errors: BTreeMap<String, String>,
+    /// The app that has approved the host as an on-demand name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub app: Option<AppKey>,
+    /// Set if the last attempt failed at the DNS provider.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub provider_error: Option<String>,
 }
 
 impl OrderRecord {
@@ -147,46 +157,79 @@ impl OrderRecord {
     }
 }
 
-/// The stored certificates, indexed by the names that they cover.
+/// The stored certificates without their chains, indexed by the names that they cover.
 #[derive(Debug, Default)]
 pub struct CertificateIndex {
-    /// Each with its name, in key order. The name of a tenant's upload is `TENANT/NAME`.
-    pub all: Vec<(String, Certificate)>,
-    by_host: BTreeMap<String, Vec<usize>>,
+    /// By the key of the setting, without [`CERTIFICATES`].
+    by_key: BTreeMap<String, Certificate>,
+    by_host: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl CertificateIndex {
     pub fn of(state: &ClusterState) -> Self {
-        let all = state.settings_under(CERTIFICATES);
-        let mut index = Self::parse(all.filter_map(|(key, setting)| Some((key.split_once('/')?.1, setting))));
-        for (host, certificate) in index.all.iter_mut().filter(|(_, one)| one.directory.is_some()) {
-            certificate.advice = advice(state, host);
-        }
-        index
-    }
-
-    /// The uploads that can serve `tenant`: the cluster's and its own, here without `TENANT/`.
-    pub fn of_uploads(state: &ClusterState, tenant: &TenantName) -> Self {
-        Self::parse(
-            state.settings_under(&manual_key("")).chain(state.settings_under(&tenant_key(tenant, ""))),
-        )
-    }
-
-    fn parse<'a>(settings: impl Iterator<Item = (&'a str, &'a Setting)>) -> Self {
         let mut index = Self::default();
-        for (name, setting) in settings {
-            let Some(certificate) = setting.json::<Certificate>() else { continue };
-            for host in &certificate.hosts {
-                index.by_host.entry(host.clone()).or_default().push(index.all.len());
+        state.settings_under(CERTIFICATES).for_each(|(key, setting)| index.insert(state, key, setting));
+        index
+    }
+
+    /// The uploads that can serve `tenant`: the cluster's and its own.
+    pub fn of_uploads(state: &ClusterState, tenant: &TenantName) -> Self {
+        let mut index = Self::default();
+        for prefix in [manual_key(""), tenant_key(tenant, "")] {
+            for (name, setting) in state.settings_under(&prefix) {
+                index.insert(state, &format!("{}{name}", &prefix[CERTIFICATES.len()..]), setting);
             }
-            index.all.push((name.to_owned(), certificate));
         }
         index
     }
 
-    pub fn covering(&self, host: &str) -> impl Iterator<Item = &Certificate> {
+    /// Turns the index of `old` into that of `new`, parsing only the certificates that differ.
+    pub fn follow(&mut self, old: &ClusterState, new: &ClusterState) {
+        let affected = |key: &str| match key.strip_prefix(RENEWALS) {
+            Some(host) => Some(acme_key(host)),
+            None => key.starts_with(CERTIFICATES).then(|| key.to_owned()),
+        };
+        let keys: BTreeSet<String> =
+            differing(&old.settings, &new.settings).filter_map(|(key, _)| affected(key)).collect();
+
+        for key in &keys {
+            let short = &key[CERTIFICATES.len()..];
+            self.remove(short);
+            if let Some(setting) = new.setting(key) {
+                self.insert(new, short, setting);
+            }
+        }
+    }
+
+    /// Each with its name, in key order. The name of a tenant's upload is `TENANT/NAME`.
+    pub fn all(&self) -> impl Iterator<Item = (&str, &Certificate)> {
+        self.by_key.iter().filter_map(|(key, certificate)| Some((key.split_once('/')?.1, certificate)))
+    }
+
+    fn insert(&mut self, state: &ClusterState, key: &str, setting: &Setting) {
+        let Some(mut certificate) = setting.json::<Certificate>() else { return };
+        certificate.chain_pem = String::new();
+        certificate.advice = key.strip_prefix("acme/").and_then(|host| advice(state, host));
+
+        for host in &certificate.hosts {
+            self.by_host.entry(host.clone()).or_default().insert(key.to_owned());
+        }
+        self.by_key.insert(key.to_owned(), certificate);
+    }
+
+    fn remove(&mut self, key: &str) {
+        for host in self.by_key.remove(key).unwrap_or_default().hosts {
+            let Some(keys) = self.by_host.get_mut(&host) else { continue };
+            keys.remove(key);
+            if keys.is_empty() {
+                self.by_host.remove(&host);
+            }
+        }
+    }
+
+    pub fn covering<'a>(&'a self, host: &str) -> impl Iterator<Item = &'a Certificate> + use<'a> {
         let wildcard = wildcard_for(host).and_then(|name| self.by_host.get(&name));
-        self.by_host.get(host).into_iter().chain(wildcard).flatten().map(|at| &self.all[*at].1)
+        self.by_host.get(host).into_iter().chain(wildcard).flatten().map(|key| &self.by_key[key])
     }
 
     /// Whether `host` needs a certificate from `directory`. One from another directory does not

@@ -1,15 +1,19 @@
 //! Rules for incoming traffic beyond routes: the cluster domain, certificates and public TCP ports.
 //! The records are cluster settings; `model::edge` is the form in which a proxy receives them.
 
+pub mod certificate_set;
 pub mod certificates;
 pub mod dashboard;
+pub mod on_demand;
 pub mod options;
+pub mod serving;
 
 use super::app::AppSpec;
 use super::apply::Effects;
 use super::cluster::settings::SettingChange;
 use super::command::Rejection;
-use super::edge::TcpTarget;
+use super::dns::Provider;
+use super::edge::{TcpTarget, wildcard_for};
 use super::ids::{AppKey, NodeId, TenantName};
 use super::internal::tcp_services;
 use super::project::common::differing;
@@ -28,6 +32,8 @@ use std::sync::Arc;
 const PREFIX: &str = "ingress/";
 /// Followed by a fingerprint: the keys that may `git push`.
 pub const SSH_KEYS: &str = "ingress/ssh-key/";
+/// Failed attempts after which the hosts under a wildcard stop waiting for it.
+const WILDCARD_ATTEMPTS: u32 = 2;
 /// The options on which every app's routing rules depend.
 const DOMAIN_OPTIONS: [IngressOption; 2] = [IngressOption::Domain, IngressOption::DomainTls];
 
@@ -44,17 +50,21 @@ pub fn is_orderable(host: &str) -> bool {
         && host.parse::<IpAddr>().is_err()
 }
 
+/// Whether the node's health endpoint should turn load balancers away.
 pub fn is_draining(state: &ClusterState, node: NodeId) -> bool {
-    state.nodes.get(&node).is_some_and(|node| node.draining)
+    state.nodes.get(&node).is_some_and(|node| node.draining) || state.is_leaving(node)
 }
 
 /// Whether the edge configuration of `node` may differ between two states. Costs only their difference.
 pub fn edge_differs(old: &ClusterState, new: &ClusterState, node: NodeId) -> bool {
-    is_draining(old, node) != is_draining(new, node)
+    old.incarnation != new.incarnation
+        || is_draining(old, node) != is_draining(new, node)
         || differing(&old.settings, &new.settings).any(|(key, _)| key.starts_with(PREFIX))
         || crate::sign_in::edge::differs(old, new, node)
         || differing(&old.apps, &new.apps).any(|(app, _)| {
-            old.public_ports(app) != new.public_ports(app) || old.acme_hosts_of(app) != new.acme_hosts_of(app)
+            old.public_ports(app) != new.public_ports(app)
+                || old.has_on_demand_route(app) != new.has_on_demand_route(app)
+                || old.acme_hosts_of(app) != new.acme_hosts_of(app)
         })
 }
 
@@ -85,10 +95,11 @@ impl ClusterState {
         rules
     }
 
-    /// The hosts for which an app asks for HTTPS.
+    /// The hosts for which an app asks for HTTPS, apart from on-demand names.
     #[doc(hidden)]
     pub fn tls_hosts(&self, app: &AppKey, spec: &AppSpec) -> BTreeSet<(String, TlsMode)> {
-        let written = spec.routes.iter().filter_map(|route| Some((route.host.clone()?, route.options.tls)));
+        let routes = spec.routes.iter().filter(|route| route.options.ask.is_none());
+        let written = routes.filter_map(|route| Some((route.host.clone()?, route.options.tls)));
         written.chain(self.domain_host(app, spec)).filter(|(_, tls)| *tls != TlsMode::Off).collect()
     }
 
@@ -106,10 +117,18 @@ impl ClusterState {
         specs.flat_map(|(app, spec)| self.tls_hosts(app, spec)).collect()
     }
 
-    /// The hosts that get their certificates through ACME.
+    /// The hosts and wildcards that want certificates through ACME, apart from on-demand names.
     #[doc(hidden)]
     pub fn acme_hosts(&self) -> BTreeSet<String> {
-        automatic_hosts(self.all_tls_hosts())
+        let provider = self.dns_provider();
+        let of_apps =
+            self.live_specs().flat_map(|(app, spec)| self.app_acme_hosts(provider.as_ref(), app, spec));
+
+        let is_automatic = IngressOption::DomainTls.get(self).is_none_or(|mode| mode == "auto");
+        let domain = IngressOption::Domain.get(self).filter(|_| is_automatic);
+        let own = domain.map(|domain| (format!("*.{domain}"), TlsMode::Auto)).into_iter();
+        let own = own.chain(self.dashboard_tls_host()).collect();
+        of_apps.chain(self.automatic_hosts(provider.as_ref(), &TenantName::default_tenant(), own)).collect()
     }
 
     /// [`Self::acme_hosts`] of one app.
@@ -117,7 +136,53 @@ impl ClusterState {
     pub fn acme_hosts_of(&self, key: &AppKey) -> BTreeSet<String> {
         let app = self.apps.get(key).filter(|app| !app.removing);
         let releases = app.into_iter().flat_map(|app| self.current_releases(app));
-        automatic_hosts(releases.flat_map(|release| self.tls_hosts(key, &release.spec)))
+        releases.flat_map(|release| self.acme_hosts_for(key, &release.spec)).collect()
+    }
+
+    /// [`Self::acme_hosts`] of one release.
+    #[doc(hidden)]
+    pub fn acme_hosts_for(&self, app: &AppKey, spec: &AppSpec) -> BTreeSet<String> {
+        self.app_acme_hosts(self.dns_provider().as_ref(), app, spec)
+    }
+
+    /// `hosts` without those that a wildcard among them covers. While the wildcard's orders keep failing,
+    /// each host gets its own certificate, so that a broken DNS provider takes no site down.
+    #[doc(hidden)]
+    pub fn hosts_to_order(&self, hosts: &BTreeSet<String>) -> BTreeSet<String> {
+        let is_failing = |wildcard: &String| {
+            self.acme_order(wildcard)
+                .is_some_and(|order| order.rejections + order.interruptions >= WILDCARD_ATTEMPTS)
+        };
+        let working: BTreeSet<&String> =
+            hosts.iter().filter(|host| host.starts_with('*') && !is_failing(host)).collect();
+
+        let is_covered =
+            |host: &str| wildcard_for(host).is_some_and(|name| name != host && working.contains(&name));
+        hosts.iter().filter(|host| !is_covered(host)).cloned().collect()
+    }
+
+    fn app_acme_hosts(&self, provider: Option<&Provider>, app: &AppKey, spec: &AppSpec) -> BTreeSet<String> {
+        let mut hosts = self.tls_hosts(app, spec);
+        hosts.extend(self.domain_host(app, spec).and_then(|(host, tls)| Some((wildcard_for(&host)?, tls))));
+        self.automatic_hosts(provider, &app.tenant, hosts)
+    }
+
+    /// Selects the hosts that a CA can validate. A wildcard needs dns-01.
+    fn automatic_hosts(
+        &self,
+        provider: Option<&Provider>,
+        tenant: &TenantName,
+        hosts: BTreeSet<(String, TlsMode)>,
+    ) -> BTreeSet<String> {
+        let domain = IngressOption::Domain.get(self);
+        let is_possible = |host: &str| match host.strip_prefix("*.") {
+            Some(parent) => {
+                is_orderable(parent) && provider.is_some_and(|it| it.permits(tenant, host, domain))
+            }
+            None => is_orderable(host),
+        };
+        let hosts = hosts.into_iter().filter(|(host, tls)| *tls == TlsMode::Auto && is_possible(host));
+        hosts.map(|(host, _)| host).collect()
     }
 
     /// The certificate that ACME issued for `host`, with the CA's advice on its renewal.
@@ -199,16 +264,10 @@ impl ClusterState {
         }
     }
 
-    fn live_specs(&self) -> impl Iterator<Item = (&AppKey, &AppSpec)> {
+    pub(crate) fn live_specs(&self) -> impl Iterator<Item = (&AppKey, &AppSpec)> {
         let apps = self.apps.values().filter(|app| !app.removing);
         apps.flat_map(|app| self.current_releases(app)).map(|release| (&release.app, &*release.spec))
     }
-}
-
-/// Selects the hosts that get their certificates through ACME.
-pub fn automatic_hosts(hosts: impl IntoIterator<Item = (String, TlsMode)>) -> BTreeSet<String> {
-    let hosts = hosts.into_iter().filter(|(host, tls)| *tls == TlsMode::Auto && is_orderable(host));
-    hosts.map(|(host, _)| host).collect()
 }
 
 /// The hosts that `spec` routes as a whole, as opposed to under a path.

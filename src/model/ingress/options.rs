@@ -13,6 +13,8 @@ pub const EAB_KEY: &str = "acme-eab-key";
 const NAME_BYTES_MAX: usize = 512;
 /// Leaves room for an app name of 63 characters and a dot within the 253 of a host name.
 const DOMAIN_BYTES_MAX: usize = 189;
+/// More than the cluster can order in an hour.
+const RATE_MAX: u32 = 100_000;
 
 /// A cluster-wide option, stored as one setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,10 +33,12 @@ pub enum IngressOption {
     AcmeProfile,
     /// The key id of an external account binding. The setting's secret is the HMAC key.
     AcmeEabKid,
+    /// New on-demand names per tenant and hour.
+    OnDemandRate,
 }
 
 impl IngressOption {
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::Domain,
         Self::DomainTls,
         Self::DashboardHost,
@@ -47,6 +51,7 @@ impl IngressOption {
         Self::AcmeCa,
         Self::AcmeProfile,
         Self::AcmeEabKid,
+        Self::OnDemandRate,
     ];
 
     /// The key of the setting.
@@ -64,6 +69,7 @@ impl IngressOption {
             Self::AcmeCa => "ingress/acme-ca",
             Self::AcmeProfile => "ingress/acme-profile",
             Self::AcmeEabKid => "ingress/acme-eab-kid",
+            Self::OnDemandRate => "ingress/on-demand-rate",
         }
     }
 
@@ -98,9 +104,10 @@ impl IngressOption {
             Self::ProxyProtocol => switch(value),
             Self::AcmeDirectory => directory(value),
             Self::AcmeEmail => email(value),
-            Self::AcmeChallenge => one_of(value, &["auto", "http-01", "tls-alpn-01"]),
+            Self::AcmeChallenge => one_of(value, &["auto", "http-01", "tls-alpn-01", "dns-01"]),
             Self::AcmeCa => Ok(value.to_owned()),
             Self::AcmeProfile | Self::AcmeEabKid => name_from_ca(value),
+            Self::OnDemandRate => hourly_rate(value),
         };
 
         normal.map_err(|problem| format!("invalid {} {value:?}: {problem}", self.name()))
@@ -122,6 +129,12 @@ fn switch(value: &str) -> Result<String, String> {
         "off" | "false" | "no" => Ok("off".into()),
         _ => Err("use on or off".into()),
     }
+}
+
+fn hourly_rate(value: &str) -> Result<String, String> {
+    let number = value.trim_end_matches("/hour").trim_end_matches("/h").parse::<u32>().ok();
+    let rate = number.filter(|rate| *rate <= RATE_MAX).map(|rate| rate.to_string());
+    rate.ok_or_else(|| format!("use a number of names per hour, from 0 to {RATE_MAX}"))
 }
 
 fn domain(value: &str) -> Result<String, String> {
@@ -230,7 +243,8 @@ mod tests {
             (DashboardHost, "*.example.com", "one host name"),
             (TrustedProxies, "10.0.0.0/8,10.0.0.0/33", "\"10.0.0.0/33\" is not"),
             (AcmeDirectory, "http://ca.example/dir", "https://"),
-            (AcmeChallenge, "dns-01", "http-01, tls-alpn-01"),
+            (AcmeChallenge, "dns", "http-01, tls-alpn-01, dns-01"),
+            (OnDemandRate, "5/s", "per hour"),
         ] {
             let error = option.normalize(typed).unwrap_err();
             assert!(error.contains(cause), "{error}");

@@ -3,8 +3,10 @@
 use super::public_process;
 use crate::app::{AppSpec, RouteSpec};
 use crate::ids::{AppKey, ProcessKey, ProcessName};
+use crate::ingress::on_demand::{rule_host, takes_any_name};
 use crate::routes::options::{RouteOptions, TlsMode};
 use crate::routes::{Rule, path_matches};
+use crate::tenant::handover::is_exclusive;
 use crate::tenant::hosts::LOCALHOST;
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -13,9 +15,22 @@ use std::sync::Arc;
 ///
 /// A route without a host matches any host in the default tenant, and only the app's own hosts in the others.
 pub fn rules(key: &AppKey, spec: &AppSpec) -> Vec<Rule> {
-    let written = spec.routes.iter().filter(|route| route.host.is_some() || key.tenant.is_default());
+    let written = spec.routes.iter().filter(|route| is_exclusive(key, route));
     let implicit = implicit_rules(key, spec, &key.default_host(LOCALHOST));
-    written.map(|route| rule(key, route)).chain(implicit).collect()
+    written.map(|route| rule(key, route)).chain(implicit).chain(on_demand_rules(key, spec)).collect()
+}
+
+/// Returns the rules for the app's on-demand names. All routes without a host apply to them, so that such a
+/// name is no way around one with access restrictions.
+fn on_demand_rules(key: &AppKey, spec: &AppSpec) -> Vec<Rule> {
+    let Some(on_demand) = spec.routes.iter().find(|route| takes_any_name(route)) else { return Vec::new() };
+    let secured = |route: &RouteSpec| {
+        let mut options = (*route.options).clone();
+        options.tls = TlsMode::Auto;
+        options.https_redirect = options.https_redirect.or(on_demand.options.https_redirect);
+        Rule { host: Some(rule_host(key)), options: Arc::new(options), ..rule(key, route) }
+    };
+    spec.routes.iter().filter(|route| route.host.is_none()).map(secured).collect()
 }
 
 /// Returns the rules for a host that the app gets without a route, such as `APP.localhost`.
@@ -69,8 +84,13 @@ pub(crate) fn implicit_rules_to(key: &AppKey, spec: &AppSpec, host: &str, main: 
             continue;
         }
         // The route's certificate does not cover this host.
-        let options =
-            RouteOptions { tls: TlsMode::Off, https_redirect: None, hsts: None, ..(*route.options).clone() };
+        let options = RouteOptions {
+            tls: TlsMode::Off,
+            ask: None,
+            https_redirect: None,
+            hsts: None,
+            ..(*route.options).clone()
+        };
         rules.push(Rule { host: Some(host.to_owned()), options: Arc::new(options), ..rule(key, &route) });
     }
     rules

@@ -36,6 +36,8 @@ pub struct RouteOptions {
     pub response_headers: BTreeMap<String, Option<String>>,
 
     pub tls: TlsMode,
+    /// Makes certificates on-demand: the path at which the app approves each name. `tls` is then `Auto`.
+    pub ask: Option<String>,
     /// `None`: redirect if `tls` is on.
     pub https_redirect: Option<bool>,
     /// Value of `Strict-Transport-Security`.

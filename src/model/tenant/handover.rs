@@ -7,6 +7,7 @@ use crate::ClusterState;
 use crate::app::{App, AppSpec, RouteSpec};
 use crate::cluster::features::LEVEL_3;
 use crate::ids::AppKey;
+use crate::ingress::on_demand::takes_any_name;
 
 impl ClusterState {
     /// Whether `giver` has a route of `taker` now, and shares none with it once both have these specs.
@@ -45,12 +46,15 @@ impl ClusterState {
     }
 }
 
-/// Outside the default tenant, a route without a host applies only to its app's default hosts.
-pub(super) fn is_exclusive(key: &AppKey, route: &RouteSpec) -> bool {
-    route.host.is_some() || key.tenant.is_default()
+/// Outside the default tenant, a route without a host applies only to its app's default hosts. So does one
+/// for on-demand names in any tenant.
+pub(crate) fn is_exclusive(key: &AppKey, route: &RouteSpec) -> bool {
+    route.host.is_some() || (key.tenant.is_default() && !takes_any_name(route))
 }
 
 /// Whether `spec` has a route with the same host and path.
 pub(super) fn contains(spec: &AppSpec, route: &RouteSpec) -> bool {
-    spec.routes.iter().any(|other| other.host == route.host && other.path == route.path)
+    spec.routes
+        .iter()
+        .any(|other| other.host == route.host && other.path == route.path && !takes_any_name(other))
 }

@@ -1,7 +1,8 @@
 //! Host ownership: the default hosts of apps, and the hosts that a tenant may route or certify.
 //!
 //! Claims are derived, not stored. A tenant claims the hosts of its uploaded certificates, and those
-//! that its apps route in the serving, target or last deployed release. Under `localhost` and the
+//! that its apps route in the serving, target or last deployed release, and its on-demand names.
+//! Under `localhost` and the
 //! cluster domain, hosts are reserved: `*.TENANT.DOMAIN` for that tenant, the rest for the default one.
 
 use super::handover::{contains, is_exclusive};
@@ -141,8 +142,9 @@ impl ClusterState {
         let foreign = LazyCell::new(|| self.claims(|owner| owner != tenant));
         let own = LazyCell::new(|| self.claims(|owner| owner == tenant));
         for host in hosts {
+            let on_demand = |()| self.check_claim(tenant, host, &self.foreign_on_demand_names(tenant, host));
             // A claim stays valid when a new tenant's reservation covers it.
-            if let Err(problem) = self.check_claim(tenant, host, &foreign)
+            if let Err(problem) = self.check_claim(tenant, host, &foreign).and_then(on_demand)
                 && !own.iter().any(|(_, claimed)| claimed == host)
             {
                 return Err(Rejection::Conflict(problem));
@@ -150,6 +152,11 @@ impl ClusterState {
         }
 
         Ok(())
+    }
+
+    /// Whether `host` is neither reserved for another tenant nor claimed by one.
+    pub(crate) fn may_claim(&self, tenant: &TenantName, host: &str) -> bool {
+        self.check_claim(tenant, host, &self.claims(|owner| owner != tenant)).is_ok()
     }
 
     /// The error names neither the other tenant nor its hosts.
@@ -301,6 +308,6 @@ fn covers(pattern: &str, host: &str) -> bool {
 }
 
 /// Whether some request could match both hosts or wildcards.
-pub(super) fn overlaps(one: &str, other: &str) -> bool {
+pub(crate) fn overlaps(one: &str, other: &str) -> bool {
     one == other || covers(one, other) || covers(other, one)
 }

@@ -2,7 +2,7 @@
 
 pub mod change;
 mod dashboard_host;
-mod handover;
+pub(crate) mod handover;
 pub mod hosts;
 pub mod network;
 mod owners;

@@ -1,16 +1,18 @@
 //! Connects the cluster's ingress state to this node's proxy: listeners and certificates.
 
 use crate::state::source::StateSource;
-use crate::state::worker::Link;
+use crate::state::worker::{Link, WorkerState};
 use nodectl_api::IngressStatus;
 use nodectl_base::background::{Policy, Tasks};
 use nodectl_base::clock;
 use nodectl_controller::vault::Vault;
-use nodectl_model::edge::{EdgeCertificate, EdgeConfig, HttpsListen, covers};
+use nodectl_model::edge::{EdgeCertificate, EdgeConfig, HttpsListen, wildcard_for};
 use nodectl_model::ids::{NodeId, ViewVersion};
+use nodectl_model::ingress::certificate_set::{CertificateSet, StoredChanges};
 use nodectl_model::project::view_version;
 use nodectl_model::routes::RoutingTable;
 use nodectl_pki::LocalCa;
+use nodectl_proto::v1::SealedSecrets;
 use nodectl_proxy::{ListenerProtocol, Supervisor};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -22,6 +24,9 @@ use tokio::sync::watch;
 /// Time for an adopted proxy to close a listener whose port is needed again.
 const RELEASE_DELAY: Duration = Duration::from_millis(500);
 const BIND_RETRY: Duration = Duration::from_secs(2);
+
+/// `None` until the state has arrived.
+type Configs = Option<(EdgeConfig, CertificateSet)>;
 
 /// The HTTPS set-up of a node that `nodectl dev` runs.
 #[derive(Clone, Debug)]
@@ -124,23 +129,26 @@ impl Ingress {
         spawn(tasks, "edge", self.publish(configs));
     }
 
-    async fn publish(mut self, mut configs: watch::Receiver<Option<EdgeConfig>>) {
+    async fn publish(mut self, mut configs: watch::Receiver<Configs>) {
         let mut tables = self.supervisor.tables();
-        let mut published = None;
+        let mut published: Configs = None;
         loop {
             let (config, table) = (configs.borrow_and_update().clone(), tables.borrow_and_update().clone());
             // Without the table's hosts, an adopted proxy would lose its local certificates.
-            if let Some(mut config) = config.filter(|_| self.local_ca.is_none() || table.is_some()) {
+            if let Some((mut config, certificates)) =
+                config.filter(|_| self.local_ca.is_none() || table.is_some())
+            {
                 config.https_port = self.status.borrow().https_port;
                 if let Some(table) = table {
-                    self.add_local_certificates(&mut config, &table);
+                    self.add_local_certificates(&mut config, &certificates, &table);
                 }
-                if published.as_ref() != Some(&config) {
-                    self.supervisor.edge().publish(&config);
+                let current = Some((config.clone(), certificates.clone()));
+                if published != current {
+                    self.supervisor.edge().publish(config.clone(), certificates);
                 }
                 self.bind_tcp_ports(&config);
                 self.status.send_modify(|status| status.has_ssh_keys = config.has_ssh_keys);
-                published = Some(config);
+                published = current;
             }
 
             let has_closed_ports = !self.status.borrow().closed_ports.is_empty();
@@ -153,13 +161,25 @@ impl Ingress {
     }
 
     /// Covers each routed host that has no stored certificate.
-    fn add_local_certificates(&mut self, config: &mut EdgeConfig, table: &RoutingTable) {
+    fn add_local_certificates(
+        &mut self,
+        config: &mut EdgeConfig,
+        stored: &CertificateSet,
+        table: &RoutingTable,
+    ) {
         let Some(ca) = &self.local_ca else { return };
         let dashboard = config.dashboard.as_ref().map(|dashboard| dashboard.address.host.clone());
         let mut hosts: BTreeSet<&str> = table.rules.iter().filter_map(|rule| rule.host.as_deref()).collect();
         hosts.extend(dashboard.as_deref());
         hosts.insert("localhost");
-        hosts.retain(|host| !config.certificates.iter().any(|stored| covers(&stored.hosts, host)));
+
+        let stored = stored.0.values().map(|served| &served.certificate).chain(&config.certificates);
+        let names: BTreeSet<&str> = stored.flat_map(|it| &it.hosts).map(String::as_str).collect();
+        let is_covered = |host: &str| {
+            names.contains(host) || wildcard_for(host).is_some_and(|it| names.contains(it.as_str()))
+        };
+        // The rules for on-demand names have a placeholder in parentheses as their host.
+        hosts.retain(|host| !is_covered(host) && !host.starts_with('('));
         self.issued.retain(|host, _| hosts.remove(host.as_str()));
 
         for host in hosts {
@@ -208,32 +228,40 @@ async fn follow_state(
     vault: Vault,
     node: NodeId,
     served: ViewVersion,
-    configs: watch::Sender<Option<EdgeConfig>>,
+    configs: watch::Sender<Configs>,
 ) {
-    let mut previous = None;
+    let (mut previous, mut certificates) = (None, CertificateSet::default());
     while let Ok((view, _)) = views.changed().await {
         if view_version(&view.state) < served {
             continue;
         }
         if let Some(config) = vault.edge_update(previous.as_ref(), &view.state, node) {
-            configs.send_replace(Some(config));
+            let changes = match &previous {
+                Some(previous) => StoredChanges::between(previous, &view.state),
+                None => StoredChanges::from_ids(BTreeSet::new(), &view.state),
+            };
+            certificates.apply(vault.open_certificates(&view.state, changes));
+            configs.send_replace(Some((config, certificates.clone())));
         }
         previous = Some(view.state);
     }
 }
 
-async fn follow_projection(link: Arc<Link>, configs: watch::Sender<Option<EdgeConfig>>) {
+async fn follow_projection(link: Arc<Link>, configs: watch::Sender<Configs>) {
     let mut held = link.held();
-    let mut previous = None;
+    let mut previous: Option<(SealedSecrets, CertificateSet)> = None;
     loop {
-        let changed =
-            held.wait_for(|held| held.table.node.is_some() && previous.as_ref() != Some(&held.edge));
-        let Ok(sealed) = changed.await.map(|held| held.edge.clone()) else { return };
-        match link.open_edge(&sealed) {
-            Ok(config) => drop(configs.send_replace(Some(config))),
-            Err(error) => tracing::warn!(%error, "could not decrypt the certificates"),
+        let edge_of = |held: &WorkerState| Some((held.edge.clone(), held.certificates.clone()));
+        let changed = held.wait_for(|held| held.table.node.is_some() && previous != edge_of(held));
+        let Ok(current) = changed.await.map(|held| edge_of(&held)) else { return };
+
+        if let Some((sealed, certificates)) = &current {
+            match link.open_edge(sealed) {
+                Ok(config) => drop(configs.send_replace(Some((config, certificates.clone())))),
+                Err(error) => tracing::warn!(%error, "could not decrypt the edge configuration"),
+            }
         }
-        previous = Some(sealed);
+        previous = current;
     }
 }
 

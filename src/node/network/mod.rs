@@ -6,6 +6,7 @@ pub(crate) mod endpoints;
 pub(crate) mod floating;
 pub(crate) mod frontend;
 pub(crate) mod ingress;
+pub(crate) mod on_demand;
 
 use crate::run::Context;
 use crate::state::source::Served;

@@ -2,6 +2,7 @@
 //! then a wait for a reason to stop, then `shutdown.rs`.
 
 mod context;
+mod departure;
 mod options;
 mod ready;
 mod run_dir;
@@ -99,7 +100,7 @@ where
     };
 
     let mut leaves_workloads = options.leave_running && stop.came() == Some(Stop::Terminate);
-    let mut result = Ok(());
+    let (is_planned, mut result) = (matches!(exit, Exit::Signal), Ok(()));
     match exit {
         Exit::Upgrade => {
             hand_over_primaries(&node.context, &node.containers).await;
@@ -128,10 +129,15 @@ where
         ));
     }
 
+    let stops_with_host = leaves_workloads && systemd::is_stopping_workloads().await;
+    if is_planned && !refused.is_cancelled() && (stops_with_host || !leaves_workloads) {
+        node.send_clients_away().await;
+    }
+
     if !leaves_workloads {
         hand_over_primaries(&node.context, &node.containers).await;
         node.stop(&tasks.shutdown).await;
-    } else if systemd::is_stopping_workloads().await {
+    } else if stops_with_host {
         hand_over_primaries(&node.context, &node.containers).await;
         node.stop_with_host(&tasks.shutdown).await;
     } else {

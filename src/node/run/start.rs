@@ -118,6 +118,7 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
     let https_port = ingress_status.borrow().https_port;
     warnings.append(&mut ingress.warnings);
     ingress.spawn(&mut tasks, &context.state_source, context.vault.clone(), context.node);
+    network::on_demand::spawn(&mut tasks, &context, http, ingress_status.borrow().has_local_ca);
     let agent_shutdown = tasks.shutdown.child_token();
     let agent = instances.spawn(&mut tasks, &context, agent_shutdown.clone());
     egress.spawn(&mut tasks);
@@ -134,7 +135,7 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
     health::staging::spawn(&mut tasks, &host);
     crate::logs::spawn(&mut tasks, &context, host.logs.clone());
     metrics::spawn(&mut tasks, &context, &host, ledger.clone());
-    spawn_leader_loops(&mut tasks, &context, &host, &images, ledger);
+    spawn_leader_loops(&mut tasks, &context, &host, &images, ledger, http);
     serve::spawn(&mut tasks, &context, host, images.shared, mesh_listener, options.leave_running)?;
     spawn_membership(&mut tasks, &context);
 
@@ -179,13 +180,14 @@ fn spawn_leader_loops(
     host: &LocalHost,
     images: &ImageStorage,
     ledger: Ledger,
+    proxy: std::net::SocketAddr,
 ) {
     let Some((raft, vault)) = context.state_source.store().zip(context.vault.clone()) else { return };
 
     let (usage, has_local_ca) = (host.usage.clone(), host.ingress.borrow().has_local_ca);
     leader::spawn_server_loops(
         tasks,
-        leader::Server { raft: raft.clone(), vault, usage, ledger, has_local_ca },
+        leader::Server { raft: raft.clone(), vault, usage, ledger, has_local_ca, proxy },
     );
 
     if let Some((cluster, images)) = context.cluster.as_ref().zip(images.shared.clone()) {

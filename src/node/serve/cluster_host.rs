@@ -77,6 +77,10 @@ impl Host for ClusterHost {
         self.here.usage()
     }
 
+    fn proxy_address(&self) -> Option<std::net::SocketAddr> {
+        self.here.proxy_address()
+    }
+
     fn ingress(&self) -> nodectl_api::IngressStatus {
         self.here.ingress()
     }

@@ -158,6 +158,10 @@ impl Host for LocalHost {
         self.usage.clone()
     }
 
+    fn proxy_address(&self) -> Option<std::net::SocketAddr> {
+        self.supervisor.addresses().first().copied()
+    }
+
     fn ingress(&self) -> nodectl_api::IngressStatus {
         self.ingress.borrow().clone()
     }

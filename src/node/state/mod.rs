@@ -1,6 +1,7 @@
 //! Brings the cluster state to this node's agent and proxy: from Raft on a server, and from the projection
 //! stream on a worker. Start with `source.rs`.
 
+mod certificates;
 pub mod publish;
 pub(crate) mod source;
 pub(crate) mod worker;

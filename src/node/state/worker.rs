@@ -1,19 +1,21 @@
 //! A worker's connection to any server: receives its projection, caches it on disk for offline
 //! starts, and sends status reports and heartbeats.
 
+use super::certificates::CertificateFile;
 use crate::member::Cluster;
 use crate::member::identity::{SessionFiles, WithSession};
 use crate::member::renewal::wait_for_renewal;
 use anyhow::Context;
 use nodectl_base::background::{Policy, Tasks};
 use nodectl_base::clock;
-use nodectl_controller::vault::{self, NodeKey, Opened};
+use nodectl_controller::vault::{self, BoxTo, NodeKey, Opened};
 use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::condition::{Findings, Kind};
 use nodectl_model::cluster::endpoints::Endpoints;
 use nodectl_model::command::Report;
 use nodectl_model::edge::EdgeConfig;
 use nodectl_model::ids::{Digest, InstanceId, NodeId, ViewVersion};
+use nodectl_model::ingress::certificate_set::CertificateSet;
 use nodectl_model::project::Assignments;
 use nodectl_model::routes::RoutingTable;
 use nodectl_pki::Request;
@@ -42,12 +44,15 @@ pub struct WorkerState {
     pub secrets: v1::SealedSecrets,
     /// The edge configuration, sealed likewise.
     pub edge: v1::SealedSecrets,
+    /// Cached in a file of their own.
+    pub certificates: CertificateSet,
 }
 
 pub struct Link {
     cluster: Cluster,
     held: watch::Sender<WorkerState>,
     file: PathBuf,
+    certificate_file: CertificateFile,
     key: NodeKey,
     /// Whether the servers have reported that this node was removed.
     removed: watch::Sender<bool>,
@@ -66,7 +71,7 @@ const RETRY_EVERY: Duration = Duration::from_millis(250);
 /// A healthy server confirms within a few round trips.
 const ASK_NEXT_AFTER: Duration = Duration::from_secs(1);
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-const MESSAGE_BYTES_MAX: usize = 64 << 20;
+const MESSAGE_BYTES_MAX: usize = 256 << 20;
 
 impl Link {
     /// Opens the link with the state cached by the previous run.
@@ -83,12 +88,16 @@ impl Link {
                 WorkerState::default()
             }
         };
+        let to = BoxTo { key: key.public(), cluster: cluster.cluster_id(), node: cluster.node };
+        let (certificate_file, certificates) = CertificateFile::open(data.join("certificates"), &key, to);
+        let held = WorkerState { certificates, ..held };
         let (held, removed) = (watch::Sender::new(held), watch::Sender::new(false));
 
         Ok(Arc::new(Link {
             cluster,
             held,
             file,
+            certificate_file,
             key,
             removed,
             session: SessionFiles::open(run_dir, data)?,
@@ -292,7 +301,10 @@ impl Link {
 
     async fn follow_one(&self, server: NodeId) -> anyhow::Result<()> {
         let mut client = self.client(server);
-        let request = v1::ProjectRequest { table: None, sealing_key: self.key.public().to_vec().into() };
+        let ids = self.held.borrow().certificates.0.keys().copied().collect();
+        let (sealing_key, certificates) =
+            (self.key.public().to_vec().into(), Some(v1::HeldCertificates { ids }));
+        let request = v1::ProjectRequest { table: None, sealing_key, certificates };
         let response = tokio::time::timeout(ANSWER_WITHIN, client.project(request));
         let answered = response.await.context("timed out")?;
         let answered = answered.inspect_err(|status| self.cluster.handle_refusal(status));
@@ -351,6 +363,17 @@ impl Link {
             let hints: BTreeMap<String, Vec<String>> =
                 servers.servers.into_iter().map(|server| (server.node_id, server.addresses)).collect();
             self.cluster.learn_servers(hints)?;
+        }
+
+        if let Some(sealed) = &part.certificate_changes {
+            held.certificates.apply(self.key.open_certificates(
+                self.cluster.cluster_id(),
+                self.cluster.node,
+                sealed,
+            )?);
+            if let Err(error) = self.certificate_file.record(sealed, &held.certificates) {
+                tracing::warn!("could not cache the certificates: {error:#}");
+            }
         }
 
         let changed = *self.held.borrow() != held;
@@ -502,6 +525,7 @@ fn write(file: &Path, held: &WorkerState) -> anyhow::Result<()> {
         servers: None,
         secrets: Some(held.secrets.clone()),
         edge: Some(held.edge.clone()),
+        certificate_changes: None,
     };
     let body = message.encode_to_vec();
 
@@ -537,6 +561,7 @@ fn read(file: &Path) -> anyhow::Result<WorkerState> {
         table,
         secrets: message.secrets.unwrap_or_default(),
         edge: message.edge.unwrap_or_default(),
+        certificates: CertificateSet::default(),
     })
 }
 

@@ -2,7 +2,9 @@
 
 use super::{convert, descriptors, wire};
 use crate::ANSWER_TIMEOUT;
+use crate::edge::handle::Published;
 use crate::edge::listeners::ListenerSet;
+use nodectl_model::ingress::certificate_set::CertificateSet;
 use nodectl_model::routes::RoutingTable;
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -20,6 +22,7 @@ pub struct Link {
     /// The last table sent on this connection, and the base of the next delta.
     sent: Option<Arc<RoutingTable>>,
     sent_listeners: ListenerSet,
+    sent_certificates: Option<CertificateSet>,
 }
 
 impl Drop for Link {
@@ -40,11 +43,27 @@ impl Link {
         // The proxy may not run ahead of the node by more than this many events.
         let (send, frames) = mpsc::channel(64);
         let reader = tokio::spawn(async move { pump(&mut reader, send).await }).abort_handle();
-        Ok(Link { writer, frames, reader, sent: None, sent_listeners: ListenerSet::new() })
+        Ok(Link {
+            writer,
+            frames,
+            reader,
+            sent: None,
+            sent_listeners: ListenerSet::new(),
+            sent_certificates: None,
+        })
     }
 
     pub async fn send(&mut self, body: wire::Body) -> io::Result<()> {
         self.send_with(body, &[]).await
+    }
+
+    /// Sends the configuration, with the certificates that have changed since the last one.
+    pub async fn send_edge(&mut self, edge: &Published, hello: &wire::Hello) -> io::Result<()> {
+        let frame = match hello.takes_certificate_changes {
+            true => edge.to_frame(self.sent_certificates.replace(edge.certificates.clone()).as_ref()),
+            false => edge.to_frame_of_0_2(),
+        };
+        self.send(wire::Body::Edge(frame)).await
     }
 
     /// Makes the proxy's added listeners equal to `listeners`.

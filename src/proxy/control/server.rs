@@ -203,6 +203,7 @@ impl Control {
             program: self.program.clone(),
             added_listeners: self.listeners.len() as u32,
             checks_callers: true,
+            takes_certificate_changes: true,
         };
 
         let (mut reader, mut writer) = stream.into_split();
@@ -262,6 +263,10 @@ impl Control {
                 self.take_edge(&edge);
                 None
             }
+            wire::Body::CertificateRefused(name) => {
+                self.edge.refuse_certificate(&name.host);
+                None
+            }
             wire::Body::Callers(callers) => {
                 self.take_callers(&callers);
                 Some(wire::Body::CallersApplied(wire::Number { value: callers.version }))
@@ -293,7 +298,7 @@ impl Control {
     }
 
     fn take_edge(&mut self, edge: &wire::Edge) {
-        match self.edge.updated(&edge.json) {
+        match self.edge.updated(edge) {
             Ok(edge) => self.edge = Arc::new(edge),
             Err(error) => return tracing::error!(%error, "refused an edge configuration"),
         }

@@ -1,8 +1,8 @@
 //! Takes a public connection from its listener to the HTTP server or to a TCP service.
 
-use super::Edge;
 use super::listeners::{Listener, ListenerSet, Protocol};
 use super::proxy_protocol::{self, ProxyHeader};
+use super::{Edge, on_demand};
 use crate::http::connection;
 use crate::http::guard::Watched;
 use crate::http::headers::Peer;
@@ -15,8 +15,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, watch};
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor};
 use tokio_util::task::AbortOnDropHandle;
 
 /// One worker's accept loops for the listeners that change at run time.
@@ -117,9 +117,8 @@ async fn serve_negotiated(
     finish: Rc<Notify>,
 ) {
     // Boxed, so that an established connection does not keep the memory of its handshake.
-    let (edge, is_trusted) =
-        (Arc::clone(&registration.worker.edge()), is_trusted_peer(&registration.worker, from));
-    let negotiation = Box::pin(negotiate(edge, stream, from, is_trusted, is_tls));
+    let is_trusted = is_trusted_peer(&registration.worker, from);
+    let negotiation = Box::pin(negotiate(Rc::clone(&registration.worker), stream, from, is_trusted, is_tls));
     let negotiated = tokio::select! {
         negotiated = tokio::time::timeout(registration.worker.limits().head_timeout, negotiation) => negotiated.ok().flatten(),
         () = finish.notified() => None,
@@ -137,12 +136,13 @@ async fn serve_negotiated(
 }
 
 async fn negotiate(
-    edge: Arc<Edge>,
+    worker: Rc<Worker>,
     mut stream: TcpStream,
     from: IpAddr,
     mut is_trusted: bool,
     is_tls: bool,
 ) -> Option<Negotiated> {
+    let edge = Arc::clone(&worker.edge());
     let mut client = from;
     if is_trusted && edge.proxy_protocol {
         match proxy_protocol::read(&mut stream).await.ok()? {
@@ -161,7 +161,29 @@ async fn negotiate(
         return Some(Negotiated::Plain(stream, peer));
     }
 
-    let stream = TlsAcceptor::from(edge.tls.clone()?).accept(stream).await.ok()?;
+    let stream = match edge.has_on_demand {
+        true => Box::pin(accept_on_demand(&worker, stream)).await?,
+        false => TlsAcceptor::from(edge.tls.clone()?).accept(stream).await.ok()?,
+    };
     let is_validation = stream.get_ref().1.alpn_protocol() == Some(ACME_ALPN);
     (!is_validation).then(|| Negotiated::Tls(Box::new(stream), peer))
+}
+
+/// Reads the client's server name first, and may wait for its certificate.
+async fn accept_on_demand(worker: &Worker, stream: TcpStream) -> Option<TlsStream<TcpStream>> {
+    let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await.ok()?;
+    let host = {
+        let hello = start.client_hello();
+        let is_validation = hello.alpn().is_some_and(|protocols| protocols.eq([ACME_ALPN]));
+        hello
+            .server_name()
+            .filter(|_| !is_validation)
+            .map(|name| name.trim_end_matches('.').to_ascii_lowercase())
+    };
+    if let Some(host) = host {
+        on_demand::prepare_handshake(worker, &host).await;
+    }
+
+    let config = worker.edge().tls.clone()?;
+    start.into_stream(config).await.ok()
 }

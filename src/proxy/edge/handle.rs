@@ -5,21 +5,60 @@ use super::listeners::{Listener, ListenerSet, Protocol, other_family};
 use crate::Error;
 use crate::control::wire;
 use nodectl_model::edge::EdgeConfig;
+use nodectl_model::ingress::certificate_set::CertificateSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
+
+/// The proxy passes on fewer names than this before it has an answer.
+const NAMES_QUEUED: usize = 256;
 
 #[derive(Debug)]
 pub struct EdgeHandle {
-    pub config: watch::Sender<Option<wire::Edge>>,
+    pub(crate) config: watch::Sender<Option<Arc<Published>>>,
     pub(crate) listeners: watch::Sender<ListenerSet>,
+    /// On-demand names, from the proxy and back to it.
+    pub(crate) wanted: broadcast::Sender<String>,
+    pub(crate) refused: broadcast::Sender<String>,
     workers: usize,
+}
+
+/// The latest edge configuration, with its certificates.
+#[derive(Debug)]
+pub struct Published {
+    config: EdgeConfig,
+    pub certificates: CertificateSet,
+}
+
+impl Published {
+    /// `held` are the certificates that the proxy has, if they are known.
+    pub fn to_frame(&self, held: Option<&CertificateSet>) -> wire::Edge {
+        let changes = self.certificates.changes_since(held.unwrap_or(&CertificateSet::default()));
+        wire::Edge {
+            json: self.config.to_json().to_vec(),
+            certificate_changes: changes.to_json().to_vec(),
+            keeps_certificates: held.is_some(),
+        }
+    }
+
+    /// A proxy of version 0.2 serves until its successor has started.
+    pub fn to_frame_of_0_2(&self) -> wire::Edge {
+        let mut config = self.config.clone();
+        config.certificates.extend(self.certificates.0.values().map(|served| served.certificate.clone()));
+        wire::Edge { json: config.to_json().to_vec(), ..wire::Edge::default() }
+    }
 }
 
 impl EdgeHandle {
     /// `adopted` are the listeners of a proxy that was already running.
     pub fn new(adopted: ListenerSet, workers: usize) -> Self {
-        Self { config: watch::Sender::new(None), listeners: watch::Sender::new(adopted), workers }
+        Self {
+            config: watch::Sender::new(None),
+            listeners: watch::Sender::new(adopted),
+            wanted: broadcast::Sender::new(NAMES_QUEUED),
+            refused: broadcast::Sender::new(NAMES_QUEUED),
+            workers,
+        }
     }
 
     /// Watches the HTTPS and TCP listeners, and the HTTP listener's counterpart in the other IP family.
@@ -27,8 +66,19 @@ impl EdgeHandle {
         self.listeners.subscribe()
     }
 
-    pub fn publish(&self, config: &EdgeConfig) {
-        self.config.send_replace(Some(wire::Edge { json: config.to_json().to_vec() }));
+    pub fn publish(&self, config: EdgeConfig, certificates: CertificateSet) {
+        self.config.send_replace(Some(Arc::new(Published { config, certificates })));
+    }
+
+    /// The names for which clients wait for an on-demand certificate.
+    pub fn wanted_certificates(&self) -> broadcast::Receiver<String> {
+        self.wanted.subscribe()
+    }
+
+    /// Ends the wait of the clients of `host`.
+    pub fn refuse_certificate(&self, host: String) {
+        // Fails only once the supervisor has ended.
+        let _ = self.refused.send(host);
     }
 
     /// Listens on `address` unless the proxy does already, and returns it with the actual port.

@@ -8,13 +8,17 @@
 pub mod accept;
 pub mod handle;
 pub mod listeners;
+pub mod on_demand;
 pub mod proxy_protocol;
 
+use super::control::wire;
 use super::tls::{self, CertificateResolver};
 use bytes::Bytes;
 use http::StatusCode;
 use ipnet::IpNet;
 use nodectl_model::edge::{EdgeConfig, TcpTarget};
+use nodectl_model::ids::AppKey;
+use nodectl_model::ingress::certificate_set::CertificateChanges;
 use nodectl_model::sign_in::edge::DashboardEdge;
 use rustls::ServerConfig;
 use std::collections::{BTreeMap, HashMap};
@@ -26,6 +30,9 @@ pub struct Edge {
     /// `None` until the node has sent a configuration.
     tls: Option<Arc<ServerConfig>>,
     certificates: Arc<CertificateResolver>,
+    has_on_demand: bool,
+    /// Shared with the previous and the next configuration.
+    on_demand: Arc<on_demand::Requests>,
     /// http-01 key authorizations by token.
     challenges: HashMap<String, Bytes>,
     tcp: BTreeMap<u16, TcpTarget>,
@@ -37,13 +44,20 @@ pub struct Edge {
 }
 
 impl Edge {
-    /// Loads a serialized `EdgeConfig`, keeping the TLS session state of `self`.
-    pub fn updated(&self, json: &[u8]) -> Result<Self, Box<dyn std::error::Error>> {
-        let config: EdgeConfig = serde_json::from_slice(json)?;
-        let certificates = Arc::new(CertificateResolver::new(&config, &self.certificates));
+    /// Loads a configuration, keeping the TLS session state of `self`.
+    pub fn updated(&self, frame: &wire::Edge) -> Result<Self, Box<dyn std::error::Error>> {
+        let config: EdgeConfig = serde_json::from_slice(&frame.json)?;
+        let changes: CertificateChanges = match &frame.certificate_changes[..] {
+            [] => CertificateChanges::default(),
+            json => serde_json::from_slice(json)?,
+        };
+
+        let certificates = Arc::new(self.certificates.updated(&config, changes, frame.keeps_certificates));
         Ok(Self {
             tls: Some(Arc::new(tls::server_config(Arc::clone(&certificates), self.tls.as_deref())?)),
             certificates,
+            has_on_demand: config.has_on_demand,
+            on_demand: Arc::clone(&self.on_demand),
             challenges: config
                 .challenges
                 .into_iter()
@@ -64,6 +78,15 @@ impl Edge {
 
     pub fn is_loaded(&self) -> bool {
         self.tls.is_some()
+    }
+
+    /// The app that has `host` as an on-demand name.
+    pub fn on_demand_app(&self, host: &str) -> Option<&AppKey> {
+        self.has_on_demand.then(|| self.certificates.app_of(host))?
+    }
+
+    pub fn refuse_certificate(&self, host: &str) {
+        self.on_demand.refuse(host);
     }
 
     pub fn is_trusted(&self, address: IpAddr) -> bool {

@@ -7,6 +7,7 @@ use super::headers::{self, Peer, X_REQUEST_ID};
 use super::host::Host;
 use super::pages::{self, Problem};
 use super::{host, spelling, tunnel};
+use crate::edge::on_demand;
 use crate::inside::Entered;
 use crate::routing::forwarded::Origin;
 use crate::routing::{Route, compress, sign_in};
@@ -24,6 +25,7 @@ use http_body::Body;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use nodectl_base::clock;
+use nodectl_model::ingress::on_demand::rule_host;
 use nodectl_model::routes::matcher::RequestFacts;
 use nodectl_model::routes::options::SignIn;
 use nodectl_model::routes::path;
@@ -67,7 +69,15 @@ pub async fn handle(
     }
 
     let origin = client.peer.origin(&parts.headers, |ip| worker.edge().is_trusted(ip));
-    let mut response = match find_route(&worker, &client, &parts, origin, number) {
+    let mut found = find_route(&worker, &client, &parts, origin, number);
+    if let Err(Problem::NoRule { host }) = &found
+        && client.inside.is_none()
+        && Box::pin(on_demand::wait_for_app(&worker, host)).await
+    {
+        found = find_route(&worker, &client, &parts, origin, number);
+    }
+
+    let mut response = match found {
         Ok((host, Destination::App(route))) => {
             let (began, id) =
                 (Instant::now(), headers::request_id(&parts.headers, || worker.fresh_request_id()));
@@ -161,7 +171,17 @@ fn find_route(
 
     let draw = |route: &Route| route.draws(origin.ip, || worker.random());
     let route = match client.inside.as_ref().map(|entered| (entered, table.inside(entered.number))) {
-        None => table.find(&request, draw)?,
+        None => match worker.edge().on_demand_app(&host.name).filter(|_| !table.has_host(&host.name)) {
+            None => table.find(&request, draw)?,
+            Some(app) => {
+                let found =
+                    table.find(&RequestFacts { host: &rule_host(app), ..facts(parts, &host, &path) }, draw);
+                found.map_err(|problem| match problem {
+                    Problem::NoRule { .. } => Problem::NoRule { host: host.name.clone() },
+                    other => other,
+                })?
+            }
+        },
         Some((entered, Some(app))) => {
             access::check(worker, app, entered).map_err(Problem::Denied)?;
             app.routes.find(&request, draw)?

@@ -55,6 +55,12 @@ impl Index {
         index
     }
 
+    /// Whether a rule names `host`, exactly or with a wildcard.
+    pub fn has_host(&self, host: &str) -> bool {
+        self.exact.contains_key(host)
+            || host.match_indices('.').any(|(at, _)| self.wildcard.contains_key(&host[at..]))
+    }
+
     /// Returns the lowest position whose host and prefix fit and for which `accepts` holds.
     pub fn find(&self, host: &str, path: &[u8], mut accepts: impl FnMut(usize) -> bool) -> Option<usize> {
         let mut best: Option<usize> = None;

@@ -2,6 +2,7 @@
 //! certificate. TLS between nodes is in `hop/`.
 
 mod resolver;
+mod store;
 
 pub use resolver::CertificateResolver;
 

@@ -1,106 +1,108 @@
 //! Selects the certificate for a handshake by its server name (SNI).
 
 use super::ACME_ALPN;
+use super::store::{LoadError, Store};
 use nodectl_base::clock;
 use nodectl_model::edge::{Challenge, EdgeCertificate, EdgeConfig, wildcard_for};
+use nodectl_model::ids::AppKey;
+use nodectl_model::ingress::certificate_set::{CertificateChanges, CertificateId, ServedCertificate};
 use rustls::crypto::ring::sign::any_supported_type;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{SignatureAlgorithm, SignatureScheme};
 use sha2::{Digest, Sha256};
 use std::cmp::Reverse;
-use std::collections::HashMap;
-use std::net::IpAddr;
-use std::sync::Arc;
-
-type LoadError = Box<dyn std::error::Error>;
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, OnceLock};
 
 #[derive(Debug, Default)]
 pub struct CertificateResolver {
-    /// By exact or wildcard name, the preferred certificate first.
-    by_name: HashMap<String, Vec<Candidate>>,
-    /// Stands in for a missing server name: clients send none when they connect to an IP address.
-    default_name: Option<String>,
+    store: Store,
+    /// The certificates in `store` that came within the configuration.
+    inline: HashSet<CertificateId>,
     /// tls-alpn-01 responses by host.
     challenges: HashMap<String, Arc<CertifiedKey>>,
-    /// Self-signed, for hosts that wait for their first certificate. A CDN that redirects HTTP to HTTPS
-    /// must complete a handshake before it can pass on an http-01 request.
-    temporary: HashMap<String, Arc<CertifiedKey>>,
-    /// By hash of the chain. Parsing an RSA key is slow, so an update reuses the unchanged ones.
-    loaded: HashMap<blake3::Hash, Arc<CertifiedKey>>,
-}
-
-#[derive(Debug)]
-struct Candidate {
-    key: Arc<CertifiedKey>,
-    not_after_ms: u64,
+    /// Self-signed on first use, for hosts that wait for their first certificate. A CDN that redirects HTTP to
+    /// HTTPS must complete a handshake before it can pass on an http-01 request.
+    temporary: HashMap<String, Arc<OnceLock<Option<Arc<CertifiedKey>>>>>,
 }
 
 impl CertificateResolver {
-    /// Logs and skips an unusable certificate, so that it cannot take other sites down.
-    pub fn new(config: &EdgeConfig, previous: &Self) -> Self {
-        let mut resolver = Self::default();
+    /// `changes` apply to the certificates of `self` if `keeps_certificates`, and otherwise to none.
+    pub fn updated(
+        &self,
+        config: &EdgeConfig,
+        changes: CertificateChanges,
+        keeps_certificates: bool,
+    ) -> Self {
+        let mut store = if keeps_certificates { self.store.clone() } else { Store::default() };
+        changes.removed.into_iter().for_each(|id| store.remove(id));
+        changes.added.into_iter().for_each(|(id, served)| store.add(id, served));
+
+        let mut inline = HashSet::new();
         for certificate in &config.certificates {
-            if let Err(error) = resolver.add(certificate, previous) {
-                tracing::error!(%error, ?certificate, "could not load a certificate");
-            }
+            let id = inline_id(certificate);
+            store.add(id, Arc::new(ServedCertificate { certificate: certificate.clone(), app: None }));
+            inline.insert(id);
         }
+        self.inline.difference(&inline).for_each(|id| store.remove(*id));
 
-        for candidates in resolver.by_name.values_mut() {
-            // ECDSA signs much faster than RSA.
-            candidates.sort_by_key(|one| {
-                (one.key.key.algorithm() == SignatureAlgorithm::RSA, Reverse(one.not_after_ms))
-            });
-        }
-
-        resolver.default_name =
-            resolver.by_name.keys().min_by_key(|name| (name.parse::<IpAddr>().is_err(), *name)).cloned();
+        let mut challenges = HashMap::new();
         for challenge in &config.challenges {
             match challenge_certificate(challenge) {
-                Ok(key) => drop(resolver.challenges.insert(challenge.host.clone(), key)),
+                Ok(key) => drop(challenges.insert(challenge.host.clone(), key)),
                 Err(error) => tracing::error!(%error, challenge.host, "could not prepare tls-alpn-01"),
             }
         }
-        for host in &config.pending_hosts {
-            match previous.temporary.get(host).cloned().map_or_else(|| temporary_certificate(host), Ok) {
-                Ok(key) => drop(resolver.temporary.insert(host.clone(), key)),
-                Err(error) => tracing::error!(%error, host, "could not create a temporary certificate"),
-            }
-        }
 
-        resolver
+        let pending = config.pending_hosts.iter();
+        let temporary =
+            pending.map(|host| (host.clone(), self.temporary.get(host).cloned().unwrap_or_default()));
+        Self { store, inline, challenges, temporary: temporary.collect() }
     }
 
-    fn add(&mut self, certificate: &EdgeCertificate, previous: &Self) -> Result<(), LoadError> {
-        let hash = blake3::hash(certificate.chain_pem.as_bytes());
-        let key = previous.loaded.get(&hash).cloned().map_or_else(|| load(certificate), Ok)?;
-        for host in &certificate.hosts {
-            let candidate = Candidate { key: Arc::clone(&key), not_after_ms: certificate.not_after_ms };
-            self.by_name.entry(host.clone()).or_default().push(candidate);
-        }
-        self.loaded.insert(hash, key);
-        Ok(())
+    /// Whether a handshake for `host` gets a certificate, if only a temporary one.
+    pub fn has_certificate(&self, host: &str) -> bool {
+        let has = |name: &str| !self.store.named(name).is_empty() || self.temporary.contains_key(name);
+        has(host) || wildcard_for(host).is_some_and(|name| has(&name))
     }
 
-    /// Exact matches, then wildcards.
-    fn candidates(&self, host: &str) -> impl Iterator<Item = &Candidate> {
-        let wildcard = wildcard_for(host).and_then(|name| self.by_name.get(&name));
-        self.by_name.get(host).into_iter().chain(wildcard).flatten()
+    /// The app that has `host` as an on-demand name.
+    pub fn app_of(&self, host: &str) -> Option<&AppKey> {
+        self.store.named(host).iter().find_map(|entry| entry.served.app.as_ref())
     }
 
-    /// An expired certificate is the last resort: it gives the client a clearer error than none.
+    /// An expired certificate is the last resort: it gives the client a clearer error than none. ECDSA signs
+    /// much faster than RSA.
     fn select(&self, host: &str, schemes: &[SignatureScheme], now_ms: u64) -> Option<Arc<CertifiedKey>> {
-        let usable = self.candidates(host).filter(|one| one.key.key.choose_scheme(schemes).is_some());
-        let stored = usable.min_by_key(|one| one.not_after_ms <= now_ms).map(|one| &one.key);
-        stored.or_else(|| self.temporary.get(host)).cloned()
+        let wildcard = wildcard_for(host).unwrap_or_default();
+        let names = [(host, false), (wildcard.as_str(), true)];
+
+        let entries = names.iter().flat_map(|(name, is_wildcard)| {
+            self.store.named(name).iter().map(move |entry| (entry, *is_wildcard))
+        });
+        let usable = entries.filter_map(|(entry, is_wildcard)| {
+            let key = entry.key().filter(|key| key.key.choose_scheme(schemes).is_some())?;
+            let (not_after_ms, is_rsa) =
+                (entry.served.certificate.not_after_ms, key.key.algorithm() == SignatureAlgorithm::RSA);
+            Some(((not_after_ms <= now_ms, is_wildcard, is_rsa, Reverse(not_after_ms)), key))
+        });
+
+        let stored = usable.min_by_key(|(rank, _)| *rank).map(|(_, key)| Arc::clone(key));
+        stored.or_else(|| names.iter().find_map(|(name, _)| self.temporary_key(name)))
+    }
+
+    fn temporary_key(&self, name: &str) -> Option<Arc<CertifiedKey>> {
+        let log =
+            |error: &LoadError| tracing::error!(%error, name, "could not create a temporary certificate");
+        self.temporary.get(name)?.get_or_init(|| temporary_certificate(name).inspect_err(log).ok()).clone()
     }
 }
 
 impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let host = hello.server_name().or(self.default_name.as_deref())?.trim_end_matches('.');
+        let host = hello.server_name().or(self.store.default_name())?.trim_end_matches('.');
         if hello.alpn().is_some_and(|protocols| protocols.eq([ACME_ALPN])) {
             return self.challenges.get(host).cloned();
         }
@@ -108,10 +110,9 @@ impl ResolvesServerCert for CertificateResolver {
     }
 }
 
-fn load(certificate: &EdgeCertificate) -> Result<Arc<CertifiedKey>, LoadError> {
-    let chain = CertificateDer::pem_slice_iter(certificate.chain_pem.as_bytes()).collect::<Result<_, _>>()?;
-    let key = any_supported_type(&PrivateKeyDer::from_pem_slice(certificate.key_pem.as_bytes())?)?;
-    Ok(Arc::new(CertifiedKey::new(chain, key)))
+fn inline_id(certificate: &EdgeCertificate) -> CertificateId {
+    let hash = blake3::hash(certificate.chain_pem.as_bytes());
+    hash.as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
 /// The self-signed certificate of RFC 8737 §3.
@@ -139,6 +140,42 @@ fn self_signed(params: &rcgen::CertificateParams) -> Result<Arc<CertifiedKey>, L
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tls::store::load;
+
+    fn updated(previous: &CertificateResolver, config: &EdgeConfig) -> CertificateResolver {
+        previous.updated(config, CertificateChanges::default(), true)
+    }
+
+    #[test]
+    fn changes_replace_one_certificate_and_keep_the_parsed_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let ca = nodectl_pki::LocalCa::open(dir.path(), clock::now()).unwrap();
+        let issue = |id: CertificateId, host: &str| {
+            let certificate = ca.issue(vec![host.into()], clock::now()).unwrap();
+            (id, Arc::new(ServedCertificate { certificate, app: None }))
+        };
+        let select = |resolver: &CertificateResolver, host: &str| {
+            resolver.select(host, &[SignatureScheme::ECDSA_NISTP256_SHA256], 0)
+        };
+
+        let added = vec![issue(1, "a.test"), issue(2, "b.test"), issue(3, "c.test")];
+        let config = EdgeConfig::default();
+        let first = CertificateResolver::default().updated(
+            &config,
+            CertificateChanges { added, removed: vec![] },
+            false,
+        );
+        let second = first.updated(
+            &config,
+            CertificateChanges { added: vec![issue(4, "b.test")], removed: vec![2, 3] },
+            true,
+        );
+
+        assert!(Arc::ptr_eq(&select(&first, "a.test").unwrap(), &select(&second, "a.test").unwrap()));
+        assert_ne!(select(&first, "b.test").unwrap().cert, select(&second, "b.test").unwrap().cert);
+        assert!(first.has_certificate("c.test") && !second.has_certificate("c.test"));
+        assert!(!second.updated(&config, CertificateChanges::default(), false).has_certificate("a.test"));
+    }
 
     #[test]
     fn a_pending_host_has_a_temporary_certificate_until_another_covers_it() {
@@ -147,16 +184,16 @@ mod tests {
             resolver.select(host, &[SignatureScheme::ECDSA_NISTP256_SHA256], 0).map(|key| key.cert.clone())
         };
         let mut config = EdgeConfig { pending_hosts: vec![HOST.into()], ..EdgeConfig::default() };
-        let first = CertificateResolver::new(&config, &CertificateResolver::default());
+        let first = updated(&CertificateResolver::default(), &config);
         assert!(select(&first, HOST).is_some() && select(&first, "blog.example.com").is_none());
-        assert_eq!(first.default_name, None);
-        assert_eq!(select(&CertificateResolver::new(&config, &first), HOST), select(&first, HOST));
+        assert_eq!(first.store.default_name(), None);
+        assert_eq!(select(&updated(&first, &config), HOST), select(&first, HOST));
 
         let dir = tempfile::tempdir().unwrap();
         let ca = nodectl_pki::LocalCa::open(dir.path(), clock::now()).unwrap();
         config.certificates.push(ca.issue(vec!["*.example.com".into()], clock::now()).unwrap());
         let issued = load(&config.certificates[0]).unwrap().cert.clone();
-        assert_eq!(select(&CertificateResolver::new(&config, &first), HOST), Some(issued));
+        assert_eq!(select(&updated(&first, &config), HOST), Some(issued));
     }
 
     #[test]
@@ -172,7 +209,7 @@ mod tests {
         let [wildcard, exact] = certificates.each_ref().map(|one| Some(load(one).unwrap().cert.clone()));
 
         let config = EdgeConfig { certificates: certificates.into(), ..EdgeConfig::default() };
-        let resolver = CertificateResolver::new(&config, &CertificateResolver::default());
+        let resolver = updated(&CertificateResolver::default(), &config);
         let select = |host, now_ms| {
             resolver
                 .select(host, &[SignatureScheme::ECDSA_NISTP256_SHA256], now_ms)

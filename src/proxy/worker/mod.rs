@@ -371,6 +371,11 @@ impl Worker {
         }
     }
 
+    /// Asks the node for an on-demand certificate. Returns false if the node is not keeping up.
+    pub fn want_certificate(&self, host: &str) -> bool {
+        self.hints.try_send(wire::Body::CertificateWanted(wire::HostName { host: host.to_owned() })).is_ok()
+    }
+
     fn take_table(&self, table: &RoutingTable) {
         let held = self.table.borrow().as_ref().map(|table| table.version.incarnation);
         if held.is_some_and(|held| held < table.version.incarnation) {

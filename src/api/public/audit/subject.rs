@@ -64,6 +64,10 @@ pub(super) fn of_request(method: &str, message: &Bytes, state: &ClusterState) ->
         "Network" => of_network(method, message),
         "Logs" => of_logs(method, message),
         "SignIn" => of_sign_in(method, message),
+        "Dns" if method == "Dns/Set" => {
+            decode(message).map(|it: Name| whole_scope(String::new()).with(&it.name))
+        }
+        "Dns" => Some(whole_scope(String::new())),
         "Alerts" if method == "Alerts/Silence" => decode(message).map(of_silence),
         _ => of_cluster(method, message),
     }

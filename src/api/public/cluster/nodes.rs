@@ -6,6 +6,7 @@ use nodectl_model::app::placement::Attribute;
 use nodectl_model::cluster::node::Node;
 use nodectl_model::command::{Action, Reply};
 use nodectl_model::ids::NodeId;
+use nodectl_model::ingress::serving::{ADDRESS_LABEL, parse_addresses};
 use nodectl_model::syntax::suggest::nearest;
 use nodectl_proto::v1;
 use nodectl_scheduler::simulate::stays_on;
@@ -75,6 +76,9 @@ impl v1::nodes_server::Nodes for Api {
             return Err(Fault::Invalid(format!("{key:?} {problem}")).into());
         }
 
+        if let Some(addresses) = request.set.get(ADDRESS_LABEL) {
+            parse_addresses(addresses).map_err(Fault::Invalid)?;
+        }
         if request.set.len() > 64 {
             return Err(Fault::Invalid("a node can have at most 64 labels".into()).into());
         }

@@ -38,12 +38,12 @@ impl Usage {
         let is_from_ca = |certificate: &Certificate| certificate.directory.as_deref() == Some(directory);
         let mut by_domain: BTreeMap<String, DomainUsage> = BTreeMap::new();
 
-        for (host, certificate) in index.all.iter().filter(|(_, certificate)| is_from_ca(certificate)) {
+        for (host, certificate) in index.all().filter(|(_, certificate)| is_from_ca(certificate)) {
             if certificate.issue_times_ms().all(|at_ms| at_ms + WEEK_MS > now_ms) {
                 by_domain.entry(registered_domain(host).to_owned()).or_default().issued += 1;
             }
         }
-        for host in hosts {
+        for host in &state.hosts_to_order(hosts) {
             if index.is_due(host, directory, now_ms) && !index.covering(host).any(is_from_ca) {
                 by_domain.entry(registered_domain(host).to_owned()).or_default().waiting.push(host.clone());
             }
@@ -87,7 +87,7 @@ impl DomainUsage {
         };
         Some(format!(
             "{} new certificates under {domain} in a week ({issued} issued, {waiting} waiting) are {outcome} \
-             Let's Encrypt's limit of {PER_DOMAIN}: upload a wildcard certificate with `nodectl cert add`",
+             Let's Encrypt's limit of {PER_DOMAIN}: get a wildcard certificate with `nodectl dns set`, or upload one with `nodectl cert add`",
             issued + waiting
         ))
     }

@@ -9,6 +9,7 @@ use crate::{Api, Fault};
 use nodectl_controller::acme_account_url;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingWrite;
+use nodectl_model::edge::wildcard_for;
 use nodectl_model::ids::TenantName;
 use nodectl_model::ingress::acme_directory;
 use nodectl_model::ingress::certificates::{OrderRecord, acme_key, manual_key, order_key, tenant_key};
@@ -75,7 +76,10 @@ impl v1::ingress_server::Ingress for Api {
         let scope = Scope::of("")?;
         let state = self.view(false).await?.state;
         let (name, key) = find_removable(&state, &scope, &request.into_inner().name)?;
-        self.write_settings(vec![SettingWrite::remove(key)]).await?;
+        // An on-demand name that kept its order would come back.
+        let order =
+            (key == acme_key(&name) && state.on_demand_app(&name).is_some()).then(|| order_key(&name));
+        self.write_settings([key].into_iter().chain(order).map(SettingWrite::remove).collect()).await?;
         Ok(Response::new(v1::CertificateName { name, warnings: Vec::new() }))
     }
 
@@ -83,8 +87,8 @@ impl v1::ingress_server::Ingress for Api {
         &self,
         request: Request<v1::CertificateName>,
     ) -> Result<Response<v1::CertificateName>, Status> {
-        let name = certificate_name(&request.into_inner().name)?;
-        self.force_order(&Scope::of("")?, &name).await?;
+        let typed = certificate_name(&request.into_inner().name)?;
+        let name = self.force_order(&Scope::of("")?, &typed).await?;
 
         let (current, now_ms) = (self.store.view().state.acme_certificate(&name), self.store.now().unix_ms);
         let warning = current.and_then(|current| limits::duplicate_warning(&name, &current, now_ms));
@@ -133,32 +137,38 @@ impl Api {
         }
     }
 
-    async fn force_order(&self, scope: &Scope, host: &str) -> Result<(), Fault> {
+    /// Returns the name of the certificate, which is a wildcard if one covers `host`.
+    async fn force_order(&self, scope: &Scope, host: &str) -> Result<String, Fault> {
         let state = self.view(false).await?.state;
         if acme_directory(&state, self.host.ingress().has_local_ca).is_none() {
             return Err(Fault::Conflict(
                 "a development cluster uses its local CA: enable ACME with `nodectl ingress set --acme-directory URL`".into(),
             ));
         }
-        if !state.acme_hosts().contains(host) || !has_host(&state, scope, host) {
+        let (wanted, app) = (state.acme_hosts(), state.on_demand_app(host));
+        if !(wanted.contains(host) || app.is_some()) || !has_host(&state, scope, host) {
             return Err(Fault::NotFound(format!(
                 "no route with tls = \"auto\" has the public host {host}; replace an uploaded certificate with `nodectl cert add`"
             )));
         }
 
-        let (key, current) = (order_key(host), state.acme_order(host));
+        let has_its_own = app.is_some() || state.hosts_to_order(&wanted).contains(host);
+        let name = wildcard_for(host).filter(|_| !has_its_own).unwrap_or_else(|| host.to_owned());
+        let (key, current) = (order_key(&name), state.acme_order(&name));
         if current
             .as_ref()
             .is_some_and(|order| order.url.is_some() && order.retry_at_ms <= self.store.now().unix_ms)
         {
             // An attempt is running right now.
-            return Ok(());
+            return Ok(name);
         }
 
         // The errors stay, so that the alert does not resolve before there is a certificate.
         let OrderRecord { last_error, validation_errors, .. } = current.unwrap_or_default();
-        let order = OrderRecord { is_forced: true, last_error, validation_errors, ..OrderRecord::default() };
-        self.write_settings(vec![SettingWrite::json(key, &order)]).await
+        let order =
+            OrderRecord { is_forced: true, last_error, validation_errors, app, ..OrderRecord::default() };
+        self.write_settings(vec![SettingWrite::json(key, &order)]).await?;
+        Ok(name)
     }
 }
 
@@ -167,7 +177,9 @@ fn upload_key(scope: &Scope, name: &str) -> String {
 }
 
 fn has_host(state: &ClusterState, scope: &Scope, host: &str) -> bool {
-    scope.is_cluster() || state.hosts_of(&scope.tenant).contains(host)
+    scope.is_cluster()
+        || state.hosts_of(&scope.tenant).contains(host)
+        || state.on_demand_app(host).is_some_and(|app| app.tenant == scope.tenant)
 }
 
 /// Returns the name and the key of a certificate that the caller may remove.
@@ -181,7 +193,10 @@ fn find_removable(state: &ClusterState, scope: &Scope, typed: &str) -> Result<(S
         None => {
             let name = certificate_name(typed)?;
             let mut keys = vec![upload_key(scope, &name)];
-            keys.extend(has_host(state, scope, &name).then(|| acme_key(&name)));
+            if has_host(state, scope, &name) {
+                keys.push(acme_key(&name));
+                keys.extend(state.on_demand_app(&name).map(|_| order_key(&name)));
+            }
             (name, keys)
         }
     };

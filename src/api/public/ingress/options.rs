@@ -133,10 +133,16 @@ fn check(state: &ClusterState, changes: &[Change], has_eab_key: bool) -> Result<
             (IngressOption::AcmeEabKid, Some(_)) if !has_eab_key => {
                 return Err(format!("acme-eab-kid needs {EAB_KEY}, the key that the CA issued with it"));
             }
-            // An older leader would order without them.
-            (IngressOption::AcmeEabKid | IngressOption::AcmeProfile, Some(_)) => {
-                state.require_level(LEVEL_3, option.name())
+            (IngressOption::AcmeChallenge, Some(kind))
+                if kind == "dns-01" && state.dns_provider().is_none() =>
+            {
+                return Err("dns-01 needs a DNS provider: first run `nodectl dns set`".into());
             }
+            // An older leader would order without them.
+            (
+                IngressOption::AcmeEabKid | IngressOption::AcmeProfile | IngressOption::OnDemandRate,
+                Some(_),
+            ) => state.require_level(LEVEL_3, option.name()),
             _ => Ok(()),
         };
         checked.map_err(|conflict| conflict.to_string())?;

@@ -4,23 +4,26 @@ use super::limits::Usage;
 use crate::IngressStatus;
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
-use nodectl_model::edge::covers;
+use nodectl_model::edge::{covers, wildcard_for};
 use nodectl_model::ids::{AppKey, TenantName};
-use nodectl_model::ingress::certificates::{Certificate, CertificateIndex};
+use nodectl_model::ingress::certificates::{Certificate, CertificateIndex, ORDERS, OrderRecord};
+use nodectl_model::ingress::on_demand::DEFAULT_RATE;
 use nodectl_model::ingress::options::IngressOption;
-use nodectl_model::ingress::{acme_directory, automatic_hosts, is_orderable};
+use nodectl_model::ingress::{acme_directory, is_orderable};
 use nodectl_model::project::public_process;
 use nodectl_model::routes::options::TlsMode;
 use nodectl_model::tenant::hosts::LOCALHOST;
 use nodectl_model::time::Timestamp;
 use nodectl_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 pub(crate) struct IngressReport<'a> {
     state: &'a ClusterState,
     /// Parsed on first use, so that an app's status does not pay for other tenants' certificates.
     uploads: Mutex<BTreeMap<TenantName, CertificateIndex>>,
+    /// Found on first use, because it takes a look at every app.
+    acme_hosts: OnceLock<BTreeSet<String>>,
     http_port: Option<u16>,
     node: IngressStatus,
     now_ms: u64,
@@ -29,7 +32,14 @@ pub(crate) struct IngressReport<'a> {
 impl<'a> IngressReport<'a> {
     /// The ports are those of the node that answers.
     pub fn new(state: &'a ClusterState, http_port: Option<u16>, node: IngressStatus, now: Timestamp) -> Self {
-        Self { state, uploads: Mutex::default(), http_port, node, now_ms: now.unix_ms }
+        Self {
+            state,
+            uploads: Mutex::default(),
+            acme_hosts: OnceLock::new(),
+            http_port,
+            node,
+            now_ms: now.unix_ms,
+        }
     }
 
     /// The app's own host (under the cluster domain, else under `localhost`), then its routes.
@@ -89,6 +99,7 @@ impl<'a> IngressReport<'a> {
             .filter_map(problem)
             .chain(closed)
             .chain(self.sign_in_problem(app, spec))
+            .chain(self.on_demand_problem(spec))
             .collect()
     }
 
@@ -98,8 +109,12 @@ impl<'a> IngressReport<'a> {
             self.covering(tenant, host).iter().any(|certificate| certificate.directory.is_none());
         // With this option, a proxy in front of the cluster ends TLS.
         let is_wanted = IngressOption::DomainTls.get(self.state) != Some("off");
+        let domain = IngressOption::Domain.get(self.state);
+        let has_dns =
+            self.state.dns_provider().is_some_and(|provider| provider.permits(tenant, host, domain));
         match self.node.https_port {
             Some(_) if is_uploaded => TlsMode::Manual,
+            Some(_) if is_wanted && host.starts_with('*') && has_dns => TlsMode::Auto,
             Some(_) if is_wanted && is_orderable(host) && host.contains('.') => TlsMode::Auto,
             _ => TlsMode::Off,
         }
@@ -111,6 +126,18 @@ impl<'a> IngressReport<'a> {
             return "";
         }
         self.host_problem(host, tls, &self.covering(tenant, host)).map_or("valid", |(status, _)| status)
+    }
+
+    fn on_demand_problem(&self, spec: &AppSpec) -> Option<String> {
+        spec.routes.iter().find(|route| route.options.ask.is_some())?;
+        let advice = if self.directory().is_none() {
+            "a development cluster needs `nodectl ingress set --acme-directory URL`"
+        } else if public_process(spec).is_none() {
+            "the app has no public process that could be asked"
+        } else {
+            return None;
+        };
+        Some(format!("on-demand names get no certificates: {advice}"))
     }
 
     fn sign_in_problem(&self, app: &AppKey, spec: &AppSpec) -> Option<String> {
@@ -141,7 +168,7 @@ impl<'a> IngressReport<'a> {
 
     /// [`Self::limit_warnings`] for the certificates that a deploy of `spec` still needs.
     pub fn limit_warnings_for(&self, app: &AppKey, spec: &AppSpec) -> Vec<String> {
-        let mut needed = automatic_hosts(self.state.tls_hosts(app, spec));
+        let mut needed = self.state.acme_hosts_for(app, spec);
         needed.retain(|host| self.covering(&app.tenant, host).is_empty());
         let Some(directory) = self.directory().filter(|_| !needed.is_empty()) else { return Vec::new() };
 
@@ -152,17 +179,23 @@ impl<'a> IngressReport<'a> {
     /// The stored certificates, then the hosts that have none.
     pub fn certificates(&self) -> Vec<v1::CertificateView> {
         let index = CertificateIndex::of(self.state);
-        let stored = index.all.iter().map(|(name, certificate)| self.stored(name, certificate));
-        stored.chain(self.waiting(&index, self.state.all_tls_hosts())).collect()
+        let stored = index.all().map(|(name, certificate)| self.stored(name, certificate));
+        let wildcards = self.acme_hosts().iter().filter(|host| host.starts_with('*'));
+        let mut hosts = self.state.all_tls_hosts();
+        hosts.extend(wildcards.map(|host| (host.clone(), TlsMode::Auto)).chain(self.on_demand_orders(None)));
+        stored.chain(self.waiting(&index, hosts)).collect()
     }
 
     /// [`Self::certificates`] for one tenant. A certificate of the cluster may also name hosts of other
     /// tenants, so it appears with only the names that serve this one.
     pub fn certificates_of(&self, tenant: &TenantName) -> Vec<v1::CertificateView> {
         let (index, hosts) = (CertificateIndex::of(self.state), self.state.hosts_of(tenant));
-        let stored = index.all.iter().filter_map(|(name, certificate)| {
+        let stored = index.all().filter_map(|(name, certificate)| {
             if let Some((owner, name)) = name.split_once('/') {
                 return (owner == tenant.as_str()).then(|| self.stored(name, certificate));
+            }
+            if let Some(app) = &certificate.app {
+                return (app.tenant == *tenant).then(|| self.stored(name, certificate));
             }
             let mut names = certificate.hosts.clone();
             names.retain(|name| hosts.iter().any(|host| covers(std::slice::from_ref(name), host)));
@@ -170,7 +203,21 @@ impl<'a> IngressReport<'a> {
             Some(v1::CertificateView { name: first, hosts: names, ..self.stored(name, certificate) })
         });
 
-        stored.chain(self.waiting(&index, self.state.tls_hosts_of(tenant))).collect()
+        let mut waiting = self.state.tls_hosts_of(tenant);
+        waiting.extend(self.on_demand_orders(Some(tenant)));
+        stored.chain(self.waiting(&index, waiting)).collect()
+    }
+
+    /// The on-demand names with an order, of one tenant or of all.
+    fn on_demand_orders(&self, tenant: Option<&TenantName>) -> Vec<(String, TlsMode)> {
+        let orders = self.state.settings_under(ORDERS);
+        let apps = orders.filter_map(|(host, setting)| Some((host, setting.json::<OrderRecord>()?.app?)));
+        let selected = apps.filter(|(_, app)| tenant.is_none_or(|tenant| app.tenant == *tenant));
+        selected.map(|(host, _)| (host.to_owned(), TlsMode::Auto)).collect()
+    }
+
+    fn acme_hosts(&self) -> &BTreeSet<String> {
+        self.acme_hosts.get_or_init(|| self.state.acme_hosts())
     }
 
     fn waiting(
@@ -226,9 +273,11 @@ impl<'a> IngressReport<'a> {
 
     /// Every option with its effective value.
     pub fn options(&self) -> BTreeMap<String, String> {
+        let rate = DEFAULT_RATE.to_string();
         let default = |option| match option {
             IngressOption::DomainTls | IngressOption::DashboardTls | IngressOption::AcmeChallenge => "auto",
             IngressOption::ProxyProtocol => "off",
+            IngressOption::OnDemandRate => rate.as_str(),
             IngressOption::AcmeDirectory => self.directory().unwrap_or_default(),
             _ => "",
         };
@@ -247,7 +296,10 @@ impl<'a> IngressReport<'a> {
         let mut uploads = self.uploads.lock().unwrap_or_else(PoisonError::into_inner);
         let index =
             uploads.entry(tenant.clone()).or_insert_with(|| CertificateIndex::of_uploads(self.state, tenant));
-        index.covering(host).cloned().chain(self.state.acme_certificate(host)).collect()
+        let wildcard = wildcard_for(host)
+            .filter(|name| name != host)
+            .and_then(|name| self.state.acme_certificate(&name));
+        index.covering(host).cloned().chain(self.state.acme_certificate(host)).chain(wildcard).collect()
     }
 
     fn host_problem(
@@ -256,9 +308,16 @@ impl<'a> IngressReport<'a> {
         tls: TlsMode,
         covering: &[Certificate],
     ) -> Option<(&'static str, String)> {
-        let is_ordered = tls == TlsMode::Auto && is_orderable(host) && self.directory().is_some();
+        let is_possible =
+            if host.starts_with('*') { self.acme_hosts().contains(host) } else { is_orderable(host) };
+        let is_ordered = tls == TlsMode::Auto && is_possible && self.directory().is_some();
+        // A host without an order of its own waits for the wildcard above it.
+        let has_order = |name: &str| self.state.acme_order(name).is_some();
+        let ordered = wildcard_for(host).filter(|name| !has_order(host) && has_order(name));
+        let ordered = ordered.as_deref().unwrap_or(host);
+
         let needs_action =
-            !is_ordered || self.state.acme_order(host).is_some_and(|order| order.last_error.is_some());
+            !is_ordered || self.state.acme_order(ordered).is_some_and(|order| order.last_error.is_some());
         let is_near_expiry = covering.iter().all(|certificate| certificate.renew_at_ms() <= self.now_ms);
         let status = match covering.iter().map(|certificate| certificate.not_after_ms).max() {
             None if is_ordered => "pending",
@@ -268,10 +327,16 @@ impl<'a> IngressReport<'a> {
             Some(_) if is_near_expiry && needs_action => "expiring",
             Some(_) => return None,
         };
-        Some((
-            status,
-            if is_ordered { self.order_progress(host) } else { "upload one with `nodectl cert add`".into() },
-        ))
+        let detail = match tls {
+            _ if is_ordered => self.order_progress(ordered),
+            TlsMode::Auto if host.starts_with('*') => {
+                "a wildcard needs a DNS provider that this tenant may use for it, which an administrator sets \
+                 with `nodectl dns set`; or upload one with `nodectl cert add`"
+                    .into()
+            }
+            _ => "upload one with `nodectl cert add`".into(),
+        };
+        Some((status, detail))
     }
 
     fn order_progress(&self, host: &str) -> String {

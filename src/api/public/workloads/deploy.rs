@@ -173,6 +173,10 @@ impl Api {
         resolved.spec.images =
             if state.feature_level >= LEVEL_3 { record.by_platform() } else { Default::default() };
         resolved.spec.deploy.auto_revert |= request.always_revert;
+        if resolved.spec.routes.iter().any(|route| route.options.ask.is_some()) {
+            // An older server would read it as a route for every host.
+            state.require_level(LEVEL_3, "tls = \"on-demand\"")?;
+        }
         if !request.stored_files.is_empty() && resolved.spec.file_mounts().next().is_some() {
             let digest =
                 Digest::new(&request.stored_files).map_err(|error| Fault::Invalid(error.to_string()))?;

@@ -4,6 +4,7 @@ use super::addresses::AddressArguments;
 use super::enrol::RunArguments;
 use super::stranding::NodeVolumes;
 use crate::client::{Client, request};
+use crate::commands::routing::dns::departure;
 use crate::confirm;
 use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, OutputArguments, ReadArguments, Table, Tone, plain, states, units};
@@ -201,6 +202,9 @@ async fn set_with(
         SetNodeModeRequest { node: args.node.clone(), cordoned, draining, drain_deadline_s, drain_parallel };
     let reply = client.nodes().await?.set_mode(request(message)).await.map_err(from_status)?.into_inner();
     let node = args.node;
+    if mode == Mode::Drain {
+        departure::wait_for_deregistration(&node, &client).await?;
+    }
     if out.is_json() {
         let staying = (mode == Mode::Drain).then_some(reply.staying);
         return out.json(&views::NodeMode { node, changed: reply.changed, staying });
@@ -321,6 +325,7 @@ pub async fn leave(args: LeaveArguments, client: Client) -> anyhow::Result<ExitC
     }
 
     let volumes = empty_node(&node, may_strand, &client, &out).await?;
+    departure::wait_for_clients_to_leave(&node, &client, &out).await?;
     let message = RemoveNodeRequest { node: node.clone(), leaving: true };
     client.nodes().await?.remove(request(message)).await.map_err(from_status)?;
 

@@ -59,7 +59,7 @@ pub struct SetArguments {
     /// The contact address of the ACME account
     #[arg(long, value_name = "ADDRESS")]
     acme_email: Option<String>,
-    /// The challenge type: auto, http-01 or tls-alpn-01
+    /// The challenge type: auto, http-01, tls-alpn-01 or dns-01
     #[arg(long, value_name = "TYPE")]
     acme_challenge: Option<String>,
     /// Extra root certificates (PEM) for connecting to a private ACME CA
@@ -74,6 +74,9 @@ pub struct SetArguments {
     /// Read the key of the external account binding from a file
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     acme_eab_key_file: Option<PathBuf>,
+    /// New on-demand names per tenant and hour
+    #[arg(long, value_name = "NUMBER")]
+    on_demand_rate: Option<String>,
     // Other ACME clients have such a flag. It is parsed only to explain the alternative.
     #[arg(long, hide = true, allow_hyphen_values = true)]
     acme_eab_key: Option<String>,
@@ -133,6 +136,7 @@ impl SetArguments {
             ("acme-ca", roots.map(|pem| String::from_utf8_lossy(&pem).into_owned())),
             ("acme-profile", self.acme_profile),
             ("acme-eab-kid", self.acme_eab_kid),
+            ("on-demand-rate", self.on_demand_rate),
             (EAB_KEY, eab_key),
         ];
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod address;
 pub(crate) mod cert;
+pub(crate) mod dns;
 pub(crate) mod domain;
 pub(crate) mod ingress;
 pub(crate) mod network;

@@ -89,7 +89,7 @@ async fn refusal(kind: Kind, mut response: Response) -> Failure {
 }
 
 /// The text of a response, without the markup of an error page.
-fn readable(body: &str) -> String {
+pub(crate) fn readable(body: &str) -> String {
     let body = body.trim();
     if !body.starts_with('<') {
         return body.to_owned();

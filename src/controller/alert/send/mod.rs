@@ -4,6 +4,8 @@ mod batch;
 mod http;
 mod smtp;
 
+pub(crate) use self::http::readable;
+
 use super::outbox::{Item, Notification, Outbox, Outcome};
 use super::receiver::{Endpoint, Kind, Receiver};
 use super::records::{Alert, RECEIVERS, plain_text};

@@ -501,6 +501,7 @@ impl ClusterState {
         }
         self.nodes.remove(&node.id);
         self.forget_holder(node.id);
+        self.settings.remove(&crate::ingress::serving::leaving_key(node.id));
         self.removed_nodes.insert(node.id);
         fx.touched.nodes.insert(node.id);
         let message = format!("node {} is no longer in the cluster: {reason}", node.name);

@@ -35,7 +35,8 @@ pub fn add_host(
                     is_its(old) && old.path == route.path && old.options.has_same_conditions(&route.options)
                 };
                 if route.options.percent.is_some() || !spec.routes.iter().any(is_taken) {
-                    spec.routes.push(RouteSpec { host: Some(host.to_owned()), ..route });
+                    let options = Arc::new(RouteOptions { ask: None, ..(*route.options).clone() });
+                    spec.routes.push(RouteSpec { host: Some(host.to_owned()), options, ..route });
                 }
             }
         }

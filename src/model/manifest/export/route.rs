@@ -75,10 +75,12 @@ fn write_actions(options: &RouteOptions, table: &mut Table) {
 fn write_policies(options: &RouteOptions, table: &mut Table) {
     let tls = match options.tls {
         TlsMode::Off => None,
+        TlsMode::Auto if options.ask.is_some() => Some("on-demand"),
         TlsMode::Auto => Some("auto"),
         TlsMode::Manual => Some("manual"),
     };
     table.put_some("tls", tls);
+    table.put_some("ask", options.ask.as_deref());
     table.put_some("https_redirect", options.https_redirect);
     table.put_some("hsts", options.hsts.as_deref().map(hsts));
 

@@ -37,6 +37,7 @@ pub(super) const ROUTE_KEYS: Keys = Keys {
         "request_headers",
         "response_headers",
         "tls",
+        "ask",
         "https_redirect",
         "hsts",
         "protocol",
@@ -97,7 +98,8 @@ pub(super) fn read(section: &Section<'_>) -> Option<Vec<Route>> {
     conditions::read(section, &mut options);
     actions::read(section, &mut options);
     policies::read(section, &mut options);
-    if ["host", "hosts", "path", "path_suffix", "path_regex"].iter().all(|key| section.get(key).is_none()) {
+    let selectors = ["host", "hosts", "path", "path_suffix", "path_regex"];
+    if selectors.iter().all(|key| section.get(key).is_none()) && !policies::is_on_demand(section) {
         section.fail(
             "a [[route]] needs a host, such as \"shop.example.com\", or a path, such as \"/api\"".into(),
         );
@@ -109,11 +111,17 @@ pub(super) fn read(section: &Section<'_>) -> Option<Vec<Route>> {
     let process = section.get("process").map(|field| read_process(&field));
     // Everything is read before the first early return, so that all errors are reported.
     let (hosts, path, process) = (hosts?, path?, transpose(process)?);
-    let is_exact = |host: &Option<String>| host.as_ref().is_some_and(|host| !host.starts_with('*'));
-    if options.tls == TlsMode::Auto && !hosts.iter().all(is_exact) {
-        section.fail(
-            "tls = \"auto\" needs a host without a wildcard: name each host, or use `nodectl cert add` and tls = \"manual\"".into(),
-        );
+    if policies::is_on_demand(section) {
+        if hosts.iter().flatten().any(|host| !host.starts_with('*')) {
+            section.fail(
+                "tls = \"on-demand\" needs a wildcard or no host: use tls = \"auto\" for this one".into(),
+            );
+        }
+        if options.sign_in.is_some() && hosts.contains(&None) {
+            section.fail("sign_in does not work on on-demand names: name each host".into());
+        }
+    } else if options.tls == TlsMode::Auto && hosts.contains(&None) {
+        section.fail("tls = \"auto\" needs a host: name one, or use tls = \"on-demand\"".into());
     }
 
     if options.sign_in.is_some() && hosts.iter().flatten().any(|host| host.starts_with('*')) {

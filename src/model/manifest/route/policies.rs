@@ -14,6 +14,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// One year, the minimum for browsers' preload lists.
 const DEFAULT_HSTS_SECONDS: u64 = 365 * DAY.as_secs();
 const MAX_RETRIES: u64 = 10;
+const MAX_ASK_BYTES: usize = 1024;
 const MAX_RATE: u32 = 1_000_000;
 /// Every node's routing table holds the page.
 const MAX_PAGE_BYTES: usize = 16 * 1024;
@@ -23,6 +24,7 @@ const BCRYPT_COSTS: std::ops::RangeInclusive<u32> = 4..=14;
 pub(super) fn read(section: &Section<'_>, options: &mut RouteOptions) {
     let timeout = |key| section.get(key).and_then(|field| timeout_ms(&field));
     options.tls = section.get("tls").and_then(|field| tls(&field)).unwrap_or_default();
+    options.ask = ask(section);
     options.https_redirect = section.get("https_redirect").and_then(|field| field.boolean());
     options.hsts = section.get("hsts").and_then(|field| hsts(&field));
     options.protocol = section.get("protocol").and_then(|field| protocol(&field)).unwrap_or_default();
@@ -47,16 +49,46 @@ pub(super) fn read(section: &Section<'_>, options: &mut RouteOptions) {
 
 fn tls(field: &Field<'_>) -> Option<TlsMode> {
     match field.scalar_text().unwrap_or_default().to_ascii_lowercase().as_str() {
-        "auto" | "true" => Some(TlsMode::Auto),
+        "auto" | "true" | "on-demand" | "on_demand" => Some(TlsMode::Auto),
         "manual" => Some(TlsMode::Manual),
         "off" | "false" => Some(TlsMode::Off),
         _ => {
             field.fail(
-                "must be \"auto\" (ACME), \"manual\" (a certificate from `nodectl cert add`) or \"off\"",
+                "must be \"auto\" (ACME), \"on-demand\", \"manual\" (a certificate from `nodectl cert add`) or \"off\"",
             );
             None
         }
     }
+}
+
+pub(super) fn is_on_demand(section: &Section<'_>) -> bool {
+    let mode = section.get("tls").and_then(|field| Some(field.scalar_text()?.to_ascii_lowercase()));
+    matches!(mode.as_deref(), Some("on-demand" | "on_demand"))
+}
+
+/// Without `ask`, anyone who points a name at the cluster could make it order a certificate.
+fn ask(section: &Section<'_>) -> Option<String> {
+    let Some(field) = section.get("ask") else {
+        if is_on_demand(section) {
+            section.fail(
+                "tls = \"on-demand\" needs the path at which the app approves each name, such as ask = \"/domains/check\"".into(),
+            );
+        }
+        return None;
+    };
+    if !is_on_demand(section) {
+        field.fail("needs tls = \"on-demand\" in the same route");
+    }
+
+    let path = field.string("a path", "\"/domains/check\"")?;
+    let is_path =
+        path.starts_with('/') && !path.contains('#') && path.parse::<http::uri::PathAndQuery>().is_ok();
+    if !is_path || path.len() > MAX_ASK_BYTES {
+        field.fail(format_args!(
+            "must be a path of this app, such as \"/domains/check\", of up to {MAX_ASK_BYTES} characters"
+        ));
+    }
+    Some(path.to_owned())
 }
 
 fn protocol(field: &Field<'_>) -> Option<Protocol> {

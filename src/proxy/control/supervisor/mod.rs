@@ -112,6 +112,8 @@ impl Supervisor {
             table: table.subscribe(),
             credentials: credentials.subscribe(),
             edge: edge.config.subscribe(),
+            wanted_certificates: edge.wanted.clone(),
+            refused_certificates: edge.refused.subscribe(),
             listeners: edge.listeners.subscribe(),
             callers: callers.list.subscribe(),
             callers_applied: callers.applied.clone(),

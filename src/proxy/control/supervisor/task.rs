@@ -6,6 +6,7 @@ use super::super::sockets::Sockets;
 use super::super::spawn::{self, First, ProxyProcess};
 use super::super::{convert, handover, wire};
 use super::{Event, GateClosed, SupervisorRequest, blocking};
+use crate::edge::handle::Published;
 use crate::edge::listeners::ListenerSet;
 use crate::stats::Stats;
 use crate::{AccessPage, AccessQuery, Config};
@@ -36,7 +37,9 @@ pub(super) struct Task {
     pub(super) inbox: mpsc::Receiver<SupervisorRequest>,
     pub(super) table: watch::Receiver<Option<Arc<RoutingTable>>>,
     pub(super) credentials: watch::Receiver<Option<Credentials>>,
-    pub(super) edge: watch::Receiver<Option<wire::Edge>>,
+    pub(super) edge: watch::Receiver<Option<Arc<Published>>>,
+    pub(super) wanted_certificates: broadcast::Sender<String>,
+    pub(super) refused_certificates: broadcast::Receiver<String>,
     pub(super) listeners: watch::Receiver<ListenerSet>,
     pub(super) callers: watch::Receiver<CallerList>,
     pub(super) callers_applied: watch::Sender<u64>,
@@ -129,7 +132,7 @@ impl Task {
 
         // Send the identity before the table, whose remote backends need it.
         self.send_identity(&mut link).await?;
-        self.send_edge(&mut link).await?;
+        self.send_edge(&mut link, &process.hello).await?;
         self.send_callers(&mut link).await?;
         self.listeners.mark_changed();
         self.table.mark_changed();
@@ -145,9 +148,9 @@ impl Task {
         }
     }
 
-    async fn send_edge(&mut self, link: &mut Link) -> io::Result<()> {
+    async fn send_edge(&mut self, link: &mut Link, hello: &wire::Hello) -> io::Result<()> {
         let Some(edge) = self.edge.borrow_and_update().clone() else { return Ok(()) };
-        link.send(wire::Body::Edge(edge)).await
+        link.send_edge(&edge, hello).await
     }
 
     async fn send_callers(&mut self, link: &mut Link) -> io::Result<()> {
@@ -197,7 +200,10 @@ impl Task {
                     Some(request) => link.send(self.frame_for(request)).await,
                 },
                 Ok(()) = self.credentials.changed() => self.send_identity(&mut link).await,
-                Ok(()) = self.edge.changed() => self.send_edge(&mut link).await,
+                Ok(()) = self.edge.changed() => self.send_edge(&mut link, hello).await,
+                Ok(host) = self.refused_certificates.recv() => {
+                    link.send(wire::Body::CertificateRefused(wire::HostName { host })).await
+                }
                 Ok(()) = self.callers.changed() => self.send_callers(&mut link).await,
                 Ok(()) = self.listeners.changed() => {
                     let listeners = self.listeners.borrow_and_update().clone();
@@ -289,6 +295,7 @@ impl Task {
                     self.emit(Event::RequestsWaiting(key));
                 }
             }
+            Some(wire::Body::CertificateWanted(name)) => drop(self.wanted_certificates.send(name.host)),
             Some(wire::Body::TableServed(version)) => {
                 self.served.send_replace(Some(convert::version_from_wire(&version)));
             }
@@ -373,7 +380,7 @@ impl Task {
                     table: table.as_deref(),
                     closed_gates: gates,
                     credentials,
-                    edge,
+                    edge: edge.map(|edge| edge.to_frame(None)),
                     callers,
                     program,
                 };

@@ -23,8 +23,8 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// Incremented when a frame's meaning changes incompatibly.
 pub const PROTOCOL: u32 = 1;
-/// A table of a hundred thousand backends takes about 6 MB.
-pub const MAX_FRAME_BYTES: usize = 64 << 20;
+/// A table of a hundred thousand backends takes about 6 MB, and twenty thousand certificates about 80 MB.
+pub const MAX_FRAME_BYTES: usize = 256 << 20;
 pub const HEADER_BYTES: usize = 8;
 const MAGIC: [u8; 4] = [b'n', b'p', 1, 0];
 
@@ -55,12 +55,24 @@ impl std::fmt::Debug for Identity {
 pub struct Edge {
     #[prost(bytes = "vec", tag = "1")]
     pub json: Vec<u8>,
+    /// `CertificateChanges` since the last frame on this connection; empty for none.
+    #[prost(bytes = "vec", tag = "2")]
+    pub certificate_changes: Vec<u8>,
+    /// The changes are against the proxy's certificates, instead of replacing them.
+    #[prost(bool, tag = "3")]
+    pub keeps_certificates: bool,
 }
 
 impl std::fmt::Debug for Edge {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Edge({} bytes)", self.json.len())
     }
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct HostName {
+    #[prost(string, tag = "1")]
+    pub host: String,
 }
 
 /// The identities of all containers of the node.
@@ -153,6 +165,9 @@ pub struct Hello {
     /// The proxy applies the network policy. A 0.1 proxy would ignore it.
     #[prost(bool, tag = "62")]
     pub checks_callers: bool,
+    /// A 0.2 proxy needs all certificates within [`Edge::json`].
+    #[prost(bool, tag = "265")]
+    pub takes_certificate_changes: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -310,7 +325,7 @@ pub struct Boot {
 pub struct Frame {
     #[prost(
         oneof = "Body",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 15, 16, 17, 18, 19, 20, 21, 22, 28, 29, 30"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 15, 16, 17, 18, 19, 20, 21, 22, 28, 29, 30, 265, 266"
     )]
     pub body: Option<Body>,
 }
@@ -349,7 +364,13 @@ pub enum Body {
     /// For this many milliseconds, end each connection after its next response.
     #[prost(message, tag = "15")]
     EndKeepAlive(Number),
+    /// No on-demand certificate is coming for this name.
+    #[prost(message, tag = "265")]
+    CertificateRefused(HostName),
     // From the proxy.
+    /// A client waits for an on-demand certificate.
+    #[prost(message, tag = "266")]
+    CertificateWanted(HostName),
     #[prost(message, tag = "16")]
     Hello(Hello),
     #[prost(message, tag = "17")]

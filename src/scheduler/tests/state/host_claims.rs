@@ -14,16 +14,16 @@ use nodectl_model::tenant::PREFIX;
 use nodectl_model::tenant::hosts::*;
 use std::sync::Arc;
 
-fn key(name: &str) -> AppKey {
+pub(super) fn key(name: &str) -> AppKey {
     let (tenant, app) = name.split_once('/').unwrap_or(("default", name));
     AppKey { tenant: TenantName::new(tenant).unwrap(), app: AppName::new(app).unwrap() }
 }
 
-fn act(world: &mut World, action: Action) -> Result<(), String> {
+pub(super) fn act(world: &mut World, action: Action) -> Result<(), String> {
     world.act(action).into_result().map(drop).map_err(|rejection| rejection.to_string())
 }
 
-fn set(world: &mut World, change: SettingChange) -> Result<(), String> {
+pub(super) fn set(world: &mut World, change: SettingChange) -> Result<(), String> {
     act(world, Action::ChangeSettings(vec![change]))
 }
 
@@ -31,7 +31,7 @@ fn add_tenant(world: &mut World, name: &str) {
     set(world, SettingChange::set(format!("{PREFIX}{name}"), "{}")).unwrap();
 }
 
-fn world() -> World {
+pub(super) fn world() -> World {
     let mut world = World::new();
     add_tenant(&mut world, "red");
     add_tenant(&mut world, "blue");
@@ -39,7 +39,7 @@ fn world() -> World {
     world
 }
 
-fn deploy(world: &mut World, app: &str, rest: &str) -> Result<(), String> {
+pub(super) fn deploy(world: &mut World, app: &str, rest: &str) -> Result<(), String> {
     let text = format!("app = 'x'\nimage = 'x'\n{rest}\n[process.web]\nport = 80\n[process.xapi]\nport = 81");
     let image = ImageFacts { has_command: true, ..ImageFacts::default() };
     let spec = manifest::parse("nodectl.toml", &text).unwrap().resolve(&image).unwrap().spec;
@@ -57,7 +57,7 @@ fn deploy(world: &mut World, app: &str, rest: &str) -> Result<(), String> {
     act(world, action)
 }
 
-fn route(world: &mut World, app: &str, host: &str) -> Result<(), String> {
+pub(super) fn route(world: &mut World, app: &str, host: &str) -> Result<(), String> {
     let path = app.replace('/', "-");
     deploy(world, app, &format!("route = [{{ host = '{host}', path = '/{path}', process = 'web' }}]"))
 }

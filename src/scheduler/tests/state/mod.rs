@@ -3,6 +3,7 @@
 mod configs;
 mod dependencies;
 mod deploys;
+mod dns;
 mod host_claims;
 mod image_retention;
 mod internal_names;

@@ -1,0 +1,79 @@
+//! The TXT records of dns-01: an order adds its own, and a loop removes those whose order has ended.
+
+use super::client::{Change, Value};
+use super::{AFTER_FAILURE, Client, Error, write};
+use crate::store::StoreError;
+use crate::vault::Vault;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::dns::challenge_name;
+use nodectl_model::dns::records::{CHALLENGES, ChallengeRecord};
+use nodectl_raft::Handle;
+use std::time::Duration;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Records a challenge, so that it is removed even if this leader fails while it publishes it.
+pub(crate) async fn record(raft: &Handle, text: &str, challenge: &ChallengeRecord) -> Result<(), StoreError> {
+    write(raft, vec![SettingChange::json(format!("{CHALLENGES}{text}"), challenge)]).await
+}
+
+/// Adds a recorded challenge to the zone, and waits until a CA can see it.
+pub(crate) async fn publish(
+    vault: &Vault,
+    state: &ClusterState,
+    host: &str,
+    text: &str,
+) -> Result<(), Error> {
+    let (client, name) = (Client::of_state(vault, state)?, challenge_name(host));
+    let add = vec![Value::Text(text.to_owned())];
+    client.apply(&name, &Change { add, remove: Vec::new(), result: open_values(state, &name) }).await?;
+    client.wait_for_text(&name, text).await
+}
+
+/// Never returns.
+pub(super) async fn remove_obsolete(raft: &Handle, vault: &Vault) {
+    let mut delay = POLL_INTERVAL;
+    loop {
+        tokio::time::sleep(delay).await;
+        let state = raft.view().state;
+        let obsolete: Vec<(&str, ChallengeRecord)> =
+            state.dns_challenges().filter(|(_, challenge)| !is_open(&state, challenge)).collect();
+
+        let mut has_failed = false;
+        for (text, challenge) in obsolete {
+            let (key, name) = (format!("{CHALLENGES}{text}"), challenge_name(&challenge.host));
+            if let Err(error) = remove(vault, &state, &name, text).await {
+                tracing::warn!(name, %error, "could not remove a dns-01 challenge");
+                has_failed = true;
+                continue;
+            }
+
+            let forget = SettingChange::remove(&key).if_version(state.setting_version(&key));
+            has_failed |= write(raft, vec![forget]).await.is_err();
+        }
+        delay = if has_failed { AFTER_FAILURE.after(delay) } else { POLL_INTERVAL };
+    }
+}
+
+async fn remove(vault: &Vault, state: &ClusterState, name: &str, text: &str) -> Result<(), Error> {
+    // Without a provider for its zone, the record can only be forgotten.
+    if state.dns_provider().is_none_or(|provider| provider.zone_of(name).is_none()) {
+        return Ok(());
+    }
+
+    let remove = vec![Value::Text(text.to_owned())];
+    let change = Change { add: Vec::new(), remove, result: open_values(state, name) };
+    Client::of_state(vault, state)?.apply(name, &change).await
+}
+
+fn is_open(state: &ClusterState, challenge: &ChallengeRecord) -> bool {
+    state.acme_order(&challenge.host).is_some_and(|order| order.url.as_ref() == Some(&challenge.order_url))
+}
+
+/// A host and its wildcard share one name.
+fn open_values(state: &ClusterState, name: &str) -> Vec<Value> {
+    let of_name =
+        state.dns_challenges().filter(|(_, it)| challenge_name(&it.host) == name && is_open(state, it));
+    of_name.map(|(text, _)| Value::Text(text.to_owned())).collect()
+}

@@ -1,0 +1,23 @@
+//! A node's announcement that its proxy is about to stop.
+
+use crate::store::{Store, StoreError};
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::ids::NodeId;
+use nodectl_model::ingress::serving::{Departure, leaving_key};
+
+/// Marks `node` as leaving, unless it is already, and returns how far clients have left it. Without a DNS
+/// provider or a webhook it writes nothing, so a stop needs no quorum.
+///
+/// # Errors
+/// The mark could not be stored.
+pub async fn announce_stop(store: &dyn Store, node: NodeId) -> Result<Departure, StoreError> {
+    let state = store.view().state;
+    if !state.follows_serving_nodes() || !state.nodes.contains_key(&node) {
+        return Ok(Departure::default());
+    }
+
+    if !state.is_leaving(node) {
+        super::write(store, vec![SettingChange::set(leaving_key(node), "")]).await?;
+    }
+    Ok(store.view().state.departure(node, store.now().unix_ms))
+}

@@ -1,0 +1,84 @@
+//! The names that the DNS provider points at the nodes, or may validate through dns-01.
+
+use super::{Provider, ancestors, is_below};
+use crate::ClusterState;
+use crate::edge::wildcard_for;
+use crate::ids::TenantName;
+use crate::ingress::options::IngressOption;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Each name costs the provider a few requests whenever a node fails.
+pub const NAMES_PER_TENANT_MAX: usize = 200;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Names {
+    pub wanted: BTreeSet<String>,
+    /// Beyond [`NAMES_PER_TENANT_MAX`].
+    pub skipped: BTreeSet<String>,
+}
+
+impl ClusterState {
+    /// The names that get A and AAAA records.
+    #[doc(hidden)]
+    pub fn dns_names(&self, provider: &Provider) -> Names {
+        if !provider.keeps_addresses {
+            return Names::default();
+        }
+
+        let domain = IngressOption::Domain.get(self).filter(|domain| provider.zone_of(domain).is_some());
+        let validates_all = IngressOption::AcmeChallenge.get(self) == Some("dns-01");
+        let mut by_tenant: BTreeMap<TenantName, BTreeSet<String>> = BTreeMap::new();
+        let hosts = self.dns_hosts(provider);
+        for (tenant, host) in &hosts {
+            let names = by_tenant.entry(tenant.clone()).or_default();
+            let Some(domain) = domain.filter(|domain| is_below(host, domain)) else {
+                names.insert(host.clone());
+                continue;
+            };
+
+            let has_wildcard = wildcard_for(host).is_some_and(|name| hosts.contains(&(tenant.clone(), name)));
+            if host.starts_with('*') || (validates_all && !has_wildcard) {
+                names.extend(shadowed_names(host, domain));
+            }
+        }
+
+        let mut all = Names::default();
+        for names in by_tenant.into_values() {
+            // Wildcards sort first, so they are the last to be skipped.
+            let mut names = names.into_iter();
+            all.wanted.extend(names.by_ref().take(NAMES_PER_TENANT_MAX));
+            all.skipped.extend(names);
+        }
+        all
+    }
+
+    /// Whether the provider may prove control of `host` to a CA.
+    #[doc(hidden)]
+    pub fn may_validate_by_dns(&self, host: &str) -> bool {
+        self.dns_provider().is_some_and(|provider| self.dns_hosts(&provider).iter().any(|(_, it)| it == host))
+    }
+
+    /// The hosts and wildcards in use that the provider permits, each with its tenant.
+    fn dns_hosts(&self, provider: &Provider) -> BTreeSet<(TenantName, String)> {
+        let domain = IngressOption::Domain.get(self);
+        let dashboard = self.dashboard_address().map(|address| address.host);
+        let own = domain.map(|domain| format!("*.{domain}")).into_iter().chain(dashboard);
+        let mut hosts: BTreeSet<_> = own.map(|host| (TenantName::default_tenant(), host)).collect();
+
+        for (app, spec) in self.live_specs() {
+            let routed = spec.routes.iter().filter_map(|route| route.host.clone());
+            let wildcard = self.domain_host(app, spec).and_then(|(host, _)| wildcard_for(&host));
+            hosts.extend(routed.chain(wildcard).map(|host| (app.tenant.clone(), host)));
+        }
+
+        hosts.retain(|(tenant, host)| provider.permits(tenant, host, domain));
+        hosts
+    }
+}
+
+/// `host`, and the names for which `*.DOMAIN` stops answering once `host` or its dns-01 challenge exists.
+/// A wildcard applies neither to a name that has records below it, nor below that name (RFC 4592 §2.2).
+fn shadowed_names<'a>(host: &'a str, domain: &'a str) -> impl Iterator<Item = String> {
+    let between = ancestors(host.trim_start_matches("*.")).take_while(move |name| *name != domain);
+    between.flat_map(|name| [name.to_owned(), format!("*.{name}")]).chain([host.to_owned()])
+}

@@ -1,0 +1,73 @@
+//! Before the proxy stops on purpose, has DNS and the load balancers send clients to the other nodes.
+
+use super::{Context, systemd};
+use crate::member::Cluster;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use nodectl_controller::dns::announce_stop;
+use nodectl_model::ids::NodeId;
+use nodectl_model::ingress::serving::Departure;
+use nodectl_proto::v1::{self, edges_client::EdgesClient};
+use std::time::{Duration, Instant};
+
+/// Time for an election. Without a quorum, nobody could act on the announcement.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A provider that is down must not hold up a reboot.
+const DEREGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Returns when nothing sends clients here any more and resolvers have forgotten this node, or after a bounded
+/// time. The node keeps serving meanwhile.
+pub(super) async fn announce_and_wait(context: &Context) {
+    let Some(cluster) = &context.cluster else { return };
+    let Some(mut departure) = announce(context, cluster).await else { return };
+    if departure == Departure::default() {
+        return;
+    }
+
+    systemd::extend_stop_timeout();
+    tracing::info!("waiting until clients go to other nodes");
+    let began = Instant::now();
+    while !departure.pending.is_empty() && began.elapsed() < DEREGISTRATION_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        departure = announce(context, cluster).await.unwrap_or(departure);
+    }
+
+    if let Some(first) = departure.pending.first() {
+        tracing::warn!(
+            "stopping although {first} still sends clients to this node; see `nodectl dns status`"
+        );
+    }
+    if departure.linger_ms > 0 {
+        tracing::info!("serving for {} s more, until DNS caches expire", departure.linger_ms.div_ceil(1000));
+        tokio::time::sleep(Duration::from_millis(departure.linger_ms)).await;
+    }
+}
+
+async fn announce(context: &Context, cluster: &Cluster) -> Option<Departure> {
+    let announced = async {
+        match context.state_source.store() {
+            Some(store) => announce_stop(store, context.node).await.ok(),
+            None => announce_to_servers(cluster).await,
+        }
+    };
+    tokio::time::timeout(ANNOUNCE_TIMEOUT, Box::pin(announced)).await.ok()?
+}
+
+/// Calls all at once, because one that is down may never respond.
+async fn announce_to_servers(cluster: &Cluster) -> Option<Departure> {
+    let servers: Vec<NodeId> = cluster.settings().hints().map(|(server, _)| server).collect();
+    let mut calls = FuturesUnordered::new();
+    for server in servers {
+        let mut client = EdgesClient::new(cluster.dialer.channel(server));
+        calls.push(async move { client.announce_stop(v1::DnsRequest {}).await });
+    }
+
+    while let Some(result) = calls.next().await {
+        if let Ok(reply) = result {
+            let v1::Departure { pending, linger_ms } = reply.into_inner();
+            return Some(Departure { pending, linger_ms });
+        }
+    }
+    None
+}
