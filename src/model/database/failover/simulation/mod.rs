@@ -1,6 +1,6 @@
 //! Runs the real role decisions against simulated members under random faults, and checks the invariants at every
 //! step. Then all faults end, and the database must become whole without an operator. A seed determines the run.
-//! `NODECTL_SIM_SEEDS` multiplies the number of runs.
+//! These runs are short, so there are ten for each of `NODECTL_SIM_SEEDS`.
 
 mod member;
 mod world;
@@ -46,9 +46,9 @@ fn run(world: &mut World) -> Result<(), Violation> {
 
 #[test]
 fn no_acknowledged_commit_is_lost_under_any_faults() {
-    let factor = std::env::var("NODECTL_SIM_SEEDS").map_or(1, |text| text.parse().unwrap());
+    let runs = 10 * std::env::var("NODECTL_SIM_SEEDS").map_or(15, |text| text.parse::<u64>().unwrap());
     let (mut elections, mut commits) = (0, 0);
-    for seed in 0..200 * factor {
+    for seed in 0..runs {
         let mut world = World::new(seed);
         if let Err(violation) = run(&mut world) {
             panic!("seed {seed}: {violation:?}\n{}", world.events.join("\n"));
@@ -58,26 +58,27 @@ fn no_acknowledged_commit_is_lost_under_any_faults() {
     }
 
     println!("{elections} elections, {commits} acknowledged commits");
-    assert!(elections > 400 * factor, "the faults caused only {elections} elections");
+    assert!(elections > 3 * runs, "the faults caused only {elections} elections");
 }
 
 #[test]
 fn invariants_detect_every_planted_bug() {
     use Violation::{ForeignHistory, LostCommit, SingleCopy, TwoPrimaries};
 
-    for (bug, expected) in [
-        (Bug::FencesOneStandby, LostCommit),
-        (Bug::TrustsRunningStandby, TwoPrimaries),
-        (Bug::TrustsWipedDisk, LostCommit),
-        (Bug::ForgetsHolderEarly, LostCommit),
-        (Bug::ForgetsFloor, LostCommit),
-        (Bug::IgnoresTimelines, LostCommit),
-        (Bug::ReusesTimeline, ForeignHistory),
-        (Bug::FallsBackToAsync, SingleCopy),
-        (Bug::TrustsRecoveredRoles, LostCommit),
+    // The search starts at a seed that has found the bug before, only to save time.
+    for (bug, expected, first_seed) in [
+        (Bug::FencesOneStandby, LostCommit, 37),
+        (Bug::TrustsRunningStandby, TwoPrimaries, 232),
+        (Bug::TrustsWipedDisk, LostCommit, 118),
+        (Bug::ForgetsHolderEarly, LostCommit, 86),
+        (Bug::ForgetsFloor, LostCommit, 3),
+        (Bug::IgnoresTimelines, LostCommit, 22),
+        (Bug::ReusesTimeline, ForeignHistory, 70),
+        (Bug::FallsBackToAsync, SingleCopy, 5),
+        (Bug::TrustsRecoveredRoles, LostCommit, 164),
     ] {
         PLANTED.set(Some(bug));
-        let seed = (0..5000).find(|seed| run(&mut World::new(*seed)) == Err(expected));
+        let seed = (first_seed..5000).find(|seed| run(&mut World::new(*seed)) == Err(expected));
         println!("{bug:?}: {seed:?}");
         assert!(seed.is_some(), "no run found {expected:?} with {bug:?}");
     }

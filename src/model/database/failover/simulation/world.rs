@@ -271,7 +271,8 @@ impl World {
         let epoch = |server: &Server| (server.version().generation, server.version().epoch);
         let is_primary = |other: &&Server| matches!(other.role(), Some(Role::Primary { .. }));
         let later = || self.servers.iter().filter(is_primary).filter(|other| epoch(other) > epoch(server));
-        let is_newest = self.servers.iter().all(|other| epoch(other) <= epoch(server));
+        let mut stored = self.servers.iter().filter_map(|other| Some(other.stored.as_ref()?.version));
+        let is_newest = stored.all(|version| (version.generation, version.epoch) <= epoch(server));
         if is_newest && !self.acknowledged.iter().rev().take(50).all(|commit| has(wal, *commit)) {
             return Err(Violation::LostCommit);
         }
