@@ -121,6 +121,11 @@ pub(super) fn elect(inputs: &Inputs, waited: Duration) -> Option<Decision> {
     }
 
     if roles.accepts_loss {
+        // A member that is still replaying may have the commits that the others lack.
+        if inputs.reports.values().any(|it| it.state == State::Starting && it.system_id == roles.system_id) {
+            return None;
+        }
+
         let (winner, end) = fenced().max_by_key(|(member, end)| (*end, Reverse(member.slot)))?;
         let event = format!("promoting member {}; any commits after position {end} are lost", winner.slot);
         return Some(Decision::new(promote(inputs, winner, end), event));
@@ -238,6 +243,7 @@ fn obstacle(inputs: &Inputs) -> Option<String> {
             _ if roles.primary == Some(*holder) => return Some("no standby has all its commits yet".into()),
             None => "does not answer",
             Some(report) if report.member != *holder => "has lost its data",
+            Some(report) if report.state == State::Starting => "is still replaying its WAL",
             Some(_) => "is not running",
         };
         return Some(format!("member {} may have had the last commits, and {problem}", holder.slot));
