@@ -8,9 +8,9 @@ use nodectl_model::ClusterState;
 use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::{Action, Rejection};
-use nodectl_model::ids::AppKey;
+use nodectl_model::ids::{AppKey, TenantName};
 use nodectl_model::ingress::acme_directory;
-use nodectl_model::ingress::certificates::{OrderRecord, order_key};
+use nodectl_model::ingress::certificates::{OrderRecord, acme_key, order_key};
 use nodectl_model::ingress::on_demand::{ALLOWANCES, Candidate, DEFAULT_RATE, take_allowance};
 use nodectl_model::ingress::options::IngressOption;
 use nodectl_model::tenant::hosts::LOCALHOST;
@@ -24,6 +24,8 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Leaves a tenth of the cluster's settings to everything else.
 const SETTINGS_MAX: usize = 45_000;
+/// Each has two settings, so one tenant cannot take the room of all others.
+const NAMES_PER_TENANT_MAX: usize = 15_000;
 /// Bounds the retries after losing a race for the tenant's allowance.
 const ATTEMPTS: u32 = 20;
 
@@ -178,9 +180,7 @@ async fn record(store: &dyn Store, host: &str, app: AppKey) -> Result<(), Refusa
         if progress(&state, host).is_some() {
             return Ok(());
         }
-        if state.settings.len() >= SETTINGS_MAX {
-            return Err(Refusal::Unknown("the cluster has no room for more certificates".into()));
-        }
+        check_room(&state, &app.tenant)?;
 
         let rate = IngressOption::OnDemandRate
             .get(&state)
@@ -208,10 +208,24 @@ async fn record(store: &dyn Store, host: &str, app: AppKey) -> Result<(), Refusa
     Err(Refusal::Unknown("too many names are being admitted at once".into()))
 }
 
+fn check_room(state: &ClusterState, tenant: &TenantName) -> Result<(), Refusal> {
+    if state.settings.len() >= SETTINGS_MAX {
+        return Err(Refusal::Unknown("the cluster has no room for more certificates".into()));
+    }
+
+    // Parses the certificates only if there are enough of them.
+    let hosts = || state.settings_under(&acme_key("")).map(|(host, _)| host);
+    let is_own = |host: &&str| state.on_demand_app(host).is_some_and(|app| app.tenant == *tenant);
+    if hosts().count() >= NAMES_PER_TENANT_MAX && hosts().filter(is_own).count() >= NAMES_PER_TENANT_MAX {
+        return Err(Refusal::Unknown(format!("tenant {tenant} has {NAMES_PER_TENANT_MAX} on-demand names")));
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nodectl_model::ids::{AppName, TenantName};
+    use nodectl_model::ids::AppName;
 
     #[test]
     fn another_tenant_is_asked_only_about_names_that_point_at_its_app() {

@@ -90,8 +90,12 @@ impl Attempt {
         }
 
         if let (Some(app), None) = (&self.record.app, &self.record.url) {
+            let now_ms = self.issuer.raft.now().unix_ms;
+            let is_serving = planned.acme_certificate(&self.host).is_some_and(|it| it.not_after_ms > now_ms);
             match on_demand::confirm(planned, self.issuer.proxy, &self.host, app).await {
                 Ok(()) => {}
+                // The denial may come from a bad release, so the certificate stays until it expires.
+                Err(Refusal::Denied(reason)) if is_serving => return Err(Error::Rejected(reason)),
                 Err(Refusal::Denied(reason)) => return self.drop_name(&reason).await,
                 Err(Refusal::Unknown(reason)) => return Err(Error::Interrupted(reason)),
             }

@@ -2,6 +2,7 @@
 
 use crate::store::{Store, StoreError};
 use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
 use nodectl_model::ingress::serving::{Departure, leaving_key};
 
@@ -17,7 +18,9 @@ pub async fn announce_stop(store: &dyn Store, node: NodeId) -> Result<Departure,
     }
 
     if !state.is_leaving(node) {
-        super::write(store, vec![SettingChange::set(leaving_key(node), "")]).await?;
+        store
+            .propose("node", Action::ChangeSettings(vec![SettingChange::set(leaving_key(node), "")]))
+            .await?;
     }
     Ok(store.view().state.departure(node, store.now().unix_ms))
 }

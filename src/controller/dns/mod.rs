@@ -22,7 +22,7 @@ pub use client::{Client, Credentials, Error};
 pub use departure::announce_stop;
 pub use notify::check as check_notify;
 
-use crate::store::{Store, StoreError};
+use crate::store::StoreError;
 use crate::vault::Vault;
 use nodectl_model::backoff::Backoff;
 use nodectl_model::cluster::settings::SettingChange;
@@ -45,6 +45,8 @@ pub(crate) async fn run(raft: Handle, vault: Vault) {
     );
 }
 
-async fn write(store: &dyn Store, changes: Vec<SettingChange>) -> Result<(), StoreError> {
-    store.propose("dns", Action::ChangeSettings(changes)).await.map(drop)
+/// Fails on a server that is no longer the leader.
+async fn write(raft: &Handle, changes: Vec<SettingChange>) -> Result<(), StoreError> {
+    let proposed = raft.propose_as_leader("dns", Action::ChangeSettings(changes)).await;
+    proposed.map(drop).map_err(|error| StoreError::Failed(error.to_string()))
 }

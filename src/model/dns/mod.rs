@@ -101,10 +101,16 @@ impl Provider {
 }
 
 impl ClusterState {
-    /// The provider, with its default zone filled in.
+    /// The provider, with its default zone filled in, and without the domains of removed tenants.
     #[doc(hidden)]
     pub fn dns_provider(&self) -> Option<Provider> {
-        let mut provider: Provider = self.setting(PROVIDER)?.json()?;
+        let setting = self.setting(PROVIDER)?;
+        let mut provider: Provider = setting.json()?;
+        provider.tenant_domains.retain(|_, tenant| {
+            self.has_tenant(tenant)
+                && self.tenant_created_at(tenant).is_none_or(|at| at <= setting.updated_at)
+        });
+
         if provider.zones.is_empty() {
             provider.zones.extend(IngressOption::Domain.get(self).map(str::to_owned));
         }

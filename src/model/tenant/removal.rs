@@ -26,6 +26,7 @@ const AREAS: &[&str] = &[
     "ingress/ssh-key/tenant/",
     crate::sign_in::ROLES,
     "ingress/cert/tenant/",
+    crate::ingress::on_demand::ALLOWANCES,
 ];
 
 const SILENCES: &str = "alert/silence/";

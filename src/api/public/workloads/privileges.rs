@@ -52,6 +52,14 @@ pub(crate) fn check_confinement(state: &ClusterState, key: &AppKey, spec: &AppSp
 /// Refuses a new route on another app's host, where a longer path would take that app's requests.
 fn check_routes(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
     let current = current_spec(state, key).map(|spec| spec.routes.as_slice()).unwrap_or_default();
+    let takes_any_name = |route: &RouteSpec| route.host.is_none() && route.options.ask.is_some();
+    if spec.routes.iter().any(takes_any_name) && !current.iter().any(takes_any_name) {
+        return Err(Fault::Denied(format!(
+            "a token that is limited to app {key} cannot add a route for on-demand names, because it could take \
+             those of other apps: deploy this manifest once as a deployer of the tenant"
+        )));
+    }
+
     let is_new =
         |route: &&RouteSpec| !current.iter().any(|old| old.host == route.host && old.path == route.path);
     match spec.routes.iter().filter(is_new).find(|route| state.is_host_shared(key, route.host.as_deref())) {
