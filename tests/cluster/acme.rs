@@ -8,11 +8,11 @@ use std::fs::{self, File};
 use std::net::Ipv4Addr;
 use std::process::{Child, Command};
 
-const TOOLS: &[&str] = &["pebble", "pebble-challtestsrv", "curl", "openssl"];
+pub(super) const TOOLS: &[&str] = &["pebble", "pebble-challtestsrv", "curl", "openssl"];
 const EAB_KEY: &str = "bm90LWEtcmVhbC1rZXktanVzdC1mb3ItdGhpcy10ZXN0LTAx";
 
 /// The CA and its name server.
-struct Pebble {
+pub(super) struct Pebble {
     dir: tempfile::TempDir,
     address: Ipv4Addr,
     processes: Vec<Child>,
@@ -21,7 +21,18 @@ struct Pebble {
 impl Pebble {
     /// Moves this thread into the nodes' network and points the cluster at a new CA there. Every
     /// name resolves to `target`; the CA validates http-01 at `http_port`.
-    fn start(stage: &Stage, target: Ipv4Addr, http_port: u16, needs_eab: bool) -> Self {
+    pub fn start(stage: &Stage, target: Ipv4Addr, http_port: u16, needs_eab: bool) -> Self {
+        Self::start_with_resolver(stage, target, http_port, needs_eab, "127.0.0.1:8053")
+    }
+
+    /// The CA asks the name server at `resolver` instead.
+    pub fn start_with_resolver(
+        stage: &Stage,
+        target: Ipv4Addr,
+        http_port: u16,
+        needs_eab: bool,
+        resolver: &str,
+    ) -> Self {
         stage.inside().enter();
         let [a, b, c, _] = target.octets();
         let address = Ipv4Addr::new(a, b, c, 1);
@@ -43,7 +54,7 @@ impl Pebble {
             "pebble-challtestsrv",
             &format!("-defaultIPv4={target} -defaultIPv6= -http01= -https01= -tlsalpn01="),
         );
-        pebble.spawn("pebble", "-config config.json -dnsserver 127.0.0.1:8053");
+        pebble.spawn("pebble", &format!("-config config.json -dnsserver {resolver}"));
         wait_for("Pebble", SOON, || {
             pebble.curl(&format!("--cacert api.pem -fo root.pem https://{address}:15000/roots/0"))
         });
@@ -75,16 +86,16 @@ impl Pebble {
         stage.ok_at("node-1", &["ingress", "set", &directory, &roots, "--acme-email=ops@example.com"]);
     }
 
-    fn curl(&self, arguments: &str) -> Result<String, String> {
+    pub fn curl(&self, arguments: &str) -> Result<String, String> {
         curl(self.dir.path(), arguments)
     }
 
-    fn log(&self) -> String {
+    pub fn log(&self) -> String {
         fs::read_to_string(self.dir.path().join("pebble.log")).unwrap()
     }
 
     /// The leaf that `node` presents for `host`, if it chains to this CA.
-    fn served(&self, node: Ipv4Addr, host: &str) -> Result<String, String> {
+    pub fn served(&self, node: Ipv4Addr, host: &str) -> Result<String, String> {
         let verify = format!("-CAfile root.pem -verify_return_error -verify_hostname {host}");
         let session = tool(
             self.dir.path(),
