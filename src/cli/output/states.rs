@@ -132,6 +132,12 @@ pub fn has_only_jobs(status: &v1::AppStatus) -> bool {
     status.processes.is_empty() && spec.is_some_and(|spec| !spec.jobs.is_empty())
 }
 
+/// Whether the app consists of a process with `once`.
+pub fn runs_only_once(status: &v1::AppStatus) -> bool {
+    let spec = status.release.as_ref().and_then(|release| release.spec.as_ref());
+    spec.is_some_and(|spec| !spec.processes.is_empty() && spec.processes.values().all(|process| process.once))
+}
+
 /// An app's state, for display.
 pub fn app_state(status: &v1::AppStatus) -> (String, Tone) {
     let Some(app) = &status.app else { return ("unknown".to_owned(), Tone::Warn) };
@@ -155,6 +161,11 @@ pub fn app_state(status: &v1::AppStatus) -> (String, Tone) {
         ("asleep".to_owned(), Tone::Dim)
     } else if has_only_jobs(status) {
         ("jobs only".to_owned(), Tone::Good)
+    } else if runs_only_once(status) {
+        match deployment.is_some_and(|last| last.status == v1::DeploymentStatus::Done as i32) {
+            true => ("completed".to_owned(), Tone::Good),
+            false => ("failed".to_owned(), Tone::Bad),
+        }
     } else if wanted == 0 {
         ("scaled to 0".to_owned(), Tone::Dim)
     } else if ready == 0 {

@@ -59,7 +59,10 @@ impl ClusterState {
     #[doc(hidden)]
     pub fn check_volume_unused(&self, record: &VolumeRecord) -> Result<(), Rejection> {
         self.check_no_task_mounts(&record.key)?;
-        let Some(user) = self.user_of(record) else { return Ok(()) };
+        let users = self.users_of(&record.key);
+        // Of several users, name one that has not been told to stop.
+        let is_stopping = |user: &&Arc<Instance>| self.app(&user.app).is_some_and(|app| app.stopped);
+        let Some(user) = users.into_iter().min_by_key(is_stopping) else { return Ok(()) };
         Err(Rejection::Conflict(format!(
             "volume {} is in use by {}: run `nodectl stop {}` first, or `nodectl node rm` if its node is gone for good",
             record.key,

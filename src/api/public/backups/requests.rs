@@ -3,6 +3,7 @@
 use super::select::Selector;
 use super::show;
 use crate::public::cluster::nodes;
+use crate::public::workloads::volumes::shared_by;
 use crate::{Api, Fault, StoreError, auth};
 use nodectl_base::clock;
 use nodectl_controller::backups::operation::{Operation, Task, enqueue};
@@ -66,6 +67,9 @@ pub(super) fn back_up(state: &ClusterState, selector: &Selector, now_ms: u64) ->
         let beside: Vec<Subject> =
             beside.filter(|other| !state.backup_policy(&store, other).spec.is_opted_out).collect();
         selected.extend(beside);
+    } else if let Some(app) = &selector.app {
+        let shared = shared_by(state, app).into_iter().filter(|key| auth::check_app(&key.app).is_ok());
+        selected.extend(shared.map(Subject::Volume));
     }
 
     for subject in selected {

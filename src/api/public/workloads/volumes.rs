@@ -4,14 +4,22 @@ use super::{target, volume_warnings};
 use crate::host::HostError;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
-use nodectl_model::app::volume::{Source, VolumeRecord};
+use nodectl_model::app::volume::{Source, VolumeKey, VolumeRecord};
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, TenantName};
 use nodectl_model::syntax::suggest::nearest;
 use nodectl_proto::v1;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
+
+/// The volumes of other apps that the app mounts.
+pub(crate) fn shared_by(state: &ClusterState, app: &AppKey) -> BTreeSet<VolumeKey> {
+    let releases = state.app(app).into_iter().flat_map(|app| state.current_releases(app));
+    let keys = releases.flat_map(|release| release.spec.shared_volumes(app));
+    keys.filter(|key| key.app != *app && state.volumes.contains_key(key)).collect()
+}
 
 #[tonic::async_trait]
 impl v1::volumes_server::Volumes for Api {
@@ -30,9 +38,13 @@ impl v1::volumes_server::Volumes for Api {
         }
 
         let view = self.view(request.stale).await?;
+        let shared = only.clone().map(|app| shared_by(&view.state, &AppKey { tenant: tenant.clone(), app }));
+        let shared = shared.unwrap_or_default();
         let own = view.state.volumes.values().filter(|record| {
             let app = &record.key.app;
-            app.tenant == tenant && only.as_ref().is_none_or(|only| *only == app.app) && auth::sees_app(app)
+            let is_selected =
+                only.as_ref().is_none_or(|only| *only == app.app) || shared.contains(&record.key);
+            app.tenant == tenant && is_selected && auth::sees_app(app)
         });
         let volumes = own.map(|record| shown(&view.state, record)).collect();
         Ok(Response::new(v1::ListVolumesReply { volumes, index: view.state.index }))

@@ -166,13 +166,13 @@ fn status(out: &Out, name: &str, apps: &[&v1::AppStatus], nodes: &[v1::Node]) ->
 
     let mut table = Table::new(&["SERVICE", "APP", "RELEASE", "STATE", "READY", "URL"]);
     for status in apps {
-        let (state, tone) = service_state(status);
+        let (state, tone) = states::app_state(status);
         table.row(vec![
             Cell::toned(service_of(status), Tone::Bold),
             app_of(status).into(),
             release_text(status).into(),
             Cell::toned(state, tone),
-            if is_one_shot(status) { String::new() } else { ready_text(&status.processes) }.into(),
+            if states::runs_only_once(status) { String::new() } else { ready_text(&status.processes) }.into(),
             status.urls.join(" ").into(),
         ]);
     }
@@ -190,28 +190,13 @@ fn view<'a>(project: &'a str, apps: &[&'a v1::AppStatus], nodes: &[v1::Node]) ->
     let nodes = views::node_names(nodes);
     let services = apps.iter().map(|&status| ServiceView {
         service: service_of(status),
-        app: views::App { state: service_state(status).0, ..views::App::new(status, &nodes) },
+        app: views::App { state: states::app_state(status).0, ..views::App::new(status, &nodes) },
     });
     ProjectView { project, state: project_state(apps).0, services: services.collect() }
 }
 
-fn is_one_shot(status: &v1::AppStatus) -> bool {
-    let spec = status.release.as_ref().and_then(|release| release.spec.as_ref());
-    spec.is_some_and(|spec| !spec.processes.is_empty() && spec.processes.values().all(|process| process.once))
-}
-
-fn service_state(status: &v1::AppStatus) -> (String, Tone) {
-    let is_active =
-        status.app.as_ref().is_some_and(|app| !app.removing && !app.stopped && app.deployment.is_none());
-    match status.deployment.as_ref().filter(|_| is_active && is_one_shot(status)) {
-        Some(last) if last.status == v1::DeploymentStatus::Done as i32 => ("completed".into(), Tone::Good),
-        Some(_) => ("failed".into(), Tone::Bad),
-        None => states::app_state(status),
-    }
-}
-
 fn project_state(apps: &[&v1::AppStatus]) -> (&'static str, Tone) {
-    let states: Vec<String> = apps.iter().map(|status| service_state(status).0).collect();
+    let states: Vec<String> = apps.iter().map(|status| states::app_state(status).0).collect();
     let all_in = |known: &[&str]| states.iter().all(|state| known.contains(&state.as_str()));
     if all_in(&["removing"]) {
         ("removing", Tone::Dim)

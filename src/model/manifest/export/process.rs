@@ -167,7 +167,7 @@ fn file(file: &FileMount) -> Table {
     table.put("path", file.path.as_str());
     table.put_unless("read_only", file.read_only, false);
     table.put_some("mode", file.mode.map(|mode| format!("{mode:04o}")));
-    table.put("exclude", Value::texts(&file.exclude));
+    table.put_some("exclude", (!file.exclude.is_empty()).then(|| Value::texts(&file.exclude)));
     table
 }
 
