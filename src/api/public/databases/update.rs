@@ -31,6 +31,9 @@ impl Api {
                     "database {key} is stopped: run `nodectl start {key}` first"
                 )));
             }
+            if let Some(status) = database.copy_status() {
+                return Err(Fault::Conflict(format!("database {key} cannot be changed yet: {status}")));
+            }
             let base =
                 state.base_release(app).ok_or_else(|| Fault::Internal(format!("{key} has no release")))?;
 
