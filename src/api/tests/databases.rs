@@ -157,6 +157,9 @@ async fn attachment_precedes_the_first_deploy_and_outlives_manifests() {
     world.settle();
     assert_eq!(variable(&world, "DATABASE_URL"), None);
     assert_eq!(spec(&world, "shop").env["A"], "1");
+
+    let rollback = v1::RollbackRequest { app: "shop".into(), release: Some(1), ..Default::default() };
+    assert_refused(world.apps().rollback(rollback).await, "database main, which was detached");
 }
 
 #[tokio::test]

@@ -164,8 +164,8 @@ impl ClusterState {
 
         let Some(first) = users.first() else { return Ok(()) };
         Err(Rejection::Conflict(format!(
-            "database {key} is attached to {}: run `nodectl db detach {key} -a {first}` first, and let its \
-             rollout finish",
+            "database {key} is attached to {}: remove the app, or roll it out after `nodectl db detach {key} -a \
+             {first}` or without {key} in its `databases`",
             named(&users)
         )))
     }

@@ -7,9 +7,10 @@ use crate::{Api, Fault, tenant};
 use futures_util::future::BoxFuture;
 use nodectl_model::ClusterState;
 use nodectl_model::app::config::ConfigKey;
+use nodectl_model::app::{App, Release};
 use nodectl_model::command::Reply;
-use nodectl_model::database::Change;
-use nodectl_model::ids::AppKey;
+use nodectl_model::database::{Change, Database};
+use nodectl_model::ids::{AppKey, AppName};
 use nodectl_proto::v1;
 
 impl Api {
@@ -54,6 +55,34 @@ impl Api {
             })
         })
     }
+}
+
+/// Refuses to return to a release that would write to a detached database. Returns a warning for each attached
+/// database that the release lacks.
+pub(crate) fn check_rollback(
+    state: &ClusterState,
+    app: &App,
+    release: &Release,
+) -> Result<Vec<String>, Fault> {
+    let (key, number, had) = (&app.key, release.number, &release.spec.network.attached);
+    let remedy = format!("`nodectl deploy --image {} --name {key}` runs its image", release.image_name);
+    let wanted = state
+        .resolve_databases(key, &release.spec)
+        .map_err(|problem| Fault::Conflict(format!("v{number} cannot run again, because {problem}")))?;
+
+    let is_detached = |name: &&AppName| wanted.values().all(|database| database.key.app != **name);
+    if let Some(name) = had.values().find(is_detached).filter(|_| app.serving != Some(number)) {
+        return Err(Fault::Conflict(format!(
+            "v{number} uses database {name}, which was detached since: attach it again, or keep the present \
+             databases; {remedy} with them"
+        )));
+    }
+
+    let lacking = wanted.iter().filter(|(variable, _)| !had.contains_key(*variable));
+    let warning = |(variable, database): (&String, &&Database)| {
+        format!("warning: v{number} does not get {variable} from database {}; {remedy} with it", database.key)
+    };
+    Ok(lacking.map(warning).collect())
 }
 
 /// Refuses before anything is changed.

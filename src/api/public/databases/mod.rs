@@ -8,6 +8,7 @@ mod release;
 mod show;
 mod update;
 
+pub(crate) use attach::check_rollback;
 pub(crate) use create::NewDatabase;
 
 use super::workloads::volume_warnings;

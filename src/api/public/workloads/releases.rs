@@ -62,6 +62,7 @@ impl Api {
             notes.push(format!("count {} (from `nodectl scale`)", counts.join(" ")));
         }
         notes.extend(super::volume_warnings::unmounted(&state, &app.key, &release.spec));
+        notes.extend(crate::public::databases::check_rollback(&state, app, release)?);
 
         let action = Action::Rollback { app: app.key.clone(), release: number, force: request.force };
         let mut after = state.clone();
