@@ -19,12 +19,12 @@ use std::io::{self, BufRead, BufReader, BufWriter, Cursor, IsTerminal, Read, Wri
 use std::path::{Path, PathBuf};
 use tokio::sync::{mpsc, oneshot};
 
-const ROLE: &str = "nodectl_import";
 const CHUNK_BYTES: usize = 64 * 1024;
 /// Postgres's own limit for a row or a statement.
 const LINE_BYTES_MAX: u64 = 1 << 30;
-/// Enough to recognize every format; a tar archive has its mark at byte 257.
-const HEAD_BYTES: u64 = 512;
+/// Enough to recognize the format, and to find the schemas in an archive's table of contents.
+const HEAD_BYTES: u64 = 64 * 1024;
+const PUBLIC_SCHEMA: &[u8] = b"CREATE SCHEMA public;";
 
 #[derive(Args, Debug)]
 pub struct ImportArguments {
@@ -49,6 +49,14 @@ enum Format {
 
 type Source = Box<dyn Read + Send>;
 
+struct Dump {
+    format: Format,
+    /// As an archive of `pg_dump -n public` does.
+    creates_public_schema: bool,
+    /// Uncompressed, and at its start.
+    source: Source,
+}
+
 /// The amounts of a dump that was sent completely.
 struct Sent {
     bytes: u64,
@@ -64,7 +72,7 @@ pub async fn run(args: ImportArguments, client: &Client) -> anyhow::Result<()> {
             .hint(format!("to load commands: nodectl db connect {name} --pipe < FILE\nfor an RDB file, see docs/databases.md"))
             .into());
     }
-    let (format, source) = recognize(source)?;
+    let Dump { format, creates_public_schema, source } = recognize(source)?;
 
     let (done, mut outcome) = oneshot::channel();
     let feed = move |sender: mpsc::Sender<ExecInput>| {
@@ -75,7 +83,9 @@ pub async fn run(args: ImportArguments, client: &Client) -> anyhow::Result<()> {
             _ = done.send(send(format, source, &mut writer));
         });
     };
-    let status = primary.run(client, command(format, args.arguments), feed, &mut io::sink()).await?;
+    // Arguments such as `--table` or `--data-only` leave the schema out, and `--clean` drops it by itself.
+    let command = command(format, creates_public_schema && args.arguments.is_empty(), args.arguments);
+    let status = primary.run(client, command, feed, &mut io::sink()).await?;
 
     let sent = match outcome.try_recv() {
         Ok(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => {
@@ -83,7 +93,7 @@ pub async fn run(args: ImportArguments, client: &Client) -> anyhow::Result<()> {
         }
         _ if status != 0 => {
             return Err(Failure::new(format!("the import into {name} failed"))
-                .hint("the cause is above; a dump that fails is rolled back completely")
+                .hint("the cause is above, and the dump was rolled back; to replace tables, see `nodectl help db import`")
                 .into());
         }
         Ok(Ok(sent)) => Some(sent),
@@ -126,13 +136,16 @@ fn open(file: Option<&Path>) -> anyhow::Result<Source> {
     Ok(Box::new(file))
 }
 
-/// Returns the format, and the uncompressed dump from its start.
-fn recognize(source: Source) -> anyhow::Result<(Format, Source)> {
+fn recognize(source: Source) -> anyhow::Result<Dump> {
     let (mut head, mut source) = peek(source)?;
     if head.starts_with(&[0x1f, 0x8b]) {
         (head, source) = peek(Box::new(MultiGzDecoder::new(source)))?;
     }
-    Ok((format_of(&head).map_err(Failure::new)?, source))
+
+    let format = format_of(&head).map_err(Failure::new)?;
+    let creates_public_schema =
+        format != Format::Plain && head.windows(PUBLIC_SCHEMA.len()).any(|part| part == PUBLIC_SCHEMA);
+    Ok(Dump { format, creates_public_schema, source })
 }
 
 fn peek(mut source: Source) -> anyhow::Result<(Vec<u8>, Source)> {
@@ -163,27 +176,39 @@ fn format_of(head: &[u8]) -> Result<Format, String> {
 }
 
 /// A shell script that creates the temporary role, runs the loader with `arguments`, and removes the role.
-fn command(format: Format, arguments: Vec<String>) -> Vec<String> {
+fn command(format: Format, creates_public_schema: bool, arguments: Vec<String>) -> Vec<String> {
+    let role = format!("nodectl_import_{:08x}", nodectl_base::clock::random_u64() >> 32);
     let psql = postgres_command("psql -X -q -v ON_ERROR_STOP=1", SUPERUSER).join(" ");
     let restore = postgres_command("pg_restore", SUPERUSER).join(" ");
-    let options = format!("--single-transaction --no-owner --no-acl --role={ROLE}");
+    let options = format!("--single-transaction --no-owner --no-acl --role={role}");
     let load = match format {
         // The input ends with COMMIT only if it is complete. `--single-transaction` would commit any part.
-        Format::Plain => format!("PGOPTIONS='-c role={ROLE}' {psql} \"$@\" -c BEGIN -f -"),
+        Format::Plain => format!("PGOPTIONS='-c role={role}' {psql} \"$@\" -c BEGIN -f -"),
         Format::Custom => format!("{restore} {options} \"$@\""),
         Format::Tar => format!("{restore} {options} --format=tar \"$@\""),
     };
 
-    let create =
-        format!("DO $$ BEGIN CREATE ROLE {ROLE} SUPERUSER; EXCEPTION WHEN duplicate_object THEN END $$");
+    let mut create = format!("CREATE ROLE {role} SUPERUSER");
+    if creates_public_schema {
+        // pg_restore would stop at the existing one. A schema that has objects stays.
+        create += "; DO $$ BEGIN DROP SCHEMA public; EXCEPTION WHEN OTHERS THEN END $$";
+    }
+    let restore_schema = if creates_public_schema {
+        format!(
+            "; SET client_min_messages = error; CREATE SCHEMA IF NOT EXISTS public AUTHORIZATION {APP_USER}"
+        )
+    } else {
+        String::new()
+    };
+
     // Only a superuser may own event triggers and foreign data wrappers.
     let hand_over = format!(
         "DO $$ DECLARE object text; BEGIN FOR object IN \
-         SELECT $q$EVENT TRIGGER $q$ || quote_ident(evtname) FROM pg_event_trigger WHERE evtowner = to_regrole($q${ROLE}$q$) \
+         SELECT $q$EVENT TRIGGER $q$ || quote_ident(evtname) FROM pg_event_trigger WHERE evtowner = to_regrole($q${role}$q$) \
          UNION SELECT $q$FOREIGN DATA WRAPPER $q$ || quote_ident(fdwname) FROM pg_foreign_data_wrapper \
-         WHERE fdwowner = to_regrole($q${ROLE}$q$) \
+         WHERE fdwowner = to_regrole($q${role}$q$) \
          LOOP EXECUTE format($q$ALTER %s OWNER TO {SUPERUSER}$q$, object); END LOOP; END $$; \
-         REASSIGN OWNED BY {ROLE} TO {APP_USER}; DROP OWNED BY {ROLE}; DROP ROLE {ROLE}"
+         REASSIGN OWNED BY {role} TO {APP_USER}; DROP OWNED BY {role}; DROP ROLE {role}{restore_schema}"
     );
     // A client that hangs up after the commit must not keep the objects from the app's role.
     let script = format!(
@@ -261,11 +286,12 @@ mod tests {
     #[test]
     fn truncated_gzip_file_is_not_committed() {
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-        encoder.write_all("SELECT 1;\n".repeat(20_000).as_bytes()).unwrap();
+        encoder.write_all("SELECT 1;\n".repeat(200_000).as_bytes()).unwrap();
         let whole = encoder.finish().unwrap();
 
         for (length, commits) in [(whole.len(), true), (whole.len() - 10, false)] {
-            let (format, source) = recognize(Box::new(Cursor::new(whole[..length].to_vec()))).unwrap();
+            let Dump { format, source, .. } =
+                recognize(Box::new(Cursor::new(whole[..length].to_vec()))).unwrap();
             let mut sent = Vec::new();
             assert_eq!(send(format, source, &mut sent).is_ok(), commits);
             assert_eq!(sent.ends_with(b"COMMIT;\n"), commits);

@@ -11,6 +11,7 @@ use crate::terminal;
 use anyhow::Context;
 use clap::{Args, ValueEnum};
 use nodectl_model::app::secret::SECRETS_DIR;
+use nodectl_model::database::layout::SOCKET_DIR;
 use nodectl_model::database::manifest::APP_PASSWORD_FILE;
 use nodectl_model::database::{APP_DATABASE, APP_USER, Engine, SUPERUSER};
 use nodectl_proto::v1::exec_input::Input;
@@ -26,7 +27,9 @@ use tokio_stream::wrappers::ReceiverStream;
 
 /// Longer than a failover.
 const PRIMARY_WAIT: Duration = Duration::from_secs(15);
-const SOCKET_DIR: &str = "/var/run/postgresql";
+/// On standard output, valkey-cli would append the end mark of the transfer to the file.
+const VALKEY_DUMP: &str = r#"file=/tmp/dump-$$.rdb; trap 'rm -f $file' EXIT HUP
+    log=$(valkey-cli "$@" --rdb $file 2>&1) || { echo "$log" >&2; exit 1; }; cat $file"#;
 
 #[derive(Args, Debug)]
 pub struct ConnectArguments {
@@ -90,7 +93,7 @@ pub async fn connect(args: ConnectArguments, client: Client) -> anyhow::Result<E
     let primary = Primary::find(&client, &args.name).await?;
     let mut command = match primary.engine {
         Engine::Postgres => postgres_command("psql", if args.superuser { SUPERUSER } else { APP_USER }),
-        Engine::Valkey => valkey_command(),
+        Engine::Valkey => valkey_command(r#"exec valkey-cli "$@""#),
     };
     command.extend(args.arguments);
 
@@ -130,7 +133,7 @@ pub async fn dump(args: DumpArguments, client: &Client) -> anyhow::Result<()> {
         Engine::Valkey if args.format.is_some() => {
             return Err(Failure::usage("--format is for Postgres; a Valkey dump is an RDB file").into());
         }
-        Engine::Valkey => ([valkey_command(), vec!["--rdb".to_owned(), "-".to_owned()]].concat(), false),
+        Engine::Valkey => (valkey_command(VALKEY_DUMP), false),
     };
     command.extend(args.arguments);
 
@@ -188,8 +191,8 @@ pub(super) fn postgres_command(program: &str, user: &str) -> Vec<String> {
 }
 
 /// The password stays in the container, and off the command line.
-fn valkey_command() -> Vec<String> {
-    let script = format!("REDISCLI_AUTH=$(cat {SECRETS_DIR}/{APP_PASSWORD_FILE}) exec valkey-cli \"$@\"");
+fn valkey_command(script: &str) -> Vec<String> {
+    let script = format!("export REDISCLI_AUTH=$(cat {SECRETS_DIR}/{APP_PASSWORD_FILE}); {script}");
     vec!["sh".to_owned(), "-c".to_owned(), script, "valkey-cli".to_owned()]
 }
 

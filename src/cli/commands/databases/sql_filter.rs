@@ -14,8 +14,8 @@ const FOREIGN: [&[u8]; 9] = [
     b"COMMENT ON DATABASE ",
 ];
 
-/// Statements that would end the import's transaction, or that an older server does not know.
-const NEEDLESS: [&[u8]; 4] = [b"BEGIN;", b"START TRANSACTION;", b"COMMIT;", b"SET TRANSACTION_TIMEOUT = 0;"];
+/// A default that pg_dump sets, and that a server before version 17 does not know.
+const NEWER_SETTING: &[u8] = b"SET transaction_timeout = 0;";
 
 /// Commands of psql that would leave the database, or that an older psql does not know.
 const META: [&[u8]; 4] = [b"\\connect ", b"\\c ", b"\\restrict ", b"\\unrestrict "];
@@ -35,16 +35,21 @@ enum Context {
     Rows,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Control {
+    /// It begins or commits one, which the import does once for all.
+    Needless,
+    Rollback,
+}
+
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error("this is a dump of a whole server: dump one database with pg_dump instead of pg_dumpall")]
     WholeServer,
     #[error("this is a dump of {0}, not of Postgres")]
     OtherEngine(&'static str),
-    #[error(
-        "line {0} has ROLLBACK, but an import is one transaction: run the script with `nodectl db connect`"
-    )]
-    Rollback(u64),
+    #[error("line {0} controls transactions, but an import is one: run the script with `nodectl db connect`")]
+    Transaction(u64),
     #[error("the dump is incomplete: it breaks off at line {0}")]
     Incomplete(u64),
 }
@@ -56,6 +61,10 @@ pub struct SqlFilter {
     is_in_statement: bool,
     /// The current statement is a `COPY`.
     is_copy: bool,
+    /// A function's `BEGIN ATOMIC` awaits its `END`.
+    is_in_body: bool,
+    /// Set if a statement on the current line would begin or end a transaction.
+    control: Option<Control>,
     /// pg_dump's opening comment was seen, and its closing one was not.
     awaits_trailer: bool,
     lines: u64,
@@ -86,7 +95,12 @@ impl SqlFilter {
 
         let ended = self.scan(line);
         let is_whole_statement = starts_statement && ended == 1 && self.is_between_statements();
-        if is_whole_statement { self.statement(text, line) } else { Ok(line) }
+        match (self.control.take(), is_whole_statement) {
+            (Some(Control::Needless), true) => Ok(b"\n"),
+            (Some(_), _) => Err(Error::Transaction(self.lines)),
+            (None, true) => Ok(self.statement(text, line)),
+            (None, false) => Ok(line),
+        }
     }
 
     /// Returns the number of statements on owners, grants and databases that were left out.
@@ -114,18 +128,29 @@ impl SqlFilter {
     }
 
     /// Decides on a line that holds exactly one statement.
-    fn statement<'a>(&mut self, text: &[u8], line: &'a [u8]) -> Result<&'a [u8], Error> {
+    fn statement<'a>(&mut self, text: &[u8], line: &'a [u8]) -> &'a [u8] {
         if FOREIGN.iter().any(|start| has_prefix(text, start)) || changes_owner(text) {
             self.omitted += 1;
-            Ok(b"\n")
-        } else if NEEDLESS.iter().any(|statement| has_prefix(text, statement)) {
-            Ok(b"\n")
-        } else if has_prefix(text, b"ROLLBACK;") {
-            Err(Error::Rollback(self.lines))
+            b"\n"
+        } else if text == NEWER_SETTING {
+            b"\n"
         } else if text == b"CREATE SCHEMA public;" {
-            Ok(b"CREATE SCHEMA IF NOT EXISTS public;\n")
+            b"CREATE SCHEMA IF NOT EXISTS public;\n"
         } else {
-            Ok(line)
+            line
+        }
+    }
+
+    /// Notes the kind of the statement that starts `rest` with `keyword`.
+    fn begin_statement(&mut self, keyword: &[u8], rest: &[u8]) {
+        let keyword = keyword.to_ascii_uppercase();
+        (self.is_in_statement, self.is_copy) = (true, keyword == b"COPY");
+        match keyword.as_slice() {
+            b"END" if self.is_in_body => self.is_in_body = false,
+            b"BEGIN" | b"START" | b"COMMIT" | b"END" => self.control = Some(Control::Needless),
+            b"ROLLBACK" if contains(rest, b" TO ") => {}
+            b"ROLLBACK" | b"ABORT" => self.control = Some(Control::Rollback),
+            _ => {}
         }
     }
 
@@ -170,11 +195,14 @@ impl SqlFilter {
         if rest.starts_with(b"/*") {
             return self.enter(Context::Comment(1), 2);
         }
-        if !self.is_in_statement {
-            (self.is_in_statement, self.is_copy) = (true, has_prefix(rest, b"COPY "));
-        }
 
         let word = rest.iter().take_while(|byte| is_word_byte(**byte) || **byte == b'$').count();
+        if !self.is_in_statement {
+            self.begin_statement(&rest[..word], rest);
+        } else if has_prefix(rest, b"BEGIN ATOMIC") {
+            self.is_in_body = true;
+        }
+
         match byte {
             b';' => {
                 self.is_in_statement = false;
@@ -250,7 +278,7 @@ mod tests {
     fn owners_grants_and_databases_are_left_out() {
         let sql = "\u{feff}\\restrict abc\nCREATE DATABASE shop;\n\\connect shop\nSET transaction_timeout = 0;\n\
                    CREATE TABLE t (a text);\nALTER TABLE public.t OWNER TO \"Old Owner\";\r\n\
-                   ALTER FUNCTION f(a int, b int) OWNER TO old;\ngrant select on t to reader;\nBEGIN;\nCOMMIT;\n";
+                   ALTER FUNCTION f(a int, b int) OWNER TO old;\ngrant select on t to reader;\nBEGIN TRANSACTION;\nend;\n";
         assert_eq!(filtered(sql), Ok(("\n\n\n\nCREATE TABLE t (a text);\n\n\n\n\n\n".to_owned(), 4)));
     }
 
@@ -262,6 +290,8 @@ mod tests {
             "INSERT INTO t VALUES (E'a\\';\nCOMMIT;\n');\n",
             "INSERT INTO t VALUES ('c:\\', date'2026-01-01');\n",
             "CREATE PROCEDURE p() AS $_$ SELECT $1, $$;$$;\nCOMMIT;\n$_$;\n",
+            "CREATE FUNCTION f() RETURNS int\n    BEGIN ATOMIC\n SELECT 1;\nEND;\n",
+            "SAVEPOINT s;\nROLLBACK TO s;\n",
             "/* a /* nested */ comment;\nCOMMIT;\n*/\n",
             "SELECT a$b$ FROM \"it's\"; -- don't\n",
             "ALTER TABLE t RENAME COLUMN owner TO author;\nALTER TABLE t RENAME owner TO author;\n",
@@ -279,6 +309,7 @@ mod tests {
         assert!(filtered(&format!("{dump}-- PostgreSQL database dump complete\n")).is_ok());
         assert_eq!(filtered("COPY t FROM stdin;\n1\n"), Err(Error::Incomplete(2)));
         assert_eq!(filtered("-- PostgreSQL database cluster dump\n"), Err(Error::WholeServer));
-        assert_eq!(filtered("BEGIN;\nrollback;\n"), Err(Error::Rollback(2)));
+        assert_eq!(filtered("BEGIN;\nrollback;\n"), Err(Error::Transaction(2)));
+        assert_eq!(filtered("DELETE FROM t; COMMIT;\n"), Err(Error::Transaction(1)));
     }
 }
