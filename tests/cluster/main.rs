@@ -45,6 +45,7 @@ mod on_demand;
 mod operations;
 mod partitions;
 mod people;
+mod postgres_commands;
 mod postgres_image;
 mod postgres_members;
 mod projects;

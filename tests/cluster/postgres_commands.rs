@@ -1,0 +1,62 @@
+//! `nodectl db` with real Postgres on one node: attaching, dumps and imports.
+
+use crate::harness::{Node, on_own_network, text};
+use crate::postgres_image;
+
+const SHOP: &str = r#"
+app = "shop"
+image = "postgres:test"
+databases = ["main"]
+
+[process.worker]
+entrypoint = []
+command = ["sleep", "1000"]
+stop.grace = "1s"
+
+[deploy]
+release_command = '''psql "$DATABASE_URL" -c 'CREATE TABLE migrated AS SELECT current_user AS role' '''
+"#;
+
+const FOREIGN_DUMP: &str = "\
+-- PostgreSQL database dump
+CREATE TABLE public.notes (body text);
+ALTER TABLE public.notes OWNER TO someone_else;
+COPY public.notes (body) FROM stdin;
+GRANT ALL ON notes TO anyone;
+\\.
+GRANT SELECT ON TABLE public.notes TO reader;
+";
+
+fn query(node: &Node, sql: &str) -> String {
+    node.ok(&["db", "connect", "main", "-Atq", "-c", sql]).trim().to_owned()
+}
+
+#[test]
+fn attached_app_migrates_and_dumps_import_completely_or_not_at_all() {
+    on_own_network(|| {
+        let Some(image) = postgres_image::archive() else { return };
+        let (node, dir) = (Node::start(), tempfile::tempdir().unwrap());
+        let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+        let write = |name: &str, content: &str| std::fs::write(path(name), content).unwrap();
+        node.ok(&["image", "load", image.to_str().unwrap()]);
+        node.ok(&["db", "create", "postgres", "main", "--image", postgres_image::TAG]);
+
+        write("shop.toml", SHOP);
+        node.ok(&["deploy", "-f", &path("shop.toml")]);
+        assert_eq!(query(&node, "SELECT role FROM migrated"), "app");
+
+        write("cut.sql", FOREIGN_DUMP);
+        let cut = node.run(&["db", "import", "main", &path("cut.sql")]);
+        assert!(!cut.status.success() && text(&cut.stderr).contains("incomplete"), "{cut:?}");
+        assert_eq!(query(&node, "SELECT to_regclass('notes') IS NULL"), "t");
+
+        write("whole.sql", &format!("{FOREIGN_DUMP}-- PostgreSQL database dump complete\n"));
+        node.ok(&["db", "import", "main", &path("whole.sql")]);
+        node.ok(&["db", "dump", "main", &path("main.dump"), "--", "-n", "public"]);
+        query(&node, "DROP TABLE notes, migrated");
+
+        node.ok(&["db", "import", "main", &path("main.dump")]);
+        assert_eq!(query(&node, "DELETE FROM notes RETURNING body"), "GRANT ALL ON notes TO anyone;");
+        assert_eq!(query(&node, "SELECT count(*) FROM pg_roles WHERE rolname LIKE 'nodectl%'"), "0");
+    });
+}
