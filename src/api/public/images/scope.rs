@@ -4,6 +4,7 @@
 //! repository names: `shop:1.4` and `ghcr.io/acme/shop:1.4` belong to `shop`. An image that is named
 //! after no app, such as a base image, can be deployed and built on by every app of the tenant.
 
+use crate::forge::records::Preview;
 use crate::{Fault, auth};
 use nodectl_images::Reuse;
 use nodectl_model::ClusterState;
@@ -84,7 +85,17 @@ impl ImageScope {
     /// Whether the caller may deploy the image of this name, or build on it.
     pub fn may_use(&self, state: &ClusterState, name: &str) -> bool {
         let is_app = |app| state.app(&AppKey { tenant: self.tenant.clone(), app }).is_some();
-        self.owns(name) || !AppName::new(last_part(name)).is_ok_and(is_app)
+        self.owns(name)
+            || !AppName::new(last_part(name)).is_ok_and(is_app)
+            || self.is_lent_to_preview(state, name)
+    }
+
+    /// A preview may run its original's images, except those that were made from that app's config or files.
+    fn is_lent_to_preview(&self, state: &ClusterState, name: &str) -> bool {
+        let Some(app) = self.app().cloned() else { return false };
+        let preview = Preview::of(state, &AppKey { tenant: self.tenant.clone(), app });
+        let is_generated = name.ends_with(":nodectl-build") || name.starts_with("nodectl-files/");
+        !is_generated && preview.is_some_and(|preview| preview.parent.as_str() == last_part(name))
     }
 
     /// A pull may add an image that the tenant's apps share, but only its owner may replace one.
@@ -165,6 +176,23 @@ mod tests {
         for name in ["shop2:1", "blog:shop", "shop/blog:1", "shop:5000/blog"] {
             assert!(!shop.owns(name), "{name}");
         }
+    }
+
+    #[test]
+    fn a_preview_may_run_only_the_released_images_of_its_original() {
+        use nodectl_model::cluster::settings::SettingChange;
+        use nodectl_model::command::{Action, Command};
+
+        let mut state = ClusterState::default();
+        let record = r#"{"parent": "shop", "pull_request": 1, "expires_at_ms": 0, "options": {}}"#;
+        let change = SettingChange::set("forge/preview/default/shop-pr-1", record);
+        let command = Command::new(state.now, "test", Action::ChangeSettings(vec![change]));
+        state.apply(1, &command).0.into_result().unwrap();
+
+        let preview = member("default", Some("shop-pr-1"));
+        let names = ["shop:1", "shop:nodectl-build", "nodectl-files/shop:latest", "blog:1"];
+        assert_eq!(names.map(|name| preview.is_lent_to_preview(&state, name)), [true, false, false, false]);
+        assert!(!member("default", Some("blog")).is_lent_to_preview(&state, "shop:1"));
     }
 
     #[test]
