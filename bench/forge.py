@@ -9,12 +9,15 @@ import argparse
 import http.client
 import json
 import os
+import signal
 import subprocess
+import tempfile
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from statistics import median
 
@@ -24,6 +27,28 @@ ROOT = Path(__file__).resolve().parent.parent
 DOCKERFILE = "FROM base:1\nEXPOSE 8080\nSTOPSIGNAL SIGKILL\nCOPY page /www/index.html\n"
 GITEA = "127.0.0.1:3000"
 HOOK_HOST = "dash.corp.localhost"
+
+
+@contextmanager
+def cluster() -> Iterator[tuple[Callable[..., str], Path]]:
+    """Yields the client and the directory of a one-node cluster. A `dev` node has no dashboard host."""
+    with tempfile.TemporaryDirectory(prefix="bench-") as root:
+        socket = Path(root, "data/api.sock")
+        listeners = {"listen": 7400, "hop": 7401, "http": 8080, "https": 8443}
+        node = subprocess.Popen(
+            [common.NODECTL, "init", "--no-tokens", "--data-dir", socket.parent]
+            + ["--recovery-key-file", f"{root}/recovery.key"]
+            + [f"--{name}=127.0.0.1:{port}" for name, port in listeners.items()],
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+        )
+        try:
+            common.until("the node", socket.exists)
+            address = f"--addr=unix://{socket}"
+            yield partial(common.run, common.NODECTL, address), Path(root)
+        finally:
+            node.send_signal(signal.SIGINT)
+            node.wait(60)
 
 
 @contextmanager
@@ -102,8 +127,7 @@ def main() -> None:
     common.own_network()
     common.need("git", "ssh", "busybox", str(program))
 
-    with common.nodectl() as (nodectl, _, data):
-        root = Path(data).parent
+    with cluster() as (nodectl, root):
         root.chmod(0o755)
         nodectl("image", "load", common.busybox_archive(f"{root}/base.tar", "base:1"))
         nodectl("ingress", "set", "--dashboard-host", f"{HOOK_HOST}:8443")
