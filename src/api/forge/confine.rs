@@ -245,6 +245,7 @@ impl<'a> Confinement<'a> {
             {
                 let options = RouteOptions {
                     tls,
+                    ask: None,
                     https_redirect: None,
                     hsts: None,
                     ..RouteOptions::clone(&route.options)

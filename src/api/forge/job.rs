@@ -206,7 +206,9 @@ impl Follower {
         let Err(error) = result else {
             return Ok(Attempt { status: Status::Deployed, url: self.url_of(app), ..running });
         };
-        if lost_its_build(&self.state(), app, &running.commit) || self.is_busy(app) {
+        let state = self.state();
+        let met_other_rollout = state.app(app).is_some_and(|app| app.deployment.is_some());
+        if met_other_rollout || lost_its_build(&state, app, &running.commit) {
             return Err(Fault::Unavailable(format!("the deploy was interrupted\n{output}")));
         }
         let message = if matches!(error, git::Error::Refused(_)) && !output.is_empty() {

@@ -1,6 +1,6 @@
 //! The life of a preview: its name, its reservation, and its removal.
 
-use super::records::{self, Preview, PreviewOptions};
+use super::records::{self, Preview, PreviewOptions, Status, Target};
 use crate::public::workloads::target;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
@@ -11,6 +11,7 @@ use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::forge::{CONNECTIONS, ENDED_PREVIEWS, PREVIEWS, PROGRESS, setting_key};
 use nodectl_model::ids::{AppKey, AppName};
+use nodectl_model::task::{Kind, State, Task};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -93,6 +94,7 @@ impl Api {
         for (app, preview) in previews {
             let is_orphan = preview.pull_request.is_some()
                 && state.setting(&setting_key(CONNECTIONS, &preview.parent_key(&app))).is_none();
+            let left_ms = preview.expiry_ms(&state, &app).saturating_sub(now_ms);
             if Preview::has_ended(&state, &app) {
                 match self.dismantle_preview(&state, &app, &preview).await {
                     Ok(()) => delay = delay.min(REMOVAL_INTERVAL),
@@ -101,14 +103,14 @@ impl Api {
                         delay = delay.min(REMOVAL_INTERVAL * 20);
                     }
                 }
-            } else if is_orphan || preview.expires_at_ms <= now_ms {
+            } else if is_orphan || left_ms == 0 && !is_being_deployed(&state, &app, &preview) {
                 // The version check protects a preview whose life has just been extended.
                 let key = setting_key(PREVIEWS, &app);
                 changes
                     .push(SettingChange::json(key.clone(), &preview).if_version(state.setting_version(&key)));
                 changes.push(SettingChange::set(setting_key(ENDED_PREVIEWS, &app), ""));
             } else {
-                delay = delay.min(Duration::from_millis(preview.expires_at_ms - now_ms));
+                delay = delay.min(Duration::from_millis(left_ms).max(REMOVAL_INTERVAL));
             }
         }
 
@@ -144,9 +146,9 @@ impl Api {
             slot: Some(record.key.slot),
         });
         let mut actions: Vec<Action> = volumes.collect();
-        let prefix = format!("{app}:");
+        let prefixes = [format!("{app}:"), format!("nodectl-files/{app}:")];
         for (tenant, name) in state.images.keys() {
-            if *tenant == app.tenant && name.starts_with(&prefix) {
+            if *tenant == app.tenant && prefixes.iter().any(|prefix| name.starts_with(prefix.as_str())) {
                 actions.push(Action::RemoveImage { tenant: tenant.clone(), name: name.clone() });
             }
         }
@@ -158,6 +160,22 @@ impl Api {
         }
         Ok(())
     }
+}
+
+/// A short lifetime must not end during the build.
+fn is_being_deployed(state: &ClusterState, app: &AppKey, preview: &Preview) -> bool {
+    let subject = preview.pull_request.map(Target::PullRequest);
+    let attempt = subject.and_then(|it| records::attempts(state, &preview.parent_key(app)).remove(&it));
+    let is_building = |task: &Task| {
+        task.tenant == app.tenant.as_str()
+            && task.owner == app.app.as_str()
+            && task.kind == Kind::Build
+            && task.observed_state(state) == State::Running
+    };
+
+    attempt.is_some_and(|attempt| matches!(attempt.status, Status::Waiting | Status::Deploying))
+        || state.app(app).is_some_and(|app| app.deployment.is_some())
+        || state.tasks().iter().any(is_building)
 }
 
 /// A preview is deleted with its data, so it must not take over anything that exists.

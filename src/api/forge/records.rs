@@ -157,6 +157,12 @@ impl Preview {
         state.setting(&setting_key(ENDED_PREVIEWS, app)).is_some()
     }
 
+    /// Its lifetime starts again with each reservation, and with the end of each rollout.
+    pub fn expiry_ms(&self, state: &ClusterState, own: &AppKey) -> u64 {
+        let deployed_at = state.deployments_of(own).filter_map(|deployment| deployment.finished_at).max();
+        deployed_at.map_or(0, |at| at.unix_ms.saturating_add(self.options.ttl_ms)).max(self.expires_at_ms)
+    }
+
     pub fn parent_key(&self, own: &AppKey) -> AppKey {
         AppKey { tenant: own.tenant.clone(), app: self.parent.clone() }
     }

@@ -41,7 +41,7 @@ pub(super) fn of_request(method: &str, message: &Bytes) -> Option<Subject> {
         }
         "Previews/Remove" => {
             let it = v1::RemovePreviewRequest::decode(message).ok()?;
-            (it.tenant, if it.app.is_empty() { it.name.clone() } else { it.app }, it.name)
+            if it.app.is_empty() { (it.tenant, it.name, String::new()) } else { (it.tenant, it.app, it.name) }
         }
         _ => return None,
     };

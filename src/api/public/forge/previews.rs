@@ -169,7 +169,7 @@ impl Api {
             status: status.to_owned(),
             message: attempt.message,
             url: running.map(|_| self.main_url(state, app)).unwrap_or_default(),
-            expires_at_ms: preview.map_or(0, |preview| preview.expires_at_ms),
+            expires_at_ms: preview.map_or(0, |preview| preview.expiry_ms(state, app)),
             database: fork.map(|key| key.app.to_string()).unwrap_or_default(),
         }
     }
