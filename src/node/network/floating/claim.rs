@@ -17,7 +17,7 @@ const RANK_DELAY: Duration = Duration::from_millis(600);
 /// New clients wait for as long as the old holder finishes its connections.
 pub(super) const DRAIN_MAX: Duration = Duration::from_secs(5);
 /// The wait for the successor's announcement.
-pub(super) const SUCCESSOR_MAX: Duration = Duration::from_secs(2);
+const SUCCESSOR_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {

@@ -29,8 +29,10 @@ const INTERFACES_LIFETIME: Duration = Duration::from_millis(500);
 const START_DELAY: Duration = Duration::from_secs(10);
 /// A proxy that is replaced comes back sooner.
 const PROXY_GRACE: Duration = Duration::from_secs(1);
-/// A leader that can move an address says so within this time.
-const ORDER_WITHIN: Duration = Duration::from_millis(1500);
+/// A leader that has called this often since it heard of a stop has no other node for the address. Counting
+/// calls allows for a slow leader, which a fixed time would not.
+const CALLS_WITHOUT_SUCCESSOR: u32 = 6;
+const HAND_OVER_MAX: Duration = Duration::from_secs(15);
 /// An address that no other node takes stays with the proxy while this process restarts.
 const RESTART_LIFETIME: Duration = Duration::from_secs(60);
 const CHECK_PROBES: u32 = 4;
@@ -54,6 +56,7 @@ struct Keeper {
     blocked: BTreeSet<IpAddr>,
     block: Option<ConnectionBlock>,
     is_leaving: bool,
+    calls_while_leaving: u32,
     /// The node is stopping, and must no longer touch the host.
     is_closed: bool,
 }
@@ -71,6 +74,7 @@ impl Floating {
             blocked: BTreeSet::new(),
             block: None,
             is_leaving: false,
+            calls_while_leaving: 0,
             is_closed: false,
         };
         keeper.load();
@@ -107,11 +111,7 @@ impl Floating {
     /// remain for a restart.
     pub(crate) async fn hand_over(&self, proxy_stays: bool) {
         let began = Instant::now();
-        while began.elapsed() < ORDER_WITHIN + claim::DRAIN_MAX + claim::SUCCESSOR_MAX {
-            let awaits_order = began.elapsed() < ORDER_WITHIN;
-            if !self.with(move |keeper| keeper.leave(awaits_order)).await.unwrap_or(false) {
-                break;
-            }
+        while began.elapsed() < HAND_OVER_MAX && self.with(Keeper::leave).await.unwrap_or(false) {
             tokio::time::sleep(STEP_EVERY).await;
         }
 
@@ -149,6 +149,7 @@ impl Keeper {
         self.store(assignments.iter().map(|it| (it.target.clone(), it.rank)).collect());
 
         let now = Instant::now();
+        self.calls_while_leaving += u32::from(self.is_leaving);
         self.slots.iter_mut().for_each(|slot| slot.is_removed = true);
         for Assignment { target, order, rank } in assignments {
             let known = self.slots.iter().position(|slot| slot.target.address == target.address);
@@ -248,10 +249,15 @@ impl Keeper {
     }
 
     /// Returns whether an address is still to be handed over.
-    fn leave(&mut self, awaits_order: bool) -> bool {
+    fn leave(&mut self) -> bool {
         self.is_leaving = true;
-        let is_pending = |phase: &Phase| *phase != Phase::Free && (*phase != Phase::Held || awaits_order);
-        !self.is_closed && self.phases().iter().any(is_pending)
+        let may_move = self.calls_while_leaving < CALLS_WITHOUT_SUCCESSOR;
+        let is_pending = |slot: &Slot| match slot.claim.phase() {
+            Phase::Free => false,
+            Phase::Held => may_move && slot.claim.order(Instant::now()).is_some(),
+            Phase::Draining | Phase::Released => true,
+        };
+        !self.is_closed && self.slots.iter().any(is_pending)
     }
 
     /// Without `proxy_stays`, the remaining addresses end with their lifetime, after the last responses.
