@@ -80,6 +80,24 @@ fn a_project_deploys_in_order_and_a_second_deploy_changes_only_what_changed() {
 }
 
 #[test]
+fn a_service_that_crashes_until_its_peers_are_up_is_tried_again() {
+    on_own_network(|| {
+        let node = Node::start();
+        load(&node, "box:1", json!({}));
+        let services = "services:
+          a: { image: 'box:1', command: sh -c 'sleep 8; httpd -f -p 80', expose: [80], volumes: ['./up:/up'] }
+          api: { image: 'box:1', depends_on: [a] }
+          front: { image: 'box:1', command: sh -c 'wget -qO- api:8080 && httpd -f -p 80', expose: [80], volumes: ['./up:/up'] }";
+        write(&node, "shop", "up/picture", "picture");
+
+        let output =
+            node.run(&["deploy", "-f", &write(&node, "shop", "compose.yaml", services), "-o", "json"]);
+        assert_eq!(results(&output), ["deployed"; 3]);
+        assert_eq!(node.ok(&["exec", "-a", "shop-front", "--", "cat", "/up/picture"]), "picture");
+    });
+}
+
+#[test]
 fn a_refused_project_changes_nothing_and_a_failed_one_stops_there() {
     on_own_network(|| {
         let node = Node::start();

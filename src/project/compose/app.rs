@@ -90,23 +90,14 @@ impl App {
         app
     }
 
-    /// The app without instances, and with `data` as volumes of its own, so that they can be filled.
-    pub fn paused_for(&self, data: &[Data]) -> Self {
+    /// The app without instances, so that its volumes can be filled.
+    pub fn without_instances(&self) -> Self {
         let mut app = self.clone();
         let process = app.process();
         for key in ["once", "autoscale", "everywhere"] {
             take(process, key);
         }
         process["count"] = 0.into();
-
-        let mut seen = BTreeSet::new();
-        if let Some(volumes) = process.get_mut("volumes").and_then(Value::as_array_mut) {
-            volumes.retain_mut(|volume| {
-                let Some(data) = data.iter().find(|data| volume["name"] == data.volume) else { return true };
-                take(volume, "shared");
-                seen.insert(&data.volume)
-            });
-        }
 
         app
     }

@@ -105,7 +105,12 @@ pub fn is_database_file(name: &str) -> bool {
     has_extension(name, DATABASE_EXTENSIONS) && !name.ends_with("Thumbs.db")
 }
 
-pub fn is_source_file(name: &str) -> bool {
+/// Whether a path that does not exist is meant to be a file.
+pub fn is_file_name(path: &str) -> bool {
+    is_source_file(path) || is_database_file(path)
+}
+
+fn is_source_file(name: &str) -> bool {
     has_extension(name, SOURCE_EXTENSIONS)
         || ["Caddyfile", "Dockerfile", "Gemfile", ".env"].iter().any(|end| name.ends_with(end))
 }

@@ -104,7 +104,7 @@ pub fn without_equivalent(key: &str, value: &Value) -> Outcome {
         }
         "deploy.mode" if value == "replicated" => Kept,
         _ if is_in(METADATA) => Changed("not stored; the service does not see it".into()),
-        _ if is_in(TUNING) => Unsupported("dropped".into()),
+        _ if is_in(TUNING) => Unsupported("nodectl has no such setting".into()),
         _ if key.starts_with("deploy.") => Changed("only Swarm uses it".into()),
         _ => refused("not a key of the Compose specification"),
     }

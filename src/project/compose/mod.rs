@@ -9,6 +9,7 @@ mod canonical;
 mod directory;
 mod env_file;
 mod health;
+mod indentation;
 mod interpolate;
 mod keys;
 mod load;
@@ -60,6 +61,10 @@ pub struct Deployed {
     pub private: BTreeSet<(String, String)>,
     /// The names of those that they share. These stay shared, since the data may be with any of the apps.
     pub shared: BTreeSet<String>,
+    /// The host paths that they mount.
+    pub host_paths: BTreeSet<String>,
+    /// The node is this machine, so a path that is missing here is missing there.
+    pub is_local: bool,
 }
 
 pub struct Project {

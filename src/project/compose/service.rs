@@ -263,7 +263,7 @@ impl Service<'_> {
             Changed(
                 "a process that exits is always restarted; for a task, set x-nodectl: {once: true}".into(),
             )
-        } else if self.app.is_one_shot && self.source["restart"] != "no" {
+        } else if self.app.is_one_shot && order::always_restarts(self.source) {
             Changed("it is not restarted; a failure stops the deploy".into())
         } else {
             Kept

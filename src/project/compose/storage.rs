@@ -114,7 +114,7 @@ impl Service<'_> {
         self.push_volume(entry, store)?;
 
         let kind = if store.is_shared { "shared volume" } else { "volume" };
-        let mut detail = format!("{written} holds data, so it becomes the {kind} {name}");
+        let mut detail = format!("{written} becomes the {kind} {name}");
         match (store.content, self.context.target) {
             (Some(Content::Missing | Content::Empty), _) => {}
             (_, Target::Cluster(_)) => {
@@ -144,7 +144,7 @@ impl Service<'_> {
         let project = &self.context.source.dir;
         let outer =
             self.context.volumes.data_directories().find(|outer| *outer != dir && dir.starts_with(outer))?;
-        let (dir, outer) = (relative(project, dir), relative(project, outer));
+        let [dir, outer] = [dir, outer].map(|path| path.strip_prefix(project).unwrap_or(path).display());
         Some(Unsupported(format!("{dir} is kept apart from the volume of {outer}, and not shared with it")))
     }
 
@@ -210,7 +210,7 @@ impl Service<'_> {
             "/dev/shm" if target == source => {
                 Changed("the container has its own /dev/shm; set shm_size".into())
             }
-            _ if source == "/" || SYSTEM_PATHS.iter().any(|system| Path::new(source).starts_with(system)) => {
+            _ if is_system_path(source) => {
                 Refused(format!("{source} belongs to the node's system, which containers cannot see"))
             }
             _ => {
@@ -220,6 +220,10 @@ impl Service<'_> {
             }
         })
     }
+}
+
+pub fn is_system_path(path: &str) -> bool {
+    path == "/" || SYSTEM_PATHS.iter().any(|system| Path::new(path).starts_with(system))
 }
 
 fn is_docker_socket(entry: &Value) -> bool {

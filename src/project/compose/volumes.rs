@@ -3,6 +3,7 @@
 use super::canonical::Base;
 use super::directory::{self, Content};
 use super::load::Loader;
+use super::storage::is_system_path;
 use super::yaml::{entries_mut, is_true, items, strings, text};
 use super::{Deployed, Source, Target, names, relative};
 use crate::label::label_from;
@@ -80,6 +81,11 @@ fn identify(mount: &mut Value, service: &str, definitions: &Value, dir: &Path) -
                 home.map_or_else(|| relative(dir, Path::new(origin)), |path| path.replacen('~', "home", 1));
             (origin.to_owned(), names::label(&format!("dir-{}", path.replace("..", "up"))))
         }
+        Some("bind") => {
+            let (id, name) = (origin.to_owned(), names::label(&format!("dir{origin}")));
+            mount["is_on_node"] = true.into();
+            (id, name)
+        }
         _ => return Ok(()),
     };
     (mount["id"], mount["name"]) = (json!(id), json!(name));
@@ -125,6 +131,7 @@ impl Volumes {
         }
 
         let decider = Decider { source, target, apps };
+        mounts.retain(|path, mounts| !decider.is_host_path(path, mounts));
         let stores = mounts.into_iter().map(|(id, mounts)| (id.to_owned(), decider.store(&mounts)));
         let volumes = Self(stores.collect());
         volumes.check_names()?;
@@ -224,6 +231,26 @@ impl Decider<'_> {
         }
     }
 
+    /// An absolute source is a path on the node. Docker would create a missing one, which only a volume can
+    /// do here. An earlier deploy's choice stands.
+    fn is_host_path(&self, path: &str, mounts: &[(&str, &Value)]) -> bool {
+        if mounts.iter().any(|(_, mount)| mount["is_on_node"] != true || mount["x-nodectl"] == "volume") {
+            return false;
+        }
+        let Target::Cluster(deployed) = self.target else { return true };
+        if deployed.host_paths.contains(path) || mounts.iter().any(|(_, mount)| mount["x-nodectl"] == "host")
+        {
+            return true;
+        }
+
+        let is_stored = self.is_in_project(deployed, mounts[0].1["name"].as_str().unwrap_or_default());
+        let is_new_data = deployed.is_local
+            && directory::inspect(Path::new(path)) == Content::Missing
+            && mounts.iter().any(|(_, mount)| !is_true(&mount["read_only"]))
+            && !(is_system_path(path) || path.starts_with("/etc/") || directory::is_file_name(path));
+        !is_stored && !is_new_data
+    }
+
     /// Whether a directory of the project becomes a volume. One that already is a volume stays one.
     fn is_volume(&self, content: Content, mounts: &[(&str, &Value)], exists: bool) -> bool {
         let origin = Path::new(mounts[0].1["source"].as_str().unwrap_or_default());
@@ -237,10 +264,7 @@ impl Decider<'_> {
         match content {
             Content::File | Content::Special => false,
             _ if is_marked("volume") => true,
-            Content::Missing => {
-                let name = origin.to_string_lossy();
-                !directory::is_source_file(&name) && !directory::is_database_file(&name)
-            }
+            Content::Missing => !directory::is_file_name(&origin.to_string_lossy()),
             _ if is_marked("files") || written.peek().is_none() => false,
             _ if exists => true,
             _ if self.source.dir.starts_with(origin) || self.source.services().any(is_built) => false,

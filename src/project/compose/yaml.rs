@@ -26,7 +26,13 @@ pub struct Reader {
 impl Reader {
     /// Reads every document. `expand` is applied to each scalar value.
     pub fn parse(&mut self, text: &str, expand: Expand<'_>) -> Result<Vec<Value>, String> {
-        let parser = Parser::new_from_str(text);
+        let mut text = text.to_owned();
+        while let Some(corrected) = super::indentation::correct(&text) {
+            self.count(16 * corrected.len())?;
+            text = corrected;
+        }
+
+        let parser = Parser::new_from_str(&text);
         let mut loader = Loader { reader: self, parser, expand, anchors: BTreeMap::new(), line: 1 };
         loader.documents().map_err(|problem| format!("line {}: {problem}", loader.line))
     }

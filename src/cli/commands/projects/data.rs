@@ -3,6 +3,7 @@
 //! A volume can be filled only when a release declares it, so the app is first deployed without
 //! instances. The volume exists only after a complete copy; an interrupted deploy therefore copies again.
 
+use super::manage;
 use super::step::{Step, rollout_of};
 use crate::client::Client;
 use crate::commands::deployments::deploy_watch::follow_among_others;
@@ -70,7 +71,7 @@ pub async fn fill(
     }
 
     let app = &step.app.name;
-    let rollout = rollout_of(step.send(&step.app.paused_for(&missing), client).await?);
+    let rollout = rollout_of(step.send(&step.app.without_instances(), client).await?);
     out.note(format!("{app} v{} has no instances, so that its data can be copied", rollout.release));
     anyhow::ensure!(follow_among_others(out, client, &rollout).await?, "could not prepare its volumes");
 
@@ -78,8 +79,9 @@ pub async fn fill(
     let is_own =
         |view: &&v1::VolumeView| view.record.iter().flat_map(|record| &record.app).any(|key| key.app == *app);
     let mut node = volumes.iter().find(is_own).map(|view| view.node.clone()).unwrap_or_default();
+    let apps = manage::list_apps(client).await?.apps;
     for data in missing {
-        let volume = format!("{app}/{}.1", data.volume);
+        let volume = format!("{}/{}.1", owner(app, &data.volume, &apps), data.volume);
         out.note(format!("copying {} to the volume {volume}", data.dir.display()));
         let copied =
             import(&data.dir, v1::VolumeLocation { volume, node, ..Default::default() }, client).await;
@@ -87,6 +89,16 @@ pub async fn fill(
     }
 
     Ok(())
+}
+
+/// The app that has the volume. A shared one belongs to the first app that declared it.
+fn owner<'a>(app: &'a str, volume: &str, apps: &'a [v1::AppStatus]) -> &'a str {
+    let mut mounts = apps.iter().filter(|status| manage::app_of(status) == app).flat_map(manage::mounts_of);
+    let other = mounts.find_map(|source| match source {
+        v1::mount::Source::Shared(shared) if shared.name == volume => shared.owner.as_deref(),
+        _ => None,
+    });
+    other.unwrap_or(app)
 }
 
 async fn import(

@@ -52,6 +52,7 @@ pub async fn run(source: Source, args: DeployArguments, client: Client) -> anyho
     let Checked { mut project, mut steps, volumes, changed_secrets } =
         check(&source, &args.what, &base, &client, &out).await?;
 
+    steps.iter().try_for_each(|step| step.show(&out, false))?;
     for step in steps.iter().filter(|step| step.action == Action::Deploy && !args.yes) {
         deploy_plan::confirm(&out, &step.plan).map_err(|error| error.context(step.app.name.clone()))?;
     }
@@ -89,6 +90,7 @@ pub async fn preview(
 ) -> anyhow::Result<()> {
     let base = v1::DeployRequest { values, force: true, ..Default::default() };
     let Checked { project, steps, .. } = check(&source, what, &base, client, out).await?;
+    steps.iter().try_for_each(|step| step.show(out, true))?;
     show_summary(out, &project, &steps, &[])?;
 
     let unplaced: Vec<&str> = steps.iter().flat_map(|step| &step.plan.unplaced).map(String::as_str).collect();
@@ -101,7 +103,7 @@ pub async fn preview(
         .into())
 }
 
-/// Translates, builds and plans the project, and shows the plans. `base` has the flags of every request.
+/// Translates, builds and plans the project. `base` has the flags of every request.
 async fn check(
     source: &Source,
     what: &SourceArguments,
@@ -118,7 +120,7 @@ async fn check(
     let apps = manage::list_apps(client).await?.apps;
     let message = request(v1::ListVolumesRequest::default());
     let volumes = client.volumes().await?.list(message).await.map_err(from_status)?.into_inner().volumes;
-    let deployed = deployed(&source.name, &apps, &volumes);
+    let deployed = Deployed { is_local: !client.is_far()?, ..deployed(&source.name, &apps, &volumes) };
 
     let mut project = source.translate(Target::Cluster(&deployed))?;
     report::show(out, &project)?;
@@ -142,7 +144,6 @@ async fn check(
         }
     }
     rollout::repeat_one_shots(&mut steps);
-    steps.iter().try_for_each(|step| step.show(out))?;
 
     Ok(Checked { project, steps, volumes, changed_secrets: changed })
 }
@@ -156,14 +157,13 @@ fn deployed(project: &str, apps: &[v1::AppStatus], volumes: &[v1::VolumeView]) -
         let app = manage::app_of(status);
         deployed.apps.insert(manage::service_of(status).to_lowercase(), app.to_owned());
 
-        let processes =
-            status.release.iter().flat_map(|release| &release.spec).flat_map(|spec| spec.processes.values());
-        for mount in processes.flat_map(|process| &process.mounts) {
-            match &mount.source {
-                Some(mount::Source::Volume(volume)) => {
+        for source in manage::mounts_of(status) {
+            match source {
+                mount::Source::Volume(volume) => {
                     deployed.private.insert((app.to_owned(), volume.name.clone()));
                 }
-                Some(mount::Source::Shared(volume)) => _ = deployed.shared.insert(volume.name.clone()),
+                mount::Source::Shared(volume) => _ = deployed.shared.insert(volume.name.clone()),
+                mount::Source::HostPath(path) => _ = deployed.host_paths.insert(path.clone()),
                 _ => {}
             }
         }

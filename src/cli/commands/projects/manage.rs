@@ -114,6 +114,13 @@ pub(super) fn service_of(status: &v1::AppStatus) -> &str {
     status.project.as_ref().and_then(|project| project.names.first()).map_or(app_of(status), String::as_str)
 }
 
+/// The sources of the mounts in the app's release.
+pub(super) fn mounts_of(status: &v1::AppStatus) -> impl Iterator<Item = &v1::mount::Source> {
+    let specs = status.release.iter().flat_map(|release| &release.spec);
+    let mounts = specs.flat_map(|spec| spec.processes.values()).flat_map(|process| &process.mounts);
+    mounts.filter_map(|mount| mount.source.as_ref())
+}
+
 fn local_project() -> anyhow::Result<String> {
     let options = Options { profiles: vec!["*".into()], ..Options::from_shell() };
     if !options.has_default_file() {

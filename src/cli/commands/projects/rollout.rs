@@ -95,7 +95,7 @@ async fn run_all(steps: &mut [Step], settings: &Settings<'_>, client: &Client, o
     }
 }
 
-/// Whether this is the first attempt at a new service, and one that does not wait for it is not up yet.
+/// Whether this is the first attempt at a service that is down, and one that does not wait for it is not up yet.
 /// Compose restarts a service until its peers are there, so many files leave out `depends_on`.
 fn may_need_others(steps: &[Step], index: usize) -> bool {
     let step = &steps[index];
@@ -108,7 +108,7 @@ fn may_need_others(steps: &[Step], index: usize) -> bool {
         has_peer |= !blocked.contains(&other.app.service) && other.state.is_unfinished();
     }
 
-    has_peer && step.state == State::Pending && step.plan.compared_with.is_none() && !step.app.is_one_shot
+    has_peer && step.state == State::Pending && !step.was_up && !step.app.is_one_shot
 }
 
 fn next_to_start(steps: &[Step]) -> Option<usize> {

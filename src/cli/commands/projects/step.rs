@@ -19,6 +19,8 @@ pub struct Step {
     pub plan: PlanReply,
     pub action: Action,
     pub state: State,
+    /// It had a ready instance before the deploy.
+    pub was_up: bool,
     request: DeployRequest,
     notes: Vec<String>,
 }
@@ -80,9 +82,9 @@ pub async fn plan_all(
             .cloned()
             .ok_or_else(|| Failure::new("the node is too old for projects").hint("upgrade it"))?;
 
-        let app =
-            apps.iter().find(|status| app_of(status) == step.app.name).and_then(|status| status.app.as_ref());
-        step.action = match app {
+        let status = apps.iter().find(|status| app_of(status) == step.app.name);
+        step.was_up = status.is_some_and(|status| status.processes.iter().any(|process| process.ready > 0));
+        step.action = match status.and_then(|status| status.app.as_ref()) {
             // As `docker compose up` does, this starts it.
             Some(app) if !app.stopped => choose_action(&step.plan, app, &step.request)?,
             _ => Action::Deploy,
@@ -138,6 +140,7 @@ impl Step {
             plan: PlanReply::default(),
             action: Action::Deploy,
             state: State::Pending,
+            was_up: false,
             request,
             notes,
         })
@@ -152,10 +155,13 @@ impl Step {
     }
 
     /// Shows the plan. The notes on defaults are left out, since the user wrote no manifest.
-    pub fn show(&self, out: &Out) -> anyhow::Result<()> {
+    pub fn show(&self, out: &Out, with_new_keys: bool) -> anyhow::Result<()> {
         let warnings = self.plan.notes.iter().filter(|note| note.starts_with("warning:"));
         let notes: Vec<String> = self.notes.iter().chain(warnings).cloned().collect();
-        deploy_plan::show(out, &self.plan, &notes)
+        if with_new_keys || self.plan.compared_with.is_some() || out.is_json() {
+            return deploy_plan::show(out, &self.plan, &notes);
+        }
+        deploy_plan::show(out, &PlanReply { differences: Vec::new(), ..self.plan.clone() }, &notes)
     }
 
     /// Starts the rollout, or finds the one that an earlier run started.

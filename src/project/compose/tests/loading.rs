@@ -91,6 +91,13 @@ fn the_env_file_can_choose_the_files_the_name_and_the_profiles() {
 }
 
 #[test]
+fn brackets_and_quotes_may_be_indented_too_little() {
+    let text = "services:\n  a:\n    command: [\n    x,\n  'y'\n    ]\n    image: 'it''s\n  \"one\"'\n    user: me\n";
+    let a = Fixture::of(text).service("a");
+    assert_eq!(a, json!({ "command": ["x", "y"], "image": "it's \"one\"", "user": "me" }));
+}
+
+#[test]
 fn invalid_files_name_the_cause() {
     for (text, cause) in [
         ("", "no services"),

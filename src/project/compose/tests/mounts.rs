@@ -72,6 +72,7 @@ fn data_is_found_again_after_a_rename_an_import_or_a_new_user() {
         volumes: [pair("shop-db", "rows"), pair("cache", "data")].into(),
         shared: ["logs".to_owned()].into(),
         private: [pair("shop-db", "rows"), pair("cache", "data")].into(),
+        ..Deployed::default()
     };
     let text = "services:
       database: {image: a, volumes: ['rows:/rows', 'logs:/logs']}
@@ -84,6 +85,23 @@ fn data_is_found_again_after_a_rename_an_import_or_a_new_user() {
     assert_eq!(project.orphans, ["shop-gone"]);
     assert_eq!(project.table("chown")["volumes"][0]["name"], "data");
     assert_eq!(project.app("chown").waits_for, ["cache"], "the holder shares its volume first");
+}
+
+#[test]
+fn an_absolute_path_becomes_a_volume_only_if_the_node_is_known_to_lack_it() {
+    let fixture = Fixture::of("services: {a: {image: a, volumes: ['/no/such/dir:/data', '/usr:/host']}}");
+    let source = |deployed: Deployed| {
+        let project = fixture.deploy_over(&deployed);
+        assert_eq!(project.table("a")["volumes"][1]["host"], "/usr");
+        project.process("a").volumes().next().map(str::to_owned)
+    };
+    let (local, volume) = (|| Deployed { is_local: true, ..Deployed::default() }, "dir-no-such-dir");
+
+    assert_eq!(source(Deployed::default()), None);
+    assert_eq!(source(local()).as_deref(), Some(volume));
+    assert_eq!(source(Deployed { host_paths: ["/no/such/dir".to_owned()].into(), ..local() }), None);
+    let stored = Deployed { volumes: [pair("shop-a", volume)].into(), ..Deployed::default() };
+    assert_eq!(source(stored).as_deref(), Some(volume));
 }
 
 #[test]
