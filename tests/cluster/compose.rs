@@ -121,7 +121,9 @@ fn a_refused_project_changes_nothing_and_a_failed_one_stops_there() {
         assert_eq!(results(&failed), ["deployed", "failed", "skipped"]);
         assert!(!failed.status.success());
 
-        assert_eq!(results(&with("{prepare: !reset null, web: !reset null}")), ["unchanged"]);
-        assert_eq!(node.json(&["project", "status", "shop"])["services"].as_array().unwrap().len(), 1);
+        let task = "{prepare: !reset null, web: !reset null, job: {image: 'box:1', command: ls /}}";
+        assert_eq!(results(&with(task)), ["unchanged", "completed"]);
+        assert_eq!(results(&with(task)), ["unchanged"; 2]);
+        assert_eq!(node.json(&["project", "status", "shop"])["services"].as_array().unwrap().len(), 2);
     });
 }

@@ -6,6 +6,9 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+/// The time for a service that only seems to be a one-shot.
+pub(super) const GUESSED_DEADLINE: &str = "10m";
+
 #[derive(Clone, Default)]
 pub struct App {
     pub name: String,
@@ -100,6 +103,20 @@ impl App {
         process["count"] = 0.into();
 
         app
+    }
+
+    /// The app as a one-shot, for a service that turned out to exit. `None` if the file rules that out.
+    pub fn as_one_shot(&self) -> Option<Self> {
+        let mut app = Self { is_one_shot: true, may_exit: false, ..self.clone() };
+        let process = app.process();
+        if !self.may_exit || ["port", "health", "count"].iter().any(|key| process.get(*key).is_some()) {
+            return None;
+        }
+
+        process["once"] = true.into();
+        take(&mut app.manifest["deploy"], "strategy");
+        app.manifest["deploy"]["deadline"] = GUESSED_DEADLINE.into();
+        Some(app)
     }
 
     fn process(&mut self) -> &mut Value {

@@ -63,6 +63,8 @@ pub struct Deployed {
     pub shared: BTreeSet<String>,
     /// The host paths that they mount.
     pub host_paths: BTreeSet<String>,
+    /// The apps that run to completion, with their commands.
+    pub one_shots: BTreeMap<String, Vec<String>>,
     /// The node is this machine, so a path that is missing here is missing there.
     pub is_local: bool,
 }

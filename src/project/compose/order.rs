@@ -1,15 +1,20 @@
 //! The order in which services start, and which of them run to completion.
 
 use super::network::backend_port;
-use super::values::name_words;
+use super::values::{name_words, words};
 use super::yaml::{entries, is_true, items, strings};
-use super::{Context, Source};
+use super::{Context, Source, Target};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Words in the names of services that prepare something and exit.
-const SETUP_WORDS: &str = "bootstrap chown configurator create createbucket createbuckets init initdb initialize \
-    initializer migrate migration migrations migrator permissions provision seed seeder setup";
+const SETUP_WORDS: &str = "bootstrap chown configurator create createbucket createbuckets fixtures init initdb \
+    initialize initializer installer migrate migration migrations migrator once oneshot permissions populate \
+    provision seed seeder setup";
+/// Programs that do one thing and exit, and arguments that make others do so.
+const SHORT_PROGRAMS: [&str; 10] =
+    ["chmod", "chown", "cp", "echo", "exit", "mc", "mkdir", "psql", "touch", "true"];
+const SHORT_ARGUMENTS: [&str; 4] = ["collectstatic", "db:migrate", "db:prepare", "migrate"];
 
 /// The evidence that a service runs to completion. Compose needs none, because it does not restart by default.
 #[derive(Clone, Copy, PartialEq)]
@@ -19,7 +24,8 @@ pub enum OneShot {
     Guessed,
 }
 
-pub fn one_shot(name: &str, source: &Source) -> Option<OneShot> {
+pub fn one_shot(name: &str, context: Context<'_>) -> Option<OneShot> {
+    let source = context.source;
     let service = source.service(name);
     if let Some(once) = service["x-nodectl"].get("once") {
         return is_true(once).then_some(OneShot::Declared);
@@ -43,7 +49,29 @@ pub fn one_shot(name: &str, source: &Source) -> Option<OneShot> {
         && !has_dependents
         && !source.services().all(|(_, other)| says_no(other));
 
-    (!serves && !always_restarts(service) && (is_named_so || is_set_apart)).then_some(OneShot::Guessed)
+    // An earlier deploy may have seen this command exit.
+    let command = words(&service["command"]).unwrap_or_default().0;
+    let has_completed = matches!(context.target, Target::Cluster(deployed)
+        if deployed.one_shots.get(&context.apps[name]) == Some(&command));
+
+    let is_likely = is_named_so || is_set_apart || has_completed || ends_with_short_command(service);
+    (!serves && !always_restarts(service) && is_likely).then_some(OneShot::Guessed)
+}
+
+/// Whether the command, or the last one of its shell script, is known to exit.
+fn ends_with_short_command(service: &Value) -> bool {
+    let all = ["entrypoint", "command"].map(|key| words(&service[key]).unwrap_or_default().0).concat();
+    let script = match &all[..] {
+        [shell, flags, script, ..] if shell.ends_with("sh") && flags.ends_with('c') => script.clone(),
+        // Without an entrypoint of its own, a word such as `echo` may be an argument for the image's.
+        [word] if service["entrypoint"].is_null() && word != "migrate" => return false,
+        _ => all.join(" "),
+    };
+
+    let last = script.split([';', '&', '|', '\n']).rfind(|part| !part.trim().is_empty()).unwrap_or_default();
+    let mut words = last.split_whitespace();
+    let program = words.clone().next().and_then(|path| path.rsplit('/').next()).unwrap_or_default();
+    SHORT_PROGRAMS.contains(&program) || words.any(|word| SHORT_ARGUMENTS.contains(&word))
 }
 
 pub fn always_restarts(service: &Value) -> bool {

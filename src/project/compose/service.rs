@@ -1,6 +1,7 @@
 //! One Compose service as an app with one process.
 
 use super::Outcome::{self, Changed, Kept, Refused};
+use super::app::GUESSED_DEADLINE;
 use super::canonical::is_remote;
 use super::merge::merge;
 use super::order::{self, OneShot};
@@ -57,7 +58,7 @@ pub(super) fn translate<'a>(name: &'a str, context: Context<'a>) -> Result<(App,
     // A file that is handed out without its source relies on the published image.
     let has_source = source["build"]["context"].as_str().is_some_and(|path| Path::new(path).is_dir());
     let is_built = source["build"].is_object() && (has_source || !has_image);
-    let one_shot = order::one_shot(name, context.source);
+    let one_shot = order::one_shot(name, context);
     let app = App {
         name: context.apps[name].clone(),
         service: name.to_owned(),
@@ -67,7 +68,9 @@ pub(super) fn translate<'a>(name: &'a str, context: Context<'a>) -> Result<(App,
             context.source.dir.clone()
         },
         is_one_shot: one_shot.is_some(),
-        may_exit: one_shot.is_none() && !order::always_restarts(source),
+        may_exit: one_shot.is_none()
+            && !order::always_restarts(source)
+            && source["x-nodectl"]["once"].is_null(),
         ..App::default()
     };
 
@@ -305,7 +308,7 @@ impl Service<'_> {
         if let Some(evidence) = one_shot {
             self.process["once"] = true.into();
             self.manifest["deploy"]["deadline"] =
-                if evidence == OneShot::Declared { "1h" } else { "10m" }.into();
+                if evidence == OneShot::Declared { "1h" } else { GUESSED_DEADLINE }.into();
         }
 
         let has_policy =

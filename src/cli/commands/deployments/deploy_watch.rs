@@ -8,7 +8,7 @@ use crate::client::follow::{self, Backoff};
 use crate::failure::Failure;
 use crate::output::{Out, Tone, say, states, units};
 use crate::views::{self, DeployLine};
-use nodectl_proto::v1::{DeploymentProgress, DeploymentStatus, WatchDeploymentRequest};
+use nodectl_proto::v1::{DeploymentProgress, DeploymentStatus, WatchDeploymentRequest, exit};
 use std::process::ExitCode;
 use std::time::Duration;
 use tonic::Status;
@@ -59,21 +59,47 @@ pub async fn follow(
     }
 }
 
-/// Follows one of several rollouts that run at the same time. Returns whether it succeeded; a failure
-/// is an error, except in JSON.
-pub async fn follow_among_others(out: &Out, client: &Client, rollout: &Rollout) -> anyhow::Result<bool> {
+/// The end of a rollout that [`follow_among_others`] has followed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    Done,
+    /// It failed because the process exits with status 0. Nothing has been printed.
+    Exited,
+    Failed,
+}
+
+/// Follows one of several rollouts that run at the same time. A failure is an error, except in JSON. Without
+/// `may_exit`, a process that exits is a failure like any other.
+pub async fn follow_among_others(
+    out: &Out,
+    client: &Client,
+    rollout: &Rollout,
+    may_exit: bool,
+) -> anyhow::Result<Ending> {
     let app = &rollout.app;
     let shared = Screen::Shared { app: app.clone(), reason: Default::default() };
     let mut watch = Watch::new(out, client, rollout, if out.is_json() { Screen::Silent } else { shared });
     let progress = watch.until_over().await?;
 
-    let is_done = progress.deployment.as_ref().is_some_and(|it| it.status == DeploymentStatus::Done as i32);
-    if is_done && !out.is_json() {
+    let status = progress.deployment.as_ref().and_then(|it| DeploymentStatus::try_from(it.status).ok());
+    let own = progress.instances.iter().filter(|instance| instance.release == rollout.release);
+    let has_exited = own.filter_map(|instance| instance.observed.as_ref()).any(|observed| {
+        let last_exit = observed.last_exit.as_ref().and_then(|last| last.exit.as_ref());
+        observed.failures > 0 && matches!(last_exit, Some(exit::Exit::Code(0)))
+    });
+
+    let ending = match status {
+        Some(DeploymentStatus::Done) => Ending::Done,
+        Some(DeploymentStatus::Cancelled) => Ending::Failed,
+        _ if may_exit && has_exited => return Ok(Ending::Exited),
+        _ => Ending::Failed,
+    };
+    if ending == Ending::Done && !out.is_json() {
         out.line(format!("{} {app} v{}", out.paint.paint(Tone::Good, "done"), rollout.release))?;
     } else {
         finish(out, rollout, &progress, &watch.old)?;
     }
-    Ok(is_done)
+    Ok(ending)
 }
 
 struct Watch<'a> {

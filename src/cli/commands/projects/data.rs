@@ -6,7 +6,7 @@
 use super::manage;
 use super::step::{Step, rollout_of};
 use crate::client::Client;
-use crate::commands::deployments::deploy_watch::follow_among_others;
+use crate::commands::deployments::deploy_watch::{Ending, follow_among_others};
 use crate::confirm;
 use crate::failure::{Failure, from_status};
 use crate::output::Out;
@@ -73,7 +73,8 @@ pub async fn fill(
     let app = &step.app.name;
     let rollout = rollout_of(step.send(&step.app.without_instances(), client).await?);
     out.note(format!("{app} v{} has no instances, so that its data can be copied", rollout.release));
-    anyhow::ensure!(follow_among_others(out, client, &rollout).await?, "could not prepare its volumes");
+    let ending = follow_among_others(out, client, &rollout, false).await?;
+    anyhow::ensure!(ending == Ending::Done, "could not prepare its volumes");
 
     // An instance needs all its volumes on one node.
     let is_own =

@@ -157,6 +157,12 @@ fn deployed(project: &str, apps: &[v1::AppStatus], volumes: &[v1::VolumeView]) -
         let app = manage::app_of(status);
         deployed.apps.insert(manage::service_of(status).to_lowercase(), app.to_owned());
 
+        let processes =
+            status.release.iter().flat_map(|release| &release.spec).flat_map(|spec| spec.processes.values());
+        for process in processes.filter(|process| process.once) {
+            deployed.one_shots.insert(app.to_owned(), process.command.clone().unwrap_or_default().items);
+        }
+
         for source in manage::mounts_of(status) {
             match source {
                 mount::Source::Volume(volume) => {

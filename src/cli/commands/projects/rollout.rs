@@ -5,7 +5,7 @@ use super::data;
 use super::step::{State, Step};
 use crate::client::Client;
 use crate::commands::deployments::apply::step::Action;
-use crate::commands::deployments::deploy_watch::{INTERRUPTED, follow_among_others};
+use crate::commands::deployments::deploy_watch::{Ending, INTERRUPTED, follow_among_others};
 use crate::failure;
 use crate::output::{Out, Tone, plain, say};
 use futures_util::StreamExt;
@@ -58,6 +58,7 @@ async fn run_all(steps: &mut [Step], settings: &Settings<'_>, client: &Client, o
     loop {
         while let Some(index) = next_to_start(steps) {
             let (step, may_retry) = (&steps[index], may_need_others(steps, index));
+            let may_exit = step.app.as_one_shot().is_some();
             let started = async {
                 data::fill(step, &mut filled, settings.volumes, client, out).await?;
                 step.start(client, out).await
@@ -67,10 +68,10 @@ async fn run_all(steps: &mut [Step], settings: &Settings<'_>, client: &Client, o
                 Ok(rollout) => {
                     steps[index].state = State::Started;
                     running.push(async move {
-                        (index, may_retry, follow_among_others(out, client, &rollout).await)
+                        (index, may_retry, follow_among_others(out, client, &rollout, may_exit).await)
                     });
                 }
-                Err(error) => finish(&mut steps[index], Err(error), out),
+                Err(error) => finish(&mut steps[index], Err(error)),
             }
         }
 
@@ -81,7 +82,10 @@ async fn run_all(steps: &mut [Step], settings: &Settings<'_>, client: &Client, o
         }
         let Some((index, may_retry, result)) = running.next().await else { return };
         let step = &mut steps[index];
-        if may_retry && !matches!(result, Ok(true)) {
+        if let Some(app) = step.app.as_one_shot().filter(|_| matches!(result, Ok(Ending::Exited))) {
+            out.note(format!("{} exits with status 0, so it is run as a one-shot from now on", app.name));
+            (step.app, step.state, step.action) = (app, State::Pending, Action::Deploy);
+        } else if may_retry && !matches!(result, Ok(Ending::Done)) {
             let reason =
                 result.err().map(|error| format!(" ({})", plain(&error.to_string()))).unwrap_or_default();
             out.note(format!(
@@ -90,7 +94,7 @@ async fn run_all(steps: &mut [Step], settings: &Settings<'_>, client: &Client, o
             ));
             (step.state, step.action) = (State::Postponed, Action::Deploy);
         } else {
-            finish(step, result, out);
+            finish(step, result);
         }
     }
 }
@@ -124,18 +128,14 @@ fn next_to_start(steps: &[Step]) -> Option<usize> {
     first.or_else(|| steps.iter().position(|step| is_idle && step.state == State::Postponed))
 }
 
-fn finish(step: &mut Step, result: anyhow::Result<bool>, out: &Out) {
+fn finish(step: &mut Step, result: anyhow::Result<Ending>) {
     step.state = match result {
-        Ok(true) if step.app.is_one_shot => State::Completed,
-        Ok(true) => State::Deployed,
-        Ok(false) => State::Failed,
+        Ok(Ending::Done) if step.app.is_one_shot => State::Completed,
+        Ok(Ending::Done) => State::Deployed,
+        Ok(Ending::Exited | Ending::Failed) => State::Failed,
         Err(error) => {
             failure::report(&error.context(step.app.name.clone()));
             State::Failed
         }
     };
-
-    if step.state == State::Failed && step.app.may_exit {
-        out.note(format!("if {} is meant to exit, give it x-nodectl: {{once: true}}", step.app.service));
-    }
 }

@@ -92,6 +92,14 @@ pub async fn plan_all(
         if !step.app.data.is_empty() {
             step.action = Action::Deploy;
         }
+        let is_wanted =
+            status.is_some_and(|status| status.processes.iter().any(|process| process.wanted > 0));
+        if step.action == Action::Keep && is_wanted && !step.was_up {
+            step.notes.push(format!(
+                "warning: {0} is unchanged, but not ready; see `nodectl why {0}`",
+                step.app.name
+            ));
+        }
         step.state = if step.action == Action::Keep { State::Unchanged } else { State::Pending };
     }
 

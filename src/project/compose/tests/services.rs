@@ -1,6 +1,6 @@
 //! The translation of services: ports, names, order and refusals.
 
-use super::Fixture;
+use super::{Deployed, Fixture};
 use nodectl_model::project::public_process;
 use serde_json::json;
 
@@ -72,14 +72,29 @@ fn services_that_run_to_completion_are_recognised() {
       setup-ui: {image: a, ports: ['81:80']}
       task: {image: a, command: x, restart: 'no'}
       init: {image: a, x-nodectl: {once: false}}
+      buckets: {image: a, entrypoint: \"sh -c 'sleep 5; /bin/mc mb x;'\"}
+      loop: {image: a, command: \"sh -c 'while true; do echo x; done'\"}
       marked: {image: a, x-nodectl: {once: true}}";
     let project = Fixture::of(text).deploy();
 
     let once = project.apps.iter().filter(|app| project.process(&app.service).once);
     assert_eq!(
         once.map(|app| app.service.as_str()).collect::<Vec<_>>(),
-        ["db-migrate", "marked", "prepare", "task"]
+        ["buckets", "db-migrate", "marked", "prepare", "task"]
     );
+}
+
+#[test]
+fn a_service_that_was_seen_to_exit_stays_a_one_shot_while_its_command_is_the_same() {
+    let fixture = Fixture::of("services: {job: {image: a, command: run it}}");
+    let after = |command: &str| {
+        let command: Vec<String> = command.split(' ').map(str::to_owned).collect();
+        let one_shots = [("shop-job".to_owned(), command)].into();
+        fixture.deploy_over(&Deployed { one_shots, ..Deployed::default() }).app("job").clone()
+    };
+
+    assert_eq!(after("run it").manifest, fixture.deploy().app("job").as_one_shot().unwrap().manifest);
+    assert!(!after("run other").is_one_shot);
 }
 
 #[test]
