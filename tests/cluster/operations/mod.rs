@@ -1,6 +1,7 @@
 //! Operating a cluster on separate hosts: accidents, status, networks and backups.
 
 mod accidents;
+mod archives;
 mod backups;
 mod copies;
 pub mod lab;

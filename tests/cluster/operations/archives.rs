@@ -1,0 +1,100 @@
+//! Backups of Postgres databases: restores, forks and rehearsals, and the loss of a primary and of the cluster.
+
+use super::lab::{Host, Lab, assert_contains, wait_for_text, with_lab};
+use crate::postgres_image::{self, TAG};
+use std::fs;
+use std::path::Path;
+
+const ROWS: &str = "select string_agg(n::text, chr(32) order by n) from rows";
+
+fn query(host: &Host, database: &str, sql: &str) -> String {
+    host.ok(&format!("db connect {database} -Atc '{sql}'")).trim().to_owned()
+}
+
+/// Creates `main` with the row 1, and waits for its first backup.
+fn create(host: &Host, image: &Path) {
+    host.ok(&format!("image load {}", image.display()));
+    host.ok("backups set --store store");
+    host.ok(&format!("db create postgres main --image {TAG} --memory 200MB"));
+    query(host, "main", "create table rows as select 1 as n");
+    host.wait_for("db status main", "restorable from");
+}
+
+/// The manifest of an app whose release command runs `sql` on `main`, after a rehearsal.
+fn write_manifest(lab: &Lab, sql: &str) {
+    let manifest = format!(
+        "app = 'shop'\nimage = '{TAG}'\ndatabases = ['main']\n[process.idle]\ncommand = ['sleep', '600']\n\
+         memory = '32MB'\nstop = {{ grace = '1s' }}\n[deploy]\nrehearse = true\n\
+         release_command = ['sh', '-c', 'psql \"$DATABASE_URL\" -c \"{sql}\"']\n"
+    );
+    fs::write(lab.path("shop.toml"), manifest).expect("written");
+}
+
+#[test]
+fn database_is_forked_rehearsed_and_restored_after_its_removal() {
+    let Some(image) = postgres_image::archive() else { return };
+    with_lab(move |lab| {
+        let host = lab.init("");
+        create(&host, &image);
+        let before = query(&host, "main", "select now()");
+
+        host.ok("db fork main staging");
+        query(&host, "staging", "insert into rows values (7)");
+        assert_eq!(query(&host, "staging", ROWS), "1 7");
+        assert_ne!(host.ok("db url staging --host db"), host.ok("db url main --host db"));
+        host.ok("db rm staging --purge");
+
+        write_manifest(lab, "insert into rows values (9); commit; select broken");
+        assert_contains(&host.fails("deploy -f shop.toml"), "column \"broken\" does not exist");
+        write_manifest(lab, "insert into rows values (2)");
+        host.ok("deploy -f shop.toml");
+        assert_eq!(query(&host, "main", ROWS), "1 2");
+        wait_for_text("false", || host.ok("db ls").contains("rehearsal").to_string());
+
+        host.ok("app rm shop");
+        host.ok("db rm main --purge");
+        host.ok(&format!("db restore main --at '{before}' --name rescue"));
+        assert_eq!(query(&host, "rescue", ROWS), "1");
+        host.ok("db restore main");
+        assert_eq!(query(&host, "main", ROWS), "1 2");
+        assert_contains(&host.fails("db restore main --at 2020-01-01 --name old"), "it can be from");
+        assert_contains(&host.fails("db backups main --delete"), "remove it first");
+    });
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn archive_outlasts_a_failing_store_a_failover_and_the_cluster() {
+    let Some(image) = postgres_image::archive() else { return };
+    with_lab(move |lab| {
+        let first = lab.init("");
+        let (second, third) = (lab.join(2, &first, ""), lab.join(3, &first, ""));
+        let mut hosts = vec![first, second, third];
+        hosts[0].wait_for("metrics", "nodectl_raft_voters 3");
+        create(&hosts[0], &image);
+        hosts[0].wait_for("backups status", "cluster ok");
+
+        // Only the next primary can upload row 2.
+        hosts[0].shell("mv store unmounted");
+        query(&hosts[0], "main", "insert into rows values (2)");
+        let between = query(&hosts[0], "main", "select now()");
+        hosts[0].wait_for("alert ls", "backups of database main are failing");
+        let status = hosts[0].json("db status main");
+        let primary = status["members"].as_array().unwrap().iter().find(|member| member["role"] == "primary");
+        let number: usize = primary.unwrap()["node"].as_str().unwrap()[1..].parse().unwrap();
+        drop(hosts.remove(number - 1));
+
+        let host = &hosts[0];
+        wait_for_text("INSERT", || host.ok("db connect main -c 'insert into rows values (3)' 2>&1 || true"));
+        host.shell("mv unmounted store");
+        host.ok(&format!("db restore main --at '{between}' --name rescue"));
+        assert_eq!(query(host, "rescue", ROWS), "1 2");
+        drop(hosts);
+
+        let mut host = lab.boot(4);
+        host.start("restore --from store --recovery-key-file key --zone z1");
+        host.wait_for("db status main", " ready");
+        query(&host, "main", "insert into rows values (4)");
+        assert_eq!(query(&host, "main", ROWS), "1 2 3 4");
+    });
+}
