@@ -59,6 +59,12 @@ async fn start(layout: &Layout, recovery: Recovery) -> Result<Child, Error> {
     command.args(paths.map(|(name, path)| format!("--{name}={}", path.display())));
     command.arg(format!("--ident_file={}", layout.data.join("pg_ident.conf").display()));
     command.args(settings(recovery).iter().map(|setting| format!("--{setting}")));
+    // Syncing every file by itself takes seconds, although the node has just synced them all.
+    let version = fs::read_to_string(layout.data.join("PG_VERSION")).unwrap_or_default();
+    if version.trim().parse::<u32>().is_ok_and(|major| major >= 14) {
+        command.arg("--recovery_init_sync_method=syncfs");
+    }
+
     command.spawn().map_err(|error| failed(format!("the image cannot run it: {error}")))
 }
 
