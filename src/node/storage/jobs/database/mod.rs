@@ -23,6 +23,9 @@ use std::path::{Path, PathBuf};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
+/// Enough for the uploads of most databases to go on without a gap.
+const HELD_UNDER_PRESSURE_BYTES: u64 = 256 << 20;
+
 pub(super) async fn run(
     host: &Host,
     job: BackupJob,
@@ -36,8 +39,8 @@ pub(super) async fn run(
             archive_wal(job, upload.from, directory, psql, &cancelled).await
         }
         Some(Work::HoldWal(hold)) => {
-            let (_, mut psql) = open_member(host, member).await?;
-            psql.hold_wal(hold.from_lsn).await.map_err(other)?;
+            let (directory, psql) = open_member(host, member).await?;
+            hold_wal(psql, &directory, hold.from_lsn).await.map_err(other)?;
             Ok(reply(v1::DatabaseJobReply::default()))
         }
         Some(Work::BaseBackup(_)) => {
@@ -80,6 +83,14 @@ async fn open_member(host: &Host, record: Option<v1::VolumeRecord>) -> Result<(P
 async fn start_backup(psql: &mut Psql, cancelled: &CancellationToken) -> Result<(), Failure> {
     let started = cancelled.run_until_cancelled(psql.start_backup()).await;
     started.ok_or_else(|| other("the job was cancelled"))?.map_err(other)
+}
+
+/// Postgres limits the WAL of each database, but several may share a disk. Under pressure the oldest is let go.
+async fn hold_wal(mut psql: Psql, directory: &Path, mut from_lsn: Option<u64>) -> Result<(), psql::Error> {
+    if from_lsn.is_some() && DiskSpace::of(directory).is_ok_and(|space| space.is_low(false)) {
+        from_lsn = from_lsn.max(psql.position().await?.checked_sub(HELD_UNDER_PRESSURE_BYTES));
+    }
+    psql.hold_wal(from_lsn).await
 }
 
 /// Starts no process and sends no request while the database is idle.

@@ -51,6 +51,9 @@ const STOP_BACKUP: &str = "
     SELECT lsn - '0/0', ceil(extract(epoch FROM clock_timestamp()) * 1000)::bigint,
         encode(convert_to(labelfile, 'UTF8'), 'hex'), coalesce(spcmapfile, '') = '' FROM :stop;";
 
+const POSITION: &str = "
+    SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END - '0/0';";
+
 const SLOT: &str = "nodectl_archive";
 
 #[derive(Debug, thiserror::Error)]
@@ -130,6 +133,11 @@ impl Psql {
             }
         };
         self.query(&sql, QUERY_TIMEOUT).await.map(drop)
+    }
+
+    /// The end of the WAL that a primary has flushed, or that a standby has replayed.
+    pub async fn position(&mut self) -> Result<u64, Error> {
+        self.query(POSITION, QUERY_TIMEOUT).await?.parse().map_err(|_| unexpected())
     }
 
     /// Fails on a standby.
