@@ -88,10 +88,14 @@ impl Archiver {
         let state = self.store.view().state;
         let access = Access::open(&state, &self.vault)?;
         let mut bases: Vec<(String, StoredSnapshot)> = Vec::new();
+        let mut without_base: Vec<String> = Vec::new();
         for path in catalogue::paths(&access, &*self.runner, &state.archive_directory(key)).await? {
             let list = Operation::ListSnapshots(v1::ListSnapshotsJob { repository: path.clone() });
-            let snapshots = self.runner.run_job(None, access.job(list)).await?.snapshots;
-            bases.extend(snapshots.into_iter().map(|snapshot| (path.clone(), snapshot)));
+            let listed = self.runner.run_job(None, access.job(list)).await?;
+            if listed.snapshots.is_empty() && listed.warnings.is_empty() {
+                without_base.push(path.clone());
+            }
+            bases.extend(listed.snapshots.into_iter().map(|snapshot| (path.clone(), snapshot)));
         }
 
         // A restore takes no lock.
@@ -104,7 +108,12 @@ impl Archiver {
             .database(key)
             .and_then(|database| Some((database.id.clone(), state.database_archive(database)?.path)));
         let live_path = live.as_ref().map(|(_, path)| path.as_str());
-        for (path, forget) in expendable(&mut bases, live_path, self.store.now().unix_ms) {
+        let mut expired = expendable(&mut bases, live_path, self.store.now().unix_ms);
+        // WAL without a base backup is of no use. The node deletes it only if there is still none.
+        without_base.retain(|path| Some(path.as_str()) != live_path);
+        expired.extend(without_base.into_iter().map(|path| (path, Vec::new())));
+
+        for (path, forget) in expired {
             let kept = bases.iter().find(|(other, base)| *other == path && !forget.contains(&base.id));
             let earliest_ms = kept.map(|(_, base)| base.time_ms);
             self.write_job(&path, None, Work::Expire(v1::ExpireArchiveJob { forget })).await?;

@@ -126,7 +126,11 @@ impl Api {
         database: &'a Database,
     ) -> BoxFuture<'a, Option<String>> {
         Box::pin(async move {
-            let latest_ms = state.database_archive(database)?.latest_ms?;
+            let archive = state.database_archive(database)?;
+            let Some((_, latest_ms)) = archive.earliest_ms.zip(archive.latest_ms) else {
+                return Some(format!("database {} has no backup yet", database.key));
+            };
+
             let access = self.open_backup_store(state).ok()?;
             let cause = self.flush_archive(state, database, &access).await.err()?;
             let (key, time) = (&database.key, format_time(latest_ms, "UTC"));
