@@ -55,14 +55,25 @@ impl Api {
             };
             let image = self.engine_image(new.engine, found).await?;
             new.origin.check_major(image.version.major)?;
+            if let Some(release) = new.like.as_ref().filter(|_| new.image.is_some()) {
+                let version = self.engine_version(new.engine, &release.image_name, &release.image).await?;
+                if let Some(original) = self.store.view().state.database(&release.app) {
+                    version.check_upgrade(original, &image.version, &image.name)?;
+                }
+            }
 
             let mut attempt = 1;
             loop {
                 let state = self.view(false).await?.state;
                 let members = new.check(&state)?;
-                let action = self.creation(&state, &new, members, &image)?;
+                let mut action = self.creation(&state, &new, members, members, &image)?;
                 let hint = "choose less with --memory, or see the free capacity in `nodectl node ls`";
                 capacity::check_capacity(&state, &new.key, &action, hint).await?;
+                if matches!(&new.origin, Origin::Copy(source) if !source.is_filled) {
+                    // A copy gets its members together with its data, but they must fit into the quota now.
+                    self.apply_to_copy(&mut state.clone(), action)?;
+                    action = self.creation(&state, &new, members, 0, &image)?;
+                }
 
                 match self.store.propose(&self.by(), action).await {
                     Ok(reply) => {
@@ -84,6 +95,7 @@ impl Api {
         state: &ClusterState,
         new: &NewDatabase,
         members: u32,
+        instances: u32,
         image: &EngineImage,
     ) -> Result<Action, Fault> {
         let id = format!("{:032x}", clock::random_u128());
@@ -105,8 +117,7 @@ impl Api {
 
         let spec = image.spec(&after, &database, new.size())?;
         steps.push(image.deploy(&after, &database, spec));
-        // A copy gets its members together with its data.
-        steps.push(release::scale(&database, if database.pending_source().is_some() { 0 } else { members }));
+        steps.push(release::scale(&database, instances));
         Ok(Change::Create(Box::new(database)).of(&new.key, steps))
     }
 }
