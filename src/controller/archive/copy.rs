@@ -10,7 +10,7 @@ use nodectl_model::backoff::Backoff;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::Action;
 use nodectl_model::database::origin::{Point, Source};
-use nodectl_model::database::{Change, Database};
+use nodectl_model::database::{Change, Database, Engine};
 use nodectl_model::ids::{AppKey, NodeId};
 use nodectl_proto::v1;
 use nodectl_proto::v1::database_job::Work;
@@ -183,7 +183,11 @@ pub async fn await_copy(store: &dyn Store, key: &AppKey) -> Result<(), String> {
         if let Some(problem) = database.pending_source().and_then(|source| source.problem.clone()) {
             return Err(problem);
         }
-        if database.roles.serving_slot().is_some() {
+        let serves = match database.engine {
+            Engine::Postgres => database.roles.serving_slot().is_some(),
+            Engine::Valkey => state.instances_of(key).any(|instance| instance.is_ready()),
+        };
+        if serves {
             return Ok(());
         }
         sleep(POLL_INTERVAL).await;

@@ -11,6 +11,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::{AppSpec, Deployment, Release};
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
+use nodectl_model::database::Engine;
 use nodectl_model::database::origin::Purpose;
 use nodectl_model::database::rehearsal::{Rehearsal, fork_name};
 use nodectl_model::event::{EventKind, Notice};
@@ -33,7 +34,7 @@ impl Archiver {
 
         let outcome = self.try_rehearse(&deployment).await;
         let outcome =
-            outcome.map_err(|reason| format!("the rehearsal failed, so nothing was changed: {reason}"));
+            outcome.map_err(|reason| format!("the rehearsal failed, so production is untouched: {reason}"));
         let message = format!(
             "the rehearsal of v{} {}",
             deployment.release,
@@ -77,7 +78,7 @@ impl Archiver {
             _ => format!("ended ({})", task.message),
         };
         let output = plain_text(&self.databases.last_output(node, &task.id).await, OUTPUT_BYTES_MAX);
-        let lines: String = output.lines().map(|line| format!("\n  {line}")).collect();
+        let lines = if output.is_empty() { output } else { format!("; its last lines:\n{output}") };
         Err(format!("the release command {end} on a fork; see `nodectl task logs {}`{lines}", task.id))
     }
 
@@ -86,7 +87,7 @@ impl Archiver {
         let (state, app) = (self.store.view().state, &deployment.app);
         let release = state.release(app, deployment.release).ok_or("its release was removed")?;
         let originals = state.rehearsed_databases(app, &release.spec);
-        if originals.is_empty() {
+        if originals.iter().all(|original| original.engine != Engine::Postgres) {
             return Err(format!(
                 "app {app} has no Postgres database to fork: name one in `databases`, or remove rehearse from [deploy]"
             ));

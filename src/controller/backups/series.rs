@@ -152,9 +152,10 @@ impl Series {
 
 /// The subjects of [`Series::all`].
 pub fn subjects(state: &ClusterState) -> BTreeSet<Subject> {
-    // A Postgres database has an archive instead.
-    let is_member =
-        |key: &&VolumeKey| state.database(&key.app).is_some_and(|it| it.engine == Engine::Postgres);
+    // A Postgres database has an archive instead, and a temporary one needs no backups.
+    let is_member = |key: &&VolumeKey| {
+        state.database(&key.app).is_some_and(|it| it.engine == Engine::Postgres || it.is_temporary())
+    };
     let volumes = state.volumes.keys().filter(|key| !is_member(key)).cloned().map(Subject::Volume);
     let recorded = state.repository_paths().filter_map(|path| state.repository_subject(path));
     volumes.chain(recorded).chain(state.recovery_key.map(|_| Subject::Cluster)).collect()

@@ -1,8 +1,8 @@
 //! `[deploy] rehearse = true`: a deployment's release command first runs as a task, against forks of the app's
-//! Postgres databases. The scheduler places the real command only once that has succeeded.
+//! Postgres databases and empty Valkey ones. The scheduler places the real command only once that has succeeded.
 
 use super::origin::Purpose;
-use super::{Credential, Database, Engine};
+use super::{Credential, Database};
 use crate::app::secret::{SecretId, SecretRef};
 use crate::app::{AppSpec, Deployment, DeploymentStatus, Stage};
 use crate::cluster::settings::SettingChange;
@@ -63,7 +63,7 @@ impl ClusterState {
             .filter(|deployment| self.rehearsal_outcome(deployment).is_none())
     }
 
-    /// The Postgres databases whose addresses a release has, by name.
+    /// The databases whose addresses a release has, by name.
     pub fn rehearsed_databases(&self, app: &AppKey, spec: &AppSpec) -> Vec<&Database> {
         let attached = spec.network.attached.values();
         let attached = attached.map(|name| AppKey { tenant: app.tenant.clone(), app: name.clone() });
@@ -71,8 +71,7 @@ impl ClusterState {
 
         let keys: BTreeSet<AppKey> =
             attached.chain(dependencies).filter(|key| key.tenant == app.tenant).collect();
-        let databases = keys.iter().filter_map(|key| self.database(key)).map(|database| &**database);
-        databases.filter(|database| database.engine == Engine::Postgres).collect()
+        keys.iter().filter_map(|key| self.database(key)).map(|database| &**database).collect()
     }
 
     /// The forks of rehearsals that are over.
@@ -133,7 +132,7 @@ fn with_host(text: &str, old: &str, new: &str) -> String {
 mod tests {
     use super::*;
     use crate::app::network::Dependency;
-    use crate::database::Origin;
+    use crate::database::{Engine, Origin};
     use crate::ids::TenantName;
 
     fn database(name: &str) -> Database {

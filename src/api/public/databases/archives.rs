@@ -330,7 +330,9 @@ fn new_fork(
     purpose: Purpose,
 ) -> Result<NewDatabase, Fault> {
     let name = &original.key;
-    if original.engine != Engine::Postgres {
+    // A rehearsal gets an empty Valkey, so that it changes neither the cache nor the queues of production.
+    let is_empty = original.engine == Engine::Valkey;
+    if is_empty && !matches!(purpose, Purpose::Rehearsal(_)) {
         return Err(Fault::Invalid(format!("{name} is a Valkey database; only Postgres can be forked")));
     }
     let app =
@@ -345,12 +347,12 @@ fn new_fork(
         Source::new(name.app.clone(), Point::Fork { id: original.id.clone() }, original.major, purpose);
     Ok(NewDatabase {
         key,
-        engine: Engine::Postgres,
+        engine: original.engine,
         members: Some(1),
         image: None,
         memory_bytes: None,
         cpu_milli: None,
-        origin: Origin::Copy(source),
+        origin: Origin::Copy(Source { is_filled: is_empty, ..source }),
         like: state.base_release(app).cloned(),
     })
 }
