@@ -55,7 +55,7 @@ class Ours:
         self.nodes = nodes
         archive = f"{nodes.data}/postgres.tar"
         run("sh", str(ROOT / "tests/cluster/postgres-image.sh"), archive, "postgres:test", str(POSTGRES))
-        self.run("image", "import", archive)
+        self.run("image", "load", archive)
         self.run("db", "create", "postgres", "main", "--members", "3", "--image", "postgres:test", "--memory", "1GB")
         address = json.loads(self.run("status", "main", "-o", "json"))["apps"][0]["internal"]["address"]
         self.url = self.run("db", "url", "main", "--host", address).strip()

@@ -21,7 +21,7 @@ pub struct Cluster<'a> {
 impl<'a> Cluster<'a> {
     pub fn create(stage: &'a Stage, image: &Path, members: u32) -> Self {
         let run = |words: &[&str]| stage.ok_at("node-1", words);
-        run(&["image", "import", image.to_str().expect("UTF-8")]);
+        run(&["image", "load", image.to_str().expect("UTF-8")]);
         let members = members.to_string();
         run(&[
             "db",
