@@ -1,5 +1,5 @@
 #!/bin/sh
-# Packs a Postgres of this machine as an archive for `nodectl image import`. The image has the user, directories
+# Packs a Postgres of this machine as an archive for `nodectl image load`. The image has the user, directories
 # and variables of the official one, which tests cannot pull.
 #
 #   postgres-image.sh ARCHIVE TAG BIN_DIR [EXTRA_ROOT]

@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 
 pub const TAG: &str = "postgres:test";
 
-/// The archive for `nodectl image import`. Reports the test as skipped if Postgres is not installed.
+/// The archive for `nodectl image load`. Reports the test as skipped if Postgres is not installed.
 pub fn archive() -> Option<PathBuf> {
     static ARCHIVE: OnceLock<PathBuf> = OnceLock::new();
 

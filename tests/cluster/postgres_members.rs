@@ -27,7 +27,7 @@ fn member_keeps_its_settings_and_data_and_never_replaces_lost_data() {
     on_own_network(|| {
         let Some(image) = postgres_image::archive() else { return };
         let node = Node::start();
-        node.ok(&["image", "import", image.to_str().unwrap()]);
+        node.ok(&["image", "load", image.to_str().unwrap()]);
         node.ok(&["db", "create", "postgres", "main", "--image", postgres_image::TAG]);
         query(&node, "CREATE TABLE kept AS SELECT 42 AS value").unwrap();
 
