@@ -12,7 +12,7 @@ use nodectl_model::database::{APP_DATABASE, SUPERUSER};
 use std::time::Duration;
 use tokio::process::Command;
 
-const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(15);
 
 const INIT_SCRIPTS_DIR: &str = "/docker-entrypoint-initdb.d";
 /// Runs a derived image's scripts with the functions of the image's own entrypoint, as that would.

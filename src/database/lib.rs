@@ -18,6 +18,7 @@ mod layout;
 mod link;
 mod program;
 mod recovery;
+mod sampler;
 mod server;
 mod session;
 mod status;

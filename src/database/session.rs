@@ -147,13 +147,6 @@ impl Session {
     }
 
     async fn primary(&self, layout: &Layout) -> Result<Primary, Error> {
-        let own = format!(
-            "SELECT pg_walfile_name(pg_current_wal_lsn()), pg_current_wal_flush_lsn(), \
-             current_setting('synchronous_standby_names'), EXISTS (SELECT FROM {WEAK_SETTINGS})"
-        );
-        let row = self.row(&own).await?;
-        let timeline = timeline_of(row.text(0)).ok_or_else(|| Error::Query("it gave no timeline".into()))?;
-
         let sender = |row: &Row| Sender {
             name: row.text(0).to_owned(),
             is_streaming: row.flag(1),
@@ -162,6 +155,14 @@ impl Session {
             reply_time: row.text(4).to_owned(),
         };
         let senders = self.rows(SENDERS).await?.iter().map(sender).collect();
+
+        // Read second, so that the position covers every commit that a since unlisted standby confirmed.
+        let own = format!(
+            "SELECT pg_walfile_name(pg_current_wal_lsn()), pg_current_wal_flush_lsn(), \
+             current_setting('synchronous_standby_names'), EXISTS (SELECT FROM {WEAK_SETTINGS})"
+        );
+        let row = self.row(&own).await?;
+        let timeline = timeline_of(row.text(0)).ok_or_else(|| Error::Query("it gave no timeline".into()))?;
 
         Ok(Primary {
             history: history::read(&layout.wal(), timeline)?,
@@ -197,7 +198,7 @@ pub(crate) async fn replayed_history(layout: &Layout) -> Result<Vec<Fork>, Error
     let conninfo =
         format!("host={SOCKET_DIR} port={} user={SUPERUSER} replication=true", Engine::Postgres.port());
     let row =
-        within(Duration::from_secs(3), "Postgres", program::psql(&conninfo, &["IDENTIFY_SYSTEM"])).await?;
+        within(Duration::from_secs(10), "Postgres", program::psql(&conninfo, &["IDENTIFY_SYSTEM"])).await?;
 
     let timeline = row.split('|').nth(1).and_then(|timeline| timeline.parse().ok());
     history::read(&layout.wal(), timeline.ok_or_else(|| Error::Query("it gave no timeline".into()))?)

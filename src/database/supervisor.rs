@@ -4,8 +4,9 @@ use crate::config::{self, Files};
 use crate::control::{self, Control};
 use crate::layout::{Environment, Layout, read_secret, remove, replace_file, sync_dir};
 use crate::link::Request;
-use crate::server::{self, Postmaster};
-use crate::session::{self, Session, within};
+use crate::sampler::Sampler;
+use crate::server::Postmaster;
+use crate::session::{self, within};
 use crate::status::{Job, JobKind, Sample, Shutdown, Status, Step, Survey, Timeline};
 use crate::stored::{Data, Stored};
 use crate::{Error, file_error, history, jobs, log};
@@ -24,9 +25,7 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const HURRIED_INTERVAL: Duration = Duration::from_millis(15);
 const HURRY_FOR: Duration = Duration::from_secs(3);
 
-/// A report waits for a sample, and must still reach the leader in time if Postgres hangs.
-const SAMPLE_TIMEOUT: Duration = Duration::from_millis(1200);
-const STATEMENT_TIMEOUT: Duration = Duration::from_secs(2);
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Includes `CREATE DATABASE` on a slow disk.
 const PROVISION_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -37,7 +36,7 @@ pub(crate) struct Supervisor {
     started: Instant,
     hurry_until: Instant,
     postmaster: Option<Postmaster>,
-    session: Option<Session>,
+    sampler: Sampler,
     job: Option<JoinHandle<Result<Option<Survey>, Error>>>,
     /// The files that Postgres was last given.
     files: Option<Files>,
@@ -73,7 +72,7 @@ impl Supervisor {
             started: Instant::now(),
             hurry_until: Instant::now() + HURRY_FOR,
             postmaster: None,
-            session: None,
+            sampler: Sampler::default(),
             job: None,
             files: None,
             needs_reload: false,
@@ -153,6 +152,7 @@ impl Supervisor {
     fn store(&mut self, stored: Stored) -> Result<(), Error> {
         stored.write(&self.layout.volume)?;
         self.status.set_stored(stored);
+        self.sampler.discard_sample();
         Ok(())
     }
 
@@ -177,7 +177,8 @@ impl Supervisor {
             return Err(Error::Other(format!("Postgres was killed ({exit}); ending the container")));
         }
 
-        (self.postmaster, self.session) = (None, None);
+        self.postmaster = None;
+        self.sampler.disconnect();
         self.status.handle_exit(format!("Postgres ended ({exit}); see its log"));
         self.hurry();
         Ok(())
@@ -194,6 +195,9 @@ impl Supervisor {
         match &result {
             Ok(_) => self.hurry(),
             Err(_) => drop(remove(&self.layout.staging())),
+        }
+        if job.kind == JobKind::Checkpoint {
+            self.sampler.discard_sample();
         }
         self.status.handle_job_end(&job, result.map_err(|error| error.to_string()));
     }
@@ -269,6 +273,7 @@ impl Supervisor {
             replace_file(&self.layout.config_file(), &files.settings)?;
             replace_file(&self.layout.hba_file(), &files.hba)?;
             (self.files, self.needs_reload) = (Some(files), true);
+            self.sampler.discard_sample();
         }
 
         if self.needs_reload {
@@ -283,17 +288,11 @@ impl Supervisor {
         // The session would still answer, although no client can connect.
         self.postmaster.as_ref().filter(|postmaster| !postmaster.is_suspended())?;
 
-        if self.session.as_ref().is_none_or(Session::is_closed) && server::is_ready(&self.layout) {
-            self.session = within(STATEMENT_TIMEOUT, "Postgres", Session::connect()).await.ok();
-        }
-
-        match within(SAMPLE_TIMEOUT, "Postgres", self.session.as_ref()?.sample(&self.layout)).await {
-            Ok(sample) => Some(sample),
-            Err(error) => {
-                self.status.problem = error.to_string();
-                None
-            }
-        }
+        let sampled = self.sampler.sample(&self.layout).await;
+        sampled.unwrap_or_else(|error| {
+            self.status.problem = error.to_string();
+            None
+        })
     }
 
     async fn perform(&mut self, step: Step) -> Result<(), Error> {
@@ -310,25 +309,26 @@ impl Supervisor {
             Step::ReadTimeline => self.read_timeline().await?,
             Step::Promote { from, to } => self.promote(from, to).await?,
             Step::Attach => {
-                if let Some(session) = &self.session {
+                if let Ok(session) = self.sampler.session() {
                     within(STATEMENT_TIMEOUT, "Postgres", session.drop_member_slots()).await?;
                 }
                 self.status.handle_attach();
             }
             Step::Detach => self.status.handle_detach(),
             Step::Provision => {
-                within(PROVISION_TIMEOUT, "Postgres", self.session()?.provision()).await?;
+                within(PROVISION_TIMEOUT, "Postgres", self.sampler.session()?.provision()).await?;
                 if let Some(server) = &mut self.status.server {
                     server.is_provisioned = true;
                 }
+                self.sampler.discard_sample();
                 self.hurry();
             }
             Step::ResumeReplay => self.execute("SELECT pg_wal_replay_resume()").await?,
             Step::TerminateClients => {
-                within(STATEMENT_TIMEOUT, "Postgres", self.session()?.terminate_clients()).await?
+                within(STATEMENT_TIMEOUT, "Postgres", self.sampler.session()?.terminate_clients()).await?
             }
             Step::ResetWeakSettings => {
-                within(STATEMENT_TIMEOUT, "Postgres", self.session()?.reset_weak_settings()).await?;
+                within(STATEMENT_TIMEOUT, "Postgres", self.sampler.session()?.reset_weak_settings()).await?;
                 log("reset synchronous_commit for a role or database: commits must wait for a standby");
             }
             Step::Exit | Step::Abort => {}
@@ -366,7 +366,7 @@ impl Supervisor {
 
         server.stop = Some((shutdown, self.status.now));
         postmaster.signal(if shutdown == Shutdown::Fast { Signal::INT } else { Signal::QUIT });
-        self.session = None;
+        self.sampler.disconnect();
         self.hurry();
     }
 
@@ -402,6 +402,7 @@ impl Supervisor {
             server.replay.set_timeline(timeline);
         }
 
+        self.sampler.discard_sample();
         self.hurry();
         Ok(())
     }
@@ -420,11 +421,7 @@ impl Supervisor {
     }
 
     async fn execute(&self, sql: &str) -> Result<(), Error> {
-        within(STATEMENT_TIMEOUT, "Postgres", self.session()?.execute(sql)).await
-    }
-
-    fn session(&self) -> Result<&Session, Error> {
-        self.session.as_ref().ok_or(Error::Timeout("Postgres"))
+        within(STATEMENT_TIMEOUT, "Postgres", self.sampler.session()?.execute(sql)).await
     }
 
     fn hurry(&mut self) {

@@ -82,7 +82,7 @@ impl Status {
 
         let step = if server.is_standby { self.plan_standby(server) } else { self.plan_primary(server) };
         let can_run = |step: &Step| may_retry && !(matches!(step, Step::Run(_)) && self.job.is_some());
-        step.filter(can_run).or_else(|| plan_upkeep(server))
+        step.filter(can_run).or_else(|| plan_upkeep(server).filter(|_| server.silence(self.now).is_zero()))
     }
 
     /// Decides how the data can come to follow the upstream.

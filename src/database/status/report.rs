@@ -112,6 +112,7 @@ impl Status {
         match (self.stored.data, self.role()) {
             _ if self.is_disk_full => "its disk is full".to_owned(),
             _ if !self.problem.is_empty() => self.problem.clone(),
+            _ if self.state() == State::Failed => "Postgres does not answer".to_owned(),
             (Data::Absent, Role::Seed) if self.job.is_none() && self.recorded_system_id().is_some() => {
                 "its data is missing".to_owned()
             }
