@@ -105,7 +105,7 @@ def measure(directory: Path, rounds: int, names: int) -> list[tuple[float, float
     (directory / "shop.toml").write_text(f'app = "shop"\nimage = "shop:1"\n[process.web]\nport = 8080\n{routes}')
     client(data, "node-1", "image", "load", busybox_archive(str(directory / "shop.tar")))
     client(data, "node-1", "deploy", "-f", str(directory / "shop.toml"))
-    client(data, "node-1", "ingress", "set", "--domain", "apps.example.test")
+    client(data, "node-1", "ingress", "set", "--domain=apps.example.test", "--domain-tls=off")
     answers = functools.partial(all_answer, server, ["shop.apps.example.test", *routed])
 
     results = []

@@ -15,8 +15,7 @@ use std::sync::{Arc, Mutex};
 
 const TOOLS: &[&str] = &["knotd", "kdig"];
 const SECRET: &str = "bm90LWEtcmVhbC1rZXktanVzdC1mb3ItdGhpcy10ZXN0LTAy";
-const ZONE: &str =
-    "$ORIGIN example.test.\n$TTL 3600\n@ SOA ns admin 1 60 60 600 1\n@ NS localhost.\nwww A 192.0.2.9\n";
+const ZONE: &str = "$ORIGIN example.test.\n$TTL 3600\n@ SOA ns admin 1 60 60 600 1\n@ NS localhost.\nwww A 192.0.2.9\n* A 192.0.2.8\n";
 const HOST: &str = "shop.apps.example.test";
 
 /// The primary name server of example.test.
@@ -53,11 +52,11 @@ impl Knot {
     }
 
     fn connect(&self, stage: &Stage, options: &[&str]) -> String {
-        stage.ok_at("node-1", &["ingress", "set", "--domain", "apps.example.test"]);
+        // Nothing may be ordered before there is a CA.
+        stage.ok_at("node-1", &["ingress", "set", "--domain=apps.example.test", "--domain-tls=off"]);
         let server = format!("--server={}", self.address);
         let key = format!("--secret-file={}", self.dir.path().join("knot.conf").display());
-        let words =
-            [&["dns", "set", "rfc2136", &server, &key, "--zone=example.test", "--ttl=1"][..], options];
+        let words = [&["dns", "set", "rfc2136", &server, &key, "--zone=example.test"][..], options];
         stage.ok_at("node-1", &words.concat())
     }
 
@@ -106,13 +105,14 @@ fn a_new_leader_finishes_the_wildcard_order_and_takes_the_dead_node_out_of_dns()
         let routes = "count = 3\n[[route]]\nhosts = [\"www.example.test\", \"blog.example.test\"]";
         workers::everywhere(stage, "node-1", "shop", routes);
         let (knot, leader, mut nodes) = (Knot::start(stage), stage.leader(), stage.addresses());
-        knot.connect(stage, &["--propagation-delay=2s"]);
+        knot.connect(stage, &["--ttl=1", "--propagation-delay=2s"]);
         knot.wait_for(&format!("{HOST} A"), nodes.values());
         knot.wait_for("blog.example.test A", nodes.values());
 
         nodes.remove(&leader);
         let (follower, &address) = nodes.first_key_value().unwrap();
         let pebble = Pebble::start_with_resolver(stage, address, 80, false, &format!("{}:53", knot.address));
+        stage.ok_at("node-1", &["ingress", "set", "--domain-tls=auto"]);
         wait_for("the challenge", SOON, || knot.dig(CHALLENGE)?.pop_first().ok_or("none".to_owned()));
         stage.chaos(&format!("kill {leader}"));
 
@@ -141,8 +141,12 @@ fn an_outage_of_the_provider_is_a_condition_and_a_new_leader_finishes_the_update
     }
     with_nodes(3, |stage| {
         let (knot, leader, mut nodes) = (Knot::start(stage), stage.leader(), stage.addresses());
-        knot.connect(stage, &[]);
+        knot.connect(stage, &["--ttl=1"]);
         knot.wait_for(&format!("{HOST} A"), nodes.values());
+
+        knot.connect(stage, &["--ttl=2"]);
+        let records = format!("kdig @{} +noall +answer {HOST} A", knot.address);
+        wait_for_text("\t2\tIN", || tool(knot.dir.path(), &records));
 
         let wrong = knot.dir.path().join("wrong.key");
         fs::write(&wrong, "nodectl:d3Jvbmc=").unwrap();

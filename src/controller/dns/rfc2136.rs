@@ -78,16 +78,6 @@ impl Rfc2136 {
     }
 
     pub async fn look_up(&self, zone: &str, name: &str) -> Result<Existing, Error> {
-        // A query cannot tell the name's own records from those of a wildcard, but a prerequisite can (§2.4.3).
-        let mut absent = Vec::new();
-        for rtype in [Rtype::A, Rtype::AAAA, Rtype::CNAME] {
-            absent.push(entry(name, Class::NONE, 0, rtype, Vec::new())?);
-        }
-        let request = update(&self.apex(zone).await?, absent, Vec::new())?;
-        if self.send(request, "an update", &[Rcode::YXRRSET]).await?.rcode == Rcode::NOERROR {
-            return Ok(Existing::default());
-        }
-
         let mut existing = Existing::default();
         for rtype in [Rtype::A, Rtype::AAAA] {
             let reply = self.send(query(name, rtype)?, "a query", &[Rcode::NXDOMAIN]).await?;
@@ -102,13 +92,30 @@ impl Rfc2136 {
                 }
             }
         }
-        Ok(existing)
+
+        let rtype = match (&existing.alias, existing.addresses.first()) {
+            (Some(_), _) => Rtype::CNAME,
+            (None, Some(address)) => encode(&Value::Address(*address)).0,
+            (None, None) => return Ok(existing),
+        };
+
+        // A query cannot tell the name's own records from those of a wildcard, but a prerequisite can (§2.4.1).
+        let exists = entry(name, Class::ANY, 0, rtype, Vec::new())?;
+        let request = update(&self.apex(zone).await?, vec![exists], Vec::new())?;
+        let reply = self.send(request, "an update", &[Rcode::NXRRSET]).await?;
+        Ok(if reply.rcode == Rcode::NOERROR { existing } else { Existing::default() })
     }
 
     /// The server applies the whole change or none of it.
     pub async fn apply(&self, zone: &str, name: &str, ttl_s: u32, change: &Change) -> Result<(), Error> {
+        // Knot ignores the addition of a record that it has, and so a new TTL, unless that is deleted first.
+        let steps = [
+            (&change.add, Class::NONE, 0),
+            (&change.add, Class::IN, ttl_s),
+            (&change.remove, Class::NONE, 0),
+        ];
         let mut updates = Vec::new();
-        for (values, class, ttl_s) in [(&change.add, Class::IN, ttl_s), (&change.remove, Class::NONE, 0)] {
+        for (values, class, ttl_s) in steps {
             for value in values {
                 let (rtype, data) = encode(value);
                 updates.push(entry(name, class, ttl_s, rtype, data)?);
