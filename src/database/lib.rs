@@ -27,6 +27,7 @@ mod supervisor;
 
 use layout::Layout;
 use std::ffi::OsString;
+use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -81,7 +82,8 @@ async fn run() -> Result<(), Error> {
 
 /// Writes a line to the container's log, where it appears among those of Postgres.
 fn log(message: impl std::fmt::Display) {
-    eprintln!("nodectl: {message}");
+    // One write, so that Postgres cannot interrupt the line.
+    let _ = std::io::stderr().write_all(format!("nodectl: {message}\n").as_bytes());
 }
 
 fn file_error(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Error + use<> {

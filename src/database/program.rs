@@ -5,9 +5,6 @@ use rustix::process::{Pid, Signal};
 use std::process::Stdio;
 use tokio::process::Command;
 
-/// The number of lines of a failed program's messages that its error keeps.
-const LAST_LINES: usize = 3;
-
 /// Runs a command to its end and returns its standard output.
 ///
 /// # Cancel safety
@@ -26,9 +23,13 @@ pub(crate) async fn run(mut command: Command) -> Result<String, Error> {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let messages = String::from_utf8_lossy(&output.stderr);
-    let lines: Vec<&str> = messages.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    let last = lines[lines.len().saturating_sub(LAST_LINES)..].join(" ");
-    Err(failed(if last.is_empty() { output.status.to_string() } else { last }))
+    Err(failed(cause(&messages).map_or_else(|| output.status.to_string(), str::to_owned)))
+}
+
+/// The last error among a program's messages, or else its last line. Hints and clean-up notices follow an error.
+fn cause(messages: &str) -> Option<&str> {
+    let lines = || messages.lines().rev().map(str::trim).filter(|line| !line.is_empty());
+    lines().find_map(|line| Some(line.split_once("error: ")?.1)).or_else(|| lines().next())
 }
 
 /// Runs statements with psql, which also speaks the replication protocol and resolves names. Returns one line
@@ -62,5 +63,21 @@ impl Drop for Group {
         if let Some(leader) = self.0 {
             let _ = rustix::process::kill_process_group(leader, Signal::KILL);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::cause;
+
+    #[test]
+    fn cause_is_the_error_and_not_the_notice_after_it() {
+        let messages = "pg_basebackup: error: could not write: No space left\npg_basebackup: removing data\n";
+        assert_eq!(cause(messages), Some("could not write: No space left"));
+        assert_eq!(
+            cause("starting\nERROR:  recovery is in progress\n\n"),
+            Some("ERROR:  recovery is in progress")
+        );
+        assert_eq!(cause(""), None);
     }
 }
