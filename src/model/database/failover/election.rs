@@ -39,6 +39,12 @@ impl Decider {
         }
 
         let others = || inputs.reports.values().filter(|other| other.member.slot != primary.slot);
+        if inputs.running_primary().is_some() && others().any(|other| other.state == State::Copying) {
+            // An election would interrupt the copy, which is about to give the primary a standby.
+            return Some(Decision::quiet(Roles { blocked: None, ..roles.clone() }))
+                .filter(|_| roles.blocked.is_some());
+        }
+
         let is_heard = others().any(|other| other.state == State::Standby { is_streaming: true });
         let (problem, patience) = match report.map(|report| report.state) {
             None if inputs.reports.contains_key(&primary.slot) => ("has lost its data", Duration::ZERO),
@@ -52,15 +58,16 @@ impl Decider {
             Some(_) => ("is not running", CLOSED_AFTER),
         };
         let down_for = self.lasted(Timer::PrimaryDown(roles.version.epoch), inputs);
-        if down_for < patience {
+        // One missed report must not cut short the longer wait for a primary that is starting.
+        let lasted = match report {
+            None if down_for < STUCK_AFTER => self.lasted(Timer::PrimarySilent(roles.version.epoch), inputs),
+            _ => down_for,
+        };
+        if lasted < patience {
             return None;
         }
 
         let problem = format!("the primary, member {}, {problem}", primary.slot);
-        if inputs.running_primary().is_some() && others().any(|other| other.state == State::Copying) {
-            // An election would interrupt the copy, which is about to end the problem.
-            return None;
-        }
         if is_planted(Bug::FallsBackToAsync) && inputs.running_primary().is_some() && roles.is_replicated {
             return Some(Decision::quiet(Roles { is_replicated: false, ..inputs.revised() }));
         }

@@ -83,6 +83,7 @@ enum Timer {
     Unchanged(Version),
     /// The primary of this epoch is not working.
     PrimaryDown(u64),
+    PrimarySilent(u64),
     StandbyAbsent(Member),
     Request,
 }

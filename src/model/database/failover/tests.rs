@@ -142,6 +142,21 @@ fn primary_switches_over_before_its_node_leaves() {
 }
 
 #[test]
+fn time_spent_cloning_does_not_count_against_the_primary() {
+    let mut scene = Scene::healthy();
+    let roles = &mut scene.inputs.roles;
+    (roles.phase, roles.standbys, roles.holders) = (Phase::Syncing, Vec::new(), Vec::new());
+    roles.blocked = Some("it did not answer".into());
+    scene.inputs.reports.clear();
+    scene.report(1, State::Primary { is_open: false }, 100);
+    scene.report(2, State::Copying, 0);
+    assert_eq!(scene.wait(600).blocked, None);
+
+    scene.report(2, DISCONNECTED, 100);
+    assert_eq!(scene.wait(10).phase, Phase::Syncing);
+}
+
+#[test]
 fn last_standby_is_never_dropped() {
     let mut scene = Scene::healthy();
     scene.inputs.reports.clear();
