@@ -35,7 +35,8 @@ const RECOVERY: &str = "SELECT \
     EXISTS (SELECT FROM pg_stat_activity WHERE backend_type = 'walreceiver'), \
     EXISTS (SELECT FROM pg_stat_activity WHERE backend_type = 'startup' \
         AND wait_event = 'RecoveryRetrieveRetryInterval'), \
-    pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn(), pg_is_wal_replay_paused(), \
+    pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn(), \
+    CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() END, \
     current_setting('primary_conninfo') <> '', pid, received_tli, flushed_lsn \
     FROM (SELECT) AS one LEFT JOIN pg_stat_wal_receiver ON status = 'streaming'";
 
