@@ -17,6 +17,11 @@ pub const ENTRIES_MAX: usize = 100_000;
 /// where the container's own /dev hides it.
 pub const DIRECTORY: &str = "dev/files";
 
+/// The name that keeps an app's newest upload until a release has it. Its last part makes it the app's.
+pub fn image_name(app: &str) -> String {
+    format!("nodectl-files/{app}:latest")
+}
+
 /// An entry of a process's `files`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileMount {

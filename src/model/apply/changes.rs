@@ -202,6 +202,10 @@ impl ClusterState {
             self.forget_volumes(fx, &app);
         }
         self.note_former_project(key, project);
+        if self.releases_of(key).any(|release| release.spec.stored_files.is_some()) {
+            let name = (key.tenant.clone(), crate::app::files::image_name(key.app.as_str()));
+            fx.touched.images |= self.images.remove(&name).is_some();
+        }
 
         let releases: Vec<_> = self.releases_of(key).map(|r| r.number).collect();
         let mut secrets = BTreeSet::new();

@@ -12,7 +12,7 @@ use nodectl_base::clock;
 use nodectl_images::{NewLayer, Pin};
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
-use nodectl_model::app::files::{BYTES_MAX, DIRECTORY, ENTRIES_MAX};
+use nodectl_model::app::files::{BYTES_MAX, DIRECTORY, ENTRIES_MAX, image_name};
 use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::ids::{AppKey, Digest};
 use serde::{Deserialize, Serialize};
@@ -37,11 +37,6 @@ struct Contents {
     modified_s: u64,
     /// Whether each entry is a directory, by its name.
     entries: BTreeMap<String, bool>,
-}
-
-/// The name that keeps an app's newest upload until a release has it. Its last part makes it the app's.
-pub(super) fn image_name(app: &str) -> String {
-    format!("nodectl-files/{app}:latest")
 }
 
 impl Api {

@@ -68,7 +68,7 @@ impl Api {
             false => None,
         };
         let name = match (first.name.as_str(), kind) {
-            (app, _) if first.is_files => Some(files::image_name(app)),
+            (app, _) if first.is_files => Some(nodectl_model::app::files::image_name(app)),
             ("", Kind::Archive) => None,
             ("", Kind::StaticFolder) => return Err(Fault::Invalid("the image to build has no name".into())),
             (written, _) => Some(self.host.image_name(written).map_err(Fault::Invalid)?),
