@@ -20,6 +20,7 @@ use nodectl_model::app::{AppSpec, DeployPolicy, ProcessSpec, RouteSpec};
 use nodectl_model::ids::{AppKey, ProcessName, SecretName};
 use nodectl_model::project::{main_process, public_process};
 use nodectl_model::routes::options::{RouteOptions, TlsMode};
+use nodectl_model::routes::path_matches;
 use nodectl_model::tenant::hosts::LOCALHOST;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -70,7 +71,11 @@ impl<'a> Confinement<'a> {
             process.container.files.clear();
         }
 
-        let (routes, tcp) = (original.routes.clone(), original.tcp.clone());
+        // A header that the proxy adds may be a credential.
+        let (mut routes, tcp) = (original.routes.clone(), original.tcp.clone());
+        for route in &mut routes {
+            Arc::make_mut(&mut route.options).request_headers.clear();
+        }
         Some(AppSpec { processes, routes, tcp, network: original.network.clone(), ..AppSpec::default() })
     }
 
@@ -219,9 +224,7 @@ impl<'a> Confinement<'a> {
 
     /// Moves the routes of the app's main host, and those for any host, to the preview's own host.
     fn routes(&self, spec: &AppSpec) -> Vec<RouteSpec> {
-        if public_process(spec).is_none() {
-            return Vec::new();
-        }
+        let Some(public) = public_process(spec) else { return Vec::new() };
         let (host, tls) = self
             .state
             .domain_host(self.app, spec)
@@ -257,7 +260,36 @@ impl<'a> Confinement<'a> {
                 });
             }
         }
+
+        let options = Arc::new(RouteOptions { tls, ..RouteOptions::default() });
+        let blank = RouteSpec { host: Some(host), path: String::new(), process: public.clone(), options };
+        self.inherit_restrictions(&mut routes, &blank);
         routes
+    }
+
+    /// Closes the paths that are closed in the original, whose password may not come from this manifest.
+    fn inherit_restrictions(&self, routes: &mut Vec<RouteSpec>, blank: &RouteSpec) {
+        let Some(original) = self.original else { return };
+        let is_unconditional = |route: &RouteSpec| route.options.has_same_conditions(&blank.options);
+
+        for guard in &original.routes {
+            let is_to_main = Some(&guard.process) == main_process(original);
+            if !is_to_main || !guard.options.restricts_access() || !is_unconditional(guard) {
+                continue;
+            }
+            if !routes.iter().any(|route| route.path == guard.path && is_unconditional(route)) {
+                routes.push(RouteSpec { path: guard.path.clone(), ..blank.clone() });
+            }
+
+            for route in routes.iter_mut() {
+                if path_matches(&guard.path, &route.path) && !route.options.restricts_access() {
+                    let options = Arc::make_mut(&mut route.options);
+                    options.basic_auth.clone_from(&guard.options.basic_auth);
+                    options.allow.clone_from(&guard.options.allow);
+                    options.sign_in.clone_from(&guard.options.sign_in);
+                }
+            }
+        }
     }
 }
 
@@ -317,11 +349,19 @@ mod tests {
     "#;
 
     fn confine(spec: &mut AppSpec, options: PreviewOptions) -> Vec<String> {
+        confine_beside(None, spec, options)
+    }
+
+    fn confine_beside(
+        original: Option<&AppSpec>,
+        spec: &mut AppSpec,
+        options: PreviewOptions,
+    ) -> Vec<String> {
         let state = ClusterState::default();
         let app = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop-pr-1").unwrap() };
         let parent = AppName::new("shop").unwrap();
         let preview = Preview { parent, pull_request: Some(1), expires_at_ms: 0, options };
-        Confinement { state: &state, app: &app, preview, original: None }.apply(spec)
+        Confinement { state: &state, app: &app, preview, original }.apply(spec)
     }
 
     #[test]
@@ -349,6 +389,21 @@ mod tests {
         assert_eq!((web.mounts.len(), &web.placement), (1, &Placement::default()));
         assert_eq!(web.autoscale.as_ref().map(|policy| (policy.min, policy.max)), Some((0, 1)));
         assert!(notes.iter().any(|note| note.contains("the secret live-key")), "{notes:?}");
+    }
+
+    #[test]
+    fn a_preview_of_a_restricted_app_is_restricted() {
+        let open = "app = 'shop'\nimage = 'shop:1'\nprocess.web.port = 80\n";
+        let closed = format!("{open}route = [{{ host = 'shop.test', allow = ['10.0.0.0/8'] }}]");
+        let original = manifest::parse("nodectl.toml", &closed).unwrap().spec;
+
+        for (routes, count) in [("", 1), ("route = [{ path = '/api' }]", 2)] {
+            let mut spec = manifest::parse("nodectl.toml", &format!("{open}{routes}")).unwrap().spec;
+            confine_beside(Some(&original), &mut spec, PreviewOptions::default());
+
+            assert_eq!(spec.routes.len(), count);
+            assert!(spec.routes.iter().all(|route| route.options.allow == ["10.0.0.0/8"]), "{routes}");
+        }
     }
 
     #[test]

@@ -4,7 +4,7 @@ use super::client::{self, CommitState, CommitStatus};
 use super::leader::Follower;
 use super::paths::WatchedPaths;
 use super::plan::Step;
-use super::previews::preview_key;
+use super::previews::{lack_of_room, preview_key};
 use super::records::{Attempt, Connection, Preview, Status, Target, approval_key, attempt_key};
 use crate::auth::{Call, Credential};
 use crate::git::{self, DeployOptions, Fetched, Push};
@@ -25,6 +25,7 @@ use tokio::sync::mpsc;
 /// With the delays between them, about eight minutes.
 const RETRIES_MAX: u32 = 8;
 const MESSAGE_BYTES_MAX: usize = 1500;
+const ROOM_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Follower {
@@ -145,6 +146,18 @@ impl Follower {
         }
         self.record(target, &attempt).await?;
 
+        // The slot also covers the fork of a database.
+        let _slot = loop {
+            let slot = self.preview_slots.acquire().await;
+            let Some(message) = lack_of_room(&self.state(), parent, &app) else { break slot };
+            drop(slot);
+
+            self.record(target, &Attempt { message, ..attempt.clone() }).await?;
+            while lack_of_room(&self.state(), parent, &app).is_some() {
+                tokio::time::sleep(ROOM_POLL_INTERVAL).await;
+            }
+        };
+
         let (api, options) = (self.api(), connection.previews.clone().unwrap_or_default());
         match api.reserve_preview(parent, &app, Some(number), options, &self.name()).await {
             Err(Fault::Conflict(message) | Fault::NotFound(message) | Fault::Invalid(message)) => {
@@ -153,7 +166,6 @@ impl Follower {
             reserved => reserved?,
         }
 
-        let _slot = self.preview_slots.acquire().await;
         let fetched = self.fetch(&app, &attempt.commit).await?;
         let arguments = vec!["--force".to_owned()];
         let options =

@@ -200,19 +200,23 @@ fn check_name_is_free(state: &ClusterState, app: &AppKey, preview: &Preview) -> 
         None if state.volumes_of(app).next().is_some() => {
             format!("a removed app named {app} has left volumes: see `nodectl volume ls`")
         }
-        None => {
-            let others = Preview::all_of(state, &app.tenant);
-            if others.iter().filter(|(_, other)| other.parent == preview.parent).count()
-                < PREVIEWS_PER_APP_MAX
-            {
-                return Ok(());
-            }
-            format!(
-                "app {parent} has {PREVIEWS_PER_APP_MAX} previews already: remove one with `nodectl preview rm`"
-            )
-        }
+        None => match lack_of_room(state, &parent, app) {
+            Some(problem) => problem,
+            None => return Ok(()),
+        },
     };
     Err(Fault::Conflict(problem))
+}
+
+/// The reason that `parent` cannot have the preview `app` until another one is removed.
+pub(super) fn lack_of_room(state: &ClusterState, parent: &AppKey, app: &AppKey) -> Option<String> {
+    let all = Preview::all_of(state, &app.tenant);
+    let others = all.iter().filter(|(key, other)| key != app && other.parent == parent.app).count();
+    (others >= PREVIEWS_PER_APP_MAX).then(|| {
+        format!(
+            "app {parent} has {PREVIEWS_PER_APP_MAX} previews already: remove one with `nodectl preview rm`"
+        )
+    })
 }
 
 /// The removals of the records whose connection or preview is gone.

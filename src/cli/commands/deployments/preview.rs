@@ -7,7 +7,7 @@ use super::repo::{
 use crate::client::{Client, request, request_within};
 use crate::failure::{Failure, from_status};
 use crate::input::read_manifest;
-use crate::output::{Cell, Out, OutputArguments, Table, units};
+use crate::output::{Cell, Out, OutputArguments, Table, plain, units};
 use crate::target::{MANIFEST, choose_app, label_from, parse_app};
 use clap::{Args, Subcommand, ValueHint};
 use nodectl_model::manifest::environments;
@@ -203,7 +203,11 @@ async fn follow(out: &Out, client: &Client, mut preview: v1::PreviewView) -> any
         preview.name
     ));
     while matches!(preview.status.as_str(), "waiting" | "deploying" | "removing") {
-        preview = poll(client, &preview).await?.ok_or_else(|| Failure::new("the preview was removed"))?;
+        let current = poll(client, &preview).await?.ok_or_else(|| Failure::new("the preview was removed"))?;
+        if current.status == "waiting" && !current.message.is_empty() && current.message != preview.message {
+            out.note(format!("waiting: {}", plain(&current.message)));
+        }
+        preview = current;
     }
 
     if out.is_json() {
