@@ -165,8 +165,21 @@ impl Service<'_> {
 
         let mut file =
             json!({ "source": relative(&self.app.dir, source), "path": target, "read_only": is_read_only });
-        let excluded = self.excluded(source, target);
+        let mut excluded = self.excluded(source, target);
         let has_database = store.content == Some(Content::Database) && excluded.is_empty();
+        let secrets = self.secret_files_in(source);
+        if !secrets.is_empty() {
+            let detail = format!("{written} is uploaded without the secret files {}", secrets.join(", "));
+            self.report("volumes", Changed(detail));
+        }
+        if source.join(".env").is_file() {
+            self.report(
+                "volumes",
+                Changed(format!("the .env in {written} is uploaded with it, and not encrypted")),
+            );
+        }
+
+        excluded.extend(secrets);
         if !excluded.is_empty() {
             file["exclude"] = excluded.into();
         }
@@ -194,6 +207,18 @@ impl Service<'_> {
 
         let present = data.chain(hidden).filter(|part| *part != Path::new("") && source.join(part).exists());
         present.map(|part| part.to_string_lossy().into_owned()).collect()
+    }
+
+    /// The files of `secrets` that a mount of the whole project would upload in the clear.
+    fn secret_files_in(&self, source: &Path) -> Vec<String> {
+        let project = self.context.source;
+        if !project.dir.starts_with(source) {
+            return Vec::new();
+        }
+
+        let files = entries(&project.document["secrets"]).filter_map(|(_, secret)| secret["file"].as_str());
+        let inside = files.filter_map(|file| Path::new(file).strip_prefix(source).ok());
+        inside.map(|part| part.to_string_lossy().into_owned()).collect()
     }
 
     fn host_path(&mut self, entry: &Value) -> Result<Outcome, String> {

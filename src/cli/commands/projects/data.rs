@@ -60,7 +60,6 @@ fn check(dir: &Path) -> Result<(), Failure> {
 pub async fn fill(
     step: &Step,
     filled: &mut BTreeSet<PathBuf>,
-    volumes: &[v1::VolumeView],
     client: &Client,
     out: &Out,
 ) -> anyhow::Result<()> {
@@ -77,16 +76,26 @@ pub async fn fill(
     anyhow::ensure!(ending == Ending::Done, "could not prepare its volumes");
 
     // An instance needs all its volumes on one node.
-    let is_own =
-        |view: &&v1::VolumeView| view.record.iter().flat_map(|record| &record.app).any(|key| key.app == *app);
-    let mut node = volumes.iter().find(is_own).map(|view| view.node.clone()).unwrap_or_default();
     let apps = manage::list_apps(client).await?.apps;
+    let volumes = manage::list_volumes(client).await?;
+    let is_mounted = |view: &&v1::VolumeView| {
+        let Some(record) = &view.record else { return false };
+        record.app.as_ref().is_some_and(|key| key.app == owner(app, &record.name, &apps))
+    };
+    let mut node = volumes.iter().find(is_mounted).map(|view| view.node.clone()).unwrap_or_default();
     for data in missing {
         let volume = format!("{}/{}.1", owner(app, &data.volume, &apps), data.volume);
         out.note(format!("copying {} to the volume {volume}", data.dir.display()));
         let copied =
             import(&data.dir, v1::VolumeLocation { volume, node, ..Default::default() }, client).await;
-        node = copied.with_context(|| format!("could not copy {}", data.dir.display()))?.node;
+        node = copied
+            .with_context(|| {
+                format!(
+                    "could not copy {}, so {app} stays without instances until the next deploy",
+                    data.dir.display()
+                )
+            })?
+            .node;
     }
 
     Ok(())

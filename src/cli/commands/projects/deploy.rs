@@ -5,12 +5,12 @@
 
 use super::step::{self, Step};
 use super::{data, manage, report, rollout, secrets};
-use crate::client::{Client, request};
+use crate::client::Client;
 use crate::commands::deployments::apply::step::Action;
 use crate::commands::deployments::deploy::{DeployArguments, SourceArguments};
 use crate::commands::deployments::deploy_plan;
 use crate::confirm;
-use crate::failure::{Failure, from_status};
+use crate::failure::Failure;
 use crate::output::{Out, Table, plain};
 use anyhow::Context;
 use nodectl_project::compose::{Deployed, Project, Source, Target};
@@ -23,7 +23,6 @@ use std::process::ExitCode;
 struct Checked {
     project: Project,
     steps: Vec<Step>,
-    volumes: Vec<v1::VolumeView>,
     /// Secrets that are new or have a new value.
     changed_secrets: BTreeSet<String>,
 }
@@ -49,7 +48,7 @@ struct AppResult<'a> {
 pub async fn run(source: Source, args: DeployArguments, client: Client) -> anyhow::Result<ExitCode> {
     let out = Out::new(args.output).surviving_reader();
     let base = v1::DeployRequest { force: args.force, ..Default::default() };
-    let Checked { mut project, mut steps, volumes, changed_secrets } =
+    let Checked { mut project, mut steps, changed_secrets } =
         check(&source, &args.what, &base, &client, &out).await?;
 
     steps.iter().try_for_each(|step| step.show(&out, false))?;
@@ -58,8 +57,7 @@ pub async fn run(source: Source, args: DeployArguments, client: Client) -> anyho
     }
 
     secrets::store(&project, &changed_secrets, &client).await?;
-    let settings = rollout::Settings { detaches: args.detach, volumes: &volumes };
-    let mut code = rollout::run(&mut steps, &settings, &client, &out).await;
+    let mut code = rollout::run(&mut steps, args.detach, &client, &out).await;
 
     if code == ExitCode::SUCCESS && args.remove_orphans && !project.orphans.is_empty() {
         code = manage::remove_apps(&std::mem::take(&mut project.orphans), false, &client, &out).await?;
@@ -118,8 +116,7 @@ async fn check(
     }
 
     let apps = manage::list_apps(client).await?.apps;
-    let message = request(v1::ListVolumesRequest::default());
-    let volumes = client.volumes().await?.list(message).await.map_err(from_status)?.into_inner().volumes;
+    let volumes = manage::list_volumes(client).await?;
     let deployed = Deployed { is_local: !client.is_far()?, ..deployed(&source.name, &apps, &volumes) };
 
     let mut project = source.translate(Target::Cluster(&deployed))?;
@@ -145,13 +142,16 @@ async fn check(
     }
     rollout::repeat_one_shots(&mut steps);
 
-    Ok(Checked { project, steps, volumes, changed_secrets: changed })
+    Ok(Checked { project, steps, changed_secrets: changed })
 }
 
 fn deployed(project: &str, apps: &[v1::AppStatus], volumes: &[v1::VolumeView]) -> Deployed {
     let records = volumes.iter().filter_map(|view| view.record.as_ref());
     let volumes = records.filter_map(|record| Some((record.app.as_ref()?.app.clone(), record.name.clone())));
     let mut deployed = Deployed { volumes: volumes.collect(), ..Deployed::default() };
+    for status in apps.iter().filter(|status| manage::project_of(status) != Some(project)) {
+        deployed.volumes.retain(|(app, _)| app.as_str() != manage::app_of(status));
+    }
 
     for status in apps.iter().filter(|status| manage::project_of(status) == Some(project)) {
         let app = manage::app_of(status);

@@ -102,6 +102,11 @@ pub(super) async fn list_apps(client: &Client) -> anyhow::Result<v1::ListAppsRep
     Ok(client.apps().await?.list(message).await.map_err(from_status)?.into_inner())
 }
 
+pub(super) async fn list_volumes(client: &Client) -> anyhow::Result<Vec<v1::VolumeView>> {
+    let message = request(v1::ListVolumesRequest::default());
+    Ok(client.volumes().await?.list(message).await.map_err(from_status)?.into_inner().volumes)
+}
+
 pub(super) fn project_of(status: &v1::AppStatus) -> Option<&str> {
     status.project.as_ref().map(|project| project.name.as_str())
 }
@@ -139,9 +144,9 @@ fn find<'a>(
     let label = label_from(name).unwrap_or_default();
     match projects.iter().find(|(known, _)| **known == name || **known == label) {
         Some((name, apps)) => Ok((*name, apps.as_slice())),
-        None => {
-            Err(Failure::new(format!("project {} not found", plain(name))).hint("see `nodectl project ls`"))
-        }
+        None => Err(Failure::new(format!("project {} not found", plain(name))).hint(
+            "see `nodectl project ls`; `nodectl volume ls` lists the volumes that a removed project has left",
+        )),
     }
 }
 
@@ -238,6 +243,9 @@ async fn remove(
         return Ok(code);
     }
     secrets::remove_unused(name, &[], client).await;
+    if args.volumes {
+        warn_of_older_volumes(name, client).await?;
+    }
 
     if out.is_json() {
         out.json(&json!({ "project": name, "removed": apps }))?;
@@ -245,6 +253,22 @@ async fn remove(
         out.line(format!("removed project {name}"))?;
     }
     Ok(code)
+}
+
+/// The volumes of services that were removed earlier no longer have an app that names the project.
+async fn warn_of_older_volumes(project: &str, client: &Client) -> anyhow::Result<()> {
+    let apps = list_apps(client).await?.apps;
+    let prefix = format!("{project}-");
+    for record in list_volumes(client).await?.into_iter().filter_map(|view| view.record) {
+        let owner = record.app.unwrap_or_default().app;
+        if owner.starts_with(&prefix) && apps.iter().all(|status| app_of(status) != owner) {
+            let volume = format!("{owner}/{}.{}", record.name, record.slot);
+            confirm::warn(&[format!(
+                "volume {volume} of a removed app is kept; `nodectl volume rm` deletes it"
+            )]);
+        }
+    }
+    Ok(())
 }
 
 /// Removes the apps together, waits until they are gone, and names the volumes that stay.

@@ -10,21 +10,14 @@ use crate::failure;
 use crate::output::{Out, Tone, plain, say};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use nodectl_proto::v1;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-pub struct Settings<'a> {
-    /// Do not wait for the last rollouts.
-    pub detaches: bool,
-    /// The tenant's volumes before the deploy.
-    pub volumes: &'a [v1::VolumeView],
-}
-
-/// After a failure, the rollouts that have started finish and no other starts.
-pub async fn run(steps: &mut [Step], settings: &Settings<'_>, client: &Client, out: &Out) -> ExitCode {
+/// After a failure, the rollouts that have started finish and no other starts. With `detaches`, the last ones
+/// are not waited for.
+pub async fn run(steps: &mut [Step], detaches: bool, client: &Client, out: &Out) -> ExitCode {
     let is_interrupted = tokio::select! {
-        () = Box::pin(run_all(steps, settings, client, out)) => false,
+        () = Box::pin(run_all(steps, detaches, client, out)) => false,
         _ = tokio::signal::ctrl_c() => true,
     };
     for step in steps.iter_mut().filter(|step| step.state == State::Pending) {
@@ -53,14 +46,14 @@ pub fn repeat_one_shots(steps: &mut [Step]) {
     }
 }
 
-async fn run_all(steps: &mut [Step], settings: &Settings<'_>, client: &Client, out: &Out) {
+async fn run_all(steps: &mut [Step], detaches: bool, client: &Client, out: &Out) {
     let (mut running, mut filled) = (FuturesUnordered::new(), BTreeSet::new());
     loop {
         while let Some(index) = next_to_start(steps) {
             let (step, may_retry) = (&steps[index], may_need_others(steps, index));
             let may_exit = step.app.as_one_shot().is_some();
             let started = async {
-                data::fill(step, &mut filled, settings.volumes, client, out).await?;
+                data::fill(step, &mut filled, client, out).await?;
                 step.start(client, out).await
             };
 
@@ -75,9 +68,7 @@ async fn run_all(steps: &mut [Step], settings: &Settings<'_>, client: &Client, o
             }
         }
 
-        if settings.detaches
-            && steps.iter().all(|step| !matches!(step.state, State::Pending | State::Postponed))
-        {
+        if detaches && steps.iter().all(|step| !matches!(step.state, State::Pending | State::Postponed)) {
             return;
         }
         let Some((index, may_retry, result)) = running.next().await else { return };

@@ -41,11 +41,12 @@ fn a_writable_directory_is_data_unless_it_has_code_or_configuration() {
 fn data_and_hidden_paths_are_not_uploaded_with_the_project() {
     let text = "services:
       app: {image: a, volumes: ['.:/app', /app/node_modules]}
-      db: {image: a, volumes: ['./pg:/var/lib/pg']}";
+      db: {image: a, volumes: ['./pg:/var/lib/pg']}
+secrets: {pw: {file: pw.txt}}";
     let project =
         Fixture::new(&[("compose.yaml", text), ("pg/PG_VERSION", "17"), ("node_modules/", "")]).deploy();
 
-    assert_eq!(project.table("app")["files"][0]["exclude"], json!(["pg", "node_modules"]));
+    assert_eq!(project.table("app")["files"][0]["exclude"], json!(["pg", "node_modules", "pw.txt"]));
     assert_eq!(project.table("app")["volumes"][0]["name"], "anon-app-node-modules");
 }
 
