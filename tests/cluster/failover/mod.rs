@@ -7,12 +7,18 @@ mod faults;
 
 use crate::harness::{Disk, signal, text, wait_for};
 use crate::postgres_image;
-use crate::stage::{with_nodes, with_nodes_on};
+use crate::stage::with_nodes_on;
 use cluster::{Cluster, RECOVERED, member_processes};
 use faults::{Fault, Scenario, Target};
 use nodectl::model::database::roles::Phase;
 use std::path::Path;
 use std::time::{Duration, Instant};
+
+/// In memory, because syncing every file takes most of a rewind. A killed machine keeps its page cache anyway.
+fn volume_disks(data: &Path) -> [(String, Disk); 3] {
+    [1, 2, 3]
+        .map(|n| (format!("node-{n}"), Disk::at(&data.join(format!("nodes/node-{n}/volumes")), 600 << 20)))
+}
 
 /// With `NODECTL_FAILOVERS=N`, goes on through all scenarios until the primary has changed N times.
 /// `NODECTL_FAILOVER_START` is the number of the first of them.
@@ -23,7 +29,7 @@ fn faults_lose_no_acknowledged_commit() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<usize>().expect("a number"));
     let (wanted, start) = (number("NODECTL_FAILOVERS"), number("NODECTL_FAILOVER_START").unwrap_or(0));
 
-    with_nodes(3, move |stage| {
+    with_nodes_on(3, &[], volume_disks, move |stage, _| {
         let cluster = Cluster::create(stage, &image, 3);
         let Some(wanted) = wanted else {
             for scenario in [
@@ -57,13 +63,7 @@ fn faults_lose_no_acknowledged_commit() {
 #[ignore = "long: just test-full"]
 fn operations_keep_a_database_serving() {
     let Some(image) = postgres_image::archive() else { return };
-    let disks = |data: &Path| {
-        [1, 2, 3].map(|n| {
-            (format!("node-{n}"), Disk::at(&data.join(format!("nodes/node-{n}/volumes")), 600 << 20))
-        })
-    };
-
-    with_nodes_on(3, &[], disks, move |stage, disks| {
+    with_nodes_on(3, &[], volume_disks, move |stage, disks| {
         let cluster = Cluster::create(stage, &image, 1);
         cluster.wait_for_commit(Instant::now());
         cluster.run(&["db", "resize", "main", "--members", "3"]);
