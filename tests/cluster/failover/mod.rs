@@ -5,7 +5,7 @@ mod checker;
 mod cluster;
 mod faults;
 
-use crate::harness::{Disk, signal, text, wait_for};
+use crate::harness::{Disk, signal, wait_for};
 use crate::postgres_image;
 use crate::stage::with_nodes_on;
 use cluster::{Cluster, RECOVERED, member_processes};
@@ -15,9 +15,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// In memory, because syncing every file takes most of a rewind. A killed machine keeps its page cache anyway.
-fn volume_disks(data: &Path) -> [(String, Disk); 3] {
-    [1, 2, 3]
-        .map(|n| (format!("node-{n}"), Disk::at(&data.join(format!("nodes/node-{n}/volumes")), 600 << 20)))
+fn memory_disks(data: &Path) -> [(String, Disk); 3] {
+    [1, 2, 3].map(|n| (format!("node-{n}"), Disk::at(&data.join(format!("nodes/node-{n}")), 1536 << 20)))
 }
 
 /// With `NODECTL_FAILOVERS=N`, goes on through all scenarios until the primary has changed N times.
@@ -29,7 +28,7 @@ fn faults_lose_no_acknowledged_commit() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<usize>().expect("a number"));
     let (wanted, start) = (number("NODECTL_FAILOVERS"), number("NODECTL_FAILOVER_START").unwrap_or(0));
 
-    with_nodes_on(3, &[], volume_disks, move |stage, _| {
+    with_nodes_on(3, &[], memory_disks, move |stage, _| {
         let cluster = Cluster::create(stage, &image, 3);
         let Some(wanted) = wanted else {
             for scenario in [
@@ -63,7 +62,7 @@ fn faults_lose_no_acknowledged_commit() {
 #[ignore = "long: just test-full"]
 fn operations_keep_a_database_serving() {
     let Some(image) = postgres_image::archive() else { return };
-    with_nodes_on(3, &[], volume_disks, move |stage, disks| {
+    with_nodes_on(3, &[], memory_disks, move |stage, disks| {
         let cluster = Cluster::create(stage, &image, 1);
         cluster.wait_for_commit(Instant::now());
         cluster.run(&["db", "resize", "main", "--members", "3"]);
@@ -150,10 +149,9 @@ fn primary_with_a_full_disk_is_replaced(cluster: &Cluster<'_>, disks: &[(String,
     // Postgres fails when it needs a new WAL segment.
     wait_for("a failover", RECOVERED, || {
         let since = Instant::now();
-        let switched = cluster
-            .stage
-            .at(&full, &["db", "connect", "main", "--superuser", "-c", "SELECT pg_switch_wal()"]);
-        if cluster.wait_for_commit(since).timeline > timeline { Ok(()) } else { Err(text(&switched.stderr)) }
+        let switched =
+            cluster.try_run(&["db", "connect", "main", "--superuser", "-c", "SELECT pg_switch_wal()"]);
+        if cluster.wait_for_commit(since).timeline > timeline { Ok(()) } else { Err(format!("{switched:?}")) }
     });
     std::fs::remove_file(ballast).expect("it is there");
     cluster.wait_until_whole();
