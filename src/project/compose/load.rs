@@ -57,6 +57,7 @@ impl Loader {
         let mut name = None;
         for file in files {
             let content = self.read(file)?;
+            check_spaces(&content).map_err(in_file(file))?;
             let documents = yaml::Reader::default().parse(&content, &mut |text: &str| Ok(text.to_owned()));
             for document in documents.map_err(in_file(file))? {
                 name = document["name"].as_str().map(str::to_owned).or(name);

@@ -9,14 +9,15 @@ const LABEL_MAX: usize = 40;
 const HASH_LENGTH: usize = 6;
 
 /// The project's name as Compose normalises it, and as a label.
-pub fn project(written: &str) -> Result<(String, String), String> {
+pub fn project(written: &str) -> (String, String) {
     let mut own = written.to_lowercase();
     own.retain(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-'));
     let own = own.trim_start_matches(['_', '-']);
-    if own.is_empty() {
-        return Err(format!("{written:?} gives no project name; set one with --project-name"));
-    }
-    Ok((own.to_owned(), label(own)))
+
+    // A name in another script leaves nothing.
+    let own = if own.is_empty() { format!("project-{}", hash(written)) } else { own.to_owned() };
+    let label = label(&own);
+    (own, label)
 }
 
 /// The app of each service.

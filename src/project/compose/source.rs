@@ -101,7 +101,7 @@ impl Options {
         };
         let written =
             written.unwrap_or_else(|| dir.file_name().unwrap_or_default().to_string_lossy().into_owned());
-        let (own_name, name) = names::project(&written)?;
+        let (own_name, name) = names::project(&written);
         variables.insert("COMPOSE_PROJECT_NAME".into(), own_name.clone());
 
         let document = loader.model(&paths, &dir, &variables)?;

@@ -88,6 +88,9 @@ fn the_env_file_can_choose_the_files_the_name_and_the_profiles() {
 
     (fixture.options.name, fixture.options.profiles) = (Some("p".into()), vec!["x".into()]);
     assert_eq!(apps(&fixture), ["p-a", "p-b"]);
+
+    fixture.options.name = Some("магазин".into());
+    assert!(apps(&fixture)[0].starts_with("project-"));
 }
 
 #[test]
