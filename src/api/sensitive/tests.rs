@@ -70,7 +70,7 @@ fn every_text_field_for_viewers_is_marked_or_listed_as_visible() {
 /// Route options travel as JSON in one field, so the marks cannot reach them.
 #[test]
 fn every_route_option_is_hidden_or_listed_as_visible() {
-    let hidden = "basic_auth headers query request_headers";
+    let hidden = "ask basic_auth headers query request_headers";
     let visible = "access_log allow compress connect_timeout_ms hsts https_redirect idle_timeout_ms maintenance \
                    max_body_bytes methods path_regex path_suffix percent protocol rate_limit redirect \
                    redirect_status response_headers retries rewrite sign_in sticky strip_prefix timeout_ms tls trace";

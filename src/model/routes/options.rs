@@ -234,6 +234,9 @@ impl RouteOptions {
         }
 
         values.into_iter().for_each(|value| *value = placeholder.to_owned());
+        if let Some((path, _)) = self.ask.as_deref().and_then(|ask| ask.split_once('?')) {
+            options.ask = Some(format!("{path}?{placeholder}"));
+        }
         options
     }
 
@@ -275,6 +278,14 @@ impl RouteOptions {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_query_of_ask_may_be_a_credential() {
+        for (ask, shown) in [("/check", "/check"), ("/check?token=secret", "/check?hidden")] {
+            let options = RouteOptions { ask: Some(ask.into()), ..RouteOptions::default() };
+            assert_eq!(options.without_credentials("hidden").ask.as_deref(), Some(shown));
+        }
+    }
 
     #[test]
     fn encoding_is_stable_and_omits_defaults() {

@@ -9,10 +9,11 @@ use std::collections::BTreeMap;
 
 const EVERYTHING: &str = include_str!("everything.toml");
 /// Keys and combinations that exclude those in `everything.toml`.
-const OTHERS: [&str; 10] = [
+const OTHERS: [&str; 11] = [
     "",
     "[process.migrate]\nonce = true\nvolumes = ['data:/data']",
     "public = false",
+    "[[route]]\ntls = 'on-demand'\nask = '/domains/check'",
     "[process.web]\npublic = false\n[process.api]\nport = 1\n[[route]]\nhost = 'a.test'\nprocess = 'api'",
     "[deploy]\nstrategy = 'canary'\nauto_promote = false\nrelease_command = 'migrate'\nrehearse = true\n\
      canary = { weight = 20, judge = 'errors < 0.25% and p95 < 1s', for = '1m', min_requests = 5, sticky = false }",
