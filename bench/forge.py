@@ -51,6 +51,11 @@ def cluster() -> Iterator[tuple[Callable[..., str], Path]]:
             node.wait(60)
 
 
+def gitea_answers() -> bool:
+    time.sleep(0.5)
+    return bool(common.answers(GITEA, timeout=30))
+
+
 @contextmanager
 def gitea(program: Path, directory: Path) -> Iterator[str]:
     """Runs Gitea with an empty repository ada/shop, and yields ada's token."""
@@ -58,7 +63,7 @@ def gitea(program: Path, directory: Path) -> Iterator[str]:
     hosts_line = f"127.0.0.1 {HOOK_HOST}"
     server = subprocess.Popen([script, program, directory, "127.0.0.1", hosts_line])
     try:
-        common.until("Gitea", lambda: common.answers(GITEA))
+        common.until("Gitea", gitea_answers, 300)
         token = (directory / "ada.token").read_text().strip()
         request = urllib.request.Request(
             f"http://{GITEA}/api/v1/user/repos",
