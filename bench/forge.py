@@ -2,7 +2,7 @@
 """Times a push to Gitea, from the end of `git push` until the connected app serves the changed line.
 
 The target is the build's time plus 2 s. The same commits are also pushed straight to the node, for
-comparison. The build is a Dockerfile with one COPY. Needs git, ssh, busybox and Gitea (.ci/install).
+comparison. The build is a Dockerfile with one COPY. Needs git, ssh, openssl, busybox and Gitea.
 """
 
 import argparse
@@ -130,12 +130,20 @@ def main() -> None:
     args = parser.parse_args()
     common.NODECTL, program = str(args.binary.resolve()), args.gitea.resolve()
     common.own_network()
-    common.need("git", "ssh", "busybox", str(program))
+    common.need("git", "ssh", "openssl", "busybox", str(program))
 
     with cluster() as (nodectl, root):
         root.chmod(0o755)
         nodectl("image", "load", common.busybox_archive(f"{root}/base.tar", "base:1"))
         nodectl("ingress", "set", "--dashboard-host", f"{HOOK_HOST}:8443")
+        certificate, key = f"{root}/hook.pem", f"{root}/hook.key"
+        common.run(
+            *["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes"],
+            *["-subj", "/CN=hooks"],
+            *["-addext", f"subjectAltName=DNS:{HOOK_HOST}"],
+            *["-out", certificate, "-keyout", key],
+        )
+        nodectl("cert", "add", "--cert", certificate, "--key", key)
         common.run("ssh-keygen", "-t", "ed25519", "-N", "", "-f", f"{root}/key")
         nodectl("key", "add", f"{root}/key.pub")
         os.environ["GIT_SSH_COMMAND"] = (

@@ -135,7 +135,7 @@ fn pushes_and_pull_requests_in_gitea_are_deployed() {
         let connected = forge.sh(&format!("{connect} --allow-http")).unwrap();
         assert!(connected.contains("added the webhook"), "{connected}");
         forge.wait_for_page("shop.example.com", "one");
-        assert!(forge.wait_for_status("\"success\"").contains("https://shop.localhost"));
+        assert!(forge.wait_for_status("\"success\"").contains("http://shop.example.com"));
 
         a_pull_request_gets_an_isolated_preview(&forge);
         a_fork_needs_approval(&forge);
