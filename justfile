@@ -22,6 +22,7 @@ test-full:
     tests/systemd/run target/debug/nodectl
     tools/build-arm64
     tests/arm64/run target/aarch64-unknown-linux-gnu/debug/nodectl
+    .ci/check-macos
 
 fix:
     cargo fmt
