@@ -96,9 +96,13 @@ impl Floating {
     pub(crate) async fn answer(&self, request: NodeRequest) -> Option<NodeReply> {
         match request {
             NodeRequest::Assign(assignments) => {
-                let reply = self.with(move |keeper| keeper.assign(assignments)).await;
+                // A closed keeper no longer renews or releases. Its reports would keep a successor waiting
+                // for the rest of the stop, whereas silence makes the leader move the address.
+                let assign =
+                    move |keeper: &mut Keeper| (!keeper.is_closed).then(|| keeper.assign(assignments));
+                let reply = self.with(assign).await;
                 self.assigned.notify_one();
-                reply.ok()
+                reply.ok().flatten()
             }
             NodeRequest::Check(target) => {
                 let problem = self.with(|keeper| keeper.proxy_problem(Instant::now())).await.ok()?;
