@@ -19,14 +19,21 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// Drops the directories whose volumes exist, and checks that the others can be copied.
-pub fn keep_missing(project: &mut Project, deployed: &Deployed) -> Result<(), Failure> {
+pub fn keep_missing(
+    project: &mut Project,
+    deployed: &Deployed,
+    apps: &[v1::AppStatus],
+) -> Result<(), Failure> {
     let all: Vec<String> =
         project.apps.iter().map(|app| &app.name).chain(deployed.apps.values()).cloned().collect();
     for app in &mut project.apps {
         let exists =
-            |owner: &String, data: &Data| deployed.volumes.contains(&(owner.clone(), data.volume.clone()));
+            |name: &str, data: &Data| deployed.volumes.contains(&(name.to_owned(), data.volume.clone()));
         app.data.retain(|data| match data.is_shared {
-            true => !all.iter().any(|owner| exists(owner, data)),
+            // The owner of a shared volume may have been removed.
+            true => !all
+                .iter()
+                .any(|member| exists(member, data) || exists(owner(member, &data.volume, apps), data)),
             false => !exists(&app.name, data),
         });
 
@@ -84,6 +91,16 @@ pub async fn fill(
     };
     let mut node = volumes.iter().find(is_mounted).map(|view| view.node.clone()).unwrap_or_default();
     for data in missing {
+        // Only now has the server named the owner, which may be a removed app that left the volume.
+        let is_present = volumes
+            .iter()
+            .filter(is_mounted)
+            .filter_map(|view| view.record.as_ref())
+            .any(|record| record.name == data.volume && record.slot == 1);
+        if is_present {
+            continue;
+        }
+
         let volume = format!("{}/{}.1", owner(app, &data.volume, &apps), data.volume);
         out.note(format!("copying {} to the volume {volume}", data.dir.display()));
         let copied =

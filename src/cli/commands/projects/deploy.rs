@@ -122,7 +122,7 @@ async fn check(
     let mut project = source.translate(Target::Cluster(&deployed))?;
     report::show(out, &project)?;
     check_owners(&project, &apps)?;
-    data::keep_missing(&mut project, &deployed)?;
+    data::keep_missing(&mut project, &deployed, &apps)?;
     let secrets::Changes { new, changed } = secrets::compare(&project, client).await?;
 
     let mut steps = Vec::new();
