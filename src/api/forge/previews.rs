@@ -146,9 +146,12 @@ impl Api {
             slot: Some(record.key.slot),
         });
         let mut actions: Vec<Action> = volumes.collect();
-        let prefixes = [format!("{app}:"), format!("nodectl-files/{app}:")];
+
+        // Only the images that its deploys make: a build, a site and files. Other tags are a user's.
+        let generated =
+            [format!("{app}:nodectl-build"), format!("{app}:latest"), format!("nodectl-files/{app}:latest")];
         for (tenant, name) in state.images.keys() {
-            if *tenant == app.tenant && prefixes.iter().any(|prefix| name.starts_with(prefix.as_str())) {
+            if *tenant == app.tenant && generated.contains(name) {
                 actions.push(Action::RemoveImage { tenant: tenant.clone(), name: name.clone() });
             }
         }
