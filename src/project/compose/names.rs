@@ -64,7 +64,12 @@ fn before_rename<'a>(service: &str, source: &Source, deployed: &'a Deployed) -> 
 
 /// The cluster's name for a secret of the project. The suffix sets it apart from those that users made.
 pub fn secret(project: &str, name: &str) -> String {
-    format!("{}-{}", shortened(&format!("{project}-{name}"), LABEL_MAX - HASH_LENGTH - 1), hash(project))
+    // `a_b` and `a-b` are two secrets.
+    let text = match label_from(name).is_some_and(|label| label == name) {
+        true => format!("{project}-{name}"),
+        false => format!("{project}-{name}-{}", hash(name)),
+    };
+    format!("{}-{}", shortened(&text, LABEL_MAX - HASH_LENGTH - 1), hash(project))
 }
 
 /// Whether a deploy of the project made this secret.
@@ -90,4 +95,16 @@ fn shortened(text: &str, length_max: usize) -> String {
 
 pub fn hash(text: &str) -> String {
     blake3::hash(text.as_bytes()).to_hex()[..HASH_LENGTH].to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_that_differ_only_in_spelling_get_different_names() {
+        let names = ["a-b", "a_b", "A-B"].map(|name| secret("shop", name));
+        assert!(names.iter().all(|name| is_secret_of("shop", name)));
+        assert_eq!(std::collections::BTreeSet::from(names).len(), 3);
+    }
 }
