@@ -278,8 +278,13 @@ async fn access_table_is_enforced_for_every_method_and_caller() {
 
     let mut tried = 0;
     for (who, credentials) in &callers {
-        let channel = world.channel(credentials.as_ref()).await.unwrap_or_else(|e| panic!("{who:?}: {e}"));
+        let mut channel =
+            world.channel(credentials.as_ref()).await.unwrap_or_else(|e| panic!("{who:?}: {e}"));
         for (service, method) in every_call() {
+            // The server closes such a connection sooner than all the calls take.
+            if *who == CallerKind::Expired {
+                channel = world.channel(credentials.as_ref()).await.unwrap();
+            }
             let code = call(&channel, &service, &method).await;
             let denied = matches!(code, Code::PermissionDenied | Code::Unauthenticated);
             let may = expected(&service, &method).contains(who);
