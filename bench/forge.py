@@ -36,7 +36,7 @@ def cluster() -> Iterator[tuple[Callable[..., str], Path]]:
         socket = Path(root, "data/api.sock")
         listeners = {"listen": 7400, "hop": 7401, "http": 8080, "https": 8443}
         node = subprocess.Popen(
-            [common.NODECTL, "init", "--no-tokens", "--data-dir", socket.parent]
+            [common.NODECTL, "init", "--no-tokens", "--data-dir", str(socket.parent)]
             + ["--recovery-key-file", f"{root}/recovery.key"]
             + [f"--{name}=127.0.0.1:{port}" for name, port in listeners.items()],
             stdout=subprocess.DEVNULL,
