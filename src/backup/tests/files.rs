@@ -158,8 +158,10 @@ fn links_that_replace_listed_entries_are_not_followed() {
 #[test]
 fn small_change_uploads_little_and_prune_frees_only_unused_data() {
     let fixture = Fixture::new();
-    fixture.write("kept", noise(1, 24 << 20));
+    // In packs of its own, because a prune may keep a pack that is only partly unused.
     fixture.write("replaced", noise(2, 8 << 20));
+    fixture.back_up();
+    fixture.write("kept", noise(1, 24 << 20));
     let first = fixture.back_up();
     assert!(fixture.back_up().uploaded_bytes < 2000);
 
@@ -171,12 +173,12 @@ fn small_change_uploads_little_and_prune_frees_only_unused_data() {
         .unwrap();
     fs::remove_file(fixture.volume.join("replaced")).unwrap();
     let last = fixture.back_up();
-    assert!(first.uploaded_bytes > 32 << 20 && last.uploaded_bytes < 5 << 20, "{first:?} {last:?}");
+    assert!(first.uploaded_bytes > 24 << 20 && last.uploaded_bytes < 5 << 20, "{first:?} {last:?}");
 
     let pruned = fixture.repository.prune(&[first.id, "unknown".into()], None).unwrap();
-    assert_eq!((pruned.remaining.len(), pruned.freed_bytes), (2, 0));
+    assert_eq!((pruned.remaining.len(), pruned.freed_bytes), (3, 0));
     let pruned = fixture.repository.prune(&[], Some(Retention::default())).unwrap();
-    assert!(pruned.remaining.len() == 1 && pruned.freed_bytes > 4 << 20, "{pruned:?}");
+    assert!(pruned.remaining.len() == 1 && pruned.freed_bytes > 7 << 20, "{pruned:?}");
 
     assert_eq!(describe(&fixture.restore(&last)), describe(&fixture.volume));
     fixture.check_with_restic();
