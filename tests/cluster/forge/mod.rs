@@ -130,7 +130,9 @@ fn pushes_and_pull_requests_in_gitea_are_deployed() {
         let forge = Forge::start(stage, &stage.followers()[0]);
 
         // With an hour between polls, every deploy below follows from a webhook.
-        let connect = "nodectl repo connect http://$GITEA/ada/shop --branch main --poll 1h --token-file ~/gitea/ada.token";
+        // Gitea reaches the node itself, and not the forwarded port that the cluster announces.
+        let connect = "nodectl repo connect http://$GITEA/ada/shop --branch main --poll 1h \
+            --token-file ~/gitea/ada.token --webhook-origin https://dash.corp.localhost";
         assert!(forge.sh(connect).unwrap_err().contains("--allow-http"));
         let connected = forge.sh(&format!("{connect} --allow-http")).unwrap();
         assert!(connected.contains("added the webhook"), "{connected}");
