@@ -34,6 +34,11 @@ for applet in $(busybox --list); do
     [ -e "$root/bin/$applet" ] || ln -s busybox "$root/bin/$applet"
 done
 
+# The official one also ends by running its arguments.
+# shellcheck disable=SC2016
+printf '%s\n' '#!/bin/sh' 'exec "$@"' >"$root/bin/docker-entrypoint.sh"
+chmod +x "$root/bin/docker-entrypoint.sh"
+
 printf '%s\n' root:x:0:0::/root:/bin/sh postgres:x:999:999::/var/lib/postgresql:/bin/sh >"$root/etc/passwd"
 printf '%s\n' root:x:0: postgres:x:999: >"$root/etc/group"
 echo 'hosts: files dns' >"$root/etc/nsswitch.conf"
