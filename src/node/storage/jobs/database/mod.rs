@@ -101,6 +101,10 @@ async fn archive_wal(
     mut psql: Psql,
     cancelled: &CancellationToken,
 ) -> Outcome {
+    // The leader's own request to hold the WAL may come after the next checkpoint has removed some.
+    if from.is_none() {
+        psql.hold_wal(Some(0)).await.map_err(other)?;
+    }
     let confirmed = psql.confirmed().await.map_err(other)?;
     drop(psql);
     let Some((to, time_ms)) = confirmed else {
