@@ -2,25 +2,38 @@
 
 use crate::containers::{deploy, load, set_secret};
 use crate::harness::{Node, on_own_network};
+use crate::postgres_image;
 use nodectl::model::app::{AppSpec, Check};
 use nodectl::model::manifest;
 use serde_json::{Value, json};
 
 #[test]
 fn every_manifest_in_the_readme_deploys() {
-    on_own_network(|| {
+    let Some(postgres) = postgres_image::archive() else { return };
+    on_own_network(move || {
         let readme = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/README.md")).unwrap();
         let blocks: Vec<&str> =
             readme.split("```").filter_map(|block| block.strip_prefix("toml\n")).collect();
         assert!(!blocks.is_empty());
 
         let node = Node::start();
+        node.ok(&["image", "load", postgres.to_str().unwrap()]);
         for block in blocks {
             let manifest =
                 manifest::parse("README.md", block).unwrap_or_else(|errors| panic!("{block}{errors:?}"));
             let image = manifest.image.as_deref().expect("the manifest names an image");
             load(&node, image, stand_in(image, &manifest.spec));
             create_config_and_secrets(&node, &manifest.spec);
+            for used in &manifest.spec.network.databases {
+                node.ok(&[
+                    "db",
+                    "create",
+                    "postgres",
+                    used.database.as_str(),
+                    "--image",
+                    postgres_image::TAG,
+                ]);
+            }
             let output = deploy(&node, block).unwrap();
             assert!(!output.contains("stores data in"), "{block}{output}");
 
