@@ -341,6 +341,7 @@ impl Peer {
             last: request.last_log_id.as_ref().map(log_id_to_wire),
             leadership_transfer: request.leadership_transfer,
             pre,
+            unreachable_leader: None,
         };
         let reply = self.call(option.hard_ttl(), client.vote(message)).await?;
         let vote = vote_from_wire(reply.vote.unwrap_or_default()).map_err(malformed)?;

@@ -11,7 +11,9 @@ use crate::{Fault, MESSAGE_BYTES_MAX, exec};
 use futures_util::StreamExt;
 use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::cluster::absence::Contact;
 use nodectl_model::ids::{AppKey, AppName, InstanceId, ProcessName, TenantName};
+use nodectl_pki::mesh::probe;
 use nodectl_proto::backup::pipe::{self, Chunks};
 use nodectl_proto::{EXIT_STATUS_KEY, v1};
 use std::sync::Arc;
@@ -94,11 +96,16 @@ impl v1::machine_server::Machine for Machine {
         &self,
         request: Request<v1::ProbePortRequest>,
     ) -> Result<Response<v1::ProbePortReply>, Status> {
-        let v1::ProbePortRequest { addresses, timeout_ms } = request.into_inner();
+        let v1::ProbePortRequest { addresses, timeout_ms, repeats } = request.into_inner();
         let timeout = std::time::Duration::from_millis(timeout_ms.into());
-        Ok(Response::new(v1::ProbePortReply {
-            is_open: nodectl_pki::mesh::probe::is_open(&addresses, timeout).await,
-        }))
+        if !repeats {
+            let is_open = probe::is_open(&addresses, timeout).await;
+            return Ok(Response::new(v1::ProbePortReply { is_open, is_closed: false }));
+        }
+
+        let contact = probe::contact(&addresses, timeout).await;
+        let (is_open, is_closed) = (contact == Contact::Accepted, contact == Contact::Failed);
+        Ok(Response::new(v1::ProbePortReply { is_open, is_closed }))
     }
 
     async fn run_uptests(

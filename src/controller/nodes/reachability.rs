@@ -163,6 +163,7 @@ impl ProbeRound<'_> {
         let request = v1::ProbePortRequest {
             addresses: target.hops.clone(),
             timeout_ms: self.timeout.as_millis() as u32,
+            repeats: false,
         };
         let reply = tokio::time::timeout(self.timeout * 2, client.probe_port(request)).await;
         Some((from, reply.ok()?.ok()?.into_inner().is_open))

@@ -343,7 +343,7 @@ fn of_placement(placement: &Placement, put: &mut impl FnMut(&str, String)) {
         }
     }
 
-    if placement.reschedule != usual.reschedule {
+    if placement.sets_reschedule() {
         put("reschedule", time(placement.reschedule));
     }
 }

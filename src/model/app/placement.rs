@@ -50,6 +50,17 @@ pub struct Placement {
     pub exclusive: bool,
     /// How long a node may be down before its instances are replaced.
     pub reschedule: Duration,
+    /// The manifest sets `reschedule` to the default value, which then holds for a node that is gone too.
+    #[doc(hidden)]
+    pub pins_default_reschedule: bool,
+}
+
+impl Placement {
+    /// Whether the manifest sets `reschedule`.
+    #[doc(hidden)]
+    pub fn sets_reschedule(&self) -> bool {
+        self.reschedule != RESCHEDULE_DELAY || self.pins_default_reschedule
+    }
 }
 
 impl Default for Placement {
@@ -66,6 +77,7 @@ impl Default for Placement {
             all_zones: false,
             exclusive: false,
             reschedule: RESCHEDULE_DELAY,
+            pins_default_reschedule: false,
         }
     }
 }

@@ -150,10 +150,12 @@ impl ClusterState {
             }
             Action::SetNodeStatus { node, status } => {
                 let at = fx.command.at;
-                self.change_node(fx, *node, |node| {
-                    let since = node.down_since.unwrap_or(at);
-                    node.down_since = (*status == NodeStatus::Down).then_some(since);
-                    node.status = *status;
+                self.change_node(fx, *node, |node| match status {
+                    NodeStatus::Up => node.mark_up(),
+                    NodeStatus::Down => {
+                        node.down_since.get_or_insert(at);
+                        node.status = NodeStatus::Down;
+                    }
                 })
             }
             Action::LabelNode { node, set, remove } => self.change_node(fx, *node, |node| {
@@ -288,7 +290,10 @@ impl ClusterState {
             down_since: None,
             drain_deadline: old.and_then(|old| old.drain_deadline),
             drain_parallel: old.and_then(|old| old.drain_parallel),
-            health: old.map(|old| old.health.clone()).unwrap_or_default(),
+            health: crate::cluster::NodeHealth {
+                absence: None,
+                ..old.map(|old| old.health.clone()).unwrap_or_default()
+            },
             joined_at: old.map_or(fx.command.at, |old| old.joined_at),
             modified: fx.index,
         };

@@ -72,7 +72,7 @@ impl ClusterState {
         node.health.holder = Some(Holder { session, fenced_until });
 
         // Otherwise two machines that boot together could take the identity from each other.
-        (node.status, node.down_since) = (NodeStatus::Up, None);
+        node.mark_up();
         self.store_node(fx, node);
         Ok(Reply::Done)
     }

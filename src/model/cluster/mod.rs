@@ -1,6 +1,8 @@
 //! Cluster health and upkeep: node conditions, the holder of a node's identity, and the commands
 //! that change them. Start with [`Maintenance`].
 
+#[doc(hidden)]
+pub mod absence;
 pub mod condition;
 mod deploy_failures;
 #[doc(hidden)]
@@ -26,6 +28,7 @@ use super::event::EventKind;
 use super::ids::{InstanceId, NodeId};
 use super::state::ClusterState;
 use super::time::Timestamp;
+use absence::{Absence, GoneReport};
 use condition::{Findings, Observer};
 use endpoints::Endpoints;
 use node::Node;
@@ -41,6 +44,8 @@ pub struct NodeHealth {
     pub holder: Option<Holder>,
     /// The last time that a second machine with this identity was refused.
     pub duplicate_refused_at: Option<Timestamp>,
+    #[doc(hidden)]
+    pub absence: Option<Absence>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,6 +55,11 @@ pub enum Maintenance {
     ClaimIdentity { node: NodeId, session: Session, released: Option<Session> },
     /// Records that a second machine with this identity was refused.
     RefuseDuplicate { node: NodeId },
+    /// Records that the node is about to stop on purpose.
+    #[doc(hidden)]
+    RecordStop { node: NodeId },
+    #[doc(hidden)]
+    DeclareGone(GoneReport),
     /// Replaces one observer's findings about a node.
     SetFindings { node: NodeId, observer: Observer, findings: Findings },
     /// Replaces the addresses and public ports that a node reports.
@@ -79,6 +89,8 @@ impl ClusterState {
                 self.claim_identity(fx, *node, *session, *released)
             }
             Maintenance::RefuseDuplicate { node } => self.refuse_duplicate(fx, *node),
+            Maintenance::RecordStop { node } => self.record_stop(fx, *node),
+            Maintenance::DeclareGone(report) => self.declare_gone(fx, report),
             Maintenance::SetFindings { node, observer, findings } => {
                 self.set_findings(fx, *node, *observer, findings)
             }

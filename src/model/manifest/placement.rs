@@ -63,6 +63,7 @@ pub(super) fn read(section: &Section<'_>) -> Placement {
     placement.extent = extent(section, flag("everywhere"));
     if let Some(field) = section.get("reschedule") {
         let delay = duration(&field, Duration::ZERO, Duration::from_secs(24 * 3600), "30s");
+        placement.pins_default_reschedule = delay == Some(placement.reschedule);
         placement.reschedule = delay.unwrap_or(placement.reschedule);
     }
     check_sense(section, &placement);

@@ -3,6 +3,7 @@
 use super::{Error, ms, node_id, required, timestamp};
 use crate::v1;
 use crate::v1::maintenance::Kind as Wire;
+use nodectl_model::cluster::absence::{Absence, GoneReport};
 use nodectl_model::cluster::condition::{Findings, Kind, Observer};
 use nodectl_model::cluster::endpoints::Endpoints;
 use nodectl_model::cluster::{Holder, Maintenance, NodeHealth, Session};
@@ -20,6 +21,12 @@ impl From<&Maintenance> for v1::Maintenance {
                 })
             }
             Maintenance::RefuseDuplicate { node } => Wire::RefuseDuplicateNodeId(node.to_string()),
+            Maintenance::RecordStop { node } => Wire::RecordStopNodeId(node.to_string()),
+            Maintenance::DeclareGone(report) => Wire::DeclareGone(v1::DeclareGone {
+                node_id: report.node.to_string(),
+                modified: report.modified,
+                server_ids: report.servers.iter().map(ToString::to_string).collect(),
+            }),
             Maintenance::SetFindings { node, observer, findings } => Wire::SetFindings(v1::SetFindings {
                 node_id: node.to_string(),
                 by_leader: *observer == Observer::Leader,
@@ -55,6 +62,15 @@ impl TryFrom<v1::Maintenance> for Maintenance {
             Wire::RefuseDuplicateNodeId(id) => {
                 Self::RefuseDuplicate { node: node_id(&id, "refuse_duplicate_node_id")? }
             }
+            Wire::RecordStopNodeId(id) => Self::RecordStop { node: node_id(&id, "record_stop_node_id")? },
+            Wire::DeclareGone(a) => {
+                let servers = a.server_ids.iter().map(|id| node_id(id, "declare_gone.server_ids"));
+                Self::DeclareGone(GoneReport {
+                    node: node_id(&a.node_id, "declare_gone.node_id")?,
+                    modified: a.modified,
+                    servers: servers.collect::<Result<_, Error>>()?,
+                })
+            }
             Wire::SetFindings(a) => Self::SetFindings {
                 node: node_id(&a.node_id, "set_findings.node_id")?,
                 observer: if a.by_leader { Observer::Leader } else { Observer::Node },
@@ -86,6 +102,8 @@ pub(super) fn health_to_wire(health: &NodeHealth) -> Option<v1::NodeHealth> {
         session: health.holder.map(|holder| holder.session.0),
         fenced_until_ms: health.holder.map_or(0, |holder| ms(holder.fenced_until)),
         duplicate_refused_at_ms: health.duplicate_refused_at.map(ms),
+        is_stopping: health.absence == Some(Absence::Planned),
+        is_gone: health.absence == Some(Absence::Gone),
     })
 }
 
@@ -98,6 +116,10 @@ impl TryFrom<v1::NodeHealth> for NodeHealth {
             endpoints: endpoints_from_wire(health.endpoints)?,
             holder: health.session.map(|session| Holder { session: Session(session), fenced_until }),
             duplicate_refused_at: health.duplicate_refused_at_ms.map(timestamp),
+            absence: health
+                .is_stopping
+                .then_some(Absence::Planned)
+                .or(health.is_gone.then_some(Absence::Gone)),
         })
     }
 }

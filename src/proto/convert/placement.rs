@@ -35,7 +35,7 @@ impl From<&Placement> for v1::Placement {
             everywhere: p.extent == Extent::Everywhere,
             all_zones: p.all_zones,
             exclusive: p.exclusive,
-            reschedule_ms: (p.reschedule != RESCHEDULE_DELAY).then(|| millis(p.reschedule)),
+            reschedule_ms: p.sets_reschedule().then(|| millis(p.reschedule)),
         }
     }
 }
@@ -61,6 +61,7 @@ impl TryFrom<v1::Placement> for Placement {
             all_zones: p.all_zones,
             exclusive: p.exclusive,
             reschedule: p.reschedule_ms.map_or(RESCHEDULE_DELAY, Duration::from_millis),
+            pins_default_reschedule: p.reschedule_ms == Some(millis(RESCHEDULE_DELAY)),
         })
     }
 }

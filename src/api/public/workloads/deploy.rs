@@ -172,6 +172,11 @@ impl Api {
         overrides.apply(&mut resolved.spec).map_err(Fault::Invalid)?;
         resolved.spec.images =
             if state.feature_level >= LEVEL_3 { record.by_platform() } else { Default::default() };
+        if state.feature_level < LEVEL_3 {
+            // An older server would drop the mark from its copy of the release.
+            let processes = resolved.spec.processes.values_mut();
+            processes.for_each(|process| process.placement.pins_default_reschedule = false);
+        }
         resolved.spec.deploy.auto_revert |= request.always_revert;
         if resolved.spec.routes.iter().any(|route| route.options.ask.is_some()) {
             // An older server would read it as a route for every host.

@@ -231,7 +231,7 @@ fn write_placement(placement: &Placement, table: &mut Table) {
     table.put_some("pack", (placement.packing == Packing::Binpack).then_some("binpack"));
     table.put_unless("all_zones", placement.all_zones, false);
     table.put_unless("exclusive", placement.exclusive, false);
-    table.put_unless("reschedule", placement.reschedule, Placement::default().reschedule);
+    table.put_some("reschedule", placement.sets_reschedule().then_some(placement.reschedule));
 }
 
 fn preference(preference: &Preference) -> (&str, Table) {

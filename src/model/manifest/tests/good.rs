@@ -483,6 +483,7 @@ volumes = [{ name = "data", path = "/data/", size = "1GB" }, { tmpfs = "64MB", p
         all_zones: true,
         exclusive: false,
         reschedule: Duration::from_secs(30),
+        pins_default_reschedule: false,
     };
 
     let mut read = web.clone();

@@ -104,6 +104,7 @@ pub(super) fn placement() -> impl Strategy<Value = Placement> {
                     all_zones,
                     exclusive,
                     reschedule,
+                    pins_default_reschedule: reschedule == Placement::default().reschedule,
                 }
             },
         )

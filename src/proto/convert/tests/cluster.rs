@@ -188,6 +188,10 @@ pub(super) fn node() -> impl Strategy<Value = Node> {
                     .collect(),
                 holder: down_since.map(|fenced_until| Holder { session: Session(modified), fenced_until }),
                 duplicate_refused_at: drain_deadline,
+                absence: down_since.map(|_| match draining {
+                    true => nodectl_model::cluster::absence::Absence::Planned,
+                    false => nodectl_model::cluster::absence::Absence::Gone,
+                }),
                 endpoints: nodectl_model::cluster::endpoints::Endpoints {
                     addresses: draining.then(|| [10, 0, 0, 1].into()).into_iter().collect(),
                     listeners: cordoned.then(|| "0.0.0.0:80".parse().unwrap()).into_iter().collect(),
