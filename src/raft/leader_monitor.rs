@@ -2,7 +2,7 @@
 //! waiting for the timeout. Raft still decides the winner.
 
 use super::handle::Handle;
-use super::types::TypeConfig;
+use super::types::{TypeConfig, Vote};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Delay between successive candidates, so that the first one wins: a round trip and two syncs.
-const STAGGER: Duration = Duration::from_millis(60);
+pub(super) const STAGGER: Duration = Duration::from_millis(60);
 
 /// Runs as long as Raft does.
 pub(super) async fn keep(store: std::sync::Weak<super::handle::Inner>, broken: Arc<Notify>) {
@@ -42,13 +42,18 @@ async fn check_leader(store: &Handle) {
 
     tracing::info!(leader = leader.raft_id, "the leader is gone: standing for election");
     let vote = store.engine().metrics().borrow_watched().vote;
+    stand_for_election(store, vote).await;
+}
+
+/// Starts an election in which the voters ignore their leader's lease, unless `vote` is outdated.
+pub(super) async fn stand_for_election(store: &Handle, vote: Vote) {
     let request = TransferLeaderRequest::<TypeConfig>::new(vote, store.raft_id(), None);
     let _ = store.engine().handle_transfer_leader(request).await;
 }
 
 /// The leader, and how many voters stand for election before this one. `None` if there is no leader, or this
 /// server is the leader or not a voter.
-fn leader_and_rank(store: &Handle) -> Option<(super::handle::Leader, u32)> {
+pub(super) fn leader_and_rank(store: &Handle) -> Option<(super::handle::Leader, u32)> {
     let metrics = store.engine().metrics();
     let now = metrics.borrow_watched();
     let ours = store.raft_id();

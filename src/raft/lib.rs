@@ -32,6 +32,7 @@ mod propose;
 mod reads;
 mod recover;
 mod serve;
+mod silent_leader;
 #[cfg(test)]
 #[path = "../../tests/support/skipped.rs"]
 mod skipped;

@@ -287,8 +287,13 @@ async fn start(config: Config, store: Store) -> Result<Handle, Error> {
         raft.initialize(members).await.map_err(|e| failed(e.to_string()))?;
     }
 
-    let setting =
-        Setting { raft_id, dialer: config.dialer.clone(), snapshot_dir: dir.join("snapshots"), election };
+    let setting = Setting {
+        raft_id,
+        dialer: config.dialer.clone(),
+        snapshot_dir: dir.join("snapshots"),
+        election,
+        heartbeat_interval: config.heartbeat_interval,
+    };
     let held = StoreResources { queue, released, _lock: lock };
     let handle = Handle::start(raft, setting, hub, snapshots, too_much, Arc::downgrade(&disk), held);
     drop(disk);

@@ -104,6 +104,7 @@ impl Handle {
         // Whether an attempt may have been written. If so, any later failure is reported as `Unknown`.
         let mut is_unknown = false;
         loop {
+            let leader = *self.inner.leader.borrow();
             let failed = match batch::carry(self, &command).await {
                 Ok((_, outcome)) => {
                     self.answered();
@@ -114,6 +115,10 @@ impl Handle {
             is_unknown |= failed == ProposeError::Unknown;
 
             let may_come = is_unknown || matches!(failed, ProposeError::NoLeader { .. });
+            let has_new_leader = self.inner.leader.borrow().is_some_and(|now| Some(now) != leader);
+            if may_come && has_new_leader && tokio::time::Instant::now() < give_up {
+                continue;
+            }
             if !may_come || self.wait_for_leader_change(give_up).await.is_err() {
                 return Err(if is_unknown { ProposeError::Unknown } else { failed });
             }

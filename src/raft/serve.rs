@@ -3,6 +3,7 @@
 
 use super::handle::Handle;
 use super::network::MESSAGE_BYTES_MAX;
+use super::silent_leader;
 use super::snapshot::SnapshotFile;
 use super::types::{
     SnapshotMeta, TypeConfig, append_from_wire, log_id_to_wire, optional_log_id, stored_membership_from_wire,
@@ -63,10 +64,13 @@ impl Raft for Service {
         request: Request<Streaming<v1::AppendRequest>>,
     ) -> Result<Response<Replies>, Status> {
         let (broken, raft_id) = (self.store.broken(), self.store.raft_id());
+        let contact = self.store.inner.contact.clone();
         // An invalid request ends the stream, as if the connection had broken.
         let requests = request.into_inner().scan((), move |(), message| {
             if message.is_err() {
                 broken.notify_one();
+            } else {
+                contact.heard();
             }
             let request = message.ok().filter(|message| message.to == raft_id).map(append_from_wire);
             let request = request.and_then(|request| {
@@ -97,6 +101,16 @@ impl Raft for Service {
 
         let vote = vote_from_wire(message.vote.unwrap_or_default()).map_err(malformed)?;
         let last = optional_log_id(message.last).map_err(malformed)?;
+        if let Some(leader) = message.unreachable_leader.filter(|_| message.pre) {
+            let leader = vote_from_wire(leader).map_err(malformed)?;
+            let granted = silent_leader::agrees(&self.store, &leader, last).await;
+            return Ok(Response::new(v1::VoteReply {
+                vote: Some(vote_to_wire(&leader)),
+                granted,
+                last: None,
+            }));
+        }
+
         let mut request = VoteRequest::new(vote, last);
         request.leadership_transfer = message.leadership_transfer;
 

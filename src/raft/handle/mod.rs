@@ -11,6 +11,7 @@ use super::hub::{Hub, Subscription, View};
 use super::machine::{Machine, Snapshots};
 use super::propose::{Calls, propose_error};
 use super::reads::Rounds;
+use super::silent_leader::{self, LeaderContact};
 use super::types::{Member, TypeConfig};
 use super::writer::Queue;
 use super::{leader_monitor, network};
@@ -97,6 +98,7 @@ pub(super) struct Setting {
     /// The longest a normal election takes. A leader that no quorum has acknowledged for longer has lost
     /// leadership.
     pub election: Duration,
+    pub heartbeat_interval: Duration,
 }
 
 pub(super) struct Inner {
@@ -104,6 +106,7 @@ pub(super) struct Inner {
     setting: Setting,
     /// Notified when the leader's connection to this server breaks.
     broken: Arc<Notify>,
+    pub(super) contact: Arc<LeaderContact>,
     pub(super) calls: Calls,
     pub(super) batches: Batches,
     pub(super) rounds: Rounds,
@@ -166,6 +169,7 @@ impl Handle {
 
         let inner = Arc::new(Inner {
             raft,
+            contact: Arc::new(LeaderContact::new(setting.heartbeat_interval)),
             setting,
             broken,
             agreed,
@@ -182,6 +186,7 @@ impl Handle {
             open,
         });
         tokio::spawn(leader_monitor::keep(Arc::downgrade(&inner), broken_too));
+        tokio::spawn(silent_leader::keep(Arc::downgrade(&inner)));
 
         Handle { inner }
     }
