@@ -65,6 +65,7 @@ impl<'a> Context<'a> {
 
     /// When to replace the instances on `node`, which is down. If more than a third of the nodes went down
     /// within one delay of each other, the delay grows in proportion, because they will probably return.
+    /// Otherwise a stateless process does not wait for a node that is gone.
     pub fn due(&self, node: &Node, spec: &ProcessSpec) -> Timestamp {
         let since = node.down_since.unwrap_or_default();
         let delay = spec.placement.reschedule;
@@ -86,6 +87,8 @@ impl<'a> Context<'a> {
         let stretched = if together > 1 && together * MANY_OF > all {
             let ms = u128::from(window) * u128::from(together * MANY_OF) / u128::from(all.max(1));
             Duration::from_millis(u64::try_from(ms).unwrap_or(u64::MAX))
+        } else if node.is_gone() && spec.is_replaced_when_gone() {
+            Duration::ZERO
         } else {
             delay
         };

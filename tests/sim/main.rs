@@ -12,6 +12,7 @@
 //! `NODECTL_SIM_SEEDS=5000 cargo test --test sim` runs that many. A seed that has failed goes
 //! into `seeds.txt`: those run first, always. Read `world.rs` first.
 
+mod absence;
 mod bad_nodes;
 mod container;
 mod coverage;

@@ -9,7 +9,7 @@ use nodectl::controller::{Applied, Leadership};
 use nodectl::model::ClusterState;
 use nodectl::model::cluster::node::NodeStatus;
 use nodectl::model::command::{Action, NodeFacts, Touched};
-use nodectl::model::ids::{AppKey, ReleaseNumber};
+use nodectl::model::ids::{AppKey, RaftId, ReleaseNumber};
 use nodectl::model::routes::counted::Counted;
 use nodectl::model::time::Timestamp;
 use std::collections::BTreeMap;
@@ -292,6 +292,10 @@ impl World {
             let action = Action::SetNodeStatus { node: id, status: changed };
             self.propose(node, Some(term), "detector", action, ReplyTo::Nobody);
         }
+
+        if self.probes_absent_nodes() {
+            self.probe_absent_nodes(node, term);
+        }
     }
 
     /// Registers a node that has started.
@@ -309,7 +313,7 @@ impl World {
             addresses: Vec::new(),
             hops: Vec::new(),
             witness: false,
-            raft_id: None,
+            raft_id: (of.server.is_some() && self.probes_absent_nodes()).then_some(RaftId(node as u64 + 1)),
         };
 
         let by = of.name.to_string();

@@ -1,6 +1,7 @@
 //! The leader's loops about nodes: which are up, which vote, and which can be reached. They carry out the
 //! decisions of `detector` and `membership`.
 
+pub(crate) mod absence;
 mod heartbeats;
 pub(crate) mod liveness;
 pub(crate) mod reachability;

@@ -1,13 +1,16 @@
-//! The parts of `why` that come from recorded failures: avoided nodes and failed uptests.
+//! The parts of `why` that come from recorded failures: avoided and absent nodes, and failed uptests.
 
 use super::display::Span;
 use super::{Finding, Subject};
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::absence::Absence;
+use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::ids::{AppKey, NodeId, ProcessKey};
 use nodectl_model::time::Timestamp;
 
 pub(super) fn findings(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec<Finding> {
     let mut lines = avoided_nodes(state, subject, now);
+    lines.extend(absent_nodes(state, subject));
     if let Some(app) = app_of(subject) {
         lines.extend(failed_uptests(state, app, subject, now));
         lines.extend(failed_deploys(state, app));
@@ -42,6 +45,27 @@ fn avoided_nodes(state: &ClusterState, subject: &Subject, now: Timestamp) -> Vec
     }
 
     lines
+}
+
+/// Gives the known reasons for the silence of the subject's down nodes.
+fn absent_nodes(state: &ClusterState, subject: &Subject) -> Vec<String> {
+    let is_concerned = |node: &Node| match subject {
+        Subject::Node(name) => node.name == *name,
+        _ => state.instances_on(node.id).any(|instance| covers(subject, &instance.process_key())),
+    };
+    let down = state.nodes.values().filter(|node| node.status == NodeStatus::Down && is_concerned(node));
+
+    down.filter_map(|node| {
+        let reason = match node.health.absence? {
+            Absence::Planned => "announced its stop, so its instances are replaced only after `reschedule`",
+            Absence::Gone => {
+                "is gone: a majority of the servers cannot connect to it or its proxy, so stateless \
+                 instances without `reschedule` are replaced at once, unless many nodes failed together"
+            }
+        };
+        Some(format!("{} {reason}", node.name))
+    })
+    .collect()
 }
 
 /// Describes the nodes avoided after failed deploys. `None` if there is no other node to try.

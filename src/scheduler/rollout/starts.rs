@@ -156,7 +156,11 @@ impl<'s, 'a> Starts<'s, 'a> {
 
     fn why_free(&self, ctx: &Context<'_>, slot: u32, goal: &Goal<'_>) -> String {
         if let Some((_, node)) = self.process.lost.iter().find(|(i, _)| i.slot == slot) {
-            return format!("{} is down", node.name);
+            return format!(
+                "{} is down{}",
+                node.name,
+                if node.is_gone() { " and confirmed gone" } else { "" }
+            );
         }
 
         let gone = self.process.stopping.iter().filter(|i| self.process.exclusive && i.slot == slot);

@@ -112,6 +112,7 @@ impl Script {
                 let node = self.node_id(name);
                 self.act(Action::SetNodeStatus { node, status });
             }
+            ("stopping" | "lost", [name]) => self.explain_absence(name, words[0] == "lost"),
             ("advance", [seconds]) => {
                 self.world.advance(Duration::from_secs(number(seconds.trim_end_matches('s'))));
             }
@@ -446,6 +447,16 @@ impl Script {
         if let Some(rejection) = rejection {
             self.show(format!("rejected: {rejection}"));
         }
+    }
+
+    fn explain_absence(&mut self, name: &str, is_gone: bool) {
+        use nodectl_model::cluster::Maintenance::{DeclareGone, RecordStop};
+        use nodectl_model::cluster::absence::GoneReport;
+
+        let node = self.node_id(name);
+        let report =
+            GoneReport { node, modified: self.world.state.nodes[&node].modified, servers: Vec::new() };
+        self.act(Action::Maintain(if is_gone { DeclareGone(report) } else { RecordStop { node } }));
     }
 
     fn mode(&mut self, name: &str, cordoned: Option<bool>, draining: Option<bool>) {

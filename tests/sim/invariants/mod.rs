@@ -5,6 +5,7 @@ mod avoided;
 mod capacity;
 mod closed_nodes;
 mod deadline;
+mod delay;
 mod doubles;
 mod drained;
 mod exclusive;
@@ -40,6 +41,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::<capacity::Capacity>::default(),
         Box::<closed_nodes::ClosedNodes>::default(),
         Box::<deadline::Deadline>::default(),
+        Box::<delay::Delay>::default(),
         Box::<doubles::Doubles>::default(),
         Box::<drained::Drained>::default(),
         Box::<exclusive::Exclusive>::default(),

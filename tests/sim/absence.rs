@@ -1,0 +1,79 @@
+//! Runs in which the servers probe nodes that are down, and stateless instances leave those that are gone at
+//! once. They have seeds of their own, so that the other seeds keep their histories.
+
+use crate::coverage::Coverage;
+use crate::log::ReplyTo;
+use crate::world::World;
+use nodectl::model::cluster::Maintenance;
+use nodectl::model::cluster::absence::Contact;
+use nodectl::model::command::Action;
+use nodectl::model::ids::NodeId;
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+/// Among the seeds with volumes, which run at feature level 3.
+const SEEDS: Range<u64> = 2_400_000..2_500_000;
+const DEFAULT_SEEDS: u64 = 30;
+
+impl World {
+    pub fn probes_absent_nodes(&self) -> bool {
+        SEEDS.contains(&self.seed)
+    }
+
+    /// One round of `controller::nodes::absence`.
+    pub fn probe_absent_nodes(&mut self, leader: usize, term: u64) {
+        let state = self.nodes[leader].server.as_ref().expect("a leader is a server").state.clone();
+        let now = self.cluster_now();
+        for node in state.nodes.values().filter(|node| state.needs_absence_probe(node, now)) {
+            let Some(target) = self.node_of(node.id) else { continue };
+            let contacts: BTreeMap<NodeId, Contact> = self
+                .servers()
+                .filter(|server| *server != target)
+                .map(|server| (self.nodes[server].id, self.contact(leader, server, target)))
+                .collect();
+
+            if let Some(report) = state.judge_absence(node, &contacts) {
+                self.cover("a node was declared gone");
+                let action = Action::Maintain(Maintenance::DeclareGone(report));
+                self.propose(leader, Some(term), "detector", action, ReplyTo::Nobody);
+            } else if contacts.values().any(|contact| *contact == Contact::Accepted) {
+                self.cover("a down node still accepted connections");
+            }
+        }
+    }
+
+    /// The kernel of a machine with power answers for the proxy, whatever became of the node process.
+    fn contact(&self, leader: usize, server: usize, target: usize) -> Contact {
+        if !self.talks(leader, server) {
+            Contact::Unknown
+        } else if self.reaches(server, target) && self.reaches(target, server) {
+            Contact::Accepted
+        } else {
+            Contact::Failed
+        }
+    }
+}
+
+#[test]
+fn early_replacement_keeps_every_invariant() {
+    if crate::number_from_environment("NODECTL_SIM_SEED").is_some() {
+        return;
+    }
+    let count = crate::number_from_environment("NODECTL_SIM_SEEDS").unwrap_or(DEFAULT_SEEDS);
+    // Skip the large worlds, which are slow and show no more.
+    let seeds: Vec<u64> = SEEDS.take(count as usize).filter(|seed| seed % 50 != 49).collect();
+
+    let mut coverage = Coverage::default();
+    let mut failed = Vec::new();
+    for (seed, result) in crate::run_in_parallel(&seeds) {
+        match result {
+            Ok(report) => coverage.merge(&report.coverage),
+            Err(failure) => failed.push(crate::tell(seed, &failure)),
+        }
+    }
+
+    assert!(failed.is_empty(), "{}", failed.join("\n"));
+    for event in ["a node was declared gone", "a down node still accepted connections"] {
+        assert!(count < DEFAULT_SEEDS || coverage.counts.contains_key(event), "never happened: {event}");
+    }
+}
