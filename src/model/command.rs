@@ -316,6 +316,9 @@ pub struct ImageRecord {
     pub loaded_at: Timestamp,
     #[doc(hidden)]
     pub variants: super::app::variants::Variants,
+    /// Set if it was built on a stack.
+    #[doc(hidden)]
+    pub provenance: Option<std::sync::Arc<crate::stack::Provenance>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

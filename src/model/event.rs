@@ -43,6 +43,9 @@ pub(super) fn shared_tenant(action: &Action) -> Option<TenantName> {
         | Action::RemoveConfigSet { tenant, .. } => tenant,
         Action::SetConfig { key, .. } => &key.tenant,
         Action::SetSecret { id, .. } | Action::RemoveSecret { id } => &id.tenant,
+        Action::Record { changes, .. } => {
+            return crate::stack::changed_tenant(changes).filter(|tenant| !tenant.is_default());
+        }
         _ => return None,
     };
     (!tenant.is_default()).then(|| tenant.clone())

@@ -110,6 +110,7 @@ mod tests {
             size_bytes: 1,
             platform: "linux/amd64".into(),
             loaded_at: Default::default(),
+            provenance: None,
             variants: Default::default(),
         };
         let action = Action::SetImage { tenant: tenant(), name: "shop:1".into(), image };

@@ -36,6 +36,8 @@ pub mod resources;
 pub mod routes;
 #[doc(hidden)]
 pub mod sign_in;
+#[doc(hidden)]
+pub mod stack;
 pub mod state;
 pub mod syntax;
 #[doc(hidden)]

@@ -32,6 +32,7 @@ pub mod routes;
 pub mod secret;
 #[doc(hidden)]
 pub mod settings;
+mod stack;
 #[doc(hidden)]
 pub mod tenant;
 #[cfg(test)]

@@ -50,6 +50,7 @@ fn grow(stage: &Stage) {
                 size_bytes: 1,
                 platform: "x".repeat(FILLER_BYTES),
                 loaded_at: Timestamp::default(),
+                provenance: None,
                 variants: Default::default(),
             };
             let (tenant, name) = (TenantName::default_tenant(), "filler".to_owned());

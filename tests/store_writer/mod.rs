@@ -57,6 +57,7 @@ fn write_of(p: u64, k: u64) -> Action {
             size_bytes: k,
             platform: payload(p, k),
             loaded_at: Timestamp::default(),
+            provenance: None,
             variants: Default::default(),
         },
     }

@@ -118,6 +118,7 @@ impl<'a> Confinement<'a> {
             tcp,
             images: spec.images.clone(),
             stored_files: spec.stored_files.clone(),
+            provenance: spec.provenance.clone(),
             alerts: Some(AlertSpec { disabled: APP_RULES.map(str::to_owned).into(), ..AlertSpec::default() }),
             network: self.network(&spec.network, &mut omitted),
             ..AppSpec::default()

@@ -97,6 +97,7 @@ impl World {
             size_bytes: 1,
             platform,
             loaded_at: Timestamp::from_unix_ms(1),
+            provenance: None,
             variants: Default::default(),
         };
         let tenant = TenantName::default_tenant();

@@ -44,6 +44,7 @@ impl World {
             size_bytes: 1,
             platform: String::new(),
             loaded_at: self.now,
+            provenance: None,
             variants: Default::default(),
         };
         let tenant = TenantName::default_tenant();

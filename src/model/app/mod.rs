@@ -138,6 +138,9 @@ pub struct AppSpec {
     /// The image that holds the content of the processes' `files`; `None` if they have none.
     #[doc(hidden)]
     pub stored_files: Option<Digest>,
+    /// Set if the image was built on a stack.
+    #[doc(hidden)]
+    pub provenance: Option<Arc<crate::stack::Provenance>>,
     pub alerts: Option<alert::AlertSpec>,
     pub network: network::NetworkSpec,
     /// Only in a deploy command, never in a release: apps of the tenant whose routes it may take over.

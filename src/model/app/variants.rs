@@ -77,8 +77,10 @@ impl ImageRecord {
         self.variants.images.get(without_cpu_variant(platform)).unwrap_or(&self.digest)
     }
 
+    /// Its manifests, and its kept source.
     pub fn all_images(&self) -> impl Iterator<Item = &Digest> {
-        std::iter::once(&self.digest).chain(self.variants.images.values())
+        let source = self.provenance.as_ref().and_then(|provenance| provenance.source.as_ref());
+        std::iter::once(&self.digest).chain(self.variants.images.values()).chain(source)
     }
 
     fn known_platform(&self) -> Option<&str> {
@@ -92,8 +94,15 @@ impl Release {
         self.spec.images.get(without_cpu_variant(platform)).unwrap_or(&self.image)
     }
 
-    /// Its image, the variants of that image, and its stored files.
+    /// The images that it runs with, and its kept source.
     pub fn all_images(&self) -> impl Iterator<Item = &Digest> {
+        let source = self.spec.provenance.as_ref().and_then(|provenance| provenance.source.as_ref());
+        self.runtime_images().chain(source)
+    }
+
+    /// Its image, the variants of that image, and its stored files.
+    #[doc(hidden)]
+    pub fn runtime_images(&self) -> impl Iterator<Item = &Digest> {
         let variants = self.spec.images.values().filter(|image| **image != self.image);
         std::iter::once(&self.image).chain(variants).chain(&self.spec.stored_files)
     }
@@ -143,6 +152,7 @@ mod tests {
             size_bytes: 1,
             platform: "linux/amd64/v2".into(),
             loaded_at: Default::default(),
+            provenance: None,
             variants,
         };
 

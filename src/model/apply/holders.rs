@@ -17,17 +17,18 @@ use std::sync::Arc;
 const RELEASES_AT_HAND: usize = 5;
 
 impl ClusterState {
-    /// Every image that a name or a release refers to.
+    /// Every image that a name, a release or a stack refers to.
     pub fn needed_images(&self) -> BTreeSet<Digest> {
         let named = self.images.values().flat_map(|image| image.all_images());
         let released = self.releases.values().flat_map(|release| release.all_images());
         let all: BTreeSet<&Digest> = named.chain(released).collect();
-        all.into_iter().cloned().collect()
+        all.into_iter().cloned().chain(self.stack_images().map(|(_, image)| image)).collect()
     }
 
     pub fn is_image_needed(&self, image: &Digest) -> bool {
         self.images.values().flat_map(|named| named.all_images()).any(|other| other == image)
             || self.releases.values().flat_map(|release| release.all_images()).any(|other| other == image)
+            || self.stack_images().any(|(_, other)| other == *image)
     }
 
     /// The nodes that are recorded to hold the image, up or not.
@@ -87,7 +88,9 @@ impl ClusterState {
                 images.extend(release.all_images());
             }
         }
-        old.difference(&kept).copied().cloned().collect()
+
+        let stacks: BTreeSet<Digest> = self.stack_images().map(|(_, image)| image).collect();
+        old.difference(&kept).copied().filter(|image| !stacks.contains(*image)).cloned().collect()
     }
 
     /// The images that the node must not delete even when it is low on disk space.
@@ -177,6 +180,7 @@ mod tests {
             size_bytes: 1,
             platform: String::new(),
             loaded_at: Timestamp::default(),
+            provenance: None,
             variants: Default::default(),
         };
         let tenant = TenantName::default_tenant();

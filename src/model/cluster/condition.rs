@@ -250,7 +250,7 @@ impl ClusterState {
         for app in self.apps.values().filter(|app| !app.stopped && !unavailable.is_empty()) {
             if let Some(release) = self
                 .current_releases(app)
-                .find(|release| release.all_images().any(|image| unavailable.contains(image)))
+                .find(|release| release.runtime_images().any(|image| unavailable.contains(image)))
             {
                 let message = format!(
                     "image {} of app {} is only on nodes that are down",

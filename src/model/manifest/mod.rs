@@ -278,6 +278,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         deploy,
         images: Default::default(),
         stored_files: None,
+        provenance: None,
         tcp,
         jobs: Vec::new(),
         alerts: alert::read(top),

@@ -22,6 +22,8 @@ const AREAS: &[&str] = &[
     crate::forge::PREVIEWS,
     crate::forge::ENDED_PREVIEWS,
     "oci/",
+    crate::stack::TENANT_RECORDS,
+    crate::stack::TENANT_SCRIPTS,
     "registry/tenant-login/",
     "ingress/ssh-key/tenant/",
     crate::sign_in::ROLES,

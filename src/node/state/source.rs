@@ -184,7 +184,7 @@ impl StateSource {
                 held.assignments
                     .instances
                     .iter()
-                    .flat_map(|known| known.release.all_images())
+                    .flat_map(|known| known.release.runtime_images())
                     .cloned()
                     .collect()
             }

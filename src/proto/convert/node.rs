@@ -132,6 +132,7 @@ impl From<&ImageRecord> for v1::ImageRecord {
             variants: images_to_wire(&image.variants.images),
             index_digest: image.variants.index.as_ref().map(ToString::to_string).unwrap_or_default(),
             absent_platforms: image.variants.absent.iter().cloned().collect(),
+            provenance: image.provenance.as_deref().map(Into::into),
         }
     }
 }
@@ -152,6 +153,7 @@ impl TryFrom<v1::ImageRecord> for ImageRecord {
             platform: image.platform,
             loaded_at: timestamp(image.loaded_at_ms),
             variants,
+            provenance: super::stack::from_wire(image.provenance)?,
         })
     }
 }

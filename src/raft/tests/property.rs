@@ -99,7 +99,7 @@ fn action() -> impl Strategy<Value = Action> {
             if remove {
                 return Action::RemoveImage { tenant, name };
             }
-            let image = ImageRecord { digest: digest(n), size_bytes: n, platform: "linux".into(), variants: Default::default(), loaded_at: Timestamp::default() };
+            let image = ImageRecord { digest: digest(n), size_bytes: n, platform: "linux".into(), variants: Default::default(), provenance: None, loaded_at: Timestamp::default() };
             Action::SetImage { tenant, name, image }
         }),
         1 => (0..4u64, vec(node(), 0..3), vec(node(), 0..2)).prop_map(|(n, add, remove)| {

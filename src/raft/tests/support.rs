@@ -42,6 +42,7 @@ pub fn set_image(name: &str) -> Action {
             size_bytes: 1,
             platform: "linux/amd64".into(),
             loaded_at: Timestamp::from_unix_ms(1),
+            provenance: None,
             variants: Default::default(),
         },
     }

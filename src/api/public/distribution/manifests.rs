@@ -115,6 +115,7 @@ impl Call<'_> {
             size_bytes: fetched.image.size_bytes,
             platform: fetched.image.platform.to_string(),
             loaded_at: api.store.now(),
+            provenance: None,
             variants: crate::public::images::variants::of_index(
                 &api.store.view().state,
                 None,

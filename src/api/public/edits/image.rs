@@ -60,6 +60,7 @@ impl Api {
             size_bytes: 0,
             platform,
             loaded_at: release.created_at,
+            provenance: release.spec.provenance.clone(),
             variants: Variants { images, ..Variants::default() },
         };
         Ok((release.image_name.clone(), Arc::new(record)))

@@ -219,6 +219,7 @@ impl Api {
                 size_bytes: image.size_bytes,
                 platform: image.platform.clone(),
                 loaded_at: clock::now(),
+                provenance: None,
                 variants: variants.clone(),
             };
             let action = Action::SetImage { tenant: tenant.clone(), name: name.clone(), image: record };

@@ -19,7 +19,7 @@ pub(super) fn plan(
     owner: &str,
     wanted: v1::BuildpackBuild,
 ) -> Result<Plan, Fault> {
-    let v1::BuildpackBuild { buildpacks, stack, run_image, manifest: source, builder, env } = wanted;
+    let v1::BuildpackBuild { buildpacks, stack, run_image, manifest: source, builder, env, .. } = wanted;
     let mut plan = Plan { buildpacks, stack, builder, run_image, ..Plan::default() };
     let manifest = source.as_ref().map(|source| manifest::parse(&source.file_name, &source.text));
     let manifest = manifest.transpose().map_err(Fault::Manifest)?;

@@ -206,7 +206,9 @@ impl Api {
             Some(build_spec::Method::Buildpack(wanted)) => {
                 Method::Buildpack(super::buildpack::plan(state, &tenant, &owner, wanted)?)
             }
-            None => return Err(Fault::Invalid("a build needs a Dockerfile or a buildpack".into())),
+            Some(build_spec::Method::Stack(_)) | None => {
+                return Err(Fault::Invalid("a build needs a Dockerfile or a buildpack".into()));
+            }
         };
 
         let is_same_build =

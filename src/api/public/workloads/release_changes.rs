@@ -21,7 +21,7 @@ pub(super) fn of_release(state: &ClusterState, release: &Release) -> Vec<String>
     };
 
     let images = |of: &Release| -> Vec<_> {
-        of.all_images().filter(|image| Some(*image) != of.spec.stored_files.as_ref()).cloned().collect()
+        of.runtime_images().filter(|image| Some(*image) != of.spec.stored_files.as_ref()).cloned().collect()
     };
     let image = (images(base) != images(release)).then(|| "image".to_owned());
     let changed = differences(Some(&base.spec), &release.spec);

@@ -168,6 +168,7 @@ fn view(state: &ClusterState, app: &App, release: &Release) -> v1::ReleaseView {
         revision: nodectl_model::manifest::built::revision(&release.spec).to_owned(),
         number: release.number.0,
         hash: release.hash.clone(),
+        stacks: release.spec.provenance.as_ref().map(|it| it.summary()).unwrap_or_default(),
         image_digest: release.image.to_string(),
         image_name: release.image_name.clone(),
         created_at_ms: release.created_at.unix_ms,

@@ -12,6 +12,7 @@ async fn only_a_deployer_of_the_tenant_gives_a_database_to_an_app() {
         size_bytes: 1,
         platform: "linux/amd64".into(),
         loaded_at: clock::now(),
+        provenance: None,
         variants: Default::default(),
     };
     world.apply(Action::SetImage { tenant: tenant("billing"), name: "valkey/valkey:9".into(), image });

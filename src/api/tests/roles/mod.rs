@@ -56,6 +56,7 @@ async fn two_tenants() -> World {
             size_bytes: 1,
             platform,
             loaded_at: clock::now(),
+            provenance: None,
             variants: Default::default(),
         };
         world.apply(Action::SetImage { tenant: tenant(name), name: "shop:latest".into(), image });

@@ -287,6 +287,7 @@ pub(super) fn spec() -> impl Strategy<Value = AppSpec> {
             deploy,
             images: Default::default(),
             stored_files: None,
+            provenance: None,
             tcp,
             jobs: Vec::new(),
             alerts: None,

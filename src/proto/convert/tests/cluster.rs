@@ -209,7 +209,14 @@ pub(super) fn node() -> impl Strategy<Value = Node> {
 
 pub(super) fn image() -> impl Strategy<Value = ImageRecord> {
     (digests(), any::<u64>(), text(), at()).prop_map(|(digest, size_bytes, platform, loaded_at)| {
-        ImageRecord { digest, size_bytes, platform, loaded_at, variants: Default::default() }
+        ImageRecord {
+            digest,
+            size_bytes,
+            platform,
+            loaded_at,
+            variants: Default::default(),
+            provenance: None,
+        }
     })
 }
 

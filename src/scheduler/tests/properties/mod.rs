@@ -113,6 +113,7 @@ impl Spec {
             deploy,
             images: Default::default(),
             stored_files: None,
+            provenance: None,
             tcp: vec![],
             jobs: Vec::new(),
             alerts: None,

@@ -173,6 +173,7 @@ fn set_image() -> Action {
         size_bytes: 1,
         platform: String::new(),
         loaded_at: Default::default(),
+        provenance: None,
         variants: Default::default(),
     };
     Action::SetImage { tenant: name("billing"), name: "shop:1".into(), image }

@@ -178,6 +178,7 @@ impl Project {
             run_image: settings.run_image.unwrap_or_default(),
             manifest: self.manifest.as_ref().map(|(_, source)| source.clone()),
             env: options.env.clone(),
+            settings: None,
         })
     }
 }

@@ -56,7 +56,7 @@ fn source_hash(project: &Project, options: &BuildOptions) -> anyhow::Result<Stri
         Some(Method::Buildpack(build)) => {
             build.manifest.iter_mut().for_each(|source| source.file_name.clear())
         }
-        None => {}
+        Some(Method::Stack(_)) | None => {}
     }
 
     let mut hasher = blake3::Hasher::new();
