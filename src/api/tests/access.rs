@@ -127,6 +127,7 @@ pub(super) async fn world_with(has_authorizer: bool) -> World {
         expires_at: None,
         uses_left: None,
         login_lifetime: None,
+        sponsor: None,
         used: 0,
         grant: None,
     };
@@ -373,6 +374,7 @@ async fn metrics_require_an_operator_or_a_metrics_token() {
             expires_at: expires_ms.map(nodectl_model::time::Timestamp::from_unix_ms),
             uses_left: None,
             login_lifetime: None,
+            sponsor: None,
             used: 0,
             grant: None,
         };

@@ -87,7 +87,8 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
             format!("Created tenant {name}.")
         }
         "tenant-quota" => {
-            let request = v1::SetQuotaRequest { name: name.clone(), quota: Some(quota(context)?) };
+            let request =
+                v1::SetQuotaRequest { name: name.clone(), quota: Some(quota(context)?), replaces_all: false };
             client.write::<()>("Tenants/SetQuota", request).await?;
             format!("Set the quota of {name}.")
         }
@@ -215,5 +216,6 @@ fn quota(context: &Context) -> Result<v1::Quota, Status> {
         cpu_milli: limit("cpu", MILLI_PER_CORE)?,
         memory_bytes: limit("memory", BYTES_PER_GB)?,
         instances: limit("instances", 1.0)?,
+        ..v1::Quota::default()
     })
 }

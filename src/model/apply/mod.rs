@@ -197,6 +197,8 @@ impl ClusterState {
                 Ok(Reply::Done)
             }
             Action::SetImage { tenant, name, image } => {
+                self.check_image_quota(tenant, (name.as_str(), image), 0)?;
+                self.note_unnamed_image(tenant, name);
                 fx.event(
                     EventKind::ImageChanged,
                     None,
@@ -208,6 +210,7 @@ impl ClusterState {
                 Ok(Reply::Done)
             }
             Action::RemoveImage { tenant, name } => {
+                self.note_unnamed_image(tenant, name);
                 if self.images.remove(&(tenant.clone(), name.clone())).is_none() {
                     return Err(Rejection::NotFound(format!(
                         "there is no image {name}: see `nodectl image ls`"

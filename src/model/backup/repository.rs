@@ -122,6 +122,9 @@ pub struct Repository {
     pub upkeep_failure: Option<Failure>,
     /// Describes backups that are damaged or have vanished, until a verification passes.
     pub damage: String,
+    /// When its tenant was found to be removed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub orphaned_at_ms: Option<u64>,
 }
 
 impl Repository {
@@ -139,11 +142,15 @@ impl ClusterState {
 
     /// An empty status if the subject has no repository in this store.
     pub fn repository(&self, store: &Store, subject: &Subject) -> Repository {
-        let (path, store_id) = (self.repository_path(subject), store.id());
-        let key = format!("{REPOSITORIES}{path}");
+        Repository { subject: subject.clone(), ..self.repository_at(store, &self.repository_path(subject)) }
+    }
+
+    /// As [`Self::repository`], but without a subject, which the repositories of a removed tenant lack.
+    pub fn repository_at(&self, store: &Store, path: &str) -> Repository {
+        let (key, store_id) = (format!("{REPOSITORIES}{path}"), store.id());
         let stored = self.setting(&key).and_then(|setting| setting.json::<Repository>());
         let stored = stored.filter(|stored| stored.store_id == store_id).unwrap_or_default();
-        Repository { version: self.setting_version(&key), subject: subject.clone(), path, store_id, ..stored }
+        Repository { version: self.setting_version(&key), path: path.to_owned(), store_id, ..stored }
     }
 
     /// The paths of the repositories that have a record.

@@ -7,7 +7,8 @@ use crate::state::ClusterState;
 use std::fmt::Write;
 
 /// The settings that people change and apps depend on. Others, such as task records, change all the time.
-const SETTING_AREAS: [&str; 3] = [crate::tenant::PREFIX, "network/", "ingress/cert/"];
+const SETTING_AREAS: [&str; 4] =
+    [crate::tenant::PREFIX, crate::tenant::self_service::POLICY, "network/", "ingress/cert/"];
 
 impl ClusterState {
     /// A short hash of the apps, their current releases, volumes, config, secrets and the recovery key.

@@ -131,6 +131,7 @@ impl ClusterState {
             memberships,
             external: Some(external.clone()),
             ended_sessions: kept.as_ref().map(|kept| kept.ended_sessions.clone()).unwrap_or_default(),
+            sponsor: None,
         };
 
         if kept.map_or(login.rights(self.now).is_some(), |kept| kept.memberships != login.memberships) {

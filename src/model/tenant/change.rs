@@ -3,6 +3,7 @@
 
 use super::quota::Quota;
 use super::rights::Role;
+use super::self_service::{Account, name_reuse};
 use super::{PREFIX, Tenant};
 use crate::ClusterState;
 use crate::apply::Effects;
@@ -21,6 +22,11 @@ pub enum TenantChange {
     Create {
         tenant: TenantName,
         quota: Quota,
+    },
+    /// Creates a tenant under the self-service policy, with the login `user` as its owner.
+    CreateOwn {
+        tenant: TenantName,
+        user: u128,
     },
     SetQuota {
         tenant: TenantName,
@@ -71,7 +77,8 @@ impl ClusterState {
         change: &TenantChange,
     ) -> Result<Reply, Rejection> {
         match change {
-            TenantChange::Create { tenant, quota } => self.create_tenant(fx, tenant, *quota),
+            TenantChange::Create { tenant, quota } => self.create_tenant(fx, tenant, *quota, None),
+            TenantChange::CreateOwn { tenant, user } => self.create_own_tenant(fx, tenant, *user),
             TenantChange::SetQuota { tenant, quota } => self.set_quota(fx, tenant, *quota),
             TenantChange::Remove { tenant } => self.remove_tenant(fx, tenant),
             TenantChange::Join { user, token, secret_hash } => {
@@ -116,11 +123,12 @@ impl ClusterState {
         tenant.map_or(Ok(()), |tenant| self.require_tenant(tenant))
     }
 
-    fn create_tenant(
+    pub(super) fn create_tenant(
         &mut self,
         fx: &mut Effects<'_>,
         name: &TenantName,
         quota: Quota,
+        creator: Option<Account>,
     ) -> Result<Reply, Rejection> {
         if self.has_tenant(name) {
             return Err(Rejection::Conflict(format!("tenant {name} exists already")));
@@ -133,7 +141,8 @@ impl ClusterState {
 
         // A settings write that raced with the removal of an earlier tenant must not be inherited.
         let mut changes = self.tenant_setting_removals(name);
-        changes.push(record(name, &Tenant { quota, created_at_ms: Some(fx.command.at.unix_ms) }));
+        changes.push(name_reuse(name));
+        changes.push(record(name, &Tenant { quota, created_at_ms: Some(fx.command.at.unix_ms), creator }));
         self.change_settings(&changes)?;
         self.touch_setting_users(fx, &changes);
         fx.event(EventKind::AccessChanged, None, name.to_string(), format!("tenant {name} created"));

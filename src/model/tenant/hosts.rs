@@ -111,6 +111,20 @@ impl ClusterState {
         })
     }
 
+    /// Whether `TENANT.DOMAIN` or a host under it is in use, so that a tenant of this name would sit beside it.
+    pub(super) fn is_subdomain_in_use(&self, tenant: &TenantName) -> bool {
+        let domain = IngressOption::Domain.get(self);
+        let mut hosts: Vec<String> = self.claims(|_| true).into_iter().map(|(_, host)| host).collect();
+        hosts.extend(self.dashboard_address().map(|dashboard| dashboard.host));
+        let default = TenantName::default_tenant();
+        hosts.extend(self.apps_of(&default).flat_map(|app| default_hosts(&app.key, domain)));
+
+        domains(domain).any(|domain| {
+            let subdomain = format!("{tenant}.{domain}");
+            hosts.iter().any(|host| *host == subdomain || is_under(host, &subdomain))
+        })
+    }
+
     /// Another tenant's route can be older than the tenant that its host is now reserved for.
     fn check_default_hosts(
         &self,

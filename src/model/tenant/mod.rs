@@ -4,14 +4,17 @@ pub mod change;
 mod dashboard_host;
 pub(crate) mod handover;
 pub mod hosts;
+mod images;
 pub mod network;
 mod owners;
 pub mod quota;
 mod removal;
 pub mod reservation;
 pub mod rights;
+pub mod self_service;
 mod tasks;
 mod users;
+mod volumes;
 
 use super::ClusterState;
 use super::app::App;
@@ -31,6 +34,9 @@ pub struct Tenant {
     pub quota: quota::Quota,
     /// `None` for the default tenant. Older records of this name belong to a removed tenant.
     pub created_at_ms: Option<u64>,
+    /// `None` unless a user created it through self-service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub creator: Option<self_service::Account>,
 }
 
 impl ClusterState {

@@ -102,6 +102,7 @@ mod tests {
             used: 0,
             grant: Some(Grant { tenant: TenantName::default_tenant(), role: Role::Owner, app: None }),
             login_lifetime,
+            sponsor: None,
         };
         assert!(apply(state, Action::CreateToken(token)));
     }

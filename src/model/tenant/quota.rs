@@ -1,4 +1,4 @@
-//! Quotas: limits on the CPU, memory and instances that a tenant reserves.
+//! Quotas: limits on a tenant's CPU, memory, instances, builds, images and volumes.
 //!
 //! A command is refused if it raises an app's reservation and leaves the tenant over a limit. A
 //! tenant that is over a lowered limit can therefore always shrink or redeploy. `reservation.rs`
@@ -8,19 +8,31 @@ use super::reservation::Reservation;
 use crate::ClusterState;
 use crate::app::App;
 use crate::app::autoscale::{Autoscaled, AutoscaledProcess};
+use crate::app::trash::VolumeChange;
 use crate::apply::Effects;
+use crate::cluster::Maintenance;
 use crate::command::{Action, Rejection, Reply, Touched};
 use crate::ids::{AppKey, TenantName};
 use crate::resources::{Bytes, Cpu};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// `None` is no limit.
+/// `None` is no limit. The limits of feature level 3 are stored only if set, so that every version writes the
+/// same record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quota {
     pub cpu_milli: Option<u64>,
     pub memory_bytes: Option<u64>,
     pub instances: Option<u64>,
+    /// At the same time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub builds: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image_bytes: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volumes: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume_bytes: Option<u64>,
 }
 
 /// One limited resource.
@@ -29,26 +41,61 @@ struct Dimension {
     limit: fn(&Quota) -> Option<u64>,
     amount: fn(&Reservation) -> u64,
     format: fn(u64) -> String,
+    /// How a member frees some of it.
+    remedy: &'static str,
 }
 
-const DIMENSIONS: [Dimension; 3] = [
+const SCALE_DOWN: &str = "Scale down or stop an app";
+
+const DIMENSIONS: [Dimension; 7] = [
     Dimension {
         name: "CPU",
         limit: |quota| quota.cpu_milli,
         amount: |reservation| reservation.cpu_milli,
         format: |milli| Cpu(milli).to_string(),
+        remedy: SCALE_DOWN,
     },
     Dimension {
         name: "memory",
         limit: |quota| quota.memory_bytes,
         amount: |reservation| reservation.memory_bytes,
         format: |bytes| Bytes(bytes).to_string(),
+        remedy: SCALE_DOWN,
     },
     Dimension {
         name: "instance",
         limit: |quota| quota.instances,
         amount: |reservation| reservation.instances,
         format: |count| count.to_string(),
+        remedy: SCALE_DOWN,
+    },
+    Dimension {
+        name: "build",
+        limit: |quota| quota.builds,
+        amount: |reservation| reservation.builds,
+        format: |count| count.to_string(),
+        remedy: "Wait for a build to end or cancel it (see `nodectl build ls`)",
+    },
+    Dimension {
+        name: "image",
+        limit: |quota| quota.image_bytes,
+        amount: |reservation| reservation.image_bytes,
+        format: |bytes| Bytes(bytes).to_string(),
+        remedy: "Remove unused images with `nodectl image rm`",
+    },
+    Dimension {
+        name: "volume",
+        limit: |quota| quota.volumes,
+        amount: |reservation| reservation.volumes,
+        format: |count| count.to_string(),
+        remedy: "Delete unused volumes with `nodectl volume rm`",
+    },
+    Dimension {
+        name: "volume size",
+        limit: |quota| quota.volume_bytes,
+        amount: |reservation| reservation.volume_bytes,
+        format: |bytes| Bytes(bytes).to_string(),
+        remedy: "Lower a volume's size, or delete data or volumes (see `nodectl volume ls`)",
     },
 ];
 
@@ -59,17 +106,53 @@ impl Quota {
 
     /// `1 GB of its memory quota of 4 GB`, for each limit.
     pub fn describe_usage(&self, used: Reservation) -> String {
-        let describe = |Dimension { name, limit, amount, format }: &Dimension| {
+        let describe = |Dimension { name, limit, amount, format, .. }: &Dimension| {
             Some(format!("{} of its {name} quota of {}", format(amount(&used)), format(limit(self)?)))
         };
         DIMENSIONS.iter().filter_map(describe).collect::<Vec<_>>().join(", ")
     }
 
+    /// Whether it has a limit that needs feature level 3.
+    pub fn limits_builds_or_storage(&self) -> bool {
+        self.builds.or(self.image_bytes).or(self.volumes).or(self.volume_bytes).is_some()
+    }
+
+    /// Describes each limit that `used` is above, with the way to get below it.
+    pub fn describe_overruns(&self, used: Reservation) -> Vec<String> {
+        let describe = |Dimension { name, limit, amount, format, remedy }: &Dimension| {
+            let (limit, used) = (limit(self)?, amount(&used));
+            (used > limit).then(|| {
+                format!("the {name} quota is {}, with {} in use. {remedy}", format(limit), format(used))
+            })
+        };
+        DIMENSIONS.iter().filter_map(describe).collect()
+    }
+
+    /// Refuses a `request` that does not fit on top of `used`. `subject` is such as `app shop`.
+    pub(super) fn check(
+        &self,
+        tenant: &TenantName,
+        subject: &str,
+        used: Reservation,
+        request: Reservation,
+    ) -> Result<(), Rejection> {
+        let Some(excess) = self.excess(used, request) else { return Ok(()) };
+        let is_exceeded = |Dimension { limit, amount, .. }: &&Dimension| {
+            limit(self).is_some_and(|limit| exceeds(limit, amount(&used), amount(&request)))
+        };
+        let remedy = DIMENSIONS.iter().find(is_exceeded).map_or(SCALE_DOWN, |dimension| dimension.remedy);
+
+        Err(Rejection::Conflict(format!(
+            "{subject} would exceed the quota of tenant {tenant}: {excess}. {remedy}, or ask an administrator to \
+             raise the quota"
+        )))
+    }
+
     /// Describes each limit that `request` would exceed on top of `used`; `None` if it fits.
     fn excess(&self, used: Reservation, request: Reservation) -> Option<String> {
-        let describe = |Dimension { name, limit, amount, format }: &Dimension| {
+        let describe = |Dimension { name, limit, amount, format, .. }: &Dimension| {
             let (limit, used, request) = (limit(self)?, amount(&used), amount(&request));
-            (request > 0 && used.saturating_add(request) > limit).then(|| {
+            exceeds(limit, used, request).then(|| {
                 format!(
                     "the {name} quota is {}, with {} in use and {} more requested",
                     format(limit),
@@ -82,6 +165,10 @@ impl Quota {
         let exceeded: Vec<String> = DIMENSIONS.iter().filter_map(describe).collect();
         (!exceeded.is_empty()).then(|| exceeded.join("; "))
     }
+}
+
+fn exceeds(limit: u64, used: u64, request: u64) -> bool {
+    request > 0 && used.saturating_add(request) > limit
 }
 
 /// `CPU limit 2, memory limit 4 GB`, or `unlimited`.
@@ -110,24 +197,24 @@ impl ClusterState {
         let before = self.clone();
         let reply = act(self, fx)?;
         let is_release = matches!(command.action, Action::Deploy { .. } | Action::Rollback { .. });
-        let request = self.growth_since(&before, key, is_release);
-        let quota = before.tenant(&key.tenant).quota;
-        let Some(excess) = quota.excess(before.tenant_usage(&key.tenant), request) else { return Ok(reply) };
-        *self = before;
-        fx.touched = Touched::default();
+        let mut request = self.growth_since(&before, key, is_release);
+        if matches!(command.action, Action::Rollback { .. }) {
+            request = for_rollback(request);
+        }
 
-        Err(Rejection::Conflict(format!(
-            "app {key} would exceed the quota of tenant {}: {excess}. Scale down or stop an app, or ask an \
-             administrator to raise the quota",
-            key.tenant
-        )))
+        let (tenant, quota) = (&key.tenant, before.tenant(&key.tenant).quota);
+        let checked = quota.check(tenant, &format!("app {key}"), before.tenant_usage(tenant), request);
+        if checked.is_err() {
+            *self = before;
+            fx.touched = Touched::default();
+        }
+        checked.map(|()| reply)
     }
 
-    /// Whether the tenant's quota allows replacing the stored app with `changed`.
+    /// Whether the tenant's quota allows reverting the stored app to `changed`.
     pub(crate) fn fits_quota(&self, changed: &App) -> bool {
         let tenant = &changed.key.tenant;
-        let reserved = self.app(&changed.key).map(|app| self.app_reservation(app)).unwrap_or_default();
-        let growth = self.app_reservation(changed).minus(reserved);
+        let growth = for_rollback(self.app_reservation(changed).minus(self.reservation_of(&changed.key)));
         self.tenant(tenant).quota.excess(self.tenant_usage(tenant), growth).is_none()
     }
 
@@ -185,8 +272,7 @@ impl ClusterState {
 
     /// The amounts that the app reserves now and did not reserve `before`.
     fn growth_since(&self, before: &Self, key: &AppKey, is_release: bool) -> Reservation {
-        let reserved =
-            |state: &Self| state.app(key).map(|app| state.app_reservation(app)).unwrap_or_default();
+        let reserved = |state: &Self| state.reservation_of(key);
         let growth = reserved(self).minus(reserved(before));
         if !is_release {
             return growth;
@@ -198,6 +284,16 @@ impl ClusterState {
             |state: &Self| state.app(key).map(|app| state.release_command_need(app)).unwrap_or_default();
         growth.max(command(self).where_above(command(before)).minus(reserved(before)))
     }
+
+    /// An app that does not exist may have volumes.
+    fn reservation_of(&self, key: &AppKey) -> Reservation {
+        self.app(key).map_or_else(|| self.volume_reservation(key, None), |app| self.app_reservation(app))
+    }
+}
+
+/// A rollback may bring back the larger `size` of volumes that exist, since that adds no data.
+fn for_rollback(growth: Reservation) -> Reservation {
+    if growth.volumes == 0 { Reservation { volume_bytes: 0, ..growth } } else { growth }
 }
 
 /// The app whose reservation the command may raise. The autoscaler checks each decision itself.
@@ -209,6 +305,13 @@ fn growing_app(action: &Action) -> Option<&AppKey> {
         | Action::ResumeAutoscaling { app, .. }
         | Action::SetStopped { app, stopped: false }
         | Action::SetTraffic { app, .. } => Some(app),
+        Action::Maintain(Maintenance::BindVolume { record, .. }) => Some(&record.key.app),
+        Action::Maintain(Maintenance::ChangeVolumes(change)) => match change {
+            VolumeChange::Undelete { selection, .. } => Some(&selection.app),
+            VolumeChange::Overwrite { record, .. } => Some(&record.key.app),
+            VolumeChange::Restore(records) => records.first().map(|record| &record.key.app),
+            _ => None,
+        },
         _ => None,
     }
 }

@@ -13,6 +13,9 @@ use crate::task::{State, job};
 /// The settings areas whose keys are `AREA/TENANT` or start with `AREA/TENANT/`.
 const AREAS: &[&str] = &[
     PREFIX,
+    super::images::UNNAMED,
+    super::volumes::MEASUREMENTS,
+    super::self_service::ALERT_RECEIVERS,
     job::STATE_PREFIX,
     job::ACTIVE_PREFIX,
     job::HISTORY_PREFIX,
@@ -47,8 +50,9 @@ impl ClusterState {
         name: &TenantName,
     ) -> Result<Reply, Rejection> {
         self.check_removable(name)?;
-        let changes = self.tenant_setting_removals(name);
+        let (creator, changes) = (self.tenant(name).creator, self.tenant_setting_removals(name));
         self.change_settings(&changes)?;
+        self.retire_tenant_name(name, creator);
         self.touch_setting_users(fx, &changes);
         self.purge_tenant_trash(fx, name);
         remove_where(&mut self.images, |(tenant, _), _| tenant == name);

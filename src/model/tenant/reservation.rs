@@ -1,4 +1,4 @@
-//! The CPU, memory and instances that count against a quota.
+//! The amounts that count against a quota. `images.rs`, `volumes.rs` and `tasks.rs` have their own shares.
 //!
 //! An app reserves its desired state, not its running instances, so that no rollout or replacement
 //! stalls on a quota. During a deployment it reserves the larger of the old and the new release.
@@ -16,6 +16,10 @@ pub struct Reservation {
     pub cpu_milli: u64,
     pub memory_bytes: u64,
     pub instances: u64,
+    pub builds: u64,
+    pub image_bytes: u64,
+    pub volumes: u64,
+    pub volume_bytes: u64,
 }
 
 impl Reservation {
@@ -25,6 +29,7 @@ impl Reservation {
             cpu_milli: process.cpu_milli.saturating_mul(instances),
             memory_bytes: process.memory_bytes.saturating_mul(instances),
             instances,
+            ..Self::default()
         }
     }
 
@@ -51,6 +56,10 @@ impl Reservation {
             cpu_milli: operation(self.cpu_milli, other.cpu_milli),
             memory_bytes: operation(self.memory_bytes, other.memory_bytes),
             instances: operation(self.instances, other.instances),
+            builds: operation(self.builds, other.builds),
+            image_bytes: operation(self.image_bytes, other.image_bytes),
+            volumes: operation(self.volumes, other.volumes),
+            volume_bytes: operation(self.volume_bytes, other.volume_bytes),
         }
     }
 }
@@ -65,11 +74,16 @@ impl ClusterState {
     #[doc(hidden)]
     pub fn tenant_usage(&self, tenant: &TenantName) -> Reservation {
         let apps: Reservation = self.apps_of(tenant).map(|app| self.app_reservation(app)).sum();
-        apps.plus(self.task_reservation(tenant))
+        let images = Reservation { image_bytes: self.image_usage(tenant, None), ..Reservation::default() };
+        apps.plus(self.task_reservation(tenant)).plus(self.orphaned_volume_reservation(tenant)).plus(images)
     }
 
     /// The most that the app needs in any state that it can reach without another checked command.
     pub(super) fn app_reservation(&self, app: &App) -> Reservation {
+        self.instance_reservation(app).plus(self.volume_reservation(&app.key, Some(app)))
+    }
+
+    fn instance_reservation(&self, app: &App) -> Reservation {
         if app.stopped {
             return Reservation::default();
         }
@@ -109,7 +123,7 @@ impl ClusterState {
         processes.map(|(name, spec)| Reservation::of(spec, share(self.reserved_count(app, name, spec)))).sum()
     }
 
-    fn reserved_count(&self, app: &App, name: &ProcessName, spec: &ProcessSpec) -> u32 {
+    pub(super) fn reserved_count(&self, app: &App, name: &ProcessName, spec: &ProcessSpec) -> u32 {
         // Nodes that are down or cordoned count too, because they can return at any time.
         let placement = &spec.placement;
         let nodes = self.nodes.values().filter(|node| {

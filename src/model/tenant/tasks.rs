@@ -1,5 +1,5 @@
 //! Running one-off commands and job tasks, which count against their tenant's quota. Each takes one
-//! instance and its memory. Tasks reserve no CPU, and builds reserve nothing.
+//! instance and its memory. Tasks reserve no CPU, and builds are only counted.
 
 use super::reservation::Reservation;
 use crate::ClusterState;
@@ -13,7 +13,11 @@ const TASKS: &str = "task/";
 
 impl Reservation {
     pub fn of_task(memory_bytes: u64) -> Self {
-        Self { cpu_milli: 0, memory_bytes, instances: 1 }
+        Self { memory_bytes, instances: 1, ..Self::default() }
+    }
+
+    fn of_build() -> Self {
+        Self { builds: 1, ..Self::default() }
     }
 }
 
@@ -31,6 +35,11 @@ impl ClusterState {
             if task.kind == Kind::Run {
                 let need = Reservation::of_task(task.reserved_bytes());
                 self.check_task_quota(&tenant, Reservation::default(), need).map_err(Rejection::Conflict)?;
+            }
+
+            let quota = self.tenant(&tenant).quota;
+            if task.kind == Kind::Build && quota.builds.is_some() {
+                quota.check(&tenant, "the build", self.task_reservation(&tenant), Reservation::of_build())?;
             }
         }
 
@@ -50,8 +59,12 @@ impl ClusterState {
     pub(super) fn task_reservation(&self, tenant: &TenantName) -> Reservation {
         let mut total = Reservation::default();
         for (_, task) in self.task_records_of(tenant) {
-            if task.kind == Kind::Run && task.observed_state(self) == State::Running {
-                total = total.plus(Reservation::of_task(task.reserved_bytes()));
+            match (task.kind, task.observed_state(self)) {
+                (Kind::Run, State::Running) => {
+                    total = total.plus(Reservation::of_task(task.reserved_bytes()))
+                }
+                (Kind::Build, State::Running) => total = total.plus(Reservation::of_build()),
+                _ => {}
             }
         }
 

@@ -168,7 +168,7 @@ impl ClusterState {
         }
     }
 
-    fn user(&self, id: u128) -> Result<Operator, Rejection> {
+    pub(super) fn user(&self, id: u128) -> Result<Operator, Rejection> {
         let user = self.operators.get(&id).map(|user| Operator::clone(user));
         user.ok_or_else(|| Rejection::NotFound(format!("there is no user {id:032x}: see `nodectl user ls`")))
     }

@@ -3,6 +3,7 @@
 use super::{Error, Within, hex_u128, list, ms, timestamp};
 use crate::v1;
 use nodectl_model::cluster::members::{Operator, RequestedRole, Timing, Token, TokenKind};
+use nodectl_model::tenant::self_service::Account;
 
 impl From<&Token> for v1::Token {
     fn from(token: &Token) -> Self {
@@ -17,6 +18,7 @@ impl From<&Token> for v1::Token {
             used: token.used,
             grant: token.grant.as_ref().map(Into::into),
             login_lifetime_s: token.login_lifetime.map(|lifetime| lifetime.as_secs()),
+            sponsor: token.sponsor.map(|account| account.0),
         }
     }
 }
@@ -35,6 +37,7 @@ impl TryFrom<v1::Token> for Token {
             used: token.used,
             grant: token.grant.map(TryInto::try_into).transpose().within("grant")?,
             login_lifetime: token.login_lifetime_s.map(std::time::Duration::from_secs),
+            sponsor: token.sponsor.map(Account),
         })
     }
 }
@@ -79,6 +82,7 @@ impl From<&Operator> for v1::Operator {
                 .map(|all| v1::Memberships { items: all.iter().map(Into::into).collect() }),
             external: operator.external.as_ref().map(Into::into),
             ended_sessions: operator.ended_sessions.clone(),
+            sponsor: operator.sponsor.map(|account| account.0),
         }
     }
 }
@@ -94,6 +98,7 @@ impl TryFrom<v1::Operator> for Operator {
             memberships: operator.memberships.map(|all| list(all.items, "memberships")).transpose()?,
             external: operator.external.map(Into::into),
             ended_sessions: operator.ended_sessions,
+            sponsor: operator.sponsor.map(Account),
         })
     }
 }

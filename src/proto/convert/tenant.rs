@@ -4,7 +4,7 @@ use super::members::hash;
 use super::{Error, hex_u128, known, name, required};
 use crate::v1;
 use crate::v1::tenant_change::{
-    Authentication, Kind, Limits, Redemption, RoleChange, SessionEnd, UserRemoval,
+    Authentication, Kind, Limits, OwnCreation, Redemption, RoleChange, SessionEnd, UserRemoval,
 };
 use nodectl_model::ids::{AppName, TenantName};
 use nodectl_model::sign_in::{External, Profile};
@@ -91,20 +91,25 @@ impl From<v1::ExternalIdentity> for External {
 }
 
 impl From<Quota> for v1::Quota {
-    fn from(Quota { cpu_milli, memory_bytes, instances }: Quota) -> Self {
-        Self { cpu_milli, memory_bytes, instances }
+    fn from(quota: Quota) -> Self {
+        let Quota { cpu_milli, memory_bytes, instances, builds, image_bytes, volumes, volume_bytes } = quota;
+        Self { cpu_milli, memory_bytes, instances, builds, image_bytes, volumes, volume_bytes }
     }
 }
 
 impl From<v1::Quota> for Quota {
-    fn from(v1::Quota { cpu_milli, memory_bytes, instances }: v1::Quota) -> Self {
-        Self { cpu_milli, memory_bytes, instances }
+    fn from(quota: v1::Quota) -> Self {
+        let v1::Quota { cpu_milli, memory_bytes, instances, builds, image_bytes, volumes, volume_bytes } =
+            quota;
+        Self { cpu_milli, memory_bytes, instances, builds, image_bytes, volumes, volume_bytes }
     }
 }
 
 impl From<Reservation> for v1::QuotaUsage {
-    fn from(Reservation { cpu_milli, memory_bytes, instances }: Reservation) -> Self {
-        Self { cpu_milli, memory_bytes, instances }
+    fn from(usage: Reservation) -> Self {
+        let Reservation { cpu_milli, memory_bytes, instances, builds, image_bytes, volumes, volume_bytes } =
+            usage;
+        Self { cpu_milli, memory_bytes, instances, builds, image_bytes, volumes, volume_bytes }
     }
 }
 
@@ -116,6 +121,9 @@ impl From<&TenantChange> for v1::TenantChange {
         };
         let kind = match change {
             TenantChange::Create { tenant, quota } => Kind::Create(limits(tenant, quota)),
+            TenantChange::CreateOwn { tenant, user } => {
+                Kind::CreateOwn(OwnCreation { tenant: tenant.to_string(), user_id: format!("{user:032x}") })
+            }
             TenantChange::SetQuota { tenant, quota } => Kind::SetQuota(limits(tenant, quota)),
             TenantChange::Remove { tenant } => Kind::Remove(tenant.to_string()),
             TenantChange::Join { user, token, secret_hash } => Kind::Join(Redemption {
@@ -162,6 +170,10 @@ impl TryFrom<v1::TenantChange> for TenantChange {
                 tenant: tenant(&limits.tenant)?,
                 quota: limits.quota.unwrap_or_default().into(),
             },
+            Kind::CreateOwn(creation) => Self::CreateOwn {
+                tenant: tenant(&creation.tenant)?,
+                user: hex_u128(&creation.user_id, "user_id")?,
+            },
             Kind::SetQuota(limits) => Self::SetQuota {
                 tenant: tenant(&limits.tenant)?,
                 quota: limits.quota.unwrap_or_default().into(),
@@ -203,7 +215,7 @@ mod tests {
     #[test]
     fn every_tenant_change_round_trips() {
         let tenant = || TenantName::new("billing").unwrap();
-        let quota = Quota { cpu_milli: Some(0), memory_bytes: None, instances: Some(3) };
+        let quota = Quota { cpu_milli: Some(0), instances: Some(3), volumes: Some(2), ..Quota::default() };
         let profile = Profile {
             issuer: "i".into(),
             subject: "s".into(),
@@ -215,6 +227,7 @@ mod tests {
         for change in [
             TenantChange::Create { tenant: tenant(), quota },
             TenantChange::SetQuota { tenant: tenant(), quota },
+            TenantChange::CreateOwn { tenant: tenant(), user: 7 },
             TenantChange::Remove { tenant: tenant() },
             TenantChange::Join { user: 7, token: "t".into(), secret_hash: [3; 32] },
             TenantChange::SetRole { user: u128::MAX, tenant: tenant(), role: Role::Deployer },

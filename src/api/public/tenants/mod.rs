@@ -60,7 +60,7 @@ impl v1::tenants_server::Tenants for Api {
         &self,
         request: Request<v1::SetQuotaRequest>,
     ) -> Result<Response<v1::SetQuotaReply>, Status> {
-        let v1::SetQuotaRequest { name, quota } = request.into_inner();
+        let v1::SetQuotaRequest { name, quota, .. } = request.into_inner();
         let quota = quota.unwrap_or_default().into();
         self.change_tenant(TenantChange::SetQuota { tenant: parse_name(&name)?, quota }).await?;
         Ok(Response::new(v1::SetQuotaReply {}))
@@ -157,5 +157,6 @@ fn tenant_view(state: &ClusterState, name: &TenantName, grant: Option<&Grant>) -
         apps: state.apps_of(name).count() as u32,
         created_at_ms: state.tenant_created_at(name).map(|at| at.unix_ms),
         grant: grant.map(Into::into),
+        is_self_service: state.tenant(name).creator.is_some(),
     }
 }

@@ -1,6 +1,7 @@
 //! Creates, lists and revokes tokens. Owners manage those of their tenant, and administrators all.
 
 use super::{addressed_tenant, caller_rights};
+use crate::auth::{self, Credential};
 use crate::public::cluster::members::servers;
 use crate::{Api, Fault};
 use bytes::Bytes;
@@ -12,6 +13,7 @@ use nodectl_model::command::Action;
 use nodectl_model::ids::AppName;
 use nodectl_model::tenant::change::TenantChange;
 use nodectl_model::tenant::rights::{Grant, Rights, Role};
+use nodectl_model::tenant::self_service::Account;
 use nodectl_pki::{Kind, Token};
 use nodectl_proto::{convert, v1};
 use std::time::Duration;
@@ -108,6 +110,7 @@ impl Api {
             used: 0,
             grant,
             login_lifetime,
+            sponsor: caller_account(&self.store.view().state),
         };
         self.store.propose(&self.by(), Action::CreateToken(record.clone())).await?;
 
@@ -169,6 +172,19 @@ fn resolve_grant(kind: TokenKind, requested: Option<v1::Grant>) -> Result<Option
     Ok(Some(grant))
 }
 
+/// The account that logins with a member's new token belong to. `None` for an administrator.
+fn caller_account(state: &ClusterState) -> Option<Account> {
+    let call = auth::current().filter(|call| call.rights != Rights::Administrator)?;
+    let account = match &call.credential {
+        Credential::Login(id) => state.operators.get(id).map(|user| user.account()),
+        Credential::Token(id) => state.tokens.get(id).map(|token| token.account()),
+        _ => None,
+    };
+
+    // Callers that were removed during the call share one account, so that none gains a new one.
+    (state.feature_level >= LEVEL_3).then_some(account.unwrap_or(Account(0)))
+}
+
 fn login_lifetime(
     kind: TokenKind,
     grant: Option<&Grant>,
@@ -194,7 +210,7 @@ fn token_view(state: &ClusterState, token: &Record) -> v1::TokenView {
     let operators = users.into_iter().map(|user| {
         // The user's other tokens and memberships may belong to other tenants.
         let mut view = v1::Operator { token_id: token.id.clone(), ..(&**user).into() };
-        (view.external, view.ended_sessions) = (None, Vec::new());
+        (view.external, view.ended_sessions, view.sponsor) = (None, Vec::new(), None);
         if let Some(memberships) = &mut view.memberships {
             memberships.items.retain(|membership| membership.token_id == token.id);
         }
@@ -204,5 +220,5 @@ fn token_view(state: &ClusterState, token: &Record) -> v1::TokenView {
 }
 
 fn without_hash(record: &Record) -> v1::Token {
-    v1::Token { secret_hash: Bytes::new(), ..record.into() }
+    v1::Token { secret_hash: Bytes::new(), sponsor: None, ..record.into() }
 }

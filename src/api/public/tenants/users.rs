@@ -187,6 +187,7 @@ mod tests {
             memberships: Some(Vec::new()),
             external: None,
             ended_sessions: Vec::new(),
+            sponsor: None,
         }
     }
 

@@ -102,6 +102,7 @@ impl World {
             expires_at: None,
             uses_left: None,
             login_lifetime: None,
+            sponsor: None,
             used: 0,
             grant,
         }));

@@ -107,6 +107,7 @@ impl TenantQuotaArguments {
             cpu_milli: self.cpu.map_or(quota.cpu_milli, |limit| limit.0),
             memory_bytes: self.memory.map_or(quota.memory_bytes, |limit| limit.0),
             instances: self.instances.map_or(quota.instances, |limit| limit.0),
+            ..quota
         }
     }
 }
@@ -169,7 +170,7 @@ async fn quota(args: TenantQuotaArguments, client: &Client) -> anyhow::Result<()
     let mut view = fetch_one(client, &args.name).await?;
     if args.cpu.or(args.memory).or(args.instances).is_some() {
         view.quota = Some(args.applied_to(view.quota.unwrap_or_default()));
-        let message = v1::SetQuotaRequest { name: args.name, quota: view.quota };
+        let message = v1::SetQuotaRequest { name: args.name, quota: view.quota, replaces_all: true };
         TenantsClient::new(client.channel().await?).set_quota(request(message)).await.map_err(from_status)?;
     }
     let tenant = views::Tenant::new(&view);

@@ -11,6 +11,7 @@ use crate::resources::Resources;
 use crate::sign_in::External;
 use crate::state::ClusterState;
 use crate::tenant::rights::{Grant, Membership};
+use crate::tenant::self_service::Account;
 use crate::time::Timestamp;
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,6 +64,9 @@ pub struct Token {
     pub grant: Option<Grant>,
     /// How long each membership that the token gives lasts. `None`: no expiry.
     pub login_lifetime: Option<Duration>,
+    /// The account of the member who created it. `None` for an administrator's token.
+    #[doc(hidden)]
+    pub sponsor: Option<Account>,
 }
 
 impl Token {
@@ -98,6 +102,9 @@ pub struct Operator {
     /// The browser sessions that the user has ended. A session is known by the time at which it expires.
     #[doc(hidden)]
     pub ended_sessions: Vec<u64>,
+    /// That of its token, which it may outlast.
+    #[doc(hidden)]
+    pub sponsor: Option<Account>,
 }
 
 /// The role that a joining node asks for.
@@ -372,6 +379,7 @@ impl ClusterState {
             memberships,
             external: None,
             ended_sessions: Vec::new(),
+            sponsor: self.tokens.get(token).and_then(|token| token.sponsor),
         };
 
         let name = made.label();

@@ -34,6 +34,7 @@ impl World {
             expires_at: Some(self.now.saturating_add(Duration::from_secs(60))),
             uses_left: uses,
             login_lifetime: None,
+            sponsor: None,
             used: 0,
             grant: None,
         };

@@ -154,6 +154,7 @@ fn token() -> impl Strategy<Value = Token> {
             expires_at,
             uses_left,
             login_lifetime: None,
+            sponsor: None,
             used,
             grant: None,
         },

@@ -129,6 +129,7 @@ impl Cluster {
             expires_at: None,
             uses_left: Some(1),
             login_lifetime: None,
+            sponsor: None,
             used: 0,
             grant: Some(Grant { tenant: name(tenant), role: Role::Viewer, app }),
         }))
@@ -258,8 +259,7 @@ fn a_role_changes_in_one_tenant_and_keeps_its_app_limit() {
 
 #[test]
 fn quota_error_reports_limit_usage_and_request() {
-    let mut cluster =
-        Cluster::new(Quota { cpu_milli: Some(1000), memory_bytes: Some(1000 * MB), instances: Some(3) });
+    let mut cluster = Cluster::new(Quota { cpu_milli: Some(1000), instances: Some(3), ..memory(1000) });
     cluster.deploy("shop", "count = 2\nmemory = '300MB'\ncpu = '250m'").unwrap();
 
     for (lines, reason) in [
