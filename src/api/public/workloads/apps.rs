@@ -212,7 +212,7 @@ impl v1::apps_server::Apps for Api {
         };
         let app = self.find(read_view).await?;
         let action = Action::Restart { app: app.clone(), process: target.process, slot: target.slot };
-        let waiting = super::capacity::check_restart(self.store.view().state, &app, &action).await?;
+        let waiting = super::capacity::check_restart(&self.store.view().state, &app, &action).await?;
         let reply = self.change(action).await?;
 
         let postponed = nodectl_scheduler::explain::postponed(&self.store.view().state, &app);

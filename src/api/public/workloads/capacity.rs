@@ -94,11 +94,16 @@ pub(crate) fn describe_unplaced(state: &ClusterState, unplaced: &Unplaced) -> St
 /// Refuses a restart that lacks the capacity to finish. Returns the replacements that wait for something
 /// else, such as a cordoned node.
 pub(crate) async fn check_restart(
-    state: ClusterState,
+    state: &ClusterState,
     app: &AppKey,
     restart: &Action,
 ) -> Result<Vec<Unplaced>, Fault> {
-    let (key, restart) = (app.clone(), restart.clone());
+    // Nothing has to be replaced, so the simulation of the whole cluster and its thread are not needed.
+    if state.instances_of(app).next().is_none() {
+        return Ok(Vec::new());
+    }
+
+    let (state, key, restart) = (state.clone(), app.clone(), restart.clone());
     let blocked = tokio::task::spawn_blocking(move || blocked_restarts(&state, &key, restart))
         .await
         .map_err(|error| Fault::Internal(error.to_string()))?;
