@@ -173,7 +173,7 @@ impl Api {
     /// Looks up the target of a change in the local state, and falls back to a linearizable read if that
     /// fails. Only for changes that `apply` validates again, against the latest state.
     async fn find<T>(&self, read_view: impl Fn(&View) -> Result<T, Fault>) -> Result<T, Fault> {
-        match read_view(&self.store.view()) {
+        match read_view(&self.store.shared_view()) {
             Ok(found) => Ok(found),
             Err(_) => read_view(&self.view(false).await?),
         }

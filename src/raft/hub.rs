@@ -42,7 +42,7 @@ pub(super) struct Hub {
 
 #[derive(Default)]
 struct Inner {
-    view: View,
+    view: Arc<View>,
     /// Index of the last applied entry of any kind.
     applied: u64,
     /// Callers waiting for an entry to be applied, by log index.
@@ -59,7 +59,7 @@ struct Inner {
 
 impl Hub {
     pub fn new(view: View) -> Self {
-        let inner = Inner { view, moved_at: Some(Instant::now()), ..Inner::default() };
+        let inner = Inner { view: Arc::new(view), moved_at: Some(Instant::now()), ..Inner::default() };
         Self { inner: Arc::new(Mutex::new(inner)), wake: watch::Sender::new(0) }
     }
 
@@ -68,6 +68,10 @@ impl Hub {
     }
 
     pub fn view(&self) -> View {
+        View::clone(&self.shared_view())
+    }
+
+    pub fn shared_view(&self) -> Arc<View> {
         self.inner().view.clone()
     }
 
@@ -84,6 +88,7 @@ impl Hub {
 
     /// Publishes the view after a batch was applied.
     pub fn publish(&self, view: View, touched: &Touched) {
+        let view = Arc::new(view);
         let mut inner = self.inner();
         for slot in inner.watchers.values_mut() {
             merge(slot.get_or_insert_default(), touched);
@@ -95,7 +100,8 @@ impl Hub {
             inner.rewound_at = inner.moved_at;
         }
 
-        inner.view = view;
+        // Freeing the old view can take a while, and readers must not wait for that.
+        let _old = std::mem::replace(&mut inner.view, view);
         drop(inner);
         self.wake.send_modify(|n| *n += 1);
     }
@@ -211,7 +217,9 @@ impl Subscription {
                 let pending = inner.watchers.get_mut(&self.id).and_then(Option::take);
                 if let Some(touched) = pending {
                     self.next = Some(tokio::time::Instant::now() + VIEWS_EVERY);
-                    return Ok((inner.view.clone(), touched));
+                    let view = inner.view.clone();
+                    drop(inner);
+                    return Ok((View::clone(&view), touched));
                 }
                 if inner.closed {
                     return Err(Closed);

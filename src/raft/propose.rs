@@ -153,7 +153,8 @@ impl Handle {
     /// Runs before forwarding, because the leader may be the outdated server. The level never falls,
     /// so a stale view can only refuse too much.
     fn check_feature_level(&self, command: &Encoded) -> Result<(), ProposeError> {
-        let state = self.view().state;
+        let view = self.shared_view();
+        let state = &view.state;
         if state.feature_level < features::NEWEST
             && let Some(member) = levels::first_above(command.bytes(), state.feature_level.max(1))
         {

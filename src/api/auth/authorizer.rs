@@ -83,8 +83,9 @@ impl Authorizer {
             }))
         };
 
-        let state = self.store.view().state;
-        let call = read(&state)?;
+        let view = self.store.shared_view();
+        let state = &view.state;
+        let call = read(state)?;
         let passes = |call: &Call| state.has_tenant(&call.tenant) && call.check_tenant(&call.tenant).is_ok();
         if call.as_ref().is_some_and(passes) {
             return Ok(call);
@@ -98,7 +99,7 @@ impl Authorizer {
 
     /// The current rights of `principal`. `None` once it is revoked or has expired.
     pub(crate) fn rights_of(&self, principal: &Principal) -> Option<Rights> {
-        self.identify(&self.store.view().state, principal).map(|(_, rights)| rights)
+        self.identify(&self.store.shared_view().state, principal).map(|(_, rights)| rights)
     }
 
     fn identify(&self, state: &ClusterState, principal: &Principal) -> Option<(String, Rights)> {

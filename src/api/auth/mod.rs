@@ -171,7 +171,7 @@ pub(crate) fn tenant(name: &str) -> Result<TenantName, Fault> {
         context().ok_or_else(|| Fault::Internal("the caller of this request is unknown".into()))?;
     let tenant = if name.is_empty() { call.tenant.clone() } else { parse_tenant(name)? };
     call.check_tenant(&tenant)?;
-    if !tenant.is_default() && store.is_some_and(|store| !store.view().state.has_tenant(&tenant)) {
+    if !tenant.is_default() && store.is_some_and(|store| !store.shared_view().state.has_tenant(&tenant)) {
         return Err(Fault::NotFound(format!("there is no tenant {tenant}: see `nodectl tenant ls`")));
     }
 

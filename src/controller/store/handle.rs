@@ -7,6 +7,7 @@ use nodectl_model::ids::RaftId;
 use nodectl_model::resources::Bytes;
 use nodectl_model::time::Timestamp;
 use nodectl_raft::{Handle, ProposeError, ReadError, Subscription, View};
+use std::sync::Arc;
 
 #[tonic::async_trait]
 impl Store for Handle {
@@ -54,6 +55,10 @@ impl Store for Handle {
 
     fn view(&self) -> View {
         Handle::view(self)
+    }
+
+    fn shared_view(&self) -> Arc<View> {
+        Handle::shared_view(self)
     }
 
     fn watch(&self) -> Box<dyn Watch> {

@@ -9,6 +9,7 @@ use nodectl_model::command::{Action, Rejection, Reply};
 use nodectl_model::ids::RaftId;
 use nodectl_model::time::Timestamp;
 use nodectl_raft::View;
+use std::sync::Arc;
 
 /// The Raft leader, as this node sees it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,6 +28,11 @@ pub trait Store: Send + Sync + 'static {
     async fn propose(&self, by: &str, action: Action) -> Result<Reply, StoreError>;
     /// The state that this node has applied; may lag behind the leader.
     fn view(&self) -> View;
+    /// Like [`Store::view`], and cheaper, for checks that every request makes.
+    #[doc(hidden)]
+    fn shared_view(&self) -> Arc<View> {
+        Arc::new(self.view())
+    }
     /// A linearizable read: the view includes every change acknowledged before the call.
     async fn read(&self) -> Result<View, StoreError>;
     fn watch(&self) -> Box<dyn Watch>;

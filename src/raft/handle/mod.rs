@@ -338,6 +338,12 @@ impl Handle {
         self.inner.hub.view()
     }
 
+    /// Like [`Handle::view`], with one reference count instead of one for each table.
+    #[doc(hidden)]
+    pub fn shared_view(&self) -> Arc<View> {
+        self.inner.hub.shared_view()
+    }
+
     /// Adds `raft_id` as a learner if it is not one yet; returns when the change is committed.
     ///
     /// # Errors

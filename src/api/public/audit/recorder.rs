@@ -83,7 +83,7 @@ impl Recorder {
         let (parts, body) = request.into_parts();
         let (message, body) = peek(body).await;
         let subject =
-            subject::of_request(&call.method, &message, &self.store.view().state).unwrap_or_default();
+            subject::of_request(&call.method, &message, &self.store.shared_view().state).unwrap_or_default();
         drop(message);
 
         let response = handle(Request::from_parts(parts, body));
@@ -245,7 +245,7 @@ impl Recorder {
     }
 
     fn has_audit_log(&self) -> bool {
-        self.store.view().state.feature_level >= LEVEL_2
+        self.store.shared_view().state.feature_level >= LEVEL_2
     }
 }
 

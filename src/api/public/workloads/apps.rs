@@ -212,10 +212,10 @@ impl v1::apps_server::Apps for Api {
         };
         let app = self.find(read_view).await?;
         let action = Action::Restart { app: app.clone(), process: target.process, slot: target.slot };
-        let waiting = super::capacity::check_restart(&self.store.view().state, &app, &action).await?;
+        let waiting = super::capacity::check_restart(&self.store.shared_view().state, &app, &action).await?;
         let reply = self.change(action).await?;
 
-        let postponed = nodectl_scheduler::explain::postponed(&self.store.view().state, &app);
+        let postponed = nodectl_scheduler::explain::postponed(&self.store.shared_view().state, &app);
         let note = |unplaced| {
             format!("warning: the old instance keeps running, and restarts once this is resolved: {unplaced}")
         };
@@ -290,7 +290,7 @@ impl Api {
 
     pub(crate) async fn change(&self, action: Action) -> Result<Response<v1::ChangeReply>, Status> {
         let reply = self.store.propose(&self.by(), action).await.map_err(Fault::from)?;
-        let index = self.store.view().state.index;
+        let index = self.store.shared_view().state.index;
         Ok(Response::new(v1::ChangeReply {
             changed: reply != command::Reply::Unchanged,
             index,
