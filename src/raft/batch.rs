@@ -148,8 +148,7 @@ async fn carry_on(store: Handle, mut batch: Vec<Waiting>) {
         // Start counting before responding: callers may propose again immediately.
         let lingering = (count >= MANY).then(|| store.inner.batches.linger(count, took));
 
-        // A separate task, so that later batches do not wait if this server is slow to apply.
-        tokio::spawn(answer(store.clone(), batch, results));
+        answer(&store, batch, results);
         if let Some(lingering) = lingering {
             lingering.await;
         }
@@ -158,12 +157,21 @@ async fn carry_on(store: Handle, mut batch: Vec<Waiting>) {
 }
 
 /// Responds to each caller once the batch is applied locally. Waiting separately would wake each twice.
-async fn answer(store: Handle, batch: Vec<Waiting>, results: Vec<ProposalResult>) {
+fn answer(store: &Handle, batch: Vec<Waiting>, results: Vec<ProposalResult>) {
     let done = answer_failed(batch, results);
-    if let Some(last) = done.iter().flat_map(|(_, result)| result).map(|(index, _)| *index).max() {
-        store.applied_to(last, tokio::time::Instant::now() + APPLY_PATIENCE).await;
+    let last = done.iter().flat_map(|(_, result)| result).map(|(index, _)| *index).max().unwrap_or(0);
+    // Always so on the leader.
+    if store.applied_index() >= last {
+        done.into_iter().for_each(send_result);
+        return;
     }
-    done.into_iter().for_each(send_result);
+
+    // A separate task, so that later batches do not wait if this server is slow to apply.
+    let store = store.clone();
+    tokio::spawn(async move {
+        store.applied_to(last, tokio::time::Instant::now() + APPLY_PATIENCE).await;
+        done.into_iter().for_each(send_result);
+    });
 }
 
 /// Responds to the failed commands, which have nothing to wait for, and returns the rest.

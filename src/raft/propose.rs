@@ -239,9 +239,11 @@ impl Handle {
         let at = self.now();
         let stamped: Vec<Result<Encoded, ProposeError>> = commands
             .into_iter()
-            .map(|bytes| match Encoded::of(bytes).decode() {
-                Ok(command) => Ok(Encoded::new(&Command { at, ..command })),
-                Err(fault) => Err(ProposeError::Storage(fault.to_string())),
+            .map(|bytes| {
+                let command = Encoded::of(bytes).with_time(at);
+                // A command that cannot be decoded would halt every server that applies it.
+                command.decode().map_err(|fault| ProposeError::Storage(fault.to_string()))?;
+                Ok(command)
             })
             .collect();
 

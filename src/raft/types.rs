@@ -4,6 +4,7 @@
 use super::envelope::{Fault, Kind, open, seal};
 use bytes::Bytes;
 use nodectl_model::command::{Command, Outcome};
+use nodectl_model::time::Timestamp;
 use nodectl_proto::convert;
 use nodectl_proto::v1;
 use openraft::entry::RaftEntry;
@@ -29,6 +30,9 @@ pub(super) type Entry = alias::EntryOf<TypeConfig>;
 pub(super) type Membership = openraft::Membership<u64, Member>;
 pub(super) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 pub(super) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+
+/// The protobuf key of `Command.at_ms`: field 1, a varint.
+const AT_MS_KEY: u8 = 1 << 3;
 
 /// A command as stored in the log: an encoded `nodectl.v1.Command`. It is encoded once, when proposed, and
 /// every server applies the command decoded from these bytes, so a replay after a restart gives the same
@@ -56,6 +60,22 @@ impl Encoded {
 
     pub(super) fn of(bytes: Bytes) -> Self {
         Self { bytes, sealed: None }
+    }
+
+    /// The same command at another time, without encoding it again: `at_ms` is the first field.
+    pub(super) fn with_time(&self, at: Timestamp) -> Self {
+        let time = v1::Command { at_ms: at.unix_ms, ..v1::Command::default() };
+        let mut rest = &self.bytes[..];
+        if let Some((&AT_MS_KEY, mut after)) = rest.split_first()
+            && prost::encoding::decode_varint(&mut after).is_ok()
+        {
+            rest = after;
+        }
+
+        let mut bytes = Vec::with_capacity(time.encoded_len() + rest.len());
+        time.encode(&mut bytes).expect("a Vec grows");
+        bytes.extend_from_slice(rest);
+        Self::of(bytes.into())
     }
 
     pub(super) fn bytes(&self) -> &Bytes {
@@ -275,6 +295,19 @@ mod tests {
         let action = Action::InitCluster { cluster_id: 7, timing: Default::default() };
         let command = Encoded::new(&Command::new(Default::default(), by, action));
         Entry::new(LogId::new(LeaderId::new(1, 1), index), EntryPayload::Normal(command))
+    }
+
+    #[test]
+    fn a_new_time_gives_the_same_bytes_as_a_new_encoding() {
+        let at = |ms| {
+            let action = Action::InitCluster { cluster_id: 7, timing: Default::default() };
+            Encoded::new(&Command::new(Timestamp::from_unix_ms(ms), "anna", action))
+        };
+        for old in [0, 1, 1_800_000_000_000] {
+            for new in [0, 127, 1_800_000_000_001] {
+                assert_eq!(at(old).with_time(Timestamp::from_unix_ms(new)).bytes(), at(new).bytes());
+            }
+        }
     }
 
     #[test]
