@@ -20,7 +20,9 @@ struct Pending {
 pub async fn offer<F: Future>(entry: AuditEntry, handler: F) -> (F::Output, Option<AuditEntry>) {
     let pending = Arc::new(Pending { entry, stored: OnceLock::new() });
     let output = PENDING.scope(pending.clone(), handler).await;
-    (output, pending.stored.get().cloned())
+    let stored = Arc::try_unwrap(pending)
+        .map_or_else(|shared| shared.stored.get().cloned(), |own| own.stored.into_inner());
+    (output, stored)
 }
 
 /// Calls `propose` with `command`, which carries the current call's entry if that is not stored yet.

@@ -31,8 +31,9 @@ fn oldest_of_largest(entries: &[&AuditEntry], count: usize, groupings: &[Groupin
     };
 
     let mut groups: BTreeMap<&str, Vec<&AuditEntry>> = BTreeMap::new();
-    for entry in entries {
-        groups.entry(key_of(entry)).or_default().push(entry);
+    // A partition fills up through floods, so most entries belong to long runs of one group.
+    for run in entries.chunk_by(|one, next| key_of(one) == key_of(next)) {
+        groups.entry(key_of(run[0])).or_default().extend_from_slice(run);
     }
     let groups: Vec<Vec<&AuditEntry>> = groups.into_values().collect();
 

@@ -105,6 +105,11 @@ pub(super) fn with_error(entry: AuditEntry, error: &Status) -> AuditEntry {
 
 /// One bounded line, without any token that was pasted in the wrong place.
 fn clean(text: &str, bytes_max: usize) -> String {
+    let is_one_word = text.len() <= bytes_max && text.bytes().all(|byte| byte.is_ascii_graphic());
+    if is_one_word && !text.contains(TOKEN_PREFIX) {
+        return text.to_owned();
+    }
+
     let words = text.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty());
     let words = words.take(bytes_max).map(|word| if word.contains(TOKEN_PREFIX) { "[token]" } else { word });
     let line = words.collect::<Vec<_>>().join(" ");
