@@ -164,7 +164,7 @@ impl Hub {
         inner.next_watcher += 1;
         let all = everything(&inner.view.state);
         inner.watchers.insert(id, Some(all));
-        Subscription { id, hub: self.clone(), wake: self.wake.subscribe(), next: None }
+        Subscription { id, hub: self.clone(), wake: self.wake.subscribe(), next: None, interval: VIEWS_EVERY }
     }
 }
 
@@ -191,13 +191,25 @@ pub struct Subscription {
     wake: watch::Receiver<u64>,
     /// When the next view may be returned.
     next: Option<tokio::time::Instant>,
+    interval: Duration,
 }
 
 /// Minimum interval between views for one watcher. Under load there are thousands a second, and processing
 /// each would leave little time for anything else.
 const VIEWS_EVERY: Duration = Duration::from_millis(2);
 
+/// The interval for a watcher that no deploy or request waits for.
+const RELAXED_VIEWS_EVERY: Duration = Duration::from_millis(100);
+
 impl Subscription {
+    /// Returns views at a longer interval, so that a stream of writes rarely wakes the watcher.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn relaxed(mut self) -> Self {
+        self.interval = RELAXED_VIEWS_EVERY;
+        self
+    }
+
     /// Waits for a view newer than the last one returned, and returns it with the keys touched since.
     ///
     /// # Errors
@@ -216,7 +228,7 @@ impl Subscription {
                 let mut inner = self.hub.inner();
                 let pending = inner.watchers.get_mut(&self.id).and_then(Option::take);
                 if let Some(touched) = pending {
-                    self.next = Some(tokio::time::Instant::now() + VIEWS_EVERY);
+                    self.next = Some(tokio::time::Instant::now() + self.interval);
                     let view = inner.view.clone();
                     drop(inner);
                     return Ok((View::clone(&view), touched));

@@ -35,7 +35,7 @@ pub(super) async fn register_when_chosen(issuer: &Arc<Issuer>) {
         [IngressOption::AcmeDirectory, IngressOption::AcmeCa, IngressOption::AcmeEabKid]
             .map(|option| state.setting_version(option.key()))
     };
-    let mut views = issuer.raft.subscribe();
+    let mut views = issuer.raft.subscribe().relaxed();
     let mut seen = versions(&issuer.raft.view().state);
     let mut _registration = None;
 

@@ -62,7 +62,7 @@ struct Replicas {
 /// Runs until the store closes. Failed work is retried.
 pub(crate) async fn run(raft: nodectl_raft::Handle, images: Arc<dyn ImageStores>) {
     let holders = Holders { images, raft };
-    let mut views = holders.raft.subscribe();
+    let mut views = holders.raft.subscribe().relaxed();
     let mut replicas = Replicas::default();
     loop {
         replicas.start_due_work(&holders);
