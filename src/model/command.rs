@@ -215,6 +215,12 @@ pub enum Action {
     },
     /// Changes several cluster settings atomically.
     ChangeSettings(Vec<SettingChange>),
+    /// Changes a request for another tenant's app; see `dependencies/change.rs`.
+    #[doc(hidden)]
+    ChangeDependency {
+        change: Box<super::dependencies::change::Change>,
+        values: Vec<(SecretId, u64, Sealed)>,
+    },
     ChangeTenant(super::tenant::change::TenantChange),
     Audit(super::audit::AuditBatch),
     /// Changes settings and emits events, or does neither.

@@ -16,7 +16,8 @@ pub mod cluster;
 pub mod command;
 #[doc(hidden)]
 pub mod database;
-mod dependencies;
+#[doc(hidden)]
+pub mod dependencies;
 #[doc(hidden)]
 pub mod dns;
 pub mod edge;

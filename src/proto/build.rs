@@ -10,6 +10,7 @@ const SECRET: &[&str] = &[
     ".nodectl.v1.BackupJob",
     ".nodectl.v1.BackupJobKey",
     ".nodectl.v1.BackupJobStore",
+    ".nodectl.v1.DependencyValuesRequest",
     ".nodectl.v1.DeployRepositoryRequest",
     ".nodectl.v1.ConnectRepositoryRequest",
     ".nodectl.v1.ConnectRepositoryReply",

@@ -25,6 +25,12 @@ impl std::fmt::Debug for v1::SetAppSecretRequest {
     }
 }
 
+impl std::fmt::Debug for v1::DependencyValuesRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "DependencyValuesRequest({}, {}, {} values)", self.app, self.peer, self.values.len())
+    }
+}
+
 impl std::fmt::Debug for v1::RegistryLoginRequest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "RegistryLoginRequest({}, {})", self.host, self.username)

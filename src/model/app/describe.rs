@@ -145,6 +145,9 @@ fn of_network(network: &NetworkSpec, lines: &mut Lines) {
         let names: Vec<String> = network.depends_on.iter().map(ToString::to_string).collect();
         lines.insert("depends_on".into(), names.join(", ").into());
     }
+    if let Some(environment) = &network.environment {
+        lines.insert("environment".into(), environment.clone().into());
+    }
     if !network.databases.is_empty() {
         let names: Vec<&str> = network.databases.iter().map(|entry| entry.database.as_str()).collect();
         lines.insert("databases".into(), names.join(", ").into());

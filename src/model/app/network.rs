@@ -9,6 +9,10 @@ use std::fmt;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetworkSpec {
     pub depends_on: Vec<Dependency>,
+    /// The manifest's environment, which selects approvals and their values. Set only if the app has requested
+    /// one of its dependencies.
+    #[doc(hidden)]
+    pub environment: Option<String>,
     #[doc(hidden)]
     pub project: Option<Membership>,
     /// The manifest's `databases`.

@@ -194,6 +194,7 @@ impl ClusterState {
 
         self.forget_failed_deploys(key);
         self.forget_repository(key);
+        self.forget_dependency_requests(fx, key);
         let mut own_secrets = self.own_secret_names(key);
         own_secrets.extend(self.forget_database(fx, key));
         self.configs.remove(&ConfigKey::of_app(key));

@@ -5,6 +5,7 @@ use crate::app::AppSpec;
 use crate::app::config::{Config, ConfigKey, ConfigRecord, Merged, Origin, Override, Owner, check_variable};
 use crate::app::secret::{SecretId, SecretRef};
 use crate::command::{Rejection, Reply};
+use crate::dependencies::named_secrets;
 use crate::event::EventKind;
 use crate::ids::{AppKey, ConfigSetName, SecretName, TenantName};
 use crate::state::ClusterState;
@@ -68,6 +69,10 @@ impl ClusterState {
         };
         if let Some(name) = spec.network.published_secrets.values().find(|name| !exists(name)) {
             return Err(Missing::Secret(name.clone()));
+        }
+        // Another tenant has supplied such a secret to one app, which gets it without naming it.
+        if let Some(name) = named_secrets(spec).into_iter().find(SecretName::is_dependency_value) {
+            return Err(Missing::Secret(name));
         }
 
         let mut warnings = self.inject_dependencies(app, spec, &mut merged);

@@ -132,6 +132,11 @@ impl ClusterState {
         if stays_stopped {
             self.end_stopped(fx, key, deployment);
         }
+
+        // A provider may have changed its values since the deploy was prepared.
+        if self.with_current_values(key, spec).is_some() {
+            self.mark_values_due(fx, key);
+        }
         Ok(Reply::Deployed { release: number, deployment, reused })
     }
 
@@ -175,7 +180,12 @@ impl ClusterState {
         self.carry_autoscaled_counts(fx, &mut app, &release.spec);
         let config_change = self.restore_config(fx, &app, &release.spec);
 
-        let message = format!("v{number} ({}) is being deployed again: a rollback", release.image_name);
+        let mut message = format!("v{number} ({}) is being deployed again: a rollback", release.image_name);
+        let number = self.release_with_current_values(fx, &mut app, &release);
+        if number != release.number {
+            message += &format!(", as v{number} with the current values from its dependencies");
+        }
+
         // It is not watched: a revert would return to the release that the user wants to leave.
         let start = Start { has_served, config_change, watch: Duration::ZERO };
         let deployment = self.begin(fx, app, number, &release.spec, message, start);
@@ -196,7 +206,11 @@ impl ClusterState {
         };
         let done: Vec<ReleaseNumber> =
             self.deployments_of(key).filter(was_done).map(|deployment| deployment.release).collect();
-        done.into_iter().rev().find(|number| self.release(key, *number).is_some())
+
+        // A rollback keeps the current values of approvals, so a release that differs only in them is no target.
+        let content = |number| self.release(key, number).map(|release| release.hash_without_values());
+        let current = serving.and_then(content);
+        done.into_iter().rev().find(|number| content(*number).is_some_and(|hash| Some(hash) != current))
     }
 
     fn has_served(&self, key: &AppKey, number: ReleaseNumber) -> bool {

@@ -97,6 +97,9 @@ impl ClusterState {
         };
         let allowed = self.check_spares_databases(&command.action);
         let result = allowed.and_then(|()| self.within_quota(&mut effects, Self::act));
+        if result.is_ok() {
+            self.roll_out_due_values(&mut effects);
+        }
 
         let mut outcome =
             Outcome { touched: effects.touched, refused: effects.refused, ..Outcome::default() };
@@ -191,6 +194,7 @@ impl ClusterState {
             Action::Record { changes, notices } => {
                 self.record(fx, changes, notices).inspect(|_| self.touch_setting_users(fx, changes))
             }
+            Action::ChangeDependency { change, values } => self.change_dependency(fx, change, values),
             Action::ChangeTenant(change) => self.change_tenant(fx, change),
             Action::Audit(batch) => {
                 self.append_audit(batch);

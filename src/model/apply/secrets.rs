@@ -136,7 +136,7 @@ impl ClusterState {
         self.secrets.insert(id.clone(), Arc::new(secret));
         let message = format!("secret {id} set (version {version})");
         fx.event(EventKind::SecretChanged, None, id.to_string(), message);
-        self.drop_versions(&id.tenant, BTreeSet::from([id.name.clone()]));
+        self.drop_old_versions(&id.tenant, BTreeSet::from([id.name.clone()]));
 
         Ok(Reply::Done)
     }
@@ -217,8 +217,14 @@ impl ClusterState {
         Ok(Reply::Done)
     }
 
-    /// Forgets versions of these secrets that are not the newest and that no release pins.
+    /// Forgets the unused versions of these secrets, after a release or an approval has let go of them.
     pub(crate) fn drop_versions(&mut self, tenant: &TenantName, names: BTreeSet<SecretName>) {
+        self.drop_unused_values(tenant, &names);
+        self.drop_old_versions(tenant, names);
+    }
+
+    /// Forgets versions of these secrets that are not the newest and that no release pins.
+    fn drop_old_versions(&mut self, tenant: &TenantName, names: BTreeSet<SecretName>) {
         if names.is_empty() {
             return;
         }
@@ -241,7 +247,7 @@ impl ClusterState {
     }
 
     /// The versions of these secrets that releases pin.
-    fn pinned(&self, tenant: &TenantName, names: &BTreeSet<SecretName>) -> BTreeSet<SecretRef> {
+    pub(crate) fn pinned(&self, tenant: &TenantName, names: &BTreeSet<SecretName>) -> BTreeSet<SecretRef> {
         let of_tenant = self.releases.iter().filter(|((app, _), _)| app.tenant == *tenant);
         let all = of_tenant.flat_map(|(_, release)| release.spec.all_secrets());
         all.filter(|secret| names.contains(&secret.name)).cloned().collect()

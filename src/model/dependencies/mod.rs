@@ -1,7 +1,13 @@
 //! Resolves an app's `depends_on`: whether each entry is usable, and the variables that it provides.
 //!
 //! A release stores a copy of those variables, like the rest of its environment. A change in a
-//! dependency therefore reaches a dependent only with the dependent's next release.
+//! dependency therefore reaches a dependent only with the dependent's next release. The exception are the
+//! values of another tenant's approval: see `requests.rs` and `values.rs`.
+
+pub mod change;
+mod explain;
+pub mod requests;
+pub mod values;
 
 use super::ClusterState;
 use super::app::config::{Merged, Origin, check_variable};
@@ -121,6 +127,8 @@ impl ClusterState {
                 }
             }
 
+            secrets.extend(self.approved_values(key, &app.key, spec.network.environment.as_deref()));
+
             let origin = Origin::Dependency(dependency.clone());
             merged.lay(&origin, &values);
             merged.lay_secrets(&origin, &secrets);
@@ -160,7 +168,17 @@ impl ClusterState {
         }
 
         // The policy comes first, so that a refusal does not reveal whether another tenant's app exists.
-        self.check_connection(key, &spec.network, &callee).map_err(|denial| denial.to_string())?;
+        let environment = spec.network.environment.as_deref();
+        self.check_connection(key, &spec.network, &callee)
+            .map_err(|denial| self.explain_denial(&denial, environment))?;
+
+        // The network path is the app's, but an approval may be for another of its environments.
+        if !self.has_allowance(key, &callee)
+            && self.approvals_for(key, &callee, environment).is_empty()
+            && let Some(problem) = self.explain_unapproved(key, &callee, environment)
+        {
+            return Err(problem);
+        }
 
         let state = match self.app(&callee) {
             None => "does not exist",
@@ -219,7 +237,7 @@ fn plain_variables(app: &App, spec: &AppSpec, host: &str) -> BTreeMap<String, St
 }
 
 /// The secrets that a manifest names itself, as opposed to those that dependencies provide.
-fn named_secrets(spec: &AppSpec) -> BTreeSet<SecretName> {
+pub(crate) fn named_secrets(spec: &AppSpec) -> BTreeSet<SecretName> {
     let of_processes = spec.all_processes().flat_map(|process| {
         process.secrets.values().chain(process.secret_files.iter().map(|file| &file.secret))
     });

@@ -6,6 +6,7 @@ use crate::ClusterState;
 use crate::apply::Effects;
 use crate::cluster::settings::SettingChange;
 use crate::command::{Rejection, Reply};
+use crate::dependencies::requests;
 use crate::event::EventKind;
 use crate::ids::{AppKey, TenantName};
 use crate::task::{State, job};
@@ -24,6 +25,8 @@ const AREAS: &[&str] = &[
     crate::forge::PROGRESS,
     crate::forge::PREVIEWS,
     crate::forge::ENDED_PREVIEWS,
+    requests::REQUESTS,
+    requests::RECENT,
     "oci/",
     crate::stack::TENANT_RECORDS,
     crate::stack::TENANT_SCRIPTS,
@@ -85,6 +88,7 @@ impl ClusterState {
 
         let tasks = self.task_records_of(name).into_iter().map(|(key, _)| key);
         removals.extend(tasks.chain(self.network_settings_of(name)).map(SettingChange::remove));
+        removals.extend(self.request_settings_to(name).into_iter().map(SettingChange::remove));
         for (id, record) in self.settings_under(SILENCES) {
             let owner = record
                 .json()

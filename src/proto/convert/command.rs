@@ -169,6 +169,10 @@ pub(super) fn action_to_wire(action: &Action) -> Wire {
         }),
         Action::RemoveSecret { id } => Wire::RemoveSecret(v1::RemoveSecret { id: Some(id.into()) }),
         Action::Reseal { items } => Wire::Reseal(v1::Reseal { items: items_to_wire(items) }),
+        Action::ChangeDependency { change, values } => Wire::ChangeDependency(v1::ChangeDependency {
+            change_json: serde_json::to_string(change).expect("a change serializes to JSON"),
+            values: items_to_wire(values),
+        }),
         Action::Record { changes, notices } => Wire::Record(v1::RecordDecision {
             changes: changes.iter().map(Into::into).collect(),
             notices: notices.iter().map(Into::into).collect(),
@@ -274,6 +278,11 @@ pub(super) fn action_from_wire(action: Wire) -> Result<Action, Error> {
         },
         Wire::RemoveSecret(a) => Action::RemoveSecret { id: required(a.id, "remove_secret.id")? },
         Wire::Reseal(a) => Action::Reseal { items: items_from_wire(a.items).within("reseal")? },
+        Wire::ChangeDependency(a) => Action::ChangeDependency {
+            change: serde_json::from_str(&a.change_json)
+                .map_err(|error| Error::unknown("change_dependency.change_json", error.to_string()))?,
+            values: items_from_wire(a.values).within("change_dependency")?,
+        },
         Wire::Record(a) => Action::Record {
             changes: list(a.changes, "record.changes")?,
             notices: list(a.notices, "record.notices")?,

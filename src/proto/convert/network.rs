@@ -10,6 +10,7 @@ impl From<&NetworkSpec> for v1::NetworkSpec {
     fn from(spec: &NetworkSpec) -> Self {
         Self {
             depends_on: spec.depends_on.iter().map(Into::into).collect(),
+            environment: spec.environment.clone(),
             project: spec.project.as_ref().map(Into::into),
             databases: spec.databases.iter().map(Into::into).collect(),
             attached: spec
@@ -45,6 +46,7 @@ impl TryFrom<v1::NetworkSpec> for NetworkSpec {
         });
         Ok(Self {
             depends_on: list(spec.depends_on, "depends_on")?,
+            environment: spec.environment,
             project: spec.project.map(Membership::try_from).transpose()?,
             databases: list(spec.databases, "databases")?,
             attached: attached.collect::<Result<_, _>>()?,

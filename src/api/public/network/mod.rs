@@ -6,7 +6,7 @@ use crate::{Api, Fault, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
-use nodectl_model::ids::{AppKey, TenantName};
+use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::routes::policy::Source;
 use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1;
@@ -138,7 +138,8 @@ fn source(text: &str) -> Result<Source, Fault> {
 
 fn policy(state: &ClusterState, tenant: &TenantName) -> v1::NetworkPolicy {
     let options = state.network_options(tenant);
-    let allowances = state.allowances(tenant).into_iter();
+    let allowance =
+        |(app, source): (AppName, Source)| v1::Allowance { app: app.to_string(), source: source.to_string() };
     let group = |name: String| v1::CidrGroup {
         ranges: state.cidr_group(tenant, &name).iter().flatten().map(ToString::to_string).collect(),
         used_by: state.cidr_group_users(tenant, &name),
@@ -148,9 +149,8 @@ fn policy(state: &ClusterState, tenant: &TenantName) -> v1::NetworkPolicy {
         tenant: tenant.to_string(),
         declared_callers_only: options.declared_callers_only,
         egress: options.egress.map(|groups| v1::EgressLimit { groups: groups.into_iter().collect() }),
-        allowances: allowances
-            .map(|(app, source)| v1::Allowance { app: app.to_string(), source: source.to_string() })
-            .collect(),
+        allowances: state.allowances(tenant).into_iter().map(allowance).collect(),
+        approved: state.approved_callers(tenant).into_iter().map(allowance).collect(),
         groups: state.cidr_group_names(tenant).into_iter().map(group).collect(),
     }
 }

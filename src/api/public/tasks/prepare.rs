@@ -258,7 +258,8 @@ impl Api {
                 None => check_secret_access(state, scope, &name)?,
             }
             let key = SecretId { tenant: scope.tenant.clone(), name };
-            let Some((secret, vault)) = state.secret(&key).zip(self.vault.as_ref()) else {
+            let stored = state.secret(&key).filter(|_| !key.name.is_dependency_value());
+            let Some((secret, vault)) = stored.zip(self.vault.as_ref()) else {
                 return Err(Fault::NotFound(format!(
                     "secret {0} not found; create it with `nodectl secret set {0}`",
                     key.name

@@ -25,6 +25,10 @@ pub(crate) const MERGE_TRIES: u32 = 5;
 /// Hex BLAKE3 hash of the image digest and the encoded spec. The same on every machine, because the message's
 /// maps are ordered and protobuf writes fields by number.
 pub fn content_hash(image: &Digest, spec: &AppSpec) -> String {
+    if let Some((rest, suffix)) = spec.split_dependency_values() {
+        return content_hash(image, &rest) + &suffix;
+    }
+
     let mut hasher = blake3::Hasher::new();
     // A digest has a fixed length, so no separator is needed before the spec.
     hasher.update(image.as_str().as_bytes());
@@ -138,7 +142,11 @@ impl Api {
     ) -> Result<Prepared, Fault> {
         let (app, by) = (manifest.app.clone(), By::Manifest(Box::new(manifest)));
         let source = DeploySource { app, image: image.0.clone(), by, notes: Vec::new() };
-        let request = v1::DeployRequest { force, ..v1::DeployRequest::default() };
+        let key = AppKey { tenant: tenant.clone(), app: source.app.clone() };
+        let current = state.app(&key).and_then(|app| target::base_of(&state, app));
+        let environment =
+            current.and_then(|release| release.spec.network.environment.clone()).unwrap_or_default();
+        let request = v1::DeployRequest { force, environment, ..v1::DeployRequest::default() };
         Box::pin(self.prepare_source(state, tenant, source, image, request)).await
     }
 
@@ -190,6 +198,9 @@ impl Api {
         match preview {
             Some(preview) => resolved.notes.extend(preview.apply(&mut resolved.spec)),
             None => super::privileges::check(&state, &app, &resolved.spec)?,
+        }
+        if !request.environment.is_empty() && state.has_requested_dependency(&app, &resolved.spec) {
+            resolved.spec.network.environment = Some(request.environment.clone());
         }
         state.resolve_shared_volumes(&app, &mut resolved.spec)?;
         Box::pin(self.check_stored_files(&state, &app, &resolved.spec)).await?;
@@ -419,6 +430,7 @@ impl DeploySource {
             }
             (By::Manifest(manifest), Missing::Secret(secret)) => {
                 let known = state.secrets_of(&app.tenant).map(|secret| &secret.id.name);
+                let known = known.filter(|name| !name.is_dependency_value());
                 Fault::Manifest(vec![manifest.unknown_secret(secret, known)])
             }
             (By::Image { .. }, missing) => {

@@ -52,7 +52,8 @@ impl v1::secrets_server::Secrets for Api {
         };
 
         let sees_all = auth::has_role(&tenant, None, Role::Viewer);
-        let secrets = state.secrets_of(&tenant).map(view).filter(|view| sees_all || !view.used_by.is_empty());
+        let own = state.secrets_of(&tenant).filter(|secret| !secret.id.name.is_dependency_value());
+        let secrets = own.map(view).filter(|view| sees_all || !view.used_by.is_empty());
         Ok(Response::new(v1::ListSecretsReply { secrets: secrets.collect() }))
     }
 
@@ -272,6 +273,11 @@ fn broken(error: Error) -> Fault {
 
 fn id_of(tenant_name: &str, name: &str) -> Result<SecretId, Fault> {
     let name = SecretName::new(name).map_err(|error| Fault::Invalid(error.to_string()))?;
+    if name.is_dependency_value() {
+        return Err(Fault::Invalid(format!(
+            "the secret {name} is reserved for a value that another tenant supplies: see `nodectl dependency ls`"
+        )));
+    }
     Ok(SecretId { tenant: tenant(tenant_name)?, name })
 }
 

@@ -1,6 +1,6 @@
 //! Validates changes to a tenant's network policy, and turns each into a settings change.
 
-use super::{PREFIX, TenantOptions, allowance_prefix, group_key, options_key};
+use super::{PREFIX, TenantOptions, allowance_prefix, approval_prefix, group_key, options_key};
 use crate::ClusterState;
 use crate::app::App;
 use crate::cluster::settings::SettingChange;
@@ -42,9 +42,11 @@ impl ClusterState {
     pub fn plan_revoke(&self, callee: &AppKey, source: &Source) -> Result<SettingChange, Rejection> {
         let key = allowance_key(callee, source);
         if self.setting(&key).is_none() {
-            return Err(Rejection::NotFound(format!(
-                "{callee} has no allowance for {source}: see `nodectl network ls`"
-            )));
+            let hint = match self.setting(&format!("{}{source}", approval_prefix(callee))) {
+                Some(_) => format!("end its approval with `nodectl dependency revoke {source} -a {callee}`"),
+                None => "see `nodectl network ls`".to_owned(),
+            };
+            return Err(Rejection::NotFound(format!("{callee} has no allowance for {source}: {hint}")));
         }
         Ok(SettingChange::remove(key))
     }

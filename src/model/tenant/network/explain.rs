@@ -7,6 +7,7 @@ use crate::app::network::NetworkSpec;
 use crate::ids::AppKey;
 use crate::project::main_process;
 use crate::routes::internal::{DOMAIN, qualified_host};
+use crate::routes::policy::Refusal;
 
 impl ClusterState {
     /// Returns whether the newest release of `app` may connect to `callee`, and the reasons.
@@ -28,7 +29,10 @@ impl ClusterState {
                 format!("{caller} may connect to {name}: {}", self.reason_for_access(caller, spec, callee)),
                 self.describe_address(caller, callee),
             ],
-            Err(denial) => vec![format!("{caller} may not connect to {name}: {denial}")],
+            Err(denial) => {
+                let denial = self.explain_denial(denial, spec.environment.as_deref());
+                vec![format!("{caller} may not connect to {name}: {denial}")]
+            }
         };
         for release in self.live_releases(app) {
             let is_allowed = self.check_connection(caller, &release.spec.network, callee).is_ok();
@@ -50,6 +54,14 @@ impl ClusterState {
             for callee in spec.depends_on.iter().map(|dependency| dependency.key(&app.key.tenant)) {
                 let name = relative_name(&callee, &app.key.tenant);
                 if let Err(denial) = self.check_connection(&app.key, spec, &callee) {
+                    let is_requested = denial.refusal == Refusal::NotAllowed
+                        && !self.requests_between(&app.key, &callee).is_empty();
+                    // The line about the request has the remedy.
+                    let denial = if is_requested {
+                        "it is not approved".into()
+                    } else {
+                        self.explain_denial(&denial, None)
+                    };
                     lines.push(format!("connections to the dependency {name} are denied: {denial}"));
                 } else if self.app(&callee).is_none_or(|callee| callee.removing) {
                     lines.push(format!("the dependency {name} does not exist"));
@@ -57,6 +69,7 @@ impl ClusterState {
             }
         }
 
+        lines.extend(self.explain_requests(&app.key));
         lines.extend(self.egress_groups(app).map(|groups| {
             if groups.is_empty() {
                 return "egress is blocked: the app cannot connect to outside networks".to_owned();
@@ -76,6 +89,9 @@ impl ClusterState {
         let policy = self.caller_policy(callee);
         let identity = caller_of(caller, spec);
         let reason = match policy.allowance_for(&identity) {
+            Some(_) if !self.has_allowance(caller, callee) => {
+                format!("tenant {} has approved its request", callee.tenant)
+            }
             Some(source) => format!("tenant {} allows connections from {source}", callee.tenant),
             None => "both are in the same tenant".into(),
         };

@@ -7,6 +7,7 @@
 //! network/TENANT/options                   TenantOptions, as JSON
 //! network/TENANT/group/NAME                CIDR ranges, separated by spaces
 //! network/TENANT/allow/APP/TENANT[/APP]    empty
+//! network/TENANT/approved/APP/TENANT/APP   empty; kept while a request of that app is approved
 //! ```
 
 mod edit;
@@ -131,7 +132,8 @@ impl ClusterState {
     /// The callers that an app accepts. During a deployment the stricter release decides.
     pub(crate) fn caller_policy(&self, key: &AppKey) -> CallerPolicy {
         let mut releases = self.app(key).into_iter().flat_map(|app| self.current_releases(app));
-        let allowances = self.settings_under(&allowance_prefix(key));
+        let approvals = self.settings_under(&approval_prefix(key));
+        let allowances = self.settings_under(&allowance_prefix(key)).chain(approvals);
         CallerPolicy {
             declared_only: releases.any(|release| release.spec.network.declared_callers_only)
                 || self.network_options(&key.tenant).declared_callers_only,
@@ -149,6 +151,20 @@ impl ClusterState {
     pub fn allowances(&self, tenant: &TenantName) -> Vec<(AppName, Source)> {
         let records = self.settings_under(&format!("{PREFIX}{tenant}/allow/"));
         records.filter_map(|(key, _)| parse_allowance(key)).collect()
+    }
+
+    /// The callers whose requests for the apps of `tenant` are approved, in name order.
+    #[doc(hidden)]
+    pub fn approved_callers(&self, tenant: &TenantName) -> Vec<(AppName, Source)> {
+        let records = self.settings_under(&format!("{PREFIX}{tenant}/approved/"));
+        records.filter_map(|(key, _)| parse_allowance(key)).collect()
+    }
+
+    /// Whether `nodectl network allow` lets `caller` connect, which needs no approved request.
+    #[doc(hidden)]
+    pub fn has_allowance(&self, caller: &AppKey, callee: &AppKey) -> bool {
+        let of_tenant = format!("{}{}", allowance_prefix(callee), caller.tenant);
+        self.setting(&of_tenant).or_else(|| self.setting(&format!("{of_tenant}/{}", caller.app))).is_some()
     }
 
     #[doc(hidden)]
@@ -194,7 +210,8 @@ impl ClusterState {
     pub fn network_settings_of(&self, tenant: &TenantName) -> Vec<String> {
         let concerns = |key: &&str| {
             let Some((owner, rest)) = key.split_once('/') else { return false };
-            let allowance = rest.strip_prefix("allow/").and_then(parse_allowance);
+            let allowance =
+                rest.strip_prefix("allow/").or(rest.strip_prefix("approved/")).and_then(parse_allowance);
             owner == tenant.as_str() || allowance.is_some_and(|(_, source)| source.tenant == *tenant)
         };
         let keys = self.settings_under(PREFIX).map(|(key, _)| key);
@@ -228,6 +245,14 @@ fn group_key(tenant: &TenantName, name: &str) -> String {
 
 fn allowance_prefix(callee: &AppKey) -> String {
     format!("{PREFIX}{}/allow/{}/", callee.tenant, callee.app)
+}
+
+fn approval_prefix(callee: &AppKey) -> String {
+    format!("{PREFIX}{}/approved/{}/", callee.tenant, callee.app)
+}
+
+pub(crate) fn approval_key(callee: &AppKey, caller: &AppKey) -> String {
+    format!("{}{}/{}", approval_prefix(callee), caller.tenant, caller.app)
 }
 
 /// Parses `APP/TENANT[/APP]`.
