@@ -23,7 +23,8 @@ impl ClusterState {
     #[doc(hidden)]
     pub fn tenants_losing_last_owner(&self, change: &TenantChange, now: Timestamp) -> Vec<TenantName> {
         let mut owners = Vec::new();
-        for user in self.operators.values() {
+        // An expired sign-in leaves its memberships in place, but its user may never be admitted again.
+        for user in self.operators.values().filter(|user| user.rights(now).is_some()) {
             let is_owner = |held: &&Membership| held.grant.role == Role::Owner && !held.has_expired(now);
             for held in user.memberships.iter().flatten().filter(is_owner) {
                 let kind =
@@ -81,7 +82,9 @@ mod tests {
     use super::*;
     use crate::cluster::members::Token;
     use crate::command::{Action, Command};
+    use crate::sign_in::External;
     use crate::tenant::rights::Grant;
+    use std::sync::Arc;
     use std::time::Duration;
 
     const HOUR: Duration = Duration::from_secs(3600);
@@ -153,6 +156,21 @@ mod tests {
             for change in departures(user) {
                 assert_eq!(state.check_owner_remains(&change, state.now).is_ok(), is_allowed, "{change:?}");
             }
+        }
+    }
+
+    #[test]
+    fn an_expired_sign_in_is_no_successor() {
+        let mut state = ClusterState::default();
+        add_owner(&mut state, 1, None);
+        add_owner(&mut state, 2, None);
+        let expires_at = state.now.saturating_add(HOUR);
+        let signed_in = Arc::make_mut(state.operators.get_mut(&2).unwrap());
+        signed_in.external = Some(External { profile: Default::default(), expires_at });
+
+        for change in departures(1) {
+            assert!(state.check_owner_remains(&change, state.now).is_ok(), "{change:?}");
+            assert!(state.check_owner_remains(&change, expires_at).is_err(), "{change:?}");
         }
     }
 
