@@ -255,7 +255,7 @@ impl ClusterState {
 
         if app.discard {
             let disposal = self.take_disposal(&app.key);
-            for record in self.volumes_removed_with(&app.key) {
+            for record in self.volumes_going_with(app) {
                 self.drop_volume(fx, &record, disposal);
             }
         }
@@ -264,8 +264,16 @@ impl ClusterState {
     /// The volumes that `app rm --volumes` deletes. A shared volume goes with its last user, whoever owns it.
     #[doc(hidden)]
     pub fn volumes_removed_with(&self, app: &AppKey) -> Vec<Arc<VolumeRecord>> {
+        self.app(app).map(|app| self.volumes_going_with(app)).unwrap_or_default()
+    }
+
+    /// `removed` need not be in the state any more.
+    fn volumes_going_with(&self, removed: &App) -> Vec<Arc<VolumeRecord>> {
+        // An app that shared a volume only in an earlier release is not its user.
+        let app = &removed.key;
+        let releases = self.current_releases(removed).chain(self.base_release(removed));
         let shared: std::collections::BTreeSet<VolumeKey> =
-            self.releases_of(app).flat_map(|release| release.spec.shared_volumes(app)).collect();
+            releases.flat_map(|release| release.spec.shared_volumes(app)).collect();
         let orphaned = shared.iter().filter(|key| key.app != *app && self.app(&key.app).is_none());
         let records = self.volumes_of(app).chain(orphaned.filter_map(|key| self.volumes.get(key)));
 

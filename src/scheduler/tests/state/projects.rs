@@ -114,6 +114,19 @@ fn a_shared_volume_is_removed_with_its_last_user() {
 }
 
 #[test]
+fn a_volume_that_was_shared_only_in_an_earlier_release_is_kept() {
+    let mut world = world();
+    deploy(&mut world, "a", "shop/a", SHARED).unwrap();
+    deploy(&mut world, "b", "shop/b", SHARED).unwrap();
+    deploy(&mut world, "b", "shop/b", "").unwrap();
+    remove(&mut world, "a", false);
+
+    assert!(world.state.volumes_removed_with(&key("b")).is_empty());
+    remove(&mut world, "b", true);
+    assert_eq!(volumes(&world), ["a/data.1"]);
+}
+
+#[test]
 fn each_target_port_has_its_own_public_port() {
     let mut world = world();
     let services = "[[tcp]]\npublic_port = 3000\n[[tcp]]\ntarget_port = 22\npublic_port = 2222";
