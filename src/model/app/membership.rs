@@ -10,6 +10,9 @@ use crate::ids::{AppKey, AppName, ProcessName};
 use crate::project::main_process;
 use crate::state::ClusterState;
 
+/// The settings area for the projects of removed apps.
+pub(crate) const FORMER_PROJECTS: &str = "volume/project/";
+
 /// A manifest's `[project]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Membership {
@@ -52,6 +55,18 @@ impl ClusterState {
     /// Refuses a deploy that would replace an app of another project, or start on its data.
     pub fn check_not_replacing(&self, key: &AppKey, spec: &AppSpec) -> Result<(), Rejection> {
         let wanted = spec.project_name();
+        if let Some(wanted) = wanted
+            && self.app(key).is_none()
+            && self.project_of(key).is_none()
+            && self.volumes_of(key).next().is_some()
+        {
+            return Err(Rejection::Conflict(format!(
+                "the removed app {key} was in no project and has left volumes, so project {wanted} cannot start \
+                 on them: choose another name, or remove them (see `nodectl volume ls {key}`); to keep their \
+                 data, `nodectl volume export` it first, or deploy {key} once without [project]"
+            )));
+        }
+
         let Some(current) = self.project_of(key).filter(|current| Some(current) != wanted) else {
             return Ok(());
         };
@@ -93,10 +108,11 @@ impl ClusterState {
         }
     }
 
-    /// Remembers the project of an app that was just deleted, for the volumes that it leaves.
+    /// Remembers the project of an app that was just deleted, for its volumes. Those that went with it may return
+    /// from the trash or a backup.
     pub(crate) fn note_former_project(&mut self, key: &AppKey, project: Option<AppName>) {
         let setting = former_project_key(key);
-        let change = match project.filter(|_| self.volumes_of(key).next().is_some()) {
+        let change = match project {
             Some(project) => SettingChange::set(setting, project.as_str()),
             None if self.setting(&setting).is_some() => SettingChange::remove(setting),
             None => return,
@@ -108,5 +124,5 @@ impl ClusterState {
 }
 
 fn former_project_key(key: &AppKey) -> String {
-    format!("volume/project/{}/{}", key.tenant, key.app)
+    format!("{FORMER_PROJECTS}{}/{}", key.tenant, key.app)
 }

@@ -198,7 +198,7 @@ impl ClusterState {
         let mut own_secrets = self.own_secret_names(key);
         own_secrets.extend(self.forget_database(fx, key));
         self.configs.remove(&ConfigKey::of_app(key));
-        let project = self.project_of(key);
+        let project = self.project_of(key).filter(|_| self.volumes_of(key).next().is_some());
         if let Some(app) = self.apps.remove(key) {
             self.forget_volumes(fx, &app);
         }

@@ -27,6 +27,7 @@ const AREAS: &[&str] = &[
     crate::forge::ENDED_PREVIEWS,
     requests::REQUESTS,
     requests::RECENT,
+    crate::app::membership::FORMER_PROJECTS,
     "oci/",
     crate::stack::TENANT_RECORDS,
     crate::stack::TENANT_SCRIPTS,

@@ -1,6 +1,8 @@
 //! The model's rules for projects.
 
 use crate::testing::{World, key};
+use nodectl_model::app::trash::{Selection, VolumeChange};
+use nodectl_model::cluster::Maintenance;
 use nodectl_model::command::Action;
 use nodectl_model::manifest;
 use nodectl_model::resources::Resources;
@@ -68,6 +70,30 @@ fn a_removed_apps_data_stays_with_its_project() {
     remove(&mut world, "db", false);
 
     assert!(deploy(&mut world, "db", "blog/db", PRIVATE).unwrap_err().contains("belong to project shop"));
+    deploy(&mut world, "db", "shop/db", PRIVATE).unwrap();
+}
+
+#[test]
+fn a_project_does_not_start_on_the_data_of_a_removed_app_that_had_none() {
+    let mut world = world();
+    deploy(&mut world, "shop-db", "", PRIVATE).unwrap();
+    remove(&mut world, "shop-db", false);
+
+    assert!(deploy(&mut world, "shop-db", "shop/db", PRIVATE).unwrap_err().contains("was in no project"));
+    deploy(&mut world, "shop-db", "", PRIVATE).unwrap();
+    deploy(&mut world, "shop-db", "shop/db", PRIVATE).unwrap();
+}
+
+#[test]
+fn an_undeleted_volume_is_still_its_projects() {
+    let mut world = world();
+    deploy(&mut world, "db", "shop/db", PRIVATE).unwrap();
+    remove(&mut world, "db", true);
+
+    let selection = Selection { app: key("db"), name: "data".into(), slot: None, id: None };
+    let undelete = VolumeChange::Undelete { selection, replace: false };
+    world.act(Action::Maintain(Maintenance::ChangeVolumes(undelete))).into_result().unwrap();
+
     deploy(&mut world, "db", "shop/db", PRIVATE).unwrap();
 }
 
