@@ -25,6 +25,7 @@ fn volume(slot: u32) -> VolumeView {
         reserved_bytes: Some(20_000_000_000),
         usage: Some(VolumeUsage { bytes: 1_234_567, files: 42 }),
         usage_unknown: String::new(),
+        project: String::new(),
     }
 }
 

@@ -55,7 +55,7 @@ pub enum Target<'a> {
 pub struct Deployed {
     /// The project's apps, by service.
     pub apps: BTreeMap<String, String>,
-    /// The volumes of the project's apps and of removed apps, as app and name.
+    /// The volumes of the project's apps, including its removed ones, as app and name.
     pub volumes: BTreeSet<(String, String)>,
     /// The volumes that the project's apps mount without sharing them.
     pub private: BTreeSet<(String, String)>,

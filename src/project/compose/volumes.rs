@@ -214,7 +214,7 @@ impl Decider<'_> {
                     .iter()
                     .find(|user| deployed.private.contains(&(self.apps[*user].clone(), name.clone())))
                     .cloned(),
-                deployed.shared.contains(&name) || (!is_with_a_user && self.is_in_project(deployed, &name)),
+                deployed.shared.contains(&name) || (!is_with_a_user && deployed.has_volume(&name)),
             ),
             _ => (None, false),
         };
@@ -243,7 +243,7 @@ impl Decider<'_> {
             return true;
         }
 
-        let is_stored = self.is_in_project(deployed, mounts[0].1["name"].as_str().unwrap_or_default());
+        let is_stored = deployed.has_volume(mounts[0].1["name"].as_str().unwrap_or_default());
         let is_new_data = deployed.is_local
             && directory::inspect(Path::new(path)) == Content::Missing
             && mounts.iter().any(|(_, mount)| !is_true(&mount["read_only"]))
@@ -281,16 +281,15 @@ impl Decider<'_> {
         matches!(self.target, Target::Cluster(deployed) if deployed.volumes.contains(&(app.to_owned(), volume.to_owned())))
     }
 
-    /// Whether one of the project's apps has the volume, even one that was removed.
-    fn is_in_project(&self, deployed: &Deployed, volume: &str) -> bool {
-        let prefix = format!("{}-", self.source.name);
-        let is_member =
-            |app: &String| deployed.apps.values().any(|member| member == app) || app.starts_with(&prefix);
-        deployed.volumes.iter().any(|(app, name)| name == volume && is_member(app))
-    }
-
     fn is_named_volume(&self, name: &str) -> bool {
         let mut mounts = self.source.services().flat_map(|(_, service)| items(&service["volumes"]));
         mounts.any(|mount| mount["type"] == "volume" && mount["name"] == name)
+    }
+}
+
+impl Deployed {
+    /// Whether one of the project's apps has the volume, even one that was removed.
+    fn has_volume(&self, volume: &str) -> bool {
+        self.volumes.iter().any(|(_, name)| name == volume)
     }
 }

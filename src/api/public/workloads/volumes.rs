@@ -191,5 +191,6 @@ pub(super) fn shown(state: &ClusterState, record: &VolumeRecord) -> v1::VolumeVi
         reserved_bytes,
         usage: None,
         usage_unknown: String::new(),
+        project: state.project_of(&record.key.app).map(|name| name.to_string()).unwrap_or_default(),
     }
 }

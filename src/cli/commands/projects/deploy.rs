@@ -146,12 +146,10 @@ async fn check(
 }
 
 fn deployed(project: &str, apps: &[v1::AppStatus], volumes: &[v1::VolumeView]) -> Deployed {
-    let records = volumes.iter().filter_map(|view| view.record.as_ref());
+    let records =
+        volumes.iter().filter(|view| view.project == project).filter_map(|view| view.record.as_ref());
     let volumes = records.filter_map(|record| Some((record.app.as_ref()?.app.clone(), record.name.clone())));
     let mut deployed = Deployed { volumes: volumes.collect(), ..Deployed::default() };
-    for status in apps.iter().filter(|status| manage::project_of(status) != Some(project)) {
-        deployed.volumes.retain(|(app, _)| app.as_str() != manage::app_of(status));
-    }
 
     for status in apps.iter().filter(|status| manage::project_of(status) == Some(project)) {
         let app = manage::app_of(status);
@@ -223,4 +221,28 @@ fn show_summary(out: &Out, project: &Project, steps: &[Step], apps: &[v1::AppSta
         )]);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volumes_of_removed_apps_count_only_for_their_own_project() {
+        let volume = |app: &str, project: &str| v1::VolumeView {
+            record: Some(v1::VolumeRecord {
+                app: Some(v1::AppKey { tenant: "default".into(), app: app.into() }),
+                name: "data".into(),
+                ..Default::default()
+            }),
+            project: project.into(),
+            ..Default::default()
+        };
+        let volumes =
+            [volume("shop-staging-db", "shop-staging"), volume("shop-tools", ""), volume("cache", "shop")];
+
+        let found = deployed("shop", &[], &volumes).volumes;
+
+        assert_eq!(Vec::from_iter(found), [("cache".to_owned(), "data".to_owned())]);
+    }
 }
