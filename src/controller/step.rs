@@ -177,7 +177,9 @@ fn app_of(state: &ClusterState, change: &Change) -> Option<AppKey> {
         | ChangeKind::Advance { app, .. }
         | ChangeKind::Judged { app, .. }
         | ChangeKind::ShareRequests { app }
+        | ChangeKind::OpenPeriods { app, .. }
         | ChangeKind::ForgetApp { app } => Some(app.clone()),
+        ChangeKind::Preempt { by, .. } => Some(by.process.app.clone()),
         ChangeKind::Stop { instance, .. }
         | ChangeKind::Evict { instance, .. }
         | ChangeKind::Forget { instance, .. } => state.instance(*instance).map(|i| i.app.clone()),

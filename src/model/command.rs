@@ -370,6 +370,18 @@ pub enum ChangeKind {
         instance: InstanceId,
         reason: String,
     },
+    /// Stop an instance to make room for a process with a higher priority.
+    #[doc(hidden)]
+    Preempt {
+        instance: InstanceId,
+        by: super::app::priority::Preemptor,
+    },
+    /// Replaces the app's `open_periods`.
+    #[doc(hidden)]
+    OpenPeriods {
+        app: AppKey,
+        open: BTreeSet<String>,
+    },
     /// Forget an instance whose node is lost, or that is stopped and reported so.
     Forget {
         instance: InstanceId,

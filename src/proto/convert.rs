@@ -29,6 +29,7 @@ mod node;
 mod outcome;
 mod placement;
 pub mod routes;
+mod scheduling;
 pub mod secret;
 #[doc(hidden)]
 pub mod settings;

@@ -166,7 +166,7 @@ impl World {
         let has_uptests =
             behaviour == Behaviour::FailsUptests || self.has_bad_nodes() && self.rng.chance(500);
         let rng = &mut self.rng;
-        let stop = StopPolicy { signal: None, grace: Duration::from_secs(rng.range(1, 12)) };
+        let stop = StopPolicy { signal: None, grace: Duration::from_secs(rng.range(1, 12)), pre_stop: None };
         let health = Health { grace: Duration::from_secs(rng.range(4, 8)), ..Health::default() };
 
         let memory_bytes = [128, 256, 512, 1200][rng.below(4) as usize] * 1_000_000;
@@ -193,7 +193,7 @@ impl World {
             let solo = ProcessSpec {
                 memory_bytes: 64_000_000,
                 placement,
-                stop: StopPolicy { signal: None, grace: Duration::from_secs(2) },
+                stop: StopPolicy { signal: None, grace: Duration::from_secs(2), pre_stop: None },
                 ..ProcessSpec::default()
             };
             processes.insert(process("solo"), solo);

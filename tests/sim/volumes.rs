@@ -49,7 +49,11 @@ impl World {
             let spec = ProcessSpec {
                 count: if placement.exclusive { 1 } else { rng.range(1, 3) as u32 },
                 memory_bytes: [64, 64, 256, 700][rng.below(4) as usize] * 1_000_000,
-                stop: StopPolicy { signal: None, grace: Duration::from_secs(rng.range(1, 4)) },
+                stop: StopPolicy {
+                    signal: None,
+                    grace: Duration::from_secs(rng.range(1, 4)),
+                    pre_stop: None,
+                },
                 placement,
                 ..ProcessSpec::default()
             };

@@ -183,6 +183,7 @@ impl<'a> Confinement<'a> {
             container: wanted.container.clone(),
             uptests: wanted.uptests.clone(),
             autoscale: can_sleep.then(|| self.sleep_policy(wanted)),
+            priority: Some(nodectl_model::app::priority::LOW),
             ..ProcessSpec::default()
         }
     }

@@ -128,12 +128,16 @@ struct Metric {
     format: fn(u64) -> String,
 }
 
-impl AutoscaleSpec {
-    /// The count within the limits. Only a process with a port can be woken, so only it may reach zero.
+impl App {
+    /// An autoscaled count within its limits. Only a process with a port can be woken, so only it may reach
+    /// zero.
     pub(super) fn limit(&self, count: u32, process: &ProcessSpec) -> u32 {
-        count.min(self.max).max(self.min).max(u32::from(process.port.is_none()))
+        let limits = self.limits(process);
+        count.min(limits.max).max(limits.min).max(u32::from(process.port.is_none()))
     }
+}
 
+impl AutoscaleSpec {
     /// The targets, by manifest key.
     fn targets(&self) -> impl Iterator<Item = (&'static str, String)> {
         let targets = [
@@ -151,7 +155,7 @@ impl AutoscaleSpec {
         put("autoscale.max", self.max.to_string());
         self.targets().for_each(|(key, value)| put(&format!("autoscale.{key}"), value));
         put("autoscale.down_after", Span(self.down_after).to_string());
-        if self.min == 0 {
+        if self.min == 0 || self.idle_after != Self::default().idle_after {
             put("autoscale.idle_after", Span(self.idle_after).to_string());
         }
 
@@ -207,7 +211,7 @@ impl AutoscaledProcess<'_> {
     }
 
     pub fn limit(&self, count: u32) -> u32 {
-        self.policy.limit(count, self.spec)
+        self.app.limit(count, self.spec)
     }
 
     /// `stop` and `scale` suspend the autoscaler.

@@ -252,6 +252,18 @@ fn of_process(process: &ProcessSpec, put: &mut impl FnMut(&str, String)) {
 
     put("stop.signal", process.stop.signal.map_or("the image's".into(), |number| number.to_string()));
     put("stop.grace", time(process.stop.grace));
+    if let Some(hook) = &process.stop.pre_stop {
+        put("stop.pre_stop", hook.command.join(" "));
+        put("stop.pre_stop_timeout", time(hook.timeout));
+    }
+
+    if let Some(priority) = process.priority {
+        put("priority", priority.to_string());
+    }
+    for (number, window) in (1..).zip(&process.schedule) {
+        put(&format!("schedule.{number}"), format!("{}: {}", window.period, process.limits_in(Some(window))));
+    }
+
     if process.user_namespace == UserNamespace::Host {
         put("user_namespace", "host".into());
     }

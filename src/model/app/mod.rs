@@ -20,6 +20,10 @@ pub mod job;
 pub mod membership;
 pub mod network;
 pub mod placement;
+#[doc(hidden)]
+pub mod priority;
+#[doc(hidden)]
+pub mod schedule;
 pub mod secret;
 mod shared_volumes;
 #[doc(hidden)]
@@ -38,7 +42,7 @@ use canary::{Canary, Judgement, Split, Weights};
 use config::Config;
 use placement::Placement;
 use secret::{SecretFile, SecretRef};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use volume::{Mount, Source};
@@ -67,6 +71,9 @@ pub struct App {
     pub scale: BTreeMap<ProcessName, u32>,
     /// The counts of autoscaled processes. `scale` wins over these too.
     pub autoscaled: BTreeMap<ProcessName, autoscale::Autoscaled>,
+    /// The names of the periods in its scaling schedules that are open now.
+    #[doc(hidden)]
+    pub open_periods: BTreeSet<String>,
     /// Raised by `restart`: instances of a lower generation are replaced, one by one.
     pub generation: u64,
     /// Determines the app's internal address (`routes::internal`); stable for the app's lifetime.
@@ -90,10 +97,8 @@ impl App {
 
         let count = match (self.scale.get(process), &spec.autoscale) {
             (Some(count), _) => *count,
-            (None, Some(policy)) => {
-                policy.limit(self.autoscaled.get(process).map_or(1, |last| last.count), spec)
-            }
-            (None, None) => spec.count,
+            (None, Some(_)) => self.limit(self.autoscaled.get(process).map_or(1, |last| last.count), spec),
+            (None, None) => self.limits(spec).min,
         };
         // It may have been scaled before it was exclusive.
         if spec.placement.exclusive { count.min(1) } else { count }
@@ -195,6 +200,11 @@ pub struct ProcessSpec {
     pub container: ContainerOptions,
     pub uptests: Option<uptest::UptestSpec>,
     pub autoscale: Option<autoscale::AutoscaleSpec>,
+    #[doc(hidden)]
+    pub schedule: Vec<schedule::Window>,
+    /// `None` is [`priority::NORMAL`], or [`priority::LOW`] for a job.
+    #[doc(hidden)]
+    pub priority: Option<u32>,
 }
 
 impl Default for ProcessSpec {
@@ -223,6 +233,8 @@ impl Default for ProcessSpec {
             container: ContainerOptions::default(),
             uptests: None,
             autoscale: None,
+            schedule: Vec::new(),
+            priority: None,
         }
     }
 }
@@ -302,12 +314,26 @@ pub struct StopPolicy {
     pub signal: Option<i32>,
     /// From the signal to SIGKILL.
     pub grace: Duration,
+    #[doc(hidden)]
+    pub pre_stop: Option<PreStop>,
 }
 
 impl Default for StopPolicy {
     fn default() -> Self {
-        Self { signal: None, grace: Duration::from_secs(10) }
+        Self { signal: None, grace: Duration::from_secs(10), pre_stop: None }
     }
+}
+
+/// A command that runs in the container after its requests have drained, and before the stop signal.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[doc(hidden)]
+pub struct PreStop {
+    pub command: Vec<String>,
+    pub timeout: Duration,
+}
+
+impl PreStop {
+    pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -44,7 +44,8 @@ impl ClusterState {
         for name in processes {
             self.check_process(&app, name)?;
             let mut releases = self.current_releases(&app);
-            if !releases.any(|release| release.spec.processes.get(name).is_some_and(is_autoscaled)) {
+            let is_automatic = |spec: &ProcessSpec| is_autoscaled(spec) || !spec.schedule.is_empty();
+            if !releases.any(|release| release.spec.processes.get(name).is_some_and(is_automatic)) {
                 return Err(Rejection::Invalid(format!(
                     "{key}/{name} has no autoscaling policy: add autoscale = {{ min = 1, max = 5 }} to \
                      [process.{name}] and deploy it"

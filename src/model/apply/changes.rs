@@ -95,6 +95,8 @@ impl ClusterState {
                     self.record_node_failure(fx, &old);
                 }
             }
+            ChangeKind::Preempt { instance, by } => self.preempt(fx, *instance, by),
+            ChangeKind::OpenPeriods { app, open } => self.set_open_periods(fx, app, open),
             ChangeKind::Forget { instance, reason } => self.forget(fx, *instance, reason),
             ChangeKind::EndDeployment { app, deployment, status: DeploymentStatus::Reverted, message }
                 if self.watched_deployment(app).is_some_and(|watched| watched.id == *deployment) =>
@@ -193,6 +195,7 @@ impl ClusterState {
         }
 
         self.forget_failed_deploys(key);
+        self.forget_preemptions(key);
         self.forget_repository(key);
         self.forget_dependency_requests(fx, key);
         let mut own_secrets = self.own_secret_names(key);

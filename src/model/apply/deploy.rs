@@ -76,6 +76,7 @@ impl ClusterState {
                 discard: false,
                 scale: Default::default(),
                 autoscaled: Default::default(),
+                open_periods: Default::default(),
                 generation: 0,
                 number: 0,
                 tcp_ports: Default::default(),

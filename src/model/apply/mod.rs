@@ -12,6 +12,7 @@ pub(super) mod deploy;
 pub(super) mod holders;
 mod own_secrets;
 mod restore;
+mod schedule;
 pub(super) mod secrets;
 pub(super) mod stages;
 pub(super) mod traffic;
@@ -246,6 +247,7 @@ impl ClusterState {
 
     pub(super) fn touch_setting_users(&self, fx: &mut Effects<'_>, changes: &[SettingChange]) {
         self.touch_domain_users(fx, changes);
+        self.touch_preemptors(fx, changes);
         self.touch_policy_users(fx, changes);
     }
 

@@ -92,7 +92,7 @@ pub fn app_spec(database: &Database, size: Size) -> AppSpec {
         port: Some(engine.port()),
         // Replaying a log after a crash can take long, and a restart would only repeat it.
         health: Health { grace: HOUR, ..Health::default() },
-        stop: StopPolicy { signal: None, grace: Duration::from_secs(60) },
+        stop: StopPolicy { signal: None, grace: Duration::from_secs(60), pre_stop: None },
         placement: Placement { max_per: BTreeMap::from([(Attribute::Node, 1)]), ..Placement::default() },
         ..ProcessSpec::default()
     };
@@ -139,7 +139,7 @@ fn postgres_process(database: &Database, common: ProcessSpec) -> ProcessSpec {
             ..common.health.clone()
         },
         // Allows for the shutdown checkpoint.
-        stop: StopPolicy { signal: None, grace: Duration::from_secs(120) },
+        stop: StopPolicy { signal: None, grace: Duration::from_secs(120), pre_stop: None },
         env: BTreeMap::from([
             (SETTINGS_VARIABLE.to_owned(), settings::postgres(common.memory_bytes)),
             ("PGDATA".to_owned(), format!("{}/{}", layout::MOUNT, layout::DATA_DIR)),

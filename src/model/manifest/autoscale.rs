@@ -1,6 +1,6 @@
 //! Parses a process's `autoscale`.
 
-use super::process::{COUNT_MAX, HOUR, duration};
+use super::process::{COUNT_MAX, HOUR, Process, duration};
 use super::reader::{Field, Keys, Section};
 use crate::app::ProcessSpec;
 use crate::app::autoscale::AutoscaleSpec;
@@ -44,13 +44,8 @@ pub(super) fn read(
     let Some(section) = field.section(field.inside(), "{ min = 1, max = 10, cpu = \"70%\" }") else { return };
     section.check_keys(&KEYS);
 
-    let Some(mut policy) = read_policy(&field, &section) else { return };
-    let has_target = ["cpu", "memory", "concurrency", "rate"].iter().any(|key| section.get(key).is_some());
+    let Some(policy) = read_policy(&field, &section) else { return };
     defaults.retain(|default| !default.starts_with("count "));
-    if !has_target && policy.max > policy.min.max(1) {
-        policy.cpu_percent = Some(DEFAULT_CPU_PERCENT);
-        defaults.push(format!("autoscale cpu {DEFAULT_CPU_PERCENT}%"));
-    }
     check_process(&field, process, spec, &policy);
 
     // `web` gets its port from the image.
@@ -59,6 +54,29 @@ pub(super) fn read(
     }
     spec.count = policy.min.max(1);
     spec.autoscale = Some(policy);
+}
+
+/// Applies the rules that depend on the limits in the windows of the schedule too.
+pub(super) fn complete(table: &Section<'_>, process: &mut Process) {
+    let field = table.get("autoscale").filter(Field::is_table);
+    let Some(section) = field.and_then(|field| field.section(field.inside(), "")) else { return };
+    let windows = process.spec.schedule.iter().map(Some).chain([None]);
+    let limits: Vec<_> = windows.map(|window| process.spec.limits_in(window)).collect();
+    let Some(policy) = &mut process.spec.autoscale else { return };
+
+    let has_target = ["cpu", "memory", "concurrency", "rate"].iter().any(|key| section.get(key).is_some());
+    if !has_target && limits.iter().any(|limits| limits.max > limits.min.max(1)) {
+        policy.cpu_percent = Some(DEFAULT_CPU_PERCENT);
+        process.defaults.push(format!("autoscale cpu {DEFAULT_CPU_PERCENT}%"));
+    }
+
+    let never_sleeps = limits.iter().all(|limits| limits.min > 0);
+    if let Some(idle_after) = section.get("idle_after").filter(|_| never_sleeps) {
+        idle_after.fail("applies only with min = 0: set that, or use down_after");
+    }
+    if let Some(wake_timeout) = section.get("wake_timeout").filter(|_| never_sleeps) {
+        wake_timeout.fail("applies only with min = 0, where a request wakes the process");
+    }
 }
 
 fn read_policy(field: &Field<'_>, section: &Section<'_>) -> Option<AutoscaleSpec> {
@@ -90,12 +108,6 @@ fn read_policy(field: &Field<'_>, section: &Section<'_>) -> Option<AutoscaleSpec
     (policy.max, policy.min) = (count(&max, 1)?, min?);
     if policy.max < policy.min {
         max.fail(format_args!("must be at least min, which is {}; it is {}", policy.min, policy.max));
-    }
-    if let Some(idle_after) = section.get("idle_after").filter(|_| policy.min > 0) {
-        idle_after.fail("applies only with min = 0: set that, or use down_after");
-    }
-    if let Some(wake_timeout) = section.get("wake_timeout").filter(|_| policy.min > 0) {
-        wake_timeout.fail("applies only with min = 0, where a request wakes the process");
     }
 
     Some(policy)

@@ -50,7 +50,7 @@ pub(super) const JOB_KEYS: Keys = Keys {
             "pids",
         ],
         container::JOB_KEYS,
-        &["stop", "userns", "read_only", "volumes", "where", "pool",]
+        &["stop", "userns", "read_only", "volumes", "where", "pool", "priority",]
     ),
     later: &[],
     elsewhere: &[(&["requires"], "[[job.action]]"), (&["cron"], "schedule = \"…\"")],
@@ -301,6 +301,10 @@ fn read_process(section: &Section<'_>, name: &ProcessName, base: Option<&Process
             .fail(format_args!("has the named volume {volume:?}; a job can only mount host paths and tmpfs"));
     }
 
+    if let Some(field) = section.get("stop").filter(|_| own.stop.pre_stop.is_some()) {
+        field.fail("has pre_stop, which is only for processes: handle the stop signal in the job's command");
+    }
+
     let mut spec = super::release::of_main(base.unwrap_or(&ProcessSpec::default()), Vec::new());
     (spec.command, spec.uptests, spec.autoscale) = (None, None, None);
     spec.placement.prefer.clear();
@@ -321,7 +325,8 @@ fn read_process(section: &Section<'_>, name: &ProcessName, base: Option<&Process
     override_keys!(
         "secrets" => secret_files, "cpu" => cpu_milli, "cpu_max" => cpu_max_milli, "memory" => memory_bytes,
         "pids" => pids_max, "stop" => stop, "userns" => user_namespace, "read_only" => read_only_root,
-        "volumes" => mounts, "where" => placement.constraints, "pool" => placement.pool
+        "volumes" => mounts, "where" => placement.constraints, "pool" => placement.pool,
+        "priority" => priority
     );
     container::override_for_job(section, &mut spec.container, own.container);
 

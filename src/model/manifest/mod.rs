@@ -40,6 +40,7 @@ mod reader;
 mod release;
 mod resolve;
 mod route;
+mod schedule;
 mod secrets;
 mod shell;
 mod signal;

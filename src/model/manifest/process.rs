@@ -4,7 +4,7 @@ use super::container;
 use super::key_list::join;
 use super::reader::{Field, Keys, Section};
 use crate::app::secret::SECRETS_DIR;
-use crate::app::{ProcessSpec, StopPolicy, UserNamespace};
+use crate::app::{PreStop, ProcessSpec, StopPolicy, UserNamespace, priority};
 use crate::ids::ProcessName;
 use crate::resources::{Bytes, Cpu};
 use crate::syntax::quantity::{Span, parse_bytes, parse_cpu_milli, parse_duration};
@@ -58,21 +58,12 @@ pub(super) const PROCESS_KEYS: Keys = Keys {
             "secrets",
             "uptests",
             "autoscale",
+            "schedule",
+            "priority",
             "once",
         ]
     ),
-    later: &[
-        "config",
-        "tmpfs",
-        "disk",
-        "devices",
-        "gpu",
-        "priority",
-        "protocol",
-        "capabilities",
-        "sidecars",
-        "image",
-    ],
+    later: &["config", "tmpfs", "disk", "devices", "gpu", "protocol", "capabilities", "sidecars", "image"],
     elsewhere: &[
         (&["host", "path", "domains"], "[[route]]"),
         (&["tcp"], "[[tcp]]"),
@@ -82,11 +73,14 @@ pub(super) const PROCESS_KEYS: Keys = Keys {
             "[deploy]",
         ),
         (&["interval", "timeout", "unhealthy", "http"], "health = { … }"),
-        (&["signal", "grace"], "stop = { … }"),
+        (&["signal", "grace", "pre_stop", "pre_stop_timeout"], "stop = { … }"),
     ],
 };
 
-const STOP_KEYS: Keys = Keys { known: &["signal", "grace"], later: &["pre_stop"], elsewhere: &[] };
+const STOP_KEYS: Keys =
+    Keys { known: &["signal", "grace", "pre_stop", "pre_stop_timeout"], later: &[], elsewhere: &[] };
+/// Leaves time for the grace period before systemd forces a reboot, after 30 minutes.
+const PRE_STOP_TIMEOUT_MAX: Duration = Duration::from_mins(10);
 
 /// A parsed process table and the defaults applied to it.
 pub(super) struct Process {
@@ -101,6 +95,8 @@ pub(super) struct Process {
 pub(super) fn read(name: &ProcessName, section: &Section<'_>) -> Process {
     section.check_keys(&PROCESS_KEYS);
     let mut process = read_settings(name, section);
+    process.spec.schedule = super::schedule::read(name, section, &process.spec);
+    super::autoscale::complete(section, &mut process);
     super::release::read_once(name, section, &mut process);
     process
 }
@@ -182,6 +178,7 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
         spec.read_only_root = read_only;
     }
     spec.placement = super::placement::read(section);
+    spec.priority = section.get("priority").and_then(|field| read_priority(&field));
     if let Some(field) = section.get("volumes") {
         (spec.mounts, spec.backups) = super::volumes::read(&field);
     }
@@ -222,6 +219,11 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
 pub(super) fn count_of(section: &Section<'_>) -> u64 {
     let written = section.get("count").and_then(|field| field.number_text());
     written.and_then(|text| text.parse().ok()).unwrap_or(1)
+}
+
+fn read_priority(field: &Field<'_>) -> Option<u32> {
+    let text = field.number_text().unwrap_or_else(|| field.as_written().to_owned());
+    priority::parse(&text).map_err(|problem| field.fail(problem)).ok()
 }
 
 fn cpu(field: &Field<'_>) -> Option<u64> {
@@ -281,5 +283,15 @@ fn read_stop(section: &Section<'_>) -> StopPolicy {
     if let Some(field) = section.get("grace") {
         stop.grace = duration(&field, Duration::ZERO, HOUR, "10s").unwrap_or(stop.grace);
     }
+
+    let timeout = section.get("pre_stop_timeout");
+    if let Some(field) = section.get("pre_stop") {
+        let limit = |field| duration(&field, Duration::from_secs(1), PRE_STOP_TIMEOUT_MAX, "30s");
+        let timeout = timeout.and_then(limit).unwrap_or(PreStop::DEFAULT_TIMEOUT);
+        stop.pre_stop = field.command().map(|command| PreStop { command, timeout });
+    } else if let Some(field) = timeout {
+        field.fail("has no effect without a command: add pre_stop = \"…\"");
+    }
+
     stop
 }

@@ -6,7 +6,7 @@ use super::process::Process;
 use super::reader::{Field, Keys, Section};
 use super::{PROCESS_OF_RELEASE, main_process};
 use crate::app::placement::Placement;
-use crate::app::{ContainerOptions, Health, ProcessSpec};
+use crate::app::{ContainerOptions, Health, ProcessSpec, StopPolicy};
 use crate::ids::ProcessName;
 use std::collections::BTreeMap;
 
@@ -49,9 +49,11 @@ pub(super) fn add(
 
 /// Reads a process's `once` key.
 pub(super) fn read_once(name: &ProcessName, section: &Section<'_>, process: &mut Process) {
-    const LONG_RUNNING: [&str; 9] = [
+    const LONG_RUNNING: [&str; 11] = [
         "count",
         "autoscale",
+        "schedule",
+        "priority",
         "per_zone",
         "everywhere",
         "exclusive",
@@ -114,6 +116,9 @@ pub(super) fn of_main(main: &ProcessSpec, command: Vec<String>) -> ProcessSpec {
         port: None,
         health: Health::default(),
         liveness: None,
+        stop: StopPolicy { pre_stop: None, ..main.stop.clone() },
+        schedule: Vec::new(),
+        priority: None,
         container: ContainerOptions { image_health: false, ..main.container.clone() },
         // A volume belongs to one instance, which may be writing to it at this very moment.
         mounts: main.mounts.iter().filter(|mount| mount.volume_name().is_none()).cloned().collect(),

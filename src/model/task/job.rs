@@ -101,6 +101,9 @@ pub struct RunTask {
     pub end_ms: Option<u64>,
     pub status: Option<i32>,
     pub message: String,
+    /// The reason that the task is stopped to make room. If it ends as cancelled, it starts again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub preempted: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -25,6 +25,7 @@ const AREAS: &[&str] = &[
     crate::forge::PROGRESS,
     crate::forge::PREVIEWS,
     crate::forge::ENDED_PREVIEWS,
+    crate::app::priority::LIMITS,
     requests::REQUESTS,
     requests::RECENT,
     crate::app::membership::FORMER_PROJECTS,

@@ -137,9 +137,10 @@ impl ClusterState {
                 let zones: BTreeSet<&Zone> = nodes.map(|node| &node.zone).collect();
                 count.saturating_mul(zones.len() as u32)
             }
-            // A sleeping process keeps one instance reserved, so that it can always wake.
-            Extent::Count if spec.autoscale.is_some() && !app.scale.contains_key(name) => {
-                app.count(name, spec).max(1)
+            // A sleeping process keeps one instance reserved, so that it can always wake. A schedule keeps
+            // its peak, so that no window finds the quota used up.
+            Extent::Count if !app.scale.contains_key(name) => {
+                app.count(name, spec).max(spec.autoscale.is_some().into()).max(spec.scheduled_peak())
             }
             Extent::Count => app.count(name, spec),
         }

@@ -11,8 +11,8 @@ use nodectl_model::app::canary::{Canary, Judgement};
 use nodectl_model::app::config::Config;
 use nodectl_model::app::placement::Placement;
 use nodectl_model::app::{
-    App, AppSpec, Check, ContainerOptions, DeployPolicy, Deployment, DeploymentStatus, Health, ProbeTarget,
-    ProcessSpec, Release, RouteSpec, Share, StopPolicy, Strategy, TcpSpec, UserNamespace,
+    App, AppSpec, Check, ContainerOptions, DeployPolicy, Deployment, DeploymentStatus, Health, PreStop,
+    ProbeTarget, ProcessSpec, Release, RouteSpec, Share, StopPolicy, Strategy, TcpSpec, UserNamespace,
 };
 use nodectl_model::ids::{AppName, DeploymentId, InstanceId, ProcessName, ReleaseNumber};
 use std::collections::BTreeMap;
@@ -33,6 +33,7 @@ impl From<&App> for v1::App {
             removing: app.removing,
             scale: counts_to_wire(&app.scale),
             autoscaled: super::autoscale::counts_to_wire(&app.autoscaled),
+            open_periods: app.open_periods.iter().cloned().collect(),
             generation: app.generation,
             discard: app.discard,
             number: app.number.into(),
@@ -58,6 +59,7 @@ impl TryFrom<v1::App> for App {
             removing: app.removing,
             scale: counts_from_wire(app.scale, "scale")?,
             autoscaled: super::autoscale::counts_from_wire(app.autoscaled)?,
+            open_periods: app.open_periods.into_iter().collect(),
             generation: app.generation,
             discard: app.discard,
             number: narrow(app.number, "number")?,
@@ -230,6 +232,8 @@ impl From<&ProcessSpec> for v1::ProcessSpec {
                 .then(|| (&process.container).into()),
             uptests: process.uptests.as_ref().map(Into::into),
             autoscale: process.autoscale.as_ref().map(Into::into),
+            schedule: process.schedule.iter().map(Into::into).collect(),
+            priority: process.priority,
         }
     }
 }
@@ -268,6 +272,8 @@ impl TryFrom<v1::ProcessSpec> for ProcessSpec {
                 .unwrap_or_default(),
             uptests: process.uptests.map(TryInto::try_into).transpose().within("uptests")?,
             autoscale: process.autoscale.map(TryInto::try_into).transpose().within("autoscale")?,
+            schedule: process.schedule.into_iter().map(Into::into).collect(),
+            priority: process.priority,
         })
     }
 }
@@ -337,14 +343,25 @@ impl TryFrom<v1::Health> for Health {
 
 impl From<&StopPolicy> for v1::StopPolicy {
     fn from(stop: &StopPolicy) -> Self {
-        v1::StopPolicy { signal: stop.signal, grace_ms: millis(stop.grace) }
+        let hook =
+            |hook: &PreStop| v1::PreStop { command: hook.command.clone(), timeout_ms: millis(hook.timeout) };
+        v1::StopPolicy {
+            signal: stop.signal,
+            grace_ms: millis(stop.grace),
+            pre_stop: stop.pre_stop.as_ref().map(hook),
+        }
     }
 }
 
 impl TryFrom<v1::StopPolicy> for StopPolicy {
     type Error = Error;
     fn try_from(stop: v1::StopPolicy) -> Result<Self, Error> {
-        Ok(StopPolicy { signal: stop.signal, grace: Duration::from_millis(stop.grace_ms) })
+        let hook = |hook: v1::PreStop| PreStop {
+            command: hook.command,
+            timeout: Duration::from_millis(hook.timeout_ms),
+        };
+        let pre_stop = stop.pre_stop.map(hook);
+        Ok(StopPolicy { signal: stop.signal, grace: Duration::from_millis(stop.grace_ms), pre_stop })
     }
 }
 

@@ -3,6 +3,7 @@
 use super::autoscale::{resume_from_wire, resume_to_wire};
 use super::config::{reads_from_wire, reads_to_wire, set_config_to_wire, set_config_values};
 use super::members::hash;
+use super::scheduling::{preempt_from_wire, preempt_to_wire};
 use super::secret::{items_from_wire, items_to_wire};
 use super::trial::{weights_from_wire, weights_to_wire};
 use super::{
@@ -439,6 +440,10 @@ fn change_kind_to_wire(kind: &ChangeKind) -> v1::change::Kind {
         ChangeKind::Evict { instance, reason } => {
             Kind::Evict(v1::StopInstance { instance: instance.0, reason: reason.clone() })
         }
+        ChangeKind::Preempt { instance, by } => Kind::Preempt(preempt_to_wire(*instance, by)),
+        ChangeKind::OpenPeriods { app, open } => {
+            Kind::OpenPeriods(v1::OpenPeriods { app: Some(app.into()), open: open.iter().cloned().collect() })
+        }
         ChangeKind::Forget { instance, reason } => {
             Kind::Forget(v1::ForgetInstance { instance: instance.0, reason: reason.clone() })
         }
@@ -480,6 +485,11 @@ fn change_kind_from_wire(kind: v1::change::Kind) -> Result<ChangeKind, Error> {
         },
         Kind::Stop(s) => ChangeKind::Stop { instance: InstanceId(s.instance), reason: s.reason },
         Kind::Evict(s) => ChangeKind::Evict { instance: InstanceId(s.instance), reason: s.reason },
+        Kind::Preempt(p) => preempt_from_wire(p)?,
+        Kind::OpenPeriods(p) => ChangeKind::OpenPeriods {
+            app: required(p.app, "open_periods.app")?,
+            open: p.open.into_iter().collect(),
+        },
         Kind::Forget(f) => ChangeKind::Forget { instance: InstanceId(f.instance), reason: f.reason },
         Kind::EndDeployment(e) => ChangeKind::EndDeployment {
             app: required(e.app, "end_deployment.app")?,

@@ -318,6 +318,10 @@ impl Script {
             }
             ChangeKind::Stop { instance: id, reason } => format!("stop {}: {reason}", instance(*id)),
             ChangeKind::Evict { instance: id, reason } => format!("evict {}: {reason}", instance(*id)),
+            ChangeKind::Preempt { instance: id, by } => {
+                format!("preempt {} for {}", instance(*id), by.process)
+            }
+            ChangeKind::OpenPeriods { app, open } => format!("open periods of {app}: {open:?}"),
             ChangeKind::Forget { instance: id, reason } => format!("forget {}: {reason}", instance(*id)),
             ChangeKind::EndDeployment { app, status, message, .. } => {
                 format!("end deployment of {app}, {status:?}: {message}")

@@ -90,6 +90,7 @@ impl Api {
             without_quorum,
             volumes,
             databases,
+            preempted: Vec::new(),
         })
     }
 

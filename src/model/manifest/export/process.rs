@@ -6,10 +6,11 @@ use crate::app::files::{FileMount, FileSource};
 use crate::app::placement::{
     Affinity, Attribute, Constraint, DEFAULT_WEIGHT, Extent, Packing, Placement, Pools, Preference, Test,
 };
+use crate::app::schedule::{Days, Times, Window, format_minute};
 use crate::app::secret::{SECRETS_DIR, SecretFile};
 use crate::app::uptest::UptestSpec;
 use crate::app::volume::{Mount, Source};
-use crate::app::{Check, Health, ProcessSpec, UserNamespace};
+use crate::app::{Check, Health, PreStop, ProcessSpec, UserNamespace};
 use crate::manifest::health::LIVENESS_INTERVAL;
 use crate::manifest::{project, signal};
 use crate::resources::Cpu;
@@ -23,6 +24,7 @@ pub(super) fn write(process: &ProcessSpec) -> Table {
         table.put_unless("count", process.count, 1);
     }
     table.put_some("autoscale", process.autoscale.as_ref().map(autoscale));
+    table.put_filled("schedule", Value::tables(process.schedule.iter().map(window)));
 
     let usual = inheritable(&ProcessSpec::default());
     let own = inheritable(process).0.into_iter().filter(|(key, value)| usual.get(key) != Some(value));
@@ -54,7 +56,12 @@ pub(super) fn inheritable(process: &ProcessSpec) -> Table {
     let mut stop = Table::default();
     stop.put_some("signal", process.stop.signal.map(signal::name));
     stop.put_unless("grace", process.stop.grace, ProcessSpec::default().stop.grace);
+    if let Some(hook) = &process.stop.pre_stop {
+        stop.put("pre_stop", Value::texts(&hook.command));
+        stop.put_unless("pre_stop_timeout", hook.timeout, PreStop::DEFAULT_TIMEOUT);
+    }
     table.put("stop", stop);
+    table.put_some("priority", process.priority);
 
     let secrets = process.secrets.iter().map(|(variable, secret)| (variable.clone(), secret.name.clone()));
     table.put("env", super::variables(&process.env, &secrets.collect()));
@@ -126,6 +133,28 @@ fn autoscale(policy: &AutoscaleSpec) -> Table {
     table.put_unless("idle_after", policy.idle_after, usual.idle_after);
     table.put_some("warm_up", policy.warm_up);
     table.put_some("wake_timeout", policy.wake_timeout);
+    table
+}
+
+fn window(window: &Window) -> Table {
+    let mut table = Table::default();
+    let (start, end) = match &window.period.times {
+        Times::Cron { start, end } => (start.clone(), end.clone()),
+        Times::Weekly { days, start_minute, end_minute } => {
+            table.put_some("days", (*days != Days::ALL).then(|| days.to_string()));
+            (format_minute(*start_minute), format_minute(*end_minute))
+        }
+    };
+    table.put("start", start);
+    table.put("end", end);
+    table.put_unless("timezone", window.period.timezone.as_str(), "UTC");
+
+    if window.min == window.max {
+        table.put_some("count", window.min);
+    } else {
+        table.put_some("min", window.min);
+        table.put_some("max", window.max);
+    }
     table
 }
 

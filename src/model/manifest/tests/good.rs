@@ -141,7 +141,7 @@ fn each_key_maps_to_its_spec_field() {
         (
             "[process.web]\nstop = { signal = \"QUIT\", grace = \"1m\" }",
             web(|p| {
-                p.stop = StopPolicy { signal: Some(3), grace: Duration::from_secs(60) };
+                p.stop = StopPolicy { signal: Some(3), grace: Duration::from_secs(60), pre_stop: None };
             }),
         ),
         ("[process.web]\nstop.signal = \"SIGRTMIN+3\"", web(|p| p.stop.signal = Some(37))),

@@ -179,7 +179,7 @@ pub(super) fn process() -> impl Strategy<Value = ProcessSpec> {
                     port,
                     health,
                     liveness,
-                    stop: StopPolicy { signal, grace },
+                    stop: StopPolicy { signal, grace, pre_stop: None },
                     env,
                     user_namespace: if host { UserNamespace::Host } else { UserNamespace::Private },
                     read_only_root,
@@ -192,6 +192,8 @@ pub(super) fn process() -> impl Strategy<Value = ProcessSpec> {
                     container,
                     uptests: None,
                     autoscale: None,
+                    schedule: Vec::new(),
+                    priority: None,
                 }
             },
         )
@@ -330,6 +332,7 @@ pub(super) fn app() -> impl Strategy<Value = App> {
                     removing,
                     scale,
                     autoscaled: Default::default(),
+                    open_periods: serving.iter().map(u64::to_string).collect(),
                     generation,
                     discard,
                     number,
