@@ -283,6 +283,7 @@ pub fn supervised_routes(
             bounded!(v1::agents_server::AgentsServer<Api>).max_encoding_message_size(PROJECTION_BYTES_MAX),
         )
         .add_service(bounded!(v1::rebalancer_server::RebalancerServer<Api>))
+        .add_service(bounded!(v1::priorities_server::PrioritiesServer<Api>))
         .add_service(bounded!(v1::volume_data_server::VolumeDataServer<Api>))
         .add_service(bounded!(v1::volume_lifecycle_server::VolumeLifecycleServer<Api>))
         .add_service(bounded!(v1::backups_server::BackupsServer<Api>))
@@ -372,6 +373,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.VolumeLifecycle",
     "nodectl.v1.Backups",
     "nodectl.v1.Rebalancer",
+    "nodectl.v1.Priorities",
     "nodectl.v1.Config",
     "nodectl.v1.Secrets",
     "nodectl.v1.Ingress",

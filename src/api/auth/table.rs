@@ -133,6 +133,7 @@ const PUBLIC: &[(&str, Rules)] = &[
         ("Backup", ADMINISTER), ("SetRecoveryKey", ADMINISTER),
     ]),
     ("Addresses", &[("Add", ADMINISTER), ("List", VIEW_CLUSTER), ("Remove", ADMINISTER)]),
+    ("Priorities", &[("GetLimit", VIEW_TENANT), ("SetLimit", ADMINISTER)]),
     ("Rebalancer", &[
         ("Step", ADMINISTER), ("Configure", ADMINISTER),
     ]),

@@ -40,6 +40,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "Tasks" if method == "List" => operators,
         "Tasks" | "Upgrades" => [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into(),
         "VolumeData" | "Rebalancer" | "Routing" | "Jobs" | "Uptests" | "Usage" | "Alerts" => operators,
+        "Priorities" => operators,
         "Raft" | "Machine" => [CallerKind::Server].into(),
         "BackupJobs" => [CallerKind::Server].into(),
         "DatabaseArchives" => operators,

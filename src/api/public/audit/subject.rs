@@ -463,6 +463,10 @@ fn of_cluster(method: &str, message: &Bytes) -> Option<Subject> {
                 .with(flag("with volumes", it.with_volumes))
         }
         "Addresses/Add" | "Addresses/Remove" => named(String::new(), decode::<Name>(message)?.name),
+        "Priorities/SetLimit" => {
+            let it: v1::PriorityLimit = decode(message)?;
+            named(it.tenant.clone(), it.tenant).with(&format!("limit={}", it.limit))
+        }
         "Rebalancer/Step" => {
             whole_scope(String::new()).with(flag("dry run", decode::<v1::RebalanceRequest>(message)?.dry_run))
         }

@@ -7,6 +7,7 @@ pub(crate) mod events;
 pub mod members;
 pub mod metrics;
 pub(crate) mod nodes;
+mod priorities;
 pub mod rebalance;
 pub(crate) mod simulate;
 mod store_backup;

@@ -4,5 +4,6 @@ pub(crate) mod audit;
 mod audit_export;
 mod audit_verify;
 pub(crate) mod oidc;
+pub(crate) mod priority;
 pub(crate) mod tenant;
 pub(crate) mod user;

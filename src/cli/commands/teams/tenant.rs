@@ -25,6 +25,9 @@ pub enum TenantVerb {
     /// Show or change a tenant's quota
     #[command(after_help = "Example:\n  nodectl tenant quota billing --memory 16GB --instances none")]
     Quota(TenantQuotaArguments),
+    /// Show or change the highest priority with which a tenant may preempt others
+    #[command(after_help = "Example:\n  nodectl tenant priority billing high")]
+    Priority(super::priority::PriorityArguments),
     /// Create a single-use invitation to a tenant
     #[command(after_help = "Example:\n  nodectl tenant invite billing --role deployer")]
     Invite(InviteArguments),
@@ -118,6 +121,7 @@ pub async fn run(verb: TenantVerb, client: Client) -> anyhow::Result<ExitCode> {
         TenantVerb::Ls(args) => list(args, &client).await?,
         TenantVerb::Rm(args) => remove(args, &client).await?,
         TenantVerb::Quota(args) => quota(args, &client).await?,
+        TenantVerb::Priority(args) => super::priority::run(args, &client).await?,
         TenantVerb::Invite(args) => invite(args, &client).await?,
         TenantVerb::Join(args) => join(args, &client).await?,
     }

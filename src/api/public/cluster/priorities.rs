@@ -1,0 +1,51 @@
+//! The priority limits of tenants.
+
+use crate::{Api, Fault, auth};
+use nodectl_model::app::priority::{LIMITS, MAX};
+use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::Action;
+use nodectl_model::event::{EventKind, Notice};
+use nodectl_proto::v1;
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl v1::priorities_server::Priorities for Api {
+    async fn get_limit(
+        &self,
+        request: Request<v1::GetPriorityLimitRequest>,
+    ) -> Result<Response<v1::PriorityLimit>, Status> {
+        let tenant = auth::tenant(&request.get_ref().tenant)?;
+        let limit = self.view(false).await?.state.priority_limit(&tenant);
+        Ok(Response::new(v1::PriorityLimit { tenant: tenant.to_string(), limit }))
+    }
+
+    async fn set_limit(
+        &self,
+        request: Request<v1::PriorityLimit>,
+    ) -> Result<Response<v1::PriorityLimit>, Status> {
+        let state = self.view(false).await?.state;
+        let (tenant, limit) = (auth::tenant(&request.get_ref().tenant)?, request.get_ref().limit);
+        state.require_level(LEVEL_3, "a priority limit").map_err(Fault::from)?;
+        if limit > MAX {
+            return Err(
+                Fault::Invalid(format!("a priority limit must be from 0 to {MAX}; it is {limit}")).into()
+            );
+        }
+
+        let notice = Notice {
+            kind: EventKind::AccessChanged,
+            app: None,
+            target: tenant.to_string(),
+            node: None,
+            message: format!("priority limit of tenant {tenant} set to {limit}"),
+        };
+        let changes = vec![SettingChange::json(format!("{LIMITS}{tenant}"), &limit)];
+        self.store
+            .propose(&self.by(), Action::Record { changes, notices: vec![notice] })
+            .await
+            .map_err(Fault::from)?;
+
+        Ok(Response::new(v1::PriorityLimit { tenant: tenant.to_string(), limit }))
+    }
+}
