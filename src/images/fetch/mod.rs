@@ -28,6 +28,8 @@ use std::thread;
 /// Concurrent layers, so that downloads overlap with unpacking.
 const WORKERS_MAX: usize = 3;
 
+type LayerFilter<'a> = dyn Fn(&Layer) -> bool + Sync + 'a;
+
 /// A node that may have blobs.
 pub trait Peer: Send + Sync {
     /// A unique display name, such as `node-2 (zone b)`.
@@ -74,7 +76,7 @@ impl Store {
         let _manifest = self.pin_blob(manifest);
         let documents = asking.documents(manifest, &subject)?;
         let pin = self.pin_all_of(&documents.image);
-        asking.layers(&documents.image, &subject)?;
+        asking.layers(&documents.image, &subject, &|_| false)?;
 
         let publish = || -> Result<Pin, Fault> {
             let staging = self.stage()?;
@@ -85,6 +87,19 @@ impl Store {
         drop(publish().map_err(refused)?);
 
         Ok(Fetched { image: documents.image, pin })
+    }
+
+    /// Stores and unpacks the image's layers. Those for which `must_read` holds are verified even if they are
+    /// unpacked already.
+    pub(crate) fn fetch_layers(
+        &self,
+        image: &Image,
+        peers: &[Arc<dyn Peer>],
+        must_read: &LayerFilter<'_>,
+    ) -> Result<(), Error> {
+        let (limits, subject) = (Limits::default(), format!("image {}", image.manifest));
+        let _pin = self.pin_all_of(image);
+        BlobFetch::new(self, peers, &limits, &|_| {}).layers(image, &subject, must_read)
     }
 
     /// Pins a single blob, after fetching it from `peers` if it is not here.
@@ -206,7 +221,7 @@ impl BlobFetch<'_> {
     }
 
     /// Fetches the missing layers. Completed layers are kept even if others fail.
-    fn layers(&self, image: &Image, subject: &str) -> Result<(), Error> {
+    fn layers(&self, image: &Image, subject: &str, must_read: &LayerFilter<'_>) -> Result<(), Error> {
         let refused = |fault: Fault| fault.into_error(subject, self.store.root());
         let layers = distinct(image, self.limits).map_err(refused)?;
         let workers = layers.len().min(WORKERS_MAX);
@@ -216,7 +231,7 @@ impl BlobFetch<'_> {
         let sum = Mutex::new(Unpacked::default());
         let work = || -> Result<(), Error> {
             while let Some(layer) = next() {
-                let done = self.layer(layer, subject).and_then(|unpacked| {
+                let done = self.layer(layer, subject, must_read(layer)).and_then(|unpacked| {
                     let mut sum = sum.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
                     sum.bytes = sum.bytes.saturating_add(unpacked.bytes);
                     sum.entries = sum.entries.saturating_add(unpacked.entries);
@@ -242,7 +257,7 @@ impl BlobFetch<'_> {
         })
     }
 
-    fn layer(&self, layer: &Layer, subject: &str) -> Result<Unpacked, Error> {
+    fn layer(&self, layer: &Layer, subject: &str, must_read: bool) -> Result<Unpacked, Error> {
         let refused = |fault: Fault| {
             fault.within(format_args!("layer {}", layer.blob)).into_error(subject, self.store.root())
         };
@@ -254,6 +269,9 @@ impl BlobFetch<'_> {
         let has_dir = staging.has_layer(&layer.diff_id);
         if staging.has_blob(layer).map_err(refused)? {
             if has_dir {
+                if must_read {
+                    staging.verify_layer(layer, self.limits).map_err(refused)?;
+                }
                 return Ok(Unpacked::default());
             }
 

@@ -4,11 +4,9 @@
 //! enough, anyone who learnt one could put that layer into an image of their own.
 
 use super::super::document::{Image, Layer};
-use super::super::error::{Doing, Error, Fault};
+use super::super::error::Error;
 use super::super::fetch::Peer;
-use super::super::limits::Limits;
 use super::super::store::Store;
-use super::super::streams::{pass_layer, skip_archive};
 use nodectl_model::ids::Digest;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,19 +36,11 @@ impl Store {
     }
 
     /// Checks that the blobs of a pushed image have the diff ids that its configuration claims.
-    /// [`Store::fetch`] does not, for a layer that is unpacked already.
+    /// [`Store::fetch`] does not, for a layer that is unpacked already. New layers are unpacked in the
+    /// same pass, so that the fetch need not read them again.
     #[doc(hidden)]
     pub fn verify_layers(&self, image: &Image, reuse: &Reuse, peers: &[Arc<dyn Peer>]) -> Result<(), Error> {
         let reusable = self.reusable_layers(reuse);
-        for layer in image.layers.iter().filter(|layer| !reusable.contains(layer)) {
-            let _pin = self.fetch_blob(&layer.blob, peers)?;
-            let verify = || -> Result<(), Fault> {
-                let blob = self.open_blob(&layer.blob).doing(|| format!("open blob {}", layer.blob))?;
-                pass_layer(layer, blob, None, &Limits::default(), skip_archive)
-            };
-            verify().map_err(|fault| fault.into_error(&format!("layer {}", layer.blob), self.root()))?;
-        }
-
-        Ok(())
+        self.fetch_layers(image, peers, &|layer| !reusable.contains(layer))
     }
 }

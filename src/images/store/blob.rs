@@ -5,8 +5,12 @@ use super::super::streams::Hashed;
 use super::{Pin, Store, sync_dir};
 use nodectl_model::ids::Digest;
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::thread::{self, JoinHandle};
+
+/// A large blob is synced in the background in steps of this size, so that its commit finds little to write.
+const SYNC_EVERY_BYTES: u64 = 32 << 20;
 
 /// A blob being written. Dropping it discards the bytes.
 pub struct BlobWriter {
@@ -15,6 +19,9 @@ pub struct BlobWriter {
     file: File,
     hash: Hashed,
     size_bytes: u64,
+    /// The size at which the last background sync began.
+    synced_bytes: u64,
+    sync: Option<JoinHandle<io::Result<()>>>,
 }
 
 impl Store {
@@ -23,12 +30,20 @@ impl Store {
         let path = self.temporary_path("upload");
         let file = File::create_new(&path)
             .map_err(|error| Error::from_io("create a blob".into(), error, self.root()))?;
-        Ok(BlobWriter { store: self.clone(), path, file, hash: Hashed::default(), size_bytes: 0 })
+        Ok(BlobWriter {
+            store: self.clone(),
+            path,
+            file,
+            hash: Hashed::default(),
+            size_bytes: 0,
+            synced_bytes: 0,
+            sync: None,
+        })
     }
 
     /// The blob's file, unverified: for readers that check the digest themselves.
     #[doc(hidden)]
-    pub fn open_blob(&self, digest: &Digest) -> std::io::Result<File> {
+    pub fn open_blob(&self, digest: &Digest) -> io::Result<File> {
         File::open(self.blob_path(digest))
     }
 
@@ -54,7 +69,24 @@ impl BlobWriter {
             .map_err(|error| Error::from_io("write a blob".into(), error, self.store.root()))?;
         self.hash.update(bytes);
         self.size_bytes += bytes.len() as u64;
+
+        let is_due = self.size_bytes - self.synced_bytes >= SYNC_EVERY_BYTES;
+        if is_due && self.sync.as_ref().is_none_or(JoinHandle::is_finished) {
+            self.finish_sync()?;
+            self.synced_bytes = self.size_bytes;
+            // Without a descriptor or a thread, the commit does all the work.
+            let start =
+                |file: File| thread::Builder::new().name("blob-sync".into()).spawn(move || file.sync_data());
+            self.sync = self.file.try_clone().and_then(start).ok();
+        }
         Ok(())
+    }
+
+    /// The kernel reports a failed write only once, so the commit's own sync would miss it.
+    fn finish_sync(&mut self) -> Result<(), Error> {
+        let Some(sync) = self.sync.take() else { return Ok(()) };
+        let result = sync.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        result.map_err(|error| Error::from_io("write a blob".into(), error, self.store.root()))
     }
 
     pub fn size_bytes(&self) -> u64 {
@@ -67,11 +99,12 @@ impl BlobWriter {
     }
 
     /// Opens the bytes so far for reading.
-    pub fn reopen(&self) -> std::io::Result<File> {
+    pub fn reopen(&self) -> io::Result<File> {
         File::open(&self.path)
     }
 
-    pub fn commit(self) -> Result<Pin, Error> {
+    pub fn commit(mut self) -> Result<Pin, Error> {
+        self.finish_sync()?;
         self.store.publish_blob(&self.digest(), &self.path)
     }
 }

@@ -110,6 +110,12 @@ impl Staging {
         self.read_layer(layer, File::open(&blob).doing(making)?, None, unpacking, limits)
     }
 
+    /// Checks both digests of a layer whose blob the store has.
+    pub fn verify_layer(&self, layer: &Layer, limits: &Limits) -> Result<(), Fault> {
+        let blob = self.store.open_blob(&layer.blob).doing(|| format!("open blob {}", layer.blob))?;
+        pass_layer(layer, blob, None, limits, skip_archive)
+    }
+
     /// Unpacks a layer whose blob the store has.
     pub fn unpack_layer(&self, layer: &Layer, limits: &Limits) -> Result<Unpacked, Fault> {
         self.unpack_layer_over(layer, &layer.diff_id, &[], limits)

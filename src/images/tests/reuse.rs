@@ -40,7 +40,7 @@ fn an_own_blob_cannot_claim_the_diff_id_of_a_stored_layer() {
     }
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    load(&store, &Layout::of(&[layer("private")]), &Reuse::Any).unwrap();
+    let private = load(&store, &Layout::of(&[layer("private")]), &Reuse::Any).unwrap().manifest;
     let own = load(&store, &Layout::of(&[layer("own")]), &Reuse::Any).unwrap().manifest;
     let reuse = Reuse::LayersOf([own.clone()].into());
 
@@ -50,9 +50,12 @@ fn an_own_blob_cannot_claim_the_diff_id_of_a_stored_layer() {
 
     let mut pushed = store.image(&own).unwrap();
     store.verify_layers(&pushed, &Reuse::LayersOf([].into()), &[]).unwrap();
-    pushed.layers[0].diff_id = digest_bytes(b"another layer");
-    let refusal = store.verify_layers(&pushed, &reuse, &[]).unwrap_err().to_string();
-    assert!(refusal.contains("wrong diff id"), "{refusal}");
+    let unpacked = store.image(&private).unwrap().layers[0].diff_id.clone();
+    for claimed in [unpacked, digest_bytes(b"another layer")] {
+        pushed.layers[0].diff_id = claimed;
+        let refusal = store.verify_layers(&pushed, &reuse, &[]).unwrap_err().to_string();
+        assert!(refusal.contains("wrong diff id"), "{refusal}");
+    }
 }
 
 #[test]

@@ -5,7 +5,9 @@ use super::{Call, DIGEST_HEADER, Reply, error_response, response, set_header};
 use crate::Fault;
 use crate::http::header_text;
 use crate::public::registry::blocking;
-use futures_util::TryStreamExt;
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
 use http::{Method, StatusCode, header};
 use http_body_util::StreamBody;
 use nodectl_images::registry::catalog::{Kind, Record, Repository};
@@ -14,9 +16,11 @@ use nodectl_images::registry::{Code, Error, OciDigest, manifest, retention};
 use nodectl_images::{BlobWriter, OCI_MANIFEST, Pin, digest_bytes};
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::Digest;
-use std::io::{Seek, SeekFrom};
-use tokio::io::AsyncReadExt;
-use tokio_util::io::ReaderStream;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
 use tonic::body::Body;
 
 /// Bytes per read. Large, because each read is a hop to a blocking thread.
@@ -40,7 +44,7 @@ impl Content {
         if digest.sha256().is_none() {
             let file = writer.reopen();
             let unreadable =
-                |error: std::io::Error| Fault::Internal(format!("could not read the upload: {error}"));
+                |error: io::Error| Fault::Internal(format!("could not read the upload: {error}"));
             actual = blocking(move || file.and_then(OciDigest::sha512_of).map_err(unreadable)).await?;
             record.stored_as = Some(stored.clone());
         }
@@ -179,14 +183,45 @@ impl Call<'_> {
 
         let unreadable =
             |error| Code::Unavailable.error(format!("could not read {}: {error}", content.digest));
-        let mut file = self.registry.replicas.images.open_blob(&content.stored).map_err(unreadable)?;
-        file.seek(SeekFrom::Start(range.start)).map_err(unreadable)?;
+        let file = self.registry.replicas.images.open_blob(&content.stored).map_err(unreadable)?;
 
-        let chunks = ReaderStream::with_capacity(tokio::fs::File::from_std(file).take(length), READ_BYTES);
+        let chunks = read_ahead(file, range);
         Ok(reply.map(|_| Body::new(StreamBody::new(chunks.map_ok(http_body::Frame::data)))))
     }
 
     fn unknown_blob(&self, digest: &OciDigest) -> Error {
         Code::BlobUnknown.error(format!("{} has no blob {digest}", self.name))
+    }
+}
+
+/// Reads each chunk while the one before it is sent, straight into the buffer that is sent.
+fn read_ahead(file: File, range: Range<u64>) -> BoxStream<'static, io::Result<Bytes>> {
+    let (file, end) = (Arc::new(file), range.end);
+    let reads = stream::iter(range.step_by(READ_BYTES)).map(move |offset| {
+        let file = Arc::clone(&file);
+        tokio::task::spawn_blocking(move || {
+            let mut chunk = vec![0; (end - offset).min(READ_BYTES as u64) as usize];
+            file.read_exact_at(&mut chunk, offset).map(|()| Bytes::from(chunk))
+        })
+    });
+    reads.buffered(2).map(|read| read.unwrap_or_else(|error| Err(io::Error::other(error)))).boxed()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Write;
+
+    #[tokio::test]
+    async fn a_range_is_read_exactly_and_in_order() {
+        let content: Vec<u8> = (0..3 * READ_BYTES).map(|index| (index % 251) as u8).collect();
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(&content).unwrap();
+
+        for (start, end) in [(0, 0), (0, content.len()), (7, 2 * READ_BYTES + 9)] {
+            let chunks = read_ahead(file.try_clone().unwrap(), start as u64..end as u64);
+            let chunks: Vec<Bytes> = chunks.try_collect().await.unwrap();
+            assert!(chunks.concat() == content[start..end], "{start}..{end}");
+        }
     }
 }
