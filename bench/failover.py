@@ -140,4 +140,4 @@ for place, what in enumerate(("pause", "kill", "both")):
 for side, all_of in results.items():
     print(f"  {side:8} through the others {said([call for one in all_of for call in one[3]], sum(one[4] for one in all_of))}")
 ratio = summary["pause", "nodectl"][0] / summary["pause", "etcd"][0]
-print(f"  pause, p50: {ratio:.2f} of etcd's (wanted: p50 at most 0.5 s, p99 at most 2 s, no failed call)")
+print(f"  pause, p50: {ratio:.2f} of etcd's (wanted: at most 0.4 of it, p99 at most 2 s, no failed call)")

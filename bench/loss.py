@@ -166,6 +166,6 @@ with stage(3) as nodes:
 print(machine())
 print(f"{options.rounds} {'silent ' if options.silent else ''}losses of a node under {options.clients} clients at each other, load {os.getloadavg()[0]:.1f}")
 print(f"  failed through the others: {sum(one['failed'] for one in results)} of {sum(one['good'] + one['failed'] for one in results)} (wanted: 0)")
-for key, what, wanted in (("last", "last failed or slow answer over", "1"), ("six", "six instances ready again", "15")):
+for key, what, wanted in (("last", "last failed or slow answer over", "1"), ("six", "six instances ready again", "5")):
     values = [one[key] for one in results]
     print(f"  {what}: median {median(values):.2f} s, max {max(values):.2f} s (wanted: within {wanted} s)")
