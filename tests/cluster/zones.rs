@@ -85,3 +85,34 @@ fn a_node_process_that_is_killed_fails_no_request() {
         assert!(bad.is_empty(), "{} of {} failed: {bad:?}", bad.len(), good + bad.len());
     });
 }
+
+/// The reason for which an instance was placed to replace one on `node`.
+fn replacement_reason(stage: &Stage, at: &str, node: &str) -> String {
+    wait_for("a replacement", SOON, || {
+        let output = stage.at(at, &["status", "shop", "-o", "json"]);
+        let status: serde_json::Value = serde_json::from_slice(&output.stdout).map_err(|e| e.to_string())?;
+        let instances = status["apps"][0]["instances"].as_array().into_iter().flatten();
+        let mut reasons = instances.filter_map(|instance| instance["reason"].as_str());
+        let reason = reasons.find(|reason| reason.contains(&format!("{node} is down")));
+        reason.map(str::to_owned).ok_or_else(|| status.to_string())
+    })
+}
+
+#[test]
+#[ignore = "long: just test-full"]
+fn a_node_that_is_cut_off_is_gone_but_a_stalled_one_is_not() {
+    with_nodes(3, |stage| {
+        deploy(stage, 3);
+        let (lost, others) = (stage.leader(), stage.followers());
+        stage.chaos(&format!("partition {lost}"));
+        assert!(replacement_reason(stage, &others[0], &lost).contains("confirmed gone"));
+        assert!(stage.ok_at(&others[0], &["events"]).contains(&format!("node {lost} is gone")));
+        stage.chaos("heal");
+        stage.wait_for_voters(3);
+
+        let stalled = &others[0];
+        stage.chaos(&format!("pause {stalled}"));
+        assert!(!replacement_reason(stage, &others[1], stalled).contains("confirmed gone"));
+        stage.chaos(&format!("resume {stalled}"));
+    });
+}

@@ -28,6 +28,16 @@ fn node_id(raft_id: u64) -> NodeId {
 }
 
 async fn start(authority: &Authority, dir: &Path, raft_id: u64, address: &str) -> Node {
+    start_with(authority, dir, raft_id, address, Config::new(dir).election_timeout).await
+}
+
+async fn start_with(
+    authority: &Authority,
+    dir: &Path,
+    raft_id: u64,
+    address: &str,
+    election_timeout: Duration,
+) -> Node {
     let identity = Identity { cluster: 7, role: Role::Server, id: node_id(raft_id).0 };
     let credentials = Rotating::new(authority.credentials(identity, clock::now(), SHORT_LIVED).unwrap());
     let listener = TcpListener::bind(address).await.unwrap();
@@ -42,6 +52,7 @@ async fn start(authority: &Authority, dir: &Path, raft_id: u64, address: &str) -
         dialer: Some(dialer),
         snapshot_every_entries: 50,
         segment_bytes: 1 << 20,
+        election_timeout,
         ..Config::new(dir.join(raft_id.to_string()))
     };
 
@@ -99,10 +110,14 @@ fn holds(store: &Handle, name: &str) -> bool {
 }
 
 async fn three(authority: &Authority, dir: &Path) -> Vec<Node> {
-    let one = start(authority, dir, 1, "127.0.0.1:0").await;
+    three_with(authority, dir, Config::new(dir).election_timeout).await
+}
+
+async fn three_with(authority: &Authority, dir: &Path, election_timeout: Duration) -> Vec<Node> {
+    let one = start_with(authority, dir, 1, "127.0.0.1:0", election_timeout).await;
     let mut nodes = vec![one];
     for raft_id in [2, 3] {
-        let node = start(authority, dir, raft_id, "127.0.0.1:0").await;
+        let node = start_with(authority, dir, raft_id, "127.0.0.1:0", election_timeout).await;
         nodes[0].store.add_learner(raft_id, node.member()).await.unwrap();
         nodes.push(node);
     }
@@ -355,4 +370,28 @@ async fn an_interrupted_voter_change_is_noticed_and_can_be_finished() {
     one.store.set_voters(voters).await.unwrap();
     until("a uniform configuration", || one.store.metrics().membership_settled).await;
     assert_eq!(one.store.unfinished_voters(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn silent_leader_is_replaced_early_only_once_its_port_accepts_no_connection() {
+    let dir = tempfile::tempdir().unwrap();
+    let authority = Authority::generate(7, clock::now()).unwrap();
+    // So long that the timeout cannot explain an election.
+    let nodes = three_with(&authority, dir.path(), Duration::from_secs(600)).await;
+    nodes[1].store.propose("test", set("before")).await.unwrap();
+    let term = nodes[0].store.metrics().term;
+
+    nodes[0].store.engine().runtime_config().heartbeat(false);
+    // Nothing may happen, so there is no condition to wait for. This is time for several probes.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(nodes.iter().all(|node| node.store.metrics().term == term));
+
+    nodes[0].stop.cancel();
+    until("a new leader", || nodes[1..].iter().any(|node| node.store.metrics().is_leader)).await;
+    nodes[1].store.propose("test", set("after")).await.unwrap();
+    assert!(holds(&nodes[1].store, "before"));
+
+    for node in nodes {
+        node.kill().await;
+    }
 }
