@@ -291,6 +291,7 @@ pub fn supervised_routes(
         .add_service(bounded!(v1::routing_server::RoutingServer<Api>))
         .add_service(bounded!(v1::tasks_server::TasksServer<Api>))
         .add_service(bounded!(v1::jobs_server::JobsServer<Api>))
+        .add_service(bounded!(v1::job_control_server::JobControlServer<Api>))
         .add_service(bounded!(v1::database_roles_server::DatabaseRolesServer<Api>))
         .add_service(bounded!(v1::uptests_server::UptestsServer<Api>))
         .add_service(bounded!(v1::drills_server::DrillsServer<Api>))
@@ -385,6 +386,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Previews",
     "nodectl.v1.Tasks",
     "nodectl.v1.Jobs",
+    "nodectl.v1.JobControl",
     "nodectl.v1.DatabaseRoles",
     "nodectl.v1.Uptests",
     "nodectl.v1.Drills",

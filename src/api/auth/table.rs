@@ -71,6 +71,9 @@ const PUBLIC: &[(&str, Rules)] = &[
     ("Jobs", &[
         ("List", VIEW_APP), ("History", VIEW_APP), ("Run", OPERATE_APP), ("Stop", OPERATE_APP),
     ]),
+    ("JobControl", &[
+        ("Pause", OPERATE_APP), ("Resume", OPERATE_APP), ("Retry", OPERATE_APP), ("Skip", OPERATE_APP),
+    ]),
     ("DatabaseRoles", &[("Switchover", OPERATE_APP), ("Failover", MANAGE_TENANT)]),
     ("Uptests", &[
         ("Get", VIEW_APP), ("Run", OPERATE_APP),

@@ -36,7 +36,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "Access" | "JoinPreview" => [CallerKind::Stranger].into(),
         "Tenants" | "SignIn" | "Audit" | "AuditChain" | "Network" => operators,
         "GitDeploys" | "Repositories" | "Previews" => operators,
-        "DatabaseRoles" => operators,
+        "DatabaseRoles" | "JobControl" => operators,
         "Tasks" if method == "List" => operators,
         "Tasks" | "Upgrades" => [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into(),
         "VolumeData" | "Rebalancer" | "Routing" | "Jobs" | "Uptests" | "Usage" | "Alerts" => operators,

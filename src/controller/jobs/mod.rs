@@ -196,22 +196,29 @@ fn handle_report(planner: &mut Planner, report: Report) {
 fn command<'a>(state: &'a ClusterState, assigned: &'a Assigned) -> Option<Command<'a>> {
     let Assigned { job, request, task, .. } = assigned;
     let (release, spec) = state.job_in_release(job, assigned.release).filter(|_| !assigned.is_cancelled)?;
-    let action = spec.actions.iter().find(|action| action.name.as_str() == task.action)?;
+    let action = spec.all_actions().find(|action| action.name.as_str() == task.action)?;
 
+    // A job without a schedule has the zone of the job that it follows.
+    let scheduled = state.scheduled_job(job).filter(|_| spec.schedule.is_none());
+    let timezone = &scheduled.as_deref().unwrap_or(spec).timezone;
     let env = [
         ("NODECTL_JOB", job.name.to_string()),
         ("NODECTL_JOB_RUN", request.number.to_string()),
-        ("NODECTL_JOB_DUE", format_time(request.due_ms, &spec.timezone)),
+        ("NODECTL_JOB_DUE", format_time(request.due_ms, timezone)),
         ("NODECTL_JOB_ACTION", task.action.clone()),
         ("NODECTL_JOB_ATTEMPT", task.attempt.to_string()),
     ];
-    let env = env.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+    let outcome = assigned.outcome.map(|outcome| ("NODECTL_JOB_OUTCOME", outcome.name().to_owned()));
+    let env = env.into_iter().chain(outcome).map(|(name, value)| (name.to_owned(), value)).collect();
     let exec = v1::ExecStart { command: action.command.clone(), env, ..Default::default() };
     let limits = Limits {
         cpu_max_milli: spec.process.cpu_max_milli,
         memory_bytes: spec.process.memory_bytes,
         disk_bytes: DEFAULT_DISK_BYTES,
-        timeout: action.timeout.map_or(spec.timeout, |timeout| timeout.min(spec.timeout)),
+        timeout: match assigned.outcome {
+            Some(_) => spec.cleanup_timeout(),
+            None => action.timeout.map_or(spec.timeout, |timeout| timeout.min(spec.timeout)),
+        },
     };
 
     Some(Command { state, release, name: &job.name, process: &spec.process, exec, limits })

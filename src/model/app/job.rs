@@ -4,12 +4,20 @@
 pub mod preview;
 #[doc(hidden)]
 pub mod schedule;
+#[doc(hidden)]
+pub mod upstream;
 
 use super::placement::Extent;
 use super::{AppSpec, ProcessSpec};
 use crate::ids::ProcessName;
 use crate::syntax::quantity::Span;
 use std::time::Duration;
+use upstream::Upstream;
+
+/// The name of a job's cleanup among its actions.
+#[doc(hidden)]
+pub const CLEANUP: &str = "cleanup";
+const CLEANUP_TIMEOUT: Duration = Duration::from_hours(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobSpec {
@@ -34,6 +42,12 @@ pub struct JobSpec {
     pub actions: Vec<JobAction>,
     /// The container settings and placement rules of all actions.
     pub process: ProcessSpec,
+    /// Jobs that must succeed for a due time first. Without a schedule, the first supplies the due times.
+    #[doc(hidden)]
+    pub after: Vec<Upstream>,
+    /// Runs after the actions, whatever their outcome. Its timeout covers all attempts.
+    #[doc(hidden)]
+    pub cleanup: Option<JobAction>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -109,7 +123,25 @@ impl JobSpec {
             history: 50,
             actions: Vec::new(),
             process: ProcessSpec { count: 0, ..ProcessSpec::default() },
+            after: Vec::new(),
+            cleanup: None,
         }
+    }
+
+    /// The actions, followed by the cleanup.
+    #[doc(hidden)]
+    pub fn all_actions(&self) -> impl Iterator<Item = &JobAction> {
+        self.actions.iter().chain(&self.cleanup)
+    }
+
+    #[doc(hidden)]
+    pub fn cleanup_timeout(&self) -> Duration {
+        self.cleanup.as_ref().and_then(|cleanup| cleanup.timeout).unwrap_or(CLEANUP_TIMEOUT)
+    }
+
+    /// Skipping would drop due times that arrive together, as they do in a catch-up or after a late upstream job.
+    pub(crate) fn default_overlap(&self) -> Overlap {
+        if self.catch_up == CatchUp::All || !self.after.is_empty() { Overlap::Queue } else { Overlap::Skip }
     }
 
     #[doc(hidden)]
@@ -133,6 +165,15 @@ impl JobSpec {
         put("history", self.history.to_string());
         if let Some(expected) = self.expected_runtime {
             put("expected_runtime", time(expected));
+        }
+
+        if !self.after.is_empty() {
+            put("after", self.after.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "));
+        }
+        if let Some(cleanup) = &self.cleanup {
+            put("cleanup.command", cleanup.command.join(" "));
+            put("cleanup.retries", cleanup.retries.to_string());
+            put("cleanup.timeout", time(self.cleanup_timeout()));
         }
 
         for action in &self.actions {

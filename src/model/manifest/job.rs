@@ -1,4 +1,4 @@
-//! Parses `[[job]]` and `[[job.action]]`.
+//! Parses `[[job]]`, `[[job.action]]` and `[job.cleanup]`.
 
 use super::container;
 use super::key_list::join;
@@ -6,10 +6,11 @@ use super::process::{self, duration};
 use super::reader::{Field, Keys, Section};
 use super::resolve::primary_process;
 use crate::app::job::schedule::find_zone;
-use crate::app::job::{CatchUp, JobAction, JobSpec, Overlap};
+use crate::app::job::upstream::{JobGraph, Upstream};
+use crate::app::job::{CLEANUP, CatchUp, JobAction, JobSpec, Overlap};
 use crate::app::placement::{Extent, Placement};
 use crate::app::{AppSpec, ProcessSpec};
-use crate::ids::ProcessName;
+use crate::ids::{AppName, ProcessName};
 use crate::resources::Bytes;
 use crate::syntax::quantity::Span;
 use crate::syntax::suggest::nearest;
@@ -18,6 +19,7 @@ use std::time::Duration;
 
 const JOBS_MAX: usize = 100;
 const ACTIONS_MAX: usize = 50;
+const AFTER_MAX: usize = 20;
 const RETRIES_MAX: u64 = 100;
 const HISTORY_MAX: u64 = 1000;
 const SECOND: Duration = Duration::from_secs(1);
@@ -32,6 +34,8 @@ pub(super) const JOB_KEYS: Keys = Keys {
             "timezone",
             "command",
             "action",
+            "after",
+            "cleanup",
             "retries",
             "retry_delay",
             "timeout",
@@ -53,13 +57,24 @@ pub(super) const JOB_KEYS: Keys = Keys {
         &["stop", "userns", "read_only", "volumes", "where", "pool", "priority",]
     ),
     later: &[],
-    elsewhere: &[(&["requires"], "[[job.action]]"), (&["cron"], "schedule = \"…\"")],
+    elsewhere: &[
+        (&["requires"], "[[job.action]]; to wait for other jobs, write after = [\"JOB\"]"),
+        (&["depends_on", "needs", "triggered_by"], "after = [\"JOB\"]"),
+        (&["cleanup_action", "finally"], "[job.cleanup]"),
+        (&["cron"], "schedule = \"…\""),
+    ],
 };
 
 const ACTION_KEYS: Keys = Keys {
     known: &["name", "command", "requires", "retries", "timeout"],
     later: &[],
     elsewhere: &[(JOB_KEYS.known, "[[job]], above its first [[job.action]]")],
+};
+
+const CLEANUP_KEYS: Keys = Keys {
+    known: &["command", "retries", "timeout"],
+    later: &[],
+    elsewhere: &[(JOB_KEYS.known, "[[job]], above [job.cleanup]")],
 };
 
 pub(super) fn read(top: &Section<'_>, spec: &mut AppSpec, notes: &mut Vec<String>) {
@@ -83,6 +98,24 @@ pub(super) fn read(top: &Section<'_>, spec: &mut AppSpec, notes: &mut Vec<String
         }
         spec.jobs.push(job);
     }
+
+    if spec.jobs.len() == sections.len() {
+        check_after(&sections, &spec.jobs);
+    }
+}
+
+/// Reports the first fault among the app's own jobs. A deploy checks the entries that name an app.
+fn check_after(sections: &[Section<'_>], jobs: &[JobSpec]) {
+    // Environments may rename the app, so a stand-in is used. Its length makes a clash unlikely.
+    let own = AppName::new("the-app-of-this-manifest").expect("a DNS label");
+    let graph = JobGraph(|app: &AppName| (*app == own).then_some(jobs));
+    for (section, job) in sections.iter().zip(jobs) {
+        if let Some(field) = section.get("after")
+            && let Err(problem) = graph.check(&own, job)
+        {
+            return field.fail(problem);
+        }
+    }
 }
 
 fn read_job(section: &Section<'_>, app: &AppSpec, notes: &mut Vec<String>) -> Option<JobSpec> {
@@ -94,20 +127,23 @@ fn read_job(section: &Section<'_>, app: &AppSpec, notes: &mut Vec<String>) -> Op
     job.expected_runtime = time("expected_runtime", TIMEOUT_MAX, "10m");
     job.retry_delay = time("retry_delay", DAY, "10s").unwrap_or(job.retry_delay);
     job.catch_up = choice(section, "catch_up", CatchUp::NAMES).unwrap_or(job.catch_up);
+    job.after = section.get("after").map(|field| read_after(&field)).unwrap_or_default();
 
-    // Skipping would drop the due times that pass while missed ones are caught up.
-    let overlap = if job.catch_up == CatchUp::All { Overlap::Queue } else { job.overlap };
-    job.overlap = choice(section, "overlap", Overlap::NAMES).unwrap_or(overlap);
+    job.overlap = choice(section, "overlap", Overlap::NAMES).unwrap_or(job.default_overlap());
     if let Some(length) = section.get("history").and_then(|field| field.integer(1..=HISTORY_MAX, 50)) {
         job.history = length as u32;
     }
     read_schedule(section, &mut job);
     job.actions = read_actions(section, &job.name);
+    job.cleanup = section.get("cleanup").and_then(|field| read_cleanup(&field, &job.actions));
 
     let base = base_process(section, app);
     job.process = read_process(section, &job.name, base.map(|(_, process)| process));
+    let after = job.after.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let when = match &job.schedule {
-        Some(schedule) => format!("\"{schedule}\" in {}", job.timezone),
+        Some(schedule) if after.is_empty() => format!("\"{schedule}\" in {}", job.timezone),
+        Some(schedule) => format!("\"{schedule}\" in {}, after {after}", job.timezone),
+        None if !after.is_empty() => format!("after {after}"),
         None => "no schedule, so only `nodectl job run` starts it".into(),
     };
     let source = base.map(|(name, _)| format!(", other settings from process {name}")).unwrap_or_default();
@@ -232,6 +268,54 @@ fn read_actions(job: &Section<'_>, name: &ProcessName) -> Vec<JobAction> {
     actions
 }
 
+/// Keeps the order, since the first entry may supply the due times.
+fn read_after(field: &Field<'_>) -> Vec<Upstream> {
+    let names = field.strings("job names", "[\"extract\", \"billing/export\"]").unwrap_or_default();
+    if names.len() > AFTER_MAX {
+        field.fail(format_args!("names {} jobs; the limit is {AFTER_MAX}", names.len()));
+        return Vec::new();
+    }
+
+    let mut after = Vec::new();
+    for name in names {
+        match Upstream::parse(name.trim()) {
+            Ok(upstream) if after.contains(&upstream) => {}
+            Ok(upstream) => after.push(upstream),
+            Err(problem) => field.fail(format_args!("has {name:?}, which {problem}")),
+        }
+    }
+
+    after
+}
+
+/// Reads a command, or a table with one.
+fn read_cleanup(field: &Field<'_>, actions: &[JobAction]) -> Option<JobAction> {
+    if actions.iter().any(|action| action.name.as_str() == CLEANUP) {
+        field.fail(format_args!("cannot be combined with a job or action named {CLEANUP}: rename that one"));
+    }
+
+    let name = ProcessName::new(CLEANUP).expect("a DNS label");
+    let plain = JobAction { name, command: Vec::new(), requires: Vec::new(), retries: 0, timeout: None };
+    if !field.is_table() {
+        return Some(JobAction { command: field.command()?, ..plain });
+    }
+
+    let section = field.section("in [job.cleanup]".into(), "[job.cleanup]")?;
+    section.check_keys(&CLEANUP_KEYS);
+    let Some(command) = section.get("command") else {
+        section.fail("the cleanup needs command = \"…\"".into());
+        return None;
+    };
+
+    Some(JobAction {
+        command: command.command()?,
+        retries: section.get("retries").and_then(|field| field.integer(0..=RETRIES_MAX, 3)).unwrap_or(0)
+            as u32,
+        timeout: section.get("timeout").and_then(|field| duration(&field, SECOND, TIMEOUT_MAX, "10m")),
+        ..plain
+    })
+}
+
 fn read_requires(field: &Field<'_>, actions: &[ProcessName]) -> Vec<ProcessName> {
     let mut required = BTreeSet::new();
     for name in field.strings("action names", "[\"extract\"]").unwrap_or_default() {
@@ -339,6 +423,8 @@ mod tests {
 
     #[test]
     fn invalid_jobs_are_refused_with_their_line() {
+        const K: &str = "\n[[job]]\nname = 'k'\ncommand = 'x'";
+        const L: &str = "\n[[job]]\nname = 'l'\ncommand = 'x'";
         const ACTIONS: &str =
             "[[job.action]]\nname = 'a'\ncommand = 'x'\nrequires = 'b'\n[[job.action]]\ncommand = 'x'";
 
@@ -361,6 +447,22 @@ mod tests {
             ("command = 'x'\nvolumes = ['data:/data']", 5, "named volume"),
             ("command = 'x'\n[[job]]\nname = 'j'\ncommand = 'x'", 5, "defined twice"),
             ("", 2, "needs command"),
+            ("command = 'x'\nafter = 'j'", 5, "cycle: j after j"),
+            (&format!("command = 'x'\nafter = 'k'{K}\nafter = 'j'"), 5, "cycle: j after k after j"),
+            (&format!("command = 'x'\nafter = 'extract'{K}"), 5, "unknown job \"extract\""),
+            ("command = 'x'\nafter = 'team/app/job'", 5, "other tenants"),
+            ("command = 'x'\nafter = 'app/'", 5, "has a job name that"),
+            (&format!("command = 'x'\nafter = 'k'\nschedule = '@daily'{K}"), 5, "only on request"),
+            (&format!("command = 'x'\nafter = ['k', 'l']{K}{L}"), 5, "only on request"),
+            (
+                &format!(
+                    "command = 'x'\nafter = ['k', 'l']{K}\nschedule = '@daily'{L}\nschedule = '@hourly'"
+                ),
+                5,
+                "different due times",
+            ),
+            ("command = 'x'\n[job.cleanup]\nretries = 1", 5, "cleanup needs command"),
+            ("cleanup = 'x'\n[[job.action]]\nname = 'cleanup'\ncommand = 'x'", 4, "rename that one"),
             (&format!("{ACTIONS}\nname = 'b'\nrequires = ['a']"), 7, "cycle: a requires b requires a"),
             (&format!("{ACTIONS}\nname = 'b'\nrequires = ['b']"), 11, "cycle: b requires b"),
             (&format!("{ACTIONS}\nname = 'c'"), 7, "unknown action \"b\""),

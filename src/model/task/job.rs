@@ -7,13 +7,19 @@
 //! | `job/history/JOB/NUMBER` | A [`Run`] that has ended. |
 //! | `job/health/JOB` | [`Health`], present only while the job is failing or may become late. |
 
+mod successes;
+
+pub use successes::Successes;
+
 use super::{Outcome, State};
 use crate::ClusterState;
 use crate::app::Release;
 use crate::app::job::JobSpec;
+use crate::app::job::upstream::{JobGraph, Upstream};
 use crate::ids::{AppKey, AppName, NodeId, ProcessName, ReleaseNumber, TenantName};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -40,6 +46,49 @@ pub struct JobState {
     pub queue: Vec<RunRequest>,
     /// The reason that the first queued run has no node.
     pub blocked: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pause: Option<Pause>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub waits: Waits,
+    #[serde(skip_serializing_if = "Successes::is_empty")]
+    pub successes: Successes,
+    #[serde(skip_serializing_if = "is_default")]
+    pub totals: Totals,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Pause {
+    pub since_ms: u64,
+    pub by: String,
+    pub reason: String,
+}
+
+/// The progress of a job that comes `after` others.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Waits {
+    /// The entries of `after` that `missed` refers to.
+    pub after: Vec<String>,
+    /// Runs that enter the queue once their upstream jobs have succeeded, oldest first.
+    pub runs: Vec<RunRequest>,
+    /// The numbers of the runs that were skipped for an upstream job, by due time. They start if it succeeds later.
+    pub missed: BTreeMap<u64, u64>,
+    /// The last due time that was taken from an upstream job without a schedule.
+    pub followed_ms: Option<u64>,
+}
+
+/// The figures for metrics, which outlast the history.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Totals {
+    /// Ended runs by the name of their state.
+    pub runs: BTreeMap<String, u64>,
+    pub failed_cleanups: u64,
+    pub duration_ms: u64,
+    pub last_duration_ms: Option<u64>,
+    /// The end of the last successful run other than a backfill.
+    pub last_success_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +98,9 @@ pub struct RunRequest {
     pub trigger: Trigger,
     pub due_ms: u64,
     pub by: String,
+    /// The end of a pause or of a wait for other jobs. Lateness counts from here instead of the due time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ready_ms: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +109,8 @@ pub enum Trigger {
     Schedule,
     Manual,
     Backfill,
+    /// A due time that a job without a schedule takes from `after`.
+    Upstream,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,6 +132,24 @@ pub struct Run {
     /// The due times that were skipped because this run had not ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub skips: Option<Skips>,
+    /// Present from the end of the actions, if the job has a cleanup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cleanup: Option<Cleanup>,
+    /// The actions that count as done without succeeding, and the user who asked for each.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub skipped_actions: BTreeMap<String, String>,
+    /// The time at which a retry or skip continued the run after its end. Its timeouts count from here.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub continued_at_ms: Option<u64>,
+}
+
+/// The result of a run's actions, kept while its cleanup runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Cleanup {
+    pub outcome: State,
+    pub message: String,
+    pub start_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,6 +176,9 @@ pub struct RunTask {
     /// The reason that the task is stopped to make room. If it ends as cancelled, it starts again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preempted: Option<String>,
+    /// Another attempt follows at once, whatever the action's `retries`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_repeated: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -119,6 +194,12 @@ pub struct Health {
     pub backfill_failure: Option<String>,
     /// The time from which the job is late, and the reason.
     pub late: Option<(u64, String)>,
+    /// The reason that `after` cannot be met, such as a job that was removed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub upstream_failure: Option<String>,
+    /// The job is paused, so its failures raise no alert.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_muted: bool,
 }
 
 /// A job that needs attention.
@@ -142,6 +223,12 @@ impl JobKey {
         format!("{}/{number:012}", self.setting(prefix))
     }
 
+    /// The job that an entry of this job's `after` names.
+    pub fn upstream(&self, upstream: &Upstream) -> Self {
+        let app = AppKey { tenant: self.app.tenant.clone(), app: upstream.app_or(&self.app.app).clone() };
+        Self { app, name: upstream.job.clone() }
+    }
+
     /// Reads a setting's key without its prefix.
     pub fn parse(path: &str) -> Option<Self> {
         let mut parts = path.split('/');
@@ -157,12 +244,27 @@ impl std::fmt::Display for JobKey {
     }
 }
 
+impl JobState {
+    /// The runs that have not started.
+    pub fn unstarted(&self) -> impl Iterator<Item = &RunRequest> {
+        self.queue.iter().chain(&self.waits.runs)
+    }
+}
+
+impl std::fmt::Display for Pause {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let separator = if self.reason.is_empty() { "" } else { ": " };
+        write!(f, "paused by {}{separator}{}", self.by, self.reason)
+    }
+}
+
 impl Trigger {
     pub fn name(self) -> &'static str {
         match self {
             Trigger::Schedule => "schedule",
             Trigger::Manual => "manual",
             Trigger::Backfill => "backfill",
+            Trigger::Upstream => "upstream",
         }
     }
 }
@@ -170,6 +272,11 @@ impl Trigger {
 impl Run {
     pub fn queued(request: RunRequest) -> Self {
         Self { request, state: State::Queued, ..Self::default() }
+    }
+
+    /// The start of the run, or of its continuation.
+    pub fn last_start_ms(&self) -> Option<u64> {
+        self.continued_at_ms.or(self.started_at_ms)
     }
 
     pub fn running_tasks(&self) -> impl Iterator<Item = &RunTask> {
@@ -191,8 +298,8 @@ impl RunTask {
 impl Health {
     /// The failure of the last run and those of backfills, in one line.
     pub fn failures(&self) -> Option<String> {
-        let parts: Vec<&str> =
-            self.failure.iter().chain(&self.backfill_failure).map(String::as_str).collect();
+        let failures = self.failure.iter().chain(&self.backfill_failure).chain(&self.upstream_failure);
+        let parts: Vec<&str> = failures.map(String::as_str).collect();
         (!parts.is_empty()).then(|| parts.join("; "))
     }
 
@@ -209,12 +316,13 @@ impl Health {
 }
 
 impl ClusterState {
-    /// The jobs that are failing or late. Healthy jobs cost nothing.
+    /// The jobs that are failing or late, and not paused. Healthy jobs cost nothing.
     #[doc(hidden)]
     pub fn job_problems(&self, now: Timestamp) -> Vec<JobProblem> {
-        let problems = self
-            .settings_under(HEALTH_PREFIX)
-            .filter_map(|(path, record)| Some(record.json::<Health>()?.problems(&JobKey::parse(path)?, now)));
+        let problems = self.settings_under(HEALTH_PREFIX).filter_map(|(path, record)| {
+            let health = record.json::<Health>().filter(|health| !health.is_muted)?;
+            Some(health.problems(&JobKey::parse(path)?, now))
+        });
         problems.flatten().collect()
     }
 
@@ -232,6 +340,41 @@ impl ClusterState {
     #[doc(hidden)]
     pub fn job(&self, key: &JobKey) -> Option<(&Arc<Release>, &JobSpec)> {
         self.job_in_release(key, self.app(&key.app).filter(|app| !app.removing)?.serving?.0)
+    }
+
+    /// The job with the schedule, time zone and catch-up policy that it takes from `after`, if it has no schedule.
+    #[doc(hidden)]
+    pub fn scheduled_job(&self, key: &JobKey) -> Option<Cow<'_, JobSpec>> {
+        let (_, job) = self.job(key)?;
+        if job.schedule.is_some() || job.after.is_empty() {
+            return Some(Cow::Borrowed(job));
+        }
+
+        let graph = JobGraph(|app: &AppName| Some(self.serving_jobs(&key.app.tenant, app)));
+        let mut scheduled = job.clone();
+        if let Some((_, origin)) = graph.origin(&key.app.app, job) {
+            (scheduled.schedule, scheduled.timezone) = (origin.schedule.clone(), origin.timezone.clone());
+            scheduled.catch_up = origin.catch_up;
+        }
+
+        Some(Cow::Owned(scheduled))
+    }
+
+    /// The jobs of an app's serving release; none if there is no such app.
+    #[doc(hidden)]
+    pub fn serving_jobs(&self, tenant: &TenantName, app: &AppName) -> &[JobSpec] {
+        let key = AppKey { tenant: tenant.clone(), app: app.clone() };
+        let number = self.app(&key).filter(|app| !app.removing).and_then(|app| app.serving);
+        number.and_then(|number| self.release(&key, number)).map_or(&[][..], |release| &release.spec.jobs[..])
+    }
+
+    /// As [`Self::serving_jobs`], but of the release that is being deployed, if there is one.
+    #[doc(hidden)]
+    pub fn newest_jobs(&self, tenant: &TenantName, app: &AppName) -> &[JobSpec] {
+        let key = AppKey { tenant: tenant.clone(), app: app.clone() };
+        let Some(app) = self.app(&key).filter(|app| !app.removing) else { return &[] };
+        let number = app.target.filter(|_| app.deployment.is_some()).or(app.serving).or(app.target);
+        number.and_then(|number| self.release(&key, number)).map_or(&[][..], |release| &release.spec.jobs[..])
     }
 
     #[doc(hidden)]
@@ -274,4 +417,8 @@ impl ClusterState {
             },
         )
     }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }

@@ -2,6 +2,7 @@
 
 use super::{Error, list, millis, name, required};
 use crate::v1;
+use nodectl_model::app::job::upstream::Upstream;
 use nodectl_model::app::job::{CatchUp, JobAction, JobSpec, Overlap};
 use nodectl_model::ids::ProcessName;
 use std::time::Duration;
@@ -21,6 +22,8 @@ impl From<&JobSpec> for v1::JobSpec {
             history: job.history,
             actions: job.actions.iter().map(Into::into).collect(),
             process: Some((&job.process).into()),
+            after: job.after.iter().map(ToString::to_string).collect(),
+            cleanup: job.cleanup.as_ref().map(Into::into),
         }
     }
 }
@@ -28,7 +31,12 @@ impl From<&JobSpec> for v1::JobSpec {
 impl TryFrom<v1::JobSpec> for JobSpec {
     type Error = Error;
     fn try_from(job: v1::JobSpec) -> Result<Self, Error> {
+        let after = job.after.iter().map(|text| {
+            Upstream::parse(text).map_err(|problem| Error::unknown("after", format!("{text:?} {problem}")))
+        });
         Ok(Self {
+            after: after.collect::<Result<_, _>>()?,
+            cleanup: job.cleanup.map(JobAction::try_from).transpose()?,
             name: name(ProcessName::new(&job.name), "name")?,
             schedule: job.schedule,
             timezone: job.timezone,

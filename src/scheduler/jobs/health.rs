@@ -1,6 +1,7 @@
 //! Derives a job's failures and lateness from its runs. Alerts, `status` and `why` show the result.
 
 use super::draft::{Draft, QUEUE_MAX};
+use super::upstream;
 use nodectl_model::app::job::JobSpec;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::syntax::quantity::Span;
@@ -19,9 +20,11 @@ pub(super) fn is_failure(state: State) -> bool {
 /// Each due time of a backfill is separate work, so only a success for the same time resolves its failure.
 pub(super) fn record_end(health: &mut Health, run: &Run, summary: &str) {
     let (due_ms, is_backfill) = (run.request.due_ms, run.request.trigger == Trigger::Backfill);
+    // A retry of an older run says nothing about a newer failure.
+    let is_superseded = (is_backfill || run.continued_at_ms.is_some()) && due_ms < health.failure_due_ms;
     if run.state == State::Succeeded {
         health.failed_backfills.remove(&due_ms);
-        if !is_backfill || due_ms >= health.failure_due_ms {
+        if !is_superseded {
             (health.failure, health.failure_due_ms) = (None, 0);
         }
     } else if is_failure(run.state) && is_backfill {
@@ -30,7 +33,7 @@ pub(super) fn record_end(health: &mut Health, run: &Run, summary: &str) {
         if health.failed_backfills.len() > QUEUE_MAX {
             health.failed_backfills.pop_first();
         }
-    } else if is_failure(run.state) {
+    } else if is_failure(run.state) && !is_superseded {
         (health.failure, health.failure_due_ms) = (Some(summary.to_owned()), due_ms);
     }
 }
@@ -40,14 +43,21 @@ pub(super) fn current(draft: &Draft<'_>) -> Health {
     let Some(spec) = draft.spec else { return Health::default() };
     let backfill_failure = describe_backfills(draft, spec);
 
-    match draft.suspension() {
+    let health = match draft.suspension() {
         // Stopping the app does not make up for the missing work.
         Some(_) => {
             let failed_backfills = draft.health.failed_backfills.clone();
             Health { failed_backfills, backfill_failure, ..Health::default() }
         }
-        None => Health { backfill_failure, late: lateness(draft, spec), ..draft.health.clone() },
-    }
+        None => Health {
+            backfill_failure,
+            late: lateness(draft, spec).filter(|_| draft.is_scheduling()),
+            upstream_failure: upstream::failure(draft, spec),
+            ..draft.health.clone()
+        },
+    };
+
+    Health { is_muted: draft.record.pause.is_some() && health.failures().is_some(), ..health }
 }
 
 fn describe_backfills(draft: &Draft<'_>, spec: &JobSpec) -> Option<String> {
@@ -73,17 +83,20 @@ fn lateness(draft: &Draft<'_>, spec: &JobSpec) -> Option<(u64, String)> {
         let cause =
             if draft.record.blocked.is_empty() { "earlier runs are active" } else { &draft.record.blocked };
         let due = format_time(request.due_ms, "UTC");
-        let from_ms = request.due_ms + spec.jitter.as_millis() as u64 + LATE_AFTER_MS;
+        let from_ms =
+            request.ready_ms.unwrap_or(request.due_ms + spec.jitter.as_millis() as u64) + LATE_AFTER_MS;
         (from_ms, format!("run {}, due at {due}, has not started: {cause}", request.number))
     });
 
-    let slow = draft.active.first().zip(spec.expected_runtime).map(|(run, expected)| {
-        let from_ms = run.started_at_ms.unwrap_or(0) + expected.as_millis() as u64;
-        (
-            from_ms,
-            format!("run {} has exceeded its expected runtime of {}", run.request.number, Span(expected)),
-        )
-    });
+    let running = draft.active.iter().filter(|run| run.state == State::Running);
+    let slow =
+        running.min_by_key(|run| run.last_start_ms()).zip(spec.expected_runtime).map(|(run, expected)| {
+            let from_ms = run.last_start_ms().unwrap_or(0) + expected.as_millis() as u64;
+            (
+                from_ms,
+                format!("run {} has exceeded its expected runtime of {}", run.request.number, Span(expected)),
+            )
+        });
 
     // Skips are intended for as long as a run is expected to take.
     let hung = draft.active.iter().filter(|_| spec.expected_runtime.is_none()).filter_map(|run| {

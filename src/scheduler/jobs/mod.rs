@@ -1,14 +1,16 @@
 //! Decides when and where jobs run. The leader drives a [`Planner`]; its loop is in `api`.
 //!
 //! ```text
-//!   due time or request ─► queue ─► active run ─► history
-//!        due.rs                       runs.rs ◄── outcomes from nodes
+//!   due time or request ─► wait for other jobs ─► queue ─► active run ─► history
+//!        due.rs                upstream.rs                   runs.rs ◄── outcomes from nodes
 //! ```
 //!
 //! One command advances the job's next due time and creates the run, and it is conditional on the
 //! version of the job's record (`draft.rs`). A due time therefore gets one run, whichever leaders
 //! propose it. A task's id is committed before it is sent to a node, and a node executes an id once.
+//! `control.rs` has the changes that users ask for: pause, retry and skip.
 
+mod control;
 mod draft;
 mod due;
 mod health;
@@ -16,18 +18,21 @@ mod history;
 mod runs;
 #[cfg(test)]
 mod simulation;
+mod slots;
 #[cfg(test)]
 mod tests;
+mod upstream;
 
 pub use draft::{Draft, QUEUE_MAX};
+pub use upstream::Upstreams;
 
 use super::task::Reservations;
 use imbl::ordmap::DiffItem;
 use nodectl_model::ClusterState;
 use nodectl_model::command::Action;
-use nodectl_model::ids::{NodeId, TenantName};
-use nodectl_model::task::Outcome;
+use nodectl_model::ids::{AppKey, NodeId, ProcessName, TenantName};
 use nodectl_model::task::job::{JobKey, Run, RunRequest, RunTask, STATE_PREFIX};
+use nodectl_model::task::{Outcome, State};
 use nodectl_model::tenant::reservation::Reservation;
 use nodectl_model::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,6 +53,8 @@ pub struct Planner {
     seen: ClusterState,
     job_count: usize,
     dirty: BTreeSet<JobKey>,
+    /// By the app of an upstream job: its name, and a job that comes after it.
+    downstream: BTreeMap<AppKey, BTreeSet<(ProcessName, JobKey)>>,
     timers: BTreeSet<(u64, JobKey)>,
     timer_of: BTreeMap<JobKey, u64>,
     assigned: BTreeMap<JobKey, Vec<Assigned>>,
@@ -72,6 +79,8 @@ pub struct Assigned {
     pub release: u64,
     pub task: RunTask,
     pub is_cancelled: bool,
+    /// For a cleanup, the outcome of the run's actions.
+    pub outcome: Option<State>,
 }
 
 /// The inputs that the jobs of one step share.
@@ -115,6 +124,7 @@ impl Planner {
             // Runs end first, so that they do not cause a due time to be skipped.
             runs::advance_active(&mut context, &mut draft);
             due::enqueue_due(&mut draft);
+            upstream::advance(&mut draft);
             runs::start_queued(&mut context, &mut draft);
             reservations = context.reservations;
 
@@ -163,6 +173,8 @@ impl Planner {
             };
             if let Some(key) = path.strip_prefix(STATE_PREFIX).and_then(JobKey::parse) {
                 self.job_count = self.job_count.saturating_add_signed(growth);
+                let edges = self.downstream.get(&key.app).into_iter().flatten();
+                self.dirty.extend(edges.filter(|(name, _)| *name == key.name).map(|(_, job)| job.clone()));
                 self.dirty.insert(key);
             }
         }
@@ -171,10 +183,39 @@ impl Planner {
             let (DiffItem::Add(app, _) | DiffItem::Update { new: (app, _), .. } | DiffItem::Remove(app, _)) =
                 item;
             self.dirty.extend(seen.jobs_of(app).chain(state.jobs_of(app)).map(|(key, _)| key));
+            self.dirty.extend(self.downstream.get(app).into_iter().flatten().map(|(_, job)| job.clone()));
+            self.index_downstream(&seen, state, app);
+
+            // The records of jobs that were removed while paused end with their app.
+            if state.app(app).is_none_or(|app| app.removing) {
+                let names = state.settings_under(&format!("{STATE_PREFIX}{}/{}/", app.tenant, app.app));
+                let names = names.filter_map(|(name, _)| ProcessName::new(name).ok());
+                self.dirty.extend(names.map(|name| JobKey { app: app.clone(), name }));
+            }
         }
 
         if !seen.nodes.ptr_eq(&state.nodes) {
             self.dirty.extend(self.assigned.keys().cloned());
+        }
+    }
+
+    /// Replaces the entries of the app's jobs in `downstream`.
+    fn index_downstream(&mut self, old: &ClusterState, new: &ClusterState, app: &AppKey) {
+        for (state, is_current) in [(old, false), (new, true)] {
+            for (key, spec) in state.jobs_of(app) {
+                for JobKey { app: owner, name } in spec.after.iter().map(|entry| key.upstream(entry)) {
+                    let edges = self.downstream.entry(owner.clone()).or_default();
+                    if is_current {
+                        edges.insert((name, key.clone()));
+                    } else {
+                        edges.remove(&(name, key.clone()));
+                    }
+
+                    if edges.is_empty() {
+                        self.downstream.remove(&owner);
+                    }
+                }
+            }
         }
     }
 
@@ -186,7 +227,8 @@ impl Planner {
                 request: run.request.clone(),
                 release: run.release,
                 task: task.clone(),
-                is_cancelled: run.stopping.is_some(),
+                is_cancelled: run.stopping.is_some() || run.skipped_actions.contains_key(&task.action),
+                outcome: run.cleanup.as_ref().map(|cleanup| cleanup.outcome),
             }));
         }
 

@@ -1,51 +1,46 @@
 //! Advances runs: places each action whose requirements have succeeded, retries failures, detects
-//! lost tasks and timeouts, and ends the run when nothing more can start.
+//! lost tasks and timeouts, and ends the run, after its cleanup, when nothing more can start.
 
 use super::Context;
 use super::draft::Draft;
+use super::health::is_failure;
+use super::slots::{self, Slot, TASKS_MAX};
 use crate::task::{Requirements, Reservations, mismatch};
 use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
 use nodectl_model::app::job::schedule::format_time;
-use nodectl_model::app::job::{JobAction, JobSpec, Overlap};
-use nodectl_model::backoff::Backoff;
+use nodectl_model::app::job::{CLEANUP, JobSpec, Overlap};
 use nodectl_model::ids::NodeId;
 use nodectl_model::syntax::quantity::Span;
-use nodectl_model::task::job::{Run, RunTask};
+use nodectl_model::task::job::{Cleanup, Run, RunRequest, RunTask, Trigger};
 use nodectl_model::task::{Outcome, State};
 use nodectl_model::tenant::reservation::Reservation;
 use nodectl_model::time::Timestamp;
 
-/// The tasks of a run must fit into one setting.
-const TASKS_MAX: usize = 200;
 /// Concurrent runs under `overlap = "allow"`. Further ones queue.
 const ACTIVE_MAX: usize = 20;
 /// A node that is down for less than this may just have missed heartbeats.
 pub(super) const LOST_AFTER_MS: u64 = 10_000;
 /// Capacity changes do not mark jobs as dirty, so a job without a node polls.
 const PLACEMENT_POLL_MS: u64 = 1000;
-/// The retry delay doubles six times.
-const RETRY_FACTOR_MAX: u32 = 64;
 const MESSAGE_BYTES_MAX: usize = 1000;
-
-/// One action on one node of a job that runs everywhere, or on any node.
-#[derive(Clone, Copy)]
-struct Slot<'a> {
-    action: &'a JobAction,
-    node: Option<NodeId>,
-}
+const SKIPS_LISTED_MAX: usize = 5;
 
 pub(super) fn advance_active(context: &mut Context<'_>, draft: &mut Draft<'_>) {
     if let Some(reason) = draft.suspension() {
         // The runs of a job that a deploy removed may finish.
         let may_finish = context.state.app(&draft.key.app).is_some_and(|app| !app.stopped && !app.removing);
-        let spared = if may_finish { std::mem::take(&mut draft.active) } else { Vec::new() };
+        let spared: Vec<Run> =
+            draft.active.extract_if(.., |run| may_finish && run.state == State::Running).collect();
         draft.cancel(None, reason);
         draft.active.extend(spared);
     }
 
     for mut run in std::mem::take(&mut draft.active) {
-        advance(context, draft, &mut run);
+        match run.state {
+            State::Queued => run.state = run.stopping.unwrap_or(State::Queued),
+            _ => advance(context, draft, &mut run),
+        }
         store(draft, run);
     }
 }
@@ -56,14 +51,23 @@ pub(super) fn start_queued(context: &mut Context<'_>, draft: &mut Draft<'_>) {
     let Some((release, spec)) = state.job(draft.key) else { return };
 
     let limit = if spec.overlap == Overlap::Allow { ACTIVE_MAX } else { 1 };
-    while draft.active.len() < limit && !draft.record.queue.is_empty() {
+    while draft.active.iter().filter(|run| run.state == State::Running).count() < limit {
+        if let Some(at) = draft.active.iter().position(|run| run.state == State::Queued) {
+            let run = draft.active.remove(at);
+            continue_run(context, draft, run, release, spec);
+            continue;
+        }
+
+        let may_start =
+            |request: &RunRequest| draft.record.pause.is_none() || request.trigger == Trigger::Manual;
+        let Some(at) = draft.record.queue.iter().position(may_start) else { return };
         let needs = requirements(context, release, spec);
         let nodes = match first_nodes(context, spec, &needs) {
             Ok(nodes) => nodes,
-            Err(reason) => return block(draft, was_blocked, reason),
+            Err(reason) => return block(draft, at, was_blocked, reason),
         };
 
-        let request = draft.record.queue.remove(0);
+        let request = draft.record.queue.remove(at);
         let due = format_time(request.due_ms, "UTC");
         let message = format!(
             "run {} started with v{} ({}, due at {due})",
@@ -72,21 +76,53 @@ pub(super) fn start_queued(context: &mut Context<'_>, draft: &mut Draft<'_>) {
             request.trigger.name()
         );
 
-        let mut run =
-            Run { request, release: release.number.0, started_at_ms: Some(context.now_ms), ..Run::default() };
-        let task_count = nodes.len() * spec.actions.len();
-        if task_count > TASKS_MAX {
-            run.state = State::Failed;
-            run.message = format!(
-                "it needs {task_count} tasks, and the limit is {TASKS_MAX}; select fewer nodes with `where`"
-            );
-        } else {
-            run.nodes = nodes;
-            draft.notify(None, message);
-            advance(context, draft, &mut run);
-        }
-        store(draft, run);
+        let run = Run { request, nodes, started_at_ms: Some(context.now_ms), ..Run::default() };
+        begin(context, draft, run, release, spec, message);
     }
+}
+
+/// Continues a run that had ended. It takes the serving release, which may have the fix for its failure.
+fn continue_run(
+    context: &mut Context<'_>,
+    draft: &mut Draft<'_>,
+    mut run: Run,
+    release: &Release,
+    spec: &JobSpec,
+) {
+    let now_ms = context.now_ms;
+    (run.state, run.continued_at_ms) = (State::Running, Some(now_ms));
+    let cleanup = run.cleanup.take().filter(|_| spec.cleanup.is_some());
+    run.cleanup = cleanup.map(|cleanup| Cleanup { start_ms: now_ms, ..cleanup });
+
+    let is_defined = |name: &str| spec.all_actions().any(|action| action.name.as_str() == name);
+    run.tasks.retain(|task| is_defined(&task.action));
+    run.skipped_actions.retain(|name, _| is_defined(name));
+
+    let message = format!("run {} continues with v{}", run.request.number, release.number);
+    begin(context, draft, run, release, spec, message);
+}
+
+fn begin(
+    context: &mut Context<'_>,
+    draft: &mut Draft<'_>,
+    mut run: Run,
+    release: &Release,
+    spec: &JobSpec,
+    message: String,
+) {
+    run.release = release.number.0;
+    let task_count = slots::count(&run, spec);
+    if task_count > TASKS_MAX {
+        (run.state, run.nodes) = (State::Failed, Vec::new());
+        run.message = format!(
+            "it needs {task_count} tasks, and the limit is {TASKS_MAX}; select fewer nodes with `where`"
+        );
+    } else {
+        draft.notify(None, message);
+        advance(context, draft, &mut run);
+    }
+
+    store(draft, run);
 }
 
 /// Checks that a run can start. Returns its nodes if the job runs everywhere.
@@ -102,12 +138,12 @@ fn first_nodes(context: &mut Context<'_>, spec: &JobSpec, needs: &Requirements) 
 }
 
 /// Keeps the previous reason if only its numbers changed, so that waiting writes nothing.
-fn block(draft: &mut Draft<'_>, previous: String, reason: String) {
+fn block(draft: &mut Draft<'_>, position: usize, previous: String, reason: String) {
     draft.wake_by(draft.now_ms + PLACEMENT_POLL_MS);
     if is_same_reason(&previous, &reason) {
         draft.record.blocked = previous;
     } else {
-        let number = draft.record.queue[0].number;
+        let number = draft.record.queue[position].number;
         draft.notify(None, format!("run {number} is waiting: {reason}"));
         draft.record.blocked = reason;
     }
@@ -118,21 +154,21 @@ fn is_same_reason(one: &str, other: &str) -> bool {
 }
 
 fn store(draft: &mut Draft<'_>, run: Run) {
-    if run.state == State::Running { draft.active.push(run) } else { draft.finish(run) }
+    if matches!(run.state, State::Running | State::Queued) {
+        draft.active.push(run)
+    } else {
+        draft.finish(run)
+    }
 }
 
+/// Advances the run's current phase: its actions, or its cleanup.
 fn advance(context: &mut Context<'_>, draft: &mut Draft<'_>, run: &mut Run) {
     let state = context.state;
     let definition = state.job_in_release(draft.key, run.release);
+    let is_app_removed = state.app(&draft.key.app).is_none_or(|app| app.removing);
     let stop = match definition {
-        Some((_, spec)) => {
-            let deadline_ms = run.started_at_ms.unwrap_or(0) + spec.timeout.as_millis() as u64;
-            if deadline_ms > context.now_ms {
-                draft.wake_by(deadline_ms);
-            }
-            let message = || format!("the run exceeded its timeout of {}", Span(spec.timeout));
-            (deadline_ms <= context.now_ms).then(|| (State::TimedOut, message()))
-        }
+        _ if is_app_removed => Some((State::Cancelled, "the app was removed".to_owned())),
+        Some((_, spec)) => check_timeout(draft, run, spec),
         None => Some((State::Failed, format!("release v{} no longer exists", run.release))),
     };
 
@@ -141,15 +177,64 @@ fn advance(context: &mut Context<'_>, draft: &mut Draft<'_>, run: &mut Run) {
     }
     collect_outcomes(context, draft, run);
 
-    let slots = definition.map(|(_, spec)| slots(run, spec)).unwrap_or_default();
+    let slots = definition.map(|(_, spec)| slots::of(run, spec, run.cleanup.is_some())).unwrap_or_default();
     let is_waiting = match definition {
         Some((release, spec)) if run.stopping.is_none() => {
+            slots::record_skips(run, spec, &slots, context.now_ms);
             start_tasks(context, draft, run, release, spec, &slots)
         }
         _ => false,
     };
-    if !is_waiting && run.running_tasks().next().is_none() {
-        conclude(state, draft, run, &slots);
+    if is_waiting || run.running_tasks().next().is_some() {
+        return;
+    }
+
+    let (outcome, message) = conclude(state, draft, run, &slots);
+    let has_cleanup = !is_app_removed && definition.is_some_and(|(_, spec)| spec.cleanup.is_some());
+    (run.state, run.message) = match &run.cleanup {
+        Some(actions) if outcome == State::Succeeded => (actions.outcome, actions.message.clone()),
+        Some(actions) => {
+            draft.record.totals.failed_cleanups += 1;
+            with_failed_cleanup(actions, &message)
+        }
+        None if has_cleanup => {
+            start_cleanup(draft, run, outcome, message);
+            return advance(context, draft, run);
+        }
+        None => (outcome, message),
+    };
+}
+
+/// The verdict and message for a phase that has run out of time.
+fn check_timeout(draft: &mut Draft<'_>, run: &Run, spec: &JobSpec) -> Option<(State, String)> {
+    let (subject, start_ms, timeout) = match &run.cleanup {
+        Some(cleanup) => (CLEANUP, cleanup.start_ms, spec.cleanup_timeout()),
+        None => ("run", run.last_start_ms().unwrap_or(0), spec.timeout),
+    };
+
+    let deadline_ms = start_ms + timeout.as_millis() as u64;
+    if deadline_ms > draft.now_ms {
+        draft.wake_by(deadline_ms);
+        return None;
+    }
+    Some((State::TimedOut, format!("the {subject} exceeded its timeout of {}", Span(timeout))))
+}
+
+fn start_cleanup(draft: &mut Draft<'_>, run: &mut Run, outcome: State, message: String) {
+    draft.notify(None, format!("run {} is cleaning up (outcome: {})", run.request.number, outcome.name()));
+    run.cleanup = Some(Cleanup { outcome, message, start_ms: draft.now_ms });
+    (run.stopping, run.message) = (None, String::new());
+
+    // A run that was continued has cleaned up before.
+    run.tasks.iter_mut().filter(|task| task.action == CLEANUP).for_each(|task| task.is_repeated = true);
+}
+
+/// A failed cleanup fails the run, so that it raises an alert.
+fn with_failed_cleanup(actions: &Cleanup, cause: &str) -> (State, String) {
+    match actions.outcome {
+        State::Succeeded => (State::Failed, format!("only the cleanup failed: {cause}")),
+        State::Cancelled => (State::Failed, format!("{}, and the cleanup failed: {cause}", actions.message)),
+        outcome => (outcome, format!("{}; the cleanup failed too: {cause}", actions.message)),
     }
 }
 
@@ -157,7 +242,7 @@ fn collect_outcomes(context: &Context<'_>, draft: &mut Draft<'_>, run: &mut Run)
     for task in run.tasks.iter_mut().filter(|task| task.state == State::Running) {
         let reported = context.outcomes.get(&task.id).cloned();
         let Some(mut outcome) = reported.or_else(|| loss(context, draft, task.node())) else { continue };
-        if outcome.state == State::Cancelled {
+        if outcome.state == State::Cancelled && !run.skipped_actions.contains_key(&task.action) {
             outcome.state = run.stopping.unwrap_or(State::Lost);
         }
         outcome.message.truncate(outcome.message.floor_char_boundary(MESSAGE_BYTES_MAX));
@@ -189,7 +274,7 @@ fn start_tasks(
 ) -> bool {
     let (mut is_waiting, mut blocked) = (false, String::new());
     for slot in slots {
-        let Some((attempt, start_ms)) = next_attempt(run, spec, *slot) else { continue };
+        let Some((attempt, start_ms)) = slot.next_attempt(run, spec) else { continue };
         if start_ms > context.now_ms {
             draft.wake_by(start_ms);
             is_waiting = true;
@@ -197,7 +282,7 @@ fn start_tasks(
         }
 
         let mut needs = requirements(context, release, spec);
-        let failed = last_attempt(run, slot.action.name.as_str(), slot.node);
+        let failed = slot.last_attempt(run).filter(|task| is_failure(task.state));
         // The node may have been the cause.
         needs.avoided.extend(failed.map(RunTask::node));
 
@@ -209,8 +294,8 @@ fn start_tasks(
                         format!("run {} is retrying (attempt {attempt}): {cause}", run.request.number);
                     draft.notify(Some(task.node()), message);
                 }
-                add_task(run, *slot, task, slots.len());
-                is_waiting |= next_attempt(run, spec, *slot).is_some();
+                slot.add_task(run, spec, task);
+                is_waiting |= slot.next_attempt(run, spec).is_some();
             }
             Err(reason) => {
                 draft.wake_by(context.now_ms + PLACEMENT_POLL_MS);
@@ -223,19 +308,6 @@ fn start_tasks(
         run.message = blocked;
     }
     is_waiting
-}
-
-/// The number and earliest start of the slot's next attempt, if it gets one.
-fn next_attempt(run: &Run, spec: &JobSpec, slot: Slot<'_>) -> Option<(u32, u64)> {
-    let Some(last) = last_attempt(run, slot.action.name.as_str(), slot.node) else {
-        let is_ready = slot.action.requires.iter().all(|name| has_succeeded(run, name.as_str(), slot.node));
-        return is_ready.then_some((1, 0));
-    };
-    let end_ms =
-        last.end_ms.filter(|_| last.state != State::Succeeded && last.attempt <= slot.action.retries)?;
-    let backoff = Backoff::new(spec.retry_delay, spec.retry_delay.saturating_mul(RETRY_FACTOR_MAX));
-    let delay_ms = backoff.delay_ms(last.attempt.saturating_sub(1));
-    Some((last.attempt + 1, end_ms + delay_ms))
 }
 
 /// A task on a fixed node that is full or gone fails at once, since it would hold up all later runs.
@@ -290,21 +362,18 @@ fn new_task(
     Ok(task)
 }
 
-/// Keeps earlier attempts as long as every slot still has room for one task.
-fn add_task(run: &mut Run, slot: Slot<'_>, task: RunTask, slot_count: usize) {
-    if task.attempt > 1 && run.tasks.len() + slot_count >= TASKS_MAX {
-        run.tasks.retain(|old| !is_in_slot(old, &task.action, slot.node));
-    }
-    run.tasks.push(task);
-}
+/// The outcome of a phase in which nothing more can start, and its explanation.
+fn conclude(state: &ClusterState, draft: &Draft<'_>, run: &Run, slots: &[Slot<'_>]) -> (State, String) {
+    let open: Vec<&Slot<'_>> = slots.iter().filter(|slot| !slot.is_done(run)).collect();
+    let failed: Vec<&RunTask> = open.iter().filter_map(|slot| slot.last_attempt(run)).collect();
+    let unstarted = open.len() - failed.len();
 
-fn conclude(state: &ClusterState, draft: &Draft<'_>, run: &mut Run, slots: &[Slot<'_>]) {
-    let last = |slot: &Slot<'_>| last_attempt(run, slot.action.name.as_str(), slot.node);
-    let failed: Vec<&RunTask> =
-        slots.iter().filter_map(last).filter(|task| task.state != State::Succeeded).collect();
-    let unstarted = slots.iter().filter(|slot| last(slot).is_none()).count();
-    let (verdict, message) = match (run.stopping, failed.first()) {
-        _ if failed.is_empty() && unstarted == 0 && !slots.is_empty() => (State::Succeeded, String::new()),
+    match (run.stopping, failed.first()) {
+        _ if open.is_empty() && !slots.is_empty() => {
+            let skipped =
+                run.skipped_actions.iter().map(|(action, by)| format!("{action} was skipped by {by}"));
+            (State::Succeeded, skipped.take(SKIPS_LISTED_MAX).collect::<Vec<_>>().join("; "))
+        }
         (Some(verdict), _) => (verdict, run.message.clone()),
         (None, Some(first)) => {
             let mut message = describe(state, draft, first);
@@ -317,8 +386,7 @@ fn conclude(state: &ClusterState, draft: &Draft<'_>, run: &mut Run, slots: &[Slo
             (first.state, message)
         }
         (None, None) => (State::Failed, "its actions have requirements that cannot be met".into()),
-    };
-    (run.state, run.message) = (verdict, message);
+    }
 }
 
 /// The cause of a task's failure, with its action and node.
@@ -330,29 +398,6 @@ fn describe(state: &ClusterState, draft: &Draft<'_>, task: &RunTask) -> String {
     };
     let subject = if task.action == draft.key.name.as_str() { "the command" } else { &task.action };
     format!("{subject} on {node}: {cause}")
-}
-
-fn slots<'a>(run: &Run, spec: &'a JobSpec) -> Vec<Slot<'a>> {
-    let mut nodes: Vec<_> = run.nodes.iter().map(|id| Some(NodeId(*id))).collect();
-    if nodes.is_empty() {
-        nodes.push(None);
-    }
-    spec.actions
-        .iter()
-        .flat_map(|action| nodes.iter().map(move |node| Slot { action, node: *node }))
-        .collect()
-}
-
-fn is_in_slot(task: &RunTask, action: &str, node: Option<NodeId>) -> bool {
-    task.action == action && node.is_none_or(|node| node == task.node())
-}
-
-fn last_attempt<'a>(run: &'a Run, action: &str, node: Option<NodeId>) -> Option<&'a RunTask> {
-    run.tasks.iter().rfind(|task| is_in_slot(task, action, node))
-}
-
-fn has_succeeded(run: &Run, action: &str, node: Option<NodeId>) -> bool {
-    last_attempt(run, action, node).is_some_and(|task| task.state == State::Succeeded)
 }
 
 fn requirements(context: &Context<'_>, release: &Release, spec: &JobSpec) -> Requirements {

@@ -3,6 +3,8 @@
 //! A deposed leader keeps planning from a frozen view. Proposals are dropped, delayed and repeated.
 //! The nodes execute each task id once, as the executor does, and count the executions of each due time.
 
+mod workflow;
+
 use super::tests::Cluster;
 use super::*;
 use nodectl_model::app::job::schedule::Schedule;
@@ -72,8 +74,9 @@ struct Simulation {
     deposed: Option<(Planner, ClusterState)>,
     /// Proposals and their arrival times.
     in_flight: Vec<(u64, Action)>,
-    /// The end time of each task that a node has started.
-    started: BTreeMap<String, u64>,
+    /// The end time and result of each task that a node has started.
+    started: BTreeMap<String, (u64, State)>,
+    failure_percent: u64,
     /// The actions that were executed for each due time, in order.
     executions: BTreeMap<(JobKey, u64), Vec<String>>,
     conflicts: usize,
@@ -92,9 +95,14 @@ impl Simulation {
         let job = |n: usize| {
             format!("[[job]]\nname = 'j{n}'\nhistory = {HISTORY_LENGTH}\n{}\n", kinds[n % kinds.len()])
         };
+        Self::with_jobs(seed, &(0..8).map(job).collect::<String>())
+    }
+
+    fn with_jobs(seed: u64, jobs: &str) -> Self {
         Self {
             random: seed,
-            cluster: Cluster::new(&(0..8).map(job).collect::<String>()),
+            cluster: Cluster::new(jobs),
+            failure_percent: 0,
             deposed: None,
             in_flight: Vec::new(),
             started: BTreeMap::new(),
@@ -142,14 +150,15 @@ impl Simulation {
     fn follow_tasks(&mut self, now_ms: u64) {
         let deposed = self.deposed.iter().flat_map(|(planner, _)| planner.assigned());
         let tasks: Vec<Assigned> = deposed.chain(self.cluster.planner.assigned()).cloned().collect();
-        for Assigned { job, request, task, .. } in tasks {
+        for Assigned { job, request, task, is_cancelled, .. } in tasks {
             let duration_ms = self.below(1500);
-            let end_ms = *self.started.entry(task.id.clone()).or_insert_with(|| {
+            let fails = self.failure_percent > 0 && self.chance(self.failure_percent);
+            let (end_ms, result) = *self.started.entry(task.id.clone()).or_insert_with(|| {
                 self.executions.entry((job.clone(), request.due_ms)).or_default().push(task.action);
-                now_ms + duration_ms
+                (now_ms + duration_ms, if fails { State::Failed } else { State::Succeeded })
             });
-            if end_ms <= now_ms {
-                let outcome = Outcome::new(State::Succeeded, "");
+            if end_ms <= now_ms || is_cancelled {
+                let outcome = Outcome::new(if end_ms <= now_ms { result } else { State::Cancelled }, "");
                 if let Some((planner, _)) = &mut self.deposed {
                     planner.handle_outcome(job.clone(), task.id.clone(), outcome.clone());
                 }

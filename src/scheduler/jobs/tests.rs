@@ -1,9 +1,13 @@
 //! The policies of jobs, on the real state machine and under virtual time.
 
+mod control;
+mod upstream;
+
 use super::due::OUTAGE_MS;
 use super::runs::LOST_AFTER_MS;
 use super::*;
 use crate::testing::{World, key};
+use nodectl_model::app::job::CatchUp;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::ids::ProcessName;
 use nodectl_model::manifest;
@@ -83,7 +87,11 @@ impl Cluster {
     }
 
     fn change(&mut self, change: impl FnOnce(&mut Draft<'_>)) {
-        let job = job();
+        self.change_job("j", change);
+    }
+
+    fn change_job(&mut self, name: &str, change: impl FnOnce(&mut Draft<'_>)) {
+        let job = JobKey { name: ProcessName::new(name).unwrap(), ..job() };
         let mut draft = Draft::load(&self.world.state, &job, self.world.now);
         change(&mut draft);
         let action = draft.into_action(usize::MAX).unwrap();
@@ -119,7 +127,7 @@ impl Cluster {
     fn runs(&self) -> Vec<Run> {
         let state = &self.world.state;
         let mut runs = [HISTORY_PREFIX, ACTIVE_PREFIX].map(|prefix| state.job_runs(prefix, &job())).concat();
-        runs.extend(state.job_state(&job()).queue.into_iter().map(Run::queued));
+        runs.extend(state.job_state(&job()).unstarted().cloned().map(Run::queued));
         runs.sort_by_key(|run| run.request.number);
         runs
     }

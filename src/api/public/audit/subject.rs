@@ -50,7 +50,7 @@ struct TenantAndName {
 pub(super) fn of_request(method: &str, message: &Bytes, state: &ClusterState) -> Option<Subject> {
     match method.split_once('/')?.0 {
         "Apps" => of_apps(method, message),
-        "Instances" | "Tasks" | "Jobs" | "Uptests" | "Drills" | "DatabaseRoles" => {
+        "Instances" | "Tasks" | "Jobs" | "JobControl" | "Uptests" | "Drills" | "DatabaseRoles" => {
             of_commands(method, message, state)
         }
         "Databases" | "DatabaseArchives" => super::database_subjects::of_request(method, message),
@@ -182,6 +182,16 @@ fn of_commands(method: &str, message: &Bytes, state: &ClusterState) -> Option<Su
         "Jobs/Run" => decode(message).map(|it: v1::RunJobRequest| in_app(it.tenant, it.app).with(&it.job))?,
         "Jobs/Stop" => {
             decode(message).map(|it: v1::StopJobRequest| in_app(it.tenant, it.app).with(&it.job))?
+        }
+        "JobControl/Pause" => {
+            decode(message).map(|it: v1::PauseJobRequest| in_app(it.tenant, it.app).with(&it.job))?
+        }
+        "JobControl/Resume" => {
+            decode(message).map(|it: v1::ResumeJobRequest| in_app(it.tenant, it.app).with(&it.job))?
+        }
+        "JobControl/Retry" | "JobControl/Skip" => {
+            let it: v1::JobActionRequest = decode(message)?;
+            in_app(it.tenant, it.app).with(format!("{} run {} {}", it.job, it.run, it.action).trim_end())
         }
         "Drills/Run" => decode(message).map(|it: v1::DrillRequest| in_app(it.tenant, it.target))?,
         "DatabaseRoles/Switchover" | "DatabaseRoles/Failover" => {

@@ -1,8 +1,11 @@
 //! The Jobs service. Any server lists, queues and cancels runs; the leader starts them (`controller::jobs`).
 
+mod control;
 mod show;
+mod upstream;
 
 pub(crate) use show::explain;
+pub(crate) use upstream::check_deploy;
 
 use crate::public::workloads::target;
 use crate::{Api, Fault, StoreError, tenant};
@@ -12,7 +15,7 @@ use nodectl_model::app::job::schedule::Schedule;
 use nodectl_model::command::Rejection;
 use nodectl_model::ids::AppKey;
 use nodectl_model::syntax::suggest::nearest;
-use nodectl_model::task::job::{JobKey, Run, Trigger};
+use nodectl_model::task::job::{JobKey, Run, STATE_PREFIX, Trigger};
 use nodectl_proto::v1;
 use nodectl_scheduler::jobs::{Draft, QUEUE_MAX};
 use tonic::{Request, Response, Status};
@@ -54,7 +57,8 @@ impl v1::jobs_server::Jobs for Api {
             name => vec![find_job(&state, app, name)?],
         };
 
-        let mut runs: Vec<_> = jobs.iter().flat_map(|key| show::runs(&state, key)).collect();
+        let mut runs: Vec<_> =
+            jobs.iter().flat_map(|key| show::runs(&state, key, self.store.now())).collect();
         runs.retain(|run| [0, run.number].contains(&request.run));
         if jobs.len() > 1 {
             runs.sort_by_key(|run| std::cmp::Reverse(run.started_at_ms.unwrap_or(run.due_at_ms)));
@@ -73,21 +77,31 @@ impl v1::jobs_server::Jobs for Api {
         let request = request.into_inner();
         let state = self.view(false).await?.state;
         let key = find_job(&state, find_app(&state, &request.tenant, &request.app)?, &request.job)?;
-        let (_, spec) = state.job(&key).ok_or_else(|| Fault::Conflict(format!("job {key} was removed")))?;
+        let spec =
+            state.scheduled_job(&key).ok_or_else(|| Fault::Conflict(format!("job {key} was removed")))?;
 
         let now_ms = self.store.now().unix_ms;
         let (trigger, times) = match &request.backfill {
             // Later due times are the schedule's to run.
             Some(period) => {
-                let last_ms = state.job_state(&key).next_due_ms.map_or(now_ms, |next| now_ms.min(next - 1));
-                (Trigger::Backfill, backfill_times(spec, period, last_ms).map_err(Fault::Invalid)?)
+                let record = state.job_state(&key);
+                let last_ms = record.next_due_ms.map_or(now_ms, |next| now_ms.min(next - 1));
+                if let Some(pause) = record.pause {
+                    let advice = format!("resume it first with `nodectl job resume {key}`");
+                    return Err(Fault::Conflict(format!("job {key} is {pause}; {advice}")).into());
+                }
+                (Trigger::Backfill, backfill_times(&spec, period, last_ms).map_err(Fault::Invalid)?)
             }
             None => (Trigger::Manual, vec![now_ms]),
         };
 
-        let (by, is_dry_run) = (self.by(), request.backfill.is_some_and(|period| period.dry_run));
-        let change = |draft: &mut Draft<'_>| draft.request(trigger, &times, &by);
-        Ok(Response::new(self.change_job(&key, is_dry_run, &change).await?))
+        let (by, options) = (self.by(), request.backfill.unwrap_or_default());
+        let ignores_upstream = options.ignore_upstream && !spec.after.is_empty();
+        let change = |draft: &mut Draft<'_>| -> Result<Vec<Run>, String> {
+            let runs = draft.request(trigger, &times, &by)?;
+            Ok(if ignores_upstream { draft.ignore_upstream(&times, &by) } else { runs })
+        };
+        Ok(Response::new(self.change_job(&key, options.dry_run, &change).await?))
     }
 
     async fn stop(&self, request: Request<v1::StopJobRequest>) -> Result<Response<v1::JobRunsReply>, Status> {
@@ -97,6 +111,9 @@ impl v1::jobs_server::Jobs for Api {
         let by = self.by();
         let (number, reason) = ((request.run != 0).then_some(request.run), format!("stopped by {by}"));
         let change = |draft: &mut Draft<'_>| match (draft.cancel(number, &reason), number) {
+            (_, Some(number)) if draft.is_cleaning_up(number) => Err(format!(
+                "run {number} is running its cleanup; cancel that with `nodectl job skip {key} {number} cleanup`"
+            )),
             (runs, Some(number)) if runs.is_empty() => draft
                 .dismiss(number, &by)
                 .map(|run| vec![run])
@@ -159,10 +176,11 @@ fn find_app(state: &ClusterState, tenant_name: &str, name: &str) -> Result<AppKe
     Ok(target::app(state, &tenant(tenant_name)?, &target::app_name(name)?)?.key.clone())
 }
 
-/// Also finds a job that a deploy removed, while its last runs finish.
+/// Also finds a job that a deploy removed, while its last runs finish or it is paused.
 fn find_job(state: &ClusterState, app: AppKey, name: &str) -> Result<JobKey, Fault> {
     let key = target::process_name(name).ok().map(|name| JobKey { app: app.clone(), name });
-    key.filter(|key| state.job(key).is_some() || state.job_state(key).last_number > 0).ok_or_else(|| {
+    let has_record = |key: &JobKey| state.setting(&key.setting(STATE_PREFIX)).is_some();
+    key.filter(|key| state.job(key).is_some() || has_record(key)).ok_or_else(|| {
         let names: Vec<&str> = state.jobs_of(&app).map(|(_, job)| job.name.as_str()).collect();
         let hint = match nearest(name, names.iter().copied()) {
             Some(suggestion) => format!("did you mean {suggestion}?"),

@@ -202,6 +202,12 @@ impl Api {
         if !request.environment.is_empty() && state.has_requested_dependency(&app, &resolved.spec) {
             resolved.spec.network.environment = Some(request.environment.clone());
         }
+        resolved.notes.extend(crate::public::jobs::check_deploy(
+            &state,
+            &app,
+            &resolved.spec,
+            &request.deployed_first,
+        )?);
         state.resolve_shared_volumes(&app, &mut resolved.spec)?;
         Box::pin(self.check_stored_files(&state, &app, &resolved.spec)).await?;
         deploy_source.check_network(

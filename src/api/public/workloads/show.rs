@@ -170,8 +170,10 @@ fn problems(
     }
 
     problems.extend(instances.iter().filter_map(|instance| instance_problem(state, instance)));
-    let failures =
-        state.jobs_of(&app.key).filter_map(|(job, _)| Some((state.job_health(&job).failures()?, job)));
+    let failures = state.jobs_of(&app.key).filter_map(|(job, _)| {
+        let health = Some(state.job_health(&job)).filter(|health| !health.is_muted)?;
+        Some((health.failures()?, job))
+    });
     problems.extend(
         failures.map(|(failure, job)| format!("job {job}: {failure}; see `nodectl job history {job}`")),
     );

@@ -187,3 +187,27 @@ async fn a_token_for_one_app_cannot_add_a_route_on_the_host_of_another_app() {
     ci.ok("Apps/Deploy", routing("shop", "a.test", "/cart")).await;
     ci.is_denied("Apps/Deploy", routing("shop", "a.test", "/login"), "another app uses its host").await;
 }
+
+#[tokio::test]
+async fn a_job_runs_only_after_jobs_that_exist_and_that_the_deployer_may_see() {
+    let world = two_tenants().await;
+    let deployer = world.user(grant("billing", Role::Deployer, None)).await;
+    let ci = world.user(grant("billing", Role::Deployer, Some("shop"))).await;
+    let job = |app: &str, after: &str| {
+        deploying(&format!("app = '{app}'\njob = [{{ name = 'j', command = 'x', after = [{after}] }}]"))
+    };
+    deployer.ok("Apps/Deploy", job("ledger", "")).await;
+    for after in ["'ledger/j'", "'missing/j'"] {
+        ci.is_denied("Apps/Deploy", job("shop", after), "you have no role for app").await;
+    }
+
+    deployer.ok("Apps/Deploy", job("shop", "'ledger/j'")).await;
+    ci.ok("Apps/Deploy", job("shop", "'ledger/j'")).await;
+    for (after, reason) in [("'shop/j'", "cycle: j after shop/j after j"), ("'shop/k'", "unknown job")] {
+        let refusal = deployer.call("Apps/Deploy", job("ledger", after)).await.unwrap_err();
+        assert!(refusal.message().contains(reason), "{refusal:?}");
+    }
+
+    let reply = deployer.ok("Apps/Deploy", deploying("app = 'ledger'")).await;
+    assert!(reply.contains("job shop/j runs after it"), "{reply}");
+}

@@ -28,6 +28,7 @@ const ALLOWED: &[(&str, &str)] = &[
         "Apps/Deploy Apps/Plan Apps/CancelDeployment Apps/Promote Apps/Pause Apps/Resume Apps/SetTraffic \
          Apps/Rollback Apps/Scale Apps/Restart Apps/Stop Apps/Start Apps/Remove Instances/Exec \
          Config/Change Volumes/Remove VolumeData/Export VolumeData/Import Jobs/Run Jobs/Stop Uptests/Run \
+         JobControl/Pause JobControl/Resume JobControl/Retry JobControl/Skip \
          Backups/Run Backups/Verify Backups/Restore \
          Drills/Run Tasks/Start Tasks/Cancel Tasks/PruneCache Images/Load Images/BuildStatic Images/Remove \
          Images/Tag Registry/Pull Alerts/Silence Alerts/Unsilence SshKeys/Add SshKeys/Remove \

@@ -1,5 +1,6 @@
 //! `nodectl job`: its arguments and calls. `show.rs` prints jobs and runs, and `logs.rs` their output.
 
+mod control;
 mod logs;
 mod show;
 
@@ -8,6 +9,7 @@ use crate::failure::{Failure, from_status};
 use crate::output::{Out, OutputArguments};
 use crate::target::{TargetArguments, choose_app, choose_optional, parse_app};
 use clap::{Args, Subcommand};
+use nodectl_model::app::job::CLEANUP;
 use nodectl_proto::v1::{self, jobs_client::JobsClient};
 use std::process::ExitCode;
 
@@ -78,6 +80,32 @@ pub enum JobVerb {
         /// List the runs without queueing them
         #[arg(long)]
         dry_run: bool,
+        /// Do not wait for the jobs in `after`
+        #[arg(long)]
+        ignore_upstream: bool,
+    },
+    /// Give an action of a run another attempt, or all that failed; the run then continues
+    #[command(after_help = "Example:\n  nodectl job retry etl 12 load")]
+    Retry(control::ActionArguments),
+    /// Let a run continue as if an action had succeeded
+    #[command(after_help = "Example:\n  nodectl job skip etl 12 load")]
+    Skip(control::ActionArguments),
+    /// Stop a job's schedule and alerts until `resume`, also across deploys
+    Pause {
+        #[command(flatten)]
+        job: JobArguments,
+        /// A note for others, shown with the job
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+    },
+    /// Continue the schedule of a paused job
+    #[command(alias = "unpause")]
+    Resume {
+        #[command(flatten)]
+        job: JobArguments,
+        /// The missed due times to run [default: all if the job has catch_up = "all", else none]
+        #[arg(long, value_name = "POLICY", value_parser = ["none", "once", "all"])]
+        catch_up: Option<String>,
     },
 }
 
@@ -104,15 +132,10 @@ struct Target {
 
 pub async fn run(verb: JobVerb, client: Client) -> anyhow::Result<ExitCode> {
     let channel = client.channel().await?;
-    let mut jobs = JobsClient::new(channel.clone());
     match verb {
         JobVerb::Ls { app, output } => show::jobs(&Out::new(output), &list(channel, app).await?)?,
         JobVerb::Run { job, detach } => return run_now(Target::find(channel, job).await?, detach).await,
-        JobVerb::Stop { job, run } => {
-            let Target { app, job, out, .. } = Target::find(channel, job).await?;
-            let message = v1::StopJobRequest { tenant: String::new(), app, job, run: run.unwrap_or(0) };
-            show::stopped(&out, &jobs.stop(request(message)).await.map_err(from_status)?.into_inner().runs)?;
-        }
+        JobVerb::Stop { job, run } => stop(Target::find(channel, job).await?, run).await?,
         JobVerb::History { job, run, app, output } => {
             let target = match job {
                 Some(name) => Target::find(channel, JobArguments { name, app, output }).await?,
@@ -134,11 +157,18 @@ pub async fn run(verb: JobVerb, client: Client) -> anyhow::Result<ExitCode> {
             };
             logs::print(&target, number, &filter).await?;
         }
-        JobVerb::Backfill { job, from, to, dry_run } => {
+        JobVerb::Backfill { job, from, to, dry_run, ignore_upstream } => {
             let target = Target::find(channel, job).await?;
-            let runs =
-                target.queue(Some(v1::JobBackfill { from, to: to.unwrap_or_default(), dry_run })).await?;
+            let runs = target
+                .queue(Some(v1::JobBackfill { from, to: to.unwrap_or_default(), dry_run, ignore_upstream }))
+                .await?;
             show::backfill(&target.out, &runs, dry_run)?;
+        }
+        JobVerb::Retry(args) => control::change_action(channel, args, true).await?,
+        JobVerb::Skip(args) => control::change_action(channel, args, false).await?,
+        JobVerb::Pause { job, reason } => control::pause(Target::find(channel, job).await?, reason).await?,
+        JobVerb::Resume { job, catch_up } => {
+            control::resume(Target::find(channel, job).await?, catch_up).await?
         }
     }
 
@@ -165,7 +195,12 @@ async fn run_now(target: Target, detach: bool) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
 
-    let status = run.tasks.iter().rev().find_map(|task| task.exit_status.filter(|status| *status != 0));
+    // The status of a failed action says more than that of a cleanup that failed after it.
+    let status = |is_cleanup: bool| {
+        let mut tasks = run.tasks.iter().rev().filter(|task| (task.action == CLEANUP) == is_cleanup);
+        tasks.find_map(|task| task.exit_status.filter(|status| *status != 0))
+    };
+    let status = status(false).or_else(|| status(true));
     let code = match run.state.as_str() {
         "timed_out" => TIMED_OUT,
         "failed" => status.map_or(1, |status| status as u8),
@@ -173,6 +208,26 @@ async fn run_now(target: Target, detach: bool) -> anyhow::Result<ExitCode> {
     };
     let message = format!("run {} {}: {}", run.number, run.state.replace('_', " "), run.message);
     Err(Failure { code, ..Failure::new(message) }.into())
+}
+
+async fn stop(target: Target, run: Option<u64>) -> anyhow::Result<()> {
+    let (app, job) = (target.app.clone(), target.job.clone());
+    let message = v1::StopJobRequest { tenant: String::new(), app, job, run: run.unwrap_or(0) };
+    let reply = JobsClient::new(target.channel.clone()).stop(request(message)).await.map_err(from_status)?;
+    let stopped = reply.into_inner().runs;
+
+    // A stop leaves only cleanups alone.
+    if stopped.is_empty()
+        && !target.out.is_json()
+        && let Ok(runs) = target.history(0).await
+        && let Some(run) = runs.iter().find(|run| run.state == "running")
+    {
+        let (number, name) = (run.number, format!("{}/{}", run.app, run.job));
+        let advice = format!("cancel that with `nodectl job skip {name} {number} cleanup`");
+        return target.out.line(format!("run {number} is running its cleanup; {advice}"));
+    }
+
+    show::stopped(&target.out, &stopped)
 }
 
 async fn list(channel: Channel, app: Option<String>) -> anyhow::Result<Vec<v1::Job>> {

@@ -7,6 +7,8 @@ use crate::failure::Failure;
 use crate::output::{Out, OutputArguments, plain};
 use clap::ValueHint;
 use nodectl_model::app::job::preview::Preview;
+use nodectl_model::app::job::upstream::JobGraph;
+use nodectl_model::ids::AppName;
 use nodectl_model::manifest::ManifestError;
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -107,7 +109,7 @@ fn schedules_of(file: &ManifestFile) -> Vec<ScheduleView> {
 
 /// Finds duplicate apps and cycles, without overrides and in each environment.
 fn check_together(files: &[ManifestFile], tenant: Option<&str>) -> Vec<ManifestError> {
-    let errors = order::by_dependencies(files.to_vec(), tenant).err().unwrap_or_default();
+    let errors = check_set(files.to_vec(), tenant);
     if !errors.is_empty() {
         return errors;
     }
@@ -115,11 +117,40 @@ fn check_together(files: &[ManifestFile], tenant: Option<&str>) -> Vec<ManifestE
     let environments: BTreeSet<String> = files.iter().flat_map(ManifestFile::environments).collect();
     let in_environment = |name: &String| {
         let files = files.iter().map(|file| file.in_environment(Some(name.as_str()))).collect();
-        let mut errors = order::by_dependencies(files, tenant).err().unwrap_or_default();
+        let mut errors = check_set(files, tenant);
         errors.iter_mut().for_each(|error| error.message += &format!(" (in environment {name})"));
         errors
     };
     environments.iter().flat_map(in_environment).collect()
+}
+
+fn check_set(files: Vec<ManifestFile>, tenant: Option<&str>) -> Vec<ManifestError> {
+    match order::by_dependencies(files, tenant) {
+        Ok(files) => files.iter().filter_map(|file| check_jobs(file, &files)).collect(),
+        Err(errors) => errors,
+    }
+}
+
+/// Checks `after` among the apps of the set. The cluster checks the entries that name other apps.
+fn check_jobs(file: &ManifestFile, files: &[ManifestFile]) -> Option<ManifestError> {
+    let graph = JobGraph(|app: &AppName| {
+        files
+            .iter()
+            .map(ManifestFile::manifest)
+            .find(|other| other.app == *app)
+            .map(|other| &other.spec.jobs[..])
+    });
+
+    let manifest = file.manifest();
+    manifest.spec.jobs.iter().enumerate().find_map(|(index, job)| {
+        let problem = graph.check(&manifest.app, job).err()?;
+        Some(ManifestError {
+            file: file.path.display().to_string(),
+            line: 1,
+            key: format!("job.{index}.after"),
+            message: format!("\"after\" of job {} {problem}", job.name),
+        })
+    })
 }
 
 fn show(

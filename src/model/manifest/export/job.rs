@@ -3,7 +3,7 @@
 
 use super::document::{Table, Value};
 use super::process::inheritable;
-use crate::app::job::{CatchUp, JobAction, JobSpec, Overlap};
+use crate::app::job::{JobAction, JobSpec};
 use crate::app::{AppSpec, ProcessSpec};
 use crate::manifest::job::JOB_KEYS;
 use crate::manifest::release::of_main;
@@ -16,9 +16,9 @@ pub(super) fn write(job: &JobSpec, app: &AppSpec) -> Table {
     table.put_unless("timezone", job.timezone.as_str(), usual.timezone.as_str());
     table.put_unless("jitter", job.jitter, usual.jitter);
     table.put_unless("catch_up", job.catch_up.name(), usual.catch_up.name());
+    table.put_filled("after", Value::texts(&job.after));
 
-    let overlap = if job.catch_up == CatchUp::All { Overlap::Queue } else { usual.overlap };
-    table.put_unless("overlap", job.overlap.name(), overlap.name());
+    table.put_unless("overlap", job.overlap.name(), job.default_overlap().name());
     table.put_unless("timeout", job.timeout, usual.timeout);
     table.put_some("expected_runtime", job.expected_runtime);
     table.put_unless("retry_delay", job.retry_delay, usual.retry_delay);
@@ -31,6 +31,12 @@ pub(super) fn write(job: &JobSpec, app: &AppSpec) -> Table {
             table.put_unless("retries", only.retries, 0);
         }
         actions => table.put("action", Value::tables(actions.iter().map(action))),
+    }
+
+    if let Some(cleanup) = &job.cleanup {
+        let mut keys = action(cleanup);
+        keys.remove("name");
+        table.put("cleanup", keys);
     }
 
     table.0.extend(settings(job, app).0);

@@ -15,20 +15,31 @@ pub(super) fn jobs(out: &Out, jobs: &[v1::Job]) -> anyhow::Result<()> {
     let mut table = Table::new(&["APP", "JOB", "SCHEDULE", "TIMEZONE", "NEXT", "LAST RUN", "AGE", "PROBLEM"]);
     for job in jobs.iter().cloned() {
         let last = job.last_run.as_ref();
-        let (schedule, timezone) = if job.schedule.is_empty() {
-            ("on request".into(), String::new())
-        } else {
-            (job.schedule, job.timezone)
+        let after = job.after.join(", ");
+        let (schedule, timezone) = match (job.schedule.is_empty(), after.is_empty()) {
+            (true, true) => ("on request".into(), String::new()),
+            (true, false) => (format!("after {after}"), String::new()),
+            (false, true) => (job.schedule, job.timezone),
+            (false, false) => (format!("{} after {after}", job.schedule), job.timezone),
         };
+
+        let next = job.next_due_at_ms.map(time).unwrap_or_default();
+        let pause = job.pause.as_ref().map(|pause| match pause.reason.as_str() {
+            "" => format!("paused by {}", pause.by),
+            reason => format!("paused by {}: {reason}", pause.by),
+        });
+        let mut notes: Vec<String> = pause.into_iter().chain([job.problem, job.waiting]).collect();
+        notes.retain(|note| !note.is_empty());
+
         table.row(vec![
             job.app.into(),
             Cell::toned(job.name, Tone::Bold),
             schedule.into(),
             timezone.into(),
-            job.next_due_at_ms.map(time).unwrap_or_default().into(),
+            if job.pause.is_some() { state("paused") } else { next.into() },
             last.map(|run| state(&run.state)).unwrap_or_default(),
             last.and_then(|run| run.started_at_ms).map(units::age).unwrap_or_default().into(),
-            job.problem.into(),
+            notes.join("; ").into(),
         ]);
     }
 
@@ -152,6 +163,11 @@ fn job_json(job: &v1::Job) -> Value {
         "last_run": job.last_run.as_ref().map(run_json),
         "active_runs": job.active_runs,
         "problem": job.problem,
+        "after": job.after,
+        "waiting": (!job.waiting.is_empty()).then_some(&job.waiting),
+        "pause": job.pause.as_ref().map(|pause| {
+            json!({ "since": units::rfc3339(pause.since_ms), "by": pause.by, "reason": pause.reason })
+        }),
     })
 }
 
@@ -159,14 +175,14 @@ fn state(name: &str) -> Cell {
     let tone = match name {
         "succeeded" => Tone::Good,
         "failed" | "timed_out" | "lost" => Tone::Bad,
-        "skipped" | "cancelled" => Tone::Dim,
+        "skipped" | "cancelled" | "paused" => Tone::Dim,
         _ => Tone::Plain,
     };
     Cell::toned(name, tone)
 }
 
 /// RFC 3339 in whole seconds.
-fn time(at_ms: u64) -> String {
+pub(super) fn time(at_ms: u64) -> String {
     units::rfc3339(at_ms - at_ms % 1000).replace(".000Z", "Z")
 }
 

@@ -1,0 +1,99 @@
+//! The JobControl service: pausing jobs, and retrying or skipping the actions of a run.
+
+use super::{find_app, find_job};
+use crate::{Api, Fault};
+use nodectl_model::app::job::CatchUp;
+use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::task::job::{JobKey, Run};
+use nodectl_proto::v1;
+use nodectl_scheduler::jobs::Draft;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tonic::{Request, Response, Status};
+
+const REASON_BYTES_MAX: usize = 200;
+
+#[tonic::async_trait]
+impl v1::job_control_server::JobControl for Api {
+    async fn pause(
+        &self,
+        request: Request<v1::PauseJobRequest>,
+    ) -> Result<Response<v1::JobPauseReply>, Status> {
+        let request = request.into_inner();
+        let key = self.job_to_control(&request.tenant, &request.app, &request.job).await?;
+        let reason = request.reason.trim();
+        if reason.len() > REASON_BYTES_MAX || reason.contains(char::is_control) {
+            let problem = format!("the reason must be one line of at most {REASON_BYTES_MAX} bytes");
+            return Err(Fault::Invalid(problem).into());
+        }
+
+        let (by, changed) = (self.by(), AtomicBool::new(false));
+        let change = |draft: &mut Draft<'_>| -> Result<Vec<Run>, String> {
+            changed.store(draft.pause(&by, reason)?, Ordering::Relaxed);
+            Ok(Vec::new())
+        };
+        let runs = self.change_job(&key, false, &change).await?.runs;
+
+        Ok(Response::new(v1::JobPauseReply { changed: changed.load(Ordering::Relaxed), runs }))
+    }
+
+    async fn resume(
+        &self,
+        request: Request<v1::ResumeJobRequest>,
+    ) -> Result<Response<v1::JobPauseReply>, Status> {
+        let request = request.into_inner();
+        let key = self.job_to_control(&request.tenant, &request.app, &request.job).await?;
+        let policy = catch_up_policy(&request.catch_up)?;
+
+        let (by, changed) = (self.by(), AtomicBool::new(false));
+        let change = |draft: &mut Draft<'_>| -> Result<Vec<Run>, String> {
+            let runs = draft.resume(&by, policy)?;
+            changed.store(runs.is_some(), Ordering::Relaxed);
+            Ok(runs.unwrap_or_default())
+        };
+        let runs = self.change_job(&key, false, &change).await?.runs;
+
+        Ok(Response::new(v1::JobPauseReply { changed: changed.load(Ordering::Relaxed), runs }))
+    }
+
+    async fn retry(
+        &self,
+        request: Request<v1::JobActionRequest>,
+    ) -> Result<Response<v1::JobRunsReply>, Status> {
+        let request = request.into_inner();
+        let key = self.job_to_control(&request.tenant, &request.app, &request.job).await?;
+
+        let (by, action) = (self.by(), Some(request.action.as_str()).filter(|name| !name.is_empty()));
+        let change = |draft: &mut Draft<'_>| draft.retry(request.run, action, &by).map(|run| vec![run]);
+        Ok(Response::new(self.change_job(&key, false, &change).await?))
+    }
+
+    async fn skip(
+        &self,
+        request: Request<v1::JobActionRequest>,
+    ) -> Result<Response<v1::JobRunsReply>, Status> {
+        let request = request.into_inner();
+        let key = self.job_to_control(&request.tenant, &request.app, &request.job).await?;
+
+        let (by, action) = (self.by(), Some(request.action.as_str()).filter(|name| !name.is_empty()));
+        let change = |draft: &mut Draft<'_>| draft.skip(request.run, action, &by).map(|run| vec![run]);
+        Ok(Response::new(self.change_job(&key, false, &change).await?))
+    }
+}
+
+impl Api {
+    async fn job_to_control(&self, tenant: &str, app: &str, job: &str) -> Result<JobKey, Fault> {
+        let state = self.view(false).await?.state;
+        let key = find_job(&state, find_app(&state, tenant, app)?, job)?;
+
+        // An older leader would drop the marks from the job's records.
+        state.require_level(LEVEL_3, "pausing a job, or retrying or skipping an action")?;
+        Ok(key)
+    }
+}
+
+fn catch_up_policy(text: &str) -> Result<Option<CatchUp>, Fault> {
+    match CatchUp::NAMES.into_iter().find(|(name, _)| *name == text) {
+        None if !text.is_empty() => Err(Fault::Invalid("catch_up must be none, once or all".into())),
+        found => Ok(found.map(|(_, policy)| policy)),
+    }
+}
