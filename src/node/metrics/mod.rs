@@ -1,6 +1,7 @@
 //! A node's measurements: the metrics page, usage reports for autoscaling, and request counts for canaries.
 
 mod counts;
+mod jobs;
 pub(crate) mod page;
 mod usage;
 

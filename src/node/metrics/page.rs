@@ -20,7 +20,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-type Labels = Vec<(&'static str, String)>;
+pub(super) type Labels = Vec<(&'static str, String)>;
 
 /// Renders this node's metrics.
 pub async fn page(
@@ -36,6 +36,7 @@ pub async fn page(
         families.extend(of_raft(&raft.metrics()));
         families.extend(of_cluster(raft));
         families.extend(of_backups(raft));
+        families.extend(super::jobs::families(&raft.view().state, raft.now()));
         families.extend(of_conditions(raft).await);
     }
 
@@ -51,15 +52,15 @@ pub async fn page(
 
 /// One name, with a value for each set of labels.
 #[derive(Debug)]
-struct Family {
+pub(super) struct Family {
     name: &'static str,
     help: &'static str,
     unit: Option<Unit>,
-    values: Vec<(Labels, Value)>,
+    pub values: Vec<(Labels, Value)>,
 }
 
 #[derive(Clone, Debug)]
-enum Value {
+pub(super) enum Value {
     Gauge(f64),
     /// Named without `_total`, which the format adds.
     Counter(f64),
@@ -71,7 +72,7 @@ enum Value {
 }
 
 impl Family {
-    fn new(name: &'static str, help: &'static str, unit: Option<Unit>) -> Self {
+    pub fn new(name: &'static str, help: &'static str, unit: Option<Unit>) -> Self {
         Self { name, help, unit, values: Vec::new() }
     }
 
@@ -433,7 +434,7 @@ fn process_labels(key: &ProcessKey) -> Labels {
 }
 
 /// The default tenant has no label, so that its series are the same with and without other tenants.
-fn tenant_label(key: &AppKey) -> Option<(&'static str, String)> {
+pub(super) fn tenant_label(key: &AppKey) -> Option<(&'static str, String)> {
     (!key.tenant.is_default()).then(|| ("tenant", key.tenant.to_string()))
 }
 
