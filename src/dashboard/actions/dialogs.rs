@@ -54,7 +54,9 @@ const CONFIRMATIONS: &[Confirmation] = &[
 ];
 
 /// Their dialogs start with the focus on Cancel.
-const DESTRUCTIVE: [&str; 12] = [
+const DESTRUCTIVE: [&str; 14] = [
+    "job-stop",
+    "job-skip",
     "restart",
     "stop",
     "abort",
@@ -117,6 +119,7 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
                 html! { p { "One run is queued now, outside the schedule." } },
             )
         }
+        _ if super::jobs::ACTIONS.contains(&action) => super::jobs::open_dialog(action, context),
         "silence" => {
             let body = html! {
                 label { "Hours" input name="hours" type="number" min="1" value="1" required; }

@@ -6,6 +6,7 @@
 mod deploy;
 mod dialogs;
 mod edits;
+mod jobs;
 mod repository;
 mod tenants;
 mod volumes;
@@ -54,6 +55,9 @@ pub(super) async fn perform(action: &str, context: &Context) -> Response<Body> {
         "secret-set" => set_secret(context).await,
         "cordon" | "uncordon" | "drain" => set_node_mode(context, action).await,
         _ if edits::ACTIONS.contains(&action) => Box::pin(edits::perform(action, context)).await,
+        _ if jobs::ACTIONS.contains(&action) => {
+            Box::pin(jobs::perform(action, context)).await.map(Outcome::Done)
+        }
         _ if volumes::ACTIONS.contains(&action) => Box::pin(volumes::perform(action, context)).await,
         _ if tenants::ACTIONS.contains(&action) => tenants::perform(action, context).await,
         _ => call(action, context).await.map(Outcome::Done),

@@ -4,6 +4,7 @@ use super::{Context, tasks};
 use crate::widgets::{self, section, time, word_badge};
 use maud::{Markup, html};
 use nodectl_proto::v1;
+use std::collections::BTreeSet;
 
 pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
     let request = v1::ListJobsRequest { app: app.to_owned(), ..Default::default() };
@@ -20,20 +21,37 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
 }
 
 fn jobs(jobs: &[v1::Job]) -> Markup {
-    let mut rows = jobs.iter().map(|it| html! { tr id={ "job-" (it.name) } {
-        td { (it.name) }
-        td {
-            @if it.schedule.is_empty() { "on request" } @else {
-                code { (it.schedule) } " " span class="dim" { (it.timezone) }
+    let mut rows = jobs.iter().map(|it| {
+        let job = [("app", it.app.as_str()), ("job", it.name.as_str())];
+        html! { tr id={ "job-" (it.name) } {
+            td { (it.name) }
+            td {
+                @if !it.schedule.is_empty() { code { (it.schedule) } " " span class="dim" { (it.timezone) } " " }
+                @if !it.after.is_empty() { "after " (it.after.join(", ")) }
+                @if it.schedule.is_empty() && it.after.is_empty() { "on request" }
             }
-        }
-        td { @if let Some(at) = it.next_due_at_ms { (time(at)) } }
-        td { @if let Some(run) = &it.last_run { (word_badge(&run.state)) } }
-        td class="wrap dim" { (widgets::prose(&it.problem)) }
-        td class="end" {
-            (widgets::button("Run now", "job-run", &[("app", it.app.as_str()), ("job", it.name.as_str())]))
-        }
-    } });
+            td {
+                @if it.pause.is_some() { (word_badge("paused")) }
+                @if let Some(at) = it.next_due_at_ms { (time(at)) }
+            }
+            td { @if let Some(run) = &it.last_run { (word_badge(&run.state)) } }
+            td class="wrap dim" {
+                @if let Some(pause) = &it.pause {
+                    div { "Paused by " (pause.by) @if !pause.reason.is_empty() { ": " (pause.reason) } }
+                }
+                @if !it.waiting.is_empty() { div { (it.waiting) } }
+                (widgets::prose(&it.problem))
+            }
+            td class="end" {
+                (widgets::button("Run now", "job-run", &job)) " "
+                @if it.pause.is_some() {
+                    (widgets::button("Resume", "job-resume", &job))
+                } @else {
+                    (widgets::button("Pause", "job-pause", &job))
+                }
+            }
+        } }
+    });
 
     widgets::table(
         &["Job", "Schedule", "Next run", "Last run", "Note", ""],
@@ -43,17 +61,53 @@ fn jobs(jobs: &[v1::Job]) -> Markup {
 }
 
 fn runs(runs: &[v1::JobRun]) -> Markup {
-    let mut rows = runs.iter().map(|it| html! { tr id={ "run-" (it.job) "-" (it.number) } {
-        td { (it.job) " #" (it.number) }
-        td { (word_badge(&it.state)) }
-        td { (it.trigger) }
-        td { (time(it.due_at_ms)) }
-        td { (tasks::duration(it.started_at_ms, it.finished_at_ms)) }
-        td class="wrap" {
-            @for task in &it.tasks { a href={ "/ui/tasks/" (task.id) } { (task.action) " on " (task.node) } " " }
-        }
-        td class="wrap dim" { (widgets::prose(&it.message)) }
-    } });
+    let mut rows = runs.iter().map(|it| {
+        html! { tr id={ "run-" (it.job) "-" (it.number) } {
+            td { (it.job) " #" (it.number) }
+            td { (word_badge(&it.state)) }
+            td { (it.trigger) }
+            td { (time(it.due_at_ms)) }
+            td { (tasks::duration(it.started_at_ms, it.finished_at_ms)) }
+            td class="wrap" { @for task in &it.tasks { (task_link(task)) " " } }
+            td class="wrap dim" { (widgets::prose(&it.message)) }
+            td class="end wrap" { (run_buttons(it)) }
+        } }
+    });
 
-    widgets::table(&["Run", "State", "Trigger", "Due", "Took", "Output", "Note"], "No runs.", &mut rows)
+    widgets::table(&["Run", "State", "Trigger", "Due", "Took", "Output", "Note", ""], "No runs.", &mut rows)
+}
+
+fn task_link(task: &v1::JobTask) -> Markup {
+    html! {
+        @if task.id.is_empty() {
+            span class="dim" { (task.action) " (" (task.state) ")" }
+        } @else {
+            a href={ "/ui/tasks/" (task.id) } { (task.action) " on " (task.node) }
+        }
+    }
+}
+
+/// Retry and Skip for each action whose last attempt did not succeed, and Stop until the run ends.
+fn run_buttons(run: &v1::JobRun) -> Markup {
+    let mut failed = BTreeSet::new();
+    for task in run.tasks.iter().filter(|_| run.state != "succeeded" && run.state != "queued") {
+        let is_last =
+            run.tasks.iter().all(|other| other.action != task.action || other.attempt <= task.attempt);
+        if is_last && !["running", "succeeded", "skipped"].contains(&task.state.as_str()) {
+            failed.insert(task.action.as_str());
+        }
+    }
+
+    let number = run.number.to_string();
+    let button = |verb: &str, action: &str, step: &str| {
+        let label =
+            if step.is_empty() || step == run.job { verb.to_owned() } else { format!("{verb} {step}") };
+        let parameters =
+            [("app", run.app.as_str()), ("job", run.job.as_str()), ("run", number.as_str()), ("step", step)];
+        widgets::button(&label, action, &parameters)
+    };
+    html! {
+        @for step in failed { (button("Retry", "job-retry", step)) " " (button("Skip", "job-skip", step)) " " }
+        @if run.finished_at_ms.is_none() { (button("Stop", "job-stop", "")) }
+    }
 }
