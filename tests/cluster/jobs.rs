@@ -68,6 +68,45 @@ impl Shop {
 }
 
 #[test]
+fn a_repaired_run_cleans_up_again_and_starts_the_job_that_waited_for_it() {
+    const JOBS: &str = r#"
+        [[job]]
+        name = "etl"
+        cleanup = "echo cleanup $NODECTL_JOB_OUTCOME"
+        action = [
+            { name = "extract", command = "test $NODECTL_JOB_ATTEMPT = 2" },
+            { name = "load", command = "exit 3", requires = "extract" },
+        ]
+        [[job]]
+        name = "report"
+        after = "etl"
+        command = "echo report"
+    "#;
+    on_own_network(|| {
+        let node = Node::start();
+        let shop = Shop::deploy(&node.data.join("api.sock"), JOBS);
+        assert_eq!(text(&shop.run("job run etl").stdout), "cleanup failed\n");
+        shop.wait_for_states("report", &["skipped"]);
+
+        shop.ok("job retry etl 1 extract");
+        shop.wait_for_states("etl", &["failed"]);
+        shop.ok("job skip etl 1 load");
+        shop.wait_for_states("report", &["succeeded"]);
+        assert_eq!(shop.ok("job logs etl"), "cleanup failed\ncleanup failed\ncleanup succeeded\n");
+
+        shop.ok("job pause report --reason holiday");
+        assert!(shop.ok("why shop").contains(": holiday (since "));
+        let metrics = shop.ok("metrics");
+        for line in [
+            r#"nodectl_job_paused{app="shop",job_name="report"} 1"#,
+            r#"nodectl_job_runs_total{app="shop",job_name="etl",outcome="failed"} 2"#,
+        ] {
+            assert!(metrics.contains(line), "{metrics}");
+        }
+    });
+}
+
+#[test]
 fn an_app_of_jobs_runs_actions_backfills_stops_and_reports_a_lost_run() {
     const JOBS: &str = r#"
         [[job]]
