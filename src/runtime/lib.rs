@@ -10,7 +10,7 @@
 //!  exec::Session ── spawn ───────────────▶ exec::helper: joins the namespaces, confined alike
 //! ```
 //!
-//! Both helpers are this same binary, executed from one sealed memfd ([`exe::SealedExe`]).
+//! Both helpers are this same binary, executed from one read-only mount or sealed memfd ([`exe::SealedExe`]).
 //! Start reading at [`manager`] (the node's side), then [`shim`] (the container's side).
 //! [`spec`], [`users`], [`seccomp`] and [`ids`] are pure.
 #![allow(unsafe_code)]

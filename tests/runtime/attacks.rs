@@ -344,7 +344,7 @@ async fn container_cannot_inspect_an_entering_exec_process() {
     let mut launch = host.launch(
         1,
         "echo up; while :; do for p in /proc/[0-9]*; do \
-         case $(readlink $p/exe) in *memfd:*) echo looked into $p; ls -l $p/fd;; esac; done; done",
+         case $(readlink $p/exe) in /|*memfd:*) echo looked into $p; ls -l $p/fd;; esac; done; done",
     );
 
     // With a user namespace of its own it lacks the right over a process of the host's.

@@ -14,10 +14,7 @@ use std::time::{Duration, Instant};
 
 pub fn sealed() -> SealedExe {
     static SEALED: OnceLock<SealedExe> = OnceLock::new();
-    let make = || {
-        let mut binary = fs::File::open(env!("CARGO_BIN_EXE_nodectl")).expect("the binary is built");
-        SealedExe::copy_of(&mut binary).expect("sealed")
-    };
+    let make = || SealedExe::mount_of(Path::new(env!("CARGO_BIN_EXE_nodectl"))).expect("mounted");
     SEALED.get_or_init(make).clone()
 }
 

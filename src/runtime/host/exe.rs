@@ -1,39 +1,60 @@
-//! This binary as a sealed memfd, from which the node, shims and exec helpers are executed.
+//! This binary in a form that no container can change, from which the node, shims and exec helpers are executed.
 //!
-//! A container that opens `/proc/PID/exe` of one of these processes (CVE-2019-5736) gets an immutable
-//! anonymous file, so it can change neither the binary on disk nor the shims' shared pages. All processes use
-//! one memfd, so its pages are in memory only once.
+//! A container may open `/proc/PID/exe` of one of these processes (CVE-2019-5736). It then gets a read-only mount
+//! of the file (`exe_mount.rs`), whose pages the kernel can reclaim. Where that is not possible it gets a sealed
+//! memfd, which all processes share but which keeps the whole binary in memory.
 
-use crate::host::sys;
+use crate::host::exe_mount;
 use rustix::fs::{MemfdFlags, SealFlags};
 use std::fs::File;
-use std::io;
+use std::io::{self, BufRead, BufReader};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-/// A sealed copy of an executable; cheap to clone.
+const RUNNING: &str = "/proc/self/exe";
+
+/// An executable that cannot be written through this handle; cheap to clone.
 #[derive(Clone, Debug)]
 pub struct SealedExe {
-    memfd: Arc<OwnedFd>,
+    file: Arc<OwnedFd>,
 }
 
 impl SealedExe {
-    /// The running binary itself if it is a sealed copy, or else a copy of it.
+    /// The running binary itself if it is already protected, or else a read-only mount or a sealed copy of it.
     ///
     /// # Errors
-    /// `/proc` is not mounted, or the kernel has no sealed memfds.
+    /// `/proc` is not mounted, or the host allows neither.
     pub fn of_self() -> std::io::Result<Self> {
-        let mut running = File::open("/proc/self/exe")?;
-        if is_sealed(&running) {
-            return Ok(Self { memfd: Arc::new(keep_clear_of_stdio(running.into())?) });
+        let mut running = File::open(RUNNING)?;
+        if is_sealed(&running) || exe_mount::is_mounted(&running) {
+            return Self::holding(running);
         }
-        Self::copy_of(&mut running)
+        Self::mount_of_self().or_else(|_| Self::copy_of(&mut running))
     }
 
-    /// A copy of any executable; tests use it to run the real binary.
+    /// A read-only mount of the running binary.
+    ///
+    /// # Errors
+    /// The host does not allow the mount, or the file could change while it runs.
+    #[doc(hidden)]
+    pub fn mount_of_self() -> io::Result<Self> {
+        exe_mount::check_stable(Path::new(RUNNING))?;
+        Self::mount_of(Path::new(RUNNING))
+    }
+
+    /// A read-only mount of any executable; tests use it to run the real binary.
+    ///
+    /// # Errors
+    /// The host does not allow the mount.
+    #[doc(hidden)]
+    pub fn mount_of(binary: &Path) -> io::Result<Self> {
+        Self::holding(exe_mount::open(binary)?)
+    }
+
+    /// A sealed copy of any executable, in memory.
     ///
     /// # Errors
     /// The file cannot be read, or the kernel has no sealed memfds.
@@ -46,60 +67,90 @@ impl SealedExe {
         let mut copy = File::from(memfd);
         std::io::copy(binary, &mut copy)?;
         rustix::fs::fcntl_add_seals(&copy, SEALS)?;
-        Ok(Self { memfd: Arc::new(keep_clear_of_stdio(copy.into())?) })
+        Self::holding(copy)
+    }
+
+    fn holding(file: File) -> io::Result<Self> {
+        Ok(Self { file: Arc::new(keep_clear_of_stdio(file.into())?) })
     }
 
     /// The path to execute. Valid in this process, and in a child until its execve.
     pub fn path(&self) -> PathBuf {
-        format!("/proc/self/fd/{}", self.memfd.as_raw_fd()).into()
+        format!("/proc/self/fd/{}", self.file.as_raw_fd()).into()
     }
 }
 
-/// Re-executes this program from a sealed copy, with the same arguments. Returns if it already runs from one,
-/// or if the host forbids it; in that case both the program's file and the copy used for containers occupy
-/// memory.
+/// Re-executes this program from a read-only mount or else a sealed copy, with the same arguments. Returns if it
+/// already runs from one, or if the host forbids both.
 pub fn run_from_sealed_copy() {
-    if File::open("/proc/self/exe").is_ok_and(|running| is_sealed(&running)) {
+    let Ok(mut running) = File::open(RUNNING) else { return };
+    if exe_mount::is_mounted(&running) {
         return;
     }
-    let Ok(copy) = SealedExe::of_self() else { return };
-    let error =
-        same_arguments(&copy.path()).envs(std::env::current_exe().map(|path| (INSTALLED, path))).exec();
+    if is_sealed(&running) {
+        return leave_copy(&running);
+    }
+
+    let restart = |program: &SealedExe| {
+        let mut command = same_arguments(&program.path());
+        command.envs(std::env::current_exe().map(|path| (INSTALLED, path)));
+        command
+    };
+    if let Ok(mount) = SealedExe::mount_of_self() {
+        let error = restart(&mount).exec();
+        tracing::debug!(%error, "could not run from a read-only mount");
+    }
+
+    let Ok(copy) = SealedExe::copy_of(&mut running) else { return };
+    let error = restart(&copy).env(NEEDS_COPY, "1").exec();
     tracing::debug!(%error, "running from the file itself");
 }
 
-/// Re-executes this program from a private read-only mount of its file, with the same arguments. This copies
-/// nothing, which suits short-lived commands. Falls back to a sealed copy. Returns if it already runs from
-/// either.
+/// An upgrade starts the new node from a copy in memory. This starts over from the installed file, if that is the
+/// same program, so that the copy is freed.
+fn leave_copy(running: &File) {
+    let Some(installed) = std::env::var_os(INSTALLED).filter(|_| std::env::var_os(NEEDS_COPY).is_none())
+    else {
+        return;
+    };
+
+    if File::open(&installed).and_then(|file| have_same_content(running, &file)).unwrap_or(false) {
+        let error = same_arguments(Path::new(&installed)).exec();
+        tracing::debug!(%error, "could not run the installed file");
+    }
+}
+
+fn have_same_content(one: &File, other: &File) -> io::Result<bool> {
+    let [mut one, mut other] = [one, other].map(|file| BufReader::with_capacity(256 << 10, file));
+    loop {
+        let (left, right) = (one.fill_buf()?, other.fill_buf()?);
+        let length = left.len().min(right.len());
+        if length == 0 || left[..length] != right[..length] {
+            return Ok(left.is_empty() && right.is_empty());
+        }
+        one.consume(length);
+        other.consume(length);
+    }
+}
+
+/// Like [`run_from_sealed_copy`], for a short-lived command: any read-only mount will do.
 ///
 /// # Errors
-/// The host allows neither: a container could write to this program's file.
+/// The host allows neither a mount nor a copy: a container could write to this program's file.
 pub fn run_out_of_reach() -> io::Result<()> {
-    let mut running = File::open("/proc/self/exe")?;
+    let mut running = File::open(RUNNING)?;
     let flags = rustix::fs::fstatvfs(&running)?.f_flag;
     if is_sealed(&running) || flags.contains(rustix::fs::StatVfsMountFlags::RDONLY) {
         return Ok(());
     }
 
-    let error = match read_only_tree() {
-        Ok(tree) => run_anew(&sys::fd_path(&tree)),
+    let error = match SealedExe::mount_of(Path::new(RUNNING)) {
+        Ok(mount) => same_arguments(&mount.path()).exec(),
         Err(error) => error,
     };
-    tracing::debug!(%error, "running from a read-only mount");
+    tracing::debug!(%error, "could not run from a read-only mount");
 
-    Err(run_anew(&SealedExe::copy_of(&mut running)?.path()))
-}
-
-fn read_only_tree() -> io::Result<OwnedFd> {
-    let tree = sys::open_tree(Path::new("/proc/self/exe"))?;
-    let attributes = libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV;
-    sys::mount_setattr(&tree, attributes, None)?;
-    keep_clear_of_stdio(tree)
-}
-
-/// Re-executes as `program`; returns only on failure.
-fn run_anew(program: &Path) -> io::Error {
-    same_arguments(program).exec()
+    Err(same_arguments(&SealedExe::copy_of(&mut running)?.path()).exec())
 }
 
 fn same_arguments(program: &Path) -> Command {
@@ -112,8 +163,10 @@ fn same_arguments(program: &Path) -> Command {
     command
 }
 
-/// Carries the binary's path into the sealed copy, which has none.
+/// Carries the binary's path into the mount or the sealed copy, which have none.
 const INSTALLED: &str = "NODECTL_INSTALLED_BINARY";
+/// Set once the installed file has turned out not to be mountable.
+const NEEDS_COPY: &str = "NODECTL_BINARY_NEEDS_COPY";
 
 /// The file that this process was started from.
 #[doc(hidden)]
@@ -152,7 +205,7 @@ mod tests {
 
     #[test]
     fn a_sealed_copy_cannot_be_written_through_any_path_to_it() {
-        let sealed = SealedExe::of_self().expect("sealed");
+        let sealed = SealedExe::copy_of(&mut File::open("/bin/true").expect("/bin/true")).expect("sealed");
         let path = sealed.path();
         let before = std::fs::metadata(&path).expect("metadata").len();
 

@@ -2,6 +2,7 @@
 
 pub mod boottime;
 pub mod exe;
+mod exe_mount;
 pub mod ids;
 pub(super) mod nameservers;
 #[doc(hidden)]

@@ -1,7 +1,7 @@
 //! The shim: a small per-container process that creates the container, supervises it and exits with
 //! it.
 //!
-//! The node executes `nodectl shim FOLDER` from the sealed memfd, with a socket as standard input. The shim
+//! The node executes `nodectl shim FOLDER` from the sealed binary, with a socket as standard input. The shim
 //! has one thread and no async runtime, because it forks and joins namespaces. To outlive the node it has its
 //! own session and cgroup, and ignores SIGHUP and SIGPIPE.
 //!
