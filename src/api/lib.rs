@@ -20,6 +20,7 @@ mod http;
 mod listen;
 mod middleware;
 mod oidc;
+mod on_first_use;
 mod peer;
 mod public;
 mod schema;
@@ -70,6 +71,7 @@ use nodectl_model::ids::NodeId;
 use nodectl_pki::mesh::{Accepted, Caller, Dialer};
 use nodectl_proto::{DESCRIPTORS, v1};
 use nodectl_raft::View;
+use on_first_use::OnFirstUse;
 use public::tasks::machine::NodeTasks;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -307,10 +309,10 @@ pub fn supervised_routes(
         .add_service(bounded_machine)
         .add_service(health)
         .add_service(backup_jobs)
-        .add_service(reflection().build_v1().expect("the descriptors are our own, checked by the build"))
-        .add_service(
-            reflection().build_v1alpha().expect("the descriptors are our own, checked by the build"),
-        );
+        .add_service(OnFirstUse::new(|| reflection().build_v1().expect("the build checked the descriptors")))
+        .add_service(OnFirstUse::new(|| {
+            reflection().build_v1alpha().expect("the build checked the descriptors")
+        }));
     let routes = public::distribution::with_registry(routes.routes(), api.clone());
     let routes = public::git::with_git(routes, api.clone(), tasks);
     let routes = http::with_binary(routes, api.clone());
