@@ -10,8 +10,7 @@ use nodectl_base::clock;
 use nodectl_logs::{Archive, Line, Query, Summary};
 use nodectl_proto::v1;
 use std::sync::Arc;
-use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use v1::node_logs_server::NodeLogsServer;
@@ -112,47 +111,55 @@ impl v1::node_logs_server::NodeLogs for NodeLogs {
 }
 
 /// Searches this node's archive, until the result ends or the stream is dropped.
-///
-/// A search has a thread of its own. On the shared pool, each thread that ran a step would keep its buffers.
 pub(crate) fn search(archive: Arc<Archive>, query: Query) -> Pages {
     // One page is prepared while another is sent.
     let (sender, pages) = mpsc::channel::<Result<Page, Fault>>(1);
-    let runtime = Handle::current();
-    let work = move || {
-        if let Err(error) = send_pages(&archive, query, &runtime, &sender) {
-            let _ = sender.blocking_send(Err(to_fault(error)));
+    tokio::spawn(async move {
+        let sent = tokio::select! {
+            sent = send_pages(archive, query, &sender) => sent,
+            () = sender.closed() => Ok(()),
+        };
+        if let Err(fault) = sent {
+            let _ = sender.send(Err(fault)).await;
         }
+    });
+    ReceiverStream::new(pages).boxed()
+}
+
+async fn send_pages(
+    archive: Arc<Archive>,
+    query: Query,
+    sender: &mpsc::Sender<Result<Page, Fault>>,
+) -> Result<(), Fault> {
+    let app = query.app.split('.').next().unwrap_or_default().to_owned();
+    let mut search = in_turn(move || archive.search(query, clock::now().unix_ms)).await?;
+    loop {
+        let (rest, page) = in_turn(move || search.step().map(|page| (search, page))).await?;
+        let Some(page) = page else { return Ok(()) };
+        search = rest;
+
+        let lines = page.lines.into_iter().map(|line| to_wire(&app, line)).collect();
+        if sender.send(Ok(Page { summary: page.summary, lines })).await.is_err() {
+            return Ok(());
+        }
+    }
+}
+
+/// Runs one step on a thread that ends with it. On the shared pool, each thread that ran a step would keep its
+/// buffers; with a thread for each search, slow readers could hold any number.
+async fn in_turn<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, nodectl_logs::Error> + Send + 'static,
+) -> Result<T, Fault> {
+    let turn = SEARCH_STEPS.acquire().await;
+    let (sender, result) = oneshot::channel();
+    let step = move || {
+        let _turn = turn;
+        let _ = sender.send(work());
     };
 
-    match std::thread::Builder::new().name("log search".to_owned()).spawn(work) {
-        Ok(_) => ReceiverStream::new(pages).boxed(),
-        Err(error) => {
-            let fault = Fault::Unavailable(format!("could not start the search: {error}"));
-            futures_util::stream::iter([Err::<Page, Fault>(fault)]).boxed()
-        }
-    }
-}
-
-fn send_pages(
-    archive: &Archive,
-    query: Query,
-    runtime: &Handle,
-    sender: &mpsc::Sender<Result<Page, Fault>>,
-) -> Result<(), nodectl_logs::Error> {
-    let app = query.app.split('.').next().unwrap_or_default().to_owned();
-    let mut search = in_turn(runtime, || archive.search(query, clock::now().unix_ms))?;
-    while let Some(page) = in_turn(runtime, || search.step())? {
-        let lines = page.lines.into_iter().map(|line| to_wire(&app, line)).collect();
-        if sender.blocking_send(Ok(Page { summary: page.summary, lines })).is_err() {
-            break;
-        }
-    }
-    Ok(())
-}
-
-fn in_turn<T>(runtime: &Handle, work: impl FnOnce() -> T) -> T {
-    let _turn = runtime.block_on(SEARCH_STEPS.acquire());
-    work()
+    let spawned = std::thread::Builder::new().name("log search".to_owned()).spawn(step);
+    spawned.map_err(|error| Fault::Unavailable(format!("could not start the search: {error}")))?;
+    result.await.map_err(|_| Fault::Internal("the log search failed".into()))?.map_err(to_fault)
 }
 
 fn to_wire(app: &str, line: Line) -> v1::FoundLogLine {
