@@ -66,8 +66,13 @@ fn main() -> ExitCode {
         _ => {}
     }
 
-    let mut restore_source = None;
-    match cli::parse_with_source(&mut restore_source) {
+    let mut extras = cli::Extras::default();
+    let parsed = cli::parse_with_extras(&mut extras);
+    if let Some(options) = &extras.node_keys {
+        return start::keys(options);
+    }
+
+    match parsed {
         Parsed::Client(request) => request.run(),
         Parsed::Over(code) => code,
         Parsed::Oci(args) => runtime::oci::main(&args),
@@ -79,7 +84,7 @@ fn main() -> ExitCode {
             if !options.service {
                 runtime::run_from_sealed_copy();
             }
-            start::member(*options, restore_source)
+            start::member(*options, extras)
         }
         Parsed::Stage(options) => {
             runtime::run_from_sealed_copy();

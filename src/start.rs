@@ -8,7 +8,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 /// Enrols the node if that is asked for, and runs it.
-pub fn member(options: MemberOptions, restore_source: Option<cli::RestoreSource>) -> ExitCode {
+pub fn member(options: MemberOptions, extras: cli::Extras) -> ExitCode {
+    let cli::Extras { restore_source, key_commands, .. } = extras;
     let choice = choice(&options);
     let is_new = match &options.how {
         How::Run => false,
@@ -40,14 +41,14 @@ pub fn member(options: MemberOptions, restore_source: Option<cli::RestoreSource>
         }
     };
 
-    let enrolment = match options.how.clone() {
+    let mut enrolment = match options.how.clone() {
         How::Run => None,
         How::Init { recovery_key_file, .. } => Some(node::Enrolment::Init { recovery_key_file }),
         How::Restore { file, key } => match restore_source {
             None => Some(node::Enrolment::Restore { file, key }),
             Some(cli::RestoreSource { store, credentials, is_read_only }) => {
                 let from = node::StoreRestore { store, credentials, key, is_read_only };
-                let restored = node::restore_from_store(&choice, from);
+                let restored = node::restore_from_store(&choice, from, key_commands.as_ref());
                 if restored != ExitCode::SUCCESS {
                     return restored;
                 }
@@ -56,6 +57,15 @@ pub fn member(options: MemberOptions, restore_source: Option<cli::RestoreSource>
         },
         How::Join { address, token } => Some(node::Enrolment::Join { address, token: *token }),
     };
+    if let Some(commands) = &key_commands
+        && let Some(enrolment) = enrolment.take()
+    {
+        let enrolled = node::enrol_wrapped(&choice, enrolment, commands);
+        if enrolled != ExitCode::SUCCESS {
+            return enrolled;
+        }
+    }
+
     if options.service {
         let enrolled = node::enrol_for_service(&choice, enrolment);
         return if enrolled == ExitCode::SUCCESS {
@@ -146,6 +156,17 @@ pub fn addresses(options: &cli::AddressOptions) -> ExitCode {
             &cli::AddressesHeld { node, listen, advertise, http, https, hop, servers },
         )
     }))
+}
+
+/// Shows or changes how this machine's node stores its keys.
+pub fn keys(options: &cli::KeysOptions) -> ExitCode {
+    let action = match options.request.clone() {
+        cli::KeysRequest::Status => node::KeysAction::Status,
+        cli::KeysRequest::Wrap(commands) => node::KeysAction::Wrap(commands),
+        cli::KeysRequest::Unwrap(command) => node::KeysAction::Unwrap(command),
+    };
+    let status = node::manage_keys(&options.data_dir, &action);
+    cli::ended(status.and_then(|status| options.report(status.commands.as_ref(), status.problem.as_deref())))
 }
 
 /// Checks this machine and prints the results.

@@ -31,6 +31,8 @@ pub use commands::nodes::dev::{announce_https as dev_announce_https, is_up as de
 pub use commands::nodes::devcluster::{StageOptions, StageUp, is_up as stage_is_up};
 pub use commands::nodes::doctor::{DoctorCheck, DoctorOptions};
 pub use commands::nodes::enrol::{How, MemberOptions, MemberUp, Role, is_up as member_is_up};
+#[doc(hidden)]
+pub use commands::nodes::keys::{KeysOptions, KeysRequest};
 use commands::nodes::node::NodeVerb;
 #[doc(hidden)]
 pub use commands::nodes::restore::RestoreSource;
@@ -84,14 +86,34 @@ pub struct Request {
     verb: Verb,
 }
 
-/// Reads the process's arguments and environment.
-pub fn parse() -> Parsed {
-    parse_with_source(&mut None)
+/// The parts of a command line that the released [`Parsed`] has no place for.
+#[doc(hidden)]
+#[derive(Default)]
+pub struct Extras {
+    /// The store of `restore --from`.
+    pub restore_source: Option<RestoreSource>,
+    /// The key service of a new node.
+    pub key_commands: Option<nodectl_pki::KeyCommands>,
+    /// The command `node keys`, which replaces the [`Parsed`] value.
+    pub node_keys: Option<KeysOptions>,
 }
 
-/// As [`parse`], and sets `source` for `restore --from`, which the released [`How`] has no place for.
+/// Reads the process's arguments and environment.
+pub fn parse() -> Parsed {
+    let mut extras = Extras::default();
+    let parsed = parse_with_extras(&mut extras);
+
+    // Ignoring these would leave keys unprotected that the user believes wrapped.
+    if extras.key_commands.is_some() || extras.node_keys.is_some() {
+        let refusal = failure::Failure::usage("this program cannot wrap keys: use nodectl itself");
+        return Parsed::Over(failure::report(&refusal.into()));
+    }
+    parsed
+}
+
+/// As [`parse`], and fills in `extras`.
 #[doc(hidden)]
-pub fn parse_with_source(source: &mut Option<RestoreSource>) -> Parsed {
+pub fn parse_with_extras(extras: &mut Extras) -> Parsed {
     let matches = guesses::matches(std::env::args_os().collect());
     if let Some(unavailable) = matches.as_ref().ok().and_then(|matches| platform::check(matches).err()) {
         return Parsed::Over(failure::report(&unavailable.into()));
@@ -105,6 +127,13 @@ pub fn parse_with_source(source: &mut Option<RestoreSource>) -> Parsed {
             _ = error.print();
             return Parsed::Over(ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2)));
         }
+    };
+
+    extras.key_commands = match &arguments.verb {
+        Some(Verb::Init(args)) => args.member.keys.commands(),
+        Some(Verb::Join(args)) => args.member.keys.commands(),
+        Some(Verb::Restore(args)) => args.member.keys.commands(),
+        _ => None,
     };
 
     match arguments.verb {
@@ -122,7 +151,9 @@ pub fn parse_with_source(source: &mut Option<RestoreSource>) -> Parsed {
         }
         Some(Verb::Init(args)) => member(commands::nodes::enrol::init(args)),
         Some(Verb::Join(args)) => member(commands::nodes::enrol::join(args)),
-        Some(Verb::Restore(args)) => member(commands::nodes::restore::options(args, source)),
+        Some(Verb::Restore(args)) => {
+            member(commands::nodes::restore::options(args, &mut extras.restore_source))
+        }
         Some(Verb::Recover(args)) => match commands::nodes::backup::recover(args) {
             Ok((data_dir, options)) => Parsed::Recover(data_dir, options),
             Err(error) => Parsed::Over(failure::report(&error)),
@@ -132,6 +163,9 @@ pub fn parse_with_source(source: &mut Option<RestoreSource>) -> Parsed {
             Ok(options) => Parsed::Addresses(options),
             Err(error) => Parsed::Over(failure::report(&error)),
         },
+        Some(Verb::Node(NodeVerb::Keys(verb))) => Parsed::Over(ended(
+            commands::nodes::keys::options(verb).map(|keys| extras.node_keys = Some(keys)),
+        )),
         Some(Verb::Doctor(args)) => match commands::nodes::doctor::options(args) {
             Ok(options) => Parsed::Doctor(options),
             Err(error) => Parsed::Over(failure::report(&error)),
@@ -239,7 +273,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         | Verb::Recover(_)
         | Verb::Doctor(_)
         | Verb::Oci(_)
-        | Verb::Node(NodeVerb::Run(_) | NodeVerb::Address(_)) => {
+        | Verb::Node(NodeVerb::Run(_) | NodeVerb::Address(_) | NodeVerb::Keys(_)) => {
             unreachable!("parse hands nodes and the runtime to main")
         }
         Verb::Db(verb) => return Box::pin(commands::databases::run(verb, client)).await,

@@ -8,7 +8,7 @@ const HAS_NODE: bool = cfg!(target_os = "linux");
 const NODE_COMMANDS: [&str; 9] =
     ["dev", "chaos", "init", "join", "restore", "recover", "doctor", "service", "oci"];
 /// Below `nodectl node`.
-const NODE_SUBCOMMANDS: [&str; 2] = ["run", "address"];
+const NODE_SUBCOMMANDS: [&str; 3] = ["run", "address", "keys"];
 
 /// The commands to show on this system.
 pub fn available(root: Command) -> Command {

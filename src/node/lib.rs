@@ -4,6 +4,7 @@
 pub mod devcluster;
 mod health;
 mod instances;
+mod keys;
 mod logs;
 mod member;
 mod metrics;
@@ -16,6 +17,8 @@ mod storage;
 pub mod upgrade;
 
 pub use crate::health::doctor;
+#[doc(hidden)]
+pub use crate::keys::manage::{KeysAction, KeysStatus, manage_keys};
 pub use crate::network::ingress::DevHttps;
 pub use crate::setup::addresses::{Addresses, NewAddresses, addresses};
 pub use crate::setup::enrol::{Choice, Enrolment};
@@ -31,6 +34,7 @@ pub use storage::jobs::{VERB as BACKUP_JOB_VERB, main as backup_job_main};
 use crate::setup::enrol;
 use crate::setup::settings::Settings;
 use futures_util::future::LocalBoxFuture;
+use nodectl_pki::KeyCommands;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -53,8 +57,8 @@ pub fn is_enrolled(data_dir: &Path) -> bool {
 /// # Errors
 /// The node's keys cannot be read.
 pub fn is_of_cluster(data_dir: &Path, token: &nodectl_pki::Token) -> anyhow::Result<bool> {
-    let credentials = nodectl_pki::Keyring::open(&enrol::keyring_dir(data_dir))?.credentials()?;
-    Ok(credentials.roots().iter().any(|root| token.is_for(root)))
+    let roots = nodectl_pki::Keyring::open(&enrol::keyring_dir(data_dir))?.roots()?;
+    Ok(roots.iter().any(|root| token.is_for(root)))
 }
 
 /// Enrols the node if requested, then runs it like [`main`].
@@ -83,7 +87,7 @@ fn run_in_foreground(
             if enrolment.is_some() {
                 enrol::check_host(choice)?;
             }
-            enrol::enrol(choice, enrolment).await?;
+            enrol::enrol(choice, enrolment, None).await?;
         }
         run::run(options, on_up).await
     })
@@ -93,17 +97,28 @@ fn run_in_foreground(
 pub fn enrol_for_service(choice: &Choice, enrolment: Option<Enrolment>) -> ExitCode {
     foreground(async {
         enrol::check_host(choice)?;
-        enrol::enrol(choice, enrolment).await
+        enrol::enrol(choice, enrolment, None).await
+    })
+}
+
+/// Enrols a node whose keys are wrapped from the start, without running it.
+#[doc(hidden)]
+pub fn enrol_wrapped(choice: &Choice, enrolment: Enrolment, commands: &KeyCommands) -> ExitCode {
+    foreground(async {
+        enrol::check_host(choice)?;
+        let wrapping = enrol::prepare_wrapping(choice, Some(commands)).await?;
+        enrol::enrol(choice, Some(enrolment), wrapping).await
     })
 }
 
 /// Enrols a node as the only one of the cluster in a backup store, without running it.
 #[doc(hidden)]
-pub fn restore_from_store(choice: &Choice, from: StoreRestore) -> ExitCode {
+pub fn restore_from_store(choice: &Choice, from: StoreRestore, commands: Option<&KeyCommands>) -> ExitCode {
     foreground(async {
         enrol::check_host(choice)?;
+        let wrapping = enrol::prepare_wrapping(choice, commands).await?;
         let choice = choice.clone();
-        tokio::task::spawn_blocking(move || setup::restore::restore(&choice, from)).await?
+        tokio::task::spawn_blocking(move || setup::restore::restore(&choice, from, wrapping.as_ref())).await?
     })
 }
 
@@ -113,7 +128,7 @@ pub fn enrol_only(choice: &Choice, enrolment: Option<Enrolment>, run_with: &str)
         if enrolment.is_some() {
             enrol::check_host(choice)?;
         }
-        enrol::enrol(choice, enrolment).await?;
+        enrol::enrol(choice, enrolment, None).await?;
         println!("enrolled; run it with: {run_with} --data-dir {}", choice.data_dir.display());
         Ok(())
     })

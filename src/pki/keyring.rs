@@ -1,15 +1,18 @@
 //! A node's root-only key directory: its certificate and key, and on servers the CA key and cluster
-//! key. These never enter the log or a snapshot.
+//! key. These never enter the log or a snapshot. Each is a file of its own, unless a key service protects them
+//! (`wrapping.rs`).
 
+use super::wrapping::{self, KeyringKey, PrivateFiles, Unlocked, Wrapping};
 use super::{Authority, Credentials, Error};
 use nodectl_base::clock;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use zeroize::Zeroizing;
 
 /// Wraps the keys that encrypt secrets. Generated with the cluster; every server has it.
 #[derive(Clone, PartialEq, Eq)]
@@ -31,6 +34,8 @@ impl std::fmt::Debug for ClusterKey {
 #[derive(Clone, Debug)]
 pub struct Keyring {
     dir: PathBuf,
+    /// The private keys of a wrapped keyring, once it is unlocked.
+    unlocked: Option<Arc<Mutex<Unlocked>>>,
 }
 
 const NODE: &str = "node.pem";
@@ -39,6 +44,11 @@ const AUTHORITY_KEY: &str = "authority-key.pem";
 const CLUSTER_KEY: &str = "cluster-key";
 const SEALING_KEY: &str = "sealing-key";
 const RECIPIENT: &str = "recovery.pub";
+const PRIVATE: [&str; 4] = [NODE, AUTHORITY_KEY, CLUSTER_KEY, SEALING_KEY];
+
+/// Takes the place of two plain files. Version 0.2 would generate a missing cluster key, but refuses this one.
+const NOTICE: &[u8] =
+    b"This key is in wrapped.json, which needs nodectl 0.3 or later. See `nodectl node keys status`.\n";
 
 impl Keyring {
     /// # Errors
@@ -49,7 +59,7 @@ impl Keyring {
             path: dir.to_owned(),
             source,
         })?;
-        Ok(Self { dir: dir.to_owned() })
+        Ok(Self { dir: dir.to_owned(), unlocked: None })
     }
 
     /// Whether a node was ever enrolled here.
@@ -88,7 +98,12 @@ impl Keyring {
         self.write(NODE, text.as_bytes())
     }
 
-    fn roots(&self) -> Result<Vec<CertificateDer<'static>>, Error> {
+    /// The certificates of the cluster's CA. They are never wrapped.
+    ///
+    /// # Errors
+    /// There are none, or they are damaged.
+    #[doc(hidden)]
+    pub fn roots(&self) -> Result<Vec<CertificateDer<'static>>, Error> {
         let text = self.read(AUTHORITY)?;
         let path = self.dir.join(AUTHORITY);
         let roots: Vec<_> = CertificateDer::pem_slice_iter(&text)
@@ -126,7 +141,7 @@ impl Keyring {
     /// # Errors
     /// The key is damaged, or cannot be read or written.
     pub fn own_cluster_key(&self) -> Result<ClusterKey, Error> {
-        if !self.dir.join(CLUSTER_KEY).exists() {
+        if !self.has(CLUSTER_KEY)? {
             self.write(CLUSTER_KEY, &ClusterKey::generate().0)?;
         }
         self.cluster_key()
@@ -138,7 +153,7 @@ impl Keyring {
     /// The key is damaged, or cannot be read or written.
     pub fn sealing_key(&self) -> Result<[u8; 32], Error> {
         let path = self.dir.join(SEALING_KEY);
-        if !path.exists() {
+        if !self.has(SEALING_KEY)? {
             self.write(SEALING_KEY, &clock::random_bytes::<32>())?;
         }
         let key = self.read(SEALING_KEY)?.as_slice().try_into();
@@ -166,12 +181,140 @@ impl Keyring {
         self.write(RECIPIENT, key)
     }
 
+    /// Gives access to the private keys of a wrapped keyring.
+    ///
+    /// # Errors
+    /// The keyring is not wrapped under `key`, or is damaged.
+    #[doc(hidden)]
+    pub fn unlock(self, key: KeyringKey) -> Result<Self, Error> {
+        let unlocked = Unlocked::read(&self.dir, key)?;
+        Ok(Self { dir: self.dir, unlocked: Some(Arc::new(Mutex::new(unlocked))) })
+    }
+
+    /// Encrypts the private keys under `key`, and erases their plain files. Returns the keyring unlocked. After a
+    /// crash at any point, the keys are wrapped either as before or as requested.
+    ///
+    /// # Errors
+    /// The keyring is locked, or a file cannot be read or written.
+    #[doc(hidden)]
+    pub fn wrap(self, wrapping: Wrapping, key: KeyringKey) -> Result<Self, Error> {
+        let mut files = PrivateFiles::new();
+        for name in PRIVATE {
+            if self.has(name)? {
+                files.insert(name.to_owned(), Zeroizing::new(self.read(name)?));
+            }
+        }
+        self.write_file(wrapping::FILE, &Unlocked { wrapping, key: key.clone(), files }.encode())?;
+
+        let keyring = self.unlock(key)?;
+        keyring.erase_plain_keys()?;
+        Ok(keyring)
+    }
+
+    /// Stores the private keys of an unlocked keyring as plain files again.
+    ///
+    /// # Errors
+    /// The keyring is locked, or a file cannot be written.
+    #[doc(hidden)]
+    pub fn store_plain(self) -> Result<(), Error> {
+        let Some(unlocked) = self.wrapped(NODE)? else { return Ok(()) };
+        for name in PRIVATE {
+            match unlocked.files.get(name) {
+                Some(content) => self.write_file(name, content)?,
+                None => self.erase(name)?,
+            }
+        }
+
+        // Not overwritten: a crash in the middle would leave a damaged file, which outranks the plain ones.
+        let path = self.dir.join(wrapping::FILE);
+        let removed = fs::remove_file(&path).and_then(|()| File::open(&self.dir)?.sync_all());
+        removed.map_err(|source| Error::Io { doing: "delete", path, source })
+    }
+
+    /// Erases the plain files of an unlocked keyring, and their unfinished replacements.
+    ///
+    /// # Errors
+    /// The keyring is locked, or a file cannot be written.
+    #[doc(hidden)]
+    pub fn erase_plain_keys(&self) -> Result<(), Error> {
+        if self.wrapped(NODE)?.is_none() {
+            return Ok(());
+        }
+
+        for name in PRIVATE {
+            self.erase(&format!("{name}.tmp"))?;
+            if self.read_file(name).is_ok_and(|content| content == NOTICE) {
+                continue;
+            }
+            self.erase(name)?;
+            if name == NODE || name == CLUSTER_KEY {
+                self.write_file(name, NOTICE)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Overwrites a file before deleting it, which reaches its blocks on file systems that write in place.
+    fn erase(&self, name: &str) -> Result<(), Error> {
+        let path = self.dir.join(name);
+        let Ok(metadata) = fs::symlink_metadata(&path) else { return Ok(()) };
+        let erase = || -> io::Result<()> {
+            // The content behind a link is someone else's too.
+            if metadata.is_file() && metadata.nlink() == 1 {
+                let mut file = OpenOptions::new().write(true).open(&path)?;
+                io::copy(&mut io::Read::take(io::repeat(0), metadata.len()), &mut file)?;
+                file.sync_all()?;
+            }
+            fs::remove_file(&path)?;
+            File::open(&self.dir)?.sync_all()
+        };
+        erase().map_err(|source| Error::Io { doing: "erase", path: path.clone(), source })
+    }
+
+    /// The wrapped keys, if `name` belongs among them.
+    fn wrapped(&self, name: &str) -> Result<Option<MutexGuard<'_, Unlocked>>, Error> {
+        match &self.unlocked {
+            _ if !PRIVATE.contains(&name) => Ok(None),
+            Some(unlocked) => Ok(Some(unlocked.lock().unwrap_or_else(PoisonError::into_inner))),
+            None if Wrapping::is_present(&self.dir) => Err(Error::refused(format!(
+                "the keys in {} are wrapped by a key service, and have not been unlocked",
+                self.dir.display()
+            ))),
+            None => Ok(None),
+        }
+    }
+
+    fn has(&self, name: &str) -> Result<bool, Error> {
+        Ok(match self.wrapped(name)? {
+            Some(unlocked) => unlocked.files.contains_key(name),
+            None => self.dir.join(name).exists(),
+        })
+    }
+
     fn read(&self, name: &str) -> Result<Vec<u8>, Error> {
+        let Some(unlocked) = self.wrapped(name)? else { return self.read_file(name) };
+        unlocked.files.get(name).map(|content| content.to_vec()).ok_or_else(|| Error::Damaged {
+            path: self.dir.join(wrapping::FILE),
+            problem: format!("it lacks {name}"),
+        })
+    }
+
+    fn write(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
+        let Some(mut unlocked) = self.wrapped(name)? else { return self.write_file(name, bytes) };
+        let mut changed = Unlocked::clone(&unlocked);
+        changed.files.insert(name.to_owned(), Zeroizing::new(bytes.to_vec()));
+
+        self.write_file(wrapping::FILE, &changed.encode())?;
+        *unlocked = changed;
+        Ok(())
+    }
+
+    fn read_file(&self, name: &str) -> Result<Vec<u8>, Error> {
         let path = self.dir.join(name);
         fs::read(&path).map_err(|source| Error::Io { doing: "read", path, source })
     }
 
-    fn write(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
+    fn write_file(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
         let (path, temporary) = (self.dir.join(name), self.dir.join(format!("{name}.tmp")));
         let write = || -> io::Result<()> {
             let mut file =

@@ -20,6 +20,7 @@ mod tests;
 mod tls;
 mod token;
 mod web;
+mod wrapping;
 
 pub use authority::{Authority, Request, SERVERS, SHORT_LIVED};
 pub use identity::{Credentials, Identity, Role, identity_of, validity_of};
@@ -32,6 +33,8 @@ pub use tls::{
 pub use token::{Kind, Token, hash_of_secret};
 #[doc(hidden)]
 pub use web::WebIssuer;
+#[doc(hidden)]
+pub use wrapping::{KeyCommands, KeyringKey, Wrapping};
 
 /// Why a certificate, key or token was refused. Safe to show to users.
 #[derive(Debug, thiserror::Error)]

@@ -258,6 +258,38 @@ fn keyring_round_trips_with_owner_only_permissions() {
 }
 
 #[test]
+fn wrapped_keyring_stores_no_private_key_in_the_clear() {
+    use crate::{KeyCommands, KeyringKey, Wrapping};
+
+    let dir = tempfile::tempdir().unwrap();
+    let open = || Keyring::open(dir.path()).unwrap();
+    let (authority, cluster_key, key) = (authority(), ClusterKey::generate(), KeyringKey::generate());
+    open().put_server_keys(&authority, &cluster_key).unwrap();
+    open().put_credentials(&member(&authority, Role::Server, 5)).unwrap();
+
+    let commands = KeyCommands { wrap: "encrypt".into(), unwrap: "decrypt".into() };
+    let wrapping = Wrapping { commands, wrapped_key: vec![0, 0xff] };
+    let keyring = open().wrap(wrapping.clone(), key.clone()).unwrap();
+    let (renewed, sealing_key) = (member(&authority, Role::Server, 5), keyring.sealing_key().unwrap());
+    keyring.put_credentials(&renewed).unwrap();
+
+    for entry in std::fs::read_dir(dir.path()).unwrap() {
+        let content = std::fs::read(entry.unwrap().path()).unwrap();
+        assert!(content != cluster_key.0 && content != sealing_key);
+        assert!(!String::from_utf8_lossy(&content).contains("PRIVATE KEY"));
+    }
+    assert_eq!(Wrapping::read(dir.path()).unwrap(), Some(wrapping));
+    assert!(open().is_enrolled() && open().roots().is_ok());
+    assert!(open().own_cluster_key().is_err() && open().put_credentials(&renewed).is_err());
+    assert!(open().unlock(KeyringKey::generate()).is_err());
+
+    open().unlock(key).unwrap().store_plain().unwrap();
+    assert_eq!(open().credentials().unwrap().chain(), renewed.chain());
+    assert_eq!((open().cluster_key().unwrap(), open().sealing_key().unwrap()), (cluster_key, sealing_key));
+    assert_eq!(open().authority().unwrap().key_der(), authority.key_der());
+}
+
+#[test]
 fn credentials_are_renewed_after_two_thirds_of_their_life() {
     let authority = authority();
     let now = clock::now();

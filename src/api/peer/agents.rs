@@ -193,6 +193,7 @@ impl v1::agents_server::Agents for Api {
         self.record_findings(node, Observer::Node, findings).await?;
         if stored_network {
             self.record_endpoints(node, endpoints).await?;
+            self.record_keys_wrapped(node, report.wraps_keys).await?;
         }
 
         let keep = will_collect.then(|| self.store.view().state.images_to_keep_under_pressure(node));

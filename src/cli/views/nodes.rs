@@ -30,6 +30,7 @@ pub struct Node {
     pub used: Resources,
     pub instances: u32,
     pub joined_at: String,
+    pub wraps_keys: bool,
 }
 
 #[derive(Serialize)]
@@ -54,6 +55,7 @@ impl Node {
     pub fn new(view: &v1::NodeView) -> Self {
         let node = view.node.clone().unwrap_or_default();
         Self {
+            wraps_keys: node.health.as_ref().is_some_and(|health| health.wraps_keys),
             name: node.name,
             id: node.id,
             zone: node.zone,

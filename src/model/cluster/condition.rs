@@ -44,6 +44,7 @@ pub enum Kind {
     NotifyFailing,
     DiskPressure,
     DuplicateIdentity,
+    KeysNotWrapped,
     ClockSkew,
 }
 
@@ -70,6 +71,7 @@ impl Kind {
             Kind::NotifyFailing,
             Kind::AddressUnavailable,
             Kind::ContainerNetwork,
+            Kind::KeysNotWrapped,
         ])
     }
 
@@ -89,6 +91,7 @@ impl Kind {
             Kind::NotifyFailing => "notify-failing",
             Kind::DiskPressure => "disk-pressure",
             Kind::DuplicateIdentity => "duplicate-identity",
+            Kind::KeysNotWrapped => "keys-not-wrapped",
             Kind::ClockSkew => "clock-skew",
         }
     }
@@ -139,6 +142,7 @@ impl Kind {
             Kind::DuplicateIdentity => {
                 "on the cloned machine, stop the node, move its data directory away and run `nodectl join`"
             }
+            Kind::KeysNotWrapped => "stop the node, run `nodectl node keys wrap` on it, and start it again",
             Kind::ClockSkew => "synchronize its clock with NTP",
         }
     }
@@ -240,6 +244,7 @@ impl ClusterState {
         }
         all.extend(self.missing_volumes());
         all.extend(self.dns_conditions());
+        all.extend(self.unwrapped_keys());
         all.extend(self.floating_addresses().into_iter().filter_map(|record| {
             let message =
                 format!("no node serves the floating address {}: {}", record.address, record.problem?);

@@ -11,6 +11,7 @@ pub mod endpoints;
 pub mod features;
 mod fingerprint;
 mod identity;
+mod key_wrapping;
 pub mod members;
 pub mod node;
 pub mod quarantine;
@@ -40,6 +41,9 @@ pub struct NodeHealth {
     pub findings: Findings,
     #[doc(hidden)]
     pub endpoints: Endpoints,
+    /// The node's private keys are on its disk only in wrapped form.
+    #[doc(hidden)]
+    pub wraps_keys: bool,
     /// The machine that holds a worker's identity; `None` on servers and before the first claim.
     pub holder: Option<Holder>,
     /// The last time that a second machine with this identity was refused.
@@ -65,6 +69,9 @@ pub enum Maintenance {
     /// Replaces the addresses and public ports that a node reports.
     #[doc(hidden)]
     SetEndpoints { node: NodeId, endpoints: Endpoints },
+    /// Records whether a node wraps its keys with a key service.
+    #[doc(hidden)]
+    SetKeysWrapped { node: NodeId, is_wrapped: bool },
     /// Starts a successor on another node; the scheduler stops the instance once that is ready.
     MoveInstance { instance: InstanceId, to: NodeId },
     /// Points a volume at data that is staged on `record.node`. `record.modified` and `app_modified`
@@ -95,6 +102,7 @@ impl ClusterState {
                 self.set_findings(fx, *node, *observer, findings)
             }
             Maintenance::SetEndpoints { node, endpoints } => self.set_endpoints(fx, *node, endpoints),
+            Maintenance::SetKeysWrapped { node, is_wrapped } => self.set_keys_wrapped(fx, *node, *is_wrapped),
             Maintenance::MoveInstance { instance, to } => self.move_instance(fx, *instance, *to),
             Maintenance::BindVolume { record, app_modified } => self.bind_volume(fx, record, *app_modified),
             Maintenance::ChangeVolumes(change) => self.change_volumes(fx, change),

@@ -7,6 +7,7 @@ use nodectl_model::cluster::members::Timing;
 use nodectl_model::edge::HttpsListen;
 use nodectl_model::resources::Bytes;
 use nodectl_pki::mesh::probe;
+use nodectl_runtime::SealedExe;
 use nodectl_runtime::cgroup::{self, Layout};
 use nodectl_runtime::host::preflight;
 use nodectl_runtime::network;
@@ -70,6 +71,10 @@ pub fn run(options: &Options) -> anyhow::Result<Vec<Check>> {
     if rustix::process::geteuid().is_root() {
         checks.extend([runtime.block_on(user_namespaces(dir)), container_network()]);
         checks.extend(super::neighbours::network_checks());
+        checks.push(binary());
+        if crate::keys::is_wrapped(data_dir) {
+            checks.extend([runtime.block_on(keys(data_dir)), swap(&read("/proc/swaps"))]);
+        }
     } else {
         checks.push(
             Check::new("root", "not running as root, so containers were not checked")
@@ -138,7 +143,31 @@ fn memfd(value: &str) -> Check {
     let shown = if value.is_empty() { "not in this kernel" } else { value };
     Check::new("memfd", format!("vm.memfd_noexec is {shown}")).fail_if(
         value == "2",
-        "run `sysctl -w vm.memfd_noexec=1`: containers are started from a sealed in-memory copy of nodectl",
+        "run `sysctl -w vm.memfd_noexec=1`: upgrades, and hosts that cannot mount the binary, run nodectl from memory",
+    )
+}
+
+fn binary() -> Check {
+    match SealedExe::mount_of_self() {
+        Ok(_) => Check::new("binary", "a node runs from a read-only mount of this file"),
+        Err(error) => Check::new("binary", format!("a node keeps a copy of this file in memory: {error}")),
+    }
+}
+
+async fn keys(data_dir: &Path) -> Check {
+    let problem = crate::keys::check(data_dir).await.err().map(|error| format!("{error:#}"));
+    Check::new("keys", problem.as_deref().unwrap_or("wrapped, and the key service unwraps them"))
+        .fail_if(problem.is_some(), "restore the key service: the node cannot start without it")
+}
+
+/// Swap in memory is harmless. A device mapper volume may or may not be encrypted.
+fn swap(swaps: &str) -> Check {
+    let areas = swaps.lines().skip(1).filter_map(|line| line.split_whitespace().next());
+    let on_disk: Vec<&str> = areas.filter(|area| !area.starts_with("/dev/zram")).collect();
+    let detail = if on_disk.is_empty() { "none on disk".to_owned() } else { on_disk.join(", ") };
+    Check::new("swap", detail).warn_if(
+        !on_disk.is_empty(),
+        "turn swap off unless it is encrypted: unwrapped keys can be written to it",
     )
 }
 
@@ -213,5 +242,14 @@ mod tests {
             assert_eq!(kernel(release).fix.is_some(), is_old, "{release}");
         }
         assert_eq!(["", "0", "1", "2"].map(|value| memfd(value).is_failure), [false, false, false, true]);
+    }
+
+    #[test]
+    fn only_swap_on_a_disk_is_a_warning() {
+        let warns = |areas: &str| swap(&format!("Filename Type Size Used Priority\n{areas}")).fix.is_some();
+        assert_eq!(
+            ["", "/dev/zram0 partition 1 0 5", "/swapfile file 1 0 -2"].map(warns),
+            [false, false, true]
+        );
     }
 }

@@ -30,6 +30,7 @@ pub(crate) struct Monitor {
     findings: Findings,
     network: HostNetwork,
     endpoints: Endpoints,
+    wraps_keys: bool,
 }
 
 /// The findings that hold for the life of the node process.
@@ -55,6 +56,7 @@ impl Monitor {
             findings: kernel_findings(runtime),
             network,
             endpoints: Endpoints::default(),
+            wraps_keys: crate::keys::is_wrapped(&host.data_dir),
         }
     }
 
@@ -127,7 +129,9 @@ impl Monitor {
     /// whether its feature level allowed the network's part.
     async fn report(&self) -> anyhow::Result<(BTreeSet<Digest>, bool)> {
         let store = match &self.state_source {
-            StateSource::Worker(link) => return link.report_findings(&self.findings, &self.endpoints).await,
+            StateSource::Worker(link) => {
+                return link.report_findings(&self.findings, &self.endpoints, self.wraps_keys).await;
+            }
             StateSource::Server(store) => store,
         };
 
@@ -143,6 +147,9 @@ impl Monitor {
         }
         if stores_network && stored.is_none_or(|node| node.health.endpoints != self.endpoints) {
             actions.push(Maintenance::SetEndpoints { node, endpoints: self.endpoints.clone() });
+        }
+        if stores_network && stored.is_some_and(|node| node.health.wraps_keys) != self.wraps_keys {
+            actions.push(Maintenance::SetKeysWrapped { node, is_wrapped: self.wraps_keys });
         }
 
         for action in actions {

@@ -9,7 +9,6 @@ mod registration;
 pub(crate) mod renewal;
 mod store;
 
-use crate::setup::enrol::keyring_dir;
 use crate::setup::settings::Settings;
 use crate::storage::backups;
 use anyhow::Context;
@@ -84,7 +83,7 @@ impl Cluster {
     ///
     /// # Errors
     /// The settings or keys are missing or damaged, or the node was removed.
-    pub fn open(dir: &Path, node: NodeId) -> anyhow::Result<Self> {
+    pub fn open(dir: &Path, node: NodeId, keyring: Keyring) -> anyhow::Result<Self> {
         let settings = Settings::read(dir)?;
         if settings.removed {
             anyhow::bail!(
@@ -94,7 +93,6 @@ impl Cluster {
             );
         }
 
-        let keyring = Keyring::open(&keyring_dir(dir))?;
         let mut credentials = keyring.credentials()?;
         if credentials.identity().id != node.0 {
             anyhow::bail!(

@@ -68,8 +68,13 @@ where
 {
     upgrade::prepare_process();
     let mut stop = StopSignal::listen()?;
-    // The first Ctrl-C does not cancel startup, which would leak partly created resources.
-    let started = start::start(&options).await?;
+    let opened = tokio::select! {
+        biased;
+        opened = start::open(&options) => opened?,
+        () = stop.wait() => return Ok(()),
+    };
+    // From here the first Ctrl-C does not cancel startup, which would leak partly created resources.
+    let started = start::start(&options, opened).await?;
     if upgrade::is_test_run() {
         return test_upgrade(&options, started).await;
     }

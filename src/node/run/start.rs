@@ -1,6 +1,6 @@
 //! Starts a node, step by step. Each step's details are in the module of its subject.
 
-use super::{Context, Node, Options, Part, Up, run_dir};
+use super::{Context, Node, Options, Part, Up, run_dir, systemd};
 use crate::instances::Instances;
 use crate::member::Cluster;
 use crate::network::frontend::Frontend;
@@ -10,7 +10,7 @@ use crate::setup::enrol::keyring_dir;
 use crate::setup::settings::Settings;
 use crate::state::source::StateSource;
 use crate::storage::ImageStorage;
-use crate::{health, metrics, network, serve, state};
+use crate::{health, keys, metrics, network, serve, state};
 use anyhow::Context as _;
 use nodectl_base::background::Tasks;
 use nodectl_controller::counts::Ledger;
@@ -41,10 +41,38 @@ struct Claimed {
     cluster: Option<Cluster>,
     mesh_listener: Option<TcpListener>,
     frontend: Frontend,
+    /// The keyring, if it is wrapped.
+    unlocked: Option<Keyring>,
 }
 
-pub(super) async fn start(options: &Options) -> anyhow::Result<Started> {
-    let claimed = claim_host(options).await?;
+/// A node's locked data directory, with access to its keys.
+pub(super) struct Opened {
+    data_dir: DataDir,
+    /// The keyring, if it is wrapped.
+    unlocked: Option<Keyring>,
+}
+
+/// Takes the data directory, and waits for the key service if the node has one.
+///
+/// # Cancel safety
+/// Nothing on the host has been touched yet.
+pub(super) async fn open(options: &Options) -> anyhow::Result<Opened> {
+    if !nix::unistd::geteuid().is_root() {
+        anyhow::bail!(
+            "a node needs root for its containers (namespaces, mounts, control groups): try again with sudo"
+        );
+    }
+
+    let data_dir = open_data_dir(options)?;
+    let unlocked = keys::wait_and_unlock(&data_dir.path, systemd::report_waiting_for_keys).await?;
+    if unlocked.is_some() {
+        systemd::clear_status();
+    }
+    Ok(Opened { data_dir, unlocked })
+}
+
+pub(super) async fn start(options: &Options, opened: Opened) -> anyhow::Result<Started> {
+    let claimed = claim_host(options, opened).await?;
     let supervisor = claimed.frontend.supervisor.clone();
 
     let started = start_services(options, claimed).await;
@@ -57,18 +85,13 @@ pub(super) async fn start(options: &Options) -> anyhow::Result<Started> {
 }
 
 /// Takes the directories and ports first, because one that is in use is the most common failure.
-async fn claim_host(options: &Options) -> anyhow::Result<Claimed> {
-    if !nix::unistd::geteuid().is_root() {
-        anyhow::bail!(
-            "a node needs root for its containers (namespaces, mounts, control groups): try again with sudo"
-        );
-    }
-
-    let data_dir = open_data_dir(options)?;
+async fn claim_host(options: &Options, opened: Opened) -> anyhow::Result<Claimed> {
+    let Opened { data_dir, unlocked } = opened;
     let (cluster, mesh_listener) = match options.part {
         Part::Alone { .. } => (None, None),
         Part::Member => {
-            let cluster = Cluster::open(&data_dir.path, data_dir.node)?;
+            let keyring = open_keyring(&data_dir.path, unlocked.clone())?;
+            let cluster = Cluster::open(&data_dir.path, data_dir.node, keyring)?;
             let listener = cluster.listen().await?;
             (Some(cluster), Some(listener))
         }
@@ -78,7 +101,9 @@ async fn claim_host(options: &Options) -> anyhow::Result<Claimed> {
 
     let frontend = Frontend::open(options, cluster.as_ref(), &data_dir, &run_dir, &program).await;
     match frontend {
-        Ok(frontend) => Ok(Claimed { data_dir, run_dir, program, cluster, mesh_listener, frontend }),
+        Ok(frontend) => {
+            Ok(Claimed { data_dir, run_dir, program, cluster, mesh_listener, frontend, unlocked })
+        }
         Err(error) => {
             run_dir::remove(&run_dir);
             data_dir.withdraw();
@@ -88,10 +113,10 @@ async fn claim_host(options: &Options) -> anyhow::Result<Claimed> {
 }
 
 async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<Started> {
-    let Claimed { data_dir, run_dir, program, cluster, mesh_listener, frontend } = claimed;
+    let Claimed { data_dir, run_dir, program, cluster, mesh_listener, frontend, unlocked } = claimed;
     let Frontend { network, supervisor, http, mut ingress } = frontend;
 
-    let vault = open_vault(cluster.as_ref(), &data_dir.path)?;
+    let vault = open_vault(cluster.as_ref(), &data_dir.path, unlocked)?;
     let (state_source, name) = state::open(cluster.as_ref(), &data_dir, &run_dir).await?;
     let context = Context {
         node: data_dir.node,
@@ -164,10 +189,18 @@ fn open_data_dir(options: &Options) -> anyhow::Result<DataDir> {
     }
 }
 
+fn open_keyring(data_dir: &Path, unlocked: Option<Keyring>) -> Result<Keyring, nodectl_pki::Error> {
+    unlocked.map_or_else(|| Keyring::open(&keyring_dir(data_dir)), Ok)
+}
+
 /// `None` on a worker, which does not have the cluster key.
-fn open_vault(cluster: Option<&Cluster>, data_dir: &Path) -> anyhow::Result<Option<Vault>> {
+fn open_vault(
+    cluster: Option<&Cluster>,
+    data_dir: &Path,
+    unlocked: Option<Keyring>,
+) -> anyhow::Result<Option<Vault>> {
     Ok(match cluster {
-        None => Some(Vault::new(Keyring::open(&keyring_dir(data_dir))?.own_cluster_key()?)),
+        None => Some(Vault::new(open_keyring(data_dir, unlocked)?.own_cluster_key()?)),
         Some(cluster) if cluster.is_server() => Some(Vault::new(cluster.keyring.cluster_key()?)),
         Some(_) => None,
     })

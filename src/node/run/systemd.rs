@@ -30,6 +30,15 @@ pub(super) async fn report_ready_after<T>(settled: impl Future<Output = T>) -> T
     }
 }
 
+/// Lets the boot go on, which the key service may be waiting for, and shows the reason in `systemctl status`.
+pub(super) fn report_waiting_for_keys(reason: &str) {
+    notify(&format!("READY=1\nSTATUS=waiting for the key service: {reason}"));
+}
+
+pub(super) fn clear_status() {
+    notify("STATUS=");
+}
+
 /// Asks systemd to wait for the containers' grace periods.
 pub(super) fn extend_stop_timeout() {
     notify(&format!("EXTEND_TIMEOUT_USEC={}", STOP_TIMEOUT.as_micros()));

@@ -3,13 +3,16 @@
 use super::data_dir::{self, DataDir};
 use super::machine;
 use super::settings::{Settings, listen_address};
+use crate::keys::{self, NewWrapping};
 use anyhow::{Context, bail};
 use nodectl_base::clock;
 use nodectl_model::cluster::members::RequestedRole;
 use nodectl_model::edge::HttpsListen;
 use nodectl_model::ids::NodeId;
 use nodectl_pki::mesh::dial_pinned;
-use nodectl_pki::{Authority, ClusterKey, Identity, Keyring, Kind, Pinned, Request, Role, Token};
+use nodectl_pki::{
+    Authority, ClusterKey, Identity, KeyCommands, Kind, Pinned, Request, Role, Token, Wrapping,
+};
 use nodectl_proto::backup::RecoveryKey;
 use nodectl_proto::v1;
 use std::collections::BTreeMap;
@@ -71,16 +74,51 @@ pub enum Enrolment {
 
 /// # Errors
 /// See [`init`], [`join`] and [`super::recovery::restore`].
-pub async fn enrol(choice: &Choice, how: Option<Enrolment>) -> anyhow::Result<()> {
+pub async fn enrol(
+    choice: &Choice,
+    how: Option<Enrolment>,
+    wrapping: Option<NewWrapping>,
+) -> anyhow::Result<()> {
     match how {
         None => Ok(()),
-        Some(Enrolment::Init { recovery_key_file }) => init(choice, recovery_key_file.as_deref()),
-        Some(Enrolment::Join { address, token }) => join(choice, address, &token).await,
+        Some(Enrolment::Init { recovery_key_file }) => {
+            init(choice, recovery_key_file.as_deref(), wrapping.as_ref())
+        }
+        Some(Enrolment::Join { address, token }) => join(choice, address, &token, wrapping.as_ref()).await,
         Some(Enrolment::Restore { file, key }) => {
             let (choice, file) = (choice.clone(), file.clone());
-            tokio::task::spawn_blocking(move || super::recovery::restore(&choice, &file, &key)).await?
+            tokio::task::spawn_blocking(move || {
+                super::recovery::restore(&choice, &file, &key, wrapping.as_ref())
+            })
+            .await?
         }
     }
+}
+
+/// Tries the key service of a new node. Call it before showing a key or using a token. `None` if the node has no
+/// key service, or is already enrolled.
+///
+/// # Errors
+/// The service fails, or the node is already enrolled with plain keys.
+pub async fn prepare_wrapping(
+    choice: &Choice,
+    commands: Option<&KeyCommands>,
+) -> anyhow::Result<Option<NewWrapping>> {
+    let Some(commands) = commands else { return Ok(None) };
+    if !Settings::is_there(&choice.data_dir) {
+        return Ok(Some(keys::new_wrapping(commands).await.context("could not use the key service")?));
+    }
+
+    match Wrapping::read(&keyring_dir(&choice.data_dir))? {
+        None => {
+            bail!("this node is already enrolled with plain keys: wrap them with `nodectl node keys wrap`")
+        }
+        Some(wrapping) if wrapping.commands != *commands => {
+            eprintln!("note: this node keeps its key commands; change them with `nodectl node keys wrap`");
+        }
+        Some(_) => {}
+    }
+    Ok(None)
 }
 
 /// Checks that the host can run a new node. Call it before showing a key, using a token or joining, so that a
@@ -126,7 +164,11 @@ pub fn check_host(choice: &Choice) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// The directory is in use for something else, or an I/O error.
-pub fn init(choice: &Choice, recovery_key_file: Option<&Path>) -> anyhow::Result<()> {
+pub fn init(
+    choice: &Choice,
+    recovery_key_file: Option<&Path>,
+    wrapping: Option<&NewWrapping>,
+) -> anyhow::Result<()> {
     if Settings::is_there(&choice.data_dir) {
         return Ok(());
     }
@@ -137,7 +179,7 @@ pub fn init(choice: &Choice, recovery_key_file: Option<&Path>) -> anyhow::Result
     settings.check_new()?;
 
     let dir = fresh_dir(&choice.data_dir, None)?;
-    let made = found(choice, &dir, &settings, recovery_key_file);
+    let made = found(choice, &dir, &settings, recovery_key_file, wrapping);
     if made.is_err() {
         withdraw(dir);
     }
@@ -150,11 +192,12 @@ fn found(
     dir: &DataDir,
     settings: &Settings,
     recovery_key_file: Option<&Path>,
+    wrapping: Option<&NewWrapping>,
 ) -> anyhow::Result<()> {
     let now = clock::now();
     let cluster = clock::random_u128();
     let authority = Authority::generate(cluster, now)?;
-    let keyring = Keyring::open(&keyring_dir(&dir.path))?;
+    let keyring = keys::create(&dir.path, wrapping)?;
     keyring.put_server_keys(&authority, &ClusterKey::generate())?;
 
     let identity = Identity { cluster, role: Role::Server, id: dir.node.0 };
@@ -194,7 +237,12 @@ fn keep_key(file: &Path, key: &RecoveryKey) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// The token is rejected, the server is unreachable or belongs to another cluster, or an I/O error.
-pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow::Result<()> {
+pub async fn join(
+    choice: &Choice,
+    address: SocketAddr,
+    token: &Token,
+    wrapping: Option<&NewWrapping>,
+) -> anyhow::Result<()> {
     if Settings::is_there(&choice.data_dir) {
         return Ok(());
     }
@@ -246,6 +294,7 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
         facts: Some(facts),
         may_rename: choice.name.is_none(),
         replace: choice.replace,
+        wraps_keys: wrapping.is_some(),
     };
 
     let (joined, pinned) = request_join(address, token, message).await?;
@@ -262,7 +311,7 @@ pub async fn join(choice: &Choice, address: SocketAddr, token: &Token) -> anyhow
     }
 
     let dir = fresh_dir(&choice.data_dir, Some(node))?;
-    let keyring = Keyring::open(&keyring_dir(&dir.path))?;
+    let keyring = keys::create(&dir.path, wrapping)?;
     keyring.put_credentials(&credentials)?;
 
     if joined.raft_id.is_some() {

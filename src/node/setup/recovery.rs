@@ -2,9 +2,10 @@
 //! Both work on a stopped node's directory and report their findings before writing.
 
 use super::data_dir::DataDir;
-use super::enrol::{Choice, advertised, check_empty, fresh_dir, keyring_dir, settings, withdraw};
+use super::enrol::{Choice, advertised, check_empty, fresh_dir, settings, withdraw};
 use super::machine;
 use super::settings::Settings;
+use crate::keys::{self, NewWrapping};
 use crate::storage::transfer;
 use anyhow::{Context, bail};
 use nodectl_base::clock;
@@ -13,7 +14,7 @@ use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::cluster::members::Timing;
 use nodectl_model::ids::NodeId;
 use nodectl_model::time::Timestamp;
-use nodectl_pki::{Authority, ClusterKey, Identity, Keyring, Role};
+use nodectl_pki::{Authority, ClusterKey, Identity, Role};
 use nodectl_proto::backup::{RecoveryKey, Sealed, sections};
 use nodectl_raft::{After, Seed, View};
 use std::fs::{self, File};
@@ -25,7 +26,12 @@ use std::sync::Arc;
 ///
 /// # Errors
 /// The directory is in use, the backup or key is invalid, or an I/O error. Nothing is left behind.
-pub fn restore(choice: &Choice, file: &Path, key: &RecoveryKey) -> anyhow::Result<()> {
+pub fn restore(
+    choice: &Choice,
+    file: &Path,
+    key: &RecoveryKey,
+    wrapping: Option<&NewWrapping>,
+) -> anyhow::Result<()> {
     if Settings::is_there(&choice.data_dir) {
         bail!(
             "{} already belongs to a node: restore into an empty directory with --data-dir",
@@ -60,7 +66,7 @@ pub fn restore(choice: &Choice, file: &Path, key: &RecoveryKey) -> anyhow::Resul
         .with_context(|| format!("could not restore {name}"))
         .and_then(|()| {
             warn_of_stranded_volumes(&view.state, dir.node);
-            found_again(choice, &dir, view, &authority, cluster_key, advertise)
+            found_again(choice, &dir, view, &authority, cluster_key, advertise, wrapping)
         });
     if made.is_err() {
         for part in ["raft", "images", "volumes", "volume-ledger"] {
@@ -97,9 +103,10 @@ pub(super) fn found_again(
     authority: &Authority,
     cluster_key: ClusterKey,
     advertise: std::net::SocketAddr,
+    wrapping: Option<&NewWrapping>,
 ) -> anyhow::Result<()> {
     let (now, cluster, timing) = (clock::now(), view.state.cluster_id, view.state.timing);
-    let keyring = Keyring::open(&keyring_dir(&dir.path))?;
+    let keyring = keys::create(&dir.path, wrapping)?;
     keyring.put_server_keys(authority, &cluster_key)?;
     let identity = Identity { cluster, role: Role::Server, id: dir.node.0 };
     keyring.put_credentials(&authority.credentials(identity, now, choice.certificate_life)?)?;

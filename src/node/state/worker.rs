@@ -231,6 +231,7 @@ impl Link {
         &self,
         findings: &Findings,
         endpoints: &Endpoints,
+        wraps_keys: bool,
     ) -> anyhow::Result<(BTreeSet<Digest>, bool)> {
         let reply = self.call_any_server(|mut client| {
             let mut findings = findings.clone();
@@ -238,6 +239,7 @@ impl Link {
                 network_finding: findings.remove(&Kind::ContainerNetwork).unwrap_or_default(),
                 findings: findings_to_wire(&findings),
                 endpoints: endpoints_to_wire(endpoints),
+                wraps_keys,
             };
             async move { client.report_findings(message).await }
         });

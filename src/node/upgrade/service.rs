@@ -121,7 +121,7 @@ impl Upgrades for Service {
             node.upload(chunks.map(|data| BinaryChunk { data })).await?;
             return node.stage(request).await;
         }
-        check(&uploaded, &request).await?;
+        check(&self.data_dir, &uploaded, &request).await?;
 
         self.own_status().await
     }
@@ -140,7 +140,7 @@ impl Upgrades for Service {
         let activated = candidate::activated(&self.data_dir);
         std::fs::rename(candidate::uploaded(&self.data_dir), &activated)
             .map_err(|error| Status::failed_precondition(format!("no binary is staged: {error}")))?;
-        check(&activated, &request).await?;
+        check(&self.data_dir, &activated, &request).await?;
         tracing::warn!(sha256 = request.sha256, "restarting to upgrade the binary");
         self.transfer_leadership().await;
         PHASE.send_replace(Phase::Restarting);
@@ -157,7 +157,13 @@ impl Upgrades for Service {
     }
 }
 
-async fn check(path: &Path, request: &UpgradeRequest) -> Result<(), Status> {
-    let checked = candidate::check(path, &request.sha256, request.feature_level).await;
-    checked.map_err(|error| Status::failed_precondition(error.to_string()))
+async fn check(data_dir: &Path, path: &Path, request: &UpgradeRequest) -> Result<(), Status> {
+    let wraps_keys = crate::keys::is_wrapped(data_dir);
+    let checked = candidate::check(path, &request.sha256, request.feature_level, wraps_keys).await;
+    checked.map_err(|error| Status::failed_precondition(error.to_string()))?;
+
+    // Without its key service, the node would come back on neither binary.
+    let unwrapped = crate::keys::check(data_dir).await;
+    unwrapped
+        .map_err(|error| Status::failed_precondition(format!("the node could not restart now: {error:#}")))
 }

@@ -36,6 +36,10 @@ impl From<&Maintenance> for v1::Maintenance {
                 node_id: node.to_string(),
                 endpoints: endpoints_to_wire(endpoints),
             }),
+            Maintenance::SetKeysWrapped { node, is_wrapped } => Wire::SetKeysWrapped(v1::SetKeysWrapped {
+                node_id: node.to_string(),
+                is_wrapped: *is_wrapped,
+            }),
             Maintenance::MoveInstance { instance, to } => {
                 Wire::MoveInstance(v1::MoveInstance { instance: instance.0, to_node_id: to.to_string() })
             }
@@ -80,6 +84,10 @@ impl TryFrom<v1::Maintenance> for Maintenance {
                 node: node_id(&a.node_id, "set_endpoints.node_id")?,
                 endpoints: endpoints_from_wire(a.endpoints)?,
             },
+            Wire::SetKeysWrapped(a) => Self::SetKeysWrapped {
+                node: node_id(&a.node_id, "set_keys_wrapped.node_id")?,
+                is_wrapped: a.is_wrapped,
+            },
             Wire::MoveInstance(a) => Self::MoveInstance {
                 instance: InstanceId(a.instance),
                 to: node_id(&a.to_node_id, "move_instance.to_node_id")?,
@@ -99,6 +107,7 @@ pub(super) fn health_to_wire(health: &NodeHealth) -> Option<v1::NodeHealth> {
     (*health != NodeHealth::default()).then(|| v1::NodeHealth {
         findings: findings_to_wire(&health.findings),
         endpoints: endpoints_to_wire(&health.endpoints),
+        wraps_keys: health.wraps_keys,
         session: health.holder.map(|holder| holder.session.0),
         fenced_until_ms: health.holder.map_or(0, |holder| ms(holder.fenced_until)),
         duplicate_refused_at_ms: health.duplicate_refused_at.map(ms),
@@ -114,6 +123,7 @@ impl TryFrom<v1::NodeHealth> for NodeHealth {
         Ok(Self {
             findings: findings_from_wire(health.findings)?,
             endpoints: endpoints_from_wire(health.endpoints)?,
+            wraps_keys: health.wraps_keys,
             holder: health.session.map(|session| Holder { session: Session(session), fenced_until }),
             duplicate_refused_at: health.duplicate_refused_at_ms.map(timestamp),
             absence: health

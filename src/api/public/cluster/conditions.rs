@@ -58,6 +58,15 @@ impl Api {
         Ok(())
     }
 
+    pub(crate) async fn record_keys_wrapped(&self, node: NodeId, is_wrapped: bool) -> Result<(), Fault> {
+        if member(&self.view(false).await?.state, node)?.health.wraps_keys != is_wrapped {
+            self.store
+                .propose("node", Action::Maintain(Maintenance::SetKeysWrapped { node, is_wrapped }))
+                .await?;
+        }
+        Ok(())
+    }
+
     pub(crate) async fn record_findings(
         &self,
         node: NodeId,

@@ -112,6 +112,12 @@ impl Api {
             crate::peer::identity::joining_name(&state, &facts, message.replace, message.may_rename)?;
 
         let is_retry = state.nodes.contains_key(&id);
+        let requested_role = if message.wraps_keys || is_retry {
+            requested_role
+        } else {
+            let allowed = state.role_for_plain_keys(&message.token_id, requested_role);
+            allowed.map_err(|refusal| Fault::Conflict(refusal.to_string()))?
+        };
         let stranded = if is_retry { Vec::new() } else { volume_warnings::stranded(&state, &facts.name) };
         let action = Action::Join {
             token: message.token_id,
@@ -123,6 +129,13 @@ impl Api {
         let Reply::Joined { node, raft_id } = self.store.propose("join", action).await? else {
             return Err(Fault::Internal("unexpected reply from the store to a join".into()));
         };
+
+        // The node reports this too once it runs; until then it would count as one with plain keys.
+        if message.wraps_keys
+            && let Err(error) = self.record_keys_wrapped(node, true).await
+        {
+            tracing::debug!(%error, "could not record that a new node wraps its keys");
+        }
 
         let role = if raft_id.is_some() { Role::Server } else { Role::Worker };
         let identity = Identity { role, ..identity };

@@ -1,5 +1,6 @@
 //! Option parsing and startup messages for `init`, `join`, `node run` and `leave`.
 
+use super::keys::KeyCommandArguments;
 use crate::client::address::PORT;
 use crate::client::{Client, request};
 use crate::confirm;
@@ -62,6 +63,8 @@ pub struct MemberArguments {
     /// IPv4 network for this node's containers, /16 to /28 [default: a free private one]
     #[arg(long, value_name = "CIDR")]
     pub container_subnet: Option<String>,
+    #[command(flatten)]
+    pub keys: KeyCommandArguments,
 }
 
 pub(super) fn parse_label(text: &str) -> Result<(String, String), String> {
@@ -234,6 +237,7 @@ pub fn run(args: RunArguments) -> anyhow::Result<MemberOptions> {
         no_run: false,
         service: false,
         container_subnet: None,
+        keys: KeyCommandArguments::default(),
     };
 
     let options = member(member_args, How::Run)?;

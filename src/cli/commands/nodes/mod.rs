@@ -9,6 +9,7 @@ pub(crate) mod dev;
 pub(crate) mod devcluster;
 pub(crate) mod doctor;
 pub(crate) mod enrol;
+pub(crate) mod keys;
 pub(crate) mod login;
 mod login_oidc;
 pub(crate) mod node;

@@ -50,6 +50,9 @@ pub enum NodeVerb {
     #[command(after_help = "Example, after a move to another network, on each node:\n  \
         nodectl node address --advertise 10.2.0.1 --server 10.2.0.2")]
     Address(AddressArguments),
+    /// Protect the local node's keys with an outside key service
+    #[command(subcommand)]
+    Keys(super::keys::KeysVerb),
     /// Run the enrolled node in the foreground
     #[command(after_help = "Example:\n  nodectl node run --data-dir /var/lib/nodectl")]
     Run(RunArguments),

@@ -52,6 +52,27 @@ impl World {
     }
 }
 
+#[test]
+fn node_with_plain_keys_cannot_become_a_server_beside_one_that_wraps() {
+    use crate::cluster::{Maintenance, condition::Kind};
+
+    let mut world = World::new();
+    world.token(TokenKind::Server, None);
+    world.join(1, "a", RequestedRole::Server).unwrap();
+    world.join(2, "b", RequestedRole::Worker).unwrap();
+    let report = |world: &mut World, node, is_wrapped| {
+        world.act(Action::Maintain(Maintenance::SetKeysWrapped { node: NodeId(node), is_wrapped })).unwrap();
+        let conditions = world.state.conditions(world.now);
+        let warnings = conditions.iter().filter(|condition| condition.kind == Kind::KeysNotWrapped).count();
+        let roles = [RequestedRole::Server, RequestedRole::Any, RequestedRole::Worker];
+        (warnings, roles.map(|role| world.state.role_for_plain_keys("t", role).is_ok()))
+    };
+
+    assert_eq!(report(&mut world, 1, true), (1, [false, false, true]));
+    assert_eq!(report(&mut world, 2, true), (0, [false, false, true]));
+    assert_eq!(report(&mut world, 1, false), (0, [true, true, true]));
+}
+
 fn raft_id(reply: Reply) -> Option<u64> {
     let Reply::Joined { raft_id, .. } = reply else { panic!("{reply:?}") };
     raft_id.map(|id| id.0)

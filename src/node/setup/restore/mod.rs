@@ -16,6 +16,7 @@ use super::data_dir::DataDir;
 use super::enrol::{Choice, advertised, fresh_dir, keyring_dir, settings};
 use super::settings::Settings;
 use super::{machine, recovery};
+use crate::keys::NewWrapping;
 use crate::storage::transfer;
 use anyhow::{Context, bail};
 use nodectl_base::clock;
@@ -51,7 +52,11 @@ pub struct StoreRestore {
 ///
 /// # Errors
 /// The directory is in use, the store cannot be read or holds no cluster, or an I/O error.
-pub(crate) fn restore(choice: &Choice, from: StoreRestore) -> anyhow::Result<()> {
+pub(crate) fn restore(
+    choice: &Choice,
+    from: StoreRestore,
+    wrapping: Option<&NewWrapping>,
+) -> anyhow::Result<()> {
     if Settings::is_there(&choice.data_dir) {
         bail!(
             "{} already belongs to a node: start it with `nodectl node run`, or restore into an empty \
@@ -84,7 +89,7 @@ pub(crate) fn restore(choice: &Choice, from: StoreRestore) -> anyhow::Result<()>
         let vault = Vault::new(cluster_key.clone());
         warnings.extend(adopt_store(&source, &mut view.state, &vault, from.is_read_only)?);
         warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-        recovery::found_again(choice, &dir, view, &authority, cluster_key, advertise)
+        recovery::found_again(choice, &dir, view, &authority, cluster_key, advertise, wrapping)
     };
     if let Err(error) = rebuild() {
         bail!(

@@ -193,6 +193,7 @@ pub(super) fn node() -> impl Strategy<Value = Node> {
                     true => nodectl_model::cluster::absence::Absence::Planned,
                     false => nodectl_model::cluster::absence::Absence::Gone,
                 }),
+                wraps_keys: draining,
                 endpoints: nodectl_model::cluster::endpoints::Endpoints {
                     addresses: draining.then(|| [10, 0, 0, 1].into()).into_iter().collect(),
                     listeners: cordoned.then(|| "0.0.0.0:80".parse().unwrap()).into_iter().collect(),

@@ -1,6 +1,7 @@
 //! The flags that `node add` passes on to `doctor`, `init` and `join` on each machine.
 
 use crate::commands::nodes::enrol::parse_label;
+use crate::commands::nodes::keys::KeyCommandArguments;
 use crate::commands::nodes::service::DEFAULT_DATA_DIR;
 use crate::failure::Failure;
 use clap::Args;
@@ -52,6 +53,8 @@ pub struct MemberFlags {
     /// IPv4 network for each node's containers, /16 to /28 [default: a free private one]
     #[arg(long, value_name = "CIDR")]
     container_subnet: Option<String>,
+    #[command(flatten)]
+    keys: KeyCommandArguments,
 }
 
 impl MemberFlags {
@@ -108,6 +111,8 @@ impl MemberFlags {
             ("pool", self.pool.as_ref()),
             ("https", self.https.as_ref()),
             ("container-subnet", self.container_subnet.as_ref()),
+            ("wrap-command", self.keys.wrap_command.as_ref()),
+            ("unwrap-command", self.keys.unwrap_command.as_ref()),
         ];
 
         let mut flags = self.of_doctor();
