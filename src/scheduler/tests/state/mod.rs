@@ -2,6 +2,7 @@
 
 mod configs;
 mod dependencies;
+mod dependency_requests;
 mod deploys;
 mod dns;
 mod host_claims;
