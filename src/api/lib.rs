@@ -306,6 +306,7 @@ pub fn supervised_routes(
         .add_service(bounded!(v1::audit_server::AuditServer<Api>))
         .add_service(bounded!(v1::audit_chain_server::AuditChainServer<Api>))
         .add_service(bounded!(v1::network_server::NetworkServer<Api>))
+        .add_service(bounded!(v1::dependencies_server::DependenciesServer<Api>))
         .add_service(bounded_machine)
         .add_service(health)
         .add_service(backup_jobs)
@@ -399,6 +400,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Audit",
     "nodectl.v1.AuditChain",
     "nodectl.v1.Network",
+    "nodectl.v1.Dependencies",
     "nodectl.v1.Upgrades",
     "grpc.health.v1.Health",
     "grpc.reflection.v1.ServerReflection",

@@ -146,6 +146,7 @@ const PUBLIC: &[(&str, Rules)] = &[
     ("Tenants", tenants::RULES),
     ("SignIn", crate::public::sign_in::RULES),
     ("Network", network::RULES),
+    ("Dependencies", crate::public::dependencies::RULES),
     ("Audit", audit::RULES),
     ("AuditChain", &[("Verify", VIEW_ACCESS)]),
     ("grpc.health.v1.Health", &[("Check", ANY_LOGIN), ("Watch", ANY_LOGIN)]),

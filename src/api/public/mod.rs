@@ -6,6 +6,7 @@ pub(super) mod audit;
 pub(super) mod backups;
 pub(super) mod cluster;
 pub(super) mod databases;
+pub(super) mod dependencies;
 pub(super) mod distribution;
 pub(super) mod dns;
 pub(super) mod drills;

@@ -45,7 +45,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "BackupJobs" => [CallerKind::Server].into(),
         "DatabaseArchives" => operators,
         "Backups" | "Drills" | "Edits" | "Tunnels" => operators,
-        "Databases" => operators,
+        "Databases" | "Dependencies" => operators,
         "DatabaseMembers" | "NodeDrills" => [CallerKind::Server].into(),
         "NodeLogs" if matches!(method, "Search" | "SinkStatus") => [CallerKind::Server].into(),
         "NodeLogs" => [CallerKind::Server, CallerKind::Worker].into(),

@@ -8,6 +8,7 @@
 //! ```
 
 mod database_subjects;
+mod dependency_subjects;
 mod edit_subjects;
 mod entry;
 mod forge_subjects;

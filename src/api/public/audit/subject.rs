@@ -61,6 +61,7 @@ pub(super) fn of_request(method: &str, message: &Bytes, state: &ClusterState) ->
         "Repositories" | "Previews" => super::forge_subjects::of_request(method, message),
         "GitDeploys" => decode(message).map(of_repository),
         "Backups" => of_backups(method, message),
+        "Dependencies" => super::dependency_subjects::of_request(method, message),
         "Network" => of_network(method, message),
         "Logs" => of_logs(method, message),
         "SignIn" => of_sign_in(method, message),

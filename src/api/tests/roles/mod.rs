@@ -2,6 +2,7 @@
 
 mod backups;
 mod databases;
+mod dependencies;
 mod members;
 mod revocation;
 mod scoping;

@@ -22,6 +22,9 @@ const ALLOWED: &[(&str, &str)] = &[
     ("owner", "Logs/SetRetention"),
     ("deployer app owner", "DatabaseRoles/Switchover"),
     ("owner", "DatabaseRoles/Failover"),
+    ("viewer deployer app owner", "Dependencies/List"),
+    ("deployer app owner", "Dependencies/Request Dependencies/Withdraw"),
+    ("owner", "Dependencies/Approve Dependencies/SetValues Dependencies/Refuse Dependencies/Revoke"),
     ("viewer deployer owner", "Config/ListSets Registry/List Ingress/ListCertificates Network/GetPolicy"),
     (
         "deployer app owner",
