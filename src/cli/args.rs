@@ -142,6 +142,9 @@ pub enum Verb {
     /// Control which apps may connect to each other and to outside networks
     #[command(subcommand)]
     Network(super::commands::routing::network::NetworkVerb),
+    /// Request another tenant's app, or answer such requests
+    #[command(subcommand)]
+    Dependency(super::commands::teams::dependency::DependencyVerb),
     /// Deploy a directory of manifests in dependency order
     Apply(super::commands::deployments::apply::ApplyArguments),
     /// Check manifests without a cluster

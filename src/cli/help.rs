@@ -59,7 +59,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "upgrade",
         ],
     ),
-    ("Teams and regions", &["tenant", "user", "oidc", "audit", "context"]),
+    ("Teams and regions", &["tenant", "user", "dependency", "oidc", "audit", "context"]),
     ("Backup and recovery", &["backups", "backup", "restore", "recover"]),
     ("Local development", &["dev", "chaos"]),
 ];

@@ -296,6 +296,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Oidc(verb) => commands::teams::oidc::run(verb, client).await?,
         Verb::Audit(args) => return commands::teams::audit::run(args, client).await,
         Verb::Network(args) => return commands::routing::network::run(args, client).await,
+        Verb::Dependency(verb) => return Box::pin(commands::teams::dependency::run(verb, client)).await,
         Verb::Apply(args) => return commands::deployments::apply::run(args, client).await,
         Verb::Validate(args) => return commands::deployments::validate::run(args, client).await,
         Verb::Context(args) => return commands::regions::context::run(args, client).await,

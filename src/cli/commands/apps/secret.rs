@@ -262,6 +262,11 @@ fn is_variable(name: &str) -> bool {
 }
 
 fn read_value(name: &str, exact: bool) -> anyhow::Result<Vec<u8>> {
+    read_value_for(name, exact, &format!("secret set {name}"))
+}
+
+/// Reads a value from a hidden prompt or standard input. `command` is for the hint, without `nodectl`.
+pub(crate) fn read_value_for(name: &str, exact: bool, command: &str) -> anyhow::Result<Vec<u8>> {
     if std::io::stdin().is_terminal() {
         // One guard for both prompts: between two guards, type-ahead input would be echoed.
         let mut hidden = terminal::EchoGuard::enter()?;
@@ -289,7 +294,7 @@ fn read_value(name: &str, exact: bool) -> anyhow::Result<Vec<u8>> {
 
     if value.is_empty() {
         return Err(Failure::usage("standard input is empty")
-            .hint(format!("pass show db | nodectl secret set {name}"))
+            .hint(format!("pass show db | nodectl {command}"))
             .into());
     }
 

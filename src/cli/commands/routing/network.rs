@@ -157,11 +157,11 @@ pub async fn run(verb: NetworkVerb, client: Client) -> anyhow::Result<ExitCode> 
 }
 
 fn policy_json(policy: &v1::NetworkPolicy) -> Value {
-    let allowances: Vec<Value> =
-        policy.allowances.iter().map(|one| json!({ "app": one.app, "from": one.source })).collect();
+    let [allowances, approved] = [&policy.allowances, &policy.approved]
+        .map(|all| all.iter().map(|one| json!({ "app": one.app, "from": one.source })).collect::<Vec<_>>());
     let callers = if policy.declared_callers_only { "declared" } else { "tenant" };
     let egress = policy.egress.as_ref().map(|limit| &limit.groups);
-    json!({ "tenant": policy.tenant, "callers": callers, "egress": egress, "allowances": allowances })
+    json!({ "tenant": policy.tenant, "callers": callers, "egress": egress, "allowances": allowances, "approved": approved })
 }
 
 fn groups_json(policy: &v1::NetworkPolicy) -> Vec<Value> {
@@ -181,13 +181,16 @@ fn show_policy(out: &Out, policy: v1::NetworkPolicy) -> anyhow::Result<()> {
         plain(&policy.tenant),
         plain(&egress)
     ))?;
-    if policy.allowances.is_empty() {
+    if policy.allowances.is_empty() && policy.approved.is_empty() {
         return out.line("no other tenant is allowed to connect");
     }
 
     let mut table = Table::new(&["APP", "ALLOWED FROM"]);
     for allowance in policy.allowances {
         table.row(vec![allowance.app.into(), allowance.source.into()]);
+    }
+    for approval in policy.approved {
+        table.row(vec![approval.app.into(), format!("{} (approved dependency)", approval.source).into()]);
     }
 
     out.table(&table)

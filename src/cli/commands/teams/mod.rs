@@ -3,6 +3,7 @@
 pub(crate) mod audit;
 mod audit_export;
 mod audit_verify;
+pub(crate) mod dependency;
 pub(crate) mod oidc;
 pub(crate) mod priority;
 pub(crate) mod tenant;
