@@ -6,11 +6,12 @@ use maud::{DOCTYPE, Markup, html};
 use nodectl_proto::v1::TenantRole;
 use std::collections::BTreeSet;
 
-const NAVIGATION: [(&str, &str); 10] = [
+const NAVIGATION: [(&str, &str); 11] = [
     ("", "Overview"),
     ("apps", "Apps"),
     ("databases", "Databases"),
     ("volumes", "Volumes"),
+    ("dependencies", "Dependencies"),
     ("nodes", "Nodes"),
     ("alerts", "Alerts"),
     ("activity", "Activity"),

@@ -3,6 +3,7 @@
 //! Replies are JSON: `html` is a dialog to show, `message` and `location` report success, and
 //! `error` a failure.
 
+mod dependencies;
 mod deploy;
 mod dialogs;
 mod edits;
@@ -32,6 +33,8 @@ enum Outcome {
 pub(super) async fn open_dialog(action: &str, context: &Context) -> Response<Body> {
     let dialog = if edits::ACTIONS.contains(&action) {
         edits::open_dialog(action, context).await
+    } else if dependencies::ACTIONS.contains(&action) {
+        dependencies::open_dialog(action, context)
     } else if volumes::ACTIONS.contains(&action) {
         volumes::open_dialog(action, context).await
     } else {
@@ -57,6 +60,9 @@ pub(super) async fn perform(action: &str, context: &Context) -> Response<Body> {
         _ if edits::ACTIONS.contains(&action) => Box::pin(edits::perform(action, context)).await,
         _ if jobs::ACTIONS.contains(&action) => {
             Box::pin(jobs::perform(action, context)).await.map(Outcome::Done)
+        }
+        _ if dependencies::ACTIONS.contains(&action) => {
+            Box::pin(dependencies::perform(action, context)).await
         }
         _ if volumes::ACTIONS.contains(&action) => Box::pin(volumes::perform(action, context)).await,
         _ if tenants::ACTIONS.contains(&action) => tenants::perform(action, context).await,

@@ -9,6 +9,7 @@ mod audit;
 mod backups;
 mod config;
 mod databases;
+mod dependencies;
 mod jobs;
 mod logs;
 mod new_app;
@@ -109,6 +110,7 @@ pub(super) async fn render(context: &Context) -> Page {
         ("databases", name) => Box::pin(databases::render(context, name)).await,
         ("volumes", "") => Box::pin(volumes::render(context)).await,
         ("volumes", name) => Box::pin(backups::render(context, name)).await,
+        ("dependencies", "") => Box::pin(dependencies::render(context)).await,
         ("alerts", "") => alerts::render(context).await,
         ("activity", "") => activity::render(context),
         ("access", "") => access::render(context).await,

@@ -38,6 +38,7 @@ pub(super) async fn render(context: &Context) -> Page {
         widgets::heading("Overview", facts, new_app),
         attention(context),
         super::alerts::summary(context, "").await,
+        Box::pin(super::dependencies::summary(context)).await,
         html! { @if apps.is_empty() { (super::apps::first_app()) } },
         html! { @if is_administrator || !apps.is_empty() {
             (section("Zones", topology::legend(), topology::render(context, instances, is_administrator)))

@@ -1,0 +1,130 @@
+//! Requests for another tenant's app, the answers to them, and their values.
+
+use super::dialogs::{dialog, dialog_url};
+use super::{Outcome, unknown_action};
+use crate::pages::Context;
+use crate::widgets::quote;
+use maud::{Markup, html};
+use nodectl_project::dotenv;
+use nodectl_proto::v1;
+use tonic::Status;
+
+pub(super) const ACTIONS: [&str; 6] = [
+    "dependency-request",
+    "dependency-withdraw",
+    "dependency-approve",
+    "dependency-set",
+    "dependency-refuse",
+    "dependency-revoke",
+];
+
+pub(super) fn open_dialog(action: &str, context: &Context) -> Result<Markup, Status> {
+    let (app, peer, scope) = (context.field("app"), context.field("peer"), context.field("scope"));
+    let reason =
+        html! { label { "Reason (optional)" input name="reason" maxlength="200" autocomplete="off"; } };
+    let affected =
+        if scope.is_empty() { "every environment".to_owned() } else { format!("environment {scope}") };
+
+    let (verb, title, body) = match action {
+        "dependency-request" => {
+            let body = html! {
+                (name_field("Your app", "app", "shop", true))
+                (name_field("The other tenant's app", "peer", "TENANT/APP", true))
+                (name_field("Environment (optional)", "environment", "all", false))
+                (reason)
+            };
+            let command = "dependency request TENANT/APP -a APP";
+            return Ok(dialog("Request a dependency", &dialog_url(context), body, command, "Request", false));
+        }
+        "dependency-withdraw" => (
+            "Withdraw",
+            format!("Withdraw the request for {peer}"),
+            html! { p { (app) " loses its request or approval in " (affected) ", and the values that came with it." } },
+        ),
+        "dependency-approve" => (
+            "Approve",
+            format!("Approve {peer}"),
+            html! { p { (peer) " can then connect to every port of " (app) "." } (value_fields(scope)) },
+        ),
+        "dependency-set" => (
+            "Save",
+            format!("Values for {peer}"),
+            html! {
+                p { (peer) " is deployed again with the new values. Others keep theirs." }
+                (value_fields(scope))
+                (name_field("Remove these values", "unset", "NAME NAME", false))
+            },
+        ),
+        "dependency-refuse" => (
+            "Refuse",
+            format!("Refuse {peer}"),
+            html! { p { "This answers its pending request in " (affected) ". It can ask again." } (reason) },
+        ),
+        "dependency-revoke" => (
+            "Revoke",
+            format!("Revoke the approval of {peer}"),
+            html! { p { "This ends its approval in " (affected) ". Without one, its connections to " (app) " are closed." } (reason) },
+        ),
+        _ => return Err(unknown_action()),
+    };
+
+    let flag = if scope.is_empty() { String::new() } else { format!(" --environment {}", quote(scope)) };
+    let file = if action == "dependency-set" { " --from-file FILE" } else { "" };
+    let command = format!("{} {} -a {}{flag}{file}", action.replace('-', " "), quote(peer), quote(app));
+    let is_destructive = matches!(verb, "Withdraw" | "Revoke");
+    Ok(dialog(&title, &dialog_url(context), body, &command, verb, is_destructive))
+}
+
+fn name_field(label: &str, name: &str, placeholder: &str, is_required: bool) -> Markup {
+    html! { label {
+        (label) input name=(name) placeholder=(placeholder) required[is_required] spellcheck="false" autocomplete="off"
+            autocapitalize="off";
+    } }
+}
+
+fn value_fields(scope: &str) -> Markup {
+    html! {
+        @if scope.is_empty() { (name_field("Only in this environment (optional)", "environment", "all", false)) }
+        label {
+            "Values, as NAME=VALUE lines (optional)"
+            textarea class="secret" name="values" rows="4" spellcheck="false" autocomplete="off" {}
+        }
+        p class="dim" { "Values are stored encrypted, reach only that app, and are never shown again." }
+    }
+}
+
+pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, Status> {
+    let field = |name: &str| context.field(name).trim().to_owned();
+    let (app, peer) = (field("app"), field("peer"));
+    let environment =
+        Some(field("scope")).filter(|scope| !scope.is_empty()).unwrap_or_else(|| field("environment"));
+
+    let (method, done) = match action {
+        "dependency-request" => ("Dependencies/Request", "Requested"),
+        "dependency-withdraw" => ("Dependencies/Withdraw", "Withdrew the request for"),
+        "dependency-approve" => ("Dependencies/Approve", "Approved"),
+        "dependency-set" => ("Dependencies/SetValues", "Changed the values for"),
+        "dependency-refuse" => ("Dependencies/Refuse", "Refused"),
+        "dependency-revoke" => ("Dependencies/Revoke", "Revoked the approval of"),
+        _ => return Err(unknown_action()),
+    };
+    let done = format!("{done} {peer}.");
+
+    let tenant = String::new();
+    let reply: v1::DependencyList = if matches!(action, "dependency-approve" | "dependency-set") {
+        let values =
+            dotenv::parse(&context.field("values").replace("\r\n", "\n")).map_err(|(line, problem)| {
+                Status::invalid_argument(format!("line {line} of the values: {problem}"))
+            })?;
+        let values = values.into_iter().map(|(name, value)| (name, value.into_bytes())).collect();
+        let unset = field("unset").replace(',', " ").split_whitespace().map(str::to_owned).collect();
+        let request = v1::DependencyValuesRequest { tenant, app, peer, environment, values, unset };
+        context.client.write(method, request).await?
+    } else {
+        let request = v1::DependencyChangeRequest { tenant, app, peer, environment, reason: field("reason") };
+        context.client.write(method, request).await?
+    };
+
+    let headline = if reply.changed { done } else { "Nothing changed.".to_owned() };
+    Ok(Outcome::Done([vec![headline], reply.notes].concat().join("\n")))
+}
