@@ -110,6 +110,21 @@ fn run_refuses_an_app_after_the_command_unless_it_is_escaped() {
 }
 
 #[test]
+fn run_warns_of_a_tenant_after_the_command_unless_it_is_escaped() {
+    let node = Node::start();
+
+    for (line, is_warned) in [
+        ("run -a shop rake seed --tenant acme", true),
+        ("run -a shop rake --tenant=acme seed", true),
+        ("run -a shop -- rake --tenant acme", false),
+        ("--tenant default run -a shop rake --tenant acme", false),
+    ] {
+        let run = node.run(&line.split(' ').collect::<Vec<_>>());
+        assert_eq!(run.stderr.contains("goes to the command"), is_warned, "{line}: {}", run.stderr);
+    }
+}
+
+#[test]
 fn unreachable_node_error_explains_how_to_start_one() {
     let dir = tempfile::tempdir().expect("a folder");
     let shown = dir.path().display().to_string();

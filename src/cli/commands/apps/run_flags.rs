@@ -4,9 +4,10 @@
 use crate::client::login::Contexts;
 use crate::client::{Client, request};
 use crate::failure::{Failure, from_status};
-use crate::output::states;
+use crate::output::{Tone, plain, say, states};
 use crate::target::{choose_app, parse_app};
-use nodectl_proto::v1::ListAppsRequest;
+use nodectl_proto::v1::tenants_client::TenantsClient;
+use nodectl_proto::v1::{ListAppsRequest, ListTenantsRequest, WhoAmIRequest};
 
 /// A flag among the command's arguments that may be meant for nodectl.
 #[derive(Debug, PartialEq, Eq)]
@@ -19,7 +20,7 @@ struct Flag<'a> {
 /// Checks the command of `run`. `has_app` says whether `-a` came before it.
 ///
 /// # Errors
-/// The command's arguments seem to name another app or context than the one that it would run in.
+/// The command's arguments seem to name another app, tenant or context than the one that it would run in.
 pub(super) async fn check(command: &[String], has_app: bool, client: &Client) -> anyhow::Result<()> {
     // clap drops a `--` before the command, whose words are the last on the command line.
     if std::env::args_os().rev().nth(command.len()).is_some_and(|word| word == "--") {
@@ -31,6 +32,7 @@ pub(super) async fn check(command: &[String], has_app: bool, client: &Client) ->
     if let Some(flag) = flags(command, None, "--context").iter().find(|flag| is_other(flag.value)) {
         return Err(ambiguous("--context", flag.value, "context").into());
     }
+    check_tenant(command, client).await?;
     if has_app {
         return Ok(());
     }
@@ -44,6 +46,31 @@ pub(super) async fn check(command: &[String], has_app: bool, client: &Client) ->
         }
     }
 
+    Ok(())
+}
+
+/// Refuses another tenant of the caller. Programs have a `--tenant` of their own too, so other names only get a warning.
+async fn check_tenant(command: &[String], client: &Client) -> anyhow::Result<()> {
+    let mut before = std::env::args_os().rev().skip(command.len());
+    let has_tenant = before.any(|word| word.to_string_lossy().split('=').next() == Some("--tenant"));
+    let Some(flag) = flags(command, None, "--tenant").pop().filter(|_| !has_tenant) else { return Ok(()) };
+
+    // A node without tenants answers neither call.
+    let mut tenants = TenantsClient::new(client.channel().await?);
+    let caller = tenants.who_am_i(request(WhoAmIRequest {})).await;
+    let current = caller.map_or_else(|_| "default".to_owned(), |reply| reply.into_inner().tenant);
+    let known = tenants.list(request(ListTenantsRequest::default())).await;
+    let is_known = known.is_ok_and(|reply| reply.get_ref().tenants.iter().any(|it| it.name == flag.value));
+
+    if is_known && flag.value != current {
+        return Err(ambiguous("--tenant", flag.value, "tenant").into());
+    }
+    let warning = format!(
+        "warning: `--tenant {}` goes to the command, which runs in tenant {}; `nodectl run -- CMD` hides this warning",
+        flag.value,
+        plain(&current)
+    );
+    say(Tone::Warn, &warning);
     Ok(())
 }
 
