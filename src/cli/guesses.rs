@@ -37,7 +37,7 @@ pub(super) fn matches(line: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
 
     let typed = words.split_off(command_position(&words));
     let root = help::command();
-    let corrected = correct(&root, &typed).unwrap_or(typed);
+    let corrected = with_default_app(&typed, &error).or_else(|| correct(&root, &typed)).unwrap_or(typed);
     words.extend(corrected.iter().cloned());
 
     root.try_get_matches_from(words).map_err(|error| match advice(&corrected, &error) {
@@ -52,6 +52,18 @@ fn command_position(words: &[String]) -> usize {
         position += if GLOBAL_OPTIONS.contains(&option.as_str()) { 2 } else { 1 };
     }
     position.min(words.len())
+}
+
+/// Adds the app of ./nodectl.toml to `exec -- sh`, where clap takes the only word for the target.
+fn with_default_app(typed: &[String], error: &clap::Error) -> Option<Vec<String>> {
+    let [verb, .., dashes, _] = typed else { return None };
+    if verb != "exec" || dashes != "--" || error.kind() != ErrorKind::MissingRequiredArgument {
+        return None;
+    }
+
+    let mut words = typed.to_vec();
+    words.insert(1, format!("--app={}", crate::target::choose_app(None).ok()?.target.app));
+    Some(words)
 }
 
 /// The command that `typed` most likely means.

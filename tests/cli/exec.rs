@@ -66,6 +66,27 @@ fn started(node: &Node) -> ExecStart {
 }
 
 #[test]
+fn a_command_after_dashes_runs_in_the_app_of_the_directory() {
+    let node = Node::start();
+    node.write("nodectl.toml", "app = \"blog\"\n");
+    node.scripts
+        .apps
+        .answer(ListAppsReply { apps: vec![crate::fixtures::app(Vec::new())], ..Default::default() });
+
+    for (line, target, command) in [
+        ("exec -- cat FILE", "blog", "cat FILE"),
+        ("exec -- cat", "blog", "cat"),
+        ("exec -u app -- both -l", "blog", "both -l"),
+        ("exec -- shop cat FILE", "shop", "cat FILE"),
+        ("exec shop -- cat FILE", "shop", "cat FILE"),
+    ] {
+        node.run(&line.split(' ').collect::<Vec<_>>());
+        let start = started(&node);
+        assert_eq!((start.target.as_str(), start.command.join(" ").as_str()), (target, command), "{line}");
+    }
+}
+
+#[test]
 fn stdout_stderr_and_exit_status_are_forwarded() {
     let node = Node::start();
     node.run(&["exec", "shop/web.1", "both", "-l", "--", "-x"]).matches("exec-both", &[]);

@@ -7,11 +7,12 @@
 //! resizes ──────┘                                └─> exit status
 //! ```
 
+use super::run_flags;
 use crate::client::Client;
 use crate::failure::{Failure, from_status, is_broken_pipe};
 use crate::output::{Tone, plain, say};
 use crate::signals::Signals;
-use crate::target::{Target, parse_target};
+use crate::target::{Target, choose_app, parse_target};
 use crate::terminal::{self, RawMode};
 use clap::{Args, ValueHint};
 use nodectl_proto::INSTANCE_KEY;
@@ -49,7 +50,7 @@ pub struct ExecArguments {
     /// App name (alternative to TARGET)
     #[arg(short, long, value_parser = parse_target)]
     pub app: Option<Target>,
-    /// APP, APP/PROCESS or APP/PROCESS.N; leave it out with --app
+    /// APP, APP/PROCESS or APP/PROCESS.N; leave it out with --app, or before -- for the app in ./nodectl.toml
     pub target: String,
     /// The command and its arguments
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, required_unless_present = "app", value_name = "CMD", value_hint = ValueHint::CommandWithArguments)]
@@ -64,6 +65,9 @@ pub async fn run(mut args: ExecArguments, client: Client) -> anyhow::Result<Exit
         (args.interactive, args.tty) = (true, true);
     }
 
+    if starts_with_command(&args, &client).await? {
+        args.app = Some(choose_app(None)?.target);
+    }
     let (target, command) = target_and_command(&args)?;
     let env = environment(&args.env)?;
     let mut instances = client.instances().await?;
@@ -182,6 +186,21 @@ pub(crate) fn environment(pairs: &[String]) -> Result<BTreeMap<String, String>, 
     }
 
     Ok(env)
+}
+
+/// Whether the first operand is the command, as in `exec -- cat FILE`. `exec -- APP CMD` also names a target.
+async fn starts_with_command(args: &ExecArguments, client: &Client) -> anyhow::Result<bool> {
+    // clap drops a `--` before the operands, which are the last words on the command line.
+    let follows_dashes =
+        std::env::args_os().rev().nth(args.command.len() + 1).is_some_and(|word| word == "--");
+    if args.app.is_some() || !follows_dashes {
+        return Ok(false);
+    }
+
+    match parse_target(&args.target) {
+        Ok(target) => Ok(!run_flags::is_app(&target.app, client).await?),
+        Err(_) => Ok(true),
+    }
 }
 
 /// With `--app`, the first positional argument already belongs to the command.

@@ -103,7 +103,7 @@ fn flags<'a>(command: &'a [String], short: Option<&str>, long: &str) -> Vec<Flag
     found
 }
 
-async fn is_app(name: &str, client: &Client) -> anyhow::Result<bool> {
+pub(super) async fn is_app(name: &str, client: &Client) -> anyhow::Result<bool> {
     let reply = client.apps().await?.list(request(ListAppsRequest::default())).await.map_err(from_status)?;
     let mut apps = reply.into_inner().apps.into_iter().filter_map(|status| status.app);
     Ok(apps.any(|app| states::app_name(app.key.as_ref()) == name))
