@@ -147,9 +147,7 @@ impl Api {
         });
         let mut actions: Vec<Action> = volumes.collect();
 
-        // Only the images that its deploys make: a build, a site and files. Other tags are a user's.
-        let generated =
-            [format!("{app}:nodectl-build"), format!("{app}:latest"), format!("nodectl-files/{app}:latest")];
+        let generated = generated_images(&app.app);
         for (tenant, name) in state.images.keys() {
             if *tenant == app.tenant && generated.contains(name) {
                 actions.push(Action::RemoveImage { tenant: tenant.clone(), name: name.clone() });
@@ -163,6 +161,11 @@ impl Api {
         }
         Ok(())
     }
+}
+
+/// The images that a preview's deploys make: a build or a site, and files. Other tags are a user's.
+pub(crate) fn generated_images(app: &AppName) -> [String; 2] {
+    [format!("{app}:nodectl-build"), format!("nodectl-files/{app}:latest")]
 }
 
 /// A short lifetime must not end during the build.

@@ -71,7 +71,11 @@ impl Api {
             (app, _) if first.is_files => Some(nodectl_model::app::files::image_name(app)),
             ("", Kind::Archive) => None,
             ("", Kind::StaticFolder) => return Err(Fault::Invalid("the image to build has no name".into())),
-            (written, _) => Some(self.host.image_name(written).map_err(Fault::Invalid)?),
+            (written, Kind::StaticFolder) => {
+                let name = scope.site_name(&self.store.view().state, written);
+                Some(self.host.image_name(&name).map_err(Fault::Invalid)?)
+            }
+            (written, Kind::Archive) => Some(self.host.image_name(written).map_err(Fault::Invalid)?),
         };
         // An archive's own names replace the default, so those are checked after the import.
         if let (Kind::StaticFolder, Some(name)) = (kind, &name) {

@@ -98,6 +98,16 @@ impl ImageScope {
         !is_generated && preview.is_some_and(|preview| preview.parent.as_str() == last_part(name))
     }
 
+    /// The name of a static site that is uploaded as `written`. That of a preview is named like its builds, because
+    /// the preview's removal deletes it, and `:latest` may be a user's.
+    pub fn site_name(&self, state: &ClusterState, written: &str) -> String {
+        let app = AppName::new(written).ok().map(|app| AppKey { tenant: self.tenant.clone(), app });
+        match app.and_then(|app| Preview::of(state, &app)) {
+            Some(_) => format!("{written}:nodectl-build"),
+            None => written.to_owned(),
+        }
+    }
+
     /// A pull may add an image that the tenant's apps share, but only its owner may replace one.
     pub fn check_may_pull(&self, state: &ClusterState, name: &str) -> Result<(), Fault> {
         let is_new = !state.images.contains_key(&(self.tenant.clone(), name.to_owned()));
@@ -193,6 +203,23 @@ mod tests {
         let names = ["shop:1", "shop:nodectl-build", "nodectl-files/shop:latest", "blog:1"];
         assert_eq!(names.map(|name| preview.is_lent_to_preview(&state, name)), [true, false, false, false]);
         assert!(!member("default", Some("blog")).is_lent_to_preview(&state, "shop:1"));
+    }
+
+    #[test]
+    fn removing_a_preview_deletes_its_site_but_not_a_users_latest() {
+        use crate::forge::previews::generated_images;
+        use nodectl_model::cluster::settings::SettingChange;
+        use nodectl_model::command::{Action, Command};
+
+        let mut state = ClusterState::default();
+        let record = r#"{"parent": "shop", "pull_request": null, "expires_at_ms": 0, "options": {}}"#;
+        let change = SettingChange::set("forge/preview/default/demo", record);
+        state.apply(1, &Command::new(state.now, "test", Action::ChangeSettings(vec![change])));
+        let (scope, generated) = (member("default", None), generated_images(&AppName::new("demo").unwrap()));
+
+        assert!(generated.contains(&scope.site_name(&state, "demo")));
+        assert!(!generated.contains(&"demo:latest".to_owned()));
+        assert_eq!(scope.site_name(&state, "shop"), "shop");
     }
 
     #[test]
