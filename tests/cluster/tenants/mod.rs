@@ -3,6 +3,7 @@
 mod access;
 mod audit;
 mod dependencies;
+mod dependency_requests;
 mod egress;
 mod hosts;
 mod images;
