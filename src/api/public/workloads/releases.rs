@@ -67,7 +67,15 @@ impl Api {
         let action = Action::Rollback { app: app.key.clone(), release: number, force: request.force };
         let mut after = state.clone();
         after.apply(state.index + 1, &Command::new(state.now, "simulation", action.clone()));
-        notes.extend(release_changes::rollback_notes(&state, &after, release));
+        let deployed = after.app(&app.key).and_then(|app| target::base_of(&after, app));
+        let updated =
+            deployed.filter(|it| it.number != number && after.next_deployment > state.next_deployment);
+        notes.extend(
+            updated.map(|it| {
+                format!("v{} is v{number} with the current values from its dependencies", it.number)
+            }),
+        );
+        notes.extend(release_changes::rollback_notes(&state, &after, updated.unwrap_or(release)));
 
         match self.store.propose(&self.by(), action).await? {
             Reply::Deployed { release: number, deployment, reused } => Ok(v1::DeployReply {
