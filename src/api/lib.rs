@@ -291,6 +291,7 @@ pub fn supervised_routes(
         .add_service(bounded!(v1::backups_server::BackupsServer<Api>))
         .add_service(bounded!(v1::join_preview_server::JoinPreviewServer<Api>))
         .add_service(bounded!(v1::routing_server::RoutingServer<Api>))
+        .add_service(bounded!(v1::stacks_server::StacksServer<Api>))
         .add_service(bounded!(v1::tasks_server::TasksServer<Api>))
         .add_service(bounded!(v1::jobs_server::JobsServer<Api>))
         .add_service(bounded!(v1::job_control_server::JobControlServer<Api>))
@@ -387,6 +388,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.GitDeploys",
     "nodectl.v1.Repositories",
     "nodectl.v1.Previews",
+    "nodectl.v1.Stacks",
     "nodectl.v1.Tasks",
     "nodectl.v1.Jobs",
     "nodectl.v1.JobControl",

@@ -28,6 +28,8 @@ mod site;
 #[cfg(test)]
 #[path = "../../tests/support/skipped.rs"]
 mod skipped;
+#[doc(hidden)]
+pub mod stack;
 mod upload;
 
 pub use server::static_server_main;

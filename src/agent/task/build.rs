@@ -8,7 +8,7 @@ use nodectl_base::chunks;
 use nodectl_build::cache::Cache;
 use nodectl_build::dockerfile::{self, Options, Workspace};
 use nodectl_build::executor::{Command, Executor, Failure, Result, fail};
-use nodectl_build::{buildpack, layer};
+use nodectl_build::{buildpack, layer, stack};
 use nodectl_images::{Imported, Pin};
 use nodectl_model::ids::{Digest, InstanceId};
 use nodectl_model::manifest::built::REVISION_LABEL;
@@ -45,6 +45,7 @@ pub struct Build {
 pub enum Method {
     Dockerfile { file_name: String, text: String },
     Buildpack(buildpack::Plan),
+    Stack { script: String },
 }
 
 impl Runner {
@@ -110,6 +111,7 @@ impl Job {
                 dockerfile::build(workspace, file_name, text, &options)?
             }
             Method::Buildpack(plan) => buildpack::build(workspace, plan, revision, &options)?,
+            Method::Stack { script } => stack::build(workspace, script, &options)?,
         };
 
         // The revision of a base image must not pass for that of this source.

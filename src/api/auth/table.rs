@@ -89,6 +89,10 @@ const PUBLIC: &[(&str, Rules)] = &[
         ("Start", OPERATE_APP), ("Cancel", OPERATE_APP), ("List", VIEW_APP), ("Logs", VIEW_APP),
         ("PruneCache", OPERATE_APP),
     ]),
+    ("Stacks", &[
+        ("List", VIEW_APP), ("Get", VIEW_ACCESS), ("Set", MANAGE_TENANT), ("Build", MANAGE_TENANT),
+        ("Remove", MANAGE_TENANT), ("Rebuild", OPERATE_APP),
+    ]),
     ("Images", &[
         ("Load", OPERATE_APP), ("BuildStatic", OPERATE_APP), ("List", VIEW_APP), ("Inspect", VIEW_APP),
         ("Tag", OPERATE_APP), ("Remove", OPERATE_APP), ("Gc", ADMINISTER),

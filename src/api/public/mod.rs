@@ -24,6 +24,7 @@ pub(super) mod registry;
 pub(super) mod routing;
 pub(super) mod scope;
 pub(super) mod sign_in;
+pub(super) mod stacks;
 pub(super) mod tasks;
 pub(super) mod tenants;
 pub(super) mod tunnels;

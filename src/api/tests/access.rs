@@ -37,6 +37,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "Tenants" | "SignIn" | "Audit" | "AuditChain" | "Network" => operators,
         "GitDeploys" | "Repositories" | "Previews" => operators,
         "DatabaseRoles" | "JobControl" => operators,
+        "Stacks" => operators,
         "Tasks" if method == "List" => operators,
         "Tasks" | "Upgrades" => [CallerKind::Local, CallerKind::Operator, CallerKind::Server].into(),
         "VolumeData" | "Rebalancer" | "Routing" | "Jobs" | "Uptests" | "Usage" | "Alerts" => operators,

@@ -16,6 +16,7 @@ mod origin;
 mod other_subjects;
 mod recorder;
 mod refusals;
+mod stack_subjects;
 mod subject;
 #[cfg(test)]
 mod tests;

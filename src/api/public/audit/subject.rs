@@ -59,6 +59,7 @@ pub(super) fn of_request(method: &str, message: &Bytes, state: &ClusterState) ->
         "Access" | "Tokens" | "SshKeys" | "Tenants" => of_access(method, message, state),
         "VolumeLifecycle" => of_volume_lifecycle(method, message),
         "Repositories" | "Previews" => super::forge_subjects::of_request(method, message),
+        "Stacks" => super::stack_subjects::of_request(method, message),
         "GitDeploys" => decode(message).map(of_repository),
         "Backups" => of_backups(method, message),
         "Dependencies" => super::dependency_subjects::of_request(method, message),

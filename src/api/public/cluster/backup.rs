@@ -171,12 +171,13 @@ impl Api {
         Ok(true)
     }
 
-    /// Writes the named images and those of current releases and running instances. Blocks the calling
-    /// thread.
+    /// Writes the named images and those of stacks, current releases and running instances. Blocks the
+    /// calling thread.
     fn write_images(&self, body: &mut dyn Write, state: &ClusterState) -> io::Result<()> {
         let current = state.apps.values().flat_map(|app| state.current_releases(app));
         let running = state.instances().filter_map(|instance| state.release(&instance.app, instance.release));
-        let mut images: BTreeMap<&_, &String> = BTreeMap::new();
+        let stacks = Vec::from_iter(state.stack_images().map(|(stack, image)| (image, stack.to_string())));
+        let mut images: BTreeMap<&_, &String> = stacks.iter().map(|(image, name)| (image, name)).collect();
         for release in current.chain(running) {
             images.extend(release.all_images().map(|image| (image, &release.image_name)));
         }

@@ -97,7 +97,7 @@ impl Api {
     }
 }
 
-/// The images of current releases and of running instances, with their names.
+/// The images of current releases, running instances and stacks, with their names.
 fn current_images(state: &ClusterState) -> BTreeMap<Digest, String> {
     let current = state.apps.values().flat_map(|app| state.current_releases(app));
     let running = state.instances().filter_map(|instance| state.release(&instance.app, instance.release));
@@ -106,6 +106,7 @@ fn current_images(state: &ClusterState) -> BTreeMap<Digest, String> {
     for release in current.chain(running) {
         images.extend(release.all_images().map(|image| (image.clone(), release.image_name.clone())));
     }
+    images.extend(state.stack_images().map(|(stack, image)| (image, stack.to_string())));
     images
 }
 

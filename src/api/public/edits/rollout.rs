@@ -231,7 +231,7 @@ impl Api {
     }
 
     /// Returns once the app is not being deployed.
-    async fn await_deployment(&self, key: &AppKey, deadline: Instant) -> Result<(), Fault> {
+    pub(crate) async fn await_deployment(&self, key: &AppKey, deadline: Instant) -> Result<(), Fault> {
         let (mut watch, mut state) = (self.store.watch(), self.store.view().state);
         loop {
             let running = state.app(key).and_then(|app| app.deployment);

@@ -203,14 +203,6 @@ impl Api {
         Ok(())
     }
 
-    pub(crate) async fn set_names(&self, tenant: &TenantName, loaded: &[Loaded]) -> Result<(), Fault> {
-        for image in loaded {
-            self.set_names_with(tenant, image, &Variants::default()).await?;
-        }
-
-        Ok(())
-    }
-
     pub(crate) async fn set_names_with(
         &self,
         tenant: &TenantName,

@@ -94,7 +94,8 @@ impl ImageScope {
     fn is_lent_to_preview(&self, state: &ClusterState, name: &str) -> bool {
         let Some(app) = self.app().cloned() else { return false };
         let preview = Preview::of(state, &AppKey { tenant: self.tenant.clone(), app });
-        let is_generated = name.ends_with(":nodectl-build") || name.starts_with("nodectl-files/");
+        let is_built = name.ends_with(":nodectl-build") || name.ends_with(":nodectl-rebuild");
+        let is_generated = is_built || name.starts_with("nodectl-files/");
         !is_generated && preview.is_some_and(|preview| preview.parent.as_str() == last_part(name))
     }
 

@@ -19,7 +19,8 @@ pub(super) fn plan(
     owner: &str,
     wanted: v1::BuildpackBuild,
 ) -> Result<Plan, Fault> {
-    let v1::BuildpackBuild { buildpacks, stack, run_image, manifest: source, builder, env, .. } = wanted;
+    let v1::BuildpackBuild { buildpacks, stack, run_image, manifest: source, builder, env, settings } =
+        wanted;
     let mut plan = Plan { buildpacks, stack, builder, run_image, ..Plan::default() };
     let manifest = source.as_ref().map(|source| manifest::parse(&source.file_name, &source.text));
     let manifest = manifest.transpose().map_err(Fault::Manifest)?;
@@ -45,6 +46,11 @@ pub(super) fn plan(
     };
     plan.declared = declared_processes(&spec, source.as_ref().map_or("", |source| source.text.as_str()));
     plan.has_commands = has_commands(&spec);
+    if let Some(first_build) = settings {
+        plan.declared = first_build.declared.into_iter().collect();
+        plan.has_commands = first_build.has_commands;
+        plan.site_directory = first_build.site_directory;
+    }
 
     Overrides { env, ..Overrides::default() }.apply(&mut spec).map_err(Fault::Invalid)?;
     if let Some(preview) = Confinement::of(state, &app)? {

@@ -46,7 +46,7 @@ impl v1::tasks_server::Tasks for Api {
         &self,
         request: Request<Streaming<v1::TaskInput>>,
     ) -> Result<Response<Self::StartStream>, Status> {
-        self.start_task(request.into_inner()).await.map(Response::new)
+        self.start_task(request.into_inner().boxed()).await.map(Response::new)
     }
 
     async fn list(
@@ -243,7 +243,7 @@ pub(super) fn node_name(state: &ClusterState, node: NodeId) -> String {
     state.nodes.get(&node).map_or_else(|| "(removed)".to_owned(), |node| node.name.to_string())
 }
 
-fn view(state: &ClusterState, task: &Task) -> v1::Task {
+pub(super) fn view(state: &ClusterState, task: &Task) -> v1::Task {
     let task = task.clone();
     v1::Task {
         volumes: task.volumes.clone(),

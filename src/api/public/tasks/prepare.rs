@@ -2,18 +2,16 @@
 
 use crate::forge::confine::Confinement;
 use crate::public::images::ImageScope;
-use crate::public::registry::PullPolicy;
+use crate::public::stacks::build::StackJob;
+use crate::public::stacks::tracker::Tracker;
 use crate::public::workloads::target;
-use crate::{Api, Fault, Progress};
-use futures_util::FutureExt;
+use crate::{Api, Fault};
 use nodectl_agent::task::{Build, Method, Run};
 use nodectl_build::dockerfile;
-use nodectl_build::executor::Failure;
-use nodectl_images::Pin;
 use nodectl_model::app::ProcessSpec;
 use nodectl_model::app::secret::{SecretId, SecretValue};
 use nodectl_model::database::Engine;
-use nodectl_model::ids::{AppKey, AppName, Digest, NodeId, ProcessName, SecretName, TenantName};
+use nodectl_model::ids::{AppKey, AppName, NodeId, ProcessName, SecretName, TenantName};
 use nodectl_model::project::main_process;
 use nodectl_model::syntax::quantity::{parse_bytes, parse_cpu_milli, parse_duration};
 use nodectl_model::task::{DEFAULT_DISK_BYTES, Kind, Limits, Task};
@@ -39,7 +37,8 @@ pub(super) struct Prepared {
 
 pub(super) enum Work {
     Run(Run),
-    Build { build: Build, tags: Vec<String> },
+    Build { build: Build, tags: Vec<String>, tracker: Box<Tracker> },
+    Stack { build: Build, job: Box<StackJob> },
 }
 
 impl Prepared {
@@ -47,7 +46,7 @@ impl Prepared {
     pub fn pinned_node(&self) -> Option<NodeId> {
         match &self.work {
             Work::Run(run) => run.volumes.first().map(|record| record.node),
-            Work::Build { .. } => None,
+            Work::Build { .. } | Work::Stack { .. } => None,
         }
     }
 }
@@ -61,7 +60,9 @@ impl Api {
     ) -> Result<Prepared, Fault> {
         let mut prepared = match start.work {
             Some(task_start::Work::Run(spec)) => self.prepare_run(state, scope.tenant, spec).await?,
-            Some(task_start::Work::Build(spec)) => self.prepare_build(state, scope, spec)?,
+            Some(task_start::Work::Build(spec)) => {
+                self.prepare_build(state, scope, spec, start.limits.as_ref())?
+            }
             None => return Err(Fault::Invalid("a task needs a command or a build".into())),
         };
         prepared.task.limits = override_limits(prepared.task.limits, &start.limits.unwrap_or_default())?;
@@ -160,23 +161,18 @@ impl Api {
         state: &ClusterState,
         scope: ImageScope,
         spec: v1::BuildSpec,
+        given_limits: Option<&v1::TaskLimits>,
     ) -> Result<Prepared, Fault> {
         let tenant = scope.tenant.clone();
-        let tags = spec
-            .tags
-            .iter()
-            .map(|tag| self.host.image_name(tag))
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(Fault::Invalid)?;
-        tags.iter().try_for_each(|tag| scope.check_owns(tag))?;
-
-        let owner = match tags.first().and_then(|tag| tag.rsplit_once(':')) {
-            Some((repository, _)) if !tags.iter().any(|tag| tag.contains('@')) => repository.to_owned(),
-            _ => {
-                return Err(Fault::Invalid(
-                    "a build needs an image name without a digest, such as shop:1.4".into(),
-                ));
+        let job = match &spec.method {
+            Some(build_spec::Method::Stack(wanted)) => {
+                Some(StackJob::new(state, &scope, wanted, spec.pull, super::is_forwarded())?)
             }
+            _ => None,
+        };
+        let (owner, tags) = match &job {
+            Some(job) => (job.stack.id.task_owner(), Vec::new()),
+            None => self.image_names(&scope, &spec.tags)?,
         };
 
         if spec.revision.len() > 128 || !spec.revision.chars().all(|c| c.is_ascii_graphic()) {
@@ -187,7 +183,7 @@ impl Api {
         let preview = app.as_ref().map(|app| Confinement::of(state, app)).transpose()?.flatten();
         let mut options = dockerfile::Options {
             secrets: self.build_secrets(state, &scope, &spec, preview.as_ref())?,
-            args: spec.args,
+            args: spec.args.clone(),
             no_cache: spec.no_cache,
             cache_namespace: scope.cache_namespace(state),
             cache_scope: owner.clone(),
@@ -197,18 +193,17 @@ impl Api {
             is_generated: false,
         };
 
-        let method = match spec.method {
-            Some(build_spec::Method::Dockerfile(v1::DockerfileBuild { file_name, text, target })) => {
+        let method = match (spec.method.clone(), &job) {
+            (_, Some(job)) => Method::Stack { script: job.script.clone() },
+            (Some(build_spec::Method::Dockerfile(v1::DockerfileBuild { file_name, text, target })), _) => {
                 dockerfile::check(&file_name, &text).map_err(|error| Fault::Invalid(error.0))?;
                 options.target = target;
                 Method::Dockerfile { file_name, text }
             }
-            Some(build_spec::Method::Buildpack(wanted)) => {
+            (Some(build_spec::Method::Buildpack(wanted)), _) => {
                 Method::Buildpack(super::buildpack::plan(state, &tenant, &owner, wanted)?)
             }
-            Some(build_spec::Method::Stack(_)) | None => {
-                return Err(Fault::Invalid("a build needs a Dockerfile or a buildpack".into()));
-            }
+            _ => return Err(Fault::Invalid("a build needs a Dockerfile or a buildpack".into())),
         };
 
         let is_same_build =
@@ -228,18 +223,43 @@ impl Api {
         let task =
             Task { kind: Kind::Build, owner, revision: spec.revision.clone(), limits, ..Task::default() };
 
-        let api = self.clone();
-        let fetch_image =
-            Box::new(move |name| api.clone().base_image(scope.clone(), name, spec.pull).boxed());
+        let tracker = Tracker::new(self.clone(), scope, spec.pull);
+        if job.is_none() {
+            tracker.prepare_source(state, &spec, &method, given_limits);
+        }
+        let images = tracker.clone();
+        let fetch_image = Box::new(move |name: String| images.base_image(name));
         let build =
             Build { method, options, revision: spec.revision, is_isolated: preview.is_some(), fetch_image };
-        Ok(Prepared { tenant, task, requirements, work: Work::Build { build, tags }, is_detached: false })
+
+        // The build of a stack needs nothing from its client, which may be a browser.
+        let is_detached = job.is_some();
+        let work = match job {
+            Some(job) => Work::Stack { build, job: Box::new(job) },
+            None => Work::Build { build, tags, tracker: Box::new(tracker) },
+        };
+        Ok(Prepared { tenant, task, requirements, work, is_detached })
     }
 
-    async fn base_image(self, scope: ImageScope, name: String, pull: bool) -> Result<(Digest, Pin), Failure> {
-        let policy = if pull { PullPolicy::Always } else { PullPolicy::IfMissing };
-        let fetched = self.local_image(&scope, &name, policy, &Progress::new().0).await;
-        fetched.map(|fetched| (fetched.image.manifest, fetched.pin)).map_err(|fault| Failure::of(&fault))
+    /// The repository that owns a build, and the normalized names of its image.
+    fn image_names(&self, scope: &ImageScope, tags: &[String]) -> Result<(String, Vec<String>), Fault> {
+        let tags = tags
+            .iter()
+            .map(|tag| self.host.image_name(tag))
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(Fault::Invalid)?;
+        tags.iter().try_for_each(|tag| scope.check_owns(tag))?;
+
+        let owner = match tags.first().and_then(|tag| tag.rsplit_once(':')) {
+            Some((repository, _)) if !tags.iter().any(|tag| tag.contains('@')) => repository.to_owned(),
+            _ => {
+                return Err(Fault::Invalid(
+                    "a build needs an image name without a digest, such as shop:1.4".into(),
+                ));
+            }
+        };
+
+        Ok((owner, tags))
     }
 
     fn build_secrets(

@@ -2,15 +2,18 @@
 
 use super::prepare::{Prepared, Work};
 use super::{authorize_and_annotate, is_forwarded, view};
+use crate::public::stacks::tracker::Tracker;
 use crate::stream::Reply;
-use crate::{Api, Fault, Loaded, Progress, StoreError, auth};
-use futures_util::{StreamExt, stream};
+use crate::{Api, Fault, Progress, StoreError, auth};
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use nodectl_agent::task::{Input, Runner, Session};
 use nodectl_base::clock;
 use nodectl_build::executor::Failure;
 use nodectl_images::Imported;
 use nodectl_model::cluster::features::LEVEL_2;
-use nodectl_model::command::Action;
+use nodectl_model::command::{Action, ImageRecord};
 use nodectl_model::ids::{NodeId, TenantName};
 use nodectl_model::task::{Kind, State, Task};
 use nodectl_proto::v1::{self, task_event::Event};
@@ -27,13 +30,24 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Keeps a pipe busy, and lets a slow client hold the command back.
 pub(super) const BUFFERED_EVENTS: usize = 16;
 
+type Inputs = BoxStream<'static, Result<v1::TaskInput, Status>>;
+
 impl Api {
-    pub(super) async fn start_task(
+    /// Starts a task for the current caller, as if its client had sent it.
+    pub(crate) fn submit_task(
         &self,
-        mut inputs: Streaming<v1::TaskInput>,
-    ) -> Result<Reply<v1::TaskEvent>, Status> {
+        start: v1::TaskStart,
+        input: Input,
+    ) -> BoxFuture<'_, Result<Reply<v1::TaskEvent>, Status>> {
+        let first = stream::iter([v1::TaskInput { start: Some(start), input: None }]);
+        let rest = input
+            .map(|input| v1::TaskInput { start: None, input: Some(v1::ExecInput { input: Some(input) }) });
+        Box::pin(self.start_task(first.chain(rest).map(Ok).boxed()))
+    }
+
+    pub(super) async fn start_task(&self, mut inputs: Inputs) -> Result<Reply<v1::TaskEvent>, Status> {
         let first =
-            tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, inputs.message()).await.unwrap_or(Ok(None))?;
+            tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, inputs.try_next()).await.unwrap_or(Ok(None))?;
         let Some(mut start) = first.and_then(|message| message.start) else {
             return Err(Fault::Invalid("the first message must describe the task".into()).into());
         };
@@ -154,10 +168,21 @@ impl Api {
         let Prepared { tenant, mut task, work, .. } = prepared;
         let result = match work {
             Work::Run(run) => runner.run(&run, &session, input, &mut task).await,
-            Work::Build { build, tags } => match runner.build(build, &session, input).await {
-                Ok(image) => self.publish_build(&tenant, &image, tags, &session, &mut task).await,
-                Err(failure) => Err(failure),
-            },
+            Work::Build { build, tags, tracker } => {
+                let input = tracker.observe(input);
+                match runner.build(build, &session, input).await {
+                    Ok(image) => {
+                        Box::pin(self.publish_build(&tenant, &image, tags, &tracker, &session, &mut task))
+                            .await
+                    }
+                    Err(failure) => Err(failure),
+                }
+            }
+            Work::Stack { build, job } => {
+                let by = task.created_by.clone();
+                let built = self.build_stack(runner.clone(), build, *job, session.clone(), by).await;
+                built.map(|image| task.image = image.to_string())
+            }
         };
         let outcome = session.outcome(result, &task);
         session.log_outcome(&outcome);
@@ -185,25 +210,33 @@ impl Api {
         tenant: &TenantName,
         image: &Imported,
         names: Vec<String>,
+        tracker: &Tracker,
         session: &Session,
         task: &mut Task,
     ) -> Result<(), Failure> {
-        let loaded = Loaded {
-            names,
-            digest: image.manifest.clone(),
-            size_bytes: image.size_bytes,
-            platform: image.platform.to_string(),
-        };
-
-        // A second node holds the image before it gets a name.
-        let secured = self.host.secure(&loaded.digest, &Progress::new().0).await;
+        // A second node holds the image, and its source, before it gets a name.
+        let secured = self.host.secure(&image.manifest, &Progress::new().0).await;
         if let Some(note) = &secured.note {
             session.log(note).await;
         }
+        let mut tracked = tracker.finish(session).await;
 
-        let failure = |fault| Failure::of(&fault);
-        self.set_names(tenant, &[loaded]).await.map_err(failure)?;
-        self.record_holders(&[(image.manifest.clone(), secured)]).await.map_err(failure)?;
+        let record = ImageRecord {
+            digest: image.manifest.clone(),
+            size_bytes: image.size_bytes,
+            platform: image.platform.to_string(),
+            loaded_at: clock::now(),
+            variants: Default::default(),
+            provenance: tracked.provenance.take(),
+        };
+        for name in names {
+            let action = Action::SetImage { tenant: tenant.clone(), name, image: record.clone() };
+            self.store.propose(&self.by(), action).await.map_err(|error| Failure::of(&Fault::from(error)))?;
+        }
+
+        let mut replicas = vec![(image.manifest.clone(), secured)];
+        replicas.extend(tracked.secured.take());
+        self.record_holders(&replicas).await.map_err(|fault| Failure::of(&fault))?;
         task.image = image.manifest.to_string();
 
         Ok(())
@@ -249,8 +282,8 @@ impl Api {
     }
 }
 
-async fn forward_input(mut inputs: Streaming<v1::TaskInput>, peer: mpsc::Sender<v1::TaskInput>) {
-    while let Ok(Some(message)) = inputs.message().await {
+async fn forward_input(mut inputs: Inputs, peer: mpsc::Sender<v1::TaskInput>) {
+    while let Some(Ok(message)) = inputs.next().await {
         if peer.send(message).await.is_err() {
             return;
         }

@@ -38,6 +38,11 @@ pub fn content_hash(image: &Digest, spec: &AppSpec) -> String {
     if spec.images.len() == 1 {
         spec.images.clear();
     }
+
+    // A source differs in its file times even if it gives the same image, and either serves a rebuild.
+    if let Some(provenance) = &mut spec.provenance {
+        (provenance.source, provenance.source_bytes, provenance.rebuilt_from) = (None, 0, None);
+    }
     hasher.update(&spec.encode_to_vec());
     hasher.finalize().to_hex().to_string()
 }
@@ -185,6 +190,7 @@ impl Api {
             let processes = resolved.spec.processes.values_mut();
             processes.for_each(|process| process.placement.pins_default_reschedule = false);
         }
+        resolved.spec.provenance.clone_from(&record.provenance);
         resolved.spec.deploy.auto_revert |= request.always_revert;
         if resolved.spec.routes.iter().any(|route| route.options.ask.is_some()) {
             // An older server would read it as a route for every host.

@@ -1,7 +1,7 @@
 //! Refuses the deploy of a slow build once the app has been given newer code.
 //!
-//! Code is as old as the start of the build that it came from, or else as its deploy. Changes of config or
-//! restarts bring no code, and so do not count.
+//! Code is as old as the start of the build that it came from, or else as its deploy. Changes of config,
+//! restarts and rebuilds on a newer stack bring no code, and so do not count.
 
 use crate::Fault;
 use nodectl_model::ClusterState;
@@ -34,8 +34,10 @@ pub(super) fn check(state: &ClusterState, app: &AppKey, image: &Digest) -> Resul
         })
     });
     let deploys = state.deployments_of(app).filter_map(|deployment| {
+        let release = state.release(app, deployment.release)?;
+        let original = release.spec.provenance.as_ref().and_then(|it| it.rebuilt_from.as_ref());
         Some(Deploy {
-            image: state.release(app, deployment.release)?.image.as_str(),
+            image: original.unwrap_or(&release.image).as_str(),
             started_at_ms: deployment.started_at.unix_ms,
             release: deployment.release.0,
             has_failed: !matches!(deployment.status, DeploymentStatus::Running | DeploymentStatus::Done),

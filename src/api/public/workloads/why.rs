@@ -19,6 +19,7 @@ impl Api {
         lines.extend(crate::public::jobs::explain(&view.state, &subject, self.store.now()));
         if let Subject::App(key) = &subject {
             lines.extend(view.state.app(key).into_iter().flat_map(|app| view.state.explain_network(app)));
+            lines.extend(view.state.app(key).into_iter().flat_map(|app| view.state.explain_stacks(app)));
         }
         lines.extend(self.explain_autoscaling(&view.state, &subject));
         lines.extend(crate::public::backups::explain(&view.state, &subject, self.store.now()));

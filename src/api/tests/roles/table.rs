@@ -40,6 +40,9 @@ const ALLOWED: &[(&str, &str)] = &[
     ("deployer app owner", "GitDeploys/Deploy Repositories/ConnectApp Repositories/DisconnectApp"),
     ("viewer deployer app owner", "Repositories/List Previews/List"),
     ("deployer owner", "Previews/Create Previews/Approve Previews/Remove"),
+    ("viewer deployer app owner", "Stacks/List"),
+    ("deployer app owner", "Stacks/Rebuild"),
+    ("owner", "Stacks/Get Stacks/Set Stacks/Build Stacks/Remove"),
     ("viewer deployer app owner", "Edits/ListDomains"),
     (
         "deployer app owner",
