@@ -292,6 +292,14 @@ pub enum Verb {
         after_help = "Examples:\n  nodectl build . -t shop:1.4\n  nodectl build --target test --build-arg DEBUG=1"
     )]
     Build(super::commands::images::build::BuildArguments),
+    /// Manage stacks, the base images that apps are built on
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  nodectl stack create base --base debian:12 --script provision.sh\n  \
+        nodectl stack build base     run the script again on a fresh base\n  \
+        nodectl stack rebuild        rebuild the apps on outdated stacks"
+    )]
+    Stack(super::commands::images::stack::StackVerb),
     /// Set the number of instances of a process
     #[command(
         long_about = "Set the number of instances of a process. The count persists across deploys until \

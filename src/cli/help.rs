@@ -42,7 +42,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         ],
     ),
     ("Networking", &["domain", "route", "address", "dns", "cert", "ingress", "network"]),
-    ("Images", &["build", "image", "registry"]),
+    ("Images", &["build", "stack", "image", "registry"]),
     (
         "Manage the cluster",
         &[

@@ -326,6 +326,7 @@ async fn run(verb: Verb, client: client::Client) -> anyhow::Result<ExitCode> {
         Verb::Alert(args) => return commands::monitoring::alert::run(args, client).await,
         Verb::Dashboard(args) => return commands::monitoring::dashboard::run(args, client).await,
         Verb::Build(args) => commands::images::build::run(args, client).await?,
+        Verb::Stack(verb) => return Box::pin(commands::images::stack::run(verb, client)).await,
         Verb::Abort(args) => commands::apps::lifecycle::abort(args, client).await?,
         Verb::Promote(args) => commands::apps::lifecycle::promote(args, client).await?,
         Verb::Pause(args) => commands::apps::lifecycle::pause(args, client).await?,

@@ -232,7 +232,7 @@ pub(crate) async fn finish(
     })
 }
 
-async fn copy_output(
+pub(crate) async fn copy_output(
     mut events: Streaming<v1::TaskEvent>,
     stdout: &mut impl io::Write,
     convert: fn(&[u8]) -> Vec<u8>,

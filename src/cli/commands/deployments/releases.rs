@@ -90,6 +90,8 @@ struct Release {
     image_digest: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     revision: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    stacks: String,
     created_at: String,
     created_by: String,
     changes: Vec<String>,
@@ -105,6 +107,7 @@ impl Release {
             hash: view.hash.clone(),
             image: view.image_name.clone(),
             revision: view.revision.clone(),
+            stacks: view.stacks.clone(),
             image_digest: view.image_digest.clone(),
             created_at: units::rfc3339(view.created_at_ms),
             created_by: view.created_by.clone(),
@@ -130,7 +133,8 @@ pub async fn list(args: ReleasesArguments, client: Client) -> anyhow::Result<()>
         return out.json(&Releases { app: reply.app, releases });
     }
 
-    let mut table = Table::new(&["RELEASE", "STATE", "HASH", "IMAGE", "DIGEST", "BY", "AGE", "CHANGES"]);
+    let mut table =
+        Table::new(&["RELEASE", "STATE", "HASH", "IMAGE", "STACK", "DIGEST", "BY", "AGE", "CHANGES"]);
     // On a terminal, the changes need the width that the hashes would take. Empty columns are left out.
     let short = |hash: &str| if out.is_terminal { String::new() } else { short(hash).to_owned() };
     for view in &reply.releases {
@@ -145,6 +149,7 @@ pub async fn list(args: ReleasesArguments, client: Client) -> anyhow::Result<()>
                         .into()
                 }
             },
+            view.stacks.clone().into(),
             short(view.image_digest.trim_start_matches("sha256:")).into(),
             view.created_by.clone().into(),
             units::age(view.created_at_ms).into(),

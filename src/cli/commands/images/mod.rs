@@ -5,3 +5,4 @@ pub(crate) mod git;
 pub(crate) mod image;
 pub(crate) mod image_transfer;
 pub(crate) mod registry;
+pub(crate) mod stack;
