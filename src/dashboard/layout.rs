@@ -6,9 +6,10 @@ use maud::{DOCTYPE, Markup, html};
 use nodectl_proto::v1::TenantRole;
 use std::collections::BTreeSet;
 
-const NAVIGATION: [(&str, &str); 11] = [
+const NAVIGATION: [(&str, &str); 12] = [
     ("", "Overview"),
     ("apps", "Apps"),
+    ("stacks", "Stacks"),
     ("databases", "Databases"),
     ("volumes", "Volumes"),
     ("dependencies", "Dependencies"),

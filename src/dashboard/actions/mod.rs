@@ -9,6 +9,7 @@ mod dialogs;
 mod edits;
 mod jobs;
 mod repository;
+mod stacks;
 mod tenants;
 mod volumes;
 
@@ -35,6 +36,8 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Response<Bod
         edits::open_dialog(action, context).await
     } else if dependencies::ACTIONS.contains(&action) {
         dependencies::open_dialog(action, context)
+    } else if stacks::ACTIONS.contains(&action) {
+        Box::pin(stacks::open_dialog(action, context)).await
     } else if volumes::ACTIONS.contains(&action) {
         volumes::open_dialog(action, context).await
     } else {
@@ -64,6 +67,7 @@ pub(super) async fn perform(action: &str, context: &Context) -> Response<Body> {
         _ if dependencies::ACTIONS.contains(&action) => {
             Box::pin(dependencies::perform(action, context)).await
         }
+        _ if stacks::ACTIONS.contains(&action) => Box::pin(stacks::perform(action, context)).await,
         _ if volumes::ACTIONS.contains(&action) => Box::pin(volumes::perform(action, context)).await,
         _ if tenants::ACTIONS.contains(&action) => tenants::perform(action, context).await,
         _ => call(action, context).await.map(Outcome::Done),

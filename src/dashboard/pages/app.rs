@@ -99,6 +99,7 @@ async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> 
             }
         } },
         super::databases::notice(context, app).await,
+        Box::pin(super::stacks::notice(context, status)).await,
         super::alerts::summary(context, app).await,
         rollout::render(context, status).await,
         super::usage::charts(context, app).await,

@@ -20,6 +20,7 @@ mod rollout;
 mod routes;
 mod settings;
 mod shell;
+mod stacks;
 mod tasks;
 mod tenants;
 mod topology;
@@ -99,6 +100,7 @@ pub(super) async fn render(context: &Context) -> Page {
         ("apps", "") => apps::render(context).await,
         ("apps", target) => app::render(context, target).await,
         ("new", "") => new_app::render(context).await,
+        ("stacks", "") => Box::pin(stacks::render(context)).await,
         ("tasks", id) => tasks::render(context, id).await,
         ("nodes" | "zones", _) if !context.identity().is_administrator => {
             Page::forbidden("Only cluster administrators see nodes.")

@@ -21,7 +21,7 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
             td { (widgets::time(release.created_at_ms)) }
             td { (release.created_by) }
             td class="wrap" { (release.changes.join(", ")) }
-            td class="wrap" { code { (release.image_name) } }
+            td class="wrap" { code { (release.image_name) } @if !release.stacks.is_empty() { " on " (release.stacks) } }
             td { code title=(release.revision) { (format!("{:.12}", release.revision)) } }
             td class="wrap dim" { (widgets::prose(&release.message)) }
             td class="end" {
