@@ -1,5 +1,7 @@
 //! Builds from Dockerfiles, buildpacks and repositories, on a real node.
 
+mod stacks;
+
 use crate::harness::*;
 use crate::image;
 use std::fs;
