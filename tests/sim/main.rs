@@ -28,6 +28,7 @@ mod operator;
 mod planted;
 mod rng;
 mod run;
+mod scale;
 mod server;
 mod setup;
 mod trace;
