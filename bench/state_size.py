@@ -1,0 +1,85 @@
+#!/usr/bin/env python3
+"""Deploys one app again and again on one node, and reports how its state, disk and memory grow.
+
+Each deploy changes a variable, replaces the instance, and must then be served. The state's size is that of
+`nodectl backup`. It includes the audit log, which grows until it has 10,000 entries, so the default run is longer
+than that. Debian: busybox-static iproute2.
+"""
+
+import argparse
+import http.client
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+import common
+
+COMMAND = ("sh", "-c", "echo $VERSION >/www/index.html; trap exit TERM; httpd -p 8080 -h /www; sleep 9999 & wait")
+MANIFEST = """app = "shop"
+image = "shop:1"
+env = {{ VERSION = "{version}" }}
+[process.web]
+port = 8080
+"""
+SAMPLES = 12
+
+
+class Sample(NamedTuple):
+    deploys: int
+    state_kb: float
+    audit_entries: int
+    disk_mb: float
+    memory_mb: float
+
+
+def served_version() -> int:
+    connection = http.client.HTTPConnection("127.0.0.1", 8080, timeout=30)
+    connection.request("GET", "/", headers={"Host": "shop.localhost"})
+    body = connection.getresponse().read()
+    connection.close()
+    return int(body)
+
+
+def memory_mb(pid: int) -> float:
+    fields = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    return sum(int(fields[name].split()[0]) for name in ("RssAnon", "RssShmem")) * 1024 / 1e6
+
+
+def measure(nodectl: Callable[..., str], deploys: int, pid: int, data: Path) -> Sample:
+    memory = memory_mb(pid)
+    backup = data.parent / "backup"
+    nodectl("backup", "--force", str(backup))
+    audit = json.loads(nodectl("audit", "verify", "-o", "json"))
+    entries = sum(log["entries"] for log in audit["logs"])
+    disk = int(common.run("du", "--summarize", "--one-file-system", "--block-size=1", str(data)).split()[0])
+    return Sample(deploys, backup.stat().st_size / 1e3, entries, disk / 1e6, memory)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--deploys", type=int, default=12_000)
+    args = parser.parse_args()
+    common.own_network()
+    common.need("busybox")
+
+    print(common.machine())
+    print("deploys  state kB  audit entries  data directory MB  node memory MB")
+    with common.nodectl() as (nodectl, process, data):
+        root = Path(data).parent
+        nodectl("image", "load", common.busybox_archive(f"{root}/image.tar", command=COMMAND))
+        manifest = root / "nodectl.toml"
+
+        for version in range(1, args.deploys + 1):
+            manifest.write_text(MANIFEST.format(version=version))
+            nodectl("deploy", "-f", str(manifest))
+            if (served := served_version()) != version:
+                raise SystemExit(f"deploy {version} is served as {served}")
+
+            if version % max(args.deploys // SAMPLES, 1) == 0:
+                sample = measure(nodectl, version, process.pid, Path(data))
+                print("{:7}  {:8.0f}  {:13}  {:17.1f}  {:14.1f}".format(*sample), flush=True)
+
+
+if __name__ == "__main__":
+    main()
