@@ -149,6 +149,7 @@ uninstall_keeps_only_the_data() {
 purge_keeps_only_the_data() {
     cp /usr/bin/nodectl copy
     dpkg --purge nodectl
+    hash -r
     expect_clean_host
     test -e "$data/node.toml"
 
