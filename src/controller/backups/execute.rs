@@ -52,6 +52,11 @@ impl Backups {
             Work::Prune(ids) => {
                 Request::Prune(v1::PruneJob { repository, forget: ids.clone(), ..Default::default() })
             }
+            Work::PruneOrphan(path, ids) => Request::Prune(v1::PruneJob {
+                repository: path.clone(),
+                forget: ids.clone(),
+                ..Default::default()
+            }),
             Work::Restore(replacements) => return self.restore(state, access, job, replacements).await,
             Work::BackUp if job.subjects == [Subject::Cluster] => {
                 let template = access.job(Request::CheckStore(v1::CheckStoreJob {}));

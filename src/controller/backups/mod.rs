@@ -11,6 +11,7 @@
 mod access;
 mod execute;
 pub mod operation;
+mod orphans;
 mod plan;
 mod record;
 pub mod restore;

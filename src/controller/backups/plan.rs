@@ -43,6 +43,8 @@ pub(super) enum Work {
     Verify,
     /// Deletes the backups with these ids.
     Prune(Vec<String>),
+    /// The same for the repository of a removed tenant, which has only a path.
+    PruneOrphan(String, Vec<String>),
     Restore(Vec<Replacement>),
 }
 
@@ -53,7 +55,7 @@ impl Work {
             Work::List => "list",
             Work::BackUp => "backup",
             Work::Verify => "verify",
-            Work::Prune(_) => "prune",
+            Work::Prune(_) | Work::PruneOrphan(..) => "prune",
             Work::Restore(_) => "restore",
         }
     }
@@ -98,6 +100,7 @@ pub(super) fn plan(state: &ClusterState, running: &[Job], now_ms: u64) -> Vec<Jo
     planner.back_up(&all);
     others.into_iter().for_each(|operation| planner.request(operation));
     all.iter().for_each(|series| planner.prune(series));
+    planner.prune_orphan();
 
     planner.jobs.split_off(running.len())
 }
@@ -230,6 +233,16 @@ impl Planner<'_> {
             && self.now_ms < record.created_at.unix_ms + SETTLING_MS
             && self.state.user_of(record).is_some_and(|user| !user.is_ready());
         next_ms <= self.now_ms && !series.is_lost && !is_settling
+    }
+
+    /// One at a time, since they have no subjects to keep two jobs apart.
+    fn prune_orphan(&mut self) {
+        if self.jobs.iter().any(|job| matches!(job.work, Work::PruneOrphan(..))) {
+            return;
+        }
+        if let Some((path, ids)) = super::orphans::due(self.state, &self.store, self.now_ms).pop() {
+            self.start(Work::PruneOrphan(path, ids), Vec::new(), None);
+        }
     }
 
     fn prune(&mut self, series: &Series) {

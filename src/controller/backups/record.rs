@@ -76,6 +76,10 @@ pub(super) fn finish(state: &ClusterState, job: &Job, outcome: &Outcome, now_ms:
 
     match &job.work {
         Work::Discover => ending.discovered(outcome),
+        Work::PruneOrphan(path, ids) => {
+            ending.decision.changes =
+                super::orphans::finish(state, job, (path.as_str(), ids.as_slice()), outcome, now_ms);
+        }
         Work::Restore(replacements) => {
             for replacement in replacements.iter().filter(|_| outcome.is_err()) {
                 let message = format!("restore of {} failed: {}", replacement.target, ending.summary.error);
@@ -358,7 +362,7 @@ pub(super) fn clean_up(state: &ClusterState, running: &[Job], now_ms: u64) -> De
             return decision;
         }
         let Some(subject) = state.repository_subject(path) else {
-            decision.changes.extend(state.repository_removal(path));
+            decision.changes.extend(super::orphans::clean_up(state, &store, path, now_ms));
             continue;
         };
         if running.iter().any(|job| job.subjects.contains(&subject)) {

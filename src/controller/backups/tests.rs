@@ -111,6 +111,10 @@ impl Cluster {
         }
 
         let mut reply = v1::BackupJobReply::default();
+        if let Work::PruneOrphan(_, ids) = &job.work {
+            reply.snapshots =
+                self.snapshots.values().flatten().filter(|it| !ids.contains(&it.id)).cloned().collect();
+        }
         for subject in &job.subjects {
             let stored = self.snapshots.entry(subject.clone()).or_default();
             if let Work::Prune(ids) = &job.work {
@@ -378,4 +382,29 @@ fn a_restore_that_would_leave_the_instance_without_a_place_is_refused() {
     cluster.act(Action::SetNodeMode { node, cordoned, draining, drain_deadline: None, drain_parallel: None });
 
     assert!(cluster.plan_restore("data").unwrap_err().contains("cordoned"));
+}
+
+#[test]
+fn a_removed_tenants_last_backup_expires_after_one_more_retention() {
+    let mut cluster = Cluster::new("");
+    cluster.work();
+    let (path, state) = ("volumes/gone.1/shop/data.1", &cluster.world.state);
+    let backups = [nodectl_model::backup::Backup { id: "a".into(), expires_at_ms: 1, ..Default::default() }];
+    let mut changes = state.catalogue_changes(path, &backups);
+    changes.push(
+        nodectl_model::backup::Repository { count: 1, ..state.repository_at(&cluster.store, path) }.write(),
+    );
+    cluster.act(Action::ChangeSettings(changes));
+    assert!(cluster.work().is_empty());
+
+    cluster.world.advance(Duration::from_millis(cluster.store.retention_ms) - DAY);
+    assert!(cluster.work().is_empty());
+
+    cluster.world.advance(DAY);
+    cluster.is_broken = true;
+    assert_eq!(cluster.work(), ["prune"]);
+    cluster.world.advance(DAY);
+    cluster.is_broken = false;
+    assert_eq!(cluster.work(), ["prune"]);
+    assert_eq!(cluster.world.state.repository_paths().count(), 0);
 }
