@@ -54,6 +54,8 @@ mod tests;
 pub mod uptests;
 pub mod usage;
 pub mod vault;
+#[doc(hidden)]
+pub mod volume_sizes;
 mod waits;
 
 #[doc(hidden)]

@@ -19,6 +19,7 @@ use crate::store::scheduling::RaftStore;
 use crate::uptests::{self, Tester};
 use crate::usage::History;
 use crate::vault::Vault;
+use crate::volume_sizes::{self, VolumeMeter};
 use crate::{acme, alert, autoscale, dns, rebalance, rewind};
 use nodectl_base::background::{Policy, Tasks};
 use nodectl_model::cluster::features::{LEVEL_2, LEVEL_3};
@@ -157,6 +158,13 @@ pub fn spawn_drill_loop(tasks: &mut Tasks, store: Arc<dyn Store>, driller: Arc<d
     let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_3);
     let start = move |_| drills::run(store.clone(), driller.clone());
     spawn_while_leader(tasks, "drills", Policy::Essential, leader, start);
+}
+
+/// Starts the loop that measures volumes for quotas.
+pub fn spawn_volume_size_loop(tasks: &mut Tasks, store: Arc<dyn Store>, meter: Arc<dyn VolumeMeter>) {
+    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_3);
+    let start = move |_| volume_sizes::run(store.clone(), meter.clone());
+    spawn_while_leader(tasks, "volume sizes", Policy::Essential, leader, start);
 }
 
 /// Starts the loop that follows connected repositories. `api` supplies it, because it deploys as a client.

@@ -10,6 +10,8 @@ mod error;
 pub mod manifest;
 pub mod retention;
 pub mod route;
+#[doc(hidden)]
+pub mod usage;
 
 pub use digest::OciDigest;
 pub use error::{Code, Error};

@@ -1,5 +1,6 @@
 //! The images that count against a tenant's quota: those with a name, and those that lost their name while
 //! an app's current release has them. Older releases count for nothing, so a rollback is never refused.
+//! The tenant's stacks count too.
 
 use super::reservation::Reservation;
 use crate::ClusterState;
@@ -20,9 +21,10 @@ struct Unnamed {
 }
 
 impl ImageRecord {
-    /// The sizes of other platforms' variants are not recorded, so each counts like this one.
+    /// With its kept source. The sizes of other platforms' variants are not recorded, so each counts like this one.
     fn counted_bytes(&self) -> u64 {
-        self.size_bytes.saturating_mul(self.all_images().count() as u64)
+        let source_bytes = self.provenance.as_ref().map_or(0, |provenance| provenance.source_bytes);
+        self.size_bytes.saturating_mul(self.variants.images.len() as u64 + 1).saturating_add(source_bytes)
     }
 }
 
@@ -30,7 +32,9 @@ impl ImageRecord {
 impl ClusterState {
     /// The bytes of the tenant's images. With `replaced`, the image that has or had that name is left out.
     pub fn image_usage(&self, tenant: &TenantName, replaced: Option<&str>) -> u64 {
-        self.counted_images(tenant, replaced).into_values().fold(0, u64::saturating_add)
+        self.counted_images(tenant, replaced)
+            .into_values()
+            .fold(self.stack_bytes(tenant), u64::saturating_add)
     }
 
     /// The tenant's image names in order, without visiting other tenants.

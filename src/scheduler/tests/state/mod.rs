@@ -15,5 +15,7 @@ mod projects;
 mod reverts;
 mod rewinds;
 mod secrets;
+mod self_service;
+mod storage_quotas;
 mod tenants;
 mod uptests;

@@ -15,15 +15,15 @@ use nodectl_model::tenant::quota::Quota;
 use nodectl_model::tenant::rights::{Grant, Role};
 use std::sync::Arc;
 
-type Outcome = Result<Reply, Rejection>;
+pub(super) type Outcome = Result<Reply, Rejection>;
 
-const MB: u64 = 1_000_000;
+pub(super) const MB: u64 = 1_000_000;
 
-fn name(tenant: &str) -> TenantName {
+pub(super) fn name(tenant: &str) -> TenantName {
     TenantName::new(tenant).unwrap()
 }
 
-fn app(app: &str) -> AppKey {
+pub(super) fn app(app: &str) -> AppKey {
     AppKey { tenant: name("billing"), app: AppName::new(app).unwrap() }
 }
 
@@ -44,19 +44,19 @@ fn memory(megabytes: u64) -> Quota {
 }
 
 #[track_caller]
-fn assert_refused(outcome: Outcome, reason: &str) {
+pub(super) fn assert_refused(outcome: Outcome, reason: &str) {
     let error = outcome.expect_err(reason).to_string();
     assert!(error.contains(reason), "{error}");
 }
 
 /// Three nodes in two zones, and the tenants `billing` and `billing-eu`.
-struct Cluster(World);
+pub(super) struct Cluster(pub World);
 
 impl Cluster {
     fn new(quota: Quota) -> Self {
         let mut cluster = Self(World::new());
         for (node, zone) in [("one", "a"), ("two", "a"), ("three", "b")] {
-            let capacity = Resources { cpu_milli: 8000, memory_bytes: 64 << 30, disk_bytes: 0 };
+            let capacity = Resources { cpu_milli: 8000, memory_bytes: 64 << 30, disk_bytes: 1 << 40 };
             cluster.0.add_node(node, zone, capacity);
         }
         cluster.act(Action::RaiseFeatureLevel { level: 2 }).unwrap();
@@ -65,8 +65,14 @@ impl Cluster {
         cluster
     }
 
+    pub(super) fn at_level_3(quota: Quota) -> Self {
+        let mut cluster = Self::new(quota);
+        cluster.0.state.feature_level = 3;
+        cluster
+    }
+
     /// Also checks that a refused command changes nothing.
-    fn act(&mut self, action: Action) -> Outcome {
+    pub(super) fn act(&mut self, action: Action) -> Outcome {
         let mut before = self.0.state.clone();
         let outcome = self.0.act(action).into_result();
         before.index = self.0.state.index;
@@ -74,16 +80,16 @@ impl Cluster {
         outcome
     }
 
-    fn change(&mut self, change: TenantChange) -> Outcome {
+    pub(super) fn change(&mut self, change: TenantChange) -> Outcome {
         self.act(Action::ChangeTenant(change))
     }
 
-    fn set_quota(&mut self, quota: Quota) {
+    pub(super) fn set_quota(&mut self, quota: Quota) {
         self.change(TenantChange::SetQuota { tenant: name("billing"), quota }).unwrap();
     }
 
     /// Starts to deploy a web process with these further manifest lines.
-    fn start_deploy(&mut self, key: &str, lines: &str) -> Outcome {
+    pub(super) fn start_deploy(&mut self, key: &str, lines: &str) -> Outcome {
         let text = format!("app = '{key}'\n[process.web]\nport = 80\n{lines}");
         self.act(Action::Deploy {
             app: app(key),
@@ -97,11 +103,11 @@ impl Cluster {
         })
     }
 
-    fn deploy(&mut self, key: &str, lines: &str) -> Outcome {
+    pub(super) fn deploy(&mut self, key: &str, lines: &str) -> Outcome {
         self.start_deploy(key, lines).inspect(|_| self.settle())
     }
 
-    fn settle(&mut self) {
+    pub(super) fn settle(&mut self) {
         for _ in 0..30 {
             let plan = crate::plan(&self.0.state, None, self.0.now);
             self.0.apply(&plan);
@@ -110,7 +116,7 @@ impl Cluster {
         }
     }
 
-    fn scale(&mut self, key: &str, count: u32) -> Outcome {
+    pub(super) fn scale(&mut self, key: &str, count: u32) -> Outcome {
         self.act(Action::Scale { app: app(key), counts: [(web(), count)].into() })
     }
 
@@ -168,7 +174,7 @@ impl Cluster {
     }
 }
 
-fn set_image() -> Action {
+pub(super) fn set_image() -> Action {
     let image = ImageRecord {
         digest: digest(),
         size_bytes: 1,
