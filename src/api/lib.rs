@@ -158,6 +158,7 @@ impl Api {
         leader::spawn_address_loop(tasks, self.store.clone(), Arc::new(self.clone()));
         leader::spawn_database_loop(tasks, self.store.clone(), Arc::new(self.clone()));
         leader::spawn_drill_loop(tasks, self.store.clone(), Arc::new(self.clone()));
+        leader::spawn_volume_size_loop(tasks, self.store.clone(), Arc::new(self.clone()));
         leader::spawn_uptest_loop(tasks, self.store.clone(), Arc::new(self.clone()));
     }
 
@@ -303,6 +304,7 @@ pub fn supervised_routes(
         .add_service(bounded!(v1::usage_server::UsageServer<Api>))
         .add_service(bounded!(v1::alerts_server::AlertsServer<Api>))
         .add_service(bounded!(v1::tenants_server::TenantsServer<Api>))
+        .add_service(bounded!(v1::self_service_server::SelfServiceServer<Api>))
         .add_service(bounded!(v1::sign_in_server::SignInServer<Api>))
         .add_service(bounded!(v1::audit_server::AuditServer<Api>))
         .add_service(bounded!(v1::audit_chain_server::AuditChainServer<Api>))
@@ -398,6 +400,7 @@ const PUBLIC_SERVICES: &[&str] = &[
     "nodectl.v1.Usage",
     "nodectl.v1.Alerts",
     "nodectl.v1.Tenants",
+    "nodectl.v1.SelfService",
     "nodectl.v1.SignIn",
     "nodectl.v1.Audit",
     "nodectl.v1.AuditChain",

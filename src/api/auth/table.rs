@@ -118,8 +118,8 @@ const PUBLIC: &[(&str, Rules)] = &[
     ]),
     ("Alerts", &[
         ("List", VIEW_APP), ("Silence", OPERATE_APP), ("Unsilence", OPERATE_APP),
-        ("ListReceivers", VIEW_CLUSTER), ("SetReceiver", ADMINISTER), ("RemoveReceiver", ADMINISTER),
-        ("TestReceiver", ADMINISTER),
+        ("ListReceivers", VIEW_ACCESS), ("SetReceiver", MANAGE_TENANT), ("RemoveReceiver", MANAGE_TENANT),
+        ("TestReceiver", MANAGE_TENANT),
     ]),
     ("Tokens", &[
         ("Create", MANAGE_TENANT), ("Revoke", MANAGE_TENANT), ("List", VIEW_ACCESS),
@@ -148,6 +148,7 @@ const PUBLIC: &[(&str, Rules)] = &[
         ("Upload", ADMINISTER), ("Stage", ADMINISTER), ("Activate", ADMINISTER), ("Status", VIEW_CLUSTER),
     ]),
     ("Tenants", tenants::RULES),
+    ("SelfService", tenants::self_service::RULES),
     ("SignIn", crate::public::sign_in::RULES),
     ("Network", network::RULES),
     ("Dependencies", crate::public::dependencies::RULES),

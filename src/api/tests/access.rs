@@ -32,7 +32,7 @@ fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
         "Access" if method == "Renew" => {
             [CallerKind::Operator, CallerKind::Server, CallerKind::Worker, CallerKind::Expired].into()
         }
-        "VolumeLifecycle" => operators,
+        "VolumeLifecycle" | "SelfService" => operators,
         "Access" | "JoinPreview" => [CallerKind::Stranger].into(),
         "Tenants" | "SignIn" | "Audit" | "AuditChain" | "Network" => operators,
         "GitDeploys" | "Repositories" | "Previews" => operators,

@@ -78,6 +78,7 @@ async fn reflection_lists_the_public_services_and_their_files_in_both_versions()
                     "nodectl.v1.Repositories",
                     "nodectl.v1.Routing",
                     "nodectl.v1.Secrets",
+                    "nodectl.v1.SelfService",
                     "nodectl.v1.SignIn",
                     "nodectl.v1.SshKeys",
                     "nodectl.v1.Stacks",

@@ -9,6 +9,7 @@
 //! it. A new leader therefore sends everything that is unconfirmed, at worst a second time. Only
 //! timers and retry counters are in memory. `rules`, `lifecycle`, `outbox` and `message` are pure.
 
+pub mod destination;
 mod lifecycle;
 mod message;
 mod outbox;
@@ -23,7 +24,7 @@ mod tests;
 pub(crate) use quorum::watch as watch_quorum;
 pub use rules::{RECEIVER_FAILING, fix, rule_names};
 pub(crate) use send::readable;
-pub use send::send_test;
+pub use send::{BLOCKED, is_blocked, send_test};
 
 use crate::usage::History;
 use crate::vault::Vault;

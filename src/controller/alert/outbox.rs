@@ -201,8 +201,10 @@ impl Outbox {
 
     fn due(&self, records: &Records, name: &str, receiver: &Receiver, now: Timestamp) -> Vec<Item> {
         let is_audible = |alert: &Alert| alert.is_firing() && !records.is_silenced(alert, now.unix_ms);
+        // An outage names nodes and other tenants' apps, so a tenant gets the alerts that it covers instead.
+        let sees_outages = receiver.owner.is_none();
         let mut outages: BTreeMap<&str, Affected<'_>> = BTreeMap::new();
-        for alert in records.alerts.values() {
+        for alert in records.alerts.values().filter(|_| sees_outages) {
             if let (Some(cause), Some(key)) = (&alert.covered_by, &alert.app)
                 && receiver.selects(name, alert)
                 && is_audible(alert)
@@ -216,7 +218,7 @@ impl Outbox {
             let affected =
                 outages.remove(alert.id.as_str()).filter(|_| alert.is_firing()).unwrap_or_default();
             let is_due = if alert.is_firing() {
-                alert.covered_by.is_none()
+                (alert.covered_by.is_none() || !sees_outages)
                     && (receiver.selects(name, alert) || !affected.is_empty())
                     && now.unix_ms >= next_notification_ms(alert, &affected, name, receiver)
                     && is_audible(alert)
@@ -229,7 +231,7 @@ impl Outbox {
             })
         };
 
-        records.alerts.values().filter_map(item).collect()
+        records.alerts.values().filter(|alert| receiver.may_see(alert)).filter_map(item).collect()
     }
 }
 

@@ -8,6 +8,7 @@ use data_encoding::BASE64;
 use lettre::message::Mailbox;
 use nodectl_model::app::alert::parse_team;
 use nodectl_model::app::secret::SecretValue;
+use nodectl_model::ids::TenantName;
 use percent_encoding::percent_decode_str;
 use reqwest::Url;
 use rustls::pki_types::CertificateDer;
@@ -53,6 +54,24 @@ pub enum SmtpTls {
     Plain,
 }
 
+impl SmtpTls {
+    pub(super) fn default_port(self) -> u16 {
+        match self {
+            SmtpTls::Starttls => 587,
+            SmtpTls::Tls => 465,
+            SmtpTls::Plain => 25,
+        }
+    }
+}
+
+/// The tenant that a receiver belongs to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Owner {
+    pub tenant: TenantName,
+    /// Older alerts belong to a removed tenant of the same name.
+    pub created_ms: u64,
+}
+
 /// The settings that are stored in the clear.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -60,6 +79,9 @@ pub struct Receiver {
     /// The version of its setting.
     #[serde(skip)]
     pub version: u64,
+    /// From the key of its setting. `None` for a receiver of the cluster.
+    #[serde(skip)]
+    pub owner: Option<Owner>,
     pub kind: Kind,
     /// Empty selects every team.
     pub teams: Vec<String>,
@@ -77,9 +99,17 @@ impl Receiver {
         self.kind != Kind::Heartbeat
     }
 
+    /// Whether the alert is of the receiver's tenant, if it has one.
+    pub fn may_see(&self, alert: &Alert) -> bool {
+        self.owner.as_ref().is_none_or(|owner| {
+            alert.tenant() == Some(owner.tenant.as_str()) && alert.started_ms >= owner.created_ms
+        })
+    }
+
     /// Whether the receiver called `name` takes this alert.
     pub fn selects(&self, name: &str, alert: &Alert) -> bool {
         self.takes_alerts()
+            && self.may_see(alert)
             && (self.teams.is_empty() || self.teams.contains(&alert.team))
             && (alert.is_critical || !self.critical_only)
             && (alert.rule != RECEIVER_FAILING || alert.subject != name)

@@ -1,10 +1,12 @@
 //! Alerts and silences as they are stored in the cluster's settings, and a parsed view of them.
 
-use super::receiver::Receiver;
+use super::receiver::{Owner, Receiver};
+use super::rules::RECEIVER_FAILING;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::{Setting, SettingChange};
 use nodectl_model::event::{EventKind, Notice};
 use nodectl_model::ids::{AppKey, TenantName};
+use nodectl_model::tenant::self_service::ALERT_RECEIVERS;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,6 +20,11 @@ pub const RECEIVERS: &str = "alert/receiver/";
 const CLUSTER_TEAM: &str = "cluster";
 const SUMMARY_BYTES_MAX: usize = 400;
 const DETAILS_BYTES_MAX: usize = 2000;
+
+/// The setting of a receiver. The name of a tenant's receiver is `TENANT/NAME`.
+pub fn receiver_key(name: &str) -> String {
+    format!("{}{name}", if name.contains('/') { ALERT_RECEIVERS } else { RECEIVERS })
+}
 
 /// The latest occurrence of one rule for one subject.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,15 +73,19 @@ pub struct Delivery {
 
 impl Alert {
     pub fn new(rule: &str, app: Option<&AppKey>, subject: &str, summary: &str) -> Self {
-        Self {
+        let mut alert = Self {
             id: Self::id_of(rule, app, subject),
             rule: rule.to_owned(),
             app: app.cloned(),
             subject: subject.to_owned(),
             summary: plain_text(summary, SUMMARY_BYTES_MAX).replace('\n', " "),
-            team: if app.is_none() { CLUSTER_TEAM.to_owned() } else { String::new() },
             ..Self::default()
+        };
+
+        if alert.tenant().is_none() {
+            alert.team = CLUSTER_TEAM.to_owned();
         }
+        alert
     }
 
     pub fn id_of(rule: &str, app: Option<&AppKey>, subject: &str) -> String {
@@ -92,6 +103,15 @@ impl Alert {
 
     pub fn is_firing(&self) -> bool {
         self.resolved_ms.is_none()
+    }
+
+    /// The tenant of its app or of its failing receiver. `None` for an alert about the cluster.
+    pub fn tenant(&self) -> Option<&str> {
+        match &self.app {
+            Some(key) => Some(key.tenant.as_str()),
+            None if self.rule == RECEIVER_FAILING => self.subject.split_once('/').map(|(tenant, _)| tenant),
+            None => None,
+        }
     }
 
     /// The tenant of its app, unless that is the default one.
@@ -153,8 +173,7 @@ impl Silence {
             "" => self.app.is_none() || self.app == alert.app,
             subject => subject == alert.subject && self.app == alert.app,
         };
-        let tenant = alert.app.as_ref().map(|key| &key.tenant);
-        let is_tenant = self.tenant.is_none() || self.tenant.as_ref() == tenant;
+        let is_tenant = self.tenant.as_ref().is_none_or(|tenant| alert.tenant() == Some(tenant.as_str()));
         is_tenant && is_subject && (self.rule.is_empty() || self.rule == alert.rule)
     }
 
@@ -210,6 +229,11 @@ impl Records {
             Some((name.to_owned(), Receiver { version: setting.version, ..receiver }))
         };
         self.receivers = state.settings_under(RECEIVERS).filter_map(receiver).collect();
+        self.receivers.extend(
+            state.settings_under(ALERT_RECEIVERS).filter_map(|(name, setting)| {
+                Some((name.to_owned(), tenant_receiver(state, name, setting)?))
+            }),
+        );
     }
 
     pub fn firing(&self, id: &str) -> Option<&Alert> {
@@ -230,6 +254,14 @@ impl Records {
         let all = self.alerts.values().map(Arc::as_ref);
         all.filter(move |alert| alert.is_firing() && alert.covered_by.as_deref() == Some(id))
     }
+}
+
+/// `None` also for one that was written while its tenant was being removed.
+fn tenant_receiver(state: &ClusterState, name: &str, setting: &Setting) -> Option<Receiver> {
+    let tenant = TenantName::new(name.split_once('/')?.0).ok().filter(|tenant| state.has_tenant(tenant))?;
+    let created_ms = state.tenant_created_at(&tenant).map_or(0, |at| at.unix_ms);
+    let owner = Some(Owner { tenant, created_ms });
+    Some(Receiver { version: setting.version, owner, ..setting.json::<Receiver>()? })
 }
 
 /// Removes terminal colours and control characters other than newlines, and cuts the text to size.

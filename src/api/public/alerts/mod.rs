@@ -1,5 +1,6 @@
 //! The Alerts service: alerts, silences and receivers.
 
+mod destinations;
 mod receivers;
 mod silences;
 
@@ -64,10 +65,7 @@ impl v1::alerts_server::Alerts for Api {
         &self,
         _: Request<v1::ListAlertReceiversRequest>,
     ) -> Result<Response<v1::AlertReceiverList>, Status> {
-        let records = Records::of(&self.view(false).await?.state);
-        let receivers =
-            records.receivers.iter().map(|(name, receiver)| receivers::to_wire(&records, name, receiver));
-        Ok(Response::new(v1::AlertReceiverList { receivers: receivers.collect() }))
+        Ok(Response::new(v1::AlertReceiverList { receivers: self.describe_receivers().await? }))
     }
 
     async fn remove_receiver(
@@ -106,7 +104,10 @@ fn list(records: &Records, scope: &Scope, app: Option<&AppKey>, all: bool, now: 
             && app.zip(silence.tenant.as_ref()).is_none_or(|(app, tenant)| app.tenant == *tenant)
     });
 
-    let receivers = records.receivers.values().filter(|receiver| receiver.takes_alerts());
+    let receivers = records.receivers.values().filter(|receiver| {
+        receiver.takes_alerts()
+            && receiver.owner.as_ref().is_none_or(|owner| scope.is_cluster() || owner.tenant == scope.tenant)
+    });
     v1::AlertList {
         alerts: alerts.iter().take(LISTED_MAX).map(|alert| to_wire(records, scope, alert, now)).collect(),
         silences: silences.map(|(id, silence)| silences::to_wire(records, scope, id, silence)).collect(),
@@ -116,7 +117,13 @@ fn list(records: &Records, scope: &Scope, app: Option<&AppKey>, all: bool, now: 
 }
 
 fn is_visible(scope: &Scope, alert: &Alert) -> bool {
-    alert.app.as_ref().map_or(scope.is_cluster(), |app| scope.shows(app))
+    match &alert.app {
+        Some(app) => scope.shows(app),
+        None => {
+            scope.is_cluster()
+                || (alert.tenant() == Some(scope.tenant.as_str()) && scope.allows_tenant(Role::Owner))
+        }
+    }
 }
 
 fn to_wire(records: &Records, scope: &Scope, alert: &Alert, now: Timestamp) -> v1::AlertView {

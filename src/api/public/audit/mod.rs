@@ -18,6 +18,7 @@ mod recorder;
 mod refusals;
 mod stack_subjects;
 mod subject;
+mod tenant_subjects;
 #[cfg(test)]
 mod tests;
 mod verify;

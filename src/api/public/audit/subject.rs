@@ -65,6 +65,7 @@ pub(super) fn of_request(method: &str, message: &Bytes, state: &ClusterState) ->
         "Dependencies" => super::dependency_subjects::of_request(method, message),
         "Network" => of_network(method, message),
         "Logs" => of_logs(method, message),
+        "SelfService" => super::tenant_subjects::of_request(method, message),
         "SignIn" => of_sign_in(method, message),
         "Dns" if method == "Dns/Set" => {
             decode(message).map(|it: Name| whole_scope(String::new()).with(&it.name))
@@ -377,14 +378,8 @@ fn of_access(method: &str, message: &Bytes, state: &ClusterState) -> Option<Subj
         "Tenants/Create" | "Tenants/SetQuota" => {
             // Both requests have the same fields.
             let it: v1::SetQuotaRequest = decode(message)?;
-            let quota = it.quota.unwrap_or_default();
-            let limits = [
-                ("cpu_milli", quota.cpu_milli),
-                ("memory_bytes", quota.memory_bytes),
-                ("instances", quota.instances),
-            ];
-            let limits = limits.into_iter().filter_map(|(name, limit)| Some(format!("{name}={}", limit?)));
-            named(it.name.clone(), it.name).with_all(limits)
+            named(it.name.clone(), it.name)
+                .with_all(super::tenant_subjects::limits(it.quota.unwrap_or_default()))
         }
         "Tenants/Remove" => decode(message).map(|it: Name| named(it.name.clone(), it.name))?,
         "Tenants/RemoveUser" => {
@@ -521,7 +516,7 @@ fn of_silence(request: v1::SilenceAlertsRequest) -> Subject {
 
 impl Subject {
     /// Appends to the detail.
-    fn with(mut self, text: &str) -> Self {
+    pub(super) fn with(mut self, text: &str) -> Self {
         if !self.detail.is_empty() && !text.is_empty() {
             self.detail.push(' ');
         }
@@ -529,7 +524,7 @@ impl Subject {
         self
     }
 
-    fn with_all(self, texts: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+    pub(super) fn with_all(self, texts: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
         texts.into_iter().fold(self, |subject, text| subject.with(text.as_ref()))
     }
 
@@ -543,7 +538,7 @@ impl Subject {
     }
 }
 
-fn whole_scope(tenant: String) -> Subject {
+pub(super) fn whole_scope(tenant: String) -> Subject {
     Subject { tenant, is_whole_scope: true, ..Subject::default() }
 }
 
@@ -556,7 +551,7 @@ pub(super) fn in_app(tenant: String, target: String) -> Subject {
     Subject { app: target.split('/').next().unwrap_or_default().to_owned(), ..named(tenant, target) }
 }
 
-fn decode<M: Message + Default>(message: &Bytes) -> Option<M> {
+pub(super) fn decode<M: Message + Default>(message: &Bytes) -> Option<M> {
     M::decode(message.clone()).ok()
 }
 

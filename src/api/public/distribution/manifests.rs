@@ -6,6 +6,7 @@ use super::uploads::next_piece;
 use super::{Call, Reply, response, set_header};
 use crate::http::header_text;
 use crate::public::registry::blocking;
+use crate::public::tenants::quota::check_image;
 use crate::{Fault, Secured};
 use http::{StatusCode, header};
 use nodectl_images::name::ImageName;
@@ -44,6 +45,9 @@ impl Call<'_> {
 
         let record = manifest::parse(&bytes, header_text(self.request, header::CONTENT_TYPE))?;
         self.lease_references(&record).await?;
+        let tag = if let Reference::Tag(tag) = &reference { Some(*tag) } else { None };
+        self.check_manifest_fits(tag, &digest, &Record { size: bytes.len() as u64, ..record.clone() })?;
+
         let images = self.registry.replicas.images.clone();
         let writer = blocking(move || {
             let mut writer = images.create_blob()?;
@@ -55,6 +59,7 @@ impl Call<'_> {
         if let Reference::Tag(tag) = reference {
             self.set_tag(tag, &content.stored).await?;
         }
+        self.evict_untagged().await?;
 
         let mut reply = self.created("manifests", &content.digest);
         if let Some(subject) = &content.record.subject {
@@ -74,9 +79,7 @@ impl Call<'_> {
                 }
                 // Part of a loaded or built image needs records now, to outlive that image's name.
                 let Some(content) = self.find(&self.repository, kind, digest).await? else {
-                    return Err(
-                        Code::ManifestBlobUnknown.error(format!("{} does not have {digest}", self.name))
-                    );
+                    return Err(self.missing_content(digest));
                 };
                 Box::pin(self.lease_references(&content.record)).await?;
                 self.record(kind, &content).await?;
@@ -125,6 +128,9 @@ impl Call<'_> {
         };
 
         let (tenant, name) = (self.repository.tenant.clone(), self.repository.image_name(tag));
+        // A client retries a conflict, but not a denial.
+        check_image(&api.store.view().state, &tenant, &name, &image)
+            .map_err(|fault| Fault::Denied(fault.to_string()))?;
         api.store.propose(&self.by, Action::SetImage { tenant, name, image }).await?;
         api.record_holders(&[(digest.clone(), secured)]).await
     }

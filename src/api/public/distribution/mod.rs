@@ -9,6 +9,7 @@ mod access;
 mod blobs;
 mod listings;
 mod manifests;
+mod quota;
 mod replicas;
 mod runnable;
 mod uploads;
@@ -191,6 +192,7 @@ impl From<Fault> for Error {
         let code = match fault {
             // The store calls a record invalid only for its size.
             Fault::TooLarge(_) | Fault::Invalid(_) => Code::TooLarge,
+            Fault::Denied(_) => Code::Denied,
             _ => Code::Unavailable,
         };
         code.error(fault.to_string())

@@ -4,6 +4,7 @@
 //! server behind the same load balancer can forward to that one.
 
 use super::blobs::Content;
+use super::quota::UploadLimit;
 use super::{Call, PREFIX, Reply, error_response, response, unsupported};
 use crate::http::{header_text, query};
 use crate::public::registry::blocking;
@@ -136,7 +137,7 @@ impl Call<'_> {
                 Ok(refusal)
             }
             Method::PATCH => {
-                let session = append(session, body).await?;
+                let session = append(session, body, self.upload_limit()).await?;
                 Ok(self.upload_status(StatusCode::ACCEPTED, id, size_of(&session)?))
             }
             Method::PUT => self.finish_upload(session, body).await,
@@ -156,9 +157,11 @@ impl Call<'_> {
 
     async fn finish_upload(&self, session: OwnedMutexGuard<Session>, body: &mut Body) -> Reply {
         let digest = OciDigest::parse(&query(self.request, "digest").unwrap_or_default())?;
-        let writer = append(session, body).await?.writer.take().ok_or_else(unknown_upload)?;
+        let writer =
+            append(session, body, self.upload_limit()).await?.writer.take().ok_or_else(unknown_upload)?;
         let content = Content::commit(writer, digest, Record::default()).await?;
         self.record(Kind::Blob, &content).await?;
+        self.evict_untagged().await?;
         Ok(self.created("blobs", &content.digest))
     }
 
@@ -189,6 +192,7 @@ impl Call<'_> {
 async fn append(
     mut session: OwnedMutexGuard<Session>,
     body: &mut Body,
+    quota: Option<UploadLimit>,
 ) -> Result<OwnedMutexGuard<Session>, Error> {
     let mut writer = session.writer.take().ok_or_else(unknown_upload)?;
     let (sender, mut pieces) = mpsc::channel::<Bytes>(PIECES_AHEAD);
@@ -196,6 +200,7 @@ async fn append(
         let limit = Limits::default().max_archive_bytes;
         while let Some(piece) = pieces.blocking_recv() {
             writer.write(&piece)?;
+            quota.iter().try_for_each(|quota| quota.check(writer.size_bytes()))?;
             if writer.size_bytes() > limit {
                 return Err(crate::Fault::TooLarge(format!("the blob exceeds the limit of {limit} bytes")));
             }

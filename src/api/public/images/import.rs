@@ -3,6 +3,7 @@
 use super::{ImageScope, files, holders, variants};
 use crate::host::{Loaded, Progress, Secured, Step};
 use crate::public::registry::blocking;
+use crate::public::tenants::quota;
 use crate::public::upload::Upload;
 use crate::public::workloads::target;
 use crate::stream::Reply;
@@ -218,6 +219,7 @@ impl Api {
                 provenance: None,
                 variants: variants.clone(),
             };
+            quota::check_image(&self.store.view().state, tenant, name, &record)?;
             let action = Action::SetImage { tenant: tenant.clone(), name: name.clone(), image: record };
             self.store.propose(&self.by(), action).await?;
         }

@@ -1,13 +1,15 @@
 //! Manages tenants and quotas. Users and tokens have their own files.
 
 mod last_owner;
+pub(crate) mod quota;
+pub(crate) mod self_service;
 mod tokens;
 mod users;
 
 use crate::auth::{self, Requirement, Rule, Rules};
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
-use nodectl_model::cluster::features::LEVEL_2;
+use nodectl_model::cluster::features::{LEVEL_2, LEVEL_3};
 use nodectl_model::command::Action;
 use nodectl_model::ids::TenantName;
 use nodectl_model::tenant::change::TenantChange;
@@ -60,9 +62,13 @@ impl v1::tenants_server::Tenants for Api {
         &self,
         request: Request<v1::SetQuotaRequest>,
     ) -> Result<Response<v1::SetQuotaReply>, Status> {
-        let v1::SetQuotaRequest { name, quota, .. } = request.into_inner();
-        let quota = quota.unwrap_or_default().into();
-        self.change_tenant(TenantChange::SetQuota { tenant: parse_name(&name)?, quota }).await?;
+        let v1::SetQuotaRequest { name, quota, replaces_all } = request.into_inner();
+        let (tenant, mut limits) = (parse_name(&name)?, quota.unwrap_or_default().into());
+        if !replaces_all {
+            limits = quota::keep_unknown_limits(limits, self.view(false).await?.state.tenant(&tenant).quota);
+        }
+
+        self.change_tenant(TenantChange::SetQuota { tenant, quota: limits }).await?;
         Ok(Response::new(v1::SetQuotaReply {}))
     }
 
@@ -104,10 +110,15 @@ impl v1::tenants_server::Tenants for Api {
 
 impl Api {
     async fn change_tenant(&self, change: TenantChange) -> Result<(), Fault> {
-        self.find(|view| {
-            view.state.require_level(LEVEL_2, "managing tenants and users").map_err(Fault::from)
-        })
-        .await?;
+        let (level, feature) = match &change {
+            TenantChange::Create { quota, .. } | TenantChange::SetQuota { quota, .. }
+                if quota.limits_builds_or_storage() =>
+            {
+                (LEVEL_3, "a quota on builds, images or volumes")
+            }
+            _ => (LEVEL_2, "managing tenants and users"),
+        };
+        self.find(|view| view.state.require_level(level, feature).map_err(Fault::from)).await?;
         self.store.propose(&self.by(), Action::ChangeTenant(change)).await?;
         Ok(())
     }
@@ -153,7 +164,7 @@ fn tenant_view(state: &ClusterState, name: &TenantName, grant: Option<&Grant>) -
     v1::TenantView {
         name: name.to_string(),
         quota: Some(state.tenant(name).quota.into()),
-        usage: Some(state.tenant_usage(name).into()),
+        usage: Some(quota::usage(state, name).into()),
         apps: state.apps_of(name).count() as u32,
         created_at_ms: state.tenant_created_at(name).map(|at| at.unix_ms),
         grant: grant.map(Into::into),

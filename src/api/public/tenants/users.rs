@@ -119,7 +119,7 @@ impl Api {
 }
 
 /// `None` on the Unix socket and for a bearer token.
-fn caller_login(state: &ClusterState) -> Option<&Operator> {
+pub(super) fn caller_login(state: &ClusterState) -> Option<&Operator> {
     let identity = auth::current()?.caller.identity()?;
     state.operators.get(&identity.id).map(|user| &**user)
 }

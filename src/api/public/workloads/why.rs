@@ -23,6 +23,7 @@ impl Api {
         }
         lines.extend(self.explain_autoscaling(&view.state, &subject));
         lines.extend(crate::public::backups::explain(&view.state, &subject, self.store.now()));
+        lines.extend(crate::public::tenants::quota::explain(&view.state, &subject));
         lines.extend(crate::public::alerts::explain(&view.state, &subject, self.store.now()));
 
         let mut conditions = view.state.conditions(self.store.now());

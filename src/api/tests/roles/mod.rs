@@ -6,6 +6,7 @@ mod dependencies;
 mod members;
 mod revocation;
 mod scoping;
+mod self_service;
 mod sensitive;
 mod table;
 

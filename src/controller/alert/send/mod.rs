@@ -8,8 +8,8 @@ pub(crate) use self::http::readable;
 
 use super::outbox::{Item, Notification, Outbox, Outcome};
 use super::receiver::{Endpoint, Kind, Receiver};
-use super::records::{Alert, RECEIVERS, plain_text};
-use super::{lifecycle, message};
+use super::records::{Alert, plain_text, receiver_key};
+use super::{destination, lifecycle, message};
 use crate::vault::Vault;
 use batch::Batches;
 use nodectl_base::clock;
@@ -24,6 +24,8 @@ use tokio_util::task::AbortOnDropHandle;
 /// For one HTTP request or one mail. It fits twice into the CLI's deadline for `alert test`.
 const TIMEOUT: Duration = Duration::from_secs(14);
 const ERROR_BYTES_MAX: usize = 500;
+/// The error of a tenant's receiver that the list of destinations has stopped covering.
+pub const BLOCKED: &str = "its destination is no longer allowed: see `nodectl alert destination ls`";
 
 /// A message that was not accepted.
 #[derive(Debug, Default)]
@@ -49,7 +51,8 @@ pub(super) struct Sender {
 
 impl Sender {
     pub fn start(&mut self, state: &ClusterState, vault: &Vault, notification: Notification) {
-        let (name, endpoint) = (notification.name.clone(), endpoint(state, vault, &notification.name));
+        let name = notification.name.clone();
+        let endpoint = allowed_endpoint(state, vault, (name.as_str(), &notification.receiver));
         let task = tokio::spawn(deliver(notification, endpoint, cluster_label(state)));
         self.tasks.insert(name, AbortOnDropHandle::new(task));
     }
@@ -78,19 +81,43 @@ pub async fn send_test(
     now: Timestamp,
 ) -> Result<(), String> {
     let alert = Alert::new("test", None, name, "this is a test from `nodectl alert test`");
-    let team = receiver.teams.first().unwrap_or(&alert.team).clone();
+    let default_team = if receiver.owner.is_some() { String::new() } else { alert.team.clone() };
+    let team = receiver.teams.first().cloned().unwrap_or(default_team);
     let firing = lifecycle::start(&Alert { team, ..alert }, None, now);
     let resolved =
         (receiver.kind == Kind::Webhook).then(|| Alert { resolved_ms: Some(now.unix_ms), ..firing.clone() });
     let items = [Some(firing), resolved].into_iter().flatten();
     let items = items.map(|alert| Item { alert: Arc::new(alert), affected: Default::default() }).collect();
     let notification = Notification { name: name.to_owned(), receiver: receiver.clone(), items, at: now };
-    deliver(notification, endpoint(state, vault, name), cluster_label(state)).await.error.map_or(Ok(()), Err)
+    let endpoint = allowed_endpoint(state, vault, (name, receiver));
+    deliver(notification, endpoint, cluster_label(state)).await.error.map_or(Ok(()), Err)
+}
+
+/// Whether this is a tenant's receiver that none of `destinations` covers.
+pub fn is_blocked(
+    state: &ClusterState,
+    vault: &Vault,
+    destinations: &[String],
+    (name, receiver): (&str, &Receiver),
+) -> bool {
+    receiver.owner.is_some()
+        && endpoint(state, vault, name)
+            .is_ok_and(|endpoint| !destination::is_allowed(destinations, receiver, &endpoint))
+}
+
+fn allowed_endpoint(
+    state: &ClusterState,
+    vault: &Vault,
+    (name, receiver): (&str, &Receiver),
+) -> Result<Endpoint, String> {
+    let endpoint = endpoint(state, vault, name)?;
+    let is_allowed =
+        receiver.owner.is_none() || destination::is_allowed(&destination::list(state), receiver, &endpoint);
+    if is_allowed { Ok(endpoint) } else { Err(BLOCKED.to_owned()) }
 }
 
 fn endpoint(state: &ClusterState, vault: &Vault, name: &str) -> Result<Endpoint, String> {
-    let secret =
-        vault.open_setting(state, &format!("{RECEIVERS}{name}")).map_err(|error| error.to_string())?;
+    let secret = vault.open_setting(state, &receiver_key(name)).map_err(|error| error.to_string())?;
     Endpoint::from_secret(&secret).ok_or_else(|| "its stored URL is invalid: add the receiver again".into())
 }
 

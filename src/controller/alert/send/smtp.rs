@@ -24,11 +24,7 @@ pub(super) async fn send(
     body: String,
 ) -> Result<Vec<String>, Failure> {
     let tls = receiver.tls.unwrap_or(SmtpTls::Starttls);
-    let port = endpoint.url.port().unwrap_or(match tls {
-        SmtpTls::Starttls => 587,
-        SmtpTls::Tls => 465,
-        SmtpTls::Plain => 25,
-    });
+    let port = endpoint.url.port().unwrap_or(tls.default_port());
 
     let ips = names::resolve(endpoint.host())
         .await

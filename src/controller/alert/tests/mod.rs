@@ -3,6 +3,7 @@
 mod delivery;
 mod rules;
 mod simulation;
+mod tenants;
 
 use super::lifecycle::Tracker;
 use super::outbox::{Notification, Outbox, Outcome};
