@@ -27,6 +27,26 @@ pub struct TenantAmounts<T> {
     pub cpu_milli: T,
     pub memory_bytes: T,
     pub instances: T,
+    pub builds: T,
+    pub image_bytes: T,
+    pub volumes: T,
+    pub volume_bytes: T,
+}
+
+impl TenantAmounts<Option<u64>> {
+    pub fn of_quota(quota: v1::Quota) -> Self {
+        let v1::Quota { cpu_milli, memory_bytes, instances, builds, image_bytes, volumes, volume_bytes } =
+            quota;
+        Self { cpu_milli, memory_bytes, instances, builds, image_bytes, volumes, volume_bytes }
+    }
+}
+
+impl TenantAmounts<u64> {
+    fn of_usage(usage: v1::QuotaUsage) -> Self {
+        let v1::QuotaUsage { cpu_milli, memory_bytes, instances, builds, image_bytes, volumes, volume_bytes } =
+            usage;
+        Self { cpu_milli, memory_bytes, instances, builds, image_bytes, volumes, volume_bytes }
+    }
 }
 
 impl Tenant {
@@ -36,16 +56,8 @@ impl Tenant {
             name: view.name.clone(),
             role: view.grant.as_ref().map_or("administrator", |grant| Grant::new(grant).role),
             apps: view.apps,
-            quota: TenantAmounts {
-                cpu_milli: quota.cpu_milli,
-                memory_bytes: quota.memory_bytes,
-                instances: quota.instances,
-            },
-            usage: TenantAmounts {
-                cpu_milli: usage.cpu_milli,
-                memory_bytes: usage.memory_bytes,
-                instances: usage.instances,
-            },
+            quota: TenantAmounts::of_quota(quota),
+            usage: TenantAmounts::of_usage(usage),
             created_at: view.created_at_ms.map(units::rfc3339),
         }
     }

@@ -1,5 +1,6 @@
 //! `nodectl tenant`: creates and removes tenants, sets quotas, and sends and accepts invitations.
 
+use super::limits::LimitArguments;
 use super::user::RoleArgument;
 use crate::client::{Client, request};
 use crate::commands::apps::volume_trash;
@@ -9,13 +10,12 @@ use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
 use crate::views;
 use clap::{Args, Subcommand};
-use nodectl_model::syntax::quantity::{parse_bytes, parse_cpu_milli};
-use nodectl_proto::v1::{self, tenants_client::TenantsClient};
+use nodectl_proto::v1::{self, self_service_client::SelfServiceClient, tenants_client::TenantsClient};
 use std::process::ExitCode;
 
 #[derive(Subcommand, Debug)]
 pub enum TenantVerb {
-    /// Create a tenant
+    /// Create a tenant; with self-service, users can create their own
     #[command(after_help = "Example:\n  nodectl tenant create billing --cpu 4 --memory 8GB --instances 20")]
     Create(TenantQuotaArguments),
     /// List tenants, with their usage and quotas
@@ -28,6 +28,9 @@ pub enum TenantVerb {
     /// Show or change the highest priority with which a tenant may preempt others
     #[command(after_help = "Example:\n  nodectl tenant priority billing high")]
     Priority(super::priority::PriorityArguments),
+    /// Show or change whether users may create their own tenants, and with which quota
+    #[command(after_help = "Example:\n  nodectl tenant self-service on --per-user 2 --memory 4GB")]
+    SelfService(Box<super::self_service::SelfServiceArguments>),
     /// Create a single-use invitation to a tenant
     #[command(after_help = "Example:\n  nodectl tenant invite billing --role deployer")]
     Invite(InviteArguments),
@@ -50,15 +53,8 @@ pub struct TenantArguments {
 pub struct TenantQuotaArguments {
     /// Tenant name
     name: String,
-    /// Limit on reserved cores, such as 4 or 500m, or none
-    #[arg(long, value_name = "CORES", value_parser = |text: &str| limit(text, parse_cpu_milli))]
-    cpu: Option<Limit>,
-    /// Limit on reserved memory, such as 8GB, or none
-    #[arg(long, value_name = "SIZE", value_parser = |text: &str| limit(text, parse_bytes))]
-    memory: Option<Limit>,
-    /// Limit on the number of instances, or none
-    #[arg(long, value_name = "N", value_parser = |text: &str| limit(text, parse_count))]
-    instances: Option<Limit>,
+    #[command(flatten)]
+    limits: LimitArguments,
     #[command(flatten)]
     output: OutputArguments,
 }
@@ -91,30 +87,6 @@ pub struct JoinTenantArguments {
     output: OutputArguments,
 }
 
-/// `None` is no limit.
-#[derive(Clone, Copy, Debug)]
-struct Limit(Option<u64>);
-
-fn limit(text: &str, parse: fn(&str) -> Result<u64, String>) -> Result<Limit, String> {
-    if text == "none" { Ok(Limit(None)) } else { parse(text).map(|amount| Limit(Some(amount))) }
-}
-
-fn parse_count(text: &str) -> Result<u64, String> {
-    text.parse().map_err(|_| "must be a whole number or none".to_owned())
-}
-
-impl TenantQuotaArguments {
-    /// `quota` with the limits that the flags change.
-    fn applied_to(&self, quota: v1::Quota) -> v1::Quota {
-        v1::Quota {
-            cpu_milli: self.cpu.map_or(quota.cpu_milli, |limit| limit.0),
-            memory_bytes: self.memory.map_or(quota.memory_bytes, |limit| limit.0),
-            instances: self.instances.map_or(quota.instances, |limit| limit.0),
-            ..quota
-        }
-    }
-}
-
 pub async fn run(verb: TenantVerb, client: Client) -> anyhow::Result<ExitCode> {
     match verb {
         TenantVerb::Create(args) => create(args, &client).await?,
@@ -122,6 +94,7 @@ pub async fn run(verb: TenantVerb, client: Client) -> anyhow::Result<ExitCode> {
         TenantVerb::Rm(args) => remove(args, &client).await?,
         TenantVerb::Quota(args) => quota(args, &client).await?,
         TenantVerb::Priority(args) => super::priority::run(args, &client).await?,
+        TenantVerb::SelfService(args) => super::self_service::run(*args, &client).await?,
         TenantVerb::Invite(args) => invite(args, &client).await?,
         TenantVerb::Join(args) => join(args, &client).await?,
     }
@@ -130,16 +103,50 @@ pub async fn run(verb: TenantVerb, client: Client) -> anyhow::Result<ExitCode> {
 
 async fn create(args: TenantQuotaArguments, client: &Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
-    let quota = Some(args.applied_to(v1::Quota::default()));
-    let message = v1::CreateTenantRequest { name: args.name.clone(), quota };
-    TenantsClient::new(client.channel().await?).create(request(message)).await.map_err(from_status)?;
+    let (name, channel) = (args.name.clone(), client.channel().await?);
+    // A member who asks for a quota of their own choice gets the refusal of the administrators' method.
+    let is_own = args.limits.is_empty() && is_member(client).await?;
+
+    let quota = args.limits.applied_to(v1::Quota::default());
+    if is_own {
+        let message = v1::CreateOwnTenantRequest { name };
+        SelfServiceClient::new(channel).create_tenant(request(message)).await.map_err(from_status)?;
+    } else {
+        let message = v1::CreateTenantRequest { name, quota: Some(quota) };
+        TenantsClient::new(channel).create(request(message)).await.map_err(from_status)?;
+    }
+    if args.limits.needs_level_3() {
+        check_stored(client, &args.name, quota).await?;
+    }
+
     if out.is_json() {
         return out.json(&views::Tenant::new(&fetch_one(client, &args.name).await?));
+    }
+    if is_own {
+        out.line(format!("created tenant {}, with you as its owner", args.name))?;
+        out.table(&table(&[views::Tenant::new(&fetch_one(client, &args.name).await?)]))?;
+        out.next(format!("nodectl --tenant {} deploy", args.name));
+        return Ok(());
     }
 
     out.line(format!("created tenant {}", args.name))?;
     out.next(format!("nodectl tenant invite {} --role owner", args.name));
     Ok(())
+}
+
+/// An error counts as no, because the call that follows reports it better.
+async fn is_member(client: &Client) -> anyhow::Result<bool> {
+    let reply = TenantsClient::new(client.channel().await?).who_am_i(request(v1::WhoAmIRequest {})).await;
+    Ok(reply.is_ok_and(|reply| reply.into_inner().user.is_some_and(|user| !user.is_administrator)))
+}
+
+/// A server of version 0.2 drops the limits that it does not know.
+async fn check_stored(client: &Client, name: &str, quota: v1::Quota) -> anyhow::Result<()> {
+    if fetch_one(client, name).await?.quota.unwrap_or_default() == quota {
+        return Ok(());
+    }
+    let failure = Failure::new("the server did not store the limits on builds, images and volumes");
+    Err(failure.hint("upgrade all nodes to nodectl 0.3, then run `nodectl tenant quota` again").into())
 }
 
 async fn list(args: OutputOnly, client: &Client) -> anyhow::Result<()> {
@@ -159,8 +166,17 @@ async fn remove(args: TenantArguments, client: &Client) -> anyhow::Result<()> {
         ))?;
     }
 
-    let message = v1::RemoveTenantRequest { name: args.name.clone() };
-    TenantsClient::new(client.channel().await?).remove(request(message)).await.map_err(from_status)?;
+    let (name, channel) = (args.name.clone(), client.channel().await?);
+    if is_member(client).await? {
+        let message = v1::RemoveOwnTenantRequest { tenant: name };
+        SelfServiceClient::new(channel).remove_tenant(request(message)).await.map_err(from_status)?;
+    } else {
+        TenantsClient::new(channel)
+            .remove(request(v1::RemoveTenantRequest { name }))
+            .await
+            .map_err(from_status)?;
+    }
+
     let warning = |name: &String| format!("volume {name} is deleted from the trash for good");
     confirm::warn(&deleted.iter().map(warning).collect::<Vec<_>>());
     if out.is_json() {
@@ -172,11 +188,15 @@ async fn remove(args: TenantArguments, client: &Client) -> anyhow::Result<()> {
 async fn quota(args: TenantQuotaArguments, client: &Client) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let mut view = fetch_one(client, &args.name).await?;
-    if args.cpu.or(args.memory).or(args.instances).is_some() {
-        view.quota = Some(args.applied_to(view.quota.unwrap_or_default()));
+    if !args.limits.is_empty() {
+        view.quota = Some(args.limits.applied_to(view.quota.unwrap_or_default()));
         let message = v1::SetQuotaRequest { name: args.name, quota: view.quota, replaces_all: true };
         TenantsClient::new(client.channel().await?).set_quota(request(message)).await.map_err(from_status)?;
     }
+    if args.limits.needs_level_3() {
+        check_stored(client, &view.name, view.quota.unwrap_or_default()).await?;
+    }
+
     let tenant = views::Tenant::new(&view);
     if out.is_json() { out.json(&tenant) } else { out.table(&table(&[tenant])) }
 }
@@ -233,7 +253,18 @@ async fn fetch_one(client: &Client, name: &str) -> anyhow::Result<v1::TenantView
 }
 
 fn table(tenants: &[views::Tenant]) -> Table {
-    let mut table = Table::new(&["TENANT", "YOUR ROLE", "APPS", "CPU", "MEMORY", "INSTANCES"]);
+    let mut table = Table::new(&[
+        "TENANT",
+        "YOUR ROLE",
+        "APPS",
+        "CPU",
+        "MEMORY",
+        "INSTANCES",
+        "BUILDS",
+        "IMAGES",
+        "VOLUMES",
+        "VOLUME SIZE",
+    ]);
     for views::Tenant { name, role, apps, quota, usage, .. } in tenants {
         table.row(vec![
             Cell::toned(name, Tone::Bold),
@@ -242,6 +273,10 @@ fn table(tenants: &[views::Tenant]) -> Table {
             usage_cell(usage.cpu_milli, quota.cpu_milli, units::cpus),
             usage_cell(usage.memory_bytes, quota.memory_bytes, units::bytes),
             usage_cell(usage.instances, quota.instances, |count| count.to_string()),
+            usage_cell(usage.builds, quota.builds, |count| count.to_string()),
+            usage_cell(usage.image_bytes, quota.image_bytes, units::bytes),
+            usage_cell(usage.volumes, quota.volumes, |count| count.to_string()),
+            usage_cell(usage.volume_bytes, quota.volume_bytes, units::bytes),
         ]);
     }
 

@@ -1,5 +1,6 @@
 //! `nodectl alert`: lists and silences alerts. `receiver.rs` manages and tests their receivers.
 
+mod destination;
 pub(super) mod receiver;
 
 use crate::client::{Channel, Client, request};
@@ -31,6 +32,9 @@ pub enum AlertVerb {
     /// Add, list and remove the receivers of alerts
     #[command(subcommand, after_help = "Example:\n  nodectl alert receiver ls")]
     Receiver(receiver::ReceiverVerb),
+    /// Add, list and remove the destinations that tenants' receivers may have
+    #[command(subcommand, after_help = "Example:\n  nodectl alert destination add hooks.slack.com")]
+    Destination(destination::DestinationVerb),
 }
 
 #[derive(Args, Debug)]
@@ -94,6 +98,7 @@ pub async fn run(verb: AlertVerb, client: Client) -> anyhow::Result<ExitCode> {
         }
         AlertVerb::Test(args) => return receiver::test(args, alerts).await,
         AlertVerb::Receiver(verb) => receiver::run(verb, alerts).await?,
+        AlertVerb::Destination(verb) => destination::run(verb, &client).await?,
     }
 
     Ok(ExitCode::SUCCESS)

@@ -40,7 +40,7 @@ pub enum ReceiverVerb {
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("kind").required(true).args(["webhook", "slack", "smtp", "heartbeat"])))]
 pub struct AddArguments {
-    /// A name of your choice
+    /// A name of your choice; an administrator writes TENANT/NAME for one that takes only that tenant's alerts
     name: String,
     /// POST alerts in the format of Alertmanager's webhook
     #[arg(long, value_name = "URL")]
@@ -92,7 +92,7 @@ pub struct RemoveArguments {
 
 #[derive(Args, Debug)]
 pub struct TestArguments {
-    /// The receiver to test [default: all]
+    /// The receiver to test [default: all of the cluster, or all of an owner's tenant]
     receiver: Option<String>,
     #[command(flatten)]
     output: OutputArguments,
@@ -129,7 +129,12 @@ pub(super) async fn test(args: TestArguments, mut alerts: Alerts) -> anyhow::Res
     let out = Out::new(args.output);
     let names = match args.receiver {
         Some(name) => vec![name],
-        None => fetch(&mut alerts).await?.into_iter().map(|receiver| receiver.name).collect(),
+        None => fetch(&mut alerts)
+            .await?
+            .into_iter()
+            .map(|receiver| receiver.name)
+            .filter(|name| !name.contains('/'))
+            .collect(),
     };
     if names.is_empty() {
         return Err(Failure::new("there are no receivers to test")
