@@ -31,7 +31,7 @@ impl Identity {
         self.is_administrator && self.tenant == "default"
     }
 
-    fn grant(&self) -> Option<&v1::Grant> {
+    pub fn grant(&self) -> Option<&v1::Grant> {
         self.grants.iter().find(|grant| grant.tenant == self.tenant)
     }
 }

@@ -54,7 +54,7 @@ const CONFIRMATIONS: &[Confirmation] = &[
 ];
 
 /// Their dialogs start with the focus on Cancel.
-const DESTRUCTIVE: [&str; 14] = [
+const DESTRUCTIVE: [&str; 16] = [
     "job-stop",
     "job-skip",
     "restart",
@@ -67,6 +67,8 @@ const DESTRUCTIVE: [&str; 14] = [
     "token-revoke",
     "task-cancel",
     "key-remove",
+    "receiver-remove",
+    "destination-remove",
     "tenant-remove",
     "user-remove",
 ];
@@ -127,6 +129,17 @@ pub(super) async fn render(action: &str, context: &Context) -> Result<Markup, St
             };
             ("Silence the alert".to_owned(), format!("alert silence {}", quote(context.field("id"))), body)
         }
+        "key-add" => {
+            let body = html! {
+                label {
+                    "Public key, such as the content of ~/.ssh/id_ed25519.pub"
+                    textarea name="key" rows="3" required spellcheck="false" {}
+                }
+                (checkbox("only_app", &format!("Allow only pushes to {app}"), true))
+            };
+            ("Add an SSH key".to_owned(), format!("key add ~/.ssh/id_ed25519.pub {of_app}"), body)
+        }
+        _ if super::receivers::ACTIONS.contains(&action) => super::receivers::open_dialog(action, context)?,
         _ if tenants::ACTIONS.contains(&action) => tenants::open_dialog(action, context).await?,
         _ => {
             let known = CONFIRMATIONS.iter().find(|it| it.action == action).ok_or_else(unknown_action)?;

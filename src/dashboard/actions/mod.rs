@@ -8,6 +8,8 @@ mod deploy;
 mod dialogs;
 mod edits;
 mod jobs;
+mod quota;
+mod receivers;
 mod repository;
 mod stacks;
 mod tenants;
@@ -69,6 +71,7 @@ pub(super) async fn perform(action: &str, context: &Context) -> Response<Body> {
         }
         _ if stacks::ACTIONS.contains(&action) => Box::pin(stacks::perform(action, context)).await,
         _ if volumes::ACTIONS.contains(&action) => Box::pin(volumes::perform(action, context)).await,
+        _ if receivers::ACTIONS.contains(&action) => Box::pin(receivers::perform(action, context)).await,
         _ if tenants::ACTIONS.contains(&action) => tenants::perform(action, context).await,
         _ => call(action, context).await.map(Outcome::Done),
     };
@@ -123,6 +126,12 @@ async fn call(action: &str, context: &Context) -> Result<String, Status> {
             let request = v1::RevokeTokenRequest { id: field("id"), force: is_checked(context, "force") };
             let reply: v1::RevokeTokenReply = client.write("Tokens/Revoke", request).await?;
             return Ok(tenants::with_warnings("Revoked the token.".to_owned(), &reply.warnings));
+        }
+        "key-add" => {
+            let app = if is_checked(context, "only_app") { field("app") } else { String::new() };
+            let request = v1::AddSshKeysRequest { public_keys: field("key"), app, ..Default::default() };
+            client.write::<()>("SshKeys/Add", request).await?;
+            return Ok("Added the key.".to_owned());
         }
         "key-remove" => {
             client.write::<()>("SshKeys/Remove", v1::RemoveSshKeysRequest { key: field("key") }).await?;

@@ -1,29 +1,35 @@
 //! The dialogs and actions for tenants and their users.
 
 use super::dialogs::{Content, checkbox};
-use super::{Outcome, is_checked, unknown_action};
+use super::{Outcome, is_checked, quota, unknown_action};
 use crate::identity::role_name;
 use crate::pages::Context;
 use crate::widgets::{self, quote};
 use maud::{Markup, html};
+use nodectl_model::tenant::quota::Quota;
 use nodectl_proto::v1::{self, TenantRole};
 use tonic::Status;
 
-pub(super) const ACTIONS: [&str; 6] =
-    ["tenant-create", "tenant-quota", "tenant-remove", "invite", "user-role", "user-remove"];
+pub(super) const ACTIONS: [&str; 7] =
+    ["self-service", "tenant-create", "tenant-quota", "tenant-remove", "invite", "user-role", "user-remove"];
 
 const ROLES: [TenantRole; 3] = [TenantRole::Viewer, TenantRole::Deployer, TenantRole::Owner];
-const MILLI_PER_CORE: f64 = 1e3;
-const BYTES_PER_GB: f64 = 1e9;
 const SECONDS_PER_DAY: u64 = 86_400;
 
 pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Content, Status> {
     let (name, id) = (context.field("name"), quote(context.field("id")));
     Ok(match action {
+        "self-service" => quota::self_service_dialog(context).await?,
         "tenant-create" => {
+            let limits = if context.identity().is_administrator {
+                quota::fields(v1::Quota::default())
+            } else {
+                let limits = Quota::from(quota::policy(context).await?.quota.unwrap_or_default());
+                html! { p { "You become its owner. Its quota: " (limits.to_string()) "." } }
+            };
             let body = html! {
                 label { "Name" input name="name" required spellcheck="false" autocomplete="off" autocapitalize="off"; }
-                (quota_fields(v1::Quota::default()))
+                (limits)
             };
             ("Create a tenant".to_owned(), "tenant create NAME".to_owned(), body)
         }
@@ -32,7 +38,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Conte
             let reply: v1::ListTenantsReply = context.read("Tenants/List", request).await?;
             let quota = reply.tenants.first().and_then(|tenant| tenant.quota).unwrap_or_default();
             let command = format!("tenant quota {} --cpu CORES --memory SIZE --instances N", quote(name));
-            (format!("Set the quota of {name}"), command, quota_fields(quota))
+            (format!("Set the quota of {name}"), command, quota::fields(quota))
         }
         "tenant-remove" => {
             let body = html! {
@@ -47,7 +53,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Conte
         "invite" => {
             let tenant = &context.identity().tenant;
             let body = html! {
-                (role_field("deployer"))
+                (role_field("Role", "deployer"))
                 label { "Limit to one app" input name="app" placeholder="all apps" autocapitalize="off"; }
                 label { "Days until the role ends" input name="days" type="number" min="1" placeholder="no limit"; }
             };
@@ -57,7 +63,11 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Conte
         "user-role" => {
             let (tenant, role) = (quote(context.field("tenant")), context.field("role"));
             let command = format!("--tenant {tenant} user set-role {id} {}", quote(role));
-            (format!("Change the role of {name}"), command, html! { (role_field(role)) (last_owner_field()) })
+            (
+                format!("Change the role of {name}"),
+                command,
+                html! { (role_field("Role", role)) (last_owner_field()) },
+            )
         }
         "user-remove" => {
             let (command, effect) = match context.field("tenant") {
@@ -81,14 +91,23 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
     let (client, field) = (&context.client, |name: &str| context.field(name).trim().to_owned());
     let (name, force) = (field("name"), is_checked(context, "force"));
     let message = match action {
+        "self-service" => quota::set_self_service(context).await?,
+        "tenant-create" if !context.identity().is_administrator => {
+            let request = v1::CreateOwnTenantRequest { name: name.clone() };
+            client.write::<()>("SelfService/CreateTenant", request).await?;
+            return Ok(Outcome::Moved(format!("Created tenant {name}."), crate::scope::url(&name, "apps")));
+        }
         "tenant-create" => {
-            let request = v1::CreateTenantRequest { name: name.clone(), quota: Some(quota(context)?) };
+            let request = v1::CreateTenantRequest { name: name.clone(), quota: Some(quota::read(context)?) };
             client.write::<()>("Tenants/Create", request).await?;
             format!("Created tenant {name}.")
         }
         "tenant-quota" => {
-            let request =
-                v1::SetQuotaRequest { name: name.clone(), quota: Some(quota(context)?), replaces_all: false };
+            let request = v1::SetQuotaRequest {
+                name: name.clone(),
+                quota: Some(quota::read(context)?),
+                replaces_all: true,
+            };
             client.write::<()>("Tenants/SetQuota", request).await?;
             format!("Set the quota of {name}.")
         }
@@ -116,10 +135,20 @@ async fn remove_tenant(context: &Context, name: &str) -> Result<Outcome, Status>
     if context.field("confirm").trim() != name {
         return Err(Status::invalid_argument(format!("type {name} to confirm")));
     }
-    context.client.write::<()>("Tenants/Remove", v1::RemoveTenantRequest { name: name.to_owned() }).await?;
+
+    let (client, identity) = (&context.client, context.identity());
+    if identity.is_administrator {
+        client.write::<()>("Tenants/Remove", v1::RemoveTenantRequest { name: name.to_owned() }).await?;
+    } else {
+        client
+            .write::<()>("SelfService/RemoveTenant", v1::RemoveOwnTenantRequest { tenant: name.to_owned() })
+            .await?;
+    }
+
     let message = format!("Removed tenant {name}.");
-    if context.identity().tenant == name {
-        return Ok(Outcome::Moved(message, crate::scope::url("default", "tenants")));
+    if identity.tenant == name {
+        let other = identity.grants.iter().map(|grant| grant.tenant.as_str()).find(|tenant| *tenant != name);
+        return Ok(Outcome::Moved(message, crate::scope::url(other.unwrap_or("default"), "tenants")));
     }
     Ok(Outcome::Done(message))
 }
@@ -175,47 +204,13 @@ pub(super) fn with_warnings(message: String, warnings: &[String]) -> String {
     warnings.iter().fold(message, |message, warning| format!("{message} Warning: {warning}."))
 }
 
-fn role_field(selected: &str) -> Markup {
-    html! { label { "Role" select name="role" {
+pub(super) fn role_field(label: &str, selected: &str) -> Markup {
+    html! { label { (label) select name="role" {
         @for name in ROLES.map(role_name) { option selected[name == selected] { (name) } }
     } } }
 }
 
-fn role(context: &Context) -> Result<TenantRole, Status> {
+pub(super) fn role(context: &Context) -> Result<TenantRole, Status> {
     let known = ROLES.into_iter().find(|role| role_name(*role) == context.field("role"));
     known.ok_or_else(|| Status::invalid_argument("the role must be viewer, deployer or owner"))
-}
-
-fn quota_fields(quota: v1::Quota) -> Markup {
-    let fields = [
-        ("CPU, in cores", "cpu", quota.cpu_milli, MILLI_PER_CORE),
-        ("Memory, in GB", "memory", quota.memory_bytes, BYTES_PER_GB),
-        ("Instances", "instances", quota.instances, 1.0),
-    ];
-    html! { @for (label, name, limit, unit) in fields {
-        label {
-            (label) input name=(name) type="number" min="0" step=(if name == "instances" { "1" } else { "any" })
-                placeholder="no limit" value=[limit.map(|limit| limit as f64 / unit)];
-        }
-    } }
-}
-
-fn quota(context: &Context) -> Result<v1::Quota, Status> {
-    let limit = |name: &str, unit: f64| {
-        let text = context.field(name).trim();
-        if text.is_empty() {
-            return Ok(None);
-        }
-        match text.parse::<f64>() {
-            Ok(amount) if amount.is_finite() && amount >= 0.0 => Ok(Some((amount * unit).round() as u64)),
-            _ => Err(Status::invalid_argument(format!("{name} must be a number from 0, not {text:?}"))),
-        }
-    };
-
-    Ok(v1::Quota {
-        cpu_milli: limit("cpu", MILLI_PER_CORE)?,
-        memory_bytes: limit("memory", BYTES_PER_GB)?,
-        instances: limit("instances", 1.0)?,
-        ..v1::Quota::default()
-    })
 }

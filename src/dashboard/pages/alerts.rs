@@ -38,19 +38,17 @@ pub(super) async fn render(context: &Context) -> Page {
         Err(error) => (widgets::unavailable(&error), widgets::unavailable(&error)),
     };
 
-    let receivers = if context.identity().is_administrator {
-        let reply = context.read::<v1::AlertReceiverList>("Alerts/ListReceivers", ()).await;
-        let body =
-            reply.map_or_else(|error| widgets::unavailable(&error), |reply| receivers(&reply.receivers));
-        section("Receivers", html! {}, body)
+    let (receivers, destinations) = if context.identity().has_in_whole_tenant(v1::TenantRole::Owner) {
+        (receivers(context).await, destinations(context).await)
     } else {
-        html! {}
+        (html! {}, html! {})
     };
     let parts = vec![
         widgets::heading("Alerts", html! {}, widgets::filter("Filter alerts", context.field("q"))),
         alerts,
         section("Silences", html! {}, silences),
         receivers,
+        destinations,
     ];
     Page::new("Alerts", "nodectl alert ls --all", parts)
 }
@@ -99,19 +97,58 @@ fn silences(silences: &[v1::AlertSilence]) -> Markup {
     widgets::table(&["Matches", "Ends", "By", "Reason", ""], "No silences.", &mut rows)
 }
 
-fn receivers(receivers: &[v1::AlertReceiver]) -> Markup {
+async fn receivers(context: &Context) -> Markup {
+    let mut receivers = match context.read::<v1::AlertReceiverList>("Alerts/ListReceivers", ()).await {
+        Ok(reply) => reply.receivers,
+        Err(error) => return section("Receivers", html! {}, widgets::unavailable(&error)),
+    };
+
+    // An administrator's list has the cluster's receivers, and every tenant's as `TENANT/NAME`.
+    let identity = context.identity();
+    if !identity.sees_whole_cluster() {
+        receivers.retain(|it| it.name.split_once('/').is_none_or(|(tenant, _)| tenant == identity.tenant));
+    }
+
     let mut rows = receivers.iter().map(|it| {
-        html! { tr {
+        let named = [("name", it.name.as_str())];
+        html! { tr id={ "receiver-" (it.name) } {
             td { (it.name) }
             td { (it.kind) }
             td { @if it.teams.is_empty() { "all" } @else { (it.teams.join(", ")) } }
             td class="wrap" { @if !it.error.is_empty() { (badge((Tone::Failed, "failing"))) " " (it.error) } }
+            td class="end" { (button("Test", "receiver-test", &named)) (button("Remove", "receiver-remove", &named)) }
         } }
     });
-    widgets::table(
-        &["Receiver", "Kind", "Teams", "Delivery"],
-        "No receivers: alerts are shown here, but sent nowhere.",
-        &mut rows,
+
+    let empty = if identity.is_administrator {
+        "No receivers: alerts are shown here, but sent nowhere."
+    } else {
+        "This tenant has no receivers of its own."
+    };
+    let table = widgets::table(&["Receiver", "Kind", "Teams", "Delivery", ""], empty, &mut rows);
+    section("Receivers", button("Add receiver", "receiver-add", &[]), table)
+}
+
+/// Empty if the server is too old to have them.
+async fn destinations(context: &Context) -> Markup {
+    let Ok(reply) = context.read::<v1::AlertDestinationList>("SelfService/ListDestinations", ()).await else {
+        return html! {};
+    };
+
+    let is_administrator = context.identity().is_administrator;
+    let mut rows = reply.destinations.iter().map(|it| {
+        html! { tr {
+            td { code { (it) } }
+            td class="end" { @if is_administrator { (button("Remove", "destination-remove", &[("name", it.as_str())])) } }
+        } }
+    });
+
+    let empty = "None: tenants can have no receivers until an administrator allows a destination.";
+    let actions = html! { @if is_administrator { (button("Allow", "destination-add", &[])) } };
+    section(
+        "Destinations for tenants' receivers",
+        actions,
+        widgets::table(&["Destination", ""], empty, &mut rows),
     )
 }
 

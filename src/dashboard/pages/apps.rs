@@ -47,6 +47,7 @@ pub(super) fn first_app() -> Markup {
     html! { div class="blank" {
         h2 { "No apps yet" }
         p { "Deploy one from " a href="/ui/new" { "an image" } ", " a href="/ui/new?from=repository" { "a repository" }
+            ", " a href="/ui/new?from=git" { "a git push" }
             " or " a href="/ui/new?from=manifest" { "a manifest" } ", or run " code data-command { "nodectl deploy" } " in its directory." }
     } }
 }

@@ -10,6 +10,7 @@ mod backups;
 mod config;
 mod databases;
 mod dependencies;
+mod git_push;
 mod jobs;
 mod logs;
 mod new_app;

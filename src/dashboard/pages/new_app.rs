@@ -1,11 +1,11 @@
 //! The forms that create an app. They lead to its plan, in `actions/deploy.rs`.
 
-use super::{Context, Page, tasks};
+use super::{Context, Page, git_push, tasks};
 use crate::widgets;
 use maud::{Markup, html};
 
-const SOURCES: [(&str, &str); 3] =
-    [("image", "Image"), ("repository", "Repository"), ("manifest", "Manifest")];
+const SOURCES: [(&str, &str); 4] =
+    [("image", "Image"), ("repository", "Repository"), ("git", "Git push"), ("manifest", "Manifest")];
 const AFTER_PLAN: &str = "Nothing is deployed until you confirm the plan.";
 const EXAMPLE: &str = "app = \"shop\"\nimage = \"nginx:alpine\"\n\n[process.web]\nport = 80\ncount = 2";
 
@@ -21,6 +21,7 @@ pub(super) async fn render(context: &Context) -> Page {
 
     let (command, body) = match source {
         "repository" => ("nodectl deploy --repo URL", repository(context)),
+        "git" => ("nodectl git remote", git_push::render(context).await),
         "manifest" => {
             let fields = html! {
                 label {
@@ -47,6 +48,9 @@ pub(super) async fn render(context: &Context) -> Page {
     };
 
     parts.push(body);
+    if source != "git" {
+        parts.push(git_push::summary(context).await);
+    }
     if source == "repository" {
         let mut builds = tasks::list(context, "build", "").await.unwrap_or_default();
         builds.truncate(5);
