@@ -44,6 +44,11 @@ pub(crate) async fn run(store: Arc<dyn Store>, meter: Arc<dyn VolumeMeter>) {
                 continue;
             }
             let Ok(Some(bytes)) = tokio::time::timeout(TIMEOUT, meter.measure_volume(record)).await else {
+                tracing::warn!(
+                    app = record.key.app.qualified(),
+                    volume = record.key.name,
+                    "could not measure a volume"
+                );
                 continue;
             };
             let action = plan(&store.view().state, record, bytes);

@@ -5,6 +5,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::command::Action;
 use nodectl_model::tenant::change::TenantChange;
+use nodectl_model::tenant::rights::{Membership, Role};
 
 impl Api {
     /// Refuses to leave a tenant without an owner, unless that is forced or the caller is an administrator,
@@ -20,6 +21,8 @@ impl Api {
             state.check_owner_remains(&change, now)?;
         }
         let ownerless = state.tenants_losing_last_owner(&change, now);
+        // An owner must not learn of a member's other tenants.
+        let kept = if auth::is_administrator() { kept_ownerships(state, &change) } else { Vec::new() };
 
         match change {
             change if must_keep_owner && state.feature_level >= LEVEL_3 => {
@@ -37,6 +40,37 @@ impl Api {
                  `nodectl tenant invite {tenant} --role owner`"
             )
         });
-        Ok(warnings.collect())
+        Ok(warnings.chain(kept).collect())
     }
+}
+
+/// A warning for each login that outlasts `change` as the owner of a tenant that a user created.
+fn kept_ownerships(state: &ClusterState, change: &TenantChange) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for user in state.operators.values() {
+        let ends = |held: &Membership| match change {
+            TenantChange::RevokeToken { id } => held.token == *id,
+            TenantChange::RemoveUser { user: id, tenant } => {
+                *id == user.id && tenant.as_ref().is_none_or(|tenant| *tenant == held.grant.tenant)
+            }
+            _ => false,
+        };
+        let (ended, kept): (Vec<&Membership>, Vec<&Membership>) =
+            user.memberships.iter().flatten().partition(|held| ends(held));
+        if ended.is_empty() {
+            continue;
+        }
+
+        let is_own = |held: &&Membership| {
+            held.grant.role == Role::Owner && state.tenant(&held.grant.tenant).creator == Some(user.account())
+        };
+        warnings.extend(kept.into_iter().filter(is_own).map(|held| {
+            let (name, tenant) = (user.label(), &held.grant.tenant);
+            format!(
+                "{name} still owns tenant {tenant}: to end the whole login, run `nodectl user rm '{name}'`"
+            )
+        }));
+    }
+
+    warnings
 }

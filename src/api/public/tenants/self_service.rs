@@ -109,6 +109,7 @@ impl Api {
         } else {
             "users may not create tenants".to_owned()
         };
+        let change = SettingChange::json(POLICY, &policy).if_version(state.setting_version(POLICY));
         let notice = Notice {
             kind: EventKind::AccessChanged,
             app: None,
@@ -116,8 +117,7 @@ impl Api {
             node: None,
             message,
         };
-        let action =
-            Action::Record { changes: vec![SettingChange::json(POLICY, &policy)], notices: vec![notice] };
+        let action = Action::Record { changes: vec![change], notices: vec![notice] };
         self.store.propose(&self.by(), action).await?;
 
         Ok(policy)
@@ -159,7 +159,7 @@ fn from_wire(message: v1::SelfServicePolicy, current: &Policy) -> Result<Policy,
     }
 
     let role = match message.role {
-        0 => Role::Deployer,
+        0 => current.role,
         role => convert::tenant::role(role, "role").map_err(|error| Fault::Invalid(error.to_string()))?,
     };
     Ok(Policy {

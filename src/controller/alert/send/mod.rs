@@ -161,7 +161,12 @@ async fn transmit(
     let client = (receiver.kind != Kind::Email).then(|| http::client(receiver, endpoint)).transpose()?;
 
     if let (Kind::Heartbeat, Some(client)) = (receiver.kind, &client) {
-        return http::send(client, receiver.kind, endpoint, None).await;
+        let mut sent = http::send(client, receiver.kind, endpoint, None).await;
+        // A tenant must not read the error pages of an internal service with it.
+        if let (Err(failure), Some(_)) = (&mut sent, &receiver.owner) {
+            failure.reason = failure.reason.split(": ").next().unwrap_or_default().to_owned();
+        }
+        return sent;
     }
 
     let mut refused_recipients = BTreeSet::new();
