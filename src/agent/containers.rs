@@ -4,6 +4,7 @@ mod member;
 mod mounts;
 mod pause;
 mod peers;
+mod pre_stop;
 mod probe;
 mod scratch;
 mod shutdown;
@@ -100,6 +101,8 @@ struct WatchedContainer {
     container: Container,
     removed: watch::Receiver<bool>,
     link: member::Link,
+    /// The failure of its `pre_stop` command, once that has run.
+    pre_stop: Arc<tokio::sync::OnceCell<Option<String>>>,
 }
 
 impl WatchedContainer {
@@ -257,7 +260,11 @@ impl Host {
             self.running.lock().expect("no panic while it is held").values().cloned().collect();
         let mut stops = tokio::task::JoinSet::new();
         for watched in all {
-            stops.spawn(async move { watched.stop(None, None).await });
+            let host = self.clone();
+            stops.spawn(async move {
+                host.run_pre_stop(&watched, None).await;
+                watched.stop(None, None).await;
+            });
         }
         while stops.join_next().await.is_some() {}
     }
@@ -270,7 +277,12 @@ impl Host {
     fn watch(&self, container: Container) {
         let key = (container.instance(), container.attempt());
         let (tell_removed, removed) = watch::channel(false);
-        let watched = WatchedContainer { container: container.clone(), removed, link: Arc::default() };
+        let watched = WatchedContainer {
+            container: container.clone(),
+            removed,
+            link: Arc::default(),
+            pre_stop: Arc::default(),
+        };
         self.running.lock().expect("no panic while it is held").insert(key, watched);
 
         let host = self.clone();
@@ -484,6 +496,10 @@ impl Containers for Host {
         })?;
         figures::STARTS.took(began.elapsed());
 
+        if let Some(hook) = assignment.process().and_then(|process| process.stop.pre_stop.as_ref()) {
+            pre_stop::store(&container, hook);
+        }
+
         let port = assignment.process().and_then(|process| process.port);
         let address = container.address().zip(port).map(|(ip, port)| SocketAddr::new(ip, port));
         super::volumes::note_started(&self.volumes, assignment).await;
@@ -496,6 +512,11 @@ impl Containers for Host {
     async fn stop(&self, instance: InstanceId, attempt: u32, policy: &StopPolicy) {
         let Some(watched) = self.get(instance, attempt) else { return };
         watched.stop(policy.signal, Some(policy.grace)).await;
+    }
+
+    async fn pre_stop(&self, instance: InstanceId, attempt: u32, policy: &StopPolicy) -> Option<String> {
+        let watched = self.get(instance, attempt)?;
+        self.run_pre_stop(&watched, policy.pre_stop.as_ref()).await
     }
 
     async fn kill(&self, instance: InstanceId, attempt: u32) {

@@ -33,7 +33,7 @@ pub enum Effect {
         assignment: Assignment,
         attempt: u32,
     },
-    /// Close the gate, wait at most `drain` for in-flight requests, then stop by `policy`. Results in
+    /// Close the gate, wait at most `drain` for in-flight requests, run `pre_stop`, then stop by `policy`. Results in
     /// `Stopped`.
     Stop {
         instance: InstanceId,
@@ -382,6 +382,13 @@ impl Engine {
         }
 
         effects
+    }
+
+    /// Adds the failure to the instance's next report, which is that of its end.
+    pub(crate) fn note_pre_stop_failure(&mut self, instance: InstanceId, failure: String) {
+        if let Some(track) = self.tracks.get_mut(&instance) {
+            track.note(failure);
+        }
     }
 
     /// Handles the log lines requested by `Effect::Listen`.

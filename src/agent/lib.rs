@@ -68,6 +68,17 @@ pub trait Containers: Send + Sync + 'static {
         attempt: u32,
         policy: &StopPolicy,
     ) -> impl Future<Output = ()> + Send;
+    /// Runs the attempt's `pre_stop` command within its time limit, unless it has none or it has run. Returns
+    /// its failure, for users.
+    #[doc(hidden)]
+    fn pre_stop(
+        &self,
+        _instance: InstanceId,
+        _attempt: u32,
+        _policy: &StopPolicy,
+    ) -> impl Future<Output = Option<String>> + Send {
+        std::future::ready(None)
+    }
     /// Kills immediately. The exit is reported like any other.
     fn kill(&self, instance: InstanceId, attempt: u32) -> impl Future<Output = ()> + Send;
     /// The last lines that the attempt has logged, oldest first.

@@ -12,7 +12,7 @@ use nodectl_model::ids::{InstanceId, ViewVersion};
 use nodectl_model::project::Assignments;
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -65,6 +65,8 @@ struct Loop<C, G> {
     reporter: Reporter,
     probes: HashMap<InstanceId, AbortOnDropHandle<()>>,
     seen: mpsc::UnboundedSender<(InstanceId, u32, Seen)>,
+    /// Written before `Seen::Stopped` is sent, and reported with it.
+    pre_stop_failures: Arc<Mutex<HashMap<InstanceId, String>>>,
 }
 
 /// Starts the agent. On `shutdown` it leaves the containers running; the node decides whether to stop them.
@@ -98,6 +100,7 @@ pub fn spawn<C: Containers, G: Gate>(
         reporter: reporter.clone(),
         probes: HashMap::new(),
         seen: seen_tx,
+        pre_stop_failures: Arc::default(),
     };
 
     let run = async move {
@@ -151,6 +154,13 @@ impl<C: Containers, G: Gate> Loop<C, G> {
     }
 
     fn see(&mut self, instance: InstanceId, attempt: u32, event: Seen) {
+        if event == Seen::Stopped
+            && let Some(failure) =
+                self.pre_stop_failures.lock().expect("no panic while it is held").remove(&instance)
+        {
+            self.engine.note_pre_stop_failure(instance, failure);
+        }
+
         let now = self.now();
         let effects = self.engine.see(instance, attempt, event, now);
         self.perform(effects);
@@ -199,8 +209,12 @@ impl<C: Containers, G: Gate> Loop<C, G> {
             Effect::Stop { instance, attempt, drain, policy } => {
                 let (containers, gate, seen) =
                     (self.containers.clone(), self.gate.clone(), self.seen.clone());
+                let failures = self.pre_stop_failures.clone();
                 tokio::spawn(async move {
                     gate.close(instance, attempt, drain).await;
+                    if let Some(failure) = containers.pre_stop(instance, attempt, &policy).await {
+                        failures.lock().expect("no panic while it is held").insert(instance, failure);
+                    }
                     containers.stop(instance, attempt, &policy).await;
                     let _ = seen.send((instance, attempt, Seen::Stopped));
                 });

@@ -268,6 +268,12 @@ impl Container {
         self.shared.order.scratch.join("upper")
     }
 
+    /// A path in its run directory, which outlives the node process and is removed with the container.
+    #[doc(hidden)]
+    pub fn run_file(&self, name: &str) -> std::path::PathBuf {
+        self.shared.remains.dir.join(name)
+    }
+
     /// Removes its network interface, leaving only loopback.
     #[doc(hidden)]
     pub async fn disconnect(&self) -> Result<(), String> {

@@ -12,6 +12,7 @@ impl Host {
         let stops = self.watched().into_iter().map(|watched| async move {
             let container = &watched.container;
             gate.close(container.instance(), container.attempt(), drain.max(container.stop_grace())).await;
+            self.run_pre_stop(&watched, None).await;
             watched.stop(None, None).await;
         });
         futures_util::future::join_all(stops).await;

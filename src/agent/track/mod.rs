@@ -325,6 +325,10 @@ impl Track {
         self.step += 1;
     }
 
+    pub(crate) fn note(&mut self, message: String) {
+        self.message = message;
+    }
+
     pub fn finish(&mut self) {
         self.state = State::Gone;
         self.ready = false;

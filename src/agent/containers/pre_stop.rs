@@ -1,0 +1,116 @@
+//! Runs a container's `pre_stop` command, at most once.
+//!
+//! The command is stored in the container's run directory, because a host that shuts down and a node whose
+//! instance was replaced have no assignment for it. A marker beside it outlives the node process.
+
+use super::{Host, WatchedContainer};
+use crate::check;
+use nodectl_model::app::PreStop;
+use nodectl_model::syntax::quantity::Span;
+use nodectl_runtime::{Container, ExecSpec, State};
+use std::io::ErrorKind;
+use std::time::Duration;
+
+const COMMAND_FILE: &str = "pre-stop.json";
+/// Empty while the command runs; then `ok` or the failure.
+const OUTCOME_FILE: &str = "pre-stop.outcome";
+const SUCCEEDED: &str = "ok";
+/// The output is stored in the cluster state.
+const OUTPUT_CHARS_MAX: usize = 300;
+/// The status of a command that the end of its container has killed.
+const KILLED: i32 = 128 + libc::SIGKILL;
+/// The time for the shim to report that end.
+const EXIT_DELAY: Duration = Duration::from_secs(1);
+
+/// Keeps the command for the container's stop.
+pub(super) fn store(container: &Container, hook: &PreStop) {
+    let json = serde_json::to_vec(hook).expect("a command serializes to JSON");
+    if let Err(error) = std::fs::write(container.run_file(COMMAND_FILE), json) {
+        tracing::warn!(%error, container = container.key(), "could not store a pre_stop command");
+    }
+}
+
+impl Host {
+    /// Runs the container's command, or waits for the run that has begun. Returns its failure.
+    pub(super) async fn run_pre_stop(
+        &self,
+        watched: &WatchedContainer,
+        assigned: Option<&PreStop>,
+    ) -> Option<String> {
+        let container = &watched.container;
+        let stored =
+            || serde_json::from_slice::<PreStop>(&std::fs::read(container.run_file(COMMAND_FILE)).ok()?).ok();
+        let hook = assigned.cloned().or_else(stored)?;
+        watched.pre_stop.get_or_init(|| Box::pin(self.run_once(container, hook))).await.clone()
+    }
+
+    async fn run_once(&self, container: &Container, hook: PreStop) -> Option<String> {
+        let marker = container.run_file(OUTCOME_FILE);
+        let is_repeated =
+            std::fs::File::create_new(&marker).is_err_and(|error| error.kind() == ErrorKind::AlreadyExists);
+        if is_repeated {
+            return match std::fs::read_to_string(&marker).unwrap_or_default().as_str() {
+                SUCCEEDED => None,
+                "" => {
+                    Some("pre_stop was interrupted by a restart of its node, and was not repeated".to_owned())
+                }
+                failure => Some(failure.to_owned()),
+            };
+        }
+
+        // Dropping the session kills the command.
+        let failure = match tokio::time::timeout(hook.timeout, self.execute(container, hook.command)).await {
+            Ok(failure) => failure,
+            Err(_) => {
+                Some(format!("pre_stop was killed after {} (stop.pre_stop_timeout)", Span(hook.timeout)))
+            }
+        };
+        if failure.is_some() {
+            tracing::warn!(container = container.name(), "a pre_stop command failed; stopping the container");
+        }
+
+        let _ = std::fs::write(marker, failure.as_deref().unwrap_or(SUCCEEDED));
+        failure
+    }
+
+    async fn execute(&self, container: &Container, command: Vec<String>) -> Option<String> {
+        let mut session = match container.exec_probe(ExecSpec { command, ..ExecSpec::default() }).await {
+            Ok(session) => session,
+            Err(_) if container.state() != State::Running => return None,
+            Err(error) => return Some(format!("pre_stop could not start: {error}")),
+        };
+        drop(session.take_stdin());
+
+        let (stdout, stderr) = (session.take_stdout(), session.take_stderr());
+        let mut output = std::pin::pin!(futures_util::future::maybe_done(async {
+            let (stdout, stderr) = tokio::join!(check::drain(stdout), check::drain(stderr));
+            [stderr, stdout].concat()
+        }));
+        // A process that the command left in the background may keep the output open.
+        let status = tokio::select! {
+            status = session.wait() => status,
+            never = async { output.as_mut().await; std::future::pending().await } => never,
+        };
+
+        // A command may ask the app to quit.
+        if status == 0
+            || (status == KILLED && tokio::time::timeout(EXIT_DELAY, container.wait()).await.is_ok())
+        {
+            return None;
+        }
+
+        let _ = tokio::time::timeout(EXIT_DELAY, output.as_mut()).await;
+        let output = String::from_utf8_lossy(&output.as_mut().take_output().unwrap_or_default()).into_owned();
+        let lines = self.hide_secrets(container.instance(), output.lines().map(str::to_owned).collect());
+        let shown = lines
+            .join(" ")
+            .trim()
+            .chars()
+            .filter(|c| !c.is_control())
+            .take(OUTPUT_CHARS_MAX)
+            .collect::<String>();
+
+        let separator = if shown.is_empty() { "" } else { ": " };
+        Some(format!("pre_stop exited with status {status}{separator}{shown}"))
+    }
+}
