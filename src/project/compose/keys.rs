@@ -69,7 +69,6 @@ pub fn without_equivalent(key: &str, value: &Value) -> Outcome {
         "runtime" => refused("nodectl runs Linux containers with its own runtime"),
         "provider" | "models" => refused("nodectl runs only containers"),
         "pre_start" | "post_start" => refused("hooks do not run; use a service that the others wait for"),
-        "pre_stop" => Unsupported("the hook does not run; the service gets only its stop signal".into()),
         "build.ssh" => Unsupported("builds have no SSH agent; use build.secrets".into()),
         "build.additional_contexts" => refused("a build has one context"),
         "cap_add" => added_capabilities(value),

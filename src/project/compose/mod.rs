@@ -9,6 +9,7 @@ mod canonical;
 mod directory;
 mod env_file;
 mod health;
+mod hooks;
 mod indentation;
 mod interpolate;
 mod keys;

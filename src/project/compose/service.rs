@@ -171,6 +171,7 @@ impl Service<'_> {
                 process["stop"]["signal"] = text(value)?.to_uppercase().trim_start_matches("SIG").into()
             }
             "stop_grace_period" => process["stop"]["grace"] = duration(milliseconds(value)?),
+            "pre_stop" => return super::hooks::pre_stop(value, process),
             "networks" => return Ok(self.join_networks(value)),
             "network_mode" => return Ok(self.set_network_mode(text(value)?)),
             "extra_hosts" => return Ok(self.add_hosts(value)),

@@ -145,3 +145,21 @@ fn a_build_outside_the_project_moves_the_manifest_and_is_shared_by_image_name() 
         assert_eq!(app.manifest["build"], json!({ "context": ".", "dockerfile": "Dockerfile" }));
     }
 }
+
+#[test]
+fn one_plain_pre_stop_hook_is_kept_and_others_are_reported() {
+    for (hooks, expected) in [
+        ("{command: 'nginx -s quit'}", Some("nginx -s quit")),
+        ("{command: [flush], user: root}", None),
+        ("{command: a}, {command: b}", None),
+    ] {
+        let project = Fixture::of(&format!("services: {{a: {{image: a, pre_stop: [{hooks}]}}}}")).deploy();
+
+        let command = project.process("a").stop.pre_stop.map(|hook| hook.command.join(" "));
+        assert_eq!(
+            (command.as_deref(), project.losses().is_empty()),
+            (expected, expected.is_some()),
+            "{hooks}"
+        );
+    }
+}
