@@ -12,6 +12,7 @@
 //!    +-----> rollout/stage.rs      when a deployment advances or ends (outcome: rollout/verdict.rs)
 //! ```
 //!
+//! `preemption/mod.rs` makes room for the instances that remain unplaced.
 //! `work_queue.rs` tracks the apps that need replanning; `explain/mod.rs` implements `why`. Start with
 //! [`plan`].
 
@@ -23,6 +24,7 @@ pub mod impact;
 pub mod jobs;
 mod placement;
 mod plan;
+mod preemption;
 #[doc(hidden)]
 pub mod rebalance;
 mod rollout;

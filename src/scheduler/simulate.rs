@@ -8,10 +8,11 @@ pub use restart::blocked_restarts;
 
 use super::impact::Impact;
 use super::placement::unplaced::Unplaced;
-use super::plan::{Plan, plan};
+use super::plan::{Plan, plan_with};
 use super::work_queue::WorkQueue;
 use nodectl_model::ClusterState;
 use nodectl_model::app::Deployment;
+use nodectl_model::app::priority::Preemption;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::{Action, ChangeKind, Command, NodeFacts, Rejection, Report, Touched};
 use nodectl_model::ids::{AppKey, InstanceId, NodeId, NodeName, Zone};
@@ -113,6 +114,12 @@ const ROUNDS_MAX: usize = 10_000;
 const HORIZON: Duration = Duration::from_secs(2 * 24 * 3600);
 
 pub fn simulate(state: &ClusterState, what: &[What]) -> Simulation {
+    simulate_with_victims(state, what).0
+}
+
+/// As [`simulate`], and also returns the instances that would be preempted.
+#[doc(hidden)]
+pub fn simulate_with_victims(state: &ClusterState, what: &[What]) -> (Simulation, Vec<Preemption>) {
     let before = settle_present(state);
     let mut world = Copy::of(&before.state);
     let start = world.state.now;
@@ -126,7 +133,7 @@ pub fn simulate(state: &ClusterState, what: &[What]) -> Simulation {
     dirty.extend(before.unplaced.iter().map(|unplaced| unplaced.app.clone()));
     let everything = what.iter().any(|what| matches!(what, What::AddNodes { .. }));
     let after = world.settle((!everything).then_some(dirty));
-    compare(&before, &after, start)
+    (compare(&before, &after, start), after.state.preemptions_since(&before.state))
 }
 
 /// The predicted result of a proposed change.
@@ -176,10 +183,19 @@ pub fn foresee_state(
     let ran = before.state.instances_of(app).filter(|i| i.desired == Desired::Run);
     let stopped = ran.filter(|instance| !stays(&instance.id)).count();
 
+    // The change fits if only its victims are left waiting.
+    let mut simulation = compare(&before, &after, start);
+    for victim in after.state.preemptions_since(&before.state) {
+        let own =
+            simulation.unplaced.iter_mut().filter(|it| it.app == victim.app && it.process == victim.process);
+        own.for_each(|unplaced| unplaced.slots.retain(|slot| *slot != victim.slot));
+    }
+    simulation.unplaced.retain(|unplaced| !unplaced.slots.is_empty());
+
     let foreseen = Foreseen {
         places: places.collect(),
         stopped: u32::try_from(stopped).unwrap_or(u32::MAX),
-        simulation: compare(&before, &after, start),
+        simulation,
     };
     Ok((foreseen, after.state))
 }
@@ -330,11 +346,13 @@ impl Copy {
 
         let end = self.state.now.saturating_add(HORIZON);
         let mut last = self.state.now;
+        // The question is about the present counts, however far the timers advance the time.
+        let schedule_time = Some(self.state.now);
         let mut unplaced: BTreeMap<AppKey, Vec<Unplaced>> = BTreeMap::new();
         for _ in 0..ROUNDS_MAX {
             queue.wake(self.state.now);
             if !queue.is_empty() {
-                let planned = plan(&self.state, queue.dirty(), self.state.now);
+                let planned = plan_with(&self.state, queue.dirty(), self.state.now, schedule_time);
                 match queue.dirty() {
                     None => unplaced.clear(),
                     Some(keys) => keys.iter().for_each(|key| {
@@ -387,7 +405,9 @@ impl Copy {
 
         let placed = (first..self.state.next_instance).map(|n| InstanceId(n + 1));
         let stopped = planned.changes.iter().filter_map(|change| match &change.kind {
-            ChangeKind::Stop { instance, .. } | ChangeKind::Evict { instance, .. } => Some(*instance),
+            ChangeKind::Stop { instance, .. }
+            | ChangeKind::Evict { instance, .. }
+            | ChangeKind::Preempt { instance, .. } => Some(*instance),
             _ => None,
         });
         let all: Vec<InstanceId> = placed.chain(stopped).collect();

@@ -59,11 +59,16 @@ pub fn place(state: &ClusterState, needs: &Requirements) -> Result<NodeId, Strin
 
 impl Reservations {
     pub fn of(state: &ClusterState) -> Self {
-        let mut reservations = Self(BTreeMap::new());
+        let mut reservations = Self::of_jobs(state);
         for task in state.tasks().iter().filter(|task| task.state == State::Running) {
             reservations.add(task.node(), task.reserved_bytes());
         }
+        reservations
+    }
 
+    /// Leaves out one-off commands, whose records are too many to read in every plan.
+    pub fn of_jobs(state: &ClusterState) -> Self {
+        let mut reservations = Self(BTreeMap::new());
         for (key, run) in state.all_job_runs(ACTIVE_PREFIX) {
             let bytes =
                 state.job_in_release(&key, run.release).map_or(0, |(_, job)| job.process.memory_bytes);
@@ -71,6 +76,10 @@ impl Reservations {
         }
 
         reservations
+    }
+
+    pub fn by_node(self) -> BTreeMap<NodeId, u64> {
+        self.0
     }
 
     pub fn add(&mut self, node: NodeId, memory_bytes: u64) {

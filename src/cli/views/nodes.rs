@@ -261,6 +261,8 @@ pub struct Simulation {
     pub moves: Vec<SimulatedMove>,
     pub unplaced: Vec<String>,
     pub unplaced_before: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub preempted: Vec<String>,
     pub short: Resources,
     pub within_ms: u64,
     pub settles: bool,
@@ -325,6 +327,7 @@ impl Simulation {
             moves: reply.moves.iter().map(moved).collect(),
             unplaced: reply.unplaced.clone(),
             unplaced_before: reply.unplaced_before.clone(),
+            preempted: reply.preempted.clone(),
             short: Resources::new(reply.short.as_ref()),
             within_ms: reply.within_ms,
             settles: reply.settles,

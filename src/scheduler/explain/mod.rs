@@ -3,6 +3,10 @@
 
 mod display;
 mod history;
+mod scheduling;
+
+#[doc(hidden)]
+pub use scheduling::scheduling;
 
 use super::context::Context;
 use super::extent;

@@ -9,6 +9,7 @@ use crate::context::Context;
 use crate::rollout::goal::Goal;
 use crate::rollout::process::Process;
 use crate::rollout::successor::Successor;
+use crate::task::Reservations;
 use nodectl_model::app::App;
 use nodectl_model::ids::{AppKey, InstanceId, NodeId};
 use nodectl_model::instance::{Desired, Instance, Phase};
@@ -124,6 +125,12 @@ fn leaving<'s>(successor: &'s Successor<'_, '_>, node: NodeId) -> impl Iterator<
 pub(crate) fn pool_with_reservations<'a>(ctx: &Context<'a>) -> Pool<'a> {
     let state = ctx.state;
     let mut pool = Pool::of(state);
+    for (node, bytes) in Reservations::of_jobs(state).by_node() {
+        if let Some(at) = pool.at(node) {
+            pool.tasks.insert(at, bytes);
+        }
+    }
+
     let mut keys: Vec<_> = state.volumes.keys().map(|volume| &volume.app).collect();
     keys.dedup();
 

@@ -174,11 +174,14 @@ impl<'p, 'a> Placer<'p, 'a> {
         self.place_on(self.last_resort()?)
     }
 
-    /// The best of the avoided nodes: first those where the process itself has not failed.
+    /// The best of the other nodes: those whose room job tasks use, then the avoided ones, and last those where
+    /// the process itself has failed.
     fn last_resort(&self) -> Option<NodeId> {
-        let ranked = self.requirements.avoided.iter().filter_map(|(id, has_failed)| {
-            let at = self.pool.at(*id).filter(|at| self.pool.accepts(&self.requirements, *at))?;
-            Some((*has_failed, self.rank_of(at), *id))
+        let avoided = &self.requirements.avoided;
+        let nodes = avoided.keys().filter_map(|id| self.pool.at(*id)).chain(self.pool.tasks.keys().copied());
+        let ranked = nodes.filter(|at| self.pool.accepts(&self.requirements, *at)).map(|at| {
+            let id = self.pool.nodes[at].node.id;
+            (avoided.get(&id).copied(), self.rank_of(at), id)
         });
         ranked.min().map(|(.., id)| id)
     }

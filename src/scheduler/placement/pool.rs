@@ -22,6 +22,8 @@ pub(crate) struct Pool<'a> {
     pub placed: Vec<Placed<'a>>,
     /// Capacity that is set aside for a slot on the node of its volumes, and not counted as free.
     pub reserved: BTreeMap<(&'a AppKey, &'a ProcessName, u32), Resources>,
+    /// The memory of running job tasks, by node index. It counts as free, but is used last.
+    pub tasks: BTreeMap<usize, u64>,
 }
 
 pub(crate) struct Entry<'a> {
@@ -82,7 +84,7 @@ impl<'a> Pool<'a> {
             nodes.push(Entry { node, free, zone });
         }
 
-        Self { nodes, zones, placed: Vec::new(), reserved: BTreeMap::new() }
+        Self { nodes, zones, placed: Vec::new(), reserved: BTreeMap::new(), tasks: BTreeMap::new() }
     }
 
     fn offers(&self) -> impl Iterator<Item = Offer<'a>> + Clone {
@@ -109,9 +111,14 @@ impl<'a> Pool<'a> {
         }
     }
 
-    /// Whether the node can take the instance and is not avoided.
+    /// Whether the node can take the instance without displacing a job's task, and is not avoided.
     pub fn welcomes(&self, requirements: &PlacementRequirements<'_>, at: usize) -> bool {
-        !requirements.avoided.contains_key(&self.nodes[at].node.id) && self.accepts(requirements, at)
+        let entry = &self.nodes[at];
+        let spares =
+            |bytes: &u64| entry.free.memory_bytes.saturating_sub(*bytes) >= requirements.need.memory_bytes;
+        !requirements.avoided.contains_key(&entry.node.id)
+            && self.accepts(requirements, at)
+            && self.tasks.get(&at).is_none_or(spares)
     }
 
     /// The nodes that can take the instance now. Avoided nodes are listed only if there are no others.

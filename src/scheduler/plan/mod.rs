@@ -1,7 +1,9 @@
 //! Plans changes from one snapshot, visiting apps in key order and then their processes. Each
 //! change records the versions it read, so that `apply` rejects only stale changes.
 
+mod priorities;
 mod replacement;
+mod schedule;
 mod shared;
 mod volumes;
 
@@ -11,6 +13,7 @@ use super::placement::placer::Placer;
 use super::placement::pool::Pool;
 use super::placement::requirements::PlacementRequirements;
 use super::placement::unplaced::Unplaced;
+use super::preemption::Claims;
 use super::rollout::eviction::plan_evictions;
 use super::rollout::goal::{Goal, Why};
 use super::rollout::process::Process;
@@ -52,18 +55,56 @@ pub struct Plan {
 /// Plans the `dirty` apps, or all if `None`. Pure: equal arguments give an equal plan, and a converged state
 /// gives no changes.
 pub fn plan(state: &ClusterState, dirty: Option<&BTreeSet<AppKey>>, now: Timestamp) -> Plan {
+    plan_with(state, dirty, now, None)
+}
+
+/// As [`plan`]. With `schedule_time`, scaling schedules stand still at that time and set no timers.
+pub(crate) fn plan_with(
+    state: &ClusterState,
+    dirty: Option<&BTreeSet<AppKey>>,
+    now: Timestamp,
+    schedule_time: Option<Timestamp>,
+) -> Plan {
+    let mut apps: Vec<&App> = match dirty {
+        Some(keys) => keys.iter().filter_map(|key| state.app(key)).map(|app| &**app).collect(),
+        None => state.apps.values().map(|app| &**app).collect(),
+    };
+    let in_key_order = plan_apps(state, &apps, now, schedule_time);
+    if !priorities::is_inverted(state, &in_key_order) {
+        return in_key_order;
+    }
+
+    // Otherwise an instance would be placed only to be preempted.
+    priorities::sort_by_priority(state, &mut apps);
+    let mut plan = plan_apps(state, &apps, now, schedule_time);
+    if let Some(first) = plan.unfinished.take() {
+        plan.unfinished = apps.iter().map(|app| &app.key).skip_while(|key| **key != first).min().cloned();
+    }
+    plan
+}
+
+fn plan_apps<'a>(
+    state: &'a ClusterState,
+    apps: &[&'a App],
+    now: Timestamp,
+    schedule_time: Option<Timestamp>,
+) -> Plan {
     let ctx = Context::new(state, now);
     let mut planner = Planner {
         state,
         ctx: &ctx,
+        schedule_time,
         pool: None,
+        claims: Claims::of(&ctx),
         shared: Default::default(),
         weight: 0,
         plan: Plan::default(),
     };
-    match dirty {
-        Some(keys) => planner.apps(keys.iter().filter_map(|key| state.app(key)).map(|app| &**app)),
-        None => planner.apps(state.apps.values().map(|app| &**app)),
+
+    planner.hold_claims();
+    planner.apps(apps.iter().copied());
+    if planner.plan.unfinished.is_none() && !planner.plan.report.is_empty() {
+        planner.preempt();
     }
     planner.plan
 }
@@ -71,8 +112,10 @@ pub fn plan(state: &ClusterState, dirty: Option<&BTreeSet<AppKey>>, now: Timesta
 struct Planner<'c, 'a> {
     state: &'a ClusterState,
     ctx: &'c Context<'a>,
+    schedule_time: Option<Timestamp>,
     /// Built when the first instance needs placing.
     pool: Option<Pool<'a>>,
+    claims: Claims<'a>,
     shared: shared::NewSharedVolumes,
     /// The size of the changes so far, in units of `COMMON_BYTES`.
     weight: usize,
@@ -84,7 +127,7 @@ struct Planner<'c, 'a> {
 const COMMON_BYTES: usize = 256;
 
 impl<'a> Planner<'_, 'a> {
-    /// Plans apps in key order until the plan is full.
+    /// Plans the apps until the plan is full.
     fn apps(&mut self, mut apps: impl Iterator<Item = &'a App>) {
         while self.plan.unfinished.is_none() {
             let Some(app) = apps.next() else { return };
@@ -105,6 +148,9 @@ impl<'a> Planner<'_, 'a> {
             ChangeKind::EndDeployment { message, .. } | ChangeKind::Evict { reason: message, .. } => {
                 1 + message.len() / COMMON_BYTES
             }
+            ChangeKind::OpenPeriods { open, .. } => {
+                1 + open.iter().map(String::len).sum::<usize>() / COMMON_BYTES
+            }
             _ => 1,
         };
         self.plan.changes.push(Change { expects, kind });
@@ -116,6 +162,10 @@ impl<'a> Planner<'_, 'a> {
             (goal, processes)
         };
         let goals: Vec<Sorted<'a>> = Goal::all_of(self.state, app).into_iter().map(sorted).collect();
+        if self.update_periods(app, &goals) {
+            return;
+        }
+
         for (_, processes) in &goals {
             self.forget(app, processes);
             if processes.iter().any(|process| process.follows_nodes) {
@@ -144,8 +194,10 @@ impl<'a> Planner<'_, 'a> {
         }
 
         for (goal, processes) in &goals {
-            let made: Vec<Vec<&Node>> =
-                processes.iter().map(|process| self.replace_lost(goal, process)).collect();
+            let replace_lost = |process: &Process<'a>| {
+                self.with_claims_of(&app.key, Some(process.name), |this| this.replace_lost(goal, process))
+            };
+            let made: Vec<Vec<&Node>> = processes.iter().map(replace_lost).collect();
             self.goal(goal, processes, &made);
         }
     }
@@ -181,14 +233,16 @@ impl<'a> Planner<'_, 'a> {
         }
         let remnants = processes.iter().any(|process| self.has_remnants(goal, process));
         let others_done = processes.iter().filter(|p| p.spec.is_some()).all(Process::is_complete);
-        let mut succession = self.succession(processes);
+        let mut succession = self.with_claims_of(&app.key, None, |this| this.succession(processes));
         self.plan.report.append(&mut succession.unplaced);
         for (process, made) in processes.iter().zip(made) {
             for at in process.wakes(self.ctx) {
                 self.wake_at(app, at);
             }
             if process.spec.is_some() {
-                self.process(goal, process, &succession, made, remnants);
+                self.with_claims_of(&app.key, Some(process.name), |this| {
+                    this.process(goal, process, &succession, made, remnants);
+                });
                 continue;
             }
 

@@ -66,6 +66,9 @@ impl Script {
                 let counts = counts.iter().map(count).collect();
                 self.act(Action::Scale { app: key(app), counts });
             }
+            ("resume-scaling", [app, process]) => {
+                self.act(Action::ResumeAutoscaling { app: key(app), processes: vec![process_name(process)] });
+            }
             ("restart", [target]) => {
                 let (app, process, slot) = split_name(target);
                 self.act(Action::Restart { app: key(app), process: process.map(process_name), slot });
@@ -202,6 +205,9 @@ impl Script {
             ("why", [target]) => {
                 let answer = explain::why(&self.world.state, &self.subject(target), self.world.now);
                 self.show(answer.to_string());
+                let more =
+                    explain::scheduling(&self.world.state, &self.subject(target), self.world.now, &|_| true);
+                self.out.extend(more);
             }
             _ => assert!(self.stage_command(&words), "unknown command: {line}"),
         }
@@ -231,12 +237,16 @@ impl Script {
 
         let whats: Vec<What> = whats.iter().map(what).collect();
         let before = self.world.state.clone();
-        let report = simulate::simulate(&self.world.state, &whats);
+        let (report, victims) = simulate::simulate_with_victims(&self.world.state, &whats);
         assert!(before == self.world.state && !report.unsettled);
 
         for one in &report.moves {
             let from = one.from.as_ref().map_or("nowhere".to_owned(), ToString::to_string);
             self.show(format!("{} from {from} to {}", one.name, one.to));
+        }
+
+        for victim in victims {
+            self.show(format!("{} preempts {}", victim.preemptor_name(), victim.victim_name()));
         }
 
         for (when, list) in [("had", &report.unplaced_before), ("would have", &report.unplaced)] {
@@ -422,7 +432,9 @@ impl Script {
             let text = format!("app = \"x\"\n[process.web]\n{placement}\n");
             let manifest = nodectl_model::manifest::parse("nodectl.toml", &text);
             let manifest = manifest.unwrap_or_else(|errors| panic!("{}", errors[0]));
-            process.placement = manifest.spec.processes.into_values().next().expect("one").placement;
+            let ProcessSpec { placement, priority, schedule, autoscale, .. } =
+                manifest.spec.processes.into_values().next().expect("one");
+            process = ProcessSpec { placement, priority, schedule, autoscale, ..process };
         }
 
         let mut processes = BTreeMap::new();

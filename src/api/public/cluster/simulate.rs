@@ -10,7 +10,7 @@ use nodectl_model::instance::{Desired, Instance};
 use nodectl_model::resources::Resources;
 use nodectl_model::syntax::suggest::nearest;
 use nodectl_proto::v1;
-use nodectl_scheduler::simulate::{Survival, Survives, What, simulate, survives};
+use nodectl_scheduler::simulate::{Survival, Survives, What, simulate_with_victims, survives};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -60,7 +60,7 @@ impl Api {
 
         let loses_nodes = what.iter().any(|what| !matches!(what, What::AddNodes { .. }));
         let detection = if loses_nodes { detection_time(state.timing) } else { Duration::ZERO };
-        let simulation = tokio::task::spawn_blocking(move || simulate(&state, &what))
+        let (simulation, victims) = tokio::task::spawn_blocking(move || simulate_with_victims(&state, &what))
             .await
             .map_err(|error| Fault::Internal(error.to_string()))?;
         let within =
@@ -90,7 +90,10 @@ impl Api {
             without_quorum,
             volumes,
             databases,
-            preempted: Vec::new(),
+            preempted: victims
+                .iter()
+                .map(|it| format!("{} by {}", it.victim_name(), it.preemptor_name()))
+                .collect(),
         })
     }
 

@@ -50,7 +50,11 @@ fn reading(state: &ClusterState, history: &History, process: &AutoscaledProcess<
     let demand = process.demand(&load);
     let mut lines = Vec::new();
     if !demand.reason.is_empty() {
-        let limit = if demand.instances > policy.max { ", which is more than max" } else { "" };
+        let limit = if demand.instances > process.app.limits(process.spec).max {
+            ", which is more than max"
+        } else {
+            ""
+        };
         lines.push(format!("needs {} now{limit}: {}", demand.instances.max(1), demand.reason));
     }
 

@@ -6,6 +6,7 @@ use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::describe::{Difference, Line, differences};
 use nodectl_model::app::job::preview::Preview;
+use nodectl_model::app::schedule::Forecast;
 use nodectl_model::app::{AppSpec, ProcessSpec};
 use nodectl_model::command::{Action, Command};
 use nodectl_model::ids::{AppKey, Digest};
@@ -74,7 +75,36 @@ fn schedule_notes(spec: &AppSpec, now_ms: u64) -> Vec<String> {
         .jobs
         .iter()
         .filter_map(|job| Some(Preview::of(job, now_ms)?.notes(&format!("job {}", job.name))));
-    notes.flatten().collect()
+    let counts = Forecast::of_app(spec, now_ms).map(|(name, forecast)| format!("process {name} {forecast}"));
+    notes.flatten().chain(counts).collect()
+}
+
+/// The instances that a change would preempt, and the priorities that the tenant's limit lowers.
+fn preemption_notes(before: &ClusterState, after: &ClusterState, key: &AppKey) -> Vec<String> {
+    let mut notes = Vec::new();
+    let release = after.app(key).and_then(|app| after.current_releases(app).next());
+    let limit = after.priority_limit(&key.tenant);
+    for (name, process) in release.iter().flat_map(|release| &release.spec.processes) {
+        if let Some(priority) = process.priority.filter(|priority| *priority > limit) {
+            notes.push(format!(
+                "the priority {priority} of {name} counts as {limit} against other tenants; an administrator \
+                 can change that with `nodectl tenant priority`"
+            ));
+        }
+    }
+
+    for victim in after.preemptions_since(before) {
+        let node = after.nodes.get(&victim.node()).map(|node| node.name.to_string()).unwrap_or_default();
+        let name = if auth::sees_app(&victim.app) {
+            victim.victim_name()
+        } else {
+            "an instance of another app".into()
+        };
+        let by = if auth::sees_app(&victim.by_app) { victim.preemptor_name() } else { "another app".into() };
+        notes.push(format!("{by} would preempt {name} on {node}"));
+    }
+
+    notes
 }
 
 impl Api {
@@ -112,10 +142,17 @@ impl Api {
 
         let (Foreseen { simulation, places, stopped }, after) = if is_deployed {
             notes.extend(quota_note(&state, &key, &action));
-            foresee_state(&state, &key, action).await?
+            // The time of the state is that of its last command, which may lie in another window.
+            let mut present = state.clone();
+            if spec.processes.values().any(|process| !process.schedule.is_empty()) {
+                present.now = present.now.max(self.store.now());
+            }
+            foresee_state(&present, &key, action).await?
         } else {
             (Foreseen::default(), state.clone())
         };
+        notes.extend(preemption_notes(&state, &after, &key));
+
         let place = |(instance, node): (String, String)| v1::PlannedPlace { instance, node };
 
         // Other apps may belong to other tenants, so only administrators see the effects on them.

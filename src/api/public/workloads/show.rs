@@ -139,6 +139,7 @@ fn processes(state: &ClusterState, app: &App, release: &Release) -> Vec<v1::Proc
         let count_from = match (app.scale.contains_key(name), &spec.autoscale) {
             (true, _) => "scale",
             (false, Some(_)) => "autoscale",
+            (false, None) if app.open_window(spec).is_some() => "schedule",
             (false, None) => "manifest",
         };
         v1::ProcessStatus {

@@ -7,7 +7,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::Deployment;
 use nodectl_model::ids::{AppKey, ProcessKey, TenantName};
 use nodectl_model::syntax::target::Target;
-use nodectl_scheduler::explain::{Finding, Subject, why};
+use nodectl_scheduler::explain::{Finding, Subject, scheduling, why};
 
 impl Api {
     pub(crate) fn explain(&self, view: &View, tenant: &TenantName, text: &str) -> Result<Vec<String>, Fault> {
@@ -22,6 +22,8 @@ impl Api {
             lines.extend(view.state.app(key).into_iter().flat_map(|app| view.state.explain_stacks(app)));
         }
         lines.extend(self.explain_autoscaling(&view.state, &subject));
+        let may_see = |app: &AppKey| auth::sees_app(app);
+        lines.extend(scheduling(&view.state, &subject, self.store.now().max(view.state.now), &may_see));
         lines.extend(crate::public::backups::explain(&view.state, &subject, self.store.now()));
         lines.extend(crate::public::tenants::quota::explain(&view.state, &subject));
         lines.extend(crate::public::alerts::explain(&view.state, &subject, self.store.now()));

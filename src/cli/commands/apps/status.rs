@@ -215,6 +215,7 @@ fn show_app(out: &Out, status: &v1::AppStatus, nodes: &[v1::Node]) -> anyhow::Re
         let from = match process.count_from.as_str() {
             "scale" => " (by scale)",
             "autoscale" => " (autoscaled)",
+            "schedule" => " (by schedule)",
             _ => "",
         };
         line("process", format!("{} {}/{} ready{from}", process.process, process.ready, process.wanted))?;

@@ -8,6 +8,7 @@ use crate::output::{Out, OutputArguments, plain};
 use clap::ValueHint;
 use nodectl_model::app::job::preview::Preview;
 use nodectl_model::app::job::upstream::JobGraph;
+use nodectl_model::app::schedule::Forecast;
 use nodectl_model::ids::AppName;
 use nodectl_model::manifest::ManifestError;
 use serde::Serialize;
@@ -31,6 +32,8 @@ struct Report<'a> {
     files: Vec<String>,
     errors: Vec<ErrorView<'a>>,
     schedules: &'a [ScheduleView],
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    scaling: &'a [ScalingView],
 }
 
 #[derive(Serialize)]
@@ -41,6 +44,26 @@ struct ScheduleView {
     job: String,
     next: Vec<String>,
     warnings: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct ScalingView {
+    file: String,
+    /// Set if the forecast is particular to this environment.
+    environment: Option<String>,
+    process: String,
+    min: u32,
+    max: u32,
+    next: Vec<ScalingChange>,
+    #[serde(skip)]
+    text: String,
+}
+
+#[derive(Serialize)]
+struct ScalingChange {
+    at: String,
+    min: u32,
+    max: u32,
 }
 
 #[derive(Serialize)]
@@ -60,6 +83,7 @@ pub async fn run(args: ValidateArguments, client: Client) -> anyhow::Result<Exit
         paths.into_iter().partition(|path| nodectl_project::compose::is_compose_file(path));
     let (mut files, mut errors) = order::partition(paths.iter().map(|path| ManifestFile::read(path)));
     let mut schedules: Vec<ScheduleView> = files.iter().flat_map(schedules_of).collect();
+    let mut scaling: Vec<ScalingView> = files.iter().flat_map(scaling_of).collect();
 
     // Files that are named one by one may be alternatives for the same app.
     let mut apps = BTreeSet::new();
@@ -76,6 +100,7 @@ pub async fn run(args: ValidateArguments, client: Client) -> anyhow::Result<Exit
         errors.extend(own_errors);
         errors.extend(check_together(&files, tenant));
         schedules.extend(files.iter().flat_map(schedules_of));
+        scaling.extend(files.iter().flat_map(scaling_of));
         paths.extend(directory.manifests);
     }
 
@@ -84,7 +109,7 @@ pub async fn run(args: ValidateArguments, client: Client) -> anyhow::Result<Exit
         paths.push(file);
     }
 
-    show(&out, &paths, &errors, &schedules)
+    show(&out, &paths, &errors, &schedules, &scaling)
 }
 
 /// The file's schedules without overrides, followed by those that differ in an environment.
@@ -100,6 +125,36 @@ fn schedules_of(file: &ManifestFile) -> Vec<ScheduleView> {
             if !is_inherited && let Some(Preview { next, warnings }) = Preview::of(job, now_ms) {
                 let (file, job) = (file.path.display().to_string(), job.name.to_string());
                 views.push(ScheduleView { file, environment: environment.clone(), job, next, warnings });
+            }
+        }
+    }
+
+    views
+}
+
+/// The file's scaling schedules without overrides, followed by those that differ in an environment.
+fn scaling_of(file: &ManifestFile) -> Vec<ScalingView> {
+    let now_ms = nodectl_base::clock::now().unix_ms;
+    let mut views = Vec::new();
+    for environment in std::iter::once(None).chain(file.environments().into_iter().map(Some)) {
+        for (name, process) in &file.in_environment(environment.as_deref()).manifest().spec.processes {
+            let is_inherited = environment.is_some()
+                && file.manifest().spec.processes.get(name).is_some_and(|base| {
+                    base.schedule == process.schedule && base.limits_in(None) == process.limits_in(None)
+                });
+            if !is_inherited && let Some(forecast) = Forecast::of(process, now_ms) {
+                let next = forecast.changes.iter();
+                views.push(ScalingView {
+                    file: file.path.display().to_string(),
+                    environment: environment.clone(),
+                    process: name.to_string(),
+                    min: forecast.now.min,
+                    max: forecast.now.max,
+                    next: next
+                        .map(|(at, to)| ScalingChange { at: at.clone(), min: to.min, max: to.max })
+                        .collect(),
+                    text: forecast.to_string(),
+                });
             }
         }
     }
@@ -158,6 +213,7 @@ fn show(
     paths: &[PathBuf],
     errors: &[ManifestError],
     schedules: &[ScheduleView],
+    scaling: &[ScalingView],
 ) -> anyhow::Result<ExitCode> {
     let files: Vec<String> = paths.iter().map(|path| path.display().to_string()).collect();
     let valid = errors.is_empty();
@@ -168,7 +224,7 @@ fn show(
             key,
             message,
         });
-        out.json(&Report { valid, files, errors: errors.collect(), schedules })?;
+        out.json(&Report { valid, files, errors: errors.collect(), schedules, scaling })?;
         return Ok(if valid { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
 
@@ -177,6 +233,10 @@ fn show(
     }
     for file in files {
         out.line(format!("{} is valid", plain(&file)))?;
+        for view in scaling.iter().filter(|view| view.file == file) {
+            let place = view.environment.as_ref().map(|name| format!(" in environment {name}"));
+            out.line(format!("  process {}{} {}", view.process, place.unwrap_or_default(), view.text))?;
+        }
         for schedule in schedules.iter().filter(|schedule| schedule.file == file) {
             let place = schedule.environment.as_ref().map(|name| format!(" in environment {name}"));
             let subject = format!("job {}{}", schedule.job, place.unwrap_or_default());

@@ -227,6 +227,9 @@ pub async fn simulate(args: SimulateArguments, client: Client) -> anyhow::Result
         out.line(out.paint.paint(if is_recoverable { Tone::Warn } else { Tone::Bad }, &describe_loss(loss)))?;
     }
 
+    for line in &reply.preempted {
+        out.line(out.paint.paint(Tone::Warn, &format!("preempted: {line}")))?;
+    }
     for line in &reply.unplaced {
         out.line(out.paint.paint(Tone::Bad, &format!("unschedulable: {line}")))?;
     }
