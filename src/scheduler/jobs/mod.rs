@@ -15,6 +15,7 @@ mod draft;
 mod due;
 mod health;
 mod history;
+mod preemption;
 mod runs;
 #[cfg(test)]
 mod simulation;
@@ -102,6 +103,9 @@ impl Planner {
         self.dirty.extend(self.timers.iter().take_while(|(at, _)| *at <= now_ms).map(|(_, key)| key.clone()));
         self.unreachable.retain(|_, until| *until > now_ms);
 
+        let victims = preemption::victims(state, self.assigned());
+        self.dirty.extend(victims.values().map(|(job, _)| job.clone()));
+
         let history_max = (HISTORY_TOTAL_MAX / self.job_count.max(1)).max(1);
         let (mut decisions, mut reservations) = (Vec::new(), None);
         let mut starting = BTreeMap::new();
@@ -123,6 +127,7 @@ impl Planner {
 
             // Runs end first, so that they do not cause a due time to be skipped.
             runs::advance_active(&mut context, &mut draft);
+            preemption::mark(&mut draft, &victims);
             due::enqueue_due(&mut draft);
             upstream::advance(&mut draft);
             runs::start_queued(&mut context, &mut draft);
@@ -227,7 +232,9 @@ impl Planner {
                 request: run.request.clone(),
                 release: run.release,
                 task: task.clone(),
-                is_cancelled: run.stopping.is_some() || run.skipped_actions.contains_key(&task.action),
+                is_cancelled: run.stopping.is_some()
+                    || run.skipped_actions.contains_key(&task.action)
+                    || task.preempted.is_some(),
                 outcome: run.cleanup.as_ref().map(|cleanup| cleanup.outcome),
             }));
         }

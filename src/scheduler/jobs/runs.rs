@@ -4,6 +4,7 @@
 use super::Context;
 use super::draft::Draft;
 use super::health::is_failure;
+use super::preemption;
 use super::slots::{self, Slot, TASKS_MAX};
 use crate::task::{Requirements, Reservations, mismatch};
 use nodectl_model::ClusterState;
@@ -209,7 +210,10 @@ fn advance(context: &mut Context<'_>, draft: &mut Draft<'_>, run: &mut Run) {
 fn check_timeout(draft: &mut Draft<'_>, run: &Run, spec: &JobSpec) -> Option<(State, String)> {
     let (subject, start_ms, timeout) = match &run.cleanup {
         Some(cleanup) => (CLEANUP, cleanup.start_ms, spec.cleanup_timeout()),
-        None => ("run", run.last_start_ms().unwrap_or(0), spec.timeout),
+        None => {
+            let start_ms = run.last_start_ms().max(preemption::restarted_at_ms(run, draft.now_ms));
+            ("run", start_ms.unwrap_or(0), spec.timeout)
+        }
     };
 
     let deadline_ms = start_ms + timeout.as_millis() as u64;
@@ -242,7 +246,10 @@ fn collect_outcomes(context: &Context<'_>, draft: &mut Draft<'_>, run: &mut Run)
     for task in run.tasks.iter_mut().filter(|task| task.state == State::Running) {
         let reported = context.outcomes.get(&task.id).cloned();
         let Some(mut outcome) = reported.or_else(|| loss(context, draft, task.node())) else { continue };
-        if outcome.state == State::Cancelled && !run.skipped_actions.contains_key(&task.action) {
+        let is_skipped = run.skipped_actions.contains_key(&task.action);
+        let is_repeated =
+            run.stopping.is_none() && !is_skipped && preemption::repeat_if_victim(task, &mut outcome);
+        if outcome.state == State::Cancelled && !is_skipped && !is_repeated {
             outcome.state = run.stopping.unwrap_or(State::Lost);
         }
         outcome.message.truncate(outcome.message.floor_char_boundary(MESSAGE_BYTES_MAX));

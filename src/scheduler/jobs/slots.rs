@@ -1,5 +1,6 @@
 //! The slots of a run, one for each action and node, and their progress according to its recorded tasks.
 
+use super::preemption::preempted_attempts;
 use nodectl_model::app::job::{JobAction, JobSpec};
 use nodectl_model::backoff::Backoff;
 use nodectl_model::ids::NodeId;
@@ -78,7 +79,8 @@ impl Slot<'_> {
 
         let backoff = Backoff::new(spec.retry_delay, spec.retry_delay.saturating_mul(RETRY_FACTOR_MAX));
         let delay_ms = backoff.delay_ms(last.attempt.saturating_sub(1));
-        (last.attempt <= self.action.retries).then_some((last.attempt + 1, end_ms + delay_ms))
+        let retries = self.action.retries + preempted_attempts(run, self.action.name.as_str());
+        (last.attempt <= retries).then_some((last.attempt + 1, end_ms + delay_ms))
     }
 
     /// Keeps earlier attempts as long as every slot still has room for one task.

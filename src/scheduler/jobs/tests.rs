@@ -1,6 +1,7 @@
 //! The policies of jobs, on the real state machine and under virtual time.
 
 mod control;
+mod preemption;
 mod upstream;
 
 use super::due::OUTAGE_MS;

@@ -1,0 +1,87 @@
+//! Tasks that give way to instances.
+
+use super::*;
+use nodectl_model::cluster::features::LEVEL_3;
+
+/// A run of 40 GB on node one, which is the only one that the job and the app `web` may use.
+fn cluster(job_keys: &str) -> Cluster {
+    let mut cluster =
+        Cluster::with_job(&format!("memory = '40GB'\nwhere.node = 'one'\ntimeout = '1m'\n{job_keys}"));
+    cluster.act(Action::RaiseFeatureLevel { level: LEVEL_3 });
+    cluster.request();
+    cluster.wait(1);
+    cluster
+}
+
+fn deploy_web(cluster: &mut Cluster, keys: &str) {
+    let spec = manifest::parse("test", &format!("app = 'web'\n[process.web]\n{keys}")).unwrap().spec;
+    cluster.world.deploy("web", spec, false);
+    converge(cluster);
+}
+
+fn converge(cluster: &mut Cluster) {
+    for _ in 0..5 {
+        let plan = cluster.world.plan();
+        cluster.world.apply(&plan);
+        cluster.settle();
+        cluster.world.all_ready();
+        cluster.world.all_gone();
+    }
+}
+
+fn is_cancelled(cluster: &Cluster) -> bool {
+    cluster.planner.assigned().any(|assigned| assigned.is_cancelled)
+}
+
+#[test]
+fn preempted_task_starts_again_without_a_failure_or_the_use_of_a_retry() {
+    let mut cluster = cluster("retries = 1\nretry_delay = '1s'");
+
+    deploy_web(&mut cluster, "memory = '40GB'\nwhere.node = 'one'");
+    assert!(is_cancelled(&cluster));
+    cluster.end("j", State::Cancelled);
+    cluster.wait(300);
+
+    assert_eq!((cluster.summary().as_str(), cluster.running().len()), ("0 running", 0));
+    assert_eq!(cluster.runs()[0].tasks[0].message, "preempted by web/web, which has a higher priority");
+    assert!(cluster.problems().iter().all(|(is_late, _)| *is_late), "{:?}", cluster.problems());
+
+    cluster.act(Action::SetStopped { app: key("web"), stopped: true });
+    converge(&mut cluster);
+    cluster.wait(50);
+    cluster.end("j", State::Failed);
+    cluster.wait(2);
+    cluster.end("j", State::Succeeded);
+    assert_eq!(cluster.summary(), "0 succeeded");
+}
+
+#[test]
+fn task_stays_unless_an_instance_with_a_higher_priority_has_no_other_room() {
+    for (job_keys, web_keys) in [
+        ("", "memory = '40GB'\ncount = 2"),
+        ("", "memory = '20GB'\nwhere.node = 'one'"),
+        ("", "memory = '40GB'\nwhere.node = 'one'\npriority = 'low'"),
+        ("priority = 'normal'", "memory = '40GB'\nwhere.node = 'one'"),
+        ("volumes = ['/srv:/srv']", "memory = '40GB'\nwhere.node = 'one'"),
+    ] {
+        let mut cluster = cluster(job_keys);
+
+        deploy_web(&mut cluster, web_keys);
+
+        assert!(cluster.world.state.instances().count() > 0, "{web_keys}");
+        assert!(!is_cancelled(&cluster), "{job_keys} beside {web_keys}");
+    }
+}
+
+#[test]
+fn surge_of_a_rollout_or_a_restart_preempts_no_task() {
+    let mut cluster = cluster("");
+    deploy_web(&mut cluster, "memory = '20GB'\nwhere.node = 'one'");
+
+    deploy_web(&mut cluster, "memory = '21GB'\nwhere.node = 'one'");
+    cluster.act(Action::Restart { app: key("web"), process: None, slot: None });
+    converge(&mut cluster);
+
+    assert_eq!(cluster.world.state.next_instance, 3);
+    assert!(!is_cancelled(&cluster));
+}
