@@ -25,6 +25,9 @@ impl World {
             self.retire_removed_nodes();
             self.count_volume_events();
         }
+        if self.has_priorities() {
+            self.count_priority_events();
+        }
         if self.now < self.faults.end_at {
             return;
         }

@@ -26,6 +26,7 @@ mod node;
 mod operator;
 #[cfg(debug_assertions)]
 mod planted;
+mod priorities;
 mod rng;
 mod run;
 mod scale;

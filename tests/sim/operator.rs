@@ -202,6 +202,9 @@ impl World {
         if self.has_volumes() {
             self.add_stateful_processes(&mut processes);
         }
+        if self.has_priorities() {
+            self.add_priorities(&mut processes);
+        }
 
         let rng = &mut self.rng;
         let share = |n: u64| if n < 3 { Share::Count(n as u32) } else { Share::Percent(n as u32 * 10) };

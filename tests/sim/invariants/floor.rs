@@ -3,6 +3,7 @@
 //! of what served before. A deployment that fails costs nothing.
 
 use super::Invariant;
+use super::preemption::is_victim;
 use crate::world::{Fact, World};
 use nodectl::model::ClusterState;
 use nodectl::model::app::{App, DeploymentStatus, Stage, Strategy};
@@ -25,7 +26,9 @@ impl Invariant for Floor {
         let Some(known) = &entry.planned_from else { return Ok(()) };
 
         let runs = |state: &ClusterState, id| state.instance(id).is_some_and(|i| i.desired == Desired::Run);
-        let is_stopped = |i: &Instance| runs(before, i.id) && !runs(after, i.id);
+        let is_stopped = |i: &Instance| {
+            runs(before, i.id) && !runs(after, i.id) && !is_victim(&entry.command.action, i.id)
+        };
         for key in &entry.outcome.touched.apps {
             let Some(app) = known.app(key) else { continue };
             if !app.stopped && !app.removing {

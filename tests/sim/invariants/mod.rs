@@ -16,6 +16,7 @@ mod observed;
 mod one_attempt;
 mod one_deployment;
 mod one_writer;
+mod preemption;
 mod same_state;
 mod serving;
 mod successor;
@@ -52,6 +53,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::<one_attempt::OneAttempt>::default(),
         Box::<one_deployment::OneDeployment>::default(),
         Box::<one_writer::OneWriter>::default(),
+        Box::<preemption::Preemption>::default(),
         Box::<same_state::SameState>::default(),
         Box::<serving::Serving>::default(),
         Box::<successor::Successor>::default(),

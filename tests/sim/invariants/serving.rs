@@ -2,6 +2,7 @@
 //! stays at least. And a release gets a part of the requests only when it has somebody ready.
 
 use super::Invariant;
+use super::preemption::is_victim;
 use crate::world::{Fact, World};
 use nodectl::model::ClusterState;
 use nodectl::model::app::{App, Strategy};
@@ -33,7 +34,9 @@ impl Invariant for Serving {
                 continue;
             }
             check_parts(known, after, app, new)?;
-            check_somebody_stays(known, app, |i| runs(before, i) && !runs(after, i))?;
+            check_somebody_stays(known, app, |i| {
+                runs(before, i) && !runs(after, i) && !is_victim(&entry.command.action, i.id)
+            })?;
         }
 
         Ok(())
