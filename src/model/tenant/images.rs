@@ -21,10 +21,16 @@ struct Unnamed {
 }
 
 impl ImageRecord {
-    /// With its kept source. The sizes of other platforms' variants are not recorded, so each counts like this one.
+    /// The image and its kept source, with their sizes. Those of other platforms' variants are not recorded, so
+    /// each counts like this one.
+    fn counted_parts(&self) -> impl Iterator<Item = (&Digest, u64)> {
+        let image = (&self.digest, self.size_bytes.saturating_mul(self.variants.images.len() as u64 + 1));
+        let source = self.provenance.as_ref().and_then(|it| Some((it.source.as_ref()?, it.source_bytes)));
+        std::iter::once(image).chain(source)
+    }
+
     fn counted_bytes(&self) -> u64 {
-        let source_bytes = self.provenance.as_ref().map_or(0, |provenance| provenance.source_bytes);
-        self.size_bytes.saturating_mul(self.variants.images.len() as u64 + 1).saturating_add(source_bytes)
+        self.counted_parts().map(|(_, bytes)| bytes).fold(0, u64::saturating_add)
     }
 }
 
@@ -56,12 +62,23 @@ impl ClusterState {
         (name, image): (&str, &ImageRecord),
         registry_bytes: u64,
     ) -> Result<(), Rejection> {
-        if !self.has_image_quota(tenant) || self.counted_images(tenant, None).contains_key(&image.digest) {
+        if !self.has_image_quota(tenant) {
+            return Ok(());
+        }
+        let counted = self.counted_images(tenant, None);
+        if image.counted_parts().all(|(digest, _)| counted.contains_key(digest)) {
             return Ok(());
         }
 
-        let used = self.image_usage(tenant, Some(name)).saturating_add(registry_bytes);
-        self.check_image_bytes(tenant, &format!("image {name}"), used, image.counted_bytes())
+        // The image of a stack's rebuild has a name of its own until it replaces that of the first build.
+        let first_build = name.strip_suffix(":nodectl-rebuild").map(|app| format!("{app}:nodectl-build"));
+        let replaced = Some(first_build.as_deref().unwrap_or(name));
+        let kept = self.counted_images(tenant, replaced);
+        let new = image.counted_parts().filter(|(digest, _)| !kept.contains_key(*digest));
+
+        let used = self.image_usage(tenant, replaced).saturating_add(registry_bytes);
+        let requested = new.map(|(_, bytes)| bytes).fold(0, u64::saturating_add);
+        self.check_image_bytes(tenant, &format!("image {name}"), used, requested)
     }
 
     /// Checks that the tenant may store `bytes` more for `subject`, such as `stack node`.
@@ -109,11 +126,13 @@ impl ClusterState {
         let mut counted = BTreeMap::new();
         let mut unnamed: BTreeMap<Digest, Unnamed> = self.unnamed_images(tenant).collect();
         for (name, image) in self.images_of(tenant) {
-            let bytes = image.counted_bytes();
             if Some(name) == replaced {
+                let bytes = image.counted_bytes();
                 unnamed.insert(image.digest.clone(), Unnamed { former_name: name.to_owned(), bytes });
-            } else {
-                let known = counted.entry(image.digest.clone()).or_insert(bytes);
+                continue;
+            }
+            for (digest, bytes) in image.counted_parts() {
+                let known: &mut u64 = counted.entry(digest.clone()).or_default();
                 *known = bytes.max(*known);
             }
         }

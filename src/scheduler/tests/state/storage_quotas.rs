@@ -148,3 +148,14 @@ fn a_tenant_over_a_lowered_quota_can_redeploy_restart_and_roll_back() {
     assert_refused(cluster.deploy("db", &sized(60)), "volume size quota");
     cluster.act(Action::Rollback { app: app("db"), release: ReleaseNumber(1), force: false }).unwrap();
 }
+
+#[test]
+fn a_rebuild_needs_no_room_for_two_images() {
+    let mut cluster = Cluster::at_level_3(images(100));
+    name_image(&mut cluster, "shop:nodectl-build", "a", 60).unwrap();
+    cluster.deploy("shop", "").unwrap();
+
+    assert_refused(name_image(&mut cluster, "blog:nodectl-rebuild", "b", 60), "image quota");
+    name_image(&mut cluster, "shop:nodectl-rebuild", "b", 60).unwrap();
+    name_image(&mut cluster, "shop:nodectl-build", "b", 60).unwrap();
+}
