@@ -148,6 +148,9 @@ impl<'a> Draft<'a> {
             (State::Succeeded, _) => Err(format!("run {number} has succeeded; {again}")),
             _ if run.started_at_ms.is_none() => Err(format!("run {number} never started; {again}")),
             (_, Some(reason)) => Err(format!("run {number} cannot continue: {reason}")),
+            _ if self.spec.is_some_and(|spec| spec.is_everywhere() == run.nodes.is_empty()) => {
+                Err(format!("run {number} does not fit the job's present `everywhere`; {again}"))
+            }
             (_, None) => self.spec.map(|spec| (run, spec)).ok_or_else(|| format!("job {key} was removed")),
         }
     }

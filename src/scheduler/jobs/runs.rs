@@ -95,6 +95,12 @@ fn continue_run(
     let cleanup = run.cleanup.take().filter(|_| spec.cleanup.is_some());
     run.cleanup = cleanup.map(|cleanup| Cleanup { start_ms: now_ms, ..cleanup });
 
+    // Nothing is left to do on a removed node. Without any node, the run would count as one for a single node.
+    let exists = |id: &u128| context.state.nodes.contains_key(&NodeId(*id));
+    if run.nodes.iter().any(exists) {
+        run.nodes.retain(exists);
+    }
+
     let is_defined = |name: &str| spec.all_actions().any(|action| action.name.as_str() == name);
     run.tasks.retain(|task| is_defined(&task.action));
     run.skipped_actions.retain(|name, _| is_defined(name));
@@ -209,7 +215,14 @@ fn advance(context: &mut Context<'_>, draft: &mut Draft<'_>, run: &mut Run) {
 /// The verdict and message for a phase that has run out of time.
 fn check_timeout(draft: &mut Draft<'_>, run: &Run, spec: &JobSpec) -> Option<(State, String)> {
     let (subject, start_ms, timeout) = match &run.cleanup {
-        Some(cleanup) => (CLEANUP, cleanup.start_ms, spec.cleanup_timeout()),
+        Some(cleanup) => {
+            let is_own = |task: &&RunTask| task.action == CLEANUP && task.start_ms >= cleanup.start_ms;
+            match run.tasks.iter().find(is_own) {
+                Some(first) => (CLEANUP, first.start_ms, spec.cleanup_timeout()),
+                // A short timeout must not cost the cleanup its only attempt while it waits for a node or quota.
+                None => (CLEANUP, cleanup.start_ms, spec.cleanup_timeout().max(spec.timeout)),
+            }
+        }
         None => {
             let start_ms = run.last_start_ms().max(preemption::restarted_at_ms(run, draft.now_ms));
             ("run", start_ms.unwrap_or(0), spec.timeout)
@@ -340,7 +353,11 @@ fn new_task(
                 if node.down_since.is_some() || needs.unreachable.contains(&id) {
                     return Err(format!("{} is unreachable", node.name));
                 }
-                let shortage = reservations(context).shortage(state, node, needs);
+
+                // The node qualified when the run started, which for a continued run may be long ago.
+                let is_rechecked = run.continued_at_ms.is_some() && run.cleanup.is_none();
+                let mismatch = mismatch(node, needs).filter(|_| is_rechecked);
+                let shortage = mismatch.or_else(|| reservations(context).shortage(state, node, needs));
                 failure =
                     shortage.map(|shortage| Outcome::new(State::Failed, format!("the node {shortage}")));
             }

@@ -216,3 +216,42 @@ fn pause_outlasts_a_release_without_the_job_but_not_the_app() {
     cluster.act(Action::RemoveApp { app: key("shop"), volumes: false });
     assert_eq!(cluster.world.state.settings_under("job/").count(), 0);
 }
+
+#[test]
+fn cleanup_timeout_starts_with_its_first_task() {
+    let mut cluster = Cluster::with_job("cleanup = { command = 'x', timeout = '10s' }");
+    let limit = |instances| {
+        let quota = Quota { instances, ..Quota::default() };
+        Action::ChangeTenant(TenantChange::SetQuota { tenant: TenantName::default_tenant(), quota })
+    };
+    cluster.request();
+    cluster.act(limit(Some(0)));
+    cluster.end("j", State::Succeeded);
+    cluster.wait(60);
+    assert!(cluster.runs()[0].message.starts_with("cleanup is waiting"));
+
+    cluster.act(limit(None));
+    cluster.wait(9);
+    assert_eq!(cluster.cleanup_outcome(), Some(State::Succeeded));
+    cluster.wait(3);
+    assert_eq!(cluster.cleanup_outcome(), None);
+}
+
+#[test]
+fn continued_run_for_every_node_follows_the_present_placement_rules() {
+    let manifest = |keys: &str| format!("[[job]]\nname = 'j'\ncommand = 'x'\n{keys}");
+    let mut cluster = Cluster::new(&manifest("everywhere = true"));
+    cluster.request();
+    cluster.end("j", State::Failed);
+
+    cluster.deploy("shop", &manifest(""));
+    let job = job();
+    let refusal = Draft::load(&cluster.world.state, &job, cluster.world.now).retry(1, None, "ann");
+    assert!(refusal.is_err_and(|reason| reason.contains("everywhere")));
+
+    cluster.deploy("shop", &manifest("everywhere = true\nwhere.zone = ['one', 'two']"));
+    cluster.retry(1, None);
+    assert_eq!(cluster.running(), ["j", "j"]);
+    cluster.end("j", State::Succeeded);
+    assert!(cluster.runs()[0].message.contains("three: the node does not match"));
+}
