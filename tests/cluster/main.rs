@@ -56,6 +56,7 @@ mod registry;
 mod restarts;
 mod routing;
 mod s3;
+mod scheduling;
 mod secrets;
 mod sign_in;
 mod single;
