@@ -124,7 +124,7 @@ pub async fn command(container: &Container, spec: ExecSpec, timeout: Duration) -
 }
 
 /// Reads to the end, so that the command neither blocks nor gets SIGPIPE, and keeps the start.
-pub async fn drain(stream: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
+async fn drain(stream: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
     let mut start = Vec::new();
     if let Some(mut stream) = stream {
         let _ = (&mut stream).take(4096).read_to_end(&mut start).await;

@@ -4,12 +4,12 @@
 //! instance was replaced have no assignment for it. A marker beside it outlives the node process.
 
 use super::{Host, WatchedContainer};
-use crate::check;
 use nodectl_model::app::PreStop;
 use nodectl_model::syntax::quantity::Span;
 use nodectl_runtime::{Container, ExecSpec, State};
 use std::io::ErrorKind;
 use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt};
 
 const COMMAND_FILE: &str = "pre-stop.json";
 /// Empty while the command runs; then `ok` or the failure.
@@ -21,6 +21,8 @@ const OUTPUT_CHARS_MAX: usize = 300;
 const KILLED: i32 = 128 + libc::SIGKILL;
 /// The time for the shim to report that end.
 const EXIT_DELAY: Duration = Duration::from_secs(1);
+/// The time for the last output to arrive after the exit status.
+const OUTPUT_DELAY: Duration = Duration::from_millis(200);
 
 /// Keeps the command for the container's stop.
 pub(super) fn store(container: &Container, hook: &PreStop) {
@@ -81,15 +83,21 @@ impl Host {
         };
         drop(session.take_stdin());
 
-        let (stdout, stderr) = (session.take_stdout(), session.take_stderr());
-        let mut output = std::pin::pin!(futures_util::future::maybe_done(async {
-            let (stdout, stderr) = tokio::join!(check::drain(stdout), check::drain(stderr));
-            [stderr, stdout].concat()
-        }));
-        // A process that the command left in the background may keep the output open.
-        let status = tokio::select! {
-            status = session.wait() => status,
-            never = async { output.as_mut().await; std::future::pending().await } => never,
+        let pipes = (session.take_stdout(), session.take_stderr());
+        let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+        let status = {
+            let mut reading = std::pin::pin!(futures_util::future::join(
+                drain(pipes.0, &mut stdout),
+                drain(pipes.1, &mut stderr)
+            ));
+            // A process that the command left in the background may keep the pipes open.
+            tokio::select! {
+                _ = &mut reading => session.wait().await,
+                status = session.wait() => {
+                    let _ = tokio::time::timeout(OUTPUT_DELAY, reading).await;
+                    status
+                }
+            }
         };
 
         // A command may ask the app to quit.
@@ -99,8 +107,7 @@ impl Host {
             return None;
         }
 
-        let _ = tokio::time::timeout(EXIT_DELAY, output.as_mut()).await;
-        let output = String::from_utf8_lossy(&output.as_mut().take_output().unwrap_or_default()).into_owned();
+        let output = String::from_utf8_lossy(&[stderr, stdout].concat()).into_owned();
         let lines = self.hide_secrets(container.instance(), output.lines().map(str::to_owned).collect());
         let shown = lines
             .join(" ")
@@ -113,4 +120,11 @@ impl Host {
         let separator = if shown.is_empty() { "" } else { ": " };
         Some(format!("pre_stop exited with status {status}{separator}{shown}"))
     }
+}
+
+/// Reads to the end, so that the command never blocks. `start` has the first bytes even if this is cancelled.
+async fn drain(pipe: Option<impl AsyncRead + Unpin>, start: &mut Vec<u8>) {
+    let Some(mut pipe) = pipe else { return };
+    let _ = (&mut pipe).take(4096).read_to_end(start).await;
+    let _ = tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await;
 }
