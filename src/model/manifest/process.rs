@@ -81,6 +81,8 @@ const STOP_KEYS: Keys =
     Keys { known: &["signal", "grace", "pre_stop", "pre_stop_timeout"], later: &[], elsewhere: &[] };
 /// Leaves time for the grace period before systemd forces a reboot, after 30 minutes.
 const PRE_STOP_TIMEOUT_MAX: Duration = Duration::from_mins(10);
+/// A third of the lease, which is not renewed during a stop.
+const EXCLUSIVE_PRE_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A parsed process table and the defaults applied to it.
 pub(super) struct Process {
@@ -152,11 +154,12 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
         defaults.push("health tcp".into());
     }
 
+    spec.placement = super::placement::read(section);
     if let Some(field) = section.get("stop")
         && let Some(stop) =
             field.section(format!("{location} stop"), "{ signal = \"TERM\", grace = \"10s\" }")
     {
-        spec.stop = read_stop(&stop);
+        spec.stop = read_stop(&stop, spec.placement.exclusive);
     }
 
     if let Some(env) = section.get("env").and_then(|field| field.env(format!("{location} env"))) {
@@ -177,7 +180,6 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
     if let Some(read_only) = section.get("read_only").and_then(|field| field.boolean()) {
         spec.read_only_root = read_only;
     }
-    spec.placement = super::placement::read(section);
     spec.priority = section.get("priority").and_then(|field| read_priority(&field));
     if let Some(field) = section.get("volumes") {
         (spec.mounts, spec.backups) = super::volumes::read(&field);
@@ -268,7 +270,7 @@ pub(super) fn duration(field: &Field<'_>, min: Duration, max: Duration, example:
     Some(duration)
 }
 
-fn read_stop(section: &Section<'_>) -> StopPolicy {
+fn read_stop(section: &Section<'_>, is_exclusive: bool) -> StopPolicy {
     section.check_keys(&STOP_KEYS);
     let mut stop = StopPolicy::default();
     if let Some(field) = section.get("signal")
@@ -286,12 +288,47 @@ fn read_stop(section: &Section<'_>) -> StopPolicy {
 
     let timeout = section.get("pre_stop_timeout");
     if let Some(field) = section.get("pre_stop") {
-        let limit = |field| duration(&field, Duration::from_secs(1), PRE_STOP_TIMEOUT_MAX, "30s");
-        let timeout = timeout.and_then(limit).unwrap_or(PreStop::DEFAULT_TIMEOUT);
+        let timeout = pre_stop_timeout(timeout, is_exclusive);
         stop.pre_stop = field.command().map(|command| PreStop { command, timeout });
     } else if let Some(field) = timeout {
         field.fail("has no effect without a command: add pre_stop = \"…\"");
     }
 
     stop
+}
+
+fn pre_stop_timeout(field: Option<Field<'_>>, is_exclusive: bool) -> Duration {
+    let default = if is_exclusive { EXCLUSIVE_PRE_STOP_TIMEOUT } else { PreStop::DEFAULT_TIMEOUT };
+    let Some(field) = field else { return default };
+
+    let timeout = duration(&field, Duration::from_secs(1), PRE_STOP_TIMEOUT_MAX, "30s").unwrap_or(default);
+    if is_exclusive && timeout > default {
+        field.fail(format_args!(
+            "must be at most {} for an exclusive process, which is killed {} after its stop begins",
+            Span(default),
+            Span(crate::app::placement::EXCLUSIVE_LIFE)
+        ));
+    }
+    timeout
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::manifest::parse;
+
+    #[test]
+    fn pre_stop_leaves_an_exclusive_process_time_for_its_signal() {
+        let timeout_s = |keys: &str| {
+            let text = format!("app = 'shop'\n[process.web]\nstop.pre_stop = 'flush'\n{keys}");
+            let processes = parse("f", &text).map_err(|errors| errors[0].message.clone())?.spec.processes;
+            Ok::<_, String>(processes.into_values().next().unwrap().stop.pre_stop.unwrap().timeout.as_secs())
+        };
+
+        assert_eq!(timeout_s(""), Ok(30));
+        assert_eq!(timeout_s("stop.pre_stop_timeout = '2m'"), Ok(120));
+        assert_eq!(timeout_s("exclusive = true"), Ok(5));
+        assert!(
+            timeout_s("exclusive = true\nstop.pre_stop_timeout = '6s'").unwrap_err().contains("at most 5s")
+        );
+    }
 }
