@@ -5,7 +5,7 @@ use crate::public::cluster::nodes;
 use crate::{Api, Fault, View, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::Deployment;
-use nodectl_model::ids::{AppKey, ProcessKey, TenantName};
+use nodectl_model::ids::{AppKey, InstanceId, ProcessKey, TenantName};
 use nodectl_model::syntax::target::Target;
 use nodectl_scheduler::explain::{Finding, Subject, scheduling, why};
 
@@ -92,6 +92,12 @@ pub(crate) fn waiting_for(state: &ClusterState, deployment: &Deployment) -> Stri
     let waits = explanation.findings.into_iter().find_map(|finding| match finding {
         Finding::Deploying { release, waits_for, refusal, .. } if release == deployment.release => {
             Some(match refusal {
+                Some(_) if awaits_victims(state, &deployment.app) => {
+                    format!(
+                        "preempted instances are stopping to make room; see `nodectl why {}`",
+                        deployment.app
+                    )
+                }
                 Some(refusal) => format!("{waits_for}: {refusal}; see `nodectl why {}`", deployment.app),
                 None => waits_for,
             })
@@ -100,4 +106,9 @@ pub(crate) fn waiting_for(state: &ClusterState, deployment: &Deployment) -> Stri
     });
 
     waits.unwrap_or_default()
+}
+
+fn awaits_victims(state: &ClusterState, app: &AppKey) -> bool {
+    let mut records = state.preemptions(state.now).map(|(_, record)| record);
+    records.any(|record| record.by_app == *app && state.instance(InstanceId(record.instance)).is_some())
 }
