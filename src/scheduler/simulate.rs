@@ -12,7 +12,6 @@ use super::plan::{Plan, plan_with};
 use super::work_queue::WorkQueue;
 use nodectl_model::ClusterState;
 use nodectl_model::app::Deployment;
-use nodectl_model::app::priority::Preemption;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::command::{Action, ChangeKind, Command, NodeFacts, Rejection, Report, Touched};
 use nodectl_model::ids::{AppKey, InstanceId, NodeId, NodeName, Zone};
@@ -117,9 +116,9 @@ pub fn simulate(state: &ClusterState, what: &[What]) -> Simulation {
     simulate_with_victims(state, what).0
 }
 
-/// As [`simulate`], and also returns the instances that would be preempted.
+/// As [`simulate`], and also describes each instance and job run that would be preempted.
 #[doc(hidden)]
-pub fn simulate_with_victims(state: &ClusterState, what: &[What]) -> (Simulation, Vec<Preemption>) {
+pub fn simulate_with_victims(state: &ClusterState, what: &[What]) -> (Simulation, Vec<String>) {
     let before = settle_present(state);
     let mut world = Copy::of(&before.state);
     let start = world.state.now;
@@ -133,7 +132,12 @@ pub fn simulate_with_victims(state: &ClusterState, what: &[What]) -> (Simulation
     dirty.extend(before.unplaced.iter().map(|unplaced| unplaced.app.clone()));
     let everything = what.iter().any(|what| matches!(what, What::AddNodes { .. }));
     let after = world.settle((!everything).then_some(dirty));
-    (compare(&before, &after, start), after.state.preemptions_since(&before.state))
+
+    let instances = after.state.preemptions_since(&before.state).into_iter();
+    let instances = instances.map(|it| format!("{} by {}", it.victim_name(), it.preemptor_name()));
+    let runs = crate::jobs::pending_victims(&after.state).into_iter();
+    let runs = runs.map(|it| format!("{} by {}/{}", it.name(), it.by.app.qualified(), it.by.process));
+    (compare(&before, &after, start), instances.chain(runs).collect())
 }
 
 /// The predicted result of a proposed change.

@@ -7,6 +7,7 @@ use nodectl_model::app::priority::Preemption;
 use nodectl_model::app::schedule::Forecast;
 use nodectl_model::app::{App, ProcessSpec};
 use nodectl_model::ids::{AppKey, InstanceId, ProcessName};
+use nodectl_model::task::job::ACTIVE_PREFIX;
 use nodectl_model::time::Timestamp;
 use std::cmp::Reverse;
 
@@ -36,6 +37,7 @@ pub fn scheduling(
     }
 
     lines.extend(preemptions(state, subject, now, may_see));
+    lines.extend(app.into_iter().flat_map(|app| preempted_runs(state, &app.key, may_see)));
     lines
 }
 
@@ -103,6 +105,19 @@ fn preemptions(
     let mut lines: Vec<String> = records.iter().take(PREEMPTIONS_SHOWN).map(describe).collect();
     if records.len() > lines.len() {
         lines.push(format!("{} more instances were preempted in the last day", records.len() - lines.len()));
+    }
+    lines
+}
+
+/// The active runs that were preempted, if they are the app's own or gave way to it within its tenant.
+fn preempted_runs(state: &ClusterState, app: &AppKey, may_see: &dyn Fn(&AppKey) -> bool) -> Vec<String> {
+    let by_app = format!("preempted by {app}/");
+    let mut lines = Vec::new();
+    for (job, run) in state.all_job_runs(ACTIVE_PREFIX).filter(|(job, _)| job.app.tenant == app.tenant) {
+        let mut reasons = run.tasks.iter().rev().filter_map(|task| task.preempted.as_ref());
+        let reason =
+            reasons.find(|reason| job.app == *app || (reason.starts_with(&by_app) && may_see(&job.app)));
+        lines.extend(reason.map(|reason| format!("run {} of job {job} was {reason}", run.request.number)));
     }
     lines
 }

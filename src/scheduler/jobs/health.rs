@@ -110,5 +110,10 @@ fn lateness(draft: &Draft<'_>, spec: &JobSpec) -> Option<(u64, String)> {
         Some((first_at_ms + LATE_AFTER_MS, message))
     });
 
-    waiting.into_iter().chain(slow).chain(hung).min()
+    let preempted = draft.active.iter().filter_map(|run| {
+        let message = format!("run {} was preempted, and has found no room since", run.request.number);
+        Some((super::preemption::waiting_since_ms(run)? + LATE_AFTER_MS, message))
+    });
+
+    waiting.into_iter().chain(slow).chain(hung).chain(preempted).min()
 }

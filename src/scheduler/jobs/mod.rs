@@ -25,6 +25,7 @@ mod tests;
 mod upstream;
 
 pub use draft::{Draft, QUEUE_MAX};
+pub use preemption::{Victim, pending_victims};
 pub use upstream::Upstreams;
 
 use super::task::Reservations;
@@ -84,6 +85,22 @@ pub struct Assigned {
     pub outcome: Option<State>,
 }
 
+impl Assigned {
+    fn all_of(key: &JobKey, run: &Run) -> Vec<Self> {
+        let assigned = |task: &RunTask| Self {
+            job: key.clone(),
+            request: run.request.clone(),
+            release: run.release,
+            task: task.clone(),
+            is_cancelled: run.stopping.is_some()
+                || run.skipped_actions.contains_key(&task.action)
+                || task.preempted.is_some(),
+            outcome: run.cleanup.as_ref().map(|cleanup| cleanup.outcome),
+        };
+        run.running_tasks().map(assigned).collect()
+    }
+}
+
 /// The inputs that the jobs of one step share.
 struct Context<'a> {
     state: &'a ClusterState,
@@ -104,7 +121,7 @@ impl Planner {
         self.unreachable.retain(|_, until| *until > now_ms);
 
         let victims = preemption::victims(state, self.assigned());
-        self.dirty.extend(victims.values().map(|(job, _)| job.clone()));
+        self.dirty.extend(victims.values().map(|victim| victim.job.clone()));
 
         let history_max = (HISTORY_TOTAL_MAX / self.job_count.max(1)).max(1);
         let (mut decisions, mut reservations) = (Vec::new(), None);
@@ -225,19 +242,7 @@ impl Planner {
     }
 
     fn index_tasks(&mut self, key: &JobKey, active: &[Run]) {
-        let mut tasks = Vec::new();
-        for run in active {
-            tasks.extend(run.running_tasks().map(|task| Assigned {
-                job: key.clone(),
-                request: run.request.clone(),
-                release: run.release,
-                task: task.clone(),
-                is_cancelled: run.stopping.is_some()
-                    || run.skipped_actions.contains_key(&task.action)
-                    || task.preempted.is_some(),
-                outcome: run.cleanup.as_ref().map(|cleanup| cleanup.outcome),
-            }));
-        }
+        let tasks: Vec<Assigned> = active.iter().flat_map(|run| Assigned::all_of(key, run)).collect();
 
         for old in self.assigned.remove(key).unwrap_or_default() {
             if !tasks.iter().any(|new| new.task.id == old.task.id) {

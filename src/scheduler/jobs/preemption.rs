@@ -8,21 +8,43 @@ use nodectl_model::app::priority::{LOW, Rank};
 use nodectl_model::app::volume::Source;
 use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::node::{Node, NodeStatus};
-use nodectl_model::ids::NodeId;
+use nodectl_model::ids::{NodeId, ProcessKey};
 use nodectl_model::instance::{Desired, Instance};
-use nodectl_model::task::job::{Run, RunTask};
+use nodectl_model::task::job::{ACTIVE_PREFIX, Run, RunTask};
 use nodectl_model::task::{Outcome, State};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// The job and the reason for each task to preempt, by the task's id.
-pub(super) type Victims = BTreeMap<String, (JobKey, String)>;
+/// A task to preempt.
+pub struct Victim {
+    pub job: JobKey,
+    pub run: u64,
+    pub node: NodeId,
+    pub by: ProcessKey,
+}
+
+/// By the task's id.
+pub(super) type Victims = BTreeMap<String, Victim>;
 
 struct Task<'a> {
     assigned: &'a Assigned,
     memory_bytes: u64,
     /// `None` for a cleanup, which must run, and for a task that is bound to its node or its data.
     rank: Option<Rank<'a>>,
+}
+
+impl Victim {
+    /// `run 3 of job shop/report`, with its tenant unless that is the default one.
+    pub fn name(&self) -> String {
+        format!("run {} of job {}/{}", self.run, self.job.app.qualified(), self.job.name)
+    }
+}
+
+/// The tasks that would be preempted in `state`, which may be the result of a simulation.
+pub fn pending_victims(state: &ClusterState) -> Vec<Victim> {
+    let runs = state.all_job_runs(ACTIVE_PREFIX);
+    let assigned: Vec<Assigned> = runs.flat_map(|(key, run)| Assigned::all_of(&key, &run)).collect();
+    victims(state, assigned.iter()).into_values().collect()
 }
 
 pub(super) fn victims<'a>(state: &'a ClusterState, assigned: impl Iterator<Item = &'a Assigned>) -> Victims {
@@ -71,12 +93,13 @@ fn victims_on(state: &ClusterState, node: &Node, mut tasks: Vec<Task<'_>>) -> Vi
             continue;
         }
 
-        let name = match by.app.tenant == assigned.job.app.tenant {
-            true => by.process_key().to_string(),
-            false => "a process of another tenant".to_owned(),
+        let victim = Victim {
+            job: assigned.job.clone(),
+            run: assigned.request.number,
+            node: node.id,
+            by: by.process_key(),
         };
-        let reason = format!("preempted by {name}, which has a higher priority");
-        victims.insert(assigned.task.id.clone(), (assigned.job.clone(), reason));
+        victims.insert(assigned.task.id.clone(), victim);
     }
 
     victims
@@ -126,7 +149,13 @@ pub(super) fn mark(draft: &mut Draft<'_>, victims: &Victims) {
         for task in
             run.tasks.iter_mut().filter(|task| task.state == State::Running && task.preempted.is_none())
         {
-            let Some((_, reason)) = victims.get(&task.id) else { continue };
+            let Some(Victim { job, by, .. }) = victims.get(&task.id) else { continue };
+            let name = if by.app.tenant == job.app.tenant {
+                by.to_string()
+            } else {
+                "a process of another tenant".into()
+            };
+            let reason = format!("preempted by {name}, which has a higher priority");
             task.preempted = Some(reason.clone());
             let message = format!(
                 "run {}: {} was {reason}; it starts again where there is room",
@@ -164,6 +193,13 @@ pub(super) fn restarted_at_ms(run: &Run, now_ms: u64) -> Option<u64> {
             .map_or(now_ms, |next| next.start_ms)
     });
     restarts.max()
+}
+
+/// The time since which a preempted task of the run has been waiting for room.
+pub(super) fn waiting_since_ms(run: &Run) -> Option<u64> {
+    let is_last = |at: usize| run.tasks[at + 1..].iter().all(|next| next.action != run.tasks[at].action);
+    let waiting = run.tasks.iter().enumerate().filter(|(at, task)| was_preempted(task) && is_last(*at));
+    waiting.filter_map(|(_, task)| task.end_ms).min()
 }
 
 fn was_preempted(task: &RunTask) -> bool {

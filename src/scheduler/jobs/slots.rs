@@ -78,9 +78,9 @@ impl Slot<'_> {
         }
 
         let backoff = Backoff::new(spec.retry_delay, spec.retry_delay.saturating_mul(RETRY_FACTOR_MAX));
-        let delay_ms = backoff.delay_ms(last.attempt.saturating_sub(1));
-        let retries = self.action.retries + preempted_attempts(run, self.action.name.as_str());
-        (last.attempt <= retries).then_some((last.attempt + 1, end_ms + delay_ms))
+        let failures = last.attempt.saturating_sub(preempted_attempts(run, self.action.name.as_str()));
+        let delay_ms = backoff.delay_ms(failures.saturating_sub(1));
+        (failures <= self.action.retries).then_some((last.attempt + 1, end_ms + delay_ms))
     }
 
     /// Keeps earlier attempts as long as every slot still has room for one task.

@@ -246,7 +246,7 @@ impl Script {
         }
 
         for victim in victims {
-            self.show(format!("{} preempts {}", victim.preemptor_name(), victim.victim_name()));
+            self.show(format!("preempted: {victim}"));
         }
 
         for (when, list) in [("had", &report.unplaced_before), ("would have", &report.unplaced)] {

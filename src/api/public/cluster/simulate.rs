@@ -90,10 +90,7 @@ impl Api {
             without_quorum,
             volumes,
             databases,
-            preempted: victims
-                .iter()
-                .map(|it| format!("{} by {}", it.victim_name(), it.preemptor_name()))
-                .collect(),
+            preempted: victims,
         })
     }
 

@@ -104,6 +104,15 @@ fn preemption_notes(before: &ClusterState, after: &ClusterState, key: &AppKey) -
         notes.push(format!("{by} would preempt {name} on {node}"));
     }
 
+    for victim in
+        nodectl_scheduler::jobs::pending_victims(after).iter().filter(|victim| victim.by.app == *key)
+    {
+        let node = after.nodes.get(&victim.node).map(|node| node.name.to_string()).unwrap_or_default();
+        let name =
+            if auth::sees_app(&victim.job.app) { victim.name() } else { "a job of another app".into() };
+        notes.push(format!("{} would preempt {name} on {node}", victim.by));
+    }
+
     notes
 }
 

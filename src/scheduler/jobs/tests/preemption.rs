@@ -44,11 +44,12 @@ fn preempted_task_starts_again_without_a_failure_or_the_use_of_a_retry() {
 
     assert_eq!((cluster.summary().as_str(), cluster.running().len()), ("0 running", 0));
     assert_eq!(cluster.runs()[0].tasks[0].message, "preempted by web/web, which has a higher priority");
-    assert!(cluster.problems().iter().all(|(is_late, _)| *is_late), "{:?}", cluster.problems());
+    assert_eq!(cluster.problems(), [(true, "run 1 was preempted, and has found no room since".to_owned())]);
 
     cluster.act(Action::SetStopped { app: key("web"), stopped: true });
     converge(&mut cluster);
     cluster.wait(50);
+    assert!(cluster.problems().is_empty());
     cluster.end("j", State::Failed);
     cluster.wait(2);
     cluster.end("j", State::Succeeded);
@@ -84,4 +85,18 @@ fn surge_of_a_rollout_or_a_restart_preempts_no_task() {
 
     assert_eq!(cluster.world.state.next_instance, 3);
     assert!(!is_cancelled(&cluster));
+}
+
+#[test]
+fn victims_follow_from_a_state_alone_so_that_a_plan_can_name_them() {
+    let mut world = cluster("").world;
+    let text = "app = 'web'\n[process.web]\nmemory = '40GB'\nwhere.node = 'one'";
+    assert!(pending_victims(&world.state).is_empty());
+
+    world.deploy("web", manifest::parse("test", text).unwrap().spec, false);
+    let plan = world.plan();
+    world.apply(&plan);
+
+    let names: Vec<String> = pending_victims(&world.state).iter().map(Victim::name).collect();
+    assert_eq!(names, ["run 1 of job shop/j"]);
 }
