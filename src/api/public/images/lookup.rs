@@ -27,11 +27,7 @@ impl Api {
         let by_digest = |digest: &str, repository: Option<&str>| {
             // A manifest's digest vouches for none of the variants that a name has beside it.
             if let Some((name, record)) = images.iter().find(|(_, record)| record.digest.as_str() == digest) {
-                // Builds on different versions of a stack can give the same image.
-                let same = images.values().filter(|it| it.digest == record.digest && it.provenance.is_some());
-                let provenance = same.max_by_key(|it| it.loaded_at).and_then(|it| it.provenance.clone());
-                let alone =
-                    ImageRecord { variants: Default::default(), provenance, ..ImageRecord::clone(record) };
+                let alone = ImageRecord { variants: Default::default(), ..ImageRecord::clone(record) };
                 return Some((*name, Arc::new(alone)));
             }
 

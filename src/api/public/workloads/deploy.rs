@@ -133,6 +133,7 @@ impl Api {
 
         // Finding the image made a linearizable read, so the local view is current.
         let state = simulated.cloned().unwrap_or_else(|| self.store.view().state);
+        let image = (image.0, with_own_provenance(&state, &tenant, &deploy_source.app, image.1));
         Box::pin(self.prepare_source(state, tenant, deploy_source, image, request)).await
     }
 
@@ -292,6 +293,26 @@ pub(crate) struct Prepared {
     pub urls: Vec<String>,
     /// The state that the deploy was prepared against.
     pub state: ClusterState,
+}
+
+/// Different sources, and different versions of a stack, can give the same image. A deploy names only the digest,
+/// so the app's own newest build of it decides which of them the release records.
+fn with_own_provenance(
+    state: &ClusterState,
+    tenant: &TenantName,
+    app: &AppName,
+    record: Arc<ImageRecord>,
+) -> Arc<ImageRecord> {
+    let prefix = format!("{app}:");
+    let own =
+        state.images_of(tenant).filter(|(name, it)| name.starts_with(&prefix) && it.digest == record.digest);
+    let newest = own.max_by_key(|(_, it)| it.loaded_at).and_then(|(_, it)| it.provenance.clone());
+    match newest {
+        Some(provenance) => {
+            Arc::new(ImageRecord { provenance: Some(provenance), ..ImageRecord::clone(&record) })
+        }
+        None => record,
+    }
 }
 
 /// Rejects a deploy while an app of the same name is still being removed.
