@@ -9,8 +9,7 @@ use serde_json::json;
 use std::path::Path;
 
 const SCRIPT_NAME: &str = "provision";
-/// For a script without a `#!` line, in order of preference: many such scripts assume bash.
-const SHELLS: [&str; 3] = ["/bin/bash", "/usr/bin/bash", "/bin/sh"];
+const PROGRAM_DIRECTORIES: [&str; 3] = ["/bin", "/usr/bin", "/usr/local/bin"];
 
 /// Builds the image, which has the settings of its base. The executor supplies the base under any name.
 pub fn build(workspace: Workspace<'_>, text: &str, options: &Options) -> Result<Image> {
@@ -44,19 +43,28 @@ pub fn build(workspace: Workspace<'_>, text: &str, options: &Options) -> Result<
 
 /// The program that runs the script, with its arguments.
 fn interpreter(text: &str, files: &Tree) -> Result<Vec<String>> {
-    let exists = |path: &str| matches!(files.get(path), Ok(Some(_)));
-    let named = script::interpreter(text);
-    match named.first() {
-        Some(program) if program.starts_with('/') && !exists(program.as_str()) => {
-            fail!("the script's first line asks for {program}, which the base image does not have")
+    let exists = |path: &String| matches!(files.get(path), Ok(Some(_)));
+    let find = |name: &str| {
+        PROGRAM_DIRECTORIES.map(|directory| format!("{directory}/{name}")).into_iter().find(exists)
+    };
+
+    let mut words = script::interpreter(text);
+    let Some(program) = words.first().cloned() else {
+        // Many such scripts assume bash. Without -e, a failure in the middle would pass for success.
+        let Some(shell) = find("bash").or_else(|| find("sh")) else {
+            fail!("the base image has no /bin/sh: start the script with #! and one of its programs");
+        };
+        return Ok(vec![shell, "-e".to_owned()]);
+    };
+
+    // Images differ in the directories of their programs, and small ones have no /usr.
+    if program.starts_with('/') && !exists(&program) {
+        match program.rsplit('/').next().and_then(find) {
+            Some(found) => words[0] = found,
+            None => fail!("the script's first line asks for {program}, which the base image does not have"),
         }
-        Some(_) => Ok(named),
-        None => match SHELLS.into_iter().find(|&shell| exists(shell)) {
-            // Without -e, a failed installation in the middle of the script would pass for success.
-            Some(shell) => Ok(vec![shell.to_owned(), "-e".to_owned()]),
-            None => fail!("the base image has no /bin/sh: start the script with #! and one of its programs"),
-        },
     }
+    Ok(words)
 }
 
 #[cfg(test)]
@@ -77,6 +85,8 @@ mod tests {
         add("sh");
         assert_eq!(command("true"), "/bin/sh -e");
         assert!(command("#!/bin/bash\ntrue").contains("asks for /bin/bash"));
+        add("env");
+        assert_eq!(command("#!/usr/bin/env sh\ntrue"), "/bin/env sh");
         add("bash");
         assert_eq!([command("true"), command("#!/bin/sh -x\ntrue")], ["/bin/bash -e", "/bin/sh -x"]);
     }
