@@ -9,11 +9,12 @@ use futures_util::{FutureExt, StreamExt, stream};
 use nodectl_agent::task::{Build, Runner, Session};
 use nodectl_build::executor::Failure;
 use nodectl_images::name::{DOCKER_HUB, ImageName};
+use nodectl_images::registry::catalog::Repository;
 use nodectl_images::{Fetched, Imported, Platform};
 use nodectl_model::ClusterState;
 use nodectl_model::app::variants::without_cpu_variant;
 use nodectl_model::command::{ImageRecord, Rejection};
-use nodectl_model::ids::Digest;
+use nodectl_model::ids::{Digest, TenantName};
 use nodectl_model::stack::{Stack, StackId, Version, definition_hash};
 use nodectl_proto::v1::{self, exec_input};
 use std::sync::Arc;
@@ -122,7 +123,7 @@ impl Api {
         }
 
         let known = self.find_image(&state, &job.scope, name).ok().map(|(_, record)| record);
-        let is_pulled = in_own_registry(&state, name).is_none()
+        let is_pulled = !is_pushed(&state, &job.scope.tenant, name)
             && is_from_registry(name, known.as_deref(), job.stack.current.as_ref());
         let is_refreshed = is_pulled && job.may_pull;
         let (policy, line) = match is_refreshed {
@@ -179,6 +180,15 @@ impl Api {
         session.log(&format!("-----> {} {result} v{number}", built.id)).await;
         Ok(())
     }
+}
+
+/// Whether the name is that of an image in the cluster's own registry.
+fn is_pushed(state: &ClusterState, tenant: &TenantName, name: &str) -> bool {
+    let has_tag = ImageName::parse(name).is_ok_and(|parsed| {
+        let repository = Repository { tenant: tenant.clone(), name: parsed.repository().to_owned() };
+        parsed.tag().is_some_and(|tag| repository.pushed_tag(state, tag).is_some())
+    });
+    has_tag || in_own_registry(state, name).is_some()
 }
 
 /// Whether a base is refreshed by a pull. A loaded or built image has no registry, and a public image of the
