@@ -11,9 +11,10 @@ use nodectl_model::app::edit::Basis;
 use nodectl_model::app::{AppSpec, Release};
 use nodectl_model::command::{Action, ImageRecord, Reply as Applied};
 use nodectl_model::event::{EventKind, Notice};
-use nodectl_model::ids::{AppKey, Digest};
+use nodectl_model::ids::{AppKey, Digest, TenantName};
 use nodectl_model::manifest;
 use nodectl_model::stack::{Obstacle, Provenance, Standing};
+use nodectl_model::task::{Kind, State, Task};
 use nodectl_proto::v1::rebuild_event::Event;
 use nodectl_proto::v1::{self, rolled_app::What, task_event, task_start::Work};
 use std::sync::Arc;
@@ -27,8 +28,9 @@ const APPS_MAX: usize = 10_000;
 const BUFFERED_EVENTS: usize = 16;
 /// Each attempt fails only because another change of the app succeeded.
 const DEPLOY_TRIES: u32 = 5;
-/// The wait for a rollout that started during the build, such as that of a config change.
-const ROLLOUT_WAIT_MAX: Duration = Duration::from_mins(5);
+/// The wait for another build of the tenant, or for a rollout that started during this one.
+const WAIT_MAX: Duration = Duration::from_mins(5);
+const QUOTA_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 type Events = mpsc::Sender<v1::RebuildEvent>;
 
@@ -96,13 +98,39 @@ impl Api {
         // The name keeps the image until a release has it. The usual one may belong to a deploy in progress.
         let name = format!("{}:nodectl-rebuild", key.app);
         let image = Box::pin(self.build_source(key, &source, &name, events)).await?;
-        let result = Box::pin(self.deploy_rebuilt(&release, &name, &image)).await;
 
-        let action = Action::RemoveImage { tenant: key.tenant.clone(), name };
-        if let Err(error) = self.store.propose(&self.by(), action).await {
-            tracing::warn!(%error, app = %key, "could not remove the image name of a rebuild");
+        // Spawned, so that a client that leaves now cannot strand the name.
+        let finished = tokio::spawn(auth::inherit(self.clone().finish_rebuild(release, name, image))).await;
+        finished.map_err(|error| Fault::Internal(error.to_string()))?.map(Some)
+    }
+
+    fn finish_rebuild(
+        self,
+        release: Arc<Release>,
+        name: String,
+        image: String,
+    ) -> BoxFuture<'static, Result<Rebuilt, Fault>> {
+        Box::pin(async move {
+            let result = self.deploy_rebuilt(&release, &name, &image).await;
+
+            let (key, state) = (&release.app, self.store.view().state);
+            let named = state.images.get(&(key.tenant.clone(), name.clone()));
+            if named.is_some_and(|record| record.digest.as_str() == image) {
+                let action = Action::RemoveImage { tenant: key.tenant.clone(), name };
+                if let Err(error) = self.store.propose(&self.by(), action).await {
+                    tracing::warn!(%error, app = %key, "could not remove the image name of a rebuild");
+                }
+            }
+            result
+        })
+    }
+
+    /// Waits while the tenant's own builds fill its quota. The build reports a quota that stays full.
+    async fn await_build_quota(&self, tenant: &TenantName) {
+        let deadline = tokio::time::Instant::now() + WAIT_MAX;
+        while tokio::time::Instant::now() < deadline && is_at_build_quota(&self.store.view().state, tenant) {
+            tokio::time::sleep(QUOTA_POLL_INTERVAL).await;
         }
-        result.map(Some)
     }
 
     /// Returns the digest of the image.
@@ -113,6 +141,7 @@ impl Api {
         name: &str,
         events: &Events,
     ) -> Result<String, Fault> {
+        self.await_build_quota(&key.tenant).await;
         let (mut start, context) = self.open_source(source).await?;
         start.tenant = key.tenant.to_string();
         if let Some(Work::Build(spec)) = &mut start.work {
@@ -146,7 +175,7 @@ impl Api {
         let mut tries = 1;
         loop {
             // The plan below reports a rollout that outlasts this.
-            let _ = self.await_deployment(key, tokio::time::Instant::now() + ROLLOUT_WAIT_MAX).await;
+            let _ = self.await_deployment(key, tokio::time::Instant::now() + WAIT_MAX).await;
             let state = self.view(false).await?.state;
             let record = state.images.get(&(key.tenant.clone(), name.to_owned())).cloned();
             let record = record
@@ -266,6 +295,17 @@ fn deploy_action(state: &ClusterState, base: &Release, image: &Digest, spec: &Ap
         reset_scale: false,
         reads: Default::default(),
     }
+}
+
+/// A quota of no builds is not worth waiting for.
+fn is_at_build_quota(state: &ClusterState, tenant: &TenantName) -> bool {
+    let Some(limit) = state.tenant(tenant).quota.builds.filter(|limit| *limit > 0) else { return false };
+    let is_running = |task: &&Task| {
+        task.kind == Kind::Build
+            && task.tenant == tenant.as_str()
+            && task.observed_state(state) == State::Running
+    };
+    state.tasks().iter().filter(is_running).count() >= limit as usize
 }
 
 fn refusal(obstacle: Obstacle) -> Fault {
