@@ -157,6 +157,7 @@ pub(super) async fn apps(args: AppsArguments, client: &Client) -> anyhow::Result
             plain(&app.obstacle)
         ))?;
     }
+    note_unbuilt_changes(&out, &reply, &args.selection);
     suggest_rebuild(&out, &reply, args.selection.all_tenants);
     Ok(())
 }
@@ -168,9 +169,11 @@ pub(super) fn show(out: &Out, found: v1::StackDefinition, only_script: bool) -> 
         view["script"] = found.script.into();
         return out.json(&view);
     }
+
+    // A script may come from another owner, so a terminal gets none of its control characters.
+    let printable: String = found.script.lines().map(|line| plain(line) + "\n").collect();
     if only_script {
-        return out
-            .write(if out.is_terminal { plain(&found.script) + "\n" } else { found.script }.as_bytes());
+        return out.write(if out.is_terminal { printable.as_bytes() } else { found.script.as_bytes() });
     }
 
     let version = match stack.version {
@@ -190,7 +193,7 @@ pub(super) fn show(out: &Out, found: v1::StackDefinition, only_script: bool) -> 
     for (label, value) in lines.iter().filter(|(_, value)| !value.is_empty()) {
         out.line(format!("{label:<10}{}", plain(value)))?;
     }
-    out.line(format!("\n{}", plain(&found.script)))
+    out.write(format!("\n{printable}").as_bytes())
 }
 
 /// Prints the result of a successful build, and its effect on the apps.
@@ -222,6 +225,20 @@ pub(super) async fn report_build(
         out.next(format!("nodectl stack rebuild {name}{}", if all_tenants { " --all-tenants" } else { "" }));
     }
     Ok(())
+}
+
+/// The apps of such a stack count as current, although they lack the change.
+pub(super) fn note_unbuilt_changes(out: &Out, reply: &v1::ListStacksReply, selection: &Selection) {
+    for stack in reply.stacks.iter().filter(|stack| !stack.pending.is_empty()) {
+        if selection.stack.as_ref().is_none_or(|name| *name == stack.name || *name == stack.base) {
+            out.note(format!(
+                "warning: stack {} ({}) needs `nodectl stack build`: {}",
+                stack.name,
+                scope(stack),
+                stack.pending
+            ));
+        }
+    }
 }
 
 pub(super) fn note_other_tenants(out: &Out, reply: &v1::ListStacksReply) {

@@ -188,9 +188,11 @@ async fn define_and_build(
             0 => format!("stack {} has no version yet", named.name),
             version => format!("stack {} stays at v{version}", named.name),
         };
-        let hint = format!("{kept}; try again with `nodectl stack build {} --script FILE`", named.name);
-        let cause = if ended.message.is_empty() { ended.state } else { ended.message };
-        return Err(Failure::new(format!("build failed: {cause}")).hint(hint).into());
+        // The log has just ended with the cause.
+        let message = format!("the build did not succeed ({}): {kept}", ended.state.replace('_', " "));
+        let hint =
+            format!("`nodectl stack build {}` tries again; --base and --script change the stack", named.name);
+        return Err(Failure::new(message).hint(hint).into());
     }
 
     let after = stacks.get(request(named.request())).await.map_err(from_status)?.into_inner();

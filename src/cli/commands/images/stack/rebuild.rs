@@ -3,7 +3,7 @@
 //! A rollout starts as soon as its build ends, so one that waits for a promotion holds up no other app.
 
 use super::connect;
-use super::list::{Selection, note_other_tenants};
+use super::list::{Selection, note_other_tenants, note_unbuilt_changes};
 use crate::client::Client;
 use crate::commands::deployments::deploy_watch::{self, Ending, Rollout};
 use crate::failure::{self, Failure, from_status};
@@ -78,6 +78,7 @@ pub(super) async fn run(args: RebuildArguments, client: &Client) -> anyhow::Resu
     }
 
     report(&out, &args.selection, &reply.apps, &outcomes)?;
+    note_unbuilt_changes(&out, &reply, &args.selection);
     note_other_tenants(&out, &reply);
     match outcomes.iter().filter(|outcome| matches!(outcome, Outcome::Failed(_))).count() {
         0 => Ok(ExitCode::SUCCESS),
