@@ -27,7 +27,7 @@ def free_port():
         return s.getsockname()[1]
 
 
-# --- the proxy's boot frame, by hand (src/proxy/wire.rs) ---
+# --- the proxy's boot frame, by hand (src/proxy/control/wire) ---
 
 def varint(n):
     out = b""
@@ -108,7 +108,8 @@ def listening(port):
     return listener
 
 
-def start_ours(program, port, backend, folder, name="control", hops=None):
+def start_ours(command, port, backend, folder, name="control", hops=None):
+    """`command`: the program, after whatever it is to run under."""
     control = socket.socket(socket.AF_UNIX)
     control.bind(os.path.join(folder, name + ".sock"))
     control.listen()
@@ -116,7 +117,7 @@ def start_ours(program, port, backend, folder, name="control", hops=None):
     if hops and hops.listen:
         listeners.append(listening(int(hops.listen.rsplit(":", 1)[1])))
     ours, theirs = socket.socketpair(socket.AF_UNIX)
-    process = subprocess.Popen(["taskset", "-c", PROXY_CORE, program, "proxy"], stdin=theirs)
+    process = subprocess.Popen(["taskset", "-c", PROXY_CORE, *command, "proxy"], stdin=theirs)
     theirs.close()
     frame = boot(f"127.0.0.1:{port}", backend, hops)
     socket.send_fds(ours, [frame], [control.fileno(), *(listener.fileno() for listener in listeners)])
@@ -131,8 +132,8 @@ def start_our_hop(program, port, backend, folder):
     reach = f"127.0.0.1:{free_port()}"
     owner = Hop(folder, 2, 1, listen=reach)
     edge = Hop(folder, 1, 2, reach=reach)
-    return [start_ours(program, free_port(), backend, folder, "owner", owner),
-            start_ours(program, port, None, folder, "edge", edge)]
+    return [start_ours([program], free_port(), backend, folder, "owner", owner),
+            start_ours([program], port, None, folder, "edge", edge)]
 
 
 NGINX = """
@@ -293,7 +294,7 @@ def main():
         ways = {
             "nginx": lambda port: [start_nginx("proxy", PROXY_CORE, NGINX_PROXY.format(port=port, backend=backend), folder)],
             "haproxy": lambda port: [start_haproxy(port, backend, folder)],
-            "nodectl": lambda port: [start_ours(options.program, port, backend, folder)],
+            "nodectl": lambda port: [start_ours([options.program], port, backend, folder)],
         }
         if options.hop:
             ways["nodectl hop"] = lambda port: start_our_hop(options.program, port, backend, folder)
