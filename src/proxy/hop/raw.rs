@@ -8,8 +8,6 @@ use ::bytes::{Bytes, BytesMut};
 use http_body::Frame;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use hyper::upgrade::OnUpgrade;
-use hyper_util::rt::TokioIo;
 use std::io;
 use std::rc::Rc;
 use std::task::{Context, Poll};
@@ -40,7 +38,7 @@ impl Raw {
 /// Copies bytes between an upgraded connection and the two bodies until both directions end or one fails.
 /// Then drops `held`.
 pub fn carry(
-    connection: OnUpgrade,
+    connection: impl Future<Output = hyper::Result<impl AsyncRead + AsyncWrite>> + 'static,
     feed: Feed,
     body: Incoming,
     counters: Rc<ServiceCounters>,
@@ -53,7 +51,7 @@ pub fn carry(
             let _ = feed.send(Err(io::ErrorKind::ConnectionAborted.into())).await;
             return;
         };
-        let (read, write) = tokio::io::split(TokioIo::new(connection));
+        let (read, write) = tokio::io::split(connection);
         // The error is not needed: both sides see the connection end.
         let _ = futures_util::try_join!(from(read, feed, &counters), to(write, body, &counters));
     });

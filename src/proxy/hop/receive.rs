@@ -7,7 +7,7 @@ use super::hops::{self, PeerRegistration};
 use super::identity::Met;
 use super::raw::{Raw, carry};
 use super::{HANDSHAKE_TIMEOUT, bytes, server_builder};
-use crate::http::body::{Active, Download, Reply, Upload};
+use crate::http::body::{Active, Download, Reply, Source, Upload};
 use crate::http::connection;
 use crate::http::guard::Watched;
 use crate::http::headers;
@@ -23,6 +23,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::future;
 use std::io;
 use std::pin::pin;
 use std::rc::Rc;
@@ -169,23 +170,21 @@ fn answer(
     raw: Option<Incoming>,
     active: Active,
 ) -> Response<Reply> {
-    let UpstreamResponse { mut response, source, lease, .. } = exchanged;
+    let UpstreamResponse { response, lease, .. } = exchanged;
+    let (mut parts, source) = response.into_parts();
     let counters = Rc::clone(&worker.hop_counters);
-    let status = response.status();
-    headers::prepare_response(response.headers_mut(), status);
-    if status != StatusCode::SWITCHING_PROTOCOLS {
-        let (mut parts, body) = response.into_parts();
-        (parts.version, parts.extensions) = (Version::HTTP_2, http::Extensions::new());
-        let download = Download::new((Vec::new(), body), source, lease, counters, active);
-        return Response::from_parts(parts, Reply::Download(download));
+    headers::prepare_response(&mut parts.headers, parts.status);
+    (parts.version, parts.extensions) = (Version::HTTP_2, http::Extensions::new());
+    if parts.status != StatusCode::SWITCHING_PROTOCOLS {
+        return Response::from_parts(parts, Reply::Download(Download::new(source, lease, counters, active)));
     }
 
     // An app that switches protocols without being asked is broken.
-    let Some(body) = raw else { return speak(worker, Word::Broken, active) };
-    let app = hyper::upgrade::on(&mut response);
-    let (mut parts, _) = response.into_parts();
-    (parts.status, parts.version) = (StatusCode::OK, Version::HTTP_2);
-    parts.extensions = http::Extensions::new();
+    let (Some(body), Source::Here(connection)) = (raw, source) else {
+        return speak(worker, Word::Broken, active);
+    };
+    let app = future::ready(Ok(connection.into_tunnel()));
+    parts.status = StatusCode::OK;
     parts.headers.remove(CONNECTION);
 
     let protocol = parts.headers.remove(UPGRADE).unwrap_or_else(|| HeaderValue::from_static(""));

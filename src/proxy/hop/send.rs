@@ -14,6 +14,8 @@ use http::{Request, Response};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use nodectl_model::ids::ViewVersion;
+use std::collections::VecDeque;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -62,14 +64,10 @@ pub async fn attempt(
 
     let request = request.map(|()| body);
     let mut sender = stream.sender();
-    let mut sent = std::pin::pin!(in_time(
-        sender.try_send_request(request),
-        upstream_request.timeout(worker),
-        upstream_request.upload.as_deref()
-    ));
+    let sent = pin!(sender.try_send_request(request));
     let answered = tokio::select! {
         biased;
-        answered = &mut sent => answered,
+        answered = in_time(sent, upstream_request.timeout(worker), upstream_request.upload.as_deref()) => answered,
         () = until_abandoned(peer, || upstream_request.may_happen_twice() && another()) => {
             return Err(Failure::Doubted);
         }
@@ -87,12 +85,10 @@ pub async fn attempt(
                 && !upstream_request.settings.has_idle_timeout
             {
                 true => whole_if_short(&mut response, peer, &another).await?,
-                false => Vec::new(),
+                false => VecDeque::new(),
             };
-            Ok(UpstreamResponse {
-                held,
-                ..UpstreamResponse::new(response, Source::There(stream), lease, feed)
-            })
+            let response = response.map(|body| Source::There { held, body, stream });
+            Ok(UpstreamResponse::new(response, lease, feed))
         }
         Some(Err(error)) => {
             upstream_request.record_cause(format!(
@@ -113,8 +109,8 @@ async fn whole_if_short(
     response: &mut Response<Incoming>,
     peer: &Peer,
     another: impl Fn() -> bool,
-) -> Result<Vec<Bytes>, Failure> {
-    let mut held = Vec::new();
+) -> Result<VecDeque<Bytes>, Failure> {
+    let mut held = VecDeque::new();
     let mut left = response.body().size_hint().exact().filter(|length| *length <= SHORT).unwrap_or(0);
     // A response to HEAD declares a length but has no body.
     while left > 0 && !response.body().is_end_stream() {
@@ -126,7 +122,7 @@ async fn whole_if_short(
         let Some(Ok(frame)) = frame else { return Err(Failure::Broken(By::Node)) };
         if let Ok(data) = frame.into_data() {
             left = left.saturating_sub(data.len() as u64);
-            held.push(data);
+            held.push_back(data);
         }
     }
 

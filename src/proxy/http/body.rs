@@ -8,10 +8,10 @@ use crate::routing::access_log::{Outcome, Pending};
 use crate::routing::compress::Gzip;
 use crate::stats::{ServiceCounters, count};
 use crate::tick;
-use crate::upstream::backend::{Lease, Sender};
+use crate::upstream::backend::Lease;
 use crate::upstream::exchange::error_chain;
-use crate::upstream::h2c;
 use crate::upstream::idle_timeout::IdleTimeout;
+use crate::upstream::{h2c, http1};
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
@@ -22,7 +22,6 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 /// Bytes of a request body buffered for a retry. A hop's owner reads nothing before its gate admits the
 /// request, so at most the stream's window, the chunk that overran it and the next chunk can have been sent
@@ -48,6 +47,10 @@ fn passed(frame: Frame<Bytes>) -> Frame<Bytes> {
 pub enum Cut {
     #[error(transparent)]
     Client(#[from] hyper::Error),
+    #[error(transparent)]
+    App(#[from] http1::Error),
+    #[error("the body does not have its announced length")]
+    WrongLength,
     /// The request is being retried on another backend.
     #[error("another attempt has taken over")]
     Abandoned,
@@ -151,11 +154,6 @@ impl Upload {
     /// Makes the body fail before it passes on more than `max_bytes`.
     pub fn limited_to(self, max_bytes: Option<u64>) -> Self {
         Self { max_bytes: max_bytes.unwrap_or(u64::MAX), ..self }
-    }
-
-    /// Whether part of the announced length has not been sent yet.
-    pub fn is_unfinished(&self) -> bool {
-        self.length.is_some() && !self.body.borrow().is_end_stream()
     }
 
     pub fn is_too_large(&self) -> bool {
@@ -328,35 +326,70 @@ impl Drop for Active {
     }
 }
 
-/// The connection or stream that carries a response, held until the body ends.
+/// A backend's response body, with the connection or stream that carries it.
 #[derive(Debug)]
 pub enum Source {
     /// Returned to the backend's pool if the exchange ends cleanly.
-    Here(Sender),
-    Multiplexed(#[expect(dead_code, reason = "the reference counts the stream")] Rc<h2c::Connection>),
-    There(#[expect(dead_code, reason = "it counts for as long as it is held")] Stream),
+    Here(Box<http1::Connection>),
+    Multiplexed {
+        body: Incoming,
+        /// The reference counts the stream.
+        _connection: Rc<h2c::Connection>,
+    },
+    There {
+        /// Data that was read ahead; it is sent first.
+        held: VecDeque<Bytes>,
+        body: Incoming,
+        stream: Stream,
+    },
 }
 
-/// A backend's response body, together with its connection.
+impl Source {
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Cut>>> {
+        match self {
+            Self::Here(connection) => connection.poll_frame(cx).map_err(Cut::from),
+            Self::There { held, .. } if !held.is_empty() => {
+                Poll::Ready(held.pop_front().map(Frame::data).map(Ok))
+            }
+            Self::Multiplexed { body, .. } | Self::There { body, .. } => {
+                Pin::new(body).poll_frame(cx).map_err(Cut::from)
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Self::Here(connection) => connection.is_end_stream(),
+            Self::Multiplexed { body, .. } => body.is_end_stream(),
+            Self::There { held, body, .. } => held.is_empty() && body.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Here(connection) => connection.size_hint(),
+            Self::Multiplexed { body, .. } => body.size_hint(),
+            Self::There { held, body, .. } => {
+                let held = held.iter().map(|data| data.len() as u64).sum::<u64>();
+                let left = body.size_hint();
+                left.exact().map_or(left, |left| SizeHint::with_exact(held + left))
+            }
+        }
+    }
+}
+
+/// A response body on its way to a client, counted for its service and its backend.
 #[derive(Debug)]
 pub struct Download {
-    /// Data that was read ahead; it is sent first.
-    held: VecDeque<Bytes>,
-    body: Incoming,
+    /// `None` after the end of the body.
     source: Option<(Source, Lease)>,
     counters: Rc<ServiceCounters>,
     active: Active,
 }
 
 impl Download {
-    pub fn new(
-        (held, body): (Vec<Bytes>, Incoming),
-        source: Source,
-        lease: Lease,
-        counters: Rc<ServiceCounters>,
-        active: Active,
-    ) -> Self {
-        Self { held: held.into(), body, source: Some((source, lease)), counters, active }
+    pub fn new(source: Source, lease: Lease, counters: Rc<ServiceCounters>, active: Active) -> Self {
+        Self { source: Some((source, lease)), counters, active }
     }
 
     pub fn record_error(&mut self, error: &dyn std::error::Error) {
@@ -364,43 +397,42 @@ impl Download {
             .record(|outcome| outcome.cause = Some(format!("incomplete response: {}", error_chain(error))));
     }
 
-    fn count(&mut self, data: &Bytes) {
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Cut>>> {
+        let Some((source, _)) = &mut self.source else { return Poll::Ready(None) };
+        let frame = match ready!(source.poll_frame(cx)) {
+            Some(Ok(frame)) => frame,
+            Some(Err(error)) => {
+                self.record_error(&error);
+                return Poll::Ready(Some(Err(error)));
+            }
+            None => {
+                self.finish();
+                return Poll::Ready(None);
+            }
+        };
+
+        let Some(data) = frame.data_ref() else { return Poll::Ready(Some(Ok(passed(frame)))) };
         count(&self.counters.bytes_out, data.len() as u64);
         self.active.record(|outcome| outcome.bytes += data.len() as u64);
+        Poll::Ready(Some(Ok(frame)))
+    }
+
+    fn source(&self) -> Option<&Source> {
+        self.source.as_ref().map(|(source, _)| source)
     }
 
     fn finish(&mut self) {
-        let Some((Source::Here(mut sender), lease)) = self.source.take() else { return };
-        // An app that left a body unread may close the connection without announcing it, as gunicorn does.
-        if sender
-            .upload
-            .take()
-            .is_some_and(|(upload, status)| status.as_u16() >= 400 || upload.is_unfinished())
+        if let Some((Source::Here(connection), lease)) = self.source.take()
+            && let Some(connection) = connection.finish()
         {
-            return;
-        }
-
-        if sender.is_ready() {
-            lease.backend().give_back(sender);
-        } else if !sender.is_closed() {
-            // The connection's task has not run yet, or is still writing the request. Wait for it briefly,
-            // without counting it as in flight.
-            let backend = Rc::clone(lease.backend());
-            tokio::task::spawn_local(async move {
-                if let Ok(Ok(())) = tokio::time::timeout(Duration::from_secs(1), sender.ready()).await {
-                    backend.give_back(sender);
-                }
-            });
+            lease.backend().give_back(connection);
         }
     }
 }
 
 impl Drop for Download {
     fn drop(&mut self) {
-        if self.body.is_end_stream() {
-            self.finish();
-        }
-        // Otherwise unread data remains, and the connection closes when its sender is dropped.
+        self.finish();
     }
 }
 
@@ -441,29 +473,7 @@ impl Body for Reply {
             Reply::Timed(timed) => timed.poll(cx),
             Reply::Raw(raw) => raw.poll(cx).map(|frame| frame.map(|f| f.map_err(Cut::from))),
             Reply::Page { page, .. } => Poll::Ready(page.take().map(|page| Ok(Frame::data(page)))),
-            Reply::Download(download) => {
-                if let Some(data) = download.held.pop_front() {
-                    download.count(&data);
-                    return Poll::Ready(Some(Ok(Frame::data(data))));
-                }
-
-                let frame = ready!(Pin::new(&mut download.body).poll_frame(cx));
-                match &frame {
-                    Some(Ok(frame)) => {
-                        if let Some(data) = frame.data_ref() {
-                            download.count(data);
-                        }
-                    }
-                    None => download.finish(),
-                    // The connection is broken; dropping its sender closes it.
-                    Some(Err(error)) => {
-                        download.record_error(error);
-                        download.source = None;
-                    }
-                }
-
-                Poll::Ready(frame.map(|frame| frame.map(passed).map_err(Cut::from)))
-            }
+            Reply::Download(download) => download.poll_frame(cx),
         }
     }
 
@@ -474,7 +484,7 @@ impl Body for Reply {
             Reply::Timed(timed) => timed.inner.is_end_stream(),
             Reply::Relayed { body, .. } => body.is_end_stream(),
             Reply::Page { page, .. } => page.is_none(),
-            Reply::Download(download) => download.held.is_empty() && download.body.is_end_stream(),
+            Reply::Download(download) => download.source().is_none_or(Source::is_end_stream),
         }
     }
 
@@ -487,11 +497,7 @@ impl Body for Reply {
             Reply::Page { page, .. } => {
                 SizeHint::with_exact(page.as_ref().map_or(0, |page| page.len() as u64))
             }
-            Reply::Download(download) => {
-                let held = download.held.iter().map(|data| data.len() as u64).sum::<u64>();
-                let left = download.body.size_hint();
-                left.exact().map_or(left, |left| SizeHint::with_exact(held + left))
-            }
+            Reply::Download(download) => download.source().map_or(SizeHint::with_exact(0), Source::size_hint),
         }
     }
 }

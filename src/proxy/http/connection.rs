@@ -23,6 +23,8 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub const MAX_HEAD_BYTES: usize = 64 * 1024;
 /// Header fields in one HTTP/1 message; hyper's default of 100 is too few for some apps.
 pub const MAX_HEADER_FIELDS: usize = 1000;
+/// hyper's default. Up to this many are parsed on the stack.
+pub const USUAL_HEADER_FIELDS: usize = 100;
 const MAX_STREAMS: u32 = 128;
 
 /// Serves a client until the connection ends, or `finish` asks for a graceful shutdown. `inside` is set for a

@@ -30,6 +30,7 @@ use nodectl_model::routes::matcher::RequestFacts;
 use nodectl_model::routes::options::SignIn;
 use nodectl_model::routes::path;
 use std::convert::Infallible;
+use std::future;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -397,36 +398,34 @@ fn answer(
     on_upgrade: Option<OnUpgrade>,
     mut active: Active,
 ) -> Response<Reply> {
-    let UpstreamResponse { mut response, source, lease, feed, held, .. } = exchanged;
+    let UpstreamResponse { response, lease, feed, .. } = exchanged;
+    let (mut parts, source) = response.into_parts();
     let counters = Rc::clone(&service.counters);
-    let by_hop = hop::upgraded_to(response.headers()).filter(|_| matches!(source, Source::There(_)));
-    if let Some(protocol) = by_hop {
-        let (Some(on_upgrade), Some(feed)) = (on_upgrade, feed) else {
-            return Problem::Unreachable.response(active);
-        };
-        let (mut parts, body) = response.into_parts();
-        headers::prepare_response(&mut parts.headers, parts.status);
-        active.record(|outcome| outcome.status = Some(StatusCode::SWITCHING_PROTOCOLS.as_u16()));
-        hop::carry(on_upgrade, feed, body, counters, (Rc::clone(client), lease, source, active));
-        return changing_over(client, parts, protocol);
+    let by_hop = matches!(source, Source::There { .. }).then(|| hop::upgraded_to(&parts.headers)).flatten();
+    headers::prepare_response(&mut parts.headers, parts.status);
+    if by_hop.is_none() && parts.status != StatusCode::SWITCHING_PROTOCOLS {
+        parts.version = Version::HTTP_11;
+        parts.extensions.clear();
+        return Response::from_parts(parts, Reply::Download(Download::new(source, lease, counters, active)));
     }
 
-    let status = response.status();
-    headers::prepare_response(response.headers_mut(), status);
-    if status == StatusCode::SWITCHING_PROTOCOLS {
+    match (on_upgrade, source, by_hop.zip(feed)) {
+        (Some(on_upgrade), Source::There { body, stream, .. }, Some((protocol, feed))) => {
+            active.record(|outcome| outcome.status = Some(StatusCode::SWITCHING_PROTOCOLS.as_u16()));
+            let held = (Rc::clone(client), lease, stream, active);
+            hop::carry(tunnel::upgraded(on_upgrade), feed, body, counters, held);
+            changing_over(client, parts, protocol)
+        }
+        (Some(on_upgrade), Source::Here(connection), _) => {
+            let protocol =
+                parts.headers.get(UPGRADE).cloned().unwrap_or_else(|| HeaderValue::from_static(""));
+            let app = future::ready(Ok(connection.into_tunnel()));
+            tunnel::spawn(on_upgrade, app, counters, (Rc::clone(client), lease, active));
+            changing_over(client, parts, protocol)
+        }
         // A backend that switches protocols without being asked is broken.
-        let Some(on_upgrade) = on_upgrade else { return Problem::Unreachable.response(active) };
-        let backend = hyper::upgrade::on(&mut response);
-        let (parts, _) = response.into_parts();
-        let protocol = parts.headers.get(UPGRADE).cloned().unwrap_or_else(|| HeaderValue::from_static(""));
-        tunnel::spawn(on_upgrade, backend, counters, (Rc::clone(client), lease, active));
-        return changing_over(client, parts, protocol);
+        _ => Problem::Unreachable.response(active),
     }
-
-    let (mut parts, body) = response.into_parts();
-    parts.version = Version::HTTP_11;
-    parts.extensions.clear();
-    Response::from_parts(parts, Reply::Download(Download::new((held, body), source, lease, counters, active)))
 }
 
 /// Builds the 101 response for the client.

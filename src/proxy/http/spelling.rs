@@ -28,7 +28,18 @@ pub fn connection_upgrade() -> HeaderValue {
     HeaderValue::from_static("Upgrade")
 }
 
-/// Returns the extensions for an upgrade request or a 101 response.
+/// Turns a lower-case name into its usual spelling.
+pub fn capitalize(name: &mut [u8]) {
+    for word in name.split_mut(|byte| *byte == b'-') {
+        if word == b"websocket" {
+            word.copy_from_slice(b"WebSocket");
+        } else if let Some(first) = word.first_mut() {
+            first.make_ascii_uppercase();
+        }
+    }
+}
+
+/// Returns the extensions for a 101 response.
 pub fn handshake_extensions() -> Extensions {
     static EXTENSIONS: LazyLock<Extensions> = LazyLock::new(parse_sample);
     EXTENSIONS.clone()

@@ -3,16 +3,9 @@
 
 use super::h2c;
 use super::health::Health;
-use super::informational::{Bounded, Heads};
+use super::http1;
 use crate::hop::Peer;
-use crate::http::body::{Outgoing, Upload};
-use crate::http::connection::MAX_HEADER_FIELDS;
 use crate::tick;
-use http::{Request, Response, StatusCode};
-use hyper::body::Incoming;
-use hyper::client::conn::TrySendError;
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::rt::TokioIo;
 use nodectl_model::backoff::Backoff;
 use nodectl_model::ids::InstanceId;
 use nodectl_model::ids::ReleaseNumber;
@@ -27,44 +20,6 @@ use tokio::sync::{Notify, oneshot};
 
 /// Identifies a backend by (instance, attempt). An address alone never does.
 pub type Key = (InstanceId, u32);
-
-/// A connection to an app, used for one request at a time.
-#[derive(Debug)]
-pub struct Sender {
-    requests: SendRequest<Outgoing>,
-    heads: Heads,
-    /// The request body of the current exchange, and the status of its response.
-    pub upload: Option<(Rc<Upload>, StatusCode)>,
-}
-
-impl Sender {
-    /// Sends a request and returns the response. The error contains the request if none of it was sent.
-    pub fn try_send_request(
-        &mut self,
-        request: Request<Outgoing>,
-    ) -> impl Future<Output = Result<Response<Incoming>, TrySendError<Request<Outgoing>>>> + use<> {
-        self.heads.expect();
-        let (heads, response) = (self.heads.clone(), self.requests.try_send_request(request));
-        async move {
-            let response = response.await;
-            heads.found();
-            response
-        }
-    }
-
-    pub fn is_closed(&self) -> bool {
-        self.requests.is_closed()
-    }
-
-    pub fn is_ready(&self) -> bool {
-        self.requests.is_ready()
-    }
-
-    /// Waits for the previous exchange to finish.
-    pub async fn ready(&mut self) -> hyper::Result<()> {
-        self.requests.ready().await
-    }
-}
 
 /// Idle connections are kept this long. A request that races with the app's own close is retried.
 const IDLE_MS: u64 = 4_000;
@@ -109,7 +64,7 @@ pub struct Backend {
     /// only for those younger than [`YOUNG`].
     streams: Cell<u64>,
     young: Cell<u64>,
-    idle: RefCell<Vec<(Sender, u64)>>,
+    idle: RefCell<Vec<(Box<http1::Connection>, u64)>>,
     pub h2c: h2c::Pool,
     /// The owner's gate is closed: no more requests may be sent.
     closed: Cell<bool>,
@@ -227,31 +182,30 @@ impl Backend {
     }
 
     /// Takes the most recently used idle connection, so that the others can expire.
-    pub fn take_idle(&self, is_repeatable: bool) -> Option<Sender> {
+    pub fn take_idle(&self, is_repeatable: bool) -> Option<Box<http1::Connection>> {
         let max_idle_ms = if is_repeatable { IDLE_MS } else { FRESH_MS };
         let mut idle = self.idle.borrow_mut();
         loop {
-            let (sender, since) = idle.pop()?;
-            if !sender.is_closed() && sender.is_ready() && tick::now_ms().saturating_sub(since) < max_idle_ms
-            {
-                return Some(sender);
+            let (connection, since) = idle.pop()?;
+            if tick::now_ms().saturating_sub(since) < max_idle_ms && connection.is_open() {
+                return Some(connection);
             }
         }
     }
 
     /// Returns a connection to the pool after its exchange has ended.
-    pub fn give_back(&self, sender: Sender) {
+    pub fn give_back(&self, connection: Box<http1::Connection>) {
         let mut idle = self.idle.borrow_mut();
-        if !self.gone.get() && !self.closed.get() && idle.len() < MAX_IDLE && !sender.is_closed() {
-            idle.push((sender, tick::now_ms()));
+        if !self.gone.get() && !self.closed.get() && idle.len() < MAX_IDLE {
+            idle.push((connection, tick::now_ms()));
         }
     }
 
-    /// Closes connections that were idle for too long.
+    /// Closes connections that were idle for too long, or that the app has closed.
     pub fn sweep(&self) {
         let now = tick::now_ms();
         self.h2c.sweep(now);
-        self.idle.borrow_mut().retain(|(sender, since)| !sender.is_closed() && now - since < IDLE_MS);
+        self.idle.borrow_mut().retain(|(connection, since)| now - since < IDLE_MS && connection.is_open());
     }
 
     pub fn is_set_aside(&self) -> bool {
@@ -283,40 +237,6 @@ impl Backend {
     ///
     /// # Errors
     /// The connection was refused, reset, or not established within `timeout`.
-    pub async fn connect(&self, timeout: Duration) -> io::Result<Sender> {
-        let (stream, heads) = Bounded::new(self.connect_stream(timeout).await?, false);
-        let (requests, connection) = http1::Builder::new()
-            .max_headers(MAX_HEADER_FIELDS)
-            .handshake(TokioIo::new(stream))
-            .await
-            .map_err(io::Error::other)?;
-        tokio::task::spawn_local(async move {
-            // Errors reach the request that is waiting for a response.
-            let _ = connection.await;
-        });
-        Ok(Sender { requests, heads, upload: None })
-    }
-
-    /// Opens a new connection for one request that may upgrade to another protocol.
-    ///
-    /// # Errors
-    /// As [`Backend::connect`].
-    pub async fn connect_for_upgrade(&self, timeout: Duration) -> io::Result<Sender> {
-        let (stream, heads) = Bounded::new(self.connect_stream(timeout).await?, true);
-        let (requests, connection) = http1::Builder::new()
-            .title_case_headers(true)
-            .max_headers(MAX_HEADER_FIELDS)
-            .handshake(TokioIo::new(stream))
-            .await
-            .map_err(io::Error::other)?;
-        tokio::task::spawn_local(async move {
-            let _ = connection.with_upgrades().await;
-        });
-        Ok(Sender { requests, heads, upload: None })
-    }
-
-    /// # Errors
-    /// As [`Backend::connect`].
     pub async fn connect_stream(&self, timeout: Duration) -> io::Result<TcpStream> {
         let Way::Here(address) = self.way else { return Err(io::ErrorKind::AddrNotAvailable.into()) };
         let connecting = TcpStream::connect(address);

@@ -10,23 +10,20 @@
 
 use super::backend::{Backend, Key, Lease, Way};
 use super::balance::{Balance, Drawn};
-use super::h2c;
+use super::{h2c, http1};
 use crate::by_release::Attempt;
 use crate::hop;
 use crate::http::body::{Outgoing, Source, Upload};
 use crate::http::pages::Problem;
-use crate::http::spelling;
 use crate::stats::{ServiceCounters, count};
 use crate::table::Service;
 use crate::upstream;
 use crate::worker::Worker;
-use bytes::Bytes;
-use http::header::TRANSFER_ENCODING;
-use http::{HeaderMap, HeaderValue, Method, Request, Response, Uri};
-use hyper::body::Incoming;
+use http::{HeaderMap, Method, Response, Uri};
 use nodectl_model::backoff::Backoff;
 use nodectl_model::ids::{InstanceId, ReleaseNumber};
 use std::cell::{Cell, RefCell};
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -79,21 +76,6 @@ impl Backends<'_> {
 }
 
 impl UpstreamRequest {
-    fn request(&self) -> Request<Outgoing> {
-        let mut request = Request::new(self.body());
-        *request.method_mut() = self.method.clone();
-        *request.uri_mut() = self.uri.clone();
-        *request.headers_mut() = self.headers.clone();
-        if self.upgrade {
-            *request.extensions_mut() = spelling::handshake_extensions();
-        }
-        // Without the header, hyper drops the body of a GET or HEAD whose length is unknown.
-        if self.upload.as_ref().is_some_and(|upload| upload.length().is_none()) {
-            request.headers_mut().insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
-        }
-        request
-    }
-
     pub fn timeout(&self, worker: &Worker) -> Duration {
         self.settings.timeout.unwrap_or(worker.limits().response_timeout)
     }
@@ -137,14 +119,11 @@ impl UpstreamRequest {
     }
 }
 
-/// A backend's response and its connection.
+/// A backend's response, whose body holds its connection.
 #[derive(Debug)]
 pub struct UpstreamResponse {
-    pub response: Response<Incoming>,
-    pub source: Source,
+    pub response: Response<Source>,
     pub lease: Lease,
-    /// The start of the response body, if it was read ahead.
-    pub held: Vec<Bytes>,
     /// Carries bytes to the backend after an upgrade over a hop.
     pub feed: Option<hop::Feed>,
     /// Records the outcome in the per-release metrics.
@@ -152,8 +131,8 @@ pub struct UpstreamResponse {
 }
 
 impl UpstreamResponse {
-    pub fn new(response: Response<Incoming>, source: Source, lease: Lease, feed: Option<hop::Feed>) -> Self {
-        Self { response, source, lease, feed, held: Vec::new(), attempt: Attempt::default() }
+    pub fn new(response: Response<Source>, lease: Lease, feed: Option<hop::Feed>) -> Self {
+        Self { response, lease, feed, attempt: Attempt::default() }
     }
 }
 
@@ -393,13 +372,13 @@ async fn here(
     request: &UpstreamRequest,
     anew: bool,
 ) -> Result<UpstreamResponse, Failure> {
-    let backend = Rc::clone(lease.backend());
+    let backend = lease.backend();
     let kept =
         if anew { None } else { backend.take_idle(request.may_happen_twice() && request.upload.is_none()) };
     let was_kept = kept.is_some();
-    let mut sender = match kept {
-        Some(sender) => sender,
-        None => Box::pin(connect(worker, &backend, request)).await?,
+    let mut connection = match kept {
+        Some(connection) => connection,
+        None => Box::pin(connect(worker, backend, request)).await?,
     };
 
     // The gate may have closed while the connection was made.
@@ -408,30 +387,27 @@ async fn here(
     }
     count(&backend.requests, 1);
 
-    let sent = sender.try_send_request(request.request());
-    let mut error = match in_time(sent, request.timeout(worker), request.upload.as_deref()).await {
+    let timeout = request.timeout(worker);
+    let sent = in_time(pin!(connection.send(request)), timeout, request.upload.as_deref()).await;
+    let error = match sent {
         None => return Err(Failure::Final(Problem::TimedOut)),
-        Some(Ok(response)) => {
+        Some(Ok(head)) => {
             backend.answered();
-            sender.upload = request.upload.clone().map(|upload| (upload, response.status()));
-            return Ok(UpstreamResponse::new(response, Source::Here(sender), lease, None));
+            return Ok(UpstreamResponse::new(
+                Response::from_parts(head, Source::Here(connection)),
+                lease,
+                None,
+            ));
         }
         Some(Err(error)) => error,
     };
 
-    let hint =
-        if error.error().is_parse() { " (an HTTP/2 app needs protocol = \"h2c\" on its route)" } else { "" };
-    request.record_cause(error_chain(error.error()) + hint);
-    if error.take_message().is_some() {
-        return Err(Failure::Closed);
-    }
-
-    let broke = error.error().is_incomplete_message() || error.error().is_canceled() || is_io(error.error());
-    if !broke {
+    request.record_cause(error_chain(&error));
+    if !matches!(error, http1::Error::Io(_) | http1::Error::Closed) {
         return Err(Failure::Final(Problem::Unreachable));
     }
     if !was_kept {
-        worker.refused(&backend, || format!("broke a new connection: {}", error.error()));
+        worker.refused(backend, || format!("broke a new connection: {error}"));
     }
 
     Err(Failure::Broken(if was_kept { By::Kept } else { By::App }))
@@ -441,14 +417,9 @@ async fn connect(
     worker: &Worker,
     backend: &Backend,
     request: &UpstreamRequest,
-) -> Result<super::backend::Sender, Failure> {
-    let timeout = request.connect_timeout(worker);
-    let connected = if request.upgrade {
-        backend.connect_for_upgrade(timeout).await
-    } else {
-        backend.connect(timeout).await
-    };
-    connected.map_err(|error| connect_failed(worker, backend, request, &error))
+) -> Result<Box<http1::Connection>, Failure> {
+    let connected = backend.connect_stream(request.connect_timeout(worker)).await;
+    connected.map(http1::Connection::new).map_err(|error| connect_failed(worker, backend, request, &error))
 }
 
 /// Records that an app accepted no connection.
@@ -470,17 +441,12 @@ pub fn error_chain(error: &dyn std::error::Error) -> String {
     sources.fold(error.to_string(), |text, source| format!("{text}: {source}"))
 }
 
-fn is_io(error: &hyper::Error) -> bool {
-    std::error::Error::source(error).is_some_and(|source| source.is::<std::io::Error>())
-}
-
 /// Returns the result of `sent`, or `None` after `timeout`. Upload progress restarts the timeout.
 pub async fn in_time<T>(
-    sent: impl Future<Output = T>,
+    mut sent: Pin<&mut impl Future<Output = T>>,
     timeout: Duration,
     upload: Option<&Upload>,
 ) -> Option<T> {
-    let mut sent = std::pin::pin!(sent);
     let mut wait = timeout;
     loop {
         match tokio::time::timeout(wait, &mut sent).await {

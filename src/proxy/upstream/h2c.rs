@@ -18,6 +18,7 @@ use hyper_util::rt::TokioIo;
 use std::cell::{Cell, RefCell};
 use std::error::Error;
 use std::io;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -127,7 +128,7 @@ pub async fn attempt(
 
     let mut sender = connection.sender.clone();
     let mut error = match in_time(
-        sender.try_send_request(request),
+        pin!(sender.try_send_request(request)),
         upstream_request.timeout(worker),
         upstream_request.upload.as_deref(),
     )
@@ -137,7 +138,11 @@ pub async fn attempt(
         Some(Ok(response)) => {
             backend.answered();
             connection.has_answered.set(true);
-            return Ok(UpstreamResponse::new(response, Source::Multiplexed(connection), lease, None));
+            return Ok(UpstreamResponse::new(
+                response.map(|body| Source::Multiplexed { body, _connection: connection }),
+                lease,
+                None,
+            ));
         }
         Some(Err(error)) => error,
     };

@@ -5,8 +5,8 @@ pub(super) mod balance;
 pub(super) mod exchange;
 pub mod h2c;
 pub(super) mod health;
+pub(super) mod http1;
 pub mod idle_timeout;
-pub(super) mod informational;
 pub(super) mod pending;
 pub(super) mod sticky;
 
