@@ -295,7 +295,7 @@ impl Body for Outgoing {
 pub struct Active {
     watched: Arc<Watched>,
     counters: Option<Rc<ServiceCounters>>,
-    pub log: Option<Box<Pending>>,
+    pub log: Option<Pending>,
 }
 
 impl Active {
@@ -306,7 +306,7 @@ impl Active {
     /// Updates the request's access log record, if it has one.
     pub fn record(&mut self, update: impl FnOnce(&mut Outcome)) {
         if let Some(log) = &mut self.log {
-            update(&mut log.outcome);
+            update(log.outcome());
         }
     }
 

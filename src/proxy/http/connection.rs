@@ -5,10 +5,12 @@ use super::forward::{self, Client};
 use super::guard::{Guard, Transport, Watched};
 use super::headers::Peer;
 use crate::inside::Entered;
+use crate::tick;
 use crate::worker::ConnectionRegistration;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -91,7 +93,7 @@ pub async fn drive<C: Future>(
 ) -> C::Output {
     tokio::select! {
         biased;
-        output = &mut connection => return output,
+        output = poll_fn(|cx| tick::with_one_reading(|| connection.as_mut().poll(cx))) => return output,
         () = finish.notified() => {}
     }
     end(connection.as_mut());
@@ -134,6 +136,8 @@ pub struct LocalExecutor;
 
 impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for LocalExecutor {
     fn execute(&self, future: F) {
-        tokio::task::spawn_local(future);
+        // Boxed at once, because each wrapper on its way into a task would copy it.
+        let mut future = Box::pin(future);
+        tokio::task::spawn_local(poll_fn(move |cx| tick::with_one_reading(|| future.as_mut().poll(cx))));
     }
 }

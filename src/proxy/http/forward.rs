@@ -17,7 +17,7 @@ use crate::upstream::exchange::{Backends, Failed, UpstreamRequest, UpstreamRespo
 use crate::upstream::idle_timeout::IdleTimeout;
 use crate::upstream::{pending, sticky};
 use crate::worker::{ConnectionRegistration, Worker};
-use crate::{access, dashboard, hop, upstream};
+use crate::{access, dashboard, hop, tick, upstream};
 use http::header::{CONNECTION, EXPECT, UPGRADE};
 use http::request::Parts;
 use http::{HeaderValue, Request, Response, StatusCode, Version};
@@ -81,7 +81,7 @@ pub async fn handle(
     let mut response = match found {
         Ok((host, Destination::App(route))) => {
             let (began, id) =
-                (Instant::now(), headers::request_id(&parts.headers, || worker.fresh_request_id()));
+                (tick::now(), headers::request_id(&parts.headers, || worker.fresh_request_id()));
             let (service, only_failures) = (&route.service, route.options().access_log == Some(false));
             active.belongs_to(&service.counters);
             active.log =
@@ -349,7 +349,7 @@ impl Call<'_> {
         mut active: Active,
     ) -> Response<Reply> {
         let (options, service) = (self.route.options(), &self.route.service);
-        let (status, now) = (exchanged.response.status(), Instant::now());
+        let (status, now) = (exchanged.response.status(), tick::now());
         std::mem::take(&mut exchanged.attempt).answered(status, now);
         active.record(|outcome| {
             outcome.status = Some(status.as_u16());

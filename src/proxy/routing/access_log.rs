@@ -1,6 +1,6 @@
 //! The access log: each worker keeps the latest requests of each service in memory, and the node asks for them.
 //!
-//! Recording copies a few fields into a reused buffer. JSON is produced only when the log is read.
+//! Recording copies a few fields into a reused record. JSON is produced only when the log is read.
 
 use super::forwarded::Origin;
 use super::trace;
@@ -21,6 +21,8 @@ const MAX_FAILURES: usize = 200;
 /// Once a worker holds this many records (about 6 MB), no ring grows beyond [`GUARANTEED`].
 const MAX_PER_WORKER: usize = 16_384;
 const GUARANTEED: usize = 32;
+/// Records that wait for reuse. Requests begin and end in batches of about this size at most.
+const MAX_SPARE: usize = 128;
 const MAX_FIELD_BYTES: usize = 512;
 /// Keeps a page within one gRPC message.
 const MAX_PAGE_BYTES: usize = 2 << 20;
@@ -29,6 +31,7 @@ const CLIENT_CLOSED: u16 = 499;
 
 thread_local! {
     static HELD: Cell<usize> = const { Cell::new(0) };
+    static SPARE: RefCell<VecDeque<Box<Record>>> = const { RefCell::new(VecDeque::new()) };
 }
 
 /// Selects entries. Also a message on the control socket.
@@ -102,19 +105,20 @@ impl AccessPage {
 /// The records of one service in one worker.
 #[derive(Debug, Default)]
 pub struct AccessLog {
-    requests: RefCell<VecDeque<Record>>,
-    failures: RefCell<VecDeque<Record>>,
-    /// The buffer of the record that was dropped last.
-    spare: RefCell<Vec<u8>>,
+    requests: RefCell<VecDeque<Box<Record>>>,
+    failures: RefCell<VecDeque<Box<Record>>>,
     next_warning_ms: Cell<u64>,
 }
 
+/// Allocated once and then reused, so that only a pointer travels with a request and into its ring.
 #[derive(Debug)]
 struct Record {
     at_unix_nanos: u64,
+    began: Instant,
     duration: Duration,
     origin: Origin,
     version: Version,
+    only_failures: bool,
     /// The values of [`TEXT_FIELDS`], each ending in a newline, which none of them can contain.
     text: Vec<u8>,
     outcome: Outcome,
@@ -135,12 +139,8 @@ pub struct Outcome {
 #[derive(Debug)]
 pub struct Pending {
     log: Rc<AccessLog>,
-    began: Instant,
-    origin: Origin,
-    version: Version,
-    text: Vec<u8>,
-    only_failures: bool,
-    pub outcome: Outcome,
+    /// Taken only by `drop`.
+    record: Option<Box<Record>>,
 }
 
 impl AccessLog {
@@ -153,7 +153,7 @@ impl AccessLog {
         origin: Origin,
         began: Instant,
         only_failures: bool,
-    ) -> Box<Pending> {
+    ) -> Pending {
         let header = |name| request.headers.get(name).map_or(&[][..], |value| value.as_bytes());
         let target = request.uri.path_and_query().map_or("/", |target| target.as_str());
         let fields = [
@@ -166,17 +166,30 @@ impl AccessLog {
         ]
         .map(|field| &field[..field.len().min(MAX_FIELD_BYTES)]);
 
-        let mut text = self.spare.take();
+        let mut spare = SPARE.with_borrow_mut(VecDeque::pop_back);
+        let mut text = spare.as_mut().map(|record| std::mem::take(&mut record.text)).unwrap_or_default();
         text.clear();
         text.reserve_exact(fields.iter().map(|field| field.len() + 1).sum());
-
         for field in fields {
             text.extend_from_slice(field);
             text.push(b'\n');
         }
 
-        let (log, version) = (Rc::clone(self), request.version);
-        Box::new(Pending { log, began, origin, version, text, only_failures, outcome: Outcome::default() })
+        let fresh = Record {
+            at_unix_nanos: 0,
+            began,
+            duration: Duration::ZERO,
+            origin,
+            version: request.version,
+            only_failures,
+            text,
+            outcome: Outcome::default(),
+        };
+        match &mut spare {
+            Some(record) => **record = fresh,
+            None => spare = Some(Box::new(fresh)),
+        }
+        Pending { log: Rc::clone(self), record: spare }
     }
 
     pub fn entries(&self, key: &ProcessKey, after_unix_nanos: u64) -> Vec<AccessEntry> {
@@ -197,7 +210,7 @@ impl AccessLog {
         is_due
     }
 
-    fn push(&self, record: Record) {
+    fn push(&self, record: Box<Record>) {
         let (ring, max) = match record.outcome.cause {
             Some(_) => (&self.failures, MAX_FAILURES),
             None => (&self.requests, MAX_REQUESTS),
@@ -206,7 +219,7 @@ impl AccessLog {
         if ring.len() < GUARANTEED || (ring.len() < max && HELD.get() < MAX_PER_WORKER) {
             HELD.set(HELD.get() + 1);
         } else if let Some(oldest) = ring.pop_front() {
-            self.spare.replace(oldest.text);
+            keep_for_reuse(oldest);
         }
         ring.push_back(record);
     }
@@ -219,27 +232,41 @@ impl Drop for AccessLog {
 }
 
 impl Pending {
+    pub fn outcome(&mut self) -> &mut Outcome {
+        &mut self.record().outcome
+    }
+
     /// Adds the trace id of the request as it is forwarded.
     pub fn note_trace(&mut self, headers: &http::HeaderMap) {
-        self.text.extend_from_slice(trace::trace_id(headers).unwrap_or_default().as_bytes());
+        if let Some(id) = trace::trace_id(headers) {
+            self.record().text.extend_from_slice(id.as_bytes());
+        }
+    }
+
+    fn record(&mut self) -> &mut Record {
+        self.record.as_mut().expect("only drop takes the record")
     }
 }
 
 impl Drop for Pending {
     fn drop(&mut self) {
-        if self.only_failures && self.outcome.cause.is_none() {
-            return;
+        let Some(mut record) = self.record.take() else { return };
+        if record.only_failures && record.outcome.cause.is_none() {
+            return keep_for_reuse(record);
         }
 
-        self.log.push(Record {
-            at_unix_nanos: now_unix_nanos(),
-            duration: self.began.elapsed(),
-            origin: self.origin,
-            version: self.version,
-            text: std::mem::take(&mut self.text),
-            outcome: std::mem::take(&mut self.outcome),
-        });
+        record.at_unix_nanos = now_unix_nanos();
+        record.duration = tick::now().saturating_duration_since(record.began);
+        self.log.push(record);
     }
+}
+
+fn keep_for_reuse(record: Box<Record>) {
+    SPARE.with_borrow_mut(|spare| {
+        if spare.len() < MAX_SPARE {
+            spare.push_back(record);
+        }
+    });
 }
 
 impl Record {

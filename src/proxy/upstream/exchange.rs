@@ -17,8 +17,9 @@ use crate::http::body::{Outgoing, Source, Upload};
 use crate::http::pages::Problem;
 use crate::stats::{ServiceCounters, count};
 use crate::table::Service;
-use crate::upstream;
 use crate::worker::Worker;
+use crate::{tick, upstream};
+use futures_util::future::{self, Either};
 use http::{HeaderMap, Method, Response, Uri};
 use nodectl_model::backoff::Backoff;
 use nodectl_model::ids::{InstanceId, ReleaseNumber};
@@ -216,7 +217,7 @@ pub async fn exchange(
             if early.is_empty() {
                 return Err(Failed { problem, sent, nobody_left: true });
             }
-            tokio::time::sleep(wait).await;
+            Box::pin(tokio::time::sleep(wait)).await;
             wait = TABLE_WAIT.after(wait);
             tried.retain(|key| !early.contains(key));
             early.clear();
@@ -447,9 +448,17 @@ pub async fn in_time<T>(
     timeout: Duration,
     upload: Option<&Upload>,
 ) -> Option<T> {
-    let mut wait = timeout;
+    let began = tick::now();
+    // Most responses arrive before the next tick, and so never need a timer.
+    if timeout > 2 * tick::EVERY
+        && let Either::Left((result, _)) = future::select(&mut sent, tick::next()).await
+    {
+        return Some(result);
+    }
+
+    let mut wait = timeout.saturating_sub(began.elapsed());
     loop {
-        match tokio::time::timeout(wait, &mut sent).await {
+        match Box::pin(tokio::time::timeout(wait, &mut sent)).await {
             Ok(result) => return Some(result),
             Err(_) => {
                 let quiet = Duration::from_millis(upload?.quiet_ms());
