@@ -82,8 +82,8 @@ fn take(worker: &Rc<Worker>, stream: TcpStream, peer: SocketAddr) {
     };
 
     if port == HTTP_PORT && index.is_none() {
-        worker.spawn_connection(|registration, watched, finish| {
-            connection::serve(registration, stream, Peer::new(peer.ip()), Some(entered), watched, finish)
+        worker.spawn_connection(|registration, watched, signals| {
+            connection::serve(registration, stream, Peer::new(peer.ip()), Some(entered), watched, signals)
         });
     } else {
         // A drain does not ask a TCP connection to close; it gets the same time as a request.

@@ -6,6 +6,7 @@ use super::{Edge, on_demand};
 use crate::http::connection;
 use crate::http::guard::Watched;
 use crate::http::headers::Peer;
+use crate::http::signals::Signals;
 use crate::stream;
 use crate::tls::ACME_ALPN;
 use crate::worker::{self, ConnectionRegistration, Worker};
@@ -14,7 +15,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor};
 use tokio_util::task::AbortOnDropHandle;
@@ -67,19 +68,19 @@ pub fn dispatch(worker: &Rc<Worker>, protocol: Protocol, stream: TcpStream, from
     match protocol {
         Protocol::Tcp => serve_tcp(worker, &edge, stream),
         Protocol::Http if !(is_trusted && edge.proxy_protocol) => {
-            worker.spawn_connection(|registration, watched, finish| {
+            worker.spawn_connection(|registration, watched, signals| {
                 connection::serve(
                     registration,
                     stream,
                     Peer::with(from, false, is_trusted),
                     None,
                     watched,
-                    finish,
+                    signals,
                 )
             })
         }
-        Protocol::Http | Protocol::Https => worker.spawn_connection(|registration, watched, finish| {
-            serve_negotiated(registration, stream, from, protocol == Protocol::Https, watched, finish)
+        Protocol::Http | Protocol::Https => worker.spawn_connection(|registration, watched, signals| {
+            serve_negotiated(registration, stream, from, protocol == Protocol::Https, watched, signals)
         }),
     }
 }
@@ -114,21 +115,21 @@ async fn serve_negotiated(
     from: IpAddr,
     is_tls: bool,
     watched: Arc<Watched>,
-    finish: Rc<Notify>,
+    signals: Rc<Signals>,
 ) {
     // Boxed, so that an established connection does not keep the memory of its handshake.
     let is_trusted = is_trusted_peer(&registration.worker, from);
     let negotiation = Box::pin(negotiate(Rc::clone(&registration.worker), stream, from, is_trusted, is_tls));
     let negotiated = tokio::select! {
         negotiated = tokio::time::timeout(registration.worker.limits().head_timeout, negotiation) => negotiated.ok().flatten(),
-        () = finish.notified() => None,
+        () = signals.finishing() => None,
     };
     match negotiated {
         Some(Negotiated::Plain(stream, peer)) => {
-            connection::serve(registration, stream, peer, None, watched, finish).await
+            connection::serve(registration, stream, peer, None, watched, signals).await
         }
         Some(Negotiated::Tls(stream, peer)) => {
-            connection::serve(registration, stream, peer, None, watched, finish).await
+            connection::serve(registration, stream, peer, None, watched, signals).await
         }
         // Scanners fail handshakes all day; logging them would only fill the disk.
         None => {}

@@ -3,6 +3,7 @@
 use super::identity::{Met, Tls};
 use super::peer::Peer;
 use super::ping::monitored_peers;
+use crate::http::signals::Signals;
 use crate::worker::Worker;
 use nodectl_base::clock;
 use nodectl_model::ids::NodeId;
@@ -34,7 +35,7 @@ pub struct Hops {
 struct Connection {
     met: Met,
     /// Asks the connection to close after its current requests.
-    finish: Rc<Notify>,
+    signals: Rc<Signals>,
     task: AbortHandle,
 }
 
@@ -117,13 +118,13 @@ impl Hops {
         if !connections.is_empty() {
             let now = clock::now();
             let over = connections.values().filter(|connection| connection.met.until <= now);
-            over.for_each(|connection| connection.finish.notify_one());
+            over.for_each(|connection| connection.signals.finish());
         }
     }
 
     /// Asks all connections to close after their current requests.
     pub fn finish(&self) {
-        self.connections.borrow().values().for_each(|connection| connection.finish.notify_one());
+        self.connections.borrow().values().for_each(|connection| connection.signals.finish());
     }
 
     pub fn is_empty(&self) -> bool {
@@ -135,7 +136,7 @@ impl Hops {
 pub fn spawn<F: Future<Output = ()> + 'static>(
     worker: &Rc<Worker>,
     met: Met,
-    serve: impl FnOnce(PeerRegistration, Rc<Notify>) -> F,
+    serve: impl FnOnce(PeerRegistration, Rc<Signals>) -> F,
 ) -> bool {
     let hops = &worker.hops;
     let full = hops.connections.borrow().len() >= MAX_CONNECTIONS;
@@ -145,15 +146,15 @@ pub fn spawn<F: Future<Output = ()> + 'static>(
 
     let number = hops.next.get();
     hops.next.set(number + 1);
-    let finish = Rc::new(Notify::new());
+    let signals = Rc::<Signals>::default();
     if worker.is_draining() {
         // A graceful shutdown shows the peer that none of its requests was processed.
-        finish.notify_one();
+        signals.finish();
     }
 
     let registration = PeerRegistration { worker: Rc::clone(worker), number };
-    let task = tokio::task::spawn_local(serve(registration, Rc::clone(&finish))).abort_handle();
-    hops.connections.borrow_mut().insert(number, Connection { met, finish, task });
+    let task = tokio::task::spawn_local(serve(registration, Rc::clone(&signals))).abort_handle();
+    hops.connections.borrow_mut().insert(number, Connection { met, signals, task });
     true
 }
 

@@ -12,6 +12,7 @@ use crate::http::connection;
 use crate::http::guard::Watched;
 use crate::http::headers;
 use crate::http::pages::Problem;
+use crate::http::signals::Signals;
 use crate::upstream::balance::Balance;
 use crate::upstream::exchange::{Backends, Failed, UpstreamRequest, UpstreamResponse, exchange};
 use ::bytes::Bytes;
@@ -30,7 +31,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio_rustls::server::TlsStream;
 
@@ -76,7 +76,7 @@ async fn handshake(worker: Rc<Worker>, stream: TcpStream) {
     let Some(tls) = worker.hops.tls() else { return };
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
         Ok(Ok((stream, met))) => {
-            if !hops::spawn(&worker, met, |registration, finish| serve(registration, stream, met, finish)) {
+            if !hops::spawn(&worker, met, |registration, signals| serve(registration, stream, met, signals)) {
                 tracing::debug!(node = %met.node, "rejected a proxy whose node is not in the cluster");
             }
         }
@@ -92,13 +92,13 @@ struct Sender {
     _registration: PeerRegistration,
 }
 
-/// Serves a peer's connection until it ends, or `finish` asks for a graceful shutdown.
-async fn serve(registration: PeerRegistration, stream: TlsStream<TcpStream>, met: Met, finish: Rc<Notify>) {
+/// Serves a peer's connection until it ends, or is asked for a graceful shutdown.
+async fn serve(registration: PeerRegistration, stream: TlsStream<TcpStream>, met: Met, signals: Rc<Signals>) {
     let worker = Rc::clone(&registration.worker);
     let sender = Rc::new(Sender { watched: Watched::new(), _registration: registration });
     let service = service_fn(move |request| handle(Rc::clone(&worker), Rc::clone(&sender), request));
     let connection = pin!(server_builder().serve_connection(TokioIo::new(stream), service));
-    let ended = connection::drive(connection, &finish, |connection| connection.graceful_shutdown()).await;
+    let ended = connection::drive(connection, &signals, |connection| connection.graceful_shutdown()).await;
     if let Err(error) = ended {
         tracing::debug!(node = %met.node, %error, "a peer's connection broke");
     }

@@ -1,23 +1,27 @@
 //! One client's connection: HTTP/1.1, or HTTP/2 when it begins with its preface, on the same
 //! port.
 
+use super::body::Reply;
 use super::forward::{self, Client};
 use super::guard::{Guard, Transport, Watched};
 use super::headers::Peer;
+use super::signals::{Buffers, Signals};
 use crate::inside::Entered;
 use crate::tick;
 use crate::worker::ConnectionRegistration;
+use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
-use hyper::service::service_fn;
+use hyper::service::{HttpService, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
-use tokio::sync::Notify;
 
 /// RFC 9113 §3.4.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -29,7 +33,7 @@ pub const MAX_HEADER_FIELDS: usize = 1000;
 pub const USUAL_HEADER_FIELDS: usize = 100;
 const MAX_STREAMS: u32 = 128;
 
-/// Serves a client until the connection ends, or `finish` asks for a graceful shutdown. `inside` is set for a
+/// Serves a client until the connection ends, or is asked for a graceful shutdown. `inside` is set for a
 /// container that connected to an app's internal address.
 pub async fn serve<S: Transport>(
     registration: ConnectionRegistration,
@@ -37,7 +41,7 @@ pub async fn serve<S: Transport>(
     peer: Peer,
     inside: Option<Entered>,
     watched: Arc<Watched>,
-    finish: Rc<Notify>,
+    signals: Rc<Signals>,
 ) {
     let (prefix, is_http2) = tokio::select! {
         opening = opening(&mut stream) => match opening {
@@ -45,26 +49,74 @@ pub async fn serve<S: Transport>(
             // The client disconnected before its protocol was known.
             Err(_) => return,
         },
-        () = finish.notified() => return,
+        () = signals.finishing() => return,
     };
 
     let worker = Rc::clone(&registration.worker);
     let client = Rc::new(Client { peer, watched: Arc::clone(&watched), inside, _registration: registration });
-    let io = TokioIo::new(Guard::new(stream, prefix, !is_http2, watched));
-    let last_request = Rc::clone(&finish);
+    let guard = Guard::new(stream, prefix, !is_http2, Arc::clone(&watched));
+    let asks = Rc::clone(&signals);
     let service = service_fn(move |request| {
         if worker.ends_keep_alive() {
-            last_request.notify_one();
+            asks.finish();
         }
         forward::handle(Rc::clone(&worker), Rc::clone(&client), request)
     });
+
     // Connection errors are the client's concern, so they are not logged.
     if is_http2 {
-        let connection = pin!(http2_builder().serve_connection(io, service));
-        let _ = drive(connection, &finish, |connection| connection.graceful_shutdown()).await;
+        let mut connection = Box::pin(http2_builder().serve_connection(TokioIo::new(guard), service));
+        let _ = drive(connection.as_mut(), &signals, |connection| connection.graceful_shutdown()).await;
     } else {
-        let connection = pin!(http1_builder().serve_connection(io, service).with_upgrades());
-        let _ = drive(connection, &finish, |connection| connection.graceful_shutdown()).await;
+        serve_http1(guard, service, &watched, &signals).await;
+    }
+}
+
+/// Serves HTTP/1 with a succession of hyper connections over one socket.
+///
+/// hyper keeps 16 KiB of buffers for an idle client, and allocates for every request if it is to accept
+/// more than [`USUAL_HEADER_FIELDS`]. So it is dropped while the client is idle, and replaced by one with the
+/// higher limit when the guard meets a head that needs it.
+async fn serve_http1<S: Transport>(
+    mut guard: Guard<S>,
+    mut service: impl HttpService<Incoming, ResBody = Reply, Error = Infallible>,
+    watched: &Watched,
+    signals: &Signals,
+) {
+    loop {
+        let builder = http1_builder(guard.admit_large_head());
+        let mut connection = Box::new(builder.serve_connection(TokioIo::new(guard), service).with_upgrades());
+        signals.buffers().set(Buffers::Held);
+
+        let mut is_finishing = false;
+        let has_ended = poll_fn(|cx| {
+            while tick::with_one_reading(|| Pin::new(&mut *connection).poll(cx)).is_pending() {
+                let is_unwanted = watched.has_large_head() || signals.buffers().get() == Buffers::Unwanted;
+                if is_unwanted && watched.is_at_rest() {
+                    return Poll::Ready(false);
+                }
+                if signals.poll_finish(cx).is_pending() || std::mem::replace(&mut is_finishing, true) {
+                    return Poll::Pending;
+                }
+                Pin::new(&mut *connection).graceful_shutdown();
+            }
+            Poll::Ready(true)
+        });
+        if has_ended.await {
+            return;
+        }
+
+        signals.buffers().set(Buffers::Absent);
+        (guard, service) = {
+            let Some(parts) = connection.into_parts() else { return };
+            (parts.io.into_inner().with_unread(&parts.read_buf), parts.service)
+        };
+
+        // The next hyper connection also closes this one properly if it is to finish.
+        poll_fn(
+            |cx| if signals.poll_finish(cx).is_ready() { Poll::Ready(()) } else { guard.poll_readable(cx) },
+        )
+        .await;
     }
 }
 
@@ -85,29 +137,28 @@ async fn opening(stream: &mut impl Transport) -> io::Result<(Vec<u8>, bool)> {
     }
 }
 
-/// Polls a connection until it ends. Calls `end` on it if `finish` is notified first.
+/// Polls an HTTP/2 connection until it ends. Calls `end` on it if it is asked to finish first.
 pub async fn drive<C: Future>(
     mut connection: Pin<&mut C>,
-    finish: &Notify,
+    signals: &Signals,
     end: impl FnOnce(Pin<&mut C>),
 ) -> C::Output {
     tokio::select! {
         biased;
-        output = poll_fn(|cx| tick::with_one_reading(|| connection.as_mut().poll(cx))) => return output,
-        () = finish.notified() => {}
+        output = &mut connection => return output,
+        () = signals.finishing() => {}
     }
     end(connection.as_mut());
     connection.await
 }
 
-fn http1_builder() -> http1::Builder {
+fn http1_builder(has_large_heads: bool) -> http1::Builder {
     let mut builder = http1::Builder::new();
-    builder
-        // The worker's sweep enforces timeouts (see `guard.rs`).
-        .header_read_timeout(None)
-        .max_buf_size(MAX_HEAD_BYTES)
-        .max_headers(MAX_HEADER_FIELDS)
-        .pipeline_flush(false);
+    // The worker's sweep enforces timeouts (see `guard.rs`).
+    builder.header_read_timeout(None).max_buf_size(MAX_HEAD_BYTES).pipeline_flush(false);
+    if has_large_heads {
+        builder.max_headers(MAX_HEADER_FIELDS);
+    }
     builder
 }
 

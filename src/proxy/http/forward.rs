@@ -54,13 +54,24 @@ pub struct Client {
 ///
 /// # Errors
 /// Never fails; hyper's signature requires a `Result`.
-pub async fn handle(
+pub fn handle(
     worker: Rc<Worker>,
     client: Rc<Client>,
     request: Request<Incoming>,
-) -> Result<Response<Reply>, Infallible> {
+) -> impl Future<Output = Result<Response<Reply>, Infallible>> {
+    // Counted before the first poll, so that the connection never looks idle while hyper holds a request.
     let number = client.watched.request_begins();
-    let mut active = Active::new(Arc::clone(&client.watched));
+    let active = Active::new(Arc::clone(&client.watched));
+    serve_request(worker, client, request, number, active)
+}
+
+async fn serve_request(
+    worker: Rc<Worker>,
+    client: Rc<Client>,
+    request: Request<Incoming>,
+    number: u64,
+    mut active: Active,
+) -> Result<Response<Reply>, Infallible> {
     let (mut parts, body) = request.into_parts();
     let is_http2 = parts.version == Version::HTTP_2;
     if client.inside.is_none()

@@ -7,6 +7,8 @@
 //! to both, and hyper serializes it again for the backend. The scanner tracks messages itself: head, body (by
 //! length or chunked), trailers, next head. It buffers only a line that was split across reads.
 
+use super::connection::USUAL_HEADER_FIELDS;
+
 /// Longer lines are rejected; hyper will already have responded with 431.
 const MAX_LINE_BYTES: usize = 128 * 1024;
 /// RFC 9112 §2.2: a server should ignore at least one empty line before a request.
@@ -41,6 +43,8 @@ pub struct Scanner {
     heads: u64,
     /// Offsets, in the bytes of the last scan, of target characters that hyper refuses.
     to_escape: Vec<usize>,
+    /// See [`Self::large_head_at`].
+    large_head_at: Option<usize>,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -69,6 +73,7 @@ enum State {
 #[derive(Debug, Default)]
 struct Head {
     empty_lines: u8,
+    fields: usize,
     in_query: bool,
     version_1_0: bool,
     host: bool,
@@ -85,6 +90,7 @@ impl Scanner {
     /// The first violation; nothing after it may be read.
     pub fn scan(&mut self, bytes: &[u8]) -> Result<(), Violation> {
         self.to_escape.clear();
+        self.large_head_at = None;
         let mut at = 0;
         while at < bytes.len() {
             at = match self.state {
@@ -132,6 +138,12 @@ impl Scanner {
         Some(escaped)
     }
 
+    /// Returns the offset, in the escaped bytes of the last scan, of the byte that gives a head more fields
+    /// than hyper accepts by default.
+    pub(crate) fn large_head_at(&self) -> Option<usize> {
+        self.large_head_at
+    }
+
     pub fn position(&self) -> Position {
         match self.state {
             State::Start if self.carry.is_empty() => Position::Between,
@@ -172,6 +184,10 @@ impl Scanner {
         };
         checked.map_err(|reason| Violation { at, in_body, why: reason })?;
 
+        if self.head.fields > USUAL_HEADER_FIELDS && self.large_head_at.is_none() {
+            // Each escape adds two bytes.
+            self.large_head_at = Some(at + 2 * self.to_escape.len());
+        }
         Ok(at + 1)
     }
 
@@ -272,6 +288,7 @@ impl Scanner {
 impl Head {
     fn take(&mut self, line: &[u8]) -> Result<(), Refused> {
         let (name, value) = field(line)?;
+        self.fields += 1;
         match name.len() {
             4 if is(name, b"host") => once(&mut self.host, "two Hosts")?,
             14 if is(name, b"content-length") => {

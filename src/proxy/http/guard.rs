@@ -41,6 +41,12 @@ pub struct Watched {
     raw: AtomicBool,
     /// A request is queued with its body unread, so a disconnect would otherwise go unnoticed.
     may_leave: AtomicBool,
+    /// hyper's last read had to wait, so it has used all input but the start of a head or of a chunk.
+    is_starved: AtomicBool,
+    /// hyper has written since its last complete flush.
+    is_writing: AtomicBool,
+    /// The guard withholds the rest of a head that has too many fields for this hyper connection.
+    has_large_head: AtomicBool,
 }
 
 /// Enables client disconnect detection until it is dropped.
@@ -102,6 +108,21 @@ impl Watched {
         self.active.load(Relaxed) > 0
     }
 
+    pub fn has_large_head(&self) -> bool {
+        self.has_large_head.load(Relaxed)
+    }
+
+    /// Whether hyper's HTTP/1 connection holds nothing but the start of the next head, and so can be replaced.
+    pub fn is_at_rest(&self) -> bool {
+        // The scanner is ahead of hyper by the withheld bytes, which begin inside a head.
+        let is_before_body = self.has_large_head() || self.phase() == Phase::Between;
+        is_before_body
+            && self.is_starved.load(Relaxed)
+            && !self.is_writing.load(Relaxed)
+            && !self.raw.load(Relaxed)
+            && !self.is_active()
+    }
+
     /// Counts a new request and returns its number, starting at 1.
     pub fn request_begins(&self) -> u64 {
         self.active.store(self.active.load(Relaxed) + 1, Relaxed);
@@ -141,7 +162,8 @@ impl Watched {
     }
 
     fn enter(&self, phase: u8) {
-        if self.phase.swap(phase, Relaxed) != phase {
+        if self.phase.load(Relaxed) != phase {
+            self.phase.store(phase, Relaxed);
             self.since_ms.store(tick::now_ms(), Relaxed);
         }
     }
@@ -194,6 +216,9 @@ pub struct Guard<S: Transport> {
     refused: bool,
     /// Bytes that have been scanned, and that hyper reads next.
     scanned: Vec<u8>,
+    /// Bytes that follow `scanned` once hyper accepts a large head.
+    withheld: Vec<u8>,
+    admits_large_heads: bool,
     is_flushing: bool,
     watched: Arc<Watched>,
 }
@@ -211,9 +236,36 @@ impl<S: Transport> Guard<S> {
             scanner,
             refused: false,
             scanned: Vec::new(),
+            withheld: Vec::new(),
+            admits_large_heads: false,
             is_flushing: false,
             watched,
         }
+    }
+
+    /// Releases the head that is being withheld, if any. Returns whether this client has ever sent such a head.
+    pub fn admit_large_head(&mut self) -> bool {
+        if self.watched.has_large_head.swap(false, Relaxed) {
+            self.admits_large_heads = true;
+            self.scanned.extend(std::mem::take(&mut self.withheld));
+        }
+        self.admits_large_heads
+    }
+
+    /// Takes back the start of a head that hyper has read. Empty lines before it mean nothing, and would keep
+    /// hyper from closing an idle connection.
+    pub fn with_unread(mut self, bytes: &[u8]) -> Self {
+        self.scanned.splice(..0, bytes.trim_ascii_start().iter().copied());
+        self
+    }
+
+    /// Ready when a read may return something new, provided that the last one had to wait.
+    pub fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.watched.has_large_head() {
+            return Poll::Ready(());
+        }
+        // The read reports an error.
+        self.stream().socket().poll_read_ready(cx).map(drop)
     }
 
     fn stream(&mut self) -> Pin<&mut S> {
@@ -240,14 +292,51 @@ impl<S: Transport> Guard<S> {
             }
         }
 
-        if let Some(escaped) = scanner.escape_targets(&buf.filled()[before..]) {
-            self.scanned = escaped;
-            buf.set_filled(before);
-            take_into(&mut self.scanned, buf);
+        let large_head_at = scanner.large_head_at().filter(|_| !self.admits_large_heads);
+        let escaped = scanner.escape_targets(&buf.filled()[before..]);
+        if escaped.is_none() && large_head_at.is_none() && !self.refused {
+            return;
         }
 
+        self.scanned = escaped.unwrap_or_else(|| buf.filled()[before..].to_vec());
         if self.refused {
             self.scanned.extend_from_slice(b"\r\n\r\n");
+        }
+        if let Some(at) = large_head_at {
+            self.withheld = self.scanned.split_off(at);
+            self.watched.has_large_head.store(true, Relaxed);
+        }
+
+        buf.set_filled(before);
+        take_into(&mut self.scanned, buf);
+    }
+
+    fn poll_checked(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        if self.scanned.is_empty() && self.watched.has_large_head() {
+            if !self.watched.raw.load(Relaxed) {
+                // No waker is needed: the connection's task looks for this state after each poll.
+                return Poll::Pending;
+            }
+            self.admit_large_head();
+        }
+        if self.refused || !self.scanned.is_empty() {
+            take_into(&mut self.scanned, buf);
+            return Poll::Ready(Ok(()));
+        }
+
+        if self.prefix.is_empty() {
+            ready!(self.stream().poll_read(cx, buf))?;
+        } else {
+            take_into(&mut self.prefix, buf);
+        }
+
+        self.check(buf, before);
+        // An empty read would mean the end of the stream.
+        if buf.filled().len() == before && self.watched.has_large_head() {
+            Poll::Pending
+        } else {
+            Poll::Ready(Ok(()))
         }
     }
 }
@@ -255,20 +344,9 @@ impl<S: Transport> Guard<S> {
 impl<S: Transport> AsyncRead for Guard<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.refused || !this.scanned.is_empty() {
-            take_into(&mut this.scanned, buf);
-            return Poll::Ready(Ok(()));
-        }
-
-        let before = buf.filled().len();
-        if this.prefix.is_empty() {
-            ready!(this.stream().poll_read(cx, buf))?;
-        } else {
-            take_into(&mut this.prefix, buf);
-        }
-
-        this.check(buf, before);
-        Poll::Ready(Ok(()))
+        let polled = this.poll_checked(cx, buf);
+        this.watched.is_starved.store(polled.is_pending(), Relaxed);
+        polled
     }
 }
 
@@ -301,7 +379,9 @@ impl<S: Transport> AsyncWrite for Guard<S> {
         let this = self.get_mut();
         let polled = this.stream().poll_flush(cx);
         let was_waiting = std::mem::replace(&mut this.is_flushing, polled.is_pending());
-        if was_waiting || polled.is_pending() { this.note_write(polled) } else { polled }
+        let polled = if was_waiting || polled.is_pending() { this.note_write(polled) } else { polled };
+        this.watched.is_writing.store(polled.is_pending(), Relaxed);
+        polled
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -321,6 +401,7 @@ impl<S: Transport> Guard<S> {
     }
 
     fn note_write<T>(&self, polled: Poll<T>) -> Poll<T> {
+        self.watched.is_writing.store(true, Relaxed);
         let waits = &self.watched.write_waits_since_ms;
         match &polled {
             Poll::Pending if waits.load(Relaxed) == 0 => waits.store(tick::now_ms(), Relaxed),
@@ -335,7 +416,8 @@ impl<S: Transport> Drop for Guard<S> {
     fn drop(&mut self) {
         // Also applies after a 431, or a response sent before the whole body was read.
         let amid = self.scanner.as_ref().is_some_and(|scanner| scanner.position() != Position::Between);
-        let unread = self.refused || (amid && self.watched.phase() != Phase::Raw);
+        let unread =
+            self.refused || self.watched.has_large_head() || (amid && self.watched.phase() != Phase::Raw);
         let (true, Some(stream)) = (unread, self.stream.take()) else { return };
         // Outside a runtime the process is ending anyway.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {

@@ -4,22 +4,23 @@ use super::super::http::guard::{Phase, Watched};
 use super::super::stats::ServiceCounters;
 use super::super::tick;
 use super::{LAST_PART, SILENT_MS, Worker};
+use crate::http::signals::Signals;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
 /// The idle and head timeout at the connection limit, so that idle or slow clients cannot lock others out.
 const IDLE_WHEN_FULL: Duration = Duration::from_secs(2);
 /// The idle timeout while keep-alive is off. A busier client is told to close with its next response.
 const IDLE_WHEN_CLOSING: Duration = Duration::from_millis(500);
+/// An idle connection frees its buffers after this long. More than one tick, which even a busy one can show.
+const KEEP_BUFFERS: Duration = Duration::from_millis(150);
 
 #[derive(Debug)]
 pub(super) struct Connection {
     watched: Arc<Watched>,
-    /// Asks the connection to close after its current requests.
-    finish: Rc<Notify>,
+    signals: Rc<Signals>,
     task: AbortHandle,
 }
 
@@ -66,15 +67,15 @@ impl Worker {
     /// Spawns and registers the task for an accepted connection.
     pub fn spawn_connection<F: Future<Output = ()> + 'static>(
         self: &Rc<Self>,
-        serve: impl FnOnce(ConnectionRegistration, Arc<Watched>, Rc<Notify>) -> F,
+        serve: impl FnOnce(ConnectionRegistration, Arc<Watched>, Rc<Signals>) -> F,
     ) {
         let number = self.next_connection.get();
         self.next_connection.set(number + 1);
-        let (watched, finish) = (Watched::new(), Rc::new(Notify::new()));
+        let (watched, signals) = (Watched::new(), Rc::<Signals>::default());
         let registration = ConnectionRegistration { worker: Rc::clone(self), number };
-        let serving = serve(registration, Arc::clone(&watched), Rc::clone(&finish));
+        let serving = serve(registration, Arc::clone(&watched), Rc::clone(&signals));
         let task = tokio::task::spawn_local(serving).abort_handle();
-        self.connections.borrow_mut().insert(number, Connection { watched, finish, task });
+        self.connections.borrow_mut().insert(number, Connection { watched, signals, task });
     }
 
     /// Closes connections that are too slow or have been idle too long.
@@ -96,12 +97,18 @@ impl Worker {
                 };
             if stalled {
                 connection.task.abort();
-            } else if watched.phase() == Phase::Between
-                && !watched.is_active()
-                && (over(in_phase, idle_timeout)
-                    || is_closing && !watched.is_opening() && over(in_phase, IDLE_WHEN_CLOSING))
+            }
+            if stalled || watched.phase() != Phase::Between || watched.is_active() {
+                continue;
+            }
+
+            if over(in_phase, KEEP_BUFFERS) {
+                connection.signals.release_buffers();
+            }
+            if over(in_phase, idle_timeout)
+                || is_closing && !watched.is_opening() && over(in_phase, IDLE_WHEN_CLOSING)
             {
-                connection.finish.notify_one();
+                connection.signals.finish();
             }
         }
 
@@ -147,7 +154,7 @@ impl Worker {
 
         loop {
             let ended = self.ended.notified();
-            self.connections.borrow().values().for_each(|connection| connection.finish.notify_one());
+            self.connections.borrow().values().for_each(|connection| connection.signals.finish());
             self.hops.finish();
             if self.connections.borrow().is_empty() && self.hops.is_empty() {
                 return;
