@@ -26,8 +26,8 @@ use std::net::TcpListener;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::runtime::LocalOptions;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
-use tokio::task::LocalSet;
 
 /// Number of closed gates remembered, in case a late table still lists their instances. Ids are never reused
 /// within an incarnation, so older instances have left every table.
@@ -159,13 +159,14 @@ pub fn main(
     inbox: mpsc::UnboundedReceiver<ToWorker>,
     up: impl FnOnce(io::Result<()>),
 ) {
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(e) => return up(Err(e)),
-    };
+    let runtime =
+        match tokio::runtime::Builder::new_current_thread().enable_all().build_local(LocalOptions::default())
+        {
+            Ok(runtime) => runtime,
+            Err(e) => return up(Err(e)),
+        };
 
-    let local = LocalSet::new();
-    local.block_on(&runtime, async move {
+    runtime.block_on(async move {
         let worker = Rc::new(Worker::new(limits, pending_queue, hints, callers));
         tick::advance();
         let listen = |listener: TcpListener| {
