@@ -214,6 +214,7 @@ impl App {
                     answer(name, request)
                 });
                 let connection = hyper::server::conn::http1::Builder::new()
+                    .max_headers(2000)
                     .serve_connection(TokioIo::new(stream), service);
                 connections.spawn(async move { drop(connection.with_upgrades().await) });
             }
