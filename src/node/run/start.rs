@@ -97,7 +97,8 @@ async fn claim_host(options: &Options, opened: Opened) -> anyhow::Result<Claimed
         }
     };
     let run_dir = run_dir::make(&data_dir.tag())?;
-    let program = SealedExe::of_self().context("could not make a sealed copy of this program")?;
+    let program = crate::upgrade::program_for_children(&data_dir.path)
+        .context("could not make a sealed copy of this program")?;
 
     let frontend = Frontend::open(options, cluster.as_ref(), &data_dir, &run_dir, &program).await;
     match frontend {

@@ -19,6 +19,8 @@ pub(crate) use service::Service;
 pub use supervisor::{SUPERVISOR_VERB, supervisor_main};
 pub(crate) use supervisor::{exec_supervisor, prepare_process};
 
+use nodectl_runtime::SealedExe;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use tokio::sync::watch;
@@ -56,6 +58,20 @@ pub(crate) async fn wait_for_restart_request() {
 /// Whether this process only tests a new binary.
 pub(crate) fn is_test_run() -> bool {
     std::env::var_os(TEST_RUN).is_some()
+}
+
+/// The program for the proxy and the shims. A test run is a copy in memory, which the proxy that it starts would
+/// pin until the next upgrade, so it gives them the staged file.
+pub(crate) fn program_for_children(data_dir: &Path) -> std::io::Result<SealedExe> {
+    if is_test_run() {
+        let staged = candidate::activated(data_dir);
+        let executable = std::fs::set_permissions(&staged, std::fs::Permissions::from_mode(0o755));
+        match executable.and_then(|()| SealedExe::mount_of_twin(&staged)) {
+            Ok(program) => return Ok(program),
+            Err(error) => tracing::info!(%error, "the new proxy runs from a copy in memory"),
+        }
+    }
+    SealedExe::of_self()
 }
 
 /// Tells the supervisor that the test run succeeded.

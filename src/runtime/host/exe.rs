@@ -45,6 +45,20 @@ impl SealedExe {
         Self::mount_of(Path::new(RUNNING))
     }
 
+    /// A read-only mount of `binary`, which must hold the running program and must not be written afterwards.
+    ///
+    /// # Errors
+    /// The file is another program, or cannot be mounted or executed where it is.
+    #[doc(hidden)]
+    pub fn mount_of_twin(binary: &Path) -> io::Result<Self> {
+        exe_mount::check_file_system(binary)?;
+        let mounted = exe_mount::open(binary)?;
+        if !have_same_content(&File::open(RUNNING)?, &mounted)? {
+            return Err(io::Error::other("it is not the running program"));
+        }
+        Self::holding(mounted)
+    }
+
     /// A read-only mount of any executable; tests use it to run the real binary.
     ///
     /// # Errors

@@ -45,12 +45,21 @@ pub(super) fn is_mounted(file: &File) -> bool {
     is_read_only && matches!(path.to_str(), Some("/" | "/ (deleted)"))
 }
 
-/// Checks that nothing can change the content of `running`, the file of a running program, while it runs.
-pub(super) fn check_stable(running: &Path) -> io::Result<()> {
-    let kind = rustix::fs::statfs(running)?.f_type;
+/// Checks that a program can run from the file system of `binary`.
+pub(super) fn check_file_system(binary: &Path) -> io::Result<()> {
+    let kind = rustix::fs::statfs(binary)?.f_type;
     if !u32::try_from(kind).is_ok_and(|kind| LOCAL_FILE_SYSTEMS.contains(&kind)) {
         return Err(io::Error::other("the binary is not on a local file system"));
     }
+    if rustix::fs::statvfs(binary)?.f_flag.contains(StatVfsMountFlags::NOEXEC) {
+        return Err(io::Error::other("the binary's file system is mounted noexec"));
+    }
+    Ok(())
+}
+
+/// Checks that nothing can change the content of `running`, the file of a running program, while it runs.
+pub(super) fn check_stable(running: &Path) -> io::Result<()> {
+    check_file_system(running)?;
 
     // Linux 6.11 stopped answering this with ETXTBSY, and later versions do so again.
     match OpenOptions::new().write(true).open(running) {

@@ -69,3 +69,25 @@ fn node_keeps_no_copy_of_its_binary_and_outlives_the_file() {
         host.page("shop", "/");
     });
 }
+
+#[test]
+#[ignore = "long: just test-full"]
+fn upgrade_leaves_no_copy_of_the_binary_in_memory() {
+    with_lab(|lab| {
+        let host = lab.boot(1);
+        host.shell(&format!(
+            "cp \"$NODECTL\" installed; cp installed new; echo >>new
+             ./installed init {} --data-dir d1 >d1.log 2>&1 &",
+            key_service(lab)
+        ));
+        wait_for_text("ready: ", || host.log());
+
+        fs::remove_file(lab.path("service")).expect("removed");
+        assert_contains(&host.fails("upgrade new"), "the node could not restart now");
+
+        key_service(lab);
+        host.ok("upgrade new");
+        let programs = host.shell("readlink /proc/[0-9]*/exe || true");
+        assert!(programs.contains("/ (deleted)") && !programs.contains("memfd"), "{programs}");
+    });
+}
