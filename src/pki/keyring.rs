@@ -264,6 +264,8 @@ impl Keyring {
                 let mut file = OpenOptions::new().write(true).open(&path)?;
                 io::copy(&mut io::Read::take(io::repeat(0), metadata.len()), &mut file)?;
                 file.sync_all()?;
+            } else {
+                tracing::warn!("{} was a link: its other name still holds the plain key", path.display());
             }
             fs::remove_file(&path)?;
             File::open(&self.dir)?.sync_all()

@@ -14,6 +14,8 @@ use nodectl_base::clock;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
+use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 
@@ -161,9 +163,9 @@ struct Stored {
 impl Stored {
     fn read(dir: &Path) -> Result<Option<Self>, Error> {
         let path = dir.join(FILE);
-        let text = match std::fs::read(&path) {
+        let text = match read_own_file(&path) {
             Ok(text) => text,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(Error::Io { doing: "read", path, source }),
         };
 
@@ -186,4 +188,20 @@ impl Stored {
     fn damaged(&self, problem: &str) -> Error {
         Error::Damaged { path: self.path.clone(), problem: problem.to_owned() }
     }
+}
+
+/// The file's commands are executed, so nobody else may have written it.
+fn read_own_file(path: &Path) -> io::Result<Vec<u8>> {
+    let mut file = std::fs::File::open(path)?;
+    let metadata = file.metadata()?;
+    if metadata.uid() != rustix::process::geteuid().as_raw() || metadata.mode() & 0o022 != 0 {
+        return Err(io::Error::other(
+            "it names commands to run, but another user owns it or can write to it: check them, then give it \
+             to root with mode 600",
+        ));
+    }
+
+    let mut text = Vec::new();
+    file.read_to_end(&mut text)?;
+    Ok(text)
 }

@@ -72,6 +72,10 @@ impl Monitor {
             if self.check_network().await {
                 reported = None;
             }
+            // Until the cluster knows that this node wraps, it admits servers that do not.
+            if self.wraps_keys && !is_complete && !is_low {
+                reported = None;
+            }
             let is_due = |(findings, at): &(Findings, Instant)| {
                 *findings != self.findings || (is_low || !is_complete) && at.elapsed() > REPEAT_INTERVAL
             };

@@ -30,6 +30,7 @@ pub struct KeysStatus {
 /// # Errors
 /// The directory holds no node, the node is running, or the key service fails. The keys then stay as they were.
 pub fn manage_keys(data_dir: &Path, action: &KeysAction) -> anyhow::Result<KeysStatus> {
+    nodectl_base::telemetry::start();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(perform(data_dir, action))
 }
@@ -50,6 +51,7 @@ pub(super) async fn perform(data_dir: &Path, action: &KeysAction) -> anyhow::Res
         KeysAction::Unwrap(command) => {
             let stopped = lock(data_dir)?;
             open(&stopped.path, command.as_deref()).await?.store_plain()?;
+            stopped.mark_keys(false)?;
         }
     }
 
@@ -72,7 +74,7 @@ async fn wrap(stopped: &DataDir, commands: Option<&KeyCommands>) -> anyhow::Resu
     let keyring = open(&stopped.path, Some(&commands.unwrap)).await?;
     let new = new_wrapping(commands).await.context("the keys are unchanged")?;
     keyring.wrap(new.wrapping, new.key)?;
-    Ok(())
+    Ok(stopped.mark_keys(true)?)
 }
 
 /// Opens a keyring, wrapped or not. `other_command` helps when the service has moved, and the stored one fails.

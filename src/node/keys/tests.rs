@@ -56,6 +56,9 @@ async fn keys_survive_wrapping_rotation_a_new_service_and_unwrapping() {
     assert!(!machine.has_plain_key());
     assert_eq!(machine.key_at_start().await, machine.cluster_key);
 
+    let format = || fs::read_to_string(machine.data_dir.join("identity")).unwrap();
+    assert!(format().contains("wrapped"));
+
     let before = read();
     machine.perform(KeysAction::Wrap(None)).await.unwrap();
     assert!(read().commands == before.commands && read().wrapped_key != before.wrapped_key);
@@ -66,6 +69,20 @@ async fn keys_survive_wrapping_rotation_a_new_service_and_unwrapping() {
 
     assert!(machine.perform(KeysAction::Unwrap(None)).await.unwrap().commands.is_none());
     assert!(machine.has_plain_key() && !is_wrapped(&machine.data_dir));
+    assert!(format().starts_with("nodectl data folder, format 1\n"));
+}
+
+#[tokio::test]
+async fn command_in_a_file_that_others_can_write_is_not_run() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let machine = Machine::new();
+    machine.perform(KeysAction::Wrap(Some(machine.service("one")))).await.unwrap();
+    let file = keyring_dir(&machine.data_dir).join("wrapped.json");
+    fs::set_permissions(file, fs::Permissions::from_mode(0o666)).unwrap();
+
+    let error = format!("{:#}", check(&machine.data_dir).await.unwrap_err());
+    assert!(error.contains("another user"), "{error}");
 }
 
 #[tokio::test]

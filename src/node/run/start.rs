@@ -65,8 +65,11 @@ pub(super) async fn open(options: &Options) -> anyhow::Result<Opened> {
 
     let data_dir = open_data_dir(options)?;
     let unlocked = keys::wait_and_unlock(&data_dir.path, systemd::report_waiting_for_keys).await?;
+    data_dir.mark_keys(unlocked.is_some())?;
     if unlocked.is_some() {
         systemd::clear_status();
+        // A core dump would put the keys on the disk. Children are dumpable again after their exec.
+        rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable)?;
     }
     Ok(Opened { data_dir, unlocked })
 }

@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 
 /// Incremented when an older nodectl could not read what a newer one writes.
 const FORMAT: &str = "nodectl data folder, format 1";
+/// Makes version 0.2 name the reason that it cannot start, instead of calling the keys damaged.
+const FORMAT_WITH_WRAPPED_KEYS: &str = "nodectl data folder, format 1, with keys wrapped by version 0.3";
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -126,7 +128,7 @@ impl DataDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let node = issued.unwrap_or_else(clock::random_node_id);
                 made.identity = true;
-                if let Err(error) = write_identity(&path, &identity, node) {
+                if let Err(error) = write_identity(&path, FORMAT, node) {
                     DataDir { path, node, made, _lock: lock }.withdraw();
                     return Err(io("write", &identity)(error));
                 }
@@ -141,6 +143,20 @@ impl DataDir {
     /// Whether this process created the node's identity.
     pub fn is_new(&self) -> bool {
         self.made.identity
+    }
+
+    /// Records in the directory's format whether its keys are wrapped. Writes only if that has changed.
+    ///
+    /// # Errors
+    /// The identity file cannot be read or written.
+    pub fn mark_keys(&self, is_wrapped: bool) -> Result<(), Error> {
+        let format = if is_wrapped { FORMAT_WITH_WRAPPED_KEYS } else { FORMAT };
+        let path = self.path.join("identity");
+        let marked = fs::read_to_string(&path).and_then(|text| match text.lines().next() == Some(format) {
+            true => Ok(()),
+            false => write_identity(&self.path, format, self.node),
+        });
+        marked.map_err(|source| Error::Io { doing: "update", path, source })
     }
 
     /// Removes what `open` created, so that an early startup failure leaves no trace. Keeps anything that
@@ -182,7 +198,7 @@ pub(crate) fn is_empty(path: &Path) -> io::Result<bool> {
 fn read_identity(path: &Path, text: &str) -> Result<NodeId, Error> {
     let mut lines = text.lines();
     let format = lines.next().unwrap_or_default();
-    if format != FORMAT {
+    if format != FORMAT && format != FORMAT_WITH_WRAPPED_KEYS {
         return Err(Error::OtherVersion { path: path.to_owned(), found: format.to_owned() });
     }
     lines.next().and_then(|line| line.strip_prefix("node ")).and_then(|id| id.parse().ok()).ok_or_else(|| {
@@ -190,12 +206,12 @@ fn read_identity(path: &Path, text: &str) -> Result<NodeId, Error> {
     })
 }
 
-fn write_identity(dir: &Path, identity: &Path, node: NodeId) -> io::Result<()> {
+fn write_identity(dir: &Path, format: &str, node: NodeId) -> io::Result<()> {
     let temporary = dir.join("identity.tmp");
     let mut file = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
-    write!(file, "{FORMAT}\nnode {node}\n")?;
+    write!(file, "{format}\nnode {node}\n")?;
     file.sync_all()?;
-    fs::rename(&temporary, identity)?;
+    fs::rename(&temporary, dir.join("identity"))?;
     File::open(dir)?.sync_all()
 }
 
