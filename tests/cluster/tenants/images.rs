@@ -165,6 +165,36 @@ fn images_caches_and_tasks_stay_within_a_tenant_and_an_apps_token_within_its_app
     });
 }
 
+/// Pushes the file `blob` to `chart:1` of tenant `b`, as content that is no image.
+const PUSH_CHART: &str = r#"
+digest=sha256:$(sha256sum < blob | cut -c-64)
+oci other POST "chart/blobs/uploads/?digest=$digest" --data-binary @blob -H Expect:
+printf '{"schemaVersion": 2, "mediaType": "application/vnd.oci.image.manifest.v1+json", "layers": [],
+    "config": {"mediaType": "application/x-chart", "digest": "%s", "size": %s}}' $digest $(wc -c < blob) |
+    oci other PUT chart/manifests/1 --data-binary @- -H Content-Type:application/vnd.oci.image.manifest.v1+json
+"#;
+
+#[test]
+fn the_image_quota_covers_builds_loads_and_pushed_content_that_is_no_image() {
+    on_own_network(|| {
+        let at = Workstation::new();
+        let refusal = "would exceed the quota of tenant b: the image quota is 100 kB";
+        at.ok("admin tenant quota b --images 100kB; token push --tenant b > ~/other");
+
+        at.ok("head -c 60000 /dev/urandom > blob");
+        at.prints(PUSH_CHART, refusal);
+        at.fails("as bob build -t blog:1", refusal);
+
+        at.ok("as bob image rm base:1");
+        at.fails("as bob image load ~/image.tar", refusal);
+        at.omits(PUSH_CHART, "errors");
+        at.prints("as bob tenant quota b -o json", "\"image_bytes\": 60");
+
+        at.ok("head -c 200000 /dev/urandom > blob");
+        at.prints(PUSH_CHART, "the blob is larger than the image quota of tenant b");
+    });
+}
+
 const GIT_SETUP: &str = r#"
 ssh-keygen -q -t ed25519 -N '' -C laptop -f ~/key
 git config --global user.name Bob
