@@ -416,7 +416,8 @@ impl ClusterState {
         let numbers: Vec<ReleaseNumber> = self.releases_of(key).map(|r| r.number).collect();
         let surplus = numbers.len().saturating_sub(RELEASES_KEPT);
         let mut secrets = BTreeSet::new();
-        for number in numbers.into_iter().take(surplus) {
+        let rotated = self.surplus_value_releases(key);
+        for number in numbers.into_iter().take(surplus).chain(rotated.iter().copied()) {
             let shares = |weights: &Weights| weights.contains_key(&number);
             let has_share = app.split.as_ref().is_some_and(|split| shares(&split.wanted))
                 || app.deployment.is_some() && shares(&self.shared_before(&app));
@@ -430,6 +431,12 @@ impl ClusterState {
             }
         }
         self.drop_versions(&key.tenant, secrets);
+
+        let of_rotated = self.deployments_of(key).filter(|it| rotated.contains(&it.release));
+        let forgotten = of_rotated.filter(|it| self.release(key, it.release).is_none()).map(|it| it.id);
+        for id in forgotten.collect::<Vec<_>>() {
+            self.deployments.remove(&(key.clone(), id));
+        }
 
         let over: Vec<DeploymentId> =
             self.deployments_of(key).filter(|d| d.status.is_over()).map(|d| d.id).collect();

@@ -24,6 +24,8 @@ pub const VALUE_BYTES_MAX: usize = 16 * 1024;
 const NAME_PREFIX: &str = "dep--";
 const NAME_DIGITS: usize = 32;
 const HASH_SUFFIX_DIGITS: usize = 16;
+/// Of the releases that differ only in values, the first one is kept, and this many of the newest.
+const ROTATIONS_KEPT: usize = 3;
 
 /// A secret, its next version and its value.
 pub type SealedValue = (SecretId, u64, Sealed);
@@ -243,6 +245,17 @@ impl ClusterState {
         let new = Release { number, hash, spec: Arc::new(spec), created_at, created_by, ..release.clone() };
         self.releases.insert((app.key.clone(), number), Arc::new(new));
         number
+    }
+
+    /// The releases to forget early, so that a provider's rotations do not displace the app's own history.
+    pub(crate) fn surplus_value_releases(&self, key: &AppKey) -> Vec<ReleaseNumber> {
+        let mut by_content = BTreeMap::<&str, Vec<ReleaseNumber>>::new();
+        for release in self.releases_of(key) {
+            by_content.entry(release.hash_without_values()).or_default().push(release.number);
+        }
+
+        let surplus = by_content.values().flat_map(|numbers| numbers[1..].iter().rev().skip(ROTATIONS_KEPT));
+        surplus.copied().collect()
     }
 
     /// `spec` with the values that the app is approved for now; `None` if it has them.

@@ -274,6 +274,22 @@ fn a_rollback_restores_the_code_but_not_replaced_or_revoked_values() {
 }
 
 #[test]
+fn rotations_do_not_displace_the_consumers_own_releases() {
+    let world = &mut approved_world();
+    deploy_shop(world, &format!("{SHOP}\nenv.A = '1'"));
+
+    for _ in 0..60 {
+        approve(world, shop(None));
+        settle(world);
+    }
+
+    let kept: Vec<u64> = world.state.releases_of(&key("shop")).map(|release| release.number.0).collect();
+    assert_eq!(kept, [1, 2, 60, 61, 62]);
+    assert_eq!(world.state.served_before(&key("shop")), Some(ReleaseNumber(1)));
+    assert_eq!(world.state.secret(&shop(None).secret("TOKEN")).unwrap().versions.len(), 4);
+}
+
+#[test]
 fn a_new_app_inherits_nothing_from_a_removed_one_on_either_side() {
     let world = &mut approved_world();
     remove(world, billing("api"));
