@@ -36,6 +36,8 @@ pub(super) fn document(context: &Context, page: &Page, tenants: &BTreeSet<String
 
     let sections = NAVIGATION.into_iter().filter(|(path, _)| match *path {
         "nodes" => identity.is_administrator,
+        // A cluster with one tenant has nobody to ask.
+        "dependencies" => !identity.is_administrator || tenants.len() > 1,
         "audit" => identity.has_in_whole_tenant(TenantRole::Owner),
         _ => true,
     });
