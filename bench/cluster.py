@@ -41,8 +41,10 @@ class Stage:
         peers may hear of it; silently, its cable is cut first, as when a plug is pulled."""
         lost = None
         if silently:
-            self.chaos("partition", name)
+            # `chaos partition` cuts the links one after the other, which would count as detection time.
+            pid = next(machine["process"] for machine in self.machines() if machine["name"] == name)
             lost = time.monotonic()
+            run("nsenter", f"--net=/proc/{pid}/ns/net", "ip", "link", "set", "eth0", "down")
         self.chaos("kill", name)
         return lost or time.monotonic()
 

@@ -13,8 +13,8 @@ instances, etcd's a Put of 64 bytes, as in writes.py. Both keep their default ti
 
 `chaos kill` ends a whole machine and returns when it is gone; of etcd the process gets kill -9. On
 both sides the kernel closes the dead one's connections, which its peers may notice. With `--silent`
-our machine's cable is cut before, as when a plug is pulled, and etcd's members die as without; the
-command that cuts returns late, so that of ours the pause alone says something.
+our machine's cable is cut before, as when a plug is pulled, and etcd's members die as without; ours
+counts from just before the cut, so only the pause is compared.
 
   cargo build --profile dist && bench/failover.py [--binary FILE] [--kills 30] [--silent | --process]"""
 

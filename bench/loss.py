@@ -6,7 +6,7 @@ An app of six instances, two on each node; closed-loop clients with idempotent G
 connections at the proxies of the nodes that stay. The machine dies with all that runs on it
 (`chaos kill`); the kernel closes its connections as it dies, which others may notice. With
 `--silent` its cable is cut first, as when a plug is pulled. All times count from the start of the
-first command, which is before the loss. Then the machine is switched on again, the instances are
+command that cuts or kills, which is before the loss. Then the machine is switched on again, the instances are
 spread again, and the next node is killed.
 
 - failed: no 200 through the nodes that stay (an error, or nothing in 10 s)
@@ -117,7 +117,8 @@ def round_of(nodes, victim):
     try:
         time.sleep(3)
         begin = time.monotonic()
-        nodes.lose(victim, options.silent)
+        lost = nodes.lose(victim, options.silent)
+        begin = lost if options.silent else begin
         killed = time.monotonic() - begin
 
         def whole():
