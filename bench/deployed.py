@@ -13,6 +13,7 @@ Takes about two minutes. Needs root, nginx, haproxy, wrk, h2load (nghttp2-client
 
 import argparse
 import contextlib
+import http.client
 import os
 import re
 import resource
@@ -176,6 +177,18 @@ def has_certificate(proxy: Proxy) -> bool:
     return True
 
 
+def check_responses(proxy: Proxy) -> None:
+    """The load generators look only at status codes."""
+    for is_tls in (False, True):
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", proxy.http, timeout=10)) as connection:
+            if is_tls:
+                connection.sock = connect(proxy, tls_context())
+            for target, file in (("/", "index.html"), ("/large.bin", "large.bin")):
+                connection.request("GET", target, headers={"Host": HOST})
+                if connection.getresponse().read() != Path("site", file).read_bytes():
+                    raise common.Failed(f"{proxy.name} gave a wrong response to {target}")
+
+
 def idle_kb(proxy: Proxy, count: int) -> float:
     context = tls_context()
     with contextlib.ExitStack() as connections:
@@ -284,6 +297,8 @@ def main() -> None:
             report(title, rounds)
         if "routes" in args.only:
             compare_table_sizes(client, proxies, args.rounds, args.seconds)
+        for proxy in proxies:
+            check_responses(proxy)
 
 
 if __name__ == "__main__":

@@ -1,10 +1,9 @@
 #!/usr/bin/env python3
 """Instructions and system calls for one proxied request, counted by callgrind.
 
-One worker serves one client, with the access log on, so each wake-up handles one event and the count does
-not depend on the machine's load. Each case runs twice, with different numbers of requests, and the difference
-leaves out startup and handshakes. A hop's figure is the sum of both proxies. Valgrind turns each clock read
-into a system call, so these have a column of their own.
+One worker serves 32 requests at a time, as in deployed.py, with the access log on. Each case runs twice, with
+different numbers of requests, and the difference leaves out startup and handshakes. A hop's figure is the sum of
+both proxies. Valgrind turns each clock read into a system call, so these have a column of their own.
 
   CARGO_PROFILE_RELEASE_STRIP=none cargo build --release -p nodectl-proxy --features valgrind
   bench/instructions.py [--program FILE] [--only http1] [--keep DIRECTORY]
@@ -31,7 +30,6 @@ from pathlib import Path
 import proxy
 
 HOST = "bench.localhost"
-BODY = "x" * 128
 # More than the access log holds, so that the measured requests reuse its records.
 WARM_UP = 1200
 CASES = {"http1": "HTTP/1.1", "http2": "HTTP/2 over TLS", "hop": "HTTP/1.1 to another node"}
@@ -114,18 +112,19 @@ def check_response(case: str, port: int) -> None:
         connection.request("GET", "/", headers={"Host": HOST})
         response = connection.getresponse()
         body = response.read().decode()
-    if (response.status, body) != (200, BODY) or not response.getheader("x-request-id"):
+    if (response.status, body) != (200, proxy.BODY) or not response.getheader("x-request-id"):
         sys.exit(f"wrong response: {response.status}\n{response.headers}{body}")
 
 
 def send_requests(case: str, port: int, requests: int) -> None:
     is_http2 = case == "http2"
-    options = ["--tls13-ciphers=TLS_AES_128_GCM_SHA256", f"https://{HOST}/"] if is_http2 else ["--h1", f"http://{HOST}/"]
+    http2 = ["-c8", "-m4", "--tls13-ciphers=TLS_AES_128_GCM_SHA256", f"https://{HOST}/"]
+    options = http2 if is_http2 else ["-c32", "--h1", f"http://{HOST}/"]
     command = ["h2load", f"-n{requests}", f"--connect-to=127.0.0.1:{port}", *options]
     output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
     protocol = "h2" if is_http2 else "http/1.1"
-    expected = [f"protocol: {protocol}", f"status codes: {requests} 2xx", f"({requests * len(BODY)}) data"]
+    expected = [f"protocol: {protocol}", f"status codes: {requests} 2xx", f"({requests * len(proxy.BODY)}) data"]
     if not all(text in output for text in expected):
         sys.exit(f"requests failed:\n{output}")
 
@@ -161,7 +160,7 @@ def main() -> None:
         folder, port = Path(name), proxy.free_port()
         proxy.certificates(folder, (1, 2))
         folder.chmod(0o755)
-        site = proxy.NGINX_BACKEND.format(port=port, body=BODY)
+        site = proxy.NGINX_BACKEND.format(port=port, body=proxy.BODY)
 
         with stopping(proxy.start_nginx("backend", proxy.LOAD_CORE, site, folder)):
             proxy.wait_for(port)

@@ -15,9 +15,9 @@ core, and their CPU time is added.
 
 Needs root (the proxy drops its privileges), nginx, haproxy and wrk; openssl for --hop.
 """
-import argparse, os, re, shutil, signal, socket, statistics, struct, subprocess, sys, tempfile, time
+import argparse, os, re, shutil, signal, socket, statistics, struct, subprocess, sys, tempfile, time, urllib.request
 
-BODY = "x" * 127 + "\n"
+BODY = "x" * 128
 PROXY_CORE, LOAD_CORE = "0", "1"
 
 
@@ -252,6 +252,13 @@ def wait_for(port):
     sys.exit(f"nothing listens on port {port}")
 
 
+def check_response(name, port):
+    request = urllib.request.Request(f"http://127.0.0.1:{port}/", headers={"Host": "bench.localhost"})
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=10) as response:
+        if response.read().decode() != BODY:
+            sys.exit(f"{name} gave a wrong response")
+
+
 def measure(pids, port, seconds, clients):
     before = sum(map(cpu_ns, pids))
     out = subprocess.run(
@@ -288,7 +295,7 @@ def main():
     backend = f"127.0.0.1:{backend_port}"
     started = []
     try:
-        started.append(start_nginx("backend", LOAD_CORE, NGINX_BACKEND.format(port=backend_port, body=BODY.strip() + "."), folder))
+        started.append(start_nginx("backend", LOAD_CORE, NGINX_BACKEND.format(port=backend_port, body=BODY), folder))
         wait_for(backend_port)
         peers = {}
         ways = {
@@ -304,6 +311,7 @@ def main():
             processes = start(port)
             started.extend(processes)
             wait_for(port)
+            check_response(name, port)
             peers[name] = ([process.pid for process in processes], port)
         results = {name: [] for name in peers}
         for name, (pids, port) in peers.items():
