@@ -96,7 +96,8 @@ struct Sender {
 async fn serve(registration: PeerRegistration, stream: TlsStream<TcpStream>, met: Met, signals: Rc<Signals>) {
     let worker = Rc::clone(&registration.worker);
     let sender = Rc::new(Sender { watched: Watched::new(), _registration: registration });
-    let service = service_fn(move |request| handle(Rc::clone(&worker), Rc::clone(&sender), request));
+    let service =
+        service_fn(move |request| Box::pin(handle(Rc::clone(&worker), Rc::clone(&sender), request)));
     let connection = pin!(server_builder().serve_connection(TokioIo::new(stream), service));
     let ended = connection::drive(connection, &signals, |connection| connection.graceful_shutdown()).await;
     if let Err(error) = ended {

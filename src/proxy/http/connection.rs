@@ -187,7 +187,6 @@ pub struct LocalExecutor;
 
 impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for LocalExecutor {
     fn execute(&self, future: F) {
-        // Boxed at once, because each wrapper on its way into a task would copy it.
         let mut future = Box::pin(future);
         tokio::task::spawn_local(poll_fn(move |cx| tick::with_one_reading(|| future.as_mut().poll(cx))));
     }

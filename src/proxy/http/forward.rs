@@ -62,7 +62,8 @@ pub fn handle(
     // Counted before the first poll, so that the connection never looks idle while hyper holds a request.
     let number = client.watched.request_begins();
     let active = Active::new(Arc::clone(&client.watched));
-    serve_request(worker, client, request, number, active)
+    // Boxed, because hyper moves the future several times.
+    Box::pin(serve_request(worker, client, request, number, active))
 }
 
 async fn serve_request(

@@ -347,13 +347,13 @@ fn request_line(line: &[u8]) -> Result<bool, Refused> {
 
 /// Name and trimmed value of a field line (RFC 9112 §5, without folding).
 fn field(line: &[u8]) -> Result<(&[u8], &[u8]), Refused> {
-    let Some(colon) = line.iter().position(|b| *b == b':') else { return Err("a field without a colon") };
-    let (name, value) = (&line[..colon], &line[colon + 1..]);
     // Also refuses white space before the colon, and a line that begins with it (a fold).
-    if name.is_empty() || !name.iter().all(|b| is_token(*b)) {
-        return Err("invalid header name");
-    }
-    if value.iter().any(|b| (*b < b' ' && *b != b'\t') || *b == 0x7f) {
+    let (name, rest) = line.split_at(line.iter().position(|b| !is_token(*b)).unwrap_or(line.len()));
+    let Some(value) = rest.strip_prefix(b":").filter(|_| !name.is_empty()) else {
+        return Err(if rest.contains(&b':') { "invalid header name" } else { "a field without a colon" });
+    };
+    // Without an early exit, the compiler checks many bytes at once.
+    if value.iter().fold(false, |found, b| found | ((*b < b' ') & (*b != b'\t')) | (*b == 0x7f)) {
         return Err("a control character in a field value");
     }
 

@@ -6,19 +6,13 @@ use super::spelling;
 use crate::hop;
 use crate::routing::forwarded::Origin;
 use crate::routing::sign_in::is_identity_header;
-use http::header::{
-    self, CONNECTION, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, PROXY_AUTHENTICATE,
-    PROXY_AUTHORIZATION, TE, TRANSFER_ENCODING, UPGRADE,
-};
+use http::header::{self, CONNECTION, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE, UPGRADE};
 use http::request::Parts;
 use http::{Method, StatusCode, Uri, Version};
 
 pub use crate::routing::forwarded::Peer;
 
 pub const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
-const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
-const HTTP2_SETTINGS: HeaderName = HeaderName::from_static("http2-settings");
 
 /// The forwarded headers and the request id.
 const ADDED_HEADERS: usize = 6;
@@ -37,7 +31,10 @@ const CLAIMS: [&str; 9] = [
 
 /// Returns the client's request id, or a new one.
 pub fn request_id(headers: &HeaderMap, fresh: impl FnOnce() -> HeaderValue) -> HeaderValue {
-    headers.get(X_REQUEST_ID).filter(|id| !id.is_empty()).cloned().unwrap_or_else(fresh)
+    let mut id = headers.get(X_REQUEST_ID).filter(|id| !id.is_empty()).cloned().unwrap_or_else(fresh);
+    // Keeps it out of HTTP/2's header table, where values that never recur would evict those that do.
+    id.set_sensitive(true);
+    id
 }
 
 /// Returns the protocol of a valid upgrade request. `h2c` is not forwarded, because a backend that accepted
@@ -161,35 +158,31 @@ pub fn check_length(headers: &HeaderMap) -> Result<(), &'static str> {
 /// Removes hop-by-hop headers, including those listed in `Connection`. `Trailer` stays, because trailers are
 /// forwarded.
 pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let mut found = [false; HOPS];
-    for name in headers.keys() {
-        if let Some(at) = HOP_BY_HOP.iter().position(|hop| hop == name) {
-            found[at] = true;
-        }
-    }
+    // This hop handles `Expect`: hyper sends 100 when the body is read.
+    let is_hop_by_hop = |name: &&HeaderName| {
+        matches!(
+            name.as_str(),
+            "connection"
+                | "expect"
+                | "http2-settings"
+                | "keep-alive"
+                | "proxy-authenticate"
+                | "proxy-authorization"
+                | "proxy-connection"
+                | "te"
+                | "transfer-encoding"
+                | "upgrade"
+        )
+    };
 
-    if found[0] {
+    let found: Vec<HeaderName> = headers.keys().filter(is_hop_by_hop).cloned().collect();
+    if found.contains(&CONNECTION) {
         remove_listed(headers);
     }
-    for (name, _) in HOP_BY_HOP.iter().zip(found).filter(|(_, found)| *found) {
+    for name in found {
         headers.remove(name);
     }
 }
-
-/// `Connection` must be first. This hop handles `Expect`: hyper sends 100 when the body is read.
-const HOPS: usize = 10;
-static HOP_BY_HOP: [HeaderName; HOPS] = [
-    CONNECTION,
-    TE,
-    TRANSFER_ENCODING,
-    UPGRADE,
-    EXPECT,
-    PROXY_AUTHENTICATE,
-    PROXY_AUTHORIZATION,
-    KEEP_ALIVE,
-    PROXY_CONNECTION,
-    HTTP2_SETTINGS,
-];
 
 fn remove_listed(headers: &mut HeaderMap) {
     let listed: Vec<HeaderName> = headers
