@@ -19,6 +19,7 @@ const ALLOWED: &[(&str, &str)] = &[
          SshKeys/List Network/ExplainConnection VolumeLifecycle/ListDeleted VolumeLifecycle/PreviewRollback",
     ),
     ("viewer deployer app owner", "Logs/Search Logs/GetRetention"),
+    ("viewer deployer owner", "Priorities/GetLimit"),
     ("viewer deployer app owner other", "SelfService/Get SelfService/CreateTenant"),
     ("owner", "SelfService/RemoveTenant SelfService/ListDestinations"),
     ("owner", "Alerts/ListReceivers Alerts/SetReceiver Alerts/RemoveReceiver Alerts/TestReceiver"),
