@@ -15,7 +15,7 @@ impl Project {
 
     fn write_app(&self, page: &str, steps: &str) {
         self.write("page", page);
-        let serve = "CMD httpd -f -p $PORT -h /www";
+        let serve = "CMD trap exit TERM; httpd -f -p $PORT -h /www & wait";
         self.write("Dockerfile", format!("FROM tools\n{steps}\nCOPY page /www/\n{serve}"));
     }
 }
