@@ -4,7 +4,7 @@
 use super::draft::Draft;
 use super::{Assigned, JobKey};
 use nodectl_model::ClusterState;
-use nodectl_model::app::priority::{LOW, Rank};
+use nodectl_model::app::priority::{LOW, NORMAL, Rank};
 use nodectl_model::app::volume::Source;
 use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::node::{Node, NodeStatus};
@@ -54,8 +54,13 @@ pub(super) fn victims<'a>(state: &'a ClusterState, assigned: impl Iterator<Item 
         let is_preemptible = assigned.outcome.is_none()
             && !job.is_everywhere()
             && job.process.mounts.iter().all(|mount| matches!(mount.source, Source::Tmpfs { .. }));
-        let rank =
-            is_preemptible.then(|| state.rank(&assigned.job.app.tenant, job.process.priority.unwrap_or(LOW)));
+        // Only retries show that an action is safe to interrupt and repeat.
+        let has_retries = job
+            .actions
+            .iter()
+            .any(|action| action.name.as_str() == assigned.task.action && action.retries > 0);
+        let priority = job.process.priority.unwrap_or(if has_retries { LOW } else { NORMAL });
+        let rank = is_preemptible.then(|| state.rank(&assigned.job.app.tenant, priority));
         let task = Task { assigned, memory_bytes: job.process.memory_bytes, rank };
         by_node.entry(assigned.task.node()).or_default().push(task);
     }

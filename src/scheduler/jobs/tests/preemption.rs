@@ -59,11 +59,12 @@ fn preempted_task_starts_again_without_a_failure_or_the_use_of_a_retry() {
 #[test]
 fn task_stays_unless_an_instance_with_a_higher_priority_has_no_other_room() {
     for (job_keys, web_keys) in [
-        ("", "memory = '40GB'\ncount = 2"),
-        ("", "memory = '20GB'\nwhere.node = 'one'"),
-        ("", "memory = '40GB'\nwhere.node = 'one'\npriority = 'low'"),
-        ("priority = 'normal'", "memory = '40GB'\nwhere.node = 'one'"),
-        ("volumes = ['/srv:/srv']", "memory = '40GB'\nwhere.node = 'one'"),
+        ("", "memory = '40GB'\nwhere.node = 'one'"),
+        ("retries = 1", "memory = '40GB'\ncount = 2"),
+        ("retries = 1", "memory = '20GB'\nwhere.node = 'one'"),
+        ("retries = 1", "memory = '40GB'\nwhere.node = 'one'\npriority = 'low'"),
+        ("retries = 1\npriority = 'normal'", "memory = '40GB'\nwhere.node = 'one'"),
+        ("retries = 1\nvolumes = ['/srv:/srv']", "memory = '40GB'\nwhere.node = 'one'"),
     ] {
         let mut cluster = cluster(job_keys);
 
@@ -76,7 +77,7 @@ fn task_stays_unless_an_instance_with_a_higher_priority_has_no_other_room() {
 
 #[test]
 fn surge_of_a_rollout_or_a_restart_preempts_no_task() {
-    let mut cluster = cluster("");
+    let mut cluster = cluster("priority = 'low'");
     deploy_web(&mut cluster, "memory = '20GB'\nwhere.node = 'one'");
 
     deploy_web(&mut cluster, "memory = '21GB'\nwhere.node = 'one'");
@@ -89,7 +90,7 @@ fn surge_of_a_rollout_or_a_restart_preempts_no_task() {
 
 #[test]
 fn victims_follow_from_a_state_alone_so_that_a_plan_can_name_them() {
-    let mut world = cluster("").world;
+    let mut world = cluster("priority = 'low'").world;
     let text = "app = 'web'\n[process.web]\nmemory = '40GB'\nwhere.node = 'one'";
     assert!(pending_victims(&world.state).is_empty());
 
