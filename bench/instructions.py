@@ -5,7 +5,7 @@ One worker serves 32 requests at a time, as in deployed.py, with the access log 
 different numbers of requests, and the difference leaves out startup and handshakes. A hop's figure is the sum of
 both proxies. Valgrind turns each clock read into a system call, so these have a column of their own.
 
-  CARGO_PROFILE_RELEASE_STRIP=none cargo build --release -p nodectl-proxy --features valgrind
+  CARGO_PROFILE_RELEASE_STRIP=none cargo build --release -p nodectl-proxy --features valgrind --examples
   bench/instructions.py [--program FILE] [--only http1] [--keep DIRECTORY]
 
 The shipped binary cannot be used, because it refuses to run without seccomp, which valgrind lacks.
@@ -148,7 +148,7 @@ def count(case: str, program: str, backend: str, folder: Path, requests: int) ->
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--program", default="target/release/proxy-for-valgrind")
+    parser.add_argument("--program", default="target/release/examples/proxy-for-valgrind")
     parser.add_argument("--requests", type=int, default=2000)
     parser.add_argument("--only", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--keep", type=Path, help="directory for the profiles, for callgrind_annotate")

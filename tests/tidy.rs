@@ -175,6 +175,15 @@ fn client_depends_on_no_linux_only_crate() {
     }
 }
 
+/// `cargo install --git URL` refuses to choose between packages that have binaries.
+#[test]
+fn only_the_root_package_has_a_binary() {
+    for name in crates() {
+        let manifest = fs::read_to_string(root().join("src").join(&name).join("Cargo.toml")).unwrap();
+        assert!(!manifest.contains("[[bin]]"), "{name} has a binary");
+    }
+}
+
 #[test]
 fn pure_modules_use_no_clock_randomness_or_io() {
     let mut wrong = Vec::new();
