@@ -37,7 +37,6 @@ package:
     cargo build --locked --profile dist
     tools/package target/dist/nodectl target/packages
 
-# Side-by-side measurements against the peers; takes a while.
-bench:
-    cargo build --profile dist --bins --examples
-    for script in bench/*.py; do [ "$script" = bench/common.py ] || "$script"; done
+# Every measurement of docs/benchmarks.md, or those in `names`; takes hours.
+bench *names:
+    bench/all.py {{names}}

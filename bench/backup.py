@@ -5,7 +5,7 @@ Measures a first backup, the upload after 1 % of the data has changed, the memor
 process, and the pause of an app that keeps rewriting a large file. Both repositories are then restored with
 restic and compared with the volume.
 
-  cargo build --profile dist && bench/backup.py [--binary FILE] [--megabytes 2000] [--hot-megabytes 500]"""
+  cargo build --release && bench/backup.py [--binary FILE] [--megabytes 2000] [--hot-megabytes 500]"""
 
 import argparse
 import functools

@@ -13,7 +13,7 @@ image and limits, without a proxy on the way.
 The kernel writes each process that it kills for want of memory to the console. On a serial one that holds a
 processor for some milliseconds, whoever's container it was; meanwhile it is kept off, unless told otherwise.
 
-  cargo build --profile dist && bench/bombs.py [--seconds 10] [--binary FILE] [--only NAME,…]
+  cargo build --release && bench/bombs.py [--seconds 10] [--binary FILE] [--only NAME,…]
   Debian: busybox-static; podman and crun for the comparison"""
 
 import argparse, contextlib, pathlib, re, struct

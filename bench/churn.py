@@ -10,7 +10,7 @@ open files and memory of the node. Everything happens in a network namespace of 
 The rate is of the whole: decided, replicated, networked, reported. Beside it crun and podman make and
 remove containers of the same image, 16 at a time, without a cluster; podman with a network too.
 
-  cargo build --profile dist && bench/churn.py [--containers 10000] [--seed 1] [--binary FILE]
+  cargo build --release && bench/churn.py [--containers 10000] [--seed 1] [--binary FILE]
 
 Debian: busybox-static nftables; crun and podman for the comparison. Exits with 1 when something leaks."""
 

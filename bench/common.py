@@ -4,7 +4,7 @@ polled the same way, ended again. Needs root; Debian's packages named by each sc
 import contextlib, http.client, json, os, pathlib, shutil, signal, socket, subprocess, sys, tempfile, time
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
-NODECTL = os.environ.get("NODECTL", str(ROOT / "target/dist/nodectl"))
+NODECTL = os.environ.get("NODECTL", str(ROOT / "target/release/nodectl"))
 # `--binary FILE` for every script, before it looks at its own arguments.
 if "--binary" in sys.argv[:-1]:
     NODECTL = os.path.abspath(sys.argv.pop(sys.argv.index("--binary") + 1))
@@ -23,7 +23,7 @@ def own_network():
     if os.geteuid() != 0:
         sys.exit("skipped: needs root")
     if not os.path.exists(NODECTL):
-        sys.exit(f"{NODECTL} is not there: cargo build --profile dist")
+        sys.exit(f"{NODECTL} is not there: cargo build --release")
     os.environ["BENCH_NETNS"] = "1"
     os.execvp("unshare", ["unshare", "--net", "sh", "-c", 'ip link set lo up; exec "$@"', "sh", sys.executable, *sys.argv])
 

@@ -8,7 +8,7 @@
 
 Every copy must have the original's rows, and a restore must have no hole.
 
-  cargo build --profile dist && bench/database_copies.py [--binary FILE] [--megabytes 1000] [--rounds 3]"""
+  cargo build --release && bench/database_copies.py [--binary FILE] [--megabytes 1000] [--rounds 3]"""
 
 import argparse
 import contextlib

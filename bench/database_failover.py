@@ -10,7 +10,7 @@ timing. A client connects and commits one row, again and again; the figure is it
 
 Every acknowledged row must be in the table afterwards.
 
-  cargo build --profile dist && bench/database_failover.py [--binary FILE] [--rounds 5] [--seconds 20] [--scale 10]"""
+  cargo build --release && bench/database_failover.py [--binary FILE] [--rounds 5] [--seconds 20] [--scale 10]"""
 
 import argparse
 import contextlib

@@ -6,7 +6,7 @@ worker per core, the same ECDSA certificate, TLS 1.3 and the same forwarded head
 its in-memory access log on; the others log nothing. They take turns, and each figure is the median
 of the rounds. CPU time is the proxy's own, user and kernel.
 
-  cargo build --profile dist && bench/deployed.py [--binary FILE] [--rounds 5] [--seconds 1] [--only http1]
+  cargo build --release && bench/deployed.py [--binary FILE] [--rounds 5] [--seconds 1] [--only http1]
 
 Takes about two minutes. Needs root, nginx, haproxy, wrk, h2load (nghttp2-client), openssl and ss.
 """

@@ -12,7 +12,7 @@ or a second later.
 
 Before the load: how long a deploy of a new release of three instances takes, image present, default probes.
 
-  cargo build --profile dist && bench/deploys.py [--binary FILE] [--deploys 200] [--kill] [--strategies rolling,recreate]"""
+  cargo build --release && bench/deploys.py [--binary FILE] [--deploys 200] [--kill] [--strategies rolling,recreate]"""
 
 import argparse, json, os, pathlib, re, signal, subprocess, sys, tempfile, time
 from common import *

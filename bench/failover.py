@@ -16,7 +16,7 @@ both sides the kernel closes the dead one's connections, which its peers may not
 our machine's cable is cut before, as when a plug is pulled, and etcd's members die as without; ours
 counts from just before the cut, so only the pause is compared.
 
-  cargo build --profile dist && bench/failover.py [--binary FILE] [--kills 30] [--silent | --process]"""
+  cargo build --release && bench/failover.py [--binary FILE] [--kills 30] [--silent | --process]"""
 
 import argparse, math, pathlib, threading
 from common import *

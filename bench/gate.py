@@ -7,7 +7,7 @@ deployed, one release right after the other. Reported are the requests that fail
 that had to be sent again (an instance's gate had closed, or its connection had) and that waited for an
 instance, and how much later the head and body came, p50 and p99.
 
-  cargo build --profile dist && bench/gate.py [--binary FILE] [--nodes 3,5] [--seconds 20] [--rounds 3]"""
+  cargo build --release && bench/gate.py [--binary FILE] [--nodes 3,5] [--seconds 20] [--rounds 3]"""
 
 import argparse, pathlib, re, tempfile, threading
 from common import *

@@ -14,7 +14,7 @@ spread again, and the next node is killed.
 - slowest: of all after the command, seen from 20 ms up
 - six ready: as the nodes that stay report it, instances on the dead node not counted
 
-  cargo build --profile dist && bench/loss.py [--binary FILE] [--rounds 5] [--clients 8] [--silent]"""
+  cargo build --release && bench/loss.py [--binary FILE] [--rounds 5] [--clients 8] [--silent]"""
 
 import argparse, json, os, pathlib, signal, socket, subprocess, sys, threading, time
 from common import *

@@ -3,14 +3,14 @@
 by processor time, in memory. Nothing is started and no disk is touched; what others publish as
 placements a second mostly started containers, so no ratio is printed.
 
-  cargo build --profile dist --example plan_bench && bench/plan.py"""
+  cargo build --release --example plan_bench && bench/plan.py"""
 
 import os, pathlib, re, subprocess, sys
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
-PROGRAM = os.environ.get("PLAN_BENCH", str(ROOT / "target/dist/examples/plan_bench"))
+PROGRAM = os.environ.get("PLAN_BENCH", str(ROOT / "target/release/examples/plan_bench"))
 if not os.path.exists(PROGRAM):
-    sys.exit(f"{PROGRAM} is not there: cargo build --profile dist --example plan_bench")
+    sys.exit(f"{PROGRAM} is not there: cargo build --release --example plan_bench")
 
 out = subprocess.run([PROGRAM, *sys.argv[1:]], text=True, capture_output=True, check=True).stdout
 print(out, end="")

@@ -6,7 +6,7 @@ One worker each on the same core, the same backend and the same load from anothe
 the proxy's own (schedstat, user and kernel), so what else the machine does matters little;
 the proxies take turns, and the median of the rounds counts.
 
-  cargo build --profile dist && bench/proxy.py [--rounds 5] [--seconds 4] [--program PATH]
+  cargo build --release && bench/proxy.py [--rounds 5] [--seconds 4] [--program PATH]
 
 With --hop, what a request costs that comes in on one node and is served on another: two of
 nodectl's proxies, HTTP/2 over mutual TLS 1.3 between them, beside two nginx, HTTP/1.1 with
@@ -284,7 +284,7 @@ def main():
     parser.add_argument("--seconds", type=int, default=4)
     parser.add_argument("--clients", type=int, default=32)
     parser.add_argument("--hop", action="store_true", help="measure hops between two proxies as well")
-    parser.add_argument("--program", default="target/dist/nodectl")
+    parser.add_argument("--program", default="target/release/nodectl")
     options = parser.parse_args()
     for tool in ("nginx", "haproxy", "wrk", "taskset", *(["openssl"] if options.hop else [])):
         if not shutil.which(tool):

@@ -10,7 +10,7 @@ image's layers, mount an overlay of them and remove its writable layer, install 
 filter, hold the output in pipes for the log, and leave a process (the shim) to watch; the peers
 have a plain folder as root. Debian: crun runc gcc.
 
-  cargo build --profile dist --bins --examples && bench/runtime.py [ROUNDS]
+  cargo build --release --bins --examples && bench/runtime.py [ROUNDS]
   bench/runtime.py --profile     what one container's time goes to: strace, once"""
 
 import json, os, pathlib, subprocess, sys, tempfile
@@ -84,7 +84,7 @@ def main():
     driver = os.environ.get("RUNTIME_BENCH", str(pathlib.Path(NODECTL).parent / "examples/runtime_bench"))
     for program in (NODECTL, driver):
         if not os.path.exists(program):
-            sys.exit(f"{program} is not there: cargo build --profile dist --bins --examples")
+            sys.exit(f"{program} is not there: cargo build --release --bins --examples")
     profile = sys.argv[1:] == ["--profile"]
     need("gcc", *(["strace"] if profile else ["crun", "runc"]))
     with tempfile.TemporaryDirectory(prefix="bench-runtime-") as name:

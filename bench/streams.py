@@ -14,7 +14,7 @@ the CLI's own (a new process for each), and everything shares one machine, for w
 heartbeats and pings): they are reported, nothing
 is asserted of them. That all workers end with the same table is checked.
 
-  cargo build --profile dist --bins --examples && bench/streams.py [--binary FILE] [--workers 300]
+  cargo build --release --bins --examples && bench/streams.py [--binary FILE] [--workers 300]
       [--apps 100] [--each 10] [--changes 10] [--driver FILE]"""
 
 import argparse, json, os, pathlib, re, shutil, signal, subprocess, sys, tempfile, time
@@ -25,11 +25,11 @@ parser.add_argument("--workers", type=int, default=300)
 parser.add_argument("--apps", type=int, default=100)
 parser.add_argument("--each", type=int, default=10)
 parser.add_argument("--changes", type=int, default=10, help="of each kind")
-parser.add_argument("--driver", default=str(ROOT / "target/dist/examples/streams_bench"))
+parser.add_argument("--driver", default=str(ROOT / "target/release/examples/streams_bench"))
 options = parser.parse_args()
 own_network()
 if not os.path.exists(options.driver):
-    sys.exit(f"{options.driver} is not there: cargo build --profile dist --examples")
+    sys.exit(f"{options.driver} is not there: cargo build --release --examples")
 
 folder = tempfile.mkdtemp(prefix="bench-")
 data, manifests = f"{folder}/data", pathlib.Path(folder)

@@ -4,7 +4,7 @@
 The cases of each comparison take turns in random order, and each figure is a median. --baseline names a build
 without roles and the audit log, whose writes are measured in the same run.
 
-  cargo build --profile dist && bench/tenants.py [--binary FILE] [--baseline FILE] [--rounds 5]
+  cargo build --release && bench/tenants.py [--binary FILE] [--baseline FILE] [--rounds 5]
 
 Takes about two minutes. Needs root, busybox-static, wrk and nsenter.
 """

@@ -6,7 +6,7 @@ time at least 100,000 requests, counted by what they were answered. The share mu
 errors of what a fair draw would give. Then a release by canary, at 10 %, that answers 500 to everything: how many
 requests failed until it was given up, and after that.
 
-  cargo build --profile dist && bench/traffic.py [--binary FILE] [--requests 100000]"""
+  cargo build --release && bench/traffic.py [--binary FILE] [--requests 100000]"""
 
 import argparse, json, math, pathlib, re, subprocess, time
 from common import *

@@ -13,7 +13,7 @@ With `--members 3` nodectl is three nodes (`init` and `join`, mTLS between them)
 their own (`dev --nodes 3`), with a bridge and a firewall on the way, and etcd stays on loopback. One client asks the leader; more are spread
 evenly over all three members, as many at each, or with `--at leader` all at the leader.
 
-  cargo build --profile dist && bench/writes.py [--binary FILE] [--members 3] [--machines] [--at leader] [SECONDS] [ROUNDS]"""
+  cargo build --release && bench/writes.py [--binary FILE] [--members 3] [--machines] [--at leader] [SECONDS] [ROUNDS]"""
 
 import argparse, contextlib, json, os, pathlib, re, shutil, sys, tempfile, time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,0 +1,112 @@
+#!/usr/bin/env python3
+"""Runs the measurements of docs/benchmarks.md on one commit, one after the other.
+
+It builds the `release` profile, unless --binary names a program. Each measurement's output is kept in
+target/bench/COMMIT/NAME.txt. A second run repeats only those that did not finish. Needs root, an idle machine, and
+the programs that each script names; one that lacks a program fails, and the others still run.
+"""
+
+import argparse
+import os
+import shlex
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+RELEASE = ROOT / "target/release"
+
+MEASUREMENTS = {
+    "proxy": "bench/deployed.py",
+    "proxy-hop": "bench/proxy.py --hop --program {binary}",
+    "certificates": "bench/certificates.py",
+    "memory": "bench/memory.py",
+    "writes-1": "bench/writes.py",
+    "writes-3": "bench/writes.py --members 3",
+    "failover": "bench/failover.py --kills 10",
+    "failover-silent": "bench/failover.py --kills 10 --silent",
+    "loss": "bench/loss.py --silent",
+    "registry": "bench/registry.py",
+    "build": "bench/build.py --rounds 3",
+    "git-push": "bench/git_push.py",
+    "forge": "bench/forge.py",
+    "deploy": "bench/deploy.py",
+    "deploys": "bench/deploys.py",
+    "deploys-kill": "bench/deploys.py --kill",
+    "gate": "bench/gate.py",
+    "traffic": "bench/traffic.py",
+    "jobs": "bench/jobs.py --runs 15",
+    "autoscale": "bench/autoscale.py --quick",
+    "dashboard": "bench/dashboard.py --changes 30",
+    "tenants": "bench/tenants.py",
+    "backup": "bench/backup.py",
+    "logs": "bench/logs.py --megabytes 500",
+    "database-failover": "bench/database_failover.py",
+    "database-copies": "bench/database_copies.py",
+    "node-add": "bench/node_add.py",
+    "dns": "bench/dns.py",
+    "floating": "bench/floating.py",
+    "runtime": "bench/runtime.py",
+    "churn": "bench/churn.py --containers 2000",
+    "bombs": "bench/bombs.py",
+    "plan": "bench/plan.py",
+    "streams": "bench/streams.py",
+    "state-size": "bench/state_size.py",
+    "simulator": "cargo test --locked --release --test sim thousands_of_apps -- --ignored --nocapture",
+    "stability": "bench/stability.py",
+}
+
+
+def describe_commit() -> str:
+    command = ["git", "describe", "--always", "--dirty", "--exclude=*"]
+    return subprocess.check_output(command, cwd=ROOT, text=True).strip()
+
+
+def measure(name: str, binary: Path, results: Path) -> bool:
+    """Returns whether the measurement finished. Only then does its output get the final name."""
+    command = [word.format(binary=binary) for word in shlex.split(MEASUREMENTS[name])]
+    unfinished = results / f"{name}.failed"
+    begun = time.monotonic()
+    print(f"== {name}: {MEASUREMENTS[name]}", flush=True)
+
+    with unfinished.open("w") as output:
+        status = subprocess.call(
+            command,
+            cwd=ROOT,
+            env={**os.environ, "NODECTL": str(binary), "PYTHONUNBUFFERED": "1"},
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+        )
+
+    print(unfinished.read_text(errors="replace"), end="")
+    print(f"== {name}: exit status {status} after {time.monotonic() - begun:.0f} s\n", flush=True)
+    if status == 0:
+        unfinished.rename(results / f"{name}.txt")
+    return status == 0
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"repeat these: {', '.join(MEASUREMENTS)}")
+    parser.add_argument("--binary", type=Path)
+    args = parser.parse_args()
+    if unknown := [name for name in args.names if name not in MEASUREMENTS]:
+        parser.error(f"no such measurement: {', '.join(unknown)}")
+
+    if args.binary is None:
+        subprocess.run(["cargo", "build", "--locked", "--release", "--bins", "--examples"], cwd=ROOT, check=True)
+    binary = (args.binary or RELEASE / "nodectl").resolve()
+    results = ROOT / "target/bench" / describe_commit()
+    results.mkdir(parents=True, exist_ok=True)
+
+    names = args.names or [name for name in MEASUREMENTS if not (results / f"{name}.txt").exists()]
+    failed = [name for name in names if not measure(name, binary, results)]
+    print(f"results are in {results.relative_to(ROOT)}")
+    if failed:
+        sys.exit(f"failed: {', '.join(failed)}")
+
+
+if __name__ == "__main__":
+    main()
