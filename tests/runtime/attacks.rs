@@ -36,7 +36,8 @@ async fn the_binary_cannot_be_overwritten_from_a_container() {
     assert!(!host.log("test/web.1").contains("wrote"), "{}", host.log("test/web.1"));
 
     let exe = host.config.exe.clone().expect("sealed").path();
-    assert_eq!(fs::read(exe).expect("read"), fs::read(env!("CARGO_BIN_EXE_nodectl")).expect("read"));
+    let is_unchanged = fs::read(exe).expect("read") == fs::read(env!("CARGO_BIN_EXE_nodectl")).expect("read");
+    assert!(is_unchanged, "the binary has changed");
     container.remove().await.expect("removed");
     host.close().await;
 }
