@@ -48,7 +48,16 @@ pub struct DataDir {
     pub node: NodeId,
     /// Whether this process created the directory and the identity file.
     made: Made,
-    _lock: File,
+    _lock: Lock,
+}
+
+/// Unlocks explicitly: closing is not enough while a child that has not reached `exec` shares the descriptor.
+struct Lock(File);
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        let _ = self.0.unlock();
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -119,7 +128,7 @@ impl DataDir {
             && !(error.kind() == io::ErrorKind::StorageFull && identity.exists())
         {
             made.identity = made_lock && !identity.exists();
-            DataDir { path, node: NodeId(0), made, _lock: lock }.withdraw();
+            DataDir { path, node: NodeId(0), made, _lock: Lock(lock) }.withdraw();
             return Err(io("write", &lock_path)(error));
         }
 
@@ -129,7 +138,7 @@ impl DataDir {
                 let node = issued.unwrap_or_else(clock::random_node_id);
                 made.identity = true;
                 if let Err(error) = write_identity(&path, FORMAT, node) {
-                    DataDir { path, node, made, _lock: lock }.withdraw();
+                    DataDir { path, node, made, _lock: Lock(lock) }.withdraw();
                     return Err(io("write", &identity)(error));
                 }
                 node
@@ -137,7 +146,7 @@ impl DataDir {
             Err(error) => return Err(io("read", &identity)(error)),
         };
 
-        Ok(DataDir { path, node, made, _lock: lock })
+        Ok(DataDir { path, node, made, _lock: Lock(lock) })
     }
 
     /// Whether this process created the node's identity.
@@ -250,6 +259,16 @@ mod tests {
         let _first = DataDir::open(dir.path()).unwrap();
         let error = DataDir::open(dir.path()).err().unwrap().to_string();
         assert!(error.contains(&format!("process {}", std::process::id())), "{error}");
+    }
+
+    #[test]
+    fn lock_is_released_although_its_descriptor_has_a_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = DataDir::open(dir.path()).unwrap();
+        let _inherited = first._lock.0.try_clone().unwrap();
+
+        drop(first);
+        assert!(DataDir::open(dir.path()).is_ok());
     }
 
     #[test]
