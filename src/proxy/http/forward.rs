@@ -22,6 +22,7 @@ use http::header::{CONNECTION, EXPECT, UPGRADE};
 use http::request::Parts;
 use http::{HeaderValue, Request, Response, StatusCode, Version};
 use http_body::Body;
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use nodectl_base::clock;
@@ -38,6 +39,8 @@ use std::time::{Duration, Instant};
 const BROKEN_BODY: Problem = Problem::Malformed("its body has invalid framing");
 
 const CUT_SHORT: Problem = Problem::Malformed("its body is truncated, or its trailers are too large");
+
+const REFUSED_BODY_WAIT: Duration = Duration::from_secs(2);
 
 /// The client behind a request.
 #[derive(Debug)]
@@ -110,7 +113,10 @@ async fn serve_request(
                     let upstream_request = call.prepare(parts, body, host, id.clone());
                     call.forward(&upstream_request, on_upgrade, active).await
                 }
-                Err(problem) => call.refuse(&problem, None, active),
+                Err(problem) => {
+                    discard_refused(&parts, body);
+                    call.refuse(&problem, None, active)
+                }
             };
             response.headers_mut().entry(X_REQUEST_ID).or_insert(id);
             route.edit_response(response.headers_mut(), origin);
@@ -122,10 +128,12 @@ async fn serve_request(
         }
         Ok((host, Destination::SignIn)) => {
             let problem = Box::pin(sign_in::answer(&worker, &parts, &host.name)).await;
+            discard_refused(&parts, body);
             problem.response(active)
         }
         Err(problem) => {
             count(&worker.unrouted, 1);
+            discard_refused(&parts, body);
             problem.response(active)
         }
     };
@@ -134,6 +142,15 @@ async fn serve_request(
         response.headers_mut().remove(CONNECTION);
     }
     Ok(response)
+}
+
+/// Reads the rest of a refused HTTP/2 request's body for a short time. Dropping it would reset the stream,
+/// and curl before version 8 then reports an error in place of the response.
+fn discard_refused(parts: &Parts, mut body: Incoming) {
+    if parts.version == Version::HTTP_2 && !body.is_end_stream() {
+        let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
+        tokio::task::spawn_local(tokio::time::timeout(REFUSED_BODY_WAIT, discard));
+    }
 }
 
 enum Destination {
