@@ -11,13 +11,17 @@ fn query(host: &Host, database: &str, sql: &str) -> String {
     host.ok(&format!("db connect {database} -Atc '{sql}'")).trim().to_owned()
 }
 
-/// Creates `main` with the row 1, and waits for its first backup.
+/// Creates `main` with the row 1, and waits for its first backup and for the cluster's that follows it.
 fn create(host: &Host, image: &Path) {
     host.ok(&format!("image load {}", image.display()));
     host.ok("backups set --store store");
+    host.wait_for("backups status", "cluster ok");
     host.ok(&format!("db create postgres main --image {TAG} --memory 200MB"));
     query(host, "main", "create table rows as select 1 as n");
     host.wait_for("db status main", "restorable from");
+    wait_for_text("true", || {
+        (host.json("backups status")["cluster"]["count"].as_u64() > Some(1)).to_string()
+    });
 }
 
 /// The manifest of an app whose release command runs `sql` on `main`, after a rehearsal.
@@ -72,7 +76,6 @@ fn archive_outlasts_a_failing_store_a_failover_and_the_cluster() {
         let mut hosts = vec![first, second, third];
         hosts[0].wait_for("metrics", "nodectl_raft_voters 3");
         create(&hosts[0], &image);
-        hosts[0].wait_for("backups status", "cluster ok");
 
         // Only the next primary can upload row 2.
         hosts[0].shell("mv store unmounted");
