@@ -146,7 +146,7 @@ struct Framing {
 impl Framing {
     /// Notes one field, and returns whether later steps need it.
     fn note(&mut self, name: &HeaderName, value: &[u8]) -> bool {
-        let items = value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
+        let mut items = value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
         if name == CONTENT_LENGTH {
             for length in items.map(parse_length) {
                 self.has_repeated_length |= self.length.is_some();
@@ -155,7 +155,7 @@ impl Framing {
                 self.length = length;
             }
         } else if name == TRANSFER_ENCODING {
-            self.is_chunked = items.last().map(|coding| coding.eq_ignore_ascii_case(b"chunked"));
+            self.is_chunked = items.next_back().map(|coding| coding.eq_ignore_ascii_case(b"chunked"));
             return false;
         } else if name == CONNECTION {
             let mut names_fields = false;
