@@ -373,16 +373,22 @@ pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
+const POLL_PAUSE_MIN: Duration = Duration::from_millis(20);
+const POLL_PAUSE_MAX: Duration = Duration::from_millis(300);
+
 /// Waits until `check` gives a value; its last refusal is the failure's text.
+///
+/// A costly check, such as running the client, is repeated less often, or each waiting test would occupy a core.
 pub fn wait_for<T>(description: &str, seconds: u64, mut check: impl FnMut() -> Result<T, String>) -> T {
     let deadline = Instant::now() + Duration::from_secs(seconds);
     loop {
+        let began = Instant::now();
         match check() {
             Ok(value) => return value,
             Err(reason) if Instant::now() >= deadline => {
                 panic!("{description} did not come within {seconds} s: {reason}")
             }
-            Err(_) => std::thread::sleep(Duration::from_millis(20)),
+            Err(_) => std::thread::sleep((began.elapsed() * 3).clamp(POLL_PAUSE_MIN, POLL_PAUSE_MAX)),
         }
     }
 }
