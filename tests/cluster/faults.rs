@@ -280,17 +280,17 @@ fn store_failure_exits_the_node_but_keeps_containers_running() {
         let elsewhere = tempfile::tempdir().unwrap();
         let manifest = elsewhere.path().join("filler.toml");
 
-        let mut round = 0;
-        wait_for("the store's failure", 60, || {
-            round += 1;
+        // The limit is in bytes, not in time: these deploys fill a log segment of 8 MiB several times.
+        let has_failed = (0..100).any(|round| {
             let large: String = (0..8).map(|n| format!("K{n} = \"{}\"\n", "x".repeat(60_000))).collect();
             let text = format!(
                 "app = \"filler\"\nimage = \"shop:1\"\n[process.web]\ncount = 0\n[env]\nROUND = \"{round}\"\n{large}"
             );
             std::fs::write(&manifest, text).unwrap();
             node.run(&["deploy", "--force", "--detach", "-f", manifest.to_str().unwrap()]);
-            if node.data.join("api.sock").exists() { Err("it goes on".into()) } else { Ok(()) }
+            !node.data.join("api.sock").exists()
         });
+        assert!(has_failed, "the store goes on");
         assert_eq!(node.ends().code(), Some(1));
         assert!(!container_pids(&node).is_empty(), "what runs goes on");
         assert_eq!(get("shop.localhost", "/").unwrap().status, 200);
