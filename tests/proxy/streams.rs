@@ -205,3 +205,39 @@ fn request_with_te() -> Request<Body> {
     request.headers_mut().insert("te", http::HeaderValue::from_static("trailers"));
     request
 }
+
+/// Reads HTTP/2 frames up to one of the given type with the lowest flag set, and returns their types.
+async fn read_frames_until(stream: &mut TcpStream, last: u8) -> Vec<u8> {
+    let mut types = Vec::new();
+    loop {
+        let mut head = [0; 9];
+        tokio::time::timeout(DEADLINE, stream.read_exact(&mut head)).await.unwrap().unwrap();
+        let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
+        stream.read_exact(&mut payload).await.unwrap();
+
+        types.push(head[3]);
+        if head[3] == last && head[4] & 1 == 1 {
+            return types;
+        }
+    }
+}
+
+#[tokio::test]
+async fn http2_refusal_before_the_request_body_does_not_reset_the_stream() {
+    const DATA: u8 = 0;
+    const RST_STREAM: u8 = 3;
+    const PING: u8 = 6;
+    let proxy = Proxy::start().await;
+    proxy.serve(table(1, &[])).await;
+    let mut stream = TcpStream::connect(proxy.address).await.unwrap();
+
+    let opening = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    let post_to_unknown_host = b"\0\0\x0b\x01\x04\0\0\0\x01\x83\x86\x84\x01\x06nobody";
+    stream.write_all(&[&opening[..], post_to_unknown_host].concat()).await.unwrap();
+    let mut types = read_frames_until(&mut stream, DATA).await;
+
+    let body_and_ping = b"\0\0\x01\0\x01\0\0\0\x01x\0\0\x08\x06\0\0\0\0\0abcdefgh";
+    stream.write_all(body_and_ping).await.unwrap();
+    types.extend(read_frames_until(&mut stream, PING).await);
+    assert!(!types.contains(&RST_STREAM), "{types:?}");
+}
