@@ -1,6 +1,7 @@
 //! Backups of Postgres databases: restores, forks and rehearsals, and the loss of a primary and of the cluster.
 
 use super::lab::{Host, Lab, assert_contains, wait_for_text, with_lab};
+use crate::harness::wait_for;
 use crate::postgres_image::{self, TAG};
 use std::fs;
 use std::path::Path;
@@ -19,8 +20,11 @@ fn create(host: &Host, image: &Path) {
     host.ok(&format!("db create postgres main --image {TAG} --memory 200MB"));
     query(host, "main", "create table rows as select 1 as n");
     host.wait_for("db status main", "restorable from");
-    wait_for_text("true", || {
-        (host.json("backups status")["cluster"]["count"].as_u64() > Some(1)).to_string()
+
+    // It includes the image of Postgres.
+    wait_for("the second backup of the cluster", 300, || {
+        let status = host.json("backups status");
+        if status["cluster"]["count"].as_u64() > Some(1) { Ok(()) } else { Err(status.to_string()) }
     });
 }
 
