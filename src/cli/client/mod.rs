@@ -253,6 +253,10 @@ pub fn request_within<T>(message: T, deadline: Duration) -> tonic::Request<T> {
     request
 }
 
+pub(crate) async fn is_listening(socket: &Path) -> bool {
+    connect(socket).await.is_ok()
+}
+
 /// Connects to a Unix socket. A path too long for the 108 bytes of a socket address is reached by opening its
 /// directory and connecting through `/proc/self/fd`.
 async fn connect(socket: &Path) -> io::Result<UnixStream> {

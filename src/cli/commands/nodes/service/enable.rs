@@ -2,7 +2,7 @@
 
 use super::unit::{UNIT_PATH, argument};
 use super::{Part, check_machine, systemctl, write_units};
-use crate::client::{Client, request};
+use crate::client::{Client, is_listening, request};
 use crate::commands::nodes::enrol::{How, MemberOptions, print_join_commands};
 use crate::failure::Failure;
 use nodectl_proto::v1;
@@ -63,7 +63,8 @@ pub fn start(options: &MemberOptions, shows_tokens: bool) -> anyhow::Result<()> 
 async fn wait_until_up(client: &Client, data_dir: &Path) -> Option<String> {
     // A worker has no API socket; it writes this file once a server has answered it.
     while !data_dir.join("projection").exists() {
-        if data_dir.join("api.sock").exists()
+        // The socket's file can be there before its listener, and the client asks systemd about every refusal.
+        if is_listening(&data_dir.join("api.sock")).await
             && let Some(address) = own_address(client).await
         {
             return Some(address);
