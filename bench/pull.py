@@ -1,15 +1,16 @@
 #!/usr/bin/env python3
 """Pull and unpack time beside podman, from one local registry, and the node's memory.
 
-Make ROOTFS with `debootstrap --variant=minbase stable ROOTFS`. --binary FILE selects nodectl.
-Debian: podman docker-registry skopeo umoci.
+The image is ROOTFS, by default a minimal Debian that is kept in target/bench, plus a layer of random bytes.
+Both sides verify the layers' digests. --binary FILE selects nodectl.
+Debian: podman docker-registry skopeo umoci mmdebstrap.
 """
 
 import argparse
 import tempfile
 from pathlib import Path
 
-from common import machine, median, need, nodectl, own_network, run
+from common import ROOT, machine, median, need, nodectl, own_network, run
 from image_tools import (
     REFERENCE,
     copy,
@@ -20,6 +21,17 @@ from image_tools import (
 )
 
 IMAGE = f"{REFERENCE}/bench:1"
+
+
+def minimal_debian() -> Path:
+    rootfs: Path = ROOT / "target/bench/rootfs"
+    if not rootfs.exists():
+        need("mmdebstrap")
+        rootfs.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=rootfs.parent) as folder:
+            run("mmdebstrap", "--quiet", "--variant=minbase", "bookworm", f"{folder}/rootfs")
+            Path(folder, "rootfs").rename(rootfs)
+    return rootfs
 
 
 def pull_with_nodectl() -> tuple[float, float]:
@@ -38,16 +50,17 @@ def pull_with_podman() -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("rootfs", type=Path)
+    parser.add_argument("rootfs", type=Path, nargs="?")
     parser.add_argument("--megabytes", type=int, nargs="+", default=[300, 3000])
     parser.add_argument("--runs", type=int, default=3)
     options = parser.parse_args()
+    rootfs = options.rootfs or minimal_debian()
     own_network()
     need("podman", "docker-registry", "skopeo", "umoci")
     print(machine())
     for megabytes in options.megabytes:
         with tempfile.TemporaryDirectory() as folder, reference_registry(Path(folder)):
-            copy(make_image(Path(folder), options.rootfs, megabytes), f"docker://{IMAGE}")
+            copy(make_image(Path(folder), rootfs, megabytes), f"docker://{IMAGE}")
             runs = [(*pull_with_nodectl(), pull_with_podman()) for _ in range(options.runs)]
         ours, growth, theirs = zip(*runs, strict=True)
         print(
