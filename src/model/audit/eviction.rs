@@ -5,8 +5,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 /// A full partition drops this fraction of its entries at once. The choice reads the whole partition,
-/// so a batch costs each write about 50 comparisons, and no index has to be kept.
-const BATCH_DIVISOR: usize = 50;
+/// so each write pays for reading about ten entries, and no index has to be kept. Those reads miss the
+/// CPU's caches: at fifty entries, they took a sixth of a write's time.
+const BATCH_DIVISOR: usize = 10;
 
 type Grouping = for<'a> fn(&'a AuditEntry) -> &'a str;
 
@@ -81,19 +82,19 @@ mod tests {
             ("another method", entry("token a", "login 1", "Apps/Stop")),
             ("failures", AuditEntry { outcome: AuditOutcome::Failed, ..history.clone() }),
         ] {
-            assert_eq!(dropped(&history, |_| flood.clone()), [10, 11, 12, 13], "{case}");
+            assert_eq!(dropped(&history, |_| flood.clone()), Vec::from_iter(10..30), "{case}");
         }
     }
 
     #[test]
     fn many_logins_of_one_token_count_as_one_member() {
         let flood = |id| entry("token b", &format!("login {id}"), "Apps/Deploy");
-        assert_eq!(dropped(&entry("", "local", "Apps/Deploy"), flood), [10, 11, 12, 13]);
+        assert_eq!(dropped(&entry("", "local", "Apps/Deploy"), flood), Vec::from_iter(10..30));
     }
 
     #[test]
     fn equal_entries_are_dropped_oldest_first() {
         let same = entry("", "local", "Apps/Deploy");
-        assert_eq!(dropped(&same, |_| same.clone()), [0, 1, 2, 3]);
+        assert_eq!(dropped(&same, |_| same.clone()), Vec::from_iter(0..20));
     }
 }
