@@ -100,6 +100,7 @@ commands_and_builds_die_before_apps() {
     mount -t tmpfs -o size=500M ballast /mnt
     fallocate -l 450M /mnt/ballast
     expect 'host ran out of memory before' nodectl run -a quick --memory 600MB -- tail /dev/zero
+    expect 'killed a command: the host is out of memory' journalctl -u nodectl --no-pager
     umount /mnt
     [ "$(recorder_pids)" = "$before" ] || fail "the app was restarted"
 }

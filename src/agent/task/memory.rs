@@ -1,4 +1,5 @@
-//! Fits a build step into the free memory, and explains an OOM kill. Pure.
+//! Fits a build step into the free memory, chooses a command to kill when none is left, and explains an OOM
+//! kill. Pure.
 
 use nodectl_model::resources::Bytes;
 
@@ -6,11 +7,24 @@ use nodectl_model::resources::Bytes;
 const RESERVE_BYTES: u64 = 64_000_000;
 /// Enough for a shell command, so that a crowded server still runs small steps.
 const MIN_STEP_BYTES: u64 = 32_000_000;
+/// Below this, the kernel evicts the code of running programs. It is less than the reserve, so that a build
+/// step reaches its own limit first.
+const EXHAUSTED_BYTES: u64 = RESERVE_BYTES / 2;
 
 /// The memory limit of a build step that starts while the host has `available_bytes` free.
 pub(super) fn step_limit(limit_bytes: u64, available_bytes: Option<u64>) -> u64 {
     let free = available_bytes.map(|bytes| bytes.saturating_sub(RESERVE_BYTES).max(MIN_STEP_BYTES));
     limit_bytes.min(free.unwrap_or(u64::MAX))
+}
+
+pub(super) fn is_exhausted(available_bytes: u64) -> bool {
+    available_bytes < EXHAUSTED_BYTES
+}
+
+/// The command to kill on an exhausted host, given the bytes that each uses: the largest, unless it is small.
+pub(super) fn choose_victim<K: Ord>(usage: impl IntoIterator<Item = (K, u64)>) -> Option<K> {
+    let (bytes, command) = usage.into_iter().map(|(command, bytes)| (bytes, command)).max()?;
+    (bytes > MIN_STEP_BYTES).then_some(command)
 }
 
 /// Says whether the command or its host ran out of memory. `granted_bytes` is the limit of the container,
@@ -47,6 +61,19 @@ mod tests {
         ] {
             assert_eq!(step_limit(limit * MB, available.map(|free| free * MB)), expected * MB);
         }
+    }
+
+    #[test]
+    fn step_at_its_limit_does_not_exhaust_the_host() {
+        assert!(!is_exhausted(300 * MB - step_limit(400 * MB, Some(300 * MB))));
+        assert!(is_exhausted(10 * MB));
+    }
+
+    #[test]
+    fn only_the_largest_command_is_killed_and_never_a_small_one() {
+        assert_eq!(choose_victim([("job", 90 * MB), ("hog", 400 * MB), ("shell", MB)]), Some("hog"));
+        assert_eq!(choose_victim([("shell", MB), ("step", 32 * MB)]), None);
+        assert_eq!(choose_victim::<&str>([]), None);
     }
 
     #[test]

@@ -9,6 +9,7 @@ mod download;
 mod drill;
 mod executor;
 mod memory;
+mod memory_guard;
 mod redact;
 mod run;
 mod sandbox;
@@ -28,6 +29,7 @@ pub use run::Run;
 pub use session::{Input, Session};
 
 use crate::containers;
+use memory_guard::MemoryGuard;
 use nodectl_build::cache::Cache;
 use nodectl_build::executor::{Failure, Result};
 use std::collections::BTreeMap;
@@ -46,6 +48,7 @@ pub struct Runner {
     /// Opened on first use, so that a full disk does not keep the node from starting.
     cache: OnceCell<Arc<Cache>>,
     build_slots: Semaphore,
+    memory_guard: MemoryGuard,
     sessions: Mutex<BTreeMap<String, Weak<Session>>>,
 }
 
@@ -58,6 +61,7 @@ impl Runner {
             directory: data_dir.join("tasks"),
             cache: OnceCell::new(),
             build_slots: Semaphore::new(CONCURRENT_BUILDS),
+            memory_guard: MemoryGuard::default(),
             sessions: Mutex::default(),
         }
     }

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+const KILLED_STATUS: i32 = 128 + libc::SIGKILL;
 const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Free space kept for the Raft log and the apps.
 const DISK_RESERVE_BYTES: u64 = 1_000_000_000;
@@ -99,9 +100,15 @@ impl Sandbox<'_> {
         let stdout = self.copy_output(process.take_stdout(), Event::Stdout);
         let stderr = self.copy_output(process.take_stderr(), Event::Stderr);
         let supervise = async {
+            let registration = self.runner.memory_guard.register(container);
+            let mut is_host_exhausted = false;
             let status = tokio::select! {
                 status = self.session.interruptible(forward_input(&mut process, input)) => status,
                 Err(failure) = quota.watch() => Err(failure),
+                () = registration.chosen() => {
+                    is_host_exhausted = true;
+                    Ok(KILLED_STATUS)
+                }
             };
             if status.is_err() && self.session.interruption().is_some() {
                 let _ = process.signal(stop.signal.unwrap_or(libc::SIGTERM)).await;
@@ -109,11 +116,15 @@ impl Sandbox<'_> {
             }
 
             let had_oom_kill = container.stats().oom_kills > 0;
-            let reached_limit = container.reached_memory_limit().unwrap_or(true);
+            let reached_limit = !is_host_exhausted && container.reached_memory_limit().unwrap_or(true);
             // Ends background processes, which closes the output pipes.
             let was_oom_killed = matches!(container.kill().await, nodectl_runtime::Exit::OutOfMemory { .. });
+            if is_host_exhausted {
+                tracing::warn!(container = container.name(), "killed a command: the host is out of memory");
+            }
+
             let limit_bytes = self.session.limits.memory_bytes;
-            let oom_reason = (was_oom_killed || had_oom_kill)
+            let oom_reason = (was_oom_killed || had_oom_kill || is_host_exhausted)
                 .then(|| memory::explain_kill(limit_bytes, self.memory_bytes, reached_limit));
             (status, oom_reason)
         };

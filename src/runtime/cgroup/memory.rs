@@ -24,6 +24,11 @@ pub fn available_bytes() -> Option<u64> {
     Some(machine.min(headroom.unwrap_or(u64::MAX)))
 }
 
+/// The machine's available memory plus its free swap space.
+pub fn available_with_swap_bytes() -> Option<u64> {
+    Some(meminfo_bytes("MemAvailable:")? + meminfo_bytes("SwapFree:").unwrap_or(0))
+}
+
 /// Whether an OCI configuration leaves no room for swap. Its `swap` limits memory and swap together.
 pub(crate) fn forbids_swap(resources: &oci_spec::runtime::LinuxResources) -> bool {
     let memory = resources.memory().as_ref();
