@@ -7,13 +7,16 @@ than that. Debian: busybox-static iproute2.
 """
 
 import argparse
+import functools
 import http.client
 import json
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
 import common
+from cluster import loopback
 
 COMMAND = ("sh", "-c", "echo $VERSION >/www/index.html; trap exit TERM; httpd -p 8080 -h /www; sleep 9999 & wait")
 MANIFEST = """app = "shop"
@@ -48,11 +51,13 @@ def memory_mb(pid: int) -> float:
 
 def measure(nodectl: Callable[..., str], deploys: int, pid: int, data: Path) -> Sample:
     memory = memory_mb(pid)
-    backup = data.parent / "backup"
+    backup = data.with_suffix(".backup")
     nodectl("backup", "--force", str(backup))
     audit = json.loads(nodectl("audit", "verify", "-o", "json"))
     entries = sum(log["entries"] for log in audit["logs"])
-    disk = int(common.run("du", "--summarize", "--one-file-system", "--block-size=1", str(data)).split()[0])
+    # du still prints the total when it fails over a file that the node has just removed.
+    du = ["du", "--summarize", "--one-file-system", "--block-size=1", str(data)]
+    disk = int(subprocess.run(du, capture_output=True, check=False).stdout.split()[0])
     return Sample(deploys, backup.stat().st_size / 1e3, entries, disk / 1e6, memory)
 
 
@@ -65,8 +70,9 @@ def main() -> None:
 
     print(common.machine())
     print("deploys  state kB  audit entries  data directory MB  node memory MB")
-    with common.nodectl() as (nodectl, process, data):
-        root = Path(data).parent
+    with loopback(1) as cluster:
+        nodectl = functools.partial(cluster.at, "node-1")
+        root, data = Path(cluster.data), Path(cluster.socket("node-1")).parent
         nodectl("image", "load", common.busybox_archive(f"{root}/image.tar", command=COMMAND))
         manifest = root / "nodectl.toml"
 
@@ -77,7 +83,7 @@ def main() -> None:
                 raise SystemExit(f"deploy {version} is served as {served}")
 
             if version % max(args.deploys // SAMPLES, 1) == 0:
-                sample = measure(nodectl, version, process.pid, Path(data))
+                sample = measure(nodectl, version, cluster.processes["node-1"].pid, data)
                 print("{:7}  {:8.0f}  {:13}  {:17.1f}  {:14.1f}".format(*sample), flush=True)
 
 
