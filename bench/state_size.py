@@ -44,6 +44,11 @@ def served_version() -> int:
     return int(body)
 
 
+def wait_until_served(version: int) -> None:
+    """The proxy can get its new table a moment after `deploy` has returned."""
+    common.until(f"deploy {version} is served", lambda: served_version() == version, 5)
+
+
 def memory_mb(pid: int) -> float:
     fields = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
     return sum(int(fields[name].split()[0]) for name in ("RssAnon", "RssShmem")) * 1024 / 1e6
@@ -79,8 +84,7 @@ def main() -> None:
         for version in range(1, args.deploys + 1):
             manifest.write_text(MANIFEST.format(version=version))
             nodectl("deploy", "-f", str(manifest))
-            if (served := served_version()) != version:
-                raise SystemExit(f"deploy {version} is served as {served}")
+            wait_until_served(version)
 
             if version % max(args.deploys // SAMPLES, 1) == 0:
                 sample = measure(nodectl, version, cluster.processes["node-1"].pid, data)
