@@ -19,7 +19,8 @@ test-full:
         NODECTL_POWER_CUTS=6 NODECTL_KILL_ROUNDS=40 NODECTL_SIM_SEEDS=300 NODECTL_FAILOVERS=200 \
         cargo test --no-fail-fast -- --include-ignored --skip child_process --skip limits_above_the_callers
     tests/ssh/run target/debug/nodectl
-    tests/systemd/run target/debug/nodectl
+    cargo build --locked --release
+    tests/systemd/run target/release/nodectl
     tools/build-arm64
     tests/arm64/run target/aarch64-unknown-linux-gnu/debug/nodectl
     .ci/check-macos

@@ -2,8 +2,8 @@
 """Deploys one app again and again on one node, and reports how its state, disk and memory grow.
 
 Each deploy changes a variable, replaces the instance, and must then be served. The state's size is that of
-`nodectl backup`. It includes the audit log, which grows until it has 10,000 entries, so the default run is longer
-than that. Debian: busybox-static iproute2.
+`nodectl backup`. It includes the audit log, which gets two entries for each deploy and is full after 5,000, so
+the default run is longer than that. Debian: busybox-static iproute2.
 """
 
 import argparse
@@ -25,7 +25,7 @@ env = {{ VERSION = "{version}" }}
 [process.web]
 port = 8080
 """
-SAMPLES = 12
+SAMPLES = 7
 
 
 class Sample(NamedTuple):
@@ -68,7 +68,7 @@ def measure(nodectl: Callable[..., str], deploys: int, pid: int, data: Path) -> 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--deploys", type=int, default=12_000)
+    parser.add_argument("--deploys", type=int, default=7_000)
     args = parser.parse_args()
     common.own_network()
     common.need("busybox")
