@@ -9,9 +9,13 @@ use openraft::raft::TransferLeaderRequest;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// Delay between successive candidates, so that the first one wins: a round trip and two syncs.
 pub(super) const STAGGER: Duration = Duration::from_millis(60);
+/// The kernel can close a dead process's listener over 10 ms after its connections, so one probe is not enough.
+const PROBE_WINDOW: Duration = Duration::from_millis(100);
+const PROBE_INTERVAL: Duration = Duration::from_millis(15);
 
 /// Runs as long as Raft does.
 pub(super) async fn keep(store: std::sync::Weak<super::handle::Inner>, broken: Arc<Notify>) {
@@ -29,7 +33,7 @@ async fn check_leader(store: &Handle) {
 
     // Makes its address known to the dialer.
     let _ = store.channel_of(&leader);
-    if dialer.listens(node).await != Some(false) {
+    if !stops_listening(PROBE_WINDOW, || dialer.listens(node)).await {
         return;
     }
     tokio::time::sleep(STAGGER * rank).await;
@@ -43,6 +47,21 @@ async fn check_leader(store: &Handle) {
     tracing::info!(leader = leader.raft_id, "the leader is gone: standing for election");
     let vote = store.engine().metrics().borrow_watched().vote;
     stand_for_election(store, vote).await;
+}
+
+/// Whether a connection is refused now or within `window`.
+async fn stops_listening<F: Future<Output = Option<bool>>>(
+    window: Duration,
+    mut listens: impl FnMut() -> F,
+) -> bool {
+    let deadline = Instant::now() + window;
+    while listens().await != Some(false) {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        tokio::time::sleep(PROBE_INTERVAL).await;
+    }
+    true
 }
 
 /// Starts an election in which the voters ignore their leader's lease, unless `vote` is outdated.
@@ -66,4 +85,27 @@ pub(super) fn leader_and_rank(store: &Handle) -> Option<(super::handle::Leader, 
     voters.sort_unstable();
     let rank = voters.iter().position(|id| *id == ours)?;
     Some((super::handle::Leader { raft_id: leader, term: now.current_term }, u32::try_from(rank).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The verdict on a leader whose probes give `results`, and then keep giving the last of them.
+    async fn verdict(window: Duration, results: &[Option<bool>]) -> bool {
+        let mut probes = results.iter().chain(results.last().into_iter().cycle()).copied();
+        stops_listening(window, || std::future::ready(probes.next().flatten())).await
+    }
+
+    #[tokio::test]
+    async fn listener_that_closes_after_its_connections_is_noticed() {
+        assert!(verdict(Duration::ZERO, &[Some(false)]).await);
+        assert!(verdict(Duration::from_secs(60), &[Some(true), Some(true), None, Some(false)]).await);
+    }
+
+    #[tokio::test]
+    async fn only_a_refusal_starts_an_election() {
+        assert!(!verdict(PROBE_WINDOW, &[Some(true)]).await);
+        assert!(!verdict(PROBE_WINDOW, &[None]).await);
+    }
 }
