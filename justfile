@@ -35,8 +35,8 @@ dev:
 
 # A tarball and a .deb of the static binary, in target/packages.
 package:
-    cargo build --locked --profile dist
-    tools/package target/dist/nodectl target/packages
+    cargo build --locked --release
+    tools/package target/release/nodectl target/packages
 
 # Every measurement of docs/benchmarks.md, or those in `names`; takes hours.
 bench *names:

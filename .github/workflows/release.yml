@@ -24,10 +24,10 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: cargo build --locked --profile dist
+      - run: cargo build --locked --release
       - name: Check that the tag is the version
-        run: test "$(target/dist/nodectl --version)" = "nodectl ${GITHUB_REF_NAME#v}"
-      - run: tools/package target/dist/nodectl target/packages
+        run: test "$(target/release/nodectl --version)" = "nodectl ${GITHUB_REF_NAME#v}"
+      - run: tools/package target/release/nodectl target/packages
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.runner }}
@@ -44,12 +44,12 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: cargo build --locked --profile dist
+      - run: cargo build --locked --release
       - name: Pack the client
         run: |
           name=nodectl-${GITHUB_REF_NAME#v}-darwin-arm64
           mkdir "$name"
-          cp target/dist/nodectl README.md CHANGELOG.md LICENSE "$name"
+          cp target/release/nodectl README.md CHANGELOG.md LICENSE "$name"
           "$name/nodectl" man-pages "$name/man1"
           tar -czf "$name.tar.gz" "$name"
       - uses: actions/upload-artifact@v4
