@@ -13,6 +13,7 @@ mod import;
 mod limits;
 pub mod name;
 mod paths;
+mod pipeline;
 mod platform;
 #[doc(hidden)]
 pub mod pull;
@@ -28,6 +29,7 @@ mod tar;
 #[doc(hidden)]
 pub mod tree;
 mod unpack;
+mod writeback;
 
 pub use document::{Image, Layer};
 pub use error::Error;

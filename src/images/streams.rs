@@ -1,12 +1,13 @@
 //! Hashes, copies and decompresses layers in one pass, with a limit on the compression ratio.
 //!
 //! ```text
-//! source ─► Metered (blob digest, copy to the store) ─► inflate ─► Metered (diff id) ─► tar
+//! source ─► Metered (blob digest, copy to the store) ─► inflate ─► second thread ─► Metered (diff id) ─► tar
 //! ```
 
 use super::document::Layer;
 use super::error::{Doing, Fault, Refusal, refuse};
 use super::limits::Limits;
+use super::pipeline::pipe;
 use nodectl_model::ids::Digest;
 use sha2::{Digest as _, Sha256};
 use std::fs::File;
@@ -139,12 +140,12 @@ impl<W: Write> Write for HashingWriter<W> {
 
 /// Runs a layer's bytes through `consume`, which sees them inflated and must read to the end,
 /// and verifies the layer's size and both of its digests.
-pub(crate) fn pass_layer<T>(
+pub(crate) fn pass_layer<T: Send>(
     layer: &Layer,
     source: impl Read,
     copy: Option<File>,
     limits: &Limits,
-    consume: impl FnOnce(&mut dyn Read) -> Result<T, Fault>,
+    consume: impl FnOnce(&mut dyn Read) -> Result<T, Fault> + Send,
 ) -> Result<T, Fault> {
     let mut raw = Metered::new(source, copy);
     let consumed = match consume_inflated(&mut raw, limits, consume) {
@@ -184,10 +185,10 @@ pub(crate) fn skip_archive(plain: &mut dyn Read) -> Result<(), Fault> {
 }
 
 /// Returns the result of `consume` and, for a compressed layer, the digest of the plain bytes.
-fn consume_inflated<T>(
+fn consume_inflated<T: Send>(
     raw: &mut Metered<impl Read>,
     limits: &Limits,
-    consume: impl FnOnce(&mut dyn Read) -> Result<T, Fault>,
+    consume: impl FnOnce(&mut dyn Read) -> Result<T, Fault> + Send,
 ) -> Result<(T, Option<Digest>), Fault> {
     let compressed_bytes = raw.passed.clone();
     // The content decides, because builders and registries mislabel layers.
@@ -197,14 +198,16 @@ fn consume_inflated<T>(
     let compression = Compression::of(&start)?;
     let whole = BufReader::with_capacity(BUFFER_BYTES, start.as_slice().chain(raw));
     let bounded = Bounded { inner: inflate(whole, compression)?, compressed_bytes, bytes: 0, limits };
-    let bounded = BufReader::with_capacity(BUFFER_BYTES, bounded);
-    // An uncompressed layer is hashed once: both digests are of the same bytes.
-    let mut plain = match compression {
-        Compression::None => Metered::unhashed(bounded),
-        _ => Metered::new(bounded, None),
-    };
-    let result = consume(&mut plain)?;
-    Ok((result, plain.finish().0))
+    let consumed = pipe(bounded, |piped| {
+        // An uncompressed layer is hashed once: both digests are of the same bytes.
+        let mut plain = match compression {
+            Compression::None => Metered::unhashed(piped),
+            _ => Metered::new(piped, None),
+        };
+        let result = consume(&mut plain)?;
+        Ok((result, plain.finish().0))
+    });
+    consumed.doing(|| "start a thread for the layer".to_owned())?
 }
 
 /// The plain bytes of a compressed stream. Several members or frames in a row are one

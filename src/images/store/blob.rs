@@ -2,15 +2,12 @@
 
 use super::super::error::{Doing, Error, Fault};
 use super::super::streams::Hashed;
+use super::super::writeback::Writeback;
 use super::{Pin, Store, sync_dir};
 use nodectl_model::ids::Digest;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::thread::{self, JoinHandle};
-
-/// A large blob is synced in the background in steps of this size, so that its commit finds little to write.
-const SYNC_EVERY_BYTES: u64 = 32 << 20;
 
 /// A blob being written. Dropping it discards the bytes.
 pub struct BlobWriter {
@@ -19,9 +16,7 @@ pub struct BlobWriter {
     file: File,
     hash: Hashed,
     size_bytes: u64,
-    /// The size at which the last background sync began.
-    synced_bytes: u64,
-    sync: Option<JoinHandle<io::Result<()>>>,
+    writeback: Writeback,
 }
 
 impl Store {
@@ -36,8 +31,7 @@ impl Store {
             file,
             hash: Hashed::default(),
             size_bytes: 0,
-            synced_bytes: 0,
-            sync: None,
+            writeback: Writeback::default(),
         })
     }
 
@@ -64,29 +58,14 @@ impl Store {
 impl BlobWriter {
     /// After an error the writer must be dropped.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        self.file
-            .write_all(bytes)
-            .map_err(|error| Error::from_io("write a blob".into(), error, self.store.root()))?;
+        self.file.write_all(bytes).map_err(|error| self.write_failed(error))?;
         self.hash.update(bytes);
         self.size_bytes += bytes.len() as u64;
-
-        let is_due = self.size_bytes - self.synced_bytes >= SYNC_EVERY_BYTES;
-        if is_due && self.sync.as_ref().is_none_or(JoinHandle::is_finished) {
-            self.finish_sync()?;
-            self.synced_bytes = self.size_bytes;
-            // Without a descriptor or a thread, the commit does all the work.
-            let start =
-                |file: File| thread::Builder::new().name("blob-sync".into()).spawn(move || file.sync_data());
-            self.sync = self.file.try_clone().and_then(start).ok();
-        }
-        Ok(())
+        self.writeback.wrote(&self.file, bytes.len()).map_err(|error| self.write_failed(error))
     }
 
-    /// The kernel reports a failed write only once, so the commit's own sync would miss it.
-    fn finish_sync(&mut self) -> Result<(), Error> {
-        let Some(sync) = self.sync.take() else { return Ok(()) };
-        let result = sync.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        result.map_err(|error| Error::from_io("write a blob".into(), error, self.store.root()))
+    fn write_failed(&self, error: io::Error) -> Error {
+        Error::from_io("write a blob".into(), error, self.store.root())
     }
 
     pub fn size_bytes(&self) -> u64 {
@@ -104,7 +83,7 @@ impl BlobWriter {
     }
 
     pub fn commit(mut self) -> Result<Pin, Error> {
-        self.finish_sync()?;
+        self.writeback.finish().map_err(|error| self.write_failed(error))?;
         self.store.publish_blob(&self.digest(), &self.path)
     }
 }

@@ -23,6 +23,7 @@ use super::error::{Doing, Fault, refuse, shown};
 use super::limits::Limits;
 use super::paths::{self, EntryTarget};
 use super::tar::{Entry, Kind, Reader};
+use super::writeback::Writeback;
 use root::{Directory, ExistingEntry, Root};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, Timespec};
 use rustix::io::Errno;
@@ -194,17 +195,20 @@ impl Unpacker<'_> {
     }
 
     fn copy(&mut self, file: &mut File, mut length: u64, reader: &mut Reader<'_, impl Read>) -> CopyResult {
+        let writing = || String::from("write a file of the layer");
+        let mut writeback = Writeback::default();
         while length > 0 {
             let most = usize::try_from(length).unwrap_or(usize::MAX).min(self.buffer.len());
             let read = reader.read_payload(&mut self.buffer[..most])?;
             if read == 0 {
                 refuse!("its data is shorter than its size");
             }
-            file.write_all(&self.buffer[..read]).doing(|| String::from("write a file of the layer"))?;
+            file.write_all(&self.buffer[..read]).doing(writing)?;
+            writeback.wrote(file, read).doing(writing)?;
             length -= read as u64;
         }
 
-        Ok(())
+        writeback.finish().doing(writing)
     }
 
     fn make_hard_link(&mut self, entry: &Entry, dir: BorrowedFd<'_>, name: &[u8]) -> Result<(), Fault> {
