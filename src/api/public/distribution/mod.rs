@@ -6,6 +6,7 @@
 //! ```
 
 mod access;
+mod batches;
 mod blobs;
 mod listings;
 mod manifests;

@@ -3,6 +3,7 @@
 //! An upload lives on the server that started it. Its id is `NODE.RANDOM`, so that any other
 //! server behind the same load balancer can forward to that one.
 
+use super::batches::send_in_batches;
 use super::blobs::Content;
 use super::quota::UploadLimit;
 use super::{Call, PREFIX, Reply, error_response, response, unsupported};
@@ -30,8 +31,8 @@ const MAX_UPLOADS: usize = 512;
 const ABANDONED_AFTER: Duration = Duration::from_secs(15 * 60);
 /// Idle timeout between two chunks of a request body.
 const STALLED_AFTER: Duration = Duration::from_secs(120);
-/// Chunks buffered between the network and the disk; each has at most a few hundred kilobytes.
-const PIECES_AHEAD: usize = 16;
+/// Batches buffered between the network and the disk; each has less than a megabyte.
+const BATCHES_AHEAD: usize = 4;
 
 /// Time spent on the body of a refused request.
 const DRAIN_WITHIN: Duration = Duration::from_secs(1);
@@ -195,7 +196,7 @@ async fn append(
     quota: Option<UploadLimit>,
 ) -> Result<OwnedMutexGuard<Session>, Error> {
     let mut writer = session.writer.take().ok_or_else(unknown_upload)?;
-    let (sender, mut pieces) = mpsc::channel::<Bytes>(PIECES_AHEAD);
+    let (sender, mut pieces) = mpsc::channel::<Bytes>(BATCHES_AHEAD);
     let writing = blocking(move || {
         let limit = Limits::default().max_archive_bytes;
         while let Some(piece) = pieces.blocking_recv() {
@@ -209,14 +210,10 @@ async fn append(
         Ok(session)
     });
 
-    let receiving = async move {
-        while let Some(piece) = next_piece(body).await? {
-            if sender.send(piece).await.is_err() {
-                break;
-            }
-        }
-        Ok::<_, Error>(())
-    };
+    let body = futures_util::stream::try_unfold(body, |body| async move {
+        Ok::<_, Error>(next_piece(body).await?.map(|piece| (piece, body)))
+    });
+    let receiving = send_in_batches(body, sender);
     let (session, received) = tokio::join!(writing, receiving);
     received?;
 
