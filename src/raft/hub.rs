@@ -1,6 +1,7 @@
 //! Notifies watchers of the latest view and the keys changed since they last polled. A slow watcher
 //! accumulates a set of keys, never a queue.
 
+use super::pace::{Pace, RELAXED_VIEWS_EVERY};
 use nodectl_model::ClusterState;
 use nodectl_model::command::{Command, Outcome, Touched};
 use nodectl_model::event::EventRing;
@@ -164,7 +165,7 @@ impl Hub {
         inner.next_watcher += 1;
         let all = everything(&inner.view.state);
         inner.watchers.insert(id, Some(all));
-        Subscription { id, hub: self.clone(), wake: self.wake.subscribe(), next: None, interval: VIEWS_EVERY }
+        Subscription { id, hub: self.clone(), wake: self.wake.subscribe(), next: None, pace: Pace::default() }
     }
 }
 
@@ -191,22 +192,15 @@ pub struct Subscription {
     wake: watch::Receiver<u64>,
     /// When the next view may be returned.
     next: Option<tokio::time::Instant>,
-    interval: Duration,
+    pace: Pace,
 }
-
-/// Minimum interval between views for one watcher. Under load there are thousands a second, and processing
-/// each would leave little time for anything else.
-const VIEWS_EVERY: Duration = Duration::from_millis(2);
-
-/// The interval for a watcher that no deploy or request waits for.
-const RELAXED_VIEWS_EVERY: Duration = Duration::from_millis(100);
 
 impl Subscription {
     /// Returns views at a longer interval, so that a stream of writes rarely wakes the watcher.
     #[doc(hidden)]
     #[must_use]
     pub fn relaxed(mut self) -> Self {
-        self.interval = RELAXED_VIEWS_EVERY;
+        self.pace.minimum = RELAXED_VIEWS_EVERY;
         self
     }
 
@@ -228,7 +222,8 @@ impl Subscription {
                 let mut inner = self.hub.inner();
                 let pending = inner.watchers.get_mut(&self.id).and_then(Option::take);
                 if let Some(touched) = pending {
-                    self.next = Some(tokio::time::Instant::now() + self.interval);
+                    let now = tokio::time::Instant::now();
+                    self.next = Some(now + self.pace.delay_after_view(now));
                     let view = inner.view.clone();
                     drop(inner);
                     return Ok((View::clone(&view), touched));
@@ -251,6 +246,7 @@ impl Drop for Subscription {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::pace::VIEWS_EVERY;
     use nodectl_model::ids::NodeId;
     use std::future::Future;
     use std::task::{Context, Poll, Waker};

@@ -27,6 +27,7 @@ mod metadata_store;
 mod network;
 mod offline;
 mod open;
+mod pace;
 mod parts;
 mod propose;
 mod reads;
