@@ -50,7 +50,7 @@ MEASUREMENTS = {
     "floating": "bench/floating.py",
     "runtime": "bench/runtime.py",
     "churn": "bench/churn.py --containers 1000",
-    "bombs": "bench/bombs.py --seconds 2",
+    "bombs": "bench/bombs.py --seconds 2 --console",
     "plan": "bench/plan.py",
     "streams": "bench/streams.py --changes 6",
     "state-size": "bench/state_size.py",

@@ -56,20 +56,23 @@ def measure_node(image: str, data: str) -> tuple[float, float, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--megabytes", type=int, default=1000)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
     own_network()
     need("docker-registry", "skopeo", "umoci", "openssl")
     print(machine())
 
-    ours, theirs = [], []
+    ours: list[tuple[float, ...]] = []
+    theirs: list[tuple[float, ...]] = []
     with tempfile.TemporaryDirectory() as layout:
         image = make_image(Path(layout), None, options.megabytes)
-        for _ in range(options.rounds):
+        for turn in range(2 * options.rounds):
             with tempfile.TemporaryDirectory() as folder:
-                theirs.append(measure_reference(image, Path(folder)))
-            with tempfile.TemporaryDirectory() as folder:
-                ours.append(measure_node(image, f"{folder}/data"))
+                # The registries take turns to go first.
+                if turn % 4 in (0, 3):
+                    theirs.append(measure_reference(image, Path(folder)))
+                else:
+                    ours.append(measure_node(image, f"{folder}/data"))
 
     for column, action in enumerate(("push", "pull")):
         own, other = ([row[column] for row in side] for side in (ours, theirs))

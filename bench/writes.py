@@ -28,7 +28,7 @@ parser.add_argument("--machines", action="store_true", help="each node in a name
 parser.add_argument("--at", choices=("all", "leader"), default="all", help="where several clients ask")
 options = parser.parse_args()
 CLIENTS = (1, 64) if options.members == 1 else (1, 64, 256)
-WANTED = {(1, 64): 1, (3, 64): 2, (3, 256): 2}
+WANTED = {(1, 64): 1, (3, 1): 1.1, (3, 64): 2.5, (3, 256): 3}
 
 own_network()
 need("etcd", "h2load")
@@ -131,4 +131,4 @@ for clients in CLIENTS:
         rates[name] = rate
         print(f"  {clients:3} clients, {name:8} {rate:7.0f} writes/s, mean {mean:6.2f} ms, greatest {most:6.1f} ms")
     wanted = WANTED.get((options.members, clients))
-    print(f"  {clients:3} clients: {rates['nodectl'] / rates['etcd']:.2f} of etcd" + (f" (wanted: at least {wanted}.0)" if wanted else ""))
+    print(f"  {clients:3} clients: {rates['nodectl'] / rates['etcd']:.2f} of etcd" + (f" (wanted: at least {wanted})" if wanted else ""))
