@@ -84,6 +84,8 @@ class FakeApi:
     def answer(self, method: str, context: Any) -> Iterator[bytes]:
         if method.endswith("Nodes/List"):
             yield message(*((1, message((1, node), (2, message((2, 24_000_000_000))), (4, "worker"))) for node in self.nodes))
+        elif method.endswith("Tenants/WhoAmI"):
+            yield message((1, message((2, "administrator"), (3, 1))), (2, "default"))
         elif not method.endswith(("Apps/Status", "Events/Watch")):
             yield b""
         else:
@@ -148,11 +150,13 @@ def measure(instances: int, changes: int) -> None:
     with dashboard(api) as (url, pid):
         session = Session(url)
         assets = sum(len(session.get(f"/ui/assets/{name}").read()) for name in ASSETS)
-        page = len(session.get("/ui").read())
+        page = session.get("/ui").read()
+        if b"app-0" not in page:
+            raise SystemExit("the first page does not list the apps")
         started = time.monotonic()
         session.get("/ui/apps/app-0").read()
         print(f"{instances} instances")
-        print(f"  first visit {(page + assets) / 1000:.0f} kB, of which assets {assets / 1000:.0f} kB")
+        print(f"  first visit {(len(page) + assets) / 1000:.0f} kB, of which assets {assets / 1000:.0f} kB")
         print(f"  app page in {(time.monotonic() - started) * 1000:.0f} ms")
 
         stream, delays = session.get("/ui?live=stream"), []

@@ -228,7 +228,7 @@ impl Worker {
             secret: bytes::Bytes::copy_from_slice(token.secret()),
             wish: v1::Wish::Worker.into(),
             certificate_request: bytes::Bytes::copy_from_slice(request.der()),
-            facts: Some(facts),
+            facts: Some(facts.clone()),
             ..Default::default()
         };
         let joined = v1::access_client::AccessClient::new(channel).join(asked).await?.into_inner();
@@ -236,6 +236,10 @@ impl Worker {
         let credentials = request.into_credentials(joined.certificate.to_vec().into(), authority)?;
         let dialer = Dialer::new(Rotating::new(credentials), Timing::WAN);
         dialer.know(NodeId(server.id), vec![address.to_owned()]);
+        // The capacity in a join request is ignored.
+        let facts = v1::NodeFacts { id: joined.node_id.clone(), ..facts };
+        let registration = v1::RegisterRequest { facts: Some(facts), new_incarnation: false };
+        AgentsClient::new(dialer.channel(NodeId(server.id))).register(registration).await?;
         let node = joined.node_id.parse().ok().context("an id that makes no sense")?;
         let table = Arc::default();
         lock(&meter).tables.push(Arc::clone(&table));
