@@ -17,7 +17,7 @@ parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("--nodes", default="3,5")
 parser.add_argument("--seconds", type=int, default=20, help="of load, each time")
 parser.add_argument("--rounds", type=int, default=3)
-parser.add_argument("--clients", type=int, default=12, help="the httpd of the app queues nine connections")
+parser.add_argument("--clients", type=int, default=8, help="more than nine overflow the listen backlog of the app, which adds TCP retransmissions")
 options = parser.parse_args()
 
 own_network()
