@@ -92,7 +92,9 @@ fn replacement_reason(stage: &Stage, at: &str, node: &str) -> String {
         let output = stage.at(at, &["status", "shop", "-o", "json"]);
         let status: serde_json::Value = serde_json::from_slice(&output.stdout).map_err(|e| e.to_string())?;
         let instances = status["apps"][0]["instances"].as_array().into_iter().flatten();
-        let mut reasons = instances.filter_map(|instance| instance["reason"].as_str());
+        // The lost instance's reason names the node too, once it has been replaced.
+        let elsewhere = instances.filter(|instance| instance["node"] != node);
+        let mut reasons = elsewhere.filter_map(|instance| instance["reason"].as_str());
         let reason = reasons.find(|reason| reason.contains(&format!("{node} is down")));
         reason.map(str::to_owned).ok_or_else(|| status.to_string())
     })
@@ -105,14 +107,15 @@ fn a_node_that_is_cut_off_is_gone_but_a_stalled_one_is_not() {
         deploy(stage, 3);
         let (lost, others) = (stage.leader(), stage.followers());
         stage.chaos(&format!("partition {lost}"));
-        assert!(replacement_reason(stage, &others[0], &lost).contains("confirmed gone"));
+        let reason = replacement_reason(stage, &others[0], &lost);
+        assert_eq!(reason, format!("{lost} is down and confirmed gone"));
         assert!(stage.ok_at(&others[0], &["events"]).contains(&format!("node {lost} is gone")));
         stage.chaos("heal");
         stage.wait_for_voters(3);
 
         let stalled = &others[0];
         stage.chaos(&format!("pause {stalled}"));
-        assert!(!replacement_reason(stage, &others[1], stalled).contains("confirmed gone"));
+        assert_eq!(replacement_reason(stage, &others[1], stalled), format!("{stalled} is down"));
         stage.chaos(&format!("resume {stalled}"));
     });
 }
