@@ -37,6 +37,10 @@ pub trait Host: Send + Sync + 'static {
         None
     }
 
+    /// Waits, for a few seconds at most, until this node's proxy serves the routes of the state at `index`.
+    #[doc(hidden)]
+    async fn wait_for_routes(&self, _index: u64) {}
+
     /// The state of this node's HTTPS and public TCP listeners.
     fn ingress(&self) -> super::IngressStatus {
         super::IngressStatus::default()

@@ -166,6 +166,25 @@ async fn undeployable_image_error_gives_cause_and_fix() {
 }
 
 #[tokio::test]
+async fn deploy_start_and_scale_wait_for_the_proxy() {
+    let world = World::new().await;
+    let deployment = world.deploy("app = \"shop\"").await.expect("deploys").deployment;
+    world.settle();
+    let request = v1::WatchDeploymentRequest { app: "shop".into(), deployment, ..Default::default() };
+    let mut progress = world.apps().watch_deployment(request).await.expect("watches").into_inner();
+    let deployed = soon("progress", progress.next()).await.expect("one").expect("good");
+
+    world.apps().stop(app("shop")).await.expect("stops");
+    let started = world.apps().start(app("shop")).await.expect("starts").into_inner();
+    let counts = [("web".to_owned(), 2)].into();
+    let request = v1::ScaleRequest { app: "shop".into(), counts, ..Default::default() };
+    let scaled = world.apps().scale(request).await.expect("scales").into_inner();
+
+    let awaited = world.host.awaited_routes.lock().expect("no panic");
+    assert_eq!(*awaited, [deployed.index, started.index, scaled.index]);
+}
+
+#[tokio::test]
 async fn deployment_watch_streams_progress_until_completion() {
     let world = World::new().await;
     let reply = world.deploy("app = \"shop\"").await.expect("deploys");

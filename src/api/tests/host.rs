@@ -28,6 +28,8 @@ pub struct TestHost {
     /// The number of exec sessions that ended by a hangup rather than by the command's exit.
     pub hung_up: watch::Sender<u32>,
     pub exec: Mutex<Option<ExecRequest>>,
+    /// The log indexes whose routes the API has waited for.
+    pub awaited_routes: Mutex<Vec<u64>>,
 }
 
 impl TestHost {
@@ -90,6 +92,10 @@ impl Host for TestHost {
 
     fn http_port(&self) -> Option<u16> {
         Some(8080)
+    }
+
+    async fn wait_for_routes(&self, index: u64) {
+        self.awaited_routes.lock().expect("no panic").push(index);
     }
 
     async fn metrics(&self, node: Option<NodeId>) -> Result<String, HostError> {

@@ -9,6 +9,7 @@ pub(crate) mod ingress;
 pub(crate) mod on_demand;
 
 use crate::run::Context;
+use crate::state::proxy_progress::ProxyProgress;
 use crate::state::source::Served;
 use bridge::Bridge;
 use egress::Egress;
@@ -59,13 +60,13 @@ pub(crate) fn spawn(
     runtime: &Runtime,
     agent: Agent,
     warnings: &[String],
-) {
+) -> ProxyProgress {
     spawn_proxy_weight(tasks, runtime, context.supervisor.clone());
     spawn_firewall(tasks, context.network.clone(), warnings);
 
     let served = spawn_served(tasks, context.network.clone());
     let supervisor = context.supervisor.clone();
-    context.state_source.spawn_routes(tasks, context.node, agent, supervisor, served, REPORTS_TIMEOUT);
+    context.state_source.spawn_routes(tasks, context.node, agent, supervisor, served, REPORTS_TIMEOUT)
 }
 
 /// Keeps the firewall's lists of app services and cluster members current. Send updates to the returned

@@ -151,10 +151,17 @@ async fn start_services(options: &Options, claimed: Claimed) -> anyhow::Result<S
     let agent_shutdown = tasks.shutdown.child_token();
     let agent = instances.spawn(&mut tasks, &context, agent_shutdown.clone());
     egress.spawn(&mut tasks);
-    network::spawn(&mut tasks, &context, &runtime, agent.clone(), &warnings);
+    let proxy_progress = network::spawn(&mut tasks, &context, &runtime, agent.clone(), &warnings);
 
     let public_port = options.people_port.unwrap_or(http.port());
-    let host = serve::create_host(&context, containers.clone(), &images, ingress_status, public_port);
+    let host = serve::create_host(
+        &context,
+        containers.clone(),
+        &images,
+        ingress_status,
+        proxy_progress,
+        public_port,
+    );
     let ledger = Ledger::default();
     let host_network =
         network::endpoints::HostNetwork::spawn(&mut tasks, context.network.clone(), &context.supervisor);

@@ -81,6 +81,10 @@ impl Host for ClusterHost {
         self.here.proxy_address()
     }
 
+    async fn wait_for_routes(&self, index: u64) {
+        self.here.wait_for_routes(index).await;
+    }
+
     fn ingress(&self) -> nodectl_api::IngressStatus {
         self.here.ingress()
     }

@@ -1,6 +1,7 @@
 //! Implements the API's host interface for local images and instances.
 
 use crate::logs::earlier::EarlierLines;
+use crate::state::proxy_progress::ProxyProgress;
 use crate::state::source::StateSource;
 use bytes::Bytes;
 use nodectl_agent::containers;
@@ -31,6 +32,8 @@ const PIECE: usize = 64 * 1024;
 const PIPE_BYTES_MAX: usize = 1 << 20;
 /// Poll interval for a followed log, short enough to go unnoticed.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// How long an API reply waits for a stalled proxy. The change itself is already committed.
+const ROUTES_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub struct LocalHost {
     pub containers: containers::Host,
@@ -39,6 +42,7 @@ pub struct LocalHost {
     pub node: NodeId,
     pub state_source: StateSource,
     pub supervisor: Arc<Supervisor>,
+    pub proxy_progress: ProxyProgress,
     pub floating: crate::network::floating::Floating,
     pub started: std::time::SystemTime,
     /// Pins recently loaded images until their names are recorded.
@@ -160,6 +164,10 @@ impl Host for LocalHost {
 
     fn proxy_address(&self) -> Option<std::net::SocketAddr> {
         self.supervisor.addresses().first().copied()
+    }
+
+    async fn wait_for_routes(&self, index: u64) {
+        self.proxy_progress.wait_for(index, ROUTES_TIMEOUT).await;
     }
 
     fn ingress(&self) -> nodectl_api::IngressStatus {

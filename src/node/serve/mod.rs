@@ -7,6 +7,7 @@ pub(crate) mod shared_socket;
 
 use crate::member::Cluster;
 use crate::run::{Context, SOCKET_NAME};
+use crate::state::proxy_progress::ProxyProgress;
 use crate::state::source::StateSource;
 use crate::storage::ImageStorage;
 use crate::storage::images::Images;
@@ -28,6 +29,7 @@ pub(crate) fn create_host(
     containers: containers::Host,
     images: &ImageStorage,
     ingress: watch::Receiver<IngressStatus>,
+    proxy_progress: ProxyProgress,
     http_port: u16,
 ) -> LocalHost {
     LocalHost {
@@ -37,6 +39,7 @@ pub(crate) fn create_host(
         node: context.node,
         state_source: context.state_source.clone(),
         supervisor: context.supervisor.clone(),
+        proxy_progress,
         floating: crate::network::floating::Floating::new(context),
         started: std::time::SystemTime::now(),
         fresh: images.shared.as_ref().map(|shared| shared.fresh.clone()).unwrap_or_default(),

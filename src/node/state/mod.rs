@@ -2,6 +2,7 @@
 //! stream on a worker. Start with `source.rs`.
 
 mod certificates;
+pub(crate) mod proxy_progress;
 pub mod publish;
 pub(crate) mod source;
 pub(crate) mod worker;

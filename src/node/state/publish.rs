@@ -1,5 +1,6 @@
 //! Publishes the latest routing table to the proxy and the latest assignments to the agent.
 
+use super::proxy_progress::TableProgress;
 use nodectl_agent::Agent;
 use nodectl_agent::reporter::Sightings;
 use nodectl_model::ClusterState;
@@ -18,10 +19,21 @@ pub type Told = (RoutingTable, Assignments);
 /// Publishes this node's table and assignments from a server's own state to `to`, on every change, until the
 /// store closes. `served` is the version that the proxy has.
 pub async fn tables(
+    views: nodectl_raft::Subscription,
+    node: NodeId,
+    served: watch::Receiver<Option<ViewVersion>>,
+    to: watch::Sender<Option<Told>>,
+) -> anyhow::Result<()> {
+    tables_with_progress(views, node, served, to, watch::Sender::default()).await
+}
+
+/// As [`tables`], and reports each view that it has processed to `progress`.
+pub(crate) async fn tables_with_progress(
     mut views: nodectl_raft::Subscription,
     node: NodeId,
     served: watch::Receiver<Option<ViewVersion>>,
     to: watch::Sender<Option<Told>>,
+    progress: watch::Sender<TableProgress>,
 ) -> anyhow::Result<()> {
     let mut tables = Tables::default();
     let mut is_behind = true;
@@ -44,6 +56,9 @@ pub async fn tables(
             }),
             None => {}
         }
+
+        let table = to.borrow().as_ref().map(|(table, _)| table.version).unwrap_or_default();
+        progress.send_replace(TableProgress { index: state.index, table });
     }
 
     Ok(())

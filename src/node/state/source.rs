@@ -1,6 +1,7 @@
 //! State source: Raft on a server, the projection stream on a worker. The agent and proxy see no
 //! difference.
 
+use super::proxy_progress::{ProxyProgress, TableProgress};
 use super::publish;
 use super::worker::{Link, WorkerState};
 use nodectl_agent::{Agent, StatusSink};
@@ -103,7 +104,7 @@ impl StateSource {
     /// Keeps the proxy's table up to date. Publishing starts only after the agent has checked its instances;
     /// until then an adopted proxy's own table is more accurate. The agent's observations are overlaid on the
     /// cluster's view, so they take effect without a quorum.
-    pub fn spawn_routes(
+    pub(crate) fn spawn_routes(
         &self,
         tasks: &mut Tasks,
         node: NodeId,
@@ -111,9 +112,11 @@ impl StateSource {
         supervisor: Arc<Supervisor>,
         served: watch::Sender<Option<Served>>,
         timeout: Duration,
-    ) {
+    ) -> ProxyProgress {
         let state_source = self.clone();
         let known = supervisor.served();
+        let table_progress = watch::Sender::new(TableProgress::default());
+        let progress = ProxyProgress { tables: table_progress.subscribe(), served: known.clone() };
 
         let publish = move |table: RoutingTable| {
             let places = served_by(&table);
@@ -131,7 +134,13 @@ impl StateSource {
                 tasks.spawn(
                     "tables",
                     Policy::Essential,
-                    publish::tables(raft.subscribe(), node, known.clone(), sender),
+                    publish::tables_with_progress(
+                        raft.subscribe(),
+                        node,
+                        known.clone(),
+                        sender,
+                        table_progress,
+                    ),
                 );
                 let work = async move {
                     publish::routes(receiver, Option::clone, agent, timeout, known, publish).await
@@ -148,6 +157,8 @@ impl StateSource {
                 tasks.spawn("routes", Policy::Essential, work);
             }
         }
+
+        progress
     }
 
     /// The instances of exclusive processes that this node may run, as confirmed now by a quorum.

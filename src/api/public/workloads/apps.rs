@@ -41,7 +41,7 @@ impl v1::apps_server::Apps for Api {
             .into());
         }
 
-        let watch = Progress { key, id, watch: self.store.watch(), last: None };
+        let watch = Progress { key, id, host: self.host.clone(), watch: self.store.watch(), last: None };
         Ok(Response::new(self.until_stopped(futures_util::stream::unfold(Some(watch), Progress::step))))
     }
 
@@ -194,7 +194,9 @@ impl v1::apps_server::Apps for Api {
             .await?;
         }
 
-        Ok(self.change(action).await?.map(|reply| v1::ChangeReply { notes, ..reply }))
+        let reply = self.change(action).await?;
+        self.host.wait_for_routes(reply.get_ref().index).await;
+        Ok(reply.map(|reply| v1::ChangeReply { notes, ..reply }))
     }
 
     async fn restart(
@@ -230,6 +232,8 @@ impl v1::apps_server::Apps for Api {
     async fn start(&self, request: Request<v1::AppRequest>) -> Result<Response<v1::ChangeReply>, Status> {
         let (tenant, app) = (tenant(&request.get_ref().tenant)?, target::app_name(&request.get_ref().app)?);
         let mut reply = self.change_app(request, |app| Action::SetStopped { app, stopped: false }).await?;
+        // Until then, the proxy refuses the caller's next request instead of holding it.
+        self.host.wait_for_routes(reply.get_ref().index).await;
 
         let state = self.store.view().state;
         reply

@@ -113,6 +113,7 @@ impl StatusWatch {
 pub(super) struct Progress {
     pub key: AppKey,
     pub id: DeploymentId,
+    pub host: Arc<dyn Host>,
     pub watch: Box<dyn Watch>,
     pub last: Option<v1::DeploymentProgress>,
 }
@@ -149,6 +150,9 @@ impl Progress {
             }
             this.last = Some(progress.clone());
 
+            if progress.over {
+                this.host.wait_for_routes(progress.index).await;
+            }
             let next = (!progress.over).then_some(this);
             return Some((Ok(progress), next));
         }
