@@ -5,6 +5,7 @@
 
 mod binary;
 mod json;
+mod unread_body;
 mod web;
 
 pub(super) use binary::with_binary;
@@ -69,7 +70,11 @@ pub(super) fn mount<F: Future<Output = Response<Body>> + Send + 'static>(
         if let Some(takeover) = parts.extensions.get::<ConnectionInfo>().map(|info| info.takeover.clone()) {
             parts.extensions.insert(takeover);
         }
-        let response = handler(parts, Body::new(body));
+        let mut body = Body::new(body);
+        if parts.version == http::Version::HTTP_2 {
+            body = unread_body::discard_on_drop(body);
+        }
+        let response = handler(parts, body);
         async move { Ok::<_, Infallible>(response.await) }
     });
     let paths = ["", "/", "/{*rest}"].map(|below| format!("{prefix}{below}"));
