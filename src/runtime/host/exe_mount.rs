@@ -11,7 +11,9 @@ use crate::host::sys;
 use rustix::fs::StatVfsMountFlags;
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 /// File systems whose files only this kernel changes, and which keep a deleted file while it is open.
 const LOCAL_FILE_SYSTEMS: [u32; 10] = [
@@ -27,14 +29,31 @@ const LOCAL_FILE_SYSTEMS: [u32; 10] = [
     0xE0F5_E1E2, // erofs
 ];
 
-/// Opens `binary` through a new mount.
-pub(super) fn open(binary: &Path) -> io::Result<File> {
-    let tree = sys::open_tree(binary)?;
-    let attributes = libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV;
-    sys::mount_setattr(&tree, attributes, None)?;
+const ATTRIBUTES: u64 = libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV;
 
-    // Closing `tree` ends the mount's anonymous namespace; the open file keeps the mount.
-    File::open(sys::fd_path(&tree))
+/// How long other processes may keep a new mount in its namespace.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Opens `binary` through a new mount, which can no longer be changed or cloned.
+pub(super) fn open(binary: &Path) -> io::Result<File> {
+    open_and_detach(sys::open_tree(binary)?, DETACH_TIMEOUT)
+}
+
+fn open_and_detach(tree: OwnedFd, timeout: Duration) -> io::Result<File> {
+    sys::mount_setattr(&tree, ATTRIBUTES, None)?;
+    let file = OwnedFd::from(File::open(sys::fd_path(&tree))?);
+
+    // The mount's anonymous namespace ends with the last copy of `tree`; the open file keeps the mount. A child that
+    // another thread has just forked holds a copy until its exec, and the kernel accepts changes until then.
+    drop(tree);
+    let deadline = Instant::now() + timeout;
+    while sys::mount_setattr(&file, ATTRIBUTES, None).is_ok() {
+        if Instant::now() >= deadline {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "the read-only mount can still be changed"));
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Ok(file.into())
 }
 
 /// Whether `file` was opened through such a mount. Its root is the file itself, and has no place in any tree.
@@ -73,8 +92,8 @@ mod tests {
     use super::*;
     use std::process::Command;
 
-    /// A copy of `sleep`, and that copy through a mount. `None` without root.
-    fn mounted_program(dir: &Path) -> Option<(std::path::PathBuf, File)> {
+    /// A copy of `sleep`. `None` without root.
+    fn program(dir: &Path) -> Option<std::path::PathBuf> {
         if !rustix::process::geteuid().is_root() {
             crate::skipped::skipped("needs root");
             return None;
@@ -83,6 +102,12 @@ mod tests {
         // Another thread's child could inherit a descriptor of ours that is open for writing.
         let path = dir.join("sleep");
         assert!(Command::new("cp").arg("/bin/sleep").arg(&path).status().unwrap().success());
+        Some(path)
+    }
+
+    /// A copy of `sleep`, and that copy through a mount. `None` without root.
+    fn mounted_program(dir: &Path) -> Option<(std::path::PathBuf, File)> {
+        let path = program(dir)?;
         let file = open(&path).unwrap();
         Some((path, file))
     }
@@ -98,6 +123,30 @@ mod tests {
         assert_eq!(refused.kind(), io::ErrorKind::ReadOnlyFilesystem);
         assert!(sys::open_tree(&through).is_err());
         assert!(sys::mount_clearattr(&file.into(), libc::MOUNT_ATTR_RDONLY).is_err());
+    }
+
+    #[test]
+    fn opening_waits_for_a_child_that_inherited_the_mount() {
+        let dir = tempfile::tempdir().unwrap();
+        let Some(path) = program(dir.path()) else { return };
+        let tree = sys::open_tree(&path).unwrap();
+        let mut child = Command::new("sleep").arg("0.3").stdin(tree.try_clone().unwrap()).spawn().unwrap();
+
+        let file = open_and_detach(tree, DETACH_TIMEOUT).unwrap();
+        let cloned = sys::open_tree(&sys::fd_path(&file));
+        let changed = sys::mount_clearattr(&file.into(), libc::MOUNT_ATTR_RDONLY);
+        child.wait().unwrap();
+        assert!(cloned.is_err() && changed.is_err(), "{cloned:?} {changed:?}");
+    }
+
+    #[test]
+    fn mount_that_stays_changeable_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let Some(path) = program(dir.path()) else { return };
+        let held = sys::open_tree(&path).unwrap();
+
+        let refused = open_and_detach(held.try_clone().unwrap(), Duration::from_millis(10)).unwrap_err();
+        assert_eq!(refused.kind(), io::ErrorKind::TimedOut);
     }
 
     #[test]
