@@ -1,6 +1,9 @@
 //! Compiles `proto/` with protox, a protobuf compiler in Rust: no protoc to install.
 //! `schema` is a link to that directory, so that a packaged crate contains it.
 
+use std::collections::BTreeSet;
+use std::ops::Range;
+
 /// Values of secrets are overwritten after use, which shared bytes can't be; and they are not printed:
 /// these have a Debug of their own, in `lib.rs` and `backup/jobs.rs`.
 const SECRET: &[&str] = &[
@@ -49,6 +52,70 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
     }
 
-    builder.compile_fds(descriptors)?;
+    builder.compile_fds(descriptors.clone())?;
+
+    // Sends the unary methods through `unary.rs`.
+    let mut code = std::fs::read_to_string(out.join("nodectl.v1.rs"))?;
+    let mut messages = BTreeSet::new();
+    for service in descriptors.file.iter().flat_map(|file| &file.service) {
+        for method in service.method.iter().filter(|one| !one.client_streaming() && !one.server_streaming()) {
+            let path = format!("\"/nodectl.v1.{}/{}\"", service.name(), method.name());
+            let unexpected = || format!("tonic generated unexpected code for {path}");
+            rewrite_client(&mut code, &path).ok_or_else(unexpected)?;
+            rewrite_server(&mut code, &path, service.name()).ok_or_else(unexpected)?;
+
+            for (role, name) in [("request", method.input_type()), ("reply", method.output_type())] {
+                messages.insert(format!("{role}_message!({});\n", name.trim_start_matches(".nodectl.v1.")));
+            }
+        }
+    }
+
+    std::fs::write(out.join("nodectl.v1.rs"), code)?;
+    std::fs::write(out.join("unary_messages.rs"), String::from_iter(messages))?;
     Ok(())
+}
+
+/// Replaces the body of the client's method, which is the first code to name `path`.
+fn rewrite_client(code: &mut String, path: &str) -> Option<()> {
+    let function = code[..code.find(path)?].rfind("pub async fn ")?;
+    let body = block_after(code, function)?;
+    code[body.clone()].contains("self.inner.unary(").then_some(())?;
+
+    let call = format!(
+        "let request = crate::unary::RequestMessage::to_wire(request.into_request());
+         crate::unary::ReplyMessage::from_wire(crate::unary::call(&mut self.inner, {path}, request).await)"
+    );
+    code.replace_range(body, &call);
+    Some(())
+}
+
+/// Replaces the server's match arm for `path`.
+fn rewrite_server(code: &mut String, path: &str, service: &str) -> Option<()> {
+    let arm = block_after(code, code.find(&format!("{path} => {{"))?)?;
+    let (method, _) = code[arm.clone()].split_once(&format!("<T as {service}>::"))?.1.split_once('(')?;
+
+    let serve = format!(
+        "let inner = self.inner.clone();
+         let limits = crate::unary::Limits {{
+             compression: (self.accept_compression_encodings, self.send_compression_encodings),
+             message_bytes: (self.max_decoding_message_size, self.max_encoding_message_size),
+         }};
+         crate::unary::serve(limits, req, Box::new(move |request| Box::pin(async move {{
+             let request = crate::unary::RequestMessage::from_wire(request)?;
+             crate::unary::ReplyMessage::to_wire(<T as {service}>::{method}(&inner, request).await)
+         }})))"
+    );
+    code.replace_range(arm, &serve);
+    Some(())
+}
+
+/// The text between the first `{` after `start` and its `}`.
+fn block_after(code: &str, start: usize) -> Option<Range<usize>> {
+    let open = start + code[start..].find('{')?;
+    let mut depth = 0;
+    let length = code[open..].bytes().position(|byte| {
+        depth += i32::from(byte == b'{') - i32::from(byte == b'}');
+        depth == 0
+    })?;
+    Some(open + 1..open + length)
 }

@@ -6,6 +6,7 @@ pub mod convert; // model values <-> messages
 pub mod levels;
 #[doc(hidden)]
 pub mod raw;
+mod unary;
 
 /// `nodectl.v1`: the public API, and the records of the store.
 #[allow(clippy::all, missing_docs)]

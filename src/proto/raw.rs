@@ -110,7 +110,7 @@ impl futures_util::Stream for Messages {
     }
 }
 
-struct RawCodec;
+pub(crate) struct RawCodec;
 
 impl Codec for RawCodec {
     type Encode = Bytes;
