@@ -188,6 +188,61 @@ pub fn http_framing(bytes: &[u8]) {
     }
 }
 
+/// An app's response. The result must not depend on how it is split, and must be that of hyper's client if both
+/// accept it.
+pub fn http_response(bytes: &[u8]) {
+    for method in [http::Method::GET, http::Method::HEAD] {
+        let parse = |size| nodectl::proxy::parse_response(&method, bytes, size).map(summary);
+        let ours = parse(usize::MAX);
+        assert_eq!(parse(1), ours);
+        assert_eq!(parse(7), ours);
+
+        if ours.is_some()
+            && let Some(theirs) = parse_with_hyper(&method, bytes)
+        {
+            assert_eq!(ours, Some(summary(theirs)));
+        }
+    }
+}
+
+/// The status, the fields that do not frame the message, and the body.
+pub fn summary(response: http::Response<Vec<u8>>) -> (u16, BTreeSet<(String, Vec<u8>)>, Vec<u8>) {
+    let is_framing = |name: &str| ["connection", "content-length", "transfer-encoding"].contains(&name);
+    let fields = response.headers().iter().filter(|(name, _)| !is_framing(name.as_str()));
+    // Any number of spaces may replace a fold.
+    let fields = fields.map(|(name, value)| {
+        (
+            name.to_string(),
+            value.as_bytes().iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect(),
+        )
+    });
+    (response.status().as_u16(), fields.collect(), response.into_body())
+}
+
+/// The response that hyper's client reads from a server that sends `bytes` and closes.
+pub fn parse_with_hyper(method: &http::Method, bytes: &[u8]) -> Option<http::Response<Vec<u8>>> {
+    use http_body_util::BodyExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(async {
+        let (near, mut far) = tokio::io::duplex(bytes.len() + 1024);
+        let mut builder = hyper::client::conn::http1::Builder::new();
+        builder
+            .allow_spaces_after_header_name_in_responses(true)
+            .allow_obsolete_multiline_headers_in_responses(true);
+        let (mut sender, connection) = builder.handshake(hyper_util::rt::TokioIo::new(near)).await.ok()?;
+        tokio::spawn(connection);
+
+        let response = sender.send_request(http::Request::builder().method(method).body(String::new()).ok()?);
+        far.read_u8().await.ok()?;
+        far.write_all(bytes).await.ok()?;
+        far.shutdown().await.ok()?;
+
+        let (parts, body) = response.await.ok()?.into_parts();
+        Some(http::Response::from_parts(parts, body.collect().await.ok()?.to_bytes().to_vec()))
+    })
+}
+
 /// The first bytes from a load balancer. The verdict must not depend on how they are split into packets.
 pub fn proxy_header(bytes: &[u8]) {
     use nodectl::proxy::ProxyHeader;

@@ -138,6 +138,45 @@ fn http_framing() {
 }
 
 #[test]
+fn http_responses() {
+    fuzz("http_response", targets::http_response);
+}
+
+/// The fuzz target compares only responses that both parsers accept.
+#[test]
+fn proxy_accepts_the_responses_that_hyper_accepts() {
+    for (rest, is_valid) in [
+        ("Content-Length: 2\r\n\r\nok", true),
+        ("Content-Length: 2, 2\r\n\r\nok and more", true),
+        ("Content-Length : 2\r\nA: b\r\n c\r\n\r\nok", true),
+        ("Content-Length: 9\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n", true),
+        ("\r\nok", true),
+        ("Content-Length: 3\r\n\r\nok", false),
+        ("Content-Length: 2\r\nContent-Length: 1\r\n\r\nok", false),
+        ("Content-Length: +2\r\n\r\nok", false),
+        ("No colon\r\n\r\nok", false),
+        ("Transfer-Encoding: chunked\r\n\r\n2\r\nok\r\n", false),
+        ("Transfer-Encoding: chunked\r\n\r\n2\r\nok\r\n\r\n\r\n", false),
+        ("Transfer-Encoding: chunked\r\n\r\n1\r\nok\r\n0\r\n\r\n", false),
+        ("Transfer-Encoding: chunked\r\n\r\n2\nok\n0\n\n", false),
+    ] {
+        let (method, wire) = (http::Method::GET, format!("HTTP/1.1 200 OK\r\n{rest}"));
+        let ours = nodectl::proxy::parse_response(&method, wire.as_bytes(), usize::MAX).map(targets::summary);
+
+        assert_eq!(
+            ours.as_ref().map(|(_, _, body)| body.as_slice()),
+            is_valid.then_some(&b"ok"[..]),
+            "{rest:?}"
+        );
+        assert_eq!(
+            ours,
+            targets::parse_with_hyper(&method, wire.as_bytes()).map(targets::summary),
+            "{rest:?}"
+        );
+    }
+}
+
+#[test]
 fn proxy_protocol_headers() {
     fuzz("proxy_header", targets::proxy_header);
 }

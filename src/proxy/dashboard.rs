@@ -9,6 +9,7 @@ use crate::http::body::{Active, Reply};
 use crate::http::forward::{Client, changing_over};
 use crate::http::host::Host;
 use crate::http::pages::Problem;
+use crate::http::received::Received;
 use crate::http::{headers, tunnel};
 use crate::routing::forwarded::Origin;
 use crate::worker::Worker;
@@ -96,6 +97,7 @@ pub async fn relay(
         Err(problem) => return problem.response(active),
     };
 
+    let body = Received::new(body, parts.version);
     let on_upgrade = parts.extensions.remove::<OnUpgrade>();
     let protocol = headers::wanted_upgrade(&parts).filter(|_| body.is_end_stream());
     let on_upgrade = on_upgrade.filter(|_| protocol.is_some());
@@ -156,12 +158,12 @@ fn admit<'a>(
 async fn send(
     tls: Option<Arc<Tls>>,
     servers: &[String],
-    request: Request<Incoming>,
+    request: Request<Received>,
 ) -> io::Result<Response<Incoming>> {
     let tls = tls.ok_or_else(|| io::Error::other("the proxy has no identity yet"))?;
     let stream = tokio::time::timeout(CONNECT_TIMEOUT, connect(&tls, servers)).await??;
 
-    let handshake = hyper::client::conn::http1::handshake::<_, Incoming>(TokioIo::new(stream));
+    let handshake = hyper::client::conn::http1::handshake::<_, Received>(TokioIo::new(stream));
     let (mut sender, connection) = handshake.await.map_err(io::Error::other)?;
     tokio::task::spawn_local(async move {
         // Errors reach the response or its body.

@@ -3,6 +3,7 @@
 
 mod connections;
 mod cutover;
+mod endings;
 mod framing;
 mod gates;
 mod health;
@@ -16,6 +17,7 @@ mod lifecycle;
 mod limits;
 mod mesh;
 mod parking;
+mod reuse;
 mod routing;
 mod serving;
 mod shares;

@@ -14,7 +14,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 
 /// Starts two nodes, with an app on the first that runs `serve` for each connection.
-async fn start<F: Future<Output = ()> + Send + 'static>(
+pub async fn start<F: Future<Output = ()> + Send + 'static>(
     routes: &str,
     serve: impl Fn(TcpStream) -> F + Send + 'static,
 ) -> Mesh {

@@ -54,6 +54,7 @@ pub(crate) fn implicit_rules_to(key: &AppKey, spec: &AppSpec, host: &str, main: 
         options: Arc::new(options),
     };
     let protocol = to_main().map(|route| route.options.protocol).next().unwrap_or_default();
+    let reuse_connections = to_main().find_map(|route| route.options.reuse_connections);
 
     let mut routes = Vec::new();
     let is_restricted = |route: &&RouteSpec| {
@@ -65,7 +66,14 @@ pub(crate) fn implicit_rules_to(key: &AppKey, spec: &AppSpec, host: &str, main: 
     routes.extend(rewriting.map(|route| {
         let (basic_auth, allow) = (route.options.basic_auth.clone(), route.options.allow.clone());
         let sign_in = route.options.sign_in.clone();
-        catch_all(RouteOptions { basic_auth, allow, sign_in, protocol, ..RouteOptions::default() })
+        catch_all(RouteOptions {
+            basic_auth,
+            allow,
+            sign_in,
+            protocol,
+            reuse_connections,
+            ..RouteOptions::default()
+        })
     }));
     // In an app with only hosts and prefixes, the whole implicit host goes to the main process.
     let without_host = || spec.routes.iter().filter(|route| route.host.is_none());
@@ -73,7 +81,7 @@ pub(crate) fn implicit_rules_to(key: &AppKey, spec: &AppSpec, host: &str, main: 
         routes.extend(without_host().cloned());
     }
     routes.extend(to_main().find(|route| is_catch_all(route)).cloned());
-    routes.push(catch_all(RouteOptions { protocol, ..RouteOptions::default() }));
+    routes.push(catch_all(RouteOptions { protocol, reuse_connections, ..RouteOptions::default() }));
 
     let mut rules: Vec<Rule> = Vec::new();
     for route in routes {

@@ -51,6 +51,8 @@ pub struct RouteOptions {
     pub idle_timeout_ms: Option<u64>,
     /// Further attempts after an instance received a request and failed.
     pub retries: Option<u8>,
+    /// `Some(false)`: each HTTP/1 request gets a new connection to the app. Needs feature level 4.
+    pub reuse_connections: Option<bool>,
     /// Pins each client to one instance with a cookie.
     pub sticky: bool,
     pub compress: bool,

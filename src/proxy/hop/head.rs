@@ -184,6 +184,7 @@ fn encode_settings(settings: Settings) -> String {
         ("connect", settings.connect_timeout.map(|timeout| timeout.as_millis())),
         // The sender counts the retries of a route that limits them, so the owner must add none.
         ("retries", settings.retries.map(|_| 0)),
+        ("reuse", settings.forbids_reuse.then_some(0)),
     ];
     Vec::from_iter(fields.into_iter().filter_map(|(name, value)| Some(format!("{name}={}", value?))))
         .join(",")
@@ -203,6 +204,7 @@ fn decode_settings(value: &HeaderValue) -> Settings {
         timeout: field("timeout").map(Duration::from_millis),
         connect_timeout: field("connect").map(Duration::from_millis),
         retries: field("retries").and_then(|retries| retries.try_into().ok()),
+        forbids_reuse: field("reuse") == Some(0),
         ..Settings::default()
     }
 }

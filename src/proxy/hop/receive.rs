@@ -12,6 +12,7 @@ use crate::http::connection;
 use crate::http::guard::Watched;
 use crate::http::headers;
 use crate::http::pages::Problem;
+use crate::http::received::Received;
 use crate::http::signals::Signals;
 use crate::upstream::balance::Balance;
 use crate::upstream::exchange::{Backends, Failed, UpstreamRequest, UpstreamResponse, exchange};
@@ -138,7 +139,11 @@ async fn handle(
     } else if body.is_end_stream() {
         (None, None)
     } else {
-        let upload = Upload::new(body, Rc::clone(&counters), Rc::clone(&worker.kept_bytes));
+        let upload = Upload::new(
+            Received::new(body, Version::HTTP_2),
+            Rc::clone(&counters),
+            Rc::clone(&worker.kept_bytes),
+        );
         (Some(Rc::new(upload)), None)
     };
 

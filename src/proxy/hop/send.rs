@@ -68,8 +68,8 @@ pub async fn attempt(
     let answered = tokio::select! {
         biased;
         answered = in_time(sent, upstream_request.timeout(worker), upstream_request.upload.as_deref()) => answered,
-        () = until_abandoned(peer, || upstream_request.may_happen_twice() && another()) => {
-            return Err(Failure::Doubted);
+        () = until_abandoned(peer, || upstream_request.is_repeatable() && another()) => {
+            return Err(Failure::NodeSuspected);
         }
     };
     match answered {
@@ -80,7 +80,7 @@ pub async fn attempt(
             }
 
             let mut response = read(&backend, worker, response)?;
-            let held = match upstream_request.may_happen_twice()
+            let held = match upstream_request.is_repeatable()
                 && !upstream_request.upgrade
                 && !upstream_request.settings.has_idle_timeout
             {
@@ -117,7 +117,7 @@ async fn whole_if_short(
         let frame = tokio::select! {
             biased;
             frame = response.body_mut().frame() => frame,
-            () = until_abandoned(peer, &another) => return Err(Failure::Doubted),
+            () = until_abandoned(peer, &another) => return Err(Failure::NodeSuspected),
         };
         let Some(Ok(frame)) = frame else { return Err(Failure::Broken(By::Node)) };
         if let Ok(data) = frame.into_data() {
@@ -169,7 +169,7 @@ pub(super) fn read(
                 Failure::NotSent(Problem::NothingReady)
             } else {
                 backend.refused();
-                Failure::NotYet
+                Failure::OwnerLags
             }
         }
         Word::Unreachable => {

@@ -3,6 +3,7 @@
 
 use super::guard::Watched;
 use super::headers;
+use super::received::{Received, poll_http2};
 use crate::hop::{Raw, Stream};
 use crate::routing::access_log::{Outcome, Pending};
 use crate::routing::compress::Gzip;
@@ -51,6 +52,8 @@ pub enum Cut {
     App(#[from] http1::Error),
     #[error("the body does not have its announced length")]
     WrongLength,
+    #[error("the sender aborted the body before its end")]
+    Aborted,
     /// The request is being retried on another backend.
     #[error("another attempt has taken over")]
     Abandoned,
@@ -66,14 +69,16 @@ pub enum Cut {
 /// so far is still buffered.
 #[derive(Debug)]
 pub struct Upload {
-    body: RefCell<Incoming>,
+    body: RefCell<Received>,
     length: Option<u64>,
     kept: RefCell<ReplayBuffer>,
     /// The current attempt, which alone may read from the body.
     attempt: Cell<u32>,
     /// Index of the next buffered piece to send. After the last piece, reading continues from the body.
     next: Cell<usize>,
+    bytes_read: Cell<u64>,
     touched: Cell<bool>,
+    ended: Cell<bool>,
     broken: Cell<bool>,
     max_bytes: u64,
     too_large: Cell<bool>,
@@ -133,7 +138,7 @@ impl Drop for ReplayBuffer {
 
 impl Upload {
     /// `in_all` counts the bytes buffered by all uploads of the worker.
-    pub fn new(body: Incoming, counters: Rc<ServiceCounters>, in_all: Rc<Cell<usize>>) -> Self {
+    pub fn new(body: Received, counters: Rc<ServiceCounters>, in_all: Rc<Cell<usize>>) -> Self {
         let length = body.size_hint().exact();
         let kept = ReplayBuffer { pieces: Vec::new(), bytes: 0, whole: true, in_all };
         Self {
@@ -142,7 +147,9 @@ impl Upload {
             kept: RefCell::new(kept),
             attempt: Cell::new(0),
             next: Cell::new(0),
+            bytes_read: Cell::new(0),
             touched: Cell::new(false),
+            ended: Cell::new(false),
             broken: Cell::new(false),
             max_bytes: u64::MAX,
             too_large: Cell::new(false),
@@ -182,9 +189,19 @@ impl Upload {
         self.touched.get()
     }
 
-    /// Whether everything read so far can be sent again.
+    pub fn bytes_read(&self) -> u64 {
+        self.bytes_read.get()
+    }
+
+    /// Whether all of the body has been read from the client.
+    pub fn is_read(&self) -> bool {
+        self.ended.get() || self.body.borrow().is_end_stream()
+    }
+
+    /// Whether the body can be sent again from its start. After an error, hyper reports a clean end, so a retry
+    /// would pass an aborted body off as complete.
     pub fn is_whole(&self) -> bool {
-        self.kept.borrow().whole
+        self.kept.borrow().whole && !self.is_broken()
     }
 
     /// Stops buffering once a response has arrived, since no retry will follow.
@@ -245,6 +262,7 @@ impl Body for Outgoing {
         let frame = ready!(Pin::new(&mut *upload.body.borrow_mut()).poll_frame(cx));
         let frame = frame.map(|frame| frame.map(passed));
         upload.touched.set(true);
+        upload.ended.set(frame.as_ref().is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers)));
         upload.progress_ms.set(tick::now_ms());
         upload.broken.set(matches!(frame, Some(Err(_))) || upload.is_broken());
 
@@ -254,18 +272,18 @@ impl Body for Outgoing {
             upload.next.set(kept.pieces.len());
             if let Some(data) = frame.data_ref() {
                 *sent += data.len() as u64;
+                upload.bytes_read.set(*sent);
                 count(&upload.counters.bytes_in, data.len() as u64);
             }
 
             if *sent > upload.max_bytes {
                 upload.too_large.set(true);
                 upload.broken.set(true);
-                kept.whole = false;
                 return Poll::Ready(Some(Err(Cut::TooLarge)));
             }
         }
 
-        Poll::Ready(frame.map(|frame| frame.map_err(Cut::from)))
+        Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {
@@ -351,9 +369,7 @@ impl Source {
             Self::There { held, .. } if !held.is_empty() => {
                 Poll::Ready(held.pop_front().map(Frame::data).map(Ok))
             }
-            Self::Multiplexed { body, .. } | Self::There { body, .. } => {
-                Pin::new(body).poll_frame(cx).map_err(Cut::from)
-            }
+            Self::Multiplexed { body, .. } | Self::There { body, .. } => poll_http2(body, cx),
         }
     }
 

@@ -57,7 +57,8 @@ pub async fn serve<S: Transport>(
     let guard = Guard::new(stream, prefix, !is_http2, Arc::clone(&watched));
     let asks = Rc::clone(&signals);
     let service = service_fn(move |request| {
-        if worker.ends_keep_alive() {
+        // An HTTP/1 response announces the close itself.
+        if is_http2 && worker.ends_keep_alive() {
             asks.finish();
         }
         forward::handle(Rc::clone(&worker), Rc::clone(&client), request)

@@ -2,10 +2,11 @@
 //! (`proxy/upstream/exchange.rs`) and prepares the response for the client.
 
 use super::body::{Active, Download, Reply, Source, Upload};
-use super::guard::Watched;
+use super::guard::{Phase, Watched};
 use super::headers::{self, Peer, X_REQUEST_ID};
 use super::host::Host;
 use super::pages::{self, Problem};
+use super::received::Received;
 use super::{host, spelling, tunnel};
 use crate::edge::on_demand;
 use crate::inside::Entered;
@@ -77,11 +78,14 @@ async fn serve_request(
     mut active: Active,
 ) -> Result<Response<Reply>, Infallible> {
     let (mut parts, body) = request.into_parts();
-    let is_http2 = parts.version == Version::HTTP_2;
+    let version = parts.version;
+    let mut unread = UnreadBody::of(&body);
     if client.inside.is_none()
         && let Some((status, text)) = worker.edge().answer(parts.uri.path(), worker.table().is_some())
     {
-        return Ok(pages::plain_text(status, text, active));
+        let mut response = pages::plain_text(status, text, active);
+        announce_close(&worker, &client, version, unread, &mut response);
+        return Ok(response);
     }
 
     let origin = client.peer.origin(&parts.headers, |ip| worker.edge().is_trusted(ip));
@@ -111,7 +115,9 @@ async fn serve_request(
                 Ok(()) => {
                     let on_upgrade = parts.extensions.remove();
                     let upstream_request = call.prepare(parts, body, host, id.clone());
-                    call.forward(&upstream_request, on_upgrade, active).await
+                    let response = call.forward(&upstream_request, on_upgrade, active).await;
+                    unread.take_if(|_| upstream_request.upload.as_deref().is_some_and(Upload::is_read));
+                    response
                 }
                 Err(problem) => {
                     discard_refused(&parts, body);
@@ -138,10 +144,58 @@ async fn serve_request(
         }
     };
 
-    if is_http2 {
-        response.headers_mut().remove(CONNECTION);
-    }
+    announce_close(&worker, &client, version, unread, &mut response);
     Ok(response)
+}
+
+/// The framing of a request body that has not been read to its end.
+#[derive(Clone, Copy)]
+enum UnreadBody {
+    Sized,
+    Chunked,
+}
+
+impl UnreadBody {
+    fn of(body: &Incoming) -> Option<Self> {
+        match body.size_hint().exact() {
+            Some(0) => None,
+            Some(_) => Some(Self::Sized),
+            None => Some(Self::Chunked),
+        }
+    }
+}
+
+/// Sets `Connection: close` if an HTTP/1 connection may end after this response. A client that is not told
+/// sends its next request into the close, and cannot know whether that was processed.
+fn announce_close(
+    worker: &Worker,
+    client: &Client,
+    version: Version,
+    unread: Option<UnreadBody>,
+    response: &mut Response<Reply>,
+) {
+    if version == Version::HTTP_2 {
+        response.headers_mut().remove(CONNECTION);
+        return;
+    }
+
+    // hyper skips only as much of an abandoned body as one read of its buffer yields.
+    let blocks_next_request = match unread {
+        None => false,
+        Some(UnreadBody::Sized) => client.watched.phase() == Phase::Body,
+        Some(UnreadBody::Chunked) => true,
+    };
+    let is_close_delimited = version == Version::HTTP_10 && response.body().size_hint().exact().is_none();
+    if is_close_delimited {
+        client.watched.begins_close_delimited_body();
+    }
+
+    let closes = blocks_next_request || is_close_delimited || worker.ends_keep_alive();
+    if closes && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        // For an HTTP/1.0 client, hyper would otherwise add `keep-alive`.
+        *response.version_mut() = version;
+    }
 }
 
 /// Reads the rest of a refused HTTP/2 request's body for a short time. Dropping it would reset the stream,
@@ -290,6 +344,7 @@ impl Call<'_> {
     fn prepare(&self, mut parts: Parts, body: Incoming, host: Host, id: HeaderValue) -> UpstreamRequest {
         let (options, service) = (self.route.options(), &self.route.service);
         let settings = upstream::Settings::new(options, &parts);
+        let body = Received::new(body, parts.version);
         let has_body = !body.is_end_stream();
 
         // A body before an upgrade is valid but unheard of, and mixes two framings: no upgrade then.
@@ -297,7 +352,8 @@ impl Call<'_> {
         let upgrade = protocol.is_some();
         headers::prepare_request(&mut parts, host, &self.client.peer, self.origin, protocol, id);
 
-        let had = service.cookie.as_ref().and_then(|name| sticky::release(&parts.headers, name));
+        let preferred_release =
+            service.cookie.as_ref().and_then(|name| sticky::release(&parts.headers, name));
         let pinned = options.sticky.then(|| sticky::instance(&parts.headers, &service.key)).flatten();
         self.route.edit_request(&mut parts, || self.worker.random());
         if self.route.receives_cookies {
@@ -316,7 +372,7 @@ impl Call<'_> {
             headers,
             upload,
             upgrade,
-            had,
+            preferred_release,
             pinned,
             settings,
             ..UpstreamRequest::default()
@@ -341,7 +397,7 @@ impl Call<'_> {
 
         let unanswered = InFlightGuard::new(&service.counters);
         let result = if service.queue.moves() {
-            Err(Failed { problem: Problem::NothingReady, sent: false, nobody_left: true })
+            Err(Failed { problem: Problem::NothingReady, sent: false, may_wait: true })
         } else {
             exchange(worker, Backends::Of(service), &service.counters, request, Some(self.began)).await
         };
@@ -388,7 +444,7 @@ impl Call<'_> {
         let (instance, release) = (exchanged.lease.backend().key.0, exchanged.lease.backend().release);
         let mut response = answer(self.client, service, exchanged, on_upgrade, active);
         service.counters.answered(response.status(), now - self.began);
-        if let Some(name) = service.cookie.as_ref().filter(|_| request.had != Some(release)) {
+        if let Some(name) = service.cookie.as_ref().filter(|_| request.preferred_release != Some(release)) {
             sticky::set(response.headers_mut(), name, release);
         }
         if options.sticky && request.pinned != Some(instance) {

@@ -9,7 +9,7 @@
 //! could discard the response.
 
 use super::framing::{Position, Scanner};
-use crate::tick;
+use crate::{stream, tick};
 use futures_util::FutureExt;
 use std::io;
 use std::pin::Pin;
@@ -47,6 +47,8 @@ pub struct Watched {
     is_writing: AtomicBool,
     /// The guard withholds the rest of a head that has too many fields for this hyper connection.
     has_large_head: AtomicBool,
+    /// The next write starts a response whose end only the close of the connection marks.
+    begins_close_delimited: AtomicBool,
 }
 
 /// Enables client disconnect detection until it is dropped.
@@ -155,6 +157,12 @@ impl Watched {
         self.broken_body.load(Relaxed) == request
     }
 
+    /// From the next write on, the connection is reset unless hyper completes the response. An HTTP/1.0 client
+    /// would take a normal close for the end of the body, also if the app or this process had died.
+    pub fn begins_close_delimited_body(&self) {
+        self.begins_close_delimited.store(true, Relaxed);
+    }
+
     /// From now on the bytes are the upgraded protocol's.
     pub fn becomes_raw(&self) {
         self.raw.store(true, Relaxed);
@@ -220,6 +228,7 @@ pub struct Guard<S: Transport> {
     withheld: Vec<u8>,
     admits_large_heads: bool,
     is_flushing: bool,
+    resets_when_dropped: bool,
     watched: Arc<Watched>,
 }
 
@@ -239,6 +248,7 @@ impl<S: Transport> Guard<S> {
             withheld: Vec::new(),
             admits_large_heads: false,
             is_flushing: false,
+            resets_when_dropped: false,
             watched,
         }
     }
@@ -386,6 +396,9 @@ impl<S: Transport> AsyncWrite for Guard<S> {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        if std::mem::take(&mut this.resets_when_dropped) {
+            stream::ends_well(this.stream().socket());
+        }
         let polled = this.stream().poll_shutdown(cx);
         this.note_write(polled)
     }
@@ -400,7 +413,13 @@ impl<S: Transport> Guard<S> {
         ready.is_some_and(|ready| ready.is_ok_and(|ready| ready.is_read_closed()))
     }
 
-    fn note_write<T>(&self, polled: Poll<T>) -> Poll<T> {
+    fn note_write<T>(&mut self, polled: Poll<T>) -> Poll<T> {
+        if self.watched.begins_close_delimited.load(Relaxed) {
+            self.watched.begins_close_delimited.store(false, Relaxed);
+            self.resets_when_dropped = true;
+            stream::resets_when_dropped(self.stream().socket());
+        }
+
         self.watched.is_writing.store(true, Relaxed);
         let waits = &self.watched.write_waits_since_ms;
         match &polled {

@@ -8,6 +8,7 @@ pub(super) mod guard;
 pub(super) mod headers;
 pub(super) mod host;
 pub(super) mod pages;
+pub(super) mod received;
 pub(super) mod signals;
 pub(super) mod spelling;
 #[doc(hidden)] // public for the fuzz target

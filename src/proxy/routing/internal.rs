@@ -55,8 +55,16 @@ impl InternalRoutes {
             let widest =
                 own.min_by_key(|route| (route.options().has_conditions(), route.matcher.rule.path.len()));
             let options = widest.map_or_else(RouteOptions::default, |route| {
-                let RouteOptions { protocol, timeout_ms, retries, access_log, .. } = *route.options();
-                RouteOptions { protocol, timeout_ms, retries, access_log, ..RouteOptions::default() }
+                let RouteOptions { protocol, timeout_ms, retries, reuse_connections, access_log, .. } =
+                    *route.options();
+                RouteOptions {
+                    protocol,
+                    timeout_ms,
+                    retries,
+                    reuse_connections,
+                    access_log,
+                    ..RouteOptions::default()
+                }
             });
             let rule =
                 Rule { host: None, path: "/".into(), to: service.key.clone(), options: Arc::new(options) };

@@ -187,7 +187,8 @@ impl Backend {
         let mut idle = self.idle.borrow_mut();
         loop {
             let (connection, since) = idle.pop()?;
-            if tick::now_ms().saturating_sub(since) < max_idle_ms && connection.is_open() {
+            let is_fresh = tick::now_ms().saturating_sub(since) < max_idle_ms;
+            if is_fresh && (is_repeatable || !connection.may_receive_late_body()) && connection.is_open() {
                 return Some(connection);
             }
         }

@@ -1,5 +1,4 @@
-//! Tries a request against backends until one responds. Retries only when repeating the request is
-//! safe.
+//! Tries a request against backends until one responds. `retry.rs` decides whether another attempt follows.
 //!
 //! ```text
 //! pick a backend ─► here: a connection (pooled or new)  ─► answered ─► done
@@ -8,8 +7,9 @@
 //!       └────────────────── try another ─────────────────┴ broken, or node suspected: idempotent only
 //! ```
 
-use super::backend::{Backend, Key, Lease, Way};
-use super::balance::{Balance, Drawn};
+use super::backend::{Backend, Lease, Way};
+use super::balance::Balance;
+use super::retry::{Decision, FailedAttempt, MAX_ATTEMPTS, Resend, Retries};
 use super::{h2c, http1};
 use crate::by_release::Attempt;
 use crate::hop;
@@ -21,23 +21,11 @@ use crate::worker::Worker;
 use crate::{tick, upstream};
 use futures_util::future::{self, Either};
 use http::{HeaderMap, Method, Response, Uri};
-use nodectl_model::backoff::Backoff;
 use nodectl_model::ids::{InstanceId, ReleaseNumber};
 use std::cell::{Cell, RefCell};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
-
-/// Maximum attempts that may fail after the request was sent, in case all backends are broken.
-const MAX_BROKEN: usize = 5;
-/// Maximum attempts in total, most of them refused before anything was sent. Allows for a release with many
-/// instances that has just been replaced.
-const MAX_REFUSED: usize = 24;
-/// Backoff while an owner's table is behind ours. Nodes learn of a change within milliseconds of each other;
-/// the waits add up to a second, and apply only if no other backend is available.
-const TABLE_WAIT: Backoff = Backoff::from_millis(8, 600);
-/// Maximum attempts on one backend that find their connection closed just before use.
-const MAX_CLOSED: usize = 3;
 
 /// A request prepared for a backend, which can be sent more than once.
 #[derive(Debug, Default)]
@@ -49,7 +37,7 @@ pub struct UpstreamRequest {
     /// The client asks for a protocol upgrade.
     pub upgrade: bool,
     /// The release that served this client before, and should again.
-    pub had: Option<ReleaseNumber>,
+    pub preferred_release: Option<ReleaseNumber>,
     /// The instance that its sticky cookie names.
     pub pinned: Option<InstanceId>,
     pub settings: upstream::Settings,
@@ -89,11 +77,6 @@ impl UpstreamRequest {
         self.cause.replace(Some(cause));
     }
 
-    /// Maximum attempts that may fail after the request was sent.
-    fn max_broken(&self) -> usize {
-        self.settings.retries.map_or(MAX_BROKEN, |retries| usize::from(retries) + 1)
-    }
-
     /// Returns the request body from its start.
     pub fn body(&self) -> Outgoing {
         self.upload.as_ref().map_or(Outgoing::Empty, Upload::begin)
@@ -105,18 +88,24 @@ impl UpstreamRequest {
     }
 
     /// Whether it may be sent again although a backend may have acted on it (RFC 9110 §9.2.2).
-    pub fn may_happen_twice(&self) -> bool {
+    pub fn is_repeatable(&self) -> bool {
         self.method.is_idempotent() && self.is_whole() && self.settings.retries != Some(0)
     }
 
     /// Whether the client aborted its own request body.
-    fn is_to_blame(&self) -> bool {
+    fn is_aborted(&self) -> bool {
         self.upload.as_ref().is_some_and(|upload| upload.is_broken())
     }
 
-    /// Whether the request has a body of which nothing was read, so no backend has acted on it.
-    fn is_untouched_upload(&self) -> bool {
-        self.upload.as_ref().is_some_and(|upload| !upload.is_touched())
+    fn resend(&self) -> Resend {
+        let is_body_unread = self.upload.as_ref().is_some_and(|upload| !upload.is_touched());
+        if !self.is_whole() {
+            Resend::Never
+        } else if self.is_repeatable() || is_body_unread {
+            Resend::Always
+        } else {
+            Resend::IfUnprocessed
+        }
     }
 }
 
@@ -145,13 +134,13 @@ pub enum Failure {
     /// The app accepted no connection, so nothing was processed.
     Refused,
     /// The owner's table is behind ours and lacks the instance. Nothing was processed.
-    NotYet,
+    OwnerLags,
     /// A pooled connection had closed. Nothing was sent, and the backend is not at fault.
     Closed,
     /// The app, a pooled connection or the node failed after something was sent.
     Broken(By),
     /// The backend's node is suspected, and another backend can take the request.
-    Doubted,
+    NodeSuspected,
     /// Retrying would not help.
     Final(Problem),
 }
@@ -160,7 +149,7 @@ pub enum Failure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum By {
     App,
-    Kept,
+    PooledConnection,
     Node,
 }
 
@@ -171,7 +160,7 @@ pub struct Failed {
     /// A backend may have acted on the request.
     pub sent: bool,
     /// No backend was left to try, or too many refused; a future instance may accept the request.
-    pub nobody_left: bool,
+    pub may_wait: bool,
 }
 
 impl Failed {
@@ -196,117 +185,71 @@ pub async fn exchange(
     request: &UpstreamRequest,
     began: Option<Instant>,
 ) -> Result<UpstreamResponse, Failed> {
-    let mut drawn = backends.with(|balance| balance.draw(request.had));
-    let (mut tried, mut broken, mut closed, mut sent) = (Vec::new(), 0, 0, false);
-    let mut problem = Problem::NothingReady;
-    // Backends whose owners have an older table than ours, and the next delay before retrying them.
-    let (mut early, mut wait) = (Vec::new(), TABLE_WAIT.first);
+    let release = backends.with(|balance| balance.draw(request.preferred_release));
+    let mut retries = Retries::new(release, request.upgrade || request.settings.forbids_reuse);
 
-    // Whether to bypass the pool, as after a pooled connection failed.
-    let mut anew = request.upgrade;
-    for attempt in 0..MAX_REFUSED {
-        if attempt > 0 {
+    for number in 0..MAX_ATTEMPTS {
+        if number > 0 {
             count(&counters.retries, 1);
         }
 
-        let pick = |balance: &Balance| {
-            let pinned = request.pinned.and_then(|instance| balance.pinned(instance, &tried));
-            pinned.or_else(|| balance.pick(drawn, &tried, || worker.random()))
-        };
-        let Some(backend) = backends.with(pick) else {
-            if early.is_empty() {
-                return Err(Failed { problem, sent, nobody_left: true });
-            }
-            Box::pin(tokio::time::sleep(wait)).await;
-            wait = TABLE_WAIT.after(wait);
-            tried.retain(|key| !early.contains(key));
-            early.clear();
+        let Some(backend) = backends.with(|balance| pick(worker, balance, request, &retries)) else {
+            let Some(delay) = retries.handle_no_backend() else { return Err(retries.give_up(false)) };
+            Box::pin(tokio::time::sleep(delay)).await;
             continue;
         };
 
-        let since = if attempt == 0 { began } else { began.map(|_| Instant::now()) };
-        let heard = counters.releases.attempt(backend.release, since, request.upload.is_some());
-        let failure = match send(worker, backends, &backend, &tried, request, anew).await {
+        let since = if number == 0 { began } else { began.map(|_| Instant::now()) };
+        let attempt = counters.releases.attempt(backend.release, since, request.upload.is_some());
+        let failure = match send(worker, backends, &backend, &retries, request).await {
             Ok(exchanged) => {
                 if let Some(upload) = &request.upload {
                     upload.settle();
                 }
-                worker.budget_earned();
-                note(worker, backends, counters, &backend, !exchanged.response.status().is_server_error());
-                return Ok(UpstreamResponse { attempt: heard, ..exchanged });
+                worker.add_to_retry_budget();
+                let is_success = !exchanged.response.status().is_server_error();
+                record_health(worker, backends, counters, &backend, is_success);
+                return Ok(UpstreamResponse { attempt, ..exchanged });
             }
             Err(failure) => failure,
         };
 
-        if request.is_to_blame() || !failure.is_of_app(request) {
-            heard.forget();
+        if failure.counts_against_app(request) {
+            record_health(worker, backends, counters, &backend, false);
+            if matches!(failure, Failure::Final(Problem::TimedOut)) {
+                attempt.late()
+            } else {
+                attempt.failed()
+            }
         } else {
-            note(worker, backends, counters, &backend, false);
-            if matches!(failure, Failure::Final(Problem::TimedOut)) { heard.late() } else { heard.failed() }
+            attempt.forget();
         }
 
-        match failure {
-            Failure::NotYet => {
-                problem = Problem::NothingReady;
-                tried.push(backend.key);
-                if wait < TABLE_WAIT.longest {
-                    early.push(backend.key);
-                }
-            }
-            Failure::NotSent(reason) => {
-                problem = reason;
-                tried.push(backend.key);
-            }
-            Failure::Refused => {
-                problem = Problem::Unreachable;
-                tried.push(backend.key);
-            }
-            Failure::Closed => {
-                (problem, anew, closed) = (Problem::Unreachable, true, closed + 1);
-                if closed == MAX_CLOSED {
-                    tried.push(backend.key);
-                }
-            }
-            Failure::Doubted => {
-                (problem, sent, broken) = (Problem::Unreachable, true, broken + 1);
-                tried.push(backend.key);
-                if broken >= request.max_broken() || (broken > 1 && !worker.budget_spent()) {
-                    break;
-                }
-            }
-            Failure::Broken(by) => {
-                (problem, sent, anew, broken) = (Problem::Unreachable, true, true, broken + 1);
-                if !backend.is_here() {
-                    tried.push(backend.key);
-                }
-                if by == By::App {
-                    // This release may be faulty, so fall back to the one with the largest share.
-                    drawn = Drawn::default();
-                }
-
-                // A dead pooled connection costs no retry budget: the retry uses a new connection, so it
-                // happens once per request, and an app that closes after each response is not down. The first
-                // node failure is also free: the remaining nodes take over its load, and none receives the
-                // request twice.
-                let free = by == By::Kept || (by == By::Node && broken == 1);
-                let again = request.may_happen_twice() || request.is_untouched_upload();
-                if !again || broken >= request.max_broken() || !(free || worker.budget_spent()) {
-                    break;
-                }
-            }
-            Failure::Final(reason) => {
-                (problem, sent) = (reason, true);
-                break;
-            }
-        }
-
-        if !request.is_whole() {
-            break;
+        let decision = retries.handle_failure(FailedAttempt {
+            failure,
+            backend: backend.key,
+            is_local: backend.is_here(),
+            resend: request.resend(),
+            max_retries: request.settings.retries,
+        });
+        match decision {
+            Decision::Retry => {}
+            Decision::RetryWithinBudget if worker.take_retry_from_budget() => {}
+            Decision::RetryWithinBudget | Decision::GiveUp => break,
         }
     }
 
-    // While all instances are being replaced, the attempts may run out before one accepts the request.
-    Err(Failed { problem, sent, nobody_left: !sent })
+    Err(retries.give_up(true))
+}
+
+fn pick(
+    worker: &Worker,
+    balance: &Balance,
+    request: &UpstreamRequest,
+    retries: &Retries,
+) -> Option<Rc<Backend>> {
+    let pinned = request.pinned.and_then(|instance| balance.pinned(instance, &retries.excluded));
+    pinned.or_else(|| balance.pick(retries.release, &retries.excluded, || worker.random()))
 }
 
 /// Makes one attempt. The paths that a local HTTP/1 app does not need are boxed, to keep every request's future small.
@@ -314,9 +257,8 @@ async fn send(
     worker: &Rc<Worker>,
     backends: Backends<'_>,
     backend: &Rc<Backend>,
-    tried: &[Key],
+    retries: &Retries,
     request: &UpstreamRequest,
-    anew: bool,
 ) -> Result<UpstreamResponse, Failure> {
     request.last_backend.set(Some((backend.key.0, backend.release)));
     let lease = backend.lease();
@@ -324,10 +266,11 @@ async fn send(
         Way::Here(_) if request.settings.is_h2c && !request.upgrade => {
             Box::pin(h2c::attempt(worker, lease, request)).await
         }
-        Way::Here(_) => here(worker, lease, request, anew).await,
+        Way::Here(_) => send_local(worker, lease, request, retries.needs_new_connection).await,
         Way::There(peer) => {
             // While no other backend is good, it is better to keep waiting for this one.
-            let another = || backends.with(|balance| balance.has_other(&[tried, &[backend.key]].concat()));
+            let excluded = || [retries.excluded.as_slice(), &[backend.key]].concat();
+            let another = || backends.with(|balance| balance.has_other(&excluded()));
             Box::pin(hop::attempt(worker, lease, peer, request, another)).await
         }
     };
@@ -336,7 +279,9 @@ async fn send(
         Err(Failure::Final(Problem::TimedOut)) => {
             request.record_cause(format!("no response within {:?}", request.timeout(worker)))
         }
-        Err(Failure::Doubted) => request.record_cause("the instance's node stopped responding".to_owned()),
+        Err(Failure::NodeSuspected) => {
+            request.record_cause("the instance's node stopped responding".to_owned())
+        }
         _ => {}
     }
 
@@ -345,11 +290,12 @@ async fn send(
 
 impl Failure {
     /// Whether the app received the request, or should have, and did not respond.
-    fn is_of_app(&self, request: &UpstreamRequest) -> bool {
+    fn counts_against_app(&self, request: &UpstreamRequest) -> bool {
         match self {
+            _ if request.is_aborted() => false,
             Failure::Refused | Failure::Broken(By::App) => true,
             // An immediate retry loses nothing but an idle connection.
-            Failure::Broken(By::Kept) => !request.may_happen_twice(),
+            Failure::Broken(By::PooledConnection) => !request.is_repeatable(),
             Failure::Final(problem) => matches!(problem, Problem::TimedOut | Problem::Unreachable),
             _ => false,
         }
@@ -357,8 +303,14 @@ impl Failure {
 }
 
 /// Records a backend's result, and notifies the node if that ejects a local backend.
-fn note(worker: &Worker, backends: Backends<'_>, counters: &ServiceCounters, backend: &Backend, well: bool) {
-    if backends.with(|balance| balance.answered(backend, well)) {
+fn record_health(
+    worker: &Worker,
+    backends: Backends<'_>,
+    counters: &ServiceCounters,
+    backend: &Backend,
+    is_success: bool,
+) {
+    if backends.with(|balance| balance.answered(backend, is_success)) {
         count(&counters.left_out, 1);
         if backend.is_here() {
             worker.report_trouble(backend, "it fails more often than other instances".to_owned());
@@ -367,17 +319,19 @@ fn note(worker: &Worker, backends: Backends<'_>, counters: &ServiceCounters, bac
 }
 
 /// One attempt at an instance of this node.
-async fn here(
+async fn send_local(
     worker: &Rc<Worker>,
     lease: Lease,
     request: &UpstreamRequest,
-    anew: bool,
+    needs_new_connection: bool,
 ) -> Result<UpstreamResponse, Failure> {
     let backend = lease.backend();
-    let kept =
-        if anew { None } else { backend.take_idle(request.may_happen_twice() && request.upload.is_none()) };
-    let was_kept = kept.is_some();
-    let mut connection = match kept {
+    let pooled = match needs_new_connection {
+        true => None,
+        false => backend.take_idle(request.is_repeatable() && request.upload.is_none()),
+    };
+    let is_reused = pooled.is_some();
+    let mut connection = match pooled {
         Some(connection) => connection,
         None => Box::pin(connect(worker, backend, request)).await?,
     };
@@ -404,14 +358,16 @@ async fn here(
     };
 
     request.record_cause(error_chain(&error));
-    if !matches!(error, http1::Error::Io(_) | http1::Error::Closed) {
-        return Err(Failure::Final(Problem::Unreachable));
-    }
-    if !was_kept {
-        worker.refused(backend, || format!("broke a new connection: {error}"));
-    }
-
-    Err(Failure::Broken(if was_kept { By::Kept } else { By::App }))
+    Err(match error {
+        http1::Error::Upload(_) => Failure::Final(Problem::Unreachable),
+        // Also for an invalid response, which may be a leftover of the previous exchange.
+        _ if is_reused => Failure::Broken(By::PooledConnection),
+        http1::Error::Io(_) | http1::Error::Closed => {
+            worker.refused(backend, || format!("broke a new connection: {error}"));
+            Failure::Broken(By::App)
+        }
+        _ => Failure::Final(Problem::Unreachable),
+    })
 }
 
 async fn connect(

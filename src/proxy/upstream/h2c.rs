@@ -166,7 +166,7 @@ pub async fn attempt(
     }
 
     backend.h2c.retire(&connection);
-    Err(Failure::Broken(if connection.has_answered.get() { By::Kept } else { By::App }))
+    Err(Failure::Broken(if connection.has_answered.get() { By::PooledConnection } else { By::App }))
 }
 
 fn request(upstream_request: &UpstreamRequest) -> Result<Request<Outgoing>, http::Error> {

@@ -8,6 +8,7 @@ pub(super) mod health;
 pub(super) mod http1;
 pub mod idle_timeout;
 pub(super) mod pending;
+mod retry;
 pub(super) mod sticky;
 
 use http::Version;
@@ -25,6 +26,8 @@ pub struct Settings {
     /// The response body must not be awaited outside of that timer.
     pub has_idle_timeout: bool,
     pub retries: Option<u8>,
+    /// Each HTTP/1 request gets a connection of its own.
+    pub forbids_reuse: bool,
 }
 
 impl Settings {
@@ -41,6 +44,7 @@ impl Settings {
             connect_timeout: options.connect_timeout_ms.map(Duration::from_millis),
             has_idle_timeout: options.idle_timeout_ms.is_some(),
             retries: options.retries,
+            forbids_reuse: options.reuse_connections == Some(false),
         }
     }
 }

@@ -218,8 +218,8 @@ impl Drop for WaitingGuard {
 /// Whether a request that no backend accepted should wait for a future instance.
 pub fn helps(worker: &Worker, service: &Service, request: &UpstreamRequest, failed: &Failed) -> bool {
     // Resending an idempotent request uses retry budget like any other retry.
-    let may_go_again = || !failed.sent || (request.may_happen_twice() && worker.budget_spent());
-    failed.nobody_left && service.may_come() && request.is_whole() && may_go_again()
+    let may_go_again = || !failed.sent || (request.is_repeatable() && worker.take_retry_from_budget());
+    failed.may_wait && service.may_come() && request.is_whole() && may_go_again()
 }
 
 /// Queues a request that could not be sent, and sends it once an instance is ready.

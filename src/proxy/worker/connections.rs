@@ -135,14 +135,15 @@ impl Worker {
     }
 
     pub fn ends_keep_alive(&self) -> bool {
-        tick::now_ms() < self.closing_until_ms.get()
+        self.draining.get() || tick::now_ms() < self.closing_until_ms.get()
     }
 
     pub fn is_draining(&self) -> bool {
         self.draining.get()
     }
 
-    /// Asks all connections to finish, and waits until they have.
+    /// Waits until all connections have ended. A client's next response announces the close, and the sweep closes
+    /// only connections that stay idle: closing a busy client's between two requests would lose the second.
     pub(super) async fn drain(&self) {
         self.draining.set(true);
         self.drain_begins.notify_waiters();
@@ -154,7 +155,6 @@ impl Worker {
 
         loop {
             let ended = self.ended.notified();
-            self.connections.borrow().values().for_each(|connection| connection.signals.finish());
             self.hops.finish();
             if self.connections.borrow().is_empty() && self.hops.is_empty() {
                 return;

@@ -521,14 +521,14 @@ const BUDGET_MAX: u32 = 1000;
 const BUDGET_RETRY: u32 = 10;
 
 impl Worker {
-    pub fn budget_earned(&self) {
+    pub fn add_to_retry_budget(&self) {
         self.budget.set((self.budget.get() + 1).min(BUDGET_MAX));
     }
 
     /// Takes one retry from the budget; returns false if there is not enough.
     /// The budget allows one retry per ten responses and starts at a hundred, so that a service that is down
     /// does not get twice the load. Refused connections and dead pooled connections are free.
-    pub fn budget_spent(&self) -> bool {
+    pub fn take_retry_from_budget(&self) -> bool {
         match self.budget.get().checked_sub(BUDGET_RETRY) {
             Some(left) => {
                 self.budget.set(left);

@@ -197,6 +197,9 @@ impl Api {
             // An older server would read it as a route for every host.
             state.require_level(LEVEL_3, "tls = \"on-demand\"")?;
         }
+        if resolved.spec.routes.iter().any(|route| route.options.reuse_connections.is_some()) {
+            state.require_level(nodectl_model::cluster::features::LEVEL_4, "reuse_connections = false")?;
+        }
         if !request.stored_files.is_empty() && resolved.spec.file_mounts().next().is_some() {
             let digest =
                 Digest::new(&request.stored_files).map_err(|error| Fault::Invalid(error.to_string()))?;

@@ -45,6 +45,7 @@ pub(super) const ROUTE_KEYS: Keys = Keys {
         "connect_timeout",
         "idle_timeout",
         "retries",
+        "reuse_connections",
         "sticky",
         "compress",
         "max_body",

@@ -33,6 +33,8 @@ pub(super) fn read(section: &Section<'_>, options: &mut RouteOptions) {
     options.idle_timeout_ms = timeout("idle_timeout");
     options.retries =
         section.get("retries").and_then(|field| field.integer(0..=MAX_RETRIES, 2)?.try_into().ok());
+    options.reuse_connections =
+        section.get("reuse_connections").and_then(|field| field.boolean()).filter(|is_on| !is_on);
     options.sticky = flag(section, "sticky");
     options.compress = flag(section, "compress");
     options.max_body_bytes =

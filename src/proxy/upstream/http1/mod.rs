@@ -8,8 +8,10 @@
 //! slow client holds up the response.
 
 mod decoder;
+pub mod fuzz;
 mod request;
 mod response;
+mod reuse;
 mod socket;
 
 use super::exchange::{UpstreamRequest, in_time};
@@ -17,10 +19,13 @@ use crate::http::body::{Cut, Upload};
 use bytes::{Bytes, BytesMut};
 use decoder::Decoder;
 use futures_util::future::{self, Either, FutureExt, LocalBoxFuture};
+use http::header::CONTENT_LENGTH;
 use http::response::Parts;
+use http::{Method, StatusCode};
 use http_body::{Frame, SizeHint};
 use request::UploadError;
 use response::HeadParser;
+use reuse::{Leftovers, Screening};
 use socket::Socket;
 use std::future::poll_fn;
 use std::io;
@@ -37,6 +42,8 @@ const MIN_READ_BYTES: usize = 8 * 1024;
 const MAX_READ_BYTES: usize = 256 * 1024;
 /// After a complete response, the rest of its request is sent until it stalls for this long.
 const UPLOAD_STALL: Duration = Duration::from_secs(60);
+/// An error page follows its head at once. The limit only bounds the delay if its end cannot be seen.
+const ERROR_PAGE_WAIT: Duration = Duration::from_millis(250);
 
 /// The reason that an exchange with an app failed.
 #[derive(Debug, thiserror::Error)]
@@ -49,6 +56,10 @@ pub enum Error {
     NotHttp1,
     #[error("invalid response: {0}")]
     Invalid(&'static str),
+    #[error(
+        "the app seems to have left the body of an earlier request unread (set reuse_connections = false on its route)"
+    )]
+    Leftovers,
     #[error("could not read the request body")]
     Upload(#[source] Box<Cut>),
 }
@@ -66,6 +77,7 @@ pub struct Connection {
     is_kept_alive: bool,
     /// Nothing in the current exchange rules out another request.
     is_reusable: bool,
+    leftovers: Leftovers,
     late_upload: Option<LateUpload>,
 }
 
@@ -87,6 +99,7 @@ impl Connection {
             decoder: Decoder::Done,
             is_kept_alive: false,
             is_reusable: false,
+            leftovers: Leftovers::None,
             late_upload: None,
         })
     }
@@ -94,6 +107,11 @@ impl Connection {
     /// Whether an idle connection is still usable: the app has neither closed it nor sent anything.
     pub fn is_open(&self) -> bool {
         self.socket.is_silent()
+    }
+
+    /// Whether the app may still send a body for its last response, which would spoil the next one.
+    pub fn may_receive_late_body(&self) -> bool {
+        self.leftovers == Leftovers::ResponseBody
     }
 
     /// Sends a request, and returns the head of its final response.
@@ -123,7 +141,6 @@ impl Connection {
     ) -> Result<Parts, Error> {
         let head = std::mem::take(&mut self.output);
         let writing = request::write_with_body(self.socket.clone(), head, request).boxed_local();
-        self.is_reusable = true;
 
         let (parts, unfinished) = match future::select(writing, pin!(self.read_head(request))).await {
             Either::Left((Ok(()), reading)) => (reading.await?, None),
@@ -132,23 +149,56 @@ impl Connection {
             Either::Right((parts, writing)) => (parts?, Some(writing)),
         };
 
-        // An app that left a body unread may close the connection without announcing it, as gunicorn does.
-        self.is_reusable &= parts.status.as_u16() < 400;
+        self.is_reusable = unfinished.is_none()
+            && reuse::is_probably_read(&request.method, upload.bytes_read(), parts.status);
+        self.leftovers = Leftovers::RequestBody;
         self.late_upload = unfinished.map(|writing| LateUpload::spawn(writing, Rc::clone(upload)));
         Ok(parts)
     }
 
     async fn read_head(&mut self, request: &UpstreamRequest) -> Result<Parts, Error> {
         let mut parser = HeadParser::default();
-        loop {
+        let parts = loop {
             if poll_fn(|cx| self.poll_read(cx)).await? == 0 {
                 return Err(Error::Closed);
             }
             if let Some(head) = parser.parse(&mut self.input, &request.method)? {
                 (self.decoder, self.is_kept_alive) = (head.decoder, head.is_kept_alive);
-                return Ok(head.parts);
+                break head.parts;
             }
+        };
+
+        let status = parts.status;
+        if self.leftovers == Leftovers::RequestBody
+            && status >= StatusCode::BAD_REQUEST
+            && Box::pin(self.is_response_to_leftovers(request, status)).await
+        {
+            return Err(Error::Leftovers);
         }
+
+        let omits_body = self.is_end_stream()
+            && (request.method == Method::HEAD
+                || parts.headers.get(CONTENT_LENGTH).is_some_and(|it| it != "0"));
+        self.leftovers = if omits_body { Leftovers::ResponseBody } else { Leftovers::None };
+        self.is_kept_alive &= !request.settings.forbids_reuse;
+        Ok(parts)
+    }
+
+    async fn is_response_to_leftovers(&mut self, request: &UpstreamRequest, status: StatusCode) -> bool {
+        let screening = reuse::screen(status, self.is_kept_alive, request.is_repeatable());
+        if screening != Screening::InspectPage {
+            return screening == Screening::Discard;
+        }
+
+        // The page stays in the buffer, from which it is forwarded if it is harmless.
+        let page_bytes = self.decoder.bytes_left().unwrap_or(u64::MAX).min(MIN_READ_BYTES as u64);
+        let read_page = async {
+            while (self.input.len() as u64) < page_bytes {
+                let Ok(1..) = poll_fn(|cx| self.poll_read(cx)).await else { break };
+            }
+        };
+        let _ = tokio::time::timeout(ERROR_PAGE_WAIT, read_page).await;
+        reuse::quotes_request_line(&self.input)
     }
 
     /// Returns the next frame of the response body.
@@ -181,10 +231,8 @@ impl Connection {
         if !self.is_end_stream() || !self.is_kept_alive {
             return None;
         }
-        if let Some(late) = self.late_upload.take()
-            && !late.finish()
-        {
-            return None;
+        if let Some(late) = self.late_upload.take() {
+            late.finish_in_background();
         }
 
         // An idle connection keeps only small buffers.
@@ -210,7 +258,6 @@ impl Connection {
         let Poll::Ready(result) = Pin::new(&mut late.task).poll(cx) else { return Ok(()) };
 
         self.late_upload = None;
-        self.is_reusable &= matches!(result, Ok(Ok(())));
         match result {
             Ok(Err(UploadError::Body(cut))) => Err(Error::Upload(Box::new(cut))),
             _ => Ok(()),
@@ -247,14 +294,10 @@ impl LateUpload {
         Self { task: AbortOnDropHandle::new(task), upload }
     }
 
-    /// Returns whether the whole body has been sent. If it is still being sent, that goes on in the background.
-    fn finish(self) -> bool {
-        let Self { mut task, upload } = self;
-        if let Some(result) = (&mut task).now_or_never() {
-            return matches!(result, Ok(Ok(())));
+    fn finish_in_background(self) {
+        let Self { task, upload } = self;
+        if !task.is_finished() {
+            tokio::task::spawn_local(async move { in_time(pin!(task), UPLOAD_STALL, Some(&upload)).await });
         }
-
-        tokio::task::spawn_local(async move { in_time(pin!(task), UPLOAD_STALL, Some(&upload)).await });
-        false
     }
 }

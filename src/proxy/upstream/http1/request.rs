@@ -54,6 +54,9 @@ pub fn encode_head(request: &UpstreamRequest, output: &mut Vec<u8>) {
         }
     }
 
+    if request.settings.forbids_reuse && !request.upgrade {
+        output.extend_from_slice(b"connection: close\r\n");
+    }
     match request.upload.as_ref().map(|upload| upload.length()) {
         // Writing to a vector cannot fail.
         Some(Some(length)) => drop(write!(output, "content-length: {length}\r\n")),

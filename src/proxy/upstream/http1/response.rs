@@ -5,7 +5,7 @@ use super::Error;
 use super::decoder::Decoder;
 use crate::http::connection::{MAX_HEADER_FIELDS, USUAL_HEADER_FIELDS};
 use bytes::{Buf, Bytes, BytesMut};
-use http::header::{CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING};
+use http::header::{CONNECTION, CONTENT_LENGTH, InvalidHeaderValue, TRANSFER_ENCODING};
 use http::response::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use httparse::{Header, ParserConfig, Status};
@@ -81,7 +81,11 @@ fn parse_head(input: &[u8], method: &Method) -> Result<Option<(usize, Head)>, Er
     let mut usual = [MaybeUninit::uninit(); USUAL_HEADER_FIELDS];
     let mut many;
     let mut response = httparse::Response::new(&mut []);
-    let config = ParserConfig::default();
+    // A proxy must repair both forms in a response, or refuse it (RFC 9112 §5.1 and §5.2).
+    let mut config = ParserConfig::default();
+    config
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true);
     let mut parsed = config.parse_response_with_uninit_headers(&mut response, input, &mut usual);
     if parsed == Err(httparse::Error::TooManyHeaders) {
         many = vec![MaybeUninit::uninit(); MAX_HEADER_FIELDS];
@@ -123,11 +127,17 @@ fn header_map(head: &[u8], fields: &[Header<'_>], framing: &mut Framing) -> Resu
         if framing.note(&name, field.value) {
             let start = field.value.as_ptr().addr() - head.as_ptr().addr();
             let value = HeaderValue::from_maybe_shared(shared.slice(start..start + field.value.len()));
-            headers.append(name, value.map_err(|_| malformed())?);
+            headers.append(name, value.or_else(|_| unfold(field.value)).map_err(|_| malformed())?);
         }
     }
 
     Ok(headers)
+}
+
+/// Joins the lines of a folded value with spaces.
+fn unfold(value: &[u8]) -> Result<HeaderValue, InvalidHeaderValue> {
+    let lines = value.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).filter(|line| !line.is_empty());
+    HeaderValue::from_bytes(&Vec::from_iter(lines).join(&b' '))
 }
 
 /// The fields of a head that decide where its body and its connection end.
@@ -138,6 +148,8 @@ struct Framing {
     says_keep_alive: bool,
     /// Whether the last transfer coding is `chunked`, if there is any.
     is_chunked: Option<bool>,
+    /// The proxy offers apps no other coding, and a client would take the encoded bytes for the content.
+    has_unsupported_coding: bool,
     length: Option<u64>,
     has_repeated_length: bool,
     has_invalid_length: bool,
@@ -146,7 +158,7 @@ struct Framing {
 impl Framing {
     /// Notes one field, and returns whether later steps need it.
     fn note(&mut self, name: &HeaderName, value: &[u8]) -> bool {
-        let mut items = value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
+        let items = value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
         if name == CONTENT_LENGTH {
             for length in items.map(parse_length) {
                 self.has_repeated_length |= self.length.is_some();
@@ -155,7 +167,12 @@ impl Framing {
                 self.length = length;
             }
         } else if name == TRANSFER_ENCODING {
-            self.is_chunked = items.next_back().map(|coding| coding.eq_ignore_ascii_case(b"chunked"));
+            for coding in items {
+                let is_chunked = coding.eq_ignore_ascii_case(b"chunked");
+                let is_identity = coding.eq_ignore_ascii_case(b"identity") && self.is_chunked != Some(true);
+                self.has_unsupported_coding |= !is_chunked && !is_identity;
+                self.is_chunked = Some(is_chunked);
+            }
             return false;
         } else if name == CONNECTION {
             let mut names_fields = false;
@@ -185,6 +202,9 @@ impl Framing {
 
         match (self.is_chunked, self.length) {
             (Some(_), _) if self.is_http_1_0 => Err(Error::Invalid("Transfer-Encoding in HTTP/1.0")),
+            _ if self.has_unsupported_coding => Err(Error::Invalid(
+                "its Transfer-Encoding is not just chunked (declare compression with Content-Encoding)",
+            )),
             (Some(true), _) => Ok(Decoder::ChunkSize),
             (None, _) if self.has_invalid_length => Err(Error::Invalid("invalid Content-Length")),
             (None, Some(0)) => Ok(Decoder::Done),
@@ -234,11 +254,11 @@ mod tests {
             ("1.0 200 OK\r\nContent-Length: 5", Some((Length(5), false))),
             ("1.0 200 OK\r\nContent-Length: 5\r\nConnection: Keep-Alive", Some((Length(5), true))),
             ("1.1 200 OK\r\nEmpty:", Some((UntilClose, false))),
-            ("1.1 200 OK\r\nTransfer-Encoding: gzip, Chunked", Some((ChunkSize, true))),
-            (
-                "1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTransfer-Encoding: gzip",
-                Some((UntilClose, false)),
-            ),
+            ("1.1 200 OK\r\nTransfer-Encoding: Chunked", Some((ChunkSize, true))),
+            ("1.1 200 OK\r\nTransfer-Encoding :\r\n chunked", Some((ChunkSize, true))),
+            ("1.1 200 OK\r\nTransfer-Encoding: identity", Some((UntilClose, false))),
+            ("1.1 200 OK\r\nTransfer-Encoding: gzip, chunked", None),
+            ("1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTransfer-Encoding: gzip", None),
             ("1.1 200 OK\r\nTransfer-Encoding: chunked\r\nContent-Length: 5", Some((ChunkSize, false))),
             ("1.1 204 No Content\r\nContent-Length: 5", Some((Done, true))),
             ("1.1 304 Not Modified\r\nTransfer-Encoding: chunked", Some((Done, true))),
@@ -251,7 +271,6 @@ mod tests {
             ("1.1 200 OK\r\nContent-Length:", None),
             ("1.1 200 OK\r\nContent-Length: 18446744073709551615", None),
             ("1.1 200 OK\r\nA b: c", None),
-            ("1.1 200 OK\r\nA: b\r\n c", None),
             ("1.1 099 No", None),
             ("2 200 OK", None),
         ] {
@@ -270,6 +289,13 @@ mod tests {
             let head = parse(method, &format!("HTTP/1.1 200 OK\r\n{fields}\r\n\r\n")).unwrap();
             assert_eq!(Vec::from_iter(head.parts.headers.get_all(CONTENT_LENGTH)), expected, "{fields}");
         }
+    }
+
+    #[test]
+    fn space_before_a_colon_and_folded_lines_are_repaired() {
+        let head = parse(Method::GET, "HTTP/1.1 200 OK\r\nA \t: b\r\nC: d; \r\n\t e\r\n f\r\n\r\n").unwrap();
+        assert_eq!(head.parts.headers["a"], "b");
+        assert_eq!(head.parts.headers["c"], "d; e f");
     }
 
     #[test]
