@@ -19,6 +19,7 @@ use environment::{environment, hosts, secret_files};
 pub use pause::VolumePause;
 #[doc(hidden)]
 pub use peers::Peers;
+pub(crate) use scratch::Dump;
 #[doc(hidden)]
 pub use scratch::ScratchOutcome;
 pub use uptests::OnFailure;

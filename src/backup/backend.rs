@@ -6,8 +6,9 @@
 
 use crate::error::{Error, Result};
 use crate::lock::Lock;
-use crate::repository::Repository;
+use crate::repository::{Repository, Stored};
 use bytes::Bytes;
+use rustic_core::repofile::IndexFile;
 use rustic_core::{BytesList, ErrorKind, FileType, Id, ReadBackend, RusticError, RusticResult, WriteBackend};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Mutex, MutexGuard};
@@ -30,8 +31,14 @@ pub(crate) struct Backend {
 struct State {
     failure: Option<Error>,
     drafts: BTreeMap<Id, Bytes>,
-    /// Damaged files, which are left out of listings.
+    /// Files that are damaged or cannot be read, which are left out of listings.
     hidden: BTreeSet<Id>,
+    /// Packs that are left out of the index files, so that nothing builds on them.
+    excluded: BTreeSet<Id>,
+    /// Snapshots that are listed even if the store's listing lacks them.
+    kept_snapshots: Vec<Id>,
+    /// The packs in index files that the store refused to delete. They would count as lost.
+    kept_packs: BTreeSet<Id>,
     /// The packs that were written after the last index file.
     unindexed: Vec<Id>,
     tree_packs: VecDeque<(Id, Bytes)>,
@@ -68,6 +75,15 @@ impl Backend {
         self.state().hidden.insert(id);
     }
 
+    /// Replaces the set of packs that rustic_core does not find in the index, and returns the earlier one.
+    pub fn exclude(&self, packs: BTreeSet<Id>) -> BTreeSet<Id> {
+        std::mem::replace(&mut self.state().excluded, packs)
+    }
+
+    pub fn keep_snapshots(&self, ids: Vec<Id>) {
+        self.state().kept_snapshots = ids;
+    }
+
     /// Prefers the store's failure to rustic_core's account of it. Its other errors are about damaged data.
     pub fn explain(&self, error: &RusticError) -> Error {
         self.failure().unwrap_or_else(|| {
@@ -82,6 +98,10 @@ impl Backend {
         let mut files = self.remember(self.repository.files(kind))?;
         let state = self.state();
         files.retain(|(id, _)| !state.hidden.contains(id));
+        if kind == FileType::Snapshot {
+            let listed: BTreeSet<Id> = files.iter().map(|(id, _)| *id).collect();
+            files.extend(state.kept_snapshots.iter().filter(|id| !listed.contains(id)).map(|id| (*id, 0)));
+        }
         Ok(files)
     }
 
@@ -98,9 +118,19 @@ impl Backend {
         Ok(())
     }
 
-    pub fn delete(&self, kind: FileType, id: &Id) -> Result<()> {
+    /// Returns false if the file stays, because the store protects it or an index file that lists it.
+    pub fn delete(&self, kind: FileType, id: &Id) -> Result<bool> {
         self.prepare_change()?;
-        self.remember(self.repository.store.delete(&self.repository.file(kind, id)))
+        if self.state().kept_packs.contains(id) {
+            return Ok(false);
+        }
+
+        let is_deleted = self.remember(self.repository.store.try_delete(&self.repository.file(kind, id)))?;
+        if !is_deleted && kind == FileType::Index {
+            let index = self.remember(self.repository.read_json::<IndexFile>(kind, id))?;
+            self.state().kept_packs.extend(index.iter().flat_map(|index| &index.packs).map(|pack| *pack.id));
+        }
+        Ok(is_deleted)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -146,14 +176,29 @@ impl Backend {
     /// A missing or short file is damage to some snapshots, and no failure of the store.
     fn read(&self, kind: FileType, id: &Id, range: Option<std::ops::Range<u64>>) -> Result<Bytes> {
         let path = self.repository.file(kind, id);
-        match self.repository.store.get(&path, range) {
+        let content = match range {
+            Some(_) => self.repository.store.get(&path, range),
+            None => self.repository.read_file(kind, id).map(Stored::content),
+        };
+        match content {
             Ok(content) => content.ok_or_else(|| self.repository.corrupt(format!("{path} is missing"))),
             Err(error @ Error::Corrupt { .. }) => Err(error),
             Err(error) => self.remember(Err(error)),
         }
     }
 
-    fn tree_pack(&self, id: &Id) -> Result<Bytes> {
+    fn read_index(&self, id: &Id) -> Result<Bytes> {
+        let (content, key) = (self.read(FileType::Index, id, None)?, &self.repository.key);
+        if self.state().excluded.is_empty() {
+            return Ok(content);
+        }
+
+        let Some(mut index) = key.decrypt_json::<IndexFile>(&content) else { return Ok(content) };
+        index.packs.retain(|pack| !self.state().excluded.contains(&*pack.id));
+        Ok(key.encrypt_json(&index).into())
+    }
+
+    pub fn tree_pack(&self, id: &Id) -> Result<Bytes> {
         if let Some((_, pack)) = self.state().tree_packs.iter().find(|(cached, _)| cached == id) {
             return Ok(pack.clone());
         }
@@ -183,6 +228,9 @@ impl ReadBackend for Backend {
     fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
         if kind == FileType::Config {
             return Ok(self.repository.sealed_config());
+        }
+        if kind == FileType::Index {
+            return self.read_index(id).map_err(to_rustic);
         }
         let draft = self.state().drafts.get(id).cloned();
         draft.map_or_else(|| self.read(kind, id, None), Ok).map_err(to_rustic)
@@ -226,7 +274,7 @@ impl WriteBackend for Backend {
     }
 
     fn remove(&self, kind: FileType, id: &Id, _: bool) -> RusticResult<()> {
-        self.delete(kind, id).map_err(to_rustic)
+        self.delete(kind, id).map(drop).map_err(to_rustic)
     }
 }
 

@@ -25,6 +25,11 @@ pub enum Error {
     Unreachable { store: String, cause: String },
     #[error("the backup store {store} is full ({cause}): free some space, or keep fewer backups")]
     Full { store: String, cause: String },
+    /// A file exists, so it is not damage, but the store does not hand it out.
+    #[error("a file in the backup store {store} cannot be read now: {cause}")]
+    Unavailable { store: String, cause: String },
+    #[error("the backup store {store} protects a file from being changed ({cause})")]
+    Protected { store: String, cause: String },
     #[error("the backups in {repository} are corrupt: {cause}")]
     Corrupt { repository: String, cause: String },
     #[error("the backups in {repository} are locked by {holder}: try again when it has finished")]

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!  capture ─▶ archive ─▶ rustic_core ─▶ backend ─▶ store: directory or S3
-//!  restore, check, prune ─────┘          lock ───────┘
+//!  check, repair, prune ──────┘          lock ───────┤
+//!  restore ─▶ blobs ─────────────────────────────────┘
 //! ```
 //!
 //! Every call blocks. rustic_core chunks, packs and prunes. This crate reads and writes the volume's files
@@ -13,14 +14,18 @@
 
 mod archive;
 mod backend;
+mod blobs;
 mod capture;
 mod check;
 mod error;
 mod key;
 mod lock;
+mod pack;
+mod parallel;
 pub mod postgres;
 pub mod priority;
 mod prune;
+mod repair;
 mod repository;
 mod restore;
 #[cfg(test)]
@@ -40,4 +45,4 @@ pub use prune::{Pruned, Retention};
 pub use repository::Repository;
 pub use restore::DUMP_FILE;
 pub use snapshot::{Consistency, Snapshot};
-pub use store::{S3Settings, Store};
+pub use store::{Progress, S3Settings, Store};

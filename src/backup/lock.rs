@@ -2,7 +2,8 @@
 //!
 //! A holder replaces its file every few seconds. A lock of nodectl whose file stays for [`SILENCE_MAX`] is
 //! therefore dead, whatever the machines' clocks say. A holder that was only slow finds its file removed
-//! before its next change, and fails.
+//! before its next change, and fails. A bucket that refuses deletions keeps the files of released locks, which
+//! then look like those of dead holders.
 
 use crate::error::{Error, Result};
 use crate::key::hash;
@@ -174,7 +175,8 @@ impl Held {
 
         let new = self.write()?;
         let found = self.repository.store.get(&old, None).inspect_err(|_| self.remove(&new.0))?;
-        if found.is_none() {
+        let is_overdue = written.elapsed() > SILENCE_MAX && !self.repository.store.undeletable().is_empty();
+        if found.is_none() || is_overdue {
             *file = None;
             self.remove(&new.0);
             return Err(lost());
@@ -194,13 +196,20 @@ impl Held {
         let Repository { store, key, path } = &self.repository;
         let own = LockFile::new(self.mode);
         'listing: loop {
+            // All at once, so that the waits for several dead holders overlap.
+            let mut listed = Vec::new();
             for (name, _) in store.list(&format!("{path}/locks"))? {
+                let is_new = !first_seen.contains_key(&name);
+                let seen = *first_seen.entry(name.clone()).or_insert_with(Instant::now);
+                listed.push((name, is_new, seen.elapsed()));
+            }
+
+            for (name, is_new, unchanged_for) in listed {
                 let path = format!("{path}/locks/{name}");
-                if Some(path.as_str()) == own_path || name.parse::<rustic_core::Id>().is_err() {
+                let is_void = store.undeletable().contains(&path) || name.parse::<rustic_core::Id>().is_err();
+                if Some(path.as_str()) == own_path || is_void {
                     continue;
                 }
-                let is_new = !first_seen.contains_key(&name);
-                let unchanged_for = first_seen.entry(name).or_insert_with(Instant::now).elapsed();
 
                 let other = match store.get(&path, None)? {
                     Some(content) => key.decrypt_json::<LockFile>(&content),

@@ -1,10 +1,12 @@
 //! Retention, and the removal of data that no snapshot uses.
+//!
+//! Data is deleted only after every remaining snapshot was read and found whole without it.
 
-use crate::check;
 use crate::error::{Error, Result};
 use crate::lock::{Mode, PATIENCE};
+use crate::repair::{Survey, rebuild_index};
 use crate::repository::{Repository, Session};
-use crate::snapshot::{Consistency, Snapshot};
+use crate::snapshot::{Consistency, Snapshot, SnapshotFiles};
 use crate::store::TEMPORARY;
 use rustic_core::jiff::{Span, Zoned};
 use rustic_core::repofile::SnapshotFile;
@@ -28,8 +30,10 @@ pub struct Retention {
 
 #[derive(Debug, Default)]
 pub struct Pruned {
-    /// Oldest first.
+    /// Oldest first. Those whose files are damaged have `damage` set.
     pub remaining: Vec<Snapshot>,
+    /// The ids of those among them that the store refused to delete.
+    pub protected: Vec<String>,
     pub freed_bytes: u64,
     /// The reason that the data of the removed snapshots is still there.
     pub warning: Option<String>,
@@ -45,30 +49,47 @@ impl Repository {
             return Ok(Pruned::default());
         }
         let session = self.lock(Mode::Exclusive, PATIENCE)?;
-        let files = self.snapshot_files()?;
+        let SnapshotFiles { mut readable, mut damaged } = self.snapshot_files()?;
+        let stored: BTreeSet<Id> = readable.iter().map(|file| *file.id).chain(damaged.clone()).collect();
+        if self.files(FileType::Snapshot)?.iter().any(|(id, _)| !stored.contains(id)) {
+            let cause = "two of its listings differ, so nothing was deleted".into();
+            return Err(Error::Unreachable { store: self.store.url().into(), cause });
+        }
 
         let mut unwanted: BTreeSet<Id> = forget.iter().filter_map(|id| id.parse().ok()).collect();
-        let mut remaining = files.readable;
-        let stored: Vec<Id> = remaining.iter().map(|file| *file.id).chain(files.damaged.clone()).collect();
-        remaining.retain(|file| !unwanted.contains(&file.id));
-        unwanted.extend(keep.map(|keep| keep.expired(&remaining)).transpose()?.unwrap_or_default());
-        remaining.retain(|file| !unwanted.contains(&file.id));
-        for id in stored.iter().filter(|id| unwanted.contains(id)) {
-            session.0.delete(FileType::Snapshot, id)?;
-        }
+        let wanted: Vec<_> = readable.iter().filter(|file| !unwanted.contains(&file.id)).cloned().collect();
+        unwanted.extend(keep.map(|keep| keep.expired(&wanted)).transpose()?.unwrap_or_default());
 
-        // Nothing can be restored from a damaged snapshot file, so it keeps no data.
-        files.damaged.iter().for_each(|id| session.0.hide(*id));
-        let remaining = remaining.iter().map(Snapshot::of).collect();
-        match self.remove_unused_data(&session) {
-            Ok(freed_bytes) => Ok(Pruned { remaining, freed_bytes, warning: None }),
-            Err(error @ Error::Corrupt { .. }) => {
-                let warning =
-                    Some(format!("unused data stays until the damaged backups are removed: {error}"));
-                Ok(Pruned { remaining, freed_bytes: 0, warning })
+        let mut pruned = Pruned::default();
+        for id in stored.intersection(&unwanted) {
+            if session.0.delete(FileType::Snapshot, id)? {
+                readable.retain(|file| *file.id != *id);
+                damaged.retain(|other| other != id);
+            } else {
+                pruned.protected.push(id.to_hex().to_string());
             }
-            Err(error) => Err(error),
         }
+        pruned.remaining =
+            damaged.iter().map(Snapshot::unreadable).chain(readable.iter().map(Snapshot::of)).collect();
+
+        // A snapshot that cannot be read now may be readable later, and may use any of the data.
+        session.0.keep_snapshots(readable.iter().map(|file| *file.id).collect());
+        let freed = match damaged.first() {
+            Some(id) => Err(self.corrupt(format!("the file of backup {id} is damaged"))),
+            None => self.remove_unused_data(&session),
+        };
+        match freed {
+            Ok(freed_bytes) => pruned.freed_bytes = freed_bytes,
+            Err(error @ Error::Corrupt { .. }) => {
+                pruned.warning =
+                    Some(format!("unused data stays until the damaged backups are removed: {error}"));
+            }
+            Err(error @ Error::Unavailable { .. }) => {
+                pruned.warning = Some(format!("unused data stays: {error}"))
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(pruned)
     }
 
     fn remove_unused_data(&self, session: &Session) -> Result<u64> {
@@ -78,18 +99,17 @@ impl Repository {
             self.store.delete(&format!("{packs}/{}/{name}", name.get(..2).unwrap_or_default()))?;
         }
 
-        // Otherwise the packs of a lost index file would be taken for garbage.
-        let survey = check::Survey::take(session)?;
-        if !survey.is_sound() {
-            survey.repair(session)?;
-        }
-
         let mut options = PruneOptions::default();
         // The exclusive lock makes rustic's two-phase deletion needless, and stock restic does not know it.
         options.instant_delete = true;
         options.max_unused = LimitOption::Percentage(10);
-        options.max_repack = LimitOption::Percentage(25);
-        options.fast_repack = true;
+        // In a store that refuses deletions, repacking only adds copies.
+        options.max_repack =
+            LimitOption::Percentage(if self.store.undeletable().is_empty() { 25 } else { 0 });
+        // Otherwise blobs are copied without being decrypted, and a garbled read replaces the intact original.
+        options.fast_repack = false;
+
+        remove_unreadable_packs(session, &options)?;
         let repository = session.open()?;
         let plan = session.run(repository.prune_plan(&options))?;
         session.run(repository.prune(&options, plan))?;
@@ -97,6 +117,26 @@ impl Repository {
         let total = |files: &[(String, u64)]| files.iter().map(|(_, size)| size).sum::<u64>();
         Ok(total(&before).saturating_sub(total(&self.store.list(&packs)?)))
     }
+}
+
+/// Deletes the packs that are damaged or withheld, and fails unless the other packs have all that the snapshots
+/// use. rustic_core would keep either of two copies of a blob.
+fn remove_unreadable_packs(session: &Session, options: &PruneOptions) -> Result<()> {
+    let mut survey = Survey::take(session)?;
+    survey.find_withheld(session)?;
+    // Otherwise the packs of a lost index file would be taken for garbage.
+    let mut unreadable = if survey.is_sound() { BTreeSet::new() } else { survey.repair(session)? };
+    unreadable.extend(survey.withheld_packs());
+    survey.restrict(session);
+    if unreadable.is_empty() {
+        return Ok(());
+    }
+
+    let plan = session.run(session.open()?.prune_plan(options));
+    plan.map_err(|error| survey.refusal().cloned().unwrap_or(error))?;
+    unreadable.iter().for_each(|id| session.0.hide(*id));
+    rebuild_index(session)?;
+    unreadable.iter().try_for_each(|id| session.0.delete(FileType::Pack, id).map(drop))
 }
 
 impl Retention {

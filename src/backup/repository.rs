@@ -17,6 +17,24 @@ const TREE_PACK_BYTES: u32 = 1 << 20;
 const CHUNK_BYTES_MIN: usize = 256 << 10;
 const CHUNK_BYTES_MAX: usize = 2 << 20;
 const ZSTD_LEVEL: i32 = 3;
+/// A file counts as damaged after this many reads with the wrong content.
+const READS_MAX: usize = 3;
+
+/// The result of reading a file that is named for its hash.
+pub(crate) enum Stored {
+    Intact(bytes::Bytes),
+    Damaged(bytes::Bytes),
+    Missing,
+}
+
+impl Stored {
+    pub fn content(self) -> Option<bytes::Bytes> {
+        match self {
+            Self::Intact(content) | Self::Damaged(content) => Some(content),
+            Self::Missing => None,
+        }
+    }
+}
 
 /// A repository, which need not exist yet. Cheap to clone.
 #[derive(Clone)]
@@ -58,14 +76,27 @@ impl Repository {
         Ok(files.into_iter().filter_map(parse).collect())
     }
 
+    /// Reads a file that is named for its hash, and repeats a read that does not match.
+    pub(crate) fn read_file(&self, kind: FileType, id: &Id) -> Result<Stored> {
+        let mut stored = Stored::Missing;
+        for _ in 0..READS_MAX {
+            match self.store.get(&self.file(kind, id), None)? {
+                None => return Ok(Stored::Missing),
+                Some(content) if hash(&content) == *id => return Ok(Stored::Intact(content)),
+                Some(content) => stored = Stored::Damaged(content),
+            }
+        }
+        Ok(stored)
+    }
+
     /// Reads an index or snapshot file; `None` if it is absent or damaged.
     pub(crate) fn read_json<T: serde::de::DeserializeOwned>(
         &self,
         kind: FileType,
         id: &Id,
     ) -> Result<Option<T>> {
-        let content = self.store.get(&self.file(kind, id), None)?;
-        Ok(content.filter(|content| hash(content) == *id).and_then(|content| self.key.decrypt_json(&content)))
+        let Stored::Intact(content) = self.read_file(kind, id)? else { return Ok(None) };
+        Ok(self.key.decrypt_json(&content))
     }
 
     /// Whether the repository exists. Fails if the key does not open it.
@@ -94,18 +125,20 @@ impl Repository {
         let (existed, has_config) = (self.exists()?, self.config()? == Some(true));
 
         // Stock restic needs the key file, and gives up at a damaged one.
-        let mut has_key_file = false;
+        let (mut has_key_file, mut damaged) = (false, Vec::new());
         for (id, _) in self.files(FileType::Key)? {
-            let path = self.file(FileType::Key, &id);
-            match self.store.get(&path, None)? {
-                Some(content) if hash(&content) == id => has_key_file = true,
-                _ => self.store.delete(&path)?,
+            match self.read_file(FileType::Key, &id) {
+                Ok(Stored::Intact(_)) | Err(Error::Unavailable { .. }) => has_key_file = true,
+                Ok(_) => damaged.push(id),
+                Err(error) => return Err(error),
             }
         }
         if !has_key_file {
             let file = self.key.parts().1;
             self.store.put(&self.file(FileType::Key, &hash(file)), &[file.to_vec().into()])?;
+            damaged.retain(|id| *id != hash(file));
         }
+        damaged.iter().try_for_each(|id| self.store.delete(&self.file(FileType::Key, id)))?;
 
         if !has_config {
             self.store.put(&self.file(FileType::Config, &Id::default()), &[self.sealed_config()])?;

@@ -1,31 +1,34 @@
 //! Writes a snapshot into an empty directory.
 //!
-//! The snapshot is not trusted: each name is created anew through the descriptor of its directory, so nothing
-//! is written outside the target. One thread creates the files while others fetch their content.
+//! The snapshot is not trusted: each name is reached through the descriptor of its directory, and no link is
+//! followed, so nothing is written outside the target. The walk creates the directories and queues the files'
+//! content, which is then fetched in the order of the packs.
 
 use crate::archive::SPECIAL_BITS;
-use crate::check::{Indexed, Survey};
+use crate::blobs::Blobs;
 use crate::error::{Error, Result};
 use crate::key::hash;
-use crate::repository::{Repository, Session};
+use crate::parallel::try_map;
+use crate::repository::Repository;
 use crate::snapshot::{DATA, DUMP, Snapshot};
-use crate::walk::{DEPTH_MAX, is_kept_attribute, open_at};
-use rustic_core::repofile::{BlobType, Metadata, Node, NodeType};
-use rustic_core::{DataId, TreeId};
+use crate::walk::{DEPTH_MAX, attribute_name, open_at};
+use rustic_core::repofile::{Metadata, Node, NodeType};
+use rustic_core::{DataId, Id, TreeId};
 use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags};
+use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, mpsc};
+use std::sync::Arc;
 
 /// The name under which a restore puts the output of the dump command into the volume.
 pub const DUMP_FILE: &str = "nodectl-backup.dump";
-/// Requests in flight, to hide the store's latency.
-const FETCHERS: usize = 8;
+/// Bounds the memory, at about 500 bytes each.
+const QUEUED_MAX: usize = 65_536;
 /// Blocks of zeros become holes.
 const BLOCK_BYTES: usize = 4096;
 /// A restore stops before it fills the disk that other apps are writing to.
@@ -39,107 +42,98 @@ impl Repository {
     /// The snapshot is absent or damaged, or the store or the disk fails. The directory is then incomplete;
     /// after [`Error::Corrupt`] it has every undamaged file.
     pub fn restore(&self, snapshot: &str, target: &Path) -> Result<Snapshot> {
-        let snapshot = self.find_snapshot(snapshot)?;
-        let session = self.read();
-        let indexed = match Survey::take(&session)?.is_sound() {
-            true => session.run(session.open()?.to_indexed())?,
-            false => session.run(session.open()?.to_indexed_checked())?,
-        };
+        if has_entries(target) {
+            return Err(Error::file("restore into", target)(io::ErrorKind::DirectoryNotEmpty));
+        }
+        self.resume_restore(snapshot, target)
+    }
 
-        let root = open_empty(target).map_err(Error::file("restore into", target))?;
-        let shared = Shared {
-            session: &session,
-            indexed: &indexed,
-            failure: OnceLock::new(),
-            damage: OnceLock::new(),
-        };
-        // Each queued part holds its file open.
-        let (parts, queue) = mpsc::sync_channel(FETCHERS * 4);
-        let queue = Mutex::new(queue);
-        std::thread::scope(|scope| {
-            for _ in 0..FETCHERS {
-                scope.spawn(|| shared.fetch_all(&queue));
-            }
-            let mut creator = Creator { shared: &shared, root: &root, parts, linked: BTreeMap::new() };
-            shared.note(creator.create_root(snapshot.tree));
-        });
+    /// Like [`Repository::restore`], but the directory may hold an interrupted restore of the same snapshot. Its
+    /// content is checked, and only the rest is fetched.
+    ///
+    /// # Errors
+    /// As for [`Repository::restore`].
+    pub fn resume_restore(&self, snapshot: &str, target: &Path) -> Result<Snapshot> {
+        let file = self.find_snapshot(snapshot)?;
+        let (snapshot, session) = (Snapshot::of(&file), self.read());
+        self.store.counters().snapshot_bytes += snapshot.size_bytes;
+        let blobs = Blobs::load(&session)?;
 
-        shared.failure.into_inner().or(shared.damage.into_inner()).map_or(Ok(Snapshot::of(&snapshot)), Err)
+        let is_resumed = has_entries(target);
+        let root = open_root(target).map_err(Error::file("restore into", target))?;
+        let mut restore = Restore {
+            target: Target { repository: self, root: &root, is_resumed },
+            blobs: &blobs,
+            queue: Queue::default(),
+            linked: BTreeMap::new(),
+            damage: None,
+        };
+        restore.create_root(file.tree)?;
+        restore.damage.map_or(Ok(snapshot), Err)
     }
 }
 
-fn open_empty(path: &Path) -> io::Result<File> {
+fn has_entries(path: &Path) -> bool {
+    fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some())
+}
+
+fn open_root(path: &Path) -> io::Result<File> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-    match fs::read_dir(path)?.next() {
-        None => File::open(path),
-        Some(_) => Err(io::ErrorKind::DirectoryNotEmpty.into()),
+    let root = File::open(path)?;
+    remove_acls(&root)?;
+    Ok(root)
+}
+
+/// New files would inherit a default ACL. A directory gets its own after its entries.
+fn remove_acls(directory: &File) -> io::Result<()> {
+    for name in ["system.posix_acl_default", "system.posix_acl_access"] {
+        match rustix::fs::fremovexattr(directory, name) {
+            Err(Errno::NODATA | Errno::NOTSUP) => {}
+            removed => removed?,
+        }
     }
+    Ok(())
 }
 
-struct Shared<'a> {
-    session: &'a Session,
-    indexed: &'a Indexed,
-    /// Stops the restore.
-    failure: OnceLock<Error>,
-    damage: OnceLock<Error>,
+struct Restore<'a> {
+    target: Target<'a>,
+    blobs: &'a Blobs<'a>,
+    queue: Queue,
+    /// The first path of each file with several names, by its device, inode and content.
+    linked: BTreeMap<(u64, u64, Vec<DataId>), PathBuf>,
+    /// The first damage, which does not stop the restore.
+    damage: Option<Error>,
 }
 
-/// A file that is being filled. Its last user sets its metadata, because a write clears some of it.
-struct OpenFile {
-    file: File,
+/// The work that follows the walk, in this order.
+#[derive(Default)]
+struct Queue {
+    parts: Vec<(Id, Part)>,
+    /// Files without parts.
+    empty_files: Vec<Arc<NewFile>>,
+    /// Each file's first path, and another.
+    links: Vec<(PathBuf, PathBuf)>,
+    /// Those whose entries were all visited.
+    directories: Vec<(PathBuf, Metadata)>,
+}
+
+/// A file that is being filled. Its last part sets its metadata, because a write clears some of it.
+struct NewFile {
     path: PathBuf,
     metadata: Metadata,
 }
 
 struct Part {
-    file: Arc<OpenFile>,
-    blob: DataId,
+    file: Arc<NewFile>,
     offset: u64,
+    length: u32,
+    /// An interrupted restore left other bytes there, so zeros must be written too.
+    is_dirty: bool,
 }
 
-impl Shared<'_> {
-    fn note(&self, result: Result<()>) {
-        match result {
-            Ok(()) => {}
-            Err(error @ Error::Corrupt { .. }) => drop(self.damage.set(error)),
-            Err(error) => drop(self.failure.set(error)),
-        }
-    }
-
-    fn damaged(&self, path: &Path) -> Error {
-        let damage = || self.session.repository().corrupt(format!("data of {path:?} is missing or damaged"));
-        self.session.0.failure().unwrap_or_else(damage)
-    }
-
-    fn fetch_all(&self, queue: &Mutex<mpsc::Receiver<Part>>) {
-        let next = || queue.lock().expect("no panic while it is held").recv().ok();
-        while let Some(part) = next() {
-            if self.failure.get().is_none() {
-                self.note(self.fetch(&part).and_then(|()| release(part.file)));
-            }
-        }
-    }
-
-    fn fetch(&self, part: &Part) -> Result<()> {
-        let OpenFile { file, path, .. } = &*part.file;
-        let content = self.indexed.cat_blob(BlobType::Data, &part.blob.to_hex()).ok();
-        let content =
-            content.filter(|content| hash(content) == *part.blob).ok_or_else(|| self.damaged(path))?;
-        write_sparse(file, &content, part.offset).map_err(Error::file("restore", path))
-    }
-}
-
-struct Creator<'a> {
-    shared: &'a Shared<'a>,
-    root: &'a File,
-    parts: mpsc::SyncSender<Part>,
-    /// The first path of each file with several names, by its device, inode and content.
-    linked: BTreeMap<(u64, u64, Vec<DataId>), PathBuf>,
-}
-
-impl Creator<'_> {
+impl Restore<'_> {
     fn create_root(&mut self, tree: TreeId) -> Result<()> {
-        let (root, path) = (self.root, Path::new(""));
+        let (root, path) = (self.target.root, Path::new(""));
         let nodes = self.nodes(Some(tree), path)?;
         let data = nodes.iter().find(|node| node.name == DATA && node.is_dir());
         let data =
@@ -153,20 +147,40 @@ impl Creator<'_> {
             children.push(dump);
         }
 
-        self.create_all(root, path, children);
-        set_metadata(root, &data.meta).map_err(Error::file("restore", Path::new(".")))
+        self.create_all(root, path, children)?;
+        self.queue.directories.push((path.to_owned(), data.meta.clone()));
+        self.flush()
     }
 
     fn nodes(&self, tree: Option<TreeId>, path: &Path) -> Result<Vec<Node>> {
-        let tree = tree.and_then(|id| self.shared.indexed.get_tree(&id).ok());
-        tree.map(|tree| tree.nodes).ok_or_else(|| self.shared.damaged(&Path::new("/").join(path)))
+        let tree = tree.map(|id| self.blobs.tree(&id)).transpose()?.flatten();
+        tree.map(|tree| tree.nodes).ok_or_else(|| self.loss(&Path::new("/").join(path)))
     }
 
-    fn create_all(&mut self, directory: &File, path: &Path, nodes: Vec<Node>) {
-        let shared = self.shared;
-        for node in nodes.into_iter().take_while(|_| shared.failure.get().is_none()) {
-            shared.note(self.create(directory, path, node));
+    fn loss(&self, path: &Path) -> Error {
+        self.blobs.loss(format!("data of {path:?} is missing or damaged"))
+    }
+
+    /// Notes damage, and returns any other failure.
+    fn go_on(&mut self, result: Result<()>) -> Result<()> {
+        match result {
+            Err(damage @ Error::Corrupt { .. }) => self.damage = self.damage.take().or(Some(damage)),
+            other => other?,
         }
+        Ok(())
+    }
+
+    fn create_all(&mut self, directory: &File, path: &Path, nodes: Vec<Node>) -> Result<()> {
+        for node in nodes {
+            let created = self.create(directory, path, node);
+            self.go_on(created)?;
+
+            let Queue { parts, empty_files, links, directories } = &self.queue;
+            if parts.len() + empty_files.len() + links.len() + directories.len() >= QUEUED_MAX {
+                self.flush()?;
+            }
+        }
+        Ok(())
     }
 
     fn create(&mut self, directory: &File, parent: &Path, node: Node) -> Result<()> {
@@ -174,63 +188,174 @@ impl Creator<'_> {
         let path = parent.join(&name);
         let is_plain = !matches!(name.as_bytes(), b"" | b"." | b"..") && !name.as_bytes().contains(&b'/');
         if !is_plain || parent.iter().count() >= DEPTH_MAX {
-            return Err(self
-                .shared
-                .session
-                .repository()
-                .corrupt(format!("it has the invalid path {path:?}")));
+            return Err(self.target.repository.corrupt(format!("it has the invalid path {path:?}")));
         }
 
         let failed = Error::file::<io::Error>("restore", &path);
+        let vacate = || self.target.vacate(directory, &name);
         match &node.node_type {
-            NodeType::File => self.create_file(directory, &name, &path, node),
+            NodeType::File => self.queue_file(&path, node),
             NodeType::Dir => {
-                let created = rustix::fs::mkdirat(directory, &name, Mode::RWXU)
-                    .and_then(|()| open_at(directory, &name, OFlags::DIRECTORY))
-                    .map_err(|error| failed(error.into()))?;
-                self.create_all(&created, &path, self.nodes(node.subtree, &path)?);
-                set_metadata(&created, &node.meta).map_err(failed)
+                let created = self.target.create_directory(directory, &name).map_err(failed)?;
+                self.create_all(&created, &path, self.nodes(node.subtree, &path)?)?;
+                self.queue.directories.push((path.clone(), node.meta));
+                Ok(())
             }
-            NodeType::Symlink { .. } => create_link(directory, &name, &node).map_err(failed),
-            NodeType::Fifo => create_pipe(directory, &name, &node.meta).map_err(failed),
+            NodeType::Symlink { .. } => {
+                vacate().and_then(|()| create_link(directory, &name, &node)).map_err(failed)
+            }
+            NodeType::Fifo => {
+                vacate().and_then(|()| create_pipe(directory, &name, &node.meta)).map_err(failed)
+            }
             // nodectl stores none, and a device would give an app access to the host.
             NodeType::Dev { .. } | NodeType::Chardev { .. } | NodeType::Socket => Ok(()),
         }
     }
 
-    fn create_file(&mut self, directory: &File, name: &OsStr, path: &Path, node: Node) -> Result<()> {
+    fn queue_file(&mut self, path: &Path, node: Node) -> Result<()> {
         let (content, metadata) = (node.content.unwrap_or_default(), node.meta);
         if metadata.links > 1 {
             let identity = (metadata.device_id, metadata.inode, content.clone());
             let first = self.linked.entry(identity).or_insert_with(|| path.to_owned());
             if first != path {
-                return hard_link(self.root, first, directory, name).map_err(Error::file("restore", path));
+                self.queue.links.push((first.clone(), path.to_owned()));
+                self.target.repository.store.counters().restored_bytes += metadata.size;
+                return Ok(());
             }
         }
 
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let created = rustix::fs::openat(directory, name, flags, Mode::RUSR | Mode::WUSR);
-        let file = File::from(created.map_err(Error::file("restore", path))?);
-        file.set_len(metadata.size).map_err(Error::file("restore", path))?;
-        let file = Arc::new(OpenFile { file, path: path.to_owned(), metadata });
-
-        let mut offset = 0;
-        for blob in content {
-            let entry = self.shared.indexed.get_index_entry(&blob).map_err(|_| self.shared.damaged(path))?;
-            self.parts.send(Part { file: file.clone(), blob, offset }).map_err(Error::failed)?;
-            offset += u64::from(entry.data_length());
+        let (file, mut offset) = (Arc::new(NewFile { path: path.to_owned(), metadata }), 0);
+        for blob in &content {
+            let Some(length) = self.blobs.content_bytes(blob) else { break };
+            self.queue.parts.push((**blob, Part { file: file.clone(), offset, length, is_dirty: false }));
+            offset += u64::from(length);
         }
 
-        if offset != file.metadata.size {
-            return Err(self.shared.damaged(path));
+        let is_whole = offset == file.metadata.size;
+        if Arc::strong_count(&file) == 1 {
+            self.queue.empty_files.push(file);
         }
-        release(file)
+        if is_whole { Ok(()) } else { Err(self.loss(path)) }
+    }
+
+    fn flush(&mut self) -> Result<()> {
+        let (target, Queue { mut parts, empty_files, links, directories }) =
+            (self.target, std::mem::take(&mut self.queue));
+        if target.is_resumed {
+            parts = try_map(parts, |(id, part)| target.check(id, part))?.into_iter().flatten().collect();
+        }
+
+        for part in self.blobs.fetch(parts, |part, content| target.write(part, content))? {
+            self.go_on(Err(self.loss(&part.file.path)))?;
+            target.release(part.file, None)?;
+        }
+        try_map(empty_files, |file| target.release(file, None))?;
+
+        for (first, path) in links {
+            target.link(&first, &path).map_err(Error::file("restore", &path))?;
+        }
+        for (path, metadata) in directories {
+            let finished = target.open_directory(&path).and_then(|opened| set_metadata(&opened, &metadata));
+            finished.map_err(Error::file("restore", &Path::new(".").join(path)))?;
+        }
+        Ok(())
     }
 }
 
-fn release(file: Arc<OpenFile>) -> Result<()> {
-    let Some(OpenFile { file, path, metadata }) = Arc::into_inner(file) else { return Ok(()) };
-    set_metadata(&file, &metadata).map_err(Error::file("restore", &path))
+/// The directory that is being filled.
+#[derive(Clone, Copy)]
+struct Target<'a> {
+    repository: &'a Repository,
+    root: &'a File,
+    is_resumed: bool,
+}
+
+impl Target<'_> {
+    fn create_directory(&self, parent: &File, name: &OsStr) -> io::Result<File> {
+        match rustix::fs::mkdirat(parent, name, Mode::RWXU) {
+            Err(Errno::EXIST) if self.is_resumed => {}
+            created => created?,
+        }
+
+        let directory = open_at(parent, name, OFlags::DIRECTORY)?;
+        if self.is_resumed {
+            remove_acls(&directory)?;
+        }
+        Ok(directory)
+    }
+
+    /// Removes a link or a pipe that an interrupted restore made.
+    fn vacate(&self, directory: &File, name: &OsStr) -> io::Result<()> {
+        match self.is_resumed.then(|| rustix::fs::unlinkat(directory, name, AtFlags::empty())) {
+            None | Some(Err(Errno::NOENT)) => Ok(()),
+            Some(removed) => Ok(removed?),
+        }
+    }
+
+    /// Returns the part unless an interrupted restore wrote it.
+    fn check(&self, id: Id, part: Part) -> Result<Option<(Id, Part)>> {
+        let (mut file, mut found) = (self.open_file(&part.file.path)?, Vec::new());
+        file.seek(SeekFrom::Start(part.offset))
+            .and_then(|_| (&file).take(part.length.into()).read_to_end(&mut found))
+            .map_err(Error::file("read", &part.file.path))?;
+
+        if found.len() != part.length as usize || hash(&found) != id {
+            return Ok(Some((id, Part { is_dirty: found.iter().any(|byte| *byte != 0), ..part })));
+        }
+        self.repository.store.counters().restored_bytes += u64::from(part.length);
+        self.release(part.file, Some(file)).map(|()| None)
+    }
+
+    fn write(&self, part: Part, content: &[u8]) -> Result<()> {
+        let file = self.open_file(&part.file.path)?;
+        match part.is_dirty {
+            true => file.write_all_at(content, part.offset),
+            false => write_sparse(&file, content, part.offset),
+        }
+        .map_err(Error::file("restore", &part.file.path))?;
+
+        self.repository.store.counters().restored_bytes += u64::from(part.length);
+        self.release(part.file, Some(file))
+    }
+
+    /// Completes the file if no other part of it is left.
+    fn release(&self, file: Arc<NewFile>, opened: Option<File>) -> Result<()> {
+        let Some(NewFile { path, metadata }) = Arc::into_inner(file) else { return Ok(()) };
+        let file = opened.map_or_else(|| self.open_file(&path), Ok)?;
+        file.set_len(metadata.size)
+            .and_then(|()| set_metadata(&file, &metadata))
+            .map_err(Error::file("restore", &path))
+    }
+
+    fn link(&self, first: &Path, path: &Path) -> io::Result<()> {
+        let ((from, first), (to, name)) = (self.open_parent(first)?, self.open_parent(path)?);
+        self.vacate(&to, name)?;
+        Ok(rustix::fs::linkat(&from, first, &to, name, AtFlags::empty())?)
+    }
+
+    /// Creates the file unless it exists.
+    fn open_file(&self, path: &Path) -> Result<File> {
+        // A snapshot may name a pipe and a file alike.
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let open = || -> io::Result<File> {
+            let (parent, name) = self.open_parent(path)?;
+            Ok(rustix::fs::openat(&parent, name, flags, Mode::RUSR | Mode::WUSR)?.into())
+        };
+        open().map_err(Error::file("restore", path))
+    }
+
+    fn open_parent<'p>(&self, path: &'p Path) -> io::Result<(File, &'p OsStr)> {
+        Ok((self.open_directory(path.parent().unwrap_or(path))?, path.file_name().unwrap_or_default()))
+    }
+
+    /// Descends by single names, since the whole path may be longer than the kernel accepts.
+    fn open_directory(&self, path: &Path) -> io::Result<File> {
+        let mut directory = None;
+        for name in path {
+            directory = Some(open_at(directory.as_ref().unwrap_or(self.root), name, OFlags::DIRECTORY)?);
+        }
+        directory.map_or_else(|| self.root.try_clone(), Ok)
+    }
 }
 
 fn write_sparse(file: &File, mut content: &[u8], mut offset: u64) -> io::Result<()> {
@@ -256,15 +381,6 @@ fn write_sparse(file: &File, mut content: &[u8], mut offset: u64) -> io::Result<
     Ok(())
 }
 
-/// Descends by single names, since the whole path may be longer than the kernel accepts.
-fn hard_link(root: &File, first: &Path, directory: &File, name: &OsStr) -> io::Result<()> {
-    let mut parent = root.try_clone()?;
-    for step in first.parent().into_iter().flatten() {
-        parent = open_at(&parent, step, OFlags::DIRECTORY)?;
-    }
-    Ok(rustix::fs::linkat(&parent, first.file_name().unwrap_or_default(), directory, name, AtFlags::empty())?)
-}
-
 fn create_link(directory: &File, name: &OsStr, node: &Node) -> io::Result<()> {
     let (uid, gid) = owner(&node.meta);
     rustix::fs::symlinkat(node.node_type.to_link(), directory, name)?;
@@ -282,9 +398,10 @@ fn set_metadata(file: &File, metadata: &Metadata) -> io::Result<()> {
     let (uid, gid) = owner(metadata);
     rustix::fs::fchown(file, uid, gid)?;
 
-    for attribute in metadata.extended_attributes.iter().filter(|it| is_kept_attribute(it.name.as_bytes())) {
+    for attribute in &metadata.extended_attributes {
+        let Some(name) = attribute_name(&attribute.name) else { continue };
         let value = attribute.value.as_deref().unwrap_or_default();
-        rustix::fs::fsetxattr(file, &attribute.name, value, XattrFlags::empty())?;
+        rustix::fs::fsetxattr(file, &name[..], value, XattrFlags::empty())?;
     }
 
     let stored = metadata.mode.unwrap_or(0o600);

@@ -4,17 +4,21 @@
 //! symbolic link can lead outside the tree.
 
 use crate::error::{Error, Result};
+use data_encoding::HEXLOWER;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, StatxFlags, StatxTimestamp};
 use rustix::io::Errno;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Each level holds a descriptor.
 pub(crate) const DEPTH_MAX: usize = 500;
+
+/// The restic format has no place for an attribute's name that is not UTF-8, so its hex digits follow this.
+const ESCAPED_NAME: &str = "user.nodectl-hex.";
 
 /// Extended attributes, sorted by name.
 pub(crate) type Attributes = Vec<(String, Vec<u8>)>;
@@ -136,7 +140,13 @@ impl Walk {
         let mut entry = Entry { path, stamp, link_target: None, attributes: Vec::new() };
 
         match stamp.kind() {
-            FileType::RegularFile | FileType::Fifo => {}
+            FileType::RegularFile => {}
+            FileType::Fifo => {
+                // Opening it for reading would release a writer that waits.
+                let pinned = open_at(&directory, name, OFlags::PATH);
+                let Some(pinned) = unless_gone(pinned, &entry.path)? else { return Ok(None) };
+                entry.attributes = read_pinned_attributes(&pinned, &entry.path)?;
+            }
             FileType::Symlink => {
                 let target = match rustix::fs::readlinkat(&*directory, name, Vec::new()) {
                     Err(Errno::INVAL) => None,
@@ -230,32 +240,70 @@ fn unless_gone<T>(result: rustix::io::Result<T>, path: &Path) -> Result<Option<T
 }
 
 /// Whether backups keep this extended attribute. The others, such as `security.selinux`, belong to the host.
-pub(crate) fn is_kept_attribute(name: &[u8]) -> bool {
+fn is_kept_attribute(name: &[u8]) -> bool {
     name.starts_with(b"user.")
         || matches!(name, b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default")
 }
 
+/// The name on disk of an attribute in a snapshot; `None` if restores leave it out.
+pub(crate) fn attribute_name(stored: &str) -> Option<Vec<u8>> {
+    let unescaped = stored.strip_prefix(ESCAPED_NAME).and_then(|hex| HEXLOWER.decode(hex.as_bytes()).ok());
+    Some(unescaped.unwrap_or_else(|| stored.into())).filter(|name| is_kept_attribute(name))
+}
+
+fn stored_name(name: &[u8]) -> String {
+    match str::from_utf8(name) {
+        Ok(name) if !name.starts_with(ESCAPED_NAME) => name.to_owned(),
+        _ => format!("{ESCAPED_NAME}{}", HEXLOWER.encode(name)),
+    }
+}
+
 fn read_attributes(file: &File, path: &Path) -> Result<Attributes> {
-    /// The kernel's limit for a value, and for the list of names.
-    const BYTES_MAX: usize = 64 << 10;
-    let failed = Error::file("read the extended attributes of", path);
-    match rustix::fs::flistxattr(file, &mut [0_u8; 0]) {
-        Ok(0) | Err(Errno::NOTSUP) => return Ok(Vec::new()),
-        length => length.map_err(&failed)?,
+    collect_attributes(
+        |names| rustix::fs::flistxattr(file, names),
+        |name, value| rustix::fs::fgetxattr(file, name, value),
+    )
+    .map_err(Error::file("read the extended attributes of", path))
+}
+
+/// For a descriptor of `O_PATH`, which the calls on descriptors refuse.
+fn read_pinned_attributes(pinned: &File, path: &Path) -> Result<Attributes> {
+    let link = format!("/proc/self/fd/{}", pinned.as_raw_fd());
+    collect_attributes(
+        |names| rustix::fs::listxattr(&link, names),
+        |name, value| rustix::fs::getxattr(&link, name, value),
+    )
+    .map_err(Error::file("read the extended attributes of", path))
+}
+
+fn collect_attributes(
+    list: impl Fn(&mut [u8]) -> rustix::io::Result<usize>,
+    get: impl Fn(&[u8], &mut [u8]) -> rustix::io::Result<usize>,
+) -> rustix::io::Result<Attributes> {
+    let names = match read_whole(list) {
+        Err(Errno::NOTSUP) => return Ok(Vec::new()),
+        names => names?,
     };
 
-    let (mut names, mut value) = (vec![0_u8; BYTES_MAX], vec![0_u8; BYTES_MAX]);
-    let length = rustix::fs::flistxattr(file, &mut names[..]).map_err(&failed)?;
     let mut attributes = Vec::new();
-    for name in names[..length].split(|byte| *byte == 0).filter(|name| is_kept_attribute(name)) {
-        // The restic format has no place for a name that is not UTF-8.
-        let name = str::from_utf8(name).map_err(|_| failed(Errno::ILSEQ))?;
-        match rustix::fs::fgetxattr(file, name, &mut value[..]) {
+    for name in names.split(|byte| *byte == 0).filter(|name| is_kept_attribute(name)) {
+        match read_whole(|value| get(name, value)) {
             Err(Errno::NODATA) => {}
-            length => attributes.push((name.to_owned(), value[..length.map_err(&failed)?].to_vec())),
+            value => attributes.push((stored_name(name), value?)),
         }
     }
 
     attributes.sort_unstable();
     Ok(attributes)
+}
+
+/// Tries a small buffer first. An empty one cannot ask for the size: rustix then returns 0.
+fn read_whole(read: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> rustix::io::Result<Vec<u8>> {
+    /// The kernel's limit for a value, and for the list of names.
+    const BYTES_MAX: usize = 64 << 10;
+    let read_into = |buffer: &mut [u8]| read(buffer).map(|length| buffer[..length].to_vec());
+    match read_into(&mut [0; 256]) {
+        Err(Errno::RANGE) => read_into(&mut vec![0; BYTES_MAX]),
+        content => content,
+    }
 }

@@ -1,4 +1,4 @@
-//! Runs the scratch instance of a restore drill, with its health check and uptests.
+//! Runs the scratch instance of a restore drill, with its health check and uptests, and loads its dumps.
 //!
 //! The container has no network interface but loopback, so it reaches nothing and nothing reaches it; probes
 //! use a socket inside its namespace. It holds a lease, so its shim kills it if this process dies.
@@ -16,6 +16,7 @@ use nodectl_runtime::launch::OWN_ADDRESS;
 use nodectl_runtime::{BootTime, Container, ExecSpec, Launch, Mount};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
+use tokio::io::AsyncReadExt;
 use tokio_util::sync::CancellationToken;
 
 /// No app can have this name, so `nodectl logs` never lists the container.
@@ -24,6 +25,22 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// An open port says little: a database opens it first, and then finds its files damaged.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
+
+const LOAD_SCRIPT: &str = include_str!("load_dump.sh");
+/// The script's status for a dump that does not load.
+const FAULTY_DUMP: i32 = 65;
+/// A dump that takes longer counts as not loaded.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(3600);
+const LOAD_OUTPUT_BYTES_MAX: u64 = 4096;
+
+/// A restored dump.
+pub(crate) struct Dump {
+    pub volume: String,
+    /// In the container.
+    pub path: String,
+    /// The command that wrote it, on one line.
+    pub command: String,
+}
 
 /// The result of running a scratch instance.
 #[derive(Debug, Default)]
@@ -35,6 +52,8 @@ pub struct ScratchOutcome {
     /// The time until the health check passed.
     pub start_time: Duration,
     pub uptests_passed: u32,
+    /// The names of the volumes whose dumps were loaded.
+    pub loaded_dumps: Vec<String>,
 }
 
 impl ScratchOutcome {
@@ -55,6 +74,7 @@ impl Host {
         &self,
         assignment: &Assignment,
         volumes: Vec<Mount>,
+        dumps: &[Dump],
         secrets: &Given,
         cancel: &CancellationToken,
     ) -> Result<ScratchOutcome, String> {
@@ -84,6 +104,11 @@ impl Host {
             }
         };
 
+        let checks = async {
+            let mut outcome = self.check_scratch(&container, assignment, process, began).await;
+            load_dumps(&container, dumps, secrets, &mut outcome).await;
+            outcome
+        };
         let result = tokio::select! {
             biased;
             () = cancel.cancelled() => Err("it was cancelled".to_owned()),
@@ -92,7 +117,7 @@ impl Host {
                 nodectl_runtime::Exit::Unconfirmed => Err("the node stalled".to_owned()),
                 exit => Ok(ScratchOutcome::failed(format!("it did not keep running: {}", exit_of(exit)))),
             },
-            outcome = self.check_scratch(&container, assignment, process, began) => Ok(outcome),
+            outcome = checks => Ok(outcome),
         };
 
         let log_dir = self.runtime.log_dir(NAME).unwrap_or_default();
@@ -140,6 +165,36 @@ impl Host {
 
         outcome
     }
+}
+
+/// Comes after the checks of the files, since it replaces their data.
+async fn load_dumps(container: &Container, dumps: &[Dump], secrets: &Given, outcome: &mut ScratchOutcome) {
+    for dump in dumps {
+        if outcome.failure.is_some() {
+            return;
+        }
+        match tokio::time::timeout(LOAD_TIMEOUT, load_dump(container, dump)).await {
+            Ok(Some((0, _))) => outcome.loaded_dumps.push(dump.volume.clone()),
+            Ok(Some((FAULTY_DUMP, output))) => {
+                outcome.failure = Some(format!("the dump of volume {} does not load", dump.volume));
+                outcome.output = hide(output.lines().map(str::to_owned).collect(), secrets).join("\n");
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Returns the script's status and output; `None` if the image has no shell.
+async fn load_dump(container: &Container, dump: &Dump) -> Option<(i32, String)> {
+    let script = format!("exec 2>/dev/null\n{LOAD_SCRIPT}");
+    let command = ["/bin/sh", "-c", &script, "sh", &dump.path, &dump.command].map(str::to_owned).into();
+    let mut session = container.exec(ExecSpec { command, ..ExecSpec::default() }).await.ok()?;
+    drop(session.take_stdin());
+
+    let (mut stdout, mut output) = (session.take_stdout()?, Vec::new());
+    (&mut stdout).take(LOAD_OUTPUT_BYTES_MAX).read_to_end(&mut output).await.ok()?;
+    tokio::io::copy(&mut stdout, &mut tokio::io::sink()).await.ok()?;
+    Some((session.wait().await, String::from_utf8_lossy(&output).into_owned()))
 }
 
 /// Renews the container's lease until it exits.

@@ -2,15 +2,17 @@
 
 use super::executor::to_run;
 use super::run::SentSecrets;
-use crate::containers::{Host, ScratchOutcome};
+use crate::containers::{Dump, Host, ScratchOutcome};
 use nodectl_model::app::volume::Source;
 use nodectl_model::task::Task;
 use nodectl_proto::v1;
 use nodectl_runtime::{Mount, MountSource};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 /// Runs the one process of `task` as instance `slot`, with this node's scratch volumes in place of its own.
+/// `dumps` has the file name of each volume's dump.
 ///
 /// # Errors
 /// The drill could not be run, for a reason that has nothing to do with the backup.
@@ -21,6 +23,7 @@ pub async fn run_drill(
     containers: Host,
     task: v1::DelegatedTask,
     slot: u32,
+    dumps: BTreeMap<String, &'static str>,
     cancel: CancellationToken,
 ) -> Result<ScratchOutcome, String> {
     let record = Task { id: task.id.clone(), ..Task::default() };
@@ -32,13 +35,18 @@ pub async fn run_drill(
     process.mounts.retain(|mount| !matches!(mount.source, Source::Host { .. }));
     process.env.insert("NODECTL_DRILL".into(), "1".into());
 
-    let mut volumes = Vec::new();
+    let (mut volumes, mut restored_dumps) = (Vec::new(), Vec::new());
     for mount in &process.mounts {
         let Some(name) = mount.volume_name() else { continue };
         let folder = containers.volumes().scratch_folder(name);
         let folder = folder.map_err(|error| format!("could not create a scratch volume: {error}"))?;
         let source = MountSource::Volume { folder };
         volumes.push(Mount { path: mount.path.clone(), read_only: mount.read_only, source });
+        restored_dumps.extend(dumps.get(name).map(|file| Dump {
+            volume: name.to_owned(),
+            path: format!("{}/{file}", mount.path),
+            command: process.backups.get(name).map(|backup| backup.dump.join(" ")).unwrap_or_default(),
+        }));
     }
 
     let mut assignment = run.assignment(&record);
@@ -46,5 +54,5 @@ pub async fn run_drill(
     let secrets = run.secrets.unwrap_or_default();
     let containers = containers.with_secrets(Arc::new(SentSecrets(secrets.clone())));
 
-    containers.run_scratch(&assignment, volumes, &secrets, &cancel).await
+    containers.run_scratch(&assignment, volumes, &restored_dumps, &secrets, &cancel).await
 }

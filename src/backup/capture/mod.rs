@@ -414,7 +414,10 @@ impl<'a> Volume<'a> {
 /// The newest snapshot, if its stamps can be trusted. It must be whole, because rustic_core reuses its
 /// directories without looking for them.
 fn find_parent(session: &Session) -> Result<Option<SnapshotId>> {
-    let snapshots = session.repository().snapshot_files()?.readable;
+    let snapshots = match session.repository().snapshot_files() {
+        Err(Error::Unavailable { .. }) => return Ok(None),
+        files => files?.readable,
+    };
     let Some(newest) = snapshots.iter().rfind(|file| Snapshot::of(file).consistency.is_some()) else {
         return Ok(None);
     };

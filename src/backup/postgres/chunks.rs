@@ -172,6 +172,10 @@ impl Repository {
     /// The store fails, or the repository is locked.
     pub fn expire_archive(&self, forget: &[String]) -> Result<Option<String>> {
         let pruned = self.prune(forget, None)?;
+        // A base backup whose file cannot be read may need any of the WAL.
+        if pruned.remaining.iter().any(|snapshot| snapshot.damage.is_some()) {
+            return Ok(pruned.warning);
+        }
         let bases: Vec<_> = pruned.remaining.iter().filter_map(super::Base::of).collect();
         let needed_from = bases.iter().map(|base| base.wal_end()).min();
 

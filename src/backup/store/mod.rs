@@ -1,6 +1,8 @@
 //! A backup store: files by path, in a directory or a bucket. Writes are atomic, durable and read back.
+//! A file counts as absent only if the store's listing agrees.
 
 mod directory;
+mod retry;
 mod s3;
 
 pub(crate) use directory::Directory;
@@ -14,13 +16,17 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 /// The file that names the store's owner. Its absence reveals a network file system that is not mounted.
 const MARKER: &str = "nodectl-store";
 /// Part of the name of a file that is still being written.
 pub(crate) const TEMPORARY: &str = ".tmp-";
 const SMALL_FILE_BYTES_MAX: usize = 1 << 20;
+/// The waits before a read is repeated whose result contradicts a listing or a write.
+const REREAD_DELAYS: [Duration; 3] =
+    [Duration::from_millis(50), Duration::from_millis(250), Duration::from_secs(1)];
 
 /// The operations that a kind of store provides. Paths are relative, with slashes.
 pub(crate) trait Files: Send + Sync {
@@ -37,6 +43,29 @@ pub(crate) trait Files: Send + Sync {
     fn list(&self, directory: &str) -> Result<Vec<(String, u64)>>;
     /// The names of the files, and of the directories, right below a directory.
     fn children(&self, directory: &str) -> Result<(Vec<String>, Vec<String>)>;
+
+    fn is_listed(&self, path: &str) -> Result<bool> {
+        let (directory, name) = path.rsplit_once('/').unwrap_or(("", path));
+        Ok(self.children(directory)?.0.iter().any(|listed| listed == name))
+    }
+
+    /// The failure after which a request is being repeated.
+    fn delay(&self) -> Option<String> {
+        None
+    }
+}
+
+/// The work that this process has done on a store.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    pub uploaded_bytes: u64,
+    pub downloaded_bytes: u64,
+    /// Includes those that an interrupted restore left.
+    pub restored_bytes: u64,
+    /// The size of the snapshot that is being restored.
+    pub snapshot_bytes: u64,
+    /// The failure after which a request is being repeated.
+    pub delay: Option<String>,
 }
 
 /// Cheap to clone.
@@ -49,6 +78,9 @@ struct Shared {
     is_abandoned: AtomicBool,
     /// The lock files of this process.
     locks: Mutex<BTreeSet<String>>,
+    /// The files that the store refused to delete.
+    undeletable: Mutex<BTreeSet<String>>,
+    progress: Mutex<Progress>,
 }
 
 impl Store {
@@ -74,7 +106,14 @@ impl Store {
 
     pub(crate) fn new(url: String, files: Box<dyn Files>) -> Self {
         let url = url.trim_end_matches('/').to_owned();
-        Self(Arc::new(Shared { url, files, is_abandoned: AtomicBool::new(false), locks: Mutex::default() }))
+        Self(Arc::new(Shared {
+            url,
+            files,
+            is_abandoned: AtomicBool::new(false),
+            locks: Mutex::default(),
+            undeletable: Mutex::default(),
+            progress: Mutex::default(),
+        }))
     }
 
     /// Tests the store and writes `marker`, unless it has one and `take_over` is false. Returns its marker.
@@ -120,7 +159,11 @@ impl Store {
         let name = format!("probe-{}", HEXLOWER.encode(&random::<8>()));
         self.put(&name, &[Bytes::from(name.clone())])?;
         let listed = self.0.files.children("");
-        self.delete(&name)?;
+        // Unlike a prune, this does not put up with a missing permission.
+        match self.0.files.delete(&name) {
+            Err(Error::Protected { .. }) => {}
+            deleted => deleted?,
+        }
 
         match listed?.0.contains(&name) {
             true => Ok(()),
@@ -177,16 +220,44 @@ impl Store {
         }
     }
 
+    pub fn progress(&self) -> Progress {
+        Progress { delay: self.0.files.delay(), ..self.counters().clone() }
+    }
+
+    pub(crate) fn counters(&self) -> MutexGuard<'_, Progress> {
+        self.0.progress.lock().expect("no panic while it is held")
+    }
+
     pub(crate) fn url(&self) -> &str {
         &self.0.url
     }
 
-    pub(crate) fn locks(&self) -> std::sync::MutexGuard<'_, BTreeSet<String>> {
+    pub(crate) fn locks(&self) -> MutexGuard<'_, BTreeSet<String>> {
         self.0.locks.lock().expect("no panic while it is held")
     }
 
+    pub(crate) fn undeletable(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.0.undeletable.lock().expect("no panic while it is held")
+    }
+
+    /// `None` if the store neither returns nor lists the file.
     pub(crate) fn get(&self, path: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
-        self.0.files.get(path, range)
+        let mut delays = REREAD_DELAYS.into_iter();
+        loop {
+            if let Some(content) = self.0.files.get(path, range.clone())? {
+                self.counters().downloaded_bytes += content.len() as u64;
+                return Ok(Some(content));
+            }
+            if !self.0.files.is_listed(path)? {
+                return Ok(None);
+            }
+
+            let Some(delay) = delays.next() else {
+                let cause = format!("the store lists {path}, but answers that it does not exist");
+                return Err(Error::Unavailable { store: self.0.url.clone(), cause });
+            };
+            std::thread::sleep(delay);
+        }
     }
 
     pub(crate) fn list(&self, directory: &str) -> Result<Vec<(String, u64)>> {
@@ -196,9 +267,14 @@ impl Store {
     /// Writes a file and reads it back.
     pub(crate) fn put(&self, path: &str, content: &[Bytes]) -> Result<()> {
         self.check_active()?;
-        self.0.files.put(path, content)?;
+        match self.0.files.put(path, content) {
+            // An earlier attempt may have stored it.
+            Err(Error::Protected { .. }) if self.0.files.holds(path, content)? => return Ok(()),
+            written => written?,
+        }
+        self.counters().uploaded_bytes += content.iter().map(|piece| piece.len() as u64).sum::<u64>();
 
-        let outcome = match self.0.files.holds(path, content) {
+        let outcome = match self.read_back(path, content) {
             Ok(true) => return Ok(()),
             Ok(false) => Error::Corrupt {
                 repository: self.0.url.clone(),
@@ -213,9 +289,31 @@ impl Store {
         Err(outcome)
     }
 
+    /// Leaves a file that the store protects.
     pub(crate) fn delete(&self, path: &str) -> Result<()> {
+        self.try_delete(path).map(drop)
+    }
+
+    /// Returns false if the store protects the file. Some services call that a lock, and others only deny access.
+    pub(crate) fn try_delete(&self, path: &str) -> Result<bool> {
         self.check_active()?;
-        self.0.files.delete(path)
+        match self.0.files.delete(path) {
+            Err(Error::Protected { .. }) => {}
+            Err(Error::Credentials { cause, .. }) if cause.contains("AccessDenied") => {}
+            deleted => return deleted.map(|()| true),
+        }
+        self.undeletable().insert(path.to_owned());
+        Ok(false)
+    }
+
+    fn read_back(&self, path: &str, content: &[Bytes]) -> Result<bool> {
+        for delay in REREAD_DELAYS {
+            if self.0.files.holds(path, content)? {
+                return Ok(true);
+            }
+            std::thread::sleep(delay);
+        }
+        self.0.files.holds(path, content)
     }
 
     fn check_active(&self) -> Result<()> {

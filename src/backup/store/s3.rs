@@ -1,23 +1,28 @@
 //! A store in a bucket of an S3-compatible service.
 
+use super::retry::Retries;
 use super::{Comparison, Files};
 use crate::error::{Error, Result};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
+use md5::{Digest, Md5};
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::client::{HttpClient, HttpConnector};
+use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
-use object_store::{ClientOptions, GetOptions, ObjectStore, ObjectStoreExt, PutPayload, RetryConfig};
+use object_store::{
+    ClientOptions, GetOptions, HeaderMap, HeaderValue, ListResult, ObjectStore, ObjectStoreExt, PutPayload,
+    RetryConfig,
+};
 use std::ops::Range;
 use std::time::Duration;
 
-/// The longest wait for a response, or for the next part of one, including retries.
+/// The longest wait for a response, or for the next part of one.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Uploads slower than this time out.
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 20_000;
-/// With the default backoff, these ride out a failure of some seconds, and report a wrong address soon.
-const RETRIES_MAX: usize = 8;
-const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+/// The codes below status 500 of a request that stalled, was garbled on its way, or met another.
+const PASSING_FAILURES: [&str; 4] = ["RequestTimeout", "IncompleteBody", "BadDigest", "OperationAborted"];
 
 #[derive(Clone, Default)]
 pub struct S3Settings {
@@ -32,12 +37,16 @@ pub struct S3Settings {
     pub access_key_id: String,
     pub secret_access_key: String,
     pub session_token: String,
+    /// How long a request that is throttled or fails is repeated; at least some seconds.
+    pub patience: Duration,
 }
 
 pub(super) struct Bucket {
     url: String,
     prefix: Path,
+    builder: AmazonS3Builder,
     client: AmazonS3,
+    retries: Retries,
     runtime: tokio::runtime::Runtime,
 }
 
@@ -87,19 +96,17 @@ impl Bucket {
             .with_endpoint(endpoint)
             // Not every service has it.
             .with_disable_bulk_delete(true)
-            .with_retry(RetryConfig {
-                max_retries: RETRIES_MAX,
-                retry_timeout: RETRY_TIMEOUT,
-                ..Default::default()
-            })
+            // Its own retries cannot be observed, and leave out some failures.
+            .with_retry(RetryConfig { max_retries: 0, ..Default::default() })
             .with_http_connector(Connector(client));
         if !settings.session_token.is_empty() {
             builder = builder.with_token(&settings.session_token);
         }
 
-        let client = builder.build().map_err(|error| invalid(&error.to_string()))?;
+        let client = builder.clone().build().map_err(|error| invalid(&error.to_string()))?;
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-        Ok(Self { url, prefix, client, runtime: runtime.map_err(Error::failed)? })
+        let retries = Retries::new(settings.patience);
+        Ok(Self { url, prefix, builder, client, retries, runtime: runtime.map_err(Error::failed)? })
     }
 
     fn locate(&self, path: &str) -> Path {
@@ -113,9 +120,15 @@ impl Bucket {
         call: impl Future<Output = object_store::Result<T>>,
     ) -> Result<Option<T>> {
         let store = self.url.clone();
-        match self.runtime.block_on(async { tokio::time::timeout(limit, call).await }) {
+        let outcome = self.runtime.block_on(async { tokio::time::timeout(limit, call).await });
+        let outcome = outcome.map(|response| response.map_err(|error| chain(&error)));
+        if !matches!(&outcome, Ok(Err(causes)) if status(&causes.join(": ")).is_none()) {
+            self.retries.note_connection();
+        }
+
+        match outcome {
             Ok(Ok(value)) => Ok(Some(value)),
-            Ok(Err(error)) => classify(store, &chain(&error)).map_or(Ok(None), Err),
+            Ok(Err(causes)) => classify(store, &causes).map_or(Ok(None), Err),
             Err(_) => {
                 Err(Error::Unreachable { store, cause: format!("no response for {} s", limit.as_secs()) })
             }
@@ -142,6 +155,37 @@ impl Bucket {
         }
         Ok(true)
     }
+
+    /// The objects whose names begin with `prefix`. Each page is retried by itself.
+    fn list_prefix(&self, prefix: &str, is_shallow: bool) -> Result<Vec<ListResult>> {
+        let (mut pages, mut page_token) = (Vec::new(), None);
+        loop {
+            let delimiter = is_shallow.then(|| "/".into());
+            let options = PaginatedListOptions { delimiter, page_token, ..Default::default() };
+            let prefix = Some(prefix).filter(|prefix| *prefix != "/");
+            let page = self.retries.run(Duration::ZERO, || {
+                self.require(RESPONSE_TIMEOUT, self.client.list_paginated(prefix, options.clone()))
+            })?;
+
+            pages.push(page.result);
+            page_token = page.page_token.filter(|token| !token.is_empty());
+            if page_token.is_none() {
+                return Ok(pages);
+            }
+        }
+    }
+
+    /// A client whose requests carry the checksum that Object Lock demands. Some services refuse the
+    /// `x-amz-checksum-*` headers, and object_store signs `Content-MD5` only as a header of a whole client.
+    fn client_for_upload(&self, content: &[Bytes]) -> Result<AmazonS3> {
+        let digest = content.iter().fold(Md5::new(), |digest, piece| digest.chain_update(piece)).finalize();
+        let value = HeaderValue::try_from(data_encoding::BASE64.encode(&digest)).map_err(Error::failed)?;
+        let mut headers = HeaderMap::new();
+        headers.insert("content-md5", value);
+
+        let options = ClientOptions::new().with_default_headers(headers);
+        self.builder.clone().with_client_options(options).build().map_err(Error::failed)
+    }
 }
 
 impl Files for Bucket {
@@ -151,52 +195,69 @@ impl Files for Bucket {
     }
 
     fn get(&self, path: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
-        let mut content = Vec::new();
-        let exists = self.read(path, range, |piece, length| {
-            if content.is_empty() {
-                let _ = content.try_reserve_exact(usize::try_from(length).unwrap_or(0));
-            }
-            content.extend_from_slice(piece);
+        let content = self.retries.run(Duration::ZERO, || {
+            let mut content = Vec::new();
+            let exists = self.read(path, range.clone(), |piece, length| {
+                if content.is_empty() {
+                    let _ = content.try_reserve_exact(usize::try_from(length).unwrap_or(0));
+                }
+                content.extend_from_slice(piece);
+            });
+            Ok(exists?.then(|| content.into()))
         });
 
-        match exists {
+        match content {
             // The range starts at or beyond the end.
-            Err(Error::Corrupt { .. }) => Ok(Some(Bytes::new())),
-            exists => Ok(exists?.then(|| content.into())),
+            Err(Error::Corrupt { .. }) if range.is_some() => Ok(Some(Bytes::new())),
+            content => content,
         }
     }
 
     fn put(&self, path: &str, content: &[Bytes]) -> Result<()> {
+        let (client, path) = (self.client_for_upload(content)?, self.locate(path));
         let payload: PutPayload = content.iter().cloned().collect();
         let upload = Duration::from_secs(payload.content_length() as u64 / UPLOAD_BYTES_PER_SECOND_MIN);
-        self.require(RESPONSE_TIMEOUT + upload, self.client.put(&self.locate(path), payload)).map(drop)
+        let attempt = || self.require(RESPONSE_TIMEOUT + upload, client.put(&path, payload.clone()));
+        self.retries.run(upload, attempt).map(drop)
     }
 
     fn holds(&self, path: &str, content: &[Bytes]) -> Result<bool> {
-        let (mut comparison, mut is_equal) = (Comparison::new(content), true);
-        let exists = self.read(path, None, |piece, _| is_equal = is_equal && comparison.accepts(piece))?;
-        Ok(exists && is_equal && comparison.is_complete())
+        self.retries.run(Duration::ZERO, || {
+            let (mut comparison, mut is_equal) = (Comparison::new(content), true);
+            let exists =
+                self.read(path, None, |piece, _| is_equal = is_equal && comparison.accepts(piece))?;
+            Ok(exists && is_equal && comparison.is_complete())
+        })
     }
 
     fn delete(&self, path: &str) -> Result<()> {
-        self.wait(RESPONSE_TIMEOUT, self.client.delete(&self.locate(path))).map(drop)
+        let path = self.locate(path);
+        self.retries.run(Duration::ZERO, || self.wait(RESPONSE_TIMEOUT, self.client.delete(&path))).map(drop)
     }
 
     fn list(&self, directory: &str) -> Result<Vec<(String, u64)>> {
-        let (mut objects, mut files) = (self.client.list(Some(&self.locate(directory))), Vec::new());
-        while let Some(object) = self.require(RESPONSE_TIMEOUT, objects.try_next())? {
-            files.extend(object.location.filename().map(|name| (name.to_owned(), object.size)));
-        }
-        Ok(files)
+        let pages = self.list_prefix(&format!("{}/", self.locate(directory)), false)?;
+        let objects = pages.iter().flat_map(|page| &page.objects);
+        Ok(objects.filter_map(|object| Some((object.location.filename()?.to_owned(), object.size))).collect())
     }
 
     fn children(&self, directory: &str) -> Result<(Vec<String>, Vec<String>)> {
         let directory = self.locate(directory);
-        let listing = self.require(RESPONSE_TIMEOUT, self.client.list_with_delimiter(Some(&directory)))?;
+        let pages = self.list_prefix(&format!("{directory}/"), true)?;
 
         let name = |path: &Path| path.filename().filter(|_| *path != directory).map(str::to_owned);
-        let files = listing.objects.iter().filter_map(|object| name(&object.location)).collect();
-        Ok((files, listing.common_prefixes.iter().filter_map(name).collect()))
+        let files = pages.iter().flat_map(|page| &page.objects).filter_map(|object| name(&object.location));
+        Ok((files.collect(), pages.iter().flat_map(|page| &page.common_prefixes).filter_map(name).collect()))
+    }
+
+    fn is_listed(&self, path: &str) -> Result<bool> {
+        let path = self.locate(path);
+        let pages = self.list_prefix(path.as_ref(), true)?;
+        Ok(pages.iter().flat_map(|page| &page.objects).any(|object| object.location == path))
+    }
+
+    fn delay(&self) -> Option<String> {
+        self.retries.delay()
     }
 }
 
@@ -253,10 +314,9 @@ fn classify(store: String, causes: &[String]) -> Option<Error> {
         let (_, rest) = text.split_once(&format!("<{name}>"))?;
         Some(rest.split('<').next()?.trim().trim_end_matches('.').chars().take(200).collect::<String>())
     };
-    let status = text.split_once("status code: ").and_then(|(_, rest)| rest.get(..3)?.parse::<u16>().ok());
     let code = element("Code").unwrap_or_default();
 
-    let Some(status) = status else {
+    let Some(status) = status(&text) else {
         return Some(Error::Unreachable { store, cause: transport_cause(&text, causes) });
     };
     let cause = match element("Message") {
@@ -268,6 +328,20 @@ fn classify(store: String, causes: &[String]) -> Option<Error> {
     Some(match status {
         _ if code == "NoSuchBucket" => no_bucket(store),
         404 => return None,
+        _ if code == "InvalidObjectState" => Error::Unavailable {
+            store,
+            cause:
+                "it is in cold storage; have the service restore the repository's objects, and exempt the \
+                    store from lifecycle rules that archive them"
+                    .into(),
+        },
+        // Before the test for a full store, since some services speak of a quota of requests.
+        _ if status == 429 || code.starts_with("SlowDown") => {
+            Error::Unreachable { store, cause: format!("it limits the rate of requests ({cause})") }
+        }
+        400 | 403 | 409 if is_about(&["objectlocked", "object lock", "worm protected", "legal hold"]) => {
+            Error::Protected { store, cause }
+        }
         _ if status == 507 || is_about(&["quota", "storagefull", "cap exceeded", "no space"]) => {
             Error::Full { store, cause }
         }
@@ -280,9 +354,16 @@ fn classify(store: String, causes: &[String]) -> Option<Error> {
         401 | 403 => Error::Credentials { store, cause },
         400 if is_about(&["token", "accesskey", "credential"]) => Error::Credentials { store, cause },
         416 => Error::Corrupt { repository: store, cause: "a file is shorter than it was".into() },
-        500.. => Error::Unreachable { store, cause: format!("it fails or is full ({cause})") },
+        _ if status == 408 || PASSING_FAILURES.contains(&code.as_str()) => {
+            Error::Unreachable { store, cause }
+        }
+        500 | 502.. => Error::Unreachable { store, cause: format!("it fails or is full ({cause})") },
         _ => Error::Failed(format!("the backup store {store} refused a request ({cause})")),
     })
+}
+
+fn status(text: &str) -> Option<u16> {
+    text.split_once("status code: ")?.1.get(..3)?.parse().ok()
 }
 
 fn transport_cause(text: &str, causes: &[String]) -> String {
@@ -330,7 +411,12 @@ mod tests {
         assert!(matches!(failure(403, "SignatureDoesNotMatch"), Some(Error::Credentials { .. })));
         assert!(matches!(failure(403, "QuotaExceeded"), Some(Error::Full { .. })));
         assert!(matches!(failure(507, "XMinioStorageFull"), Some(Error::Full { .. })));
-        assert!(matches!(failure(503, "SlowDown"), Some(Error::Unreachable { .. })));
+        assert!(matches!(failure(403, "InvalidObjectState"), Some(Error::Unavailable { .. })));
+        assert!(matches!(failure(409, "ObjectLockedByBucketPolicy"), Some(Error::Protected { .. })));
+        assert!(matches!(failure(501, "NotImplemented"), Some(Error::Failed(_))));
+        for (status, code) in [(503, "SlowDown"), (429, "TooManyRequests"), (400, "RequestTimeout")] {
+            assert!(matches!(failure(status, code), Some(Error::Unreachable { .. })), "{code}");
+        }
 
         let expired = failure(400, "ExpiredToken").unwrap();
         assert!(matches!(expired, Error::Credentials { .. }) && !expired.to_string().contains("secret"));

@@ -162,6 +162,8 @@ fn next_backup_heals_any_damaged_file() {
             let next = fixture.back_up();
             assert_eq!(damaged(&fixture), [""; 0], "{directory}");
             assert_eq!(describe(&fixture.restore(&first)), describe(&fixture.restore(&next)));
+            // It deletes the damaged pack, which the next fault must not hit instead of a whole one.
+            assert_eq!(fixture.repository.prune(&[next.id], None).unwrap().warning, None);
         }
     }
     fixture.check_with_restic();

@@ -63,6 +63,67 @@ fn restore_preserves_content_and_metadata() {
 }
 
 #[test]
+fn attributes_acls_and_capabilities_are_added_to_a_backup_of_unchanged_files() {
+    if !is_root() || !["setfattr", "setfacl", "setcap"].into_iter().all(is_installed) {
+        return;
+    }
+    let fixture = Fixture::new();
+    let shell =
+        |directory: &Path, script: &str| run(Command::new("sh").args(["-ec", script]).current_dir(directory));
+    shell(
+        &fixture.volume,
+        r#"umask 022; mkdir dir; echo x >dir/plain; echo y >file; mkfifo pipe
+           setfattr -n user.origin -v scanner file; setfattr -n "$(printf 'user.\377')" -v "$(seq 200)" dir
+           setcap cap_net_bind_service=ep file; setfacl -m u:70:r file pipe; setfacl -dm g:71:rx dir"#,
+    );
+
+    // A backup as version 0.3 made it.
+    let (session, _) = fixture.repository.prepare_backup().unwrap();
+    let items = entries(&fixture.volume).map(|mut found| {
+        let file = if found.entry.stamp.is_file() { found.open().unwrap() } else { None };
+        found.entry.attributes.clear();
+        Ok(archive::Item {
+            entry: found.entry,
+            content: file.map_or(archive::Content::None, archive::Content::Settled),
+        })
+    });
+    let mut old = archive::upload(&session, Box::new(items), None, None).unwrap();
+    snapshot::tag(&mut old, &BTreeMap::new(), Consistency::Stopped, Duration::ZERO);
+    let sealed = fixture.repository.key.encrypt_json(&old);
+    session.0.write(rustic_core::FileType::Snapshot, &key::hash(&sealed), &[sealed.into()]).unwrap();
+    drop(session);
+
+    let restored = fixture.restore(&fixture.back_up());
+    assert_eq!(shell(&restored, "getfattr --only-values -n user.origin file"), "scanner");
+    assert_eq!(shell(&restored, "getcap file"), "file cap_net_bind_service=ep\n");
+    assert_eq!(
+        shell(&restored, "getfacl -cn file pipe dir dir/plain | grep ':7'"),
+        "user:70:r--\nuser:70:r--\ndefault:group:71:r-x\n"
+    );
+    assert_eq!(describe(&restored), describe(&fixture.volume));
+}
+
+#[test]
+fn resumed_restore_corrects_what_an_interrupted_one_left() {
+    if !is_root() {
+        return;
+    }
+    let fixture = Fixture::new();
+    fill(&fixture);
+    let snapshot = fixture.back_up();
+    let target = fixture.restore(&snapshot);
+    File::options().write(true).open(target.join("sparse")).unwrap().write_all_at(b"junk", 5000).unwrap();
+    fs::write(target.join("a.b"), "").unwrap();
+    fs::remove_dir_all(target.join("a/b")).unwrap();
+
+    let downloaded = || fixture.repository.store.progress().downloaded_bytes;
+    let before = downloaded();
+    fixture.repository.resume_restore(&snapshot.id, &target).unwrap();
+    assert_eq!(describe(&target), describe(&fixture.volume));
+    assert!(downloaded() - before < 1 << 20, "the file of 3 MiB was fetched again");
+}
+
+#[test]
 fn stock_restic_checks_restores_and_prunes() {
     if !is_root() || !is_installed("restic") {
         return;

@@ -6,6 +6,7 @@ mod damage;
 mod files;
 mod postgres;
 mod s3;
+mod services;
 
 use crate::skipped::skipped;
 use crate::*;
@@ -110,20 +111,17 @@ fn entries(root: &Path) -> impl Iterator<Item = walk::Found> + use<> {
     walk::Walk::new(&Arc::new(File::open(root).unwrap())).map(Result::unwrap)
 }
 
-/// Everything that a restore must preserve, by path.
-fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
-    let describe = |mut found: walk::Found| {
-        let file = if found.entry.stamp.is_file() { found.open().unwrap() } else { None };
-        let content = file.map(|mut file| {
-            std::io::Seek::rewind(&mut file).unwrap();
-            blake3::Hasher::new().update_reader(file).unwrap().finalize()
-        });
+/// Everything that a restore must preserve, by path, as other programs see it.
+fn describe(root: &Path) -> BTreeMap<String, String> {
+    let mut find = Command::new("find");
+    find.current_dir(root).env("PATH", "/usr/bin:/bin").args([".", "-printf", r"\0%p\0%M %U:%G %T@ %n %l\n"]);
+    if is_installed("getfattr") {
+        find.args(["-execdir", "getfattr", "-hd", "--match=-", "--encoding=hex", "{}", ";"]);
+    }
 
-        let walk::Entry { path, stamp, link_target, attributes } = found.entry;
-        let walk::Stamp { mode, uid, gid, modified, links, .. } = stamp;
-        (path, format!("{mode:o} {uid}:{gid} {modified} {links} {link_target:?} {attributes:?} {content:?}"))
-    };
-    entries(root).map(describe).collect()
+    let output = run(find.args(["-type", "f", "-execdir", "sha256sum", "{}", ";"]));
+    let fields: Vec<&str> = output.split('\0').skip(1).collect();
+    fields.chunks(2).map(|pair| (pair[0].to_owned(), pair[1].to_owned())).collect()
 }
 
 fn is_root() -> bool {

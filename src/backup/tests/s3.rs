@@ -52,6 +52,10 @@ fn weed() -> &'static str {
 }
 
 fn open(url: &str, secret: &str) -> Result<Store, Error> {
+    open_at(ENDPOINT, url, secret)
+}
+
+pub(super) fn open_at(endpoint: &str, url: &str, secret: &str) -> Result<Store, Error> {
     let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let tls = tls
         .with_safe_default_protocol_versions()
@@ -64,7 +68,7 @@ fn open(url: &str, secret: &str) -> Result<Store, Error> {
 
     let settings = S3Settings {
         url: url.into(),
-        endpoint: ENDPOINT.into(),
+        endpoint: endpoint.into(),
         access_key_id: "test".into(),
         secret_access_key: secret.into(),
         ..Default::default()

@@ -31,7 +31,7 @@ impl Backups {
     pub(super) async fn execute(&self, job: &Job) -> Outcome {
         let state = self.store.view().state;
         let access = Access::open(&state, &self.vault)?;
-        if access.store.url != job.store.url {
+        if (&access.store.url, access.store.moves) != (&job.store.url, job.store.moves) {
             return Err(failure("the backup store was changed meanwhile"));
         }
 

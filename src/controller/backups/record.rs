@@ -24,6 +24,8 @@ const WARNINGS_MAX: usize = 16;
 const ATTEMPTS_MAX: u32 = 3;
 /// Long enough for a client to read the result, and for a user to look it up.
 const FINISHED_KEPT_MS: u64 = 900_000;
+/// Locks are set in whole days.
+const PROTECTED_RETRY_MS: u64 = 86_400_000;
 const CHANGES_PER_COMMAND: usize = 500;
 
 /// The content of one command.
@@ -152,7 +154,10 @@ impl Ending<'_> {
                     repository.damage = plain_text(&text, MESSAGE_BYTES_MAX);
                 }
             }
-            (Ok(reply), _) => backups = self.listed(&mut repository, &backups, &reply.snapshots),
+            (Ok(reply), _) => {
+                backups = self.listed(&mut repository, &backups, &reply.snapshots);
+                self.postpone_protected(&mut repository, &mut backups, &reply.protected);
+            }
             (Err(failure), _) => self.failed(&mut repository, failure),
         }
 
@@ -277,6 +282,24 @@ impl Ending<'_> {
         repository.upkeep_failure = has_remains.then(|| self.failure(repository.upkeep_failure.as_ref()));
         repository.listed_in.clone_from(&job.epoch);
         backups
+    }
+
+    /// A backup that the store refuses to delete, as under Object Lock, is tried again later and raises no alert.
+    fn postpone_protected(&mut self, repository: &mut Repository, backups: &mut [Backup], ids: &[String]) {
+        if ids.is_empty() {
+            return;
+        }
+        for backup in backups.iter_mut().filter(|backup| ids.contains(&backup.id)) {
+            backup.expires_at_ms = backup.expires_at_ms.max(self.now_ms + PROTECTED_RETRY_MS);
+        }
+
+        repository.upkeep_failure = None;
+        self.summary.error = format!(
+            "the store refuses to delete {} of {}, because of a lock or a missing permission",
+            counted(ids.len()),
+            repository.subject
+        );
+        self.decision.announce(&repository.subject, self.summary.error.clone());
     }
 
     fn note_damage(&mut self, repository: &mut Repository, text: &str) {

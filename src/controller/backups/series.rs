@@ -169,6 +169,7 @@ pub(crate) fn retry_at_ms(failure: &Failure, store: &Store, now_ms: u64) -> u64 
     failure.at_ms.saturating_add(RETRY.delay_ms(failure.count.saturating_sub(1)))
 }
 
-pub(crate) fn is_up(state: &ClusterState, node: NodeId) -> bool {
+#[doc(hidden)]
+pub fn is_up(state: &ClusterState, node: NodeId) -> bool {
     state.nodes.get(&node).is_some_and(|node| node.status == NodeStatus::Up)
 }

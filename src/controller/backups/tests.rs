@@ -28,6 +28,8 @@ struct Cluster {
     store: Store,
     snapshots: BTreeMap<Subject, Vec<v1::StoredSnapshot>>,
     is_broken: bool,
+    /// Refuses to delete snapshots.
+    is_locked: bool,
     /// Fails every backup that includes it.
     without_data: Option<Subject>,
 }
@@ -51,8 +53,14 @@ impl Cluster {
             Store { url: "/backups".into(), is_on: true, set_at_ms: world.now.unix_ms, ..Store::default() };
         world.act(Action::ChangeSettings(vec![SettingChange::json(STORE_KEY, &store)]));
 
-        let mut cluster =
-            Self { world, store, snapshots: BTreeMap::new(), is_broken: false, without_data: None };
+        let mut cluster = Self {
+            world,
+            store,
+            snapshots: BTreeMap::new(),
+            is_broken: false,
+            is_locked: false,
+            without_data: None,
+        };
         cluster.schedule();
         cluster
     }
@@ -118,7 +126,8 @@ impl Cluster {
         for subject in &job.subjects {
             let stored = self.snapshots.entry(subject.clone()).or_default();
             if let Work::Prune(ids) = &job.work {
-                stored.retain(|snapshot| !ids.contains(&snapshot.id));
+                stored.retain(|snapshot| self.is_locked || !ids.contains(&snapshot.id));
+                reply.protected = if self.is_locked { ids.clone() } else { Vec::new() };
             }
             if job.work != Work::BackUp {
                 reply.snapshots = stored.clone();
@@ -189,6 +198,42 @@ fn volumes_of_an_instance_are_backed_up_together_at_once_and_then_daily() {
         assert_eq!(cluster.work().iter().filter(|name| **name == "backup").count(), 1);
     }
     assert_eq!((cluster.series("data").status(), cluster.series("data").repository.count), (Status::Ok, 30));
+}
+
+#[test]
+fn backup_that_the_store_protects_is_pruned_a_day_later_without_an_alert() {
+    let mut cluster = Cluster::new("{ name = 'data', path = '/data', backup = { retention = '2d' } }");
+    cluster.work();
+    cluster.is_locked = true;
+    for _ in 0..4 {
+        cluster.world.advance(DAY);
+        cluster.work();
+    }
+    let series = cluster.series("data");
+    assert_eq!(
+        (series.status(), series.repository.count, series.repository.upkeep_failure),
+        (Status::Ok, 5, None)
+    );
+
+    cluster.is_locked = false;
+    cluster.world.advance(DAY);
+    cluster.work();
+    assert_eq!(cluster.series("data").repository.count, 2);
+}
+
+#[test]
+fn backups_at_the_former_endpoint_have_not_vanished() {
+    let mut cluster = Cluster::new("'data:/data'");
+    cluster.work();
+
+    cluster.world.advance(Duration::from_secs(60));
+    cluster.snapshots.clear();
+    (cluster.store.moves, cluster.store.set_at_ms) = (1, cluster.world.now.unix_ms);
+    cluster.act(Action::ChangeSettings(vec![SettingChange::json(STORE_KEY, &cluster.store)]));
+    cluster.work();
+
+    let series = cluster.series("data");
+    assert_eq!((series.status(), series.repository.count), (Status::Ok, 1));
 }
 
 #[test]

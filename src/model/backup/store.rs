@@ -20,6 +20,8 @@ pub struct Store {
     pub url: String,
     /// Empty for AWS.
     pub endpoint: String,
+    /// The number of times that `url` has kept its name at another endpoint, where it may be another bucket.
+    pub moves: u32,
     pub region: String,
     pub path_style: Option<bool>,
     pub ca_pem: String,
@@ -37,6 +39,7 @@ impl Default for Store {
         Self {
             url: String::new(),
             endpoint: String::new(),
+            moves: 0,
             region: String::new(),
             path_style: None,
             ca_pem: String::new(),
@@ -103,9 +106,10 @@ impl Store {
         }
     }
 
-    /// Tells stores apart. It has no endpoint, since one bucket may be reached at several.
+    /// Tells stores apart. The records of one say nothing about another.
     pub(crate) fn id(&self) -> String {
-        blake3::hash(self.url.as_bytes()).to_hex()[..16].to_owned()
+        let name = if self.moves == 0 { self.url.clone() } else { format!("{}\0{}", self.url, self.moves) };
+        blake3::hash(name.as_bytes()).to_hex()[..16].to_owned()
     }
 
     pub fn write(&self, credentials: &Credentials) -> SettingWrite {

@@ -80,7 +80,9 @@ impl Drills {
         let cancel = CancellationToken::new();
         let _cancel_on_drop = cancel.clone().drop_guard();
         let (process, containers) = (request.process.unwrap_or_default(), self.containers.clone());
-        let instance = Box::pin(nodectl_agent::task::run_drill(containers, process, request.slot, cancel));
+        let dumps = request.dumps.into_iter().map(|name| (name, nodectl_backup::DUMP_FILE)).collect();
+        let instance =
+            Box::pin(nodectl_agent::task::run_drill(containers, process, request.slot, dumps, cancel));
         let outcome = tokio::spawn(async move {
             let _scratch = scratch;
             instance.await
@@ -94,6 +96,7 @@ impl Drills {
             restore_ms,
             start_ms: millis(outcome.start_time),
             uptests: outcome.uptests_passed,
+            loaded_dumps: outcome.loaded_dumps,
         })
     }
 }

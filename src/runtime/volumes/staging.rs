@@ -5,17 +5,22 @@
 //! it. A crash at any point leaves either the old content or the new.
 //!
 //! A writer locks its copy, so an unlocked partial copy was left by a crash. The lock on `.staged` keeps
-//! a sweep from seeing a copy before its writer has locked it.
+//! a sweep from seeing a copy before its writer has locked it. The partial copy of a backup is kept for a while,
+//! so that another attempt can continue it.
 
-use super::{CONTENT, Volumes, folders, remove_all};
+use super::{CONTENT, DiskSpace, Volumes, folders, remove_all};
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 const STAGED: &str = ".staged";
 const PARTIAL: &str = "partial";
+const RESUMABLE: &str = "resumable";
+/// Long enough for an outage of the backup store to end, or for somebody to notice the failure.
+const RESUMABLE_KEPT: Duration = Duration::from_secs(12 * 3600);
 /// No volume's area has this name, since it has no dots.
 const SCRATCH: &str = "scratch";
 
@@ -45,24 +50,69 @@ impl Volumes {
     /// Has `fill` write the content for `record` into an empty directory, and makes it durable.
     #[doc(hidden)]
     pub fn stage(&self, record: &VolumeRecord, fill: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
-        let (area, staged) = (self.staging_area(&record.key), self.staged(record));
-        let partial = staged.with_extension(PARTIAL);
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(self.root.join(STAGED))?;
-
-        let staging_lock = lock(&self.root.join(STAGED))?;
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&area)?;
-        let area = File::open(area)?;
+        let partial = self.staged(record).with_extension(PARTIAL);
+        let (area, staging_lock) = self.open_staging_area(&record.key)?;
         fs::create_dir(&partial)?;
         let _copy_lock = lock(&partial)?;
         drop(staging_lock);
 
-        let finish = || {
-            fill(&partial)?;
-            rustix::fs::syncfs(&area)?;
-            fs::rename(&partial, staged)?;
-            area.sync_all()
-        };
-        finish().inspect_err(|_| drop(remove_all(&partial)))
+        let finished = fill(&partial).and_then(|()| self.complete(&area, &partial, record));
+        finished.inspect_err(|_| drop(remove_all(&partial)))
+    }
+
+    /// Like [`Volumes::stage`], but the directory has the files of an earlier attempt with the same `source`. It
+    /// stays after a failure, unless that is [`io::ErrorKind::InvalidData`] or the disk is short of space.
+    #[doc(hidden)]
+    pub fn stage_resumable(
+        &self,
+        record: &VolumeRecord,
+        source: &str,
+        fill: impl FnOnce(&Path) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let name: String = source.chars().filter(char::is_ascii_alphanumeric).take(64).collect();
+        let partial = self.staging_area(&record.key).join(format!("from-{name}.{RESUMABLE}"));
+        // The writer of a cancelled attempt may take some seconds to exit.
+        drop(lock(&partial));
+
+        let (area, staging_lock) = self.open_staging_area(&record.key)?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(&partial)?;
+        let copy = File::open(&partial)?;
+        copy.try_lock().map_err(|_| io::Error::other("another restore of it is running"))?;
+        self.remove_resumable(&record.key)?;
+        drop(staging_lock);
+
+        let finished = fill(&partial).and_then(|()| self.complete(&area, &partial, record));
+        finished.inspect_err(|error| {
+            // This sets the time of change, from which the sweep counts.
+            let _ = rustix::fs::fchmod(&copy, rustix::fs::Mode::RWXU);
+            if error.kind() == io::ErrorKind::InvalidData || is_short_of_space(&partial) {
+                let _ = remove_all(&partial);
+            }
+        })
+    }
+
+    /// Returns the volume's area, and the lock that keeps a sweep from removing it.
+    fn open_staging_area(&self, key: &VolumeKey) -> io::Result<(File, File)> {
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(self.root.join(STAGED))?;
+        let staging_lock = lock(&self.root.join(STAGED))?;
+        fs::DirBuilder::new().recursive(true).mode(0o700).create(self.staging_area(key))?;
+        Ok((File::open(self.staging_area(key))?, staging_lock))
+    }
+
+    fn complete(&self, area: &File, partial: &Path, record: &VolumeRecord) -> io::Result<()> {
+        rustix::fs::syncfs(area)?;
+        fs::rename(partial, self.staged(record))?;
+        area.sync_all()
+    }
+
+    /// Deletes the volume's resumable copies that have no writer.
+    fn remove_resumable(&self, key: &VolumeKey) -> io::Result<()> {
+        let area = self.staging_area(key);
+        let copies = folders(&area)?.into_iter().filter(|name| name.ends_with(RESUMABLE));
+        copies
+            .map(|name| area.join(name))
+            .filter(|copy| has_no_writer(copy))
+            .try_for_each(|copy| remove_all(&copy))
     }
 
     /// Creates a private directory on the volumes' file system. To the sweep it is a partial copy.
@@ -92,9 +142,11 @@ impl Volumes {
         let mut complete = Vec::new();
         for area in folders(&root)?.iter().map(|name| root.join(name)) {
             for copy in folders(&area)?.iter().map(|name| area.join(name)) {
-                let is_partial = copy.extension().is_some_and(|extension| extension == PARTIAL);
-                let has_no_writer = || File::open(&copy).is_ok_and(|copy| copy.try_lock().is_ok());
-                if abandoned.contains(&copy) || is_partial && has_no_writer() {
+                let is_resumable = copy.extension().is_some_and(|extension| extension == RESUMABLE);
+                let is_partial =
+                    is_resumable || copy.extension().is_some_and(|extension| extension == PARTIAL);
+                let is_kept = is_resumable && is_recent(&copy) && !is_short_of_space(&copy);
+                if abandoned.contains(&copy) || is_partial && !is_kept && has_no_writer(&copy) {
                     remove_all(&copy)?;
                     tracing::info!(path = %copy.display(), "deleted an abandoned copy of a volume");
                 } else if !is_partial {
@@ -145,6 +197,21 @@ impl Volumes {
     }
 }
 
+fn has_no_writer(copy: &Path) -> bool {
+    File::open(copy).is_ok_and(|copy| copy.try_lock().is_ok())
+}
+
+fn is_short_of_space(path: &Path) -> bool {
+    DiskSpace::of(path).is_ok_and(|space| space.is_low(false))
+}
+
+/// By the time of the last change, since a restore sets the time of modification.
+fn is_recent(copy: &Path) -> bool {
+    let now_seconds = nodectl_base::clock::now().unix_ms / 1000;
+    let age = |metadata: fs::Metadata| now_seconds.abs_diff(metadata.ctime().unsigned_abs());
+    copy.metadata().is_ok_and(|metadata| age(metadata) < RESUMABLE_KEPT.as_secs())
+}
+
 /// Locks a directory until the returned file is dropped.
 fn lock(directory: &Path) -> io::Result<File> {
     let directory = File::open(directory)?;
@@ -178,6 +245,32 @@ mod tests {
 
         held.unlock().unwrap();
         assert!(volumes.sweep_staged(&[]).unwrap().is_empty() && !scratch.path().exists());
+    }
+
+    #[test]
+    fn failed_copy_is_continued_only_from_the_same_source() {
+        let directory = tempfile::tempdir().unwrap();
+        let volumes = Volumes::new(directory.path(), NodeId(1));
+        // Adds a file, fails, and returns the files that it found.
+        let attempt = |source: &str, file: &str, kind: io::ErrorKind| {
+            let mut found = 0;
+            let fill = |copy: &Path| {
+                found = fs::read_dir(copy)?.count();
+                fs::write(copy.join(file), "").and(Err(kind.into()))
+            };
+            volumes.stage_resumable(&record(1), source, fill).unwrap_err();
+            assert!(volumes.sweep_staged(&[]).unwrap().is_empty());
+            found
+        };
+
+        assert_eq!(attempt("aa", "1", io::ErrorKind::TimedOut), 0);
+        assert_eq!(attempt("aa", "2", io::ErrorKind::TimedOut), 1);
+        assert_eq!(attempt("bb", "3", io::ErrorKind::InvalidData), 0);
+        assert!(!volumes.staging_area(&record(1).key).exists());
+
+        attempt("aa", "4", io::ErrorKind::TimedOut);
+        volumes.stage_resumable(&record(2), "aa", |_| Ok(())).unwrap();
+        assert!(volumes.staged(&record(2)).join("4").exists());
     }
 
     #[test]

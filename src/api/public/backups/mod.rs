@@ -1,6 +1,7 @@
 //! The Backups service. Handlers authorize a request and queue operations; the leader's loop in
 //! `controller::backups` carries them out through this module's [`Runner`].
 
+mod progress;
 mod requests;
 mod select;
 mod show;
@@ -114,7 +115,8 @@ impl v1::backups_server::Backups for Api {
             false => request.ids.iter().filter_map(|id| Operation::get(&state, id)).collect(),
         };
         found.retain(|operation| is_visible(&state, &scope, operation));
-        let operations = found.iter().map(|operation| show::operation(&state, operation)).collect();
+        let views: Vec<_> = found.iter().map(|operation| self.operation_view(&state, operation)).collect();
+        let operations = futures_util::future::join_all(views).await;
         Ok(Response::new(v1::BackupOperations { operations, notes: Vec::new() }))
     }
 }

@@ -99,6 +99,7 @@ pub(super) fn operation(state: &ClusterState, operation: &Operation) -> v1::Back
         finished_at_ms: operation.finished_at_ms,
         backups: operation.backups.iter().map(backup).collect(),
         warnings: operation.warnings.clone(),
+        progress: String::new(),
     }
 }
 

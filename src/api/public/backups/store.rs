@@ -217,6 +217,12 @@ impl Api {
         if let Some(old) = old.filter(|_| is_new) {
             notes.push(format!("earlier backups stay in {}; set that store again to restore them", old.url));
         }
+        if let Some(old) = old.filter(|old| !is_new && old.endpoint != store.endpoint) {
+            let endpoint = if old.endpoint.is_empty() { "AWS" } else { &old.endpoint };
+            notes.push(format!(
+                "backups that the new endpoint lacks stay at {endpoint}; set it again to restore them"
+            ));
+        }
         if is_new && store.is_directory() {
             notes.push(
                 "a directory survives the loss of a node only if it is on another machine, as with NFS"
@@ -260,12 +266,14 @@ fn changed_store(old: Option<&Store>, request: &v1::SetBackupStoreRequest) -> Re
     let retention = request.retention.as_deref().map(parse_retention).transpose();
     let retention = retention.map_err(|problem| Fault::Invalid(format!("the retention {problem}")))?;
 
+    let located = located.map_err(Fault::Invalid)?;
     Ok(Store {
+        moves: same.moves + u32::from(old.url == url && old.endpoint != located.endpoint),
         path_style: request.path_style.or(same.path_style),
         owner: old.owner,
         is_on: true,
         schedule: schedule.unwrap_or(old.schedule),
         retention_ms: retention.map_or(old.retention_ms, |retention| retention.as_secs() * 1000),
-        ..located.map_err(Fault::Invalid)?
+        ..located
     })
 }

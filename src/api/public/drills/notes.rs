@@ -4,7 +4,7 @@ use nodectl_model::app::Check;
 use nodectl_model::app::drill::DrillTarget;
 use nodectl_model::app::volume::Source;
 
-pub(super) fn limits(target: &DrillTarget, has_passed: bool) -> Vec<String> {
+pub(super) fn limits(target: &DrillTarget, has_passed: bool, loaded_dumps: &[String]) -> Vec<String> {
     let mut notes = Vec::new();
     for (record, backup) in &target.volumes {
         let key = &record.key;
@@ -18,7 +18,9 @@ pub(super) fn limits(target: &DrillTarget, has_passed: bool) -> Vec<String> {
                 "the files of {key} changed while they were copied: a start on them does not prove them whole"
             ));
         }
-        if backup.has_dump {
+        if loaded_dumps.contains(&key.name) {
+            notes.push(format!("the dump of {key} was loaded without errors, after the checks of its files"));
+        } else if backup.has_dump && has_passed {
             notes.push(format!(
                 "the dump of {key} was restored as nodectl-backup.dump but not loaded: the checks ran on the \
                  volume's files"
@@ -84,18 +86,20 @@ mod tests {
     }
 
     #[test]
-    fn drill_of_a_dump_says_that_the_dump_was_not_loaded() {
+    fn drill_of_a_dump_says_whether_the_dump_was_loaded() {
         let paused = Backup { consistency: Consistency::Paused, ..Backup::default() };
         assert_eq!(
-            limits(&target(Some(paused)), true),
+            limits(&target(Some(paused)), true, &[]),
             ["the process has no health check or uptests, so this shows only that it starts"]
         );
 
         let dump = Backup { consistency: Consistency::Dump, has_dump: true, ..Backup::default() };
-        let notes = limits(&target(Some(dump)), true);
+        let notes = limits(&target(Some(dump.clone())), true, &["data".into()]);
+        assert!(notes[1].contains("was loaded"), "{notes:?}");
+        let notes = limits(&target(Some(dump)), true, &[]);
         assert!(notes[0].starts_with("the files of db/data.1 changed while"), "{notes:?}");
         assert!(notes[1].contains("but not loaded"), "{notes:?}");
 
-        assert_eq!(limits(&target(None), false), ["db/data.1 has no backup, so it started empty"]);
+        assert_eq!(limits(&target(None), false, &[]), ["db/data.1 has no backup, so it started empty"]);
     }
 }

@@ -36,7 +36,7 @@ impl Driller for Api {
             }
             Ok((node, reply)) => Drill {
                 verdict: if reply.failure.is_empty() { Verdict::Passed } else { Verdict::Failed },
-                notes: notes::limits(target, reply.failure.is_empty()),
+                notes: notes::limits(target, reply.failure.is_empty(), &reply.loaded_dumps),
                 message: reply.failure,
                 output: reply.output,
                 node,
@@ -132,6 +132,11 @@ impl Api {
             process: Some(self.delegated_task(state, TASK_ID, run, Limits::default())),
             slot: target.slot,
             restores: restores.collect(),
+            dumps: target
+                .backups()
+                .filter(|(_, backup)| backup.has_dump)
+                .map(|(it, _)| it.key.name.clone())
+                .collect(),
             size_bytes,
         })
     }

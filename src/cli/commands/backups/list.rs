@@ -123,7 +123,11 @@ pub async fn status(args: ListArguments, client: &Client) -> anyhow::Result<()> 
         }
     }
     for operation in &unfinished {
-        out.line(plain(&format!("{}: {}", operation.status, operation.summary)))?;
+        let separator = if operation.progress.is_empty() { "" } else { ": " };
+        out.line(plain(&format!(
+            "{}: {}{separator}{}",
+            operation.status, operation.summary, operation.progress
+        )))?;
     }
     if !reply.is_on {
         out.next(if store.is_some() { "nodectl backups set" } else { "nodectl backups set --store STORE" });

@@ -14,6 +14,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Outlasts an election, and a restart of the node that the client talks to.
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
 
@@ -174,6 +175,7 @@ async fn follow(
         ended.append(&mut pending);
     }
 
+    let mut shown_at = Instant::now();
     while !pending.is_empty() {
         tokio::time::sleep(POLL_INTERVAL).await;
         let current = poll(client, &pending).await?;
@@ -190,6 +192,13 @@ async fn follow(
             } else {
                 pending.push(operation);
             }
+        }
+
+        if shown_at.elapsed() >= PROGRESS_INTERVAL {
+            for operation in pending.iter().filter(|operation| !operation.progress.is_empty()) {
+                out.note(plain(&format!("{}: {}", operation.subject, operation.progress)));
+            }
+            shown_at = Instant::now();
         }
     }
 
@@ -272,6 +281,7 @@ pub(super) fn to_json(operation: &v1::BackupOperation) -> Value {
         "summary": operation.summary,
         "error": (!operation.error.is_empty()).then_some(&operation.error),
         "warnings": operation.warnings,
+        "progress": (!operation.progress.is_empty()).then_some(&operation.progress),
         "backups": made.map(|(name, backup)| backup_json(&operation.tenant, name, backup)).collect::<Vec<_>>(),
     })
 }

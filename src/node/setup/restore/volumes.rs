@@ -125,7 +125,7 @@ impl Restorer<'_> {
         remove_all(&self.volumes.staged(record))?;
 
         let mut damage = None;
-        let staged = self.volumes.stage(record, |directory| {
+        let staged = self.volumes.stage_resumable(record, &snapshot.id, |directory| {
             self.source.restore(repository, &snapshot.id, directory).map_err(|failure| {
                 damage = is_damage(&failure).then(|| failure.message.clone());
                 io::Error::other(failure)

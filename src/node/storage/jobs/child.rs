@@ -1,7 +1,7 @@
 //! The child process of a job: translates its messages into calls of `nodectl_backup`.
 
-use super::database;
 use super::process::{EXIT_GRACE, Files, Order, Request, Response, to_line};
+use super::{database, progress};
 use nodectl_backup::postgres::BackupEnd;
 use nodectl_backup::{
     Consistency, Error, Key, NoWriters, Options, Pause, Repository, Retention, S3Settings, Snapshot, Source,
@@ -22,6 +22,9 @@ pub const VERB: &str = "backup-job";
 const DEFAULT_MAX_PAUSE_MS: u32 = 1000;
 const MAX_PAUSE_MS_MAX: u32 = 60_000;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a request is repeated that the store throttles or leaves unanswered.
+const PATIENCE: Duration = Duration::from_secs(180);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The store whose locks are removed when the job is cancelled.
 static STORE: OnceLock<Store> = OnceLock::new();
@@ -54,8 +57,12 @@ fn execute(job: v1::BackupJob, files: Files, node: &mut Node) -> Result<Reply, E
     let settings = settings.unwrap_or_default();
     let operation =
         operation.ok_or_else(|| Error::Invalid("this node does not know the backup job".into()))?;
-    let store = open_store(&settings)?;
+    // A user waits for the first two, and an upload of WAL is repeated soon anyway.
+    let is_brief =
+        matches!(operation, Operation::ClaimStore(_) | Operation::CheckStore(_)) || files.confirmed.is_some();
+    let store = open_store(&settings, if is_brief { Duration::ZERO } else { PATIENCE })?;
     let _ = STORE.set(store.clone());
+    spawn_progress_reports(store.clone());
     if !settings.marker.is_empty() && !matches!(operation, Operation::ClaimStore(_)) {
         store.check_marker(&settings.marker)?;
     }
@@ -98,8 +105,10 @@ fn execute(job: v1::BackupJob, files: Files, node: &mut Node) -> Result<Reply, E
         Operation::RestoreVolume(_) => {
             return Err(Error::Invalid("only a running node can restore volumes".into()));
         }
+        Operation::ReadProgress(_) => return Err(Error::Invalid("only a running node has jobs".into())),
         Operation::RestoreDirectory(job) => {
-            snapshots.push(open(&job.repository)?.restore(&job.snapshot, Path::new(&job.directory))?);
+            let restore = if files.resumes { Repository::resume_restore } else { Repository::restore };
+            snapshots.push(restore(&open(&job.repository)?, &job.snapshot, Path::new(&job.directory))?);
         }
         Operation::ListSnapshots(job) => (snapshots, reply.warnings) = open(&job.repository)?.list()?,
         Operation::Verify(job) => {
@@ -111,6 +120,7 @@ fn execute(job: v1::BackupJob, files: Files, node: &mut Node) -> Result<Reply, E
             let pruned = open(&job.repository)?.prune(&job.forget, job.keep.as_ref().map(to_retention))?;
             (snapshots, reply.bytes) = (pruned.remaining, pruned.freed_bytes);
             reply.warnings.extend(pruned.warning);
+            reply.protected = pruned.protected;
         }
         Operation::Database(job) => {
             let stop_backup = || node.stop_backup();
@@ -123,7 +133,16 @@ fn execute(job: v1::BackupJob, files: Files, node: &mut Node) -> Result<Reply, E
     Ok(reply)
 }
 
-fn open_store(settings: &v1::BackupJobStore) -> Result<Store, Error> {
+fn spawn_progress_reports(store: Store) {
+    std::thread::spawn(move || {
+        std::thread::sleep(PROGRESS_INTERVAL);
+        while send(&Request::Progress(progress::describe(&store.progress()))).is_ok() {
+            std::thread::sleep(PROGRESS_INTERVAL);
+        }
+    });
+}
+
+fn open_store(settings: &v1::BackupJobStore, patience: Duration) -> Result<Store, Error> {
     if !settings.url.starts_with("s3://") {
         return Store::directory(Path::new(&settings.url));
     }
@@ -142,6 +161,7 @@ fn open_store(settings: &v1::BackupJobStore) -> Result<Store, Error> {
         access_key_id: settings.access_key_id.clone(),
         secret_access_key: settings.secret_access_key.clone(),
         session_token: settings.session_token.clone(),
+        patience,
     };
     Store::s3(&settings, client)
 }
@@ -270,7 +290,7 @@ fn to_failure(error: &Error) -> v1::BackupJobFailure {
         Error::Corrupt { .. } => Kind::Corrupt,
         Error::Locked { .. } => Kind::Locked,
         Error::NotFound(_) => Kind::NotFound,
-        Error::Failed(_) => Kind::Other,
+        Error::Unavailable { .. } | Error::Protected { .. } | Error::Failed(_) => Kind::Other,
     };
     v1::BackupJobFailure::new(kind, error.to_string())
 }

@@ -18,6 +18,8 @@ const BUFFER_BYTES: usize = 256 << 10;
 /// The end of the command's error output is shown.
 const ERROR_BYTES: usize = 16 << 10;
 const ERROR_LINES: usize = 3;
+/// The programs whose option `-c` takes a script for a POSIX shell.
+const SHELLS: [&str; 9] = ["sh", "ash", "dash", "bash", "ksh", "mksh", "zsh", "su", "runuser"];
 
 /// Returns `path` if the command ran and wrote something. It does not run while the instance is stopped.
 pub(super) async fn run(
@@ -37,7 +39,7 @@ pub(super) async fn run(
         0 => DEFAULT_TIMEOUT,
         milliseconds => Duration::from_millis(milliseconds),
     };
-    let work = execute(&container, volume.dump_command.clone(), &path, reserve_bytes);
+    let work = execute(&container, with_pipefail(&volume.dump_command), &path, reserve_bytes);
     let ended = tokio::time::timeout(limit, work).await;
     let ended = ended.map_err(|_| failed(format!("it did not finish within {} s", limit.as_secs())))?;
     let (status, size_bytes, errors) = ended.map_err(|error| failed(error.to_string()))?;
@@ -49,6 +51,29 @@ pub(super) async fn run(
     let last = lines[lines.len().saturating_sub(ERROR_LINES)..].join(" ");
     let last: String = last.chars().filter(|character| !character.is_control()).take(500).collect();
     Err(failed(format!("exit status {status}: {last}").trim_end_matches([':', ' ']).to_owned()))
+}
+
+/// Makes a shell's pipeline fail if any of its programs does. Otherwise `pg_dump | gzip` succeeds without a dump.
+fn with_pipefail(command: &[String]) -> Vec<String> {
+    let is_shell = |word: &String| SHELLS.contains(&word.rsplit('/').next().unwrap_or_default());
+    let takes_script = |word: &String| word.starts_with('-') && !word.starts_with("--") && word.contains('c');
+    let has_pipe = |word: &String| word.replace("||", "").contains('|');
+
+    let mut command = command.to_vec();
+    let mut rest =
+        command.iter_mut().skip_while(|word| !is_shell(word)).skip_while(|word| !takes_script(word));
+    if let Some(script) = rest.find(|word| has_pipe(word)) {
+        // Debian's dash lacks the option. With these options, bash behaves like it.
+        let quoted = script.replace('\'', r"'\''");
+        *script = format!(
+            "if (set -o pipefail) 2>/dev/null; then set -o pipefail; \
+             elif command -v bash >/dev/null; then \
+             exec bash --posix -O xpg_echo -o pipefail -c$- '{quoted}' \"$0\" \"$@\"; \
+             else echo 'the shell has no pipefail, so a failure before the pipe would be missed: remove the pipe, \
+             or install bash' >&2; exit 2; fi\n{script}"
+        );
+    }
+    command
 }
 
 /// Returns the exit status, the size of the output and the end of the error output. Dropping the future kills
@@ -99,5 +124,32 @@ async fn read_end(mut errors: impl AsyncRead + Unpin) -> io::Result<String> {
         }
         kept.extend_from_slice(&buffer[..length]);
         kept.drain(..kept.len().saturating_sub(ERROR_BYTES));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run(words: &[&str]) -> (bool, String) {
+        let command = with_pipefail(&words.iter().map(ToString::to_string).collect::<Vec<_>>());
+        let output = std::process::Command::new(&command[0]).args(&command[1..]).output().unwrap();
+        (output.status.success(), String::from_utf8(output.stdout).unwrap())
+    }
+
+    #[test]
+    fn program_that_fails_before_a_pipe_fails_the_command_in_every_shell() {
+        for shell in [&["/bin/sh", "-c"][..], &["bash", "-ec"], &["env", "A=1", "sh", "-e", "-c"]] {
+            let script = |words: &[&str]| run(&[shell, words].concat());
+            assert_eq!(script(&["no-such-dumper | cat"]), (false, String::new()), "{shell:?}");
+            assert_eq!(script(&["(echo half; exit 3) | cat"]), (false, "half\n".into()), "{shell:?}");
+            assert_eq!(
+                script(&[r#"echo 'a|b' "$1" | cat # end"#, "name", "c d"]),
+                (true, "a|b c d\n".into())
+            );
+        }
+
+        assert_eq!(run(&["sh", "-ec", "false | cat; echo on"]), (false, String::new()));
+        assert_eq!(run(&["echo", "-c", "a | b"]), (true, "-c a | b\n".into()));
     }
 }

@@ -11,6 +11,7 @@ mod child;
 mod database;
 mod dump;
 mod process;
+mod progress;
 
 pub use child::{VERB, main};
 
@@ -33,16 +34,22 @@ pub(crate) type Outcome = Result<v1::BackupJobReply, Failure>;
 static MAINTENANCE: Semaphore = Semaphore::const_new(2);
 
 /// Runs a job that names no volume, on a thread that may block, whether or not it belongs to a runtime.
+/// Prints its progress. A restore continues the one that its directory holds.
 pub(crate) fn run_blocking(job: BackupJob) -> Outcome {
     let work = move || -> Outcome {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(other)?;
-        runtime.block_on(process::run(job, Files::default(), None, &CancellationToken::new()))
+        let files = Files { resumes: true, prints_progress: true, ..Files::default() };
+        runtime.block_on(process::run(job, files, None, &CancellationToken::new()))
     };
     std::thread::spawn(work).join().unwrap_or_else(|_| Err(other("the backup job crashed")))
 }
 
 /// Runs any job. Dropping the future stops it.
 pub(crate) async fn run_on(host: &Host, job: BackupJob) -> Outcome {
+    if let Some(Operation::ReadProgress(read)) = &job.operation {
+        return Ok(v1::BackupJobReply { progress: progress::read(&read.repositories), ..Default::default() });
+    }
+
     let is_maintenance = matches!(
         job.operation,
         Some(
@@ -166,7 +173,7 @@ async fn back_up(
     outcome
 }
 
-/// Stages the snapshot, as an import does.
+/// Stages the snapshot, as an import does, and continues an earlier attempt at it.
 async fn restore(
     host: &Host,
     mut job: BackupJob,
@@ -181,13 +188,21 @@ async fn restore(
         let mut outcome: Outcome = Ok(Default::default());
         let fill = |directory: &Path| -> std::io::Result<()> {
             let directory = directory.to_str().ok_or(std::io::ErrorKind::InvalidFilename)?.to_owned();
-            let operation = v1::RestoreDirectoryJob { repository, snapshot, directory };
+            let operation = v1::RestoreDirectoryJob { repository, snapshot: snapshot.clone(), directory };
             job.operation = Some(Operation::RestoreDirectory(operation));
 
-            outcome = runtime.block_on(process::run(job, Files::default(), None, &cancelled));
-            if outcome.is_ok() { Ok(()) } else { Err(std::io::ErrorKind::Other.into()) }
+            let files = Files { resumes: true, ..Files::default() };
+            outcome = runtime.block_on(process::run(job, files, None, &cancelled));
+            match &outcome {
+                Ok(_) => Ok(()),
+                Err(failure) if failure.kind() == Kind::Corrupt => {
+                    Err(std::io::ErrorKind::InvalidData.into())
+                }
+                Err(_) => Err(std::io::ErrorKind::Other.into()),
+            }
         };
-        let staged = volumes.stage(&record, fill).and_then(|()| volumes.expect_data(&record));
+        let staged =
+            volumes.stage_resumable(&record, &snapshot, fill).and_then(|()| volumes.expect_data(&record));
 
         let reply = outcome?;
         staged.map_err(|error| other(format!("could not restore volume {}: {error}", record.key)))?;

@@ -1,6 +1,7 @@
 //! The node's end of the conversation with a job's child process.
 
 use super::database::psql::Psql;
+use super::progress::Publisher;
 use super::{Outcome, VERB, narrow, other, split};
 use nodectl_agent::containers::{Host, VolumePause};
 use nodectl_backup::postgres::BackupEnd;
@@ -11,13 +12,14 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{ChildStdin, ChildStdout, Command};
 use tokio_util::sync::CancellationToken;
 
 /// The time that a child has to remove its locks after its input has closed.
 pub(super) const EXIT_GRACE: Duration = Duration::from_secs(5);
+const PRINT_INTERVAL: Duration = Duration::from_secs(5);
 /// The child gets no other variables, since the node's may hold secrets.
 const INHERITED: [&str; 7] =
     ["SSL_CERT_FILE", "HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy", "NO_PROXY", "no_proxy"];
@@ -37,6 +39,10 @@ pub(super) struct Files {
     pub volumes: Vec<(PathBuf, Option<PathBuf>)>,
     pub scratch: Option<PathBuf>,
     pub reserve_bytes: u64,
+    /// The directory of a restore may hold an interrupted restore of the same snapshot.
+    pub resumes: bool,
+    /// A user is watching this process's standard error.
+    pub prints_progress: bool,
     /// The volume of a Postgres member, to read or to fill.
     pub database: Option<PathBuf>,
     /// The member's timeline, the end of the WAL that may be archived, and the time when that was read.
@@ -50,6 +56,8 @@ pub(super) enum Request {
     Resume,
     /// All files of a base backup were read.
     StopBackup,
+    /// In words. It gets no response.
+    Progress(String),
     /// An encoded `BackupJobReply`.
     Finish(Vec<u8>),
 }
@@ -87,7 +95,9 @@ pub(super) async fn run_with(
     backup: Option<&mut Psql>,
     cancelled: &CancellationToken,
 ) -> Outcome {
-    let order = Order { job: narrow(job).encode_to_vec(), files };
+    let job = narrow(job);
+    let progress = Publisher::new(job.keys.keys().cloned().collect());
+    let order = Order { job: job.encode_to_vec(), files };
     let inherited: Vec<_> =
         INHERITED.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))).collect();
     let mut child = Command::new("/proc/self/exe")
@@ -105,7 +115,7 @@ pub(super) async fn run_with(
     let (input, output) =
         (child.stdin.take().expect("it is piped"), child.stdout.take().expect("it is piped"));
     let reply = tokio::select! {
-        reply = converse(input, output, order, writers, backup) => reply,
+        reply = converse(input, output, order, &progress, writers, backup) => reply,
         () = cancelled.cancelled() => Err(io::Error::other("it was cancelled")),
     };
     if tokio::time::timeout(EXIT_GRACE, child.wait()).await.is_err() {
@@ -120,18 +130,28 @@ async fn converse(
     mut input: ChildStdin,
     output: ChildStdout,
     order: Order,
+    progress: &Publisher,
     writers: Option<Writers<'_>>,
     mut backup: Option<&mut Psql>,
 ) -> io::Result<v1::BackupJobReply> {
     input.write_all(&to_line(&order)?).await?;
     let mut lines = BufReader::new(output).lines();
     let mut pause: Option<VolumePause> = None;
+    let mut printed_at = Instant::now();
 
     while let Some(line) = lines.next_line().await? {
         let request: Request = serde_json::from_str(&line)?;
         let response = match (request, &writers) {
             (Request::Finish(reply), _) => {
                 return v1::BackupJobReply::decode(&reply[..]).map_err(io::Error::other);
+            }
+            (Request::Progress(text), _) => {
+                progress.publish(&text);
+                if order.files.prints_progress && printed_at.elapsed() >= PRINT_INTERVAL {
+                    eprintln!("  {text}");
+                    printed_at = Instant::now();
+                }
+                continue;
             }
             (Request::StopBackup, _) => match backup.take() {
                 Some(psql) => match psql.stop_confirmed_backup().await {
