@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 /// Enrols the node if that is asked for, and runs it.
 pub fn member(options: MemberOptions, extras: cli::Extras) -> ExitCode {
-    let cli::Extras { restore_source, key_commands, .. } = extras;
+    let cli::Extras { restore_source, is_rehearsal, key_commands, .. } = extras;
     let choice = choice(&options);
     let is_new = match &options.how {
         How::Run => false,
@@ -44,17 +44,20 @@ pub fn member(options: MemberOptions, extras: cli::Extras) -> ExitCode {
     let mut enrolment = match options.how.clone() {
         How::Run => None,
         How::Init { recovery_key_file, .. } => Some(node::Enrolment::Init { recovery_key_file }),
-        How::Restore { file, key } => match restore_source {
-            None => Some(node::Enrolment::Restore { file, key }),
-            Some(cli::RestoreSource { store, credentials, is_read_only }) => {
-                let from = node::StoreRestore { store, credentials, key, is_read_only };
-                let restored = node::restore_from_store(&choice, from, key_commands.as_ref());
-                if restored != ExitCode::SUCCESS {
-                    return restored;
+        How::Restore { file, key } => {
+            let commands = key_commands.as_ref();
+            let restored = match restore_source {
+                Some(cli::RestoreSource { store, credentials, at_ms }) => {
+                    let from = node::StoreRestore { store, credentials, key, at_ms, is_rehearsal };
+                    node::restore_from_store(&choice, from, commands)
                 }
-                None
+                None => node::restore_from_file(&choice, (file, key), is_rehearsal, commands),
+            };
+            if restored != ExitCode::SUCCESS {
+                return restored;
             }
-        },
+            None
+        }
         How::Join { address, token } => Some(node::Enrolment::Join { address, token: *token }),
     };
     if let Some(commands) = &key_commands

@@ -1,5 +1,5 @@
 //! Holds the code to ARCHITECTURE.md: the layers of crates, the names that pure crates may not use,
-//! the place of `unsafe`, and a summary at the top of every file.
+//! the place of `unsafe` and of outgoing connections, and a summary at the top of every file.
 
 #[path = "tidy/source.rs"]
 mod source;
@@ -32,6 +32,25 @@ const UNSAFE: &str = "runtime";
 
 /// Dependencies that build only on Linux. The client may not use them, directly or through our crates.
 const LINUX_ONLY: [&str; 4] = ["caps", "libcgroups", "libcontainer", "seccompiler"];
+
+/// The crates that act on the cluster's settings, and the names with which code opens a connection.
+const ACTING: [&str; 3] = ["api", "controller", "node"];
+const CONNECTING: [&str; 4] = ["http_client", "TcpStream", "UdpSocket", "lettre"];
+/// Their modules that open connections, each with the reason that a rehearsal changes nothing through it. See
+/// `model::cluster::gate` before adding one.
+const BEHIND_THE_GATE: [(&str, &str); 11] = [
+    ("api/forge", "its loop does not run, and its requests check the gate"),
+    ("api/git", "it only fetches and serves"),
+    ("api/oidc", "it only signs users in"),
+    ("api/public/edits/dns", "it sends nothing"),
+    ("controller/acme", "its loop does not run"),
+    ("controller/alert", "each delivery checks the gate"),
+    ("controller/dns", "its loop does not run, and its requests check the gate"),
+    ("node/devcluster", "it stays on this machine"),
+    ("node/logs", "the vault withholds the sinks' endpoints"),
+    ("node/setup/enrol", "it sends nothing"),
+    ("node/storage/jobs", "the store is read-only"),
+];
 
 // ---- The rules ----
 
@@ -191,6 +210,23 @@ fn pure_modules_use_no_clock_randomness_or_io() {
         if module_path.first().is_some_and(|module| PURE.contains(&module.as_str())) {
             wrong.extend(banned_names(&names).into_iter().map(|(line, what)| (path.clone(), line, what)));
         }
+    }
+    report(wrong);
+}
+
+#[test]
+fn connections_to_the_outside_are_behind_the_gate_of_rehearsals() {
+    let mut wrong = Vec::new();
+    for (path, module_path, names) in sources_with_names() {
+        let module = format!("{}/", module_path.join("/"));
+        let is_in = |parent: &str| module.starts_with(&format!("{parent}/"));
+        if !ACTING.into_iter().any(is_in) || BEHIND_THE_GATE.iter().any(|(listed, _)| is_in(listed)) {
+            continue;
+        }
+
+        let found = names.tokens.iter().filter(|token| CONNECTING.contains(&token.text.as_str()));
+        let advice = "keep a rehearsal from acting through it, and list the module in BEHIND_THE_GATE";
+        wrong.extend(found.map(|token| (path.clone(), token.line, format!("{}: {advice}", token.text))));
     }
     report(wrong);
 }

@@ -20,7 +20,7 @@ impl Api {
 
             let secret = self
                 .vault()?
-                .open_setting(&state, key)
+                .open_setting_to_reseal(&state, key)
                 .map_err(|error| Fault::Internal(error.to_string()))?;
             let write = SettingWrite {
                 key: key.to_owned(),

@@ -70,6 +70,10 @@ impl Repository {
             survey.restrict(&session);
             return Ok(session);
         }
+        if self.store.is_read_only() {
+            // Only a repaired index shows which snapshots are affected.
+            return survey.damage(0).map_or(Ok(session), |damage| Err(self.corrupt(damage)));
+        }
 
         // Packs of an interrupted backup are adopted to save their upload, which is not worth a wait.
         drop(session);

@@ -122,6 +122,9 @@ impl Repository {
 
     /// Creates the repository, or replaces its key file and config if they are lost. Returns the number replaced.
     pub(crate) fn create(&self) -> Result<usize> {
+        if self.store.is_read_only() {
+            return Ok(0);
+        }
         let (existed, has_config) = (self.exists()?, self.config()? == Some(true));
 
         // Stock restic needs the key file, and gives up at a damaged one.
@@ -172,6 +175,9 @@ impl Repository {
 
     /// Starts a session that holds a lock on the repository, which must exist.
     pub(crate) fn lock(&self, mode: Mode, patience: Duration) -> Result<Session> {
+        if self.store.is_read_only() {
+            return Ok(self.read());
+        }
         Ok(Session(Arc::new(Backend::new(self.clone(), Some(Lock::acquire(self, mode, patience)?)))))
     }
 }

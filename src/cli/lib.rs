@@ -92,6 +92,8 @@ pub struct Request {
 pub struct Extras {
     /// The store of `restore --from`.
     pub restore_source: Option<RestoreSource>,
+    /// `restore --read-only`.
+    pub is_rehearsal: bool,
     /// The key service of a new node.
     pub key_commands: Option<nodectl_pki::KeyCommands>,
     /// The command `node keys`, which replaces the [`Parsed`] value.
@@ -106,6 +108,10 @@ pub fn parse() -> Parsed {
     // Ignoring these would leave keys unprotected that the user believes wrapped.
     if extras.key_commands.is_some() || extras.node_keys.is_some() {
         let refusal = failure::Failure::usage("this program cannot wrap keys: use nodectl itself");
+        return Parsed::Over(failure::report(&refusal.into()));
+    }
+    if extras.is_rehearsal {
+        let refusal = failure::Failure::usage("this program cannot rehearse a restore: use nodectl itself");
         return Parsed::Over(failure::report(&refusal.into()));
     }
     parsed
@@ -152,6 +158,7 @@ pub fn parse_with_extras(extras: &mut Extras) -> Parsed {
         Some(Verb::Init(args)) => member(commands::nodes::enrol::init(args)),
         Some(Verb::Join(args)) => member(commands::nodes::enrol::join(args)),
         Some(Verb::Restore(args)) => {
+            extras.is_rehearsal = args.read_only;
             member(commands::nodes::restore::options(args, &mut extras.restore_source))
         }
         Some(Verb::Recover(args)) => match commands::nodes::backup::recover(args) {

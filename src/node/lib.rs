@@ -35,8 +35,10 @@ use crate::setup::enrol;
 use crate::setup::settings::Settings;
 use futures_util::future::LocalBoxFuture;
 use nodectl_pki::KeyCommands;
-use std::path::Path;
+use nodectl_proto::backup::RecoveryKey;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 
 /// Runs a node in the foreground until it is signalled to stop; see [`run::run`]. Errors are printed to
 /// standard error with a hint.
@@ -119,6 +121,23 @@ pub fn restore_from_store(choice: &Choice, from: StoreRestore, commands: Option<
         let wrapping = enrol::prepare_wrapping(choice, commands).await?;
         let choice = choice.clone();
         tokio::task::spawn_blocking(move || setup::restore::restore(&choice, from, wrapping.as_ref())).await?
+    })
+}
+
+/// Enrols a node as the only one of the cluster in a backup file, without running it.
+#[doc(hidden)]
+pub fn restore_from_file(
+    choice: &Choice,
+    (file, key): (PathBuf, Arc<RecoveryKey>),
+    is_rehearsal: bool,
+    commands: Option<&KeyCommands>,
+) -> ExitCode {
+    foreground(async {
+        enrol::check_host(choice)?;
+        let wrapping = enrol::prepare_wrapping(choice, commands).await?;
+        let choice = choice.clone();
+        let restore = move || setup::recovery::restore(&choice, &file, &key, is_rehearsal, wrapping.as_ref());
+        tokio::task::spawn_blocking(restore).await?
     })
 }
 

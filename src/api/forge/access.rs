@@ -46,6 +46,7 @@ impl Api {
             Fault::NotFound(format!("app {app} is not connected to a repository: see `nodectl repo ls`"))
         })?;
 
+        state.check_outside_effect("use forges")?;
         let secret = self.vault()?.open_setting(state, &setting_key(CONNECTIONS, app));
         let secret = secret.map_err(|error| Fault::Internal(error.to_string()))?;
         let credentials = serde_json::from_slice(secret.expose()).map_err(|_| {

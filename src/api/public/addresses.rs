@@ -58,6 +58,7 @@ impl Api {
             Target::parse(&request.address, &request.interface, request.routed).map_err(Fault::Invalid)?;
         let state = self.view(false).await?.state;
         state.require_level(LEVEL_3, "a floating address")?;
+        state.check_outside_effect("hold floating addresses")?;
         if self.dialer.is_none() {
             return Err(Fault::Conflict(
                 "a floating address needs a cluster: create one with `nodectl init`".into(),

@@ -76,6 +76,7 @@ struct Shared {
     url: String,
     files: Box<dyn Files>,
     is_abandoned: AtomicBool,
+    is_read_only: AtomicBool,
     /// The lock files of this process.
     locks: Mutex<BTreeSet<String>>,
     /// The files that the store refused to delete.
@@ -110,6 +111,7 @@ impl Store {
             url,
             files,
             is_abandoned: AtomicBool::new(false),
+            is_read_only: AtomicBool::new(false),
             locks: Mutex::default(),
             undeletable: Mutex::default(),
             progress: Mutex::default(),
@@ -121,6 +123,7 @@ impl Store {
     /// # Errors
     /// The store is absent or does not work.
     pub fn claim(&self, marker: &str, take_over: bool) -> Result<String> {
+        self.check_active()?;
         self.0.files.create()?;
         let found = self.marker()?;
         if let Some(other) = found.as_ref().filter(|found| *found != marker && !take_over) {
@@ -209,6 +212,15 @@ impl Store {
 
         found.sort_unstable();
         Ok(found)
+    }
+
+    /// Refuses every change from now on. A verification then takes no lock and repairs nothing.
+    pub fn make_read_only(&self) {
+        self.0.is_read_only.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.0.is_read_only.load(Ordering::SeqCst)
     }
 
     /// Refuses further changes and removes this process's locks, because it is about to exit.
@@ -317,6 +329,9 @@ impl Store {
     }
 
     fn check_active(&self) -> Result<()> {
+        if self.is_read_only() {
+            return Err(Error::failed("this cluster is a rehearsal, so it does not change the backup store"));
+        }
         match self.0.is_abandoned.load(Ordering::SeqCst) {
             true => Err(Error::failed("the job was cancelled")),
             false => Ok(()),

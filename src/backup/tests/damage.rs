@@ -76,6 +76,22 @@ fn damaged(fixture: &Fixture) -> Vec<String> {
 }
 
 #[test]
+fn read_only_store_is_verified_without_a_change_and_its_damage_is_reported() {
+    let fixture = Fixture::new();
+    fixture.write("rows", noise(1, 100_000));
+    fixture.back_up();
+    fixture.repository.store.make_read_only();
+
+    assert_eq!(fixture.repository.verify().unwrap().snapshots.len(), 1);
+    assert!(fixture.back_up_with(&mut NoWriters).is_err());
+
+    let packs = fixture.stored("data");
+    flip_a_byte(&packs[0]);
+    assert!(matches!(fixture.repository.verify(), Err(Error::Corrupt { .. })));
+    assert_eq!(fixture.stored("data"), packs);
+}
+
+#[test]
 fn backup_or_prune_that_stops_at_any_change_leaves_the_others_whole() {
     for changes in 0.. {
         let fixture = Fixture::new();

@@ -42,7 +42,8 @@ pub(super) enum Refusal {
 /// Returns whether a certificate for `host` is on its way. `proxy` is this node's HTTP listener.
 pub async fn admit(store: &dyn Store, proxy: SocketAddr, has_local_ca: bool, host: &str) -> bool {
     let state = store.view().state;
-    if state.feature_level < LEVEL_3 || acme_directory(&state, has_local_ca).is_none() {
+    if state.feature_level < LEVEL_3 || state.is_rehearsal() || acme_directory(&state, has_local_ca).is_none()
+    {
         return false;
     }
     if let Some(is_coming) = progress(&state, host) {

@@ -114,6 +114,9 @@ impl Leader {
 
     async fn start_deliveries(&mut self, raft: &Handle, vault: &Vault) {
         let (state, now) = self.refresh(raft);
+        if state.is_rehearsal() {
+            return;
+        }
         let notifications = self.outbox.plan(&self.records, now);
         // A deposed leader must send neither outdated alerts nor heartbeats.
         if notifications.is_empty() || raft.read().await.is_err() || active_term(raft) != Some(self.term) {

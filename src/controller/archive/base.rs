@@ -68,6 +68,9 @@ impl Archiver {
                 }
                 Err(error) => tracing::warn!(%error, "could not list the archives of databases"),
             }
+            if let Err(error) = self.expire_orphans().await {
+                tracing::warn!(%error, "could not expire the archives of removed tenants");
+            }
             sleep(EXPIRY_INTERVAL).await;
         }
     }

@@ -4,6 +4,7 @@ use super::operation;
 use crate::backups::{Access, Runner};
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::backup::Provenance;
 use nodectl_model::database::Database;
 use nodectl_model::database::manifest::Size;
 use nodectl_proto::v1::backup_job::Operation;
@@ -84,7 +85,8 @@ pub(super) fn labels(
         (MEMORY_LABEL, size.memory_bytes.to_string()),
         (CPU_LABEL, size.cpu_milli.to_string()),
     ];
-    labels.into_iter().map(|(label, value)| (label.to_owned(), value)).collect()
+    let provenance = Provenance::new(&state.backup_store().unwrap_or_default(), None);
+    labels.into_iter().map(|(label, value)| (label.to_owned(), value)).chain(provenance.labels()).collect()
 }
 
 /// The paths of the archives below a directory, oldest first.

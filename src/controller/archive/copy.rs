@@ -146,6 +146,8 @@ impl Archiver {
         disables_subscriptions: bool,
     ) -> Result<Staged, Failure> {
         let volume = database.first_volume(choose_node(state, database)?, self.store.now());
+        // A subscriber consumes the changes that its publisher holds for production.
+        let disables_subscriptions = disables_subscriptions || state.is_rehearsal();
         let work = Work::Restore(v1::RestoreDatabaseJob { at_us, disables_subscriptions });
         let job = Access::open(state, &self.vault)?.unchecked_job(operation(path, None, Some(&volume), work));
 

@@ -6,6 +6,7 @@
 mod base;
 pub mod catalogue;
 mod copy;
+mod orphans;
 mod rehearse;
 mod wal;
 

@@ -29,8 +29,11 @@ impl Access {
         Ok(Self { store, credentials, password: open(PASSWORD_KEY)? })
     }
 
-    /// A job that fails unless the store is this cluster's.
+    /// A job that fails unless the store is this cluster's. In a rehearsal it fails only if it writes.
     pub fn job(&self, operation: Operation) -> v1::BackupJob {
+        if self.store.is_read_only {
+            return self.unchecked_job(operation);
+        }
         self.job_with_marker(self.store.owner.clone(), operation)
     }
 
@@ -39,7 +42,7 @@ impl Access {
         self.job_with_marker(String::new(), operation)
     }
 
-    fn job_with_marker(&self, marker: String, operation: Operation) -> v1::BackupJob {
+    pub(super) fn job_with_marker(&self, marker: String, operation: Operation) -> v1::BackupJob {
         let Self { store, credentials, password } = self;
         let store = v1::BackupJobStore {
             url: store.url.clone(),
@@ -51,6 +54,7 @@ impl Access {
             secret_access_key: credentials.secret_access_key.clone(),
             session_token: credentials.session_token.clone(),
             marker,
+            read_only: store.is_read_only,
         };
         v1::BackupJob {
             store: Some(store),

@@ -8,7 +8,7 @@ use crate::store::StoreError;
 use nodectl_model::ClusterState;
 use nodectl_model::app::trash::VolumeChange;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
-use nodectl_model::backup::Subject;
+use nodectl_model::backup::{Provenance, Subject};
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
@@ -26,6 +26,8 @@ use tokio::time::Instant;
 const STAGED_AGE_MAX: Duration = Duration::from_secs(480);
 /// Covers an ordinary grace period and start.
 const RESTART_WAIT: Duration = Duration::from_secs(60);
+/// A first backup that failures have delayed for longer may hold real data.
+const BLANK_AGE_MAX_MS: u64 = 300_000;
 
 impl Backups {
     pub(super) async fn execute(&self, job: &Job) -> Outcome {
@@ -46,11 +48,17 @@ impl Backups {
         let repository =
             job.subjects.first().map(|subject| state.repository_path(subject)).unwrap_or_default();
         let request = match &job.work {
-            Work::Discover => Request::ListRepositories(v1::ListRepositoriesJob { under: "volumes".into() }),
+            Work::Discover => {
+                self.take_over(access, state.lineage().former_owner).await?;
+                Request::ListRepositories(v1::ListRepositoriesJob { under: "volumes".into() })
+            }
             Work::List => Request::ListSnapshots(v1::ListSnapshotsJob { repository }),
             Work::Verify => Request::Verify(v1::VerifyJob { repository }),
             Work::Prune(ids) => {
                 Request::Prune(v1::PruneJob { repository, forget: ids.clone(), ..Default::default() })
+            }
+            Work::PruneOrphan(path, ids) if ids.is_empty() => {
+                Request::ListSnapshots(v1::ListSnapshotsJob { repository: path.clone() })
             }
             Work::PruneOrphan(path, ids) => Request::Prune(v1::PruneJob {
                 repository: path.clone(),
@@ -68,6 +76,23 @@ impl Backups {
         };
 
         self.runner.run_job(job.node, access.job(request)).await
+    }
+
+    /// Takes the store from the cluster whose backup file this one was restored from. Any other owner keeps it.
+    async fn take_over(&self, access: &Access, former_owner: String) -> Result<(), BackupJobFailure> {
+        if former_owner.is_empty() {
+            return Ok(());
+        }
+
+        let check = access.job_with_marker(former_owner, Request::CheckStore(v1::CheckStoreJob {}));
+        match self.runner.run_job(None, check).await {
+            Err(failure) if failure.kind() == Kind::ForeignStore => Ok(()),
+            Err(failure) => Err(failure),
+            Ok(_) => {
+                let claim = access.job(Request::ClaimStore(v1::ClaimStoreJob { take_over: true }));
+                self.runner.run_job(None, claim).await.map(drop)
+            }
+        }
     }
 
     /// Completes if the job's node goes down, or if a volume that is being copied is no longer the same.
@@ -157,6 +182,11 @@ impl Backups {
         let (mut reply, mut first_staged) = (v1::BackupJobReply::default(), None::<Instant>);
         for replacement in largest_first {
             let record = new_record(state, replacement, job.started_ms);
+            if replacement.starts_empty() {
+                staged.push(record);
+                continue;
+            }
+
             let request = Request::RestoreVolume(v1::RestoreVolumeJob {
                 repository: state.repository_path(&Subject::Volume(replacement.source.clone())),
                 snapshot: replacement.backup.id.clone(),
@@ -248,6 +278,17 @@ pub(super) fn labels(state: &ClusterState, job: &Job, subject: &Subject) -> BTre
     }
 
     let volume = subject.volume().and_then(|key| state.volumes.get(key));
+    labels.extend(Provenance::new(&job.store, volume.map(|record| &**record)).labels());
+    let is_blank = |record: &VolumeRecord| {
+        let created_ms = record.created_at.unix_ms;
+        state.empty_start_ms(&record.key) == Some(created_ms)
+            && job.started_ms < created_ms + BLANK_AGE_MAX_MS
+            && !earlier.iter().any(|backup| backup.provenance.is_of(record, backup.at_ms))
+    };
+    if !is_manual && volume.is_some_and(|record| is_blank(record)) {
+        labels.insert(record::BLANK_LABEL.to_owned(), "true".to_owned());
+    }
+
     let running = volume.and_then(|volume| state.user_of(volume)).map(|user| user.release);
     let release = running.or_else(|| state.app(subject.app()?)?.serving);
     labels.extend(release.map(|release| (record::RELEASE_LABEL.to_owned(), release.to_string())));

@@ -22,6 +22,7 @@ mod tests;
 
 pub use access::Access;
 pub use plan::take_group;
+pub use record::read_snapshot;
 
 use crate::store::{Store, StoreError};
 use crate::vault::Vault;

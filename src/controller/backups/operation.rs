@@ -32,6 +32,7 @@ pub enum Task {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replacement {
     pub source: VolumeKey,
+    /// Without an id, the target starts empty.
     pub backup: Backup,
     pub target: VolumeKey,
     pub process: ProcessName,
@@ -40,6 +41,12 @@ pub struct Replacement {
     pub replaces: u64,
     /// The target's node was lost. If it returns first, its newer data stays.
     pub is_lost: bool,
+}
+
+impl Replacement {
+    pub fn starts_empty(&self) -> bool {
+        self.backup.id.is_empty()
+    }
 }
 
 impl Task {

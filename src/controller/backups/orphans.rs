@@ -2,15 +2,20 @@
 
 use super::Outcome;
 use super::plan::Job;
+use super::record::read_snapshot;
 use super::retention::expendable;
 use super::series::retry_at_ms;
 use nodectl_model::ClusterState;
 use nodectl_model::backup::{Backup, Failure, Repository, Store};
 use nodectl_model::cluster::settings::SettingChange;
+use nodectl_proto::v1::StoredSnapshot;
 
 /// The changes that start the expiry of the repository at `path`, or forget it once it is empty.
 pub(super) fn clean_up(state: &ClusterState, store: &Store, path: &str, now_ms: u64) -> Vec<SettingChange> {
     let repository = state.repository_at(store, path);
+    if is_unlisted(&repository) {
+        return Vec::new();
+    }
     if repository.count == 0 {
         return state.repository_removal(path);
     }
@@ -29,13 +34,15 @@ pub(super) fn clean_up(state: &ClusterState, store: &Store, path: &str, now_ms: 
     write(state, Repository { orphaned_at_ms: Some(now_ms), ..repository }, &backups)
 }
 
-/// The paths of the repositories that have expired backups, with the ids of those.
+/// The paths of the repositories that have expired backups, with the ids of those, and the paths of the
+/// repositories that were never listed.
 pub(super) fn due(state: &ClusterState, store: &Store, now_ms: u64) -> Vec<(String, Vec<String>)> {
     let paths =
         state.repository_paths().filter(|path| store.is_on && state.repository_subject(path).is_none());
     let is_due = |repository: &Repository| {
-        repository.orphaned_at_ms.is_some()
-            && repository.prune_at_ms.is_some_and(|at_ms| at_ms <= now_ms)
+        let has_expired = repository.orphaned_at_ms.is_some()
+            && repository.prune_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
+        (has_expired || is_unlisted(repository))
             && repository
                 .upkeep_failure
                 .as_ref()
@@ -50,7 +57,7 @@ pub(super) fn due(state: &ClusterState, store: &Store, now_ms: u64) -> Vec<(Stri
     paths.map(|path| state.repository_at(store, path)).filter(is_due).map(expired).collect()
 }
 
-/// Records the result of deleting the backups `ids` at `path`.
+/// Records the result of deleting the backups `ids` at `path`, or of listing it.
 pub(super) fn finish(
     state: &ClusterState,
     job: &Job,
@@ -61,13 +68,21 @@ pub(super) fn finish(
     let mut repository = state.repository_at(&job.store, path);
     let mut backups = state.catalogue(&repository);
     if let Ok(reply) = outcome {
-        backups.retain(|backup| reply.snapshots.iter().any(|snapshot| snapshot.id == backup.id));
+        let known =
+            |snapshot: &StoredSnapshot| backups.iter().find(|backup| backup.id == snapshot.id).cloned();
+        backups = reply.snapshots.iter().map(|it| known(it).unwrap_or_else(|| read_snapshot(it))).collect();
+        repository.listed_in.clone_from(&job.epoch);
     }
 
     let count = repository.upkeep_failure.as_ref().map_or(0, |last| last.count).saturating_add(1);
     let failure = Failure { message: "expired backups remain".to_owned(), at_ms: now_ms, count };
-    repository.upkeep_failure = backups.iter().any(|backup| ids.contains(&backup.id)).then_some(failure);
+    let has_failed = outcome.is_err() || backups.iter().any(|backup| ids.contains(&backup.id));
+    repository.upkeep_failure = has_failed.then_some(failure);
     write(state, repository, &backups)
+}
+
+fn is_unlisted(repository: &Repository) -> bool {
+    repository.count == 0 && repository.listed_in.is_empty()
 }
 
 fn write(state: &ClusterState, mut repository: Repository, backups: &[Backup]) -> Vec<SettingChange> {

@@ -6,6 +6,7 @@ use super::series::{Series, is_up, retry_at_ms};
 use nodectl_model::ClusterState;
 use nodectl_model::backup::{Failure, Repository, Store, Subject};
 use nodectl_model::ids::NodeId;
+use nodectl_model::time::Timestamp;
 use nodectl_scheduler::volume_move::companions;
 use serde::{Deserialize, Serialize};
 
@@ -14,8 +15,10 @@ const JOBS_MAX: usize = 8;
 const JOBS_PER_NODE_MAX: usize = 2;
 /// A changed cluster is backed up again after this long, or as soon as a volume or a database is.
 const CLUSTER_INTERVAL_MS: u64 = 300_000;
-/// A new volume's first backup waits this long for its instance to fill it and become ready.
+/// The first backup of new content waits this long for its instance to fill it and become ready.
 const SETTLING_MS: u64 = 60_000;
+/// Without an instance, it waits only for the node to move the content into place.
+const INSTALLING_MS: u64 = 3000;
 pub(super) const DISCOVERY_KEY: &str = "backup/discovery";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,14 +39,14 @@ pub(super) struct Job {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Work {
-    /// Finds the repositories that have no record.
+    /// Takes the store over if that is pending, and finds the repositories that have no record.
     Discover,
     List,
     BackUp,
     Verify,
     /// Deletes the backups with these ids.
     Prune(Vec<String>),
-    /// The same for the repository of a removed tenant, which has only a path.
+    /// The same for the repository of a removed tenant, which has only a path. Without ids it only lists.
     PruneOrphan(String, Vec<String>),
     Restore(Vec<Replacement>),
 }
@@ -87,6 +90,12 @@ pub(super) fn plan(state: &ClusterState, running: &[Job], now_ms: u64) -> Vec<Jo
         now_ms,
         jobs: running.to_vec(),
     };
+
+    // Discovery takes the store over, and any job that ran before it would fail.
+    if !state.lineage().former_owner.is_empty() && Discovery::of(state).failure.is_none() {
+        planner.discover();
+        return planner.jobs.split_off(running.len());
+    }
 
     let mut pending = Operation::all(state);
     pending
@@ -229,9 +238,14 @@ impl Planner<'_> {
             return next_ms <= self.now_ms || has_changed && is_outdated;
         };
 
-        let is_settling = repository.latest.is_none()
-            && self.now_ms < record.created_at.unix_ms + SETTLING_MS
-            && self.state.user_of(record).is_some_and(|user| !user.is_ready());
+        let is_within = |since: Timestamp, wait_ms: u64| self.now_ms.abs_diff(since.unix_ms) < wait_ms;
+        let is_settling = match self.state.user_of(record) {
+            Some(user) if repository.latest.is_none() || series.is_replaced => {
+                !user.is_ready() && is_within(record.created_at.max(user.created_at), SETTLING_MS)
+            }
+            Some(_) => false,
+            None => series.is_replaced && is_within(record.created_at, INSTALLING_MS),
+        };
         next_ms <= self.now_ms && !series.is_lost && !is_settling
     }
 

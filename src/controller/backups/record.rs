@@ -3,10 +3,10 @@
 use super::Outcome;
 use super::operation::{Operation, Task};
 use super::plan::{DISCOVERY_KEY, Discovery, Job, Work, goes_alone};
-use super::retention::expendable;
+use super::retention::{expendable, keep_superseded_state, shrinkages};
 use crate::alert::records::plain_text;
 use nodectl_model::ClusterState;
-use nodectl_model::backup::{Backup, Consistency, Failure, Repository, Subject};
+use nodectl_model::backup::{Backup, Consistency, Failure, Provenance, Repository, Shrinkage, Subject};
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::event::{EventKind, Notice};
@@ -16,6 +16,7 @@ use nodectl_scheduler::volume_move::companions;
 
 pub(super) const EXPIRES_LABEL: &str = "expires_ms";
 pub(super) const MANUAL_LABEL: &str = "manual";
+pub(super) const BLANK_LABEL: &str = "blank";
 pub(super) const RELEASE_LABEL: &str = "release";
 
 const MESSAGE_BYTES_MAX: usize = 1000;
@@ -123,14 +124,20 @@ impl Ending<'_> {
         let mut discovery = Discovery::of(state);
         match outcome {
             Ok(reply) => {
-                let subjects = reply.repositories.iter().filter_map(|path| state.repository_subject(path));
-                let repositories = subjects.map(|subject| state.repository(&job.store, &subject));
+                // Those of removed tenants get a record too, so that they expire.
+                let repositories =
+                    reply.repositories.iter().map(|path| state.repository_at(&job.store, path));
                 let new = repositories.filter(|it| it.version == 0).take(CHANGES_PER_COMMAND);
                 self.decision.changes.extend(new.map(|repository| repository.write()));
 
                 let is_complete = self.decision.changes.len() < CHANGES_PER_COMMAND;
                 let epoch = if is_complete { job.epoch.clone() } else { String::new() };
                 discovery = Discovery { epoch, failure: None };
+
+                let lineage = state.lineage();
+                if !lineage.former_owner.is_empty() {
+                    self.decision.changes.push(lineage.with_store_taken(self.now_ms).write());
+                }
             }
             Err(_) => discovery.failure = Some(self.failure(discovery.failure.as_ref())),
         }
@@ -145,6 +152,9 @@ impl Ending<'_> {
         match (outcome, &job.work) {
             (Ok(reply), Work::BackUp) => {
                 if let Some(snapshot) = reply.snapshots.get(position) {
+                    if repository.subject == Subject::Cluster {
+                        keep_superseded_state(&mut backups, job.store.retention_ms, self.now_ms);
+                    }
                     backups.push(self.backed_up(&mut repository, snapshot));
                 }
                 // A backup also samples older data, which earlier backups may still need.
@@ -168,9 +178,18 @@ impl Ending<'_> {
         }
 
         backups.sort_by_key(|backup| backup.at_ms);
+        let lineage = state.lineage();
+        backups.iter_mut().for_each(|it| it.is_foreign = !lineage.includes(&it.provenance, it.at_ms));
+
         repository.is_running = false;
         repository.count = u32::try_from(backups.len()).unwrap_or(u32::MAX);
-        repository.latest = backups.iter().rfind(|backup| !backup.is_damaged).cloned();
+        repository.latest = backups.iter().rfind(|backup| backup.is_good()).cloned();
+        repository.shrinkage = shrinkages(&backups).first().map(|&at| {
+            // The first small backup may have expired.
+            let known = repository.shrinkage.take().filter(|known| known.before.id == backups[at].id);
+            let next_ms = backups[at + 1..].iter().find(|next| next.is_good()).map_or(0, |next| next.at_ms);
+            known.unwrap_or_else(|| Shrinkage { before: backups[at].clone(), at_ms: next_ms })
+        });
         repository.prune_at_ms = expendable(&backups).map(|backup| backup.expires_at_ms).min();
 
         self.decision.changes.push(repository.write());
@@ -181,10 +200,11 @@ impl Ending<'_> {
         let (job, subject) = (self.job, repository.subject.clone());
         let backup = Backup {
             duration_ms: self.now_ms.saturating_sub(job.started_ms),
-            ..self.read_snapshot(&subject, snapshot)
+            ..read_snapshot_of(&subject, snapshot)
         };
         let warning = plain_text(&snapshot.warning, MESSAGE_BYTES_MAX);
 
+        repository.last_made = Some(backup.provenance.clone());
         if !backup.is_manual && !self.needs_joint_copy(repository) {
             repository.scheduled_at_ms = job.started_ms;
         }
@@ -235,7 +255,7 @@ impl Ending<'_> {
         let mut backups = Vec::new();
         for snapshot in snapshots {
             let old = known.iter().find(|backup| backup.id == snapshot.id).cloned();
-            let backup = old.unwrap_or_else(|| self.read_snapshot(&subject, snapshot));
+            let backup = old.unwrap_or_else(|| read_snapshot_of(&subject, snapshot));
             let is_damaged = if is_verified { !snapshot.damage.is_empty() } else { backup.is_damaged };
             backups.push(Backup { is_damaged, ..backup });
         }
@@ -341,33 +361,41 @@ impl Ending<'_> {
         let count = last.map_or(0, |last| last.count).saturating_add(1);
         Failure { message: self.summary.error.clone(), at_ms: self.now_ms, count }
     }
+}
 
-    fn read_snapshot(&self, subject: &Subject, snapshot: &v1::StoredSnapshot) -> Backup {
-        let number = |label: &str| snapshot.labels.get(label).and_then(|text| text.parse::<u64>().ok());
-        let consistency = match snapshot.consistency() {
-            _ if *subject == Subject::Cluster => Consistency::Idle,
-            SnapshotConsistency::Stopped => Consistency::Stopped,
-            SnapshotConsistency::Idle => Consistency::Idle,
-            SnapshotConsistency::Paused => Consistency::Paused,
-            SnapshotConsistency::Dump => Consistency::Dump,
-            SnapshotConsistency::Live | SnapshotConsistency::Unspecified => Consistency::Live,
-        };
+/// The catalogue's entry for a snapshot.
+pub fn read_snapshot(snapshot: &v1::StoredSnapshot) -> Backup {
+    let number = |label: &str| snapshot.labels.get(label).and_then(|text| text.parse::<u64>().ok());
+    let consistency = match snapshot.consistency() {
+        SnapshotConsistency::Stopped => Consistency::Stopped,
+        SnapshotConsistency::Idle => Consistency::Idle,
+        SnapshotConsistency::Paused => Consistency::Paused,
+        SnapshotConsistency::Dump => Consistency::Dump,
+        SnapshotConsistency::Live | SnapshotConsistency::Unspecified => Consistency::Live,
+    };
 
-        Backup {
-            id: snapshot.id.clone(),
-            at_ms: snapshot.time_ms,
-            // A snapshot that somebody made with restic is theirs to delete.
-            expires_at_ms: number(EXPIRES_LABEL).unwrap_or(u64::MAX),
-            duration_ms: 0,
-            size_bytes: snapshot.size_bytes,
-            added_bytes: snapshot.uploaded_bytes,
-            consistency,
-            release: number(RELEASE_LABEL),
-            has_dump: snapshot.has_dump,
-            is_manual: snapshot.labels.contains_key(MANUAL_LABEL),
-            is_damaged: false,
-        }
+    Backup {
+        id: snapshot.id.clone(),
+        at_ms: snapshot.time_ms,
+        // A snapshot that somebody made with restic is theirs to delete.
+        expires_at_ms: number(EXPIRES_LABEL).unwrap_or(u64::MAX),
+        duration_ms: 0,
+        size_bytes: snapshot.size_bytes,
+        added_bytes: snapshot.uploaded_bytes,
+        consistency,
+        release: number(RELEASE_LABEL),
+        has_dump: snapshot.has_dump,
+        is_manual: snapshot.labels.contains_key(MANUAL_LABEL),
+        is_damaged: false,
+        provenance: Provenance::from_labels(&snapshot.labels),
+        is_foreign: false,
+        is_blank: snapshot.labels.contains_key(BLANK_LABEL),
     }
+}
+
+fn read_snapshot_of(subject: &Subject, snapshot: &v1::StoredSnapshot) -> Backup {
+    let backup = read_snapshot(snapshot);
+    if *subject == Subject::Cluster { Backup { consistency: Consistency::Idle, ..backup } } else { backup }
 }
 
 fn counted(backups: usize) -> String {

@@ -74,14 +74,18 @@ fn with_lost_companions(state: &ClusterState, request: &Request) -> Vec<VolumeKe
     sources
 }
 
-/// A running instance's volumes are replaced together. Lost ones need not be, since nothing runs on them.
-fn group(state: &ClusterState, replacements: Vec<Replacement>) -> Vec<Task> {
+/// A running instance's volumes are replaced together. Lost ones need not be, since nothing runs on them, but
+/// one that starts empty waits for the data beside it.
+fn group(state: &ClusterState, mut replacements: Vec<Replacement>) -> Vec<Task> {
+    replacements.sort_by_key(Replacement::starts_empty);
     let mut groups: Vec<Vec<Replacement>> = Vec::new();
     for new in replacements {
         let beside = companions(state, &new.target);
-        let is_beside =
-            |old: &Replacement| !old.is_lost && beside.iter().any(|other| other.key == old.target);
-        match groups.iter().position(|group| !new.is_lost && group.iter().any(is_beside)) {
+        let joins = |old: &Replacement| {
+            (new.starts_empty() || !new.is_lost && !old.is_lost)
+                && beside.iter().any(|it| it.key == old.target)
+        };
+        match groups.iter().position(|group| group.iter().any(joins)) {
             Some(at) => groups[at].push(new),
             None => groups.push(vec![new]),
         }
@@ -106,7 +110,8 @@ impl Planner<'_> {
         let target = self.request.to.as_ref().unwrap_or(source).clone();
         let old = state.volumes.get(&target);
 
-        let backup = self.choose_backup(source)?;
+        let is_lost = old.is_some_and(|old| !is_up(state, old.node));
+        let backup = self.choose_backup(source, is_lost && target == *source)?;
         let (process, memory_bytes) = owner(state, source, &target)?;
         let node = self.choose_node(&target)?;
         if old.is_none_or(|old| old.node != node) {
@@ -128,15 +133,21 @@ impl Planner<'_> {
             process,
             node,
             replaces: old.map_or(0, |old| old.modified),
-            is_lost: old.is_some_and(|old| !is_up(state, old.node)),
+            is_lost,
         })
     }
 
-    fn choose_backup(&mut self, source: &VolumeKey) -> Result<Backup, Rejection> {
+    /// `is_lost` if the source itself is lost, and is to be replaced.
+    fn choose_backup(&mut self, source: &VolumeKey, is_lost: bool) -> Result<Backup, Rejection> {
         let (state, request) = (self.state, self.request);
         let repository = state.repository(self.store, &Subject::Volume(source.clone()));
         let mut backups = state.catalogue(&repository);
         let is_listed = repository.listed_in == state.backup_epoch(self.store);
+
+        let is_opted_out = state.backup_policy(self.store, &repository.subject).spec.is_opted_out;
+        if is_lost && is_opted_out && backups.is_empty() && request.backup_id.is_empty() {
+            return Ok(Backup::default());
+        }
 
         let Some(oldest) = backups.first().map(|oldest| format_time(oldest.at_ms, "UTC")) else {
             let advice = if is_listed { "" } else { " yet, or the store has not been read" };
@@ -152,15 +163,49 @@ impl Planner<'_> {
         }
 
         backups.retain(|backup| request.at_ms.is_none_or(|at_ms| backup.at_ms <= at_ms));
-        let Some(chosen) = backups.iter().rfind(|backup| !backup.is_damaged) else {
+        let empty_start_ms = state.empty_start_ms(source).filter(|_| request.at_ms.is_none()).unwrap_or(0);
+        if is_lost && empty_start_ms > 0 {
+            // Nobody has asked for the data of an earlier volume, which may be another app's.
+            let is_current = |it: &Backup| {
+                state.volumes.get(source).is_some_and(|record| it.provenance.is_of(record, it.at_ms))
+            };
+            backups.retain(|backup| is_current(backup) || !is_of_earlier_volume(backup, empty_start_ms));
+            if backups.is_empty() {
+                return Err(Rejection::NotFound(format!(
+                    "the backups of {source} are all of an earlier volume of that name: choose one with --id"
+                )));
+            }
+        }
+
+        // Whoever restores a volume that has just started empty wants the data that it had before.
+        let is_wanted = |backup: &&Backup| backup.is_good() && !(backup.is_blank && request.at_ms.is_none());
+        let usable = || backups.iter().rfind(|it| it.is_good()).or(backups.iter().rfind(|it| !it.is_damaged));
+        let Some(chosen) = backups.iter().rfind(is_wanted).or_else(usable) else {
             return Err(Rejection::NotFound(match backups.is_empty() {
                 true => format!("volume {source} has no backup that old: its oldest is from {oldest}"),
                 false => format!("those backups of {source} are damaged: see `nodectl backups ls {source}`"),
             }));
         };
 
-        if backups.last() != Some(chosen) {
-            self.notes.push(format!("a newer backup of {source} is damaged"));
+        let id = chosen.short_id();
+        if let Some(newest) = backups.last().filter(|newest| *newest != chosen) {
+            let hint = format!("--id {} restores it", newest.short_id());
+            self.notes.push(match (newest.is_damaged, newest.is_foreign) {
+                (true, _) => format!("a newer backup of {source} is damaged"),
+                (_, true) => {
+                    format!("a newer backup of {source} is from another copy of this cluster: {hint}")
+                }
+                _ => format!("a newer backup of {source} is of the volume as it started empty: {hint}"),
+            });
+        }
+        if chosen.is_foreign {
+            self.notes.push(format!("backup {id} of {source} is from another copy of this cluster"));
+        }
+        let is_replaced =
+            state.volumes.get(source).is_some_and(|it| !chosen.provenance.is_of(it, chosen.at_ms));
+        if is_replaced && request.at_ms.is_none() {
+            self.notes
+                .push(format!("backup {id} is from before {source} was created again, replaced or moved"));
         }
         if backups.iter().any(|other| other.size_bytes / 100 > chosen.size_bytes) {
             self.notes.push(format!(
@@ -169,9 +214,8 @@ impl Planner<'_> {
             ));
         }
         if !chosen.consistency.is_consistent() {
-            let consistent = backups.iter().rfind(|it| !it.is_damaged && it.consistency.is_consistent());
+            let consistent = backups.iter().rfind(|it| it.is_good() && it.consistency.is_consistent());
             let other = consistent.map(|it| format!("; an older one is, with --id {}", it.short_id()));
-            let id = chosen.short_id();
             self.notes.push(format!(
                 "backup {id} of {source} is not as of one moment{}",
                 other.unwrap_or_default()
@@ -223,7 +267,9 @@ impl Planner<'_> {
         for other in companions(&self.after, target) {
             let key = &other.key;
             let is_older = |planned: &Replacement| {
-                planned.target == *key && planned.backup.at_ms + SAME_MOMENT_MS < replacement.backup.at_ms
+                planned.target == *key
+                    && !planned.starts_empty()
+                    && planned.backup.at_ms + SAME_MOMENT_MS < replacement.backup.at_ms
             };
             if all.iter().any(is_older) {
                 self.notes.push(format!(
@@ -245,6 +291,11 @@ impl Planner<'_> {
         }
         Ok(())
     }
+}
+
+/// Whether the backup is from before its volume started empty at `empty_start_ms`.
+pub fn is_of_earlier_volume(backup: &Backup, empty_start_ms: u64) -> bool {
+    backup.at_ms.max(backup.provenance.generation.unwrap_or(0)) < empty_start_ms
 }
 
 /// The backup whose id begins with `id`.

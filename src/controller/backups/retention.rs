@@ -1,6 +1,6 @@
 //! Decides how long backups are kept. Pure.
 //!
-//! A backup's expiry is fixed when it is made, and depends only on earlier backups. Neither a shorter retention
+//! A backup's earliest expiry is fixed when it is made, and depends only on earlier backups. Neither a shorter retention
 //! nor a flood of new backups can therefore remove one.
 
 use nodectl_model::backup::Backup;
@@ -21,6 +21,14 @@ const MANUAL_MAX: usize = 100;
 /// A member of a tenant cannot use up these.
 const RESERVED_FOR_ADMINISTRATORS: usize = 100;
 
+/// Covers a weekend.
+const SUPERSEDED_STATE_MS: u64 = 3 * DAY_MS;
+
+/// A volume has shrunk if a backup is smaller than the one before by this factor. Compaction rarely frees as much.
+const SHRINKING_FACTOR: u64 = 20;
+/// Below this, a single temporary file can make the difference.
+const SHRINKING_BYTES_MIN: u64 = 64_000;
+
 /// The expiry of a backup that begins now.
 pub fn expiry(earlier: &[Backup], retention: Duration, is_manual: bool, now_ms: u64) -> u64 {
     let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
@@ -33,11 +41,13 @@ pub fn expiry(earlier: &[Backup], retention: Duration, is_manual: bool, now_ms: 
     }
 
     let is_first = |period_ms: u64, longest_ms: u64| {
-        !earlier.iter().filter(|backup| !backup.is_manual && !backup.is_damaged).any(|backup| {
-            // One that was made under a shorter retention does not stand for its period.
-            backup.at_ms / period_ms == now_ms / period_ms
-                && backup.expires_at_ms.saturating_add(period_ms) >= until(longest_ms)
-        })
+        !earlier.iter().filter(|backup| !backup.is_manual && backup.is_good() && !backup.is_blank).any(
+            |backup| {
+                // One that was made under a shorter retention does not stand for its period.
+                backup.at_ms / period_ms == now_ms / period_ms
+                    && backup.expires_at_ms.saturating_add(period_ms) >= until(longest_ms)
+            },
+        )
     };
     let tier = TIERS.into_iter().find(|(period_ms, longest_ms)| is_first(*period_ms, *longest_ms));
     until(tier.map_or(SHORTEST_MS, |(_, longest_ms)| longest_ms))
@@ -50,13 +60,47 @@ pub fn reached_manual_limit(backups: &[Backup], is_administrator: bool, now_ms: 
     (count >= limit).then_some(limit)
 }
 
-/// All but the newest good backup and the newest consistent one. If every backup is damaged, the newest stays.
+/// Keeps the cluster's newest state for a while after a new one is saved. A mistake is itself a change that is
+/// backed up, and `restore --at` needs the state from before it.
+pub(super) fn keep_superseded_state(backups: &mut [Backup], retention_ms: u64, now_ms: u64) {
+    if let Some(last) = backups.iter_mut().rfind(|backup| backup.is_good()) {
+        last.expires_at_ms = last.expires_at_ms.max(now_ms + retention_ms.min(SUPERSEDED_STATE_MS));
+    }
+}
+
+/// All but the newest good backup, the newest consistent one, and the last one before a shrinkage. A blank backup
+/// does not take the place of an earlier one. If no backup is good, the newest stays.
 pub fn expendable(backups: &[Backup]) -> impl Iterator<Item = &Backup> {
-    let newest = backups.iter().rposition(|backup| !backup.is_damaged).or(backups.len().checked_sub(1));
-    let consistent =
-        backups.iter().rposition(|backup| !backup.is_damaged && backup.consistency.is_consistent());
-    let others = backups.iter().enumerate().filter(move |(at, _)| ![newest, consistent].contains(&Some(*at)));
+    let has_data = |backup: &Backup| backup.is_good() && !backup.is_blank;
+    let mut kept = shrinkages(backups);
+    kept.extend(backups.iter().rposition(Backup::is_good).or(backups.len().checked_sub(1)));
+    kept.extend(backups.iter().rposition(has_data));
+    kept.extend(backups.iter().rposition(|backup| has_data(backup) && backup.consistency.is_consistent()));
+
+    let others = backups.iter().enumerate().filter(move |(at, _)| !kept.contains(at));
     others.map(|(_, backup)| backup)
+}
+
+/// The positions of the backups after which a volume lost almost all its data and has not regained half of it,
+/// newest first. Replacing a volume's content is deliberate, so only its last generation counts.
+pub(super) fn shrinkages(backups: &[Backup]) -> Vec<usize> {
+    let mut good = backups.iter().enumerate().rev().filter(|(_, backup)| backup.is_good());
+    let Some((_, newest)) = good.next() else { return Vec::new() };
+    let Some(generation) = newest.provenance.generation else { return Vec::new() };
+    let is_same = |backup: &Backup| {
+        backup.provenance.generation.map_or(backup.at_ms >= generation, |it| it == generation)
+    };
+
+    let (mut found, mut next_bytes, mut largest_bytes) = (Vec::new(), newest.size_bytes, newest.size_bytes);
+    for (at, backup) in good.filter(|(_, backup)| is_same(backup)) {
+        let bytes = backup.size_bytes;
+        if bytes >= SHRINKING_BYTES_MIN && next_bytes <= bytes / SHRINKING_FACTOR && largest_bytes < bytes / 2
+        {
+            found.push(at);
+        }
+        (next_bytes, largest_bytes) = (bytes, largest_bytes.max(bytes));
+    }
+    found
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::backoff::Backoff;
-use nodectl_model::backup::{Failure, Policy, Repository, Store, Subject};
+use nodectl_model::backup::{Backup, Failure, Policy, Provenance, Repository, Store, Subject};
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::database::Engine;
 use nodectl_model::ids::NodeId;
@@ -19,7 +19,7 @@ const GRACE_MAX_MS: u64 = 3 * 3_600_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
     Ok,
-    /// It has no backup yet.
+    /// Its current data has no backup yet.
     Missing,
     Late,
     Failed,
@@ -53,6 +53,8 @@ pub struct Series {
     /// The time of the next attempt; `None` unless it is backed up on a schedule.
     pub next_at_ms: Option<u64>,
     pub is_late: bool,
+    /// The volume's content was replaced, or the cluster restored, since its last backup.
+    pub is_replaced: bool,
     is_on: bool,
 }
 
@@ -71,6 +73,7 @@ impl Series {
             record,
             next_at_ms: None,
             is_late: false,
+            is_replaced: false,
             is_on: store.is_on,
         };
         if !series.is_scheduled() {
@@ -81,6 +84,8 @@ impl Series {
         let interval_ms = series.policy.due_after(due_ms).map_or(u64::MAX, |next_ms| next_ms - due_ms);
         series.is_late = now_ms.saturating_sub(due_ms) > interval_ms.clamp(GRACE_MIN_MS, GRACE_MAX_MS);
 
+        series.is_replaced = series.lacks_current_copy(store);
+        let due_ms = if series.is_replaced { due_ms.min(now_ms) } else { due_ms };
         let failure = series.repository.backup_failure.as_ref();
         series.next_at_ms = Some(failure.map_or(due_ms, |failure| retry_at_ms(failure, store, now_ms)));
         series
@@ -94,6 +99,22 @@ impl Series {
         self.record.is_none() && self.subject().volume().is_some()
     }
 
+    /// The newest good backup, unless it is of data that the volume no longer has.
+    pub fn current_backup(&self) -> Option<&Backup> {
+        let latest = self.repository.latest.as_ref()?;
+        self.record
+            .as_ref()
+            .is_none_or(|record| latest.provenance.is_of(record, latest.at_ms))
+            .then_some(latest)
+    }
+
+    fn lacks_current_copy(&self, store: &Store) -> bool {
+        match &self.repository.last_made {
+            Some(made) => *made != Provenance::new(store, self.record.as_deref()),
+            None => self.repository.latest.is_some() && self.current_backup().is_none(),
+        }
+    }
+
     fn is_scheduled(&self) -> bool {
         self.is_on && !self.is_deleted() && !self.policy.spec.is_opted_out
     }
@@ -104,7 +125,7 @@ impl Series {
         let scheduled_ms = self.repository.scheduled_at_ms;
 
         let last_ms = match &self.repository.latest {
-            // A volume that was created again is empty, and its owner may be about to restore the newest backup.
+            // New content is backed up at once, but is not late before the schedule says so.
             Some(latest) if latest.at_ms < created_ms => created_ms.max(scheduled_ms).min(now_ms),
             // A time in the future is from clocks that ran ahead.
             Some(_) if (1..=now_ms).contains(&scheduled_ms) => scheduled_ms,
@@ -138,7 +159,7 @@ impl Series {
             Status::OptedOut
         } else if self.is_late && !self.has_no_data() {
             Status::Late
-        } else if self.repository.latest.is_none() {
+        } else if self.current_backup().is_none() {
             Status::Missing
         } else {
             Status::Ok

@@ -8,7 +8,7 @@ use nodectl_model::app::trash::{Selection, VolumeChange};
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::backup::{STORE_KEY, Store, Subject};
 use nodectl_model::cluster::Maintenance;
-use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
@@ -32,6 +32,8 @@ struct Cluster {
     is_locked: bool,
     /// Fails every backup that includes it.
     without_data: Option<Subject>,
+    /// Of the next snapshots.
+    size_bytes: u64,
 }
 
 fn volume(name: &str) -> VolumeKey {
@@ -45,12 +47,17 @@ impl Cluster {
         let capacity = Resources { cpu_milli: 4000, memory_bytes: 8 << 30, disk_bytes: 1 << 40 };
         world.add_node("node-1", "a", capacity);
         world.add_node("node-2", "a", capacity);
-        world.state.feature_level = LEVEL_3;
+        world.state.feature_level = LEVEL_4;
 
         let text = format!("app = 'shop'\n[process.db]\nvolumes = [{volumes}]");
         world.deploy("shop", nodectl_model::manifest::parse("nodectl.toml", &text).unwrap().spec, false);
-        let store =
-            Store { url: "/backups".into(), is_on: true, set_at_ms: world.now.unix_ms, ..Store::default() };
+        let store = Store {
+            url: "/backups".into(),
+            owner: "own".into(),
+            is_on: true,
+            set_at_ms: world.now.unix_ms,
+            ..Store::default()
+        };
         world.act(Action::ChangeSettings(vec![SettingChange::json(STORE_KEY, &store)]));
 
         let mut cluster = Self {
@@ -60,6 +67,7 @@ impl Cluster {
             is_broken: false,
             is_locked: false,
             without_data: None,
+            size_bytes: 0,
         };
         cluster.schedule();
         cluster
@@ -137,6 +145,7 @@ impl Cluster {
             stored.push(v1::StoredSnapshot {
                 id: format!("{:x}", self.world.state.index),
                 time_ms: job.started_ms,
+                size_bytes: self.size_bytes,
                 consistency: v1::SnapshotConsistency::Paused.into(),
                 labels: super::execute::labels(&self.world.state, job, subject),
                 ..Default::default()
@@ -176,6 +185,19 @@ impl Cluster {
             let change = VolumeChange::Restore(records.collect());
             self.act(Action::Maintain(Maintenance::ChangeVolumes(change)));
         }
+    }
+
+    /// The time of the backup that a restore of `data` chooses, and the notes.
+    fn choice(&self) -> (u64, String) {
+        let plan = self.plan_restore("data").unwrap();
+        let [Task::Restore(replacements)] = &plan.tasks[..] else { panic!("{plan:?}") };
+        (replacements[0].backup.at_ms, plan.notes.join("\n"))
+    }
+
+    fn reset_data(&mut self) {
+        let selection = Selection { app: key("shop"), name: "data".into(), slot: None, id: None };
+        self.act(Action::Maintain(Maintenance::ChangeVolumes(VolumeChange::Reset(selection))));
+        self.schedule();
     }
 
     fn home(&self, name: &str) -> NodeId {
@@ -368,17 +390,148 @@ fn the_last_backup_outlives_its_app_and_can_be_restored() {
 }
 
 #[test]
-fn a_volume_that_starts_empty_again_waits_for_its_next_scheduled_backup() {
+fn a_volume_that_starts_empty_again_is_backed_up_but_a_restore_still_finds_its_old_data() {
     let mut cluster = Cluster::new("'data:/data'");
     cluster.work();
-    cluster.world.advance(3 * DAY);
+    let old_ms = cluster.world.now.unix_ms;
+    cluster.world.advance(100 * DAY);
 
-    let selection = Selection { app: key("shop"), name: "data".into(), slot: None, id: None };
-    cluster.act(Action::Maintain(Maintenance::ChangeVolumes(VolumeChange::Reset(selection))));
-
-    assert!(cluster.work().is_empty());
-    cluster.world.advance(DAY);
+    cluster.reset_data();
+    assert_eq!(cluster.series("data").status(), Status::Missing);
     assert_eq!(cluster.work(), ["backup"]);
+
+    let (at_ms, notes) = cluster.choice();
+    assert_eq!(at_ms, old_ms);
+    assert!(notes.contains("is from before shop/data.1 was created again"), "{notes}");
+
+    cluster.world.advance(DAY);
+    assert_eq!(cluster.work(), ["backup", "prune"]);
+    assert_eq!(cluster.choice(), (cluster.world.now.unix_ms, String::new()));
+}
+
+#[test]
+fn a_lost_volume_does_not_get_the_data_of_an_earlier_one() {
+    let mut cluster = Cluster::new("'data:/data'");
+    cluster.work();
+    cluster.world.advance(DAY);
+    cluster.reset_data();
+
+    cluster.act(Action::SetNodeStatus { node: cluster.home("data"), status: NodeStatus::Down });
+
+    assert!(cluster.plan_restore("data").unwrap_err().contains("all of an earlier volume"));
+}
+
+#[test]
+fn restored_data_is_backed_up_at_once() {
+    let mut cluster = Cluster::new("'data:/data'");
+    cluster.work();
+    cluster.world.advance(Duration::from_secs(60));
+
+    cluster.commit(cluster.plan_restore("data").unwrap());
+    cluster.schedule();
+
+    assert_eq!(cluster.work(), ["backup"]);
+    assert_eq!(cluster.choice(), (cluster.world.now.unix_ms, String::new()));
+}
+
+#[test]
+fn a_restore_skips_the_backups_of_another_copy_of_the_cluster() {
+    let mut cluster = Cluster::new("'data:/data'");
+    cluster.work();
+    let (subject, own_ms) = (Subject::Volume(volume("data")), cluster.world.now.unix_ms);
+    let stored = cluster.snapshots.get_mut(&subject).unwrap();
+    let mut foreign = v1::StoredSnapshot { id: "f0".into(), time_ms: own_ms + 1, ..stored[0].clone() };
+    foreign.labels.insert("writer".into(), "copy".into());
+    stored.push(foreign);
+
+    cluster.queue(Task::Verify(subject));
+    cluster.work();
+
+    let note = "a newer backup of shop/data.1 is from another copy of this cluster: --id f0 restores it";
+    assert_eq!(cluster.choice(), (own_ms, note.to_owned()));
+}
+
+#[test]
+fn the_backup_from_before_a_volume_shrank_stays_until_the_data_returns() {
+    let mut cluster = Cluster::new("'data:/data'");
+    let start_ms = cluster.world.now.unix_ms;
+    let oldest_ms = |cluster: &Cluster| cluster.snapshots[&Subject::Volume(volume("data"))][0].time_ms;
+    cluster.size_bytes = 5_000_000;
+    cluster.work();
+
+    cluster.size_bytes = 100;
+    for _ in 0..40 {
+        cluster.world.advance(DAY);
+        cluster.work();
+    }
+    let shrinkage = cluster.series("data").repository.shrinkage.unwrap();
+    assert_eq!((shrinkage.before.at_ms, shrinkage.at_ms), (start_ms, start_ms + 86_400_000));
+    assert_eq!(oldest_ms(&cluster), start_ms);
+
+    cluster.size_bytes = 4_000_000;
+    cluster.world.advance(DAY);
+    cluster.work();
+    assert_eq!(cluster.series("data").repository.shrinkage, None);
+    assert!(oldest_ms(&cluster) > start_ms);
+}
+
+#[test]
+fn the_state_from_before_a_change_is_kept_for_three_days() {
+    let mut cluster = Cluster::new("");
+    cluster.world.state.recovery_key = Some([1; 32]);
+    let change = |cluster: &mut Cluster, wait: Duration| {
+        cluster.world.advance(wait);
+        cluster.act(Action::ChangeSettings(vec![SettingChange::set("ingress/domain", "example.test")]));
+        cluster.work();
+        cluster.world.now.unix_ms
+    };
+    let is_kept =
+        |cluster: &Cluster, ms: u64| cluster.snapshots[&Subject::Cluster].iter().any(|it| it.time_ms == ms);
+
+    change(&mut cluster, Duration::ZERO);
+    let good_ms = change(&mut cluster, Duration::from_secs(300));
+    change(&mut cluster, Duration::from_secs(5 * 3600));
+
+    change(&mut cluster, 2 * DAY);
+    assert!(is_kept(&cluster, good_ms));
+    change(&mut cluster, DAY);
+    assert!(!is_kept(&cluster, good_ms));
+}
+
+#[test]
+fn a_lost_volume_without_backups_by_choice_starts_empty_beside_the_restored_one() {
+    let mut cluster = Cluster::new("'data:/data', { name = 'cache', path = '/c', backup = false }");
+    cluster.work();
+    let lost = cluster.home("data");
+    cluster.act(Action::SetNodeStatus { node: lost, status: NodeStatus::Down });
+
+    let plan = cluster.plan_restore("data").unwrap();
+    assert_eq!((plan.tasks.len(), plan.notes.len()), (1, 0), "{plan:?}");
+    cluster.commit(plan);
+    cluster.schedule();
+
+    assert!(cluster.world.state.instances().any(|it| it.node != lost && it.is_ready()));
+}
+
+#[test]
+fn a_removed_tenants_repository_without_a_record_is_found_and_expires() {
+    let mut cluster = Cluster::new("");
+    let labels = [("expires_ms".to_owned(), "1".to_owned())].into();
+    let snapshot = v1::StoredSnapshot { id: "a".into(), labels, ..Default::default() };
+    cluster.snapshots.insert(Subject::Cluster, vec![snapshot]);
+
+    let discovery = cluster.begin(&[]).remove(0);
+    let found =
+        v1::BackupJobReply { repositories: vec!["volumes/gone.1/shop/data.1".into()], ..Default::default() };
+    cluster.act(
+        record::finish(&cluster.world.state, &discovery, &Ok(found), cluster.world.now.unix_ms).into_action(),
+    );
+    cluster.work();
+    assert_eq!(cluster.world.state.repository_paths().count(), 1);
+
+    cluster.world.advance(30 * DAY);
+    assert_eq!(cluster.work(), ["prune"]);
+    assert_eq!(cluster.world.state.repository_paths().count(), 0);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Starts every loop of the leader, each with a name and a policy. All are essential: if one panics, the
 //! node stops and names it, and another server takes over.
+//!
+//! In a rehearsal, only the loops that are marked `also_in_rehearsal` run; see `model::cluster::gate`.
 
 mod supervise;
 #[cfg(test)]
@@ -55,12 +57,12 @@ pub fn spawn_server_loops(tasks: &mut Tasks, server: Server) {
 
     let store = raft.clone();
     let start = move |_| rewind::run(store.clone());
-    let rewinds = LeaderWatch::of_raft(&raft).at_level(LEVEL_3).across_rewinds();
+    let rewinds = LeaderWatch::of_raft(&raft).at_level(LEVEL_3).across_rewinds().also_in_rehearsal();
     spawn_while_leader(tasks, "cluster time", Policy::Essential, rewinds, start);
 
     let (store, history) = (raft.clone(), usage.clone());
     let start = move |_| autoscale::run(store.clone(), history.clone());
-    spawn_while_leader(tasks, "autoscaler", Policy::Essential, leader.clone(), start);
+    spawn_while_leader(tasks, "autoscaler", Policy::Essential, leader.clone().also_in_rehearsal(), start);
 
     let (store, keys) = (raft.clone(), vault.clone());
     let start = move |_| acme::run(store.clone(), keys.clone(), has_local_ca, proxy);
@@ -72,7 +74,7 @@ pub fn spawn_server_loops(tasks: &mut Tasks, server: Server) {
 
     let (store, keys) = (raft.clone(), vault.clone());
     let start = move |term| alert::run(store.clone(), keys.clone(), usage.clone(), term);
-    spawn_while_leader(tasks, "alerts", Policy::Essential, leader, start);
+    spawn_while_leader(tasks, "alerts", Policy::Essential, leader.also_in_rehearsal(), start);
 
     // Runs on every server, because it reports that there is no leader.
     tasks.spawn_until_shutdown("quorum alert", Policy::Essential, async move {
@@ -83,7 +85,7 @@ pub fn spawn_server_loops(tasks: &mut Tasks, server: Server) {
 
 /// Starts the loops that only a cluster needs.
 pub fn spawn_cluster_loops(tasks: &mut Tasks, raft: &Handle, peers: Peers, images: Arc<dyn ImageStores>) {
-    let leader = LeaderWatch::of_raft(raft);
+    let leader = LeaderWatch::of_raft(raft).also_in_rehearsal();
 
     // Follows the leadership itself, to keep its history of heartbeat intervals from term to term.
     let liveness = nodes::liveness::run(raft.clone(), peers.clone());
@@ -122,13 +124,13 @@ pub fn spawn_address_loop(tasks: &mut Tasks, store: Arc<dyn Store>, hosts: Arc<d
 
 /// Starts the loop that makes and restores backups.
 pub fn spawn_backup_loop(tasks: &mut Tasks, backups: Backups) {
-    let leader = LeaderWatch::of_store(backups.store.clone()).at_level(LEVEL_3);
+    let leader = LeaderWatch::of_store(backups.store.clone()).at_level(LEVEL_3).also_in_rehearsal();
     spawn_while_leader(tasks, "backups", Policy::Essential, leader, move |_| backups.clone().run());
 }
 
 /// Starts the loop that backs up, restores and forks Postgres databases.
 pub fn spawn_archive_loop(tasks: &mut Tasks, archiver: Archiver) {
-    let leader = LeaderWatch::of_store(archiver.store.clone()).at_level(LEVEL_3);
+    let leader = LeaderWatch::of_store(archiver.store.clone()).at_level(LEVEL_3).also_in_rehearsal();
     spawn_while_leader(tasks, "database archives", Policy::Essential, leader, move |_| {
         archiver.clone().run()
     });
@@ -141,7 +143,7 @@ pub fn spawn_job_loops(tasks: &mut Tasks, store: Arc<dyn Store>, executors: Arc<
 
     let sweeper = jobs.clone();
     let start = move |_| sweeper.clone().sweep_periodically();
-    spawn_while_leader(tasks, "task sweep", Policy::Essential, leader.clone(), start);
+    spawn_while_leader(tasks, "task sweep", Policy::Essential, leader.clone().also_in_rehearsal(), start);
 
     spawn_while_leader(tasks, "jobs", Policy::Essential, leader, move |_| jobs.clone().run());
 }
@@ -150,21 +152,21 @@ pub fn spawn_job_loops(tasks: &mut Tasks, store: Arc<dyn Store>, executors: Arc<
 pub fn spawn_database_loop(tasks: &mut Tasks, store: Arc<dyn Store>, members: Arc<dyn Members>) {
     let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_3);
     let start = move |_| databases::run(store.clone(), members.clone());
-    spawn_while_leader(tasks, "database roles", Policy::Essential, leader, start);
+    spawn_while_leader(tasks, "database roles", Policy::Essential, leader.also_in_rehearsal(), start);
 }
 
 /// Starts the loop that runs the periodic restore drills.
 pub fn spawn_drill_loop(tasks: &mut Tasks, store: Arc<dyn Store>, driller: Arc<dyn Driller>) {
     let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_3);
     let start = move |_| drills::run(store.clone(), driller.clone());
-    spawn_while_leader(tasks, "drills", Policy::Essential, leader, start);
+    spawn_while_leader(tasks, "drills", Policy::Essential, leader.also_in_rehearsal(), start);
 }
 
 /// Starts the loop that measures volumes for quotas.
 pub fn spawn_volume_size_loop(tasks: &mut Tasks, store: Arc<dyn Store>, meter: Arc<dyn VolumeMeter>) {
     let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_3);
     let start = move |_| volume_sizes::run(store.clone(), meter.clone());
-    spawn_while_leader(tasks, "volume sizes", Policy::Essential, leader, start);
+    spawn_while_leader(tasks, "volume sizes", Policy::Essential, leader.also_in_rehearsal(), start);
 }
 
 /// Starts the loop that follows connected repositories. `api` supplies it, because it deploys as a client.
@@ -183,5 +185,5 @@ pub fn spawn_repository_loop<F>(
 pub fn spawn_uptest_loop(tasks: &mut Tasks, store: Arc<dyn Store>, tester: Arc<dyn Tester>) {
     let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_2);
     let start = move |_| uptests::run(store.clone(), tester.clone());
-    spawn_while_leader(tasks, "uptests", Policy::Essential, leader, start);
+    spawn_while_leader(tasks, "uptests", Policy::Essential, leader.also_in_rehearsal(), start);
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// For the changes that nothing announces: a store's leader, and the feature level.
+/// For the changes that nothing announces: a store's leader, the feature level and the end of a rehearsal.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Well below the smallest step by which cluster time is set back.
 const REWIND_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ pub(crate) fn spawn_while_leader<F>(
     });
 }
 
-/// Tells whether a leader loop should run.
+/// Tells whether a leader loop should run. In a rehearsal it should not, unless it opts out of the gate.
 #[derive(Clone)]
 pub(crate) struct LeaderWatch {
     store: Arc<dyn Store>,
@@ -51,6 +51,7 @@ pub(crate) struct LeaderWatch {
     leadership: Option<watch::Receiver<Leadership>>,
     feature_level: u32,
     stops_at_rewind: bool,
+    runs_in_rehearsal: bool,
 }
 
 impl LeaderWatch {
@@ -60,17 +61,23 @@ impl LeaderWatch {
             leadership: Some(raft.leadership()),
             feature_level: 0,
             stops_at_rewind: true,
+            runs_in_rehearsal: false,
         }
     }
 
     /// Follows [`Store::leader`], by which a leader that has lost its quorum no longer counts.
     pub fn of_store(store: Arc<dyn Store>) -> Self {
-        Self { store, leadership: None, feature_level: 0, stops_at_rewind: true }
+        Self { store, leadership: None, feature_level: 0, stops_at_rewind: true, runs_in_rehearsal: false }
     }
 
     /// Also waits until the cluster has reached `feature_level`.
     pub fn at_level(self, feature_level: u32) -> Self {
         Self { feature_level, ..self }
+    }
+
+    /// For a loop that changes nothing outside the cluster, or checks the gate itself.
+    pub fn also_in_rehearsal(self) -> Self {
+        Self { runs_in_rehearsal: true, ..self }
     }
 
     /// Keeps the loop running when cluster time is set back.
@@ -92,7 +99,10 @@ impl LeaderWatch {
 
     /// The current term, if the loop should run.
     fn term(&self) -> Option<u64> {
-        self.leading_term().filter(|_| self.store.view().state.feature_level >= self.feature_level)
+        self.leading_term().filter(|_| {
+            let state = self.store.view().state;
+            state.feature_level >= self.feature_level && (self.runs_in_rehearsal || !state.is_rehearsal())
+        })
     }
 
     fn leading_term(&self) -> Option<u64> {

@@ -156,3 +156,22 @@ async fn loop_waits_for_its_feature_level() {
     store.set(2, true, LEVEL_2);
     assert_eq!(soon(gated.recv()).await.unwrap().0, 2);
 }
+
+#[tokio::test]
+async fn loop_waits_for_the_end_of_a_rehearsal_unless_it_opts_out() {
+    let (store, (mut tasks, _failures)) = (FakeStore::leading(), Tasks::new());
+    {
+        let state = &mut store.0.lock().unwrap().1.state;
+        let action = Action::ChangeSettings(vec![nodectl_model::cluster::gate::set_rehearsal(true)]);
+        let command = nodectl_model::command::Command::new(state.now, "test", action);
+        state.apply(1, &command).0.into_result().unwrap();
+    }
+    let leader = LeaderWatch::of_store(store.clone());
+    let mut gated = spawn_observed(&mut tasks, leader.clone());
+    let mut ungated = spawn_observed(&mut tasks, leader.also_in_rehearsal());
+    assert_eq!(soon(ungated.recv()).await.unwrap().0, 1);
+
+    // A state without the mark.
+    store.set(2, true, LEVEL_2);
+    assert_eq!(soon(gated.recv()).await.unwrap().0, 2);
+}

@@ -9,8 +9,18 @@ impl Vault {
     /// Returns the secret of the setting `key`.
     ///
     /// # Errors
-    /// The setting is absent, has no secret, or was tampered with.
+    /// The setting is absent, has no secret, or was tampered with, or the cluster is a rehearsal and the secret
+    /// could act on the outside world.
     pub fn open_setting(&self, state: &ClusterState, key: &str) -> Result<SecretValue, Error> {
+        if !state.may_open_setting(key) {
+            return Err(Error::Missing(format!("{key} for a rehearsal"), state.setting_version(key)));
+        }
+        self.open_setting_to_reseal(state, key)
+    }
+
+    /// Like [`Self::open_setting`], but also in a rehearsal. The secret must only be stored again.
+    #[doc(hidden)]
+    pub fn open_setting_to_reseal(&self, state: &ClusterState, key: &str) -> Result<SecretValue, Error> {
         let missing = || Error::Missing(key.to_owned(), state.setting_version(key));
         let sealed = state.setting(key).and_then(|setting| setting.secret.as_ref()).ok_or_else(missing)?;
         let data_key = state.data_keys.get(&sealed.data_key).ok_or_else(missing)?;

@@ -23,6 +23,8 @@ pub const BACKUP_FAILED: &str = "backup-failed";
 #[doc(hidden)]
 pub const BACKUP_LATE: &str = "backup-late";
 #[doc(hidden)]
+pub const VOLUME_SHRUNK: &str = "volume-shrunk";
+#[doc(hidden)]
 pub const DRILL_FAILED: &str = "drill-failed";
 #[doc(hidden)]
 pub const UPTEST_FAILED: &str = "uptest-failed";
@@ -31,7 +33,7 @@ pub const CERTIFICATE_MISSING: &str = "certificate-missing";
 
 /// The rules that a manifest can disable.
 #[doc(hidden)]
-pub const APP_RULES: [&str; 12] = [
+pub const APP_RULES: [&str; 13] = [
     TOO_FEW_REPLICAS,
     CRASH_LOOP,
     OOM,
@@ -41,6 +43,7 @@ pub const APP_RULES: [&str; 12] = [
     JOB_LATE,
     BACKUP_FAILED,
     BACKUP_LATE,
+    VOLUME_SHRUNK,
     DRILL_FAILED,
     UPTEST_FAILED,
     CERTIFICATE_MISSING,

@@ -226,6 +226,7 @@ impl ClusterState {
             self.add_to_trash(fx, &old);
             let created_at = self.now.max(old.created_at.saturating_add(Duration::from_millis(1)));
             let record = VolumeRecord { created_at, modified: fx.index, ..VolumeRecord::clone(&old) };
+            self.note_empty_start(&record);
             self.volumes.insert(old.key.clone(), Arc::new(record));
             fx.touched.nodes.insert(old.node);
             volume_event(fx, &old, "reset: it starts empty");

@@ -179,6 +179,7 @@ impl ClusterState {
                 created_at: fx.command.at,
                 modified: fx.index,
             };
+            self.note_empty_start(&record);
             self.volumes.insert(key, Arc::new(record));
         }
     }

@@ -4,14 +4,18 @@
 //! ```text
 //! backup/store                the store and the defaults; its secret is the credentials
 //! backup/password             its secret is the restic password
+//! backup/lineage              the clusters that this one was restored from (`lineage.rs`)
+//! backup/empty-start/PATH     the time at which a volume last started empty
 //! backup/repository/PATH      a repository's status (`repository.rs`)
 //! backup/catalogue/PATH/PAGE  its backups, a copy of the list in the store
 //! ```
 
+mod lineage;
 mod repository;
 mod store;
 
-pub use repository::{Backup, Consistency, Failure, Repository};
+pub use lineage::{Lineage, Provenance};
+pub use repository::{Backup, Consistency, Failure, Repository, Shrinkage};
 pub use store::{Credentials, PASSWORD_KEY, STORE_KEY, Store};
 
 use crate::app::ProcessSpec;
@@ -84,9 +88,10 @@ impl Policy {
 }
 
 impl ClusterState {
-    /// The store, whether backups are on or off.
+    /// The store, whether backups are on or off. A rehearsal can only read it.
     pub fn backup_store(&self) -> Option<Store> {
-        self.setting(STORE_KEY)?.json()
+        let (store, is_read_only) = (self.setting(STORE_KEY)?.json::<Store>()?, self.is_rehearsal());
+        Some(Store { is_on: store.is_on && !is_read_only, is_read_only, ..store })
     }
 
     pub fn backup_policy(&self, store: &Store, subject: &Subject) -> Policy {

@@ -3,7 +3,8 @@
 //! The status repeats the few facts of the catalogue that are read often, so that the schedule, alerts and
 //! metrics never parse the whole list.
 
-use super::{Store, Subject};
+use super::lineage::EMPTY_STARTS;
+use super::{Provenance, Store, Subject};
 use crate::app::volume::VolumeKey;
 use crate::cluster::settings::SettingChange;
 use crate::state::ClusterState;
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 const REPOSITORIES: &str = "backup/repository/";
 const CATALOGUES: &str = "backup/catalogue/";
-/// About 30 kB, half of the limit for a setting.
+/// About 45 kB, below the limit for a setting.
 const BACKUPS_PER_PAGE: usize = 100;
 
 /// How a copy was taken.
@@ -66,6 +67,11 @@ pub struct Backup {
     pub has_dump: bool,
     pub is_manual: bool,
     pub is_damaged: bool,
+    pub provenance: Provenance,
+    /// Another copy of the cluster made it; see [`super::Lineage`].
+    pub is_foreign: bool,
+    /// The automatic first backup of a volume that has just started empty under a name with backups.
+    pub is_blank: bool,
 }
 
 impl Backup {
@@ -73,6 +79,21 @@ impl Backup {
     pub fn short_id(&self) -> &str {
         self.id.get(..8).unwrap_or(&self.id)
     }
+
+    /// Whether it can stand for the cluster's data.
+    pub fn is_good(&self) -> bool {
+        !self.is_damaged && !self.is_foreign
+    }
+}
+
+/// A sudden loss of almost all of a volume's data.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Shrinkage {
+    /// The last backup with the data.
+    pub before: Backup,
+    /// The time of the first backup without it.
+    pub at_ms: u64,
 }
 
 /// The last of a run of failures.
@@ -105,8 +126,12 @@ pub struct Repository {
     pub is_running: bool,
 
     pub count: u32,
-    /// The newest backup that is not known to be damaged.
+    /// The newest backup that [is good](Backup::is_good).
     pub latest: Option<Backup>,
+    /// Of the backup that was made last. Clocks cannot confuse it with another.
+    pub last_made: Option<Provenance>,
+    /// Until the data returns, or the backup from before is deleted.
+    pub shrinkage: Option<Shrinkage>,
     /// Why the newest backup is not consistent.
     pub warning: String,
     /// The time from which a backup can be deleted.
@@ -153,6 +178,10 @@ impl ClusterState {
         Repository { version: self.setting_version(&key), path: path.to_owned(), store_id, ..stored }
     }
 
+    pub(super) fn has_repository(&self, path: &str) -> bool {
+        self.setting(&format!("{REPOSITORIES}{path}")).is_some()
+    }
+
     /// The paths of the repositories that have a record.
     pub fn repository_paths(&self) -> impl Iterator<Item = &str> {
         self.settings_under(REPOSITORIES).map(|(path, _)| path)
@@ -197,6 +226,7 @@ impl ClusterState {
         let version = self.setting_version(&key);
         let mut changes = self.catalogue_changes(path, &[]);
         changes.push(SettingChange::remove(key).if_version(version));
+        changes.push(SettingChange::remove(format!("{EMPTY_STARTS}{path}")));
         changes
     }
 }

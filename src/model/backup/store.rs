@@ -28,6 +28,9 @@ pub struct Store {
     /// The text of the marker in the store. A cluster that is restored from the store replaces both.
     pub owner: String,
     pub is_on: bool,
+    /// The cluster is a rehearsal, so its jobs can read the store of any owner, and change nothing.
+    #[serde(skip)]
+    pub is_read_only: bool,
     pub schedule: String,
     pub retention_ms: u64,
     /// The time of the last `backups set`, which ends every wait for a retry.
@@ -45,6 +48,7 @@ impl Default for Store {
             ca_pem: String::new(),
             owner: String::new(),
             is_on: false,
+            is_read_only: false,
             schedule: "@daily".into(),
             retention_ms: DEFAULT_RETENTION_MS,
             set_at_ms: 0,

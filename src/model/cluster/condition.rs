@@ -46,6 +46,7 @@ pub enum Kind {
     DuplicateIdentity,
     KeysNotWrapped,
     ClockSkew,
+    Rehearsal,
 }
 
 impl Kind {
@@ -72,6 +73,7 @@ impl Kind {
             Kind::AddressUnavailable,
             Kind::ContainerNetwork,
             Kind::KeysNotWrapped,
+            Kind::Rehearsal,
         ])
     }
 
@@ -93,6 +95,7 @@ impl Kind {
             Kind::DuplicateIdentity => "duplicate-identity",
             Kind::KeysNotWrapped => "keys-not-wrapped",
             Kind::ClockSkew => "clock-skew",
+            Kind::Rehearsal => "rehearsal",
         }
     }
 
@@ -144,6 +147,7 @@ impl Kind {
             }
             Kind::KeysNotWrapped => "stop the node, run `nodectl node keys wrap` on it, and start it again",
             Kind::ClockSkew => "synchronize its clock with NTP",
+            Kind::Rehearsal => "only if it is to replace the original, run `nodectl backups set --take-over`",
         }
     }
 
@@ -245,6 +249,7 @@ impl ClusterState {
         all.extend(self.missing_volumes());
         all.extend(self.dns_conditions());
         all.extend(self.unwrapped_keys());
+        all.extend(self.rehearsal_condition());
         all.extend(self.floating_addresses().into_iter().filter_map(|record| {
             let message =
                 format!("no node serves the floating address {}: {}", record.address, record.problem?);

@@ -3,25 +3,53 @@
 //! A volume's backup is of little use to a restored cluster that knows neither the volume nor the release
 //! and secrets that go with its data.
 
+use crate::app::App;
+use crate::backup::STORE_KEY;
+use crate::database::Database;
 use crate::state::ClusterState;
+use crate::task::job::{JobState, STATE_PREFIX};
 use std::fmt::Write;
 
-/// The settings that people change and apps depend on. Others, such as task records, change all the time.
-const SETTING_AREAS: [&str; 4] =
-    [crate::tenant::PREFIX, crate::tenant::self_service::POLICY, "network/", "ingress/cert/"];
+/// The settings in which the cluster records its own activity. Every other setting counts, so that a new
+/// feature is backed up without being listed.
+const ROUTINE_SETTINGS: [&str; 19] = [
+    "acme/on-demand/",
+    "acme/order/",
+    "acme/renewal/",
+    "alert/state/",
+    "backup/",
+    "deploy-failures/",
+    "dns/challenge/",
+    "dns/delivery",
+    "drill/",
+    "forge/progress/",
+    "ingress/challenge/",
+    "ingress/leaving/",
+    "job/",
+    "node-failures/",
+    "rehearsal/",
+    "scheduler/preempted/",
+    "task/",
+    "tenancy/volume-size/",
+    "uptest/",
+];
 
 impl ClusterState {
-    /// A short hash of the apps, their current releases, volumes, config, secrets and the recovery key.
-    /// Instances, nodes and the passing of time leave it unchanged.
+    /// A short hash of the state. It leaves out routine records, automatic scaling, the roles of database
+    /// members, the audit log, and the parts that a restore discards: nodes, instances, logins and the trash.
     #[doc(hidden)]
     pub fn recovery_fingerprint(&self) -> String {
-        let mut text = format!("{:?}\n", self.recovery_key);
+        let mut text = format!("{:?} {}\n", self.recovery_key, self.data_key);
         for app in self.apps.values() {
-            let (name, releases) = (app.key.qualified(), [app.target, app.serving]);
-            let _ = writeln!(text, "app {name} {releases:?} {} {:?}", app.stopped, app.scale);
+            let (autoscaled, open_periods) = Default::default();
+            let _ = writeln!(text, "{:?}", App { modified: 0, autoscaled, open_periods, ..App::clone(app) });
         }
-        for key in self.volumes.keys() {
-            let _ = writeln!(text, "volume {} {key}", key.app.tenant);
+        for database in self.databases.values() {
+            let roles = Default::default();
+            let _ = writeln!(text, "{:?}", Database { modified: 0, roles, ..Database::clone(database) });
+        }
+        for (key, record) in &self.volumes {
+            let _ = writeln!(text, "volume {} {key} {}", key.app.tenant, record.created_at.unix_ms);
         }
         for (key, config) in &self.configs {
             let _ = writeln!(text, "config {} {key} {}", key.tenant, config.number);
@@ -29,9 +57,18 @@ impl ClusterState {
         for (id, secret) in &self.secrets {
             let _ = writeln!(text, "secret {} {id} {}", id.tenant, secret.newest());
         }
-        for area in SETTING_AREAS {
-            for (name, setting) in self.settings_under(area) {
-                let _ = writeln!(text, "setting {area}{name} {}", setting.version);
+        for ((tenant, name), image) in &self.images {
+            let _ = writeln!(text, "image {tenant} {name} {}", image.digest);
+        }
+
+        for (key, setting) in &self.settings {
+            if key == STORE_KEY || !ROUTINE_SETTINGS.iter().any(|prefix| key.starts_with(prefix)) {
+                let _ = writeln!(text, "setting {key} {}", setting.version);
+            }
+        }
+        for (job, record) in self.settings_under(STATE_PREFIX) {
+            if record.json::<JobState>().is_some_and(|state| state.pause.is_some()) {
+                let _ = writeln!(text, "paused {job}");
             }
         }
 
@@ -76,5 +113,24 @@ mod tests {
 
         state.recovery_key = Some([1; 32]);
         assert_ne!(state.recovery_fingerprint(), with_volume);
+    }
+
+    #[test]
+    fn fingerprint_follows_every_setting_but_the_routine_ones() {
+        for (key, value, counts) in [
+            ("alert/receiver/pager", "{}", true),
+            ("ingress/domain", "apps.example.test", true),
+            ("backup/store", "{}", true),
+            ("future/feature", "", true),
+            ("job/state/default/shop/report", r#"{"pause":{}}"#, true),
+            ("job/state/default/shop/report", r#"{"last_number":7}"#, false),
+            ("backup/repository/cluster", "{}", false),
+            ("alert/state/1", "{}", false),
+        ] {
+            let mut state = ClusterState::default();
+            let before = state.recovery_fingerprint();
+            state.change_settings(&[SettingChange::set(key, value)]).unwrap();
+            assert_eq!(state.recovery_fingerprint() != before, counts, "{key} {value}");
+        }
     }
 }

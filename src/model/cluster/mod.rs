@@ -10,6 +10,8 @@ pub mod endpoints;
 #[doc(hidden)]
 pub mod features;
 mod fingerprint;
+#[doc(hidden)]
+pub mod gate;
 mod identity;
 mod key_wrapping;
 pub mod members;

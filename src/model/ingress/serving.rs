@@ -79,7 +79,7 @@ impl ClusterState {
     /// Whether anything has to hear of a planned stop.
     #[doc(hidden)]
     pub fn follows_serving_nodes(&self) -> bool {
-        self.setting(PROVIDER).is_some() || self.setting(NOTIFY).is_some()
+        !self.is_rehearsal() && (self.setting(PROVIDER).is_some() || self.setting(NOTIFY).is_some())
     }
 
     #[doc(hidden)]

@@ -88,7 +88,7 @@ pub async fn enrol(
         Some(Enrolment::Restore { file, key }) => {
             let (choice, file) = (choice.clone(), file.clone());
             tokio::task::spawn_blocking(move || {
-                super::recovery::restore(&choice, &file, &key, wrapping.as_ref())
+                super::recovery::restore(&choice, &file, &key, false, wrapping.as_ref())
             })
             .await?
         }

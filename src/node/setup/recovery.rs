@@ -4,11 +4,13 @@
 use super::data_dir::DataDir;
 use super::enrol::{Choice, advertised, check_empty, fresh_dir, settings, withdraw};
 use super::machine;
+use super::restore::identity;
 use super::settings::Settings;
 use crate::keys::{self, NewWrapping};
 use crate::storage::transfer;
 use anyhow::{Context, bail};
 use nodectl_base::clock;
+use nodectl_controller::vault::Vault;
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::cluster::members::Timing;
@@ -30,6 +32,7 @@ pub fn restore(
     choice: &Choice,
     file: &Path,
     key: &RecoveryKey,
+    is_rehearsal: bool,
     wrapping: Option<&NewWrapping>,
 ) -> anyhow::Result<()> {
     if Settings::is_there(&choice.data_dir) {
@@ -66,6 +69,7 @@ pub fn restore(
         .with_context(|| format!("could not restore {name}"))
         .and_then(|()| {
             warn_of_stranded_volumes(&view.state, dir.node);
+            identity::renew_for_file(&mut view.state, &Vault::new(cluster_key.clone()), is_rehearsal)?;
             found_again(choice, &dir, view, &authority, cluster_key, advertise, wrapping)
         });
     if made.is_err() {

@@ -72,3 +72,27 @@ fn lost_volume_is_restored_elsewhere_and_its_node_returns_without_it() {
         server.wait_for("volume ls --deleted", "db/data.1");
     });
 }
+
+#[test]
+fn app_is_listed_and_restored_with_its_shared_volume_and_a_shrinking_one_raises_an_alert() {
+    with_lab(|lab| {
+        let server = lab.init("");
+        let shared =
+            "volumes = [{ name = 'uploads', path = '/www', shared = true }]\n[project]\nname = 'shop'";
+        server.deploy("owner", shared);
+        server.deploy("db", shared);
+        write_page(&server, "good");
+        server.ok("exec db/web.1 -- busybox dd if=/dev/urandom of=/www/large bs=1000 count=500");
+        server.ok("backups set --store store");
+        server.wait_for("backups status db", "owner/uploads.1 ok");
+
+        write_page(&server, "bad");
+        server.ok("backups restore db");
+        wait_for_page(&server, "good");
+
+        server.wait_for("backups status db", "owner/uploads.1 ok");
+        server.ok("exec db/web.1 -- busybox rm /www/large");
+        server.ok("backups run db");
+        server.wait_for("alert ls", "volume-shrunk");
+    });
+}

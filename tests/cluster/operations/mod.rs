@@ -8,5 +8,6 @@ mod keys;
 pub mod lab;
 mod networks;
 mod peers;
+mod rehearsals;
 mod status;
 mod upkeep;

@@ -67,9 +67,6 @@ pub(super) fn back_up(state: &ClusterState, selector: &Selector, now_ms: u64) ->
         let beside: Vec<Subject> =
             beside.filter(|other| !state.backup_policy(&store, other).spec.is_opted_out).collect();
         selected.extend(beside);
-    } else if let Some(app) = &selector.app {
-        let shared = shared_by(state, app).into_iter().filter(|key| auth::check_app(&key.app).is_ok());
-        selected.extend(shared.map(Subject::Volume));
     }
 
     for subject in selected {
@@ -173,7 +170,16 @@ pub(super) fn restore(
     if let Some(target) = &request.to {
         state.check_not_member_data(&target.app)?;
     }
-    Ok(restore::plan(state, &store, &request)?)
+    let mut plan = restore::plan(state, &store, &request)?;
+
+    for key in request.sources.iter().filter(|_| request.to.is_none() && !is_lost) {
+        let sharers: Vec<String> = state.sharers_of(key).iter().map(|app| app.key.to_string()).collect();
+        if sharers.len() > 1 {
+            plan.notes
+                .push(format!("volume {key} is shared, so restoring it restarts {}", sharers.join(", ")));
+        }
+    }
+    Ok(plan)
 }
 
 fn lost_volumes(state: &ClusterState, selector: &Selector, node: &str) -> Result<Vec<VolumeKey>, Fault> {
@@ -204,6 +210,15 @@ fn lost_volumes(state: &ClusterState, selector: &Selector, node: &str) -> Result
 /// The app's volumes that are backed up or, if it has none left, those that it had.
 fn volumes_of_app(state: &ClusterState, selector: &Selector) -> Result<Vec<VolumeKey>, Fault> {
     let store = known_store(state)?;
+    let mut shared = selector.app.iter().flat_map(|app| shared_by(state, app));
+    let is_backed_up =
+        |key: &VolumeKey| !state.backup_policy(&store, &Subject::Volume(key.clone())).spec.is_opted_out;
+    if let Some(key) = shared.find(|key| is_backed_up(key) && auth::check_app(&key.app).is_err()) {
+        return Err(Fault::Denied(format!(
+            "the app also uses the shared volume {key}, which you may not restore: name each volume to restore"
+        )));
+    }
+
     let mut found = selector.find(state)?;
     found.retain(|subject| !state.backup_policy(&store, subject).spec.is_opted_out);
 

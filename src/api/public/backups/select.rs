@@ -2,7 +2,7 @@
 
 use crate::public::scope::Scope;
 use crate::public::workloads::target;
-use crate::public::workloads::volumes::VolumeSelector;
+use crate::public::workloads::volumes::{VolumeSelector, shared_by};
 use crate::{Fault, auth};
 use nodectl_controller::backups::series::subjects;
 use nodectl_model::ClusterState;
@@ -54,13 +54,19 @@ impl Selector {
         Ok(Self { cluster_only: selection.cluster_only, ..selector })
     }
 
-    /// The selected volumes, live or with backups, after the cluster if that is selected.
+    /// The selected volumes, live or with backups, after the cluster if that is selected. An app's include the
+    /// shared volumes that it mounts.
     ///
     /// # Errors
     /// A volume or an app is named, and neither exists nor has backups.
     pub fn find(&self, state: &ClusterState) -> Result<Vec<Subject>, Fault> {
         let all = subjects(state);
-        let found: Vec<Subject> = all.iter().filter(|subject| self.contains(subject)).cloned().collect();
+        let mut found: Vec<Subject> = all.iter().filter(|subject| self.contains(subject)).cloned().collect();
+        // A name stands for the app's own volume, if there is one.
+        if let Some(app) = self.app.as_ref().filter(|_| self.name.is_none() || found.is_empty()) {
+            let is_selected = |key: &VolumeKey| self.has_name(key) && auth::check_app(&key.app).is_ok();
+            found.extend(shared_by(state, app).into_iter().filter(is_selected).map(Subject::Volume));
+        }
         let Some(app) = self.app.as_ref().filter(|_| found.is_empty()) else { return Ok(found) };
 
         let of_app = all.iter().filter_map(Subject::volume).filter(|key| key.app == *app);
@@ -90,7 +96,9 @@ impl Selector {
     /// The one volume that is named.
     pub fn find_one(&self, state: &ClusterState) -> Result<VolumeKey, Fault> {
         let found = self.find(state)?;
-        let keys: Vec<&VolumeKey> = found.iter().filter_map(Subject::volume).collect();
+        let mut keys: Vec<&VolumeKey> = found.iter().filter_map(Subject::volume).collect();
+        // A single volume of another app must be named.
+        keys.retain(|key| self.name.is_some() || self.app.as_ref().is_none_or(|app| key.app == *app));
         match (&self.app, &keys[..]) {
             (None, _) => Err(Fault::Invalid("name a volume, such as shop/data".into())),
             (Some(app), []) => Err(Fault::NotFound(format!("app {app} has no volumes"))),
@@ -108,8 +116,11 @@ impl Selector {
             None => (self.all_tenants || key.app.tenant == self.tenant) && auth::check_app(&key.app).is_ok(),
         };
 
-        is_in_scope
-            && !self.cluster_only
+        is_in_scope && self.has_name(key)
+    }
+
+    fn has_name(&self, key: &VolumeKey) -> bool {
+        !self.cluster_only
             && self.name.as_ref().is_none_or(|name| *name == key.name)
             && self.slot.is_none_or(|slot| slot == key.slot)
     }

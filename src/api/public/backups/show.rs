@@ -32,6 +32,13 @@ pub(super) fn series(state: &ClusterState, series: &Series, latest_only: bool) -
         true => Vec::from_iter(repository.latest.clone()),
         false => state.catalogue(repository),
     };
+    let view = |it: &Backup| v1::BackupView {
+        is_of_earlier_data: series
+            .record
+            .as_ref()
+            .is_some_and(|record| !it.provenance.is_of(record, it.at_ms)),
+        ..backup(it)
+    };
     let zone = policy.spec.timezone.as_ref().map(|zone| format!(" in {zone}")).unwrap_or_default();
 
     v1::BackupSeries {
@@ -42,7 +49,7 @@ pub(super) fn series(state: &ClusterState, series: &Series, latest_only: bool) -
         schedule: format!("{}{zone}", policy.schedule),
         retention_ms: policy.retention.as_secs() * 1000,
         next_at_ms: series.next_at_ms,
-        backups: backups.iter().map(backup).collect(),
+        backups: backups.iter().map(view).collect(),
         count: repository.count,
         error: series.problem().unwrap_or_default(),
         is_running: repository.is_running,
@@ -67,6 +74,8 @@ fn backup(backup: &Backup) -> v1::BackupView {
         release: backup.release,
         is_damaged: backup.is_damaged,
         has_dump: backup.has_dump,
+        is_foreign: backup.is_foreign,
+        is_of_earlier_data: false,
     }
 }
 
@@ -106,6 +115,10 @@ pub(super) fn operation(state: &ClusterState, operation: &Operation) -> v1::Back
 fn describe_replacement(state: &ClusterState, replacement: &Replacement) -> String {
     let Replacement { source, backup, target, node, .. } = replacement;
     let node = state.nodes.get(node).map(|node| format!(" on {}", node.name)).unwrap_or_default();
+    if replacement.starts_empty() {
+        return format!("create {target}{node} empty, since it has backup = false");
+    }
+
     let of = if source == target { String::new() } else { format!(" of {source}") };
     let (time, consistency) = (format_time(backup.at_ms, "UTC"), backup.consistency.as_str());
     format!("restore {target}{node} from backup {}{of} ({time}, {consistency})", backup.short_id())
@@ -131,7 +144,7 @@ pub(crate) fn overview(state: &ClusterState, now_ms: u64) -> Option<v1::BackupOv
         overview.volumes += 1;
         if series.policy.spec.is_opted_out {
             overview.opted_out += 1;
-        } else if latest.is_none() {
+        } else if series.current_backup().is_none() {
             overview.without_backup.push(series.subject().qualified());
         }
     }

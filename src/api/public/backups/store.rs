@@ -10,6 +10,7 @@ use nodectl_model::app::backup::{parse_retention, parse_schedule};
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::backup::{Credentials, PASSWORD_KEY, STORE_KEY, Store};
 use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::cluster::gate::set_rehearsal;
 use nodectl_model::cluster::node::{Node, NodeStatus};
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::command::Action;
@@ -19,6 +20,8 @@ use nodectl_proto::v1::backup_job_failure::Kind;
 
 const CREDENTIAL_BYTES_MAX: usize = 8192;
 const CONCURRENT_CHECKS: usize = 16;
+const PROMOTED: &str = "this cluster is no longer a rehearsal: it now runs jobs, sends alerts and takes over DNS \
+                        and floating addresses, so stop the original if it still runs";
 
 impl Api {
     pub(super) async fn set_backup_store(
@@ -28,6 +31,12 @@ impl Api {
         let state = self.view(false).await?.state;
         state.require_level(LEVEL_3, "a backup store")?;
         let old = state.backup_store();
+        if !request.take_over {
+            state.check_outside_effect("make backups")?;
+        } else if state.is_rehearsal() && old.is_none() && request.url.is_empty() {
+            self.write_settings(vec![set_rehearsal(false)]).await?;
+            return Ok(v1::BackupStoreView { notes: vec![PROMOTED.into()], ..Default::default() });
+        }
         let mut store = changed_store(old.as_ref(), &request)?;
         let credentials = self.store_credentials(&state, &store, &request)?;
         let recovery_key = self.needed_recovery_key(&state, &request)?;
@@ -45,7 +54,9 @@ impl Api {
 
         access.store.set_at_ms = self.store.now().unix_ms;
         let write = access.store.write(&access.credentials).if_version(state.setting_version(STORE_KEY));
-        self.write_settings(vec![write]).await?;
+        let lineage = state.lineage().with_store_taken(access.store.set_at_ms);
+        self.write_settings(vec![write, lineage.write(), set_rehearsal(false)]).await?;
+        notes.extend(state.is_rehearsal().then(|| PROMOTED.to_owned()));
 
         // Last, so that the cluster never has a key that a failed command kept from its user.
         if let Some(key) = recovery_key {
@@ -155,7 +166,7 @@ impl Api {
                  cluster with `nodectl restore --from`"
             )));
         }
-        if !is_own && !take_over {
+        if !is_own && !take_over && marker != state.lineage().former_owner {
             return Err(Fault::Conflict(format!(
                 "{url} is used by another copy of this cluster: if that one is gone, or is to stop making backups, \
                  add --take-over"

@@ -37,6 +37,7 @@ impl Api {
         let app = authorized_app(&request.tenant, &request.app)?;
         let state = self.view(false).await?.state;
         state.require_level(LEVEL_3, "connecting a repository")?;
+        state.check_outside_effect("use forges")?;
         check_connectable(&state, &app)?;
 
         let previous = self.forge_access(&state, &app).ok();

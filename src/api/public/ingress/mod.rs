@@ -140,6 +140,7 @@ impl Api {
     /// Returns the name of the certificate, which is a wildcard if one covers `host`.
     async fn force_order(&self, scope: &Scope, host: &str) -> Result<String, Fault> {
         let state = self.view(false).await?.state;
+        state.check_outside_effect("order certificates")?;
         if acme_directory(&state, self.host.ingress().has_local_ca).is_none() {
             return Err(Fault::Conflict(
                 "a development cluster uses its local CA: enable ACME with `nodectl ingress set --acme-directory URL`".into(),

@@ -61,6 +61,7 @@ impl v1::job_control_server::JobControl for Api {
     ) -> Result<Response<v1::JobRunsReply>, Status> {
         let request = request.into_inner();
         let key = self.job_to_control(&request.tenant, &request.app, &request.job).await?;
+        self.store.view().state.check_outside_effect("run jobs").map_err(Fault::from)?;
 
         let (by, action) = (self.by(), Some(request.action.as_str()).filter(|name| !name.is_empty()));
         let change = |draft: &mut Draft<'_>| draft.retry(request.run, action, &by).map(|run| vec![run]);

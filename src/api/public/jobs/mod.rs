@@ -77,6 +77,7 @@ impl v1::jobs_server::Jobs for Api {
         let request = request.into_inner();
         let state = self.view(false).await?.state;
         let key = find_job(&state, find_app(&state, &request.tenant, &request.app)?, &request.job)?;
+        state.check_outside_effect("run jobs").map_err(Fault::from)?;
         let spec =
             state.scheduled_job(&key).ok_or_else(|| Fault::Conflict(format!("job {key} was removed")))?;
 

@@ -32,6 +32,7 @@ impl Api {
         let scope = Scope::of(&request.tenant)?;
         let state = self.view(false).await?.state;
         state.require_level(LEVEL_3, "a log sink")?;
+        state.check_outside_effect("ship logs")?;
 
         let (mut sink, endpoint) = parse(&request)?;
         if !request.app.is_empty() {
@@ -99,6 +100,7 @@ impl Api {
             for (node, answer) in nodes.iter().zip(&answers) {
                 let status = match answer {
                     _ if is_orphaned(&state, &sink) => blank("failing", "its tenant was removed".into()),
+                    _ if state.is_rehearsal() => blank("paused", "this cluster is a rehearsal".into()),
                     Ok(known) => match known.iter().find(|status| status.sink == sink.name) {
                         Some(status) => status.clone(),
                         None => blank("starting", String::new()),

@@ -64,6 +64,8 @@ pub async fn list(args: ListArguments, client: &Client) -> anyhow::Result<()> {
         for backup in &series.backups {
             let notes = [
                 backup.is_damaged.then(|| "damaged".to_owned()),
+                backup.is_foreign.then(|| "from another copy of the cluster".to_owned()),
+                backup.is_of_earlier_data.then(|| "earlier data".to_owned()),
                 backup.release.map(|release| format!("v{release}")),
                 backup.is_manual.then(|| "manual".to_owned()),
                 backup.has_dump.then(|| "with dump".to_owned()),
@@ -242,6 +244,8 @@ pub(super) fn backup_json(tenant: &str, volume: &str, backup: &v1::BackupView) -
         "manual": backup.is_manual,
         "release": backup.release,
         "dump": backup.has_dump,
+        "foreign": backup.is_foreign,
+        "earlier_data": backup.is_of_earlier_data,
         "damaged": backup.is_damaged,
     })
 }

@@ -100,7 +100,7 @@ pub struct SetArguments {
     /// How long to keep new backups, unless a manifest says otherwise [default: 30d]
     #[arg(long, value_name = "PERIOD")]
     retention: Option<String>,
-    /// Take the store from another copy of this cluster, whose backups then fail
+    /// Take the store from another copy of this cluster, whose backups then fail; makes a rehearsal production
     #[arg(long)]
     take_over: bool,
     #[command(flatten)]
@@ -172,6 +172,7 @@ pub(super) fn describe(store: &v1::BackupStoreView) -> String {
     let retention = format_period(Duration::from_millis(store.retention_ms));
     plain(&match store.is_on {
         true => format!("on: {}{endpoint}, {}, kept for {retention}", store.url, store.schedule),
+        false if store.url.is_empty() => "off: there is no store".to_owned(),
         false => format!("off: earlier ones are in {}{endpoint}", store.url),
     })
 }

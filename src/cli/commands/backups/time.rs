@@ -17,6 +17,13 @@ pub(crate) fn parse_instant_us(text: &str, now_ms: u64) -> Result<u64, String> {
     parse_us(text, now_ms, Edge::Start)
 }
 
+/// For `restore --from --at`. A second includes its backups, as in [`parse`], but a minute stands for its first
+/// second, since it may be that of a mistake.
+pub(crate) fn parse_second(text: &str, now_ms: u64) -> Result<u64, String> {
+    let start_ms = parse_instant_us(text, now_ms)? / 1000;
+    Ok(parse(text, now_ms)?.min(start_ms + 999))
+}
+
 /// The instant that a minute or a second stands for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Edge {

@@ -2,7 +2,9 @@
 
 use super::enrol::{How, MemberArguments, MemberOptions, member};
 use crate::commands::backups::store::StoreArguments;
+use crate::commands::backups::time;
 use crate::failure::Failure;
+use crate::output::units;
 use anyhow::Context;
 use clap::{Args, ValueHint};
 use nodectl_model::backup::{Credentials, Store};
@@ -21,8 +23,12 @@ pub struct RestoreArguments {
     /// File containing the recovery key from `nodectl init`, or - for standard input
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub recovery_key_file: PathBuf,
-    /// Rehearse: leave the store to the cluster that uses it, and keep backups off in the restored one
-    #[arg(long, conflicts_with = "file")]
+    /// Restore the cluster and its data as of this time: "2h ago", "yesterday 18:00" or 2026-03-01T14:30:00Z
+    /// [default: the newest backups]
+    #[arg(long, value_name = "TIME", conflicts_with = "file", allow_hyphen_values = true)]
+    pub at: Option<String>,
+    /// Rehearse: only read the store, run no jobs, and leave DNS, addresses, forges, alerts and log sinks alone
+    #[arg(long)]
     pub read_only: bool,
     #[command(flatten)]
     pub connection: StoreArguments,
@@ -35,7 +41,8 @@ pub struct RestoreSource {
     /// Only its address is set.
     pub store: Store,
     pub credentials: Credentials,
-    pub is_read_only: bool,
+    /// `None` for the newest backups.
+    pub at_ms: Option<u64>,
 }
 
 /// With `--from`, also sets `source`; the file in the options is then only the store's name.
@@ -53,14 +60,16 @@ pub fn options(args: RestoreArguments, source: &mut Option<RestoreSource>) -> an
     let file = match args.file {
         Some(file) => std::path::absolute(file)?,
         None => {
-            let located = locate(&args.from.unwrap_or_default(), &args.connection, args.read_only)?;
+            let at_ms = args.at.map(|text| time::parse_second(&text, units::now_ms())).transpose();
+            let located =
+                locate(&args.from.unwrap_or_default(), &args.connection, at_ms.map_err(Failure::usage)?)?;
             PathBuf::from(&source.insert(located).store.url)
         }
     };
     member(args.member, How::Restore { file, key: Arc::new(key) })
 }
 
-fn locate(url: &str, connection: &StoreArguments, is_read_only: bool) -> anyhow::Result<RestoreSource> {
+fn locate(url: &str, connection: &StoreArguments, at_ms: Option<u64>) -> anyhow::Result<RestoreSource> {
     let given = connection.request(url)?;
     let mut store = Store::locate(&given.url, given.endpoint(), given.region(), given.ca_pem())
         .map_err(Failure::usage)?;
@@ -79,5 +88,5 @@ fn locate(url: &str, connection: &StoreArguments, is_read_only: bool) -> anyhow:
         return Err(Failure::usage("the bucket's credentials are missing").hint(hint).into());
     }
 
-    Ok(RestoreSource { store, credentials, is_read_only })
+    Ok(RestoreSource { store, credentials, at_ms })
 }

@@ -1,16 +1,22 @@
-//! Rules for backups that fail or are late.
+//! Rules for backups that fail or are late, and for volumes whose backups show a loss of data.
 
 use super::cluster::Outages;
 use super::{Inputs, Observation};
 use crate::alert::records::Alert;
 use crate::backups::series::{Series, Status};
-use nodectl_model::app::alert::{BACKUP_FAILED, BACKUP_LATE};
+use nodectl_model::app::alert::{BACKUP_FAILED, BACKUP_LATE, VOLUME_SHRUNK};
 use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::resources::Bytes;
+
+/// The data may have been deleted on purpose, so the alert ends by itself.
+const SHRINKAGE_REPORTED_MS: u64 = 7 * 86_400_000;
 
 pub(super) fn evaluate(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<Observation>) {
     let Some(store) = inputs.state.backup_store().filter(|store| store.is_on) else { return };
 
     for series in Series::all(inputs.state, &store, inputs.now.unix_ms) {
+        found.extend(shrunk(&series, inputs.now.unix_ms).map(Observation::from));
+
         let subject = series.subject();
         let (rule, summary) = match series.status() {
             Status::Failed => (BACKUP_FAILED, format!("backups of {subject} are failing")),
@@ -43,4 +49,16 @@ pub(super) fn evaluate(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<O
         let alert = Alert::new(BACKUP_FAILED, Some(key), &key.to_string(), &summary).with_details(&details);
         found.push(alert.critical(archive.wal_failure.is_some()).into());
     }
+}
+
+fn shrunk(series: &Series, now_ms: u64) -> Option<Alert> {
+    let shrinkage =
+        series.repository.shrinkage.as_ref().filter(|it| now_ms < it.at_ms + SHRINKAGE_REPORTED_MS)?;
+    let (key, before, latest) = (&series.record.as_ref()?.key, &shrinkage.before, series.current_backup()?);
+
+    let summary =
+        format!("volume {key} has shrunk from {} to {}", Bytes(before.size_bytes), Bytes(latest.size_bytes));
+    let (id, time) = (before.short_id(), format_time(before.at_ms, "UTC"));
+    let details = format!("backup {id} of {time} has the data, and is kept while the volume stays small");
+    Some(Alert::new(VOLUME_SHRUNK, Some(&key.app), &key.to_string(), &summary).with_details(&details))
 }

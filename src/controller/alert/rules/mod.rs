@@ -110,6 +110,9 @@ pub fn fix(alert: &Alert) -> String {
         BACKUP_FAILED | BACKUP_LATE => {
             "correct the cause that `nodectl backups status` shows, then run `nodectl backups run`".into()
         }
+        nodectl_model::app::alert::VOLUME_SHRUNK => {
+            format!("if that is a mistake, run `nodectl backups restore {subject} --id ID` with that backup")
+        }
         JOB_FAILED | JOB_LATE => format!("see `nodectl job history {subject}`"),
         UPTEST_FAILED => format!("correct the cause, then run `nodectl uptest {app}`"),
         nodectl_model::app::alert::DRILL_FAILED => {

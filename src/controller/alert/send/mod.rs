@@ -110,6 +110,7 @@ fn allowed_endpoint(
     vault: &Vault,
     (name, receiver): (&str, &Receiver),
 ) -> Result<Endpoint, String> {
+    state.check_outside_effect("send alerts").map_err(|refusal| refusal.to_string())?;
     let endpoint = endpoint(state, vault, name)?;
     let is_allowed =
         receiver.owner.is_none() || destination::is_allowed(&destination::list(state), receiver, &endpoint);

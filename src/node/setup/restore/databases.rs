@@ -8,8 +8,10 @@ use super::volumes::command;
 use nodectl_controller::archive::catalogue::{self, Survey};
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::backup::Provenance;
 use nodectl_model::database::origin::{self, Point, Purpose};
 use nodectl_model::database::{Database, Engine, Origin};
+use nodectl_proto::v1::StoredSnapshot;
 use std::sync::Arc;
 
 /// Returns the warnings for the operator.
@@ -23,12 +25,16 @@ pub(super) fn restore(source: &Source, state: &mut ClusterState) -> anyhow::Resu
         let directory = state.archive_directory(key);
         let mut surveys = source.archives(&directory)?;
         surveys.retain(|survey: &Survey| survey.description().is_some_and(|saved| saved.id == database.id));
+        let lineage = state.lineage();
+        let is_own =
+            |base: &StoredSnapshot| lineage.includes(&Provenance::from_labels(&base.labels), base.time_ms);
+        surveys.retain(|survey| survey.bases.iter().any(is_own));
 
         let own = |path: String| {
-            let point = Point::Archive { path, at_us: None };
+            let point = Point::Archive { path, at_us: source.at_ms.map(|at_ms| at_ms.saturating_mul(1000)) };
             origin::Source::new(key.app.clone(), point, database.major, Purpose::Kept)
         };
-        let from = match (catalogue::choose(&surveys, u64::MAX), database.source()) {
+        let from = match (catalogue::choose(&surveys, source.at_ms.unwrap_or(u64::MAX)), database.source()) {
             (Ok((survey, as_of_ms)), _) => {
                 let (name, time) = (key.qualified(), format_time(as_of_ms, "UTC"));
                 println!("database {name} will be restored as of {time} when the node starts");
@@ -36,9 +42,9 @@ pub(super) fn restore(source: &Source, state: &mut ClusterState) -> anyhow::Resu
             }
             // A temporary fork, or a copy that never served, is made again.
             (Err(_), Some(from)) if database.is_temporary() || !from.is_filled => from.clone(),
-            (Err(_), _) => {
+            (Err(problem), _) => {
                 warnings.push(format!(
-                    "database {} has no backup and stays down: remove it with `{nodectl} db rm {key}`",
+                    "database {} {problem} and stays down: remove it with `{nodectl} db rm {key}`",
                     key.qualified()
                 ));
                 own(format!("{directory}/none"))

@@ -7,8 +7,10 @@
 //! The directory becomes a node's only with the last step, so no app can start before its data is there. Until
 //! then `DATA/restore/` marks it as unfinished, and another run keeps whatever is complete.
 
+mod choice;
 mod databases;
 mod forecast;
+pub(super) mod identity;
 mod source;
 mod volumes;
 
@@ -25,7 +27,6 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::Deployment;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::backup::{Credentials, Store};
-use nodectl_model::command::{Action, Command};
 use nodectl_model::time::Timestamp;
 use nodectl_proto::backup::{RecoveryKey, layout};
 use nodectl_runtime::remove_all;
@@ -44,8 +45,10 @@ pub struct StoreRestore {
     pub store: Store,
     pub credentials: Credentials,
     pub key: Arc<RecoveryKey>,
-    /// Leave the store to the cluster that has it, and turn backups off in the restored one.
-    pub is_read_only: bool,
+    /// Ignore the backups that were made after this time.
+    pub at_ms: Option<u64>,
+    /// Leave the store, and everything else outside, to the original.
+    pub is_rehearsal: bool,
 }
 
 /// Makes this machine the only node of the cluster in the store. Blocks.
@@ -70,7 +73,7 @@ pub(crate) fn restore(
 
     // Before anything is created, so that a mistake in the command leaves no trace.
     let url = from.store.url.clone();
-    let source = Source::open(from.store, from.credentials, from.key)
+    let source = Source::open(from.store, from.credentials, from.key, from.at_ms)
         .with_context(|| format!("could not restore from {url}"))?;
     let dir = open_dir(&choice.data_dir)?;
 
@@ -87,7 +90,7 @@ pub(crate) fn restore(
         warnings.extend(forecast::unplaced(&view.state, choice, &name, dir.node));
 
         let vault = Vault::new(cluster_key.clone());
-        warnings.extend(adopt_store(&source, &mut view.state, &vault, from.is_read_only)?);
+        warnings.extend(identity::renew_for_store(&source, &mut view.state, &vault, from.is_rehearsal)?);
         warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
         recovery::found_again(choice, &dir, view, &authority, cluster_key, advertise, wrapping)
     };
@@ -165,42 +168,4 @@ fn extend_deadlines(state: &mut ClusterState, now: Timestamp) {
         let extended = Deployment { deadline_at, ..Deployment::clone(&deployment) };
         state.deployments.insert((extended.app.clone(), extended.id), Arc::new(extended));
     }
-}
-
-/// Points the cluster's backups at the store as it was reached just now, under a new owner. The old cluster
-/// may still be alive somewhere, and only one of the two may write. Returns a warning if backups cannot go on.
-fn adopt_store(
-    source: &Source,
-    state: &mut ClusterState,
-    vault: &Vault,
-    is_read_only: bool,
-) -> anyhow::Result<Option<String>> {
-    let saved = state.backup_store().unwrap_or_default();
-    let store = Store {
-        owner: Store::owner_text(state.cluster_id, clock::random_u64()),
-        is_on: saved.is_on && !is_read_only,
-        schedule: saved.schedule,
-        retention_ms: saved.retention_ms,
-        set_at_ms: saved.set_at_ms,
-        ..source.access.store.clone()
-    };
-
-    let change = vault.seal_setting(state, &store.write(&source.access.credentials))?;
-    let command = Command::new(state.now, "operator", Action::ChangeSettings(vec![change]));
-    let index = state.index + 1;
-    state.apply(index, &command).0.into_result()?;
-
-    if is_read_only {
-        println!("the store is unchanged, and backups are off in this cluster");
-        return Ok(None);
-    }
-    if let Err(failure) = source.take_over(&store.owner) {
-        return Ok(Some(format!(
-            "could not take over the store, so this cluster cannot make backups: {failure}; correct that, then \
-             run `nodectl backups set --take-over`"
-        )));
-    }
-
-    println!("this cluster has taken over the store: no other can write to it");
-    Ok(None)
 }

@@ -1,5 +1,6 @@
 //! Reads the backup store without a running node: its password, its snapshots and the cluster's state.
 
+use super::choice;
 use crate::storage::jobs::run_blocking;
 use anyhow::{Context, anyhow, bail};
 use nodectl_controller::archive::catalogue::Survey;
@@ -21,6 +22,8 @@ use std::sync::Arc;
 /// A store whose password is known.
 pub(super) struct Source {
     pub access: Access,
+    /// Later backups are ignored.
+    pub at_ms: Option<u64>,
     key: Arc<RecoveryKey>,
     /// Of the cluster, oldest first.
     snapshots: Vec<StoredSnapshot>,
@@ -35,19 +38,35 @@ pub(super) struct SavedCluster {
 }
 
 impl Source {
-    pub fn open(store: Store, credentials: Credentials, key: Arc<RecoveryKey>) -> anyhow::Result<Self> {
+    pub fn open(
+        store: Store,
+        credentials: Credentials,
+        key: Arc<RecoveryKey>,
+        at_ms: Option<u64>,
+    ) -> anyhow::Result<Self> {
         let access = Access { store, credentials, password: SecretValue::new(Vec::new()) };
-        let mut source = Self { access, key, snapshots: Vec::new() };
+        let mut source = Self { access, at_ms: None, key, snapshots: Vec::new() };
 
         let read = Operation::ReadFile(v1::ReadFileJob { path: layout::PASSWORD_FILE.into() });
         let Some(sealed) = source.run(read)?.content else { return Err(source.explain_missing_password()) };
         source.access.password = open_password(&sealed, &source.key)?;
 
-        source.snapshots = source.snapshots(layout::CLUSTER_REPOSITORY)?;
-        if source.snapshots.is_empty() {
+        let mut states = source.snapshots(layout::CLUSTER_REPOSITORY)?;
+        let Some(oldest_ms) = states.first().map(|oldest| oldest.time_ms) else {
             bail!("its directory `{}` holds no backup of the cluster", layout::CLUSTER_REPOSITORY);
+        };
+        states.retain(|state| at_ms.is_none_or(|at_ms| state.time_ms <= at_ms));
+        if states.is_empty() {
+            bail!(
+                "it has no backup of the cluster that old: its oldest is from {}",
+                format_time(oldest_ms, "UTC")
+            );
         }
-        Ok(source)
+
+        let marker =
+            source.run(Operation::ReadFile(v1::ReadFileJob { path: layout::MARKER_FILE.into() }))?.content;
+        let snapshots = choice::states(states, String::from_utf8_lossy(&marker.unwrap_or_default()).trim());
+        Ok(Self { at_ms, snapshots, ..source })
     }
 
     /// Downloads the newest snapshot of the cluster whose state can be read.
@@ -77,7 +96,11 @@ impl Source {
         let reply = self.run(Operation::ListSnapshots(list))?;
 
         reply.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-        Ok(reply.snapshots)
+        Ok(reply
+            .snapshots
+            .into_iter()
+            .filter(|it| self.at_ms.is_none_or(|at_ms| it.time_ms <= at_ms))
+            .collect())
     }
 
     pub fn volume_repositories(&self) -> Result<Vec<String>, BackupJobFailure> {

@@ -1,16 +1,16 @@
-//! Restores every volume of the state from its newest readable backup, and assigns all of them to this node.
+//! Restores every volume of the state from the newest readable backup of its data, and assigns it to this node.
 //!
 //! The backups are listed in the store, because the state's catalogue lacks those made after it. Each volume
 //! enters the node's ledger, so one that could not be restored is missing rather than empty.
 
-use super::WORK_DIR;
 use super::source::{Source, is_damage};
+use super::{WORK_DIR, choice};
 use crate::setup::data_dir::DataDir;
 use anyhow::Context;
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
-use nodectl_model::backup::Subject;
+use nodectl_model::backup::{Provenance, Subject};
 use nodectl_model::ids::AppKey;
 use nodectl_model::resources::Bytes;
 use nodectl_proto::v1::{SnapshotConsistency, StoredSnapshot};
@@ -54,8 +54,7 @@ pub(super) fn restore(
     let mut restorer = Restorer { source, volumes, work_dir: dir.path.join(WORK_DIR), warnings: Vec::new() };
     let mut times = Vec::new();
     for record in records {
-        let repository = state.repository_path(&Subject::Volume(record.key.clone()));
-        let restored = restorer.restore(&record, &repository);
+        let restored = restorer.restore(state, &record, state_at_ms);
         if let Some(time_ms) = restored.with_context(|| format!("volume {}", qualified(&record.key)))? {
             restorer.warnings.extend(opt_out_warning(state, &record.key, time_ms));
             times.push((record.clone(), time_ms));
@@ -72,9 +71,15 @@ pub(super) fn restore(
 
 impl Restorer<'_> {
     /// Returns the time of the backup that it staged, if any.
-    fn restore(&mut self, record: &VolumeRecord, repository: &str) -> anyhow::Result<Option<u64>> {
-        let name = qualified(&record.key);
-        let snapshots = match self.source.snapshots(repository) {
+    fn restore(
+        &mut self,
+        state: &ClusterState,
+        record: &VolumeRecord,
+        state_at_ms: u64,
+    ) -> anyhow::Result<Option<u64>> {
+        let (name, repository) =
+            (qualified(&record.key), &state.repository_path(&Subject::Volume(record.key.clone())));
+        let all = match self.source.snapshots(repository) {
             Err(failure) if is_damage(&failure) => {
                 self.warnings.push(format!("could not list the backups of volume {name}: {failure}"));
                 Vec::new()
@@ -82,6 +87,7 @@ impl Restorer<'_> {
             listed => listed?,
         };
 
+        let snapshots = choice::volume(&all, state, record, state_at_ms);
         let (mut remaining, mut first_damage) = (&snapshots[..], None);
         while let [older @ .., snapshot] = remaining {
             let time = format_time(snapshot.time_ms, "UTC");
@@ -98,6 +104,7 @@ impl Restorer<'_> {
         }
         if let Some(restored) = remaining.last() {
             self.warnings.extend(consistency_warning(&record.key, remaining));
+            self.warnings.extend(generation_warning(record, restored));
             return Ok(Some(restored.time_ms));
         }
 
@@ -107,6 +114,12 @@ impl Restorer<'_> {
             "volume {name} has no usable backup and is missing: its instance waits for `{nodectl} volume import \
              {key} FILE`, or for `{nodectl} volume reset {key}` to start empty"
         ));
+        if all.len() > snapshots.len() {
+            self.warnings.push(format!(
+                "the name {name} has backups of an earlier volume, or from another copy of the cluster: see \
+                 `{nodectl} backups ls {key}`"
+            ));
+        }
         Ok(None)
     }
 
@@ -164,6 +177,23 @@ impl Restorer<'_> {
 
         Ok(())
     }
+}
+
+/// Warns if `restored` is of other content than the state knows.
+fn generation_warning(record: &VolumeRecord, restored: &StoredSnapshot) -> Option<String> {
+    if Provenance::from_labels(&restored.labels).is_of(record, restored.time_ms) {
+        return None;
+    }
+
+    let (key, changed_ms) = (&record.key, record.created_at.unix_ms);
+    let problem = match restored.time_ms < changed_ms {
+        true => format!(
+            "was created again, replaced or moved at {} and has no usable backup since, so it has its earlier data",
+            format_time(changed_ms, "UTC")
+        ),
+        false => "has other data than the restored state knows, because it was replaced or moved".to_owned(),
+    };
+    Some(format!("volume {} {problem}: see `{} backups ls {key}`", qualified(key), command(&key.app)))
 }
 
 /// Warns if the last of `snapshots`, which was restored, is not as of one moment.

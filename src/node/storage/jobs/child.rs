@@ -63,6 +63,9 @@ fn execute(job: v1::BackupJob, files: Files, node: &mut Node) -> Result<Reply, E
     let store = open_store(&settings, if is_brief { Duration::ZERO } else { PATIENCE })?;
     let _ = STORE.set(store.clone());
     spawn_progress_reports(store.clone());
+    if settings.read_only {
+        store.make_read_only();
+    }
     if !settings.marker.is_empty() && !matches!(operation, Operation::ClaimStore(_)) {
         store.check_marker(&settings.marker)?;
     }

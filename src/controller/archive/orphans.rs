@@ -1,0 +1,85 @@
+//! Deletes the archives of removed tenants, a full retention after they are found to have no owner.
+
+use super::catalogue::{self, RETENTION_LABEL};
+use super::{AUTHOR, Archiver};
+use crate::backups::Access;
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::Action;
+use nodectl_model::database::archive::ROOT;
+use nodectl_proto::v1::backup_job::Operation;
+use nodectl_proto::v1::backup_job_failure::Kind;
+use nodectl_proto::v1::database_job::Work;
+use nodectl_proto::v1::{self, BackupJobFailure, StoredSnapshot};
+
+/// Followed by an archive's path. The record's time is when the archive was found without an owner.
+const ORPHANS: &str = "backup/orphaned-archive/";
+
+impl Archiver {
+    pub(super) async fn expire_orphans(&self) -> Result<(), BackupJobFailure> {
+        let access = Access::open(&self.store.view().state, &self.vault)?;
+        let mut paths = catalogue::paths(&access, &*self.runner, ROOT).await?;
+        let state = self.store.view().state;
+        paths.retain(|path| state.archive_owner(path).is_none());
+
+        let gone = state.settings_under(ORPHANS).filter(|(known, _)| !paths.iter().any(|path| path == known));
+        let mut changes: Vec<_> =
+            gone.map(|(path, _)| SettingChange::remove(format!("{ORPHANS}{path}"))).collect();
+        for path in paths {
+            let key = format!("{ORPHANS}{path}");
+            let Some(found_ms) = state.setting(&key).map(|record| record.updated_at.unix_ms) else {
+                changes.push(SettingChange::set(key, ""));
+                continue;
+            };
+            if let Err(error) = self.expire_orphan(&access, &path, found_ms).await {
+                tracing::warn!(%error, path, "could not delete the archive of a removed tenant");
+            }
+        }
+
+        if changes.is_empty() {
+            return Ok(());
+        }
+        let recorded = self.store.propose(AUTHOR, Action::ChangeSettings(changes)).await;
+        recorded.map(drop).map_err(|error| BackupJobFailure::new(Kind::Other, error.to_string()))
+    }
+
+    async fn expire_orphan(
+        &self,
+        access: &Access,
+        path: &str,
+        found_ms: u64,
+    ) -> Result<(), BackupJobFailure> {
+        let list = Operation::ListSnapshots(v1::ListSnapshotsJob { repository: path.to_owned() });
+        let bases = self.runner.run_job(None, access.job(list)).await?.snapshots;
+        if self.store.now().unix_ms < expiry_ms(&bases, access.store.retention_ms, found_ms) {
+            return Ok(());
+        }
+
+        let forget = bases.into_iter().map(|base| base.id).collect();
+        self.write_job(path, None, Work::Expire(v1::ExpireArchiveJob { forget })).await.map(drop)
+    }
+}
+
+/// A shorter retention of the cluster does not shorten that of a base backup, and a snapshot that somebody made
+/// with restic is theirs to delete.
+fn expiry_ms(bases: &[StoredSnapshot], retention_ms: u64, found_ms: u64) -> u64 {
+    let own = |base: &StoredSnapshot| base.labels.get(RETENTION_LABEL)?.parse::<u64>().ok();
+    found_ms
+        .saturating_add(bases.iter().map(|base| own(base).unwrap_or(u64::MAX)).fold(retention_ms, u64::max))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn archive_of_a_removed_tenant_lasts_for_the_longest_retention_after_the_removal() {
+        let base = |retention: &str| StoredSnapshot {
+            labels: [(RETENTION_LABEL.to_owned(), retention.to_owned())].into(),
+            ..Default::default()
+        };
+
+        assert_eq!(expiry_ms(&[base("10")], 30, 1000), 1030);
+        assert_eq!(expiry_ms(&[base("90"), base("10")], 30, 1000), 1090);
+        assert_eq!(expiry_ms(&[base("10"), StoredSnapshot::default()], 30, 1000), u64::MAX);
+    }
+}

@@ -1,0 +1,111 @@
+//! Gives a restored cluster an identity of its own, and makes it production or a rehearsal.
+//!
+//! The original may still be alive somewhere. The store's marker names the one cluster that may write to it, and
+//! each backup names its writer (`model::backup::Lineage`).
+
+use super::source::Source;
+use nodectl_base::clock;
+use nodectl_controller::backups::Access;
+use nodectl_controller::vault::Vault;
+use nodectl_model::ClusterState;
+use nodectl_model::backup::{Credentials, Lineage, Store};
+use nodectl_model::cluster::gate::set_rehearsal;
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::{Action, Command};
+
+/// Points the cluster's backups at the store as it was reached just now, and takes that over unless this is a
+/// rehearsal. Returns a warning if backups cannot go on.
+pub(super) fn renew_for_store(
+    source: &Source,
+    state: &mut ClusterState,
+    vault: &Vault,
+    is_rehearsal: bool,
+) -> anyhow::Result<Option<String>> {
+    let saved = state.backup_store().unwrap_or_default();
+    let store = Store {
+        is_on: saved.is_on,
+        schedule: saved.schedule,
+        retention_ms: saved.retention_ms,
+        set_at_ms: saved.set_at_ms,
+        ..source.access.store.clone()
+    };
+
+    let lineage =
+        state.lineage().descendant(source.at_ms.unwrap_or(u64::MAX).min(shared_until_ms(is_rehearsal)));
+    let owner = replace_owner(state, vault, (store, &source.access.credentials), &lineage)?;
+    set_role(state, is_rehearsal)?;
+    if is_rehearsal {
+        return Ok(None);
+    }
+
+    if let Err(failure) = source.take_over(&owner) {
+        return Ok(Some(format!(
+            "could not take over the store, so this cluster cannot make backups: {failure}; correct that, then \
+             run `nodectl backups set --take-over`"
+        )));
+    }
+    println!("this cluster has taken over the store: no other can write to it");
+    Ok(None)
+}
+
+/// A file can be restored while its store is out of reach, so the running cluster takes that over.
+pub(crate) fn renew_for_file(
+    state: &mut ClusterState,
+    vault: &Vault,
+    is_rehearsal: bool,
+) -> anyhow::Result<()> {
+    if state.backup_store().is_some() {
+        let Access { store, credentials, .. } = Access::open(state, vault)?;
+        let mut lineage = state.lineage().descendant(shared_until_ms(is_rehearsal));
+        if !is_rehearsal {
+            lineage.former_owner.clone_from(&store.owner);
+            println!(
+                "this cluster takes over the store {} from the original when it starts; to only try a backup, \
+                 restore it with --read-only",
+                store.url
+            );
+        }
+        replace_owner(state, vault, (store, &credentials), &lineage)?;
+    }
+    set_role(state, is_rehearsal)
+}
+
+/// A rehearsal makes no backups, so those of the original are its own until it becomes production.
+fn shared_until_ms(is_rehearsal: bool) -> u64 {
+    if is_rehearsal { u64::MAX } else { clock::now().unix_ms }
+}
+
+/// Returns the new owner.
+fn replace_owner(
+    state: &mut ClusterState,
+    vault: &Vault,
+    (store, credentials): (Store, &Credentials),
+    lineage: &Lineage,
+) -> anyhow::Result<String> {
+    let store = Store { owner: Store::owner_text(state.cluster_id, clock::random_u64()), ..store };
+    let change = vault.seal_setting(state, &store.write(credentials))?;
+    apply(state, vec![change, lineage.write()])?;
+    Ok(store.owner)
+}
+
+fn set_role(state: &mut ClusterState, is_rehearsal: bool) -> anyhow::Result<()> {
+    if is_rehearsal {
+        println!(
+            "this cluster is a rehearsal: the store is unchanged, backups and jobs are off, and DNS, addresses, \
+             forges, alert receivers and log sinks are left alone\n  its apps do run, and can reach whatever this \
+             machine can; `nodectl backups set --take-over` makes it production"
+        );
+    }
+    if state.is_rehearsal() == is_rehearsal {
+        Ok(())
+    } else {
+        apply(state, vec![set_rehearsal(is_rehearsal)])
+    }
+}
+
+fn apply(state: &mut ClusterState, changes: Vec<SettingChange>) -> anyhow::Result<()> {
+    let (index, command) =
+        (state.index + 1, Command::new(state.now, "operator", Action::ChangeSettings(changes)));
+    state.apply(index, &command).0.into_result()?;
+    Ok(())
+}
