@@ -47,8 +47,15 @@ pub fn member(options: MemberOptions, extras: cli::Extras) -> ExitCode {
         How::Restore { file, key } => {
             let commands = key_commands.as_ref();
             let restored = match restore_source {
-                Some(cli::RestoreSource { store, credentials, at_ms }) => {
-                    let from = node::StoreRestore { store, credentials, key, at_ms, is_rehearsal };
+                Some(cli::RestoreSource { store, credentials, at_ms, accepts_data_loss }) => {
+                    let from = node::StoreRestore {
+                        store,
+                        credentials,
+                        key,
+                        at_ms,
+                        is_rehearsal,
+                        accepts_data_loss,
+                    };
                     node::restore_from_store(&choice, from, commands)
                 }
                 None => node::restore_from_file(&choice, (file, key), is_rehearsal, commands),

@@ -11,6 +11,7 @@
 //! Start reading at `status/decide.rs`. docs/design/0012-postgres-members.md gives the reasons.
 
 mod config;
+mod confine;
 mod control;
 mod history;
 mod jobs;

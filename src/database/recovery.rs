@@ -4,8 +4,8 @@
 
 use crate::control::Control;
 use crate::layout::{Layout, remove, sync_dir};
-use crate::{Error, file_error, log, program};
-use nodectl_model::database::SUPERUSER;
+use crate::{Error, confine, file_error, log, program};
+use nodectl_model::database::manifest::CONFINED_VARIABLE;
 use nodectl_model::database::origin::{RECOVERY_FILE, Recovery};
 use rustix::process::Signal;
 use std::fs;
@@ -28,10 +28,10 @@ pub(crate) async fn run(layout: &Layout) -> Result<(), Error> {
     log("replaying the WAL of the copied data");
     let mut server = start(layout, recovery).await?;
     await_promotion(layout, &mut server).await?;
-    if recovery.disables_subscriptions {
-        let conninfo = format!("host={} user={SUPERUSER} dbname=postgres", layout.run.display());
-        program::psql(&conninfo, &["UPDATE pg_subscription SET subenabled = false, subslotname = NULL"])
-            .await?;
+    if std::env::var_os(CONFINED_VARIABLE).is_some() {
+        confine::remove_credentials(layout).await?;
+    } else if recovery.disables_subscriptions {
+        confine::disable_subscriptions(layout).await?;
     }
     stop(server).await?;
 

@@ -9,7 +9,7 @@ use nodectl_model::database::manifest::{
     APP_PASSWORD_FILE, REPLICATION_PASSWORD_FILE, SUPERUSER_PASSWORD_FILE,
 };
 use nodectl_model::database::protocol::{Fork, Lsn};
-use nodectl_model::database::{APP_DATABASE, APP_USER, Engine, REPLICATION_USER, SUPERUSER};
+use nodectl_model::database::{APP_DATABASE, APP_USER, Engine, REPLICATION_USER, SUPERUSER, login};
 use std::time::Duration;
 use tokio::net::UnixStream;
 use tokio::task::JoinHandle;
@@ -21,6 +21,12 @@ const OPTIONS: &str = "-c synchronous_commit=local -c search_path=pg_catalog -c 
     -c default_transaction_read_only=off -c statement_timeout=0 -c lock_timeout=500ms -c jit=off \
     -c log_statement=none -c log_min_error_statement=panic -c log_min_duration_statement=-1 \
     -c log_min_duration_sample=-1 -c log_transaction_sample_rate=0 -c pg_stat_statements.track=none";
+
+/// Gives the statements that exempt nodectl's roles from the timeouts that users set for the server, a database or
+/// all roles. A role's own setting overrides those, also in pg_rewind, dumps and imports.
+const EXEMPTIONS: &str = "SELECT string_agg(format('ALTER ROLE %I SET %I = 0', own, name), ';') \
+    FROM pg_settings, unnest(ARRAY['postgres', 'replicator']) AS own WHERE name IN ('statement_timeout', \
+    'lock_timeout', 'idle_in_transaction_session_timeout', 'idle_session_timeout', 'transaction_timeout')";
 
 /// The sessions that a closed gate ends.
 const CLIENTS: &str = "pg_stat_activity WHERE backend_type = 'client backend' \
@@ -56,7 +62,10 @@ impl Session {
         config.user(SUPERUSER).dbname("postgres").application_name("nodectl").options(OPTIONS);
         let (client, connection) = config.connect_raw(stream, NoTls).await.map_err(query_error)?;
         let connection = tokio::spawn(async move { drop(connection.await) });
-        Ok(Self { client, connection })
+
+        let session = Self { client, connection };
+        session.execute(login::DISABLE_SESSION_TIMEOUTS).await?;
+        Ok(session)
     }
 
     pub fn is_closed(&self) -> bool {
@@ -101,21 +110,29 @@ impl Session {
         Ok(())
     }
 
-    /// Creates the roles and the app's database if they are missing, and sets the passwords. A fork or a restore
-    /// has those of its source.
+    /// Creates the roles and the app's database if they are missing, and sets the passwords that are new to the data,
+    /// as they are to a fork. One that a user has revoked stays so, except that replication needs its own.
     pub async fn provision(&self) -> Result<(), Error> {
         for (role, attributes, file) in [
-            (SUPERUSER, "", SUPERUSER_PASSWORD_FILE),
             // pg_rewind reads any file, and requests a checkpoint.
             (REPLICATION_USER, "SUPERUSER REPLICATION", REPLICATION_PASSWORD_FILE),
+            (SUPERUSER, "", SUPERUSER_PASSWORD_FILE),
             (APP_USER, "CREATEDB", APP_PASSWORD_FILE),
         ] {
             if self.rows(&format!("SELECT 1 FROM pg_roles WHERE rolname = '{role}'")).await?.is_empty() {
                 self.execute(&format!("CREATE ROLE {role} {attributes}")).await?;
             }
-            let password = read_secret(file)?.replace('\'', "''");
-            self.execute(&format!("ALTER ROLE {role} LOGIN PASSWORD '{password}'")).await?;
+
+            let password = read_secret(file)?;
+            if role == REPLICATION_USER {
+                let password = password.replace('\'', "''");
+                self.execute(&format!("ALTER ROLE {role} LOGIN PASSWORD '{password}'")).await?;
+            } else if !self.row(&login::was_applied(&password)).await?.flag(0) {
+                self.execute(&login::apply(role, &password)).await?;
+            }
         }
+        let exemptions = self.row(EXEMPTIONS).await?.text(0).to_owned();
+        self.execute(&exemptions).await?;
 
         // An image's initialization scripts create it, with the superuser as its owner.
         let owner = format!("SELECT datdba::regrole FROM pg_database WHERE datname = '{APP_DATABASE}'");

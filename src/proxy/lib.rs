@@ -18,6 +18,7 @@
 
 mod access;
 mod by_release;
+mod cancel;
 mod confine;
 mod control;
 mod dashboard;

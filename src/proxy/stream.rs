@@ -10,13 +10,13 @@
 //! A half-close is forwarded as such, and anything else as a reset. Sockets are set to reset on close until
 //! both directions end cleanly, so the kernel resets them if this process dies.
 
-use super::hop;
 use super::http::guard::Watched;
 use super::project::Target;
 use super::stats::{ServiceCounters, count};
 use super::table::Service;
 use super::upstream::backend::{Backend, StreamLease, Way};
 use super::worker::{ConnectionRegistration, Worker};
+use super::{cancel, hop};
 use nodectl_model::backoff::Backoff;
 use nodectl_model::ids::InstanceId;
 use socket2::{SockRef, TcpKeepalive};
@@ -44,7 +44,7 @@ pub(super) enum UpstreamConnection {
 }
 
 impl UpstreamConnection {
-    fn leased_instance(&self) -> Option<InstanceId> {
+    pub(super) fn leased_instance(&self) -> Option<InstanceId> {
         let (Self::Here(_, lease) | Self::There(_, lease)) = self;
         lease.as_ref().map(|lease| lease.instance())
     }
@@ -90,14 +90,22 @@ pub async fn serve_at(
         // The client has gone.
         _ = client.ready(Interest::ERROR) => None,
     };
-    let Some((reached, service)) = reached else { return };
+    let Some((mut reached, service)) = reached else { return };
 
     let instance = reached.leased_instance();
     let has_roles = service.as_ref().is_some_and(|service| service.chosen.is_some());
+    let standbys = service.clone().filter(|service| service.chosen.as_ref().is_some_and(|ids| ids.len() > 1));
     // The service belongs to one table, which a long connection must not keep in memory.
     let counters = service.map(|service| Rc::clone(&service.counters)).unwrap_or_default();
 
+    let own_worker = Rc::clone(&worker);
     let carry = async move {
+        if let Some(standbys) = standbys
+            && Box::pin(cancel::broadcast(&own_worker, &standbys, &mut client, &mut reached)).await.is_none()
+        {
+            return;
+        }
+
         match reached {
             UpstreamConnection::Here(mut backend, lease) => {
                 let _lease = lease;

@@ -8,12 +8,16 @@ use super::{DataDirectory, Position, SEGMENT_BYTES, segment_start};
 use crate::error::{Error, Result};
 use crate::repository::Repository;
 use rustic_core::FileType;
+use std::collections::BTreeSet;
 
 /// Lets the caller release a backlog step by step.
 const CHUNKS_PER_UPLOAD_MAX: usize = 32;
 /// Requests in flight, to hide the store's latency. Each may hold a segment in memory.
 pub(super) const PARALLEL: usize = 4;
 const ZSTD_LEVEL: i32 = 1;
+/// A file with a chunk's name and this suffix marks it as damaged. The chunk stays, since the read may have been at
+/// fault.
+const DAMAGED_SUFFIX: &str = ".damaged";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Chunk {
@@ -130,7 +134,9 @@ impl Repository {
             self.put_sealed(&chunk.name(), &content).map(|()| true)
         };
 
-        for group in chunks.chunks(PARALLEL) {
+        // The last chunk has the time, which must not be in the store before the WAL that it vouches for.
+        let (earlier, last) = chunks.split_at(chunks.len().saturating_sub(1));
+        for group in earlier.chunks(PARALLEL).chain([last]) {
             if in_parallel(group, &store).into_iter().collect::<Result<Vec<bool>>>()?.contains(&false) {
                 return Ok(None);
             }
@@ -140,18 +146,41 @@ impl Repository {
         Ok(Some(Position { timeline: history.owner(lsn), lsn }))
     }
 
-    /// The chunks by their start, and the history of each timeline that has some.
-    pub(super) fn list_wal(&self) -> Result<(Vec<Chunk>, Vec<History>)> {
+    /// The chunks by their start: those that can be used, and those that are marked as damaged.
+    pub(super) fn list_wal(&self) -> Result<(Vec<Chunk>, Vec<Chunk>)> {
         let files = self.store.list(&self.wal_path())?;
+        let marked: BTreeSet<&str> =
+            files.iter().filter_map(|(name, _)| name.strip_suffix(DAMAGED_SUFFIX)).collect();
+
         let mut chunks: Vec<Chunk> = files.iter().filter_map(|(name, _)| Chunk::parse(name)).collect();
         chunks.sort_by_key(|chunk| (chunk.start, chunk.end));
+        Ok(chunks.into_iter().partition(|chunk| !marked.contains(chunk.name().as_str())))
+    }
 
-        let timelines: std::collections::BTreeSet<u32> = chunks.iter().map(|chunk| chunk.timeline).collect();
-        let mut histories = Vec::new();
-        for timeline in timelines {
-            histories.push(self.history_of(timeline)?);
+    /// Reads all WAL, marks the chunks that cannot be read and unmarks the others. Returns a warning for each mark.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub fn verify_wal(&self) -> Result<Vec<String>> {
+        let (usable, marked) = self.list_wal()?;
+        let is_intact = |chunk: &Chunk| match self.read_chunk(chunk) {
+            Err(Error::Corrupt { .. }) => Ok(false),
+            read => read.map(|_| true),
+        };
+
+        let mut warnings = Vec::new();
+        for group in [&usable[..], &marked[..]].concat().chunks(PARALLEL) {
+            for (chunk, is_intact) in group.iter().zip(in_parallel(group, &is_intact)) {
+                let (mark, is_intact) = (chunk.name() + DAMAGED_SUFFIX, is_intact?);
+                match (is_intact, marked.contains(chunk)) {
+                    (true, true) => self.store.delete(&format!("{}/{mark}", self.wal_path()))?,
+                    (false, false) => self.put_sealed(&mark, &[])?,
+                    _ => {}
+                }
+                warnings.extend((!is_intact).then(|| format!("wal/{} is damaged", chunk.name())));
+            }
         }
-        Ok((chunks, histories))
+        Ok(warnings)
     }
 
     /// Without a file, the timeline has no ancestors in this archive.
@@ -180,7 +209,9 @@ impl Repository {
         let needed_from = bases.iter().map(|base| base.wal_end()).min();
 
         let is_unused = |name: &str| match needed_from {
-            Some(lsn) => Chunk::parse(name).is_some_and(|chunk| chunk.end <= lsn),
+            Some(lsn) => {
+                Chunk::parse(name.trim_end_matches(DAMAGED_SUFFIX)).is_some_and(|chunk| chunk.end <= lsn)
+            }
             None => pruned.remaining.is_empty(),
         };
         let mut unused = self.store.list(&self.wal_path())?;

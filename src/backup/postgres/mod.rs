@@ -19,7 +19,7 @@ mod windows;
 
 pub use chunks::{Progress, Upload};
 pub use data::{BackupEnd, DataDirectory};
-pub use recover::{Recovery, Restored};
+pub use recover::{ArchiveSurvey, Recovery, Restored};
 pub use windows::{Base, Window};
 
 /// The size of a WAL file, unless initdb was told otherwise.

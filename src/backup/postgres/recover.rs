@@ -5,10 +5,11 @@ use super::data::{WAL, check_space};
 use super::history::History;
 use super::records::{Commit, Scan, Scanner};
 use super::windows::{self, Base, Route, Window};
-use super::{DataDirectory, SEGMENT_BYTES, segment_name, segment_start};
+use super::{DataDirectory, Position, SEGMENT_BYTES, segment_name, segment_start};
 use crate::error::{Error, Result};
 use crate::repository::Repository;
 use crate::snapshot::Snapshot;
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
@@ -28,44 +29,73 @@ pub struct Restored {
     pub warnings: Vec<String>,
 }
 
+/// The part of an archive that can be restored.
+#[derive(Debug)]
+pub struct ArchiveSurvey {
+    /// Oldest first, like the windows.
+    pub bases: Vec<Snapshot>,
+    pub windows: Vec<Window>,
+    /// The end of the WAL that a restore can reach.
+    pub reach: Option<Position>,
+    /// The time of the newest WAL that lies past a hole.
+    pub unreachable_ms: Option<u64>,
+}
+
 /// The content of an archive.
 struct Listing {
     snapshots: Vec<Snapshot>,
     bases: Vec<Base>,
     histories: Vec<History>,
     chunks: Vec<Chunk>,
+    damaged: Vec<Chunk>,
 }
 
 impl Listing {
     fn routes(&self) -> Vec<Route<'_>> {
         windows::routes(&self.bases, &self.histories, &self.chunks)
     }
+
+    fn survey(&self) -> ArchiveSurvey {
+        let routes = self.routes();
+        let unreachable = |chunks: &[Chunk]| windows::unreachable_ms(&routes, chunks);
+        ArchiveSurvey {
+            bases: self.snapshots.clone(),
+            windows: windows::windows(&routes),
+            reach: windows::reach(&routes),
+            unreachable_ms: unreachable(&self.chunks).max(unreachable(&self.damaged)),
+        }
+    }
 }
 
 impl Repository {
-    /// The archive's base backups and the times that it can be restored to, both oldest first.
+    /// Lists the archive, without reading its data.
     ///
     /// # Errors
     /// The store fails, or the key is wrong.
-    pub fn survey_archive(&self) -> Result<(Vec<Snapshot>, Vec<Window>)> {
-        let listing = self.list_archive()?;
-        let windows = windows::windows(&listing.routes());
-        Ok((listing.snapshots, windows))
+    pub fn survey_archive(&self) -> Result<ArchiveSurvey> {
+        Ok(self.list_archive()?.survey())
     }
 
     /// Creates the data directory `name` in `volume` as of `at_us`, or of the archive's end if that is earlier.
-    /// `volume` must be out of every app's reach.
+    /// A hole counts as the end unless `refuses_hole`. `volume` must be out of every app's reach.
     ///
     /// # Errors
     /// The archive does not cover that time or is damaged, or the store or the disk fails.
     pub fn restore_database(
         &self,
         at_us: u64,
+        refuses_hole: bool,
         volume: &Path,
         name: &str,
         reserve_bytes: u64,
     ) -> Result<Restored> {
         let listing = self.list_archive()?;
+        let ArchiveSurvey { windows, unreachable_ms, .. } = listing.survey();
+        let is_past_end = windows.last().is_none_or(|last| last.until_ms < at_us / 1000);
+        if refuses_hole && is_past_end && unreachable_ms.is_some() {
+            return Err(self.corrupt("WAL is missing before the requested time"));
+        }
+
         let (target, mut warnings) = (volume.join(name), Vec::new());
         let mut failure = Error::NotFound(format!("the archive {} does not cover that time", self.url()));
 
@@ -93,14 +123,13 @@ impl Repository {
     fn list_archive(&self) -> Result<Listing> {
         let snapshots = self.snapshots()?;
         let bases: Vec<Base> = snapshots.iter().filter_map(Base::of).collect();
-        let (chunks, mut histories) = self.list_wal()?;
+        let (chunks, damaged) = self.list_wal()?;
 
-        for base in &bases {
-            if histories.iter().all(|history| history.timeline != base.timeline) {
-                histories.push(self.history_of(base.timeline)?);
-            }
-        }
-        Ok(Listing { snapshots, bases, histories, chunks })
+        let timelines: BTreeSet<u32> =
+            chunks.iter().map(|chunk| chunk.timeline).chain(bases.iter().map(|base| base.timeline)).collect();
+        let histories =
+            timelines.into_iter().map(|timeline| self.history_of(timeline)).collect::<Result<_>>()?;
+        Ok(Listing { snapshots, bases, histories, chunks, damaged })
     }
 
     /// Downloads segments until one has a commit after `at_us`, and returns the commit before that.

@@ -1,8 +1,8 @@
 //! Decides which times an archive can be restored to, and from which base backup and chunks. Pure.
 
-use super::SEGMENT_BYTES;
 use super::chunks::Chunk;
 use super::history::History;
+use super::{Position, SEGMENT_BYTES};
 use crate::snapshot::Snapshot;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -58,6 +58,7 @@ pub(super) struct Route<'a> {
     pub base: &'a Base,
     pub history: &'a History,
     pub until_ms: u64,
+    pub end_lsn: u64,
 }
 
 /// `chunks` are sorted by their start.
@@ -71,6 +72,7 @@ pub(super) fn routes<'a>(bases: &'a [Base], histories: &'a [History], chunks: &[
                 base,
                 history,
                 until_ms: run.map_or(0, |run| run.time_ms).max(base.time_ms),
+                end_lsn: run.map_or(base.wal_end(), |run| run.end),
             });
         }
     }
@@ -93,6 +95,20 @@ pub(super) fn windows(routes: &[Route<'_>]) -> Vec<Window> {
         }
     }
     merged
+}
+
+/// The end of the WAL that a restore can reach.
+pub(super) fn reach(routes: &[Route<'_>]) -> Option<Position> {
+    let (timeline, lsn) = routes.iter().map(|route| (route.history.timeline, route.end_lsn)).max()?;
+    Some(Position { timeline, lsn })
+}
+
+/// The time of the newest WAL that lies past a hole. Only the chunk that completes an upload has a time, so an
+/// unfinished upload is not taken for a hole.
+pub(super) fn unreachable_ms(routes: &[Route<'_>], chunks: &[Chunk]) -> Option<u64> {
+    let reach = reach(routes).map(|end| (end.timeline, end.lsn));
+    let beyond = chunks.iter().filter(|chunk| Some((chunk.timeline, chunk.end)) > reach);
+    beyond.map(|chunk| chunk.time_ms).filter(|time_ms| *time_ms != 0).max()
 }
 
 /// The routes to a time, best first. A time after the archive's end leads to that end.
@@ -185,6 +201,26 @@ mod tests {
         assert_eq!([9, 31, 59].map(|at_ms| chosen(&routes, at_ms).len()), [0, 0, 0]);
         assert_eq!((chosen(&routes, 25), chosen(&routes, u64::MAX)), (vec![(1, 10)], vec![(1, 60)]));
         assert_eq!(chain(&histories[0], &chunks, S), [(chunks[0], S, S + 9), (chunks[1], S + 9, 2 * S)]);
+    }
+
+    #[test]
+    fn wal_past_a_hole_is_unreachable_until_the_next_base_backup() {
+        let unreachable = |bases: &[Base], histories: &[History], chunks: &[Chunk]| {
+            unreachable_ms(&routes(bases, histories, chunks), chunks)
+        };
+        let (bases, first) = ([base(1, S - 8, 10), base(1, 4 * S - 8, 60)], [History::first(1)]);
+
+        let holed = [chunk(1, S, 2 * S, 20), chunk(1, 3 * S, 3 * S + 9, 40)];
+        assert_eq!(unreachable(&bases[..1], &first, &holed), Some(40));
+        assert_eq!(unreachable(&[], &first, &holed), Some(40));
+        assert_eq!(unreachable(&bases, &first, &holed), None);
+
+        let unfinished = [chunk(1, S, 2 * S, 20), chunk(1, 3 * S, 4 * S, 0)];
+        assert_eq!(unreachable(&bases[..1], &first, &unfinished), None);
+
+        let failed_over = [chunk(1, S, S + 9, 20), chunk(2, S + 9, S + 30, 40)];
+        let without_history_file = [History::first(1), History::first(2)];
+        assert_eq!(unreachable(&bases[..1], &without_history_file, &failed_over), Some(40));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Archives, restores and forks a real Postgres.
 
 use super::*;
-use crate::postgres::{BackupEnd, DataDirectory, Position, Progress, Recovery, Upload};
+use crate::postgres::{ArchiveSurvey, BackupEnd, DataDirectory, Position, Progress, Recovery, Upload};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Stdio};
@@ -34,7 +34,7 @@ fn restore_stops_at_any_time_and_follows_a_failover() {
 
     let restore = |at_us: u64| {
         let volume = fixture.new_directory();
-        let restored = fixture.repository.restore_database(at_us, &volume, DATA, 0).unwrap();
+        let restored = fixture.repository.restore_database(at_us, true, &volume, DATA, 0).unwrap();
         Server::recover(&volume, restored.recovery)
     };
     for (at_us, rows) in times.iter().zip(["0", "0 1", "0 1 2", "0 1 2 3"]) {
@@ -46,9 +46,10 @@ fn restore_stops_at_any_time_and_follows_a_failover() {
         }
     }
 
-    let (bases, windows) = fixture.repository.survey_archive().unwrap();
+    let ArchiveSurvey { bases, windows, unreachable_ms, .. } = fixture.repository.survey_archive().unwrap();
+    assert_eq!(unreachable_ms, None);
     assert_eq!((bases.len(), windows.len(), &bases[0].id), (1, 1, &base.id));
-    let too_early = fixture.repository.restore_database(1, &fixture.new_directory(), DATA, 0);
+    let too_early = fixture.repository.restore_database(1, true, &fixture.new_directory(), DATA, 0);
     assert!(matches!(too_early, Err(Error::NotFound(_))));
     fixture.check_with_restic();
 }
@@ -68,14 +69,14 @@ fn removed_wal_is_a_gap_and_expiry_keeps_the_later_window() {
     server.back_up(&fixture);
     server.query("insert into rows values (9)");
     server.archive(&fixture, Some(end));
-    assert_eq!(fixture.repository.survey_archive().unwrap().1.len(), 2);
+    assert_eq!(fixture.repository.survey_archive().unwrap().windows.len(), 2);
 
     fixture.repository.expire_archive(&[first.id]).unwrap();
     let volume = fixture.new_directory();
-    let restored = fixture.repository.restore_database(u64::MAX, &volume, DATA, 0).unwrap();
+    let restored = fixture.repository.restore_database(u64::MAX, true, &volume, DATA, 0).unwrap();
     assert_eq!(Server::recover(&volume, restored.recovery).query(ROWS), "0 1 2 3 9");
 
-    let last = fixture.repository.survey_archive().unwrap().0.remove(0);
+    let last = fixture.repository.survey_archive().unwrap().bases.remove(0);
     fixture.repository.expire_archive(&[last.id]).unwrap();
     assert_eq!(server.upload(&fixture, Some(end)), Progress::Foreign);
 }

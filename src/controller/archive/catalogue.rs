@@ -6,6 +6,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::backup::Provenance;
 use nodectl_model::database::Database;
+use nodectl_model::database::archive::Archive;
 use nodectl_model::database::manifest::Size;
 use nodectl_proto::v1::backup_job::Operation;
 use nodectl_proto::v1::database_job::Work;
@@ -28,6 +29,53 @@ pub struct Survey {
     /// Oldest first, like the windows.
     pub bases: Vec<StoredSnapshot>,
     pub windows: Vec<RestoreWindow>,
+    /// The timeline and position up to which a restore can replay.
+    pub reach: Option<(u32, u64)>,
+    /// The time of the newest commits that lie past a hole.
+    pub unreachable_ms: Option<u64>,
+}
+
+/// The end of an archive as its writer knows it. The store cannot tell that its newest files are gone.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Uploaded {
+    pub path: String,
+    pub end: (u32, u64),
+    /// Every commit before this time precedes `end`.
+    pub time_ms: u64,
+}
+
+impl Uploaded {
+    pub fn recorded(archive: &Archive) -> Option<Self> {
+        Some(Self { path: archive.path.clone(), end: archive.end?, time_ms: archive.latest_ms? })
+    }
+
+    /// Corrects the survey of its archive, or adds one if the archive has vanished.
+    pub fn apply_to(&self, surveys: &mut Vec<Survey>) {
+        let index = surveys.iter().position(|survey| survey.path == self.path).unwrap_or_else(|| {
+            surveys.push(Survey { path: self.path.clone(), ..Survey::default() });
+            surveys.len() - 1
+        });
+        let survey = &mut surveys[index];
+
+        // A later timeline may have abandoned some of the WAL. An earlier one ends where `end`'s begins.
+        let (timeline, lsn) = self.end;
+        let is_reached = survey.reach.is_some_and(|reach| reach.0 > timeline || reach.1 >= lsn);
+        match survey.windows.last_mut() {
+            // An idle database uploads nothing, so the store does not know that this window is still growing.
+            Some(last) if is_reached => last.until_ms = last.until_ms.max(self.time_ms),
+            _ => survey.unreachable_ms = survey.unreachable_ms.max(Some(self.time_ms)),
+        }
+    }
+}
+
+/// The archive to restore from.
+#[derive(Debug)]
+pub struct Choice<'a> {
+    pub survey: &'a Survey,
+    /// The time that the data will have.
+    pub as_of_ms: u64,
+    /// Set if a hole keeps wanted commits out of reach: the end of a sentence that begins with the database's name.
+    pub loss: Option<String>,
 }
 
 /// The database as it was at its last base backup.
@@ -46,7 +94,14 @@ impl Survey {
     }
 
     pub fn of(path: String, reply: v1::BackupJobReply) -> Self {
-        Self { path, bases: reply.snapshots, windows: reply.database.unwrap_or_default().windows }
+        let v1::DatabaseJobReply { windows, end, unreachable_ms, .. } = reply.database.unwrap_or_default();
+        Self {
+            path,
+            bases: reply.snapshots,
+            windows,
+            reach: end.map(|end| (end.timeline, end.lsn)),
+            unreachable_ms: Some(unreachable_ms).filter(|ms| *ms != 0),
+        }
     }
 
     pub fn description(&self) -> Option<Description> {
@@ -119,12 +174,11 @@ pub async fn survey(
     Ok(surveys)
 }
 
-/// The archive for a time, and the time that its data will have: `at_ms`, or the end of the newest archive if
-/// that is earlier.
+/// The archive for a time. Its data will be as of `at_ms`, or of the end of the newest window if that is earlier.
 ///
 /// # Errors
 /// The end of a sentence that begins with the database's name.
-pub fn choose(surveys: &[Survey], at_ms: u64) -> Result<(&Survey, u64), String> {
+pub fn choose(surveys: &[Survey], at_ms: u64) -> Result<Choice<'_>, String> {
     let mut windows: Vec<(&Survey, &RestoreWindow)> =
         surveys.iter().flat_map(|survey| survey.windows.iter().map(move |window| (survey, window))).collect();
     windows.sort_by_key(|(_, window)| window.until_ms);
@@ -133,7 +187,17 @@ pub fn choose(surveys: &[Survey], at_ms: u64) -> Result<(&Survey, u64), String> 
     let as_of_ms = at_ms.min(newest.until_ms);
     if let Some((survey, _)) = windows.iter().rfind(|(_, it)| (it.from_ms..=it.until_ms).contains(&as_of_ms))
     {
-        return Ok((*survey, as_of_ms));
+        let unreachable_ms = surveys.iter().filter_map(|survey| survey.unreachable_ms).max();
+        // The chosen archive's own hole counts whatever the clocks did.
+        let is_lost = |ms: &u64| at_ms > as_of_ms && (*ms > as_of_ms || survey.unreachable_ms.is_some());
+        let loss = unreachable_ms.filter(is_lost).map(|ms| {
+            format!(
+                "has a hole in its WAL archive, so its commits from {} to {} cannot be restored",
+                exact_time(as_of_ms),
+                exact_time(ms.min(at_ms))
+            )
+        });
+        return Ok(Choice { survey, as_of_ms, loss });
     }
 
     windows.sort_by_key(|(_, window)| window.from_ms.abs_diff(at_ms).min(window.until_ms.abs_diff(at_ms)));
@@ -147,7 +211,7 @@ pub fn choose(surveys: &[Survey], at_ms: u64) -> Result<(&Survey, u64), String> 
 }
 
 /// With milliseconds, so that a window's ends can be copied into a command.
-fn exact_time(ms: u64) -> String {
+pub(super) fn exact_time(ms: u64) -> String {
     format!("{}.{:03}Z", format_time(ms - ms % 1000, "UTC").trim_end_matches('Z'), ms % 1000)
 }
 
@@ -159,14 +223,13 @@ mod tests {
         let windows = windows
             .iter()
             .map(|(from_ms, until_ms)| RestoreWindow { from_ms: *from_ms, until_ms: *until_ms });
-        Survey { path: path.into(), bases: Vec::new(), windows: windows.collect() }
+        Survey { path: path.into(), windows: windows.collect(), ..Survey::default() }
     }
 
     #[test]
     fn time_selects_its_archive_and_a_gap_is_refused_with_the_alternatives() {
         let surveys = [archive("old", &[(1000, 2500)]), archive("new", &[(7000, 9000)])];
-        let chosen =
-            |at_ms| choose(&surveys, at_ms).map(|(survey, as_of_ms)| (survey.path.clone(), as_of_ms));
+        let chosen = |at_ms| choose(&surveys, at_ms).map(|it| (it.survey.path.clone(), it.as_of_ms));
 
         assert_eq!(chosen(2000), Ok(("old".into(), 2000)));
         assert_eq!(chosen(u64::MAX), Ok(("new".into(), 9000)));
@@ -176,5 +239,21 @@ mod tests {
              1970-01-01T00:00:02.500Z, and from 1970-01-01T00:00:07.000Z to 1970-01-01T00:00:09.000Z"
         );
         assert_eq!(choose(&[], 1).unwrap_err(), "has no backup");
+    }
+
+    #[test]
+    fn commits_that_were_uploaded_but_are_out_of_reach_are_a_loss() {
+        let latest = |path: &str, lsn: u64, at_ms: u64| {
+            let mut surveys = vec![Survey { reach: Some((1, 50)), ..archive("a", &[(1000, 2000)]) }];
+            Uploaded { path: path.into(), end: (1, lsn), time_ms: 9000 }.apply_to(&mut surveys);
+            choose(&surveys, at_ms).map(|choice| (choice.as_of_ms, choice.loss)).unwrap()
+        };
+        let loss = "has a hole in its WAL archive, so its commits from 1970-01-01T00:00:02.000Z to \
+                    1970-01-01T00:00:09.000Z cannot be restored";
+
+        assert_eq!(latest("a", 50, u64::MAX), (9000, None));
+        assert_eq!(latest("a", 51, u64::MAX), (2000, Some(loss.into())));
+        assert_eq!(latest("vanished", 50, u64::MAX), (2000, Some(loss.into())));
+        assert_eq!(latest("a", 51, 1500), (1500, None));
     }
 }

@@ -1,5 +1,6 @@
 //! Fills the first volume of a fork or a restore, and starts the database on it.
 
+use super::catalogue::{self, Survey};
 use super::{AUTHOR, Archiver, MESSAGE_BYTES_MAX, Subject, flush, notice, operation};
 use crate::alert::records::plain_text;
 use crate::backups::Access;
@@ -18,6 +19,8 @@ use nodectl_scheduler::volume_move::obstacle;
 use std::time::Duration;
 use tokio::time::sleep;
 
+/// The start of the problem of a copy that has no place.
+pub const NO_NODE: &str = "no node can take it";
 const RETRY: Backoff = Backoff::from_secs(1, 300);
 /// Together these attempts outlast a failover of the original.
 const FAILURES_TO_REPORT: u32 = 5;
@@ -84,8 +87,12 @@ impl Archiver {
                 self.stage_fork(state, database, found).await?
             }
             Point::Archive { path, at_us } => {
-                self.stage_restore(state, database, path, at_us.unwrap_or(u64::MAX), original != database.key)
-                    .await?
+                let job = v1::RestoreDatabaseJob {
+                    at_us: at_us.unwrap_or(u64::MAX),
+                    disables_subscriptions: original != database.key,
+                    refuses_hole: !source.accepts_data_loss,
+                };
+                self.stage_restore(state, database, path, job).await?
             }
         };
 
@@ -123,10 +130,19 @@ impl Archiver {
             };
             let access =
                 Access::open(state, &self.vault).map_err(|_| unable("there is no backup store".into()))?;
-            flush(state, original, &access, &*self.runner).await.map_err(unable)?;
+            let uploaded = flush(state, original, &access, &*self.runner).await.map_err(unable)?;
 
-            let path = state.database_archive(original).unwrap_or_default().path;
-            return self.stage_restore(state, database, &path, u64::MAX, true).await;
+            let listed = self.runner.run_job(None, Survey::job(&access, &uploaded.path)).await?;
+            let mut surveys = vec![Survey::of(uploaded.path.clone(), listed)];
+            uploaded.apply_to(&mut surveys);
+            if let Some(cause) = catalogue::choose(&surveys, u64::MAX).map_or_else(Some, |choice| choice.loss)
+            {
+                return Err(unable(format!("it {cause}")));
+            }
+
+            let job =
+                v1::RestoreDatabaseJob { at_us: u64::MAX, disables_subscriptions: true, refuses_hole: true };
+            return self.stage_restore(state, database, &uploaded.path, job).await;
         }
 
         let operation = operation("", Some(primary), Some(&volume), Work::Fork(v1::ForkDatabaseJob {}));
@@ -142,13 +158,12 @@ impl Archiver {
         state: &ClusterState,
         database: &Database,
         path: &str,
-        at_us: u64,
-        disables_subscriptions: bool,
+        job: v1::RestoreDatabaseJob,
     ) -> Result<Staged, Failure> {
         let volume = database.first_volume(choose_node(state, database)?, self.store.now());
         // A subscriber consumes the changes that its publisher holds for production.
-        let disables_subscriptions = disables_subscriptions || state.is_rehearsal();
-        let work = Work::Restore(v1::RestoreDatabaseJob { at_us, disables_subscriptions });
+        let disables_subscriptions = job.disables_subscriptions || state.is_rehearsal();
+        let work = Work::Restore(v1::RestoreDatabaseJob { disables_subscriptions, ..job });
         let job = Access::open(state, &self.vault)?.unchecked_job(operation(path, None, Some(&volume), work));
 
         for warning in self.run_on(volume.node, job).await?.warnings {
@@ -209,7 +224,7 @@ fn choose_node(state: &ClusterState, database: &Database) -> Result<NodeId, Fail
         return Ok(node.id);
     }
     let reason = nodes.first().and_then(|node| obstacle(state, &key, node));
-    Err(format!("no node can take it: {}", reason.unwrap_or_else(|| "none accepts instances".into())).into())
+    Err(format!("{NO_NODE}: {}", reason.unwrap_or_else(|| "none accepts instances".into())).into())
 }
 
 fn lasting(message: String) -> Failure {

@@ -8,13 +8,15 @@ pub mod catalogue;
 mod copy;
 mod orphans;
 mod rehearse;
+mod verify;
 mod wal;
 
-pub use copy::await_copy;
+pub use copy::{NO_NODE, await_copy};
 pub use wal::flush;
 
 use crate::EffectError;
 use crate::alert::records::plain_text;
+use crate::backups::operation::{self as queue, Task};
 use crate::backups::{Access, Outcome, Runner};
 use crate::jobs::Executors;
 use crate::store::{Store, StoreError};
@@ -27,8 +29,9 @@ use nodectl_model::backup::Failure;
 use nodectl_model::command::{Action, Rejection};
 use nodectl_model::database::Database;
 use nodectl_model::database::archive::{self, Archive};
+use nodectl_model::database::members::REGROWTH_PREFIX;
 use nodectl_model::database::origin::Purpose;
-use nodectl_model::database::rehearsal;
+use nodectl_model::database::{login, rehearsal};
 use nodectl_model::event::{EventKind, Notice};
 use nodectl_model::ids::{AppKey, DeploymentId, NodeId};
 use nodectl_proto::v1;
@@ -74,6 +77,9 @@ enum Work {
     ArchiveWal(Subject, NodeId),
     BackUp(Subject, NodeId),
     HoldWal(Subject),
+    FindHoles(Subject),
+    /// The queued operation with this id.
+    Verify(String),
     Expire,
     Fill(Subject),
     Rehearse(AppKey, DeploymentId),
@@ -93,6 +99,7 @@ fn wanted(state: &ClusterState) -> BTreeSet<Work> {
             wanted.insert(Work::Fill(subject()));
         } else if database.is_archived() && store.is_some() {
             wanted.insert(Work::HoldWal(subject()));
+            wanted.extend(is_on.then(|| Work::FindHoles(subject())));
             if let Some(primary) = state.primary_volume(database).filter(|_| is_on) {
                 wanted.extend([
                     Work::ArchiveWal(subject(), primary.node),
@@ -101,6 +108,13 @@ fn wanted(state: &ClusterState) -> BTreeSet<Work> {
             }
         }
     }
+
+    // One at a time, since each reads a whole archive.
+    let verification = queue::Operation::all(state).into_iter().find(|operation| {
+        let is_pending = operation.finished_at_ms.is_none() && operation.incarnation == state.incarnation;
+        is_pending && matches!(operation.task, Task::VerifyDatabase(_))
+    });
+    wanted.extend(verification.map(|operation| Work::Verify(operation.id)));
 
     wanted.extend(is_on.then_some(Work::Expire));
     wanted.extend(state.rehearsing().map(|deployment| Work::Rehearse(deployment.app.clone(), deployment.id)));
@@ -112,10 +126,10 @@ fn wanted(state: &ClusterState) -> BTreeSet<Work> {
 /// The keys of the records of removed databases and of ended deployments.
 fn spent_records(state: &ClusterState) -> Vec<String> {
     let mut keys = Vec::new();
-    if state.settings_under(archive::PREFIX).next().is_some() {
-        let ids: BTreeSet<&str> = state.databases.values().map(|database| database.id.as_str()).collect();
-        let spent = state.settings_under(archive::PREFIX).filter(|(id, _)| !ids.contains(id));
-        keys.extend(spent.map(|(id, _)| format!("{}{id}", archive::PREFIX)));
+    let ids: BTreeSet<&str> = state.databases.values().map(|database| database.id.as_str()).collect();
+    for prefix in [archive::PREFIX, REGROWTH_PREFIX, login::PREFIX] {
+        let spent = state.settings_under(prefix).filter(|(id, _)| !ids.contains(id));
+        keys.extend(spent.map(|(id, _)| format!("{prefix}{id}")));
     }
 
     let is_running = |id: &str| {
@@ -162,6 +176,8 @@ impl Archiver {
             Work::ArchiveWal(subject, _) => self.archive_wal(subject).boxed(),
             Work::BackUp(subject, _) => self.back_up(subject).boxed(),
             Work::HoldWal(subject) => self.hold_wal(subject).boxed(),
+            Work::FindHoles(subject) => self.find_holes(subject).boxed(),
+            Work::Verify(id) => self.verify(id).boxed(),
             Work::Expire => self.expire_periodically().boxed(),
             Work::Fill(subject) => self.fill(subject).boxed(),
             Work::Rehearse(app, deployment) => self.rehearse(app, deployment).boxed(),

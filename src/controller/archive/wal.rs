@@ -2,6 +2,7 @@
 //!
 //! A standby holds it too, because after a failover the new primary uploads what the old one did not.
 
+use super::catalogue::Uploaded;
 use super::{AUTHOR, Archiver, RETRY_INTERVAL, Subject, next_failure, operation};
 use crate::backups::series::is_up;
 use crate::backups::{Access, Runner};
@@ -156,7 +157,7 @@ impl Archiver {
     }
 }
 
-/// Uploads a database's WAL now, on any server. Returns the time before which its archive has every commit.
+/// Uploads a database's WAL now, on any server.
 ///
 /// # Errors
 /// The reason that the archive may lack recent commits.
@@ -165,7 +166,7 @@ pub async fn flush(
     database: &Database,
     access: &Access,
     runner: &dyn Runner,
-) -> Result<u64, String> {
+) -> Result<Uploaded, String> {
     if !access.store.is_on {
         return Err("backups are off".into());
     }
@@ -179,11 +180,14 @@ pub async fn flush(
         let reply = runner.run_job(Some(primary.node), job).await.map_err(|failure| failure.message)?;
         let reply = reply.database.unwrap_or_default();
 
-        match reply.progress() {
-            Progress::Gap | Progress::Foreign => return Err("its archive has a gap".into()),
-            Progress::Unconfirmed => return Err("its primary has no standby".into()),
-            _ if reply.complete_ms != 0 => return Ok(reply.complete_ms),
-            Progress::Continued | Progress::Rewound => from = reply.end.map(|end| (end.timeline, end.lsn)),
+        from = reply.end.map(|end| (end.timeline, end.lsn));
+        match (reply.progress(), from) {
+            (Progress::Gap | Progress::Foreign, _) => return Err("its archive has a gap".into()),
+            (Progress::Unconfirmed, _) => return Err("its primary has no standby".into()),
+            (_, Some(end)) if reply.complete_ms != 0 => {
+                return Ok(Uploaded { path: archive.path, end, time_ms: reply.complete_ms });
+            }
+            (Progress::Continued | Progress::Rewound, _) => {}
         }
     }
 }
@@ -201,6 +205,10 @@ fn note_progress(archive: &mut Archive, reply: &v1::DatabaseJobReply, now_ms: u6
         archive.gap_ms = Some((archive.latest_ms.unwrap_or(now_ms), now_ms));
     }
     let begins_anew = reply.progress() != Progress::Continued;
+    if begins_anew && !archive.lacks_base() {
+        // It would otherwise count as a problem again until the next base backup.
+        archive.damage = None;
+    }
     archive.run += u32::from(begins_anew);
 
     let segment = |(timeline, lsn): End| (timeline, lsn / SEGMENT_BYTES);

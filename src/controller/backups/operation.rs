@@ -20,6 +20,8 @@ pub enum Task {
     /// The cluster, or volumes of one instance.
     BackUp(Vec<Subject>),
     Verify(Subject),
+    /// The archives of the Postgres database that has this volume, which `archive` verifies. Since level 4.
+    VerifyDatabase(VolumeKey),
     Remove {
         subject: Subject,
         ids: Vec<String>,
@@ -53,7 +55,7 @@ impl Task {
     pub fn kind(&self) -> &'static str {
         match self {
             Task::BackUp(_) => "backup",
-            Task::Verify(_) => "verify",
+            Task::Verify(_) | Task::VerifyDatabase(_) => "verify",
             Task::Remove { .. } => "remove",
             Task::Restore(_) => "restore",
         }
@@ -64,6 +66,7 @@ impl Task {
         let mut subjects = match self {
             Task::BackUp(subjects) => return subjects.clone(),
             Task::Verify(subject) | Task::Remove { subject, .. } => return vec![subject.clone()],
+            Task::VerifyDatabase(key) => return vec![Subject::Volume(key.clone())],
             Task::Restore(replacements) => {
                 let keys = replacements.iter().flat_map(|each| [&each.source, &each.target]);
                 keys.cloned().map(Subject::Volume).collect::<Vec<_>>()
@@ -147,7 +150,7 @@ impl Operation {
         }
     }
 
-    pub(super) fn write(&self) -> SettingChange {
+    pub(crate) fn write(&self) -> SettingChange {
         SettingChange::json(format!("{OPERATIONS}{}", self.id), self).if_version(self.version)
     }
 

@@ -172,6 +172,7 @@ impl Planner<'_> {
         let work = match &operation.task {
             Task::BackUp(_) => Work::BackUp,
             Task::Verify(_) => Work::Verify,
+            Task::VerifyDatabase(_) => return,
             Task::Remove { ids, .. } => Work::Prune(ids.clone()),
             Task::Restore(replacements) => Work::Restore(replacements.clone()),
         };

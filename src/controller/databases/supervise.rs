@@ -1,6 +1,6 @@
 //! Follows one database: polls its members, and proposes one change at a time.
 
-use super::{Members, replacement};
+use super::{Members, regrowth, replacement};
 use crate::store::Store;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -150,7 +150,8 @@ impl<'a> Supervisor<'a> {
                 let change = Change::SetRoles { roles: Box::new(roles), modified: database.modified, event };
                 Some(change.of(&database.key, Vec::new()))
             }
-            None => replacement::plan(state, database, &inputs, self.store.now()),
+            None => replacement::plan(state, database, &inputs, self.store.now())
+                .or_else(|| regrowth::plan(state, database)),
         };
 
         if let Some(action) = action {

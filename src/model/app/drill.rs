@@ -7,7 +7,9 @@ use super::volume::VolumeRecord;
 use super::{App, ProcessSpec, Release};
 use crate::ClusterState;
 use crate::backup::Backup;
+use crate::cluster::features::LEVEL_4;
 use crate::cluster::settings::SettingChange;
+use crate::database::Database;
 use crate::event::{EventKind, Notice};
 use crate::ids::ProcessName;
 use crate::time::Timestamp;
@@ -174,6 +176,10 @@ impl ClusterState {
             return Vec::new();
         }
 
+        if let Some(database) = self.postgres(&app.key) {
+            return Vec::from_iter(self.database_drill_target(database, release));
+        }
+
         let mut by_instance: BTreeMap<(&ProcessName, u32), Vec<_>> = BTreeMap::new();
         for record in self.volumes.values().filter(|record| record.key.app == app.key) {
             for (name, process) in release.spec.processes.iter().filter(|(_, process)| !process.once) {
@@ -203,6 +209,20 @@ impl ClusterState {
             volumes,
         });
         targets.collect()
+    }
+
+    /// The members share one archive, so they have one drill. Its base backup stands for the archive.
+    fn database_drill_target(&self, database: &Database, release: &Arc<Release>) -> Option<DrillTarget> {
+        let record = self.volumes_of(&database.key).next()?.clone();
+        let base = self.database_archive(database).and_then(|archive| archive.base);
+        let backup = base.map(|base| Backup {
+            at_ms: base.finished_ms,
+            size_bytes: base.size_bytes,
+            ..Backup::default()
+        });
+
+        let (release, process) = (release.clone(), database.engine.process());
+        Some(DrillTarget { release, process, slot: 1, volumes: vec![(record, backup)] })
     }
 
     pub fn drill_record(&self, target: &DrillTarget) -> DrillRecord {
@@ -271,6 +291,10 @@ impl ClusterState {
 
         let apps = self.apps.values().filter(|app| !app.stopped && !app.removing && app.serving.is_some());
         let is_periodic = |target: &DrillTarget| {
+            if self.postgres(&target.release.app).is_some() {
+                return self.feature_level >= LEVEL_4 && target.backups().next().is_some();
+            }
+
             let specs = &target.spec().backups;
             let is_backed_up = |name: &String| specs.get(name).is_none_or(|spec| !spec.is_opted_out);
             target.backups().any(|(record, _)| is_backed_up(&record.key.name))

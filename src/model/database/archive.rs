@@ -13,6 +13,7 @@ use crate::cluster::settings::SettingChange;
 use crate::ids::{AppKey, AppName, TenantName};
 use crate::state::ClusterState;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// The directory of all archives in the store.
 pub const ROOT: &str = "databases";
@@ -42,6 +43,10 @@ pub struct Archive {
     pub base_failure: Option<Failure>,
     /// The last time before the newest gap, and the time at which the gap was found.
     pub gap_ms: Option<(u64, u64)>,
+    /// The newest loss of files that the store once had.
+    pub damage: Option<Failure>,
+    /// The last time before each hole that has been reported.
+    pub known_holes_ms: BTreeSet<u64>,
 }
 
 /// The newest base backup.
@@ -82,8 +87,14 @@ impl Archive {
             return Some(format!("could not make a base backup: {}", failure.message));
         }
 
+        let is_current = |found_ms: u64| self.lacks_base() || now_ms < found_ms + GAP_REPORTED_MS;
+        let gap_found_ms = self.gap_ms.map_or(0, |(_, found_ms)| found_ms);
+        if let Some(damage) = self.damage.as_ref().filter(|damage| damage.at_ms > gap_found_ms) {
+            return is_current(damage.at_ms).then(|| damage.message.clone());
+        }
+
         let (from_ms, found_ms) = self.gap_ms?;
-        (self.lacks_base() || now_ms < found_ms + GAP_REPORTED_MS).then(|| {
+        is_current(found_ms).then(|| {
             format!(
                 "the archive has a gap, because WAL was removed before it was uploaded: the time from {} until \
                  the next base backup cannot be restored",

@@ -12,11 +12,13 @@ use crate::app::{
 use crate::command::Rejection;
 use crate::resources::Bytes;
 use crate::state::ClusterState;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The variable of a Postgres member that holds lines of `postgresql.conf`.
 pub const SETTINGS_VARIABLE: &str = "NODECTL_POSTGRES_SETTINGS";
+/// Set for a temporary copy, whose member deletes the original's passwords and subscriptions from the data.
+pub const CONFINED_VARIABLE: &str = "NODECTL_POSTGRES_CONFINED";
 
 // Files in `SECRETS_DIR`.
 pub const SUPERUSER_PASSWORD_FILE: &str = "superuser-password";
@@ -124,6 +126,12 @@ pub fn app_spec(database: &Database, size: Size) -> AppSpec {
 fn postgres_process(database: &Database, common: ProcessSpec) -> ProcessSpec {
     let file =
         |name: &str, credential| SecretFile { mode: Some(0o400), ..secret_file(database, name, credential) };
+    let mut env = BTreeMap::from([
+        (SETTINGS_VARIABLE.to_owned(), settings::postgres(common.memory_bytes)),
+        ("PGDATA".to_owned(), format!("{}/{}", layout::MOUNT, layout::DATA_DIR)),
+    ]);
+    env.extend(database.is_temporary().then(|| (CONFINED_VARIABLE.to_owned(), "1".to_owned())));
+
     ProcessSpec {
         container: ContainerOptions {
             entrypoint: Some(vec![layout::PROGRAM.into(), layout::VERB.into()]),
@@ -140,10 +148,7 @@ fn postgres_process(database: &Database, common: ProcessSpec) -> ProcessSpec {
         },
         // Allows for the shutdown checkpoint.
         stop: StopPolicy { signal: None, grace: Duration::from_secs(120), pre_stop: None },
-        env: BTreeMap::from([
-            (SETTINGS_VARIABLE.to_owned(), settings::postgres(common.memory_bytes)),
-            ("PGDATA".to_owned(), format!("{}/{}", layout::MOUNT, layout::DATA_DIR)),
-        ]),
+        env,
         mounts: vec![
             volume(layout::MOUNT),
             Mount {
@@ -191,6 +196,11 @@ fn valkey_process(database: &Database, common: ProcessSpec) -> ProcessSpec {
 /// An app that lists the database in `depends_on` gets the parts of the URL too.
 fn network(database: &Database) -> NetworkSpec {
     let mut network = NetworkSpec { is_private: true, ..NetworkSpec::default() };
+    // Its data may hold foreign tables and scheduled jobs that lead to production.
+    if database.is_temporary() {
+        (network.is_isolated, network.egress) = (true, Some(BTreeSet::new()));
+    }
+
     let mut secrets = vec![("URL", Credential::Url), ("PASSWORD", Credential::Password)];
     if database.engine == Engine::Postgres {
         secrets.push(("REPLICA_URL", Credential::ReplicaUrl));

@@ -14,6 +14,9 @@ use crate::state::ClusterState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// Followed by the id of a database that a rebuild left with one member. The value is the number that it had.
+pub const REGROWTH_PREFIX: &str = "database/members/";
+
 /// The effect on a database of losing the nodes of some members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outlook {
@@ -36,6 +39,12 @@ impl ClusterState {
     /// The database of an app whose instances have roles.
     pub fn postgres(&self, key: &AppKey) -> Option<&Arc<Database>> {
         self.database(key).filter(|database| database.engine == Engine::Postgres)
+    }
+
+    /// The number of members that a rebuilt database has yet to return to.
+    pub fn members_to_regrow(&self, database: &Database) -> Option<u32> {
+        let members = self.setting(&format!("{REGROWTH_PREFIX}{}", database.id))?.json::<u32>()?;
+        (members > database.members).then_some(members)
     }
 
     /// The instance that should run in each slot.

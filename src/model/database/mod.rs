@@ -11,6 +11,7 @@ pub mod failover;
 mod guard;
 pub mod image;
 pub mod layout;
+pub mod login;
 pub mod manifest;
 pub mod members;
 pub mod origin;
@@ -174,11 +175,16 @@ impl Engine {
 
     /// The URL with which an app connects to `host`. `password` must need no escaping.
     pub fn url(self, host: &str, password: &str) -> String {
+        self.url_of(APP_USER, host, password)
+    }
+
+    /// As [`Engine::url`], for another role of Postgres.
+    pub fn url_of(self, user: &str, host: &str, password: &str) -> String {
         let port = self.port();
         match self {
             // SQLAlchemy refuses `postgres://`, and Go's lib/pq requires TLS unless the URL says otherwise.
             Engine::Postgres => {
-                format!("postgresql://{APP_USER}:{password}@{host}:{port}/{APP_DATABASE}?sslmode=disable")
+                format!("postgresql://{user}:{password}@{host}:{port}/{APP_DATABASE}?sslmode=disable")
             }
             Engine::Valkey => format!("redis://default:{password}@{host}:{port}"),
         }

@@ -29,6 +29,9 @@ pub struct Source {
     pub is_filled: bool,
     /// The cause of repeated failures to fill it.
     pub problem: Option<String>,
+    /// A restore stops at a hole in the archive instead of failing. Since level 4.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accepts_data_loss: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,11 +46,13 @@ pub enum Point {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Purpose {
-    /// A database like any other. The others are temporary, and have no backups.
+    /// A database like any other. The others are temporary: they are confined, and have no backups.
     Kept,
     Preview,
     /// For the deployment with this id, with which it is removed.
     Rehearsal(u64),
+    /// Tries the original's backups. Since level 4.
+    Drill,
 }
 
 /// Tells a member how far to replay the WAL in its new volume.
@@ -62,7 +67,7 @@ pub struct Recovery {
 
 impl Source {
     pub fn new(database: AppName, point: Point, major: u32, purpose: Purpose) -> Self {
-        Self { database, point, major, purpose, is_filled: false, problem: None }
+        Self { database, point, major, purpose, is_filled: false, problem: None, accepts_data_loss: false }
     }
 }
 

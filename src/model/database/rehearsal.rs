@@ -10,9 +10,12 @@ use crate::ids::{AppKey, AppName};
 use crate::state::ClusterState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// Followed by a deployment's id.
 pub const PREFIX: &str = "rehearsal/";
+/// A drill removes its copy itself, unless its server crashes.
+pub const DRILL_TIME_MAX: Duration = Duration::from_secs(12 * 3600);
 
 /// It exists from the start of the task until the deployment has ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,10 +77,11 @@ impl ClusterState {
         keys.iter().filter_map(|key| self.database(key)).map(|database| &**database).collect()
     }
 
-    /// The forks of rehearsals that are over.
+    /// The copies of rehearsals and drills that are over.
     pub fn spent_forks(&self) -> Vec<&Database> {
         let is_spent = |database: &&Database| match database.source().map(|source| source.purpose) {
             Some(Purpose::Rehearsal(id)) => self.rehearsing().all(|deployment| deployment.id.0 != id),
+            Some(Purpose::Drill) => self.now.since(database.created_at) > DRILL_TIME_MAX,
             _ => false,
         };
         self.databases.values().map(|database| &**database).filter(is_spent).collect()

@@ -102,7 +102,10 @@ impl ClusterState {
                 let warning = format!("warning: {variable} from {dependency} is not set: {cause}");
                 warnings.insert(variable, warning);
             };
-            for (name, value) in plain_variables(app, offered, &host) {
+            let mut variables = plain_variables(app, offered, &host);
+            let temporary_user = self.database(&app.key).and_then(|database| self.temporary_user(database));
+            variables.extend(temporary_user.map(|user| ("USER".to_owned(), user.to_owned())));
+            for (name, value) in variables {
                 let variable = format!("{prefix}{name}");
                 match check_variable(&variable, &value) {
                     Ok(()) => _ = values.insert(variable, value),

@@ -38,6 +38,15 @@ pub struct Opened {
     _stream: Stream,
 }
 
+impl Opened {
+    /// Sends bytes to the app, and returns the next that it sends; none at the end of the stream.
+    pub async fn exchange(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
+        self.feed.send(Ok(Frame::data(::bytes::Bytes::copy_from_slice(bytes)))).await.ok()?;
+        let frame = self.body.frame().await?.ok()?;
+        Some(frame.into_data().map(|data| data.to_vec()).unwrap_or_default())
+    }
+}
+
 /// Asks a peer for a connection to one of its instances. On `None` the app has seen no client data, so
 /// another backend may be tried.
 pub async fn open(worker: &Rc<Worker>, backend: &Rc<Backend>, peer: &Rc<Peer>) -> Option<Opened> {

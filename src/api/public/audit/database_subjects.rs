@@ -24,6 +24,14 @@ pub(super) fn of_request(method: &str, message: &Bytes) -> Option<Subject> {
             let it = v1::AttachDatabaseRequest::decode(message).ok()?;
             (it.tenant, it.name, format!("app {}", it.app))
         }
+        "Databases/GetLogin" => {
+            let it = v1::GetDatabaseLoginRequest::decode(message).ok()?;
+            (it.tenant, it.name, String::new())
+        }
+        "Databases/SetLogin" => {
+            let it = v1::SetDatabaseLoginRequest::decode(message).ok()?;
+            (it.tenant, it.name, String::from(if it.dry_run { "dry run" } else { "" }))
+        }
         "Databases/Remove" => {
             let it = v1::RemoveDatabaseRequest::decode(message).ok()?;
             let flags = [("purge", it.purge), ("dry run", it.dry_run)];

@@ -105,16 +105,36 @@ pub(super) fn back_up(state: &ClusterState, selector: &Selector, now_ms: u64) ->
 
 pub(super) fn verify(state: &ClusterState, selector: &Selector) -> Result<Plan, Fault> {
     let store = known_store(state)?;
-    let mut subjects = selector.find(state)?;
+    let mut plan = verify_databases(state, selector);
+    let is_database = selector.app.as_ref().is_some_and(|app| state.postgres(app).is_some());
+    let mut subjects = if is_database { Vec::new() } else { selector.find(state)? };
     subjects.retain(|subject| {
         let repository = state.repository(&store, subject);
         repository.count > 0 || !repository.damage.is_empty()
     });
 
-    if subjects.is_empty() {
-        return Err(Fault::NotFound("there are no backups to verify: see `nodectl backups status`".into()));
+    plan.tasks.extend(subjects.into_iter().map(Task::Verify));
+    if plan.tasks.is_empty() {
+        let general = || "there are no backups to verify: see `nodectl backups status`".to_owned();
+        return Err(Fault::NotFound(plan.notes.pop().unwrap_or_else(general)));
     }
-    Ok(Plan { tasks: subjects.into_iter().map(Task::Verify).collect(), notes: Vec::new() })
+    Ok(plan)
+}
+
+fn verify_databases(state: &ClusterState, selector: &Selector) -> Plan {
+    let mut plan = Plan::default();
+    for database in state.databases.values().filter(|database| database.is_archived()) {
+        let volume =
+            VolumeKey { app: database.key.clone(), name: nodectl_model::database::VOLUME.into(), slot: 1 };
+        if !selector.contains(&Subject::Volume(volume.clone())) {
+            continue;
+        }
+        match state.require_level(nodectl_model::cluster::features::LEVEL_4, "verifying a database") {
+            Ok(()) => plan.tasks.push(Task::VerifyDatabase(volume)),
+            Err(reason) => plan.notes.push(format!("database {} is left out: {reason}", database.key)),
+        }
+    }
+    plan
 }
 
 pub(super) fn remove(

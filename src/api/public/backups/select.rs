@@ -109,7 +109,7 @@ impl Selector {
         }
     }
 
-    fn contains(&self, subject: &Subject) -> bool {
+    pub fn contains(&self, subject: &Subject) -> bool {
         let Some(key) = subject.volume() else { return self.sees_cluster && self.app.is_none() };
         let is_in_scope = match &self.app {
             Some(app) => key.app == *app,

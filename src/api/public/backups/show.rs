@@ -90,6 +90,7 @@ pub(super) fn operation(state: &ClusterState, operation: &Operation) -> v1::Back
     let summary = match &operation.task {
         Task::BackUp(_) => format!("back up {subject}"),
         Task::Verify(_) => format!("verify the backups of {subject}"),
+        Task::VerifyDatabase(key) => format!("verify the backups of database {}", key.app),
         Task::Remove { ids, .. } => format!("delete {} of the backups of {subject}", ids.len()),
         Task::Restore(replacements) => {
             replacements.iter().map(|it| describe_replacement(state, it)).collect::<Vec<_>>().join("; ")

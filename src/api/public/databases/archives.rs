@@ -6,12 +6,13 @@ use crate::{Api, Fault, auth, tenant};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use nodectl_base::background::Tasks;
-use nodectl_controller::archive::catalogue::{self, Survey};
+use nodectl_controller::archive::catalogue::{self, Choice, Survey, Uploaded};
 use nodectl_controller::archive::{self, Archiver, Databases};
 use nodectl_controller::backups::{Access, Runner};
 use nodectl_controller::{EffectError, leader};
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
+use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::database::origin::{Point, Purpose, Source};
 use nodectl_model::database::{Database, Engine, Origin};
 use nodectl_model::ids::{AppKey, NodeId};
@@ -75,18 +76,22 @@ impl v1::database_archives_server::DatabaseArchives for Api {
 }
 
 /// A name's archives, after the newest WAL of the database that has it now was uploaded.
-struct Archives {
-    surveys: Vec<Survey>,
+pub(super) struct Archives {
+    pub surveys: Vec<Survey>,
     /// The reason that they may lack that database's recent commits.
-    problem: Option<String>,
+    pub problem: Option<String>,
 }
 
 impl Api {
     pub(crate) fn spawn_archive_loop(&self, tasks: &mut Tasks) {
-        let Some(vault) = self.vault.clone() else { return };
-        let (store, api) = (self.store.clone(), Arc::new(self.clone()));
-        let archiver = Archiver { store, vault, runner: api.clone(), executors: api.clone(), databases: api };
-        leader::spawn_archive_loop(tasks, archiver);
+        if let Some(archiver) = self.archiver() {
+            leader::spawn_archive_loop(tasks, archiver);
+        }
+    }
+
+    fn archiver(&self) -> Option<Archiver> {
+        let (store, vault, api) = (self.store.clone(), self.vault.clone()?, Arc::new(self.clone()));
+        Some(Archiver { store, vault, runner: api.clone(), executors: api.clone(), databases: api })
     }
 
     /// Records a fork with one member, unless `new` is that fork already. Does not authorize.
@@ -143,12 +148,12 @@ impl Api {
         state: &ClusterState,
         database: &Database,
         access: &Access,
-    ) -> Result<u64, String> {
+    ) -> Result<Uploaded, String> {
         let flushed = timeout(FLUSH_TIMEOUT, archive::flush(state, database, access, self)).await;
         flushed.unwrap_or_else(|_| Err("the upload of its WAL is too slow".into()))
     }
 
-    async fn read_archives(&self, state: &ClusterState, key: &AppKey) -> Result<Archives, Fault> {
+    pub(super) async fn read_archives(&self, state: &ClusterState, key: &AppKey) -> Result<Archives, Fault> {
         let live = state.database(key);
         if let Some(valkey) = live.filter(|database| database.engine == Engine::Valkey) {
             return Err(Fault::Invalid(format!(
@@ -168,12 +173,15 @@ impl Api {
         let directory = state.archive_directory(key);
         let mut surveys = catalogue::survey(&access, self, &directory).await.map_err(store_fault)?;
 
-        // An idle database uploads nothing, so the store does not know that its last window is still growing.
-        let path = live.and_then(|database| state.database_archive(database)).map(|archive| archive.path);
-        let own = surveys.iter_mut().find(|survey| Some(&survey.path) == path.as_ref());
-        if let (Some(Ok(complete_ms)), Some(window)) = (&flushed, own.and_then(|own| own.windows.last_mut()))
-        {
-            window.until_ms = window.until_ms.max(*complete_ms);
+        let recorded = || Uploaded::recorded(&state.database_archive(live?)?);
+        if let Some(uploaded) = flushed.clone().and_then(Result::ok).or_else(recorded) {
+            uploaded.apply_to(&mut surveys);
+        }
+
+        let has_hole =
+            surveys.iter().any(|survey| survey.unreachable_ms.is_some() || survey.windows.len() > 1);
+        if let Some(archiver) = self.archiver().filter(|_| has_hole) {
+            Box::pin(archiver.report_holes(key)).await.map_err(store_fault)?;
         }
         Ok(Archives { surveys, problem: flushed.and_then(Result::err) })
     }
@@ -202,10 +210,12 @@ impl Api {
             return Err(no_backups(&key));
         }
 
+        let loss = catalogue::choose(&surveys, u64::MAX).ok().and_then(|choice| choice.loss);
+        let state = self.store.view().state;
         let recorded = state.database(&key).and_then(|database| state.database_archive(database));
-        reply.problem =
-            recorded.and_then(|it| it.problem(self.store.now().unix_ms)).or(problem).unwrap_or_default();
-        for Survey { path, bases, windows } in surveys {
+        let recorded = recorded.and_then(|archive| archive.problem(self.store.now().unix_ms));
+        reply.problem = loss.map(|loss| format!("{key} {loss}")).or(recorded).or(problem).unwrap_or_default();
+        for Survey { path, bases, windows, .. } in surveys {
             reply.windows.extend(windows);
             reply.base_backups.extend(bases.into_iter().map(|base| v1::DatabaseBaseBackup {
                 id: base.id,
@@ -243,12 +253,21 @@ impl Api {
         }
         let chosen = catalogue::choose(&surveys, at_ms.unwrap_or(u64::MAX));
         let cause = problem.as_ref().map(|problem| format!(" ({problem})")).unwrap_or_default();
-        let (survey, as_of_ms) =
+        let Choice { survey, as_of_ms, loss } =
             chosen.map_err(|reason| Fault::NotFound(format!("database {original} {reason}{cause}")))?;
 
-        let new = new_restore(&state, &original, key, survey, request.at_us)?;
+        if let Some(loss) = &loss {
+            check_loss_is_accepted(&state, &original, loss, request.accept_data_loss)?;
+        }
+
+        let mut new = new_restore(&state, &original, key, survey, request.at_us, Purpose::Kept)?;
+        if let Origin::Copy(source) = &mut new.origin {
+            source.accepts_data_loss = loss.is_some();
+        }
         let mut notes = self.create_database(with_choices(new, &request)).await?.notes;
-        if at_ms.is_none_or(|at_ms| at_ms > as_of_ms) && problem.is_some() {
+        if let Some(loss) = loss {
+            notes.push(format!("warning: {original} {loss}"));
+        } else if at_ms.is_none_or(|at_ms| at_ms > as_of_ms) && problem.is_some() {
             let time = format_time(as_of_ms, "UTC");
             notes.push(format!("warning: the backups of {original} end at {time}{cause}"));
         }
@@ -357,13 +376,34 @@ fn new_fork(
     })
 }
 
+fn check_loss_is_accepted(
+    state: &ClusterState,
+    original: &AppKey,
+    loss: &str,
+    is_accepted: bool,
+) -> Result<(), Fault> {
+    if is_accepted {
+        return Ok(state.require_level(LEVEL_4, "--accept-data-loss")?);
+    }
+
+    let runs = state.database(original).is_some_and(|database| state.primary_volume(database).is_some());
+    let remedy = match runs && state.backup_store().is_some_and(|store| store.is_on) {
+        true => format!("wait for the new base backup (see `nodectl db backups {original}`), or add"),
+        false => "add".to_owned(),
+    };
+    Err(Fault::Conflict(format!(
+        "database {original} {loss}: {remedy} --accept-data-loss to restore the commits before the hole"
+    )))
+}
+
 /// The image and the size are the original's, or else those that it had at its last base backup.
-fn new_restore(
+pub(super) fn new_restore(
     state: &ClusterState,
     original: &AppKey,
     key: AppKey,
     survey: &Survey,
     at_us: Option<u64>,
+    purpose: Purpose,
 ) -> Result<NewDatabase, Fault> {
     let saved = survey.description();
     let saved =
@@ -380,7 +420,7 @@ fn new_restore(
         image: like.is_none().then_some(saved.image),
         memory_bytes: like.is_none().then_some(saved.size.memory_bytes),
         cpu_milli: like.is_none().then_some(saved.size.cpu_milli),
-        origin: Origin::Copy(Source::new(original.app.clone(), point, saved.major, Purpose::Kept)),
+        origin: Origin::Copy(Source::new(original.app.clone(), point, saved.major, purpose)),
         like,
     })
 }

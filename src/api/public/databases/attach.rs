@@ -7,6 +7,7 @@ use crate::{Api, Fault, tenant};
 use futures_util::future::BoxFuture;
 use nodectl_model::ClusterState;
 use nodectl_model::app::config::ConfigKey;
+use nodectl_model::app::secret::SecretId;
 use nodectl_model::app::{App, Release};
 use nodectl_model::command::Reply;
 use nodectl_model::database::{Change, Database};
@@ -57,8 +58,8 @@ impl Api {
     }
 }
 
-/// Refuses to return to a release that would write to a detached database. Returns a warning for each attached
-/// database that the release lacks.
+/// Refuses to return to a release that would write to a detached database, or has a password that was replaced.
+/// Returns a warning for each attached database that the release lacks.
 pub(crate) fn check_rollback(
     state: &ClusterState,
     app: &App,
@@ -76,6 +77,17 @@ pub(crate) fn check_rollback(
             "v{number} uses database {name}, which was detached since: attach it again, or keep the present \
              databases; {remedy} with them"
         )));
+    }
+
+    for pinned in release.spec.all_secrets().into_iter().filter(|_| app.serving != Some(number)) {
+        let id = SecretId { tenant: key.tenant.clone(), name: pinned.name.clone() };
+        let is_replaced = state.secret(&id).is_some_and(|secret| secret.newest() != pinned.version);
+        if let Some(database) = state.database_with_secret(&id).filter(|it| is_replaced && it.key != *key) {
+            return Err(Fault::Conflict(format!(
+                "v{number} has an earlier password of database {}: {remedy} with the present one",
+                database.key
+            )));
+        }
     }
 
     let lacking = wanted.iter().filter(|(variable, _)| !had.contains_key(*variable));

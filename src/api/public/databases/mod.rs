@@ -4,6 +4,8 @@
 mod archives;
 mod attach;
 mod create;
+mod drill;
+mod login;
 mod release;
 mod show;
 mod update;
@@ -84,6 +86,22 @@ impl v1::databases_server::Databases for Api {
         request: Request<v1::AttachDatabaseRequest>,
     ) -> Result<Response<v1::AttachDatabaseReply>, Status> {
         Ok(Response::new(self.change_attachment(request.into_inner(), false).await?))
+    }
+
+    async fn get_login(
+        &self,
+        request: Request<v1::GetDatabaseLoginRequest>,
+    ) -> Result<Response<v1::DatabaseLogin>, Status> {
+        let (request, state) = (request.into_inner(), self.view(true).await?.state);
+        let database = find(&state, &tenant(&request.tenant)?, &request.name)?;
+        Ok(Response::new(self.database_login(&state, database)?))
+    }
+
+    async fn set_login(
+        &self,
+        request: Request<v1::SetDatabaseLoginRequest>,
+    ) -> Result<Response<v1::SetDatabaseLoginReply>, Status> {
+        Ok(Response::new(Box::pin(self.set_database_login(request.into_inner())).await?))
     }
 
     async fn remove(

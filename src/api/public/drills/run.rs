@@ -24,6 +24,9 @@ const TASK_ID: &str = "drill";
 impl Driller for Api {
     async fn drill(&self, target: &DrillTarget) -> Drill {
         let (state, began) = (self.store.view().state, Instant::now());
+        if state.postgres(&target.release.app).is_some() {
+            return self.drill_database(target).await;
+        }
         let size_bytes = target.backups().fold(0, |sum: u64, (_, it)| sum.saturating_add(it.size_bytes));
         tracing::info!(instance = target.name(), "starting a restore drill");
 

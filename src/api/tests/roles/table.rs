@@ -53,6 +53,8 @@ const ALLOWED: &[(&str, &str)] = &[
         "Edits/Export Edits/Set Edits/AddDomain Edits/RemoveDomain Edits/SetSecret Tunnels/Forward Tunnels/Copy",
     ),
     ("viewer deployer app owner", "Databases/List"),
+    ("deployer app owner", "Databases/GetLogin"),
+    ("deployer owner", "Databases/SetLogin"),
     (
         "deployer owner",
         "Databases/Create Databases/Update Databases/Attach Databases/Detach Databases/Remove",

@@ -45,6 +45,9 @@ pub struct RestoreArguments {
     /// The new database [default: NAME, if that was removed]
     #[arg(long, value_name = "NEW", value_parser = parse_name)]
     name: Option<String>,
+    /// If the archive has a hole, restore the commits before it instead of failing
+    #[arg(long)]
+    accept_data_loss: bool,
     #[command(flatten)]
     copy: CopyArguments,
 }
@@ -92,10 +95,13 @@ struct CopyView {
 }
 
 pub async fn restore(args: RestoreArguments, client: &Client) -> anyhow::Result<ExitCode> {
-    let RestoreArguments { original, at, name, copy } = args;
+    let RestoreArguments { original, at, name, accept_data_loss, copy } = args;
     let new = name.unwrap_or_else(|| original.clone());
-    let message =
-        CopyDatabaseRequest { at_us: at.filter(|at| *at != u64::MAX), ..copy.request(&original, &new) };
+    let message = CopyDatabaseRequest {
+        at_us: at.filter(|at| *at != u64::MAX),
+        accept_data_loss,
+        ..copy.request(&original, &new)
+    };
     let reply = service(client).await?.restore(request_within(message, DEPLOY_WITHIN)).await;
     let reply = reply.map_err(failure)?.into_inner();
 

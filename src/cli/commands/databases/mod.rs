@@ -4,6 +4,7 @@ mod archive;
 mod attach;
 mod change;
 mod import;
+mod password;
 mod primary;
 mod session;
 mod sql_filter;
@@ -52,6 +53,11 @@ pub enum Verb {
     /// Print the URL that apps connect with, including the password
     #[command(after_help = "Example:\n  nodectl db url main --host 127.0.0.1     for `nodectl port-forward`")]
     Url(session::UrlArguments),
+    /// Replace the password that apps use, and roll them out without downtime
+    #[command(
+        after_help = "Examples:\n  nodectl db password main\n  nodectl db password main --now     after a leak"
+    )]
+    Password(password::PasswordArguments),
     /// Write a dump of a database to a file or to standard output
     #[command(
         after_help = "Examples:\n  nodectl db dump main > main.sql\n  nodectl db dump main main.dump\n  \
@@ -116,6 +122,7 @@ pub async fn run(verb: Verb, client: Client) -> anyhow::Result<ExitCode> {
         Verb::Detach(args) => attach::detach(args, &client).await,
         Verb::Connect(args) => session::connect(args, client).await,
         Verb::Url(args) => session::url(args, &client).await.map(|()| ExitCode::SUCCESS),
+        Verb::Password(args) => password::run(args, &client).await,
         Verb::Dump(args) => session::dump(args, &client).await.map(|()| ExitCode::SUCCESS),
         Verb::Import(args) => import::run(args, &client).await.map(|()| ExitCode::SUCCESS),
         Verb::Backups(args) => archive::backups(args, &client).await.map(|()| ExitCode::SUCCESS),

@@ -1,8 +1,8 @@
 //! `db connect`, `db url` and `db dump`. They run the image's own clients in the primary's container, so this
 //! machine needs none, and the versions always match.
 
-use super::{fetch_one, parse_name};
-use crate::client::Client;
+use super::{fetch_one, parse_name, service};
+use crate::client::{Client, request};
 use crate::commands::apps::exec::{self, AHEAD, ExecArguments};
 use crate::failure::{Failure, from_status};
 use crate::output::partial_file::PartialFile;
@@ -16,7 +16,7 @@ use nodectl_model::database::manifest::APP_PASSWORD_FILE;
 use nodectl_model::database::{APP_DATABASE, APP_USER, Engine, SUPERUSER};
 use nodectl_proto::v1::exec_input::Input;
 use nodectl_proto::v1::exec_output::Output;
-use nodectl_proto::v1::{ExecInput, ExecStart};
+use nodectl_proto::v1::{DatabaseLogin, ExecInput, ExecStart, GetDatabaseLoginRequest};
 use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -24,6 +24,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Code;
 
 /// Longer than a failover.
 const PRIMARY_WAIT: Duration = Duration::from_secs(15);
@@ -113,16 +114,28 @@ pub async fn connect(args: ConnectArguments, client: Client) -> anyhow::Result<E
 
 pub async fn url(args: UrlArguments, client: &Client) -> anyhow::Result<()> {
     let primary = Primary::find(client, &args.name).await?;
+    let message = GetDatabaseLoginRequest { tenant: String::new(), name: args.name.clone() };
+    let DatabaseLogin { user, password } = match service(client).await?.get_login(request(message)).await {
+        Ok(reply) => reply.into_inner(),
+        Err(status) if matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) => {
+            first_login(client, &primary).await?
+        }
+        Err(status) => return Err(from_status(status)),
+    };
+
+    let url = plain(&primary.engine.url_of(&user, args.host.as_deref().unwrap_or(&primary.host), &password));
+    let out = Out::new(args.output);
+    if out.is_json() { out.json(&serde_json::json!({ "url": url })) } else { out.line(url) }
+}
+
+/// The login in the member's container. A node of version 0.3 gives no other, and cannot change it.
+async fn first_login(client: &Client, primary: &Primary) -> anyhow::Result<DatabaseLogin> {
     let command = vec!["cat".to_owned(), format!("{SECRETS_DIR}/{APP_PASSWORD_FILE}")];
     let mut password = Vec::new();
     if primary.run(client, command, drop, &mut password).await? != 0 {
         return Err(Failure::new(format!("could not read the password in {}", primary.target)).into());
     }
-
-    let password = plain(&String::from_utf8_lossy(&password));
-    let url = primary.engine.url(args.host.as_deref().unwrap_or(&primary.host), &password);
-    let out = Out::new(args.output);
-    if out.is_json() { out.json(&serde_json::json!({ "url": url })) } else { out.line(url) }
+    Ok(DatabaseLogin { user: APP_USER.to_owned(), password: String::from_utf8_lossy(&password).into_owned() })
 }
 
 pub async fn dump(args: DumpArguments, client: &Client) -> anyhow::Result<()> {

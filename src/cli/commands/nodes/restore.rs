@@ -30,6 +30,9 @@ pub struct RestoreArguments {
     /// Rehearse: only read the store, run no jobs, and leave DNS, addresses, forges, alerts and log sinks alone
     #[arg(long)]
     pub read_only: bool,
+    /// If a database's archive has a hole, restore the commits before it instead of failing
+    #[arg(long, conflicts_with = "file")]
+    pub accept_data_loss: bool,
     #[command(flatten)]
     pub connection: StoreArguments,
     #[command(flatten)]
@@ -43,6 +46,7 @@ pub struct RestoreSource {
     pub credentials: Credentials,
     /// `None` for the newest backups.
     pub at_ms: Option<u64>,
+    pub accepts_data_loss: bool,
 }
 
 /// With `--from`, also sets `source`; the file in the options is then only the store's name.
@@ -63,6 +67,7 @@ pub fn options(args: RestoreArguments, source: &mut Option<RestoreSource>) -> an
             let at_ms = args.at.map(|text| time::parse_second(&text, units::now_ms())).transpose();
             let located =
                 locate(&args.from.unwrap_or_default(), &args.connection, at_ms.map_err(Failure::usage)?)?;
+            let located = RestoreSource { accepts_data_loss: args.accept_data_loss, ..located };
             PathBuf::from(&source.insert(located).store.url)
         }
     };
@@ -88,5 +93,5 @@ fn locate(url: &str, connection: &StoreArguments, at_ms: Option<u64>) -> anyhow:
         return Err(Failure::usage("the bucket's credentials are missing").hint(hint).into());
     }
 
-    Ok(RestoreSource { store, credentials, at_ms })
+    Ok(RestoreSource { store, credentials, at_ms, accepts_data_loss: false })
 }

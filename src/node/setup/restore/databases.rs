@@ -2,20 +2,28 @@
 //!
 //! The saved roles describe disks that no longer exist, so they are dropped, and the restored data starts as a
 //! new database does. It gets one member: with three, it could commit nothing until another node has joined.
+//! The leader adds the others later.
 
 use super::source::Source;
 use super::volumes::command;
-use nodectl_controller::archive::catalogue::{self, Survey};
+use nodectl_controller::archive::catalogue::{self, Choice, Survey, Uploaded};
 use nodectl_model::ClusterState;
 use nodectl_model::app::job::schedule::format_time;
 use nodectl_model::backup::Provenance;
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::{Action, Command};
+use nodectl_model::database::members::REGROWTH_PREFIX;
 use nodectl_model::database::origin::{self, Point, Purpose};
 use nodectl_model::database::{Database, Engine, Origin};
 use nodectl_proto::v1::StoredSnapshot;
 use std::sync::Arc;
 
 /// Returns the warnings for the operator.
-pub(super) fn restore(source: &Source, state: &mut ClusterState) -> anyhow::Result<Vec<String>> {
+pub(super) fn restore(
+    source: &Source,
+    state: &mut ClusterState,
+    accepts_data_loss: bool,
+) -> anyhow::Result<Vec<String>> {
     let databases = state.databases.values().filter(|database| database.engine == Engine::Postgres);
     let databases: Vec<Arc<Database>> = databases.cloned().collect();
 
@@ -24,21 +32,32 @@ pub(super) fn restore(source: &Source, state: &mut ClusterState) -> anyhow::Resu
         let (key, nodectl) = (&database.key, command(&database.key));
         let directory = state.archive_directory(key);
         let mut surveys = source.archives(&directory)?;
-        surveys.retain(|survey: &Survey| survey.description().is_some_and(|saved| saved.id == database.id));
+        surveys.retain(|survey: &Survey| survey.description().is_none_or(|saved| saved.id == database.id));
         let lineage = state.lineage();
         let is_own =
             |base: &StoredSnapshot| lineage.includes(&Provenance::from_labels(&base.labels), base.time_ms);
-        surveys.retain(|survey| survey.bases.iter().any(is_own));
+        surveys.retain(|survey| survey.bases.is_empty() || survey.bases.iter().any(is_own));
+        if let Some(uploaded) = state.database_archive(&database).as_ref().and_then(Uploaded::recorded) {
+            uploaded.apply_to(&mut surveys);
+        }
 
         let own = |path: String| {
             let point = Point::Archive { path, at_us: source.at_ms.map(|at_ms| at_ms.saturating_mul(1000)) };
             origin::Source::new(key.app.clone(), point, database.major, Purpose::Kept)
         };
         let from = match (catalogue::choose(&surveys, source.at_ms.unwrap_or(u64::MAX)), database.source()) {
-            (Ok((survey, as_of_ms)), _) => {
+            (Ok(Choice { survey, as_of_ms, loss }), _) => {
                 let (name, time) = (key.qualified(), format_time(as_of_ms, "UTC"));
+                match &loss {
+                    Some(loss) if accepts_data_loss => warnings.push(format!("database {name} {loss}")),
+                    Some(loss) => anyhow::bail!(
+                        "database {name} {loss}: put the missing files back, or add --accept-data-loss to \
+                         restore the commits before the hole"
+                    ),
+                    None => {}
+                }
                 println!("database {name} will be restored as of {time} when the node starts");
-                own(survey.path.clone())
+                origin::Source { accepts_data_loss: loss.is_some(), ..own(survey.path.clone()) }
             }
             // A temporary fork, or a copy that never served, is made again.
             (Err(_), Some(from)) if database.is_temporary() || !from.is_filled => from.clone(),
@@ -52,10 +71,13 @@ pub(super) fn restore(source: &Source, state: &mut ClusterState) -> anyhow::Resu
         };
 
         if database.members > 1 {
+            let change = SettingChange::json(format!("{REGROWTH_PREFIX}{}", database.id), &database.members);
+            let record = Command::new(state.now, "operator", Action::ChangeSettings(vec![change]));
+            state.apply(state.index + 1, &record).0.into_result()?;
             warnings.push(format!(
-                "database {} now has one member; once three nodes have joined, run `{nodectl} db resize {key} \
-                 --members 3`",
-                key.qualified()
+                "database {} has one member, and so no failover, until the cluster has {} nodes again",
+                key.qualified(),
+                database.members
             ));
         }
         await_data(state, &database, from);
@@ -74,7 +96,9 @@ fn await_data(state: &mut ClusterState, database: &Database, from: origin::Sourc
         Arc::make_mut(app).scale.insert(database.engine.process(), 0);
     }
 
+    // No drill is left to remove its copy, so that expires at once.
+    let created_at = if from.purpose == Purpose::Drill { Default::default() } else { database.created_at };
     let origin = Origin::Copy(origin::Source { is_filled: false, problem: None, ..from });
-    let waiting = Database { members: 1, origin, roles: Default::default(), ..database.clone() };
+    let waiting = Database { members: 1, origin, created_at, roles: Default::default(), ..database.clone() };
     state.databases.insert(key.clone(), Arc::new(waiting));
 }

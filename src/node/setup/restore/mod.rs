@@ -49,6 +49,8 @@ pub struct StoreRestore {
     pub at_ms: Option<u64>,
     /// Leave the store, and everything else outside, to the original.
     pub is_rehearsal: bool,
+    /// Restore a database up to a hole in its archive instead of failing.
+    pub accepts_data_loss: bool,
 }
 
 /// Makes this machine the only node of the cluster in the store. Blocks.
@@ -84,7 +86,7 @@ pub(crate) fn restore(
         println!("restoring the cluster as of {}", format_time(made_at_ms, "UTC"));
 
         let mut warnings = restore_images(&view.state, &directory.join(layout::BLOBS_DIRECTORY), &dir.path)?;
-        warnings.extend(databases::restore(&source, &mut view.state)?);
+        warnings.extend(databases::restore(&source, &mut view.state, from.accepts_data_loss)?);
         warnings.extend(volumes::restore(&source, &mut view.state, &dir, made_at_ms)?);
         extend_deadlines(&mut view.state, clock::now());
         warnings.extend(forecast::unplaced(&view.state, choice, &name, dir.node));

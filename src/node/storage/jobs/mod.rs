@@ -58,7 +58,7 @@ pub(crate) async fn run_on(host: &Host, job: BackupJob) -> Outcome {
                 | Operation::Verify(_)
                 | Operation::Prune(_)
                 | Operation::Database(v1::DatabaseJob {
-                    work: Some(Work::BaseBackup(_) | Work::Expire(_)),
+                    work: Some(Work::BaseBackup(_) | Work::VerifyWal(_) | Work::Expire(_)),
                     ..
                 })
         )

@@ -2,7 +2,7 @@
 
 use super::request_recovery;
 use crate::storage::jobs::process::Files;
-use nodectl_backup::postgres::{BackupEnd, Base, DataDirectory, Position, Progress, Upload};
+use nodectl_backup::postgres::{ArchiveSurvey, BackupEnd, Base, DataDirectory, Position, Progress, Upload};
 use nodectl_backup::{Error, Repository, Snapshot};
 use nodectl_model::database::layout::DATA_DIR;
 use nodectl_proto::v1;
@@ -36,17 +36,26 @@ pub(in crate::storage::jobs) fn execute(
             reply.warnings.extend(warning);
         }
         Some(Work::Restore(job)) => {
-            let restored = archive.restore_database(job.at_us, volume()?, DATA_DIR, files.reserve_bytes)?;
+            let restored = archive.restore_database(
+                job.at_us,
+                job.refuses_hole,
+                volume()?,
+                DATA_DIR,
+                files.reserve_bytes,
+            )?;
             request_recovery(volume()?, restored.recovery, job.disables_subscriptions)
                 .map_err(|error| Error::Failed(format!("could not prepare the recovery: {error}")))?;
             reply.warnings = restored.warnings;
         }
         Some(Work::Survey(_)) => {
-            let (bases, windows) = archive.survey_archive()?;
+            let ArchiveSurvey { bases, windows, reach, unreachable_ms } = archive.survey_archive()?;
             let windows =
                 windows.iter().map(|it| v1::RestoreWindow { from_ms: it.from_ms, until_ms: it.until_ms });
             (snapshots, result.windows) = (bases, windows.collect());
+            result.end = reach.map(|end| v1::WalPosition { timeline: end.timeline, lsn: end.lsn });
+            result.unreachable_ms = unreachable_ms.unwrap_or(0);
         }
+        Some(Work::VerifyWal(_)) => reply.warnings = archive.verify_wal()?,
         Some(Work::Expire(job)) => reply.warnings.extend(archive.expire_archive(&job.forget)?),
         Some(Work::HoldWal(_) | Work::Fork(_)) | None => return Err(misplaced()),
     }

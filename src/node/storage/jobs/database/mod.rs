@@ -66,7 +66,7 @@ pub(super) async fn run(
             };
             stage(host, record, fill).await
         }
-        Some(Work::Survey(_) | Work::Expire(_)) | None => {
+        Some(Work::Survey(_) | Work::VerifyWal(_) | Work::Expire(_)) | None => {
             process::run(job, Files::default(), None, &cancelled).await
         }
     }

@@ -7,6 +7,7 @@ use nodectl_backup::postgres::{BackupEnd, Position, SEGMENT_BYTES};
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::database::SUPERUSER;
 use nodectl_model::database::layout::SOCKET_DIR;
+use nodectl_model::database::login::DISABLE_SESSION_TIMEOUTS;
 use nodectl_runtime::{ExecSession, ExecSpec};
 use std::time::Duration;
 use tokio::io::{
@@ -24,7 +25,8 @@ const ERROR_BYTES_MAX: u64 = 1000;
 const END_OF_RESULT: &str = "end-of-result";
 
 /// The database's own settings must not interfere.
-const OPTIONS: &str = "-c search_path=pg_catalog -c statement_timeout=0 -c client_min_messages=error";
+const OPTIONS: &str =
+    "-c search_path=pg_catalog -c statement_timeout=0 -c lock_timeout=0 -c client_min_messages=error";
 
 /// The timeline, the WAL that no failover can lose (if a standby confirms any), and the time.
 const CONFIRMED: &str = "
@@ -98,7 +100,10 @@ impl Psql {
             return Err(Error::Query("psql has no pipes".into()));
         };
         let output = BufReader::new(output.take(OUTPUT_BYTES_MAX)).lines();
-        Ok(Self { input, output, errors, _process: process })
+
+        let mut psql = Self { input, output, errors, _process: process };
+        psql.query(DISABLE_SESSION_TIMEOUTS, QUERY_TIMEOUT).await?;
+        Ok(psql)
     }
 
     /// The position up to which a primary's WAL is safe, and the time just before it was read. `None` if the

@@ -1,0 +1,138 @@
+//! `db password`: replaces the password of the app's role, and rolls its apps out.
+//!
+//! ```text
+//! create a temporary role ─► roll the apps to it ─► change the password ─► roll them back ─► drop the role
+//! ```
+//! Every run has a role of its own, so an interrupted one leaves all apps with a login that works.
+
+use super::session::{Primary, postgres_command};
+use super::{failure, parse_name, service};
+use crate::client::{Client, request};
+use crate::commands::deployments::redeploy::{self, RollArguments};
+use crate::failure::Failure;
+use crate::output::{Out, OutputArguments, plain};
+use clap::Args;
+use nodectl_base::clock;
+use nodectl_model::database::login::{self, TEMPORARY_USER_PREFIX};
+use nodectl_model::database::{APP_USER, SUPERUSER};
+use nodectl_proto::v1::exec_input::Input;
+use nodectl_proto::v1::{DatabaseLogin, ExecInput, RolledApp, SetDatabaseLoginRequest};
+use std::process::ExitCode;
+use tokio::sync::mpsc;
+
+/// The statements have passwords, so none may be logged.
+const PREAMBLE: &str = "SET search_path = pg_catalog; SET default_transaction_read_only = off; \
+    SET log_statement = none; SET log_min_error_statement = panic; SET log_min_duration_statement = -1; \
+    SET pg_stat_statements.track = none;";
+
+#[derive(Args, Debug)]
+pub struct PasswordArguments {
+    /// The database
+    #[arg(value_parser = parse_name)]
+    name: String,
+    /// Revoke the old password at once; apps cannot open connections until they are rolled out
+    #[arg(long)]
+    now: bool,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+pub async fn run(args: PasswordArguments, client: &Client) -> anyhow::Result<ExitCode> {
+    let (out, name) = (Out::new(args.output).surviving_reader(), &args.name);
+    let new = new_login(APP_USER.to_owned());
+    set_login(client, name, &new, true).await?;
+
+    if !args.now {
+        let temporary =
+            new_login(format!("{TEMPORARY_USER_PREFIX}{}", hex::encode(clock::random_bytes::<4>())));
+        execute(client, name, create_role(&temporary)).await?;
+        out.note("moving the apps to a temporary login");
+        roll_out(&out, client, name, &temporary, "the old password still works").await?;
+    }
+
+    let changed_at =
+        execute(client, name, format!("{} SELECT now();", login::apply(APP_USER, &new.password))).await?;
+    out.note("moving the apps to the new password");
+    roll_out(&out, client, name, &new, "the old password no longer works").await?;
+    execute(client, name, end_old_logins(&changed_at)).await?;
+
+    match out.is_json() {
+        true => out.json_line(&serde_json::json!({ "name": name, "changed": true }))?,
+        false => out.line(format!("{name} has a new password"))?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn new_login(user: String) -> DatabaseLogin {
+    DatabaseLogin { user, password: hex::encode(clock::random_bytes::<16>()) }
+}
+
+async fn set_login(
+    client: &Client,
+    name: &str,
+    login: &DatabaseLogin,
+    dry_run: bool,
+) -> anyhow::Result<Vec<RolledApp>> {
+    let (name, login) = (name.to_owned(), Some(login.clone()));
+    let message = SetDatabaseLoginRequest { tenant: String::new(), name, login, dry_run };
+    Ok(service(client).await?.set_login(request(message)).await.map_err(failure)?.into_inner().apps)
+}
+
+/// `status` describes the database if this fails.
+async fn roll_out(
+    out: &Out,
+    client: &Client,
+    name: &str,
+    login: &DatabaseLogin,
+    status: &str,
+) -> anyhow::Result<()> {
+    let apps = set_login(client, name, login, false).await?;
+    let roll = RollArguments { deploy: true, ..Default::default() };
+    let code = match out.is_json() {
+        true => redeploy::follow(out, client, &apps, &roll).await?,
+        false => redeploy::show(out, client, &apps, &roll, "nodectl deploy").await?,
+    };
+
+    if code == ExitCode::SUCCESS {
+        return Ok(());
+    }
+    let hint = format!("correct the cause, and run `nodectl db password {name}` again");
+    Err(Failure::new(format!("not all apps of {name} were rolled out, and {status}")).hint(hint).into())
+}
+
+/// Its sessions act as the app's role and have its settings, so that role owns what they create.
+fn create_role(DatabaseLogin { user, password }: &DatabaseLogin) -> String {
+    format!(
+        "BEGIN; CREATE ROLE {user} IN ROLE {APP_USER};
+         INSERT INTO pg_db_role_setting SELECT setdatabase, '{user}'::regrole, setconfig
+             FROM pg_db_role_setting WHERE setrole = '{APP_USER}'::regrole;
+         ALTER ROLE {user} SET role = {APP_USER}; {} COMMIT;",
+        login::apply(user, password)
+    )
+}
+
+/// Ends the sessions that the old password opened, and drops the temporary roles of all runs.
+fn end_old_logins(changed_at: &str) -> String {
+    format!(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename ~ '^{TEMPORARY_USER_PREFIX}'
+             OR usename = '{APP_USER}' AND client_port > 0 AND backend_start < '{changed_at}';
+         SELECT format('ALTER ROLE %I NOLOGIN', rolname),
+             format('REASSIGN OWNED BY %1$I TO {APP_USER}; DROP OWNED BY %1$I; DROP ROLE %1$I', rolname)
+             FROM pg_roles WHERE rolname ~ '^{TEMPORARY_USER_PREFIX}' \\gexec"
+    )
+}
+
+/// Runs a script on the primary and returns its output. Arguments would appear in the audit log, so it is piped.
+async fn execute(client: &Client, name: &str, script: String) -> anyhow::Result<String> {
+    let mut command = postgres_command("psql", SUPERUSER);
+    command.extend(["-XAtq", "-v", "ON_ERROR_STOP=1", "-v", "VERBOSITY=terse"].map(str::to_owned));
+    let input = Input::Stdin(format!("{PREAMBLE}\n{script}\n").into());
+    let feed = move |sender: mpsc::Sender<ExecInput>| _ = sender.try_send(ExecInput { input: Some(input) });
+
+    let mut output = Vec::new();
+    if Primary::find(client, name).await?.run(client, command, feed, &mut output).await? != 0 {
+        let hint = format!("the cause is above; run `nodectl db password {name}` again");
+        return Err(Failure::new(format!("could not change the roles of {name}")).hint(hint).into());
+    }
+    Ok(plain(String::from_utf8_lossy(&output).trim()))
+}

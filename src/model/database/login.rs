@@ -1,0 +1,59 @@
+//! The logins of a Postgres database, and the SQL that the supervisor, the node and the client share for them.
+//!
+//! A role has only one password. While that of the app's role changes, apps therefore log in with a temporary role
+//! that acts as it.
+
+use super::{APP_USER, Database, REPLICATION_USER};
+use crate::cluster::settings::SettingChange;
+use crate::state::ClusterState;
+
+/// Followed by a database's id. The value is the temporary role that its apps get.
+pub const PREFIX: &str = "database/login/";
+/// Followed by hex digits.
+pub const TEMPORARY_USER_PREFIX: &str = "app_rotation_";
+
+/// Ends the timeouts that older versions of Postgres lack, and so would refuse as options of a connection.
+pub const DISABLE_SESSION_TIMEOUTS: &str = "SELECT set_config(name, '0', false) FROM pg_settings \
+    WHERE name IN ('idle_session_timeout', 'transaction_timeout');";
+
+/// A query for whether the data has ever had this generated password. If it has another now, that is a user's choice.
+pub fn was_applied(password: &str) -> String {
+    format!("SELECT strpos({}, {}) > 0", applied_digests(), digest(password))
+}
+
+/// Statements that let a role log in with a generated password, and record that for [`was_applied`].
+pub fn apply(role: &str, password: &str) -> String {
+    format!(
+        "ALTER ROLE {role} LOGIN PASSWORD '{}' VALID UNTIL 'infinity'; \
+         DO $$ BEGIN EXECUTE format('COMMENT ON ROLE {REPLICATION_USER} IS %L', concat_ws(' ', {}, {})); END $$;",
+        password.replace('\'', "''"),
+        applied_digests(),
+        digest(password)
+    )
+}
+
+/// They are in the data, so that every member and every copy knows them.
+fn applied_digests() -> String {
+    format!("shobj_description('{REPLICATION_USER}'::regrole, 'pg_authid')")
+}
+
+/// Every role can read it, which is harmless for a random password of 128 bits.
+fn digest(password: &str) -> String {
+    format!("left(encode(sha256('{}'), 'hex'), 16)", password.replace('\'', "''"))
+}
+
+impl Database {
+    /// The change that gives apps this role from their next release on.
+    pub fn set_user(&self, user: &str) -> SettingChange {
+        let key = format!("{PREFIX}{}", self.id);
+        if user == APP_USER { SettingChange::remove(key) } else { SettingChange::set(key, user) }
+    }
+}
+
+#[doc(hidden)]
+impl ClusterState {
+    /// The role that apps get in place of [`APP_USER`] while its password changes.
+    pub fn temporary_user(&self, database: &Database) -> Option<&str> {
+        self.setting(&format!("{PREFIX}{}", database.id)).map(|setting| &*setting.value)
+    }
+}
