@@ -120,6 +120,8 @@ pub fn app(instances: Vec<Instance>) -> AppStatus {
     AppStatus {
         project: None,
         warnings: Vec::new(),
+        edits: Vec::new(),
+        source: None,
         app: Some(App {
             key: key(),
             created_at_ms: minutes_ago(),

@@ -9,6 +9,7 @@ fn release(number: u64, state: &str) -> ReleaseView {
     ReleaseView {
         revision: String::new(),
         stacks: String::new(),
+        warnings: Vec::new(),
         number,
         hash: format!("{number:064x}"),
         image_digest: format!("sha256:{:064x}", 0xabc_0000_0000 + number),

@@ -25,6 +25,7 @@ use tokio::sync::mpsc;
 /// With the delays between them, about eight minutes.
 const RETRIES_MAX: u32 = 8;
 const MESSAGE_BYTES_MAX: usize = 1500;
+const WARNINGS_MAX: usize = 10;
 const ROOM_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -130,7 +131,8 @@ impl Follower {
         }
 
         let environment = Some(&connection.environment).filter(|name| !name.is_empty());
-        let arguments = environment.map(|name| format!("--environment={name}")).into_iter().collect();
+        let mut arguments = git::source_arguments(&connection.url, &connection.branch, &connection.directory);
+        arguments.extend(environment.map(|name| format!("--environment={name}")));
         let options =
             DeployOptions { subdirectory: connection.directory.clone(), arguments, is_preview: false };
         let result = self.roll_out(Target::Branch, app, fetched, options, attempt).await?;
@@ -216,7 +218,8 @@ impl Follower {
         let (result, output, _) = tokio::join!(deploy, read_tail(output), self.report(target, &running));
 
         let Err(error) = result else {
-            return Ok(Attempt { status: Status::Deployed, url: self.url_of(app), ..running });
+            let (url, warnings) = (self.url_of(app), warnings_of(&self.state(), app));
+            return Ok(Attempt { status: Status::Deployed, url, warnings, ..running });
         };
         let state = self.state();
         let met_other_rollout = state.app(app).is_some_and(|app| app.deployment.is_some());
@@ -281,13 +284,40 @@ fn commit_status(app: &AppKey, target: Target, attempt: &Attempt) -> CommitStatu
         }
         (Status::Waiting | Status::NeedsApproval, _) => (CommitState::Waiting, "Waiting".to_owned()),
         (Status::Deploying, _) => (CommitState::Running, "Building and deploying".to_owned()),
-        (Status::Deployed, _) => (CommitState::Success, "Deployed".to_owned()),
+        (Status::Deployed, _) => (CommitState::Success, deployed(app, target, &attempt.warnings)),
         (Status::Skipped, _) => (CommitState::Success, "No watched path changed".to_owned()),
         (Status::Failed, _) => (CommitState::Failure, format!("Failed: see nodectl {command} ls -a {app}")),
     };
 
     let context = format!("nodectl/{}{suffix}", app.qualified());
     CommitStatus { state, context, description, url: attempt.url.clone() }
+}
+
+/// Names the kinds of warning that concern the repository itself, and only counts the others.
+fn deployed(app: &AppKey, target: Target, warnings: &[String]) -> String {
+    let count = match warnings.len() {
+        0 => return "Deployed".to_owned(),
+        1 => "1 warning".to_owned(),
+        count => format!("{count} warnings"),
+    };
+    let kinds = [("submodule", " (empty submodule)"), ("Git LFS", " (Git LFS pointers)")];
+    let found = kinds.into_iter().filter(|(word, _)| warnings.iter().any(|warning| warning.contains(word)));
+    let kinds: String = found.map(|(_, kind)| kind).collect();
+
+    match target {
+        Target::Branch => format!("Deployed with {count}{kinds}: see nodectl releases {app}"),
+        Target::PullRequest(number) => {
+            format!("Deployed with {count}{kinds}: see nodectl releases {app}-pr-{number}")
+        }
+    }
+}
+
+/// The warnings of the app's current release, as far as they fit a record.
+fn warnings_of(state: &ClusterState, app: &AppKey) -> Vec<String> {
+    let release = state.app(app).and_then(|app| state.base_release(app));
+    let mut warnings = release.map(|release| release.spec.metadata.all_warnings()).unwrap_or_default();
+    warnings.truncate(WARNINGS_MAX);
+    warnings
 }
 
 /// Whether the newest build of the commit ended without a result, as when its server stops.

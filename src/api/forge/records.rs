@@ -56,6 +56,11 @@ pub(crate) struct Connection {
     /// Its deploys have the rights of a token that is limited to the app.
     pub is_limited_to_app: bool,
     pub sponsor: Option<Sponsor>,
+    /// Set by `--no-previews` and `--no-webhook`, which hold until they are reversed.
+    pub refuses_previews: bool,
+    pub refuses_webhook: bool,
+    /// The webhook has no origin of its own.
+    pub follows_dashboard: bool,
 }
 
 /// The deployer who made a connection. It works only while that member may deploy.
@@ -184,6 +189,8 @@ pub(crate) struct Attempt {
     pub request: u64,
     pub status: Status,
     pub message: String,
+    /// Those of the release that it deployed.
+    pub warnings: Vec<String>,
     pub url: String,
     /// Of the watched files that the app runs; `None` if that is not certain.
     pub fingerprint: Option<String>,

@@ -53,15 +53,20 @@ fn run() -> Result<bool, Error> {
     let variable = |name| std::env::var(name).map_err(|_| Error::Refused(format!("{name} is not set")));
     let (app, scratch) = (variable(APP_VARIABLE)?, PathBuf::from(variable(SCRATCH_VARIABLE)?));
     let commit = commit_of(pushed_object(&io::read_to_string(io::stdin())?)?)?;
-    check_size(&commit)?;
+    let submodules = check_tree(&commit)?;
 
-    let root = source_directory(&check_out(&commit, &scratch)?, &variable(DIRECTORY_VARIABLE)?)?;
-    warn_of_lfs(&root)?;
+    let directory = variable(DIRECTORY_VARIABLE)?;
+    let root = source_directory(&check_out(&commit, &scratch)?, &directory)?;
+    let warnings = [submodule_warning(submodules, &directory), lfs_warning(&root)?];
 
     let mut deploy = Command::new("/proc/self/exe");
     deploy.args(["deploy", ".", "--yes", "--revision", &commit]).current_dir(&root).stdin(Stdio::null());
     deploy.env_clear().env("NODECTL_ADDR", variable("NODECTL_ADDR")?);
     deploy.env(TENANT_VARIABLE, variable(TENANT_VARIABLE)?);
+    for warning in warnings.iter().flatten() {
+        eprintln!("warning: {warning}");
+        deploy.arg(format!("--source-warning={warning}"));
+    }
 
     if let Ok(arguments) = std::env::var(ARGUMENTS_VARIABLE) {
         deploy.args(serde_json::from_str::<Vec<String>>(&arguments).map_err(io::Error::other)?);
@@ -106,16 +111,17 @@ fn commit_of(object: &str) -> Result<String, Error> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-fn check_size(commit: &str) -> Result<(), Error> {
+/// Checks the size of the commit, and returns the paths of its submodules.
+fn check_tree(commit: &str) -> Result<Vec<String>, Error> {
     let mut listing =
         Command::new("git").args(["ls-tree", "-r", "-t", "-l", commit]).stdout(Stdio::piped()).spawn()?;
-    let mut bytes = 0_u64;
+    let (mut bytes, mut submodules) = (0_u64, Vec::new());
     for (count, line) in BufReader::new(listing.stdout.take().expect("piped")).lines().enumerate() {
         let line = line?;
         // MODE TYPE OBJECT SIZE, then a tab and the quoted path.
         let (fields, path) = line.split_once('\t').unwrap_or_default();
         if fields.starts_with("160000") {
-            eprintln!("warning: the submodule {path} is not part of a push and stays empty");
+            submodules.push(path.to_owned());
         }
 
         bytes =
@@ -129,7 +135,7 @@ fn check_size(commit: &str) -> Result<(), Error> {
     }
 
     if listing.wait()?.success() {
-        Ok(())
+        Ok(submodules)
     } else {
         Err(Error::Refused(format!("could not read commit {commit}")))
     }
@@ -195,17 +201,28 @@ fn lfs_pointers(root: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(pointers)
 }
 
-fn warn_of_lfs(root: &Path) -> io::Result<()> {
+fn lfs_warning(root: &Path) -> io::Result<Option<String>> {
     let pointers = lfs_pointers(root)?;
-    let Some((first, others)) = pointers.split_first() else { return Ok(()) };
+    Ok(pointers.split_first().map(|(first, others)| {
+        format!(
+            "a push carries no Git LFS content, so the app gets only a pointer in place of {}{}; run `nodectl \
+             deploy` in a full checkout instead",
+            first.display(),
+            and_more(others.len())
+        )
+    }))
+}
 
-    let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
-    eprintln!(
-        "warning: a push carries no Git LFS content, so the app gets only a pointer in place of {}{others}; \
-         run `nodectl deploy` in a full checkout instead",
-        first.display()
-    );
-    Ok(())
+/// Concerns only the submodules in the deployed `directory`.
+fn submodule_warning(mut submodules: Vec<String>, directory: &str) -> Option<String> {
+    // Git quotes a path with unusual characters, which then cannot be compared.
+    submodules.retain(|path| path.starts_with('"') || Path::new(path).starts_with(directory));
+    let (first, others) = submodules.split_first()?;
+    Some(format!("the submodule {first}{} is not part of a push and stays empty", and_more(others.len())))
+}
+
+fn and_more(count: usize) -> String {
+    if count == 0 { String::new() } else { format!(" and {count} more") }
 }
 
 /// Makes the manifest deploy `app`, and keeps its paths off the server's own files. Returns its environments.

@@ -79,6 +79,15 @@ pub(crate) fn subdirectory_of(text: &str) -> Result<String, Error> {
     Ok(names.join("/"))
 }
 
+/// The arguments with which `nodectl deploy` has the app remember a repository that this server fetched.
+pub(crate) fn source_arguments(url: &str, reference: &str, directory: &str) -> Vec<String> {
+    vec![
+        format!("--source-url={url}"),
+        format!("--source-ref={reference}"),
+        format!("--source-dir={directory}"),
+    ]
+}
+
 /// The app that a repository path names: `/billing/shop.git`, or `/shop.git` in `default_tenant`.
 fn app_of(path: &str, default_tenant: &TenantName) -> Result<AppKey, Error> {
     let path = path.trim_start_matches('~').trim_matches('/');

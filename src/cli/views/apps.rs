@@ -36,6 +36,10 @@ pub struct App {
     pub problems: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub edits: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repository: Option<String>,
 }
 
 /// The addresses at which containers reach an app.
@@ -160,6 +164,8 @@ impl App {
             instances: status.instances.iter().map(|instance| Instance::new(instance, nodes)).collect(),
             problems: status.problems.clone(),
             warnings: status.warnings.clone(),
+            edits: status.edits.clone(),
+            repository: status.source.as_ref().map(|source| source.url.clone()).filter(|url| !url.is_empty()),
         }
     }
 }

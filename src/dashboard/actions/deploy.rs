@@ -135,6 +135,7 @@ pub(super) async fn roll_back(context: &Context) -> Result<Outcome, Status> {
         app: context.field("app").to_owned(),
         release: Some(number("the release", context.field("release"))?.into()),
         force: is_checked(context, "force"),
+        discard_edits: is_checked(context, "discard_edits"),
     };
     Ok(started(context, context.client.write("Apps/Rollback", request).await?).await)
 }

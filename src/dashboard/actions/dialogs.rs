@@ -239,6 +239,11 @@ async fn rollback(context: &Context) -> Result<Content, Status> {
             Ok(reply) => { (widgets::differences(&reply.differences)) }
             Err(error) => { (widgets::unavailable(&error)) }
         }
+        @if let Some(status) = context.app(app).filter(|status| !status.edits.is_empty()) {
+            p { "The app keeps its edits:" }
+            (widgets::list(&status.edits))
+            (checkbox("discard_edits", "Drop them instead (--discard-edits)", false))
+        }
         (checkbox("force", "Supersede a rollout in progress (--force)", false))
     };
     Ok((format!("Roll {app} back to v{release}"), format!("rollback v{release} -a {}", quote(app)), body))

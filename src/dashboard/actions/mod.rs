@@ -10,6 +10,7 @@ mod edits;
 mod jobs;
 mod quota;
 mod receivers;
+mod redeploy;
 mod repository;
 mod stacks;
 mod tenants;
@@ -36,6 +37,8 @@ enum Outcome {
 pub(super) async fn open_dialog(action: &str, context: &Context) -> Response<Body> {
     let dialog = if edits::ACTIONS.contains(&action) {
         edits::open_dialog(action, context).await
+    } else if action == redeploy::ACTION {
+        Box::pin(redeploy::open_dialog(context)).await
     } else if dependencies::ACTIONS.contains(&action) {
         dependencies::open_dialog(action, context)
     } else if stacks::ACTIONS.contains(&action) {
@@ -57,6 +60,7 @@ pub(super) async fn perform(action: &str, context: &Context) -> Response<Body> {
         "plan" => deploy::plan(context).await,
         "deploy" => deploy::deploy(context).await,
         "rollback" => deploy::roll_back(context).await,
+        redeploy::ACTION => Box::pin(redeploy::perform(context)).await,
         "scale" => scale(context).await,
         "remove" => remove(context).await,
         "config-set" | "config-unset" => change_config(context, action == "config-set").await,

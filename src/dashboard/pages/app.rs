@@ -71,6 +71,7 @@ fn heading(status: &v1::AppStatus, target: &str) -> Markup {
     let of_app = [("app", app)];
     let actions = html! {
         a class="button" href=(widgets::url("new", &[("from", "repository"), ("app", app)])) { "Deploy" }
+        @if target == app { (button("Redeploy", "redeploy", &of_app)) }
         (button("Scale", "scale", &of_app))
         (button("Restart", "restart", &[("target", target)]))
         @if target == app {
@@ -98,6 +99,7 @@ async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> 
                 (widgets::list(problems)) (widgets::omitted(status.problems.len(), problems.len()))
             }
         } },
+        deploy_warnings(status),
         super::databases::notice(context, app).await,
         Box::pin(super::stacks::notice(context, status)).await,
         super::alerts::summary(context, app).await,
@@ -107,6 +109,15 @@ async fn status_tab(context: &Context, status: &v1::AppStatus, target: &str) -> 
         topology::instance_table(context, &instances),
         why(context, target).await,
     ]
+}
+
+/// The warnings of the current release's deploy, which nobody may have watched.
+fn deploy_warnings(status: &v1::AppStatus) -> Markup {
+    let metadata = states::spec(status).and_then(|spec| spec.metadata.clone()).unwrap_or_default();
+    let warnings = [metadata.source.unwrap_or_default().warnings, metadata.warnings].concat();
+    html! { @if !warnings.is_empty() {
+        div class="banner" { "The last deploy had warnings:" (widgets::list(&warnings)) }
+    } }
 }
 
 pub(super) async fn why(context: &Context, target: &str) -> Markup {

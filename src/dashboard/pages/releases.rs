@@ -23,7 +23,10 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
             td class="wrap" { (release.changes.join(", ")) }
             td class="wrap" { code { (release.image_name) } @if !release.stacks.is_empty() { " on " (release.stacks) } }
             td { code title=(release.revision) { (format!("{:.12}", release.revision)) } }
-            td class="wrap dim" { (widgets::prose(&release.message)) }
+            td class="wrap dim" {
+                (widgets::prose(&release.message))
+                @for warning in &release.warnings { div { "warning: " (widgets::prose(warning)) } }
+            }
             td class="end" {
                 @if let Some(earlier) = &earlier {
                     @let query = [("tab", "releases"), ("from", earlier.as_str()), ("to", number.as_str())];

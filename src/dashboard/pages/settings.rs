@@ -36,8 +36,9 @@ pub(super) fn render(status: &v1::AppStatus) -> Vec<Markup> {
         (button("Change any key", "settings", &[("app", app)]))
         (button("Export", "export", &[("app", app)]))
     };
-    let manifest = html! { p class="empty" {
-        "A change deploys a new release. A later deploy of a manifest undoes it, so export the manifest to keep it."
-    } };
-    vec![section("Processes", html! {}, table), section("Manifest", actions, manifest)]
+    let edits = html! {
+        @if !status.edits.is_empty() { (widgets::list(&status.edits)) }
+        p class="empty" { "An edit outlasts deploys and rollbacks, until the manifest changes that key." }
+    };
+    vec![section("Processes", html! {}, table), section("Edits", actions, edits)]
 }

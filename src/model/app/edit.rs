@@ -1,32 +1,127 @@
-//! Edits: releases that are derived from the current one instead of a manifest. The app remembers the keys
-//! that they changed, so that the deploy of a manifest can warn before it undoes them.
+//! The settings that an app was given outside its manifest, and the source that it was deployed from.
+//!
+//! Each release records the edits that it contains. Those of the current release are the app's, and
+//! `manifest::edit::merge` carries them into the next one. An edit whose rollout fails therefore ends with it.
 
-use super::describe::{Difference, describe, differences};
 use super::{App, AppSpec, DeploymentStatus, Release};
 use crate::ClusterState;
 use crate::cluster::features::LEVEL_3;
 use crate::ids::{Digest, ProcessName, ReleaseNumber};
+use crate::manifest::edit::merge;
 use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::Arc;
 
-/// Keys as `describe` spells them, and [`IMAGE_KEY`].
+/// The keys of a release's edits, which is all that feature level 3 records of them.
 pub type EditedKeys = BTreeSet<String>;
 
-pub const IMAGE_KEY: &str = "image";
+const IMAGE_KEY: &str = "image";
 /// Every retained release may have a copy of the keys.
 const KEYS_MAX: usize = 200;
+/// The values at or below these keys may be credentials.
+const PRIVATE_KEYS: [&str; 6] = ["env", "publish", "route", "headers", "http", "files"];
+
+/// The inputs of a release. They are not part of its hash, so a deploy that reuses the release replaces them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Metadata {
+    pub edits: Vec<Edit>,
+    pub source: Option<Source>,
+    /// The warnings of its deploy, which may have been unattended.
+    pub warnings: Vec<String>,
+}
+
+/// One key whose value differs from the manifest's.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Edit {
+    /// Routes, services, jobs and volumes are addressed by name: `process`, `web`, `volumes`, `/data`.
+    pub path: Vec<String>,
+    /// The manifest's value, as TOML; `None` if it lacks the key. For `image`, it is the digest.
+    pub original: Option<String>,
+    /// `None` removes the key.
+    pub value: Option<String>,
+}
+
+/// The origin of a release's image.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Source {
+    /// The image that the deploy named; empty if it was built.
+    pub image: String,
+    /// The repository, without credentials; empty for an upload or a push.
+    pub url: String,
+    pub reference: String,
+    pub directory: String,
+    /// The manifest's `[build]`, as an inline table; empty if it has none.
+    pub build: String,
+    /// The defects of the checkout, such as an empty submodule.
+    pub warnings: Vec<String>,
+}
 
 /// The release that a deploy's spec is derived from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Basis {
     /// The deploy is rejected if the app has moved on, so that concurrent changes do not lose each other.
     pub release: ReleaseNumber,
-    /// The edits that the new release has, including the inherited ones.
+    /// The new release's entry in `App::edits`.
     pub edited: EditedKeys,
     /// Processes whose count from `scale` ends, because the edit sets their count.
     pub unscaled: Vec<ProcessName>,
     /// A stopped app gets the release without starting.
     pub keeps_stopped: bool,
+    /// The spec is a manifest's, and has only its edits from the release.
+    pub is_manifest: bool,
+    /// The deploy is a rollback to this release, with other edits than it had.
+    pub rollback_to: Option<ReleaseNumber>,
+}
+
+impl Edit {
+    pub fn key(&self) -> String {
+        self.path.join(".")
+    }
+
+    pub fn is_image(&self) -> bool {
+        self.path == [IMAGE_KEY]
+    }
+
+    /// The keys that stand for `edits` while older servers would drop them.
+    pub fn keys(edits: &[Edit]) -> EditedKeys {
+        edits.iter().take(KEYS_MAX).map(Edit::key).collect()
+    }
+
+    fn of_image(original: &Digest, name: &str) -> Self {
+        let (original, value) = (Some(original.to_string()), Some(name.to_owned()));
+        Self { path: vec![IMAGE_KEY.to_owned()], original, value }
+    }
+}
+
+/// `process.web.memory = "1GB" (manifest: "512MB")`. It has no value that may be a credential.
+impl fmt::Display for Edit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let is_private = self.path.iter().any(|key| PRIVATE_KEYS.contains(&key.as_str()))
+            || self.original.iter().chain(&self.value).any(|value| value.starts_with('{'));
+
+        let key = self.key();
+        match (&self.original, &self.value) {
+            (_, None) => write!(f, "{key} (removed)"),
+            (None, Some(_)) if is_private => write!(f, "{key} (added)"),
+            (Some(_), Some(_)) if is_private => write!(f, "{key} (changed)"),
+            (Some(original), Some(value)) if !self.is_image() => {
+                write!(f, "{key} = {value} (manifest: {original})")
+            }
+            (_, Some(value)) => write!(f, "{key} = {value}"),
+        }
+    }
+}
+
+impl Metadata {
+    /// The warnings about the source, then those of the deploy.
+    pub fn all_warnings(&self) -> Vec<String> {
+        self.source.iter().flat_map(|source| &source.warnings).chain(&self.warnings).cloned().collect()
+    }
+
+    /// For a release that is derived from this one, and has a deploy of its own.
+    pub fn inherited(&self) -> Arc<Self> {
+        Arc::new(Self { warnings: Vec::new(), ..self.clone() })
+    }
 }
 
 #[doc(hidden)]
@@ -41,60 +136,45 @@ impl ClusterState {
 
     /// The basis of a release that keeps the edits of `release`. `None` while older servers would drop it.
     pub fn basis_of(&self, release: &Release) -> Option<Basis> {
-        let basis = || Basis { release: release.number, edited: self.edits_of(release), ..Basis::default() };
-        (self.feature_level >= LEVEL_3).then(basis)
+        let edited = self.edited_keys(release).cloned().unwrap_or_default();
+        (self.feature_level >= LEVEL_3).then(|| Basis { release: release.number, edited, ..Basis::default() })
     }
 
-    /// The edits of a release that is derived from `base`. A key that is back at the manifest's value is no edit.
-    pub fn edits_after(&self, base: &Release, image: &Digest, spec: &AppSpec) -> EditedKeys {
-        let changed = differences(Some(&base.spec), spec).into_iter().map(|difference| difference.key);
-        let mut changed: Vec<String> = changed.collect();
-        changed.extend((base.image != *image).then(|| IMAGE_KEY.to_owned()));
-
-        let (mut edited, lines) = (self.edits_of(base), describe(spec));
-        for key in changed {
-            let is_restored = |original: &Release| match key.as_str() {
-                IMAGE_KEY => original.image == *image,
-                key => {
-                    describe(&original.spec).get(key).map(|line| &line.value)
-                        == lines.get(key).map(|line| &line.value)
-                }
-            };
-            if edited.contains(&key) && self.release_before_edit(base, &key).is_some_and(is_restored) {
-                edited.remove(&key);
-            } else if edited.len() < KEYS_MAX {
-                edited.insert(key);
-            }
+    /// The edits that a release contains.
+    pub fn edits_of(&self, release: &Release) -> Vec<Edit> {
+        match self.edited_keys(release) {
+            Some(keys) => self.edits_from_keys(release, keys),
+            None => release.spec.metadata.edits.clone(),
         }
-
-        edited
     }
 
-    /// The edits of `base` that a deploy of `spec` would change.
-    pub fn undone_edits(&self, base: &Release, spec: &AppSpec) -> Vec<Difference> {
-        let edited = self.edits_of(base);
-        if edited.is_empty() {
-            return Vec::new();
-        }
+    /// The edits of a release that an edit derives from `base`.
+    pub fn edits_after(&self, base: &Release, image: (&str, &Digest), spec: &AppSpec) -> Vec<Edit> {
+        let ((name, digest), before) = (image, self.edits_of(base));
+        let mut edits = merge::edits_after(&base.app.app, &base.spec, &before, spec);
 
-        // The app's own config is laid over every manifest, so a manifest cannot undo it.
-        let own = super::config::Origin::App.to_string();
-        let is_undone = |difference: &Difference| {
-            let mut lines = difference.before.iter().chain(&difference.after);
-            edited.contains(&difference.key) && !lines.any(|line| line.origin.as_ref() == Some(&own))
-        };
-        differences(Some(&base.spec), spec).into_iter().filter(is_undone).collect()
+        let original = before.iter().find(|edit| edit.is_image());
+        let original = original.and_then(|edit| Digest::new(edit.original.as_deref()?).ok());
+        let original = original.as_ref().unwrap_or(&base.image);
+        edits.extend((original != digest).then(|| Edit::of_image(original, name)));
+        edits
     }
 
-    pub fn edits_of(&self, release: &Release) -> EditedKeys {
-        self.app(&release.app).and_then(|app| app.edits.get(&release.number)).cloned().unwrap_or_default()
+    fn edited_keys(&self, release: &Release) -> Option<&EditedKeys> {
+        self.app(&release.app)?.edits.get(&release.number)
     }
 
-    /// The last release that served without an edit of `key`.
-    fn release_before_edit(&self, base: &Release, key: &str) -> Option<&Release> {
-        let app = self.app(&base.app)?;
-        let served = self.deployments_of(&app.key).filter(|it| it.status == DeploymentStatus::Done);
-        let unedited = served.filter(|it| app.edits.get(&it.release).is_none_or(|keys| !keys.contains(key)));
-        self.release(&app.key, unedited.last()?.release).map(Arc::as_ref)
+    /// Recovers the edits of version 0.3, by comparing `release` with the last one that served without any.
+    fn edits_from_keys(&self, release: &Release, keys: &EditedKeys) -> Vec<Edit> {
+        let served = self.deployments_of(&release.app).filter(|it| it.status == DeploymentStatus::Done);
+        let earlier = served.filter_map(|it| self.release(&release.app, it.release));
+        let unedited =
+            earlier.filter(|it| it.number < release.number && self.edited_keys(it).is_none()).last();
+
+        let manifest = unedited.map(|it| &*it.spec);
+        let mut edits = merge::edits_from_keys(&release.app.app, manifest, &release.spec, keys);
+        let replaced = unedited.filter(|it| keys.contains(IMAGE_KEY) && it.image != release.image);
+        edits.extend(replaced.map(|it| Edit::of_image(&it.image, &release.image_name)));
+        edits
     }
 }

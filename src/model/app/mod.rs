@@ -82,7 +82,7 @@ pub struct App {
     pub tcp_ports: BTreeMap<ProcessName, u16>,
     /// Set while traffic is split between releases, by a deployment's trial stage or by `traffic`.
     pub split: Option<Split>,
-    /// For each release that has edits: the keys that were changed since the last deploy of a manifest.
+    /// For each release whose edits were made below feature level 4: their keys.
     #[doc(hidden)]
     pub edits: BTreeMap<ReleaseNumber, edit::EditedKeys>,
 }
@@ -154,6 +154,9 @@ pub struct AppSpec {
     /// Only in a deploy command, never in a release: set if the spec is derived from a release.
     #[doc(hidden)]
     pub basis: Option<edit::Basis>,
+    /// Empty before feature level 4.
+    #[doc(hidden)]
+    pub metadata: Arc<edit::Metadata>,
 }
 
 impl AppSpec {

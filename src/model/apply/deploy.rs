@@ -32,11 +32,14 @@ struct Start {
 
 impl ClusterState {
     pub(crate) fn deploy(&mut self, fx: &mut Effects<'_>) -> Result<Reply, Rejection> {
-        let Action::Deploy { app: key, image, image_name, spec, hash, force, reset_scale, reads } =
-            &fx.command.action
+        let Action::Deploy { app: key, image_name, spec, force, reset_scale, reads, .. } = &fx.command.action
         else {
             unreachable!("called for Deploy only")
         };
+        if let Some(original) = spec.basis.as_ref().and_then(|basis| basis.rollback_to) {
+            self.check_basis(&self.living_app(key)?, spec)?;
+            return self.roll_back_edited(fx, key, original, *force);
+        }
         if self.has_config_moved(reads) {
             return Err(Rejection::Conflict(format!(
                 "the config of app {key} was changed while it was being deployed: deploy again"
@@ -50,7 +53,7 @@ impl ClusterState {
         }
         self.check_routes(key, spec)?;
         self.check_dependencies(key, spec)?;
-        if spec.basis.is_none() {
+        if spec.basis.as_ref().is_none_or(|basis| basis.is_manifest) {
             self.check_not_replacing(key, spec)?;
         }
         self.check_project(key, spec)?;
@@ -84,11 +87,7 @@ impl ClusterState {
                 edits: Default::default(),
             },
         };
-        if let Some(basis) = &spec.basis
-            && self.base_release(&app).is_none_or(|base| base.number != basis.release)
-        {
-            return Err(Rejection::Conflict(format!("app {key} was changed concurrently: try again")));
-        }
+        self.check_basis(&app, spec)?;
         app.tcp_ports = crate::internal::allot_ports(&app, spec)?;
 
         // Only for a new app, which none of the checks below can reject.
@@ -96,35 +95,15 @@ impl ClusterState {
             app.number = self.allot_number(key)?;
         }
 
-        let same = self.releases_of(key).find(|r| r.hash == *hash).map(|r| r.number);
-        let (number, reused) = match same {
-            Some(number) => (number, true),
-            None => (ReleaseNumber(app.next_release), false),
-        };
+        let number = self.same_release(fx).unwrap_or(ReleaseNumber(app.next_release));
         self.check_undivided(&app, spec)?;
         self.make_way(fx, &app, number, *force)?;
-
-        if !reused {
-            app.next_release += 1;
-            let release = Release {
-                app: key.clone(),
-                number,
-                hash: hash.clone(),
-                image: image.clone(),
-                image_name: image_name.clone(),
-                spec: without_command_fields(spec),
-                created_at: at,
-                created_by: fx.command.by.clone(),
-            };
-            self.releases.insert((key.clone(), number), Arc::new(release));
-        }
+        let (number, reused) = self.store_release(fx, &mut app);
 
         self.carry_autoscaled_counts(fx, &mut app, spec);
         if *reset_scale {
             app.scale.clear();
         }
-
-        self.record_edits(&mut app, number, spec.basis.as_ref());
 
         let message = format!("v{number} ({image_name}) is being deployed");
         let stays_stopped = app.stopped && spec.basis.as_ref().is_some_and(|basis| basis.keeps_stopped);
@@ -141,7 +120,52 @@ impl ClusterState {
         Ok(Reply::Deployed { release: number, deployment, reused })
     }
 
-    /// Notes the edits of the release `number`. A deploy without a basis is that of a manifest, and has none.
+    fn check_basis(&self, app: &App, spec: &AppSpec) -> Result<(), Rejection> {
+        let base = self.base_release(app).map(|release| release.number);
+        if spec.basis.as_ref().is_some_and(|basis| Some(basis.release) != base) {
+            return Err(Rejection::Conflict(format!("app {} was changed concurrently: try again", app.key)));
+        }
+        Ok(())
+    }
+
+    /// The release that has the content of the deploy command.
+    fn same_release(&self, fx: &Effects<'_>) -> Option<ReleaseNumber> {
+        let Action::Deploy { app, hash, .. } = &fx.command.action else { return None };
+        self.releases_of(app).find(|release| release.hash == *hash).map(|release| release.number)
+    }
+
+    /// Stores the release of the deploy command. Returns its number, and whether it existed already.
+    pub(super) fn store_release(&mut self, fx: &Effects<'_>, app: &mut App) -> (ReleaseNumber, bool) {
+        let Action::Deploy { app: key, image, image_name, spec, hash, .. } = &fx.command.action else {
+            unreachable!("called for Deploy only")
+        };
+
+        let same = self.same_release(fx);
+        let number = same.unwrap_or(ReleaseNumber(app.next_release));
+        if same.is_none() {
+            app.next_release += 1;
+            let release = Release {
+                app: key.clone(),
+                number,
+                hash: hash.clone(),
+                image: image.clone(),
+                image_name: image_name.clone(),
+                spec: without_command_fields(spec),
+                created_at: fx.command.at,
+                created_by: fx.command.by.clone(),
+            };
+            self.releases.insert((key.clone(), number), Arc::new(release));
+        } else if let Some(release) = self.releases.get_mut(&(key.clone(), number))
+            && release.spec.metadata != spec.metadata
+        {
+            Arc::make_mut(&mut Arc::make_mut(release).spec).metadata = spec.metadata.clone();
+        }
+
+        self.record_edits(app, number, spec.basis.as_ref());
+        (number, same.is_some())
+    }
+
+    /// Notes the edited keys of the release `number`, and ends the counts that its edit replaces.
     fn record_edits(&self, app: &mut App, number: ReleaseNumber, basis: Option<&Basis>) {
         app.edits.retain(|release, _| *release != number && self.release(&app.key, *release).is_some());
         let Some(basis) = basis else { return };
@@ -169,11 +193,22 @@ impl ClusterState {
         number: ReleaseNumber,
         force: bool,
     ) -> Result<Reply, Rejection> {
+        self.start_rollback(fx, key, number, force, self.has_served(key, number))
+    }
+
+    /// A release that `has_served` needs no trial.
+    pub(super) fn start_rollback(
+        &mut self,
+        fx: &mut Effects<'_>,
+        key: &AppKey,
+        number: ReleaseNumber,
+        force: bool,
+        has_served: bool,
+    ) -> Result<Reply, Rejection> {
         let mut app = self.living_app(key)?;
         let release = self.check_release(&app, number)?;
         app.tcp_ports = crate::internal::allot_ports(&app, &release.spec)?;
 
-        let has_served = self.has_served(key, number);
         if !has_served || release.spec.deploy.strategy == Strategy::BlueGreen {
             self.check_undivided(&app, &release.spec)?;
         }
@@ -196,10 +231,16 @@ impl ClusterState {
     /// The default rollback target. If the app targets another release (failed and held, or being deployed),
     /// it is the serving release; otherwise the previous one in the retained deployment history.
     pub fn served_before(&self, key: &AppKey) -> Option<ReleaseNumber> {
-        let app = self.apps.get(key)?;
+        self.rollback_targets(key).first().copied()
+    }
+
+    /// [`Self::served_before`], followed by the releases that served before that one.
+    #[doc(hidden)]
+    pub fn rollback_targets(&self, key: &AppKey) -> Vec<ReleaseNumber> {
+        let Some(app) = self.apps.get(key) else { return Vec::new() };
         let serving = app.serving;
         if serving.is_some() && app.target != serving {
-            return serving;
+            return Vec::from_iter(serving);
         }
 
         let was_done = |deployment: &&Arc<Deployment>| {
@@ -211,10 +252,11 @@ impl ClusterState {
         // A rollback keeps the current values of approvals, so a release that differs only in them is no target.
         let content = |number| self.release(key, number).map(|release| release.hash_without_values());
         let current = serving.and_then(content);
-        done.into_iter().rev().find(|number| content(*number).is_some_and(|hash| Some(hash) != current))
+        let differs = |number: &ReleaseNumber| content(*number).is_some_and(|hash| Some(hash) != current);
+        done.into_iter().rev().filter(differs).collect()
     }
 
-    fn has_served(&self, key: &AppKey, number: ReleaseNumber) -> bool {
+    pub(super) fn has_served(&self, key: &AppKey, number: ReleaseNumber) -> bool {
         self.deployments_of(key).any(|of| of.release == number && of.status == DeploymentStatus::Done)
     }
 

@@ -9,6 +9,7 @@ mod backups;
 pub(super) mod changes;
 pub(super) mod configs;
 pub(super) mod deploy;
+mod edited_rollback;
 pub(super) mod holders;
 mod own_secrets;
 mod restore;

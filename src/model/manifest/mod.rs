@@ -286,6 +286,7 @@ fn read(top: &Section<'_>, file: &str) -> Option<Manifest> {
         network,
         takes_routes_from: Vec::new(),
         basis: None,
+        metadata: Default::default(),
     };
     job::read(top, &mut spec, &mut notes);
     spec.stored_files = files::read_stored(top, &spec);

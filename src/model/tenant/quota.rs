@@ -198,7 +198,9 @@ impl ClusterState {
         let reply = act(self, fx)?;
         let is_release = matches!(command.action, Action::Deploy { .. } | Action::Rollback { .. });
         let mut request = self.growth_since(&before, key, is_release);
-        if matches!(command.action, Action::Rollback { .. }) {
+        let is_edited_rollback = matches!(&command.action, Action::Deploy { spec, .. }
+            if spec.basis.as_ref().is_some_and(|basis| basis.rollback_to.is_some()));
+        if is_edited_rollback || matches!(command.action, Action::Rollback { .. }) {
             request = for_rollback(request);
         }
 

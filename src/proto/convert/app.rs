@@ -157,6 +157,7 @@ impl From<&AppSpec> for v1::AppSpec {
             network: (spec.network != Default::default()).then(|| (&spec.network).into()),
             takes_routes_from: spec.takes_routes_from.iter().map(ToString::to_string).collect(),
             basis: spec.basis.as_ref().map(Into::into),
+            metadata: (*spec.metadata != Default::default()).then(|| (&*spec.metadata).into()),
         }
     }
 }
@@ -201,6 +202,7 @@ impl TryFrom<v1::AppSpec> for AppSpec {
             network,
             takes_routes_from,
             basis: spec.basis.map(TryInto::try_into).transpose().within("basis")?,
+            metadata: std::sync::Arc::new(spec.metadata.map(Into::into).unwrap_or_default()),
         })
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Error, name};
 use crate::v1;
-use nodectl_model::app::edit::{Basis, EditedKeys};
+use nodectl_model::app::edit::{Basis, Edit, EditedKeys, Metadata, Source};
 use nodectl_model::ids::{ProcessName, ReleaseNumber};
 use std::collections::BTreeMap;
 
@@ -13,6 +13,8 @@ impl From<&Basis> for v1::SpecBasis {
             edited: basis.edited.iter().cloned().collect(),
             unscaled: basis.unscaled.iter().map(ToString::to_string).collect(),
             keeps_stopped: basis.keeps_stopped,
+            is_manifest: basis.is_manifest,
+            rollback_to: basis.rollback_to.map(|number| number.0),
         }
     }
 }
@@ -26,7 +28,54 @@ impl TryFrom<v1::SpecBasis> for Basis {
             unscaled: unscaled.collect::<Result<_, _>>()?,
             edited: basis.edited.into_iter().collect(),
             keeps_stopped: basis.keeps_stopped,
+            is_manifest: basis.is_manifest,
+            rollback_to: basis.rollback_to.map(ReleaseNumber),
         })
+    }
+}
+
+impl From<&Metadata> for v1::ReleaseMetadata {
+    fn from(metadata: &Metadata) -> Self {
+        let edit = |edit: &Edit| v1::SettingEdit {
+            path: edit.path.clone(),
+            original: edit.original.clone().unwrap_or_default(),
+            value: edit.value.clone().unwrap_or_default(),
+        };
+        Self {
+            edits: metadata.edits.iter().map(edit).collect(),
+            source: metadata.source.as_ref().map(Into::into),
+            warnings: metadata.warnings.clone(),
+        }
+    }
+}
+
+impl From<v1::ReleaseMetadata> for Metadata {
+    fn from(metadata: v1::ReleaseMetadata) -> Self {
+        let filled = |text: String| Some(text).filter(|text| !text.is_empty());
+        let edit = |edit: v1::SettingEdit| Edit {
+            path: edit.path,
+            original: filled(edit.original),
+            value: filled(edit.value),
+        };
+        Self {
+            edits: metadata.edits.into_iter().map(edit).collect(),
+            source: metadata.source.map(Into::into),
+            warnings: metadata.warnings,
+        }
+    }
+}
+
+impl From<&Source> for v1::AppSource {
+    fn from(source: &Source) -> Self {
+        let Source { image, url, reference, directory, build, warnings } = source.clone();
+        Self { image, url, reference, directory, build, warnings }
+    }
+}
+
+impl From<v1::AppSource> for Source {
+    fn from(source: v1::AppSource) -> Self {
+        let v1::AppSource { image, url, reference, directory, build, warnings } = source;
+        Self { image, url, reference, directory, build, warnings }
     }
 }
 

@@ -26,10 +26,11 @@ pub(super) fn of_request(method: &str, message: &Bytes) -> Option<Subject> {
         }
         "Edits/Set" => {
             let it = v1::EditRequest::decode(message).ok()?;
+            let redeploy = Vec::from_iter(it.redeploy.then(|| "redeploy".to_owned()));
             (
                 it.tenant,
                 it.app,
-                [keys("set", &it.set), keys("unset", &it.unset), options(it.options)].concat(),
+                [keys("set", &it.set), keys("unset", &it.unset), redeploy, options(it.options)].concat(),
             )
         }
         "Edits/AddDomain" | "Edits/RemoveDomain" => {

@@ -6,6 +6,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
 use nodectl_model::app::config::ConfigKey;
 use nodectl_model::app::describe::differences;
+use nodectl_model::app::edit::Edit;
 use nodectl_model::ids::AppKey;
 use nodectl_model::manifest::built::{PROCESSES_LABEL, REVISION_LABEL};
 use nodectl_model::manifest::edit::Draft;
@@ -18,27 +19,25 @@ impl Api {
         let release = base_release(&state, key)?;
         let image = self.host.image(&release.image).await?;
         let is_static_site = image.facts().is_static_site;
-        let draft =
-            Draft::new(&key.app, &self.image_reference(&state, &release), &release.spec, is_static_site);
+        let reference = self.image_reference(&state, &release);
+        let mut draft = Draft::new(&key.app, &reference, &release.spec, is_static_site);
+        let notes = self.export_warning(state.clone(), &release, &draft).await.into_iter().collect();
 
         let mut comments = vec![format!("App {key}, exported from v{}.", release.number)];
-        let was_built =
-            state.tasks().iter().any(|task| task.kind == Kind::Build && task.image == release.image.as_str());
-        if is_static_site {
-            comments
-                .push("To deploy the site's files, replace `image` with: build.static = \"FOLDER\"".into());
-        } else if was_built
-            || [PROCESSES_LABEL, REVISION_LABEL].iter().any(|it| image.labels.contains_key(*it))
-        {
-            comments.push("To build from source again, remove `image`.".into());
-        }
-        if release.spec.stored_files.is_some() {
+        let has_labels = [PROCESSES_LABEL, REVISION_LABEL].iter().any(|it| image.labels.contains_key(*it));
+        if let Some(build) = build_of(&state, &release, is_static_site || has_labels) {
+            draft.build_from_source(build);
+            let instead = if build.is_empty() { "add" } else { "replace [build] with" };
+            comments.push("It is built from the directory of this file.".into());
+            comments.push(format!(
+                "To deploy the same image without the source, {instead}: image = {reference:?}"
+            ));
+        } else if release.spec.stored_files.is_some() {
             comments.push("To upload the files from their sources again, remove `stored_files`.".into());
         }
         comments.extend(kept_outside(&state, key));
 
         let comments: String = comments.iter().map(|comment| format!("# {comment}\n")).collect();
-        let notes = self.export_warning(state, &release, &draft).await.into_iter().collect();
         Ok(v1::ExportReply { release: release.number.0, manifest: format!("{comments}{draft}"), notes })
     }
 
@@ -61,6 +60,23 @@ impl Api {
             format!("warning: the app's next deploy, also of this manifest, changes {}", keys.join(", "))
         })
     }
+}
+
+/// The `[build]` of a release that was built from source, which may be empty. A manifest that named its image would
+/// ignore every later change to that source.
+fn build_of<'a>(state: &ClusterState, release: &'a Release, looks_built: bool) -> Option<&'a str> {
+    if state.edits_of(release).iter().any(Edit::is_image) {
+        return None;
+    }
+    if let Some(source) = &release.spec.metadata.source {
+        return source.image.is_empty().then_some(source.build.as_str());
+    }
+
+    // Before version 0.4, a release does not record its source.
+    let has_task =
+        || state.tasks().iter().any(|task| task.kind == Kind::Build && task.image == release.image.as_str());
+    let has_build_tag = release.image_name.ends_with(":nodectl-build");
+    (has_build_tag || has_task() || (looks_built && !release.image_name.contains('/'))).then_some("")
 }
 
 /// The settings that outlast every deploy, and that the manifest therefore lacks.

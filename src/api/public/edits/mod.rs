@@ -5,15 +5,15 @@
 //! ```
 //!
 //! `rollout.rs` has these steps. The command names the release that it started from, so an edit that loses a
-//! race is made again on top of the winner.
+//! race is made again on top of the winner. `keep.rs` carries the edits through later deploys and rollbacks.
 
 mod dns;
 pub(crate) mod domains;
 mod export;
 mod image;
+pub(crate) mod keep;
 mod rollout;
 mod secret;
-pub(crate) mod undo;
 pub(crate) mod variables;
 
 use super::workloads::{deploy, target};
@@ -38,11 +38,16 @@ impl v1::edits_server::Edits for Api {
     }
 
     async fn set(&self, request: Request<v1::EditRequest>) -> Result<Response<v1::EditReply>, Status> {
-        let v1::EditRequest { tenant, app, set, unset, options } = request.into_inner();
+        let v1::EditRequest { tenant, app, set, unset, options, redeploy } = request.into_inner();
         let key = app_key(&tenant, &app)?;
-        check_count(set.len() + unset.len(), "a key, such as web.memory=512MB")?;
-
-        let change = Change::Keys { set, unset };
+        let change = match set.len() + unset.len() {
+            0 if redeploy => Change::Redeploy,
+            _ if redeploy => return Err(Fault::Invalid("a redeploy changes no keys".into()).into()),
+            count => {
+                check_count(count, "a key, such as web.memory=512MB")?;
+                Change::Keys { set, unset }
+            }
+        };
         Ok(Response::new(self.edit_app(&key, &change, options.unwrap_or_default()).await?.reply))
     }
 

@@ -1,7 +1,7 @@
 //! Applies a change to an app's exported manifest, and deploys the result.
 
-use super::base_release;
 use super::domains::{self, NewDomains};
+use super::{base_release, keep};
 use crate::public::workloads::deploy::{Prepared, content_hash};
 use crate::public::workloads::plan::{foresee, image_difference, to_plan_differences};
 use crate::public::workloads::{capacity, show};
@@ -9,13 +9,12 @@ use crate::{Api, Fault, StoreError};
 use futures_util::future::BoxFuture;
 use nodectl_model::ClusterState;
 use nodectl_model::app::describe::differences;
-use nodectl_model::app::edit::Basis;
+use nodectl_model::app::edit::{Basis, Edit, Metadata};
 use nodectl_model::app::{App, AppSpec, Release};
 use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::command::{Action, Rejection, Reply};
 use nodectl_model::ids::AppKey;
 use nodectl_model::manifest::edit::Draft;
-use nodectl_proto::UNDO_WARNING;
 use nodectl_proto::v1::{self, rolled_app::What};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,10 +25,15 @@ const WAIT_MAX: Duration = Duration::from_secs(600);
 const ATTEMPTS_MAX: u32 = 50;
 
 pub(super) enum Change {
-    Keys { set: Vec<String>, unset: Vec<String> },
+    Keys {
+        set: Vec<String>,
+        unset: Vec<String>,
+    },
     AddDomains(NewDomains),
     RemoveDomains(Vec<String>),
     UnsetVariables(Vec<String>),
+    /// Changes nothing but the image, if its name has moved on.
+    Redeploy,
 }
 
 pub(super) struct Edited {
@@ -143,10 +147,16 @@ impl Api {
         let draft = self.draft(&state, &base, change, is_static_site)?;
 
         let manifest = draft.parse()?;
-        let image = match manifest.image.as_deref().filter(|_| draft.has_new_image()) {
+        let is_redeploy = matches!(change, Change::Redeploy);
+        let source = base.spec.metadata.source.clone();
+        let named = source.as_ref().map(|it| it.image.as_str()).filter(|name| {
+            is_redeploy && !name.is_empty() && !state.edits_of(&base).iter().any(Edit::is_image)
+        });
+        let image = match named.or(manifest.image.as_deref().filter(|_| draft.has_new_image())) {
             Some(reference) => self.image_to_deploy(&key.tenant, reference).await?,
             None => self.image_of_release(&base).await?,
         };
+        let image_name = image.0.clone();
         let prepared = self.prepare_edited(state, key.tenant.clone(), manifest, image, force).await;
         let mut prepared = prepared.map_err(|fault| match fault {
             Fault::Manifest(errors) => Fault::from(nodectl_model::manifest::edit::Error::from(errors)),
@@ -157,18 +167,18 @@ impl Api {
         let state = &prepared.state;
         let configured =
             state.configure(key, &base.spec).map_or_else(|_| base.spec.clone(), |it| Arc::new(it.spec));
-        let unedited = Release { spec: configured, ..Release::clone(&base) };
         let app = state.app(key).ok_or_else(|| Fault::Internal("the app vanished from a view".into()))?;
         let unscaled: Vec<_> =
             draft.recounted().iter().filter(|it| app.scale.contains_key(*it)).cloned().collect();
-        let changed = !unscaled.is_empty() || prepared.hash != content_hash(&base.image, &unedited.spec);
+        let changed =
+            is_redeploy || !unscaled.is_empty() || prepared.hash != content_hash(&base.image, &configured);
         if changed && app.stopped {
             check_stopped(app, &base, &prepared)?;
         }
 
         let mut listed = differences(Some(&base.spec), &prepared.spec);
         listed.splice(0..0, image_difference(Some(&base.image), &prepared.image));
-        let is_relevant = |note: &&String| note.starts_with("warning: ") && !note.starts_with(UNDO_WARNING);
+        let is_relevant = |note: &&String| note.starts_with("warning: ");
         let mut notes: Vec<String> = prepared.notes.iter().filter(is_relevant).cloned().collect();
         notes.extend(
             unscaled.iter().map(|process| format!("{process}: this replaces the count from `nodectl scale`")),
@@ -190,11 +200,16 @@ impl Api {
             false => v1::EditReply::default(),
         };
 
-        let edited = state.edits_after(&unedited, &prepared.image, &prepared.spec);
+        let edits = match is_redeploy {
+            true => state.edits_of(&base),
+            false => state.edits_after(&base, (&image_name, &prepared.image), &prepared.spec),
+        };
         let is_stopped = app.stopped;
         if let Action::Deploy { spec, .. } = &mut prepared.action {
-            Arc::make_mut(spec).basis =
-                Some(Basis { release: base.number, edited, unscaled, keeps_stopped: true });
+            let spec = Arc::make_mut(spec);
+            spec.basis =
+                Some(Basis { release: base.number, unscaled, keeps_stopped: true, ..Basis::default() });
+            keep::record(state, spec, Metadata { edits, source, warnings: keep::warnings(&reply.notes) });
         }
         Ok(Plan { prepared, reply, base, is_stopped })
     }
@@ -211,7 +226,7 @@ impl Api {
         match change {
             Change::AddDomains(new) => new.add_to(&self.ingress_report(state), &base.app, &mut spec)?,
             Change::RemoveDomains(hosts) => domains::remove_from(state, &base.app, &mut spec, hosts)?,
-            Change::Keys { .. } | Change::UnsetVariables(_) => {}
+            Change::Keys { .. } | Change::UnsetVariables(_) | Change::Redeploy => {}
         }
 
         let mut draft = Draft::new(&base.app.app, &base.image_name, &spec, is_static_site);
@@ -225,7 +240,7 @@ impl Api {
                     draft.unset_variable(name);
                 }
             }
-            Change::AddDomains(_) | Change::RemoveDomains(_) => {}
+            Change::AddDomains(_) | Change::RemoveDomains(_) | Change::Redeploy => {}
         }
         Ok(draft)
     }

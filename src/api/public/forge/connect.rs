@@ -1,6 +1,6 @@
 //! Connects an app to a repository: checks the request, tries it against the forge, and registers the webhook.
 
-use super::{authorized_app, previews, view};
+use super::{authorized_app, options, previews, view};
 use crate::auth::{self, Credential};
 use crate::forge::access::{Access, Credentials};
 use crate::forge::client::{Client, Endpoint, Kind};
@@ -41,8 +41,9 @@ impl Api {
         check_connectable(&state, &app)?;
 
         let previous = self.forge_access(&state, &app).ok();
+        let (request, notes) = options::with_kept_options(request, previous.as_ref())?;
         let (mut access, remote) = read_request(&app, &request, previous.as_ref())?;
-        let mut reply = v1::ConnectRepositoryReply::default();
+        let mut reply = v1::ConnectRepositoryReply { notes, ..Default::default() };
         try_repository(&state, &mut access, &request, &mut reply).await?;
         find_api(&state, &mut access, &remote, &request, &mut reply.notes).await?;
         access.connection.previews = preview_options(&state, &access, &request, &mut reply.notes)?;
@@ -119,6 +120,9 @@ fn read_request(
         poll_interval_ms: Some(request.poll_interval_ms).filter(|interval| *interval != 0),
         is_limited_to_app: !auth::has_role(&app.tenant, None, Role::Deployer),
         sponsor: sponsor(app),
+        refuses_previews: request.previews == Some(false),
+        refuses_webhook: request.no_webhook,
+        follows_dashboard: request.webhook_origin.is_empty(),
         ..Connection::default()
     };
     WatchedPaths::new(&connection.directory, &connection.watch)?;

@@ -1,6 +1,7 @@
 //! The Repositories and Previews services. `crate::forge` has the leader's side.
 
 mod connect;
+mod options;
 mod previews;
 
 use crate::forge::records::{
@@ -99,6 +100,7 @@ fn view(state: &ClusterState, app: &AppKey, connection: &Connection) -> v1::Repo
         status: attempt.status.name().to_owned(),
         commit: attempt.commit,
         message: attempt.message,
+        warnings: attempt.warnings,
         problem: progress(PROBLEM).map(|it| it.value.clone()).unwrap_or_default(),
         updated_at_ms: record.map_or(0, |it| it.updated_at.unix_ms),
     }

@@ -75,7 +75,8 @@ impl PushGate {
         }
         let subdirectory = git::subdirectory_of(&request.directory)?;
 
-        let mut arguments: Vec<String> = request.port.iter().map(|port| format!("--port={port}")).collect();
+        let mut arguments = git::source_arguments(&remote.url, &request.reference, &subdirectory);
+        arguments.extend(request.port.iter().map(|port| format!("--port={port}")));
         arguments.extend(request.env.iter().map(|(name, value)| format!("--env={name}={value}")));
 
         let exempt = auth::is_administrator().then(|| (remote.host.clone(), remote.port));

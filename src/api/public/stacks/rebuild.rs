@@ -290,7 +290,7 @@ fn deploy_action(state: &ClusterState, base: &Release, image: &Digest, spec: &Ap
         image: image.clone(),
         image_name: base.image_name.clone(),
         hash: content_hash(image, spec),
-        spec: Arc::new(AppSpec { basis, ..spec.clone() }),
+        spec: Arc::new(AppSpec { basis, metadata: base.spec.metadata.inherited(), ..spec.clone() }),
         force: false,
         reset_scale: false,
         reads: Default::default(),

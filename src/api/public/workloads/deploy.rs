@@ -2,16 +2,18 @@
 
 use super::{capacity, show, target};
 use crate::forge::confine::Confinement;
-use crate::public::edits::undo;
+use crate::public::edits::keep::{self, SpecFrom};
 use crate::{Api, Fault, StoreError, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::Missing;
 use nodectl_model::app::AppSpec;
+use nodectl_model::app::edit::{self, Metadata};
 use nodectl_model::app::variants::{Platforms, without_cpu_variant};
 use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::{Action, ImageRecord, Rejection, Reply};
 use nodectl_model::ids::{AppKey, AppName, Digest, TenantName};
+use nodectl_model::manifest::edit::{build_table, merge};
 use nodectl_model::manifest::{self, ImageFacts, Manifest, Overrides, Resolved};
 use nodectl_proto::v1;
 use nodectl_proto::v1::deploy_request::Source;
@@ -35,6 +37,7 @@ pub fn content_hash(image: &Digest, spec: &AppSpec) -> String {
 
     // A single platform follows from the digest. Leaving it out keeps the hashes of older releases valid.
     let mut spec = v1::AppSpec::from(spec);
+    spec.metadata = None;
     if spec.images.len() == 1 {
         spec.images.clear();
     }
@@ -127,12 +130,23 @@ impl Api {
             .take()
             .ok_or_else(|| Fault::Invalid("nothing to deploy: give a manifest or an image".into()))?;
         let environment = Some(request.environment.as_str()).filter(|name| !name.is_empty());
-        let deploy_source = DeploySource::read(source, request.image_override.clone(), environment)?;
-        crate::auth::check_app(&AppKey { tenant: tenant.clone(), app: deploy_source.app.clone() })?;
-        let image = self.image_to_deploy(&tenant, &deploy_source.image).await?;
+        let mut deploy_source = DeploySource::read(source, request.image_override.clone(), environment)?;
+        let key = AppKey { tenant: tenant.clone(), app: deploy_source.app.clone() };
+        crate::auth::check_app(&key)?;
+        let mut image = self.image_to_deploy(&tenant, &deploy_source.image).await?;
 
         // Finding the image made a linearizable read, so the local view is current.
         let state = simulated.cloned().unwrap_or_else(|| self.store.view().state);
+        if matches!(deploy_source.by, By::Image { .. }) {
+            let has_release = state.app(&key).and_then(|app| target::base_of(&state, app)).is_some();
+            deploy_source.from = if has_release { SpecFrom::Release } else { deploy_source.from };
+        } else if request.image_override.is_none()
+            && !request.discard_edits
+            && let Some(edited) = keep::release_replacing(&state, &key, &image.1.digest)
+        {
+            image = self.image_of_release(&edited).await?;
+            deploy_source.from = SpecFrom::Manifest { keeps_image: true };
+        }
         let image = (image.0, with_own_provenance(&state, &tenant, &deploy_source.app, image.1));
         Box::pin(self.prepare_source(state, tenant, deploy_source, image, request)).await
     }
@@ -147,7 +161,8 @@ impl Api {
         force: bool,
     ) -> Result<Prepared, Fault> {
         let (app, by) = (manifest.app.clone(), By::Manifest(Box::new(manifest)));
-        let source = DeploySource { app, image: image.0.clone(), by, notes: Vec::new() };
+        let source =
+            DeploySource { app, image: image.0.clone(), by, from: SpecFrom::Edit, notes: Vec::new() };
         let key = AppKey { tenant: tenant.clone(), app: source.app.clone() };
         let current = state.app(&key).and_then(|app| target::base_of(&state, app));
         let environment =
@@ -182,8 +197,13 @@ impl Api {
             .resolve(&facts, current.map(|release| &*release.spec).or(template.as_ref()))?
             .with_labels(&image.labels)
             .map_err(Fault::Invalid)?;
+        let (from, source) = (deploy_source.from, deploy_source.to_record(&request));
+        let described = merge::Image { facts: &facts, labels: &image.labels };
+        let mut kept =
+            keep::in_deploy(&state, &app, &mut resolved.spec, described, from, request.discard_edits)?;
         let overrides = Overrides { env: request.env, volumes: request.volumes };
         overrides.apply(&mut resolved.spec).map_err(Fault::Invalid)?;
+        kept.settle(&app, &resolved.spec, from);
         resolved.spec.images =
             if state.feature_level >= LEVEL_3 { record.by_platform() } else { Default::default() };
         if state.feature_level < LEVEL_3 {
@@ -236,53 +256,57 @@ impl Api {
         let urls = ingress.urls(&app, &configured.spec);
         let spec = Arc::new(configured.spec);
         let takes_routes_from = route_givers(&state, &app, &request.takes_routes_from)?;
-        let (basis, undone) = match deploy_source.by {
-            By::Image { .. } => {
-                (current.and_then(|release| undo::basis_with_new_image(&state, release)), Vec::new())
-            }
-            By::Manifest(_) => {
-                let own_image = request.image_override.is_none().then_some(&record.digest);
-                (None, undo::warnings(&state, &app, &spec, own_image))
-            }
-        };
+
+        let mut notes = deploy_source.notes;
+        notes.extend(resolved.notes);
+        notes.extend(configured.overrides.iter().map(ToString::to_string));
+        notes.extend(configured.warnings);
+        notes.extend(ingress.problems(&app, &spec));
+        notes.extend(ingress.limit_warnings_for(&app, &spec).iter().map(|text| format!("warning: {text}")));
+        notes.extend(spec_notes(&state, &app, &spec, &facts, request.reset_scale));
+        notes.extend(kept.notes);
+
+        let basis = keep::basis(&state, &app, from);
+        let mut proposed =
+            AppSpec { takes_routes_from, basis, ..without_pending(&spec, &app, &request.deployed_first) };
+        let metadata = Metadata { edits: kept.edits, source: Some(source), warnings: keep::warnings(&notes) };
+        keep::record(&state, &mut proposed, metadata);
         let action = Action::Deploy {
             app: app.clone(),
             image: record.digest.clone(),
             image_name,
-            spec: Arc::new(AppSpec {
-                takes_routes_from,
-                basis,
-                ..without_pending(&spec, &app, &request.deployed_first)
-            }),
+            spec: Arc::new(proposed),
             hash: hash.clone(),
             force: request.force,
             reset_scale: request.reset_scale,
             reads: configured.reads,
         };
-        let mut notes = deploy_source.notes;
-        notes.extend(resolved.notes);
-        notes.extend(configured.overrides.iter().map(ToString::to_string));
-        notes.extend(configured.warnings);
-        notes.extend(state.note_outdated_dependents(&app, &spec));
-        notes.extend(own_env(&spec));
-        notes.extend(joins_project(&state, &app, &spec));
-        notes.extend(excluded_nodes(&state, &spec));
-        notes.extend(ingress.problems(&app, &spec));
-        notes.extend(ingress.limit_warnings_for(&app, &spec).iter().map(|text| format!("warning: {text}")));
-        notes.extend(kept_scale(&state, &app, request.reset_scale));
-        notes.extend(
-            spec.processes
-                .iter()
-                .filter_map(|(name, process)| show::separate_data(name, process, process.count)),
-        );
-        notes.extend(
-            manifest::volume_warnings(&spec, &facts.volumes).iter().map(|text| format!("warning: {text}")),
-        );
-        notes.extend(super::volume_warnings::unmounted(&state, &app, &spec));
-        notes.extend(super::volume_warnings::opened_by_tasks(&state, &app));
-        notes.extend(undone);
         Ok(Prepared { app, action, spec, hash, image: record.digest.clone(), notes, urls, state })
     }
+}
+
+/// The consequences of a complete spec that would otherwise surprise the user.
+fn spec_notes(
+    state: &ClusterState,
+    app: &AppKey,
+    spec: &AppSpec,
+    facts: &ImageFacts,
+    resets_scale: bool,
+) -> Vec<String> {
+    let mut notes = Vec::from_iter(state.note_outdated_dependents(app, spec));
+    notes.extend(own_env(spec));
+    notes.extend(joins_project(state, app, spec));
+    notes.extend(excluded_nodes(state, spec));
+    notes.extend(kept_scale(state, app, resets_scale));
+    notes.extend(
+        spec.processes.iter().filter_map(|(name, process)| show::separate_data(name, process, process.count)),
+    );
+    notes.extend(
+        manifest::volume_warnings(spec, &facts.volumes).iter().map(|text| format!("warning: {text}")),
+    );
+    notes.extend(super::volume_warnings::unmounted(state, app, spec));
+    notes.extend(super::volume_warnings::opened_by_tasks(state, app));
+    notes
 }
 
 /// A deploy that is about to be proposed.
@@ -361,6 +385,7 @@ struct DeploySource {
     app: AppName,
     image: String,
     by: By,
+    from: SpecFrom,
     notes: Vec<String>,
 }
 
@@ -375,6 +400,7 @@ impl DeploySource {
         image_override: Option<String>,
         environment: Option<&str>,
     ) -> Result<Self, Fault> {
+        let from = SpecFrom::Manifest { keeps_image: false };
         match source {
             Source::Manifest(v1::ManifestSource { file_name, text }) => {
                 let file = if file_name.is_empty() { "nodectl.toml" } else { &file_name };
@@ -405,7 +431,7 @@ impl DeploySource {
                 };
 
                 let app = manifest.app.clone();
-                Ok(DeploySource { app, image, by: By::Manifest(Box::new(manifest)), notes })
+                Ok(DeploySource { app, image, by: By::Manifest(Box::new(manifest)), from, notes })
             }
             Source::Image(_) if environment.is_some() => {
                 Err(Fault::Invalid("an environment needs a manifest".into()))
@@ -433,9 +459,28 @@ impl DeploySource {
                 } else {
                     target::app_name(&app)?
                 };
-                Ok(DeploySource { app, image, by: By::Image { port }, notes })
+                Ok(DeploySource { app, image, by: By::Image { port }, from, notes })
             }
         }
+    }
+
+    /// The source that the release remembers.
+    fn to_record(&self, request: &v1::DeployRequest) -> edit::Source {
+        let build = match &self.by {
+            By::Manifest(manifest) => build_table(manifest),
+            By::Image { .. } => String::new(),
+        };
+        let mut source = keep::read_source(&request.checkout.clone().unwrap_or_default(), build);
+
+        // Clients before version 0.4 do not say that they built the image, but name it by its digest.
+        let is_built = match &self.by {
+            By::Manifest(manifest) => manifest.image.is_none() && self.image.starts_with("sha256:"),
+            By::Image { .. } => false,
+        };
+        if !request.is_built && !is_built {
+            source.image.clone_from(&self.image);
+        }
+        source
     }
 
     /// Refuses unresolved dependencies and unknown egress groups, with their lines if there is a manifest.

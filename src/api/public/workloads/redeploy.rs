@@ -5,7 +5,7 @@ use super::deploy::{MERGE_TRIES, content_hash};
 use super::{capacity, show, target};
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
-use nodectl_model::app::{AppSpec, Release};
+use nodectl_model::app::{AppSpec, DeploymentStatus, Release};
 use nodectl_model::command::{Action, Reply};
 use nodectl_model::ids::AppKey;
 use nodectl_proto::v1;
@@ -68,7 +68,9 @@ fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
         .filter(|app| !app.removing)
         .ok_or_else(|| skipped("was removed or is being removed"))?;
 
-    let current = target::base_of(state, app).cloned();
+    // The change may be the variable that a failed first deploy lacked.
+    let has_failed = state.deployments_of(key).last().is_some_and(|it| it.status == DeploymentStatus::Failed);
+    let current = if has_failed { state.base_release(app) } else { target::base_of(state, app) }.cloned();
     let current = current.ok_or_else(|| skipped("has no release: the change applies to its next deploy"))?;
     state
         .check_dependencies(key, &current.spec)
@@ -95,7 +97,11 @@ fn next(state: &ClusterState, key: &AppKey, force: bool) -> Result<Next, What> {
         app: key.clone(),
         image: current.image.clone(),
         image_name: current.image_name.clone(),
-        spec: Arc::new(AppSpec { basis: state.basis_of(&current), ..configured.spec }),
+        spec: Arc::new(AppSpec {
+            basis: state.basis_of(&current),
+            metadata: current.spec.metadata.inherited(),
+            ..configured.spec
+        }),
         hash,
         force,
         reset_scale: false,

@@ -2,9 +2,12 @@
 
 use super::plan::{image_difference, to_plan_differences};
 use super::{privileges, redact, release_changes, show, target};
+use crate::public::edits::keep;
 use crate::{Api, Fault, tenant};
 use nodectl_model::ClusterState;
-use nodectl_model::app::{App, DeploymentStatus, Release};
+use nodectl_model::app::edit::Basis;
+use nodectl_model::app::{App, AppSpec, DeploymentStatus, Release};
+use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::command::{Action, Command, Reply};
 use nodectl_model::ids::ReleaseNumber;
 use nodectl_proto::v1;
@@ -25,22 +28,26 @@ impl Api {
         let tenant = tenant(&request.tenant)?;
         let state = self.view(false).await?.state;
         let app = target::app(&state, &tenant, &target::app_name(&request.app)?)?;
-        let (number, mut notes) = match request.release {
-            Some(number) => (ReleaseNumber(number), Vec::new()),
-            None => {
-                let number = state.served_before(&app.key).ok_or_else(|| nothing_before(&state, app))?;
-                let what =
-                    if app.serving == Some(number) { "the current release" } else { "the previous release" };
-                (number, vec![format!("v{number} ({what})")])
-            }
-        };
+        let (old, release) = Box::pin(self.rollback_target(&state, app, &request)).await?;
+        let (number, is_edited, release) = (old.number, !Arc::ptr_eq(&old, &release), &release);
+        let mut notes = Vec::new();
+        if request.release.is_none() {
+            let what =
+                if app.serving == Some(number) { "the current release" } else { "the previous release" };
+            notes.push(format!("v{number} ({what})"));
+        }
 
-        let release = release(&state, app, number)?;
         privileges::check_confinement(&state, &app.key, &release.spec)?;
 
         // Check the target too: while a failed release is held, rolling back to the serving one is valid.
-        let is_settled = app.serving == Some(number) && app.target == Some(number);
-        if is_settled && app.deployment.is_none() && !app.stopped {
+        if is_current(&state, app, release) && app.serving != Some(number) {
+            return Err(Fault::Conflict(format!(
+                "v{number} differs from the current release only in edits, which a rollback keeps (`nodectl status \
+                 {}` lists them): undo one with `nodectl app set` or `app unset`, or drop all with --discard-edits",
+                app.key
+            )));
+        }
+        if is_current(&state, app, release) {
             return Err(Fault::Conflict(format!(
                 "v{number} is already the current release: choose another (`nodectl \
                  releases {0}`), or run `nodectl restart {0}` to replace its instances",
@@ -64,17 +71,25 @@ impl Api {
         notes.extend(super::volume_warnings::unmounted(&state, &app.key, &release.spec));
         notes.extend(crate::public::databases::check_rollback(&state, app, release)?);
 
-        let action = Action::Rollback { app: app.key.clone(), release: number, force: request.force };
+        let present = state.base_release(app).map(|base| state.edits_of(base)).unwrap_or_default();
+        let present = present.iter().filter(|edit| !edit.is_image() && state.feature_level >= LEVEL_4);
+        notes.extend(present.map(if request.discard_edits { keep::discarded } else { keep::kept }));
+
+        let action = match is_edited {
+            true => edited_rollback(&state, release, request.force),
+            false => Action::Rollback { app: app.key.clone(), release: number, force: request.force },
+        };
         let mut after = state.clone();
         after.apply(state.index + 1, &Command::new(state.now, "simulation", action.clone()));
         let deployed = after.app(&app.key).and_then(|app| target::base_of(&after, app));
         let updated =
             deployed.filter(|it| it.number != number && after.next_deployment > state.next_deployment);
-        notes.extend(
-            updated.map(|it| {
-                format!("v{} is v{number} with the current values from its dependencies", it.number)
-            }),
-        );
+        let difference = match (is_edited, request.discard_edits) {
+            (true, true) => "without edits",
+            (true, false) => "with the app's present edits",
+            (false, _) => "with the current values from its dependencies",
+        };
+        notes.extend(updated.map(|it| format!("v{} is v{number} {difference}", it.number)));
         notes.extend(release_changes::rollback_notes(&state, &after, updated.unwrap_or(release)));
 
         match self.store.propose(&self.by(), action).await? {
@@ -91,6 +106,31 @@ impl Api {
                 Err(Fault::Internal("the store returned no release for the rollback".into()))
             }
         }
+    }
+
+    /// The release that a rollback names, and the form in which it would run: with the app's present edits.
+    pub(super) async fn rollback_target(
+        &self,
+        state: &ClusterState,
+        app: &App,
+        request: &v1::RollbackRequest,
+    ) -> Result<(Arc<Release>, Arc<Release>), Fault> {
+        let numbers = match request.release {
+            Some(number) => vec![ReleaseNumber(number)],
+            None => state.rollback_targets(&app.key),
+        };
+
+        // A release that differs only in edits is not the previous one, since a rollback would keep them.
+        let mut first = None;
+        for number in numbers {
+            let old = release(state, app, number)?;
+            let edited = self.with_present_edits(state, old, request.discard_edits).await?;
+            if !is_current(state, app, &edited) {
+                return Ok((old.clone(), edited));
+            }
+            first.get_or_insert((old.clone(), edited));
+        }
+        first.ok_or_else(|| nothing_before(state, app))
     }
 
     pub(crate) async fn compare_releases(
@@ -119,6 +159,33 @@ impl Api {
                 request.values && redact::sees_values(&tenant, Some(&app.key.app)),
             ),
         })
+    }
+}
+
+/// Whether the app runs the content of `release`, and nothing else.
+fn is_current(state: &ClusterState, app: &App, release: &Release) -> bool {
+    let serving = app.serving.and_then(|number| state.release(&app.key, number));
+    let is_settled = app.target == app.serving && app.deployment.is_none() && !app.stopped;
+    is_settled && serving.is_some_and(|serving| serving.hash == release.hash)
+}
+
+/// `release` has the number of the one that it is derived from.
+fn edited_rollback(state: &ClusterState, release: &Release, force: bool) -> Action {
+    let base = state.app(&release.app).and_then(|app| state.base_release(app));
+    let basis = base.map(|base| Basis {
+        release: base.number,
+        rollback_to: Some(release.number),
+        ..Basis::default()
+    });
+    Action::Deploy {
+        app: release.app.clone(),
+        image: release.image.clone(),
+        image_name: release.image_name.clone(),
+        spec: Arc::new(AppSpec { basis, ..AppSpec::clone(&release.spec) }),
+        hash: release.hash.clone(),
+        force,
+        reset_scale: false,
+        reads: Default::default(),
     }
 }
 
@@ -183,6 +250,7 @@ fn view(state: &ClusterState, app: &App, release: &Release) -> v1::ReleaseView {
         created_by: release.created_by.clone(),
         state: state.to_owned(),
         changes,
+        warnings: release.spec.metadata.all_warnings(),
         redeployed_by: redeployed.map(|deployment| deployment.by.clone()).unwrap_or_default(),
         message: last.map(|deployment| deployment.message.clone()).unwrap_or_default(),
     }

@@ -30,7 +30,11 @@ pub(crate) fn app_status(
         problems.extend(ingress.problems(&app.key, &release.spec));
     }
 
+    let edits = state.base_release(app).map(|base| state.edits_of(base)).unwrap_or_default();
+    let last = state.deployments_of(&app.key).last().and_then(|it| state.release(&app.key, it.release));
     v1::AppStatus {
+        edits: edits.iter().map(ToString::to_string).collect(),
+        source: last.and_then(|release| release.spec.metadata.source.as_ref()).map(Into::into),
         app: Some(v1::App::from(app)),
         release: release.map(|release| v1::Release::from(&**release)),
         deployment: deployment.map(|deployment| v1::Deployment::from(&**deployment)),

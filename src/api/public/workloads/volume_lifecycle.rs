@@ -12,7 +12,7 @@ use nodectl_model::app::volume::VolumeRecord;
 use nodectl_model::cluster::Maintenance;
 use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::command::Action;
-use nodectl_model::ids::{AppKey, ReleaseNumber};
+use nodectl_model::ids::AppKey;
 use nodectl_proto::v1;
 use nodectl_scheduler::volume_move::unmovable_instances;
 use std::sync::Arc;
@@ -157,12 +157,11 @@ impl v1::volume_lifecycle_server::VolumeLifecycle for Api {
         let request = request.into_inner();
         let tenant = tenant(&request.tenant)?;
         let state = self.view(false).await?.state;
-        let app = &target::app(&state, &tenant, &target::app_name(&request.app)?)?.key;
+        let app = target::app(&state, &tenant, &target::app_name(&request.app)?)?;
 
         // The rollback itself explains a release that does not exist.
-        let number = request.release.map(ReleaseNumber).or_else(|| state.served_before(app));
-        let release = number.and_then(|number| state.release(app, number));
-        let warnings = release.map(|release| volume_warnings::unmounted(&state, app, &release.spec));
+        let target = Box::pin(self.rollback_target(&state, app, &request)).await;
+        let warnings = target.map(|(_, release)| volume_warnings::unmounted(&state, &app.key, &release.spec));
         Ok(Response::new(v1::VolumeWarnings { warnings: warnings.unwrap_or_default() }))
     }
 }

@@ -24,8 +24,8 @@ pub enum AppVerb {
     #[command(
         long_about = "Change keys of an app's manifest without having the manifest, and roll out the change. A \
          key is written with dots, and may start with the name of a process or job. A value is TOML, or \
-         text without quotes.\n\nThe deploy of a manifest that lacks the change warns before it undoes it; \
-         `nodectl app export` prints a manifest that has it.",
+         text without quotes.\n\nThe change outlasts deploys and rollbacks, until the manifest changes that \
+         key or one of them has --discard-edits. `nodectl status` lists the edits.",
         after_help = "Examples:\n  nodectl app set web.memory=512MB -a shop\n  \
         nodectl app set web.health=/up deploy.strategy=recreate\n  \
         nodectl app set route.shop.example.com.compress=true\n  nodectl app set 'depends_on=[\"db\"]'"

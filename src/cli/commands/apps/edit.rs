@@ -120,7 +120,14 @@ async fn change(
     client: &Client,
 ) -> anyhow::Result<ExitCode> {
     let (out, app) = args.begin()?;
-    let message = EditRequest { tenant: String::new(), app, set, unset, options: Some(args.options()) };
+    let message = EditRequest {
+        tenant: String::new(),
+        app,
+        set,
+        unset,
+        options: Some(args.options()),
+        redeploy: false,
+    };
     let mut edits = client.edits().await?;
 
     if !is_confirmed && !args.dry_run && confirm::is_interactive(&out) {

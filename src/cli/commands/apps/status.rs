@@ -221,6 +221,15 @@ fn show_app(out: &Out, status: &v1::AppStatus, nodes: &[v1::Node]) -> anyhow::Re
         line("process", format!("{} {}/{} ready{from}", process.process, process.ready, process.wanted))?;
     }
 
+    if let Some(source) = status.source.as_ref().filter(|source| !source.url.is_empty()) {
+        let parts = [&source.url, &source.reference, &source.directory].map(String::as_str);
+        let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
+        line("source", crate::output::plain(&parts.join(" ")))?;
+    }
+    for edit in &status.edits {
+        line("edit", crate::output::plain(edit))?;
+    }
+
     for url in &status.urls {
         line("url", url.clone())?;
     }

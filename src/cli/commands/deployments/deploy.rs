@@ -54,8 +54,26 @@ pub struct SourceArguments {
     /// Reset counts set by `scale` to those in the manifest
     #[arg(long)]
     pub reset_scale: bool,
+    /// Drop the changes made with `app set` and `domain`, which otherwise outlast a deploy
+    #[arg(long)]
+    pub discard_edits: bool,
+    #[command(flatten)]
+    pub fetched: FetchedArguments,
     #[command(flatten)]
     pub build: crate::commands::images::build::BuildOptions,
+}
+
+// A server passes these when it deploys a checkout, so that the app remembers where that came from.
+#[derive(Args, Debug, Default, Clone)]
+pub struct FetchedArguments {
+    #[arg(long, hide = true)]
+    source_url: Option<String>,
+    #[arg(long, hide = true)]
+    source_ref: Option<String>,
+    #[arg(long, hide = true)]
+    source_dir: Option<String>,
+    #[arg(long, hide = true)]
+    source_warning: Vec<String>,
 }
 
 #[derive(Args, Debug, Default)]
@@ -174,6 +192,12 @@ pub(crate) async fn request_of(
     notes: &mut Vec<String>,
 ) -> anyhow::Result<DeployRequest> {
     let args = &mut args.clone();
+    if let Some(url) = &args.build.repo {
+        // A manifest that -f names cannot be found again from the directory alone.
+        args.fetched.source_url = Some(url.clone()).filter(|_| args.file.is_empty());
+        args.fetched.source_ref.clone_from(&args.build.reference);
+        args.fetched.source_dir = args.dir.as_ref().map(|dir| dir.display().to_string());
+    }
     let checkout = Checkout::apply(&mut args.build, &mut args.dir)?;
     if let Some((checkout, file)) = checkout.as_ref().zip(args.file.first_mut()) {
         *file = nodectl_project::source::confine(&checkout.root, &file)?;
@@ -348,6 +372,7 @@ async fn prepare(
 ) -> anyhow::Result<DeployRequest> {
     let mut message = DeployRequest {
         reset_scale: args.reset_scale,
+        discard_edits: args.discard_edits,
         env: crate::commands::apps::exec::environment(&args.env)?,
         volumes: args.volume.clone(),
         ..DeployRequest::default()
@@ -355,6 +380,7 @@ async fn prepare(
     let mut options = args.build.clone();
     options.env = message.env.clone();
 
+    let is_directory = matches!(source, Source::Code { .. } | Source::Site { .. });
     message.source = Some(match source {
         Source::Image { image } => v1::deploy_request::Source::Image(ImageSource {
             image,
@@ -403,6 +429,17 @@ async fn prepare(
             v1::deploy_request::Source::Manifest(ManifestSource { file_name, text })
         }
     });
+
+    let fetched = args.fetched.clone();
+    let of_upload = notes.iter().filter_map(|note| note.strip_prefix("warning: ")).map(str::to_owned);
+    message.checkout = Some(v1::AppSource {
+        url: fetched.source_url.unwrap_or_default(),
+        reference: fetched.source_ref.unwrap_or_default(),
+        directory: fetched.source_dir.unwrap_or_default(),
+        warnings: fetched.source_warning.into_iter().chain(of_upload).collect(),
+        ..v1::AppSource::default()
+    });
+    message.is_built = is_directory || message.image_override.is_some();
 
     Ok(message)
 }

@@ -38,6 +38,9 @@ pub struct RollbackArguments {
     /// Supersede a rollout in progress
     #[arg(long)]
     pub force: bool,
+    /// Drop the changes made with `app set` and `domain`, which otherwise outlast a rollback
+    #[arg(long)]
+    pub discard_edits: bool,
     /// Do not ask if the release does not mount a volume that is in use
     #[arg(short, long)]
     pub yes: bool,
@@ -98,6 +101,8 @@ struct Release {
     redeployed_by: Option<String>,
     state: Option<String>,
     message: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 impl Release {
@@ -115,6 +120,7 @@ impl Release {
             redeployed_by: Some(view.redeployed_by.clone()).filter(|name| !name.is_empty()),
             state: (!view.state.is_empty()).then(|| view.state.clone()),
             message: view.message.clone(),
+            warnings: view.warnings.clone(),
         }
     }
 }
@@ -158,6 +164,14 @@ pub async fn list(args: ReleasesArguments, client: Client) -> anyhow::Result<()>
     }
 
     out.table(&table)?;
+    // Most warnings recur in every release, so each is shown with the newest one that has it.
+    let mut shown = std::collections::BTreeSet::new();
+    for view in &reply.releases {
+        for warning in view.warnings.iter().filter(|warning| shown.insert(warning.as_str())) {
+            out.line(format!("v{}: warning: {}", view.number, crate::output::plain(warning)))?;
+        }
+    }
+
     let mut numbers: Vec<u64> = reply.releases.iter().map(|view| view.number).collect();
     numbers.sort_unstable();
 
@@ -206,6 +220,7 @@ pub async fn rollback(args: RollbackArguments, client: Client) -> anyhow::Result
         app: chosen.target.app.clone(),
         release,
         force: args.force,
+        discard_edits: args.discard_edits,
         ..RollbackRequest::default()
     };
     let confirmed = match !args.yes && confirm::is_interactive(&out) {

@@ -24,13 +24,21 @@ pub enum RepoVerb {
     /// Deploy each push to a branch, and give each pull request a preview
     #[command(
         long_about = "Deploy each push to a branch, and give each pull request a preview. The branch's newest \
-         commit is deployed at once.\n\nRun it again to change the options or to repeat a failed deploy; the \
-         token and the deploy key are kept.",
+         commit is deployed at once.\n\nIf the app is connected already, options and credentials that you leave \
+         out are kept, but previews get only the config sets, secrets, dependencies and database that you name.",
         after_help = "Examples:\n  nodectl repo connect https://github.com/acme/shop -a shop --token-stdin\n  \
         nodectl repo connect git@github.com:acme/shop.git --branch main -a shop\n  \
         nodectl repo connect https://gitlab.com/acme/all -a api --dir services/api --watch lib"
     )]
     Connect(Box<ConnectArguments>),
+    /// Change some options of a connection, and deploy the branch again
+    #[command(
+        long_about = "Change some options of a connection, keep all others, and deploy the branch again. A \
+         repeatable option replaces its earlier values. Without options, it only repeats the deploy.",
+        after_help = "Examples:\n  nodectl repo set --token-stdin -a shop\n  nodectl repo set --branch stable\n  \
+        nodectl repo set --unset watch"
+    )]
+    Set(Box<SetArguments>),
     /// List the connected apps, with their newest commits
     #[command(after_help = "Example:\n  nodectl repo ls")]
     Ls(ListArguments),
@@ -64,6 +72,22 @@ const PREVIEWS: &str = "Previews";
 pub struct ConnectArguments {
     /// The repository's https or SSH URL
     url: String,
+    #[command(flatten)]
+    options: ConnectionArguments,
+}
+
+#[derive(Args, Debug)]
+pub struct SetArguments {
+    /// Return an option, such as dir or preview-secret, to its default (repeatable)
+    #[arg(long, value_name = "OPTION")]
+    unset: Vec<String>,
+    #[command(flatten)]
+    options: ConnectionArguments,
+}
+
+// The flags that `repo connect` and `repo set` share.
+#[derive(Args, Debug)]
+struct ConnectionArguments {
     /// The app to deploy [default: the app in ./nodectl.toml]
     #[arg(short, long, value_parser = parse_app)]
     app: Option<String>,
@@ -175,7 +199,9 @@ fn milliseconds(duration: Option<Duration>) -> u64 {
 
 pub async fn run(verb: RepoVerb, client: Client) -> anyhow::Result<()> {
     match verb {
-        RepoVerb::Connect(args) => connect(*args, &client).await,
+        RepoVerb::Connect(args) if args.url.is_empty() => Err(Failure::usage("the URL is empty").into()),
+        RepoVerb::Connect(args) => connect(args.url, Vec::new(), args.options, &client).await,
+        RepoVerb::Set(args) => connect(String::new(), args.unset, args.options, &client).await,
         RepoVerb::Ls(args) => list(args, &client).await,
         RepoVerb::Disconnect { name, app, output } => {
             let (out, app) = (Out::new(output), choose_app(name.or(app).as_ref())?.target.app);
@@ -193,7 +219,13 @@ pub async fn run(verb: RepoVerb, client: Client) -> anyhow::Result<()> {
     }
 }
 
-async fn connect(args: ConnectArguments, client: &Client) -> anyhow::Result<()> {
+/// An empty `url` changes the present connection.
+async fn connect(
+    url: String,
+    unset: Vec<String>,
+    args: ConnectionArguments,
+    client: &Client,
+) -> anyhow::Result<()> {
     let out = Out::new(args.output);
     let has_preview_options = args.preview != PreviewArguments::default();
     if args.no_previews && has_preview_options {
@@ -206,7 +238,8 @@ async fn connect(args: ConnectArguments, client: &Client) -> anyhow::Result<()> 
         token: read_token(args.token_stdin, args.token_file.as_deref())?,
         deploy_key: read_file(args.deploy_key.as_deref(), CREDENTIAL_BYTES_MAX / 4)?,
         ca_pem: read_file(args.ca_file.as_deref(), CA_BYTES_MAX)?,
-        url: args.url,
+        url,
+        unset,
         branch: args.branch.unwrap_or_default(),
         directory: args.dir.unwrap_or_default(),
         watch: args.watch,
@@ -312,6 +345,8 @@ async fn list(args: ListArguments, client: &Client) -> anyhow::Result<()> {
     for it in &repositories {
         show_message(&out, &it.app, &it.problem)?;
         show_message(&out, &it.app, &it.message)?;
+        let warnings: Vec<String> = it.warnings.iter().map(|warning| format!("warning: {warning}")).collect();
+        show_message(&out, &it.app, &warnings.join("\n"))?;
     }
     Ok(())
 }
@@ -371,6 +406,7 @@ fn to_json(it: &v1::RepositoryView) -> Value {
         "status": it.status,
         "message": optional(&it.message),
         "problem": optional(&it.problem),
+        "warnings": it.warnings,
         "updated_at": time(it.updated_at_ms),
     })
 }

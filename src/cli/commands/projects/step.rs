@@ -117,6 +117,7 @@ impl Step {
     ) -> anyhow::Result<Self> {
         let mut args = SourceArguments {
             reset_scale: what.reset_scale,
+            discard_edits: what.discard_edits,
             build: what.build.clone(),
             ..Default::default()
         };

@@ -2,6 +2,8 @@
 //! which therefore checks every edit.
 
 mod domains;
+mod keyed;
+pub mod merge;
 mod path;
 
 pub use domains::{add_host, check_host, remove_host};
@@ -50,6 +52,13 @@ impl Draft {
             has_new_image: false,
             recounted: Vec::new(),
         }
+    }
+
+    /// Makes the manifest build its image and upload its files. `build` is an inline table, or empty for none.
+    pub fn build_from_source(&mut self, build: &str) {
+        self.top.remove("image");
+        self.top.remove("stored_files");
+        self.top.put_some("build", Value::parse(build));
     }
 
     /// Applies `KEY=VALUE`. The value is checked by [`Self::parse`].
@@ -173,6 +182,35 @@ impl fmt::Display for Draft {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.top, f)
     }
+}
+
+/// The manifest's `[build]` as an inline table, or an empty string. `spa` is part of the spec.
+pub fn build_table(manifest: &Manifest) -> String {
+    if let Some(site) = &manifest.build {
+        return Value::from(Table::default().with("static", site.folder.as_str())).to_string();
+    }
+    let Some(build) = &manifest.source_build else { return String::new() };
+
+    let mut table = Table::default();
+    for (key, value) in [
+        ("context", &build.context),
+        ("dockerfile", &build.dockerfile),
+        ("target", &build.target),
+        ("builder", &build.builder),
+        ("stack", &build.stack),
+        ("run_image", &build.run_image),
+        ("cpu", &build.cpu),
+        ("memory", &build.memory),
+        ("disk", &build.disk),
+        ("timeout", &build.timeout),
+    ] {
+        table.put_some(key, value.as_deref());
+    }
+    table.put_some("buildpack", build.buildpacks.as_ref().map(Value::texts));
+    for (key, entries) in [("args", &build.args), ("secrets", &build.secrets)] {
+        table.put_filled(key, entries.iter().map(|(name, value)| (name, value.as_str())).collect::<Table>());
+    }
+    Value::from(table).to_string()
 }
 
 fn check_editable(key: &str) -> Result<(), Error> {

@@ -5,6 +5,7 @@ mod docker;
 mod edits;
 mod export;
 mod good;
+mod merge;
 mod projects;
 mod routes;
 

@@ -296,6 +296,7 @@ pub(super) fn spec() -> impl Strategy<Value = AppSpec> {
             network: Default::default(),
             takes_routes_from: Vec::new(),
             basis: None,
+            metadata: Default::default(),
         })
 }
 

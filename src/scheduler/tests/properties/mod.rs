@@ -120,6 +120,7 @@ impl Spec {
             network: Default::default(),
             takes_routes_from: Vec::new(),
             basis: None,
+            metadata: Default::default(),
         }
     }
 }

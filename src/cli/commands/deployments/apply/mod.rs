@@ -40,6 +40,9 @@ pub struct ApplyArguments {
     /// Reset counts set by `scale` to those in the manifests
     #[arg(long)]
     reset_scale: bool,
+    /// Drop the changes made with `app set` and `domain`, which otherwise outlast a deploy
+    #[arg(long)]
+    discard_edits: bool,
     /// Supersede rollouts in progress
     #[arg(long)]
     force: bool,

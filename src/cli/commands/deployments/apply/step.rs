@@ -87,6 +87,7 @@ impl Step {
             file: vec![file.path.clone()],
             environment: file.environment.clone(),
             reset_scale: args.reset_scale,
+            discard_edits: args.discard_edits,
             ..SourceArguments::default()
         };
         source.build.pull = args.pull;

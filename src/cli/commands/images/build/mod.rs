@@ -58,10 +58,10 @@ const HEADING: &str = "Build options";
 pub struct BuildOptions {
     /// Clone this Git repository, or with hg+URL a Mercurial one; paths are then relative to it
     #[arg(long, value_name = "URL", help_heading = HEADING)]
-    repo: Option<String>,
+    pub repo: Option<String>,
     /// Branch, tag or commit of --repo [default: its default branch]
     #[arg(long = "ref", value_name = "REF", requires = "repo", help_heading = HEADING)]
-    reference: Option<String>,
+    pub reference: Option<String>,
     /// The Dockerfile; - reads standard input [default: DIR/Dockerfile]
     #[arg(long, value_name = "FILE", help_heading = HEADING)]
     pub dockerfile: Option<PathBuf>,

@@ -1,0 +1,207 @@
+//! Keeps an app's edits in the release that a deploy or a rollback makes, and records that release's inputs.
+
+use crate::public::workloads::deploy::content_hash;
+use crate::{Api, Fault};
+use nodectl_model::ClusterState;
+use nodectl_model::app::edit::{Basis, Edit, Metadata, Source};
+use nodectl_model::app::{AppSpec, Release};
+use nodectl_model::cluster::features::LEVEL_4;
+use nodectl_model::ids::{AppKey, Digest};
+use nodectl_model::manifest::edit::Error;
+use nodectl_model::manifest::edit::merge::{self, Image, Winner};
+use nodectl_proto::{UNDO_WARNING, v1};
+use std::sync::Arc;
+
+/// Every retained release has a copy.
+const WARNINGS_MAX: usize = 20;
+const TEXT_CHARS_MAX: usize = 500;
+
+/// The origin of a deploy's spec.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SpecFrom {
+    /// A manifest, or the image alone, so that it has no edits yet. With `keeps_image`, the edited image is deployed.
+    Manifest { keeps_image: bool },
+    /// The current release, with its edits.
+    Release,
+    /// An edit, which records itself.
+    Edit,
+}
+
+/// The edits that a deploy keeps.
+#[derive(Default)]
+pub(crate) struct Kept {
+    pub edits: Vec<Edit>,
+    pub notes: Vec<String>,
+}
+
+/// The current release, if its edit replaced `image` and a manifest still names that.
+pub(crate) fn release_replacing(state: &ClusterState, key: &AppKey, image: &Digest) -> Option<Arc<Release>> {
+    let base = state.base_release(state.app(key)?).filter(|_| state.feature_level >= LEVEL_4)?;
+    let replaces = |edit: &Edit| edit.is_image() && edit.original.as_deref() == Some(image.as_str());
+    state.edits_of(base).iter().any(replaces).then(|| base.clone())
+}
+
+/// Gives `spec` the app's edits, or with `discards` takes them out.
+pub(crate) fn in_deploy(
+    state: &ClusterState,
+    key: &AppKey,
+    spec: &mut AppSpec,
+    image: Image<'_>,
+    from: SpecFrom,
+    discards: bool,
+) -> Result<Kept, Fault> {
+    let base = state.app(key).and_then(|app| state.base_release(app));
+    let Some(base) = base.filter(|_| from != SpecFrom::Edit) else { return Ok(Kept::default()) };
+    let edits = state.edits_of(base);
+
+    let SpecFrom::Manifest { keeps_image } = from else {
+        if !discards {
+            return Ok(Kept { edits, notes: Vec::new() });
+        }
+        *spec = merge::without_edits(&key.app, spec, &edits, image)?;
+        return Ok(Kept { edits: Vec::new(), notes: edits.iter().map(discarded).collect() });
+    };
+    if discards {
+        return Ok(Kept { edits: Vec::new(), notes: edits.iter().map(discarded).collect() });
+    }
+    if state.feature_level < LEVEL_4 {
+        let lost = edits.iter().filter(|edit| edit.is_image() || !is_in(key, spec, edit));
+        let notes =
+            lost.map(|edit| format!("{UNDO_WARNING}{edit}; edits last once all nodes run version 0.4"));
+        return Ok(Kept { edits: Vec::new(), notes: notes.collect() });
+    }
+
+    let mut merged =
+        merge::merge(base, &edits, spec, image, Winner::Manifest).map_err(|it| conflict(key, &it))?;
+    let of_image = edits.into_iter().filter(Edit::is_image);
+    if keeps_image { &mut merged.kept } else { &mut merged.replaced }.extend(of_image);
+
+    *spec = merged.spec;
+    let ended = |edit: &Edit| format!("{UNDO_WARNING}it changes {}", edit.key());
+    Ok(Kept { notes: merged.replaced.iter().map(ended).collect(), edits: merged.kept })
+}
+
+impl Kept {
+    /// Drops the edits that flags or a new image have replaced in `spec`, and notes the others.
+    pub fn settle(&mut self, key: &AppKey, spec: &AppSpec, from: SpecFrom) {
+        let of_image = self.edits.iter().find(|edit| edit.is_image() && from != SpecFrom::Release).cloned();
+        self.edits = merge::edits_in(&key.app, spec, &self.edits);
+        self.edits.extend(of_image);
+        self.notes.extend(self.edits.iter().map(kept));
+    }
+}
+
+/// Records the inputs of a release in the spec of its deploy command, as far as all servers can store them.
+pub(crate) fn record(state: &ClusterState, spec: &mut AppSpec, metadata: Metadata) {
+    let is_stored = state.feature_level >= LEVEL_4;
+    if let Some(basis) = &mut spec.basis {
+        basis.edited = if is_stored { Default::default() } else { Edit::keys(&metadata.edits) };
+    }
+    spec.metadata = Arc::new(if is_stored { metadata } else { Metadata::default() });
+}
+
+/// The basis of a deploy that has read the edits of the app's current release.
+pub(crate) fn basis(state: &ClusterState, key: &AppKey, from: SpecFrom) -> Option<Basis> {
+    let is_manifest = matches!(from, SpecFrom::Manifest { .. });
+    let basis = state.basis_of(state.base_release(state.app(key)?)?)?;
+    (!is_manifest || state.feature_level >= LEVEL_4).then_some(Basis { is_manifest, ..basis })
+}
+
+/// The warnings among a deploy's notes.
+pub(crate) fn warnings(notes: &[String]) -> Vec<String> {
+    let warnings = notes.iter().filter_map(|note| note.strip_prefix("warning: "));
+    warnings.take(WARNINGS_MAX).map(shortened).collect()
+}
+
+/// The source that a client describes, without credentials.
+pub(crate) fn read_source(given: &v1::AppSource, build: String) -> Source {
+    let url = match reqwest::Url::parse(&given.url) {
+        Ok(mut url) if url.has_host() => {
+            let _ = url.set_password(None);
+            if url.scheme() != "ssh" {
+                let _ = url.set_username("");
+            }
+            url.set_query(None);
+            url.into()
+        }
+        // It may have credentials that cannot be found.
+        _ if given.url.contains("://") => String::new(),
+        _ => given.url.clone(),
+    };
+
+    Source {
+        image: String::new(),
+        url: shortened(&url),
+        reference: shortened(&given.reference),
+        directory: shortened(&given.directory),
+        build,
+        warnings: given.warnings.iter().take(WARNINGS_MAX).map(|text| shortened(text)).collect(),
+    }
+}
+
+impl Api {
+    /// `old` with the app's present edits in place of its own, or with `discards` without any. It is `old`
+    /// itself if that changes nothing.
+    pub(crate) async fn with_present_edits(
+        &self,
+        state: &ClusterState,
+        old: &Arc<Release>,
+        discards: bool,
+    ) -> Result<Arc<Release>, Fault> {
+        let key = &old.app;
+        let Some(base) = state.app(key).and_then(|app| state.base_release(app)) else {
+            return Ok(old.clone());
+        };
+        // The image is what a rollback is for, so it stays that of `old`.
+        let (of_image, own): (Vec<Edit>, Vec<Edit>) =
+            state.edits_of(old).into_iter().partition(Edit::is_image);
+        let mut present = if discards { Vec::new() } else { state.edits_of(base) };
+        present.retain(|edit| !edit.is_image());
+        if discards {
+            state.require_level(LEVEL_4, "--discard-edits in a rollback")?;
+        }
+        if own == present || state.feature_level < LEVEL_4 {
+            return Ok(old.clone());
+        }
+
+        let stored = self.host.image(&old.image).await?;
+        let image = Image { facts: &stored.facts(), labels: &stored.labels };
+        let unedited = merge::without_edits(&key.app, &old.spec, &own, image)?;
+        let merged = merge::merge(base, &present, &unedited, image, Winner::Edit);
+        let mut merged = merged.map_err(|error| conflict(key, &error))?;
+        merged.kept.extend(of_image);
+
+        state.resolve_shared_volumes(key, &mut merged.spec)?;
+        let mut spec = state.configure_like(old, &merged.spec).map_err(|missing| {
+            Fault::Conflict(format!("v{} uses the {missing}, which does not exist", old.number))
+        })?;
+        spec.metadata =
+            Arc::new(Metadata { edits: merged.kept, ..Metadata::clone(&old.spec.metadata.inherited()) });
+
+        let hash = content_hash(&old.image, &spec);
+        Ok(Arc::new(Release { hash, spec: Arc::new(spec), ..Release::clone(old) }))
+    }
+}
+
+pub(crate) fn kept(edit: &Edit) -> String {
+    format!("keeping the edit {edit}")
+}
+
+pub(crate) fn discarded(edit: &Edit) -> String {
+    format!("discarding the edit {edit}")
+}
+
+fn is_in(key: &AppKey, spec: &AppSpec, edit: &Edit) -> bool {
+    !merge::edits_in(&key.app, spec, std::slice::from_ref(edit)).is_empty()
+}
+
+fn conflict(key: &AppKey, error: &Error) -> Fault {
+    Fault::Conflict(format!(
+        "the edits of app {key} do not fit this release: {error}; `nodectl status {key}` lists them: change them \
+         with `nodectl app unset` or `nodectl domain rm`, or drop all with --discard-edits"
+    ))
+}
+
+fn shortened(text: &str) -> String {
+    text.chars().take(TEXT_CHARS_MAX).collect()
+}

@@ -1,0 +1,167 @@
+//! Completes a request to connect a repository from the app's earlier connection, so that an option which is left
+//! out never widens what is deployed.
+
+use super::options_view;
+use crate::Fault;
+use crate::forge::access::Access;
+use crate::forge::records::Connection;
+use crate::forge::webhook;
+use nodectl_proto::v1;
+
+#[rustfmt::skip]
+const OPTIONS: [&str; 11] = [
+    "branch", "dir", "watch", "environment", "poll", "preview-ttl", "preview-idle", "preview-config",
+    "preview-secret", "preview-dependency", "preview-database",
+];
+
+/// Returns the complete request, and notes on the options that it did not state.
+pub(super) fn with_kept_options(
+    mut request: v1::ConnectRepositoryRequest,
+    previous: Option<&Access>,
+) -> Result<(v1::ConnectRepositoryRequest, Vec<String>), Fault> {
+    if let Some(unknown) = request.unset.iter().find(|name| !OPTIONS.contains(&name.as_str())) {
+        return Err(Fault::Invalid(format!("cannot unset {unknown:?}: choose from {}", OPTIONS.join(", "))));
+    }
+    let Some(previous) = previous else {
+        if request.url.is_empty() {
+            return Err(Fault::NotFound(format!(
+                "app {0} has no repository: connect one with `nodectl repo connect URL -a {0}`",
+                request.app
+            )));
+        }
+        return Ok((request, Vec::new()));
+    };
+
+    let has_token = !previous.credentials.token.is_empty();
+    let notes = complete(&mut request, &previous.connection, has_token, &webhook::path(&previous.app));
+    Ok((request, notes))
+}
+
+fn complete(
+    request: &mut v1::ConnectRepositoryRequest,
+    old: &Connection,
+    has_token: bool,
+    webhook_path: &str,
+) -> Vec<String> {
+    let (unset, is_change) = (request.unset.clone(), request.url.is_empty());
+    let is_wanted = |option: &str| !unset.iter().any(|name| name == option);
+    if is_change {
+        request.url.clone_from(&old.url);
+    }
+    request.allow_http |= old.allows_http && request.url == old.url;
+
+    let kept = [
+        ("branch", fill(is_wanted("branch"), &mut request.branch, &old.branch)),
+        ("dir", fill(is_wanted("dir"), &mut request.directory, &old.directory)),
+        ("watch", fill(is_wanted("watch"), &mut request.watch, &old.watch)),
+        ("environment", fill(is_wanted("environment"), &mut request.environment, &old.environment)),
+        ("poll", fill(is_wanted("poll"), &mut request.poll_interval_ms, &old.poll_interval_ms.unwrap_or(0))),
+    ];
+    let mut notes = Vec::new();
+    if let Some(flags) = flags(&kept).filter(|_| !is_change) {
+        notes.push(format!("keeping the earlier {flags}; `nodectl repo set --unset` removes an option"));
+    }
+
+    if request.webhook_origin.is_empty() && !request.no_webhook {
+        request.no_webhook = old.refuses_webhook;
+        // Without an origin of its own, the webhook follows the dashboard's host.
+        let origin =
+            old.webhook_url.strip_suffix(webhook_path).filter(|_| !old.follows_dashboard).unwrap_or_default();
+        origin.clone_into(&mut request.webhook_origin);
+    }
+
+    // Before version 0.4, a refusal shows only in the absence of previews that were possible.
+    let was_refused = old.refuses_previews || (old.api.is_some() && has_token && !old.is_limited_to_app);
+    let Some(previews) = old.previews.as_ref().map(options_view) else {
+        request.previews = request.previews.or(was_refused.then_some(false));
+        return notes;
+    };
+
+    let given = request.preview_options.get_or_insert_default();
+    fill(is_wanted("preview-ttl"), &mut given.ttl_ms, &previews.ttl_ms);
+    fill(is_wanted("preview-idle"), &mut given.idle_after_ms, &previews.idle_after_ms);
+
+    // A grant widens what previews may use, so a request with a URL withdraws those that it leaves out.
+    let mut all = given.clone();
+    let omitted = [
+        ("preview-config", fill(is_wanted("preview-config"), &mut all.config_sets, &previews.config_sets)),
+        ("preview-secret", fill(is_wanted("preview-secret"), &mut all.secrets, &previews.secrets)),
+        (
+            "preview-dependency",
+            fill(is_wanted("preview-dependency"), &mut all.dependencies, &previews.dependencies),
+        ),
+        ("preview-database", fill(is_wanted("preview-database"), &mut all.database, &previews.database)),
+    ];
+    if is_change {
+        *given = all;
+    } else if let Some(flags) = flags(&omitted).filter(|_| request.previews != Some(false)) {
+        notes.push(format!(
+            "warning: previews lose the earlier {flags}; `nodectl repo set` keeps all other options"
+        ));
+    }
+    notes
+}
+
+/// Gives an empty `value` the earlier one. Returns whether that changed it.
+fn fill<T: Clone + Default + PartialEq>(is_wanted: bool, value: &mut T, earlier: &T) -> bool {
+    let is_filled = is_wanted && *value == T::default() && value != earlier;
+    if is_filled {
+        value.clone_from(earlier);
+    }
+    is_filled
+}
+
+/// `--branch, --dir`, of the options that are marked.
+fn flags(options: &[(&str, bool)]) -> Option<String> {
+    let marked = options.iter().filter(|(_, is_marked)| *is_marked);
+    let flags: Vec<String> = marked.map(|(name, _)| format!("--{name}")).collect();
+    (!flags.is_empty()).then(|| flags.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::forge::records::PreviewOptions;
+    use nodectl_model::ids::SecretName;
+
+    const URL: &str = "https://git.test/shop";
+
+    fn completed(old: &Connection, url: &str, unset: &[&str]) -> v1::ConnectRepositoryRequest {
+        let unset = unset.iter().map(|name| (*name).to_owned()).collect();
+        let mut request = v1::ConnectRepositoryRequest { url: url.into(), unset, ..Default::default() };
+        complete(&mut request, old, true, "");
+        request
+    }
+
+    #[test]
+    fn an_omitted_option_never_widens_what_is_deployed() {
+        let old = Connection {
+            url: URL.into(),
+            branch: "stable".into(),
+            directory: "public".into(),
+            environment: "eu".into(),
+            refuses_previews: true,
+            ..Connection::default()
+        };
+        for url in [URL, "git@git.test:shop.git", ""] {
+            let it = completed(&old, url, &[]);
+            assert_eq!([it.branch, it.directory, it.environment], ["stable", "public", "eu"], "{url}");
+            assert_eq!(it.previews, Some(false));
+        }
+
+        let it = completed(&old, "", &["dir"]);
+        assert_eq!([it.url, it.branch, it.directory], [URL, "stable", ""]);
+    }
+
+    #[test]
+    fn only_a_change_keeps_the_grants_of_previews() {
+        let previews =
+            PreviewOptions { secrets: [SecretName::new("key").unwrap()].into(), ..Default::default() };
+        let old = Connection { url: URL.into(), previews: Some(previews), ..Connection::default() };
+        let secrets = |url, unset| completed(&old, url, unset).preview_options.unwrap().secrets;
+
+        assert_eq!(secrets("", &[]), ["key"]);
+        assert_eq!(secrets("", &["preview-secret"]), [""; 0]);
+        assert_eq!(secrets(URL, &[]), [""; 0]);
+    }
+}
