@@ -15,6 +15,8 @@ use tokio::net::TcpStream;
 const HEAD_MAX: u64 = 64 << 10;
 /// Limit on a check's output, in characters. The output is stored in the cluster state.
 const SAID_MAX: usize = 300;
+/// Starts the failure of a check whose connection was refused.
+pub const NO_LISTENER: &str = "nothing listens on port";
 
 /// Passes if the port accepts a connection.
 pub async fn tcp(address: SocketAddr, timeout: Duration) -> Answer {
@@ -37,7 +39,7 @@ pub async fn connect_by(
     match tokio::time::timeout(timeout, connecting).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
-            Err(format!("nothing listens on port {port}"))
+            Err(format!("{NO_LISTENER} {port}"))
         }
         Ok(Err(error)) => Err(format!("port {port}: {error}")),
         Err(_) => Err(format!("port {port} did not answer within {} ms", timeout.as_millis())),

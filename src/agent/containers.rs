@@ -1,5 +1,6 @@
 //! Implements the agent's container operations with the runtime and the image store.
 
+mod listeners;
 mod member;
 mod mounts;
 mod pause;
@@ -102,6 +103,7 @@ struct WatchedContainer {
     container: Container,
     removed: watch::Receiver<bool>,
     link: member::Link,
+    listeners: Arc<listeners::Listeners>,
     /// The failure of its `pre_stop` command, once that has run.
     pre_stop: Arc<tokio::sync::OnceCell<Option<String>>>,
 }
@@ -282,6 +284,7 @@ impl Host {
             container: container.clone(),
             removed,
             link: Arc::default(),
+            listeners: Arc::default(),
             pre_stop: Arc::default(),
         };
         self.running.lock().expect("no panic while it is held").insert(key, watched);

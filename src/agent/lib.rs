@@ -13,7 +13,8 @@ pub mod containers;
 pub mod engine;
 pub mod leases;
 pub mod probe;
-mod redact;
+#[doc(hidden)]
+pub mod redact;
 pub mod reporter;
 mod run;
 pub mod step;

@@ -8,7 +8,7 @@ use zeroize::Zeroizing;
 const SHORTEST: usize = 3;
 
 /// Replaces each line of each secret value with `[secret NAME]`.
-pub(super) fn hide(lines: Vec<String>, given: &Given) -> Vec<String> {
+pub fn hide(lines: Vec<String>, given: &Given) -> Vec<String> {
     let mut hidden: Vec<(Zeroizing<String>, String)> = given
         .iter()
         .flat_map(|((name, _), value)| {

@@ -5,7 +5,7 @@ use super::failure::Failure;
 use crate::output::OutputArguments;
 use clap::Args;
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 pub use nodectl_project::label::label_from;
 
@@ -176,8 +176,9 @@ pub fn choose_optional(args: &TargetArguments) -> anyhow::Result<Option<Chosen>>
     if let Some(app) = &args.app {
         return Ok(Some(Chosen { target: Target::app(app), note: None }));
     }
-    let Some(app) = manifest_app(Path::new(MANIFEST))? else { return Ok(None) };
-    let note = format!("app {app} (./{MANIFEST})");
+    let path = find_manifest();
+    let Some(app) = manifest_app(&path)? else { return Ok(None) };
+    let note = format!("app {app} ({})", path.display());
     Ok(Some(Chosen { target: Target::app(app), note: Some(note) }))
 }
 
@@ -189,25 +190,50 @@ pub fn choose_app(app: Option<&String>) -> anyhow::Result<Chosen> {
     choose(&TargetArguments { target: None, app: app.cloned() })
 }
 
+/// The manifest of the current directory, else the nearest one above it. The file may not exist.
+pub fn find_manifest() -> PathBuf {
+    parent_project().unwrap_or_else(|| ".".into()).join(MANIFEST)
+}
+
+/// The nearest parent directory with a manifest, if the current one has none. As with git, the search ends at the root
+/// of a repository, and ignores another user's file, such as one in /tmp.
+pub fn parent_project() -> Option<PathBuf> {
+    use std::os::unix::fs::MetadataExt;
+
+    let current = std::env::current_dir().ok()?;
+    let owners = [current.metadata().ok()?.uid(), rustix::process::geteuid().as_raw()];
+    for (depth, directory) in current.ancestors().enumerate() {
+        if let Ok(file) = directory.join(MANIFEST).symlink_metadata() {
+            return (depth > 0 && owners.contains(&file.uid()))
+                .then(|| std::iter::repeat_n("..", depth).collect());
+        }
+        if directory.join(".git").exists() {
+            break;
+        }
+    }
+    None
+}
+
 /// The `app` of a manifest; `None` if there is no such file.
 fn manifest_app(path: &Path) -> anyhow::Result<Option<String>> {
+    let name = path.display();
     let text = match crate::input::read_manifest(path) {
         Ok(text) => text,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         // The directory is closed to this user, as another user's home is after `sudo -u`.
         Err(_) if path.symlink_metadata().is_err() => return Ok(None),
-        Err(error) => return Err(Failure::new(format!("could not read ./{MANIFEST}: {error}")).into()),
+        Err(error) => return Err(Failure::new(format!("could not read {name}: {error}")).into()),
     };
     let table: toml::Table = toml::from_str(&text).map_err(|error| {
-        Failure::new(format!("./{MANIFEST} is not valid TOML: {}", error.message()))
+        Failure::new(format!("{name} is not valid TOML: {}", error.message()))
             .hint("run `nodectl deploy` to locate the error, or specify the app with -a APP")
     })?;
     match table.get("app").and_then(toml::Value::as_str) {
         Some(app) => match parse_app(app) {
             Ok(app) => Ok(Some(app)),
-            Err(problem) => Err(Failure::new(format!("./{MANIFEST}: {problem}")).into()),
+            Err(problem) => Err(Failure::new(format!("{name}: {problem}")).into()),
         },
-        None => Err(Failure::new(format!("./{MANIFEST} has no `app = \"…\"`"))
+        None => Err(Failure::new(format!("{name} has no `app = \"…\"`"))
             .hint("add it, or name the app with -a APP")
             .into()),
     }

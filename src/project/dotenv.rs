@@ -1,4 +1,4 @@
-//! `.env` files, as the dotenv libraries of Node and Python read them.
+//! `.env` files, as the dotenv libraries of Node and Python read them, and with a shell's quoting.
 //!
 //! The dotenvy crate is not used: it rejects unquoted values with spaces, and replaces `$word` in
 //! a password with nothing.
@@ -94,31 +94,59 @@ fn take_name<'a>(rest: &mut &'a str) -> Result<&'a str, String> {
 
 fn take_value(rest: &mut &str, earlier: &Variables) -> Result<String, String> {
     let start = rest.trim_start_matches(BLANKS);
-    let Some(quote) = start.chars().next().filter(|c| matches!(c, '"' | '\'' | '`')) else {
+    if !start.starts_with(['"', '\'', '`']) {
         let line = take_line(rest);
         let comment = line.match_indices('#').map(|(at, _)| at).find(|at| line[..*at].ends_with(BLANKS));
         return expand(line[..comment.unwrap_or(line.len())].trim(), false, earlier);
-    };
+    }
 
+    // As in a shell, adjacent parts form one value: 'it'\''s'.
+    *rest = start;
+    let mut value = String::new();
+    while value.len() <= BYTES_MAX {
+        let mut characters = rest.chars();
+        match (characters.next(), characters.next()) {
+            (Some(quote @ ('"' | '\'' | '`')), _) => value += &take_quoted(rest, quote, earlier)?,
+            (Some('\\'), Some(escaped)) => {
+                value.extend((escaped != '\n').then_some(escaped));
+                *rest = characters.as_str();
+            }
+            _ if take_line(rest).trim().starts_with(|c| c != '#') => {
+                return Err("unexpected text after the closing quote".into());
+            }
+            _ => break,
+        }
+    }
+    Ok(value)
+}
+
+/// `rest` starts with `quote`.
+fn take_quoted(rest: &mut &str, quote: char, earlier: &Variables) -> Result<String, String> {
     let mut is_escaped = false;
     let closes = |c: char| {
         let closes = c == quote && !is_escaped;
         is_escaped = quote == '"' && c == '\\' && !is_escaped;
         closes
     };
-    let (value, after) = start[1..].split_once(closes).ok_or("the quote is never closed")?;
+    let (value, after) = rest[1..].split_once(closes).ok_or("the quote is never closed")?;
     *rest = after;
-    if take_line(rest).trim().starts_with(|c| c != '#') {
-        return Err("unexpected text after the closing quote".into());
-    }
 
     if quote == '"' { expand(value, true, earlier) } else { Ok(value.to_owned()) }
 }
 
 /// Replaces `${NAME}`, `${NAME:-default}` and, if `has_escapes`, backslash escapes.
 fn expand(mut text: &str, has_escapes: bool, earlier: &Variables) -> Result<String, String> {
-    const ESCAPES: [(&str, char); 6] =
-        [("\\n", '\n'), ("\\r", '\r'), ("\\t", '\t'), ("\\\"", '"'), ("\\\\", '\\'), ("\\$", '$')];
+    const ESCAPES: [(&str, &str); 9] = [
+        ("\\n", "\n"),
+        ("\\r", "\r"),
+        ("\\t", "\t"),
+        ("\\\"", "\""),
+        ("\\\\", "\\"),
+        ("\\$", "$"),
+        ("\\`", "`"),
+        ("\\!", "!"),
+        ("\\\n", ""),
+    ];
 
     let mut value = String::new();
     // The caller reports a value that has outgrown the limit.
@@ -126,7 +154,7 @@ fn expand(mut text: &str, has_escapes: bool, earlier: &Variables) -> Result<Stri
         if let Some((escape, meaning)) =
             ESCAPES.iter().find(|(escape, _)| has_escapes && text.starts_with(escape))
         {
-            value.push(*meaning);
+            value.push_str(meaning);
             text = &text[escape.len()..];
         } else if let Some(reference) = text.strip_prefix("${") {
             const HINT: &str = "use single quotes to keep it as text";
@@ -172,6 +200,20 @@ mod tests {
             assert_eq!(parse(&decode(text.as_bytes()).unwrap()).unwrap()["A"], value, "{text}");
         }
         assert_eq!(decode(b"\xff\xfeA\0=\0x\0").unwrap(), "A=x");
+    }
+
+    #[test]
+    fn shell_quoting_is_removed() {
+        for (text, value) in [
+            (r#"A="Ann's shop is open\!""#, "Ann's shop is open!"),
+            (r#"A="it's \`id\` \$HOME \${B} \\n \d""#, r"it's `id` $HOME ${B} \n \d"),
+            (r"A='it'\''s' # note", "it's"),
+            (r#"A='it'"'"'s'"#, "it's"),
+            (r"A='a\\b'", r"a\\b"),
+            ("A=\"one \\\ntwo\"\nB=1", "one two"),
+        ] {
+            assert_eq!(parse(text).unwrap()["A"], value, "{text}");
+        }
     }
 
     #[test]

@@ -64,6 +64,7 @@ fn progress(
         waiting_for: if over { String::new() } else { "shop/web.1 to become ready".into() },
         over,
         index: 42,
+        command_output: Vec::new(),
     })
 }
 

@@ -119,6 +119,7 @@ pub fn app(instances: Vec<Instance>) -> AppStatus {
     let ready = instances.iter().filter(|i| i.observed.as_ref().is_some_and(|o| o.ready)).count() as u32;
     AppStatus {
         project: None,
+        has_hidden_project_apps: false,
         warnings: Vec::new(),
         edits: Vec::new(),
         source: None,

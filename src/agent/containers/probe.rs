@@ -42,6 +42,15 @@ impl Host {
             }
             (_, None) => Answer::Failed("it has no address".into()),
         };
+        let answer = match (answer, self.get(instance, attempt), address) {
+            (Answer::Failed(reason), Some(watched), Some(address))
+                if reason.starts_with(check::NO_LISTENER) =>
+            {
+                let others = watched.listeners.describe(watched.container.pid(), address.port()).await;
+                Answer::Failed(reason + &others)
+            }
+            (answer, ..) => answer,
+        };
         answer.with_oom_kill(|| {
             self.get(instance, attempt).is_some_and(|it| it.container.stats().oom_kills > 0)
         })

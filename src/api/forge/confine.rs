@@ -50,6 +50,7 @@ impl<'a> Confinement<'a> {
         match Preview::of(state, app) {
             None if !is_expected => Ok(None),
             Some(preview) if !Preview::has_ended(state, app) => {
+                let preview = Preview { options: preview.current_options(state, app), ..preview };
                 let original = state.app(&preview.parent_key(app)).and_then(|it| target::base_of(state, it));
                 Ok(Some(Self { state, app, original: original.map(|release| &*release.spec), preview }))
             }
@@ -362,7 +363,14 @@ mod tests {
         let state = ClusterState::default();
         let app = AppKey { tenant: TenantName::default_tenant(), app: AppName::new("shop-pr-1").unwrap() };
         let parent = AppName::new("shop").unwrap();
-        let preview = Preview { parent, pull_request: Some(1), expires_at_ms: 0, options };
+        let preview = Preview {
+            parent,
+            pull_request: Some(1),
+            expires_at_ms: 0,
+            options,
+            own_grants: None,
+            is_suspended: false,
+        };
         Confinement { state: &state, app: &app, preview, original }.apply(spec)
     }
 

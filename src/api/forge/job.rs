@@ -161,7 +161,7 @@ impl Follower {
         };
 
         let (api, options) = (self.api(), connection.previews.clone().unwrap_or_default());
-        match api.reserve_preview(parent, &app, Some(number), options, &self.name()).await {
+        match api.reserve_preview(parent, &app, Some(number), options, None, &self.name()).await {
             Err(Fault::Conflict(message) | Fault::NotFound(message) | Fault::Invalid(message)) => {
                 return Ok(Attempt { status: Status::Failed, message: tail(message.as_bytes()), ..attempt });
             }

@@ -157,8 +157,12 @@ impl Follower {
         let (state, app) = (self.state(), &self.access.app);
         let previews = Preview::of_pull_requests(&state, app).into_iter();
         let ttl_ms = self.access.connection.previews.as_ref().map_or(0, |options| options.ttl_ms);
+        let granted = self.access.connection.previews.clone().unwrap_or_default();
+        let mut lacking = Preview::of_pull_requests(&state, app);
+        lacking.retain(|_, key| Preview::of(&state, key).is_some_and(|it| it.lacks_grant(&granted)));
         Recorded {
             connection_version: self.version,
+            lacking_grants: lacking.into_keys().collect(),
             attempts: records::attempts(&state, app),
             approvals: records::approvals(&state, app),
             previews: previews

@@ -13,6 +13,7 @@ pub(crate) mod access;
 pub(crate) mod client;
 pub(crate) mod confine;
 pub(crate) mod database;
+pub(crate) mod grants;
 mod job;
 pub(crate) mod leader;
 mod observe;

@@ -20,6 +20,8 @@ pub(super) struct Recorded {
     pub approvals: BTreeMap<u64, Approval>,
     /// The pull requests whose previews have not ended.
     pub previews: BTreeSet<u64>,
+    /// The pull requests whose previews lack something that the connection grants now.
+    pub lacking_grants: BTreeSet<u64>,
     /// A pull request that was last updated before this time gets no first preview.
     pub stale_before_ms: u64,
 }
@@ -69,16 +71,23 @@ pub(super) fn plan(observed: &Observation, recorded: &Recorded) -> BTreeMap<Targ
 fn plan_pull_request(request: &PullRequest, recorded: &Recorded) -> Option<Step> {
     let attempt = recorded.attempts.get(&Target::PullRequest(request.number));
     let approval = recorded.approvals.get(&request.number).filter(|it| it.commit == request.commit);
+
+    // The deploy records the new grants when it starts, and must then stay the same step.
+    let same_commit = attempt.filter(|attempt| attempt.commit == request.commit);
+    let mut version = same_commit.map_or(0, |attempt| attempt.request);
+    if recorded.lacking_grants.contains(&request.number) {
+        version = version.max(recorded.connection_version);
+    }
     if let Some(approval) = approval {
-        return plan_deploy(attempt, &request.commit, approval.version);
+        return plan_deploy(attempt, &request.commit, approval.version.max(version));
     }
 
     if attempt.is_none() && request.updated_at_ms.is_some_and(|time| time < recorded.stale_before_ms) {
         return None;
     }
     // Deleting the branch of a pull request can make it look like one from a fork.
-    match attempt.filter(|attempt| attempt.commit == request.commit) {
-        _ if !request.is_from_fork => plan_deploy(attempt, &request.commit, 0),
+    match same_commit {
+        _ if !request.is_from_fork => plan_deploy(attempt, &request.commit, version),
         Some(attempt) if !matches!(attempt.status, Status::Waiting | Status::Deploying) => {
             plan_report(attempt)
         }
@@ -155,6 +164,22 @@ mod tests {
         recorded.attempts.insert(PULL, attempt("a", 9, Status::Deployed));
         assert_eq!(step("a", &recorded), None);
         assert_eq!(step("b", &recorded), Some(Step::AwaitApproval { commit: "b".into() }));
+    }
+
+    #[test]
+    fn a_new_grant_deploys_a_pull_request_once_more() {
+        let mut recorded =
+            Recorded { connection_version: 7, lacking_grants: [1].into(), ..Recorded::default() };
+        let step = |recorded: &Recorded| plan(&open("a", false), recorded).remove(&PULL);
+        recorded.attempts.insert(PULL, attempt("a", 0, Status::Deployed));
+        assert_eq!(step(&recorded), deploy("a", 7));
+
+        recorded.attempts.insert(PULL, attempt("a", 7, Status::Failed));
+        assert_eq!(step(&recorded), None);
+
+        recorded.lacking_grants.clear();
+        recorded.attempts.insert(PULL, attempt("a", 7, Status::Deploying));
+        assert_eq!(step(&recorded), deploy("a", 7));
     }
 
     #[test]

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 const PREVIEWS_PER_APP_MAX: usize = 20;
 const NAME_BYTES_MAX: usize = 40;
-const AUTHOR: &str = "previews";
+pub(super) const AUTHOR: &str = "previews";
 /// The time between the steps of a removal.
 const REMOVAL_INTERVAL: Duration = Duration::from_millis(500);
 /// Cluster time may be stepped, so a long timer could miss an expiry.
@@ -45,13 +45,19 @@ impl Api {
         app: &AppKey,
         pull_request: Option<u64>,
         options: PreviewOptions,
+        own_grants: Option<PreviewOptions>,
         by: &str,
     ) -> Result<(), Fault> {
         let state = self.view(false).await?.state;
         state.require_level(LEVEL_3, "a preview")?;
         let expires_at_ms = self.store.now().unix_ms.saturating_add(options.ttl_ms);
-        let mut preview = Preview { parent: parent.app.clone(), pull_request, expires_at_ms, options };
+        let parent = parent.app.clone();
+        let mut preview =
+            Preview { parent, pull_request, expires_at_ms, options, own_grants, is_suspended: false };
         check_name_is_free(&state, app, &preview)?;
+        if Preview::of(&state, app).is_none() {
+            self.detach_databases(&state, app, by).await?;
+        }
 
         // A preview keeps its database for life.
         let known = Preview::of(&state, app).and_then(|known| known.options.database);
@@ -111,6 +117,14 @@ impl Api {
                 changes.push(SettingChange::set(setting_key(ENDED_PREVIEWS, &app), ""));
             } else {
                 delay = delay.min(Duration::from_millis(left_ms).max(REMOVAL_INTERVAL));
+                match Box::pin(self.withdraw_grants(&state, &app, &preview)).await {
+                    Ok(true) => {}
+                    Ok(false) => delay = delay.min(REMOVAL_INTERVAL),
+                    Err(error) => {
+                        tracing::warn!(app = app.qualified(), %error, "could not withdraw a grant; retrying");
+                        delay = delay.min(REMOVAL_INTERVAL * 20);
+                    }
+                }
             }
         }
 

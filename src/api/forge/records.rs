@@ -130,7 +130,14 @@ pub(crate) struct Preview {
     /// `None` for one that was created by hand.
     pub pull_request: Option<u64>,
     pub expires_at_ms: u64,
+    /// As of its last reservation, less the grants that its connection has withdrawn since.
     pub options: PreviewOptions,
+    /// The grants that it has from `preview create` and not from the connection. Version 0.3 did not record them.
+    #[serde(default)]
+    pub own_grants: Option<PreviewOptions>,
+    /// It was stopped to take a grant away, and is to be started again.
+    #[serde(default)]
+    pub is_suspended: bool,
 }
 
 impl Preview {

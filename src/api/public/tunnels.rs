@@ -87,8 +87,7 @@ impl Api {
         written: &str,
     ) -> Result<(ClusterState, TenantName, Target), Fault> {
         let (tenant, target) = (tenant(tenant_name)?, target::parse(written)?);
-        let state = self.view_of_here().await?.state;
-        target::app(&state, &tenant, &target.app)?;
+        let state = self.await_restart(&tenant, &target).await?;
         state.require_level(LEVEL_3, "port-forward and cp")?;
         Ok((state, tenant, target))
     }

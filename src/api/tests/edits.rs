@@ -68,6 +68,7 @@ async fn set_secret(world: &World, app: &str, value: &str) {
         app: app.into(),
         variable: "KEY".into(),
         value: value.as_bytes().to_vec(),
+        variables: Default::default(),
         roll: rolling(),
     };
     edits(world).set_secret(request).await.unwrap();

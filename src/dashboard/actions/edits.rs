@@ -234,6 +234,7 @@ async fn set_secret(context: &Context) -> Result<Outcome, Status> {
         variable: variable.clone(),
         value: secret_value(context),
         roll: roll(context),
+        ..Default::default()
     };
 
     let reply: v1::SetAppSecretReply = context.client.write("Edits/SetSecret", request).await?;

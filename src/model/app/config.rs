@@ -186,6 +186,11 @@ impl ConfigRecord {
     }
 }
 
+/// Whether a value in the history only describes a secret.
+pub(super) fn is_secret_description(value: &str) -> bool {
+    value.starts_with("(secret ") && value.ends_with(')')
+}
+
 /// Validates a variable name.
 ///
 /// # Errors

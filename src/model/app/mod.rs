@@ -6,6 +6,8 @@ pub mod autoscale;
 #[doc(hidden)]
 pub mod backup;
 pub mod canary;
+#[doc(hidden)]
+pub mod concealed;
 pub mod config;
 mod container;
 pub mod describe;

@@ -57,6 +57,12 @@ impl SecretFile {
     }
 }
 
+/// The key of the setting that lists the stored secrets which the app's manifest gives to its build.
+#[doc(hidden)]
+pub fn build_secrets_key(app: &AppKey) -> String {
+    format!("build-secrets/{}/{}", app.tenant, app.app)
+}
+
 /// The directory of secret files inside a container.
 pub const SECRETS_DIR: &str = "/run/secrets";
 

@@ -214,7 +214,7 @@ impl ClusterState {
         }
         self.make_way(fx, &app, number, force)?;
         self.carry_autoscaled_counts(fx, &mut app, &release.spec);
-        let config_change = self.restore_config(fx, &app, &release.spec);
+        let config_change = self.restore_config(fx, &app, &release);
 
         let mut message = format!("v{number} ({}) is being deployed again: a rollback", release.image_name);
         let number = self.release_with_current_values(fx, &mut app, &release);

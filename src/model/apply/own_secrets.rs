@@ -2,9 +2,10 @@
 //! that a rollback restores them like its other variables.
 
 use super::Effects;
-use crate::app::AppSpec;
 use crate::app::config::{ConfigKey, ConfigRecord, Origin, check_variable};
 use crate::app::secret::{SecretId, SecretRef};
+use crate::app::{AppSpec, Release};
+use crate::cluster::features::LEVEL_4;
 use crate::command::{Rejection, Reply};
 use crate::event::EventKind;
 use crate::ids::{AppKey, AppName, SecretName};
@@ -80,6 +81,29 @@ impl ClusterState {
     pub(super) fn pin_own_secrets(&self, record: &ConfigRecord, spec: &mut AppSpec) {
         let pinned = record.secrets.iter().filter(|(_, secret)| self.has_version(&record.key, secret));
         spec.secrets.extend(pinned.map(|(variable, secret)| (variable.clone(), secret.clone())));
+    }
+
+    /// The spec that a rollback restores the config from. A variable that has become a secret since stays one:
+    /// its plain value would otherwise be readable again.
+    pub(super) fn with_later_secrets(&self, release: &Release) -> AppSpec {
+        let mut spec = AppSpec::clone(&release.spec);
+        if self.feature_level < LEVEL_4 {
+            return spec;
+        }
+
+        let later = self.releases_of(&release.app).filter(|other| other.number > release.number);
+        let mut secrets: BTreeMap<_, _> = later.flat_map(|other| own_secrets(&other.spec)).collect();
+        if let Some(record) = self.config(&ConfigKey::of_app(&release.app)) {
+            secrets.extend(record.secrets.clone());
+        }
+
+        for (variable, secret) in secrets {
+            if spec.env.remove(&variable).is_some() {
+                spec.config.get_or_insert_default().origins.insert(variable.clone(), Origin::App);
+                spec.secrets.insert(variable, secret);
+            }
+        }
+        spec
     }
 
     /// The secrets in which the app's config must change to go from the specs in `left` to `restored`.

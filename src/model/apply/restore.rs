@@ -4,8 +4,8 @@
 use super::Effects;
 use crate::app::config::{ConfigKey, Origin};
 use crate::app::secret::SecretRef;
-use crate::app::{App, AppSpec, Deployment};
-use crate::cluster::features::LEVEL_3;
+use crate::app::{App, AppSpec, Deployment, Release};
+use crate::cluster::features::{LEVEL_3, LEVEL_4};
 use crate::command::Reply;
 use crate::ids::AppKey;
 use crate::state::ClusterState;
@@ -18,12 +18,18 @@ const ONLY_SECRETS: u64 = 0;
 type WantedSecrets = BTreeMap<String, Option<SecretRef>>;
 
 impl ClusterState {
-    /// Resets the variables in which the releases that `app` leaves differ from `spec`. Others may hold a
+    /// Resets the variables in which the releases that `app` leaves differ from `release`. Others may hold a
     /// value that was saved with `--no-deploy`. Returns the number of the config change, if there is one.
-    pub(crate) fn restore_config(&mut self, fx: &mut Effects<'_>, app: &App, spec: &AppSpec) -> Option<u64> {
+    pub(crate) fn restore_config(
+        &mut self,
+        fx: &mut Effects<'_>,
+        app: &App,
+        release: &Release,
+    ) -> Option<u64> {
         if self.feature_level < LEVEL_3 {
             return None;
         }
+        let spec = &self.with_later_secrets(release);
 
         // The last deployment may have been reverted, with its variables still in the config.
         let last = self.deployments_of(&app.key).last().map(|deployment| deployment.release);
@@ -97,7 +103,8 @@ impl ClusterState {
         let untouched = change
             .changes
             .iter()
-            .filter(|(name, changed)| record.values.get(*name) == changed.after.as_ref());
+            .filter(|(name, changed)| record.values.get(*name) == changed.after.as_ref())
+            .filter(|(name, _)| self.feature_level < LEVEL_4 || !record.secrets.contains_key(*name));
         let wanted = untouched.map(|(name, changed)| (name.clone(), changed.before.clone())).collect();
         // As above, a config that would become too large stays as it is.
         let _ = self.set_config(fx, &key, &wanted);

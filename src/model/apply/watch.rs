@@ -108,7 +108,7 @@ impl ClusterState {
         let previous = self.release(&app.key, deployment.previous?)?.clone();
 
         let mut remarks = Vec::new();
-        if failed.image == previous.image && self.restore_config(fx, &app, &previous.spec).is_some() {
+        if failed.image == previous.image && self.restore_config(fx, &app, &previous).is_some() {
             remarks.push("its config changes were undone");
         }
         if failed.spec.release_command().is_some() {

@@ -66,7 +66,8 @@ pub use reader::ManifestError;
 pub use resolve::{ImageFacts, Resolved, from_image};
 #[doc(hidden)]
 pub use resolve::{volume_warnings, with_new_image};
-pub(crate) use shell::shell_words;
+#[doc(hidden)]
+pub use shell::shell_words;
 
 use super::app::config::Config;
 use super::app::{AppSpec, DeployPolicy};

@@ -12,7 +12,7 @@ const BUILTINS: &[&str] =
 ///
 /// A line without shell syntax is only split. It then works in an image without a shell, and
 /// entrypoint scripts that look at their first argument (postgres, redis) see the real one.
-pub(crate) fn shell_words(line: &str) -> Vec<String> {
+pub fn shell_words(line: &str) -> Vec<String> {
     let line = line.trim();
     let shell = |script: String| vec!["/bin/sh".to_owned(), "-c".to_owned(), script];
     let Some(words) = shlex::split(line) else { return shell(line.to_owned()) };

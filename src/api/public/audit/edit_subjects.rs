@@ -15,6 +15,15 @@ struct SecretVariable {
     app: String,
     #[prost(string, tag = "3")]
     variable: String,
+    #[prost(message, repeated, tag = "6")]
+    variables: Vec<MapKey>,
+}
+
+/// An entry of a map, without its value.
+#[derive(Clone, PartialEq, Message)]
+struct MapKey {
+    #[prost(string, tag = "1")]
+    key: String,
 }
 
 pub(super) fn of_request(method: &str, message: &Bytes) -> Option<Subject> {
@@ -42,7 +51,9 @@ pub(super) fn of_request(method: &str, message: &Bytes) -> Option<Subject> {
         }
         "Edits/SetSecret" => {
             let it = SecretVariable::decode(message).ok()?;
-            (it.tenant, it.app, keys("set", &[it.variable]))
+            let names = it.variables.into_iter().map(|entry| entry.key).chain([it.variable]);
+            let names: Vec<String> = names.filter(|name| !name.is_empty()).collect();
+            (it.tenant, it.app, keys("set", &names))
         }
         "Tunnels/Forward" => {
             let it = v1::ForwardInput::decode(message).ok()?.start.unwrap_or_default();

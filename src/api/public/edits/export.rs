@@ -16,7 +16,7 @@ use nodectl_proto::v1;
 impl Api {
     pub(super) async fn export_app(&self, key: &AppKey) -> Result<v1::ExportReply, Fault> {
         let state = self.view(false).await?.state;
-        let release = base_release(&state, key)?;
+        let release = without_replaced_values(&state, &*base_release(&state, key)?);
         let image = self.host.image(&release.image).await?;
         let is_static_site = image.facts().is_static_site;
         let reference = self.image_reference(&state, &release);
@@ -91,4 +91,15 @@ fn kept_outside(state: &ClusterState, key: &AppKey) -> Vec<String> {
     ];
     let filled = lists.into_iter().filter(|(_, items)| !items.is_empty());
     filled.map(|(kind, items)| format!("{kind} stay in the cluster: {}", items.join(", "))).collect()
+}
+
+/// A secret of the app overrides a variable of `[env]`, whose value may be an earlier password.
+fn without_replaced_values(state: &ClusterState, release: &Release) -> std::sync::Arc<Release> {
+    let mut release = release.clone();
+    let spec = std::sync::Arc::make_mut(&mut release.spec);
+    let manifest = spec.config.as_mut().map_or(&mut spec.env, |config| &mut config.manifest);
+    for name in state.own_secret_variables(&release.app) {
+        manifest.remove(&name);
+    }
+    release.into()
 }

@@ -13,7 +13,7 @@ mod export;
 mod image;
 pub(crate) mod keep;
 mod rollout;
-mod secret;
+pub(crate) mod secret;
 pub(crate) mod variables;
 
 use super::workloads::{deploy, target};

@@ -1,75 +1,132 @@
-//! Stores a secret under a name of the app's own, and adds it to the app's config.
+//! Stores secrets under names of the app's own, and adds them to the app's config.
 
 use super::app_key;
 use crate::public::workloads::redeploy::Roll;
 use crate::public::workloads::{config, release_changes};
-use crate::{Api, Fault, auth};
+use crate::{Api, Fault, StoreError, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::config::{ConfigKey, check_variable};
-use nodectl_model::app::secret::{SecretId, SecretRef};
+use nodectl_model::app::secret::{SecretId, SecretRef, SecretValue};
 use nodectl_model::cluster::features::LEVEL_3;
-use nodectl_model::command::{Action, Reply};
+use nodectl_model::command::{Action, Command, Rejection, Reply};
 use nodectl_model::ids::{AppKey, SecretName};
 use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1::{self, rolled_app::What};
-use zeroize::Zeroizing;
+use std::collections::BTreeMap;
+
+/// Maximum attempts for a change that conflicts with concurrent ones.
+const TRIES: u32 = 8;
+
+/// By variable.
+pub(crate) type SecretValues = BTreeMap<String, SecretValue>;
 
 impl Api {
     pub(super) async fn set_app_secret(
         &self,
         request: v1::SetAppSecretRequest,
     ) -> Result<v1::SetAppSecretReply, Fault> {
-        let v1::SetAppSecretRequest { tenant, app, variable, value, roll } = request;
-        let mut value = Zeroizing::new(value);
+        let v1::SetAppSecretRequest { tenant, app, variable, value, roll, variables } = request;
         let key = app_key(&tenant, &app)?;
-        check_variable(&variable, as_text(&value)?).map_err(Fault::Invalid)?;
+        let mut values: SecretValues =
+            variables.into_iter().map(|(name, value)| (name, SecretValue::new(value.into_bytes()))).collect();
+        if values.is_empty() || !variable.is_empty() {
+            if value.is_empty() {
+                return Err(Fault::Invalid(format!("the value of secret {variable} is empty")));
+            }
+            values.insert(variable.clone(), SecretValue::new(value));
+        }
 
         let state = self.view(false).await?.state;
-        state.require_level(LEVEL_3, "giving a secret to an app")?;
         let requested = roll.unwrap_or_default();
         check_can_roll(&state, &key, &requested)?;
-        let id = SecretId { tenant: key.tenant.clone(), name: SecretName::of_variable(&key.app, &variable) };
-        check_is_own(&state, &key, &id, &self.by())?;
-
+        let names: Vec<String> = values.keys().cloned().collect();
         let touched: Vec<AppKey> = state.app(&key).map(|app| app.key.clone()).into_iter().collect();
-        let roll = Roll::new(Some(requested), &format!("the secret {variable}"), &touched)?;
-        let storing = v1::SetSecretRequest {
-            tenant: key.tenant.to_string(),
-            name: id.name.to_string(),
-            value: std::mem::take(&mut *value),
-            roll: Some(v1::RollRequest { dry_run: roll.dry_run, ..v1::RollRequest::default() }),
-        };
-        let version = self.store_secret(storing).await?.version;
-        let secret = SecretRef { name: id.name.clone(), version };
+        let roll = Roll::new(Some(requested), &format!("the secret {}", names.join(", ")), &touched)?;
+
+        let mut after = state.clone();
+        let changed_variables = self.simulate_secrets(&mut after, &key, &values)?;
+        if !roll.dry_run {
+            self.store_secrets(&key, &values).await?;
+            after = self.view(false).await?.state;
+        }
+        let apps = self.roll(&roll, &after, &touched).await?;
 
         let config_key = ConfigKey::of_app(&key);
         let mut notes: Vec<String> = config::mistyped(&state, &config_key).into_iter().collect();
-        notes.extend(overriding_processes(&state, &key, &variable));
-        let (changed, apps) = if roll.dry_run {
-            let changed =
-                state.config(&config_key).is_none_or(|record| record.secrets.get(&variable) != Some(&secret));
-            let pending =
-                |app: &AppKey| v1::RolledApp { app: app.app.to_string(), what: Some(What::Pending(true)) };
-            (
-                changed,
-                if changed {
-                    touched.iter().map(pending).collect()
-                } else {
-                    self.roll(&roll, &state, &touched).await?
-                },
-            )
-        } else {
-            let action = Action::GiveSecret { app: key.clone(), variable: variable.clone(), secret };
-            let changed = self.store.propose(&self.by(), action).await? != Reply::Unchanged;
-            let after = self.view(false).await?.state;
-            let apps = self.roll(&roll, &after, &touched).await?;
-            if apps.iter().any(|app| matches!(app.what, Some(What::Started(_)))) {
-                notes.extend(release_changes::side_effects(&after, &key, std::slice::from_ref(&variable)));
+        notes.extend(names.iter().flat_map(|name| overriding_processes(&state, &key, name)));
+        if apps.iter().any(|app| matches!(app.what, Some(What::Started(_)))) {
+            notes.extend(release_changes::side_effects(&after, &key, &names));
+        }
+
+        let stored = after.config(&config_key).and_then(|record| record.secrets.get(&variable));
+        Ok(v1::SetAppSecretReply {
+            secret: stored.map(|secret| secret.name.to_string()).unwrap_or_default(),
+            version: stored.map_or(0, |secret| secret.version),
+            changed: !changed_variables.is_empty(),
+            apps,
+            notes,
+            changed_variables,
+        })
+    }
+
+    /// Sets the app's secret variables in a copy of the state, which checks them. Returns those that change.
+    pub(crate) fn simulate_secrets(
+        &self,
+        state: &mut ClusterState,
+        key: &AppKey,
+        values: &SecretValues,
+    ) -> Result<Vec<String>, Fault> {
+        let mut changed = Vec::new();
+        for (variable, value) in values {
+            let mut reply = Reply::Unchanged;
+            for action in self.actions_to_give(state, key, variable, value)? {
+                let command = Command::new(self.store.now(), self.by(), action);
+                reply = state.apply(state.index + 1, &command).0.into_result()?;
             }
-            (changed, apps)
+            changed.extend((reply != Reply::Unchanged).then(|| variable.clone()));
+        }
+        Ok(changed)
+    }
+
+    /// Sets the app's secret variables, without a rollout.
+    pub(crate) async fn store_secrets(&self, key: &AppKey, values: &SecretValues) -> Result<(), Fault> {
+        for (variable, value) in values {
+            for tries in 1.. {
+                let state = self.view(false).await?.state;
+                match self.propose_all(self.actions_to_give(&state, key, variable, value)?).await {
+                    Ok(()) => break,
+                    Err(StoreError::Rejected(Rejection::Conflict(_))) if tries < TRIES => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The last action changes the app's config.
+    fn actions_to_give(
+        &self,
+        state: &ClusterState,
+        key: &AppKey,
+        variable: &str,
+        value: &SecretValue,
+    ) -> Result<Vec<Action>, Fault> {
+        check_variable(variable, as_text(value.expose())?).map_err(Fault::Invalid)?;
+        state.require_level(LEVEL_3, "giving a secret to an app")?;
+        let id = SecretId { tenant: key.tenant.clone(), name: SecretName::of_variable(&key.app, variable) };
+        check_is_own(state, key, &id, &self.by())?;
+
+        // A value that cannot be decrypted counts as different, so setting it again repairs it.
+        let vault = self.vault()?;
+        let is_same = |version: &u64| vault.open(state, &id, *version).is_ok_and(|known| known == *value);
+        let (mut actions, version) = match state.secret(&id).map(|secret| secret.newest()).filter(is_same) {
+            Some(version) => (Vec::new(), version),
+            None => (self.actions_to_set(state, &id, value)?, state.next_version(&id)),
         };
 
-        Ok(v1::SetAppSecretReply { secret: id.name.to_string(), version, changed, apps, notes })
+        let secret = SecretRef { name: id.name, version };
+        actions.push(Action::GiveSecret { app: key.clone(), variable: variable.to_owned(), secret });
+        Ok(actions)
     }
 }
 

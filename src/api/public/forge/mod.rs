@@ -48,6 +48,7 @@ impl v1::repositories_server::Repositories for Api {
         let app = authorized_app(&request.tenant, &request.app)?;
         let state = self.view(false).await?.state;
         let access = self.forge_access(&state, &app)?;
+        crate::forge::grants::check_controls_previews(&state, &app)?;
 
         self.write_settings(vec![SettingWrite::remove(setting_key(CONNECTIONS, &app))]).await?;
 

@@ -36,8 +36,10 @@ impl v1::previews_server::Previews for Api {
 
         let state = self.view(false).await?.state;
         let defaults = Connection::of(&state, &parent).and_then(|it| it.previews).unwrap_or_default();
-        let options = read_options(&state, &parent.tenant, defaults, request.options.unwrap_or_default())?;
-        Box::pin(self.reserve_preview(&parent, &app, None, options, &self.by())).await?;
+        let given = request.options.unwrap_or_default();
+        let own = read_options(&state, &parent.tenant, PreviewOptions::default(), given.clone())?;
+        let options = read_options(&state, &parent.tenant, defaults, given)?;
+        Box::pin(self.reserve_preview(&parent, &app, None, options, Some(own), &self.by())).await?;
 
         Ok(Response::new(self.preview_view(&self.store.view().state, &parent, &app, None)))
     }

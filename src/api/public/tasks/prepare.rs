@@ -1,10 +1,11 @@
 //! Validates a request for a task, and derives its record, its requirements and its work.
 
 use crate::forge::confine::Confinement;
+use crate::forge::grants;
 use crate::public::images::ImageScope;
 use crate::public::stacks::build::StackJob;
 use crate::public::stacks::tracker::Tracker;
-use crate::public::workloads::target;
+use crate::public::workloads::{build_secrets, target};
 use crate::{Api, Fault};
 use nodectl_agent::task::{Build, Method, Run};
 use nodectl_build::dockerfile;
@@ -100,6 +101,7 @@ impl Api {
         let release = release.or_else(|| state.releases_of(&app.key).last()).cloned();
         let release = release
             .ok_or_else(|| Fault::Conflict(format!("app {} has no release; deploy it first", app.key)))?;
+        let release = grants::without_withdrawn(state, &release)?.map_or(release, Into::into);
 
         let jobs = release.spec.jobs.iter().map(|job| (&job.name, &job.process));
         let processes: Vec<(&ProcessName, &ProcessSpec)> =
@@ -304,11 +306,14 @@ fn check_secret_access(state: &ClusterState, scope: &ImageScope, name: &SecretNa
     let Some(app) = scope.app() else { return Ok(()) };
     let key = AppKey { tenant: scope.tenant.clone(), app: app.clone() };
     let mut secrets = state.releases_of(&key).flat_map(|release| release.spec.all_secrets());
-    if secrets.any(|secret| secret.name == *name) {
+    if secrets.any(|secret| secret.name == *name)
+        || build_secrets::granted(state, &key).contains(name.as_str())
+    {
         return Ok(());
     }
     Err(Fault::Denied(format!(
-        "your access is limited to app {app}, which does not use the secret {name}: pass the value with --secret"
+        "your access is limited to app {app}, which does not use the secret {name}: deploy its manifest once as \
+         a deployer of the tenant, or pass the value with --secret"
     )))
 }
 

@@ -41,7 +41,7 @@ impl v1::apps_server::Apps for Api {
             .into());
         }
 
-        let watch = Progress { key, id, host: self.host.clone(), watch: self.store.watch(), last: None };
+        let watch = Progress { key, id, api: self.clone(), watch: self.store.watch(), last: None };
         Ok(Response::new(self.until_stopped(futures_util::stream::unfold(Some(watch), Progress::step))))
     }
 
@@ -255,10 +255,12 @@ impl v1::apps_server::Apps for Api {
             }));
         }
 
+        let key = AppKey { tenant, app };
+        crate::forge::grants::check_removable(&view.state, &key)?;
+
         let volumes = request.get_ref().volumes;
         let mut reply = self.change_app(request, |app| Action::RemoveApp { app, volumes }).await?;
         if volumes {
-            let key = AppKey { tenant, app };
             reply.get_mut().notes = super::volume_warnings::deleted(
                 &view.state,
                 &view.state.volumes_removed_with(&key),

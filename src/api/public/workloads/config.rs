@@ -2,12 +2,13 @@
 
 use super::redeploy::Roll;
 use super::{release_changes, target};
+use crate::public::edits::secret::SecretValues;
 use crate::public::edits::variables;
 use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::config::{ConfigKey, Origin, Owner};
-use nodectl_model::app::secret::SecretRef;
+use nodectl_model::app::secret::{SecretRef, SecretValue};
 use nodectl_model::command::{Action, Command, Reply};
 use nodectl_model::ids::{AppKey, ConfigSetName, TenantName};
 use nodectl_model::syntax::suggest::nearest;
@@ -46,8 +47,8 @@ impl v1::config_server::Config for Api {
         let state = self.view(false).await?.state;
         check_there(&state, &key)?;
 
-        let history = state.config(&key).map(|record| record.history.iter().rev().map(Into::into).collect());
-        Ok(Response::new(v1::ConfigHistoryReply { changes: history.unwrap_or_default() }))
+        let changes = state.concealed_history(&key).iter().map(Into::into).collect();
+        Ok(Response::new(v1::ConfigHistoryReply { changes }))
     }
 
     async fn list_sets(
@@ -103,7 +104,7 @@ impl Api {
             })
             .collect();
 
-        let values = wanted(&state, &key, request.set, unset)?;
+        let mut values = wanted(&state, &key, request.set, unset)?;
         // An empty set can be created, because a manifest may reference it before it has variables.
         if values.is_empty() && of_manifest.is_empty() && matches!(key.owner, Owner::App(_)) {
             return Err(Fault::Invalid("specify a change, such as LOG_LEVEL=debug".into()));
@@ -123,12 +124,19 @@ impl Api {
             )));
         }
 
+        let secrets = take_secrets(&state, &key, &mut values);
         if let Some(app) = key.app().filter(|_| !of_manifest.is_empty()) {
+            if let Some(name) = secrets.keys().next() {
+                return Err(Fault::Invalid(format!(
+                    "{name} is a secret: set it separately from unsetting {}",
+                    of_manifest.join(", ")
+                )));
+            }
             return Box::pin(self.unset_in_manifest(state, &app, of_manifest, values, requested)).await;
         }
 
         let roll = Roll::new(Some(requested), &key.to_string(), &touched)?;
-        let changed: Vec<String> = match state.config(&key) {
+        let mut changed: Vec<String> = match state.config(&key) {
             Some(record) => record.difference(&values).into_keys().collect(),
             None => {
                 values.iter().filter(|(_, value)| value.is_some()).map(|(name, _)| name.clone()).collect()
@@ -140,6 +148,10 @@ impl Api {
         let command = Command::new(self.store.now(), self.by(), action.clone());
         let (outcome, _) = after.apply(state.index + 1, &command);
         outcome.into_result().map_err(crate::StoreError::Rejected)?;
+        if let Some(app) = key.app() {
+            changed.extend(self.simulate_secrets(&mut after, &app, &secrets)?);
+            changed.sort();
+        }
         let mut side_effects = None;
         if let (Owner::App(_), [app], true) = (&key.owner, &touched[..], is_rolled) {
             roll.check_capacity(&after, app).await?;
@@ -151,6 +163,9 @@ impl Api {
         } else {
             let reply = self.store.propose(&self.by(), action).await?;
             debug_assert!(matches!(reply, Reply::Done | Reply::Unchanged | Reply::Forgotten));
+            if let Some(app) = key.app() {
+                Box::pin(self.store_secrets(&app, &secrets)).await?;
+            }
             self.view(false).await?.state
         };
         let apps = self.roll(&roll, &after, &touched).await?;
@@ -165,6 +180,9 @@ impl Api {
                 .into_iter()
                 .chain(side_effects.filter(|_| has_release))
                 .chain(uncovered)
+                .chain(secrets.keys().map(|name| {
+                    format!("{name} stays a secret; to make it a plain variable, unset it first")
+                }))
                 .collect(),
         })
     }
@@ -199,6 +217,22 @@ fn wanted(
     }
 
     Ok(values)
+}
+
+/// Removes and returns the new values of the variables that are secrets in the app.
+fn take_secrets(
+    state: &ClusterState,
+    key: &ConfigKey,
+    values: &mut BTreeMap<String, Option<String>>,
+) -> SecretValues {
+    let mut secrets = SecretValues::new();
+    for name in key.app().map(|app| state.secret_variables(&app)).unwrap_or_default() {
+        if let Some(value) = values.get_mut(&name).and_then(Option::take) {
+            values.remove(&name);
+            secrets.insert(name, SecretValue::new(value.into_bytes()));
+        }
+    }
+    secrets
 }
 
 fn is_in_config(state: &ClusterState, key: &ConfigKey, name: &str) -> bool {

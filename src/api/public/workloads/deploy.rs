@@ -56,7 +56,9 @@ impl Api {
         let _naming = self.naming.read().await;
 
         let request = v1::DeployRequest { deployed_first: Vec::new(), ..request };
-        let (prepared, reply) = self.propose_deploy(request).await?;
+        let build_secrets = super::build_secrets::named_by(&request);
+        let (mut prepared, reply) = self.propose_deploy(request).await?;
+        prepared.notes.extend(self.grant_build_secrets(&prepared.app, build_secrets).await);
         let Prepared { app, spec, notes, urls, .. } = prepared;
         match reply {
             Reply::Deployed { release, deployment, reused } => Ok(v1::DeployReply {

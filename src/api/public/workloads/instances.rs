@@ -6,11 +6,13 @@ use crate::stream::Reply;
 use crate::{Api, Fault, View, exec, tenant};
 use futures_util::StreamExt;
 use nodectl_model::ClusterState;
+use nodectl_model::app::App;
 use nodectl_model::ids::TenantName;
 use nodectl_model::instance::{Desired, Instance, Phase};
 use nodectl_model::syntax::target::Target;
 use nodectl_proto::v1::exec_input::Input;
 use nodectl_proto::{INSTANCE_KEY, v1};
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Request, Response, Status, Streaming};
@@ -50,6 +52,10 @@ impl v1::instances_server::Instances for Api {
 
 /// Timeout for the first message, which a working client sends with the call.
 pub(crate) const START_WITHIN: Duration = Duration::from_secs(10);
+/// After this, a command runs in the instance that a restart is replacing.
+const RESTART_WAIT: Duration = Duration::from_secs(5);
+/// Covers the default grace period of an instance that has to stop before the next one starts.
+const STOP_FIRST_WAIT: Duration = Duration::from_secs(20);
 
 impl Api {
     /// Returns a linearizable view if there is a leader, otherwise the local one, since instances keep
@@ -58,6 +64,41 @@ impl Api {
         match self.view(false).await {
             Err(Fault::Unavailable(_)) if !self.stopping.is_cancelled() => Ok(self.store.view()),
             other => other,
+        }
+    }
+
+    /// Returns the state once the target has an instance that no restart is about to stop, or after a timeout.
+    pub(crate) async fn await_restart(
+        &self,
+        tenant: &TenantName,
+        target: &Target,
+    ) -> Result<ClusterState, Fault> {
+        let mut watch = self.store.watch();
+        let (mut state, start) = (self.view_of_here().await?.state, tokio::time::Instant::now());
+        let mut is_restarting = false;
+        loop {
+            let app = target::app(&state, tenant, &target.app)?;
+            let all = state.instances_of(&app.key).filter(|it| target::matches(target, it));
+            let all: Vec<_> = all.collect();
+            // Without a process, the command goes to `web`, even if another process restarts sooner.
+            let has_web = all.iter().any(|it| it.process.as_str() == "web");
+            let all = all.into_iter().filter(|it| !has_web || it.process.as_str() == "web");
+            let (old, new): (Vec<_>, Vec<_>) = all.partition(|it| is_replaced(app, it));
+            let is_placed =
+                |it: &&Arc<Instance>| matches!(it.observed.phase, Phase::Pending | Phase::Preparing);
+            is_restarting |= !old.is_empty() || (app.deployment.is_none() && new.iter().any(is_placed));
+
+            let has_started = new.iter().any(|it| is_running(it) || it.observed.phase == Phase::Backoff);
+            if !is_restarting || has_started || app.stopped {
+                return Ok(state);
+            }
+
+            let has_fallback = old.iter().any(|it| is_running(it) && it.desired == Desired::Run);
+            let deadline = start + if has_fallback { RESTART_WAIT } else { STOP_FIRST_WAIT };
+            match tokio::time::timeout_at(deadline, watch.changed()).await {
+                Ok(Some(view)) => state = view.state,
+                _ => return Ok(state),
+            }
         }
     }
 
@@ -77,8 +118,8 @@ impl Api {
             return Err(Fault::Invalid(format!("invalid variable name {name:?}")));
         }
 
-        let view = self.view_of_here().await?;
-        let (instance, is_only) = choose(&view.state, &tenant, &target)?;
+        let state = self.await_restart(&tenant, &target).await?;
+        let (instance, is_only) = choose(&state, &tenant, &target)?;
         let request = exec::request(instance.id, start);
         Ok((self.host.exec(request).await?, (!is_only).then_some(instance)))
     }
@@ -91,14 +132,27 @@ pub(crate) fn choose(
     tenant: &TenantName,
     target: &Target,
 ) -> Result<(Arc<Instance>, bool), Fault> {
-    let mut instances = target::instances(state, tenant, target)?;
-    // Prefer `web`, which is what users usually mean by an app's name.
-    instances.sort_by_key(|i| (!state.serves(i), i.process.as_str() != "web", i.process.clone(), i.slot));
+    let instances = target::instances(state, tenant, target)?;
+    let app = target::app(state, tenant, &target.app)?;
 
-    let runs = |i: &&Arc<Instance>| matches!(i.observed.phase, Phase::Starting | Phase::Running);
-    let mut running = instances.iter().filter(runs);
-    if let Some(instance) = running.next() {
-        return Ok((instance.clone(), running.next().is_none()));
+    // A slot has two instances while one replaces the other.
+    let mut running: Vec<_> =
+        state.instances_of(&app.key).filter(|it| target::matches(target, it) && is_running(it)).collect();
+    // Prefer `web`, which is what users usually mean by an app's name.
+    running.sort_by_key(|it| {
+        let is_leaving = is_replaced(app, it) || it.desired == Desired::Stop;
+        (
+            it.process.as_str() != "web",
+            is_leaving,
+            !state.serves(it),
+            it.process.clone(),
+            it.slot,
+            Reverse(it.id),
+        )
+    });
+    if let Some(&first) = running.first() {
+        let is_only = running.iter().all(|it| (&it.process, it.slot) == (&first.process, first.slot));
+        return Ok((first.clone(), is_only));
     }
 
     Err(Fault::Conflict(match instances.first() {
@@ -107,6 +161,15 @@ pub(crate) fn choose(
         }
         _ => format!("no instance of {target} is running: see `nodectl status {}`", target.app),
     }))
+}
+
+fn is_running(instance: &Instance) -> bool {
+    matches!(instance.observed.phase, Phase::Starting | Phase::Running)
+}
+
+/// Whether `restart` has asked for another instance in its place.
+fn is_replaced(app: &App, instance: &Instance) -> bool {
+    instance.superseded || instance.generation < app.generation
 }
 
 fn phase(instance: &Instance) -> &'static str {

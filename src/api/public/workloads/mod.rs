@@ -2,7 +2,9 @@
 
 pub(crate) mod apps;
 mod batch;
+pub(crate) mod build_secrets;
 pub mod capacity;
+mod command_output;
 pub(crate) mod config;
 pub(crate) mod copy_warnings;
 pub(crate) mod deploy;

@@ -146,6 +146,9 @@ impl Api {
             Some(release) => differences(Some(&release.spec), &spec),
             None => unusual(&spec),
         };
+        let mut concealed = current.as_ref().map(|it| state.concealed_variables(it)).unwrap_or_default();
+        concealed.extend(spec.secret_variables());
+        super::redact::conceal(&mut changed, [concealed, state.own_secret_variables(&key)]);
         changed.splice(0..0, image_difference(current.as_ref().map(|release| &release.image), &image));
         notes.extend(schedule_notes(&spec, self.store.now().unix_ms));
 

@@ -3,13 +3,17 @@
 
 use crate::auth;
 use crate::sensitive::{HIDDEN, hide_spec};
-use nodectl_model::app::AppSpec;
+use nodectl_model::ClusterState;
+use nodectl_model::app::concealed::CONCEALED;
 use nodectl_model::app::describe::{self, Difference};
+use nodectl_model::app::{AppSpec, Release};
 use nodectl_model::cluster::node::Node;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::routes::options::RouteOptions;
 use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// Whether the caller may read the variables of `app`, or of config sets if it is `None`.
 pub(super) fn sees_values(tenant: &TenantName, app: Option<&AppName>) -> bool {
@@ -34,6 +38,32 @@ pub(super) fn differences(app: &AppKey, before: &AppSpec, after: &AppSpec) -> Ve
     }
 
     changed
+}
+
+/// A release without the plain values of the variables that have become secrets.
+pub(super) fn release(state: &ClusterState, release: &Release) -> v1::Release {
+    let concealed = state.concealed_variables(release);
+    if concealed.is_empty() {
+        return v1::Release::from(release);
+    }
+
+    let mut release = release.clone();
+    Arc::make_mut(&mut release.spec).conceal(&concealed);
+    v1::Release::from(&release)
+}
+
+/// Replaces the plain values of the variables that are concealed before and after a change.
+pub(super) fn conceal(changed: &mut [Difference], concealed: [BTreeSet<String>; 2]) {
+    for Difference { key, before, after } in changed {
+        let is_variable =
+            |name: &String| key.strip_suffix(name.as_str()).is_some_and(|it| it.ends_with("env."));
+        for (line, names) in [before, after].into_iter().zip(&concealed) {
+            if let Some(line) = line.as_mut().filter(|line| line.is_private && names.iter().any(is_variable))
+            {
+                CONCEALED.clone_into(&mut line.value);
+            }
+        }
+    }
 }
 
 /// The summary of a route of `app`, as the caller may see it.

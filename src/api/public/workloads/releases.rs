@@ -148,6 +148,7 @@ impl Api {
         };
         let (from, to) = (release(&state, app, from)?, release(&state, app, ReleaseNumber(request.to))?);
         let mut changed = redact::differences(&app.key, &from.spec, &to.spec);
+        redact::conceal(&mut changed, [from, to].map(|release| state.concealed_variables(release)));
         changed.splice(0..0, image_difference(Some(&from.image), &to.image));
 
         Ok(v1::CompareReply {

@@ -144,7 +144,7 @@ impl Api {
         }
     }
 
-    async fn propose_all(&self, actions: Vec<Action>) -> Result<(), StoreError> {
+    pub(crate) async fn propose_all(&self, actions: Vec<Action>) -> Result<(), StoreError> {
         for action in actions {
             self.store.propose(&self.by(), action).await?;
         }

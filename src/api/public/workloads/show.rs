@@ -1,8 +1,8 @@
 //! Derives an app's status from the state: counts, URLs and problems with suggested fixes. Pure.
 
 use super::target;
-use crate::Fault;
 use crate::public::ingress::report::IngressReport;
+use crate::{Fault, auth};
 use nodectl_model::ClusterState;
 use nodectl_model::app::{App, AppSpec, Deployment, DeploymentStatus, ProcessSpec, Release};
 use nodectl_model::cluster::node::NodeStatus;
@@ -11,6 +11,7 @@ use nodectl_model::instance::{Desired, Exit, Instance, Phase};
 use nodectl_model::internal::tcp_services;
 use nodectl_model::project::main_process;
 use nodectl_model::routes::internal;
+use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1;
 use nodectl_scheduler::{explain, wanted};
 use std::sync::Arc;
@@ -36,16 +37,26 @@ pub(crate) fn app_status(
         edits: edits.iter().map(ToString::to_string).collect(),
         source: last.and_then(|release| release.spec.metadata.source.as_ref()).map(Into::into),
         app: Some(v1::App::from(app)),
-        release: release.map(|release| v1::Release::from(&**release)),
+        release: release.map(|release| super::redact::release(state, release)),
         deployment: deployment.map(|deployment| v1::Deployment::from(&**deployment)),
         internal: release.and_then(|release| internal(app, &release.spec)),
         urls: release.map(|release| ingress.urls(&app.key, &release.spec)).unwrap_or_default(),
         processes: release.map(|release| processes(state, app, release)).unwrap_or_default(),
         warnings: Vec::new(),
         project: state.membership_of(app).map(v1::ProjectSpec::from),
+        has_hidden_project_apps: has_hidden_project_apps(state, app),
         problems,
         instances: instances.into_iter().map(|it| instance(state, it)).collect(),
     }
+}
+
+fn has_hidden_project_apps(state: &ClusterState, app: &App) -> bool {
+    let tenant = &app.key.tenant;
+    let Some(own) = state.membership_of(app).filter(|_| !auth::has_role(tenant, None, Role::Viewer)) else {
+        return false;
+    };
+    let mut others = state.apps_of(tenant).filter(|other| other.key != app.key);
+    others.any(|other| state.membership_of(other).is_some_and(|it| it.name == own.name))
 }
 
 /// An instance as clients see it. On a node that is down it is not ready, whatever its last report said.

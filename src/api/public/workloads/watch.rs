@@ -113,7 +113,7 @@ impl StatusWatch {
 pub(super) struct Progress {
     pub key: AppKey,
     pub id: DeploymentId,
-    pub host: Arc<dyn Host>,
+    pub api: Api,
     pub watch: Box<dyn Watch>,
     pub last: Option<v1::DeploymentProgress>,
 }
@@ -132,7 +132,7 @@ impl Progress {
                 Ok(progress) => progress,
                 Err(fault) => return Some((Err(fault), None)),
             };
-            let Some(progress) = progress else {
+            let Some(mut progress) = progress else {
                 // The local view can be older than the one that showed the deployment.
                 if this.last.is_none() && view.state.app(&this.key).is_none_or(|app| !app.removing) {
                     continue;
@@ -151,7 +151,10 @@ impl Progress {
             this.last = Some(progress.clone());
 
             if progress.over {
-                this.host.wait_for_routes(progress.index).await;
+                this.api.host.wait_for_routes(progress.index).await;
+                if let Some(deployment) = view.state.deployments.get(&(this.key.clone(), this.id)) {
+                    progress.command_output = this.api.command_output(&view.state, deployment).await;
+                }
             }
             let next = (!progress.over).then_some(this);
             return Some((Ok(progress), next));
@@ -171,6 +174,7 @@ impl Progress {
             waiting_for: if over { String::new() } else { why::waiting_for(state, deployment) },
             over,
             index: state.index,
+            command_output: Vec::new(),
         })
     }
 }

@@ -20,7 +20,7 @@ use nodectl_proto::v1::exec_input::Input;
 use nodectl_proto::v1::exec_output::Output;
 use nodectl_proto::v1::{ExecEof, ExecInput, ExecOutput, ExecStart};
 use std::collections::BTreeMap;
-use std::io::{self, Read, Write};
+use std::io::{self, IsTerminal, Read, Write};
 use std::process::ExitCode;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -70,6 +70,7 @@ pub async fn run(mut args: ExecArguments, client: Client) -> anyhow::Result<Exit
     }
     let (target, command) = target_and_command(&args)?;
     let env = environment(&args.env)?;
+    let _ignored = (!args.interactive).then(IgnoredInput::watch);
     let mut instances = client.instances().await?;
     // Do this before entering raw mode, so that errors print on a normal terminal.
     let mut signals = Signals::listen(args.tty && args.interactive)?;
@@ -79,7 +80,7 @@ pub async fn run(mut args: ExecArguments, client: Client) -> anyhow::Result<Exit
     let start = ExecStart {
         tenant: String::new(),
         target: target.to_string(),
-        command,
+        command: words(command),
         terminal: args.tty,
         size: if args.tty { terminal::size() } else { None },
         env,
@@ -115,6 +116,48 @@ pub async fn run(mut args: ExecArguments, client: Client) -> anyhow::Result<Exit
     }
     // Exit statuses have eight bits, here as in the kernel.
     Ok(ExitCode::from((status? & 0xff) as u8))
+}
+
+/// Reads a command of one word as a manifest reads a string, so that `'a && b'` works.
+pub(crate) fn words(command: Vec<String>) -> Vec<String> {
+    match &command[..] {
+        [line] if !line.trim().is_empty() => nodectl_model::manifest::shell_words(line),
+        _ => command,
+    }
+}
+
+/// Warns once if standard input has data that the command does not get: at its start, or else when dropped.
+/// The data stays unread, because it may belong to a loop around this process.
+pub(crate) struct IgnoredInput {
+    has_warned: bool,
+}
+
+impl IgnoredInput {
+    pub(crate) fn watch() -> Self {
+        let mut input = Self { has_warned: false };
+        input.check();
+        input
+    }
+
+    fn check(&mut self) {
+        let stdin = io::stdin();
+        if !self.has_warned
+            && !stdin.is_terminal()
+            && rustix::io::ioctl_fionread(&stdin).is_ok_and(|bytes| bytes > 0)
+        {
+            say(
+                Tone::Warn,
+                "warning: the command does not get standard input; add -i to pass it, or </dev/null",
+            );
+            self.has_warned = true;
+        }
+    }
+}
+
+impl Drop for IgnoredInput {
+    fn drop(&mut self) {
+        self.check();
+    }
 }
 
 pub(crate) async fn send(sender: &mpsc::Sender<ExecInput>, input: Input) {

@@ -4,7 +4,7 @@ use crate::client::{Client, RESEAL_WITHIN, request, request_within};
 use crate::commands::deployments::redeploy::{self, RollArguments, RolledView};
 use crate::failure::{Failure, from_status};
 use crate::output::{Cell, Out, OutputArguments, Table, Tone, units};
-use crate::target::{parse_app, parse_secret};
+use crate::target::{choose_app, parse_app, parse_secret};
 use crate::terminal;
 use clap::{Args, Subcommand};
 use nodectl_proto::v1::{
@@ -14,6 +14,7 @@ use nodectl_proto::v1::{
 use serde::Serialize;
 use std::ffi::OsString;
 use std::io::{IsTerminal, Read};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 /// Larger than the size limit of a secret, so that the server reports that limit.
@@ -37,6 +38,10 @@ pub enum SecretVerb {
         [process.web]    secrets = [\"tls-key\"]     the file /run/secrets/tls-key"
     )]
     Set(SetArguments),
+    /// Set an app's secret variables from a .env file
+    #[command(after_help = "Examples:\n  nodectl secret import .env.production -a shop\n  \
+        heroku config --json -a shop | nodectl secret import - -a shop")]
+    Import(ImportArguments),
     /// List secrets, their versions and the apps that use them
     #[command(after_help = "Example:\n  nodectl secret ls")]
     Ls(FilterArguments),
@@ -76,6 +81,22 @@ pub struct SetArguments {
 }
 
 #[derive(Args, Debug)]
+pub struct ImportArguments {
+    /// A .env file, or - for standard input
+    file: PathBuf,
+    /// App name [default: the app in ./nodectl.toml]
+    #[arg(short, long, value_parser = parse_app, conflicts_with = "only")]
+    app: Option<String>,
+    /// Save them for the app's next deploy
+    #[arg(long, conflicts_with = "deploy")]
+    no_deploy: bool,
+    #[command(flatten)]
+    roll: RollArguments,
+    #[command(flatten)]
+    output: OutputArguments,
+}
+
+#[derive(Args, Debug)]
 pub struct FilterArguments {
     /// Only the secrets that this app uses
     #[arg(short, long, value_parser = parse_app)]
@@ -104,6 +125,7 @@ pub struct RemoveArguments {
 pub async fn run(verb: SecretVerb, client: Client) -> anyhow::Result<ExitCode> {
     match verb {
         SecretVerb::Set(args) => return set(args, client).await,
+        SecretVerb::Import(args) => return import(args, client).await,
         SecretVerb::Ls(args) => list(args, client).await?,
         SecretVerb::Rm(RemoveArguments { name, app: Some(app), output }) => {
             return super::config::unset_in_app(app, variable_of(&name), output, client).await;
@@ -196,6 +218,7 @@ async fn set_for_app(
         value: read_value(&variable, args.exact)?,
         variable: variable.clone(),
         roll: Some(args.roll.request()),
+        ..Default::default()
     };
     let reply = client.edits().await?.set_secret(request(message)).await.map_err(from_status)?.into_inner();
 
@@ -217,6 +240,60 @@ async fn set_for_app(
     }
     reply.notes.iter().for_each(|note| out.note(note));
     redeploy::show(out, client, &reply.apps, &args.roll, "nodectl deploy").await
+}
+
+#[derive(Serialize)]
+struct ImportView {
+    changed: bool,
+    variables: Vec<String>,
+    dry_run: bool,
+    apps: Vec<RolledView>,
+}
+
+async fn import(mut args: ImportArguments, client: Client) -> anyhow::Result<ExitCode> {
+    let out = Out::new(args.output).surviving_reader();
+    let chosen = choose_app(args.app.as_ref())?;
+    chosen.note.iter().for_each(|note| out.note(note));
+    args.roll.deploy = !args.no_deploy;
+    args.roll.check()?;
+
+    let message = SetAppSecretRequest {
+        app: chosen.target.app,
+        variables: super::config::read_variables(&args.file)?,
+        roll: Some(args.roll.request()),
+        ..Default::default()
+    };
+    let reply = client.edits().await?.set_secret(request(message)).await.map_err(|status| {
+        // Version 0.3 sees a request for one variable without a name.
+        match status.message().starts_with("\"\" must have a name") {
+            true => Failure::new("the node is too old for `secret import`").hint("upgrade it").into(),
+            false => from_status(status),
+        }
+    })?;
+
+    let (reply, dry_run) = (reply.into_inner(), args.roll.dry_run);
+    if out.is_json() {
+        let apps = reply.apps.iter().map(RolledView::new).collect();
+        out.json_line(&ImportView {
+            changed: reply.changed,
+            variables: reply.changed_variables,
+            dry_run,
+            apps,
+        })?;
+        return redeploy::follow(&out, &client, &reply.apps, &args.roll).await;
+    }
+
+    let names = reply.changed_variables.join(", ");
+    out.line(match (reply.changed, dry_run) {
+        (false, _) => "already up to date".to_owned(),
+        (true, true) => format!("would set secrets {names}"),
+        (true, false) => format!("set secrets {names}"),
+    })?;
+    if reply.apps.is_empty() {
+        out.note("the app does not exist yet; this applies to its first deploy");
+    }
+    reply.notes.iter().for_each(|note| out.note(note));
+    redeploy::show(&out, &client, &reply.apps, &args.roll, "nodectl deploy").await
 }
 
 /// The secrets that `app` uses, or all of them.

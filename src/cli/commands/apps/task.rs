@@ -130,10 +130,12 @@ pub async fn run(mut args: RunArguments, client: Client) -> anyhow::Result<ExitC
     }
 
     let app = choose_app(args.app.as_ref())?.target.app;
+    let _ignored = (!args.interactive).then(exec::IgnoredInput::watch);
+    let has_entrypoint = args.entrypoint.as_ref().is_some_and(|program| !program.is_empty());
     let exec = v1::ExecStart {
         tenant: String::new(),
         target: Target { app, process: args.process, slot: args.slot }.to_string(),
-        command: args.command,
+        command: if has_entrypoint { args.command } else { exec::words(args.command) },
         terminal: args.tty,
         size: terminal::size().filter(|_| args.tty),
         env: exec::environment(&args.env)?,

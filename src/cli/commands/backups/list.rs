@@ -142,9 +142,16 @@ async fn fetch_details(
     client: &Client,
 ) -> anyhow::Result<(Option<v1::BackupStoreView>, Vec<v1::BackupOperation>)> {
     let mut backups = connect(client).await?;
-    let store = match backups.get_store(request(v1::GetBackupStoreRequest {})).await {
-        Err(status) if status.code() == Code::PermissionDenied => None,
-        reply => Some(reply.map_err(from_status)?.into_inner()),
+
+    // A member's request for the store would be audited as a refusal.
+    let mut tenants = v1::tenants_client::TenantsClient::new(client.channel().await?);
+    let caller = tenants.who_am_i(request(v1::WhoAmIRequest {})).await.ok();
+    let store = match caller.and_then(|reply| reply.into_inner().user) {
+        Some(user) if !user.is_administrator => None,
+        _ => match backups.get_store(request(v1::GetBackupStoreRequest {})).await {
+            Err(status) if status.code() == Code::PermissionDenied => None,
+            reply => Some(reply.map_err(from_status)?.into_inner()),
+        },
     };
 
     let reply = backups.get_operations(request(v1::GetBackupOperationsRequest::default())).await;

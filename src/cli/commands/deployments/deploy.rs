@@ -281,7 +281,8 @@ fn find(args: &SourceArguments, notes: &mut Vec<String>) -> anyhow::Result<Sourc
 
     let dir = match &args.dir {
         Some(dir) => dir.clone(),
-        None => PathBuf::from("."),
+        None if args.build.is_checkout() || args.build.selects_method() => PathBuf::from("."),
+        None => default_dir(),
     };
     if args.build.selects_method() && dir.is_dir() && !dir.join(MANIFEST).exists() {
         return Ok(Source::Code { dir });
@@ -292,8 +293,9 @@ fn find(args: &SourceArguments, notes: &mut Vec<String>) -> anyhow::Result<Sourc
         "specify a directory, a manifest (-f FILE) or an image (--image NAME; see `nodectl image ls`)";
     match check_dir(&dir, instead)? {
         DirectoryKind::Manifest if by_default => {
-            notes.push(format!("manifest ./{MANIFEST}"));
-            manifest(Path::new(MANIFEST))
+            let file = dir.join(MANIFEST);
+            notes.push(format!("manifest {}", file.display()));
+            manifest(file.strip_prefix(".").unwrap_or(&file))
         }
         DirectoryKind::Manifest => manifest(&dir.join(MANIFEST)),
         DirectoryKind::Code => Ok(Source::Code { dir }),
@@ -307,6 +309,12 @@ fn find(args: &SourceArguments, notes: &mut Vec<String>) -> anyhow::Result<Sourc
             Ok(Source::Site { dir })
         }
     }
+}
+
+/// The current directory or, if that has nothing to deploy, the project that it is part of.
+pub fn default_dir() -> PathBuf {
+    let here = PathBuf::from(".");
+    crate::target::parent_project().filter(|_| check_dir(&here, "").is_err()).unwrap_or(here)
 }
 
 /// How a directory is deployed.

@@ -2,6 +2,7 @@
 
 use super::deploy_watch::Rollout;
 use crate::failure::Failure;
+use crate::output::escapes::harmless;
 use crate::output::{Out, Tone, plain, states};
 use nodectl_model::syntax::quantity::Span;
 use nodectl_proto::v1::{Deployment, DeploymentProgress, DeploymentStatus, Desired, Instance};
@@ -51,6 +52,8 @@ pub fn finish(
         .and_then(|instance| instance.observed.as_ref())
         .map(|o| o.log_tail.clone())
         .unwrap_or_default();
+    let is_whole = !progress.command_output.is_empty();
+    let log_tail = if is_whole { progress.command_output.clone() } else { log_tail };
     if out.is_json() {
         let serving = if done { Some(deployment.release) } else { deployment.previous };
         let status = states::deployment_status(deployment.status);
@@ -64,7 +67,7 @@ pub fn finish(
             (false, true) => "is serving again",
             (false, false) => "is restarting",
         };
-        return Err(failure(rollout, &deployment, failed, &log_tail, before).into());
+        return Err(failure(rollout, &deployment, failed, &log_tail, is_whole, before).into());
     }
 
     let word = out.paint.paint(Tone::Good, "done");
@@ -95,6 +98,7 @@ fn failure(
     deployment: &Deployment,
     instance: Option<&Instance>,
     log_tail: &[String],
+    is_whole: bool,
     before: &str,
 ) -> Failure {
     /// The separator that a node writes between the reason and the instance's last log lines.
@@ -128,7 +132,12 @@ fn failure(
     };
 
     let mut hint = String::new();
-    if let (Some(instance), false) = (instance, log_tail.is_empty()) {
+    if is_whole {
+        hint.push_str("the output of the release command:\n");
+        log_tail
+            .iter()
+            .for_each(|line| hint.push_str(&format!("  | {}\n", harmless(line.as_bytes(), false))));
+    } else if let (Some(instance), false) = (instance, log_tail.is_empty()) {
         hint.push_str(&format!("the last lines of {}:\n", states::instance_label(instance)));
         for line in log_tail.iter().skip(log_tail.len().saturating_sub(SHOWN)) {
             hint.push_str(&format!("  | {}\n", plain(line)));

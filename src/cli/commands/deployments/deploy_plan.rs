@@ -128,6 +128,8 @@ pub fn show_differences(out: &Out, differences: &[PlanDifference]) -> anyhow::Re
             (_, Some(origin)) | (Some(origin), None) => format!("  ({origin})"),
             (None, None) => String::new(),
         };
+        let escape = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
+        let text: String = text.chars().map(escape).collect();
         out.line(format!("  {}{origin}", out.paint.paint(tone, &text)))?;
     }
 

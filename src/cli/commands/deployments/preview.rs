@@ -13,7 +13,7 @@ use clap::{Args, Subcommand, ValueHint};
 use nodectl_model::manifest::environments;
 use nodectl_proto::v1::{self, previews_client::PreviewsClient};
 use serde_json::{Value, json};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -136,7 +136,7 @@ async fn create(args: CreateArguments, client: Client) -> anyhow::Result<ExitCod
         Failure::usage(format!("invalid preview name {given:?}"))
             .hint("the name comes first: preview create NAME DIR")
     })?;
-    let dir = args.dir.as_deref().unwrap_or(Path::new("."));
+    let dir = &args.dir.clone().unwrap_or_else(deploy::default_dir);
     let mut manifest = String::new();
     if args.image.is_none()
         && deploy::check_dir(dir, "specify a directory or --image")? == deploy::DirectoryKind::Manifest

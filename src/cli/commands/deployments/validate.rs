@@ -91,7 +91,13 @@ pub async fn run(args: ValidateArguments, client: Client) -> anyhow::Result<Exit
     errors.extend(check_together(&files, tenant));
 
     for directory in directories {
-        let directory = Directory::scan(&directory)?;
+        let mut scanned = Directory::scan(&directory);
+        if let Some(project) =
+            crate::target::parent_project().filter(|_| scanned.is_err() && directory.as_os_str() == ".")
+        {
+            scanned = Directory::scan(&project);
+        }
+        let directory = scanned?;
         if let Some(note) = directory.note() {
             out.note(plain(&note));
         }

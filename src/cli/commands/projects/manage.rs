@@ -89,6 +89,13 @@ pub async fn run(verb: ProjectVerb, client: Client) -> anyhow::Result<ExitCode> 
         }
         ProjectVerb::Rm(args) => {
             let (name, apps) = find(&projects, &args.project)?;
+            if apps.iter().any(|status| status.has_hidden_project_apps) {
+                return Err(Failure::new(format!(
+                    "project {name} has apps that you may not remove, so nothing was removed"
+                ))
+                .hint("ask a deployer of the whole tenant, or remove your app with `nodectl app rm`")
+                .into());
+            }
             let apps: Vec<String> = apps.iter().map(|status| app_of(status).to_owned()).collect();
             return remove(name, &apps, &args, &client).await;
         }

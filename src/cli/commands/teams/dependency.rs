@@ -184,7 +184,7 @@ impl Selection {
             return Ok(app);
         };
 
-        let text = crate::input::read_manifest(Path::new(MANIFEST))?;
+        let text = crate::input::read_manifest(&crate::target::find_manifest())?;
         let manifest = manifest::parse_environment(MANIFEST, &text, Some(environment));
         Ok(manifest.map_err(Failure::of_manifest)?.app.to_string())
     }

@@ -2,6 +2,8 @@
 
 mod values;
 
+pub(super) use values::read_variables;
+
 use crate::client::{Client, request};
 use crate::commands::deployments::redeploy::{self, RollArguments, RolledView};
 use crate::failure::{Failure, from_status};

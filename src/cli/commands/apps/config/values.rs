@@ -7,7 +7,7 @@ use crate::output::{Out, Tone, say};
 use clap::Args;
 use nodectl_project::dotenv;
 use nodectl_proto::v1::ShowConfigRequest;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 #[derive(Args, Debug)]
@@ -27,15 +27,40 @@ pub struct GetArguments {
 }
 
 pub async fn import(args: ImportArguments, client: Client) -> anyhow::Result<ExitCode> {
-    let mut variables = dotenv::read(&args.file)?;
+    change(args.common, read_variables(&args.file)?, Vec::new(), client).await
+}
+
+/// Reads a .env file, or the object that `heroku config --json` prints.
+pub(crate) fn read_variables(file: &Path) -> anyhow::Result<dotenv::Variables> {
+    let (text, name) = (dotenv::read_text(file)?, file.display());
+    let mut variables: dotenv::Variables = match text.trim_start().starts_with('{') {
+        // The error's own text may quote a value.
+        true => serde_json::from_str(&text).map_err(|error| {
+            Failure::new(format!("{name}:{}: expected a JSON object whose values are strings", error.line()))
+        })?,
+        false => dotenv::parse(&text)
+            .map_err(|(line, problem)| Failure::new(format!("{name}:{line}: {problem}")))?,
+    };
+
     // Most .env files set it for local development.
     if variables.remove("PORT").is_some() {
         say(Tone::Warn, "skipping PORT: nodectl sets it to the process's port");
     }
     if variables.is_empty() {
-        return Err(Failure::new(format!("{} has no variables to import", args.file.display())).into());
+        return Err(Failure::new(format!("{name} has no variables to import")).into());
     }
-    change(args.common, variables, Vec::new(), client).await
+
+    for (key, _) in variables
+        .iter()
+        .filter(|(key, value)| text.contains(&format!("{key}='{value}'")) && value.contains(r"\\"))
+    {
+        let warning = format!(
+            "warning: {key} keeps its doubled backslashes, as in a shell; `heroku config --shell` adds them, so \
+             import `heroku config --json` instead"
+        );
+        say(Tone::Warn, &warning);
+    }
+    Ok(variables)
 }
 
 pub async fn get(args: GetArguments, client: Client) -> anyhow::Result<()> {

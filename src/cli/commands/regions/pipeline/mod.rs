@@ -114,7 +114,7 @@ impl Pipeline {
         let file = match (&source.file, &checkout) {
             (Some(file), Some(checkout)) => nodectl_project::source::confine(&checkout.root, file)?,
             (Some(file), None) => file.clone(),
-            (None, _) => dir.unwrap_or_default().join(MANIFEST),
+            (None, _) => dir.or_else(crate::target::parent_project).unwrap_or_default().join(MANIFEST),
         };
 
         let file_name = file.display().to_string();

@@ -1,0 +1,75 @@
+//! Finds the ports that a container listens on, to explain a refused health check.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{BufRead, BufReader};
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+use tokio::sync::Mutex;
+
+/// Each read walks the host's whole table of connections, and a starting instance is probed every few milliseconds.
+const READ_INTERVAL: Duration = Duration::from_millis(500);
+/// The text is replicated.
+const SHOWN_MAX: usize = 5;
+/// `TCP_LISTEN` in /proc/net/tcp.
+const LISTENING: &str = "0A";
+
+/// The listening sockets of one container, and the time at which they were read.
+#[derive(Default)]
+pub(super) struct Listeners(Mutex<Option<(Instant, BTreeSet<SocketAddr>)>>);
+
+impl Listeners {
+    /// The text to append to a failure on `port`; empty if nothing listens elsewhere either.
+    pub(super) async fn describe(&self, pid: i32, port: u16) -> String {
+        let mut cached = self.0.lock().await;
+        let (read_at, sockets) = cached.get_or_insert_with(|| (Instant::now(), BTreeSet::new()));
+        if read_at.elapsed() >= READ_INTERVAL {
+            *read_at = Instant::now();
+            *sockets = tokio::task::spawn_blocking(move || read(pid)).await.unwrap_or_default();
+        }
+        describe(sockets, port)
+    }
+}
+
+fn describe(sockets: &BTreeSet<SocketAddr>, port: u16) -> String {
+    let mut names: Vec<String> = Vec::new();
+    for socket in sockets {
+        let name = match socket.ip().is_loopback() {
+            true => format!("{socket} (loopback only)"),
+            // It has opened since the check, or takes only IPv6.
+            false if socket.port() == port => continue,
+            false => format!("port {}", socket.port()),
+        };
+        if !names.contains(&name) && names.len() < SHOWN_MAX {
+            names.push(name);
+        }
+    }
+
+    if names.is_empty() { String::new() } else { format!(", but the app listens on {}", names.join(", ")) }
+}
+
+/// The kernel lists the listening sockets first.
+fn read(pid: i32) -> BTreeSet<SocketAddr> {
+    let files =
+        ["tcp", "tcp6"].into_iter().filter_map(|name| File::open(format!("/proc/{pid}/net/{name}")).ok());
+    files.flat_map(|file| BufReader::new(file).lines().skip(1).map_while(|line| parse(&line.ok()?))).collect()
+}
+
+/// `None` unless the socket listens. An address consists of hexadecimal words in the host's byte order.
+fn parse(line: &str) -> Option<SocketAddr> {
+    let mut fields = line.split_whitespace().skip(1);
+    let (address, port) = fields.next()?.split_once(':')?;
+    if fields.nth(1)? != LISTENING {
+        return None;
+    }
+
+    let mut bytes = Vec::new();
+    for start in (0..address.len()).step_by(8) {
+        bytes.extend(u32::from_str_radix(address.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
+    }
+    let address = match <[u8; 4]>::try_from(&bytes[..]) {
+        Ok(octets) => IpAddr::from(octets),
+        Err(_) => IpAddr::from(<[u8; 16]>::try_from(&bytes[..]).ok()?),
+    };
+    Some(SocketAddr::new(address.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+}

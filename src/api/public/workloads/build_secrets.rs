@@ -1,0 +1,49 @@
+//! The stored secrets that an app's build may use when its deployer is limited to that app.
+//!
+//! A release does not name them, so each deploy of a manifest by a deployer of the whole tenant records them. They
+//! belong to the app: a rollback leaves them, and its removal deletes them.
+
+use crate::{Api, auth};
+use nodectl_model::app::secret::build_secrets_key;
+use nodectl_model::cluster::features::LEVEL_4;
+use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::command::Action;
+use nodectl_model::ids::AppKey;
+use nodectl_model::tenant::rights::Role;
+use nodectl_model::{ClusterState, manifest};
+use nodectl_proto::v1::{self, deploy_request::Source};
+use std::collections::BTreeSet;
+
+pub(crate) fn granted(state: &ClusterState, app: &AppKey) -> BTreeSet<String> {
+    state.setting(&build_secrets_key(app)).and_then(|setting| setting.json()).unwrap_or_default()
+}
+
+/// The secrets in `[build]`; `None` if the request has no valid manifest.
+pub(super) fn named_by(request: &v1::DeployRequest) -> Option<BTreeSet<String>> {
+    let Some(Source::Manifest(source)) = &request.source else { return None };
+    let environment = Some(request.environment.as_str()).filter(|name| !name.is_empty());
+    let manifest = manifest::parse_environment(&source.file_name, &source.text, environment).ok()?;
+    Some(manifest.source_build.into_iter().flat_map(|build| build.secrets.into_values()).collect())
+}
+
+impl Api {
+    /// Returns a warning if it fails, because the rollout has started by now.
+    pub(super) async fn grant_build_secrets(
+        &self,
+        app: &AppKey,
+        names: Option<BTreeSet<String>>,
+    ) -> Option<String> {
+        let names = names.filter(|_| auth::has_role(&app.tenant, None, Role::Deployer))?;
+        let state = self.store.view().state;
+        // An older server would keep the record when the app is removed.
+        if state.feature_level < LEVEL_4 || granted(&state, app) == names {
+            return None;
+        }
+
+        let change = SettingChange::json(build_secrets_key(app), &names);
+        let error = self.store.propose(&self.by(), Action::ChangeSettings(vec![change])).await.err()?;
+        Some(format!(
+            "warning: could not record the build's secrets for logins that are limited to {app}: {error}"
+        ))
+    }
+}
