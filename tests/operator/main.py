@@ -1,0 +1,104 @@
+#!/usr/bin/env -S python3 -B
+"""A seeded random operator: it uses a real node through the CLI and git, and checks each step against a model.
+
+    seed ─ generate.py ─▶ steps ─┬─ model.py ──▶ expected pages ─┬─ checks.py ─▶ failure ─ shrink.py ─▶ report
+                                 └─ driver.py ─▶ node ─▶ pages ──┘
+
+`failure.py` lists the invariants. NODECTL names the binary (default: target/debug/nodectl). Needs root, git, ssh
+and a static busybox.
+"""
+
+import argparse
+import itertools
+import os
+import sys
+import textwrap
+import time
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import trial
+from failure import Rule
+from generate import generate
+from shrink import shrink
+from steps import FEATURES, VERBS, Step, parse
+
+ROOT = Path(__file__).resolve().parents[2]
+# Together they use every verb, and take about two minutes on two cores.
+FIXED_SEEDS = [1, 2, 3, 4]
+STEPS = 35
+
+
+def main() -> None:
+    options = parse_arguments()
+    binary = Path(os.environ.get("NODECTL", ROOT / "target/debug/nodectl"))
+    run = partial(trial.run, binary.resolve(strict=True))
+
+    has_failed = False
+    for name, steps in step_lists(options):
+        start = time.monotonic()
+        failure = run(steps)
+        verdict = "FAILED" if failure else "ok"
+        print(f"{name}: {verdict} after {time.monotonic() - start:.0f} s", flush=True)
+        if failure:
+            has_failed = True
+            report(failure, "the first failure")
+            shortest, is_minimal = shrink(failure, run, options.shrink)
+            if shortest is not failure:
+                report(shortest, "the shortest list" + " found" * (not is_minimal))
+    sys.exit(has_failed)
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("seeds", nargs="*", type=int, help="default: the fixed seeds of CI")
+    add("--minutes", type=float, help="run new seeds for this long")
+    add("--replay", type=Path, nargs="+", help="run lists of steps from a report")
+    add("--steps", type=int, default=STEPS, help="the number of steps for each seed")
+    add("--shrink", type=int, default=100, help="the most trials for each failure")
+    add(
+        "--without",
+        nargs="+",
+        default=[],
+        choices=[*FEATURES, *VERBS],
+        metavar="VERB",
+        help="leave out these verbs or features of steps.py",
+    )
+    return parser.parse_args()
+
+
+def step_lists(options: argparse.Namespace) -> Iterator[tuple[str, list[Step]]]:
+    def of_seed(seed: int) -> tuple[str, list[Step]]:
+        return f"seed {seed}", generate(seed, options.steps, options.without)
+
+    if options.replay:
+        yield from ((str(path), parse(path.read_text())) for path in options.replay)
+    elif options.minutes:
+        deadline = time.monotonic() + options.minutes * 60
+        seeds = itertools.count(options.seeds[0] if options.seeds else int(time.time()))
+        in_time = itertools.takewhile(lambda _: time.monotonic() < deadline, seeds)
+        yield from map(of_seed, in_time)
+    elif options.seeds or options.without or options.steps != STEPS:
+        yield from map(of_seed, options.seeds or FIXED_SEEDS)
+    else:
+        lists = [of_seed(seed) for seed in FIXED_SEEDS]
+        unused = set(VERBS) - {step.verb for _, steps in lists for step in steps}
+        if unused:
+            sys.exit(f"the fixed seeds never use {sorted(unused)}: choose others")
+        yield from lists
+
+
+def report(failure: trial.Failure, title: str) -> None:
+    """The output is valid input for --replay."""
+    log = "\n".join(failure.node_log.splitlines()[-10:])
+    print(f"# {title}:\n{failure.script}# violated: {Rule[failure.rule].value}")
+    print(textwrap.indent(failure.detail, "#   "))
+    print(f"# the end of the node's log:\n{textwrap.indent(log, '#   ')}\n", flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,108 @@
+"""Runs one list of steps on a new node.
+
+`run` starts this file again in network, process and mount namespaces of its own. So nothing can leave the machine,
+and every process ends with the trial.
+"""
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from checks import check_step
+from driver import Driver
+from failure import Violation
+from model import predict_all
+from node import Node
+from steps import Step, parse
+
+ISOLATION = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
+
+
+@dataclass
+class Failure:
+    # A member of `Rule`, by name.
+    rule: str
+    detail: str
+    # The steps up to the failing one, with their commands as comments.
+    script: str
+    node_log: str
+
+
+def run(binary: Path, steps: list[Step]) -> Failure | None:
+    with tempfile.TemporaryDirectory(prefix="operator-") as scratch:
+        root = Path(scratch)
+        (root / "bin").mkdir()
+        (root / "bin/nodectl").symlink_to(binary)
+        (root / "steps").write_text("\n".join(map(str, steps)))
+
+        command = [*ISOLATION, sys.executable, "-B", __file__]
+        try:
+            subprocess.run(command, cwd=root, env=environment(root), check=True)
+        finally:
+            remove_cgroups(root / "data/identity")
+        result = json.loads((root / "result").read_text())
+        return Failure(**result) if result else None
+
+
+def environment(root: Path) -> dict[str, str]:
+    ssh = f"ssh -F none -i {root}/key -o UserKnownHostsFile={root}/known_hosts"
+    person = {"NAME": "Operator", "EMAIL": "operator@example.test"}
+    return {
+        "PATH": f"{root}/bin:{os.environ['PATH']}",
+        "HOME": str(root),
+        "NODECTL_ADDR": f"unix://{root}/data/api.sock",
+        "NODECTL_NO_DOCKER_HUB": "1",
+        "GIT_SSH_COMMAND": f"{ssh} -o StrictHostKeyChecking=accept-new",
+        **{f"GIT_AUTHOR_{key}": value for key, value in person.items()},
+        **{f"GIT_COMMITTER_{key}": value for key, value in person.items()},
+        **{k: v for k, v in os.environ.items() if k.startswith("NODECTL_OPERATOR_")},
+    }
+
+
+def remove_cgroups(identity: Path) -> None:
+    """They are all that outlasts the namespaces, and are named after the node's id."""
+    lines = identity.read_text().splitlines() if identity.exists() else []
+    tags = [line.split()[1][:6] for line in lines if line.startswith("node ")]
+    root = Path("/sys/fs/cgroup")
+    for tag in tags:
+        for top in [*root.glob(f"nodectl-{tag}"), *root.glob(f"*/nodectl-{tag}")]:
+            for directory, _, _ in os.walk(top, topdown=False):
+                with suppress(OSError):
+                    os.rmdir(directory)
+
+
+def run_inside(steps: list[Step]) -> Failure | None:
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/run"], check=True)
+    node = Node()
+    driver = Driver(node)
+
+    script = ""
+    for prediction in predict_all(steps):
+        node.commands.clear()
+        violation, start = None, time.monotonic()
+        try:
+            driver.perform(prediction)
+            check_step(node, prediction, node.take_output())
+        except Violation as error:
+            violation = error
+
+        lines = "".join(f"    # {command}\n" for command in node.commands)
+        script += f"{prediction.step}\n{lines}"
+        if os.environ.get("NODECTL_OPERATOR_VERBOSE"):
+            print(f"{prediction.step}  # {time.monotonic() - start:.1f} s", flush=True)
+        if violation:
+            log = node.log.read_text()
+            return Failure(violation.rule.name, str(violation), script, log)
+    return None
+
+
+if __name__ == "__main__":
+    failure = run_inside(parse(Path("steps").read_text()))
+    Path("result").write_text(json.dumps(failure and asdict(failure)))
