@@ -7,29 +7,14 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 /// Half of the longest line that Loki takes by default.
-const TEXT_BYTES_MAX: usize = 128 << 10;
+pub(super) const TEXT_BYTES_MAX: usize = 128 << 10;
 
 pub fn otlp(node: &str, records: &[Record]) -> Vec<u8> {
-    let attribute = |key: &str, value: &str| json!({"key": key, "value": {"stringValue": value}});
+    let attribute = |(key, value): (&str, String)| json!({"key": key, "value": {"stringValue": value}});
 
     let resources = groups(records).into_iter().map(|(first, lines)| {
-        let ((app, tenant), source) = (split_name(&first.app), &first.line.source);
-        let mut resource = vec![
-            attribute("service.name", app),
-            attribute("service.namespace", tenant),
-            attribute("host.name", node),
-            attribute("nodectl.process", &source.process),
-        ];
-        let key = match first.line.channel {
-            Channel::Access => "nodectl.log",
-            Channel::Stdout | Channel::Stderr => {
-                resource.push(attribute("service.instance.id", &source.label()));
-                resource.push(attribute("service.version", &format!("v{}", source.release)));
-                "log.iostream"
-            }
-        };
-
-        let attributes = json!([attribute(key, first.line.channel.as_str())]).to_string();
+        let (resource, own) = otlp_attributes(node, first);
+        let attributes = json!([attribute(own)]).to_string();
         let entries = entries(&lines, |time, text| {
             format!(
                 r#"{{"timeUnixNano":"{time}","observedTimeUnixNano":"{time}","body":{{"stringValue":{text}}},"attributes":{attributes}}}"#
@@ -37,11 +22,34 @@ pub fn otlp(node: &str, records: &[Record]) -> Vec<u8> {
         });
         format!(
             r#"{{"resource":{{"attributes":{}}},"scopeLogs":[{{"scope":{{"name":"nodectl"}},"logRecords":[{entries}]}}]}}"#,
-            Value::from(resource)
+            Value::from_iter(resource.into_iter().map(attribute))
         )
     });
 
     format!(r#"{{"resourceLogs":[{}]}}"#, resources.collect::<Vec<_>>().join(",")).into_bytes()
+}
+
+type Attribute = (&'static str, String);
+
+/// The attributes of a record's resource, and its own.
+pub(super) fn otlp_attributes(node: &str, record: &Record) -> (Vec<Attribute>, Attribute) {
+    let ((app, tenant), source) = (split_name(&record.app), &record.line.source);
+    let mut resource = vec![
+        ("service.name", app.to_owned()),
+        ("service.namespace", tenant.to_owned()),
+        ("host.name", node.to_owned()),
+        ("nodectl.process", source.process.clone()),
+    ];
+
+    let key = match record.line.channel {
+        Channel::Access => "nodectl.log",
+        Channel::Stdout | Channel::Stderr => {
+            resource.push(("service.instance.id", source.label()));
+            resource.push(("service.version", format!("v{}", source.release)));
+            "log.iostream"
+        }
+    };
+    (resource, (key, record.line.channel.as_str().to_owned()))
 }
 
 pub fn loki(node: &str, records: &[Record]) -> Vec<u8> {
@@ -64,7 +72,7 @@ pub fn loki(node: &str, records: &[Record]) -> Vec<u8> {
 }
 
 /// The lines of each container and channel, with the first record of each group.
-fn groups(records: &[Record]) -> Vec<(&Record, Vec<&Line>)> {
+pub(super) fn groups(records: &[Record]) -> Vec<(&Record, Vec<&Line>)> {
     let mut groups = BTreeMap::new();
     for record in records {
         let (line, source) = (&record.line, &record.line.source);

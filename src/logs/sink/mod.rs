@@ -2,14 +2,17 @@
 //! node does the networking.
 
 mod endpoint;
+mod exporter;
 mod json;
 mod outbox;
+mod protobuf;
 mod response;
 mod syslog;
 
 pub use endpoint::{Destination, Endpoint};
+pub use exporter::{Exporter, Request};
 pub use outbox::{Outbox, Status};
-pub use response::{Verdict, judge};
+pub use response::Response;
 
 use crate::block::Line;
 use serde::{Deserialize, Serialize};
@@ -34,13 +37,37 @@ impl Protocol {
             Protocol::Loki => "loki",
         }
     }
+}
 
-    /// The bytes to write to a syslog connection, or the JSON body of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encoding {
+    Syslog,
+    OtlpProtobuf,
+    OtlpJson,
+    LokiJson,
+}
+
+impl Encoding {
+    /// The bytes to write to a syslog connection, or the body of a request.
     pub fn encode(self, node: &str, records: &[Record]) -> Vec<u8> {
         match self {
-            Protocol::Syslog => syslog::encode(node, records),
-            Protocol::Otlp => json::otlp(node, records),
-            Protocol::Loki => json::loki(node, records),
+            Encoding::Syslog => syslog::encode(node, records),
+            Encoding::OtlpProtobuf => protobuf::encode(node, records),
+            Encoding::OtlpJson => json::otlp(node, records),
+            Encoding::LokiJson => json::loki(node, records),
+        }
+    }
+
+    fn content_type(self) -> &'static str {
+        if self == Encoding::OtlpProtobuf { "application/x-protobuf" } else { "application/json" }
+    }
+
+    /// The protocol's other encoding.
+    fn alternative(self) -> Option<Self> {
+        match self {
+            Encoding::OtlpProtobuf => Some(Encoding::OtlpJson),
+            Encoding::OtlpJson => Some(Encoding::OtlpProtobuf),
+            Encoding::Syslog | Encoding::LokiJson => None,
         }
     }
 }
@@ -60,9 +87,21 @@ pub struct Sink {
     pub ca_pem: String,
     /// Earlier lines are not sent.
     pub created_ms: u64,
+    /// Unset in sinks that version 0.3 added. Their receivers get JSON, and may acknowledge bytes they cannot read.
+    pub prefers_protobuf: bool,
 }
 
 impl Sink {
+    /// The encoding to try first.
+    pub fn encoding(&self) -> Encoding {
+        match self.protocol {
+            Protocol::Syslog => Encoding::Syslog,
+            Protocol::Otlp if self.prefers_protobuf => Encoding::OtlpProtobuf,
+            Protocol::Otlp => Encoding::OtlpJson,
+            Protocol::Loki => Encoding::LokiJson,
+        }
+    }
+
     /// `name` is `APP` or `APP.TENANT`.
     pub fn covers(&self, name: &str) -> bool {
         let (app, tenant) = split_name(name);

@@ -14,8 +14,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The size of an encoded line besides its text.
-const RECORD_OVERHEAD: usize = 160;
+const DAMAGED: &str = "a part of the archive was damaged";
 
 /// One node's deliveries to a sink. The counts are lines.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,6 +35,8 @@ pub struct Outbox {
     /// The positions after the lines that were taken but are not confirmed, and the number of those lines.
     taken: BTreeMap<String, u64>,
     taken_lines: u64,
+    /// The unreadable lines before those positions.
+    skipped_lines: u64,
     outcome: Option<Result<(), String>>,
 }
 
@@ -67,8 +68,15 @@ impl Archive {
 impl Outbox {
     pub fn open(archive: Arc<Archive>, sink: Sink) -> Self {
         let progress = Progress { created_ms: sink.created_ms, ..Progress::default() };
-        let mut outbox =
-            Self { archive, sink, progress, taken: BTreeMap::new(), taken_lines: 0, outcome: None };
+        let mut outbox = Self {
+            archive,
+            sink,
+            progress,
+            taken: BTreeMap::new(),
+            taken_lines: 0,
+            skipped_lines: 0,
+            outcome: None,
+        };
 
         let stored = std::fs::read(outbox.path()).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         if let Some(stored) = stored.filter(|stored: &Progress| stored.created_ms == outbox.sink.created_ms) {
@@ -95,7 +103,7 @@ impl Outbox {
             for block in blocks {
                 let first = block.header.first;
                 let Ok(batch) = block.decode() else {
-                    self.drop_lines(block.header.lines.into(), "a part of the archive was damaged");
+                    self.skipped_lines += block.header.end().saturating_sub(position.max(first));
                     position = block.header.end();
                     continue;
                 };
@@ -107,7 +115,7 @@ impl Outbox {
                     }
                     position = first + index as u64 + 1;
                     let is_new = batch.meta.times[index] >= self.since_nanos();
-                    bytes += if is_new { lengths[index] + RECORD_OVERHEAD } else { 0 };
+                    bytes += if is_new { encoded_bytes(lengths[index]) } else { 0 };
                     is_new
                 });
                 records.extend(lines.into_iter().map(|line| Record { app: app.clone(), line }));
@@ -124,16 +132,33 @@ impl Outbox {
 
         self.taken_lines += records.len() as u64;
         if self.taken_lines == 0 {
-            self.progress.positions.append(&mut self.taken);
+            self.advance();
         }
         self.publish();
         Ok(records)
     }
 
+    /// Returns the newest line that was not taken yet, if any, and leaves it waiting.
+    pub fn newest(&mut self) -> Result<Vec<Record>, Error> {
+        let mut newest = Vec::new();
+        for (_, app, shared) in self.backlogs()? {
+            let stream = lock(&shared);
+            let blocks = stream.next_blocks(stream.next() - 1, self.since_nanos())?;
+            drop(stream);
+
+            for block in blocks {
+                let Ok(batch) = block.decode() else { continue };
+                let last = batch.lines(block.header.first, |index| index + 1 == batch.len());
+                newest.extend(last.into_iter().map(|line| Record { app: app.clone(), line }));
+            }
+        }
+        Ok(Vec::from_iter(newest.into_iter().max_by_key(|record| record.line.at_nanos)))
+    }
+
     /// The receiver has every line that was taken.
     pub fn confirm(&mut self) {
         self.progress.sent += std::mem::take(&mut self.taken_lines);
-        self.progress.positions.append(&mut self.taken);
+        self.advance();
         self.outcome = Some(Ok(()));
 
         // On a full disk the progress is kept in memory.
@@ -143,9 +168,9 @@ impl Outbox {
         self.publish();
     }
 
-    /// As [`Outbox::confirm`], but the receiver has refused `lines` for good, or all if that is `None`.
-    pub fn reject(&mut self, lines: Option<u64>, reason: &str) {
-        let lines = lines.unwrap_or(u64::MAX).min(self.taken_lines);
+    /// As [`Outbox::confirm`], but the receiver has refused `lines` of them for good.
+    pub fn reject(&mut self, lines: u64, reason: &str) {
+        let lines = lines.min(self.taken_lines);
         let is_total = lines > 0 && lines == self.taken_lines;
         self.taken_lines -= lines;
         self.drop_lines(lines, reason);
@@ -157,10 +182,22 @@ impl Outbox {
     }
 
     /// The lines that were taken must be sent again.
+    pub fn put_back(&mut self) {
+        (self.taken, self.taken_lines, self.skipped_lines) = (BTreeMap::new(), 0, 0);
+    }
+
+    /// As [`Outbox::put_back`], because the sink does not work.
     pub fn fail(&mut self, reason: String) {
-        (self.taken, self.taken_lines) = (BTreeMap::new(), 0);
+        self.put_back();
         self.outcome = Some(Err(reason));
         self.publish();
+    }
+
+    /// Moves the positions past the lines that were taken.
+    fn advance(&mut self) {
+        self.progress.positions.append(&mut self.taken);
+        let skipped = std::mem::take(&mut self.skipped_lines);
+        self.drop_lines(skipped, DAMAGED);
     }
 
     /// The streams with lines to take, each with its name and app. Quiet ones come first, so that a flood
@@ -253,4 +290,9 @@ impl Outbox {
     fn path(&self) -> PathBuf {
         self.archive.dir.join("sinks").join(format!("{}.json", self.sink.name))
     }
+}
+
+/// About the size of a line in a request.
+pub(super) fn encoded_bytes(text_bytes: usize) -> usize {
+    text_bytes + 160
 }

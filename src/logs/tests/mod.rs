@@ -1,6 +1,7 @@
 //! Tests of the archive as a whole, on spool files as shims write them.
 
 mod collection;
+mod exporter;
 mod retention;
 mod search;
 mod sinks;

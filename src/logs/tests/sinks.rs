@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::Policy;
-use crate::sink::{Outbox, Protocol, Record, Sink, Status};
+use crate::sink::{Encoding, Outbox, Record, Sink, Status};
 use serde_json::{Value, json};
 
 fn sink() -> Sink {
@@ -40,7 +40,7 @@ fn unconfirmed_lines_are_sent_again_after_a_failure_or_a_restart() {
     node.restart();
     let mut outbox = Outbox::open(node.archive.clone(), sink());
     assert_eq!(take(&mut outbox, 1000), ["two", "three"]);
-    outbox.reject(Some(1), "too old");
+    outbox.reject(1, "too old");
     assert_eq!(
         status(&node),
         Status { is_working: Some(true), sent: 2, waiting: 0, dropped: 1, error: "too old".into() }
@@ -55,7 +55,7 @@ fn a_sink_that_rejects_a_whole_batch_is_failing_and_moves_on() {
 
     let mut outbox = Outbox::open(node.archive.clone(), sink());
     take(&mut outbox, 1000);
-    outbox.reject(None, "bad labels");
+    outbox.reject(1, "bad labels");
     assert_eq!((status(&node).is_working, status(&node).dropped), (Some(false), 1));
     assert_eq!(take(&mut outbox, 1000), [""; 0]);
 }
@@ -111,11 +111,11 @@ fn records(text: &[u8]) -> Vec<Record> {
 #[test]
 fn syslog_frames_count_octets_and_fit_a_default_receiver() {
     let message = r#"<11>1 2027-01-15T08:00:00.000000Z node-1 shop.red web.2 stderr [nodectl@32473 tenant="red" app="shop" release="7" instance="7"] é"#;
-    let frame = String::from_utf8(Protocol::Syslog.encode("node-1", &records("é\r".as_bytes()))).unwrap();
+    let frame = String::from_utf8(Encoding::Syslog.encode("node-1", &records("é\r".as_bytes()))).unwrap();
     assert_eq!(frame, format!("{} {message}", message.len()));
 
     let frames =
-        String::from_utf8(Protocol::Syslog.encode("node-1", &records("€".repeat(9000).as_bytes()))).unwrap();
+        String::from_utf8(Encoding::Syslog.encode("node-1", &records("€".repeat(9000).as_bytes()))).unwrap();
     let (mut rest, mut count) = (frames.as_str(), 0);
     while let Some((length, after)) = rest.split_once(' ') {
         let (message, after) = after.split_at(length.parse().unwrap());
@@ -129,16 +129,16 @@ fn syslog_frames_count_octets_and_fit_a_default_receiver() {
 fn json_bodies_have_the_documented_shape() {
     let records = records(b"say \"hi\" \xff");
     let body =
-        |protocol: Protocol| serde_json::from_slice::<Value>(&protocol.encode("node-1", &records)).unwrap();
+        |encoding: Encoding| serde_json::from_slice::<Value>(&encoding.encode("node-1", &records)).unwrap();
     let (time, text) = ("1800000000000000000", "say \"hi\" \u{fffd}");
 
     let labels = json!({
         "app": "shop", "tenant": "red", "process": "web", "instance": "web.2", "release": "v7",
         "node": "node-1", "stream": "stderr",
     });
-    assert_eq!(body(Protocol::Loki), json!({"streams": [{"stream": labels, "values": [[time, text]]}]}));
+    assert_eq!(body(Encoding::LokiJson), json!({"streams": [{"stream": labels, "values": [[time, text]]}]}));
 
-    let resource = &body(Protocol::Otlp)["resourceLogs"][0];
+    let resource = &body(Encoding::OtlpJson)["resourceLogs"][0];
     assert_eq!(
         resource["resource"]["attributes"][0],
         json!({"key": "service.name", "value": {"stringValue": "shop"}})
@@ -149,5 +149,29 @@ fn json_bodies_have_the_documented_shape() {
             "timeUnixNano": time, "observedTimeUnixNano": time, "body": {"stringValue": text},
             "attributes": [{"key": "log.iostream", "value": {"stringValue": "stderr"}}],
         }])
+    );
+}
+
+/// Python's opentelemetry-proto 1.46 serialized the same requests.
+#[test]
+fn otlp_protobuf_has_the_bytes_of_the_reference_implementation() {
+    let resource = "0a9e010a160a0c736572766963652e6e616d6512060a0473686f700a1a0a11736572766963652e6e616d657370616365\
+        12050a037265640a150a09686f73742e6e616d6512080a066e6f64652d310a180a0f6e6f646563746c2e70726f6365737312050a0377\
+        65620a1e0a13736572766963652e696e7374616e63652e696412070a057765622e320a170a0f736572766963652e76657273696f6e12\
+        040a027637";
+    let end = "32180a0c6c6f672e696f73747265616d12080a06737464657272590000b49376e2fa18";
+    let encode = |text: &[u8]| {
+        data_encoding::HEXLOWER.encode(&Encoding::OtlpProtobuf.encode("node-1", &records(text)))
+    };
+
+    assert_eq!(
+        encode(b"say \"hi\" \xff"),
+        format!(
+            "0aec01{resource}12490a090a076e6f646563746c123c090000b49376e2fa182a0e0a0c736179202268692220efbfbd{end}"
+        )
+    );
+    assert_eq!(
+        encode(b""),
+        format!("0ae001{resource}123d0a090a076e6f646563746c1230090000b49376e2fa182a020a00{end}")
     );
 }

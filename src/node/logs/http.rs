@@ -1,52 +1,38 @@
-//! Delivers to OTLP and Loki. Each response confirms or refuses one batch.
+//! Delivers to OTLP and Loki. `Exporter` decides the requests, and what their responses mean.
 
 use super::ship::{BATCH_BYTES, Failure, IDLE_PAUSE, Shipper, failure};
 use nodectl_base::outbound::{self, tls};
-use nodectl_logs::sink::{Verdict, judge};
+use nodectl_logs::sink::{Exporter, Request, Response};
 use std::convert::Infallible;
 use std::time::Duration;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Far more than is shown, so that a credential in the shown part is whole when it is redacted.
-const EXPLANATION_BYTES_MAX: usize = 64 << 10;
+/// Loki's explanation has about 300 bytes for each line that it refuses, and they are counted.
+const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
-/// Runs until a failure. The first request is sent even without lines, to show whether the sink works.
+/// Runs until a failure.
 pub(super) async fn deliver(shipper: &mut Shipper) -> Result<Infallible, Failure> {
     let client = client(shipper).map_err(describe)?;
-    let (mut batch_bytes, mut is_first) = (BATCH_BYTES, true);
+    let (node, endpoint) = (shipper.node.clone(), shipper.endpoint.clone());
+    let mut exporter = Exporter::new(node, endpoint, shipper.sink.encoding(), BATCH_BYTES);
     loop {
-        let (lines, body) = shipper.take(batch_bytes).await?;
-        if lines == 0 && !is_first {
+        let request;
+        (request, exporter) =
+            shipper.with_outbox(move |outbox| (exporter.next_request(outbox), exporter)).await?;
+        let Some(request) = request? else {
             tokio::time::sleep(IDLE_PAUSE).await;
             continue;
-        }
-        is_first = false;
-
-        let bytes = body.len();
-        let (verdict, retry_after) = post(&client, shipper, body, lines == 0).await.map_err(describe)?;
-        let (refused, reason) = match verdict {
-            Verdict::Delivered => {
-                shipper.confirm().await?;
-                continue;
-            }
-            Verdict::Retry(reason) => return Err(Failure { reason, retry_after }),
-            Verdict::TooLarge(reason) if lines > 1 => {
-                batch_bytes = (batch_bytes.min(bytes) / 2).max(1);
-                let reason = shipper.endpoint.redact(&reason);
-                shipper.with_outbox(move |outbox| outbox.fail(reason)).await?;
-                continue;
-            }
-            Verdict::TooLarge(reason) => {
-                // One long line was the cause, not the size of the batches.
-                batch_bytes = BATCH_BYTES;
-                (None, reason)
-            }
-            Verdict::Rejected { lines, reason } => (lines, reason),
         };
 
-        let reason = shipper.endpoint.redact(&reason);
-        shipper.with_outbox(move |outbox| outbox.reject(refused, &reason)).await?;
+        let (response, retry_after) = post(&client, shipper, request).await.map_err(describe)?;
+        let outcome;
+        (outcome, exporter) = shipper
+            .with_outbox(move |outbox| (exporter.handle_response(outbox, &response), exporter))
+            .await?;
+        if outcome.map_err(|reason| Failure { reason, retry_after })? {
+            shipper.record_success();
+        }
     }
 }
 
@@ -66,28 +52,25 @@ fn client(shipper: &Shipper) -> reqwest::Result<reqwest::Client> {
 async fn post(
     client: &reqwest::Client,
     shipper: &Shipper,
-    body: Vec<u8>,
-    is_empty: bool,
-) -> reqwest::Result<(Verdict, Duration)> {
-    let mut request =
-        client.post(shipper.endpoint.url()).header("content-type", "application/json").body(body);
+    Request { content_type, body }: Request,
+) -> reqwest::Result<(Response, Duration)> {
+    let mut request = client.post(shipper.endpoint.url()).header("content-type", content_type).body(body);
     for (name, value) in &shipper.endpoint.headers {
         request = request.header(name.as_str(), value.as_str());
     }
 
     let mut response = request.send().await?;
     let (status, retry_after) = (response.status(), outbound::retry_after(response.headers()));
-    let mut explanation = Vec::new();
-    while explanation.len() < EXPLANATION_BYTES_MAX
+    let content_type = response.headers().get("content-type").and_then(|value| value.to_str().ok());
+    let content_type = content_type.unwrap_or_default().to_ascii_lowercase();
+    let mut body = Vec::new();
+    while body.len() < RESPONSE_BYTES_MAX
         && let Ok(Some(chunk)) = response.chunk().await
     {
-        explanation.extend_from_slice(&chunk);
+        body.extend_from_slice(&chunk);
     }
 
-    // Loki refuses a push without streams, but only after it has accepted the credentials.
-    let is_refused_as_empty = is_empty && status == reqwest::StatusCode::UNPROCESSABLE_ENTITY;
-    let verdict = if is_refused_as_empty { Verdict::Delivered } else { judge(status, &explanation) };
-    Ok((verdict, retry_after.unwrap_or_default()))
+    Ok((Response { status, content_type, body }, retry_after.unwrap_or_default()))
 }
 
 fn describe(error: reqwest::Error) -> Failure {

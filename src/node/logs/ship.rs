@@ -39,7 +39,7 @@ pub(super) fn failure(stage: &str, cause: &str) -> Failure {
 pub(super) struct Shipper {
     pub sink: Sink,
     pub endpoint: Endpoint,
-    node: String,
+    pub node: String,
     outbox: Arc<Mutex<Outbox>>,
     /// The last retry delay; zero while the sink works.
     delay: Duration,
@@ -106,18 +106,22 @@ async fn ship(archive: Arc<Archive>, sink: Sink, endpoint: Endpoint, node: Strin
 impl Shipper {
     /// Returns the number of lines taken, and their encoding.
     pub async fn take(&self, bytes_max: usize) -> Result<(usize, Vec<u8>), Failure> {
-        let (protocol, node) = (self.sink.protocol, self.node.clone());
+        let (encoding, node) = (self.sink.encoding(), self.node.clone());
         let encoded = self.with_outbox(move |outbox| {
-            outbox.take(bytes_max).map(|records| (records.len(), protocol.encode(&node, &records)))
+            outbox.take(bytes_max).map(|records| (records.len(), encoding.encode(&node, &records)))
         });
         encoded.await?.map_err(|error| Failure::from(error.to_string()))
     }
 
     pub async fn confirm(&mut self) -> Result<(), Failure> {
+        self.record_success();
+        self.with_outbox(Outbox::confirm).await
+    }
+
+    pub fn record_success(&mut self) {
         if !std::mem::take(&mut self.delay).is_zero() {
             tracing::info!(sink = self.sink.name.as_str(), "a log sink works again");
         }
-        self.with_outbox(Outbox::confirm).await
     }
 
     pub async fn with_outbox<T: Send + 'static>(

@@ -1,4 +1,5 @@
-//! Local receivers: a real rsyslog, and a server that follows the documentation of OTLP over HTTP and of Loki.
+//! Local receivers: a real rsyslog, and a server that follows OTLP over HTTP (`docs/specification.md` in
+//! opentelemetry-proto) and Loki's push API (`pkg/distributor/http.go`). It takes only JSON, so OTLP has to fall back.
 
 use crate::harness::{signal, wait_for};
 use serde_json::Value;

@@ -164,6 +164,7 @@ fn parse(request: &v1::AddLogSinkRequest) -> Result<(Sink, Endpoint), Fault> {
         destination: endpoint.origin(),
         ships_access_log: !request.skip_access_log,
         ca_pem: ca_pem.clone(),
+        prefers_protobuf: protocol == Protocol::Otlp,
         ..Sink::default()
     };
     Ok((sink, endpoint))
