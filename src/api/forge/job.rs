@@ -37,6 +37,14 @@ impl Follower {
         step: Step,
         failures: u32,
     ) -> Result<(), Fault> {
+        // A newer commit takes over the record, and does not wait for the forge's API to recover.
+        if let Step::Deploy { commit, .. } | Step::AwaitApproval { commit } = &step
+            && let Some(last) = self.attempt(target).filter(|last| last.commit != *commit)
+            && let Err(error) = self.end_status(target, &last, "Canceled: there is a newer commit").await
+        {
+            tracing::warn!(app = self.access.app.qualified(), %error, "could not end a commit status");
+        }
+
         match step {
             Step::Deploy { commit, request } => {
                 let attempt = Attempt { commit, request, ..Attempt::default() };
@@ -86,13 +94,36 @@ impl Follower {
 
     async fn close(&self, target: Target) -> Result<(), Fault> {
         let (Target::PullRequest(number), app) = (target, &self.access.app) else { return Ok(()) };
-        let mut changes: Vec<SettingChange> = [attempt_key(app, target), approval_key(app, number)]
-            .into_iter()
-            .map(SettingChange::remove)
-            .collect();
-        let preview = Preview::of_pull_requests(&self.state(), app).remove(&number);
-        changes.extend(preview.map(|key| SettingChange::set(setting_key(ENDED_PREVIEWS, &key), "")));
-        self.write(changes).await
+
+        // The preview goes first, because the status may need several tries.
+        let state = self.state();
+        let preview = Preview::of_pull_requests(&state, app).remove(&number);
+        if let Some(key) = preview.filter(|key| !Preview::has_ended(&state, key)) {
+            self.write(vec![SettingChange::set(setting_key(ENDED_PREVIEWS, &key), "")]).await?;
+        }
+        if let Some(last) = self.attempt(target) {
+            match self.end_status(target, &last, "Canceled: the pull request was closed").await {
+                Err(error) if error.may_pass() => return Err(Fault::Unavailable(error.to_string())),
+                Err(error) => tracing::warn!(app = app.qualified(), %error, "could not end a commit status"),
+                Ok(()) => {}
+            }
+        }
+
+        self.write([attempt_key(app, target), approval_key(app, number)].map(SettingChange::remove).into())
+            .await
+    }
+
+    /// Gives an attempt that is about to be forgotten a final status, so that none stays pending.
+    async fn end_status(&self, target: Target, attempt: &Attempt, reason: &str) -> Result<(), client::Error> {
+        let status = commit_status(&self.access.app, target, attempt);
+        let status = match status.state {
+            CommitState::Waiting | CommitState::Running => {
+                CommitStatus { state: CommitState::Canceled, description: reason.to_owned(), ..status }
+            }
+            _ if attempt.is_reported => return Ok(()),
+            _ => status,
+        };
+        Box::pin(self.set_status(&attempt.commit, &status)).await
     }
 
     /// Returns the attempt with its new status.
@@ -185,7 +216,7 @@ impl Follower {
         let watched = WatchedPaths::new(&connection.directory, &connection.watch)?;
         let (Some(watched), Target::PullRequest(number)) = (watched, target) else { return Ok(true) };
 
-        let Ok(Some(client)) = self.access.client(&self.state()).await else { return Ok(true) };
+        let Ok(Some(client)) = self.client(&self.state()).await else { return Ok(true) };
         let paths = client.changed_paths(number).await.ok().flatten();
         Ok(paths.is_none_or(|paths| paths.iter().any(|path| watched.contains(path))))
     }
@@ -263,11 +294,15 @@ impl Follower {
     }
 
     async fn report(&self, target: Target, attempt: &Attempt) -> Result<(), client::Error> {
+        Box::pin(self.set_status(&attempt.commit, &commit_status(&self.access.app, target, attempt))).await
+    }
+
+    async fn set_status(&self, commit: &str, status: &CommitStatus) -> Result<(), client::Error> {
         if self.access.credentials.token.is_empty() {
             return Ok(());
         }
-        let Some(client) = self.access.client(&self.state()).await? else { return Ok(()) };
-        client.set_status(&attempt.commit, &commit_status(&self.access.app, target, attempt)).await
+        let Some(client) = self.client(&self.state()).await? else { return Ok(()) };
+        client.set_status(commit, status).await
     }
 }
 
@@ -290,7 +325,8 @@ fn commit_status(app: &AppKey, target: Target, attempt: &Attempt) -> CommitStatu
     };
 
     let context = format!("nodectl/{}{suffix}", app.qualified());
-    CommitStatus { state, context, description, url: attempt.url.clone() }
+    let pull_request = if let Target::PullRequest(number) = target { Some(number) } else { None };
+    CommitStatus { state, context, description, url: attempt.url.clone(), pull_request }
 }
 
 /// Names the kinds of warning that concern the repository itself, and only counts the others.

@@ -1,8 +1,9 @@
 //! The leader's loops: one follower for each connection, and the removal of previews.
 
 use super::access::Access;
+use super::client::{self, Cache, Client};
 use super::plan::{Observation, Recorded, Step, plan};
-use super::records::{self, Preview, Target};
+use super::records::{self, Preview, RENAMED, Target, progress_key};
 use crate::public::git::PushGate;
 use crate::{Api, Fault};
 use futures_util::FutureExt;
@@ -44,7 +45,7 @@ async fn run(gate: Arc<PushGate>, term: u64) {
 /// Keeps one follower for the current version of each connection, and announces changes of the settings.
 async fn supervise(gate: &Arc<PushGate>, term: u64, announce: &watch::Sender<()>) {
     let preview_slots = Arc::new(Semaphore::new(CONCURRENT_PREVIEWS));
-    let mut followers: BTreeMap<AppKey, (u64, AbortOnDropHandle<()>)> = BTreeMap::new();
+    let mut followers: BTreeMap<AppKey, ([u64; 2], AbortOnDropHandle<()>)> = BTreeMap::new();
     let (mut views, mut settings) = (gate.api.store.watch(), ClusterState::default().settings);
 
     while let Some(view) = views.changed().await {
@@ -55,17 +56,22 @@ async fn supervise(gate: &Arc<PushGate>, term: u64, announce: &watch::Sender<()>
         announce.send_replace(());
 
         let connected = records::connected_apps(&view.state);
-        followers.retain(|app, (version, task)| connected.get(app) == Some(&*version) && !task.is_finished());
+        let renamed = |app: &AppKey| view.state.setting_version(&progress_key(app, RENAMED));
+        followers.retain(|app, (versions, task)| {
+            connected.get(app).is_some_and(|version| [*version, renamed(app)] == *versions)
+                && !task.is_finished()
+        });
         for (app, version) in connected {
             if followers.contains_key(&app) {
                 continue;
             }
             match gate.api.forge_access(&view.state, &app) {
                 Ok(access) => {
-                    let (gate, preview_slots) = (gate.clone(), preview_slots.clone());
-                    let follower = Arc::new(Follower { gate, term, version, access, preview_slots });
+                    let (gate, preview_slots, cache) = (gate.clone(), preview_slots.clone(), Arc::default());
+                    let follower = Arc::new(Follower { gate, term, version, access, preview_slots, cache });
                     let task = tokio::spawn(follower.run(announce.subscribe()).boxed());
-                    followers.insert(app, (version, AbortOnDropHandle::new(task)));
+                    let versions = [version, renamed(&app)];
+                    followers.insert(app, (versions, AbortOnDropHandle::new(task)));
                 }
                 Err(error) => tracing::warn!(app = app.qualified(), %error, "could not follow a repository"),
             }
@@ -77,9 +83,10 @@ async fn supervise(gate: &Arc<PushGate>, term: u64, announce: &watch::Sender<()>
 pub(super) struct Follower {
     pub gate: Arc<PushGate>,
     term: u64,
-    version: u64,
+    pub version: u64,
     pub access: Access,
     pub preview_slots: Arc<Semaphore>,
+    pub cache: Arc<Cache>,
 }
 
 /// A step that runs, or that has failed and waits for another try.
@@ -97,6 +104,11 @@ impl Follower {
 
     pub fn state(&self) -> ClusterState {
         self.api().store.view().state
+    }
+
+    /// `None` for a plain git server.
+    pub async fn client(&self, state: &ClusterState) -> Result<Option<Client>, client::Error> {
+        Ok(self.access.client(state).await?.map(|client| client.with_cache(self.cache.clone())))
     }
 
     /// The author of the deploys.

@@ -21,6 +21,7 @@ pub(crate) mod paths;
 mod plan;
 pub(crate) mod previews;
 pub(crate) mod records;
+mod rename;
 pub(crate) mod webhook;
 
 use crate::{Fault, git};

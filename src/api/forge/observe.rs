@@ -9,6 +9,7 @@ use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::backoff::Backoff;
 use nodectl_model::cluster::settings::SettingChange;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -31,6 +32,7 @@ impl Follower {
             let state = self.state();
             let marks = self.marks(&state);
             let result = self.look(&state, observation).await;
+            self.follow_rename(&state).await;
 
             let mut delay = self.access.connection.poll_interval(&state, &self.access.app);
             if result.is_err() {
@@ -69,7 +71,9 @@ impl Follower {
         }
 
         let branch = async {
-            let head = self.access.source(state, "")?.head_of(&connection.branch).await?;
+            let head = self.access.source(state, "")?.head_of(&connection.branch).await;
+            // Not every git server redirects an old name.
+            let head = head.inspect_err(|_| self.cache.may_have_moved.store(true, Ordering::Relaxed))?;
             let is_missing = head.is_none();
             observation.send_modify(|observed| observed.head = head);
             if is_missing {
@@ -94,7 +98,7 @@ impl Follower {
         if connection.previews.is_none() {
             return Ok(Vec::new());
         }
-        let Some(client) = self.access.client(state).await? else { return Ok(Vec::new()) };
+        let Some(client) = self.client(state).await? else { return Ok(Vec::new()) };
         let mut open = client.pull_requests(&connection.branch).await?;
 
         // The list is limited and its pages can shift, so absence from it does not prove a close.

@@ -5,6 +5,7 @@
 //! forge/progress/TENANT/APP/delivery     empty; written for each webhook
 //! forge/progress/TENANT/APP/refresh      empty; written with each approval
 //! forge/progress/TENANT/APP/problem      the reason that the forge cannot be read
+//! forge/progress/TENANT/APP/renamed      the URLs of a renamed repository
 //! forge/progress/TENANT/APP/attempt/N    an Attempt for pull request N, or with 0 for the branch
 //! forge/progress/TENANT/APP/approval/N   the approved commit of pull request N
 //! forge/preview/TENANT/APP               a Preview
@@ -12,6 +13,7 @@
 //! ```
 
 use super::client::Endpoint;
+use super::rename::Renamed;
 use crate::auth::Credential;
 use nodectl_model::ClusterState;
 use nodectl_model::forge::{CONNECTIONS, ENDED_PREVIEWS, PREVIEWS, PROGRESS, setting_key};
@@ -25,6 +27,7 @@ use std::time::Duration;
 pub(crate) const DELIVERY: &str = "delivery";
 pub(crate) const REFRESH: &str = "refresh";
 pub(crate) const PROBLEM: &str = "problem";
+pub(crate) const RENAMED: &str = "renamed";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Once webhooks arrive, a poll only has to find the lost ones.
@@ -73,7 +76,14 @@ pub(crate) enum Sponsor {
 
 impl Connection {
     pub fn of(state: &ClusterState, app: &AppKey) -> Option<Self> {
-        state.setting(&setting_key(CONNECTIONS, app))?.json()
+        let setting = state.setting(&setting_key(CONNECTIONS, app))?;
+        let mut connection: Self = setting.json()?;
+
+        let renamed = state.setting(&progress_key(app, RENAMED)).and_then(|it| it.json::<Renamed>());
+        if let Some(renamed) = renamed.filter(|it| it.connection_version == setting.version) {
+            (connection.url, connection.api) = (renamed.url, Some(renamed.api));
+        }
+        Some(connection)
     }
 
     pub fn is_active(&self, state: &ClusterState, app: &AppKey, now: Timestamp) -> bool {

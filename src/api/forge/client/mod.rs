@@ -1,24 +1,31 @@
 //! The REST APIs of GitHub, GitLab and Gitea: pull requests, commit statuses and webhooks.
 //!
-//! Gitea follows GitHub's API, so most differences are GitLab's.
+//! Gitea follows GitHub's API, so most differences are GitLab's. `transport.rs` sends each request.
+
+mod limits;
+mod status;
+mod transport;
+
+pub(crate) use status::{CommitState, CommitStatus};
+pub(crate) use transport::Cache;
 
 use crate::git::Destinations;
+use limits::Account;
 use nodectl_base::outbound::{self, tls};
-use reqwest::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
+use reqwest::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 use reqwest::{Method, StatusCode, Url};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use std::sync::Arc;
 use std::time::Duration;
+use transport::transport_error;
 
 const TIMEOUT: Duration = Duration::from_secs(15);
-const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// The most that Gitea returns by default.
 const PAGE_SIZE: usize = 50;
 /// Each pull request costs a record in the state.
 const PULL_REQUEST_PAGES_MAX: usize = 2;
 const FILE_PAGES_MAX: usize = 6;
-/// GitHub refuses a longer description.
-const DESCRIPTION_CHARS_MAX: usize = 140;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -75,6 +82,36 @@ impl Endpoint {
         Self { kind, url }
     }
 
+    /// The git URL and the endpoint of the repository at `url`, now that it is called `name`. `None` if that is its
+    /// name already, or no name.
+    pub fn renamed(&self, url: &str, name: &str) -> Option<(String, Self)> {
+        let (base, old) = self.split();
+        let old = old.replace("%2F", "/");
+        let is_plain = |part: &str| {
+            !matches!(part, "" | "." | "..")
+                && part.chars().all(|c| c.is_ascii_alphanumeric() || "._-+".contains(c))
+        };
+        if old.eq_ignore_ascii_case(name) || !name.split('/').all(is_plain) {
+            return None;
+        }
+
+        let url = url.trim_end_matches('/');
+        let (url, suffix) = url.strip_suffix(".git").map_or((url, ""), |url| (url, ".git"));
+        let origin = url.strip_suffix(&old).filter(|origin| origin.ends_with(['/', ':']))?;
+        let key = if self.kind == Kind::GitLab { name.replace('/', "%2F") } else { name.to_owned() };
+        Some((format!("{origin}{name}{suffix}"), Self { kind: self.kind, url: format!("{base}/{key}") }))
+    }
+
+    fn gitlab_project(&self, id: u64) -> String {
+        format!("{}/{id}", self.split().0)
+    }
+
+    /// The URL of all repositories, and this one's name in it.
+    fn split(&self) -> (&str, &str) {
+        let slash = self.url.rmatch_indices('/').nth(usize::from(self.kind != Kind::GitLab));
+        slash.map_or((&self.url, ""), |(index, _)| (&self.url[..index], &self.url[index + 1..]))
+    }
+
     pub fn host_and_port(&self) -> Option<(String, u16)> {
         let url = Url::parse(&self.url).ok().filter(|url| matches!(url.scheme(), "http" | "https"))?;
         let host = url.host_str().filter(|_| url.username().is_empty() && url.password().is_none())?;
@@ -92,45 +129,32 @@ pub(crate) struct PullRequest {
     pub updated_at_ms: Option<u64>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CommitState {
-    Waiting,
-    Running,
-    Success,
-    Failure,
-}
-
-#[derive(Debug)]
-pub(crate) struct CommitStatus {
-    pub state: CommitState,
-    /// Tells this status from the others of the commit.
-    pub context: String,
-    pub description: String,
-    /// May be empty.
-    pub url: String,
-}
-
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("could not reach the forge's API: {0}")]
     Unreachable(String),
     #[error("the forge's API answered {status}: {message}")]
     Refused { status: StatusCode, message: String },
+    /// By a rate limit, or `Retry-After`.
+    #[error("{0}")]
+    Paused(String),
     #[error("the forge's API sent an unexpected response")]
     Malformed,
 }
 
 impl Error {
-    /// Whether the same request may succeed later. GitHub reports its rate limit with 403.
+    /// Whether the same request may succeed later.
     pub fn may_pass(&self) -> bool {
-        let Error::Refused { status, message } = self else { return true };
-        status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS || message.contains("rate limit")
+        let Error::Refused { status, .. } = self else { return true };
+        status.is_server_error() || matches!(*status, StatusCode::REQUEST_TIMEOUT | StatusCode::CONFLICT)
     }
 }
 
 pub(crate) struct Client {
     endpoint: Endpoint,
     http: reqwest::Client,
+    account: Account,
+    cache: Arc<Cache>,
 }
 
 impl Client {
@@ -166,18 +190,30 @@ impl Client {
         let builder = outbound::http_client()
             .user_agent(concat!("nodectl/", env!("CARGO_PKG_VERSION")))
             .default_headers(headers)
-            // A redirect or a proxy would bypass the check of the addresses.
+            // A redirect to another origin, or a proxy, would bypass the check of the addresses.
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()
             .resolve_to_addrs(&host, &addresses)
             .timeout(TIMEOUT)
             .tls_backend_preconfigured(tls::client_config(ca_pem));
-        Ok(Self { endpoint: endpoint.clone(), http: builder.build().map_err(transport_error)? })
+        let (http, account) =
+            (builder.build().map_err(transport_error)?, Account::new(&format!("{host}:{port}"), token));
+        Ok(Self { endpoint: endpoint.clone(), http, account, cache: Arc::default() })
+    }
+
+    pub fn with_cache(self, cache: Arc<Cache>) -> Self {
+        Self { cache, ..self }
     }
 
     /// Succeeds if the endpoint is that of a repository that the token may read.
     pub async fn check(&self) -> Result<(), Error> {
         self.send(Method::GET, "", None).await?.get("id").map(drop).ok_or(Error::Malformed)
+    }
+
+    /// The repository's path on its forge, such as `acme/shop`.
+    pub async fn current_name(&self) -> Result<String, Error> {
+        let key = if self.endpoint.kind == Kind::GitLab { "path_with_namespace" } else { "full_name" };
+        self.send(Method::GET, "", None).await?[key].as_str().map(str::to_owned).ok_or(Error::Malformed)
     }
 
     /// The most recently updated open pull requests for `branch`.
@@ -191,15 +227,22 @@ impl Client {
             Kind::Gitea => "/pulls?state=open&sort=recentupdate&".to_owned(),
         };
 
-        let listed = self.list(&path, PULL_REQUEST_PAGES_MAX).await?;
-        let open = listed.iter().filter_map(|value| read_pull_request(self.endpoint.kind, value));
-        Ok(open.filter(|request| request.base_branch == branch).collect())
+        let mut open = Vec::new();
+        for number in 1..=PULL_REQUEST_PAGES_MAX {
+            let page = self.poll(&self.page_path(&path, number)).await?;
+            let is_last = page.len() < PAGE_SIZE;
+            open.extend(page.into_iter().flatten().filter(|request| request.base_branch == branch));
+            if is_last {
+                break;
+            }
+        }
+        Ok(open)
     }
 
     /// `None` if it is closed or does not exist.
     pub async fn pull_request(&self, number: u64) -> Result<Option<PullRequest>, Error> {
-        match self.send(Method::GET, &self.pull_request_path(number), None).await {
-            Ok(value) => Ok(read_pull_request(self.endpoint.kind, &value)),
+        match self.poll(&self.pull_request_path(number)).await {
+            Ok(found) => Ok(found.into_iter().flatten().next()),
             Err(Error::Refused { status: StatusCode::NOT_FOUND, .. }) => Ok(None),
             Err(error) => Err(error),
         }
@@ -218,30 +261,6 @@ impl Client {
         Ok((!paths.is_empty() && files.len() < FILE_PAGES_MAX * PAGE_SIZE).then_some(paths))
     }
 
-    pub async fn set_status(&self, commit: &str, status: &CommitStatus) -> Result<(), Error> {
-        let is_gitlab = self.endpoint.kind == Kind::GitLab;
-        let state = match status.state {
-            CommitState::Running if is_gitlab => "running",
-            CommitState::Waiting | CommitState::Running => "pending",
-            CommitState::Success => "success",
-            CommitState::Failure if is_gitlab => "failed",
-            CommitState::Failure => "failure",
-        };
-
-        let description: String = status.description.chars().take(DESCRIPTION_CHARS_MAX).collect();
-        let mut body = json!({ "state": state, "description": description });
-        body[if is_gitlab { "name" } else { "context" }] = json!(status.context);
-        if !status.url.is_empty() {
-            body["target_url"] = json!(status.url);
-        }
-
-        match self.send(Method::POST, &format!("/statuses/{commit}"), Some(body)).await {
-            // GitLab refuses the state that a status has already.
-            Err(Error::Refused { message, .. }) if message.contains("Cannot transition") => Ok(()),
-            result => result.map(drop),
-        }
-    }
-
     /// Replaces any webhook for the same URL.
     pub async fn add_webhook(&self, url: &str, secret: &str) -> Result<(), Error> {
         let config = json!({ "url": url, "content_type": "json", "secret": secret });
@@ -255,7 +274,7 @@ impl Client {
         };
 
         self.remove_webhook(url).await?;
-        self.send(Method::POST, "/hooks", Some(body)).await.map(drop)
+        self.send(Method::POST, "/hooks", Some(&body)).await.map(drop)
     }
 
     pub async fn remove_webhook(&self, url: &str) -> Result<(), Error> {
@@ -274,12 +293,15 @@ impl Client {
     }
 
     /// `path` ends where a query parameter can follow.
-    async fn list(&self, path: &str, pages_max: usize) -> Result<Vec<Value>, Error> {
+    fn page_path(&self, path: &str, page: usize) -> String {
         let size = if self.endpoint.kind == Kind::Gitea { "limit" } else { "per_page" };
+        format!("{path}{size}={PAGE_SIZE}&page={page}")
+    }
+
+    async fn list(&self, path: &str, pages_max: usize) -> Result<Vec<Value>, Error> {
         let mut items = Vec::new();
         for page in 1..=pages_max {
-            let found =
-                self.send(Method::GET, &format!("{path}{size}={PAGE_SIZE}&page={page}"), None).await?;
+            let found = self.send(Method::GET, &self.page_path(path, page), None).await?;
             let Value::Array(found) = found else { return Err(Error::Malformed) };
 
             let is_last = found.len() < PAGE_SIZE;
@@ -290,47 +312,6 @@ impl Client {
         }
         Ok(items)
     }
-
-    async fn send(&self, method: Method, path: &str, body: Option<Value>) -> Result<Value, Error> {
-        let mut request = self.http.request(method, format!("{}{path}", self.endpoint.url));
-        if let Some(body) = body {
-            request = request.header(CONTENT_TYPE, "application/json").body(body.to_string());
-        }
-
-        let mut response = request.send().await.map_err(transport_error)?;
-        let mut bytes = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(transport_error)? {
-            if bytes.len() + chunk.len() > RESPONSE_BYTES_MAX {
-                return Err(Error::Unreachable(format!(
-                    "a response exceeds {} MiB",
-                    RESPONSE_BYTES_MAX >> 20
-                )));
-            }
-            bytes.extend_from_slice(&chunk);
-        }
-
-        let (status, value) = (response.status(), serde_json::from_slice::<Value>(&bytes));
-        if status.is_success() {
-            return if bytes.is_empty() { Ok(Value::Null) } else { value.map_err(|_| Error::Malformed) };
-        }
-        let value = value.unwrap_or_default();
-        let message = value["message"].as_str().or(value["error"].as_str()).unwrap_or("no reason given");
-        Err(Error::Refused { status, message: message.chars().take(200).collect() })
-    }
-}
-
-fn transport_error(error: reqwest::Error) -> Error {
-    let mut cause: &dyn std::error::Error = &error;
-    while let Some(inner) = cause.source() {
-        cause = inner;
-    }
-
-    let reason = cause.to_string();
-    Error::Unreachable(if tls::is_untrusted(&reason) {
-        "its certificate is not trusted; name its CA with --ca-file".to_owned()
-    } else {
-        reason
-    })
 }
 
 /// `None` unless it is open.

@@ -3,7 +3,7 @@
 use super::{authorized_app, options, previews, view};
 use crate::auth::{self, Credential};
 use crate::forge::access::{Access, Credentials};
-use crate::forge::client::{Client, Endpoint, Kind};
+use crate::forge::client::{self, Client, Endpoint, Kind};
 use crate::forge::paths::WatchedPaths;
 use crate::forge::records::{
     self, Connection, DELIVERY, PROBLEM, Preview, PreviewOptions, Sponsor, progress_key,
@@ -297,6 +297,8 @@ async fn find_api(
                 access.connection.api = Some(endpoint);
                 return Ok(());
             }
+            // Going on would turn the statuses and previews off.
+            Err(client::Error::Paused(reason)) => return Err(Fault::Conflict(reason)),
             // The APIs of the other kinds answer 404.
             Err(error) if problem.is_empty() || problem.contains("404") => problem = error.to_string(),
             Err(_) => {}
