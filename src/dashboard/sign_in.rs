@@ -115,8 +115,17 @@ pub fn key_fingerprint(request_der: &[u8]) -> String {
 
 /// The page for a sign-in that did not succeed.
 pub fn failure(status: StatusCode, reason: &str) -> Response<Body> {
+    refusal(status, reason, None)
+}
+
+/// As [`failure`], with a link that repeats the sign-in with another account.
+#[doc(hidden)]
+pub fn refusal(status: StatusCode, reason: &str, other_account: Option<&str>) -> Response<Body> {
     let content = html! {
         p role="alert" { (widgets::prose(&sentence(reason))) }
+        @if let Some(url) = other_account {
+            p { a href=(url) { "Use another account" } }
+        }
         p { a href="/ui/login" { "Go to the login page" } }
     };
     http::harden(http::html(status, page("Could not sign you in", content)))

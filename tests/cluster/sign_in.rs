@@ -212,7 +212,8 @@ fn invitation_works_once_and_ends_with_its_user(site: &Site<'_>) {
 
     // An app may get a host that the dashboard has left, and with it the cookie.
     let jar = std::fs::read_to_string(site.path("bob.jar")).unwrap();
-    let cookie = format!("Cookie: __Secure-nodectl={}", jar.split_whitespace().last().unwrap());
+    let session = jar.lines().find_map(|line| line.split_once("\t__Host-nodectl\t")).unwrap().1;
+    let cookie = format!("Cookie: __Secure-nodectl={session}");
     let api_port = Curl::of_node(site.stage, "node-1").header("Host: dash.corp.localhost").header(&cookie);
     api_port.get("/ui").expect(200, "Bob");
     site.nodectl("ingress unset dashboard-host");

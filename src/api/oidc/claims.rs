@@ -3,7 +3,7 @@
 use super::Error;
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{AlgorithmFamily, DecodingKey, Validation};
-use nodectl_model::sign_in::{Profile, Provider};
+use nodectl_model::sign_in::{Omissions, Profile, Provider};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -17,6 +17,37 @@ const GROUPS_BYTES_MAX: usize = 16 << 10;
 /// Returns the claims of a token that one of `keys` signed for this client and attempt.
 pub(super) fn verify(token: &str, keys: &[Value], provider: &Provider, nonce: &str) -> Result<Value, Error> {
     let invalid = |problem: &str| Error::Invalid(format!("the ID token {problem}"));
+    let claims = decode("the ID token", token, keys, provider, &["exp", "iss", "aud", "sub"])?;
+
+    let has_other_audiences = claims["aud"].as_array().is_some_and(|all| all.len() > 1);
+    if (has_other_audiences || !claims["azp"].is_null()) && claims["azp"] != provider.client_id.as_str() {
+        return Err(invalid("was issued to another client"));
+    }
+    if claims["nonce"] != nonce {
+        return Err(invalid("belongs to another attempt to sign in"));
+    }
+
+    Ok(claims)
+}
+
+/// Returns the claims of a user info response, which is JSON or a signed token (section 5.3.2).
+pub(super) fn read_user_info(body: &[u8], keys: &[Value], provider: &Provider) -> Result<Value, Error> {
+    match serde_json::from_slice::<Value>(body) {
+        Ok(claims) if claims["sub"].is_null() => Err(Error::Invalid("the user info has no subject".into())),
+        Ok(claims) => Ok(claims),
+        Err(_) => decode("the user info", String::from_utf8_lossy(body).trim(), keys, provider, &["sub"]),
+    }
+}
+
+/// Checks the signature, and the issuer, audience and times as far as they are present or `required`.
+fn decode(
+    name: &str,
+    token: &str,
+    keys: &[Value],
+    provider: &Provider,
+    required: &[&str],
+) -> Result<Value, Error> {
+    let invalid = |problem: &str| Error::Invalid(format!("{name} {problem}"));
     let header =
         jsonwebtoken::decode_header(token).map_err(|error| invalid(&format!("cannot be read ({error})")))?;
     if matches!(header.alg.family(), AlgorithmFamily::Hmac) {
@@ -26,7 +57,7 @@ pub(super) fn verify(token: &str, keys: &[Value], provider: &Provider, nonce: &s
     let mut validation = Validation::new(header.alg);
     validation.set_issuer(&[&provider.issuer]);
     validation.set_audience(&[&provider.client_id]);
-    validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
+    validation.set_required_spec_claims(required);
     validation.validate_nbf = true;
 
     // A set may also hold keys of kinds that are unknown here.
@@ -42,17 +73,7 @@ pub(super) fn verify(token: &str, keys: &[Value], provider: &Provider, nonce: &s
             break;
         }
     }
-
-    let claims = result?;
-    let has_other_audiences = claims["aud"].as_array().is_some_and(|all| all.len() > 1);
-    if (has_other_audiences || !claims["azp"].is_null()) && claims["azp"] != provider.client_id.as_str() {
-        return Err(invalid("was issued to another client"));
-    }
-    if claims["nonce"] != nonce {
-        return Err(invalid("belongs to another attempt to sign in"));
-    }
-
-    Ok(claims)
+    result
 }
 
 /// Whether the provider's user info may say more than these claims. Okta's tokens have the address, but only its
@@ -96,10 +117,57 @@ pub(super) fn profile(token: &Value, details: &Value, provider: &Provider) -> Re
     Ok(Profile { issuer: provider.issuer.clone(), subject: subject.to_owned(), name, email, groups })
 }
 
-/// Some providers send the flag as a string.
+/// Explains what [`profile`] lacks. `failure` is that of the request for the user info.
+pub(super) fn omissions(
+    token: &Value,
+    details: &Value,
+    provider: &Provider,
+    failure: Option<&Error>,
+) -> Omissions {
+    let (sources, claim) = ([token, details], provider.groups_claim.as_str());
+    let failure = failure.map(|error| format!(" ({:.300})", error.to_string())).unwrap_or_default();
+
+    let mut with_address = sources.into_iter().filter(|claims| claims["email"].is_string()).peekable();
+    let email = match sources.into_iter().find_map(verified_email) {
+        Some(email) if is_vouched_for(&email, token) => String::new(),
+        Some(_) => "Google vouches only for Gmail addresses and those of Workspace accounts".to_owned(),
+        None if with_address.peek().is_none() => {
+            format!("the identity provider sent no email claim{failure}")
+        }
+        None if with_address.any(|claims| verification_flag(claims).is_some()) => {
+            "the identity provider has not verified the account's email address".to_owned()
+        }
+        None => format!(
+            "the account's address does not count, because the identity provider sent no email_verified claim{failure}: \
+             an administrator must add it there, or xms_edov in Microsoft Entra ID"
+        ),
+    };
+
+    // Entra ID leaves the claim out for a user in more than 200 groups, and marks the token instead.
+    let is_overage =
+        |claims: &&Value| !claims["_claim_names"][claim].is_null() || is_true(&claims["hasgroups"]);
+    let groups = if sources.into_iter().any(|claims| find(claims, claim).is_some()) {
+        String::new()
+    } else if sources.iter().any(is_overage) {
+        "the account is in too many groups for the identity provider to list them (a group overage): an \
+         administrator must have it send only the groups that are assigned to this application, or app roles"
+            .to_owned()
+    } else {
+        format!("the identity provider sent no {claim:.64} claim{failure}")
+    };
+
+    Omissions { email, groups }
+}
+
+/// Some providers send a flag as text or as a number.
+fn is_true(flag: &Value) -> bool {
+    *flag == true
+        || *flag == 1
+        || flag.as_str().is_some_and(|it| it == "1" || it.eq_ignore_ascii_case("true"))
+}
+
 fn verified_email(claims: &Value) -> Option<String> {
-    let flag = verification_flag(claims)?;
-    let is_verified = flag.as_bool() == Some(true) || flag.as_str() == Some("true");
+    let is_verified = is_true(verification_flag(claims)?);
     let email = claims["email"].as_str().filter(|email| is_verified && email.len() <= EMAIL_BYTES_MAX);
     email.map(str::to_ascii_lowercase)
 }
@@ -139,22 +207,55 @@ mod tests {
         Provider { issuer, client_id, groups_claim: groups_claim.into(), ..Provider::default() }
     }
 
+    fn sign(kid: &str, claims: &Value) -> String {
+        let mut header = Header::new(Algorithm::EdDSA);
+        header.kid = Some(kid.to_owned());
+        let key = EncodingKey::from_ed_der(&HEXLOWER.decode(PRIVATE.as_bytes()).unwrap());
+        jsonwebtoken::encode(&header, claims, &key).unwrap()
+    }
+
+    fn keys() -> [Value; 3] {
+        let public = BASE64URL_NOPAD.encode(&HEXLOWER.decode(PUBLIC.as_bytes()).unwrap());
+        [
+            json!({"kty": "future"}),
+            json!({"kty": "OKP", "crv": "Ed25519", "kid": "old", "x": BASE64URL_NOPAD.encode(&[9; 32])}),
+            json!({"kty": "OKP", "crv": "Ed25519", "kid": "new", "x": public}),
+        ]
+    }
+
     fn is_accepted(kid: &str, (name, value): (&str, Value)) -> bool {
         let mut claims =
             json!({"iss": "https://id.test", "aud": "nodectl", "sub": "1", "nonce": "n", "exp": 1_u64 << 33});
         claims[name] = value;
-        let mut header = Header::new(Algorithm::EdDSA);
-        header.kid = Some(kid.to_owned());
-        let key = EncodingKey::from_ed_der(&HEXLOWER.decode(PRIVATE.as_bytes()).unwrap());
-        let token = jsonwebtoken::encode(&header, &claims, &key).unwrap();
+        verify(&sign(kid, &claims), &keys(), &provider("groups"), "n").is_ok()
+    }
 
-        let public = BASE64URL_NOPAD.encode(&HEXLOWER.decode(PUBLIC.as_bytes()).unwrap());
-        let keys = [
-            json!({"kty": "future"}),
-            json!({"kty": "OKP", "crv": "Ed25519", "kid": "old", "x": BASE64URL_NOPAD.encode(&[9; 32])}),
-            json!({"kty": "OKP", "crv": "Ed25519", "kid": "new", "x": public}),
-        ];
-        verify(&token, &keys, &provider("groups"), "n").is_ok()
+    #[test]
+    fn signed_user_info_counts_if_the_provider_signed_it_for_this_client() {
+        let read = |kid: &str, audience: &str| {
+            let claims = json!({"iss": "https://id.test", "aud": audience, "sub": "1", "groups": ["ops"]});
+            read_user_info(sign(kid, &claims).as_bytes(), &keys(), &provider("groups"))
+        };
+
+        assert_eq!(read("new", "nodectl").unwrap()["groups"], json!(["ops"]));
+        assert!(read("old", "nodectl").is_err() && read("new", "other").is_err());
+    }
+
+    /// The overage claims are those of Microsoft's "ID token claims reference".
+    #[test]
+    fn a_missing_address_or_group_list_is_explained() {
+        let explain = |claims: Value| omissions(&claims, &claims, &provider("groups"), None);
+
+        let complete = json!({"email": "ann@corp.test", "email_verified": true, "groups": []});
+        assert_eq!(explain(complete), Omissions::default());
+        assert!(explain(json!({"email": "ann@corp.test"})).email.contains("no email_verified claim"));
+        assert!(
+            explain(json!({"email": "ann@corp.test", "xms_edov": "0"})).email.contains("has not verified")
+        );
+        assert_eq!(explain(json!({})).groups, "the identity provider sent no groups claim");
+        for overage in [json!({"_claim_names": {"groups": "src1"}}), json!({"hasgroups": true})] {
+            assert!(explain(overage).groups.contains("too many groups"));
+        }
     }
 
     #[test]
@@ -201,8 +302,12 @@ mod tests {
     fn entra_verifies_an_address_with_its_own_claim() {
         let is_verified = |claims: Value| verified_email(&claims).is_some();
 
-        assert!(is_verified(json!({"email": "ann@corp.test", "xms_edov": true})));
-        assert!(!is_verified(json!({"email": "ann@corp.test", "xms_edov": false})));
+        for flag in [json!(true), json!("1"), json!("True"), json!(1)] {
+            assert!(is_verified(json!({"email": "ann@corp.test", "xms_edov": flag})), "{flag}");
+        }
+        for flag in [json!(false), json!("0"), json!("false"), json!(""), json!(0)] {
+            assert!(!is_verified(json!({"email": "ann@corp.test", "xms_edov": flag})), "{flag}");
+        }
         assert!(!is_verified(json!({"email": "ann@corp.test", "xms_edov": true, "email_verified": false})));
     }
 

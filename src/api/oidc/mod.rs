@@ -6,7 +6,7 @@ mod claims;
 
 use data_encoding::BASE64URL_NOPAD;
 use nodectl_base::outbound::{self, tls};
-use nodectl_model::sign_in::{Profile, Provider};
+use nodectl_model::sign_in::{Omissions, Profile, Provider};
 use reqwest::{RequestBuilder, StatusCode, Url};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -29,6 +29,35 @@ pub(crate) enum Error {
     Invalid(String),
 }
 
+impl Error {
+    fn may_pass(&self) -> bool {
+        match self {
+            Error::Unreachable { .. } => true,
+            Error::Refused { status, .. } => {
+                status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS
+            }
+            Error::Invalid(_) => false,
+        }
+    }
+}
+
+/// A user who has signed in at the provider.
+pub(crate) struct User {
+    pub profile: Profile,
+    pub omissions: Omissions,
+    /// A passing failure of the user info, which left only the ID token's claims.
+    outage: Option<Error>,
+}
+
+impl User {
+    /// The failure because of which this sign-in would take the address or the groups from the `known` profile.
+    pub fn loss_through_outage(&self, known: &Profile) -> Option<&Error> {
+        let loses_email = known.email.is_some() && self.profile.email.is_none();
+        let loses_groups = !known.groups.is_empty() && !self.omissions.groups.is_empty();
+        self.outage.as_ref().filter(|_| loses_email || loses_groups)
+    }
+}
+
 /// The provider's description of itself (OpenID Connect Discovery 1.0, section 3).
 #[derive(Deserialize)]
 struct Metadata {
@@ -39,6 +68,8 @@ struct Metadata {
     userinfo_endpoint: Option<String>,
     #[serde(default)]
     scopes_supported: Vec<String>,
+    #[serde(default)]
+    prompt_values_supported: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -96,7 +127,7 @@ impl Client {
     }
 
     /// The provider's page at which the user signs in.
-    pub fn authorization_url(&self, attempt: &Attempt<'_>) -> String {
+    pub fn authorization_url(&self, attempt: &Attempt<'_>, offers_other_account: bool) -> String {
         let scopes = if !self.provider.scopes.is_empty() {
             self.provider.scopes.join(" ")
         } else if self.metadata.scopes_supported.iter().any(|scope| scope == "groups") {
@@ -106,7 +137,7 @@ impl Client {
         };
 
         let challenge = BASE64URL_NOPAD.encode(&Sha256::digest(attempt.verifier.as_bytes()));
-        let query = form(&[
+        let mut fields = vec![
             ("response_type", "code"),
             ("client_id", self.provider.client_id.as_str()),
             ("redirect_uri", attempt.redirect_uri.as_str()),
@@ -115,10 +146,20 @@ impl Client {
             ("nonce", attempt.nonce),
             ("code_challenge", challenge.as_str()),
             ("code_challenge_method", "S256"),
-        ]);
+        ];
+        fields.extend(offers_other_account.then(|| ("prompt", self.account_prompt())));
 
-        let endpoint = &self.metadata.authorization_endpoint;
+        let (endpoint, query) = (&self.metadata.authorization_endpoint, form(&fields));
         format!("{endpoint}{}{query}", if endpoint.contains('?') { '&' } else { '?' })
+    }
+
+    /// Many providers refuse or ignore `select_account`, and then only `login` gets past their session. Google and
+    /// Microsoft have it without saying so.
+    fn account_prompt(&self) -> &'static str {
+        let known = ["https://accounts.google.com", "https://login.microsoftonline.com/"];
+        let can_select = self.metadata.prompt_values_supported.iter().any(|value| value == "select_account")
+            || known.iter().any(|issuer| self.provider.issuer.starts_with(issuer));
+        if can_select { "select_account" } else { "login" }
     }
 
     /// Redeems the code that the browser brought back. `secret` is `None` for a public client.
@@ -127,21 +168,26 @@ impl Client {
         attempt: &Attempt<'_>,
         code: &str,
         secret: Option<&str>,
-    ) -> Result<Profile, Error> {
+    ) -> Result<User, Error> {
         let tokens = self.redeem(attempt, code, secret).await?;
         let keys: KeySet =
             fetch(self.http.get(self.metadata.jwks_uri.as_str()), &self.metadata.jwks_uri).await?;
         let identity = claims::verify(&tokens.id_token, &keys.keys, &self.provider, attempt.nonce)?;
 
-        // Many providers put only the subject into the token.
-        let details: Value = match &self.metadata.userinfo_endpoint {
+        // Many providers put only the subject into the token. Others, such as AD FS, refuse to give user info.
+        let details = match &self.metadata.userinfo_endpoint {
             Some(url) if claims::is_incomplete(&identity, &self.provider) => {
-                fetch(self.http.get(url.as_str()).bearer_auth(&tokens.access_token), url).await?
+                let body =
+                    fetch_bytes(self.http.get(url.as_str()).bearer_auth(&tokens.access_token), url).await;
+                body.and_then(|body| claims::read_user_info(&body, &keys.keys, &self.provider))
             }
-            _ => identity.clone(),
+            _ => Ok(identity.clone()),
         };
 
-        claims::profile(&identity, &details, &self.provider)
+        let claims = details.as_ref().unwrap_or(&identity);
+        let profile = claims::profile(&identity, claims, &self.provider)?;
+        let omissions = claims::omissions(&identity, claims, &self.provider, details.as_ref().err());
+        Ok(User { profile, omissions, outage: details.err().filter(Error::may_pass) })
     }
 
     async fn redeem(&self, attempt: &Attempt<'_>, code: &str, secret: Option<&str>) -> Result<Tokens, Error> {
@@ -193,6 +239,11 @@ fn form(fields: &[(&str, &str)]) -> String {
 }
 
 async fn fetch<T: DeserializeOwned>(request: RequestBuilder, url: &str) -> Result<T, Error> {
+    serde_json::from_slice(&fetch_bytes(request, url).await?)
+        .map_err(|error| Error::Invalid(format!("{url} sent unexpected JSON ({error})")))
+}
+
+async fn fetch_bytes(request: RequestBuilder, url: &str) -> Result<Vec<u8>, Error> {
     let sent = request.header("accept", "application/json").send().await;
     let mut response = sent.map_err(|error| unreachable(url, &error))?;
 
@@ -211,8 +262,7 @@ async fn fetch<T: DeserializeOwned>(request: RequestBuilder, url: &str) -> Resul
         let detail = texts.map(|text| format!(": {text:.200}")).collect::<Vec<_>>().concat();
         return Err(Error::Refused { url: url.to_owned(), status, detail });
     }
-    serde_json::from_slice(&body)
-        .map_err(|error| Error::Invalid(format!("{url} sent unexpected JSON ({error})")))
+    Ok(body)
 }
 
 fn unreachable(url: &str, error: &(dyn std::error::Error + 'static)) -> Error {

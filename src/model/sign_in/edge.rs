@@ -7,8 +7,8 @@
 //! ```
 //! Both messages travel in redirects. A cookie on the app's host ties them to one browser.
 
-use super::Profile;
 use super::signed::{Key, Signed};
+use super::{Omissions, Profile};
 use crate::ClusterState;
 use crate::ids::NodeId;
 use crate::ingress::dashboard::DashboardAddress;
@@ -20,6 +20,8 @@ use std::collections::BTreeMap;
 pub const KEY_PURPOSE: &str = "nodectl 2026 sign-in to apps";
 /// On the dashboard's host. Takes an [`AppRequest`] in the parameter `request`.
 pub const REQUEST_PATH: &str = "/ui/sign-in/app";
+/// Added to the query of [`REQUEST_PATH`], or of a page that refuses its user: the provider is to offer another account.
+pub const OTHER_ACCOUNT: &str = "nodectl-account=other";
 /// On the dashboard's host.
 pub const SIGN_OUT_PATH: &str = "/ui/sign-in/out";
 /// On an app's host. Takes an [`AppTicket`] in the parameter `ticket`.
@@ -73,6 +75,8 @@ pub struct AppSession {
     pub host: String,
     /// That of the user's session on the dashboard's host, so that signing out there ends this one too.
     pub expires_at_ms: u64,
+    #[serde(default)]
+    pub omissions: Omissions,
 }
 
 impl Signed for AppRequest {

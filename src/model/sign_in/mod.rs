@@ -82,6 +82,15 @@ impl Profile {
     }
 }
 
+/// The reasons that a [`Profile`] has no address or no groups, to explain a refusal. Each may be empty.
+/// They describe one sign-in, so they travel in its cookies and are not stored.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Omissions {
+    pub email: String,
+    pub groups: String,
+}
+
 /// The part of a login that comes from the provider.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct External {

@@ -40,6 +40,8 @@ pub enum Problem {
         status: StatusCode,
         html: &'static str,
     },
+    /// The signed-in user may not open the page: the reason, which may be empty, and the link to another account.
+    NotInGroup(Box<(String, String)>),
     Unauthorized,
     /// The client's address is not on the route's allow-list.
     Forbidden,
@@ -67,7 +69,7 @@ impl Problem {
             Problem::Redirect { status, .. } | Problem::Notice { status, .. } => *status,
             Problem::RedirectWithCookie(_) => StatusCode::FOUND,
             Problem::Unauthorized => StatusCode::UNAUTHORIZED,
-            Problem::Forbidden | Problem::Denied(_) => StatusCode::FORBIDDEN,
+            Problem::Forbidden | Problem::Denied(_) | Problem::NotInGroup(_) => StatusCode::FORBIDDEN,
             Problem::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Problem::RateLimited(_) => StatusCode::TOO_MANY_REQUESTS,
         }
@@ -105,6 +107,13 @@ impl Problem {
             Problem::Redirect { location, .. } => format!("This page is at {}.", escape(location)),
             Problem::RedirectWithCookie(_) => "Open this page in a browser to sign in.".into(),
             Problem::Notice { html, .. } => (*html).into(),
+            Problem::NotInGroup(refusal) => format!(
+                "Your account is in no group that may open this page{}{}. \
+                 <a href=\"{}\">Use another account</a>, or sign in again there if your groups have changed.",
+                if refusal.0.is_empty() { "" } else { ": " },
+                escape(&refusal.0),
+                escape(&refusal.1)
+            ),
             Problem::Unauthorized => "A user name and password are required.".into(),
             Problem::Forbidden => "Your address is not allowed to access this page.".into(),
             Problem::Denied(reason) => format!("Denied by the network policy: {}.", escape(reason)),

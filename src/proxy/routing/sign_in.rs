@@ -11,11 +11,12 @@ use nodectl_base::clock;
 use nodectl_model::routes::Rule;
 use nodectl_model::routes::matcher::{RequestFacts, host_matches};
 use nodectl_model::routes::options::SignIn;
-use nodectl_model::sign_in::Profile;
 use nodectl_model::sign_in::edge::{
-    AppRequest, AppSession, AppTicket, DashboardEdge, REQUEST_PATH, SIGN_OUT_PATH, SignInEdge, TICKET_PATH,
+    AppRequest, AppSession, AppTicket, DashboardEdge, OTHER_ACCOUNT, REQUEST_PATH, SIGN_OUT_PATH, SignInEdge,
+    TICKET_PATH,
 };
 use nodectl_model::sign_in::signed::{cookie, host_cookie};
+use nodectl_model::sign_in::{EMAIL_GROUP, Omissions, Profile};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use std::time::Duration;
 
@@ -53,11 +54,6 @@ const UNKNOWN_HOST: Problem = Problem::Notice {
 const NOT_SIGNED_IN: Problem = Problem::Notice {
     status: StatusCode::UNAUTHORIZED,
     html: "You are not signed in. Open this site in a browser, or reload it.",
-};
-const NOT_IN_GROUP: Problem = Problem::Notice {
-    status: StatusCode::FORBIDDEN,
-    html: "Your account is in no group that may open this page. If that has changed, or to use another account, \
-        <a href=\"/.well-known/nodectl/sign-out\">sign out</a> and come back.",
 };
 const INVALID_TICKET: Problem = Problem::Notice {
     status: StatusCode::FORBIDDEN,
@@ -108,15 +104,34 @@ pub fn check(
     let session = cookie(request.headers, SESSION_COOKIE)
         .and_then(|text| sign_in.key.verify::<AppSession>(text, now_ms))
         .filter(|session| session.host == request.host);
-    let Some(profile) = session.and_then(|session| profile_of(sign_in, &session)) else {
-        return Err(start(dashboard, sign_in, request, now_ms));
+    let Some((profile, session)) = session.as_ref().and_then(|it| profile_of(sign_in, it)).zip(session)
+    else {
+        return Err(start(dashboard, sign_in, request, "", now_ms));
     };
-
     if required.groups.is_empty() || required.groups.iter().any(|group| profile.is_in(group)) {
-        Ok(identity(profile, required))
-    } else {
-        Err(NOT_IN_GROUP)
+        return Ok(identity(profile, required));
     }
+
+    Err(match request.query.strip_suffix(OTHER_ACCOUNT) {
+        Some(query) => {
+            let request = RequestFacts { query: query.strip_suffix('&').unwrap_or(query), ..*request };
+            start(dashboard, sign_in, &request, &format!("&{OTHER_ACCOUNT}"), now_ms)
+        }
+        None => refusal(required, &session.omissions, request.query),
+    })
+}
+
+/// Names the omissions that concern this route.
+fn refusal(required: &SignIn, omissions: &Omissions, query: &str) -> Problem {
+    let reasons =
+        [(true, &omissions.email), (false, &omissions.groups)].into_iter().filter(|(is_email, reason)| {
+            !reason.is_empty()
+                && required.groups.iter().any(|group| group.starts_with(EMAIL_GROUP) == *is_email)
+        });
+    let reasons: Vec<&str> = reasons.map(|(_, reason)| reason.as_str()).collect();
+
+    let separator = if query.is_empty() { "" } else { "&" };
+    Problem::NotInGroup(Box::new((reasons.join("; "), format!("?{query}{separator}{OTHER_ACCOUNT}"))))
 }
 
 /// Removes the proxy's cookies from a request for the app, and adds the user's headers.
@@ -189,10 +204,12 @@ fn profile_of<'a>(sign_in: &'a SignInEdge, session: &AppSession) -> Option<&'a P
 }
 
 /// Redirects a page to the dashboard's host. A script could not follow there, and a form would lose its body.
+/// `parameters` are added to the query of the redirect.
 fn start(
     dashboard: &DashboardEdge,
     sign_in: &SignInEdge,
     request: &RequestFacts<'_>,
+    parameters: &str,
     now_ms: u64,
 ) -> Problem {
     let is_page = matches!(request.method, "GET" | "HEAD")
@@ -212,7 +229,7 @@ fn start(
         expires_at_ms: now_ms + REQUEST_SECONDS * 1000,
     });
 
-    let location = dashboard.address.url(&format!("{REQUEST_PATH}?request={signed}"));
+    let location = dashboard.address.url(&format!("{REQUEST_PATH}?request={signed}{parameters}"));
     redirect(location, host_cookie(BROWSER_COOKIE, &browser, REQUEST_SECONDS))
 }
 
@@ -283,7 +300,7 @@ mod tests {
     }
 
     fn session(login: &str, host: &str, expires_at_ms: u64) -> AppSession {
-        AppSession { login: login.into(), host: host.into(), expires_at_ms }
+        AppSession { login: login.into(), host: host.into(), expires_at_ms, omissions: Omissions::default() }
     }
 
     fn visit(
@@ -303,7 +320,7 @@ mod tests {
             method: "GET",
             raw_path: parts.uri.path(),
             path: parts.uri.path().as_bytes(),
-            query: "",
+            query: parts.uri.query().unwrap_or_default(),
             headers: &parts.headers,
         };
         check(
@@ -331,6 +348,26 @@ mod tests {
         assert_eq!(status(session("removed", "wiki.test", EXPIRY_MS), &[]), 302);
         assert_eq!(status(session("1", "wiki.test", 4000), &[]), 302, "signed out");
         assert_eq!(status(session("1", "wiki.test", 1000), &[]), 302, "expired");
+    }
+
+    #[test]
+    fn refused_user_learns_why_and_is_offered_another_account() {
+        let omissions = Omissions { email: "no flag".into(), groups: "too many".into() };
+        let session = Key([7; 32]).sign(&AppSession { omissions, ..session("1", "wiki.test", EXPIRY_MS) });
+        let refusal = |target: &str, group: &str| {
+            let parts = request(target, &format!("{SESSION_COOKIE}={session}"));
+            visit(Some(&dashboard()), Some("wiki.test"), &[group], &parts).unwrap_err()
+        };
+        let page = |reason: &str, link: &str| Problem::NotInGroup(Box::new((reason.into(), link.into())));
+
+        assert_eq!(refusal("/", "email:ann@corp.test"), page("no flag", "?nodectl-account=other"));
+        assert_eq!(refusal("/a?b=c", "ops"), page("too many", "?b=c&nodectl-account=other"));
+
+        let followed = refusal("/a?b=c&nodectl-account=other", "ops");
+        let Problem::RedirectWithCookie(started) = followed else { panic!("{followed:?}") };
+        let signed =
+            started.0.split_once("?request=").unwrap().1.strip_suffix("&nodectl-account=other").unwrap();
+        assert_eq!(Key([7; 32]).verify::<AppRequest>(signed, 1000).unwrap().target, "/a?b=c");
     }
 
     #[test]

@@ -16,6 +16,7 @@ use nodectl_model::cluster::members::{Operator, Token};
 use nodectl_model::command::Action;
 use nodectl_model::ids::TenantName;
 use nodectl_model::routes::normal_host;
+use nodectl_model::sign_in::Omissions;
 use nodectl_model::sign_in::signed::{Key, Signed};
 use nodectl_model::tenant::change::TenantChange;
 use nodectl_model::tenant::rights::Rights;
@@ -44,6 +45,8 @@ pub(super) struct LoginCookie {
     /// From [`Api::session_binding`].
     pub host: String,
     pub expires_at_ms: u64,
+    #[serde(default)]
+    pub omissions: Omissions,
 }
 
 impl Signed for LoginCookie {
@@ -237,8 +240,12 @@ impl Api {
         self.record_login(request, self.principal_of(&login), LOGIN_METHOD, None).await;
 
         let expires_at_ms = now.saturating_add(INVITED_SESSION_LIFETIME).unix_ms;
-        let cookie =
-            key.sign(&LoginCookie { login: id.to_owned(), host: self.session_binding(host), expires_at_ms });
+        let cookie = key.sign(&LoginCookie {
+            login: id.to_owned(),
+            host: self.session_binding(host),
+            expires_at_ms,
+            omissions: Omissions::default(),
+        });
         Ok(Session { cookie, lifetime: INVITED_SESSION_LIFETIME, location: location.to_owned() })
     }
 }

@@ -72,7 +72,14 @@ impl Web {
         if SignIn::handles(request.uri.path()) {
             return self.sign_in.handle(&request, body).await;
         }
-        self.ui.handle(request, body).await
+        let is_logout = request.method == http::Method::POST
+            && request.uri.path() == "/ui/logout"
+            && request.extensions.get::<OwnHost>().is_some();
+        let mut response = self.ui.handle(request, body).await;
+        if is_logout && response.status().is_success() {
+            sign_in::remember_sign_out(&mut response);
+        }
+        response
     }
 }
 

@@ -11,7 +11,7 @@
 use super::logins::LoginCookie;
 use super::sessions::TokenSessions;
 use crate::http::query;
-use crate::oidc::{self, Attempt};
+use crate::oidc::{self, Attempt, User};
 use crate::public::cluster::members::servers;
 use crate::{Api, Fault};
 use data_encoding::{BASE64, BASE64URL_NOPAD};
@@ -28,10 +28,10 @@ use nodectl_model::cluster::members::Operator;
 use nodectl_model::command::Action;
 use nodectl_model::ingress::dashboard::DashboardAddress;
 use nodectl_model::sign_in::edge::{
-    AppRequest, AppSession, AppTicket, KEY_PURPOSE, REQUEST_PATH, TICKET_PATH,
+    AppRequest, AppSession, AppTicket, KEY_PURPOSE, OTHER_ACCOUNT, REQUEST_PATH, TICKET_PATH,
 };
 use nodectl_model::sign_in::signed::{Key, Signed, cookie, cookies, host_cookie};
-use nodectl_model::sign_in::{External, PROVIDER, Profile};
+use nodectl_model::sign_in::{External, Omissions, PROVIDER};
 use nodectl_model::tenant::change::TenantChange;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -54,6 +54,9 @@ const FLOW_COOKIE: &str = "__Host-nodectl-flow-";
 /// More unfinished attempts would make a browser's requests too large.
 const FLOWS_MAX: usize = 8;
 const FLOW_SECONDS: u64 = 30 * 60;
+/// The provider's own session outlives a sign-out here, and would sign the same account in again unasked.
+const SIGNED_OUT_COOKIE: &str = "__Host-nodectl-signed-out";
+const SIGNED_OUT_SECONDS: u64 = 30 * 86_400;
 const TICKET_MS: u64 = 60_000;
 const CLI_CODE_MS: u64 = 5 * 60_000;
 const NEXT_BYTES_MAX: usize = 1024;
@@ -169,7 +172,9 @@ impl SignIn {
             if path == CALLBACK_PATH {
                 self.api.record_failed_login(request, METHOD, &reason);
             }
-            pages::failure(status, &reason)
+            let refused = query(request, "state").filter(|_| status == StatusCode::FORBIDDEN);
+            let link = refused.map(|state| format!("{START_PATH}?state={state}&{OTHER_ACCOUNT}"));
+            pages::refusal(status, &reason, link.as_deref())
         })
     }
 
@@ -187,13 +192,26 @@ impl SignIn {
 
     /// Sends the browser to the provider, unless its session is enough for an app.
     async fn start(&self, site: &Site, request: &Parts) -> Result<Response<Body>, Fault> {
-        let purpose = purpose_of(site, request)?;
+        let wants_other_account = request.uri.query().is_some_and(|query| query.ends_with(OTHER_ACCOUNT));
+        let purpose = match flow_of(site, request) {
+            Some(refused) => refused.purpose,
+            None => purpose_of(site, request)?,
+        };
+
         let (session, host) = pages::session_of(request);
         if let Purpose::App(app_request) = &purpose
+            && !wants_other_account
             && let Some((login, expires_at_ms)) = self.api.login_of_session(session, host)
             && login.external.is_some()
         {
-            return Ok(return_to_app(site, app_request.clone(), &login, expires_at_ms));
+            let omissions = self.api.verify_signed::<LoginCookie>(session).map(|it| it.omissions);
+            return Ok(return_to_app(
+                site,
+                app_request.clone(),
+                &login,
+                expires_at_ms,
+                omissions.unwrap_or_default(),
+            ));
         }
 
         let client = self.client(&site.state).await?;
@@ -206,7 +224,10 @@ impl SignIn {
             expires_at_ms: site.now_ms + FLOW_SECONDS * 1000,
         };
 
-        let mut response = pages::redirect(&client.authorization_url(&flow.attempt(&site.address)));
+        let offers_other_account =
+            wants_other_account || cookie(&request.headers, SIGNED_OUT_COOKIE).is_some();
+        let mut response =
+            pages::redirect(&client.authorization_url(&flow.attempt(&site.address), offers_other_account));
         // Browsers list the oldest cookie first.
         let names = cookies(&request.headers).map(|(name, _)| name);
         let earlier: Vec<&str> = names.filter(|name| name.starts_with(FLOW_COOKIE)).collect();
@@ -225,31 +246,29 @@ impl SignIn {
 
     /// Handles the browser's return from the provider.
     async fn finish(&self, site: &Site, request: &Parts) -> Result<Response<Body>, Fault> {
-        let state = query(request, "state").unwrap_or_default();
-        let flow_cookie = format!("{FLOW_COOKIE}{state}");
-        let flow = cookie(&request.headers, &flow_cookie)
-            .and_then(|text| site.key.verify::<Flow>(text, site.now_ms));
-        let flow = flow.filter(|flow| flow.state == state).ok_or_else(|| {
+        let flow = flow_of(site, request).ok_or_else(|| {
             Fault::Invalid("this sign-in has expired, or was started in another browser: start again".into())
         })?;
 
-        let (login, expires_at_ms) = self.authenticate(site, request, &flow).await?;
+        let (login, expires_at_ms, omissions) = self.authenticate(site, request, &flow).await?;
         let id = format!("{:032x}", login.id);
         let (session, host) = pages::session_of(request);
         // A visit to an app must not replace the dashboard session of an invited user or a token.
         let opens_session = match flow.purpose {
             Purpose::Dashboard { .. } => true,
-            Purpose::App(_) => {
-                self.api.login_of_session(session, host).is_none()
-                    && TokenSessions::new(self.api.clone()).viewer(request, session, host).is_none()
-            }
+            Purpose::App(_) => match self.api.login_of_session(session, host) {
+                Some((earlier, _)) => earlier.external.is_some(),
+                None => TokenSessions::new(self.api.clone()).viewer(request, session, host).is_none(),
+            },
             Purpose::Cli { .. } => false,
         };
 
         let has_role = login.rights(self.api.store.now()).is_some();
         let mut response = match flow.purpose {
-            Purpose::App(app_request) => return_to_app(site, app_request, &login, expires_at_ms),
-            _ if !has_role => return Err(no_role(&login)),
+            Purpose::App(app_request) => {
+                return_to_app(site, app_request, &login, expires_at_ms, omissions.clone())
+            }
+            _ if !has_role => return Err(no_role(&login, &omissions)),
             Purpose::Dashboard { next } => pages::redirect(&site.address.url(&next)),
             Purpose::Cli { key, port } => {
                 let code = CliCode { login: id.clone(), key, expires_at_ms: site.now_ms + CLI_CODE_MS };
@@ -261,13 +280,15 @@ impl SignIn {
             }
         };
 
-        set_cookie(&mut response, &flow_cookie, "", 0);
+        set_cookie(&mut response, &format!("{FLOW_COOKIE}{}", flow.state), "", 0);
+        set_cookie(&mut response, SIGNED_OUT_COOKIE, "", 0);
         if opens_session {
             self.api.record_login(request, self.api.principal_of(&login), METHOD, None).await;
             let session = site.key.sign(&LoginCookie {
                 login: id,
                 host: self.api.session_binding(host),
                 expires_at_ms,
+                omissions,
             });
             set_cookie(
                 &mut response,
@@ -286,7 +307,7 @@ impl SignIn {
         site: &Site,
         request: &Parts,
         flow: &Flow,
-    ) -> Result<(Arc<Operator>, u64), Fault> {
+    ) -> Result<(Arc<Operator>, u64, Omissions), Fault> {
         if let Some(error) = query(request, "error") {
             let detail = query(request, "error_description").unwrap_or(error);
             return Err(Fault::Denied(format!("the identity provider refused: {detail:.200}")));
@@ -305,11 +326,18 @@ impl SignIn {
         let secret = self.api.client_secret(&site.state)?;
         let secret = secret.as_ref().and_then(|secret| secret.as_variable());
         let attempt = flow.attempt(&site.address);
-        let profile = self.call_provider(Box::pin(client.identify(&attempt, &code, secret))).await?;
+        let user = self.call_provider(Box::pin(client.identify(&attempt, &code, secret))).await?;
+        let known = site.state.login_of(&user.profile).and_then(|login| login.external.as_ref());
+        if let Some(error) = known.and_then(|known| user.loss_through_outage(&known.profile)) {
+            return Err(Fault::Unavailable(error.to_string()));
+        }
+
+        let User { profile, omissions, .. } = user;
         if !provider.admits(&profile) {
+            let separator = if omissions.email.is_empty() { "" } else { ": " };
             return Err(Fault::Denied(format!(
-                "the account {} has no verified address in a domain that this cluster accepts",
-                profile.name
+                "the account {} has no verified address in a domain that this cluster accepts{separator}{}",
+                profile.name, omissions.email
             )));
         }
 
@@ -319,7 +347,11 @@ impl SignIn {
         self.api.store.propose("sign-in", Action::ChangeTenant(change)).await?;
 
         let login = self.api.store.view().state.login_of(&profile).cloned();
-        Ok((login.ok_or_else(|| Fault::Denied("your login was removed".into()))?, expires_at.unix_ms))
+        Ok((
+            login.ok_or_else(|| Fault::Denied("your login was removed".into()))?,
+            expires_at.unix_ms,
+            omissions,
+        ))
     }
 
     /// Exchanges a [`CliCode`] and its certificate request for a certificate. A GET shows that sign-in is set up.
@@ -398,6 +430,18 @@ impl SignIn {
     }
 }
 
+/// Has the next sign-in in this browser offer another account.
+pub(super) fn remember_sign_out(response: &mut Response<Body>) {
+    set_cookie(response, SIGNED_OUT_COOKIE, "1", SIGNED_OUT_SECONDS);
+}
+
+/// The browser's attempt that the parameter `state` names.
+fn flow_of(site: &Site, request: &Parts) -> Option<Flow> {
+    let state = query(request, "state")?;
+    let text = cookie(&request.headers, &format!("{FLOW_COOKIE}{state}"))?;
+    site.key.verify::<Flow>(text, site.now_ms).filter(|flow| flow.state == state)
+}
+
 fn purpose_of(site: &Site, request: &Parts) -> Result<Purpose, Fault> {
     let parameter = |name: &str| query(request, name).unwrap_or_default();
     match request.uri.path() {
@@ -429,11 +473,22 @@ fn page_after_sign_in(next: &str) -> &str {
 }
 
 /// The host is that of a route, because a proxy has signed it.
-fn return_to_app(site: &Site, request: AppRequest, login: &Operator, expires_at_ms: u64) -> Response<Body> {
+fn return_to_app(
+    site: &Site,
+    request: AppRequest,
+    login: &Operator,
+    expires_at_ms: u64,
+    omissions: Omissions,
+) -> Response<Body> {
     let host = request.host.clone();
     let ticket = site.app_key.sign(&AppTicket {
         request: AppRequest { expires_at_ms: site.now_ms + TICKET_MS, ..request },
-        session: AppSession { login: format!("{:032x}", login.id), host: host.clone(), expires_at_ms },
+        session: AppSession {
+            login: format!("{:032x}", login.id),
+            host: host.clone(),
+            expires_at_ms,
+            omissions,
+        },
     });
     pages::redirect(&site.address.url_on(&host, &format!("{TICKET_PATH}?ticket={ticket}")))
 }
@@ -450,15 +505,19 @@ fn no_provider() -> Fault {
     )
 }
 
-fn no_role(login: &Operator) -> Fault {
-    let profile: Option<&Profile> = login.external.as_ref().map(|external| &external.profile);
-    let groups: Vec<&str> =
-        profile.into_iter().flat_map(|profile| &profile.groups).map(String::as_str).collect();
-    let groups = if groups.is_empty() { "none".to_owned() } else { groups.join(", ") };
+fn no_role(login: &Operator, omissions: &Omissions) -> Fault {
+    let groups = login.external.iter().flat_map(|external| &external.profile.groups);
+    let groups = match groups.map(String::as_str).collect::<Vec<_>>().join(", ") {
+        _ if !omissions.groups.is_empty() => omissions.groups.clone(),
+        groups if groups.is_empty() => "the identity provider lists no groups for it".to_owned(),
+        groups => format!("your groups: {groups:.500}"),
+    };
+
+    let separator = if omissions.email.is_empty() { "" } else { "; " };
     Fault::Denied(format!(
         "the account {} has no role in this cluster: an administrator gives a group one with `nodectl oidc map` \
-         (your groups: {groups:.500})",
-        login.name
+         ({groups}{separator}{})",
+        login.name, omissions.email
     ))
 }
 
