@@ -68,6 +68,12 @@ pub trait Host: Send + Sync + 'static {
         None
     }
 
+    /// Whether `node` is this host, and a server has told it that it is no longer in the cluster.
+    #[doc(hidden)]
+    fn was_told_of_removal(&self, _node: NodeId) -> bool {
+        false
+    }
+
     /// Creates the executor of tasks and builds; `None` if this host runs no containers.
     fn create_task_runner(&self) -> Option<nodectl_agent::task::Runner> {
         None

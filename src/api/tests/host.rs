@@ -7,7 +7,7 @@ use crate::*;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use nodectl_model::app::volume::VolumeRecord;
-use nodectl_model::ids::{AppName, Digest, InstanceId};
+use nodectl_model::ids::{AppName, Digest, InstanceId, NodeId};
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -30,6 +30,8 @@ pub struct TestHost {
     pub exec: Mutex<Option<ExecRequest>>,
     /// The log indexes whose routes the API has waited for.
     pub awaited_routes: Mutex<Vec<u64>>,
+    /// The node that this host is, once it has been told of its removal.
+    pub removed: Mutex<Option<NodeId>>,
 }
 
 impl TestHost {
@@ -92,6 +94,10 @@ impl Host for TestHost {
 
     fn http_port(&self) -> Option<u16> {
         Some(8080)
+    }
+
+    fn was_told_of_removal(&self, node: NodeId) -> bool {
+        *self.removed.lock().expect("no panic") == Some(node)
     }
 
     async fn wait_for_routes(&self, index: u64) {

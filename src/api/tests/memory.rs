@@ -14,6 +14,8 @@ use tokio::sync::watch;
 pub struct Memory {
     view: watch::Sender<View>,
     pub is_leaderless: AtomicBool,
+    /// Whether the leader changes during each command, before this server has applied it.
+    pub loses_outcomes: AtomicBool,
     /// The view of a server that has not applied the latest changes. A read ends the lag.
     lagging: std::sync::Mutex<Option<View>>,
     fails: std::sync::Mutex<Option<String>>,
@@ -69,6 +71,9 @@ impl Memory {
 impl Store for Memory {
     async fn propose(&self, by: &str, action: Action) -> Result<Reply, StoreError> {
         self.check_leader()?;
+        if self.loses_outcomes.load(Ordering::Relaxed) {
+            return Err(StoreError::NoLeader("the leader changed".into()));
+        }
         if let Action::Deploy { app, .. } = &action
             && self.fails.lock().expect("sound").as_deref() == Some(app.app.as_str())
         {

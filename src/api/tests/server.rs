@@ -184,6 +184,19 @@ async fn invalid_node_label_keys_are_rejected() {
 }
 
 #[tokio::test]
+async fn leaving_with_an_unknown_outcome_succeeds_only_if_the_node_was_told_of_its_removal() {
+    let world = World::new().await;
+    world.store.loses_outcomes.store(true, Ordering::Relaxed);
+    let mut nodes = v1::nodes_client::NodesClient::new(world.channel.clone());
+    let leave = || v1::RemoveNodeRequest { node: "node-1".into(), leaving: true };
+    assert_eq!(nodes.remove(leave()).await.expect_err("unknown").code(), Code::Unavailable);
+
+    *world.host.removed.lock().unwrap() = Some(nodectl_model::ids::NodeId(1));
+
+    assert_eq!(nodes.remove(leave()).await.expect("has left").into_inner(), v1::RemoveNodeReply {});
+}
+
+#[tokio::test]
 async fn nodes_are_found_by_name_and_by_id() {
     let world = World::new().await;
     let mut nodes = v1::nodes_client::NodesClient::new(world.channel.clone());

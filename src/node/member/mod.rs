@@ -256,6 +256,10 @@ impl Cluster {
         }
     }
 
+    pub(crate) fn is_ousted(&self) -> bool {
+        *self.out.borrow()
+    }
+
     pub(crate) fn set_ousted(&self) {
         self.out.send_replace(true);
     }

@@ -2,6 +2,7 @@
 //! over the mesh to the instance's node.
 
 use super::local_host::LocalHost;
+use crate::member::Cluster;
 use crate::storage::images::Images;
 use nodectl_api::{
     ExecRequest, ExecSession, Freed, Host, HostError, Image, Loaded, LogQuery, LogSource, LogStream,
@@ -28,13 +29,14 @@ pub struct ClusterHost {
     pub node: NodeId,
     pub raft: nodectl_raft::Handle,
     pub dialer: Dialer,
+    pub cluster: Cluster,
     pub places: Mutex<BTreeMap<InstanceId, NodeId>>,
 }
 
 impl ClusterHost {
-    pub fn new(here: Arc<LocalHost>, images: Images, raft: nodectl_raft::Handle, dialer: Dialer) -> Self {
-        let node = images.node;
-        Self { here, images, node, raft, dialer, places: Mutex::default() }
+    pub fn new(here: Arc<LocalHost>, images: Images, raft: nodectl_raft::Handle, cluster: Cluster) -> Self {
+        let (node, dialer) = (images.node, cluster.dialer.clone());
+        Self { here, images, node, raft, dialer, cluster, places: Mutex::default() }
     }
 
     fn remote(&self, node: NodeId) -> Remote {
@@ -55,6 +57,10 @@ impl ClusterHost {
 impl Host for ClusterHost {
     fn image_name(&self, written: &str) -> Result<String, String> {
         self.here.image_name(written)
+    }
+
+    fn was_told_of_removal(&self, node: NodeId) -> bool {
+        node == self.node && self.cluster.is_ousted()
     }
 
     fn http_port(&self) -> Option<u16> {

@@ -132,7 +132,7 @@ fn spawn_server_api(
     let mut blobs = None;
     if let Some(((cluster, listener), images)) = mesh.zip(shared) {
         blobs = Some(nodectl_api::Blobs::server(images.store.clone(), Arc::new(images.clone())));
-        deps.host = Arc::new(ClusterHost::new(machine, images, raft.clone(), cluster.dialer.clone()));
+        deps.host = Arc::new(ClusterHost::new(machine, images, raft.clone(), cluster.clone()));
         deps.heartbeats = cluster.heartbeats.clone();
         deps.dialer = Some(cluster.dialer.clone());
         deps.gatekeeper = Some(cluster.gatekeeper()?);

@@ -1,6 +1,6 @@
 //! The Nodes and Cluster services.
 
-use crate::{Api, Fault, View};
+use crate::{Api, Fault, StoreError, View};
 use nodectl_model::ClusterState;
 use nodectl_model::app::placement::Attribute;
 use nodectl_model::cluster::node::Node;
@@ -100,7 +100,13 @@ impl v1::nodes_server::Nodes for Api {
         let view = self.view(false).await?;
         let node = find(&view.state, &request.node)?.id;
         let action = Action::RemoveNode { node, leaving: request.leaving };
-        self.store.propose(&self.by(), action).await.map_err(Fault::from)?;
+        let proposed = self.store.propose(&self.by(), action).await;
+        // A new leader refuses a node that has removed itself, so the outcome must be learned another way.
+        let is_gone =
+            self.host.was_told_of_removal(node) || !self.store.view().state.nodes.contains_key(&node);
+        if !(is_gone && matches!(proposed, Err(StoreError::NoLeader(_) | StoreError::ShuttingDown))) {
+            proposed.map_err(Fault::from)?;
+        }
         Ok(Response::new(v1::RemoveNodeReply {}))
     }
 }
