@@ -195,6 +195,17 @@ async fn an_apps_secret_is_its_own_and_follows_deploys_rollbacks_and_unset() {
 }
 
 #[tokio::test]
+async fn a_rollback_names_the_secrets_that_it_removes_beside_plain_variables() {
+    let world = shop().await;
+    set_secret(&world, "shop", "later").await;
+    change_config(&world, &[("TITLE", "later")], &[]).await;
+
+    let back = v1::RollbackRequest { app: "shop".into(), release: Some(1), ..Default::default() };
+    let notes = world.apps().rollback(back).await.unwrap().into_inner().notes;
+    assert!(notes.iter().any(|note| note.starts_with("config rolled back too: KEY, TITLE;")), "{notes:?}");
+}
+
+#[tokio::test]
 async fn an_apps_secret_cannot_be_replaced_under_its_stored_name() {
     let world = shop().await;
     set_secret(&world, "shop", "old").await;

@@ -6,6 +6,7 @@ use nodectl_model::app::Release;
 use nodectl_model::app::config::ConfigKey;
 use nodectl_model::app::describe::{Difference, differences};
 use nodectl_model::ids::AppKey;
+use std::collections::BTreeSet;
 
 /// Keeps a message readable after an import of hundreds of variables; `nodectl plan` lists them all.
 const NAMED_MAX: usize = 20;
@@ -34,9 +35,11 @@ pub(super) fn of_release(state: &ClusterState, release: &Release) -> Vec<String>
 pub(super) fn rollback_notes(before: &ClusterState, after: &ClusterState, release: &Release) -> Vec<String> {
     let key = ConfigKey::of_app(&release.app);
     let known = before.config(&key).map_or(0, |record| record.number);
-    let change = after.config(&key).and_then(|record| record.history.back()).filter(|it| it.number > known);
-    let restored = change.map(|change| {
-        let names = limited(change.changes.keys().cloned().collect()).join(", ");
+    // Each secret is restored in a change of its own.
+    let changes = after.config(&key).into_iter().flat_map(|it| &it.history).filter(|it| it.number > known);
+    let names: BTreeSet<&String> = changes.flat_map(|change| change.changes.keys()).collect();
+    let restored = (!names.is_empty()).then(|| {
+        let names = limited(names.into_iter().cloned().collect()).join(", ");
         format!("config rolled back too: {names}; see `nodectl config history -a {}`", release.app)
     });
 
