@@ -57,6 +57,7 @@ def predict(state: State, step: Step) -> Prediction | None:
     for app in after.apps:
         for volume in after.mounts(app):
             after.volumes.setdefault(volume_name(app, volume), Volume())
+    after.names_with_data |= {app for app, _ in after.volumes}
     return prediction
 
 
@@ -253,7 +254,7 @@ class Rules:
         require(int(number) in self.state.backups)
         files = self.state.backups[int(number)].files
         old = self.state.volumes.get((name, volume))
-        require(old is None or old.files != files)
+        require(old.files != files if old else name not in self.state.apps)
         self.state.volumes[name, volume] = Volume(dict(files))
 
     def restore_newest(self, name: str, volume: str) -> None:
@@ -362,7 +363,12 @@ class Rules:
                 del self.state.volumes[volume]
 
     def rename(self, old: str, new: str) -> None:
-        require(new not in self.state.apps and not self.volumes_of(new))
+        """It is refused for an app with previews, and for a name that has a removed app's data."""
+        require(new not in self.state.apps and new not in self.state.names_with_data)
+        require(not {f"{old}-try", f"{old}-pr-1"} & self.state.apps.keys())
+        if old in self.state.names_with_data:
+            self.state.names_with_data ^= {old, new}
+
         self.state.apps[new] = self.app(old)
         del self.state.apps[old]
         for _, volume in self.volumes_of(old):

@@ -92,6 +92,8 @@ class State:
     volumes: dict[VolumeName, Volume] = field(default_factory=dict)
     # By the number of the step that made each.
     backups: dict[int, Backup] = field(default_factory=dict)
+    # The apps, also removed ones, that have had a volume, and so have automatic backups.
+    names_with_data: set[str] = field(default_factory=set)
     # The values that no command may print.
     secrets: set[str] = field(default_factory=lambda: {MAIL_KEY})
 
