@@ -24,6 +24,7 @@ use nodectl_runtime::volumes::{Claim, Presence, TrashEntry, Volumes};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -32,6 +33,10 @@ pub const HELD_FOR: Duration = RETENTION;
 
 /// How often to look for missing volumes, check the trash and retry failed work.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Held from reading a directory's claim until the directory has moved. A start reserves only the present name of
+/// its volume, and another app may be starting under a former one.
+static MOVING: Mutex<()> = Mutex::new(());
 
 /// The action to take on a volume directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,7 +93,12 @@ pub async fn keep(host: Host, mut views: watch::Receiver<Assignments>) {
             let (host, view) = (host.clone(), view.clone());
             tokio::task::spawn_blocking(move || {
                 let volumes = host.volumes();
-                let unless_in_use = |key: &VolumeKey, work: Work<'_>| host.unless_in_use(key, work);
+                let unless_in_use = |key: &VolumeKey, work: Work<'_>| {
+                    host.unless_in_use(key, || {
+                        let _moving = lock_moves();
+                        work()
+                    })
+                };
                 let pass = Pass { volumes, view: &view, now: clock::now(), unless_in_use: &unless_in_use };
                 pass.run(|| needs_space && volumes.is_low_on_space(true))
             })
@@ -142,7 +152,9 @@ pub(super) fn check_present(volumes: &Volumes, assignment: &Assignment) -> Resul
 
 /// Returns the directory to mount, which is created or taken from the trash if necessary.
 pub(super) fn prepare(volumes: &Volumes, record: &VolumeRecord, incarnation: u64) -> Result<PathBuf, String> {
+    let _moving = lock_moves();
     let prepare = || {
+        record.former_records().try_for_each(|former| volumes.leave_name(&former, record, clock::now()))?;
         // Another volume had the name. A later pass deletes it from the trash if it was purged.
         if volumes.claim(&record.key)?.is_some_and(|other| !other.is_of(record)) {
             volumes.set_aside(&record.key, true, clock::now())?;
@@ -166,6 +178,10 @@ pub(super) async fn note_started(volumes: &Volumes, assignment: &Assignment) {
     if let Ok(Err(error)) = tokio::task::spawn_blocking(note).await {
         tracing::warn!(%error, "could not record that a volume holds data");
     }
+}
+
+fn lock_moves() -> MutexGuard<'static, ()> {
+    MOVING.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn unusable(record: &VolumeRecord, error: &io::Error) -> String {
@@ -238,9 +254,13 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Moves an undeleted volume, or staged content, into place.
+    /// Moves an undeleted or renamed volume, or staged content, into place.
     fn install(&self, record: &VolumeRecord) -> io::Result<()> {
         let volumes = self.volumes;
+        for former in record.former_records() {
+            (self.unless_in_use)(&former.key, &|| volumes.leave_name(&former, record, self.now))?;
+        }
+
         let install = || {
             volumes.undelete(record)?;
             // The directory with the replaced content must be removed first.

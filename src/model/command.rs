@@ -160,6 +160,14 @@ pub enum Action {
         /// Also delete its volumes; otherwise a later app with the same name reuses them.
         volumes: bool,
     },
+    /// See `apply/rename`.
+    #[doc(hidden)]
+    RenameApp {
+        app: AppKey,
+        name: super::ids::AppName,
+        /// Applied after the app's settings have moved.
+        settings: Vec<SettingChange>,
+    },
     CancelDeployment {
         app: AppKey,
     },

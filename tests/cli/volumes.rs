@@ -16,6 +16,7 @@ fn volume(slot: u32) -> VolumeView {
             node_id: NODE_ID.into(),
             created_at_ms: minutes_ago(),
             modified: 7,
+            former_apps: Vec::new(),
         }),
         node: "node-1".into(),
         zone: "a".into(),

@@ -18,6 +18,7 @@ fn record(name: &str) -> VolumeRecord {
         node: NodeId(1),
         created_at: Timestamp::from_unix_ms(1),
         modified: 1,
+        former_apps: Vec::new(),
     }
 }
 

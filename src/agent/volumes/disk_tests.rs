@@ -18,6 +18,7 @@ fn record(name: &str, made_at: u64) -> VolumeRecord {
         node: NODE,
         created_at: Timestamp::from_unix_ms(made_at),
         modified: made_at,
+        former_apps: Vec::new(),
     }
 }
 

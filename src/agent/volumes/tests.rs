@@ -13,6 +13,7 @@ fn record(made_at: u64) -> VolumeRecord {
         node: NodeId(1),
         created_at: Timestamp::from_unix_ms(1),
         modified: made_at,
+        former_apps: Vec::new(),
     }
 }
 

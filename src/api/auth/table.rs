@@ -29,7 +29,7 @@ const PUBLIC: &[(&str, Rules)] = &[
     ]),
     ("Edits", &[
         ("Export", OPERATE_APP), ("Set", OPERATE_APP), ("AddDomain", OPERATE_APP), ("RemoveDomain", OPERATE_APP),
-        ("SetSecret", OPERATE_APP), ("ListDomains", VIEW_APP),
+        ("SetSecret", OPERATE_APP), ("Rename", OPERATE_TENANT), ("ListDomains", VIEW_APP),
     ]),
     ("Databases", &[
         ("Create", OPERATE_TENANT), ("Update", OPERATE_TENANT), ("Attach", OPERATE_TENANT), ("Detach", OPERATE_TENANT),

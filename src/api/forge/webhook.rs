@@ -1,13 +1,14 @@
 //! Receives webhooks. A delivery that proves knowledge of the secret leaves a mark in the replicated state;
 //! nothing else of it is read.
 
-use super::records::{DELIVERY, app_of, progress_key};
+use super::records::{Connection, DELIVERY, app_of, connected_apps, progress_key};
 use crate::http::header_text;
 use crate::{Api, Fault};
 use futures_util::StreamExt;
 use http::request::Parts;
 use http::{HeaderName, Method, Response, StatusCode};
 use http_body_util::BodyExt;
+use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::ids::AppKey;
@@ -45,7 +46,9 @@ impl Api {
             return Err(StatusCode::METHOD_NOT_ALLOWED);
         }
         let app = request.uri.path().strip_prefix(PREFIX).and_then(app_of).ok_or(StatusCode::NOT_FOUND)?;
-        let access = self.forge_access(&self.store.view().state, &app).map_err(|fault| match fault {
+        let state = self.store.view().state;
+        let app = receiver(&state, app);
+        let access = self.forge_access(&state, &app).map_err(|fault| match fault {
             Fault::NotFound(_) => StatusCode::UNAUTHORIZED,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         })?;
@@ -60,6 +63,19 @@ impl Api {
         let mark = Action::ChangeSettings(vec![SettingChange::set(progress_key(&app, DELIVERY), "")]);
         self.store.propose("webhook", mark).await.map(drop).map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
     }
+}
+
+/// The app that the webhook of `named` is for. A renamed app keeps its URL, until the old name is connected again.
+fn receiver(state: &ClusterState, named: AppKey) -> AppKey {
+    if Connection::of(state, &named).is_some() {
+        return named;
+    }
+
+    let path = path(&named);
+    let mut of_tenant = connected_apps(state).into_keys().filter(|app| app.tenant == named.tenant);
+    let has_url = |app: &AppKey| Connection::of(state, app).is_some_and(|it| it.webhook_url.ends_with(&path));
+    let renamed = of_tenant.find(has_url);
+    renamed.unwrap_or_else(|| named.clone())
 }
 
 /// HMAC-SHA256 (RFC 2104) in hex, for a secret of at most 64 bytes. Anyone can send a body, so it is not kept.

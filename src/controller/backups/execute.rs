@@ -304,6 +304,7 @@ fn new_record(state: &ClusterState, replacement: &Replacement, now_ms: u64) -> V
         node: replacement.node,
         created_at: Timestamp::from_unix_ms(now_ms.max(old_ms + 1)),
         modified: replacement.replaces,
+        former_apps: Vec::new(),
     }
 }
 

@@ -124,6 +124,7 @@ impl Planner<'_> {
             node,
             created_at: state.now,
             modified: 0,
+            former_apps: Vec::new(),
         };
         self.after.volumes.insert(target.clone(), Arc::new(record));
         Ok(Replacement {

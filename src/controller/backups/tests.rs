@@ -181,6 +181,7 @@ impl Cluster {
                 node: it.node,
                 created_at: self.world.now,
                 modified: it.replaces,
+                former_apps: Vec::new(),
             });
             let change = VolumeChange::Restore(records.collect());
             self.act(Action::Maintain(Maintenance::ChangeVolumes(change)));

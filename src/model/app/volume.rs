@@ -119,10 +119,22 @@ pub struct VolumeRecord {
     pub node: NodeId,
     pub created_at: Timestamp,
     pub modified: u64,
+    /// The earlier names of its app, oldest first, each with the record's `modified` under that name.
+    #[doc(hidden)]
+    pub former_apps: Vec<(AppName, u64)>,
 }
 
 #[doc(hidden)]
 impl VolumeRecord {
+    /// The record as it was before each rename of its app, oldest first. Its node may still have it so.
+    pub fn former_records(&self) -> impl Iterator<Item = VolumeRecord> {
+        self.former_apps.iter().map(|(app, modified)| {
+            let mut record = VolumeRecord { modified: *modified, former_apps: Vec::new(), ..self.clone() };
+            record.key.app.app = app.clone();
+            record
+        })
+    }
+
     /// Whether the volume was created for `instance`, which has not started yet, so that it has no data.
     pub fn awaits_first_start(&self, instance: &Instance) -> bool {
         let observed = &instance.observed;

@@ -12,6 +12,7 @@ pub(super) mod deploy;
 mod edited_rollback;
 pub(super) mod holders;
 mod own_secrets;
+mod rename;
 mod restore;
 mod schedule;
 pub(super) mod secrets;
@@ -175,6 +176,7 @@ impl ClusterState {
             Action::Restart { app, process, slot } => self.restart(fx, app, process.as_ref(), *slot),
             Action::SetStopped { app, stopped } => self.set_stopped(fx, app, *stopped),
             Action::RemoveApp { app, volumes } => self.remove_app(fx, app, *volumes),
+            Action::RenameApp { app, name, settings } => self.rename_app(fx, app, name, settings),
             Action::CancelDeployment { app } => self.cancel_deployment(fx, app),
             Action::Promote { app } => self.promote(fx, app),
             Action::SetPaused { app, paused } => self.set_paused(fx, app, *paused),

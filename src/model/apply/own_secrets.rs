@@ -42,6 +42,27 @@ impl ClusterState {
         })
     }
 
+    /// The secret that stores the app's variable. A renamed app keeps its secrets, so a later app with the old name
+    /// must not derive theirs.
+    #[doc(hidden)]
+    pub fn secret_for_variable(&self, app: &AppKey, variable: &str) -> SecretId {
+        let id = |name: SecretName| SecretId { tenant: app.tenant.clone(), name };
+        if let Some(secret) = self.config(&ConfigKey::of_app(app)).and_then(|it| it.secrets.get(variable)) {
+            return id(secret.name.clone());
+        }
+
+        let is_taken = |id: &SecretId| {
+            let mut others = self.apps_of(&app.tenant).filter(|other| other.key != *app);
+            self.secret(id).is_some()
+                && others.any(|other| self.own_secret_names(&other.key).contains(&id.name))
+        };
+        // No variable's name has a space.
+        let labels =
+            std::iter::once(variable.to_owned()).chain((2..u32::MAX).map(|n| format!("{variable} {n}")));
+        let mut ids = labels.map(|label| id(SecretName::of_variable(&app.app, &label)));
+        ids.find(|id| !is_taken(id)).expect("there are fewer secrets than labels")
+    }
+
     pub(super) fn give_secret(
         &mut self,
         fx: &mut Effects<'_>,

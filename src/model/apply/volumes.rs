@@ -178,6 +178,7 @@ impl ClusterState {
                 node: instance.node,
                 created_at: fx.command.at,
                 modified: fx.index,
+                former_apps: Vec::new(),
             };
             self.note_empty_start(&record);
             self.volumes.insert(key, Arc::new(record));

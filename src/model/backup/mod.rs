@@ -22,12 +22,16 @@ use crate::app::ProcessSpec;
 use crate::app::backup::BackupSpec;
 use crate::app::job::schedule::{Schedule, find_zone};
 use crate::app::volume::VolumeKey;
+use crate::cluster::settings::SettingChange;
 use crate::ids::{AppKey, AppName, TenantName};
 use crate::state::ClusterState;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
+
+/// Followed by `TENANT/APP`: the app's directory in the store, if a rename has made that differ from its name.
+pub(crate) const DIRECTORIES: &str = "volume/backup-directory/";
 
 /// The content of one repository.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -135,15 +139,39 @@ impl ClusterState {
     pub fn repository_path(&self, subject: &Subject) -> String {
         let Some(VolumeKey { app, name, slot }) = subject.volume() else { return "cluster".into() };
         let created = self.tenant_created_at(&app.tenant).map(|at| format!(".{}", at.unix_ms));
-        format!("volumes/{}{}/{}/{name}.{slot}", app.tenant, created.unwrap_or_default(), app.app)
+        let directory = self.backup_directory(app);
+        format!("volumes/{}{}/{directory}/{name}.{slot}", app.tenant, created.unwrap_or_default())
+    }
+
+    pub(crate) fn backup_directory<'a>(&'a self, app: &'a AppKey) -> &'a str {
+        let setting = self.setting(&format!("{DIRECTORIES}{}/{}", app.tenant, app.app));
+        setting.map_or(app.app.as_str(), |setting| setting.value.as_str())
+    }
+
+    pub(crate) fn set_backup_directory(app: &AppKey, directory: &str) -> SettingChange {
+        let key = format!("{DIRECTORIES}{}/{}", app.tenant, app.app);
+        if directory == app.app.as_str() {
+            SettingChange::remove(key)
+        } else {
+            SettingChange::set(key, directory)
+        }
+    }
+
+    /// The recorded repositories of the app's volumes, also of those that no longer exist.
+    pub fn repositories_of(&self, app: &AppKey) -> Vec<Repository> {
+        let Some(store) = self.backup_store() else { return Vec::new() };
+        let subjects = self.repository_paths().filter_map(|path| self.repository_subject(path));
+        subjects.filter(|it| it.app() == Some(app)).map(|subject| self.repository(&store, &subject)).collect()
     }
 
     /// The inverse of [`Self::repository_path`]; `None` also for the repositories of a removed tenant.
     pub fn repository_subject(&self, path: &str) -> Option<Subject> {
         let subject = match path.split('/').collect::<Vec<_>>()[..] {
-            ["volumes", tenant, app, volume] => {
+            ["volumes", tenant, directory, volume] => {
                 let tenant = TenantName::new(tenant.split('.').next()?).ok()?;
                 let (name, slot) = volume.rsplit_once('.')?;
+                let mut renamed = self.settings_under(&format!("{DIRECTORIES}{tenant}/"));
+                let app = renamed.find(|(_, it)| it.value == directory).map_or(directory, |(app, _)| app);
                 let app = AppKey { tenant, app: AppName::new(app).ok()? };
                 Subject::Volume(VolumeKey { app, name: name.to_owned(), slot: slot.parse().ok()? })
             }

@@ -93,6 +93,7 @@ mod tests {
             node: NodeId(node),
             created_at: Timestamp::from_unix_ms(1),
             modified: 1,
+            former_apps: Vec::new(),
         };
         state.volumes.insert(record.key.clone(), Arc::new(record));
     }

@@ -102,7 +102,14 @@ impl Database {
     /// The volume of the member that gets a copy's data.
     pub fn first_volume(&self, node: NodeId, created_at: Timestamp) -> VolumeRecord {
         let key = VolumeKey { app: self.key.clone(), name: VOLUME.to_owned(), slot: 1 };
-        VolumeRecord { key, process: self.engine.process(), node, created_at, modified: 0 }
+        VolumeRecord {
+            key,
+            process: self.engine.process(),
+            node,
+            created_at,
+            modified: 0,
+            former_apps: Vec::new(),
+        }
     }
 
     /// The command that starts a copy on its staged volume.

@@ -14,7 +14,7 @@ pub mod rights;
 pub mod self_service;
 mod tasks;
 mod users;
-mod volumes;
+pub(crate) mod volumes;
 
 use super::ClusterState;
 use super::app::App;

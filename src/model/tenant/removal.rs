@@ -29,6 +29,7 @@ const AREAS: &[&str] = &[
     requests::REQUESTS,
     requests::RECENT,
     crate::app::membership::FORMER_PROJECTS,
+    crate::backup::DIRECTORIES,
     "oci/",
     crate::stack::TENANT_RECORDS,
     crate::stack::TENANT_SCRIPTS,

@@ -47,7 +47,7 @@ impl ClusterState {
     }
 
     /// The tenant's one-off commands and builds, by the keys of their records.
-    pub(super) fn task_records_of(&self, tenant: &TenantName) -> Vec<(String, Task)> {
+    pub(crate) fn task_records_of(&self, tenant: &TenantName) -> Vec<(String, Task)> {
         // Most records belong to other tenants, and a search is much cheaper than parsing them.
         let quoted = format!("\"{tenant}\"");
         let candidates = self.settings_under(TASKS).filter(|(_, record)| record.value.contains(&quoted));

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Followed by `TENANT/APP/NAME.SLOT`: a [`Measurement`]. Only tenants with a quota on the size have these.
-pub(super) const MEASUREMENTS: &str = "tenancy/volume-size/";
+pub(crate) const MEASUREMENTS: &str = "tenancy/volume-size/";
 /// A new volume without a `size` must not fit into a quota that is used up.
 const VOLUME_BYTES_MIN: u64 = 1_000_000;
 /// A change of less than a twentieth is not worth a log entry.

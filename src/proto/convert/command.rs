@@ -152,6 +152,11 @@ pub(super) fn action_to_wire(action: &Action) -> Wire {
             Wire::SetTraffic(v1::SetTraffic { app: Some(app.into()), weights: weights_to_wire(weights) })
         }
         Action::SetConfig { key, values } => Wire::SetConfig(set_config_to_wire(key, values)),
+        Action::RenameApp { app, name, settings } => Wire::RenameApp(v1::RenameApp {
+            app: Some(app.into()),
+            name: name.to_string(),
+            settings: settings.iter().map(Into::into).collect(),
+        }),
         Action::GiveSecret { app, variable, secret } => Wire::GiveSecret(v1::GiveSecret {
             app: Some(app.into()),
             variable: variable.clone(),
@@ -289,6 +294,11 @@ pub(super) fn action_from_wire(action: Wire) -> Result<Action, Error> {
             notices: list(a.notices, "record.notices")?,
         },
         Wire::ChangeSettings(a) => Action::ChangeSettings(list(a.changes, "change_settings.changes")?),
+        Wire::RenameApp(a) => Action::RenameApp {
+            app: required(a.app, "rename_app.app")?,
+            name: name(nodectl_model::ids::AppName::new(&a.name), "rename_app.name")?,
+            settings: list(a.settings, "rename_app.settings")?,
+        },
         Wire::GiveSecret(a) => Action::GiveSecret {
             app: required(a.app, "give_secret.app")?,
             variable: a.variable,

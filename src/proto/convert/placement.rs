@@ -187,6 +187,9 @@ impl From<&VolumeRecord> for v1::VolumeRecord {
             node_id: record.node.to_string(),
             created_at_ms: ms(record.created_at),
             modified: record.modified,
+            former_apps: (record.former_apps.iter())
+                .map(|(app, modified)| v1::FormerApp { app: app.to_string(), modified: *modified })
+                .collect(),
         }
     }
 }
@@ -200,6 +203,9 @@ impl TryFrom<v1::VolumeRecord> for VolumeRecord {
             node: node_id(&record.node_id, "node_id")?,
             created_at: timestamp(record.created_at_ms),
             modified: record.modified,
+            former_apps: (record.former_apps.iter())
+                .map(|it| Ok((name(AppName::new(&it.app), "former_apps")?, it.modified)))
+                .collect::<Result<_, Error>>()?,
         })
     }
 }

@@ -62,6 +62,20 @@ impl Volumes {
     /// # Errors
     /// Disk I/O fails.
     pub fn presence(&self, record: &VolumeRecord) -> io::Result<Presence> {
+        // Oldest first, so that content which follows a rename meanwhile is not missed.
+        let mut absence = Presence::New;
+        for named in record.former_records().chain([record.clone()]) {
+            match self.presence_under_name(&named)? {
+                Presence::Present(content) => return Ok(Presence::Present(content)),
+                Presence::New => {}
+                _ if absence == Presence::Missing => {}
+                other => absence = other,
+            }
+        }
+        Ok(absence)
+    }
+
+    fn presence_under_name(&self, record: &VolumeRecord) -> io::Result<Presence> {
         let entry: Option<Entry> = read_json(&self.entry_path(&Claim::of(record, 0)))?;
         if let Some(content) = self.find_content(record)? {
             let is_unmounted = entry.is_some_and(|entry| entry.is_mount_point)

@@ -78,11 +78,11 @@ impl Claim {
         VolumeKey { app: self.app.clone(), name: self.name.clone(), slot: self.slot }
     }
 
-    /// Whether the claim and `record` describe the same volume, regardless of cluster incarnation.
+    /// Whether the claim and `record` describe the same volume, regardless of cluster incarnation and of renames.
     pub fn is_of(&self, record: &VolumeRecord) -> bool {
-        self.key() == record.key
-            && self.made_at == record.modified
-            && self.created_at_ms == record.created_at.unix_ms
+        let is_same = |record: &VolumeRecord| self.key() == record.key && self.made_at == record.modified;
+        self.created_at_ms == record.created_at.unix_ms
+            && (is_same(record) || record.former_records().any(|former| is_same(&former)))
     }
 }
 
@@ -309,6 +309,7 @@ mod tests {
             node: NodeId(1),
             created_at: Timestamp::from_unix_ms(1000),
             modified,
+            former_apps: Vec::new(),
         }
     }
 

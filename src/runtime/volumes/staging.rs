@@ -164,6 +164,16 @@ impl Volumes {
         self.staged(record).exists()
     }
 
+    /// Moves the staged content of `former`, if any, to the area of `record`.
+    pub(super) fn move_staged(&self, former: &VolumeRecord, record: &VolumeRecord) -> io::Result<()> {
+        if !self.is_staged(former) {
+            return Ok(());
+        }
+        let (area, _staging_lock) = self.open_staging_area(&record.key)?;
+        fs::rename(self.staged(former), self.staged(record))?;
+        area.sync_all()
+    }
+
     /// Moves staged content, if any, into the volume's prepared directory, and deletes earlier attempts.
     pub(super) fn install_staged(&self, record: &VolumeRecord) -> io::Result<()> {
         if !self.is_staged(record) {
@@ -233,6 +243,7 @@ mod tests {
             node: NodeId(1),
             created_at: Timestamp::from_unix_ms(created_ms),
             modified: 1,
+            former_apps: Vec::new(),
         }
     }
 

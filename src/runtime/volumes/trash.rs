@@ -3,7 +3,7 @@
 //! `held-MS-NUMBER` is a whole volume with its ownership record, retained since that time. `gone-…` is being
 //! deleted and may be partial, so it is never brought back.
 
-use super::{Claim, RECORD, Volumes, folders, read_json, remove_all};
+use super::{Claim, RECORD, Volumes, folders, read_json, remove_all, write_json};
 use nodectl_model::app::volume::{VolumeKey, VolumeRecord};
 use nodectl_model::time::Timestamp;
 use std::fs::{self, File};
@@ -100,6 +100,12 @@ impl Volumes {
         }
         let Some(entry) = self.find_in_trash(record)? else { return Ok(()) };
 
+        if entry.claim.key() != record.key {
+            let renamed =
+                Claim { app: record.key.app.clone(), made_at: record.modified, ..entry.claim.clone() };
+            write_json(&entry.dir.join(RECORD), &renamed)?;
+        }
+
         let app = directory.parent().expect("it has an app");
         fs::DirBuilder::new().recursive(true).mode(0o700).create(app)?;
         fs::rename(&entry.dir, &directory)?;
@@ -107,6 +113,17 @@ impl Volumes {
             File::open(dir)?.sync_all()?;
         }
         Ok(())
+    }
+
+    /// Takes the volume away from a former name of its app. [`Volumes::undelete`] then puts it under the present one.
+    ///
+    /// # Errors
+    /// Disk I/O fails.
+    pub fn leave_name(&self, former: &VolumeRecord, record: &VolumeRecord, now: Timestamp) -> io::Result<()> {
+        if self.claim(&former.key)?.is_some_and(|claim| claim.is_of(former)) {
+            self.set_aside(&former.key, true, now)?;
+        }
+        self.move_staged(former, record)
     }
 
     /// Like [`Volumes::vouch`], for a volume in the trash.

@@ -49,6 +49,10 @@ pub(super) fn of_request(method: &str, message: &Bytes) -> Option<Subject> {
             let words = hosts.chain(options(it.options)).collect();
             (it.tenant, it.app, words)
         }
+        "Edits/Rename" => {
+            let it = v1::RenameAppRequest::decode(message).ok()?;
+            (it.tenant, it.app, keys("to", &[it.name]))
+        }
         "Edits/SetSecret" => {
             let it = SecretVariable::decode(message).ok()?;
             let names = it.variables.into_iter().map(|entry| entry.key).chain([it.variable]);

@@ -63,6 +63,7 @@ mod tests {
             node: NodeId(1),
             created_at: Default::default(),
             modified: 1,
+            former_apps: Vec::new(),
         };
         let spec =
             AppSpec { processes: [(process.clone(), ProcessSpec::default())].into(), ..AppSpec::default() };

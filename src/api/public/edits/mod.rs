@@ -12,6 +12,7 @@ pub(crate) mod domains;
 mod export;
 mod image;
 pub(crate) mod keep;
+mod rename;
 mod rollout;
 pub(crate) mod secret;
 pub(crate) mod variables;
@@ -70,6 +71,15 @@ impl v1::edits_server::Edits for Api {
         request: Request<v1::ListDomainsRequest>,
     ) -> Result<Response<v1::ListDomainsReply>, Status> {
         Ok(Response::new(self.domains(request.into_inner()).await?))
+    }
+
+    async fn rename(
+        &self,
+        request: Request<v1::RenameAppRequest>,
+    ) -> Result<Response<v1::ChangeReply>, Status> {
+        let v1::RenameAppRequest { tenant, app, name } = request.into_inner();
+        let (old, new) = (app_key(&tenant, &app)?, app_key(&tenant, &name)?);
+        Ok(Response::new(Box::pin(self.rename_app(&old, &new)).await?))
     }
 
     async fn set_secret(

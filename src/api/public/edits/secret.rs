@@ -9,7 +9,7 @@ use nodectl_model::app::config::{ConfigKey, check_variable};
 use nodectl_model::app::secret::{SecretId, SecretRef, SecretValue};
 use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::command::{Action, Command, Rejection, Reply};
-use nodectl_model::ids::{AppKey, SecretName};
+use nodectl_model::ids::AppKey;
 use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1::{self, rolled_app::What};
 use std::collections::BTreeMap;
@@ -113,7 +113,7 @@ impl Api {
     ) -> Result<Vec<Action>, Fault> {
         check_variable(variable, as_text(value.expose())?).map_err(Fault::Invalid)?;
         state.require_level(LEVEL_3, "giving a secret to an app")?;
-        let id = SecretId { tenant: key.tenant.clone(), name: SecretName::of_variable(&key.app, variable) };
+        let id = state.secret_for_variable(key, variable);
         check_is_own(state, key, &id, &self.by())?;
 
         // A value that cannot be decrypted counts as different, so setting it again repairs it.

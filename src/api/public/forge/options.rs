@@ -33,16 +33,11 @@ pub(super) fn with_kept_options(
     };
 
     let has_token = !previous.credentials.token.is_empty();
-    let notes = complete(&mut request, &previous.connection, has_token, &webhook::path(&previous.app));
+    let notes = complete(&mut request, &previous.connection, has_token);
     Ok((request, notes))
 }
 
-fn complete(
-    request: &mut v1::ConnectRepositoryRequest,
-    old: &Connection,
-    has_token: bool,
-    webhook_path: &str,
-) -> Vec<String> {
+fn complete(request: &mut v1::ConnectRepositoryRequest, old: &Connection, has_token: bool) -> Vec<String> {
     let (unset, is_change) = (request.unset.clone(), request.url.is_empty());
     let is_wanted = |option: &str| !unset.iter().any(|name| name == option);
     if is_change {
@@ -65,9 +60,8 @@ fn complete(
     if request.webhook_origin.is_empty() && !request.no_webhook {
         request.no_webhook = old.refuses_webhook;
         // Without an origin of its own, the webhook follows the dashboard's host.
-        let origin =
-            old.webhook_url.strip_suffix(webhook_path).filter(|_| !old.follows_dashboard).unwrap_or_default();
-        origin.clone_into(&mut request.webhook_origin);
+        let parts = old.webhook_url.rsplit_once(webhook::PREFIX).filter(|_| !old.follows_dashboard);
+        parts.unwrap_or_default().0.clone_into(&mut request.webhook_origin);
     }
 
     // Before version 0.4, a refusal shows only in the absence of previews that were possible.
@@ -129,7 +123,7 @@ mod tests {
     fn completed(old: &Connection, url: &str, unset: &[&str]) -> v1::ConnectRepositoryRequest {
         let unset = unset.iter().map(|name| (*name).to_owned()).collect();
         let mut request = v1::ConnectRepositoryRequest { url: url.into(), unset, ..Default::default() };
-        complete(&mut request, old, true, "");
+        complete(&mut request, old, true);
         request
     }
 

@@ -206,7 +206,14 @@ fn declared(state: &ClusterState, location: &v1::VolumeLocation) -> Option<Volum
     let processes = &target::release_of(state, app)?.spec.processes;
     let key = VolumeKey { app: app.key.clone(), name: wanted.name, slot: wanted.slot.unwrap_or(1) };
     let (process, _) = processes.iter().find(|(_, spec)| spec.mounts_volume(&app.key, key.slot, &key))?;
-    Some(VolumeRecord { key, process: process.clone(), node: NodeId(0), created_at: state.now, modified: 0 })
+    Some(VolumeRecord {
+        key,
+        process: process.clone(),
+        node: NodeId(0),
+        created_at: state.now,
+        modified: 0,
+        former_apps: Vec::new(),
+    })
 }
 
 pub(crate) fn check_readable(state: &ClusterState, record: &VolumeRecord) -> Result<(), Fault> {

@@ -48,6 +48,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("deployer app owner", "Stacks/Rebuild"),
     ("owner", "Stacks/Get Stacks/Set Stacks/Build Stacks/Remove"),
     ("viewer deployer app owner", "Edits/ListDomains"),
+    ("deployer owner", "Edits/Rename"),
     (
         "deployer app owner",
         "Edits/Export Edits/Set Edits/AddDomain Edits/RemoveDomain Edits/SetSecret Tunnels/Forward Tunnels/Copy",

@@ -43,6 +43,14 @@ pub enum AppVerb {
         after_help = "Example:\n  nodectl app export shop > nodectl.toml"
     )]
     Export(super::edit::ExportArguments),
+    /// Give an app another name, and restart its instances
+    #[command(
+        long_about = "Give an app another name, and restart its instances. It keeps its domains, volumes, backups, \
+         databases, variables, secrets, edits, scale, repository and releases.\n\nThe hosts that are made from its \
+         name change, and its earlier logs stay under the old name.",
+        after_help = "Example:\n  nodectl app rename shop store"
+    )]
+    Rename(super::rename::RenameArguments),
     /// Remove an app and its releases, and wait until it is gone
     #[command(after_help = "Example:\n  nodectl app rm shop")]
     Rm(AppRmArguments),

@@ -12,6 +12,7 @@ pub(crate) mod lifecycle;
 pub(crate) mod logs;
 pub(crate) mod open;
 pub(crate) mod port_forward;
+pub(crate) mod rename;
 mod run_flags;
 pub(crate) mod scale;
 pub(crate) mod secret;

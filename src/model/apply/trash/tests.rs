@@ -53,6 +53,7 @@ impl Cluster {
             process: ProcessName::new("db").unwrap(),
             node: NODE,
             created_at: Timestamp::from_unix_ms(self.state.index),
+            former_apps: Vec::new(),
         };
         self.apply(Action::Maintain(Maintenance::BindVolume { record, app_modified: 0 })).unwrap();
         self.live().remove(0)

@@ -215,7 +215,7 @@ pub fn build_table(manifest: &Manifest) -> String {
 
 fn check_editable(key: &str) -> Result<(), Error> {
     let problem = match key {
-        "app" => "an app cannot be renamed: deploy the output of `nodectl app export` under another name",
+        "app" => "an edit cannot change the name: use `nodectl app rename`",
         "build" => "[build] is no part of a release: change it in nodectl.toml, and deploy the source again",
         "environment" | "pipeline" => {
             "environments and pipelines exist only in nodectl.toml: change them there"

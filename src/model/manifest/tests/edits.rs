@@ -75,7 +75,7 @@ fn a_bad_edit_names_its_cause() {
         ("depends_on=[db]", "not a TOML list"),
         ("web.memory=\"1GB\"\nimage = 'other'", "a size with its unit"),
         ("route.5.tls=auto", "choose one of route.\"shop.example.com\""),
-        ("app=other", "cannot be renamed"),
+        ("app=other", "use `nodectl app rename`"),
         ("build.target=x", "no part of a release"),
         ("public=false", "the route shop.example.com/ makes process web public"),
         ("-web.memroy", "did you mean \"memory\"?"),

@@ -243,7 +243,7 @@ fn group_key(tenant: &TenantName, name: &str) -> String {
     format!("{PREFIX}{tenant}/group/{name}")
 }
 
-fn allowance_prefix(callee: &AppKey) -> String {
+pub(crate) fn allowance_prefix(callee: &AppKey) -> String {
     format!("{PREFIX}{}/allow/{}/", callee.tenant, callee.app)
 }
 

@@ -88,6 +88,7 @@ mod tests {
             node: NodeId(1),
             created_at: Timestamp::from_unix_ms(50),
             modified: 1,
+            former_apps: Vec::new(),
         };
         let snapshots: Vec<_> =
             snapshots.iter().map(|(time_ms, labels)| snapshot(*time_ms, labels)).collect();

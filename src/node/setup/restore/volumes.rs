@@ -281,6 +281,7 @@ mod tests {
             node: NodeId(1),
             created_at: Default::default(),
             modified: 1,
+            former_apps: Vec::new(),
         };
 
         let matching = [(volume("data", 1), 5000), (volume("wal", 1), 5000), (volume("wal", 2), 9000)];

@@ -127,6 +127,7 @@ pub(super) fn volume() -> impl Strategy<Value = VolumeRecord> {
             node,
             created_at,
             modified,
+            former_apps: Vec::new(),
         },
     )
 }
