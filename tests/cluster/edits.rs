@@ -107,3 +107,71 @@ fn a_private_app_becomes_public_at_a_domain() {
         wait_for("the route", SOON, || (status("store.localhost") == 200).then_some(()).ok_or(String::new()));
     });
 }
+
+/// Writes a manifest for the image `shop:1`, and returns its path.
+fn write_manifest(dir: &Path, app: &str, version: &str) -> String {
+    let path = dir.join(format!("{app}.toml"));
+    std::fs::write(&path, format!("app = '{app}'\nimage = 'shop:1'\nenv.VERSION = '{version}'"))
+        .expect("written");
+    utf8(&path).to_owned()
+}
+
+#[test]
+fn a_domain_and_a_volume_outlast_deploys_and_rollbacks_until_discarded() {
+    on_own_network(|| {
+        let (node, dir) = (Node::start(), tempfile::tempdir().expect("a directory"));
+        let archive = image::busybox(dir.path(), "shop:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
+        node.ok(&["image", "load", utf8(&archive)]);
+        node.ok(&["deploy", "-f", &write_manifest(dir.path(), "shop", "one")]);
+        node.ok(&["domain", "add", "kept.localhost", "-a", "shop"]);
+        node.ok(&["app", "set", "web.volumes=['up:/up']", "-a", "shop"]);
+        let inside = |script: &str| node.ok(&["exec", "shop/web", "--", "sh", "-c", script]);
+        let status = || get("kept.localhost", "/cgi-bin/who").expect("a response").status;
+        inside("echo photo >/up/file");
+
+        let second = write_manifest(dir.path(), "shop", "two");
+        node.ok(&["deploy", "-f", &second]);
+        assert_eq!((inside("echo $VERSION; cat /up/file").as_str(), status()), ("two\nphoto\n", 200));
+        node.ok(&["rollback", "shop", "v1"]);
+        assert_eq!((inside("echo $VERSION; cat /up/file").as_str(), status()), ("one\nphoto\n", 200));
+        assert!(node.ok(&["status", "shop"]).contains("route.kept.localhost/ (added)"));
+
+        node.ok(&["deploy", "-f", &second, "--discard-edits"]);
+        assert_eq!(status(), 404);
+    });
+}
+
+#[test]
+fn a_renamed_app_keeps_its_data_and_backups_from_a_later_app_of_the_old_name() {
+    on_own_network(|| {
+        let (node, dir) = (Node::start(), tempfile::tempdir().expect("a directory"));
+        let archive = image::busybox(dir.path(), "shop:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
+        node.ok(&["image", "load", utf8(&archive)]);
+        let inside = |app: &str, script: &str| node.ok(&["exec", app, "--", "sh", "-c", script]);
+        let create_shop = || {
+            node.ok(&["deploy", "-f", &write_manifest(dir.path(), "shop", "one")]);
+            node.ok(&["app", "set", "web.volumes=['up:/up']", "-a", "shop"]);
+        };
+        create_shop();
+        node.ok(&["domain", "add", "kept.localhost", "-a", "shop"]);
+        node.ok(&["config", "set", "COLOUR=red", "-a", "shop"]);
+        inside("shop", "echo saved >/up/file");
+        node.ok(&["backups", "set", "--store", utf8(&dir.path().join("store"))]);
+        node.ok(&["backups", "run", "shop"]);
+        inside("shop", "echo newer >/up/file");
+
+        node.ok(&["app", "rename", "shop", "store"]);
+        assert_eq!(inside("store", "echo $NODECTL_APP $COLOUR; cat /up/file"), "store red\nnewer\n");
+        let status = |host: &str| get(host, "/cgi-bin/who").expect("a response").status;
+        assert_eq!(["kept.localhost", "store.localhost", "shop.localhost"].map(status), [200, 200, 404]);
+
+        create_shop();
+        assert_eq!(inside("shop", "echo ${COLOUR:-none}; ls /up"), "none\n");
+        node.ok(&["backups", "run", "shop"]);
+        node.ok(&["backups", "restore", "store/up", "--yes"]);
+        wait_for("the restored data", SOON, || {
+            let output = text(&node.run(&["exec", "store", "--", "cat", "/up/file"]).stdout);
+            if output == "saved\n" { Ok(()) } else { Err(output) }
+        });
+    });
+}

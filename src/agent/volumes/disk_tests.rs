@@ -187,3 +187,41 @@ fn disk_pressure_evicts_the_oldest_deleted_volumes_only() {
     assert_eq!(disk.trash(), ["unknown", "newer"]);
     assert_eq!(disk.volumes.presence(&older).unwrap(), Presence::Missing);
 }
+
+/// `record` after its app was given the name `app` at log index `index`.
+fn renamed(record: &VolumeRecord, app: &str, index: u64) -> VolumeRecord {
+    let mut record = record.clone();
+    record.former_apps.push((record.key.app.app.clone(), record.modified));
+    (record.key.app.app, record.modified) = (AppName::new(app).unwrap(), index);
+    record
+}
+
+#[test]
+fn volume_follows_its_renames_even_if_the_old_name_is_used_first() {
+    for is_reused_first in [false, true] {
+        let (disk, old, later) = (Disk::new(), record("data", 5), record("data", 30));
+        disk.write(&old, "kept");
+        let new = renamed(&renamed(&old, "store", 10), "mall", 20);
+
+        if is_reused_first {
+            disk.write(&later, "other");
+        }
+        assert_eq!(disk.pass(&view(1, &[&new, &later], &[])), BTreeSet::new());
+        assert_eq!(disk.read(&new).as_deref(), Some("kept"));
+        assert_eq!(disk.read(&later).as_deref(), is_reused_first.then_some("other"));
+        assert_eq!(disk.volumes.claim(&new.key).unwrap(), Some(Claim::of(&new, 1)));
+    }
+}
+
+#[test]
+fn missing_volume_stays_missing_after_a_rename() {
+    let (disk, old) = (Disk::new(), record("data", 5));
+    disk.write(&old, "lost");
+    disk.pass(&view(1, &[&old], &[]));
+    fs::remove_dir_all(disk.volumes.folder(&old.key)).unwrap();
+
+    let new = renamed(&old, "store", 10);
+    for _ in 0..2 {
+        assert_eq!(disk.pass(&view(1, &[&new], &[])), BTreeSet::from([new.key.clone()]));
+    }
+}

@@ -9,6 +9,7 @@ use crate::{Api, Fault};
 use futures_util::FutureExt;
 use nodectl_base::background::Tasks;
 use nodectl_model::ClusterState;
+use nodectl_model::app::config::ConfigKey;
 use nodectl_model::backoff::Backoff;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
@@ -42,17 +43,17 @@ async fn run(gate: Arc<PushGate>, term: u64) {
     tokio::join!(supervise(&gate, term, &announce), gate.api.sweep_previews(changes));
 }
 
-/// Keeps one follower for the current version of each connection, and announces changes of the settings.
+/// Keeps one follower for the current version of each connection, and announces changes of settings and variables.
 async fn supervise(gate: &Arc<PushGate>, term: u64, announce: &watch::Sender<()>) {
     let preview_slots = Arc::new(Semaphore::new(CONCURRENT_PREVIEWS));
     let mut followers: BTreeMap<AppKey, ([u64; 2], AbortOnDropHandle<()>)> = BTreeMap::new();
-    let (mut views, mut settings) = (gate.api.store.watch(), ClusterState::default().settings);
+    let (mut views, mut seen) = (gate.api.store.watch(), ClusterState::default());
 
     while let Some(view) = views.changed().await {
-        if view.state.settings.ptr_eq(&settings) {
+        if view.state.settings.ptr_eq(&seen.settings) && view.state.configs.ptr_eq(&seen.configs) {
             continue;
         }
-        settings = view.state.settings.clone();
+        (seen.settings, seen.configs) = (view.state.settings.clone(), view.state.configs.clone());
         announce.send_replace(());
 
         let connected = records::connected_apps(&view.state);
@@ -172,8 +173,10 @@ impl Follower {
         let granted = self.access.connection.previews.clone().unwrap_or_default();
         let mut lacking = Preview::of_pull_requests(&state, app);
         lacking.retain(|_, key| Preview::of(&state, key).is_some_and(|it| it.lacks_grant(&granted)));
+        let config = state.config(&ConfigKey::of_app(app)).filter(|_| state.app(app).is_none());
         Recorded {
             connection_version: self.version,
+            config_version: config.map_or(0, |config| config.modified),
             lacking_grants: lacking.into_keys().collect(),
             attempts: records::attempts(&state, app),
             approvals: records::approvals(&state, app),

@@ -16,6 +16,8 @@ pub(super) struct Observation {
 #[derive(Default)]
 pub(super) struct Recorded {
     pub connection_version: u64,
+    /// That of the app's variables while no deploy has created the app; otherwise 0.
+    pub config_version: u64,
     pub attempts: BTreeMap<Target, Attempt>,
     pub approvals: BTreeMap<u64, Approval>,
     /// The pull requests whose previews have not ended.
@@ -45,7 +47,11 @@ pub(super) enum Step {
 pub(super) fn plan(observed: &Observation, recorded: &Recorded) -> BTreeMap<Target, Step> {
     let mut steps = BTreeMap::new();
     if let Some(head) = &observed.head {
-        let step = plan_deploy(recorded.attempts.get(&Target::Branch), head, recorded.connection_version);
+        // A first build may have failed for lack of a variable. Its repeat stays the same step while it runs.
+        let attempt = recorded.attempts.get(&Target::Branch);
+        let unfailed = attempt.filter(|it| it.commit == *head && it.status != Status::Failed);
+        let repeat = unfailed.map_or(recorded.config_version, |it| it.request);
+        let step = plan_deploy(attempt, head, recorded.connection_version.max(repeat));
         steps.extend(step.map(|step| (Target::Branch, step)));
     }
     let Some(open) = &observed.pull_requests else { return steps };
@@ -146,6 +152,22 @@ mod tests {
             let attempts = last.map(|last| (Target::Branch, last)).into_iter().collect();
             let recorded = Recorded { connection_version: 5, attempts, ..Recorded::default() };
             assert_eq!(plan(&observed, &recorded).remove(&Target::Branch), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_new_variable_repeats_a_failed_first_build_once() {
+        let observed = Observation { head: Some("b".into()), pull_requests: None };
+        for (last, config_version, expected) in [
+            (attempt("b", 5, Status::Failed), 8, deploy("b", 8)),
+            (attempt("b", 8, Status::Deploying), 0, deploy("b", 8)),
+            (attempt("b", 8, Status::Failed), 8, None),
+            (attempt("b", 8, Status::Deployed), 0, None),
+        ] {
+            let attempts = [(Target::Branch, last)].into();
+            let recorded =
+                Recorded { connection_version: 5, config_version, attempts, ..Recorded::default() };
+            assert_eq!(plan(&observed, &recorded).remove(&Target::Branch), expected);
         }
     }
 

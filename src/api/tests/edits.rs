@@ -2,7 +2,7 @@
 
 use super::World;
 use nodectl_model::app::{App, AppSpec};
-use nodectl_model::cluster::features::LEVEL_3;
+use nodectl_model::cluster::features::{LEVEL_3, LEVEL_4};
 use nodectl_proto::UNDO_WARNING;
 use nodectl_proto::v1::{self, edits_client::EditsClient, rolled_app::What};
 use nodectl_scheduler::testing::key;
@@ -12,8 +12,12 @@ use tonic::transport::Channel;
 const SHOP: &str = "app = 'shop'\nenv.MODE = 'plain'";
 
 async fn shop() -> World {
+    shop_at_level(LEVEL_4).await
+}
+
+async fn shop_at_level(level: u32) -> World {
     let world = World::new().await;
-    world.store.change(|state| state.feature_level = LEVEL_3);
+    world.store.change(|state| state.feature_level = level);
     world.deployed(SHOP).await;
     world
 }
@@ -105,24 +109,46 @@ async fn assert_export_changes_nothing(world: &World) {
 }
 
 #[tokio::test]
-async fn a_deploy_names_the_edits_that_it_undoes_until_they_are_gone() {
-    let world = shop().await;
+async fn an_edit_of_a_mixed_cluster_is_warned_of_and_lasts_after_the_upgrade() {
+    let world = shop_at_level(LEVEL_3).await;
     set(&world, "web.memory=512MB").await;
-    let memory = ["process.web.memory goes from 512 MB to 256 MB"];
-    assert_eq!(undone(&world).await, memory);
-
     change_config(&world, &[("OTHER", "1")], &[]).await;
-    assert_eq!(undone(&world).await, memory, "a config change keeps the edit");
+    let warning = r#"process.web.memory = "512MB"; edits last once all nodes run version 0.4"#;
+    assert_eq!(undone(&world).await, [warning]);
 
-    world.deployed(SHOP).await;
+    world.store.change(|state| state.feature_level = LEVEL_4);
     assert_eq!(undone(&world).await, [""; 0]);
-    roll_back(&world).await;
-    assert_eq!(undone(&world).await, memory, "a rollback brings it back");
+    world.deployed("app = 'shop'").await;
+    assert_eq!(spec(&world, "shop").processes.values().next().unwrap().memory_bytes, 512_000_000);
+}
 
-    set(&world, "web.memory=256MB").await;
-    assert!(world.store.state().edits_of(world.store.state().base_release(&app(&world)).unwrap()).is_empty());
-    change_config(&world, &[], &["MODE"]).await;
-    assert_eq!(undone(&world).await, ["env.MODE is set again"]);
+#[tokio::test]
+async fn an_added_domain_outlasts_its_export_and_a_return_to_an_older_release() {
+    let world = shop().await;
+    let domain =
+        v1::DomainRequest { app: "shop".into(), hosts: vec!["a.localhost".into()], ..Default::default() };
+    edits(&world).add_domain(domain).await.unwrap();
+    world.settle();
+
+    let weights = [(1, 100)].into();
+    let traffic = v1::TrafficRequest { app: "shop".into(), weights, ..Default::default() };
+    let refusal = world.apps().set_traffic(traffic).await.unwrap_err();
+    assert!(refusal.message().starts_with("v1 lacks the domain a.localhost"), "{refusal}");
+
+    let routed = "app = 'shop'\nroute = [{ host = 'a.localhost' }]";
+    world.deployed(routed).await;
+    set(&world, "web.cpu=1").await;
+    let rollback = v1::RollbackRequest { app: "shop".into(), release: Some(1), ..Default::default() };
+    world.apps().rollback(rollback).await.unwrap();
+    world.settle();
+    let restored = spec(&world, "shop");
+    assert_eq!(
+        (restored.env["MODE"].as_str(), restored.routes[0].host.as_deref()),
+        ("plain", Some("a.localhost"))
+    );
+
+    world.deployed("app = 'shop'").await;
+    assert_eq!(spec(&world, "shop").routes, [], "the manifest has removed it");
 }
 
 #[tokio::test]
@@ -231,7 +257,7 @@ async fn a_domain_is_added_once_and_never_taken_from_another_app() {
         world.settle();
         assert_eq!((reply.changed, reply.domains[0].host.as_str()), (is_new, "new.localhost"));
     }
-    assert_eq!(undone(&world).await, ["route.new.localhost/ is removed"]);
+    assert_eq!(undone(&world).await, [""; 0]);
     edits(&world).add_domain(domain("taken.localhost")).await.unwrap_err();
 
     edits(&world).remove_domain(domain("new.localhost")).await.unwrap();
@@ -253,4 +279,45 @@ async fn removing_a_domain_never_opens_a_restricted_app() {
     edits(&world).remove_domain(domain("old.localhost")).await.unwrap();
     let routes = spec(&world, "wiki").routes;
     assert!(matches!(&routes[..], [route] if route.options.restricts_access()), "{routes:?}");
+}
+
+async fn rename(world: &World, app: &str, name: &str) -> Result<(), String> {
+    let request = v1::RenameAppRequest { app: app.into(), name: name.into(), ..Default::default() };
+    edits(world).rename(request).await.map(drop).map_err(|status| status.message().to_owned())
+}
+
+#[tokio::test]
+async fn a_renamed_app_shares_no_secret_with_a_later_app_of_its_old_name() {
+    let world = shop().await;
+    set_secret(&world, "shop", "first").await;
+    let secrets = spec(&world, "shop").secrets;
+    rename(&world, "shop", "store").await.unwrap();
+    world.settle();
+    assert_eq!(world.store.state().check_indexes(), Ok(()));
+
+    world.deployed(SHOP).await;
+    assert!(spec(&world, "shop").secrets.is_empty());
+    set_secret(&world, "shop", "second").await;
+    assert_ne!(spec(&world, "shop").secrets["KEY"].name, secrets["KEY"].name);
+    assert_eq!(spec(&world, "store").secrets, secrets);
+}
+
+#[tokio::test]
+async fn a_rename_names_its_obstacles_and_changes_nothing() {
+    let world = shop().await;
+    world.deployed("app = 'blog'\ndepends_on = ['shop']").await;
+    set_secret(&world, "store", "early").await;
+    let before = world.store.state().apps.clone();
+
+    assert_eq!(
+        rename(&world, "shop", "blog").await.unwrap_err(),
+        "cannot rename app shop to blog: app blog exists"
+    );
+    let refusal = rename(&world, "shop", "store").await.unwrap_err();
+    assert!(
+        refusal.contains("variables are set for store")
+            && refusal.contains("app blog names it in depends_on"),
+        "{refusal}"
+    );
+    assert_eq!(world.store.state().apps, before);
 }

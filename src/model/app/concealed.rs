@@ -29,6 +29,18 @@ impl AppSpec {
                 CONCEALED.clone_into(value);
             }
         }
+
+        // An edit repeats the value, alone or in the table of an added process.
+        for edit in &mut std::sync::Arc::make_mut(&mut self.metadata).edits {
+            let is_variable = edit.path.last().is_some_and(|name| variables.contains(name));
+            for text in edit.original.iter_mut().chain(&mut edit.value) {
+                if is_variable
+                    || (text.starts_with('{') && variables.iter().any(|name| text.contains(name.as_str())))
+                {
+                    *text = format!("{CONCEALED:?}");
+                }
+            }
+        }
     }
 }
 

@@ -82,9 +82,15 @@ impl Edit {
         self.path == [IMAGE_KEY]
     }
 
+    /// Whether it only records that the manifest has taken over an added route or volume. A rollback to a release
+    /// from before then must still keep that.
+    pub fn is_adopted(&self) -> bool {
+        self.value.is_some() && self.value == self.original
+    }
+
     /// The keys that stand for `edits` while older servers would drop them.
     pub fn keys(edits: &[Edit]) -> EditedKeys {
-        edits.iter().take(KEYS_MAX).map(Edit::key).collect()
+        edits.iter().filter(|edit| !edit.is_adopted()).take(KEYS_MAX).map(Edit::key).collect()
     }
 
     fn of_image(original: &Digest, name: &str) -> Self {

@@ -59,16 +59,16 @@ pub(crate) fn in_deploy(
             return Ok(Kept { edits, notes: Vec::new() });
         }
         *spec = merge::without_edits(&key.app, spec, &edits, image)?;
-        return Ok(Kept { edits: Vec::new(), notes: edits.iter().map(discarded).collect() });
+        return Ok(Kept { edits: Vec::new(), notes: notes("discarding", &edits) });
     };
     if discards {
-        return Ok(Kept { edits: Vec::new(), notes: edits.iter().map(discarded).collect() });
+        return Ok(Kept { edits: Vec::new(), notes: notes("discarding", &edits) });
     }
     if state.feature_level < LEVEL_4 {
         let lost = edits.iter().filter(|edit| edit.is_image() || !is_in(key, spec, edit));
-        let notes =
+        let warnings =
             lost.map(|edit| format!("{UNDO_WARNING}{edit}; edits last once all nodes run version 0.4"));
-        return Ok(Kept { edits: Vec::new(), notes: notes.collect() });
+        return Ok(Kept { edits: Vec::new(), notes: warnings.collect() });
     }
 
     let mut merged =
@@ -87,7 +87,18 @@ impl Kept {
         let of_image = self.edits.iter().find(|edit| edit.is_image() && from != SpecFrom::Release).cloned();
         self.edits = merge::edits_in(&key.app, spec, &self.edits);
         self.edits.extend(of_image);
-        self.notes.extend(self.edits.iter().map(kept));
+        self.notes.extend(notes("keeping", &self.edits));
+    }
+
+    /// Whether a note lists defaults of the manifest that an edit may have replaced.
+    pub fn contradicts(&self, note: &str) -> bool {
+        let table =
+            note.split_once(": ").filter(|_| note.ends_with(" (defaults)") || note.ends_with(" (default)"));
+        let is_in_table = |edit: &Edit| {
+            let name = edit.path.get(usize::from(edit.path.starts_with(&["process".to_owned()])));
+            !edit.is_adopted() && table.is_some_and(|(table, _)| name.is_some_and(|name| name == table))
+        };
+        self.edits.iter().any(is_in_table)
     }
 }
 
@@ -183,12 +194,29 @@ impl Api {
     }
 }
 
-pub(crate) fn kept(edit: &Edit) -> String {
-    format!("keeping the edit {edit}")
+/// Such as "keeping the edit env.MODE (added)".
+pub(crate) fn notes(verb: &str, edits: &[Edit]) -> Vec<String> {
+    edits.iter().filter(|edit| !edit.is_adopted()).map(|edit| format!("{verb} the edit {edit}")).collect()
 }
 
-pub(crate) fn discarded(edit: &Edit) -> String {
-    format!("discarding the edit {edit}")
+/// Refuses to give all traffic to a release without a domain that was added since, which would end that domain.
+pub(crate) fn check_keeps_domains(state: &ClusterState, chosen: &Release) -> Result<(), Fault> {
+    let (key, number) = (&chosen.app, chosen.number);
+    let Some(base) = state.app(key).and_then(|app| state.base_release(app)) else { return Ok(()) };
+    let edits = state.edits_of(base);
+
+    let is_added = |host: &&str| {
+        let path = ["route".to_owned(), format!("{host}/")];
+        edits.iter().any(|edit| edit.path == path && (edit.original.is_none() || edit.is_adopted()))
+    };
+    let mut added = base.spec.routes.iter().filter_map(|route| route.host.as_deref()).filter(is_added);
+    match added.find(|host| chosen.spec.routes.iter().all(|route| route.host.as_deref() != Some(*host))) {
+        Some(host) => Err(Fault::Conflict(format!(
+            "v{number} lacks the domain {host}: `nodectl rollback {key} v{number}` gives it all traffic, and keeps \
+             the app's domains and edits"
+        ))),
+        None => Ok(()),
+    }
 }
 
 fn is_in(key: &AppKey, spec: &AppSpec, edit: &Edit) -> bool {

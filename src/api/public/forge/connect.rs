@@ -40,7 +40,25 @@ impl Api {
         state.check_outside_effect("use forges")?;
         check_connectable(&state, &app)?;
 
-        let previous = self.forge_access(&state, &app).ok();
+        // Credentials that cannot be read must not take the options with them.
+        let previous = self.forge_access(&state, &app).ok().or_else(|| {
+            let credentials = Credentials {
+                token: String::new(),
+                deploy_key: String::new(),
+                webhook_secret: String::new(),
+            };
+            Some(Access { app: app.clone(), connection: Connection::of(&state, &app)?, credentials })
+        });
+        if let Some(access) =
+            previous.as_ref().filter(|it| it.connection.is_active(&state, &app, self.store.now()))
+            && options::changes_nothing(&request)
+        {
+            // A repeated deploy keeps the connection with the member who made it.
+            self.store_connection(&state, access).await?;
+            let repository = Some(view(&self.store.view().state, &app, &access.connection));
+            return Ok(v1::ConnectRepositoryReply { repository, ..Default::default() });
+        }
+
         let (request, notes) = options::with_kept_options(request, previous.as_ref())?;
         let (mut access, remote) = read_request(&app, &request, previous.as_ref())?;
         let mut reply = v1::ConnectRepositoryReply { notes, ..Default::default() };
@@ -49,10 +67,7 @@ impl Api {
         access.connection.previews = preview_options(&state, &access, &request, &mut reply.notes)?;
         access.connection.webhook_url = webhook_url(&state, &app, &request, &mut reply.notes)?;
 
-        let record = SettingWrite::json(setting_key(CONNECTIONS, &app), &access.connection);
-        let mut writes = vec![record.with_secret(access.credentials.to_secret())];
-        writes.extend([DELIVERY, PROBLEM].map(|name| SettingWrite::remove(progress_key(&app, name))));
-        self.write_settings(writes).await?;
+        self.store_connection(&state, &access).await?;
 
         let webhook_of = |it: &Access| (it.connection.url.clone(), it.connection.webhook_url.clone());
         if let Some(previous) =
@@ -64,6 +79,15 @@ impl Api {
 
         reply.repository = Some(view(&self.store.view().state, &app, &access.connection));
         Ok(reply)
+    }
+
+    /// The new version makes the leader deploy the branch. It must follow the one whose options it has kept.
+    async fn store_connection(&self, state: &ClusterState, access: &Access) -> Result<(), Fault> {
+        let key = setting_key(CONNECTIONS, &access.app);
+        let record = SettingWrite::json(&key, &access.connection).if_version(state.setting_version(&key));
+        let mut writes = vec![record.with_secret(access.credentials.to_secret())];
+        writes.extend([DELIVERY, PROBLEM].map(|name| SettingWrite::remove(progress_key(&access.app, name))));
+        self.write_settings(writes).await
     }
 }
 
@@ -154,7 +178,9 @@ fn keep_credentials(
     credentials: &mut Credentials,
 ) {
     let (old, secrets) = (&previous.connection, &previous.credentials);
-    credentials.webhook_secret.clone_from(&secrets.webhook_secret);
+    if !secrets.webhook_secret.is_empty() {
+        credentials.webhook_secret.clone_from(&secrets.webhook_secret);
+    }
     if credentials.deploy_key.is_empty() {
         credentials.deploy_key.clone_from(&secrets.deploy_key);
     }

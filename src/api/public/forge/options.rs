@@ -9,8 +9,8 @@ use crate::forge::webhook;
 use nodectl_proto::v1;
 
 #[rustfmt::skip]
-const OPTIONS: [&str; 11] = [
-    "branch", "dir", "watch", "environment", "poll", "preview-ttl", "preview-idle", "preview-config",
+const OPTIONS: [&str; 12] = [
+    "branch", "dir", "watch", "environment", "poll", "no-webhook", "preview-ttl", "preview-idle", "preview-config",
     "preview-secret", "preview-dependency", "preview-database",
 ];
 
@@ -37,6 +37,13 @@ pub(super) fn with_kept_options(
     Ok((request, notes))
 }
 
+/// Whether the request only asks to deploy the branch again.
+pub(super) fn changes_nothing(request: &v1::ConnectRepositoryRequest) -> bool {
+    let (tenant, app) = (request.tenant.clone(), request.app.clone());
+    let preview_options = request.preview_options.as_ref().map(|_| v1::PreviewOptions::default());
+    *request == v1::ConnectRepositoryRequest { tenant, app, preview_options, ..Default::default() }
+}
+
 fn complete(request: &mut v1::ConnectRepositoryRequest, old: &Connection, has_token: bool) -> Vec<String> {
     let (unset, is_change) = (request.unset.clone(), request.url.is_empty());
     let is_wanted = |option: &str| !unset.iter().any(|name| name == option);
@@ -58,7 +65,7 @@ fn complete(request: &mut v1::ConnectRepositoryRequest, old: &Connection, has_to
     }
 
     if request.webhook_origin.is_empty() && !request.no_webhook {
-        request.no_webhook = old.refuses_webhook;
+        request.no_webhook = old.refuses_webhook && is_wanted("no-webhook");
         // Without an origin of its own, the webhook follows the dashboard's host.
         let parts = old.webhook_url.rsplit_once(webhook::PREFIX).filter(|_| !old.follows_dashboard);
         parts.unwrap_or_default().0.clone_into(&mut request.webhook_origin);

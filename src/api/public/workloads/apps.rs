@@ -69,12 +69,17 @@ impl v1::apps_server::Apps for Api {
         request: Request<v1::TrafficRequest>,
     ) -> Result<Response<v1::ChangeReply>, Status> {
         let v1::TrafficRequest { tenant, app, weights } = request.into_inner();
+        let state = self.view(false).await?.state;
+        let key = &target::app(&state, &self::tenant(&tenant)?, &target::app_name(&app)?)?.key;
+        let shares = weights.iter().filter(|(_, weight)| **weight > 0);
+        let releases: Vec<_> =
+            shares.filter_map(|(number, _)| state.release(key, ReleaseNumber(*number))).collect();
+        if let [only] = releases[..] {
+            crate::public::edits::keep::check_keeps_domains(&state, only)?;
+        }
         if !auth::is_administrator() {
             // Traffic for an earlier release starts its instances again.
-            let state = self.view(false).await?.state;
-            let key = &target::app(&state, &self::tenant(&tenant)?, &target::app_name(&app)?)?.key;
-            let shares = weights.iter().filter(|(_, weight)| **weight > 0);
-            for release in shares.filter_map(|(number, _)| state.release(key, ReleaseNumber(*number))) {
+            for release in releases {
                 privileges::check_confinement(&state, key, &release.spec)?;
             }
         }

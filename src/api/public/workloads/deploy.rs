@@ -260,7 +260,7 @@ impl Api {
         let takes_routes_from = route_givers(&state, &app, &request.takes_routes_from)?;
 
         let mut notes = deploy_source.notes;
-        notes.extend(resolved.notes);
+        notes.extend(resolved.notes.into_iter().filter(|note| !kept.contradicts(note)));
         notes.extend(configured.overrides.iter().map(ToString::to_string));
         notes.extend(configured.warnings);
         notes.extend(ingress.problems(&app, &spec));

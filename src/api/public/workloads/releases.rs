@@ -71,9 +71,9 @@ impl Api {
         notes.extend(super::volume_warnings::unmounted(&state, &app.key, &release.spec));
         notes.extend(crate::public::databases::check_rollback(&state, app, release)?);
 
-        let present = state.base_release(app).map(|base| state.edits_of(base)).unwrap_or_default();
-        let present = present.iter().filter(|edit| !edit.is_image() && state.feature_level >= LEVEL_4);
-        notes.extend(present.map(if request.discard_edits { keep::discarded } else { keep::kept }));
+        let mut present = state.base_release(app).map(|base| state.edits_of(base)).unwrap_or_default();
+        present.retain(|edit| !edit.is_image() && state.feature_level >= LEVEL_4);
+        notes.extend(keep::notes(if request.discard_edits { "discarding" } else { "keeping" }, &present));
 
         let action = match is_edited {
             true => edited_rollback(&state, release, request.force),

@@ -33,8 +33,12 @@ pub(crate) fn app_status(
 
     let edits = state.base_release(app).map(|base| state.edits_of(base)).unwrap_or_default();
     let last = state.deployments_of(&app.key).last().and_then(|it| state.release(&app.key, it.release));
+    // A redeploy fetches the last repository again, but takes an image from the release whose settings it keeps.
+    let is_fetched =
+        last.and_then(|it| it.spec.metadata.source.as_ref()).is_some_and(|it| !it.url.is_empty());
+    let last = if is_fetched { last } else { state.base_release(app) };
     v1::AppStatus {
-        edits: edits.iter().map(ToString::to_string).collect(),
+        edits: edits.iter().filter(|edit| !edit.is_adopted()).map(ToString::to_string).collect(),
         source: last.and_then(|release| release.spec.metadata.source.as_ref()).map(Into::into),
         app: Some(v1::App::from(app)),
         release: release.map(|release| super::redact::release(state, release)),

@@ -62,6 +62,13 @@ pub fn merge(
     let manifest = Keyed::new(&app.app, next, is_static_site);
     let (mut edited, mut applied, mut replaced) = (manifest.clone(), Vec::new(), Vec::new());
     for edit in edits.iter().copied() {
+        if edit.is_adopted() {
+            if winner == Winner::Edit && manifest.get(&edit.path).is_none() {
+                edited.put(&edit.path, edit.value.as_deref());
+            }
+            continue;
+        }
+
         let may_apply = winner == Winner::Edit || !is_changed_in(&manifest, edit, &edits);
         if may_apply && edited.put(&edit.path, edit.value.as_deref()) {
             applied.push(edit);
@@ -78,12 +85,20 @@ pub fn merge(
     let spec = if edited == manifest { next.clone() } else { read(edited, next, image)? };
     let result = Keyed::new(&app.app, &spec, is_static_site);
     Ok(match winner {
-        Winner::Manifest => Merged { kept: manifest.differences(&result), spec, replaced },
+        Winner::Manifest => {
+            let adopted =
+                edits.into_iter().filter(|edit| is_addition(edit) && result.get(&edit.path).is_some());
+            let adopted = adopted.filter_map(|edit| {
+                let value = Some(manifest.get(&edit.path)?);
+                Some(Edit { path: edit.path.clone(), original: value.clone(), value })
+            });
+            Merged { kept: adopted.chain(manifest.differences(&result)).collect(), spec, replaced }
+        }
         // The next deploy is compared with the last manifest, not with the older one. An edit of a process that
         // the older one lacks returns with that process.
         Winner::Edit => {
             let update = |edit: &Edit| Edit {
-                value: result.get(&edit.path).or_else(|| edit.value.clone()),
+                value: result.get(&edit.path).filter(|_| !edit.is_adopted()).or_else(|| edit.value.clone()),
                 ..edit.clone()
             };
             Merged { kept: edits.into_iter().map(update).collect(), spec, replaced: Vec::new() }
@@ -116,6 +131,10 @@ pub fn edits_in(app: &AppName, spec: &AppSpec, edits: &[Edit]) -> Vec<Edit> {
     let manifest = for_comparison(app, spec);
     let update = |edit: &Edit| {
         let value = manifest.get(&edit.path);
+        if edit.is_adopted() {
+            return value.map(|_| edit.clone());
+        }
+
         // An added process or job is a table, and stays an edit if one of its keys changes.
         let is_table = |value: &Option<String>| value.as_ref().is_some_and(|text| text.starts_with('{'));
         let is_kept = value == edit.value || (is_table(&value) && is_table(&edit.value));
@@ -126,7 +145,9 @@ pub fn edits_in(app: &AppName, spec: &AppSpec, edits: &[Edit]) -> Vec<Edit> {
 
 /// The edits of `after`, which is `before` with another change. A key that is back at the manifest's value has none.
 pub(crate) fn edits_after(app: &AppName, before: &AppSpec, edits: &[Edit], after: &AppSpec) -> Vec<Edit> {
-    revert(for_comparison(app, before), edits).differences(&for_comparison(app, after))
+    let after = for_comparison(app, after);
+    let adopted = edits.iter().filter(|edit| edit.is_adopted() && after.get(&edit.path).is_some());
+    adopted.cloned().chain(revert(for_comparison(app, before), edits).differences(&after)).collect()
 }
 
 /// The edits of `spec`, given only their keys as `describe` spells them. Without the spec of its `manifest`,
@@ -159,10 +180,20 @@ fn for_comparison(app: &AppName, spec: &AppSpec) -> Keyed {
 }
 
 fn revert(mut manifest: Keyed, edits: &[Edit]) -> Keyed {
-    for edit in edits.iter().filter(|edit| !edit.is_image()) {
+    for edit in edits.iter().filter(|edit| !edit.is_image() && !edit.is_adopted()) {
         manifest.put(&edit.path, edit.original.as_deref());
     }
     manifest
+}
+
+/// Whether the edit gave the app a route or a volume.
+fn is_addition(edit: &Edit) -> bool {
+    let is_listed = match &edit.path[..] {
+        [list, _] => list == "route",
+        [_, _, list, _] => list == "volumes",
+        _ => false,
+    };
+    is_listed && (edit.original.is_none() || edit.is_adopted())
 }
 
 /// Whether the manifest has another value for the key, or has gained a key that excludes it.

@@ -156,6 +156,15 @@ async fn back_up(
             let record = parse_record(host, volume.record.clone())?;
             let never_used = || Failure::new(Kind::NoData, format!("volume {} has no data yet", record.key));
             let directory = locate_volume(host.volumes(), &record).map_err(other)?.ok_or_else(never_used)?;
+            // Its writer is known by the former name, so it could not be paused.
+            if record.former_records().any(|former| directory.starts_with(host.volumes().folder(&former.key)))
+                && !directory.starts_with(host.volumes().folder(&record.key))
+            {
+                return Err(other(format!(
+                    "volume {} is being renamed: its instance has not restarted yet",
+                    record.key
+                )));
+            }
 
             let path = scratch_path.as_ref().map(|scratch| scratch.join(format!("dump-{number}")));
             let dump = tokio::select! {
