@@ -281,6 +281,23 @@ async fn removing_a_domain_never_opens_a_restricted_app() {
     assert!(matches!(&routes[..], [route] if route.options.restricts_access()), "{routes:?}");
 }
 
+#[tokio::test]
+async fn the_variables_of_a_repositorys_deploy_outlast_its_redeploy() {
+    let world = shop().await;
+    let source = v1::ManifestSource { file_name: String::new(), text: format!("image = 'shop'\n{SHOP}") };
+    let request = v1::DeployRequest {
+        source: Some(v1::deploy_request::Source::Manifest(source)),
+        checkout: Some(v1::AppSource { url: "https://git.test/shop".into(), ..Default::default() }),
+        env: [("COLOUR".to_owned(), "red".to_owned())].into(),
+        ..Default::default()
+    };
+    world.apps().deploy(request).await.unwrap();
+    world.settle();
+
+    world.deployed(SHOP).await;
+    assert_eq!(spec(&world, "shop").env["COLOUR"], "red");
+}
+
 async fn rename(world: &World, app: &str, name: &str) -> Result<(), String> {
     let request = v1::RenameAppRequest { app: app.into(), name: name.into(), ..Default::default() };
     edits(world).rename(request).await.map(drop).map_err(|status| status.message().to_owned())

@@ -204,7 +204,15 @@ impl Api {
         let mut kept =
             keep::in_deploy(&state, &app, &mut resolved.spec, described, from, request.discard_edits)?;
         let overrides = Overrides { env: request.env, volumes: request.volumes };
+        // A redeploy of the remembered repository has no flags, so their settings must last.
+        let has_flags = !overrides.env.is_empty() || !overrides.volumes.is_empty();
+        let without_flags = (has_flags && !source.url.is_empty()).then(|| resolved.spec.clone());
         overrides.apply(&mut resolved.spec).map_err(Fault::Invalid)?;
+        if let Some(before) = without_flags {
+            let edits = merge::edits_after(&app.app, &before, &kept.edits, &resolved.spec);
+            kept.edits.retain(edit::Edit::is_image);
+            kept.edits.extend(edits);
+        }
         kept.settle(&app, &resolved.spec, from);
         resolved.spec.images =
             if state.feature_level >= LEVEL_3 { record.by_platform() } else { Default::default() };

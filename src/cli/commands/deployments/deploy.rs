@@ -193,8 +193,9 @@ pub(crate) async fn request_of(
 ) -> anyhow::Result<DeployRequest> {
     let args = &mut args.clone();
     if let Some(url) = &args.build.repo {
-        // A manifest that -f names cannot be found again from the directory alone.
-        args.fetched.source_url = Some(url.clone()).filter(|_| args.file.is_empty());
+        // A redeploy would lack these flags, and so deploy something else.
+        let is_repeatable = args.file.is_empty() && args.environment.is_none() && !args.build.changes_image();
+        args.fetched.source_url = Some(url.clone()).filter(|_| is_repeatable);
         args.fetched.source_ref.clone_from(&args.build.reference);
         args.fetched.source_dir = args.dir.as_ref().map(|dir| dir.display().to_string());
     }

@@ -144,7 +144,7 @@ pub fn edits_in(app: &AppName, spec: &AppSpec, edits: &[Edit]) -> Vec<Edit> {
 }
 
 /// The edits of `after`, which is `before` with another change. A key that is back at the manifest's value has none.
-pub(crate) fn edits_after(app: &AppName, before: &AppSpec, edits: &[Edit], after: &AppSpec) -> Vec<Edit> {
+pub fn edits_after(app: &AppName, before: &AppSpec, edits: &[Edit], after: &AppSpec) -> Vec<Edit> {
     let after = for_comparison(app, after);
     let adopted = edits.iter().filter(|edit| edit.is_adopted() && after.get(&edit.path).is_some());
     adopted.cloned().chain(revert(for_comparison(app, before), edits).differences(&after)).collect()

@@ -110,6 +110,11 @@ impl BuildOptions {
     }
 
     /// Whether the directory is a checkout of a commit, which may be somebody else's.
+    /// Whether the image depends on a flag.
+    pub(crate) fn changes_image(&self) -> bool {
+        self.selects_method() || !self.build_arg.is_empty() || !self.secret.is_empty()
+    }
+
     pub(crate) fn is_commit(&self) -> bool {
         self.revision.is_some()
     }
