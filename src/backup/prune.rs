@@ -51,12 +51,9 @@ impl Repository {
         let session = self.lock(Mode::Exclusive, PATIENCE)?;
         let SnapshotFiles { mut readable, mut damaged } = self.snapshot_files()?;
         let stored: BTreeSet<Id> = readable.iter().map(|file| *file.id).chain(damaged.clone()).collect();
-        if self.files(FileType::Snapshot)?.iter().any(|(id, _)| !stored.contains(id)) {
-            let cause = "two of its listings differ, so nothing was deleted".into();
-            return Err(Error::Unreachable { store: self.store.url().into(), cause });
-        }
-
         let mut unwanted: BTreeSet<Id> = forget.iter().filter_map(|id| id.parse().ok()).collect();
+        self.check_listing(&stored, &unwanted)?;
+
         let wanted: Vec<_> = readable.iter().filter(|file| !unwanted.contains(&file.id)).cloned().collect();
         unwanted.extend(keep.map(|keep| keep.expired(&wanted)).transpose()?.unwrap_or_default());
 
@@ -90,6 +87,21 @@ impl Repository {
             Err(error) => return Err(error),
         }
         Ok(pruned)
+    }
+
+    /// Fails if the store has a snapshot that is not among `listed`. Its data would be taken for garbage, and so may
+    /// that of others. Those in `expected` are asked for by name.
+    fn check_listing(&self, listed: &BTreeSet<Id>, expected: &BTreeSet<Id>) -> Result<()> {
+        let mut is_incomplete = self.files(FileType::Snapshot)?.iter().any(|(id, _)| !listed.contains(id));
+        for id in expected.difference(listed) {
+            is_incomplete |= self.store.get(&self.file(FileType::Snapshot, id), None)?.is_some();
+        }
+
+        if is_incomplete {
+            let cause = "its list of backups is incomplete, so nothing was deleted".into();
+            return Err(Error::Unreachable { store: self.store.url().into(), cause });
+        }
+        Ok(())
     }
 
     fn remove_unused_data(&self, session: &Session) -> Result<u64> {

@@ -11,6 +11,8 @@ struct Request {
     method: String,
     /// Empty for a listing.
     key: String,
+    /// Of a listing.
+    prefix: String,
     headers: BTreeMap<String, String>,
     body: Vec<u8>,
 }
@@ -75,13 +77,15 @@ impl Bucket {
 
         let url = reqwest::Url::parse(&format!("http://host{target}")).unwrap();
         let key = url.path().trim_start_matches("/bucket").trim_start_matches('/').to_owned();
-        let request = Request { method: method.into(), key, headers, body };
+        let query: BTreeMap<String, String> = url.query_pairs().into_owned().collect();
+        let prefix = query.get("prefix").cloned().unwrap_or_default();
+        let request = Request { method: method.into(), key, prefix, headers, body };
         let range =
             request.headers.get("range").and_then(|range| range.strip_prefix("bytes=")?.split_once('-'));
         let range =
             range.map(|(first, last)| (first.parse::<usize>().unwrap(), last.parse::<usize>().unwrap()));
 
-        let (mut status, mut content) = self.answer(request, &url.query_pairs().into_owned().collect());
+        let (mut status, mut content) = self.answer(request, &query);
         let mut extra = String::new();
         if let Some((first, last)) = range.filter(|_| status == 200) {
             let last = last.min(content.len() - 1);
@@ -183,6 +187,22 @@ fn failed_reads_cost_no_backup() {
             });
         }
     });
+}
+
+#[test]
+fn empty_list_of_backups_deletes_no_data() {
+    let (bucket, fixture) = Bucket::start();
+    let [first, second] = back_up_versions(&fixture, [1, 2]);
+    bucket.set_fault(|request, _| {
+        request.prefix.contains("/snapshots/").then(|| (200, "<ListBucketResult></ListBucketResult>".into()))
+    });
+
+    let forget = [first.id];
+    assert!(fixture.repository.prune(&forget, None).is_err());
+    assert!(fixture.repository.expire_archive(&forget).is_err());
+
+    bucket.heal();
+    assert_restores(&fixture, &second, 2);
 }
 
 #[test]
