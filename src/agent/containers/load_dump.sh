@@ -19,8 +19,23 @@ command -v "${reader% *}" >/dev/null || exit 1
 $reader <"$dump" >/dev/null || faulty "it cannot be decompressed"
 [ "$($reader <"$dump" | head -c 1 | wc -c)" -eq 1 ] || faulty "it is empty"
 
-# Only the dumps of Postgres say what they are, and can be loaded without knowing the app.
+# SQLite's .dump exits with 0 for a damaged database, and then ends with ROLLBACK.
+load_sqlite() {
+    $reader <"$dump" | tail -n 5 | grep -qx 'COMMIT;' || faulty "it breaks off before its end"
+    command -v sqlite3 >/dev/null || exit 1
+    errors=$($reader <"$dump" | sqlite3 -bail '' 2>&1 >/dev/null) && exit 0
+    # Other errors may be about the disk, or about functions that only the app defines.
+    case $errors in *"syntax error"* | *"constraint failed"* | *"unrecognized token"*) faulty "$errors" ;; esac
+    exit 1
+}
+
+# Only some dumps say what they are, and can be loaded without knowing the app.
 case $($reader <"$dump" | head -c 200 | tr -d '\0') in
+    *"PRAGMA foreign_keys=OFF;"*"BEGIN TRANSACTION;"*) load_sqlite ;;
+    *"-- MySQL dump "* | *"-- MariaDB dump "*)
+        $reader <"$dump" | tail -n 5 | grep -q '^-- Dump completed' || faulty "it breaks off before its end"
+        exit 1
+        ;;
     PGDMP* | toc.dat*) sql() { $reader <"$dump" | pg_restore -f -; } && tool=pg_restore ;;
     *"-- PostgreSQL database "*) sql() { $reader <"$dump"; } && tool=psql ;;
     *) exit 1 ;;

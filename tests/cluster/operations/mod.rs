@@ -4,6 +4,7 @@ mod accidents;
 mod archives;
 mod backups;
 mod copies;
+mod dumps;
 mod keys;
 pub mod lab;
 mod networks;
