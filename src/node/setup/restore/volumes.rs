@@ -16,6 +16,7 @@ use nodectl_model::resources::Bytes;
 use nodectl_proto::v1::{SnapshotConsistency, StoredSnapshot};
 use nodectl_runtime::remove_all;
 use nodectl_runtime::volumes::Volumes;
+use nodectl_scheduler::volume_move::companions;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
@@ -52,16 +53,29 @@ pub(super) fn restore(
     volumes.sweep_staged(&abandoned)?;
 
     let mut restorer = Restorer { source, volumes, work_dir: dir.path.join(WORK_DIR), warnings: Vec::new() };
-    let mut times = Vec::new();
-    for record in records {
-        let restored = restorer.restore(state, &record, state_at_ms);
-        if let Some(time_ms) = restored.with_context(|| format!("volume {}", qualified(&record.key)))? {
-            restorer.warnings.extend(opt_out_warning(state, &record.key, time_ms));
-            times.push((record.clone(), time_ms));
+    let (mut times, mut lost) = (Vec::new(), Vec::new());
+    for record in &records {
+        let restored = restorer.restore(state, record, state_at_ms);
+        match restored.with_context(|| format!("volume {}", qualified(&record.key)))? {
+            Some(time_ms) => {
+                restorer.warnings.extend(opt_out_warning(state, &record.key, time_ms));
+                times.push((record.clone(), time_ms));
+            }
+            None => lost.push(record.key.clone()),
         }
+    }
 
-        restorer.volumes.expect_data(&record)?;
-        state.volumes.insert(record.key.clone(), Arc::new(record));
+    let (caches, missing): (Vec<_>, Vec<_>) = lost.iter().partition(|key| is_cache(state, key, &lost));
+    restorer.warnings.extend(missing.into_iter().map(missing_warning));
+    for record in records {
+        if caches.contains(&&record.key) {
+            // The scheduler creates it again, beside the restored volumes.
+            println!("volume {} starts empty, since it has backup = false", qualified(&record.key));
+            state.volumes.remove(&record.key);
+        } else {
+            restorer.volumes.expect_data(&record)?;
+            state.volumes.insert(record.key.clone(), Arc::new(record));
+        }
     }
 
     restorer.warnings.extend(skew_warnings(&times));
@@ -109,12 +123,8 @@ impl Restorer<'_> {
         }
 
         remove_all(&self.volumes.staged(record))?;
-        let (key, nodectl) = (&record.key, command(&record.key.app));
-        self.warnings.push(format!(
-            "volume {name} has no usable backup and is missing: its instance waits for `{nodectl} volume import \
-             {key} FILE`, or for `{nodectl} volume reset {key}` to start empty"
-        ));
         if all.len() > snapshots.len() {
+            let (key, nodectl) = (&record.key, command(&record.key.app));
             self.warnings.push(format!(
                 "the name {name} has backups of an earlier volume, or from another copy of the cluster: see \
                  `{nodectl} backups ls {key}`"
@@ -179,6 +189,25 @@ impl Restorer<'_> {
     }
 }
 
+/// Whether a volume without a backup is opted out, and would keep restored data from being used. One with no
+/// such data beside it stays missing, since its owner may have copies of their own.
+fn is_cache(state: &ClusterState, key: &VolumeKey, lost: &[VolumeKey]) -> bool {
+    is_opted_out(state, key) && companions(state, key).iter().any(|other| !lost.contains(&other.key))
+}
+
+fn is_opted_out(state: &ClusterState, key: &VolumeKey) -> bool {
+    let store = state.backup_store().unwrap_or_default();
+    state.backup_policy(&store, &Subject::Volume(key.clone())).spec.is_opted_out
+}
+
+fn missing_warning(key: &VolumeKey) -> String {
+    let (name, nodectl) = (qualified(key), command(&key.app));
+    format!(
+        "volume {name} has no usable backup and is missing: its instance waits for `{nodectl} volume import {key} \
+         FILE`, or for `{nodectl} volume reset {key}` to start empty"
+    )
+}
+
 /// Warns if `restored` is of other content than the state knows.
 fn generation_warning(record: &VolumeRecord, restored: &StoredSnapshot) -> Option<String> {
     if Provenance::from_labels(&restored.labels).is_of(record, restored.time_ms) {
@@ -222,8 +251,7 @@ fn consistency_warning(key: &VolumeKey, snapshots: &[StoredSnapshot]) -> Option<
 
 /// The last backup of a volume outlives its opt-out, and may be very old.
 fn opt_out_warning(state: &ClusterState, key: &VolumeKey, time_ms: u64) -> Option<String> {
-    let policy = state.backup_policy(&state.backup_store()?, &Subject::Volume(key.clone()));
-    policy.spec.is_opted_out.then(|| {
+    is_opted_out(state, key).then(|| {
         let time = format_time(time_ms, "UTC");
         format!(
             "volume {} is opted out of backups, and was restored from its last, of {time}",
