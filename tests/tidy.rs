@@ -224,7 +224,10 @@ fn connections_to_the_outside_are_behind_the_gate_of_rehearsals() {
             continue;
         }
 
+        // Other modules use `reqwest` only for its `Url`.
+        let clients = names.tokens.windows(3).filter(|it| it[0].text == "reqwest" && it[2].text != "Url");
         let found = names.tokens.iter().filter(|token| CONNECTING.contains(&token.text.as_str()));
+        let found = found.chain(clients.map(|it| &it[0]));
         let advice = "keep a rehearsal from acting through it, and list the module in BEHIND_THE_GATE";
         wrong.extend(found.map(|token| (path.clone(), token.line, format!("{}: {advice}", token.text))));
     }

@@ -5,7 +5,8 @@
 //!
 //! - a leader loop does not run in a rehearsal (`controller::leader`);
 //! - the vault does not decrypt a setting's credentials ([`ClusterState::may_open_setting`]);
-//! - the backup store refuses every change ([`ClusterState::backup_store`]).
+//! - the backup store refuses every change ([`ClusterState::backup_store`]);
+//! - the firewall keeps apps and their tasks inside the cluster ([`ClusterState::egress_ranges`]).
 //!
 //! A request that acts at once calls [`ClusterState::check_outside_effect`]. `tests/tidy.rs` fails for code that
 //! opens a connection without being listed there.
@@ -16,7 +17,9 @@ use crate::command::Rejection;
 use crate::state::ClusterState;
 
 /// Present only in a rehearsal.
-const REHEARSAL_KEY: &str = "cluster/rehearsal";
+pub(crate) const REHEARSAL_KEY: &str = "cluster/rehearsal";
+/// The CIDR group of each tenant that has the only outside networks which its apps reach in a rehearsal.
+pub const REHEARSAL_GROUP: &str = "rehearsal";
 
 /// The settings whose secrets only serve clients, or read from elsewhere.
 const READABLE_IN_REHEARSAL: [&str; 6] = [
@@ -59,8 +62,8 @@ impl ClusterState {
     }
 
     pub(super) fn rehearsal_condition(&self) -> Option<Condition> {
-        let message = "this cluster is a rehearsal: it makes no backups, runs no jobs, sends no alerts or logs, and \
-                       leaves DNS, floating addresses, certificates and forges alone";
+        let message = "this cluster is a rehearsal: it makes no backups, runs no jobs, sends no alerts or logs, \
+                       blocks its apps' egress, and leaves DNS, floating addresses, certificates and forges alone";
         self.is_rehearsal().then(|| Condition {
             kind: Kind::Rehearsal,
             node: None,

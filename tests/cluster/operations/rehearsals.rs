@@ -38,7 +38,7 @@ fn rehearsal_only_reads_the_store_and_holds_no_address_until_it_takes_over() {
             copy.ok(command);
         }
         assert_eq!(copy.page("db", "/rows"), "real\n");
-        for command in ["backups set", "alert test pager", "address add 10.77.0.101"] {
+        for command in ["backups set", "backups run", "alert test pager", "address add 10.77.0.101"] {
             assert_contains(&copy.fails(command), "is a rehearsal");
         }
         assert_contains(&copy.ok("cluster status"), "is a rehearsal");
@@ -48,6 +48,35 @@ fn rehearsal_only_reads_the_store_and_holds_no_address_until_it_takes_over() {
         copy.ok("backups set --take-over");
         wait_for_text("10.77.0.100", || copy.shell("ip addr"));
         copy.ok("backups run db");
+    });
+}
+
+#[test]
+fn apps_of_a_rehearsal_reach_only_allowed_networks_and_a_cache_starts_empty() {
+    with_lab(|lab| {
+        let _outside = std::net::TcpListener::bind("10.77.0.254:25").unwrap();
+        let server = lab.init("");
+        server.deploy("db", "volumes = ['data:/www', { name = 'cache', path = '/cache', backup = false }]");
+        write_page(&server, "real");
+        server.ok("backups set --store store");
+        server.ok("backups run");
+        drop(server);
+
+        let mut copy = lab.boot(2);
+        assert_contains(&copy.start(&format!("{FROM_STORE} --read-only")), "db/cache.1 starts empty");
+        assert_eq!(copy.page("db", "/rows"), "real\n");
+
+        let probe = "sh -c 'nc -w 5 10.77.0.254 25 -e true && echo is open || echo is closed'";
+        let in_instance = format!("exec db/web.1 -- {probe}");
+        assert_contains(&copy.ok(&in_instance), "is closed");
+        assert_contains(&copy.ok(&format!("run -a db -- {probe}")), "is closed");
+
+        copy.ok("network group set rehearsal 0.0.0.0/0");
+        copy.wait_for(&in_instance, "is open");
+        copy.ok("network group rm rehearsal");
+        copy.wait_for(&in_instance, "is closed");
+        copy.ok("backups set --take-over");
+        copy.wait_for(&in_instance, "is open");
     });
 }
 

@@ -293,6 +293,7 @@ fn known_store(state: &ClusterState) -> Result<Store, Fault> {
 }
 
 fn active_store(state: &ClusterState) -> Result<Store, Fault> {
+    state.check_outside_effect("make or delete backups")?;
     Some(known_store(state)?).filter(|store| store.is_on).ok_or_else(|| {
         Fault::Conflict("backups are off: an administrator turns them on with `nodectl backups set`".into())
     })

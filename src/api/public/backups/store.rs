@@ -20,8 +20,8 @@ use nodectl_proto::v1::backup_job_failure::Kind;
 
 const CREDENTIAL_BYTES_MAX: usize = 8192;
 const CONCURRENT_CHECKS: usize = 16;
-const PROMOTED: &str = "this cluster is no longer a rehearsal: it now runs jobs, sends alerts and takes over DNS \
-                        and floating addresses, so stop the original if it still runs";
+const PROMOTED: &str = "this cluster is no longer a rehearsal: it now runs jobs, sends alerts, lets its apps \
+                        connect out, and takes over DNS and floating addresses, so stop the original if it still runs";
 
 impl Api {
     pub(super) async fn set_backup_store(

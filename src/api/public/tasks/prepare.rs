@@ -144,7 +144,7 @@ impl Api {
 
         // Workers learn egress limits from the routing table, which lists only deployed apps.
         let is_deployed = !app.removing && app.serving.or(app.target).is_some();
-        let needs_server = !is_deployed && state.egress_groups(app).is_some();
+        let needs_server = !is_deployed && state.egress_ranges(app).is_some();
 
         let placement = Some(process.placement.clone());
         let requirements = Requirements { placement, platform, needs_server, ..Requirements::default() }

@@ -27,7 +27,8 @@ pub struct RestoreArguments {
     /// [default: the newest backups]
     #[arg(long, value_name = "TIME", conflicts_with = "file", allow_hyphen_values = true)]
     pub at: Option<String>,
-    /// Rehearse: only read the store, run no jobs, and leave DNS, addresses, forges, alerts and log sinks alone
+    /// Rehearse: only read the store, run no jobs, block the apps' egress, and leave DNS, addresses, forges, alerts
+    /// and log sinks alone
     #[arg(long)]
     pub read_only: bool,
     /// If a database's archive has a hole, restore the commits before it instead of failing

@@ -4,6 +4,7 @@ use super::{caller_of, relative_name};
 use crate::ClusterState;
 use crate::app::App;
 use crate::app::network::NetworkSpec;
+use crate::cluster::gate::REHEARSAL_GROUP;
 use crate::ids::AppKey;
 use crate::project::main_process;
 use crate::routes::internal::{DOMAIN, qualified_host};
@@ -76,6 +77,12 @@ impl ClusterState {
             }
             let names = groups.into_iter().collect::<Vec<_>>().join(", ");
             format!("egress is limited to these CIDR groups: {names}; see `nodectl network group ls`")
+        }));
+        lines.extend(self.is_rehearsal().then(|| {
+            format!(
+                "this cluster is a rehearsal, so the app reaches only the outside networks that you allow with \
+                 `nodectl network group set {REHEARSAL_GROUP} CIDR`"
+            )
         }));
 
         lines

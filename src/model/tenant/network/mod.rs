@@ -17,6 +17,7 @@ use crate::ClusterState;
 use crate::app::network::NetworkSpec;
 use crate::app::{App, Release};
 use crate::apply::Effects;
+use crate::cluster::gate::{REHEARSAL_GROUP, REHEARSAL_KEY};
 use crate::cluster::node::NodeStatus;
 use crate::cluster::settings::SettingChange;
 use crate::ids::{AppKey, AppName, TenantName};
@@ -186,12 +187,19 @@ impl ClusterState {
         }
     }
 
-    /// The ranges of [`Self::egress_groups`], sorted and without overlaps.
+    /// The ranges of [`Self::egress_groups`], sorted and without overlaps. A rehearsal narrows them to the tenant's
+    /// [`REHEARSAL_GROUP`], because its apps have production's secrets.
     #[doc(hidden)]
     pub fn egress_ranges(&self, app: &App) -> Option<Vec<Ipv4Net>> {
-        let groups = self.egress_groups(app)?;
-        let ranges = groups.iter().filter_map(|name| self.cidr_group(&app.key.tenant, name));
-        Some(Ipv4Net::aggregate(&ranges.flatten().collect()))
+        let ranges_of = |name: &str| self.cidr_group(&app.key.tenant, name).unwrap_or_default();
+        let own = self.egress_groups(app).map(|groups| groups.iter().flat_map(|it| ranges_of(it)).collect());
+
+        let ranges: Vec<Ipv4Net> = match own {
+            own if !self.is_rehearsal() => own?,
+            None => ranges_of(REHEARSAL_GROUP),
+            Some(own) => intersection(&own, &ranges_of(REHEARSAL_GROUP)),
+        };
+        Some(Ipv4Net::aggregate(&ranges))
     }
 
     /// The releases of `app` that may have containers.
@@ -229,10 +237,22 @@ impl ClusterState {
     }
 
     fn policy_users<'a>(&self, keys: impl Iterator<Item = &'a str>) -> Vec<AppKey> {
+        let keys: Vec<&str> = keys.collect();
+        if keys.contains(&REHEARSAL_KEY) {
+            return self.apps.keys().cloned().collect();
+        }
+
         let tenant_of = |key: &str| TenantName::new(key.strip_prefix(PREFIX)?.split_once('/')?.0).ok();
-        let tenants: BTreeSet<TenantName> = keys.filter_map(tenant_of).collect();
+        let tenants: BTreeSet<TenantName> = keys.into_iter().filter_map(tenant_of).collect();
         tenants.iter().flat_map(|tenant| self.apps_of(tenant)).map(|app| app.key.clone()).collect()
     }
+}
+
+/// Two CIDR ranges overlap only if one contains the other.
+fn intersection(first: &[Ipv4Net], second: &[Ipv4Net]) -> Vec<Ipv4Net> {
+    let is_within = |range: &Ipv4Net, others: &[Ipv4Net]| others.iter().any(|other| other.contains(range));
+    let of_first = first.iter().filter(|range| is_within(range, second));
+    of_first.chain(second.iter().filter(|range| is_within(range, first))).copied().collect()
 }
 
 fn options_key(tenant: &TenantName) -> String {

@@ -9,7 +9,7 @@ use nodectl_controller::backups::Access;
 use nodectl_controller::vault::Vault;
 use nodectl_model::ClusterState;
 use nodectl_model::backup::{Credentials, Lineage, Store};
-use nodectl_model::cluster::gate::set_rehearsal;
+use nodectl_model::cluster::gate::{REHEARSAL_GROUP, set_rehearsal};
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::{Action, Command};
 
@@ -92,8 +92,9 @@ fn set_role(state: &mut ClusterState, is_rehearsal: bool) -> anyhow::Result<()> 
     if is_rehearsal {
         println!(
             "this cluster is a rehearsal: the store is unchanged, backups and jobs are off, and DNS, addresses, \
-             forges, alert receivers and log sinks are left alone\n  its apps do run, and can reach whatever this \
-             machine can; `nodectl backups set --take-over` makes it production"
+             forges, alert receivers and log sinks are left alone\n  its apps run, but reach only the outside \
+             networks that you allow with `nodectl network group set {REHEARSAL_GROUP} CIDR`\n  `nodectl backups set \
+             --take-over` makes it production"
         );
     }
     if state.is_rehearsal() == is_rehearsal {

@@ -6,6 +6,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::App;
 use nodectl_model::app::network::NetworkSpec;
 use nodectl_model::app::{AppSpec, ProcessSpec};
+use nodectl_model::cluster::gate::set_rehearsal;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::{Action, Rejection};
@@ -73,6 +74,32 @@ fn the_routing_table_follows_groups_options_and_allowances() {
 
     change(&mut world, |state| state.plan_revoke(&key("db"), &source));
     assert!(inspect(&world, "db").callers.allowed.is_empty());
+}
+
+#[test]
+fn rehearsal_limits_egress_to_its_group_until_it_ends() {
+    let mut world = World::new();
+    set_group(&mut world, "a", "192.0.2.0/24 198.51.100.7");
+    deploy(&mut world, "shop", limited_to("a"));
+    deploy(&mut world, "db", NetworkSpec::default());
+    let mut shared = Shared::of(&world.state);
+    let mut limits = |world: &World| {
+        shared.follow(&world.state);
+        let table = shared.table().table(NodeId(1), shared.version());
+        ["shop", "db"].map(|app| format!("{:?}", table.internal[&key(app)].egress))
+    };
+
+    world.act(Action::ChangeSettings(vec![set_rehearsal(true)]));
+    assert_eq!(limits(&world), ["Some([])", "Some([])"]);
+
+    set_group(&mut world, "rehearsal", "192.0.2.9 198.51.0.0/16");
+    assert_eq!(
+        limits(&world),
+        ["Some([192.0.2.9/32, 198.51.100.7/32])", "Some([192.0.2.9/32, 198.51.0.0/16])"]
+    );
+
+    world.act(Action::ChangeSettings(vec![set_rehearsal(false)]));
+    assert_eq!(limits(&world), ["Some([192.0.2.0/24, 198.51.100.7/32])", "None"]);
 }
 
 fn limited_to(groups: &str) -> NetworkSpec {
