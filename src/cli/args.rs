@@ -158,7 +158,7 @@ pub enum Verb {
     /// Deploy an app from a directory, a manifest or an image, or a Compose project
     #[command(
         long_about = "Deploy an app and follow its rollout to the end.\n\nIf DIR has a nodectl.toml, \
-         that manifest is deployed; if it has an index.html, it is served as a static site. Otherwise \
+         that manifest is deployed; if it has an index.html and no server code, it is served as a static site. Otherwise \
          it is built with its Dockerfile or a buildpack. Without DIR, \
          -f or --image, the current directory is used. A Compose file deploys all its services. Ctrl-C leaves the rollout running.",
         after_help = "Examples:\n  nodectl deploy                          use ./nodectl.toml\n  \

@@ -1,15 +1,23 @@
-//! The files that identify the language of an app, and so its buildpack.
+//! The files that identify the language of an app, and so its buildpacks, and those that tell an app
+//! from a static site.
 
-use super::package::Package;
+use super::listing::Listing;
+use super::package::{self, Package};
+use super::python;
 use super::source::find_dockerfile;
 use std::path::Path;
+
+pub const NODE: &str = "heroku/nodejs";
+const PYTHON: &str = "heroku/python";
+/// The project files of languages without an official buildpack, by the ends of their names.
+const OTHER_LANGUAGES: [&str; 5] = ["Cargo.toml", "mix.exs", "deno.json", ".csproj", ".fsproj"];
 
 /// Files that suggest an official buildpack, in order of precedence. Its `bin/detect` decides.
 pub const LANGUAGES: [(&str, &[&str]); 9] = [
     ("heroku/ruby", &["Gemfile"]),
-    ("heroku/nodejs", &["package.json"]),
+    (NODE, &["package.json"]),
     ("heroku/clojure", &["project.clj"]),
-    ("heroku/python", &["requirements.txt", "pyproject.toml", "Pipfile", "setup.py"]),
+    (PYTHON, &["requirements.txt", "pyproject.toml", "Pipfile", "setup.py"]),
     ("heroku/java", &["pom.xml"]),
     ("heroku/gradle", &["gradlew", "build.gradle", "build.gradle.kts"]),
     ("heroku/scala", &["build.sbt"]),
@@ -30,4 +38,90 @@ pub fn declares_build(directory: &Path) -> bool {
         || ["Procfile", ".buildpacks"].iter().any(|file| directory.join(file).is_file())
         || package.has_build()
         || package.starts_own_code()
+}
+
+/// The official buildpacks for the top directory, in order of precedence, each with the file that suggests it.
+pub fn detect(source: &Listing<'_>) -> Vec<(&'static str, &'static str)> {
+    let marker = |files: &[&'static str]| files.iter().copied().find(|file| source.has(file));
+    let mut found: Vec<_> =
+        LANGUAGES.iter().filter_map(|(name, files)| Some((*name, marker(files)?))).collect();
+
+    // Projects in any language configure their tools in a pyproject.toml.
+    let is_only_tooling = !["Pipfile", "setup.py"].iter().any(|file| source.has(file))
+        && !["[project]", "[tool.poetry"].iter().any(|table| source.read("pyproject.toml").contains(table));
+    if found.len() > 1 && is_only_tooling {
+        found.retain(|language| *language != (PYTHON, "pyproject.toml"));
+    }
+    found
+}
+
+/// A project file, at any level, of code that may be a server. A static site would leave that server out.
+pub fn find_server<'a>(source: &'a Listing<'_>) -> Option<&'a str> {
+    let is_server = |path: &&str| {
+        let name = path.rsplit('/').next().unwrap_or(path);
+        if name == package::FILE {
+            let package = source.package(&path[..path.len() - name.len()]);
+            return package.uses_server_framework() || package.starts_own_code();
+        }
+        LANGUAGES.iter().any(|(_, files)| files.contains(&name))
+            || OTHER_LANGUAGES.iter().any(|end| name.ends_with(end))
+    };
+    source.paths().filter(is_server).min_by_key(|path| path.matches('/').count())
+}
+
+/// The meaning of a directory that has an `index.html` and does not [declare a build](declares_build).
+#[derive(Debug, PartialEq, Eq)]
+pub enum Page {
+    Site,
+    /// The page belongs to an app that a buildpack can build and start. It has this file.
+    App(String),
+    /// This file may be the code of a server, which a site would publish.
+    Ambiguous(String),
+}
+
+pub fn classify_page(source: &Listing<'_>) -> Page {
+    let starts = |(name, _): &&(&str, &str)| match *name {
+        "heroku/php" => true,
+        "heroku/ruby" => source.has("config.ru"),
+        "heroku/go" => source.paths().any(|path| path.ends_with(".go")),
+        PYTHON => matches!(python::start(source), Ok(Some(_))),
+        _ => false,
+    };
+    if let Some((_, file)) = detect(source).iter().find(starts) {
+        return Page::App((*file).to_owned());
+    }
+
+    // Deeper scripts other than PHP's are more often downloads than parts of a server.
+    let is_script = |path: &&str| {
+        path.ends_with(".php")
+            || (!path.contains('/') && [".py", ".rb", ".go"].iter().any(|end| path.ends_with(end)))
+    };
+    let file = find_server(source).or_else(|| source.paths().find(is_script));
+    file.map_or(Page::Site, |file| Page::Ambiguous(file.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_page_beside_server_code_is_not_a_site() {
+        let (app, ambiguous) =
+            (|file: &str| Page::App(file.into()), |file: &str| Page::Ambiguous(file.into()));
+        let express = r#"{"dependencies": {"express": "5"}}"#;
+        let cases: [(&[(&str, &str)], Page); 9] = [
+            (&[("main.js", ""), ("package.json", "{}"), ("downloads/lesson.py", "")], Page::Site),
+            (&[("composer.json", "{}")], app("composer.json")),
+            (&[("go.mod", ""), ("main.go", "")], app("go.mod")),
+            (&[("requirements.txt", "flask"), ("app.py", "app = Flask(__name__)")], app("requirements.txt")),
+            (&[("requirements.txt", "flask"), ("app.py", "")], ambiguous("requirements.txt")),
+            (&[("Gemfile", "gem 'jekyll'")], ambiguous("Gemfile")),
+            (&[("forms/contact.php", "")], ambiguous("forms/contact.php")),
+            (&[("apps/api/package.json", express)], ambiguous("apps/api/package.json")),
+            (&[("Shop.csproj", "")], ambiguous("Shop.csproj")),
+        ];
+        for (files, expected) in cases {
+            assert_eq!(classify_page(&Listing::of_texts(files)), expected, "{files:?}");
+        }
+    }
 }

@@ -8,6 +8,8 @@ pub mod glob;
 pub mod ignore;
 pub mod label;
 pub mod languages;
+pub mod listing;
 pub mod package;
 pub mod pipeline;
+pub mod python;
 pub mod source;

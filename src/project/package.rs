@@ -31,6 +31,7 @@ const DEVELOPMENT_SERVERS: [&str; 22] = [
     "webpack",
     "webpack-dev-server",
 ];
+const SERVER_FRAMEWORKS: [&str; 6] = ["@hapi/hapi", "@nestjs/core", "express", "fastify", "hono", "koa"];
 const INTERPRETERS: [&str; 6] = ["node", "nodemon", "ts-node", "tsx", "bun", "deno"];
 const PACKAGE_MANAGERS: [&str; 4] = ["npm", "pnpm", "yarn", "bun"];
 /// Scripts may call each other in a circle.
@@ -39,6 +40,7 @@ const SCRIPT_DEPTH_MAX: usize = 4;
 #[derive(Debug)]
 pub struct Package {
     scripts: Value,
+    dependencies: Value,
     /// Without a `start` script, npm runs this file.
     has_server_js: bool,
 }
@@ -47,7 +49,11 @@ impl Package {
     /// Text that is not JSON has no scripts; the package manager reports the error.
     pub fn parse(text: &str, has_server_js: bool) -> Self {
         let document: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
-        Self { scripts: document["scripts"].clone(), has_server_js }
+        Self {
+            scripts: document["scripts"].clone(),
+            dependencies: document["dependencies"].clone(),
+            has_server_js,
+        }
     }
 
     pub fn read(directory: &Path) -> Self {
@@ -75,6 +81,15 @@ impl Package {
             .map_or(self.has_server_js, |start| start.first().is_some_and(|word| INTERPRETERS.contains(word)))
     }
 
+    /// Whether it has a build script and starts no server, so that the build's output is all there is to serve.
+    pub fn builds_site(&self) -> bool {
+        self.has_build() && !self.has_server()
+    }
+
+    pub fn uses_server_framework(&self) -> bool {
+        SERVER_FRAMEWORKS.iter().any(|name| self.dependencies.get(*name).is_some())
+    }
+
     fn script(&self, name: &str) -> Option<&str> {
         self.scripts[name].as_str().filter(|script| !script.trim().is_empty())
     }
@@ -100,6 +115,12 @@ pub fn is_start_command(command: &str) -> bool {
         [.., program, "run", "start"] | [.., program, "start"] => PACKAGE_MANAGERS.contains(&program),
         _ => false,
     }
+}
+
+/// Whether a command runs Node.js or one of its package managers.
+pub fn is_node_command(command: &str) -> bool {
+    let words = last_command(command);
+    words.first().is_some_and(|word| INTERPRETERS.contains(word) || PACKAGE_MANAGERS.contains(word))
 }
 
 /// The words of a script's last command, without variables and wrappers.

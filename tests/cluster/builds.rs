@@ -251,6 +251,22 @@ fn a_package_without_a_server_is_built_and_served_as_a_site() {
 }
 
 #[test]
+fn source_is_published_only_when_that_was_asked_for() {
+    on_own_network(|| {
+        let project = Project::new();
+        project.shell("rm Dockerfile");
+        project.write("index.html", "home");
+        project.write("contact.php", "password");
+        assert!(project.expect("deploy", 2).contains("would publish contact.php"));
+
+        project.ok("deploy --static");
+        project.write("index.html", "again");
+        assert!(project.ok("deploy").contains("stays a static site"));
+        wait_for_page("/", "again");
+    });
+}
+
+#[test]
 fn stop_signal_reaches_every_process_of_a_procfile_command() {
     on_own_network(|| {
         let project = Project::new();

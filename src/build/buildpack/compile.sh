@@ -2,6 +2,7 @@
 # Runs Heroku buildpacks inside the stack image.
 #   compile.sh all BUILDPACK...     applies every buildpack, in order
 #   compile.sh first BUILDPACK...   applies the first that detects the app, trying /buildpacks/* first
+#   compile.sh chain BUILDPACK...   as all, for official buildpacks; those in /buildpacks take their place
 # Variables have a prefix because the `export` files of buildpacks are sourced into this shell.
 set -o pipefail
 shopt -s nullglob
@@ -61,6 +62,20 @@ nodectl_apply() {
 if [[ $1 == all ]]; then
     for nodectl_buildpack in "${@:2}"; do
         nodectl_apply "$nodectl_buildpack" || nodectl_fail "The buildpack $nodectl_buildpack does not detect this app"
+    done
+elif [[ $1 == chain ]]; then
+    # A stack that has its own buildpacks under other names decides by itself.
+    if [[ ! -d /buildpacks/${2#*/} && ! -d /buildpacks/${3#*/} ]]; then
+        for nodectl_buildpack in /buildpacks/*; do
+            nodectl_apply "$nodectl_buildpack" && exit 0
+        done
+    fi
+    for nodectl_buildpack in "${@:2}"; do
+        [[ -d /buildpacks/${nodectl_buildpack#*/} ]] && nodectl_buildpack=/buildpacks/${nodectl_buildpack#*/}
+        # Only the last buildpack's default process counts.
+        : >"$nodectl_app/.release.yml"
+        nodectl_apply "$nodectl_buildpack" ||
+            nodectl_fail "The buildpack $nodectl_buildpack does not detect this app. Choose one with --buildpack."
     done
 else
     for nodectl_buildpack in /buildpacks/* "${@:2}"; do

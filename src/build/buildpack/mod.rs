@@ -3,13 +3,15 @@
 
 mod cloud_native;
 mod procfile;
+mod selection;
 mod static_output;
 
 use super::dockerfile::{self, Image, Options, Workspace};
-use super::executor::{Result, fail};
+use super::executor::{Failure, Result, fail};
 use super::layer::{Attributes, Tree, Writer};
 use nodectl_model::manifest::built::PROCESSES_LABEL;
-use nodectl_project::languages::LANGUAGES;
+use nodectl_project::listing::{self, Listing};
+use nodectl_project::python;
 use serde_json::json;
 use static_output::Built;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,6 +37,10 @@ pub struct Plan {
     pub current_web: Option<Vec<String>>,
     /// The manifest's `[build] static`: the directory that the build has to write.
     pub site_directory: Option<String>,
+    /// The output of a build script is all that is wanted, even if the source seems to have a server.
+    pub is_site: bool,
+    /// A release of the app serves, so its source is known to work as it was built before.
+    pub is_serving: bool,
 }
 
 impl Plan {
@@ -51,9 +57,10 @@ impl Plan {
 pub fn build(workspace: Workspace<'_>, plan: &Plan, revision: &str, options: &Options) -> Result<Image> {
     let source = Tree::open(vec![workspace.context.to_owned()])?;
     // Reports a broken Procfile before the slow part.
-    procfile::parse(&source.read_text("Procfile")?)?;
+    let listed = procfile::parse(&source.read_text("Procfile")?)?;
 
-    let arguments = script_arguments(plan, &source)?;
+    let arguments =
+        if plan.builder.is_empty() { script_arguments(plan, &source, &listed)? } else { Vec::new() };
     let context = workspace.cache.temporary()?;
     std::fs::rename(workspace.context, context.data().join("app"))?;
     write_platform(&context.data(), plan, options)?;
@@ -98,6 +105,9 @@ fn build_heroku(
     let listed = procfile::parse(&files.read_text("app/Procfile")?)?;
     let mut lines = procfile::defaults(&files.read_text("app/.release.yml")?)?;
     lines.retain(|_, line| plan.uses_default_web(&listed, &procfile::command(line)));
+    if lines.is_empty() && !listed.contains_key("web") {
+        lines.extend(python_web(workspace, plan, &listed)?.map(|line| ("web".to_owned(), line)));
+    }
     lines.extend(listed);
     let processes = lines.into_iter().map(|(name, line)| (name, procfile::command(&line))).collect();
 
@@ -107,6 +117,52 @@ fn build_heroku(
     }
     set_processes(workspace, &mut image, &processes);
     Ok(image)
+}
+
+/// The start command of a Python web app, for which buildpacks have no default.
+fn python_web(
+    workspace: Workspace<'_>,
+    plan: &Plan,
+    listed: &BTreeMap<String, String>,
+) -> Result<Option<String>> {
+    let runs_other_processes = plan.has_commands && !plan.declared.is_empty();
+    let has_no_web = runs_other_processes || (plan.is_serving && plan.current_web.is_none());
+    if has_no_web && !plan.declared.contains("web") {
+        return Ok(None);
+    }
+
+    let log = |line: String| workspace.executor.log(&line);
+    let source = Tree::open(vec![workspace.context.join("app")])?;
+    let found = python::start(&list(&source)?);
+    let start = match found {
+        Ok(Some(start)) if plan.uses_default_web(listed, &procfile::command(&start.command)) => start,
+        Err(problem) if plan.uses_default_web(listed, &[]) => {
+            log(format!(
+                " !     No default start command, because {problem}; put `web: COMMAND` into a Procfile"
+            ));
+            return Ok(None);
+        }
+        _ => return Ok(None),
+    };
+
+    log(format!("-----> Default start command for {}: {}", start.framework, start.command));
+    log("       To change it, put `web: COMMAND` into a Procfile".into());
+    if start.is_development_server {
+        log(" !     That is a development server; add gunicorn to the dependencies for production".into());
+    }
+    Ok(Some(start.command))
+}
+
+fn list(source: &Tree) -> Result<Listing<'_>> {
+    let entries = source.root.clone().walk_pruned(listing::is_skipped)?;
+    let paths = entries.into_iter().filter(|(_, node)| !node.metadata.is_dir()).map(|(path, _)| path);
+
+    // `pip freeze` writes UTF-16 in PowerShell.
+    let read = move |path: &str| {
+        let file = source.get(path).ok().flatten().filter(|node| node.metadata.is_file());
+        file.and_then(|node| nodectl_project::source::read_text(&node.path).ok()).unwrap_or_default()
+    };
+    Ok(Listing::new(paths, read))
 }
 
 /// Builds one of our Dockerfile templates. Its `RUN` step gets the secrets in its environment directory.
@@ -144,7 +200,7 @@ fn set_processes(workspace: Workspace<'_>, image: &mut Image, processes: &BTreeM
 }
 
 /// The command line of `compile.sh`.
-fn script_arguments(plan: &Plan, source: &Tree) -> Result<Vec<String>> {
+fn script_arguments(plan: &Plan, source: &Tree, procfile: &BTreeMap<String, String>) -> Result<Vec<String>> {
     let listed = source.read_text(".buildpacks")?;
     let mut buildpacks: Vec<_> = plan.buildpacks.iter().map(String::as_str).collect();
     if buildpacks.is_empty() {
@@ -152,13 +208,10 @@ fn script_arguments(plan: &Plan, source: &Tree) -> Result<Vec<String>> {
         buildpacks.extend(lines.filter(|line| !line.is_empty() && !line.starts_with('#')));
     }
 
-    let mode = if buildpacks.is_empty() { "first" } else { "all" };
-    if buildpacks.is_empty() {
-        let exists = |file: &&str| matches!(source.get(file), Ok(Some(_)));
-        buildpacks
-            .extend(LANGUAGES.iter().filter(|(_, files)| files.iter().any(exists)).map(|(name, _)| *name));
-    }
-
+    let (mode, buildpacks) = match buildpacks.is_empty() {
+        true => selection::choose(plan, &list(source)?, procfile).map_err(Failure)?,
+        false => ("all", buildpacks),
+    };
     Ok(["bash", "/tmp/platform/compile.sh", mode].into_iter().chain(buildpacks).map(str::to_owned).collect())
 }
 

@@ -9,6 +9,7 @@ use crate::executor::{Failure, Result, fail};
 use crate::layer::{Attributes, Node, Tree, Writer, normalize};
 use nodectl_images::Limits;
 use nodectl_model::manifest::site::SPA_VARIABLE;
+use nodectl_project::languages::{self, Page};
 use nodectl_project::package::{self, Package};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,6 +19,8 @@ const INDEX: &str = "index.html";
 const OUTPUT_NAMES: [&str; 4] = ["dist", "build", "out", "_site"];
 /// Hidden directories into which site generators write.
 const HIDDEN_OUTPUTS: [&str; 3] = [".output", ".vitepress", ".vuepress"];
+/// The names that frameworks give to the entry point in their `server` output.
+const SERVER_ENTRIES: [&str; 4] = ["entry", "index", "main", "server"];
 /// Not published when the build writes into the project's own directory.
 const PROJECT_FILES: [&str; 6] =
     ["node_modules", package::FILE, "package-lock.json", "yarn.lock", "pnpm-lock.yaml", "nodectl.toml"];
@@ -36,8 +39,8 @@ pub(super) fn image(workspace: Workspace<'_>, plan: &Plan, built: &Built<'_>) ->
         return Ok(None);
     }
 
-    let directory = match &plan.site_directory {
-        Some(named) => Some(normalize(Path::new(named))),
+    let (directory, written) = match &plan.site_directory {
+        Some(named) => (Some(normalize(Path::new(named))), Vec::new()),
         None => find_output(&source, built)?,
     };
     let Some(directory) = directory else {
@@ -51,6 +54,10 @@ pub(super) fn image(workspace: Workspace<'_>, plan: &Plan, built: &Built<'_>) ->
     };
 
     let shown = Path::new(".").join(&directory);
+    if plan.site_directory.is_none() && !plan.is_site {
+        check_no_server(&source, &written, &shown)?;
+    }
+
     let root = Path::new(built.directory).join(&directory);
     let Some((site, _)) = built.files.get(&root)?.zip(built.files.get(root.join(INDEX))?) else {
         fail!("the build did not write {}", shown.join(INDEX).display());
@@ -72,20 +79,45 @@ pub(super) fn image(workspace: Workspace<'_>, plan: &Plan, built: &Built<'_>) ->
     Ok(Some(image))
 }
 
+/// Refuses a site that would leave out a server, which the build wrote or the source has.
+fn check_no_server(source: &Tree, written: &[PathBuf], site: &Path) -> Result<()> {
+    let is_entry = |path: &&PathBuf| {
+        path.parent().is_some_and(|parent| parent.ends_with("server"))
+            && path.file_stem().is_some_and(|stem| SERVER_ENTRIES.iter().any(|name| stem == *name))
+            && path.extension().is_some_and(|end| end == "js" || end == "mjs" || end == "cjs")
+    };
+    let source = super::list(source)?;
+    // A site in the project's own directory would also publish its scripts.
+    let code = match languages::classify_page(&source) {
+        Page::App(file) | Page::Ambiguous(file) if site == Path::new(".") => Some(file),
+        _ => languages::find_server(&source).map(str::to_owned),
+    };
+    let reason = match (written.iter().find(is_entry), code) {
+        (Some(entry), _) => format!("the build also wrote the server {}", entry.display()),
+        (None, Some(file)) => format!("{file} may belong to a server"),
+        (None, None) => return Ok(()),
+    };
+
+    let site = site.display();
+    fail!(
+        "{site} has a static site, but {reason}: to run the server, add a start script or a Procfile; to serve only \
+         the site, deploy with --static, or set static = \"{site}\" in [build] of a nodectl.toml"
+    )
+}
+
 fn is_static(plan: &Plan, source: &Tree, built: &Built<'_>) -> Result<bool> {
     let package = Package::parse(&source.read_text(package::FILE)?, source.get("server.js")?.is_some());
     let is_assumed = |command: &Vec<String>| package::is_start_command(&command.join(" "));
 
-    Ok(package.has_build()
-        && !package.has_server()
+    Ok(package.builds_site()
         && !plan.has_commands
         && super::procfile::parse(&source.read_text("Procfile")?)?.is_empty()
         && built.processes.values().all(is_assumed))
 }
 
-/// The output directory, relative to the app's.
-fn find_output(source: &Tree, built: &Built<'_>) -> Result<Option<PathBuf>> {
-    let Some(app) = built.files.get(built.directory)? else { return Ok(None) };
+/// The output directory, relative to the app's, and the files that the build wrote.
+fn find_output(source: &Tree, built: &Built<'_>) -> Result<(Option<PathBuf>, Vec<PathBuf>)> {
+    let Some(app) = built.files.get(built.directory)? else { return Ok((None, Vec::new())) };
     let (mut pages, mut written) = (Vec::new(), Vec::new());
     for (path, node) in app.walk_pruned(is_tooling)?.into_iter().filter(|(_, node)| node.metadata.is_file()) {
         let is_page = path.ends_with(INDEX);
@@ -100,7 +132,7 @@ fn find_output(source: &Tree, built: &Built<'_>) -> Result<Option<PathBuf>> {
     }
 
     let top_page = built.files.read_text(&format!("{}/{INDEX}", built.directory))?;
-    Ok(choose_output(&pages, &written, &top_page))
+    Ok((choose_output(&pages, &written, &top_page), written))
 }
 
 /// Chooses among the directories of `pages`, the `index.html` files. `written` lists the files that the build

@@ -19,9 +19,17 @@ pub(super) fn plan(
     owner: &str,
     wanted: v1::BuildpackBuild,
 ) -> Result<Plan, Fault> {
-    let v1::BuildpackBuild { buildpacks, stack, run_image, manifest: source, builder, env, settings } =
-        wanted;
-    let mut plan = Plan { buildpacks, stack, builder, run_image, ..Plan::default() };
+    let v1::BuildpackBuild {
+        buildpacks,
+        stack,
+        run_image,
+        manifest: source,
+        builder,
+        env,
+        settings,
+        is_site,
+    } = wanted;
+    let mut plan = Plan { buildpacks, stack, builder, run_image, is_site, ..Plan::default() };
     let manifest = source.as_ref().map(|source| manifest::parse(&source.file_name, &source.text));
     let manifest = manifest.transpose().map_err(Fault::Manifest)?;
     let Some(app) =
@@ -33,6 +41,7 @@ pub(super) fn plan(
     auth::check_app(&app)?;
 
     let current = state.app(&app).and_then(|app| target::base_of(state, app)).map(|release| &*release.spec);
+    plan.is_serving = state.app(&app).is_some_and(|app| app.serving.is_some());
     let web = current.and_then(|spec| spec.processes.iter().find(|(name, _)| name.as_str() == "web"));
     plan.current_web = web.and_then(|(_, process)| process.command.clone());
 

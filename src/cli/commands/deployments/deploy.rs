@@ -4,6 +4,7 @@
 use super::deploy_plan;
 use super::deploy_watch::{self, Rollout};
 use super::site::{Choice, Folder};
+use super::static_choice::{builds_site, is_static_site, serves_directory};
 use crate::client::upload::{TransferBar, spawn_upload};
 use crate::client::{Client, request, request_within};
 use crate::commands::images::build::{self, Checkout, Project};
@@ -45,6 +46,9 @@ pub struct SourceArguments {
     /// Port the image listens on [default: its exposed port]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub port: Option<u16>,
+    /// Deploy a static site, even if the directory has files that suggest a server
+    #[arg(long = "static", conflicts_with_all = ["image", "port", "dockerfile", "target"])]
+    pub is_static: bool,
     /// Set an environment variable; KEY alone copies it from this shell (repeatable)
     #[arg(short, long, value_name = "KEY=VALUE")]
     pub env: Vec<String>,
@@ -285,6 +289,12 @@ fn find(args: &SourceArguments, notes: &mut Vec<String>) -> anyhow::Result<Sourc
         None if args.build.is_checkout() || args.build.selects_method() => PathBuf::from("."),
         None => default_dir(),
     };
+    if args.is_static && dir.is_dir() && !dir.join(MANIFEST).exists() && !builds_site(&dir) {
+        return match dir.join("index.html").is_file() {
+            true => Ok(Source::Site { dir }),
+            false => Err(Failure::usage(format!("--static: {} has no index.html", dir.display())).into()),
+        };
+    }
     if args.build.selects_method() && dir.is_dir() && !dir.join(MANIFEST).exists() {
         return Ok(Source::Code { dir });
     }
@@ -301,9 +311,6 @@ fn find(args: &SourceArguments, notes: &mut Vec<String>) -> anyhow::Result<Sourc
         DirectoryKind::Manifest => manifest(&dir.join(MANIFEST)),
         DirectoryKind::Code => Ok(Source::Code { dir }),
         DirectoryKind::Page => {
-            if build::is_buildable(&dir) {
-                notes.push("served as a static site, source files included; to build it, add a Procfile, or [build] to a nodectl.toml".into());
-            }
             if by_default {
                 notes.push("this directory (found index.html)".to_owned());
             }
@@ -398,6 +405,7 @@ async fn prepare(
         }),
         Source::Code { dir } => {
             let app = args.name.clone().map_or_else(|| app_of(&dir, notes), Ok)?;
+            options.is_site = builds_site(&dir) && (args.is_static || is_static_site(&app, client).await?);
             let image = build::for_deploy(client, &Project::new(&dir), &options, &app).await?;
             message.refuse_if_superseded = !options.reuse_unchanged;
             v1::deploy_request::Source::Image(ImageSource { image, app, port: args.port.map(u32::from) })
@@ -407,7 +415,12 @@ async fn prepare(
                 Some(name) => name.clone(),
                 None => app_of(&dir, notes)?,
             };
-            let image = build_site(client, out, &dir, options.site_files(), &app, notes).await?;
+            let image = if serves_directory(&dir, &app, args.is_static, client, notes).await? {
+                build_site(client, out, &dir, options.site_files(), &app, notes).await?
+            } else {
+                message.refuse_if_superseded = !options.reuse_unchanged;
+                Box::pin(build::for_deploy(client, &Project::new(&dir), &options, &app)).await?
+            };
             v1::deploy_request::Source::Image(ImageSource { image, app, port: None })
         }
         Source::Manifest { file_name, text, dir } => {
@@ -418,7 +431,10 @@ async fn prepare(
             // An invalid manifest is sent as it is, and the server reports its errors.
             let project = Project::new(&dir).with_manifest(&file_name, &text).ok();
             let page = page_app(&file_name, &text, &dir).filter(|_| !args.build.selects_method());
-            if let Some(app) = page.filter(|_| project.as_ref().is_some_and(|project| !project.needs_build()))
+            let is_page =
+                |project: &Project| !project.needs_build() || (args.is_static && !builds_site(&dir));
+            if let Some(app) = page.filter(|_| project.as_ref().is_some_and(is_page))
+                && serves_directory(&dir, &app, args.is_static, client, notes).await?
             {
                 notes.push("the manifest names no image: its directory is served (found index.html)".into());
                 message.image_override =
@@ -427,6 +443,8 @@ async fn prepare(
                 project.filter(|project| project.needs_build() || args.build.selects_method())
             {
                 let app = project.app().unwrap_or_default();
+                options.is_site =
+                    builds_site(&dir) && (args.is_static || is_static_site(&app, client).await?);
                 message.image_override = Some(build::for_deploy(client, &project, &options, &app).await?);
                 message.refuse_if_superseded = !options.reuse_unchanged;
             } else if let Some((app, public)) = static_build(&text) {

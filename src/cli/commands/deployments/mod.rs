@@ -14,5 +14,6 @@ pub(crate) mod releases;
 mod rename;
 pub(crate) mod repo;
 pub(crate) mod site;
+mod static_choice;
 pub(crate) mod traffic;
 pub(crate) mod validate;

@@ -95,6 +95,9 @@ pub struct BuildOptions {
     /// Skips the build if the cluster has the image of the same source.
     #[arg(skip)]
     pub reuse_unchanged: bool,
+    /// Serves the output of a build script, even if the source seems to have a server.
+    #[arg(skip)]
+    pub is_site: bool,
     /// The variables that the deploy sets, which buildpacks see too.
     #[arg(skip)]
     pub env: BTreeMap<String, String>,

@@ -179,6 +179,7 @@ impl Project {
             manifest: self.manifest.as_ref().map(|(_, source)| source.clone()),
             env: options.env.clone(),
             settings: None,
+            is_site: options.is_site,
         })
     }
 }
