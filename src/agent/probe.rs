@@ -1,4 +1,4 @@
-//! Schedules health checks: every 100 ms until the first success, then at the configured interval.
+//! Schedules health checks: every 100 ms or `start_interval` until the first success, then at the configured interval.
 //! A separate liveness check, if any, starts after that success.
 
 use super::track::Seen;
@@ -17,6 +17,8 @@ const WHILE_STARTING: Duration = Duration::from_millis(100);
 /// deploy.
 const EAGER: Duration = Duration::from_millis(5);
 const EAGER_FOR: u32 = 40;
+/// Docker's default `start_interval`. Checks written for Docker can be costly, or harm a server that has just started.
+const PROJECT_START_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Probe {
@@ -40,16 +42,18 @@ pub(super) fn with_defaults(health: &Health, assignment: &Assignment) -> Health 
 
     if assignment.release.spec.network.project.is_some() && matches!(health.check, Check::Command { .. }) {
         health.target.port = assignment.process().and_then(|process| process.port);
+        health.start_interval.get_or_insert(health.interval.min(PROJECT_START_INTERVAL));
     }
     health
 }
 
 /// The delay after probe number `probes_sent`. `proved` is whether any probe has succeeded.
 pub fn pause(health: &Health, proved: bool, probes_sent: u32) -> Duration {
-    match proved {
-        true => health.interval,
-        false if probes_sent <= EAGER_FOR => EAGER,
-        false => WHILE_STARTING,
+    match (proved, health.start_interval) {
+        (true, _) => health.interval,
+        (false, Some(interval)) => interval,
+        (false, None) if probes_sent <= EAGER_FOR => EAGER,
+        (false, None) => WHILE_STARTING,
     }
 }
 
@@ -67,6 +71,10 @@ pub async fn run<C: Containers>(
     let health = async {
         let mut proved = probe.proved;
         let mut probes_sent = 0u32;
+        if let Some(interval) = probe.health.start_interval.filter(|_| !proved) {
+            tokio::time::sleep(interval).await;
+        }
+
         loop {
             let answer = run_check(&*containers, &probe, &probe.health).await;
             proved |= answer.serves();

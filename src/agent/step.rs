@@ -2,8 +2,9 @@
 //! performs them.
 
 use super::track::{State, Track};
+use nodectl_model::app::ProcessSpec;
 use nodectl_model::ids::InstanceId;
-use nodectl_model::instance::Desired;
+use nodectl_model::instance::{Desired, Phase};
 use nodectl_model::planted::{Bug, is_planted};
 use nodectl_model::project::{Assignment, Assignments};
 use nodectl_model::time::Timestamp;
@@ -118,8 +119,14 @@ impl Step {
 
 fn run(assignment: &Assignment, track: &mut Track, may_start: bool, now: Timestamp, step: &mut Step) {
     let id = assignment.instance.id;
+    let is_over = assignment.instance.observed.phase == Phase::Stopped;
+    let has_one_attempt = |process: &ProcessSpec| {
+        process.once && (is_over || process.container.restart.retries().unwrap_or(0) == 0)
+    };
+
     match track.state {
-        State::Idle { .. } if track.has_begun() && assignment.process().is_some_and(|p| p.once) => {
+        State::Idle { .. } if track.has_exited() => {}
+        State::Idle { .. } if track.has_begun() && assignment.process().is_some_and(has_one_attempt) => {
             if track.end_unseen(&assignment.instance.observed) {
                 step.report(id);
             }

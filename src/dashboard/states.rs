@@ -59,7 +59,9 @@ pub(super) fn target(instance: &v1::Instance) -> String {
 
 /// The ready and the wanted instances of all processes.
 pub(super) fn counts(status: &v1::AppStatus) -> (u32, u32) {
-    status.processes.iter().fold((0, 0), |(ready, wanted), it| (ready + it.ready, wanted + it.wanted))
+    status.processes.iter().fold((0, 0), |(ready, wanted), it| {
+        (ready + it.ready, wanted + it.wanted.saturating_sub(it.completed))
+    })
 }
 
 pub(super) fn rollout(status: &v1::AppStatus) -> Option<&v1::Deployment> {
@@ -79,6 +81,7 @@ pub(super) fn app(status: &v1::AppStatus) -> State {
         _ if wanted == 0 && status.processes.iter().any(|it| it.count_from == "autoscale") => {
             (Tone::Stopped, "asleep")
         }
+        _ if wanted == 0 && status.processes.iter().any(|it| it.completed > 0) => (Tone::Ready, "completed"),
         _ if wanted == 0 => (Tone::Stopped, "scaled to 0"),
         _ if ready == 0 => (Tone::Failed, "down"),
         _ if ready < wanted => (Tone::Degraded, "degraded"),
@@ -100,6 +103,12 @@ pub(super) fn instance(instance: &v1::Instance, node: Option<&v1::Node>) -> Stat
         _ if is_leaving => (Tone::Stopped, "stopping"),
         _ if is_node_down => (Tone::Failed, "node down"),
         Phase::Stopped => (Tone::Failed, "exited"),
+        Phase::Backoff if observed.message == nodectl_model::instance::NOT_RESTARTED => {
+            match observed.failures {
+                0 => (Tone::Stopped, "completed"),
+                _ => (Tone::Failed, "exited"),
+            }
+        }
         Phase::Backoff => (Tone::Failed, "backoff"),
         Phase::Running if observed.ready && observed.message.is_empty() => (Tone::Ready, "ready"),
         Phase::Running if observed.ready => (Tone::Degraded, "degraded"),

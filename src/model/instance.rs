@@ -45,6 +45,11 @@ impl Instance {
     pub fn is_ready(&self) -> bool {
         self.desired == Desired::Run && self.observed.ready
     }
+    /// Ready, or done with its work: a rollout need not wait for it.
+    #[doc(hidden)]
+    pub fn is_ready_or_completed(&self) -> bool {
+        self.desired == Desired::Run && (self.observed.ready || self.observed.has_completed())
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,6 +89,23 @@ pub struct Observed {
     pub log_tail: Vec<String>,
 }
 
+#[doc(hidden)]
+impl Observed {
+    /// Whether it has ended, and its restart policy leaves it so. The instance keeps its slot.
+    pub fn has_exited(&self) -> bool {
+        self.phase == Phase::Backoff && self.retry_at.is_none() && self.message == NOT_RESTARTED
+    }
+
+    /// Whether it [has exited](Self::has_exited) because its work is done.
+    pub fn has_completed(&self) -> bool {
+        self.has_exited() && self.failures == 0
+    }
+}
+
+/// The message of an instance that [has exited](Observed::has_exited). It is stored, so keep the wording.
+#[doc(hidden)]
+pub const NOT_RESTARTED: &str = "not restarted, by its restart policy";
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Phase {
     /// Assigned; its node has not reported yet.
@@ -94,7 +116,7 @@ pub enum Phase {
     /// Runs; its startup probe has not succeeded.
     Starting,
     Running,
-    /// Ended; it is started again at `retry_at`.
+    /// Ended; it is started again at `retry_at`, if that is set.
     Backoff,
     /// Told to stop, not yet gone.
     Stopping,

@@ -371,6 +371,16 @@ impl Inner {
             let identified = self.wiring.identify(&remains.key, address, order.identity()).await;
             identified.map_err(|reason| failed(format!("could not apply its network policy: {reason}")))?;
         }
+        if let Some(std::net::IpAddr::V4(gateway)) = attachment.map(|a| a.gateway)
+            && order.identity().project.is_some()
+        {
+            let pid = snapshot.pid;
+            let set_up =
+                tokio::task::spawn_blocking(move || crate::network::docker_resolver::set_up(pid, gateway));
+            if let Err(error) = set_up.await.unwrap_or_else(|panic| Err(panic.into())) {
+                tracing::warn!(%error, container = %launch.name, "could not serve DNS at 127.0.0.11");
+            }
+        }
         let start = protocol::Start {
             hosts: hosts(&launch.hostname, address, &launch.hosts),
             address: address.map(|a| a.to_string()).unwrap_or_default(),

@@ -156,6 +156,7 @@ fn is_stateless(spec: &ProcessSpec) -> bool {
         .iter()
         .any(|mount| !matches!(mount.source, nodectl_model::app::volume::Source::Tmpfs { .. }));
     !(uses_disk || spec.once || spec.stops_first())
+        && spec.container.restart != nodectl_model::app::restart::Restart::NO
         && spec.placement.extent != Extent::Everywhere
         && spec.placement.packing == Packing::Spread
 }

@@ -73,6 +73,7 @@ fn apps_are_listed() {
         apps: vec![stopped, app(vec![instance(1, 3, ready())])],
         index: 42,
         nodes: vec![crate::fixtures::node()],
+        ..Default::default()
     });
     node.run(&["app", "ls"]).matches("app-ls", &[]);
     node.run(&["app", "ls", "-o", "json"]).matches("app-ls-json", &[]);

@@ -1,7 +1,7 @@
 //! Compose projects, deployed as one unit.
 
 use crate::containers::load;
-use crate::harness::{Node, on_own_network, text};
+use crate::harness::{Node, on_own_network, text, wait_for};
 use serde_json::{Value, json};
 use std::fs;
 use std::process::Output;
@@ -121,9 +121,72 @@ fn a_refused_project_changes_nothing_and_a_failed_one_stops_there() {
         assert_eq!(results(&failed), ["deployed", "failed", "skipped"]);
         assert!(!failed.status.success());
 
-        let task = "{prepare: !reset null, web: !reset null, job: {image: 'box:1', command: ls /}}";
+        let task = "{prepare: !reset null, web: !reset null, job: {image: 'box:1', command: ls /, x-nodectl: {once: true}}}";
         assert_eq!(results(&with(task)), ["unchanged", "completed"]);
         assert_eq!(results(&with(task)), ["unchanged"; 2]);
         assert_eq!(node.json(&["project", "status", "shop"])["services"].as_array().unwrap().len(), 2);
+    });
+}
+
+#[test]
+fn writes_to_mounted_files_survive_restarts_and_deploys() {
+    on_own_network(|| {
+        let node = Node::start();
+        load(&node, "box:1", json!({}));
+        let services = "services:
+          app: { image: 'box:1', expose: [8080], user: '1000', volumes: ['./site:/site', './users.json:/site/users.json'] }";
+        let file = write(&node, "shop", "compose.yaml", services);
+        let deploy = |page: &str| {
+            write(&node, "shop", "site/index.php", page);
+            write(&node, "shop", "users.json", "none ");
+            assert_eq!(results(&node.run(&["deploy", "-f", &file, "-o", "json"])), ["deployed"]);
+        };
+        let inside = |script: &str| node.ok(&["exec", "-a", "shop-app", "--", "sh", "-ec", script]);
+
+        deploy("one ");
+        inside("echo -n 'upload ' >/site/new.jpg; echo -n ann >/site/users.json");
+        node.ok(&["restart", "shop-app"]);
+        assert_eq!(inside("cd /site; cat index.php new.jpg users.json"), "one upload ann");
+
+        deploy("two ");
+        assert_eq!(inside("cd /site; cat index.php new.jpg users.json"), "two upload ann");
+
+        let run = node.run(&["run", "-a", "shop-app", "--", "cat", "/site/index.php"]);
+        assert!(text(&run.stdout) == "two " && text(&run.stderr).contains("without the volumes"), "{run:?}");
+    });
+}
+
+#[test]
+fn services_start_and_end_as_under_docker() {
+    on_own_network(|| {
+        let node = Node::start();
+        load(&node, "box:1", json!({}));
+        let services = "services:
+          gateway:
+            image: box:1
+            ports: ['7777:7777']
+            volumes: ['data:/data']
+            healthcheck: { test: 'wget -qO- http://backend:8080/', interval: 1s, timeout: 2s }
+          backend: { image: 'box:1', restart: always, depends_on: [gateway] }
+          import: { image: 'box:1', command: sh -c 'echo row >>/data/rows', volumes: ['data:/data'] }
+          migrate:
+            image: box:1
+            restart: on-failure
+            command: sh -c 'echo try >>/data/tries; [ -e /data/tried ] || { touch /data/tried; exit 1; }'
+            volumes: ['data:/data']";
+
+        let file = write(&node, "shop", "compose.yaml", services);
+        node.ok(&["deploy", "-f", &file]);
+        wait_for("both tasks to complete", 120, || {
+            let status = node.json(&["project", "status", "shop"]);
+            let services = status["services"].as_array().unwrap();
+            let completed = services.iter().filter(|service| service["state"] == "completed");
+            if completed.count() == 2 { Ok(()) } else { Err(status.to_string()) }
+        });
+        assert_eq!(results(&node.run(&["deploy", "-f", &file, "-o", "json"])), ["unchanged"; 4]);
+
+        let inside = |script: &str| node.ok(&["exec", "-a", "shop-gateway", "--", "sh", "-ec", script]);
+        assert_eq!(inside("cat /data/rows /data/tries"), "row\ntry\ntry\n");
+        assert!(inside("busybox nslookup -type=a backend 127.0.0.11").contains("Name:"));
     });
 }

@@ -21,13 +21,22 @@ pub(super) struct Listeners(Mutex<Option<(Instant, BTreeSet<SocketAddr>)>>);
 impl Listeners {
     /// The text to append to a failure on `port`; empty if nothing listens elsewhere either.
     pub(super) async fn describe(&self, pid: i32, port: u16) -> String {
+        describe(&self.sockets(pid).await, port)
+    }
+
+    /// Whether other containers can connect to another port than `port`.
+    pub(super) async fn has_other_port(&self, pid: i32, port: u16) -> bool {
+        self.sockets(pid).await.iter().any(|socket| !socket.ip().is_loopback() && socket.port() != port)
+    }
+
+    async fn sockets(&self, pid: i32) -> BTreeSet<SocketAddr> {
         let mut cached = self.0.lock().await;
         let (read_at, sockets) = cached.get_or_insert_with(|| (Instant::now(), BTreeSet::new()));
         if read_at.elapsed() >= READ_INTERVAL {
             *read_at = Instant::now();
             *sockets = tokio::task::spawn_blocking(move || read(pid)).await.unwrap_or_default();
         }
-        describe(sockets, port)
+        sockets.clone()
     }
 }
 

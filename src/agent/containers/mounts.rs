@@ -113,9 +113,11 @@ impl Host {
 
 /// The mounts of the process's files, which are in `layer`.
 pub(super) fn file_mounts(process: &ProcessSpec, layer: &Path) -> Vec<Mount> {
+    let is_seed = |path: &str| process.mounts.iter().any(|mount| mount.path == path);
     let mounts = process.container.files.iter().map(|file| Mount {
         path: file.path.clone(),
-        read_only: file.read_only,
+        // The runtime keeps a volume in sync with a seed that is read-only.
+        read_only: if is_seed(&file.path) { file.sync } else { file.read_only },
         source: MountSource::Host { path: layer.join(DIRECTORY).join(file.entry_name()) },
     });
     mounts.collect()

@@ -46,8 +46,15 @@ impl Host {
             (Answer::Failed(reason), Some(watched), Some(address))
                 if reason.starts_with(check::NO_LISTENER) =>
             {
-                let others = watched.listeners.describe(watched.container.pid(), address.port()).await;
-                Answer::Failed(reason + &others)
+                let (pid, port) = (watched.container.pid(), address.port());
+                let reason = reason + &watched.listeners.describe(pid, port).await;
+
+                // The command has passed, and a server is up: the port is one that it does not use.
+                let is_command = matches!(health.check, Check::Command { .. });
+                match is_command && watched.listeners.has_other_port(pid, port).await {
+                    true => Answer::Degraded(reason),
+                    false => Answer::Failed(reason),
+                }
             }
             (answer, ..) => answer,
         };

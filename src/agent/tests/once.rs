@@ -105,3 +105,55 @@ fn run_once_process_is_adopted_after_node_restart() {
     story.exit(0);
     assert_eq!(story.observed().last_exit, Some(Exit::Code(0)));
 }
+
+fn with_policy(policy: &str, once: bool) -> Story {
+    let mut process = ProcessSpec { once, ..ProcessSpec::default() };
+    process.container.restart = policy.parse().unwrap();
+    Story::new(process)
+}
+
+/// Lets each attempt exit with the next code, and returns the number of attempts.
+fn attempts(story: &mut Story, codes: &[i32]) -> u32 {
+    for code in codes {
+        if !story.step().iter().any(|action| matches!(action, Action::Start { .. })) {
+            break;
+        }
+        story.see(Seen::Started { address: None });
+        story.exit(*code);
+        story.hear();
+        story.later(Duration::from_secs(600));
+    }
+    story.observed().attempt
+}
+
+#[test]
+fn restart_policy_decides_the_number_of_attempts() {
+    for (policy, once, codes, expected, has_completed) in [
+        ("always", false, [0, 0, 0, 0], 4, false),
+        ("no", false, [0, 0, 0, 0], 1, true),
+        ("no", false, [1, 0, 0, 0], 1, false),
+        ("on-failure", false, [1, 1, 0, 0], 3, true),
+        ("on-failure:1", false, [1, 1, 1, 1], 2, false),
+        ("on-failure", true, [1, 0, 0, 0], 2, false),
+        ("on-failure:2", true, [1, 1, 1, 1], 3, false),
+    ] {
+        let mut story = with_policy(policy, once);
+        assert_eq!(attempts(&mut story, &codes), expected, "{policy} {codes:?}");
+        assert_eq!(story.observed().has_completed(), has_completed, "{policy} {codes:?}");
+    }
+}
+
+#[test]
+fn a_node_restart_resumes_an_interrupted_process_but_not_a_completed_one() {
+    let mut completed = with_policy("no", false);
+    attempts(&mut completed, &[0]);
+    completed.tracks.clear();
+    assert_eq!(completed.step(), []);
+
+    let mut interrupted = with_policy("no", false);
+    interrupted.step();
+    interrupted.see(Seen::Started { address: None });
+    interrupted.hear();
+    interrupted.tracks.clear();
+    assert_eq!(attempts(&mut interrupted, &[1, 0, 0]), 3);
+}

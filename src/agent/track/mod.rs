@@ -7,7 +7,7 @@ use nodectl_model::app::uptest::UptestResult;
 use nodectl_model::app::{Check, ProcessSpec};
 use nodectl_model::backoff::Backoff;
 use nodectl_model::ids::InstanceId;
-use nodectl_model::instance::{Exit, Observed, Phase};
+use nodectl_model::instance::{Exit, NOT_RESTARTED, Observed, Phase};
 use nodectl_model::time::Timestamp;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -114,6 +114,11 @@ pub struct Track {
     is_hearsay: bool,
     /// The highest attempt number known to be used. The next attempt gets a higher one.
     heard_attempt: u32,
+    /// It is idle, and its restart policy allows no further attempt.
+    has_exited: bool,
+    /// Its node interrupted it. What it needs may still be starting too, so it is restarted after any failure
+    /// until it has been healthy.
+    is_resuming: bool,
 }
 
 impl Track {
@@ -134,7 +139,11 @@ impl Track {
             address: None,
             failures: observed.failures,
             last_exit: observed.last_exit.clone(),
-            message: if was_up { "was not running when its node came up".into() } else { String::new() },
+            message: match (was_up, observed.has_exited()) {
+                (true, _) => "was not running when its node came up".into(),
+                (_, true) => NOT_RESTARTED.into(),
+                _ => String::new(),
+            },
             said_at: None,
             started_at: None,
             ready_since: None,
@@ -150,6 +159,8 @@ impl Track {
             log_tail: observed.log_tail.clone(),
             is_hearsay: false,
             heard_attempt: observed.attempt,
+            has_exited: observed.has_exited(),
+            is_resuming: was_up,
         }
     }
 
@@ -177,6 +188,8 @@ impl Track {
             proved: known && observed.phase == Phase::Running,
             message: String::new(),
             is_hearsay: true,
+            has_exited: false,
+            is_resuming: false,
             ..Track::absent(instance, observed, Timestamp::default())
         }
     }
@@ -252,6 +265,11 @@ impl Track {
     /// Whether the instance is cleaned up and will not restart.
     pub fn is_gone(&self) -> bool {
         self.state == State::Gone
+    }
+
+    /// Whether its restart policy keeps it from starting again.
+    pub(crate) fn has_exited(&self) -> bool {
+        self.has_exited
     }
 
     /// Whether the instance may have a container.
@@ -424,22 +442,42 @@ impl Track {
             return;
         }
 
-        if process.is_some_and(|process| process.once) {
-            self.failures = u32::from(exit != Exit::Code(0));
-            self.state = State::Gone;
-        } else {
-            let healthy = self.ready_since.is_some_and(|since| now.since(since) >= HEALTHY_WHILE);
-            self.failures = if healthy { 1 } else { self.failures.saturating_add(1) };
-            self.state = State::Idle { not_before: now.saturating_add(backoff(self.failures)) };
+        let healthy = self.ready_since.is_some_and(|since| now.since(since) >= HEALTHY_WHILE);
+        self.failures = if healthy { 1 } else { self.failures.saturating_add(1) };
+        self.is_resuming = (self.is_resuming && !healthy) || exit == Exit::ShimLost;
+        self.state = State::Idle { not_before: now.saturating_add(backoff(self.failures)) };
+
+        if let Some(process) = process.filter(|process| !self.is_restarted(process, &exit)) {
+            // A process with a port is meant to serve, so its exit is never a success.
+            if exit == Exit::Code(0) && process.port.is_none() {
+                self.failures = 0;
+            }
+            if process.once {
+                self.state = State::Gone;
+            } else {
+                self.has_exited = true;
+            }
         }
 
         self.ready = false;
         self.ready_since = None;
         self.address = None;
         self.started_at = None;
-        self.message.clear();
+        self.message = if self.has_exited { NOT_RESTARTED.into() } else { String::new() };
         self.last_exit = Some(exit);
         self.log_tail = log_tail;
+    }
+
+    /// Applies the restart policy to an exit that `failures` already counts.
+    fn is_restarted(&self, process: &ProcessSpec, exit: &Exit) -> bool {
+        let Some(retries) = process.container.restart.retries() else { return !process.once };
+        match exit {
+            Exit::Code(0) => false,
+            _ if process.once => self.failures <= retries,
+            // The policy is for the process's own exits, not for those that the node causes.
+            Exit::StartFailed(_) | Exit::ShimLost | Exit::Unhealthy(_) => true,
+            _ => self.failures <= retries || self.is_resuming,
+        }
     }
 
     /// Stores the last log lines of an unready attempt, which often show the cause. Returns `true` if a
@@ -473,7 +511,7 @@ impl Track {
         };
 
         let retry_at = match self.state {
-            State::Idle { not_before } if !self.is_new() => Some(not_before),
+            State::Idle { not_before } if !self.is_new() && !self.has_exited => Some(not_before),
             _ => None,
         };
         Observed {

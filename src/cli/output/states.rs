@@ -80,9 +80,16 @@ pub fn instance_state(instance: &v1::Instance) -> (&'static str, Tone) {
         Ok(v1::Phase::Running) if observed.ready && !observed.message.is_empty() => ("degraded", Tone::Warn),
         Ok(v1::Phase::Running) if observed.ready => ("ready", Tone::Good),
         Ok(v1::Phase::Running) => ("not ready", Tone::Warn),
+        _ if has_exited(observed) && observed.failures == 0 => ("completed", Tone::Good),
+        _ if has_exited(observed) => ("exited", Tone::Bad),
         Ok(v1::Phase::Backoff) => ("backoff", Tone::Bad),
         _ => (phase(observed.phase), Tone::Warn),
     }
+}
+
+/// Whether the instance has ended, and its restart policy leaves it so.
+pub fn has_exited(observed: &v1::Observed) -> bool {
+    observed.message == nodectl_model::instance::NOT_RESTARTED
 }
 
 /// Details beyond an instance's state: its message, last exit and next retry.
@@ -141,7 +148,7 @@ pub fn runs_only_once(status: &v1::AppStatus) -> bool {
 /// An app's state, for display.
 pub fn app_state(status: &v1::AppStatus) -> (String, Tone) {
     let Some(app) = &status.app else { return ("unknown".to_owned(), Tone::Warn) };
-    let wanted: u32 = status.processes.iter().map(|process| process.wanted).sum();
+    let wanted: u32 = status.processes.iter().map(|it| it.wanted.saturating_sub(it.completed)).sum();
 
     let ready: u32 = status.processes.iter().map(|process| process.ready).sum();
     let deployment = status.deployment.as_ref();
@@ -166,6 +173,8 @@ pub fn app_state(status: &v1::AppStatus) -> (String, Tone) {
             true => ("completed".to_owned(), Tone::Good),
             false => ("failed".to_owned(), Tone::Bad),
         }
+    } else if wanted == 0 && status.processes.iter().any(|process| process.completed > 0) {
+        ("completed".to_owned(), Tone::Good)
     } else if wanted == 0 {
         ("scaled to 0".to_owned(), Tone::Dim)
     } else if ready == 0 {

@@ -212,7 +212,7 @@ impl Backups {
 fn is_restarting(state: &ClusterState, key: &VolumeKey) -> bool {
     let (Some(record), Some(app)) = (state.volumes.get(key), state.app(&key.app)) else { return false };
     if let Some(user) = state.user_of(record) {
-        return user.desired == Desired::Stop || !user.is_ready();
+        return user.desired == Desired::Stop || !(user.is_ready() || user.observed.has_exited());
     }
 
     let mut processes = state.current_releases(app).flat_map(|release| &release.spec.processes);

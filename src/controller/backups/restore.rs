@@ -327,7 +327,7 @@ fn owner(
     if let Some((name, spec)) =
         processes.find(|(_, spec)| spec.mounts_volume(&target.app, target.slot, target))
     {
-        return Ok((name.clone(), spec.memory_bytes));
+        return Ok((name.clone(), spec.need().memory_bytes));
     }
 
     if app.is_some() && target != source && !state.volumes.contains_key(target) {

@@ -1,6 +1,7 @@
 //! Process settings that override the image's defaults, and the target of a health probe.
 
 use super::files::FileMount;
+use super::restart::Restart;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -26,6 +27,11 @@ pub struct ContainerOptions {
     /// Entries for /etc/hosts.
     #[doc(hidden)]
     pub extra_hosts: Vec<(String, IpAddr)>,
+    #[doc(hidden)]
+    pub restart: Restart,
+    /// The part of the memory limit that placement counts; `None` is all of it.
+    #[doc(hidden)]
+    pub memory_reservation_bytes: Option<u64>,
 }
 
 /// Overrides for TCP and HTTP probes.

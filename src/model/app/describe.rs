@@ -242,6 +242,9 @@ fn of_process(process: &ProcessSpec, put: &mut impl FnMut(&str, String)) {
     put("health.unhealthy", health.unhealthy.to_string());
     put("health.healthy", health.healthy.to_string());
     put("health.grace", time(health.grace));
+    if let Some(interval) = health.start_interval {
+        put("health.start_interval", time(interval));
+    }
 
     if let Some(liveness) = &process.liveness {
         put("liveness", asked(&liveness.check));

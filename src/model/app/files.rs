@@ -34,6 +34,8 @@ pub struct FileMount {
     pub mode: Option<u32>,
     /// Paths below a source directory that are left out.
     pub exclude: Vec<String>,
+    /// The volume at the same path also gets the changes of later releases.
+    pub sync: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,6 +68,9 @@ impl fmt::Display for FileMount {
         if self.read_only {
             f.write_str(":ro")?;
         }
+        if self.sync {
+            f.write_str(" (synced)")?;
+        }
         if !self.exclude.is_empty() {
             write!(f, " (without {})", self.exclude.join(", "))?;
         }
@@ -96,7 +101,7 @@ mod tests {
     use super::*;
 
     fn file(source: FileSource, path: &str, mode: Option<u32>) -> FileMount {
-        FileMount { source, path: path.into(), read_only: false, mode, exclude: Vec::new() }
+        FileMount { source, path: path.into(), read_only: false, mode, exclude: Vec::new(), sync: false }
     }
 
     #[test]

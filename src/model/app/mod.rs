@@ -25,6 +25,8 @@ pub mod placement;
 #[doc(hidden)]
 pub mod priority;
 #[doc(hidden)]
+pub mod restart;
+#[doc(hidden)]
 pub mod schedule;
 pub mod secret;
 mod shared_volumes;
@@ -177,7 +179,7 @@ pub struct ProcessSpec {
     pub cpu_milli: u64,
     /// Hard limit; `None` is uncapped.
     pub cpu_max_milli: Option<u64>,
-    /// Reserved and limit.
+    /// The limit, which is also reserved unless the container options have a reservation.
     pub memory_bytes: u64,
     pub pids_max: u64,
     /// The listening port, passed as `$PORT`; `None` if the process serves nothing.
@@ -252,7 +254,15 @@ impl ProcessSpec {
             Source::Shared { .. } | Source::Tmpfs { .. } | Source::Host { .. } => 0,
         });
         let disk_bytes = disk.fold(0, u64::saturating_add);
-        Resources { cpu_milli: self.cpu_milli, memory_bytes: self.memory_bytes, disk_bytes }
+        let reserved = self.container.memory_reservation_bytes.unwrap_or(self.memory_bytes);
+        Resources { cpu_milli: self.cpu_milli, memory_bytes: reserved.min(self.memory_bytes), disk_bytes }
+    }
+
+    /// The default limit of a one-off command. A command reserves all of its limit, for which a node may have no
+    /// room if the process itself reserves less.
+    #[doc(hidden)]
+    pub fn command_memory_bytes(&self) -> u64 {
+        self.need().memory_bytes.max(512 << 20).min(self.memory_bytes)
     }
 
     /// The names of the persistent volumes that each instance has for itself.
@@ -287,6 +297,9 @@ pub struct Health {
     pub healthy: u32,
     /// How long a started instance may take until its first success.
     pub grace: Duration,
+    /// The wait before each check until the first success. `None` checks at once, and often.
+    #[doc(hidden)]
+    pub start_interval: Option<Duration>,
 }
 
 impl Default for Health {
@@ -299,6 +312,7 @@ impl Default for Health {
             unhealthy: 3,
             healthy: 1,
             grace: Duration::from_secs(30),
+            start_interval: None,
         }
     }
 }

@@ -126,7 +126,10 @@ impl ClusterState {
     #[doc(hidden)]
     pub fn is_preemptible(&self, app: &AppKey, spec: &ProcessSpec) -> bool {
         let has_data = spec.mounts.iter().any(|mount| !matches!(mount.source, Source::Tmpfs { .. }));
-        !has_data && !spec.once && !self.databases.contains_key(app)
+        !has_data
+            && !spec.once
+            && spec.container.restart != super::restart::Restart::NO
+            && !self.databases.contains_key(app)
     }
 
     /// The preemptions of the last day, each with its time.

@@ -279,6 +279,8 @@ fn describe(seen: &Observed) -> String {
         Phase::Starting => "starting",
         Phase::Running if seen.ready => "ready",
         Phase::Running => "running, not ready",
+        Phase::Backoff if seen.has_completed() => "completed",
+        Phase::Backoff if seen.has_exited() => "failed",
         Phase::Backoff => "waiting to be started again",
         Phase::Stopping => "stopping",
         Phase::Stopped => "stopped",

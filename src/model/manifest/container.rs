@@ -4,6 +4,7 @@ use super::reader::{Field, Section};
 use super::volumes::size_of;
 use super::{files, project};
 use crate::app::ContainerOptions;
+use crate::app::restart::Restart;
 use crate::resources::Bytes;
 
 /// Derives the lists of known keys, the parser, a job's overrides and the lines of `nodectl plan`.
@@ -55,6 +56,8 @@ container_keys! {
     processes_only {
         "init" => init, Field::boolean, show_flag;
         "hostname" => hostname, project::hostname, show_plain;
+        "restart" => restart, restart, show_restart;
+        "memory_reservation" => memory_reservation_bytes, super::process::memory, show_size;
     }
 }
 
@@ -81,6 +84,15 @@ fn show_size(bytes: &Option<u64>) -> Option<String> {
 
 fn show_flag(is_on: &bool) -> Option<String> {
     is_on.then(|| "true".to_owned())
+}
+
+fn show_restart(policy: &Restart) -> Option<String> {
+    policy.retries().map(|_| policy.to_string())
+}
+
+fn restart(field: &Field<'_>) -> Option<Restart> {
+    let text = field.string("a restart policy", "\"on-failure\"")?;
+    text.parse().map_err(|problem: String| field.fail(problem)).ok()
 }
 
 /// `[]`, `[""]` and `""` all clear the image's entrypoint.
@@ -144,7 +156,7 @@ mod tests {
             ("shm_size = '1GB'", "it belongs in [process.web]"),
             (
                 "[process.web]\nzzzzzz = 1",
-                "are command, entrypoint, user, working_dir, shm_size, files, extra_hosts, init, hostname, count",
+                "are command, entrypoint, user, working_dir, shm_size, files, extra_hosts, init, hostname, restart",
             ),
             (
                 "[[job]]\nname = 'j'\ncommand = 'x'\nzzzzzz = 1",

@@ -1,4 +1,4 @@
-//! `files = ["SOURCE:PATH[:ro]", { source, path, read_only, mode, exclude }, { content, path }]` and `stored_files`.
+//! `files = ["SOURCE:PATH[:ro]", { source, path, read_only, mode, exclude, sync }, { content, path }]` and `stored_files`.
 
 use super::reader::{Field, Keys, Section};
 use super::volumes::check_path;
@@ -9,7 +9,7 @@ use crate::ids::Digest;
 use std::path::Path;
 
 const FILE_KEYS: Keys = Keys {
-    known: &["source", "content", "path", "read_only", "mode", "exclude"],
+    known: &["source", "content", "path", "read_only", "mode", "exclude", "sync"],
     later: &[],
     elsewhere: &[],
 };
@@ -55,11 +55,13 @@ pub(super) fn show(files: &[FileMount]) -> Option<String> {
 /// Refuses files that collide with the process's other mounts. Those at the path of a named volume seed it.
 pub(super) fn check_against_mounts(section: &Section<'_>, spec: &ProcessSpec) {
     let Some(field) = section.get("files") else { return };
-    for FileMount { path, source, .. } in &spec.container.files {
+    for FileMount { path, source, sync, .. } in &spec.container.files {
         let mount = spec.mounts.iter().find(|mount| mount.path == *path);
-        if mount
-            .is_some_and(|mount| mount.volume_name().is_none() || matches!(source, FileSource::Content(_)))
-        {
+        let is_text = matches!(source, FileSource::Content(_));
+        if *sync && mount.is_none() {
+            field
+                .fail(format_args!("has sync = true at {path}, which needs a named volume at the same path"));
+        } else if mount.is_some_and(|mount| mount.volume_name().is_none() || (is_text && !sync)) {
             field.fail(format_args!(
                 "has an entry at {path}, where volumes has one too: only a directory can seed a volume, and \
                  only a named one"
@@ -100,6 +102,7 @@ fn parse_short(text: &str) -> Result<FileMount, String> {
         read_only,
         mode: None,
         exclude: Vec::new(),
+        sync: false,
     })
 }
 
@@ -107,6 +110,7 @@ fn read_table(section: &Section<'_>) -> Option<FileMount> {
     section.check_keys(&FILE_KEYS);
     let source = read_source(section);
     let read_only = section.get("read_only").and_then(|field| field.boolean()).unwrap_or(false);
+    let sync = section.get("sync").and_then(|field| field.boolean()).unwrap_or(false);
     let mode = section.get("mode").and_then(|field| super::secrets::mode(&field));
     let exclude = section.get("exclude").and_then(|field| read_exclude(&field)).unwrap_or_default();
 
@@ -117,7 +121,14 @@ fn read_table(section: &Section<'_>) -> Option<FileMount> {
     let path = field.string("a path", "\"/etc/app.conf\"")?;
     check_path(path).map_err(|problem| field.fail(problem)).ok()?;
 
-    Some(FileMount { source: source?, path: path.trim_end_matches('/').to_owned(), read_only, mode, exclude })
+    Some(FileMount {
+        source: source?,
+        path: path.trim_end_matches('/').to_owned(),
+        read_only,
+        mode,
+        exclude,
+        sync,
+    })
 }
 
 fn read_exclude(field: &Field<'_>) -> Option<Vec<String>> {

@@ -23,6 +23,7 @@ const HEALTH_KEYS: Keys = Keys {
         "unhealthy",
         "healthy",
         "grace",
+        "start_interval",
     ],
     later: &["status", "method", "grpc"],
     elsewhere: &[(&["liveness"], "the process, beside health: liveness = { … }")],
@@ -31,7 +32,7 @@ const HEALTH_KEYS: Keys = Keys {
 const LIVENESS_KEYS: Keys = Keys {
     known: &["http", "tcp", "command", "port", "host", "headers", "interval", "timeout", "unhealthy"],
     later: HEALTH_KEYS.later,
-    elsewhere: &[(&["grace", "healthy"], "health = { … }")],
+    elsewhere: &[(&["grace", "healthy", "start_interval"], "health = { … }")],
 };
 
 /// Fills in both checks. Returns the kind of a check that needs the process's port, if any.
@@ -125,6 +126,9 @@ fn read_health(section: &Section<'_>, keys: &Keys, mut health: Health) -> (Healt
     }
     if let Some(field) = section.get("grace") {
         health.grace = duration(&field, Duration::ZERO, HOUR, "30s").unwrap_or(health.grace);
+    }
+    if let Some(field) = section.get("start_interval") {
+        health.start_interval = duration(&field, Duration::from_millis(100), HOUR, "5s");
     }
     health.target = read_target(section, &health.check);
 

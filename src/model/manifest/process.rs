@@ -147,6 +147,11 @@ pub(super) fn read_settings(name: &ProcessName, section: &Section<'_>) -> Proces
         spec.port = field.integer(1..=65_535, 8080).and_then(|port| u16::try_from(port).ok());
     }
     spec.container = container::read(section);
+    if let Some(field) = section.get("memory_reservation")
+        && spec.container.memory_reservation_bytes > Some(spec.memory_bytes)
+    {
+        field.fail(format_args!("is above the limit: memory is {}", Bytes(spec.memory_bytes)));
+    }
     let checks_port = super::health::read(section, &mut spec);
 
     // Without a port there is no TCP check, so no default to report.
@@ -244,7 +249,7 @@ fn cpu(field: &Field<'_>) -> Option<u64> {
     Some(milli)
 }
 
-fn memory(field: &Field<'_>) -> Option<u64> {
+pub(super) fn memory(field: &Field<'_>) -> Option<u64> {
     let bytes = field.quantity("a size with its unit", "\"256MB\"", parse_bytes)?;
     if !(MEMORY_BYTES_MIN..=MEMORY_BYTES_MAX).contains(&bytes) {
         field.fail(format_args!("must be from \"4MB\" to \"64TB\"; it is {}", Bytes(bytes)));

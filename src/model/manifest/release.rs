@@ -109,6 +109,14 @@ fn read_command(field: &Field<'_>) -> Option<(Vec<String>, Option<Vec<String>>)>
 /// A copy of the main process's spec without the settings of a long-running process.
 pub(super) fn of_main(main: &ProcessSpec, command: Vec<String>) -> ProcessSpec {
     let placement = &main.placement;
+    let mut container = ContainerOptions {
+        image_health: false,
+        restart: Default::default(),
+        memory_reservation_bytes: None,
+        ..main.container.clone()
+    };
+    container.files.iter_mut().for_each(|file| file.sync = false);
+
     ProcessSpec {
         command: Some(command),
         count: 0,
@@ -119,7 +127,7 @@ pub(super) fn of_main(main: &ProcessSpec, command: Vec<String>) -> ProcessSpec {
         stop: StopPolicy { pre_stop: None, ..main.stop.clone() },
         schedule: Vec::new(),
         priority: None,
-        container: ContainerOptions { image_health: false, ..main.container.clone() },
+        container,
         // A volume belongs to one instance, which may be writing to it at this very moment.
         mounts: main.mounts.iter().filter(|mount| mount.volume_name().is_none()).cloned().collect(),
         backups: Default::default(),

@@ -353,7 +353,8 @@ fn standing(state: &ClusterState, key: &AppKey, process: &ProcessName) -> Standi
             }
             _ if instance.desired == Desired::Run => {
                 let seen = &instance.observed;
-                let is_stuck = seen.phase == Phase::Running || seen.failures >= STUCK_AFTER;
+                let is_stuck =
+                    seen.phase == Phase::Running || seen.has_exited() || seen.failures >= STUCK_AFTER;
                 standing.is_stuck |= is_stuck;
                 standing.service.expected |= !is_stuck;
             }

@@ -182,7 +182,9 @@ fn of_cluster(raft: &nodectl_raft::Handle) -> Vec<Family> {
 
     let mut instances = Family::new("nodectl_instances", "Instances of the cluster, by phase", None);
     for (phase, name) in Phase::NAMES {
-        let count = state.instances().filter(|instance| instance.observed.phase == phase).count();
+        let seen = state.instances().map(|instance| &instance.observed);
+        let phases = seen.map(|seen| if seen.has_exited() { Phase::Stopped } else { seen.phase });
+        let count = phases.filter(|its| *its == phase).count();
         instances = instances.with(vec![("phase", name.to_owned())], Value::Gauge(count as f64));
     }
 

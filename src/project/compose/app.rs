@@ -6,9 +6,6 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// The time for a service that only seems to be a one-shot.
-pub(super) const GUESSED_DEADLINE: &str = "10m";
-
 #[derive(Clone, Default)]
 pub struct App {
     pub name: String,
@@ -16,10 +13,16 @@ pub struct App {
     /// The manifest's paths start here. It is the project's directory, unless the build lies outside that.
     pub dir: PathBuf,
     pub is_one_shot: bool,
-    /// The file does not say that it runs forever, so it may be a one-shot service that was not recognised.
-    pub may_exit: bool,
+    /// Its restart policy gives it one attempt.
+    pub has_one_attempt: bool,
     /// Services that must be ready, or have completed, before this one starts.
     pub waits_for: Vec<String>,
+    /// Those of `waits_for` that need only have started.
+    pub waits_for_start: Vec<String>,
+    /// The services that its `depends_on`, `environment` or `command` names.
+    pub peers: Vec<String>,
+    /// The name under which Compose would store the image that it builds.
+    pub builds: Option<String>,
     /// Secrets that the deploy stores in the cluster.
     pub secrets: Vec<Secret>,
     /// By the id that the Dockerfile uses.
@@ -62,20 +65,22 @@ impl App {
         self.dir.join(format!("{}.nodectl.Dockerfile", self.name))
     }
 
-    /// Gives each `VOLUME` of the image a volume, as Docker does, unless a mount covers it.
+    /// Gives each `VOLUME` of the image a volume, as Docker does, unless it has a mount or lies in a volume.
     pub fn keep_image_volumes<'a>(&mut self, paths: impl Iterator<Item = &'a str>) {
         for path in paths.map(|path| path.trim_end_matches('/')).filter(|path| path.starts_with('/')) {
             let process = &self.manifest["process"][self.process_name];
             let mounts = items(&process["volumes"]).iter().chain(items(&process["files"]));
-            let mut targets = mounts.filter_map(|mount| mount["path"].as_str());
+            let above = mounts
+                .filter_map(|mount| mount["path"].as_str())
+                .filter(|it| Path::new(path).starts_with(it));
+            let is_covered = above.max_by_key(|target| target.len()).is_some_and(|nearest| {
+                Path::new(nearest) == Path::new(path)
+                    || items(&process["files"]).iter().all(|file| file["path"] != nearest)
+            });
             let is_reserved = ["/proc", "/sys", "/dev", "/run", "/var/run"]
                 .iter()
                 .any(|it| Path::new(path).starts_with(it));
-            if self.is_one_shot
-                || is_reserved
-                || path == "/etc"
-                || targets.any(|target| Path::new(path).starts_with(target))
-            {
+            if self.is_one_shot || is_reserved || path == "/etc" || is_covered {
                 continue;
             }
 
@@ -103,20 +108,6 @@ impl App {
         process["count"] = 0.into();
 
         app
-    }
-
-    /// The app as a one-shot, for a service that turned out to exit. `None` if the file rules that out.
-    pub fn as_one_shot(&self) -> Option<Self> {
-        let mut app = Self { is_one_shot: true, may_exit: false, ..self.clone() };
-        let process = app.process();
-        if !self.may_exit || ["port", "health", "count"].iter().any(|key| process.get(*key).is_some()) {
-            return None;
-        }
-
-        process["once"] = true.into();
-        take(&mut app.manifest["deploy"], "strategy");
-        app.manifest["deploy"]["deadline"] = GUESSED_DEADLINE.into();
-        Some(app)
     }
 
     fn process(&mut self) -> &mut Value {

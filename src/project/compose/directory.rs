@@ -1,8 +1,8 @@
 //! Tells a directory of data from one of code or configuration.
 //!
-//! A writable bind mount serves both purposes under Compose. Here data must become a volume, or it is lost
-//! at the next restart, and code must become files, or it keeps its first version. Losing data is worse,
-//! so a directory is data unless something shows that it is not.
+//! A writable bind mount serves both purposes under Compose. Both keep what a container writes. Data is copied
+//! once, whatever its size and with its owners; code is uploaded with every release. A later upload must not reach
+//! into a database's files, so a directory is data unless something shows that it is not.
 
 use super::values::name_words;
 use std::fs;

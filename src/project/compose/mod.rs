@@ -1,10 +1,11 @@
 //! Converts a Docker Compose project into one manifest for each service, and a report on every key.
 //!
 //! `source.rs` chooses the files and `load.rs` reads them into one document. `service.rs` translates
-//! a service, with `network.rs`, `storage.rs`, `secrets.rs` and `health.rs`; `keys.rs` has the keys
-//! without an equivalent. `volumes.rs` and `order.rs` make the decisions that span services.
+//! a service, with `network.rs`, `storage.rs`, `secrets.rs`, `health.rs`, `lifetime.rs` and `limits.rs`;
+//! `keys.rs` has the keys without an equivalent. `volumes.rs` and `order.rs` make the decisions that span services.
 
 mod app;
+mod base_images;
 mod canonical;
 mod directory;
 mod env_file;
@@ -13,6 +14,8 @@ mod hooks;
 mod indentation;
 mod interpolate;
 mod keys;
+mod lifetime;
+mod limits;
 mod load;
 mod merge;
 mod names;
@@ -66,6 +69,14 @@ pub struct Deployed {
     pub host_paths: BTreeSet<String>,
     /// The apps that run to completion, with their commands.
     pub one_shots: BTreeMap<String, Vec<String>>,
+    /// The apps that are restarted after a failure.
+    pub restarted: BTreeSet<String>,
+    /// The app, the name and the path of each mounted volume.
+    pub mounts: BTreeSet<(String, String, String)>,
+    /// The cluster has nodes of version 0.3, and refuses the manifest keys that those lack.
+    pub has_old_nodes: bool,
+    /// The tenant has a quota, which counts memory limits.
+    pub has_memory_quota: bool,
     /// The node is this machine, so a path that is missing here is missing there.
     pub is_local: bool,
 }
@@ -116,6 +127,12 @@ struct Context<'a> {
     volumes: &'a volumes::Volumes,
 }
 
+impl Target<'_> {
+    fn has_old_nodes(self) -> bool {
+        matches!(self, Self::Cluster(deployed) if deployed.has_old_nodes)
+    }
+}
+
 impl Source {
     /// Translates the services. Reads the files and directories that they mount, and writes nothing.
     pub fn translate(&self, target: Target<'_>) -> Result<Project, Error> {
@@ -134,7 +151,9 @@ impl Source {
         let mut apps = Vec::new();
         for (name, waits_for) in order::start_order(context)? {
             let (app, reports) = service::translate(name, context)?;
-            apps.push(App { waits_for, ..app });
+            let (waits_for_start, peers) =
+                (order::started_is_enough(name, context), order::peers(name, self));
+            apps.push(App { waits_for, waits_for_start, peers, ..app });
             keys.extend(reports);
         }
 

@@ -77,6 +77,13 @@ pub fn is_secret_of(project: &str, secret: &str) -> bool {
     secret.ends_with(&format!("-{}", hash(project)))
 }
 
+/// A label like `text` that differs for each `spelling`.
+pub fn distinct(text: &str, spelling: &str) -> String {
+    let mut label = label_from(text).unwrap_or_else(|| "volume".into());
+    label.truncate(LABEL_MAX - HASH_LENGTH - 1);
+    format!("{}-{}", label.trim_end_matches('-'), hash(spelling))
+}
+
 /// As [`label_from`], but long names that start alike stay different.
 pub fn label(text: &str) -> String {
     shortened(text, LABEL_MAX)

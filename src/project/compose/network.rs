@@ -249,7 +249,15 @@ fn choose(service: &Value, published: &[Ports], exposed: &[Ports]) -> (Option<u1
     let is_http =
         |port: &u16| !is_private(service, *port) && !TCP_PORTS.contains(port) && !TLS_PORTS.contains(port);
     let public = published.iter().filter(|entry| entry.is_tcp && !entry.is_local && entry.target.len() == 1);
-    if let Some(port) = public.map(first).filter(is_http).min_by_key(|port| *port != 80) {
+    // Both Python's debugger and web apps use 5678. It is the debugger if the health check calls another port.
+    let check = service["healthcheck"]["test"].to_string();
+    let is_debugger = |port: u16| {
+        port == 5678
+            && ["localhost:", "127.0.0.1:"].iter().any(|host| check.contains(host))
+            && !check.contains(":5678")
+    };
+    if let Some(port) = public.map(first).filter(is_http).min_by_key(|port| (*port != 80, is_debugger(*port)))
+    {
         return (Some(port), true);
     }
 

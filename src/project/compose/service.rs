@@ -1,34 +1,15 @@
 //! One Compose service as an app with one process.
 
 use super::Outcome::{self, Changed, Kept, Refused};
-use super::app::GUESSED_DEADLINE;
 use super::canonical::is_remote;
 use super::merge::merge;
-use super::order::{self, OneShot};
-use super::values::{bytes, cpu_milli, duration, image_name, milliseconds, number, size, words};
+use super::values::{bytes, cpu_milli, duration, milliseconds, number, size, words};
 use super::yaml::{entries, entries_mut, is_true, items, strings, take, text};
 use super::{App, Context, KeyReport, keys, relative};
 use crate::source::normalize;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
-/// Compose has no default limit, and nodectl's 256 MB is too little for MySQL.
-const DEFAULT_MEMORY_BYTES: u64 = 512 << 20;
-/// Parts of the names of images that do not start with the default.
-const LARGE_IMAGES: [&str; 12] = [
-    "cassandra",
-    "clickhouse",
-    "elasticsearch",
-    "gitlab",
-    "kafka",
-    "keycloak",
-    "kibana",
-    "logstash",
-    "metabase",
-    "mssql",
-    "opensearch",
-    "sonarqube",
-];
 const DEFAULT_CPU_MILLI: u64 = 100;
 
 /// Mappings whose keys are translated and reported one by one.
@@ -58,7 +39,6 @@ pub(super) fn translate<'a>(name: &'a str, context: Context<'a>) -> Result<(App,
     // A file that is handed out without its source relies on the published image.
     let has_source = source["build"]["context"].as_str().is_some_and(|path| Path::new(path).is_dir());
     let is_built = source["build"].is_object() && (has_source || !has_image);
-    let one_shot = order::one_shot(name, context);
     let app = App {
         name: context.apps[name].clone(),
         service: name.to_owned(),
@@ -67,10 +47,8 @@ pub(super) fn translate<'a>(name: &'a str, context: Context<'a>) -> Result<(App,
         } else {
             context.source.dir.clone()
         },
-        is_one_shot: one_shot.is_some(),
-        may_exit: one_shot.is_none()
-            && !order::always_restarts(source)
-            && source["x-nodectl"]["once"].is_null(),
+        is_one_shot: super::lifetime::is_one_shot(name, context),
+        builds: is_built.then(|| context.source.built_image(name)),
         ..App::default()
     };
 
@@ -78,7 +56,7 @@ pub(super) fn translate<'a>(name: &'a str, context: Context<'a>) -> Result<(App,
     let mut service =
         Service { name, context, source, app, manifest, process, writes_host_path: false, is_built, keys };
     service.walk("", source)?;
-    service.finish(one_shot).map_err(|problem| format!("services.{name}.{problem}"))?;
+    service.finish().map_err(|problem| format!("services.{name}.{problem}"))?;
     service.validate();
 
     Ok((service.app, service.keys))
@@ -112,7 +90,8 @@ impl Service<'_> {
             let located = |problem: String| format!("services.{name}.{key}: {problem}");
             match key.as_str() {
                 _ if value.is_null() => self.report(&key, Kept),
-                "ports" | "expose" | "healthcheck" => {} // reported by `finish`
+                // These are reported by `finish`.
+                "ports" | "expose" | "healthcheck" | "restart" | "deploy.restart_policy" => {}
                 "build" if !self.is_built => {
                     self.report(&key, Changed("its context is not here, so the image is pulled".into()))
                 }
@@ -175,7 +154,6 @@ impl Service<'_> {
             "networks" => return Ok(self.join_networks(value)),
             "network_mode" => return Ok(self.set_network_mode(text(value)?)),
             "extra_hosts" => return Ok(self.add_hosts(value)),
-            "restart" | "deploy.restart_policy" => return Ok(self.restart_outcome()),
             "depends_on" => return dependency_outcome(value),
             "volumes_from" if strings(value).any(|entry| entry.starts_with("container:")) => {
                 return Ok(Refused("it names a container outside the project".into()));
@@ -240,7 +218,8 @@ impl Service<'_> {
             },
             "deploy.resources.reservations.cpus" => ("cpu", format!("{}m", cpu_milli(value)?.max(1)).into()),
             "mem_reservation" | "deploy.resources.reservations.memory" => {
-                return Ok(Changed("the whole limit is reserved".into()));
+                let is_ignored = self.context.target.has_old_nodes();
+                return Ok(if is_ignored { Changed("the whole limit is reserved".into()) } else { Kept });
             }
             _ => return Ok(keys::without_equivalent(key, value)),
         };
@@ -262,24 +241,12 @@ impl Service<'_> {
         Ok(operator.map_or(Kept, ends))
     }
 
-    fn restart_outcome(&self) -> Outcome {
-        if self.app.may_exit {
-            Changed(
-                "a process that exits is always restarted; for a task, set x-nodectl: {once: true}".into(),
-            )
-        } else if self.app.is_one_shot && order::always_restarts(self.source) {
-            Changed("it is not restarted; a failure stops the deploy".into())
-        } else {
-            Kept
-        }
-    }
-
     /// An error starts with its key.
-    fn finish(&mut self, one_shot: Option<OneShot>) -> Result<(), String> {
+    fn finish(&mut self) -> Result<(), String> {
         self.app.process_name = self.connect()?;
         self.check_health().map_err(|problem| format!("healthcheck: {problem}"))?;
-        self.limit_memory();
-        self.set_lifetime(one_shot);
+        self.set_resources();
+        self.set_lifetime()?;
 
         self.manifest["project"] = json!({ "name": self.context.source.name.clone(), "names": self.names() });
         if self.is_built && self.manifest["build"]["dockerfile"].is_null() {
@@ -303,50 +270,6 @@ impl Service<'_> {
         self.manifest["process"][self.app.process_name] = self.process.take();
         self.app.manifest = self.manifest.take();
         Ok(())
-    }
-
-    fn set_lifetime(&mut self, one_shot: Option<OneShot>) {
-        if let Some(evidence) = one_shot {
-            self.process["once"] = true.into();
-            self.manifest["deploy"]["deadline"] =
-                if evidence == OneShot::Declared { "1h" } else { GUESSED_DEADLINE }.into();
-        }
-
-        let has_policy =
-            !self.source["restart"].is_null() || !self.source["deploy"]["restart_policy"].is_null();
-        if one_shot == Some(OneShot::Guessed) {
-            let detail = "it seems to be a task, so the deploy waits until it exits; if not, set x-nodectl: {once: false}";
-            self.report("restart", Changed(detail.into()));
-        } else if self.app.may_exit && !has_policy && self.process.get("port").is_none() {
-            self.report("restart", self.restart_outcome());
-        }
-
-        // Compose never runs the old and the new container together. That is worth it only for requests.
-        if one_shot.is_none() && (self.writes_host_path || self.process.get("port").is_none()) {
-            self.manifest["deploy"]["strategy"] = "recreate".into();
-        }
-    }
-
-    fn limit_memory(&mut self) {
-        if self.process.get("memory").is_some() || !self.source["x-nodectl"]["process"]["memory"].is_null() {
-            return;
-        }
-
-        let source = self.source;
-        let image = source["image"].as_str().unwrap_or_default();
-        let is_large = LARGE_IMAGES
-            .iter()
-            .any(|name| image_name(source).contains(name) || image.contains(&format!("{name}/server")));
-        let values = entries(&source["environment"]).filter_map(|(_, value)| value.as_str());
-        let heaps = values.flat_map(str::split_whitespace).filter_map(|word| word.strip_prefix("-Xmx"));
-        let reserved = [&source["mem_reservation"], &source["deploy"]["resources"]["reservations"]["memory"]];
-
-        let heaps = heaps.filter_map(|heap| bytes(heap).ok()).map(|heap| heap.saturating_mul(2));
-        let reserved = reserved.into_iter().filter_map(|size| bytes(size.as_str()?).ok());
-        let least = if is_large { 4 * DEFAULT_MEMORY_BYTES } else { DEFAULT_MEMORY_BYTES };
-        let memory = size(heaps.chain(reserved).fold(least, u64::max));
-        self.report("mem_limit", Changed(format!("every process has a limit; memory is set to {memory}")));
-        self.process["memory"] = memory.into();
     }
 
     /// Reports the values that a manifest does not take, so that they are found without a cluster.

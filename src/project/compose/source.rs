@@ -181,7 +181,11 @@ impl Source {
         loader: &mut Loader,
         variables: &Variables,
     ) -> Result<(), String> {
-        let is_active = |profile: &str| profiles.iter().any(|active| active == profile || active == "*");
+        // Without a profile, Compose activates the one with the empty name.
+        let is_active = |profile: &str| {
+            (profile.is_empty() && profiles.is_empty())
+                || profiles.iter().any(|active| active == profile || active == "*")
+        };
         let is_off = |service: &Value| {
             !items(&service["profiles"]).is_empty() && !strings(&service["profiles"]).any(is_active)
         };
@@ -191,7 +195,7 @@ impl Source {
 
         for name in &self.disabled {
             let service = take(&mut self.document["services"], name);
-            let profile = strings(&service["profiles"]).next().unwrap_or_default();
+            let profile = strings(&service["profiles"]).find(|name| !name.is_empty()).unwrap_or("'*'");
             let outcome = Changed(format!("left out; --profile {profile} includes it"));
             self.keys.push(KeyReport::new(format!("services.{name}"), outcome));
         }
@@ -210,17 +214,24 @@ impl Source {
         super::volumes::resolve_sources(self, loader)
     }
 
+    /// The name that Compose gives to the image that a service builds.
+    pub(super) fn built_image(&self, service: &str) -> String {
+        let image = self.service(service)["image"].as_str().filter(|image| !image.is_empty());
+        image.map_or_else(|| format!("{}-{service}", self.own_name), super::base_images::plain)
+    }
+
     /// A service may run the image that another one builds, which no registry has.
     fn share_builds(&mut self, loader: &mut Loader) -> Result<(), String> {
-        let plain = |image: &str| image.trim_end_matches(":latest").to_owned();
         let mut builds = Vec::new();
         for (name, service) in self.services().filter(|(_, service)| service["build"].is_object()) {
-            let image = service["image"].as_str().map_or_else(|| format!("{}-{name}", self.own_name), plain);
-            builds.push((image, service["build"].clone()));
+            builds.push((self.built_image(name), service["build"].clone()));
         }
 
         for (_, service) in entries_mut(&mut self.document["services"]) {
-            let image = service["image"].as_str().filter(|_| service["build"].is_null()).map(plain);
+            let image = service["image"]
+                .as_str()
+                .filter(|_| service["build"].is_null())
+                .map(super::base_images::plain);
             if let Some((_, build)) = builds.iter().find(|(built, _)| Some(built) == image.as_ref()) {
                 service["build"] = loader.yaml.copy(build)?;
             }

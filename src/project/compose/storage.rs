@@ -8,6 +8,7 @@ use super::volumes::Store;
 use super::yaml::{entries, is_true, items, text};
 use super::{Data, Target, relative};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::path::Path;
 
 pub const NO_DOCKER: &str = "the Docker socket does not exist here: nodectl runs containers without Docker";
@@ -41,7 +42,9 @@ impl Service<'_> {
             ("tmpfs", _) => self.tmpfs(target, entry["tmpfs"]["size"].as_str()),
             ("volume", Some(store)) => self.named_volume(entry, store),
             ("bind", _) if is_docker_socket(entry) => Ok(Refused(NO_DOCKER.into())),
-            ("bind", Some(store)) if store.volume.is_some() => self.data_directory(entry, store),
+            ("bind", Some(store)) if store.volume.is_some() && !store.is_synced => {
+                self.data_directory(entry, store)
+            }
             ("bind", Some(store)) => self.project_files(entry, store),
             ("bind", None) => self.host_path(entry),
             (kind, _) => Ok(Refused(format!("mounts of type {kind} are not supported"))),
@@ -72,7 +75,9 @@ impl Service<'_> {
         }
 
         let has_driver = definition["driver"].as_str().is_some_and(|driver| driver != "local");
-        if has_driver || (entries(options).next().is_some() && options["type"] != "tmpfs") {
+        // An option is empty if it comes from a variable that is not set.
+        let has_options = entries(options).any(|(_, value)| !value.is_null() && value != "");
+        if has_driver || (has_options && options["type"] != "tmpfs") {
             return Ok(Refused(format!(
                 "{name} needs a volume driver; mount it on the nodes and use that path"
             )));
@@ -165,7 +170,7 @@ impl Service<'_> {
 
         let mut file =
             json!({ "source": relative(&self.app.dir, source), "path": target, "read_only": is_read_only });
-        let mut excluded = self.excluded(source, target);
+        let mut excluded = self.excluded(source, entry, store);
         let has_database = store.content == Some(Content::Database) && excluded.is_empty();
         let secrets = self.secret_files_in(source);
         if !secrets.is_empty() {
@@ -183,12 +188,20 @@ impl Service<'_> {
         if !excluded.is_empty() {
             file["exclude"] = excluded.into();
         }
+        if store.is_synced {
+            file["sync"] = true.into();
+            self.push_volume(entry, store)?;
+        }
         self.push("files", file);
 
         let shared = if store.users.len() > 1 { "not shared, and " } else { "" };
         Ok(match self.overlap(source).filter(|_| store.content != Some(Content::File)) {
             Some(outcome) => outcome,
             None if is_read_only => Kept,
+            None if store.is_synced => Changed(format!(
+                "{written} is uploaded to the volume {}, which keeps what the container writes; add :ro if it only reads",
+                store.volume.as_deref().unwrap_or_default()
+            )),
             None if has_database => {
                 Unsupported(format!("{written} has a database file, whose changes are lost at a restart"))
             }
@@ -199,11 +212,18 @@ impl Service<'_> {
     }
 
     /// The parts of a directory that are not uploaded: data, and paths that other mounts hide.
-    fn excluded(&self, source: &Path, target: &str) -> Vec<String> {
+    fn excluded(&self, source: &Path, entry: &Value, store: &Store) -> Vec<String> {
         let data = self.context.volumes.data_directories().filter_map(|dir| dir.strip_prefix(source).ok());
-        let others = items(&self.source["volumes"]).iter().filter(|mount| mount["type"] != "bind");
-        let hidden =
-            others.filter_map(|mount| Path::new(mount["target"].as_str()?).strip_prefix(target).ok());
+
+        // The users of one volume must all upload the same files.
+        let mut hidden = hidden_paths(self.source, entry);
+        for user in store.users.iter().filter(|_| store.is_synced) {
+            let service = self.context.source.service(user);
+            for mount in items(&service["volumes"]).iter().filter(|mount| mount["id"] == entry["id"]) {
+                let by_other = BTreeSet::from_iter(hidden_paths(service, mount));
+                hidden.retain(|path| by_other.contains(path));
+            }
+        }
 
         let present = data.chain(hidden).filter(|part| *part != Path::new("") && source.join(part).exists());
         present.map(|part| part.to_string_lossy().into_owned()).collect()
@@ -245,6 +265,14 @@ impl Service<'_> {
             }
         })
     }
+}
+
+/// The paths in a bind mount of `service` at which it mounts something else.
+fn hidden_paths<'a>(service: &'a Value, bind: &Value) -> Vec<&'a Path> {
+    let others = items(&service["volumes"]).iter().filter(|mount| mount["type"] != "bind");
+    let below =
+        |mount: &'a Value| Path::new(mount["target"].as_str()?).strip_prefix(bind["target"].as_str()?).ok();
+    others.filter_map(below).collect()
 }
 
 pub fn is_system_path(path: &str) -> bool {

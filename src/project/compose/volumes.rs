@@ -18,8 +18,10 @@ const MOUNTS_MAX: usize = 128;
 pub struct Store {
     /// `None` if it is not a directory or file of the project.
     pub content: Option<Content>,
-    /// `None` if the source is uploaded as files.
+    /// `None` if the source is only uploaded as files.
     pub volume: Option<String>,
+    /// The source is uploaded with every release, and the volume gets its changes.
+    pub is_synced: bool,
     pub is_shared: bool,
     /// The services that mount it.
     pub users: BTreeSet<String>,
@@ -31,7 +33,8 @@ pub struct Store {
 pub struct Volumes(BTreeMap<String, Store>);
 
 /// Gives each mount that needs a store the keys `id`, which is equal for the same store, and `name`, its
-/// preferred volume name. Copies the mounts of `volumes_from`.
+/// preferred volume name. `distinct_name` replaces a name that another store has too, and `synced_name` is that of
+/// a volume for uploaded files. Copies the mounts of `volumes_from`.
 pub fn resolve_sources(source: &mut Source, loader: &mut Loader) -> Result<(), String> {
     let definitions = source.document["volumes"].clone();
     for (name, service) in entries_mut(&mut source.document["services"]) {
@@ -69,26 +72,30 @@ fn identify(mount: &mut Value, service: &str, definitions: &Value, dir: &Path) -
     let (origin, target) = (mount["source"].as_str().unwrap_or_default(), text(&mount["target"])?);
     let is_local =
         !mount["written"].as_str().unwrap_or_default().starts_with('/') || Path::new(origin).starts_with(dir);
-    let (id, name) = match mount["type"].as_str() {
+    let (id, name, spelling) = match mount["type"].as_str() {
         Some("volume") if origin.is_empty() => {
-            (format!("{service}:{target}"), names::label(&format!("anon{target}")))
+            (format!("{service}:{target}"), names::label(&format!("anon{target}")), target.to_owned())
         }
-        Some("volume") => (origin.to_owned(), label_from(origin).unwrap_or_else(|| names::hash(origin))),
+        Some("volume") => {
+            (origin.to_owned(), label_from(origin).unwrap_or_else(|| names::hash(origin)), origin.to_owned())
+        }
         Some("bind") if is_local => {
             // The name must not depend on where the project is checked out.
             let home = mount["written"].as_str().filter(|written| written.starts_with('~'));
             let path =
                 home.map_or_else(|| relative(dir, Path::new(origin)), |path| path.replacen('~', "home", 1));
-            (origin.to_owned(), names::label(&format!("dir-{}", path.replace("..", "up"))))
+            (origin.to_owned(), names::label(&format!("dir-{}", path.replace("..", "up"))), path)
         }
         Some("bind") => {
-            let (id, name) = (origin.to_owned(), names::label(&format!("dir{origin}")));
+            let identity = (origin.to_owned(), names::label(&format!("dir{origin}")), origin.to_owned());
             mount["is_on_node"] = true.into();
-            (id, name)
+            identity
         }
         _ => return Ok(()),
     };
-    (mount["id"], mount["name"]) = (json!(id), json!(name));
+    let synced_name = names::distinct(&format!("files-{}", spelling.replace("..", "up")), &spelling);
+    mount["distinct_name"] = names::distinct(&name, &spelling).into();
+    (mount["id"], mount["name"], mount["synced_name"]) = (json!(id), json!(name), json!(synced_name));
 
     Ok(())
 }
@@ -132,9 +139,17 @@ impl Volumes {
 
         let decider = Decider { source, target, apps };
         mounts.retain(|path, mounts| !decider.is_host_path(path, mounts));
-        let stores = mounts.into_iter().map(|(id, mounts)| (id.to_owned(), decider.store(&mounts)));
-        let volumes = Self(stores.collect());
-        volumes.check_names()?;
+        let stores = mounts.iter().map(|(id, mounts)| ((*id).to_owned(), decider.store(mounts, false)));
+        let mut volumes = Self(stores.collect());
+
+        let mut renamed = BTreeSet::new();
+        while let Some((name, ids)) = volumes.collision() {
+            let id = decider.choose_renamed(&name, &ids, &mounts).filter(|id| renamed.insert((*id).clone()));
+            let id = id.ok_or_else(|| {
+                format!("{} would both become the volume {name}: rename one", ids.join(" and "))
+            })?;
+            volumes.0.insert(id.clone(), decider.store(&mounts[id.as_str()], true));
+        }
         Ok(volumes)
     }
 
@@ -144,7 +159,10 @@ impl Volumes {
 
     /// The project's directories that become volumes.
     pub fn data_directories(&self) -> impl Iterator<Item = &Path> {
-        let data = self.0.iter().filter(|(_, store)| store.content.is_some() && store.volume.is_some());
+        let data = self
+            .0
+            .iter()
+            .filter(|(_, store)| store.content.is_some() && store.volume.is_some() && !store.is_synced);
         data.map(|(id, _)| Path::new(id))
     }
 
@@ -161,7 +179,8 @@ impl Volumes {
     }
 
     /// Two stores with one name would be one directory if either is shared, or if a service mounts both.
-    fn check_names(&self) -> Result<(), String> {
+    /// Returns that name and their ids.
+    fn collision(&self) -> Option<(String, [String; 2])> {
         let mut by_name = BTreeMap::<&str, Vec<(&str, &Store)>>::new();
         for (id, store) in &self.0 {
             let Some(name) = store.volume.as_deref() else { continue };
@@ -169,12 +188,12 @@ impl Volumes {
             let collides =
                 |other: &Store| other.is_shared || store.is_shared || !other.users.is_disjoint(&store.users);
             if let Some((other, _)) = earlier.iter().find(|(_, other)| collides(other)) {
-                return Err(format!("{other} and {id} would both become the volume {name}: rename one"));
+                return Some((name.to_owned(), [(*other).to_owned(), id.clone()]));
             }
             earlier.push((id.as_str(), store));
         }
 
-        Ok(())
+        None
     }
 }
 
@@ -185,8 +204,30 @@ struct Decider<'a> {
 }
 
 impl Decider<'_> {
+    /// Chooses which of two stores gives up the name that both want. A volume that exists stays with the store that
+    /// is mounted where it is now. `None` if that cannot be told.
+    fn choose_renamed<'i>(
+        &self,
+        name: &str,
+        ids: &'i [String; 2],
+        mounts: &BTreeMap<&str, Vec<(&str, &Value)>>,
+    ) -> Option<&'i String> {
+        let deployed = match self.target {
+            Target::Cluster(deployed) if deployed.has_volume(name) => deployed,
+            _ => return ids.iter().rfind(|id| *id != name),
+        };
+
+        let has_data = |id: &String| {
+            mounts[id.as_str()].iter().any(|(service, mount)| {
+                let path = mount["target"].as_str().unwrap_or_default().trim_end_matches('/');
+                deployed.mounts.contains(&(self.apps[*service].clone(), name.to_owned(), path.to_owned()))
+            })
+        };
+        ids.iter().find(|id| !has_data(id)).filter(|_| ids.iter().any(has_data))
+    }
+
     /// `mounts` are those of one source, each with its service.
-    fn store(&self, mounts: &[(&str, &Value)]) -> Store {
+    fn store(&self, mounts: &[(&str, &Value)], is_renamed: bool) -> Store {
         let (service, first) = mounts[0];
         let origin = first["source"].as_str().unwrap_or_default();
         let content = (first["type"] == "bind").then(|| directory::inspect(Path::new(origin)));
@@ -204,31 +245,50 @@ impl Decider<'_> {
             Target::Import => !has_several_users && !self.is_named_volume(name),
             Target::Cluster(_) => self.exists(&self.apps[service], name) && !self.is_named_volume(name),
         });
-        let name = by_target.unwrap_or_else(|| first["name"].as_str().unwrap_or_default().to_owned());
+        let name_of = |key: &str| first[key].as_str().unwrap_or_default().to_owned();
+        let is_renamed = is_renamed || self.has_volume(&name_of("distinct_name"));
+        let name =
+            if is_renamed { name_of("distinct_name") } else { by_target.unwrap_or_else(|| name_of("name")) };
 
         let users: BTreeSet<String> = mounts.iter().map(|(service, _)| (*service).to_owned()).collect();
-        let is_with_a_user = users.iter().any(|user| self.exists(&self.apps[user], &name));
-        let (holder, is_elsewhere) = match self.target {
-            Target::Cluster(deployed) if !origin.is_empty() => (
-                users
-                    .iter()
-                    .find(|user| deployed.private.contains(&(self.apps[*user].clone(), name.clone())))
-                    .cloned(),
-                deployed.shared.contains(&name) || (!is_with_a_user && deployed.has_volume(&name)),
-            ),
-            _ => (None, false),
+        let is_with_a_user = |name: &str| users.iter().any(|user| self.exists(&self.apps[user], name));
+        let is_elsewhere = |name: &str| match self.target {
+            Target::Cluster(deployed) if !origin.is_empty() => {
+                deployed.shared.contains(name) || (!is_with_a_user(name) && deployed.has_volume(name))
+            }
+            _ => false,
         };
 
-        let is_volume =
-            content.is_none_or(|content| self.is_volume(content, mounts, is_with_a_user || is_elsewhere));
-        let holder = holder.filter(|_| is_volume);
-        Store {
-            content,
-            volume: is_volume.then_some(name),
-            is_shared: has_several_users || is_elsewhere,
-            users,
-            holder,
-        }
+        let exists = is_with_a_user(&name) || is_elsewhere(&name);
+        let is_volume = content.is_none_or(|content| self.is_volume(content, mounts, exists));
+        let is_synced = !is_volume && self.is_synced(mounts);
+        let volume = if is_synced { Some(name_of("synced_name")) } else { is_volume.then_some(name) };
+
+        let holder = match (self.target, &volume) {
+            (Target::Cluster(deployed), Some(name)) if !origin.is_empty() => users
+                .iter()
+                .find(|user| deployed.private.contains(&(self.apps[*user].clone(), name.clone())))
+                .cloned(),
+            _ => None,
+        };
+        let is_shared = has_several_users || volume.as_deref().is_some_and(is_elsewhere);
+        Store { content, volume, is_synced, is_shared, users, holder }
+    }
+
+    /// Whether uploaded files need a volume for what containers write. One that exists stays.
+    fn is_synced(&self, mounts: &[(&str, &Value)]) -> bool {
+        let is_written = mounts.iter().any(|(_, mount)| !is_true(&mount["read_only"]));
+        (is_written || self.has_synced_volume(mounts))
+            && mounts.iter().all(|(_, mount)| mount["x-nodectl"] != "files")
+            && !self.target.has_old_nodes()
+    }
+
+    fn has_synced_volume(&self, mounts: &[(&str, &Value)]) -> bool {
+        self.has_volume(mounts[0].1["synced_name"].as_str().unwrap_or_default())
+    }
+
+    fn has_volume(&self, name: &str) -> bool {
+        matches!(self.target, Target::Cluster(deployed) if deployed.has_volume(name))
     }
 
     /// An absolute source is a path on the node. Docker would create a missing one, which only a volume can
@@ -264,6 +324,8 @@ impl Decider<'_> {
         match content {
             Content::File | Content::Special => false,
             _ if is_marked("volume") => true,
+            _ if is_marked("sync") => false,
+            _ if self.has_synced_volume(mounts) => false,
             Content::Missing => !directory::is_file_name(&origin.to_string_lossy()),
             _ if is_marked("files") || written.peek().is_none() => false,
             _ if exists => true,

@@ -317,6 +317,7 @@ impl From<&Health> for v1::Health {
             unhealthy: health.unhealthy,
             healthy: health.healthy,
             grace_ms: millis(health.grace),
+            start_interval_ms: health.start_interval.map(millis),
         }
     }
 }
@@ -339,6 +340,7 @@ impl TryFrom<v1::Health> for Health {
             unhealthy: health.unhealthy,
             healthy: health.healthy,
             grace: Duration::from_millis(health.grace_ms),
+            start_interval: health.start_interval_ms.map(Duration::from_millis),
         })
     }
 }

@@ -4,6 +4,7 @@ use super::Error;
 use crate::v1;
 use nodectl_model::app::ContainerOptions;
 use nodectl_model::app::files::{FileMount, FileSource};
+use nodectl_model::app::restart::Restart;
 use std::net::IpAddr;
 
 impl From<&ContainerOptions> for v1::ContainerOptions {
@@ -22,6 +23,8 @@ impl From<&ContainerOptions> for v1::ContainerOptions {
                 .iter()
                 .map(|(name, address)| format!("{name}={address}"))
                 .collect(),
+            restart_retries: options.restart.retries(),
+            memory_reservation_bytes: options.memory_reservation_bytes,
         }
     }
 }
@@ -39,6 +42,8 @@ impl From<v1::ContainerOptions> for ContainerOptions {
             files: wire.files.into_iter().map(file_from_wire).collect(),
             hostname: wire.hostname,
             extra_hosts: wire.extra_hosts.iter().filter_map(|entry| host_from_wire(entry)).collect(),
+            restart: wire.restart_retries.map_or(Restart::Always, |retries| Restart::OnFailure { retries }),
+            memory_reservation_bytes: wire.memory_reservation_bytes,
         }
     }
 }
@@ -67,6 +72,7 @@ fn file_to_wire(file: &FileMount) -> v1::FileMount {
         read_only: file.read_only,
         mode: file.mode,
         exclude: file.exclude.clone(),
+        sync: file.sync,
     }
 }
 
@@ -76,7 +82,14 @@ fn file_from_wire(wire: v1::FileMount) -> FileMount {
     } else {
         FileSource::Path(wire.source)
     };
-    FileMount { source, path: wire.path, read_only: wire.read_only, mode: wire.mode, exclude: wire.exclude }
+    FileMount {
+        source,
+        path: wire.path,
+        read_only: wire.read_only,
+        mode: wire.mode,
+        exclude: wire.exclude,
+        sync: wire.sync,
+    }
 }
 
 #[cfg(test)]
@@ -90,7 +103,8 @@ mod tests {
         let text = format!(
             "app = 'shop'\nstored_files = 'sha256:{:064x}'\nproject = {{ name = 'p', names = ['a', 'b_c'] }}\n\
              [process.web]\nhostname = 'a'\nextra_hosts = ['db=::1']\n\
-             files = ['./a:/a:ro', {{ content = '', path = '/b', mode = '0400' }}]\n\
+             restart = 'on-failure:2'\nmemory_reservation = '64MB'\nhealth = {{ start_interval = '5s' }}\n\
+             files = ['./a:/a:ro', {{ content = '', path = '/b', mode = '0400' }}, {{ source = 'v', path = '/v', sync = true }}]\n\
              volumes = [{{ name = 'v', path = '/v', shared = true }}]\n[[tcp]]\ntarget_port = 22",
             1
         );

@@ -29,7 +29,10 @@ pub(crate) fn socket(pid: i32, start_time: u64) -> io::Result<TcpSocket> {
 }
 
 /// Runs `work` on a new thread, because `setns` changes the thread permanently.
-fn within<T: Send>(namespace: &Namespace, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+pub(super) fn within<T: Send>(
+    namespace: &Namespace,
+    work: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
     std::thread::scope(|scope| {
         let inside = scope.spawn(|| {
             setns(namespace.descriptor(), CloneFlags::CLONE_NEWNET)?;

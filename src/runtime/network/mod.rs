@@ -20,6 +20,7 @@
 //! OS threads: netlink responds synchronously, but takes the kernel's networking lock, which a removal
 //! elsewhere may hold for a while.
 
+pub(crate) mod docker_resolver;
 mod egress;
 mod firewalld;
 #[doc(hidden)]

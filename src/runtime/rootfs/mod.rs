@@ -10,5 +10,6 @@ pub(super) mod mounts;
 pub(super) mod remove;
 pub(super) mod rootdir;
 pub(super) mod staging;
+mod sync;
 pub mod users;
 pub(super) mod volume_content;

@@ -4,7 +4,8 @@
 //! container's user namespace without chown, so it works for any later container's id range. A volume without
 //! `data` is new: it is filled as `new`, synced and renamed, so a fill interrupted by a crash starts over.
 //!
-//! `volume_content` provides a volume's initial content; `volumes` manages ownership and lifecycle.
+//! `volume_content` provides a volume's initial content, and `sync` keeps one up to date with a read-only seed.
+//! `volumes` manages ownership and lifecycle.
 
 use crate::host::sys;
 use crate::launch::{Mount, MountSource, MountedFile};
@@ -12,6 +13,7 @@ use crate::rootfs::layer_files::{self, path_in_root};
 use crate::rootfs::remove::remove_all;
 use crate::rootfs::rootdir::{Error, Root, io_error};
 use crate::rootfs::staging;
+use crate::rootfs::sync;
 use crate::rootfs::users::{self, Identity};
 use crate::rootfs::volume_content;
 use rustix::fs::{CWD, FlockOperation, Gid, Mode, OFlags, ResolveFlags, Uid};
@@ -35,6 +37,8 @@ pub(crate) struct Opened<'a> {
     source: Option<OwnedFd>,
     /// The source's path in the container's root, or that of a volume's seed; see `layer_files`.
     in_root: Option<&'a Path>,
+    /// The seed that the volume is kept in sync with.
+    synced_with: Option<sync::Upload>,
 }
 
 /// Opens the mounts' sources, outermost path first: an image's symlinks may nest one mount in another.
@@ -50,7 +54,17 @@ pub fn open<'a>(all: &'a [Mount], layers: &[PathBuf]) -> Result<Vec<Opened<'a>>,
 
     let mut mounts: Vec<&Mount> = all.iter().filter(|mount| !is_seed(mount)).collect();
     mounts.sort_by_key(|mount| (mount.path.matches('/').count(), &mount.path));
-    mounts.into_iter().map(|mount| open_one(mount, in_root(&mount.path))).collect()
+    let synced_with = |path: &str| {
+        let seed = all.iter().find(|seed| seed.path == path && seed.read_only && is_seed(seed))?;
+        let MountSource::Host { path } = &seed.source else { return None };
+        Some(path.as_path())
+    };
+    let open = |mount: &'a Mount| {
+        let upload = synced_with(&mount.path).map(sync::Upload::open).transpose();
+        let synced_with = upload.map_err(io_error(format!("open the files for {}", mount.path)))?;
+        Ok(Opened { synced_with, ..open_one(mount, in_root(&mount.path))? })
+    };
+    mounts.into_iter().map(open).collect()
 }
 
 fn open_one<'a>(mount: &'a Mount, in_root: Option<&'a Path>) -> Result<Opened<'a>, Error> {
@@ -66,7 +80,7 @@ fn open_one<'a>(mount: &'a Mount, in_root: Option<&'a Path>) -> Result<Opened<'a
         MountSource::Tmpfs { .. } | MountSource::Files { .. } => None,
     };
 
-    Ok(Opened { mount, source, in_root })
+    Ok(Opened { mount, source, in_root, synced_with: None })
 }
 
 /// A detached bind mount. The path was resolved when it was checked against the allow-list, so a
@@ -135,7 +149,9 @@ impl Opened<'_> {
             }
 
             match sys::open_dir(dir, CONTENT) {
-                Ok(_) if is_shared => self.fill_if_empty(dir, root, user, id_base)?,
+                Ok(_) if is_shared && self.synced_with.is_none() => {
+                    self.fill_if_empty(dir, root, user, id_base)?
+                }
                 Ok(_) => {}
                 Err(Errno::NOENT) => self.fill_new(dir, root, user, id_base)?,
                 Err(error) => return Err(error.into()),
@@ -156,6 +172,7 @@ impl Opened<'_> {
         rustix::fs::mkdirat(dir, FILLING, Mode::from_raw_mode(0o755))?;
         let new = open_for_copy(dir, FILLING)?;
         match self.first_content(root)? {
+            None if self.synced_with.is_some() => {}
             Some(content) => self.copy_content(&content, &new, user, id_base)?,
             None => rustix::fs::fchown(&new, Some(Uid::from_raw(user.uid)), Some(Gid::from_raw(user.gid)))?,
         }
@@ -192,6 +209,9 @@ impl Opened<'_> {
 
     /// The volume's seed, or else the image's directory at its path.
     fn first_content(&self, root: &Root) -> io::Result<Option<OwnedFd>> {
+        if self.synced_with.is_some() {
+            return Ok(None);
+        }
         let path = self.in_root.and_then(Path::to_str).unwrap_or(&self.mount.path);
         Ok(root.folder(path)?)
     }
@@ -211,6 +231,36 @@ impl Opened<'_> {
         }
     }
 
+    /// Applies the seed's changes to a volume that is kept in sync with it, and returns notes for the container's log.
+    /// `name` is that of the container. Call after [`Self::fill`].
+    pub(crate) fn sync(&self, name: &str, user: &Identity) -> Result<Vec<String>, Error> {
+        let (Some(upload), Some(dir)) = (&self.synced_with, &self.source) else { return Ok(Vec::new()) };
+        let sync = || -> io::Result<Vec<String>> {
+            // After an error, the end of this process releases the lock.
+            let is_shared = sys::fd_path(dir).join(SHARED).try_exists()?;
+            if is_shared {
+                rustix::fs::flock(dir, FlockOperation::LockExclusive)?;
+            }
+
+            let process = name.rsplit_once('.').map_or(name, |(process, _slot)| process);
+            let writer = (!self.mount.read_only).then_some((user.uid, user.gid));
+            let notes = sync::apply(upload, &open_for_copy(dir, CONTENT)?, process, writer)?;
+            if is_shared {
+                rustix::fs::flock(dir, FlockOperation::Unlock)?;
+            }
+            Ok(notes)
+        };
+        sync().map_err(io_error(format!("update the files at {}", self.mount.path)))
+    }
+
+    /// The part of a volume's directory that is mounted.
+    fn mounted_part(&self, dir: &OwnedFd) -> io::Result<OwnedFd> {
+        let content = Path::new(CONTENT);
+        let part = if self.synced_with.is_some() { content.join(sync::FILES) } else { content.to_owned() };
+        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+        Ok(rustix::fs::openat2(dir, part, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve)?)
+    }
+
     /// Opens a source that lies in the container's root. Call before other mounts hide it.
     pub(crate) fn open_in_root(&mut self, root: &Root, user: &Identity, owner: u32) -> Result<(), Error> {
         let mount = self.mount;
@@ -224,8 +274,13 @@ impl Opened<'_> {
     /// Creates the mount points of those `mounts` that lie inside this one. That is impossible once it is
     /// attached: it may be read-only, and the host's root has no id in an id-mapped mount.
     pub(crate) fn make_inner_mount_points(&self, mounts: &[Mount], owner: u32) {
+        let part;
         let (content, owner) = match (&self.mount.source, &self.source) {
-            (MountSource::Volume { .. }, Some(dir)) => (sys::fd_path(dir).join(CONTENT), 0),
+            (MountSource::Volume { .. }, Some(dir)) => {
+                let Ok(opened) = self.mounted_part(dir) else { return };
+                part = opened;
+                (sys::fd_path(&part), 0)
+            }
             (MountSource::Host { .. }, Some(tree)) if self.in_root.is_some() => (sys::fd_path(tree), owner),
             (MountSource::Host { .. }, Some(tree)) if !self.mount.read_only => (sys::fd_path(tree), 0),
             _ => return,
@@ -234,7 +289,10 @@ impl Opened<'_> {
         for inner in mounts.iter().filter(|inner| inner.path != self.mount.path) {
             let Ok(relative) = Path::new(&inner.path).strip_prefix(&self.mount.path) else { continue };
             let relative = format!("/{}", relative.display());
-            let is_file = matches!(&inner.source, MountSource::Host { path } if !path.is_dir());
+            // A volume that is synced with one file has that file's mount at its path too.
+            let mut at_path = mounts.iter().filter(|other| other.path == inner.path);
+            let is_file =
+                at_path.any(|it| matches!(&it.source, MountSource::Host { path } if !path.is_dir()));
 
             // A symlink may resolve only in the container's root. Attaching `inner` reports any real failure.
             let _ = Root::open(&content, owner).and_then(|root| {
@@ -245,7 +303,7 @@ impl Opened<'_> {
 
     /// Attaches the mount in the root, creating the mount point if needed.
     pub(crate) fn attach(
-        self,
+        mut self,
         root: &Root,
         owner: u32,
         user: &Identity,
@@ -254,7 +312,7 @@ impl Opened<'_> {
         let Mount { path, read_only, source } = self.mount;
         let access = if *read_only { libc::MOUNT_ATTR_RDONLY } else { 0 };
         let bind_attributes = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | access;
-        let tree = match (source, self.source) {
+        let tree = match (source, self.source.take()) {
             (MountSource::Tmpfs { size_bytes, mode }, _) => {
                 let (size, mode, id) = (size_bytes.to_string(), format!("{mode:o}"), owner.to_string());
                 let options = [
@@ -272,7 +330,9 @@ impl Opened<'_> {
                 files_of(files, root, owner, user).map_err(io_error(format!("make the files in {path}")))?
             }
             (MountSource::Volume { .. }, Some(dir)) => {
-                let tree = sys::open_tree(&sys::fd_path(&dir).join(CONTENT))
+                let tree = self
+                    .mounted_part(&dir)
+                    .and_then(|part| sys::open_tree(&sys::fd_path(&part)))
                     .map_err(io_error(format!("open the volume for {path}")))?;
                 sys::mount_setattr(&tree, bind_attributes, user_namespace).map_err(io_error(format!(
                     "map the user ids of the volume for {path} (its file system must be \

@@ -24,6 +24,8 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
+const NOTES_MAX: usize = 20;
+
 /// Creates the container and returns the pid of its first process, which waits for the start.
 pub(super) fn make(
     order: &ContainerConfig,
@@ -51,8 +53,10 @@ pub(super) fn make(
         order.id_base.is_some(),
     )?;
     // Seed new volumes before modifying the root, so that they get only the image's content.
+    let mut notes = Vec::new();
     for volume in &mut volumes {
         volume.fill(&root, &identity, order.id_base)?;
+        notes.extend(volume.sync(&order.name, &identity)?);
         volume.open_in_root(&root, &identity, owner)?;
     }
     for path in std::iter::once(&order.cwd).chain(&order.volumes) {
@@ -64,6 +68,10 @@ pub(super) fn make(
         mount.attach(&root, owner, &identity, userns.as_ref())?;
     }
     drop(root);
+    // Nothing reads the pipe yet, so the text must fit into it.
+    for note in notes.iter().take(NOTES_MAX) {
+        let _ = rustix::io::write(&stderr, format!("nodectl: {note:.400}\n").as_bytes());
+    }
 
     for output in [&stdout, &stderr] {
         // So that /dev/stdout can be opened again by the app's user, as web servers do.

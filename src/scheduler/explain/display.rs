@@ -149,6 +149,9 @@ impl fmt::Display for Standing {
 impl Standing {
     fn backoff(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let exit = self.last_exit.as_ref().map_or_else(|| "ended".to_owned(), ToString::to_string);
+        if self.message == nodectl_model::instance::NOT_RESTARTED {
+            return write!(f, "{exit} and is {}", self.message);
+        }
         write!(f, "{exit} ({} failed in a row)", self.failures)?;
         match self.retry_in {
             Some(wait) if wait > Duration::ZERO => write!(f, " and restarts in {}", Span(wait)),

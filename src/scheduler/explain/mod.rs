@@ -52,8 +52,9 @@ pub fn totals(state: &ClusterState) -> (u32, u32) {
             processes.filter(|(_, spec)| !spec.once).map(|(name, _)| name).collect();
         for process in lasting {
             let wanted = wanted(state, app, process);
+            let is_well = |i: &Instance| state.serves(i) || i.observed.has_completed();
             let serving =
-                state.instances_of(&app.key).filter(|i| i.process == *process && state.serves(i)).count();
+                state.instances_of(&app.key).filter(|i| i.process == *process && is_well(i)).count();
             all += wanted;
             ready += wanted.min(serving as u32);
         }

@@ -188,9 +188,9 @@ impl<'a> Process<'a> {
         Some(at).filter(|_| !spec.stops_first())
     }
 
-    /// Whether the instance is ready and its node is not down.
+    /// Whether the instance is ready or has completed, and its node is not down.
     pub fn is_ready(&self, instance: &Instance) -> bool {
-        instance.is_ready() && !self.silent.contains(&instance.id)
+        instance.is_ready_or_completed() && !self.silent.contains(&instance.id)
     }
 
     pub fn ready_current(&self) -> u32 {

@@ -111,7 +111,7 @@ impl<'s, 'a> Deploying<'s, 'a> {
                 let lines = verdict::last_lines(instance);
                 Some(Err(format!("the release command, {place}, {exit}{lines}")))
             }
-            _ if instance.observed.failures >= verdict::CRASHES_TO_FAIL => {
+            _ if verdict::has_used_its_retries(ctx.state, instance) => {
                 Some(Err(format!("the release command: {}", verdict::describe_crashes(ctx.state, instance))))
             }
             _ if self.lost_at(ctx, instance).is_some_and(|at| at <= ctx.now) => {

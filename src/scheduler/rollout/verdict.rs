@@ -19,6 +19,9 @@ use nodectl_model::instance::{Desired, Exit, Instance, Phase};
 /// three indicate the app. An instance that stays unhealthy for its whole grace period fails the deployment
 /// on the first attempt.
 pub(crate) const CRASHES_TO_FAIL: u32 = 3;
+/// With `restart = "on-failure"`, failures are expected, as of a migration that waits for its database. The
+/// backoff between six of them adds up to half a minute.
+const CRASHES_TO_FAIL_ON_FAILURE: u32 = 6;
 
 /// Limits on the log lines quoted in a message, and on their length, because messages are stored in the state
 /// and the Raft log. `nodectl logs` has the full output.
@@ -80,7 +83,10 @@ fn is_done(ctx: &Context<'_>, goal: &Goal<'_>, deployment: &Deployment, processe
     let of_app = || state.instances_of(&goal.app.key);
     let full = processes.iter().filter(|p| p.spec.is_some()).all(|process| {
         let ready = of_app().filter(|i| {
-            i.process == *process.name && is_new(goal, deployment, i) && i.is_ready() && is_up(state, i)
+            i.process == *process.name
+                && is_new(goal, deployment, i)
+                && i.is_ready_or_completed()
+                && is_up(state, i)
         });
         ready.count() as u32 >= process.wanted
     });
@@ -104,11 +110,33 @@ pub(crate) fn is_failing(instance: &Instance) -> bool {
     !seen.ready && (seen.failures >= CRASHES_TO_FAIL || matches!(seen.last_exit, Some(Exit::Unhealthy(_))))
 }
 
+/// Whether the instance has crashed often enough to fail a deployment.
+pub(crate) fn has_used_its_retries(state: &ClusterState, instance: &Instance) -> bool {
+    let release = state.release(&instance.app, instance.release);
+    let process = release.and_then(|release| release.spec.processes.get(&instance.process));
+    let limit = match process.and_then(|process| process.container.restart.retries()) {
+        None | Some(0) => CRASHES_TO_FAIL,
+        Some(u32::MAX) => CRASHES_TO_FAIL_ON_FAILURE,
+        Some(retries) => retries + 1,
+    };
+    instance.observed.failures >= limit
+}
+
+/// Whether a new instance fails its deployment.
+fn fails_deployment(state: &ClusterState, instance: &Instance) -> bool {
+    let seen = &instance.observed;
+    let is_unhealthy = matches!(seen.last_exit, Some(Exit::Unhealthy(_)));
+    match seen.has_exited() {
+        true => !seen.has_completed(),
+        false => !seen.ready && (is_unhealthy || has_used_its_retries(state, instance)),
+    }
+}
+
 /// Describes a new instance that fails the deployment. Those on a bad node were evicted before this.
 pub(crate) fn failing(ctx: &Context<'_>, goal: &Goal<'_>, deployment: &Deployment) -> Option<String> {
     let failing = ctx.state.instances_of(&goal.app.key).find(|instance| {
         is_new(goal, deployment, instance)
-            && is_failing(instance)
+            && fails_deployment(ctx.state, instance)
             // An older instance may have been failing before this deployment started.
             && instance.created_at >= deployment.started_at
             && eviction::undecided_until(ctx, instance).is_none()
@@ -232,7 +260,7 @@ pub(crate) fn waits_for<'a>(
 ) -> (String, Option<Refusal>) {
     let state = ctx.state;
     let new: Vec<_> = state.instances_of(&goal.app.key).filter(|i| is_new(goal, deployment, i)).collect();
-    if let Some(instance) = new.iter().find(|i| !i.observed.ready || !is_up(state, i)) {
+    if let Some(instance) = new.iter().find(|i| !i.is_ready_or_completed() || !is_up(state, i)) {
         return (describe_unready(state, instance, is_over), None);
     }
     if let Some(unplaced) = Succession::plan(ctx, processes, pool).unplaced.into_iter().next() {

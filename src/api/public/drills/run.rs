@@ -73,7 +73,7 @@ impl Api {
         let request = self.drill_request(state, target, size_bytes)?;
         let image = self.host.image(&target.release.image).await.map_err(|error| error.to_string())?;
         let mut needs = Requirements {
-            memory_bytes: target.spec().memory_bytes,
+            memory_bytes: target.spec().need().memory_bytes,
             placement: Some(target.spec().placement.clone()),
             platform: Some(image.platform),
             // Another node spares the live instance's disk, and is where a real recovery would run.

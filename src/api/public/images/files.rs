@@ -148,7 +148,7 @@ fn is_usable(state: &ClusterState, app: &AppKey, digest: &Digest) -> bool {
 fn check_seeds(spec: &AppSpec, contents: &Contents) -> Result<(), Fault> {
     for process in spec.processes.values() {
         for file in &process.container.files {
-            let is_seed = process.mounts.iter().any(|mount| mount.path == file.path);
+            let is_seed = !file.sync && process.mounts.iter().any(|mount| mount.path == file.path);
             if is_seed && contents.entries.get(&file.entry_name()) == Some(&false) {
                 return Err(Fault::Invalid(format!(
                     "{file} is a single file, and a volume has the same path: only a directory can seed a volume"

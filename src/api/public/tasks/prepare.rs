@@ -134,7 +134,7 @@ impl Api {
             retries: spec.retries,
             limits: Limits {
                 cpu_max_milli: process.cpu_max_milli,
-                memory_bytes: process.memory_bytes,
+                memory_bytes: process.command_memory_bytes(),
                 disk_bytes: DEFAULT_DISK_BYTES,
                 timeout: DEFAULT_RUN_TIMEOUT,
             },

@@ -118,7 +118,13 @@ impl v1::apps_server::Apps for Api {
         let query = Query { tenant: tenant(&request.tenant)?, only: None, api: self.clone() };
         let view = self.view(request.stale).await?;
         let reply = query.answer(&view)?;
-        Ok(Response::new(v1::ListAppsReply { apps: reply.apps, index: reply.index, nodes: reply.nodes }))
+        Ok(Response::new(v1::ListAppsReply {
+            apps: reply.apps,
+            index: reply.index,
+            nodes: reply.nodes,
+            feature_level: view.state.feature_level,
+            has_memory_quota: view.state.tenant(&query.tenant).quota.memory_bytes.is_some(),
+        }))
     }
 
     async fn status(

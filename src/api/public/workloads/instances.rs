@@ -178,6 +178,7 @@ fn phase(instance: &Instance) -> &'static str {
         Phase::Pending => "not yet acknowledged by its node",
         Phase::Preparing => "being prepared",
         Phase::Starting | Phase::Running => "running",
+        Phase::Backoff if instance.observed.has_exited() => "not running, since it has exited",
         Phase::Backoff => "waiting to be started again",
         Phase::Stopping => "being stopped",
         Phase::Stopped => "stopped",

@@ -155,6 +155,8 @@ fn internal(app: &App, spec: &AppSpec) -> Option<v1::InternalStatus> {
 fn processes(state: &ClusterState, app: &App, release: &Release) -> Vec<v1::ProcessStatus> {
     let status = |(name, spec): (&ProcessName, &ProcessSpec)| {
         let ready = state.instances_of(&app.key).filter(|i| i.process == *name && state.serves(i)).count();
+        let completed =
+            state.instances_of(&app.key).filter(|i| i.process == *name && i.observed.has_completed());
         let count_from = match (app.scale.contains_key(name), &spec.autoscale) {
             (true, _) => "scale",
             (false, Some(_)) => "autoscale",
@@ -166,6 +168,7 @@ fn processes(state: &ClusterState, app: &App, release: &Release) -> Vec<v1::Proc
             wanted: if app.stopped { 0 } else { explain::wanted(state, app, name) },
             ready: u32::try_from(ready).unwrap_or(u32::MAX),
             count_from: count_from.into(),
+            completed: u32::try_from(completed.count()).unwrap_or(u32::MAX),
         }
     };
 
@@ -234,7 +237,7 @@ fn instance_problem(state: &ClusterState, instance: &Instance) -> Option<String>
     }
 
     // A successful exit: only one-off processes stay in this state.
-    if seen.phase == Phase::Stopped && seen.last_exit == Some(Exit::Code(0)) {
+    if seen.has_completed() || (seen.phase == Phase::Stopped && seen.last_exit == Some(Exit::Code(0))) {
         return None;
     }
 

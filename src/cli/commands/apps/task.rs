@@ -130,6 +130,9 @@ pub async fn run(mut args: RunArguments, client: Client) -> anyhow::Result<ExitC
     }
 
     let app = choose_app(args.app.as_ref())?.target.app;
+    if !args.volumes {
+        crate::commands::projects::note_unmounted_volumes(&app, &client).await;
+    }
     let _ignored = (!args.interactive).then(exec::IgnoredInput::watch);
     let has_entrypoint = args.entrypoint.as_ref().is_some_and(|program| !program.is_empty());
     let exec = v1::ExecStart {

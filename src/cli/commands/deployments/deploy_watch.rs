@@ -8,7 +8,7 @@ use crate::client::follow::{self, Backoff};
 use crate::failure::Failure;
 use crate::output::{Out, Tone, say, states, units};
 use crate::views::{self, DeployLine};
-use nodectl_proto::v1::{DeploymentProgress, DeploymentStatus, WatchDeploymentRequest, exit};
+use nodectl_proto::v1::{DeploymentProgress, DeploymentStatus, WatchDeploymentRequest};
 use std::process::ExitCode;
 use std::time::Duration;
 use tonic::Status;
@@ -63,19 +63,13 @@ pub async fn follow(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
     Done,
-    /// It failed because the process exits with status 0. Nothing has been printed.
-    Exited,
+    /// It is done, and its instances have already exited with status 0.
+    Completed,
     Failed,
 }
 
-/// Follows one of several rollouts that run at the same time. A failure is an error, except in JSON. Without
-/// `may_exit`, a process that exits is a failure like any other.
-pub async fn follow_among_others(
-    out: &Out,
-    client: &Client,
-    rollout: &Rollout,
-    may_exit: bool,
-) -> anyhow::Result<Ending> {
+/// Follows one of several rollouts that run at the same time. A failure is an error, except in JSON.
+pub async fn follow_among_others(out: &Out, client: &Client, rollout: &Rollout) -> anyhow::Result<Ending> {
     let app = &rollout.app;
     let shared = Screen::Shared { app: app.clone(), reason: Default::default() };
     let mut watch = Watch::new(out, client, rollout, if out.is_json() { Screen::Silent } else { shared });
@@ -83,18 +77,15 @@ pub async fn follow_among_others(
 
     let status = progress.deployment.as_ref().and_then(|it| DeploymentStatus::try_from(it.status).ok());
     let own = progress.instances.iter().filter(|instance| instance.release == rollout.release);
-    let has_exited = own.filter_map(|instance| instance.observed.as_ref()).any(|observed| {
-        let last_exit = observed.last_exit.as_ref().and_then(|last| last.exit.as_ref());
-        observed.failures > 0 && matches!(last_exit, Some(exit::Exit::Code(0)))
-    });
+    let seen: Vec<_> = own.filter_map(|instance| instance.observed.as_ref()).collect();
+    let has_completed = !seen.is_empty() && seen.iter().all(|seen| states::has_exited(seen));
 
     let ending = match status {
+        Some(DeploymentStatus::Done) if has_completed => Ending::Completed,
         Some(DeploymentStatus::Done) => Ending::Done,
-        Some(DeploymentStatus::Cancelled) => Ending::Failed,
-        _ if may_exit && has_exited => return Ok(Ending::Exited),
         _ => Ending::Failed,
     };
-    if ending == Ending::Done && !out.is_json() {
+    if ending != Ending::Failed && !out.is_json() {
         out.line(format!("{} {app} v{}", out.paint.paint(Tone::Good, "done"), rollout.release))?;
     } else {
         finish(out, rollout, &progress, &watch.old)?;

@@ -79,7 +79,7 @@ pub async fn fill(
     let app = &step.app.name;
     let rollout = rollout_of(step.send(&step.app.without_instances(), client).await?);
     out.note(format!("{app} v{} has no instances, so that its data can be copied", rollout.release));
-    let ending = follow_among_others(out, client, &rollout, false).await?;
+    let ending = follow_among_others(out, client, &rollout).await?;
     anyhow::ensure!(ending == Ending::Done, "could not prepare its volumes");
 
     // An instance needs all its volumes on one node.

@@ -13,10 +13,11 @@ use crate::confirm;
 use crate::failure::Failure;
 use crate::output::{Out, Table, plain};
 use anyhow::Context;
-use nodectl_project::compose::{Deployed, Project, Source, Target};
+use nodectl_model::cluster::features::LEVEL_4;
+use nodectl_project::compose::{App, Deployed, Project, Source, Target};
 use nodectl_proto::v1::{self, mount};
 use serde::Serialize;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
 /// A project that has passed every check.
@@ -115,9 +116,14 @@ async fn check(
         report::show(out, &offline)?;
     }
 
-    let apps = manage::list_apps(client).await?.apps;
+    let v1::ListAppsReply { apps, feature_level, has_memory_quota, .. } = manage::list_apps(client).await?;
     let volumes = manage::list_volumes(client).await?;
-    let deployed = Deployed { is_local: !client.is_far()?, ..deployed(&source.name, &apps, &volumes) };
+    let deployed = Deployed {
+        is_local: !client.is_far()?,
+        has_old_nodes: feature_level < LEVEL_4,
+        has_memory_quota,
+        ..deployed(&source.name, &apps, &volumes)
+    };
 
     let mut project = source.translate(Target::Cluster(&deployed))?;
     report::show(out, &project)?;
@@ -125,13 +131,7 @@ async fn check(
     data::keep_missing(&mut project, &deployed, &apps)?;
     let secrets::Changes { new, changed } = secrets::compare(&project, client).await?;
 
-    let mut steps = Vec::new();
-    for app in &project.apps {
-        let step = Box::pin(Step::prepare(app.clone(), what, base, client, out)).await;
-        steps.push(
-            step.with_context(|| format!("could not prepare {}, so nothing was deployed", app.service))?,
-        );
-    }
+    let mut steps = prepare_all(&project.apps, what, base, client, out).await?;
     let planned = step::plan_all(&mut steps, &new, &apps, client).await;
     planned.context("could not plan the project, so nothing was deployed")?;
 
@@ -143,6 +143,34 @@ async fn check(
     rollout::repeat_one_shots(&mut steps);
 
     Ok(Checked { project, steps, changed_secrets: changed })
+}
+
+/// Builds or pulls the images. One that another starts `FROM` comes first; the result is in the order of `apps`.
+async fn prepare_all(
+    apps: &[App],
+    what: &SourceArguments,
+    base: &v1::DeployRequest,
+    client: &Client,
+    out: &Out,
+) -> anyhow::Result<Vec<Step>> {
+    let mut pending: Vec<_> =
+        apps.iter().enumerate().map(|(index, app)| (index, app, app.base_images())).collect();
+    let (mut steps, mut built) = (BTreeMap::new(), BTreeMap::new());
+    while !pending.is_empty() {
+        let is_pending =
+            |image: &String| pending.iter().any(|(_, app, _)| app.builds.as_ref() == Some(image));
+        let next = pending.iter().position(|(.., bases)| !bases.iter().any(is_pending));
+        let (index, app, _) = pending.remove(next.unwrap_or(0));
+
+        let mut app = app.clone();
+        app.use_images(&built);
+        let problem = format!("could not prepare {}, so nothing was deployed", app.service);
+        let step = Box::pin(Step::prepare(app, what, base, client, out)).await.context(problem)?;
+        built.extend(step.app.builds.clone().zip(step.built_image()));
+        steps.insert(index, step);
+    }
+
+    Ok(steps.into_values().collect())
 }
 
 fn deployed(project: &str, apps: &[v1::AppStatus], volumes: &[v1::VolumeView]) -> Deployed {
@@ -157,8 +185,21 @@ fn deployed(project: &str, apps: &[v1::AppStatus], volumes: &[v1::VolumeView]) -
 
         let processes =
             status.release.iter().flat_map(|release| &release.spec).flat_map(|spec| spec.processes.values());
-        for process in processes.filter(|process| process.once) {
-            deployed.one_shots.insert(app.to_owned(), process.command.clone().unwrap_or_default().items);
+        for process in processes {
+            if process.once {
+                deployed.one_shots.insert(app.to_owned(), process.command.clone().unwrap_or_default().items);
+            } else if process.container.as_ref().and_then(|options| options.restart_retries) != Some(0) {
+                deployed.restarted.insert(app.to_owned());
+            }
+
+            for mount in &process.mounts {
+                let name = match &mount.source {
+                    Some(mount::Source::Volume(volume)) => &volume.name,
+                    Some(mount::Source::Shared(volume)) => &volume.name,
+                    _ => continue,
+                };
+                deployed.mounts.insert((app.to_owned(), name.clone(), mount.path.clone()));
+            }
         }
 
         for source in manage::mounts_of(status) {

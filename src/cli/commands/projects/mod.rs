@@ -12,9 +12,11 @@ mod secrets;
 mod step;
 
 use super::deployments::deploy::{SourceArguments, check_dir};
+use crate::client::Client;
 use crate::failure::Failure;
 use clap::{Args, ValueHint};
 use nodectl_project::compose::{self, Options, Source};
+use nodectl_proto::v1::mount;
 use std::path::{Path, PathBuf};
 
 pub(crate) const HEADING: &str = "Compose options";
@@ -84,11 +86,27 @@ impl ComposeOptions {
     }
 }
 
+/// `docker compose run` mounts a service's volumes, so its users are told that `nodectl run` does not.
+pub(crate) async fn note_unmounted_volumes(app: &str, client: &Client) {
+    let apps = manage::list_apps(client).await.map(|reply| reply.apps).unwrap_or_default();
+    let members = apps.iter().filter(|status| status.project.is_some() && manage::app_of(status) == app);
+    let is_volume =
+        |source: &mount::Source| matches!(source, mount::Source::Volume(_) | mount::Source::Shared(_));
+
+    if members.flat_map(manage::mounts_of).any(is_volume) {
+        crate::confirm::warn(&[format!(
+            "this command runs without the volumes of {app}, and what it writes is lost; to use them, run \
+             `nodectl exec -a {app} CMD`, or `nodectl run --volumes` while the app is stopped"
+        )]);
+    }
+}
+
 fn check_flags(what: &SourceArguments) -> Result<(), Failure> {
     let for_one_app = [
         ("--name", what.name.is_some()),
         ("--environment", what.environment.is_some()),
         ("--port", what.port.is_some()),
+        ("--static", what.is_static),
         ("--env", !what.env.is_empty()),
         ("--volume", !what.volume.is_empty()),
         ("a Dockerfile, target or buildpack", what.build.selects_method()),

@@ -1,8 +1,8 @@
 //! Deploys the services of a project. Each starts when those that it waits for are ready or have
 //! completed, so independent ones roll out together, as under Compose.
 
-use super::data;
 use super::step::{State, Step};
+use super::{data, manage};
 use crate::client::Client;
 use crate::commands::deployments::apply::step::Action;
 use crate::commands::deployments::deploy_watch::{Ending, INTERRUPTED, follow_among_others};
@@ -12,6 +12,12 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use std::collections::BTreeSet;
 use std::process::ExitCode;
+use std::time::Duration;
+
+/// A plain `depends_on` waits for the start, and then at most this long for readiness. Many services crash if
+/// their dependency is not there yet, but a dependency's check may also need its dependent.
+const HEAD_START: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// After a failure, the rollouts that have started finish and no other starts. With `detaches`, the last ones
 /// are not waited for.
@@ -48,10 +54,12 @@ pub fn repeat_one_shots(steps: &mut [Step]) {
 
 async fn run_all(steps: &mut [Step], detaches: bool, client: &Client, out: &Out) {
     let (mut running, mut filled) = (FuturesUnordered::new(), BTreeSet::new());
+    let mut starting = FuturesUnordered::new();
     loop {
         while let Some(index) = next_to_start(steps) {
             let (step, may_retry) = (&steps[index], may_need_others(steps, index));
-            let may_exit = step.app.as_one_shot().is_some();
+            let is_awaited = steps.iter().any(|other| other.app.waits_for_start.contains(&step.app.service));
+            let is_awaited = is_awaited && !step.app.is_one_shot;
             let started = async {
                 data::fill(step, &mut filled, client, out).await?;
                 step.start(client, out).await
@@ -60,8 +68,11 @@ async fn run_all(steps: &mut [Step], detaches: bool, client: &Client, out: &Out)
             match started.await {
                 Ok(rollout) => {
                     steps[index].state = State::Started;
+                    if is_awaited {
+                        starting.push(until_running(index, rollout.app.clone(), rollout.release, client));
+                    }
                     running.push(async move {
-                        (index, may_retry, follow_among_others(out, client, &rollout, may_exit).await)
+                        (index, may_retry, follow_among_others(out, client, &rollout).await)
                     });
                 }
                 Err(error) => finish(&mut steps[index], Err(error)),
@@ -71,12 +82,16 @@ async fn run_all(steps: &mut [Step], detaches: bool, client: &Client, out: &Out)
         if detaches && steps.iter().all(|step| !matches!(step.state, State::Pending | State::Postponed)) {
             return;
         }
-        let Some((index, may_retry, result)) = running.next().await else { return };
+        let ended = tokio::select! {
+            ended = running.next() => ended,
+            Some(index) = starting.next() => {
+                steps[index].is_running = true;
+                continue;
+            }
+        };
+        let Some((index, may_retry, result)) = ended else { return };
         let step = &mut steps[index];
-        if let Some(app) = step.app.as_one_shot().filter(|_| matches!(result, Ok(Ending::Exited))) {
-            out.note(format!("{} exits with status 0, so it is run as a one-shot from now on", app.name));
-            (step.app, step.state, step.action) = (app, State::Pending, Action::Deploy);
-        } else if may_retry && !matches!(result, Ok(Ending::Done)) {
+        if may_retry && !matches!(result, Ok(Ending::Done | Ending::Completed)) {
             let reason =
                 result.err().map(|error| format!(" ({})", plain(&error.to_string()))).unwrap_or_default();
             out.note(format!(
@@ -90,8 +105,26 @@ async fn run_all(steps: &mut [Step], detaches: bool, client: &Client, out: &Out)
     }
 }
 
+/// Returns `index` when an instance of the release has had its [`HEAD_START`]. The rollout's own watch reports errors.
+async fn until_running(index: usize, app: String, release: u64, client: &Client) -> usize {
+    loop {
+        let apps = manage::list_apps(client).await.map(|reply| reply.apps).unwrap_or_default();
+        let instances =
+            apps.iter().filter(|status| manage::app_of(status) == app).flat_map(|it| &it.instances);
+        let mut seen = instances.filter(|it| it.release == release).filter_map(|it| it.observed.as_ref());
+        if seen.any(|seen| seen.started_at_ms.is_some()) {
+            break;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+
+    tokio::time::sleep(HEAD_START).await;
+    index
+}
+
 /// Whether this is the first attempt at a service that is down, and one that does not wait for it is not up yet.
-/// Compose restarts a service until its peers are there, so many files leave out `depends_on`.
+/// Compose restarts a service until its peers are there, so many files leave out `depends_on`. One that is not
+/// restarted may be a task that must not run twice, so only the peers that it names count for it.
 fn may_need_others(steps: &[Step], index: usize) -> bool {
     let step = &steps[index];
     let mut blocked = BTreeSet::from([&step.app.service]);
@@ -100,7 +133,8 @@ fn may_need_others(steps: &[Step], index: usize) -> bool {
         if other.app.waits_for.iter().any(|service| blocked.contains(service)) {
             blocked.insert(&other.app.service);
         }
-        has_peer |= !blocked.contains(&other.app.service) && other.state.is_unfinished();
+        let is_peer = !step.app.has_one_attempt || step.app.peers.contains(&other.app.service);
+        has_peer |= is_peer && !blocked.contains(&other.app.service) && other.state.is_unfinished();
     }
 
     has_peer && step.state == State::Pending && !step.was_up && !step.app.is_one_shot
@@ -111,9 +145,14 @@ fn next_to_start(steps: &[Step]) -> Option<usize> {
         return None;
     }
 
-    let is_busy = |step: &&Step| step.state.is_unfinished();
-    let busy: Vec<&String> = steps.iter().filter(is_busy).map(|step| &step.app.service).collect();
-    let can_start = |step: &Step| step.app.waits_for.iter().all(|other| !busy.contains(&other));
+    // A service that is up loses nothing by waiting, and its old instance answers the other's check.
+    let holds_up = |other: &Step, step: &Step| {
+        let has_started = other.is_running && step.app.waits_for_start.contains(&other.app.service);
+        other.state.is_unfinished()
+            && step.app.waits_for.contains(&other.app.service)
+            && (step.was_up || !has_started)
+    };
+    let can_start = |step: &Step| !steps.iter().any(|other| holds_up(other, step));
     let is_idle = steps.iter().all(|step| step.state != State::Started);
     let first = steps.iter().position(|step| step.state == State::Pending && can_start(step));
     first.or_else(|| steps.iter().position(|step| is_idle && step.state == State::Postponed))
@@ -123,7 +162,8 @@ fn finish(step: &mut Step, result: anyhow::Result<Ending>) {
     step.state = match result {
         Ok(Ending::Done) if step.app.is_one_shot => State::Completed,
         Ok(Ending::Done) => State::Deployed,
-        Ok(Ending::Exited | Ending::Failed) => State::Failed,
+        Ok(Ending::Completed) => State::Completed,
+        Ok(Ending::Failed) => State::Failed,
         Err(error) => {
             failure::report(&error.context(step.app.name.clone()));
             State::Failed

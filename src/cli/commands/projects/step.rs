@@ -7,7 +7,7 @@ use crate::commands::deployments::deploy::{self, DEPLOY_WITHIN, SourceArguments}
 use crate::commands::deployments::deploy_plan;
 use crate::commands::deployments::deploy_watch::Rollout;
 use crate::failure::{Failure, from_status};
-use crate::output::Out;
+use crate::output::{Out, states};
 use nodectl_project::compose::App;
 use nodectl_proto::v1::{self, DeployRequest, ManifestSource, PlanReply, deploy_request};
 use std::collections::BTreeSet;
@@ -21,6 +21,8 @@ pub struct Step {
     pub state: State,
     /// It had a ready instance before the deploy.
     pub was_up: bool,
+    /// Its new instance runs, although it may not be ready.
+    pub is_running: bool,
     request: DeployRequest,
     notes: Vec<String>,
 }
@@ -92,8 +94,13 @@ pub async fn plan_all(
         if !step.app.data.is_empty() {
             step.action = Action::Deploy;
         }
-        let is_wanted =
-            status.is_some_and(|status| status.processes.iter().any(|process| process.wanted > 0));
+        let mut seen =
+            status.iter().flat_map(|status| &status.instances).filter_map(|it| it.observed.as_ref());
+        if seen.any(|seen| states::has_exited(seen) && seen.failures > 0) {
+            step.expect_change("it has failed, and is not restarted by itself");
+        }
+        let is_wanted = status
+            .is_some_and(|status| status.processes.iter().any(|process| process.wanted > process.completed));
         if step.action == Action::Keep && is_wanted && !step.was_up {
             step.notes.push(format!(
                 "warning: {0} is unchanged, but not ready; see `nodectl why {0}`",
@@ -150,9 +157,15 @@ impl Step {
             action: Action::Deploy,
             state: State::Pending,
             was_up: false,
+            is_running: false,
             request,
             notes,
         })
+    }
+
+    /// The digest of its image, if that was built.
+    pub fn built_image(&self) -> Option<String> {
+        self.request.image_override.clone()
     }
 
     /// Deploys the app even if its plan shows no change.

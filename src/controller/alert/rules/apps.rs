@@ -68,8 +68,9 @@ struct AppRules<'a> {
 impl AppRules<'_> {
     fn too_few_replicas(&self, process: &ProcessName) -> Option<Observation> {
         let state = self.inputs.state;
-        let wanted = self.required(process)?;
         let instances = || self.instances.iter().copied().filter(|instance| instance.process == *process);
+        let completed = instances().filter(|instance| instance.observed.has_completed()).count();
+        let wanted = self.required(process)?.saturating_sub(completed as u32);
         let ready = instances().filter(|instance| state.serves(instance)).count();
         if ready >= wanted as usize {
             return None;
@@ -82,6 +83,7 @@ impl AppRules<'_> {
         let is_failing = |instance: &&Instance| {
             let is_unready = instance.observed.phase == Phase::Running && !instance.observed.ready;
             (is_unready || instance.observed.phase == Phase::Backoff)
+                && !instance.observed.has_completed()
                 && self.outages.of_node(instance.node).is_none()
         };
         let failing = instances().find(is_failing);

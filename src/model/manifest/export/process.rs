@@ -20,6 +20,8 @@ pub(super) fn write(process: &ProcessSpec) -> Table {
     table.put_some("command", process.command.as_ref().map(Value::texts));
     table.put_some("port", process.port);
     table.put_unless("once", process.once, false);
+    table.put_unless("restart", process.container.restart.to_string().as_str(), "always");
+    table.put_some("memory_reservation", process.container.memory_reservation_bytes.map(Value::size));
     if !process.once && process.autoscale.is_none() && !process.placement.extent.follows_nodes() {
         table.put_unless("count", process.count, 1);
     }
@@ -113,6 +115,7 @@ fn check(health: &Health, usual: &Health) -> Table {
     table.put_unless("unhealthy", health.unhealthy, usual.unhealthy);
     table.put_unless("healthy", health.healthy, usual.healthy);
     table.put_unless("grace", health.grace, usual.grace);
+    table.put_some("start_interval", health.start_interval);
     table
 }
 
@@ -195,6 +198,7 @@ fn file(file: &FileMount) -> Table {
     };
     table.put("path", file.path.as_str());
     table.put_unless("read_only", file.read_only, false);
+    table.put_unless("sync", file.sync, false);
     table.put_some("mode", file.mode.map(|mode| format!("{mode:04o}")));
     table.put_some("exclude", (!file.exclude.is_empty()).then(|| Value::texts(&file.exclude)));
     table

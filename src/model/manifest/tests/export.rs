@@ -9,8 +9,10 @@ use std::collections::BTreeMap;
 
 const EVERYTHING: &str = include_str!("everything.toml");
 /// Keys and combinations that exclude those in `everything.toml`.
-const OTHERS: [&str; 11] = [
+const OTHERS: [&str; 12] = [
     "",
+    "[process.task]\nrestart = 'on-failure:2'\nmemory_reservation = '64MB'\nvolumes = ['a:/a']\n\
+     files = [{ content = 'a', path = '/a', sync = true }]\nhealth = { command = 'x', start_interval = '5s' }",
     "[process.migrate]\nonce = true\nvolumes = ['data:/data']",
     "public = false",
     "[[route]]\ntls = 'on-demand'\nask = '/domains/check'",

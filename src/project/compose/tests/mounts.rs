@@ -28,11 +28,8 @@ fn a_writable_directory_is_data_unless_it_has_code_or_configuration() {
         let project = Fixture::new(&[("compose.yaml", &text), (file, "x")]).deploy();
 
         let table = project.table("a");
-        assert_eq!(
-            (table["volumes"].is_array(), table["files"].is_array()),
-            (is_volume, !is_volume),
-            "{mount}"
-        );
+        assert_eq!(table["files"].is_array(), !is_volume, "{mount}");
+        assert_eq!(table["volumes"].is_array(), !mount.ends_with(":ro"), "{mount}: writes are kept");
         assert_eq!(!project.app("a").data.is_empty(), is_filled, "{mount}");
     }
 }
@@ -47,7 +44,7 @@ secrets: {pw: {file: pw.txt}}";
         Fixture::new(&[("compose.yaml", text), ("pg/PG_VERSION", "17"), ("node_modules/", "")]).deploy();
 
     assert_eq!(project.table("app")["files"][0]["exclude"], json!(["pg", "node_modules", "pw.txt"]));
-    assert_eq!(project.table("app")["volumes"][0]["name"], "anon-app-node-modules");
+    assert_eq!(project.table("app")["volumes"][1]["name"], "anon-app-node-modules");
 }
 
 #[test]
@@ -110,6 +107,62 @@ fn volumes_of_the_image_are_kept_unless_a_mount_covers_them() {
     let mut project = Fixture::of("services: {a: {image: a, volumes: ['v:/srv']}}").deploy();
     project.apps[0].keep_image_volumes(["/srv/data", "/var/lib/db/", "/run"].into_iter());
     assert!(project.process("a").volumes().eq(["v", "anon-var-lib-db"]));
+}
+
+#[test]
+fn a_volume_of_the_image_below_uploaded_files_gets_a_volume() {
+    let text = "services: {a: {image: a, volumes: ['./src:/app:ro']}}";
+    let mut project = Fixture::new(&[("compose.yaml", text), ("src/main.py", "")]).deploy();
+    project.apps[0].keep_image_volumes(["/app", "/app/state"].into_iter());
+    assert!(project.process("a").volumes().eq(["anon-app-state"]));
+}
+
+#[test]
+fn services_that_mount_the_same_code_share_one_synced_volume() {
+    let text = "services:
+      php: {image: a, volumes: ['./site:/www', /www/cache]}
+      nginx: {image: a, volumes: ['./site:/srv:ro']}";
+    let fixture = Fixture::new(&[("compose.yaml", text), ("site/index.php", ""), ("site/cache/a", "")]);
+    let project = fixture.deploy();
+
+    let (php, nginx) = (project.table("php"), project.table("nginx"));
+    assert_eq!(php["files"], json!([{ "source": "site", "path": "/www", "read_only": false, "sync": true }]));
+    assert_eq!(php["volumes"][0]["name"], nginx["volumes"][0]["name"]);
+    assert!(nginx["volumes"][0]["shared"] == true && nginx["volumes"][0]["read_only"] == true);
+
+    // The directory now looks like data, but its writes are in the synced volume.
+    std::fs::write(fixture.options.dir.join("site/users.db"), "").unwrap();
+    let volumes = [pair("shop-php", php["volumes"][0]["name"].as_str().unwrap())].into();
+    assert_eq!(fixture.deploy_over(&Deployed { volumes, ..Deployed::default() }).table("php"), php);
+}
+
+#[test]
+fn volumes_with_similar_names_stay_apart_and_keep_their_data() {
+    let names = |mounts: &str, deployed: &Deployed| {
+        let project =
+            Fixture::of(&format!("services: {{a: {{image: a, volumes: [{mounts}]}}}}")).deploy_over(deployed);
+        project.process("a").volumes().map(str::to_owned).collect::<Vec<_>>()
+    };
+    let both = "'a-b:/one', 'a_b:/two'";
+
+    let fresh = names(both, &Deployed::default());
+    assert!(fresh[0] == "a-b" && fresh[1].starts_with("a-b-"), "{fresh:?}");
+    let volumes = fresh.iter().map(|name| pair("shop-a", name)).collect();
+    assert_eq!(names("'a_b:/two'", &Deployed { volumes, ..Deployed::default() }), fresh[1..]);
+
+    let had_underscore = Deployed {
+        volumes: [pair("shop-a", "a-b")].into(),
+        mounts: [("shop-a".into(), "a-b".into(), "/two".into())].into(),
+        ..Deployed::default()
+    };
+    assert_eq!(names(both, &had_underscore)[1], "a-b");
+}
+
+#[test]
+fn empty_driver_options_leave_an_ordinary_volume() {
+    let text = "services: {a: {image: a, volumes: ['v:/v']}}
+volumes: {v: {driver_opts: {type: '${TYPE:-}', o: '', device: null}}}";
+    assert!(Fixture::of(text).deploy().process("a").volumes().eq(["v"]));
 }
 
 #[test]

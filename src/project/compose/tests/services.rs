@@ -64,37 +64,119 @@ fn a_service_has_every_name_that_compose_gives_it() {
 }
 
 #[test]
-fn services_that_run_to_completion_are_recognised() {
-    let text = "services:
-      app: {image: a, depends_on: {prepare: {condition: service_completed_successfully}}}
-      prepare: {image: a, ports: ['80:80'], healthcheck: {test: 'true'}}
-      db-migrate: {image: a}
-      setup-ui: {image: a, ports: ['81:80']}
-      task: {image: a, command: x, restart: 'no'}
-      init: {image: a, x-nodectl: {once: false}}
-      buckets: {image: a, entrypoint: \"sh -c 'sleep 5; /bin/mc mb x;'\"}
-      loop: {image: a, command: \"sh -c 'while true; do echo x; done'\"}
-      marked: {image: a, x-nodectl: {once: true}}";
-    let project = Fixture::of(text).deploy();
+fn the_file_alone_decides_whether_a_service_is_restarted() {
+    for (keys, once, policy) in [
+        ("command: migrate", false, "no"),
+        ("restart: 'no', expose: [80]", false, "no"),
+        ("expose: [80]", false, "always"),
+        ("restart: unless-stopped", false, "always"),
+        ("restart: 'on-failure:5'", false, "on-failure:5"),
+        ("deploy: {restart_policy: {condition: on-failure, max_attempts: 2}}", false, "on-failure:2"),
+        ("x-nodectl: {once: true}, restart: on-failure", true, "on-failure"),
+        ("x-nodectl: {once: true}, deploy: {replicas: 0}", false, "always"),
+    ] {
+        let process =
+            Fixture::of(&format!("services: {{init: {{image: a, {keys}}}}}")).deploy().process("init");
+        assert_eq!((process.once, process.container.restart.to_string()), (once, policy.into()), "{keys}");
+    }
 
-    let once = project.apps.iter().filter(|app| project.process(&app.service).once);
-    assert_eq!(
-        once.map(|app| app.service.as_str()).collect::<Vec<_>>(),
-        ["buckets", "db-migrate", "marked", "prepare", "task"]
+    assert!(
+        Fixture::of("services: {a: {image: a, restart: often}}")
+            .error()
+            .contains("services.a.restart: must be")
     );
 }
 
 #[test]
-fn a_service_that_was_seen_to_exit_stays_a_one_shot_while_its_command_is_the_same() {
+fn a_deployed_service_without_a_policy_keeps_its_way_of_running() {
     let fixture = Fixture::of("services: {job: {image: a, command: run it}}");
     let after = |command: &str| {
         let command: Vec<String> = command.split(' ').map(str::to_owned).collect();
         let one_shots = [("shop-job".to_owned(), command)].into();
-        fixture.deploy_over(&Deployed { one_shots, ..Deployed::default() }).app("job").clone()
+        fixture.deploy_over(&Deployed { one_shots, ..Deployed::default() }).process("job").once
     };
+    assert!(after("run it") && !after("run other"));
 
-    assert_eq!(after("run it").manifest, fixture.deploy().app("job").as_one_shot().unwrap().manifest);
-    assert!(!after("run other").is_one_shot);
+    let worker = Deployed { restarted: ["shop-job".to_owned()].into(), ..Deployed::default() };
+    assert_eq!(fixture.deploy_over(&worker).table("job")["restart"], "on-failure");
+}
+
+#[test]
+fn a_cluster_with_old_nodes_gets_none_of_the_newer_keys() {
+    let text =
+        "services: {a: {image: a, restart: 'no', volumes: ['./a.conf:/a.conf'], healthcheck: {test: x}}}";
+    let fixture = Fixture::new(&[("compose.yaml", text), ("a.conf", "")]);
+    let new = fixture.deploy().app("a").text().unwrap();
+    let old = fixture
+        .deploy_over(&Deployed { has_old_nodes: true, ..Deployed::default() })
+        .app("a")
+        .text()
+        .unwrap();
+
+    for key in ["restart =", "sync =", "memory_reservation =", "start_interval ="] {
+        assert!(new.contains(key) && !old.contains(key), "{key}");
+    }
+}
+
+#[test]
+fn a_service_without_resources_reserves_little() {
+    for (keys, has_memory_quota, reserved_mib, limit_mib) in [
+        ("", false, 64, 2048),
+        ("", true, 64, 512),
+        ("mem_limit: 1g", false, 1024, 1024),
+        ("mem_limit: 1g, mem_reservation: 256m", false, 256, 1024),
+    ] {
+        let fixture = Fixture::of(&format!("services: {{a: {{image: a, {keys}}}}}"));
+        let process = fixture.deploy_over(&Deployed { has_memory_quota, ..Deployed::default() }).process("a");
+        assert_eq!(
+            (process.need().memory_bytes >> 20, process.memory_bytes >> 20),
+            (reserved_mib, limit_mib),
+            "{keys}"
+        );
+    }
+}
+
+#[test]
+fn checks_start_when_docker_would_start_them() {
+    // `None` is the default of a project's members: five seconds, or a shorter interval.
+    for (keys, check, seconds) in [
+        ("", "interval: 10s", Some(10)),
+        ("", "interval: 10s, start_period: 1m", None),
+        ("", "start_period: 1m, start_interval: 2s", Some(2)),
+        ("ports: ['80:80'],", "interval: 1m", None),
+    ] {
+        let text = format!("services: {{a: {{image: a, {keys} healthcheck: {{test: x, {check}}}}}}}");
+        let health = Fixture::of(&text).deploy().process("a").health;
+        assert_eq!(health.start_interval.map(|interval| interval.as_secs()), seconds, "{check}");
+    }
+}
+
+#[test]
+fn a_plain_dependency_need_only_have_started_unless_it_is_a_database() {
+    let text = "services:
+      app: {image: a, depends_on: {api: {condition: service_started}, db: {condition: service_started}, sick: {condition: service_healthy}}}
+      api: {image: a, profiles: ['', other]}
+      db: {image: postgres}
+      sick: {image: a}";
+    let project = Fixture::of(text).deploy();
+
+    assert_eq!(project.app("app").waits_for, ["api", "db", "sick"]);
+    assert_eq!(project.app("app").waits_for_start, ["api"]);
+}
+
+#[test]
+fn a_dockerfile_starts_from_the_image_that_another_service_builds() {
+    let dockerfile =
+        "ARG TAG=1\r\nFROM core:${TAG} AS tools\r\nfrom --platform=x core:2\r\nCOPY --from=tools / /\r\n";
+    let text = "services: {web: {build: ., image: 'core:2'}}";
+    let fixture = Fixture::new(&[("compose.yaml", text), ("Dockerfile", dockerfile)]);
+    let mut app = fixture.deploy().apps.remove(0);
+    assert_eq!(Vec::from_iter(app.base_images()), ["core:1"]);
+
+    app.use_images(
+        &["core:1", "core:2", "tools"].map(|name| (name.to_owned(), "sha256:1".to_owned())).into(),
+    );
+    assert_eq!(app.dockerfile.unwrap(), dockerfile.replace("core:${TAG}", "sha256:1"));
 }
 
 #[test]

@@ -39,6 +39,7 @@ pub(super) fn health() -> impl Strategy<Value = Health> {
             unhealthy,
             healthy,
             grace,
+            start_interval: None,
         },
     )
 }

@@ -126,9 +126,9 @@ async fn rebuild(client: &Client, app: &v1::StackApp, name: &str) -> anyhow::Res
 }
 
 async fn follow(out: &Out, client: &Client, rollout: &Rollout) -> Outcome {
-    match deploy_watch::follow_among_others(out, client, rollout, false).await {
-        Ok(Ending::Done) => return Outcome::Rebuilt(rollout.release),
-        Ok(Ending::Failed | Ending::Exited) => {}
+    match deploy_watch::follow_among_others(out, client, rollout).await {
+        Ok(Ending::Done | Ending::Completed) => return Outcome::Rebuilt(rollout.release),
+        Ok(Ending::Failed) => {}
         Err(error) => _ = failure::report(&error),
     }
     Outcome::Failed(format!("was built, but the rollout of v{} did not succeed", rollout.release))
