@@ -67,6 +67,8 @@ use middleware::access::AccessLayer;
 use nodectl_base::background::Tasks;
 use nodectl_controller::leader;
 use nodectl_controller::vault::Vault;
+use nodectl_model::ClusterState;
+use nodectl_model::cluster::services::Service;
 use nodectl_model::ids::NodeId;
 use nodectl_pki::mesh::{Accepted, Caller, Dialer};
 use nodectl_proto::{DESCRIPTORS, v1};
@@ -159,7 +161,13 @@ impl Api {
         leader::spawn_database_loop(tasks, self.store.clone(), Arc::new(self.clone()));
         leader::spawn_drill_loop(tasks, self.store.clone(), Arc::new(self.clone()));
         leader::spawn_volume_size_loop(tasks, self.store.clone(), Arc::new(self.clone()));
+        leader::spawn_service_loop(tasks, self.store.clone(), Arc::new(self.clone()));
         leader::spawn_uptest_loop(tasks, self.store.clone(), Arc::new(self.clone()));
+    }
+
+    /// See [`nodectl_controller::services::report`].
+    async fn report_service(&self, used: &ClusterState, service: Service, error: Option<String>) {
+        nodectl_controller::services::report(&*self.store, used, service, error).await;
     }
 
     /// The caller's name in events.

@@ -44,6 +44,8 @@ mod rebalance;
 pub mod replicas;
 mod rewind;
 #[doc(hidden)]
+pub mod services;
+#[doc(hidden)]
 pub mod settings;
 pub mod step;
 #[doc(hidden)]

@@ -24,10 +24,10 @@ impl Tone {
     /// For the state words of tasks, job runs, releases, certificates and severities.
     pub fn of(word: &str) -> Tone {
         match word {
-            "failed" | "timed_out" | "lost" | "expired" | "missing" | "critical" => Tone::Failed,
+            "failed" | "failing" | "timed_out" | "lost" | "expired" | "missing" | "critical" => Tone::Failed,
             "reverted" | "expiring" | "warning" => Tone::Degraded,
             "running" | "queued" | "deploying" | "pending" | "renewing" => Tone::Changing,
-            "succeeded" | "serving" | "valid" | "passed" | "done" => Tone::Ready,
+            "succeeded" | "serving" | "valid" | "passed" | "done" | "ok" => Tone::Ready,
             _ => Tone::Stopped,
         }
     }

@@ -9,7 +9,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 /// The key of a record, followed by its IP address.
-const RECORDS: &str = "address/";
+pub(crate) const RECORDS: &str = "address/";
 /// Set with the first address. From then on a returning node may remember one that was removed.
 pub const EVER_USED: &str = "addresses/used";
 /// Each costs its standbys a socket, and the leader a share of four calls a second.

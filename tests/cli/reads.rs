@@ -190,6 +190,7 @@ fn cluster_status_is_printed() {
         any_node: None,
         any_zone: None,
         conditions: Vec::new(),
+        services: Vec::new(),
         cluster_id: NODE_ID.into(),
         term: 2,
         leader: "node-1".into(),

@@ -12,6 +12,7 @@ use crate::listen::Origin;
 use crate::{Fault, Store};
 use bytes::Bytes;
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::forge::{ENDED_PREVIEWS, setting_key};
 use nodectl_model::ids::AppKey;
@@ -47,16 +48,17 @@ impl Follower {
 
         match step {
             Step::Deploy { commit, request } => {
-                let attempt = Attempt { commit, request, ..Attempt::default() };
+                let (attempt, before) = (Attempt { commit, request, ..Attempt::default() }, self.state());
                 let error = match Box::pin(self.deploy(target, attempt.clone())).await {
-                    Ok(result) => return self.record(target, &result).await,
+                    Ok(result) => return self.record_result(target, &before, &result).await,
                     Err(error) => error,
                 };
 
                 let status = if failures < RETRIES_MAX { Status::Waiting } else { Status::Failed };
                 let (message, fingerprint) =
                     (tail(error.to_string().as_bytes()), self.fingerprint(target, request));
-                self.record(target, &Attempt { status, message, fingerprint, ..attempt }).await?;
+                self.record_result(target, &before, &Attempt { status, message, fingerprint, ..attempt })
+                    .await?;
                 Err(error)
             }
             Step::AwaitApproval { commit } => {
@@ -66,7 +68,15 @@ impl Follower {
             }
             Step::Report => {
                 let Some(attempt) = self.attempt(target) else { return Ok(()) };
-                match self.report(target, &attempt).await {
+                let (used, reported) = (self.state(), self.report(target, &attempt).await);
+                if target == Target::Branch {
+                    let error = reported.as_ref().err().map(ToString::to_string);
+                    self.api()
+                        .report_service(&used, Service::CommitStatus(self.access.app.clone()), error)
+                        .await;
+                }
+
+                match reported {
                     Err(error) if error.may_pass() => return Err(Fault::Unavailable(error.to_string())),
                     Err(error) => {
                         tracing::warn!(app = self.access.app.qualified(), %error, "could not set a commit status");
@@ -90,6 +100,26 @@ impl Follower {
 
     async fn record(&self, target: Target, attempt: &Attempt) -> Result<(), Fault> {
         self.write(vec![SettingChange::json(attempt_key(&self.access.app, target), attempt)]).await
+    }
+
+    /// Nobody watches a deploy of the branch, so its failure raises an alert. `before` is the state at its start.
+    async fn record_result(
+        &self,
+        target: Target,
+        before: &ClusterState,
+        attempt: &Attempt,
+    ) -> Result<(), Fault> {
+        self.record(target, attempt).await?;
+
+        let error = match (target, attempt.status) {
+            (Target::Branch, Status::Failed) => {
+                Some(format!("commit {:.12} failed\n{}", attempt.commit, attempt.message))
+            }
+            (Target::Branch, Status::Deployed | Status::Skipped) => None,
+            _ => return Ok(()),
+        };
+        self.api().report_service(before, Service::Build(self.access.app.clone()), error).await;
+        Ok(())
     }
 
     async fn close(&self, target: Target) -> Result<(), Fault> {

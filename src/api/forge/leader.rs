@@ -11,6 +11,7 @@ use nodectl_base::background::Tasks;
 use nodectl_model::ClusterState;
 use nodectl_model::app::config::ConfigKey;
 use nodectl_model::backoff::Backoff;
+use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::ids::AppKey;
@@ -74,7 +75,11 @@ async fn supervise(gate: &Arc<PushGate>, term: u64, announce: &watch::Sender<()>
                     let versions = [version, renamed(&app)];
                     followers.insert(app, (versions, AbortOnDropHandle::new(task)));
                 }
-                Err(error) => tracing::warn!(app = app.qualified(), %error, "could not follow a repository"),
+                Err(error) => {
+                    gate.api
+                        .report_service(&view.state, Service::Repository(app), Some(error.to_string()))
+                        .await;
+                }
             }
         }
     }

@@ -3,12 +3,12 @@
 use super::client::{self, PullRequest};
 use super::leader::Follower;
 use super::plan::Observation;
-use super::records::{self, DELIVERY, PROBLEM, Preview, REFRESH, progress_key};
+use super::records::{self, DELIVERY, Preview, REFRESH, progress_key};
 use crate::Fault;
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::backoff::Backoff;
-use nodectl_model::cluster::settings::SettingChange;
+use nodectl_model::cluster::services::Service;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -18,7 +18,6 @@ const RETRY: Backoff = Backoff::from_secs(2, 120);
 const SECOND_LOOK: Duration = Duration::from_secs(5);
 /// Limits the requests that a flood of deliveries causes.
 const PAUSE: Duration = Duration::from_millis(250);
-const PROBLEM_CHARS_MAX: usize = 500;
 
 impl Follower {
     /// `changes` announces each change of the settings.
@@ -41,7 +40,8 @@ impl Follower {
                 delay = delay.min(SECOND_LOOK);
             }
             failures = if result.is_err() { failures.saturating_add(1) } else { 0 };
-            self.record_problem(result.err()).await;
+            let error = result.err().map(|error| error.to_string());
+            self.api().report_service(&state, Service::Repository(self.access.app.clone()), error).await;
 
             // The jitter spreads the polls of the connections, which all start with a new leader.
             let jitter = delay / 1000 * (clock::random_u64() % 100) as u32;
@@ -111,24 +111,5 @@ impl Follower {
             }
         }
         Ok(open)
-    }
-
-    async fn record_problem(&self, problem: Option<Fault>) {
-        let key = progress_key(&self.access.app, PROBLEM);
-        let problem: Option<String> =
-            problem.map(|it| it.to_string().chars().take(PROBLEM_CHARS_MAX).collect());
-        let state = self.state();
-        let change = match (state.setting(&key), problem) {
-            (None, None) => return,
-            (Some(known), Some(problem)) if known.value == problem => return,
-            (Some(_), None) => SettingChange::remove(key),
-            (_, Some(problem)) => {
-                tracing::warn!(app = self.access.app.qualified(), problem, "could not read a repository");
-                SettingChange::set(key, problem)
-            }
-        };
-
-        // The next look tries again.
-        let _ = self.write(vec![change]).await;
     }
 }

@@ -4,7 +4,6 @@
 //! forge/connection/TENANT/APP            a Connection, with its Credentials as the secret
 //! forge/progress/TENANT/APP/delivery     empty; written for each webhook
 //! forge/progress/TENANT/APP/refresh      empty; written with each approval
-//! forge/progress/TENANT/APP/problem      the reason that the forge cannot be read
 //! forge/progress/TENANT/APP/renamed      the URLs of a renamed repository
 //! forge/progress/TENANT/APP/attempt/N    an Attempt for pull request N, or with 0 for the branch
 //! forge/progress/TENANT/APP/approval/N   the approved commit of pull request N
@@ -26,7 +25,6 @@ use std::time::Duration;
 
 pub(crate) const DELIVERY: &str = "delivery";
 pub(crate) const REFRESH: &str = "refresh";
-pub(crate) const PROBLEM: &str = "problem";
 pub(crate) const RENAMED: &str = "renamed";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(30);

@@ -185,6 +185,7 @@ pub struct Cluster {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backups: Option<crate::commands::backups::Overview>,
     pub conditions: Vec<Condition>,
+    pub services: Vec<OutsideService>,
     pub nodes: Vec<Node>,
 }
 
@@ -202,6 +203,24 @@ impl From<v1::ClusterCondition> for Condition {
     fn from(condition: v1::ClusterCondition) -> Self {
         let v1::ClusterCondition { kind, severity, node, app, message, fix } = condition;
         Self { kind, severity, node, app, message, fix }
+    }
+}
+
+#[derive(Serialize)]
+pub struct OutsideService {
+    pub kind: String,
+    pub name: String,
+    pub status: String,
+    pub last_success_at: Option<String>,
+    pub error: Option<String>,
+}
+
+impl From<v1::OutsideService> for OutsideService {
+    fn from(service: v1::OutsideService) -> Self {
+        let v1::OutsideService { kind, name, status, error, last_success_at_ms } = service;
+        let (last_success_at, error) =
+            (last_success_at_ms.map(units::rfc3339), (!error.is_empty()).then_some(error));
+        Self { kind, name, status, last_success_at, error }
     }
 }
 

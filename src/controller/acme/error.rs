@@ -21,6 +21,9 @@ pub(super) enum Error {
     /// There was no verdict, so the same order can be resumed.
     #[error("{0}")]
     Interrupted(String),
+    /// An interruption at the CA.
+    #[error("{0}")]
+    Unavailable(String),
     /// An interruption at the DNS provider.
     #[error("the DNS provider failed: {0}")]
     Provider(#[from] crate::dns::Error),
@@ -34,12 +37,12 @@ impl From<instant_acme::Error> for Error {
             let causes =
                 std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
             let causes: Vec<String> = causes.map(ToString::to_string).collect();
-            return Self::Interrupted(format!("the request to the CA failed: {}", causes.join(": ")));
+            return Self::Unavailable(format!("the request to the CA failed: {}", causes.join(": ")));
         };
 
         let detail = describe(&problem);
         if is_temporary(&problem) {
-            return Self::Interrupted(format!("the CA is unavailable: {detail}"));
+            return Self::Unavailable(format!("the CA is unavailable: {detail}"));
         }
 
         match kind(&problem) {
@@ -109,8 +112,8 @@ mod tests {
 
     #[test]
     fn server_errors_are_interruptions_and_limits_are_rejections() {
-        assert!(matches!(classify("serverInternal", 500, ""), Error::Interrupted(_)));
-        assert!(matches!(classify("badNonce", 400, ""), Error::Interrupted(_)));
+        assert!(matches!(classify("serverInternal", 500, ""), Error::Unavailable(_)));
+        assert!(matches!(classify("badNonce", 400, ""), Error::Unavailable(_)));
         assert!(matches!(classify("rateLimited", 429, ""), Error::Rejected(_)));
         assert!(classify("externalAccountRequired", 403, "").to_string().contains("--acme-eab-kid"));
     }

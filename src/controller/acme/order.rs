@@ -6,6 +6,7 @@ use super::http::RetryAfter;
 use super::on_demand::{self, Refusal};
 use super::{Error, Issuer, plan, renewal};
 use crate::dns::challenges;
+use crate::services;
 use crate::store::StoreError;
 use instant_acme::{
     Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Identifier, NewOrder, Order, OrderStatus,
@@ -14,7 +15,9 @@ use instant_acme::{
 use nodectl_base::clock;
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
+use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingWrite;
+use nodectl_model::dns::challenge_name;
 use nodectl_model::dns::records::ChallengeRecord;
 use nodectl_model::edge::Challenge;
 use nodectl_model::ingress::certificates::{Certificate, OrderRecord, acme_key, challenge_key, order_key};
@@ -103,7 +106,10 @@ impl Attempt {
 
         let account = self.issuer.account(&self.directory, retry_after).await?;
         match self.complete_order(&account).await {
-            Ok(()) => Ok(()),
+            Ok(()) => {
+                services::report(&self.issuer.raft, planned, Service::CertificateAuthority, None).await;
+                Ok(())
+            }
             Err(error) => Err(self.issuer.check_account(&self.directory, &account, error).await),
         }
     }
@@ -219,9 +225,24 @@ impl Attempt {
 
     async fn publish_in_dns(&self, order_url: String, text: &str) -> Result<(), Error> {
         let Issuer { raft, vault, .. } = &*self.issuer;
-        challenges::record(raft, text, &ChallengeRecord { host: self.host.clone(), order_url }).await?;
+        let (state, name) = (raft.view().state, challenge_name(&self.host));
+        let alias = Box::pin(challenges::find_alias(vault, &state, &name)).await?;
+
+        let is_foreign = |alias: &&String| state.dns_provider().is_none_or(|it| it.zone_of(alias).is_none());
+        if let Some(alias) = alias.as_ref().filter(is_foreign) {
+            let detail = format!(
+                "{name} is a CNAME to {alias}, which is in none of the DNS provider's zones: delete that record, \
+                 or add the zone with `nodectl dns set --zone`"
+            );
+            return Err(Error::Validation { challenge: "dns-01", detail });
+        }
+
+        let challenge = ChallengeRecord { host: self.host.clone(), order_url, alias };
+        challenges::record(raft, text, &challenge).await?;
         let state = raft.view().state;
-        Ok(Box::pin(challenges::publish(vault, &state, &self.host, text)).await?)
+        Box::pin(challenges::publish(vault, &state, &challenge.name(), text)).await?;
+        services::report(raft, &state, Service::DnsProvider, None).await;
+        Ok(())
     }
 
     async fn store_certificate(&self, chain: &str, key: &SecretValue) -> Result<(), Error> {

@@ -142,7 +142,7 @@ pub(super) fn back_off(
             record.url = None;
             (&mut record.interruptions, AFTER_INTERRUPTION_S)
         }
-        Error::Interrupted(_) | Error::Provider(_) | Error::Store(_) => {
+        Error::Interrupted(_) | Error::Unavailable(_) | Error::Provider(_) | Error::Store(_) => {
             (&mut record.interruptions, AFTER_INTERRUPTION_S)
         }
     };
@@ -160,6 +160,7 @@ pub(super) fn back_off(
         record.validation_errors.insert((*challenge).to_owned(), text.clone());
     }
     record.provider_error = if let Error::Provider(cause) = error { Some(cause.to_string()) } else { None };
+    record.authority_error = matches!(error, Error::Unavailable(_)).then(|| text.clone());
     record.last_error = Some(text);
 }
 

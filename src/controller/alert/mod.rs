@@ -22,15 +22,17 @@ mod send;
 mod tests;
 
 pub(crate) use quorum::watch as watch_quorum;
-pub use rules::{RECEIVER_FAILING, fix, rule_names};
+pub use rules::{fix, rule_names};
 pub(crate) use send::readable;
 pub use send::{BLOCKED, is_blocked, send_test};
 
+use crate::services;
 use crate::usage::History;
 use crate::vault::Vault;
 use lifecycle::Tracker;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::features::LEVEL_2;
+use nodectl_model::cluster::services::Service;
 use nodectl_model::time::Timestamp;
 use nodectl_raft::Handle;
 use outbox::Outbox;
@@ -53,7 +55,9 @@ pub(crate) async fn run(raft: Handle, vault: Vault, usage: History, term: u64) {
     let mut leader = Leader { term, since: raft.now(), ..Leader::default() };
     loop {
         tokio::time::sleep(TICK).await;
-        leader.sender.collect(&mut leader.outbox, raft.now()).await;
+        for (name, used, error) in leader.sender.collect(&mut leader.outbox, raft.now()).await {
+            services::report(&raft, &used, Service::Receiver(name), error).await;
+        }
         leader.record_transitions(&raft, &usage).await;
         leader.start_deliveries(&raft, &vault).await;
     }
@@ -95,7 +99,6 @@ impl Leader {
                 led_for: now.since(self.since),
                 now,
             });
-            self.observed.extend(self.outbox.failing_receivers(&self.records, now));
             self.evaluated = (state.index, now);
         }
 

@@ -5,7 +5,6 @@
 
 use super::receiver::{Kind, Receiver};
 use super::records::{Alert, Delivery, Records};
-use super::rules::{Observation, RECEIVER_FAILING};
 use nodectl_model::backoff::Backoff;
 use nodectl_model::ids::AppKey;
 use nodectl_model::time::Timestamp;
@@ -21,8 +20,6 @@ const UPDATE_INTERVAL_MS: u64 = 5 * 60_000;
 const RETRY: Backoff = Backoff::from_secs(1, 60);
 /// A mistaken `Retry-After` must not hold back alerts for days.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
-/// A receiver that fails for this long raises an alert.
-const FAILING_DELAY: Duration = Duration::from_secs(60);
 
 /// One delivery to one receiver. A heartbeat has no items.
 #[derive(Clone)]
@@ -64,8 +61,6 @@ struct Channel {
     not_before: Timestamp,
     /// Consecutive failed deliveries.
     failures: u32,
-    /// The result of the last delivery in this term.
-    last: Option<Result<(), String>>,
 }
 
 struct Receipt {
@@ -142,7 +137,6 @@ impl Outbox {
             channel.not_before = Timestamp::from_unix_ms(at.unix_ms + beat_ms.unwrap_or(0));
             channel.failures = 0;
         }
-        channel.last = Some(outcome.error.map_or(Ok(()), Err));
     }
 
     /// Returns the stored alerts that lack accepted deliveries, with those added. A receipt is kept
@@ -175,23 +169,6 @@ impl Outbox {
         });
 
         changed
-    }
-
-    /// The receivers whose last delivery failed. After a failover, the alert stays until one succeeds.
-    pub fn failing_receivers(&self, records: &Records, now: Timestamp) -> Vec<Observation> {
-        let failing = |(name, receiver): (&String, &Receiver)| {
-            let error = match self.channel(name, receiver).and_then(|channel| channel.last.as_ref()) {
-                Some(result) => result.as_ref().err()?,
-                None => &records.firing(&Alert::id_of(RECEIVER_FAILING, None, name))?.details,
-            };
-            let has_work =
-                receiver.kind == Kind::Heartbeat || !self.due(records, name, receiver, now).is_empty();
-            let summary = format!("deliveries to receiver {name} are failing");
-            let alert = Alert::new(RECEIVER_FAILING, None, name, &summary).with_details(error);
-            has_work.then_some(Observation { alert, delay: FAILING_DELAY })
-        };
-
-        records.receivers.iter().filter_map(failing).collect()
     }
 
     /// `None` also if the receiver was replaced since the last delivery.

@@ -3,6 +3,8 @@
 use super::receiver::{Owner, Receiver};
 use super::rules::RECEIVER_FAILING;
 use nodectl_model::ClusterState;
+pub use nodectl_model::cluster::services::RECEIVERS;
+use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::{Setting, SettingChange};
 use nodectl_model::event::{EventKind, Notice};
 use nodectl_model::ids::{AppKey, TenantName};
@@ -14,7 +16,6 @@ use std::sync::Arc;
 /// Each prefix is followed by the id or name.
 pub(crate) const ALERTS: &str = "alert/state/";
 pub const SILENCES: &str = "alert/silence/";
-pub const RECEIVERS: &str = "alert/receiver/";
 
 /// The team of alerts that belong to no app.
 const CLUSTER_TEAM: &str = "cluster";
@@ -23,7 +24,7 @@ const DETAILS_BYTES_MAX: usize = 2000;
 
 /// The setting of a receiver. The name of a tenant's receiver is `TENANT/NAME`.
 pub fn receiver_key(name: &str) -> String {
-    format!("{}{name}", if name.contains('/') { ALERT_RECEIVERS } else { RECEIVERS })
+    Service::Receiver(name.to_owned()).setting_key()
 }
 
 /// The latest occurrence of one rule for one subject.

@@ -24,10 +24,12 @@ pub use access::Access;
 pub use plan::take_group;
 pub use record::read_snapshot;
 
+use crate::services;
 use crate::store::{Store, StoreError};
 use crate::vault::Vault;
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeRecord;
+use nodectl_model::cluster::services::Service;
 use nodectl_model::command::Rejection;
 use nodectl_model::ids::NodeId;
 use nodectl_proto::v1;
@@ -105,7 +107,9 @@ impl Backups {
                 running.push(job.clone());
                 let this = self.clone();
                 tasks.spawn(async move {
+                    let used = this.store.view().state;
                     let outcome = Box::pin(this.execute(&job)).await;
+                    this.report_store(&used, &outcome).await;
                     (job, outcome)
                 });
             }
@@ -132,6 +136,20 @@ impl Backups {
             }
         }
         begun
+    }
+
+    /// Other failures, such as those of a dump command, say nothing about the store.
+    async fn report_store(&self, used: &ClusterState, outcome: &Outcome) {
+        use v1::backup_job_failure::Kind::{
+            Credentials, ForeignStore, NoStore, StoreFull, Unreachable, WrongKey,
+        };
+
+        let failure = outcome.as_ref().err();
+        let kinds = [Credentials, WrongKey, NoStore, ForeignStore, Unreachable, StoreFull];
+        if failure.is_none_or(|failure| kinds.contains(&failure.kind())) {
+            let error = failure.map(|failure| failure.message.clone());
+            services::report(&*self.store, used, Service::BackupStore, error).await;
+        }
     }
 
     async fn finish(&self, job: &Job, outcome: &Outcome) {

@@ -2,12 +2,14 @@
 //! that the provider refuses holds up no other.
 
 use super::client::{Change, Existing, Value};
-use super::{AFTER_FAILURE, Client, Error, POLL_INTERVAL, RETRY_AFTER_MAX, write};
+use super::{AFTER_FAILURE, Client, Error, POLL_INTERVAL, hidden, write};
+use crate::services;
 use crate::store::StoreError;
 use crate::vault::Vault;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::dns::records::{NAMES, NameRecord, name_key};
 use nodectl_model::dns::{PROVIDER, Provider};
@@ -47,7 +49,11 @@ pub(super) async fn run(raft: &Handle, vault: &Vault) {
         } else if let Some(provider) = provider {
             let (client, version) = (Client::of_state(vault, &state), state.setting_version(PROVIDER));
             drop(state);
-            Publisher { raft, client, provider, version }.run().await;
+            let publisher = Publisher { raft, client, provider, version };
+            tokio::select! {
+                () = publisher.run() => {}
+                () = hidden::run(raft, publisher.client.as_ref().ok()) => {}
+            }
         }
     }
 }
@@ -81,7 +87,6 @@ impl Publisher<'_> {
         let mut attempts: BTreeMap<String, Attempt> = BTreeMap::new();
         let (mut running, mut running_names) = (FuturesUnordered::new(), BTreeSet::<String>::new());
         let (mut planned, mut wanted) = (ClusterState::default(), BTreeMap::new());
-        let mut paused_until = Instant::now();
 
         loop {
             let state = self.raft.view().state;
@@ -100,11 +105,12 @@ impl Publisher<'_> {
             planned = state;
 
             let now = Instant::now();
+            let is_paused = self.client.as_ref().is_ok_and(Client::is_paused);
             let mut due: VecDeque<(String, Addresses)> = VecDeque::new();
             for (name, addresses) in &wanted {
                 let is_due =
                     attempts.get(name).is_none_or(|last| last.wanted != *addresses || last.next_at <= now);
-                if is_due && !running_names.contains(name) && paused_until <= now {
+                if is_due && !running_names.contains(name) && !is_paused {
                     due.push_back((name.clone(), addresses.clone()));
                 }
             }
@@ -123,11 +129,8 @@ impl Publisher<'_> {
                 };
                 let failures = attempts.get(&name).map_or(0, |last| last.failures);
                 let (failures, delay) = match result {
-                    Ok(delay) => (0, delay),
-                    Err(retry_after) => {
-                        paused_until = paused_until.max(Instant::now() + retry_after.min(RETRY_AFTER_MAX));
-                        (failures.saturating_add(1), AFTER_FAILURE.delay(failures))
-                    }
+                    Some(delay) => (0, delay),
+                    None => (failures.saturating_add(1), AFTER_FAILURE.delay(failures)),
                 };
                 running_names.remove(&name);
                 attempts
@@ -136,17 +139,13 @@ impl Publisher<'_> {
         }
     }
 
-    /// Returns its arguments, with the time until the next check or the provider's `Retry-After`.
-    async fn attempt(
-        &self,
-        name: String,
-        wanted: Addresses,
-    ) -> (String, Addresses, Result<Duration, Duration>) {
+    /// Returns its arguments, with the time until the next check; `None` after a failure.
+    async fn attempt(&self, name: String, wanted: Addresses) -> (String, Addresses, Option<Duration>) {
         let result = match Box::pin(self.publish(&name, &wanted)).await {
-            Ok(delay) => Ok(delay),
+            Ok(delay) => Some(delay),
             Err(Failure::Store(error)) => {
                 tracing::debug!(name, %error, "could not record a DNS update");
-                Err(Duration::ZERO)
+                None
             }
             Err(Failure::Provider(error)) => {
                 let (record, version) = self.stored(&name);
@@ -156,7 +155,7 @@ impl Publisher<'_> {
                     let _ =
                         self.save(&name, &NameRecord { error: Some(error.message), ..record }, version).await;
                 }
-                Err(error.retry_after)
+                None
             }
         };
         (name, wanted, result)
@@ -166,7 +165,9 @@ impl Publisher<'_> {
     async fn publish(&self, name: &str, wanted: &Addresses) -> Result<Duration, Failure> {
         let client = self.client.as_ref().map_err(Clone::clone)?;
         let (stored, mut version) = self.stored(name);
+        let used = self.raft.view().state;
         let existing = client.look_up(name).await?;
+        let mut has_answered = existing.is_some();
         let of_nodes: Addresses = self.raft.view().state.public_addresses().into_values().flatten().collect();
 
         let mut done = NameRecord { confirmed_by: self.version, ..NameRecord::default() };
@@ -180,6 +181,7 @@ impl Publisher<'_> {
                 version = self.save(name, &intent, version).await?;
                 client.apply(name, &change).await?;
                 tracing::info!(name, addresses = ?wanted, "updated DNS");
+                has_answered = true;
             }
         }
 
@@ -196,6 +198,10 @@ impl Publisher<'_> {
             write(self.raft, vec![SettingChange::remove(name_key(name)).if_version(version)]).await?;
         } else if done != self.stored(name).0 {
             self.save(name, &done, version).await?;
+        }
+
+        if has_answered {
+            services::report(self.raft, &used, Service::DnsProvider, None).await;
         }
         Ok(if done.foreign.is_some() { FOREIGN_RECHECK_INTERVAL } else { RECHECK_INTERVAL })
     }

@@ -2,16 +2,41 @@
 
 use super::client::{Change, Value};
 use super::{AFTER_FAILURE, Client, Error, write};
+use crate::services;
 use crate::store::StoreError;
 use crate::vault::Vault;
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingChange;
-use nodectl_model::dns::challenge_name;
 use nodectl_model::dns::records::{CHALLENGES, ChallengeRecord};
 use nodectl_raft::Handle;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Ends a loop of CNAME records.
+const ALIASES_MAX: usize = 8;
+
+/// Follows the CNAME records at `name`, as a CA does, until they end or leave the provider's zones. `None` if
+/// there is none, or if the provider cannot be read.
+pub(crate) async fn find_alias(
+    vault: &Vault,
+    state: &ClusterState,
+    name: &str,
+) -> Result<Option<String>, Error> {
+    let client = Client::of_state(vault, state)?;
+    let mut current = name.to_owned();
+    for _ in 0..ALIASES_MAX {
+        let Some(target) = client.look_up(&current).await?.and_then(|existing| existing.alias) else {
+            return Ok((current != name).then_some(current));
+        };
+
+        current = target.trim_end_matches('.').to_ascii_lowercase();
+        if client.provider.zone_of(&current).is_none() {
+            return Ok(Some(current));
+        }
+    }
+    Err(Error::new(format!("the CNAME records at {name} form a loop")))
+}
 
 /// Records a challenge, so that it is removed even if this leader fails while it publishes it.
 pub(crate) async fn record(raft: &Handle, text: &str, challenge: &ChallengeRecord) -> Result<(), StoreError> {
@@ -22,13 +47,13 @@ pub(crate) async fn record(raft: &Handle, text: &str, challenge: &ChallengeRecor
 pub(crate) async fn publish(
     vault: &Vault,
     state: &ClusterState,
-    host: &str,
+    name: &str,
     text: &str,
 ) -> Result<(), Error> {
-    let (client, name) = (Client::of_state(vault, state)?, challenge_name(host));
+    let client = Client::of_state(vault, state)?;
     let add = vec![Value::Text(text.to_owned())];
-    client.apply(&name, &Change { add, remove: Vec::new(), result: open_values(state, &name) }).await?;
-    client.wait_for_text(&name, text).await
+    client.apply(name, &Change { add, remove: Vec::new(), result: open_values(state, name) }).await?;
+    client.wait_for_text(name, text).await
 }
 
 /// Never returns.
@@ -42,9 +67,11 @@ pub(super) async fn remove_obsolete(raft: &Handle, vault: &Vault) {
 
         let mut has_failed = false;
         for (text, challenge) in obsolete {
-            let (key, name) = (format!("{CHALLENGES}{text}"), challenge_name(&challenge.host));
-            if let Err(error) = remove(vault, &state, &name, text).await {
-                tracing::warn!(name, %error, "could not remove a dns-01 challenge");
+            let (key, name) = (format!("{CHALLENGES}{text}"), challenge.name());
+            let error =
+                remove(vault, &state, &name, text).await.err().map(|error| format!("{name}: {error}"));
+            services::report(raft, &state, Service::DnsProvider, error.clone()).await;
+            if error.is_some() {
                 has_failed = true;
                 continue;
             }
@@ -73,7 +100,6 @@ fn is_open(state: &ClusterState, challenge: &ChallengeRecord) -> bool {
 
 /// A host and its wildcard share one name.
 fn open_values(state: &ClusterState, name: &str) -> Vec<Value> {
-    let of_name =
-        state.dns_challenges().filter(|(_, it)| challenge_name(&it.host) == name && is_open(state, it));
+    let of_name = state.dns_challenges().filter(|(_, it)| it.name() == name && is_open(state, it));
     of_name.map(|(text, _)| Value::Text(text.to_owned())).collect()
 }

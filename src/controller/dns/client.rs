@@ -1,6 +1,7 @@
 //! One interface to the three kinds of provider. Every change adds or removes single records, so that those
 //! of others stay, and can be repeated.
 
+use super::RETRY_AFTER_MAX;
 use super::cloudflare::Cloudflare;
 use super::rfc2136::Rfc2136;
 use super::webhook::Webhook;
@@ -10,10 +11,12 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::dns::{PROVIDER, Provider, ProviderApi};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+use tokio::time::Instant;
 use zeroize::Zeroize;
 
 const ERROR_BYTES_MAX: usize = 400;
@@ -120,6 +123,8 @@ pub struct Client {
     pub(super) provider: Provider,
     credentials: Credentials,
     api: Api,
+    /// Set by a `Retry-After`.
+    paused_until: Mutex<Instant>,
 }
 
 enum Api {
@@ -141,7 +146,7 @@ impl Client {
             }
             ProviderApi::Webhook(webhook) => Api::Webhook(Webhook::new(&webhook.ca_pem, &credentials)?),
         };
-        Ok(Self { provider, credentials, api })
+        Ok(Self { provider, credentials, api, paused_until: Mutex::new(Instant::now()) })
     }
 
     pub(super) fn of_state(vault: &Vault, state: &ClusterState) -> Result<Self, Error> {
@@ -173,7 +178,29 @@ impl Client {
             Api::Cloudflare(api) => api.look_up(zone, name).await,
             Api::Webhook(_) => return Ok(None),
         };
-        existing.map(Some).map_err(|error| self.credentials.redact(error))
+        existing.map(Some).map_err(|error| self.note_failure(error))
+    }
+
+    /// Those of `hosts` for which the wildcard of the given domain does not answer. `None` for a webhook.
+    pub(super) async fn hidden_hosts(
+        &self,
+        hosts: &BTreeMap<String, String>,
+    ) -> Result<Option<Vec<String>>, Error> {
+        let mut by_zone: BTreeMap<&str, Vec<(&str, &str)>> = BTreeMap::new();
+        for (host, domain) in hosts {
+            by_zone.entry(self.zone_of(host)?).or_default().push((host.as_str(), domain.as_str()));
+        }
+
+        let mut hidden = Vec::new();
+        for (zone, hosts) in &by_zone {
+            let found = match &self.api {
+                Api::Rfc2136(server) => server.hidden_hosts(zone, hosts).await,
+                Api::Cloudflare(api) => api.hidden_hosts(zone, hosts).await,
+                Api::Webhook(_) => return Ok(None),
+            };
+            hidden.extend(found.map_err(|error| self.note_failure(error))?);
+        }
+        Ok(Some(hidden))
     }
 
     pub(super) async fn apply(&self, name: &str, change: &Change) -> Result<(), Error> {
@@ -183,7 +210,7 @@ impl Client {
             Api::Cloudflare(api) => api.apply(zone, name, ttl_s, change).await,
             Api::Webhook(webhook) => webhook.apply(zone, name, ttl_s, change).await,
         };
-        applied.map_err(|error| self.credentials.redact(error))
+        applied.map_err(|error| self.note_failure(error))
     }
 
     /// Waits until all name servers should have a new TXT record.
@@ -194,6 +221,17 @@ impl Client {
             (None, _) => tokio::time::sleep(PROPAGATION_DELAY).await,
         }
         Ok(())
+    }
+
+    /// Whether the provider has asked for a pause.
+    pub(super) fn is_paused(&self) -> bool {
+        *self.paused_until.lock().unwrap_or_else(PoisonError::into_inner) > Instant::now()
+    }
+
+    fn note_failure(&self, error: Error) -> Error {
+        let mut until = self.paused_until.lock().unwrap_or_else(PoisonError::into_inner);
+        *until = (*until).max(Instant::now() + error.retry_after.min(RETRY_AFTER_MAX));
+        self.credentials.redact(error)
     }
 
     fn zone_of(&self, name: &str) -> Result<&str, Error> {

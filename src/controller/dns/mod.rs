@@ -5,6 +5,8 @@
 //! acme ──► challenges.rs (TXT) ─────┴─► client.rs ──┼─ cloudflare.rs
 //! state ─► notify.rs ───────────────────────────────┴─ webhook.rs
 //! ```
+//! `hidden.rs` finds the hosts that the wildcard does not reach, and adds them to the names.
+//!
 //! Each write is recorded in the replicated state before it is sent (`model::dns::records`). A deposed leader
 //! cannot record one, and its successor knows everything that may be in the zone.
 
@@ -13,6 +15,7 @@ pub(crate) mod challenges;
 mod client;
 mod cloudflare;
 mod departure;
+mod hidden;
 mod http;
 mod notify;
 mod rfc2136;

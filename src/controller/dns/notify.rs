@@ -3,9 +3,11 @@
 
 use super::webhook::Webhook;
 use super::{AFTER_FAILURE, Credentials, Error, POLL_INTERVAL, RETRY_AFTER_MAX, write};
+use crate::services;
 use crate::store::StoreError;
 use crate::vault::Vault;
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::dns::NOTIFY;
 use nodectl_model::dns::records::{DELIVERY, Delivery};
@@ -113,7 +115,7 @@ async fn deliver(
     // Whatever becomes of the request, the webhook has either the last message or this one.
     let last = state.notify_delivery();
     let withdrawn = &last.withdrawn & &message.withdrawn;
-    let intent = Delivery { digest: String::new(), withdrawn, error: last.error.clone() };
+    let intent = Delivery { digest: String::new(), withdrawn };
     if intent != last {
         save(raft, &intent).await?;
     } else {
@@ -121,21 +123,14 @@ async fn deliver(
     }
 
     message.body["sequence"] = ((state.incarnation << INDEX_BITS) + state.index).into();
-    match send(vault, state, &message.body).await {
-        Ok(()) => {
-            tracing::info!("told the webhook which nodes take clients");
-            save(raft, &Delivery { digest: message.digest, withdrawn: message.withdrawn, error: None })
-                .await?;
-            Ok(None)
-        }
-        Err(error) => {
-            if intent.error.as_ref() != Some(&error.message) {
-                tracing::warn!(%error, "could not tell the webhook which nodes take clients");
-                save(raft, &Delivery { error: Some(error.message.clone()), ..intent }).await?;
-            }
-            Ok(Some(error))
-        }
+    let error = send(vault, state, &message.body).await.err();
+    if error.is_none() {
+        tracing::info!("told the webhook which nodes take clients");
+        save(raft, &Delivery { digest: message.digest, withdrawn: message.withdrawn }).await?;
     }
+
+    services::report(raft, state, Service::Balancer, error.as_ref().map(ToString::to_string)).await;
+    Ok(error)
 }
 
 async fn send(vault: &Vault, state: &ClusterState, body: &serde_json::Value) -> Result<(), Error> {

@@ -78,6 +78,24 @@ impl Rfc2136 {
     }
 
     pub async fn look_up(&self, zone: &str, name: &str) -> Result<Existing, Error> {
+        let answer = self.resolve(name).await?;
+        Ok(if self.is_from_wildcard(zone, name, &answer).await? { Existing::default() } else { answer })
+    }
+
+    /// Each host comes with the domain of its wildcard.
+    pub async fn hidden_hosts(&self, zone: &str, hosts: &[(&str, &str)]) -> Result<Vec<String>, Error> {
+        let mut hidden = Vec::new();
+        for &(host, _) in hosts {
+            let answer = self.resolve(host).await?;
+            if !self.is_from_wildcard(zone, host, &answer).await? {
+                hidden.push(host.to_owned());
+            }
+        }
+        Ok(hidden)
+    }
+
+    /// The records that a resolver gets for `name`.
+    async fn resolve(&self, name: &str) -> Result<Existing, Error> {
         let mut existing = Existing::default();
         for rtype in [Rtype::A, Rtype::AAAA] {
             let reply = self.send(query(name, rtype)?, "a query", &[Rcode::NXDOMAIN]).await?;
@@ -92,18 +110,21 @@ impl Rfc2136 {
                 }
             }
         }
+        Ok(existing)
+    }
 
-        let rtype = match (&existing.alias, existing.addresses.first()) {
+    async fn is_from_wildcard(&self, zone: &str, name: &str, answer: &Existing) -> Result<bool, Error> {
+        let rtype = match (&answer.alias, answer.addresses.first()) {
             (Some(_), _) => Rtype::CNAME,
             (None, Some(address)) => encode(&Value::Address(*address)).0,
-            (None, None) => return Ok(existing),
+            (None, None) => return Ok(false),
         };
 
         // A query cannot tell the name's own records from those of a wildcard, but a prerequisite can (§2.4.1).
         let exists = entry(name, Class::ANY, 0, rtype, Vec::new())?;
         let request = update(&self.apex(zone).await?, vec![exists], Vec::new())?;
         let reply = self.send(request, "an update", &[Rcode::NXRRSET]).await?;
-        Ok(if reply.rcode == Rcode::NOERROR { existing } else { Existing::default() })
+        Ok(reply.rcode == Rcode::NXRRSET)
     }
 
     /// The server applies the whole change or none of it.

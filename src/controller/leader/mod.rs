@@ -16,6 +16,7 @@ use crate::drills::{self, Driller};
 use crate::jobs::{self, Executors};
 use crate::nodes::{self, Peers};
 use crate::replicas::{self, ImageStores};
+use crate::services::{self, LogSinks};
 use crate::store::Store;
 use crate::store::scheduling::RaftStore;
 use crate::uptests::{self, Tester};
@@ -167,6 +168,13 @@ pub fn spawn_volume_size_loop(tasks: &mut Tasks, store: Arc<dyn Store>, meter: A
     let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_3);
     let start = move |_| volume_sizes::run(store.clone(), meter.clone());
     spawn_while_leader(tasks, "volume sizes", Policy::Essential, leader.also_in_rehearsal(), start);
+}
+
+/// Starts the loop that records the health of log sinks and floating addresses.
+pub fn spawn_service_loop(tasks: &mut Tasks, store: Arc<dyn Store>, sinks: Arc<dyn LogSinks>) {
+    let leader = LeaderWatch::of_store(store.clone()).at_level(LEVEL_3);
+    let start = move |_| services::run(store.clone(), sinks.clone());
+    spawn_while_leader(tasks, "outside services", Policy::Essential, leader, start);
 }
 
 /// Starts the loop that follows connected repositories. `api` supplies it, because it deploys as a client.

@@ -45,6 +45,7 @@ pub(super) async fn render(context: &Context) -> Page {
         } },
         html! { @if !apps.is_empty() { (section("Apps", html! { a href="/ui/apps" { "All apps" } }, app_table)) } },
         backups,
+        services(context),
         section("Recent events", html! { a href="/ui/activity" { "All activity" } }, events),
     ];
 
@@ -90,6 +91,26 @@ fn attention(context: &Context) -> Markup {
         (widgets::omitted(items.len(), ITEMS_MAX))
     };
     section("Needs attention", html! {}, list)
+}
+
+fn services(context: &Context) -> Markup {
+    let mut services: Vec<_> =
+        context.snapshot.cluster.iter().flat_map(|cluster| &cluster.services).collect();
+    if services.is_empty() {
+        return html! {};
+    }
+    services.sort_by_key(|service| Tone::of(&service.status));
+
+    let mut rows = services.iter().map(|it| {
+        html! { tr id={ "service-" (it.kind) "-" (it.name) } {
+            td { (it.kind) " " (it.name) }
+            td { (widgets::word_badge(&it.status)) }
+            td class="dim" { @if let Some(at_ms) = it.last_success_at_ms { (widgets::time(at_ms)) } }
+            td class="wrap wide" { (it.error) }
+        } }
+    });
+    let table = widgets::table(&["Service", "Status", "Last success", "Error"], "", &mut rows);
+    section("Outside services", html! {}, table)
 }
 
 pub(super) fn condition(condition: &v1::ClusterCondition) -> (Tone, Markup) {

@@ -1,5 +1,6 @@
 //! The alert settings of an app, as its manifest defines them.
 
+use crate::cluster::condition::Kind;
 use crate::syntax::quantity::Span;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -33,7 +34,7 @@ pub const CERTIFICATE_MISSING: &str = "certificate-missing";
 
 /// The rules that a manifest can disable.
 #[doc(hidden)]
-pub const APP_RULES: [&str; 13] = [
+pub const APP_RULES: [&str; 16] = [
     TOO_FEW_REPLICAS,
     CRASH_LOOP,
     OOM,
@@ -47,6 +48,9 @@ pub const APP_RULES: [&str; 13] = [
     DRILL_FAILED,
     UPTEST_FAILED,
     CERTIFICATE_MISSING,
+    Kind::RepositoryFailing.as_str(),
+    Kind::CommitStatusFailing.as_str(),
+    Kind::BuildFailed.as_str(),
 ];
 
 const TEAM_BYTES_MAX: usize = 64;

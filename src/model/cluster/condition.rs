@@ -42,6 +42,14 @@ pub enum Kind {
     NoUserNamespaces,
     DnsFailing,
     NotifyFailing,
+    BackupStoreFailing,
+    AcmeFailing,
+    SignInFailing,
+    ReceiverFailing,
+    LogSinkFailing,
+    RepositoryFailing,
+    CommitStatusFailing,
+    BuildFailed,
     DiskPressure,
     DuplicateIdentity,
     KeysNotWrapped,
@@ -70,6 +78,14 @@ impl Kind {
             Kind::VolumeMissing,
             Kind::DnsFailing,
             Kind::NotifyFailing,
+            Kind::BackupStoreFailing,
+            Kind::AcmeFailing,
+            Kind::SignInFailing,
+            Kind::ReceiverFailing,
+            Kind::LogSinkFailing,
+            Kind::RepositoryFailing,
+            Kind::CommitStatusFailing,
+            Kind::BuildFailed,
             Kind::AddressUnavailable,
             Kind::ContainerNetwork,
             Kind::KeysNotWrapped,
@@ -77,7 +93,7 @@ impl Kind {
         ])
     }
 
-    pub fn as_str(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Kind::QuorumLost => "quorum-lost",
             Kind::NodeDown => "node-down",
@@ -91,6 +107,14 @@ impl Kind {
             Kind::NoUserNamespaces => "no-user-namespaces",
             Kind::DnsFailing => "dns-failing",
             Kind::NotifyFailing => "notify-failing",
+            Kind::BackupStoreFailing => "backup-store-failing",
+            Kind::AcmeFailing => "acme-failing",
+            Kind::SignInFailing => "sign-in-failing",
+            Kind::ReceiverFailing => "receiver-failing",
+            Kind::LogSinkFailing => "log-sink-failing",
+            Kind::RepositoryFailing => "repository-failing",
+            Kind::CommitStatusFailing => "commit-status-failing",
+            Kind::BuildFailed => "build-failed",
             Kind::DiskPressure => "disk-pressure",
             Kind::DuplicateIdentity => "duplicate-identity",
             Kind::KeysNotWrapped => "keys-not-wrapped",
@@ -139,6 +163,26 @@ impl Kind {
                 "see `nodectl dns status`, then restore the provider or correct its settings with `nodectl dns set`"
             }
             Kind::NotifyFailing => "restore the webhook, or correct it with `nodectl dns notify set`",
+            Kind::BackupStoreFailing => {
+                "restore the store, or correct it with `nodectl backups set`, then run `nodectl backups run`"
+            }
+            Kind::AcmeFailing => {
+                "let the servers reach the CA, or choose another with `nodectl ingress set --acme-directory`"
+            }
+            Kind::SignInFailing => {
+                "restore the identity provider, or correct it with `nodectl oidc set`, then sign in once"
+            }
+            Kind::ReceiverFailing => "restore the receiver, or add it again, then run `nodectl alert test`",
+            Kind::LogSinkFailing => {
+                "see `nodectl log-sink ls`, then restore the receiver or correct it with `nodectl log-sink add`"
+            }
+            Kind::RepositoryFailing => {
+                "restore the forge, or correct the token or the branch with `nodectl repo connect`"
+            }
+            Kind::CommitStatusFailing => "give `nodectl repo connect` a token that may write commit statuses",
+            Kind::BuildFailed => {
+                "see `nodectl repo ls` or `nodectl build logs`, correct the cause, then push or deploy again"
+            }
             Kind::DiskPressure => {
                 "remove old images (`nodectl image rm`) or volumes, or enlarge the disk; unneeded image copies are collected automatically"
             }
@@ -231,6 +275,15 @@ impl Node {
 impl ClusterState {
     /// Every condition that follows from the state, the worst first.
     pub fn conditions(&self, now: Timestamp) -> Vec<Condition> {
+        let mut all = self.own_conditions(now);
+        all.extend(self.service_conditions());
+        all.sort();
+        all
+    }
+
+    /// The conditions except those of outside services, the worst first.
+    #[doc(hidden)]
+    pub fn own_conditions(&self, now: Timestamp) -> Vec<Condition> {
         let mut all = Vec::new();
         for node in self.nodes.values() {
             if node.status == NodeStatus::Down {
@@ -247,14 +300,8 @@ impl ClusterState {
             all.push(Condition::of_app(Kind::VolumeStranded, &record.key.app, message));
         }
         all.extend(self.missing_volumes());
-        all.extend(self.dns_conditions());
         all.extend(self.unwrapped_keys());
         all.extend(self.rehearsal_condition());
-        all.extend(self.floating_addresses().into_iter().filter_map(|record| {
-            let message =
-                format!("no node serves the floating address {}: {}", record.address, record.problem?);
-            Some(Condition { kind: Kind::AddressUnavailable, node: None, app: None, message })
-        }));
 
         let unavailable = self.unavailable_images();
         for app in self.apps.values().filter(|app| !app.stopped && !unavailable.is_empty()) {

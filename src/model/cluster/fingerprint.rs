@@ -12,7 +12,7 @@ use std::fmt::Write;
 
 /// The settings in which the cluster records its own activity. Every other setting counts, so that a new
 /// feature is backed up without being listed.
-const ROUTINE_SETTINGS: [&str; 19] = [
+const ROUTINE_SETTINGS: [&str; 20] = [
     "acme/on-demand/",
     "acme/order/",
     "acme/renewal/",
@@ -32,6 +32,7 @@ const ROUTINE_SETTINGS: [&str; 19] = [
     "task/",
     "tenancy/volume-size/",
     "uptest/",
+    super::services::RECORDS,
 ];
 
 impl ClusterState {

@@ -19,6 +19,8 @@ pub mod node;
 pub mod quarantine;
 mod relocate;
 mod rewind;
+#[doc(hidden)]
+pub mod services;
 pub mod settings;
 
 pub use identity::{Holder, Session};

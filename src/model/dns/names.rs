@@ -1,5 +1,6 @@
 //! The names that the DNS provider points at the nodes, or may validate through dns-01.
 
+use super::records::name_key;
 use super::{Provider, ancestors, is_below};
 use crate::ClusterState;
 use crate::edge::wildcard_for;
@@ -15,6 +16,9 @@ pub struct Names {
     pub wanted: BTreeSet<String>,
     /// Beyond [`NAMES_PER_TENANT_MAX`].
     pub skipped: BTreeSet<String>,
+    /// Hosts that rely on a wildcard, each with the domain of that wildcard. One that others' records hide from
+    /// it gets a [`NameRecord`](super::records::NameRecord), and is `wanted` from then on.
+    pub covered: BTreeMap<String, String>,
 }
 
 impl ClusterState {
@@ -43,11 +47,25 @@ impl ClusterState {
         }
 
         let mut all = Names::default();
-        for names in by_tenant.into_values() {
+        let mut under_domain = self.hosts_under_domain(provider, &hosts, domain);
+        let mut covered = Vec::new();
+        for (tenant, names) in by_tenant {
+            let others = under_domain.remove(&tenant).unwrap_or_default();
+            let (hidden, rest): (Vec<String>, Vec<String>) =
+                others.difference(&names).cloned().partition(|host| self.setting(&name_key(host)).is_some());
+            if names.len() + hidden.len() < NAMES_PER_TENANT_MAX {
+                covered.extend(rest);
+            }
+
             // Wildcards sort first, so they are the last to be skipped.
-            let mut names = names.into_iter();
+            let mut names = names.into_iter().chain(hidden);
             all.wanted.extend(names.by_ref().take(NAMES_PER_TENANT_MAX));
             all.skipped.extend(names);
+        }
+
+        for host in covered.iter().filter(|host| !all.wanted.contains(*host)) {
+            let parent = ancestors(host).skip(1).find(|parent| all.wanted.contains(&format!("*.{parent}")));
+            all.covered.extend(parent.map(|parent| (host.clone(), parent.to_owned())));
         }
         all
     }
@@ -56,6 +74,27 @@ impl ClusterState {
     #[doc(hidden)]
     pub fn may_validate_by_dns(&self, host: &str) -> bool {
         self.dns_provider().is_some_and(|provider| self.dns_hosts(&provider).iter().any(|(_, it)| it == host))
+    }
+
+    /// Each tenant's routed and default hosts under the cluster domain, without wildcards.
+    fn hosts_under_domain(
+        &self,
+        provider: &Provider,
+        routed: &BTreeSet<(TenantName, String)>,
+        domain: Option<&str>,
+    ) -> BTreeMap<TenantName, BTreeSet<String>> {
+        let defaults = self
+            .live_specs()
+            .filter_map(|(app, spec)| Some((app.tenant.clone(), self.domain_host(app, spec)?.0)));
+
+        let mut by_tenant: BTreeMap<TenantName, BTreeSet<String>> = BTreeMap::new();
+        for (tenant, host) in routed.iter().cloned().chain(defaults) {
+            let is_under = domain.is_some_and(|domain| is_below(&host, domain));
+            if is_under && !host.starts_with('*') && provider.permits(&tenant, &host, domain) {
+                by_tenant.entry(tenant).or_default().insert(host);
+            }
+        }
+        by_tenant
     }
 
     /// The hosts and wildcards in use that the provider permits, each with its tenant.

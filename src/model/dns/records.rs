@@ -1,11 +1,8 @@
 //! The replicated progress of the leader's writes to the DNS provider and the webhook. Each record is
 //! stored before the write that it describes, so a new leader knows everything that may have happened.
 
-use super::{NOTIFY, PROVIDER};
 use crate::ClusterState;
-use crate::cluster::condition::{Condition, Kind};
 use crate::ids::NodeId;
-use crate::ingress::certificates::{ORDERS, OrderRecord};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -38,6 +35,16 @@ pub struct NameRecord {
 pub struct ChallengeRecord {
     pub host: String,
     pub order_url: String,
+    /// The name to which a CNAME at `_acme-challenge` leads.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub alias: Option<String>,
+}
+
+impl ChallengeRecord {
+    /// The name that has the TXT record.
+    pub fn name(&self) -> String {
+        self.alias.clone().unwrap_or_else(|| super::challenge_name(&self.host))
+    }
 }
 
 /// The knowledge that the webhook is certain to have.
@@ -48,7 +55,6 @@ pub struct Delivery {
     pub digest: String,
     /// The nodes to which it sends no clients.
     pub withdrawn: BTreeSet<String>,
-    pub error: Option<String>,
 }
 
 impl Delivery {
@@ -76,29 +82,5 @@ impl ClusterState {
     #[doc(hidden)]
     pub fn notify_delivery(&self) -> Delivery {
         self.setting(DELIVERY).and_then(|setting| setting.json()).unwrap_or_default()
-    }
-
-    /// One condition each for a provider and a webhook that fail, in their own words.
-    #[doc(hidden)]
-    pub fn dns_conditions(&self) -> Vec<Condition> {
-        let condition = |kind, message| Condition { kind, node: None, app: None, message };
-        let mut conditions = Vec::new();
-
-        if self.setting(PROVIDER).is_some() {
-            let names = self.dns_records().filter_map(|(name, record)| Some((name, record.error?)));
-            let orders = self
-                .settings_under(ORDERS)
-                .filter_map(|(host, setting)| Some((host, setting.json::<OrderRecord>()?.provider_error?)));
-            if let Some((name, error)) = names.chain(orders).next() {
-                conditions
-                    .push(condition(Kind::DnsFailing, format!("DNS for {name} cannot be updated: {error}")));
-            }
-        }
-
-        if let Some(error) = self.setting(NOTIFY).and_then(|_| self.notify_delivery().error) {
-            let message = format!("the webhook cannot be told which nodes take clients: {error}");
-            conditions.push(condition(Kind::NotifyFailing, message));
-        }
-        conditions
     }
 }

@@ -145,6 +145,9 @@ pub struct OrderRecord {
     /// Set if the last attempt failed at the DNS provider.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub provider_error: Option<String>,
+    /// Set if the CA was unreachable or unavailable in the last attempt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub authority_error: Option<String>,
 }
 
 impl OrderRecord {

@@ -25,6 +25,7 @@ use nodectl_dashboard::sign_in::{self as pages, HOST_COOKIE, OwnHost};
 use nodectl_dashboard::{PREFIX, Sessions};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::members::Operator;
+use nodectl_model::cluster::services::Service;
 use nodectl_model::command::Action;
 use nodectl_model::ingress::dashboard::DashboardAddress;
 use nodectl_model::sign_in::edge::{
@@ -326,10 +327,14 @@ impl SignIn {
         let secret = self.api.client_secret(&site.state)?;
         let secret = secret.as_ref().and_then(|secret| secret.as_variable());
         let attempt = flow.attempt(&site.address);
-        let user = self.call_provider(Box::pin(client.identify(&attempt, &code, secret))).await?;
+        let identify = Box::pin(client.identify(&attempt, &code, secret));
+        let user = self.call_provider(&site.state, identify, affects_all_users).await?;
         let known = site.state.login_of(&user.profile).and_then(|login| login.external.as_ref());
-        if let Some(error) = known.and_then(|known| user.loss_through_outage(&known.profile)) {
-            return Err(Fault::Unavailable(error.to_string()));
+        let outage =
+            known.and_then(|known| user.loss_through_outage(&known.profile)).map(ToString::to_string);
+        self.api.report_service(&site.state, Service::IdentityProvider, outage.clone()).await;
+        if let Some(error) = outage {
+            return Err(Fault::Unavailable(error));
         }
 
         let User { profile, omissions, .. } = user;
@@ -414,16 +419,29 @@ impl SignIn {
         }
 
         let provider = state.identity_provider().ok_or_else(no_provider)?;
-        let client = Arc::new(self.call_provider(Box::pin(oidc::Client::discover(provider))).await?);
+        let client =
+            Arc::new(self.call_provider(state, Box::pin(oidc::Client::discover(provider)), |_| true).await?);
         let entry = (version, Instant::now() + DISCOVERY_LIFETIME, client.clone());
         *self.client.lock().unwrap_or_else(PoisonError::into_inner) = Some(entry);
 
         Ok(client)
     }
 
-    async fn call_provider<T>(&self, call: BoxFuture<'_, Result<T, oidc::Error>>) -> Result<T, Fault> {
+    /// Reports the errors for which `is_outage` holds as a failure of the provider.
+    async fn call_provider<T>(
+        &self,
+        state: &ClusterState,
+        call: BoxFuture<'_, Result<T, oidc::Error>>,
+        is_outage: fn(&oidc::Error) -> bool,
+    ) -> Result<T, Fault> {
         let _permit = self.calls.acquire().await;
-        call.await.map_err(|error| match error {
+        let result = call.await;
+        let outage = result.as_ref().err().filter(|error| is_outage(error)).map(ToString::to_string);
+        if outage.is_some() {
+            self.api.report_service(state, Service::IdentityProvider, outage).await;
+        }
+
+        result.map_err(|error| match error {
             oidc::Error::Unreachable { .. } => Fault::Unavailable(error.to_string()),
             oidc::Error::Refused { .. } | oidc::Error::Invalid(_) => Fault::Denied(error.to_string()),
         })
@@ -440,6 +458,21 @@ fn flow_of(site: &Site, request: &Parts) -> Option<Flow> {
     let state = query(request, "state")?;
     let text = cookie(&request.headers, &format!("{FLOW_COOKIE}{state}"))?;
     site.key.verify::<Flow>(text, site.now_ms).filter(|flow| flow.state == state)
+}
+
+/// Anyone can bring a wrong or used code, and that must not raise an alert.
+fn affects_all_users(error: &oidc::Error) -> bool {
+    match error {
+        oidc::Error::Unreachable { .. } => true,
+        oidc::Error::Refused { status, detail, .. } => {
+            let is_about_client = detail.contains("invalid_client") || detail.contains("unauthorized_client");
+            status.is_server_error()
+                || *status == StatusCode::NOT_FOUND
+                || is_about_client
+                || (*status == StatusCode::UNAUTHORIZED && !detail.contains("invalid_grant"))
+        }
+        oidc::Error::Invalid(text) => text.starts_with("the ID token") && !text.contains("another attempt"),
+    }
 }
 
 fn purpose_of(site: &Site, request: &Parts) -> Result<Purpose, Fault> {

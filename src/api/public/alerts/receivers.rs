@@ -4,9 +4,10 @@
 
 use crate::{Api, Fault, auth};
 use nodectl_controller::alert::receiver::{Endpoint, Kind, Receiver, SmtpTls};
-use nodectl_controller::alert::records::{Alert, Records, receiver_key};
-use nodectl_controller::alert::{BLOCKED, RECEIVER_FAILING, destination, is_blocked, send_test};
+use nodectl_controller::alert::records::{Records, receiver_key};
+use nodectl_controller::alert::{BLOCKED, destination, is_blocked, send_test};
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::{AppName, NameError, TenantName};
 use nodectl_model::syntax::suggest::nearest;
@@ -66,7 +67,7 @@ impl Api {
         let write =
             SettingWrite::json(receiver_key(&name.qualified()), &receiver).with_secret(endpoint.to_secret());
         self.write_settings(vec![write]).await?;
-        Ok(to_wire(&Records::default(), &written, &receiver))
+        Ok(to_wire(&written, &receiver))
     }
 
     /// All receivers for an administrator, and those of the current tenant for an owner.
@@ -78,7 +79,8 @@ impl Api {
         let mut views = Vec::new();
         for (name, receiver) in &records.receivers {
             let Some(shown) = name.strip_prefix(own.as_str()) else { continue };
-            let mut view = v1::AlertReceiver { name: shown.to_owned(), ..to_wire(&records, name, receiver) };
+            let error = state.service_health(&Service::Receiver(name.clone())).error.unwrap_or_default();
+            let mut view = v1::AlertReceiver { error, ..to_wire(shown, receiver) };
             if self
                 .vault()
                 .is_ok_and(|vault| is_blocked(&state, vault, &destinations, (name.as_str(), receiver)))
@@ -103,7 +105,10 @@ impl Api {
         let (qualified, receiver) = (name.qualified(), find(&Records::of(&state), &name)?.clone());
 
         let sent = send_test(&state, self.vault()?, (qualified.as_str(), &receiver), self.store.now()).await;
-        sent.map_err(|error| Fault::Conflict(format!("could not deliver to {written}: {error}")))
+        sent.map_err(|error| Fault::Conflict(format!("could not deliver to {written}: {error}")))?;
+
+        self.report_service(&state, Service::Receiver(qualified), None).await;
+        Ok(())
     }
 }
 
@@ -191,8 +196,7 @@ fn find<'a>(records: &'a Records, name: &Name) -> Result<&'a Receiver, Fault> {
     })
 }
 
-fn to_wire(records: &Records, name: &str, receiver: &Receiver) -> v1::AlertReceiver {
-    let failing = records.firing(&Alert::id_of(RECEIVER_FAILING, None, name));
+fn to_wire(name: &str, receiver: &Receiver) -> v1::AlertReceiver {
     v1::AlertReceiver {
         name: name.to_owned(),
         kind: receiver.kind.as_str().into(),
@@ -200,6 +204,6 @@ fn to_wire(records: &Records, name: &str, receiver: &Receiver) -> v1::AlertRecei
         critical_only: receiver.critical_only,
         interval_ms: receiver.interval_ms,
         to: receiver.to.clone(),
-        error: failing.map(|alert| alert.details.clone()).unwrap_or_default(),
+        error: String::new(),
     }
 }

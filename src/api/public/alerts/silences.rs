@@ -10,6 +10,7 @@ use nodectl_controller::alert::rule_names;
 use nodectl_model::ClusterState;
 use nodectl_model::app::alert::APP_RULES;
 use nodectl_model::cluster::condition::Kind;
+use nodectl_model::cluster::services::LOG_SINKS;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
@@ -201,7 +202,7 @@ fn resolve(
 
     let key = AppName::new(text).ok().map(|app| AppKey { tenant: scope.tenant.clone(), app });
     let app = key.filter(|key| state.app(key).is_some());
-    let keys = [manual_key(text), acme_key(text), format!("{RECEIVERS}{text}")];
+    let keys = [manual_key(text), acme_key(text), format!("{RECEIVERS}{text}"), format!("{LOG_SINKS}{text}")];
     let is_of_cluster =
         state.nodes.values().any(|node| node.name.as_str() == text || node.zone.as_str() == text)
             || keys.iter().any(|key| state.setting(key).is_some());

@@ -136,3 +136,22 @@ pub(crate) fn to_wire(condition: Condition) -> v1::ClusterCondition {
         fix: condition.kind.fix().into(),
     }
 }
+
+pub(crate) fn services(state: &ClusterState) -> Vec<v1::OutsideService> {
+    let views = state.outside_services().into_iter().map(|(service, health)| {
+        let status = match (&health.error, health.last_success_ms) {
+            _ if state.is_service_paused(&service) => "paused",
+            (Some(_), _) => "failing",
+            (None, Some(_)) => "ok",
+            (None, None) => "unused",
+        };
+        v1::OutsideService {
+            kind: service.kind().into(),
+            name: service.name(),
+            status: status.into(),
+            error: health.error.unwrap_or_default(),
+            last_success_at_ms: health.last_success_ms,
+        }
+    });
+    views.collect()
+}

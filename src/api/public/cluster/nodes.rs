@@ -162,6 +162,7 @@ impl v1::cluster_server::Cluster for Api {
             unconfirmed: unconfirmed.unwrap_or_default(),
             awaits_vote: self.store.awaits_vote(),
             conditions,
+            services: super::conditions::services(&state),
             backups: crate::public::backups::overview(&state, self.store.now().unix_ms),
         }))
     }

@@ -151,6 +151,10 @@ fn tenant_domains(
 }
 
 fn domain(typed: &str) -> Result<String, String> {
+    if !typed.is_ascii() {
+        return domain(&crate::public::edits::domains::read_host(typed).map_err(|error| error.to_string())?);
+    }
+
     let name = check_host(typed.trim().trim_start_matches("*.")).map_err(|error| error.to_string())?;
     if name.parse::<IpAddr>().is_ok() {
         return Err(format!("a zone is a domain such as example.com; {typed} is an address"));

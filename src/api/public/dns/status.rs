@@ -2,6 +2,7 @@
 
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::cluster::services::Service;
 use nodectl_model::dns::names::NAMES_PER_TENANT_MAX;
 use nodectl_model::dns::records::NameRecord;
 use nodectl_model::dns::{PROVIDER, Provider};
@@ -38,7 +39,8 @@ fn provider_view(provider: Provider) -> v1::DnsProviderView {
 
 fn notify(state: &ClusterState) -> Option<v1::DnsNotifyView> {
     let (webhook, delivery) = (state.notify_webhook()?, state.notify_delivery());
-    let status = match &delivery.error {
+    let error = state.service_health(&Service::Balancer).error;
+    let status = match &error {
         Some(_) => "failing",
         None if delivery.digest.is_empty() => "pending",
         None => "delivered",
@@ -46,7 +48,7 @@ fn notify(state: &ClusterState) -> Option<v1::DnsNotifyView> {
     Some(v1::DnsNotifyView {
         endpoint: webhook.origin,
         status: status.into(),
-        detail: delivery.error.unwrap_or_default(),
+        detail: error.unwrap_or_default(),
     })
 }
 

@@ -5,9 +5,7 @@ use crate::auth::{self, Credential};
 use crate::forge::access::{Access, Credentials};
 use crate::forge::client::{self, Client, Endpoint, Kind};
 use crate::forge::paths::WatchedPaths;
-use crate::forge::records::{
-    self, Connection, DELIVERY, PROBLEM, Preview, PreviewOptions, Sponsor, progress_key,
-};
+use crate::forge::records::{self, Connection, DELIVERY, Preview, PreviewOptions, Sponsor, progress_key};
 use crate::forge::webhook;
 use crate::git::{self, Remote};
 use crate::{Api, Fault};
@@ -86,7 +84,7 @@ impl Api {
         let key = setting_key(CONNECTIONS, &access.app);
         let record = SettingWrite::json(&key, &access.connection).if_version(state.setting_version(&key));
         let mut writes = vec![record.with_secret(access.credentials.to_secret())];
-        writes.extend([DELIVERY, PROBLEM].map(|name| SettingWrite::remove(progress_key(&access.app, name))));
+        writes.push(SettingWrite::remove(progress_key(&access.app, DELIVERY)));
         self.write_settings(writes).await
     }
 }

@@ -4,13 +4,12 @@ mod connect;
 mod options;
 mod previews;
 
-use crate::forge::records::{
-    self, Connection, DELIVERY, PROBLEM, PreviewOptions, Target, attempt_key, progress_key,
-};
+use crate::forge::records::{self, Connection, DELIVERY, PreviewOptions, Target, attempt_key, progress_key};
 use crate::public::scope::Scope;
 use crate::public::workloads::target;
 use crate::{Api, Fault, auth};
 use nodectl_model::ClusterState;
+use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::forge::{CONNECTIONS, setting_key};
 use nodectl_model::ids::AppKey;
@@ -102,7 +101,7 @@ fn view(state: &ClusterState, app: &AppKey, connection: &Connection) -> v1::Repo
         commit: attempt.commit,
         message: attempt.message,
         warnings: attempt.warnings,
-        problem: progress(PROBLEM).map(|it| it.value.clone()).unwrap_or_default(),
+        problem: state.service_health(&Service::Repository(app.clone())).error.unwrap_or_default(),
         updated_at_ms: record.map_or(0, |it| it.updated_at.unix_ms),
     }
 }

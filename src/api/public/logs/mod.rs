@@ -8,6 +8,7 @@ mod sinks;
 
 use crate::Api;
 use crate::stream::Reply;
+use nodectl_model::cluster::services::LOG_SINKS;
 use nodectl_proto::v1;
 use tonic::{Request, Response, Status};
 
@@ -67,5 +68,15 @@ impl v1::logs_server::Logs for Api {
     ) -> Result<Response<v1::LogSinkName>, Status> {
         self.delete_log_sink(&request.get_ref().name).await?;
         Ok(Response::new(request.into_inner()))
+    }
+}
+
+#[tonic::async_trait]
+impl nodectl_controller::services::LogSinks for Api {
+    async fn log_sink_statuses(&self) -> Vec<v1::LogSink> {
+        if self.store.view().state.settings_under(LOG_SINKS).next().is_none() {
+            return Vec::new();
+        }
+        self.list_log_sinks().await.unwrap_or_default()
     }
 }

@@ -14,6 +14,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::node::{Node, NodeStatus};
+use nodectl_model::cluster::services::LOG_SINKS as SINKS;
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::{AppName, NameError, TenantName};
 use nodectl_model::syntax::suggest::nearest;
@@ -21,8 +22,6 @@ use nodectl_proto::v1;
 use nodectl_proto::v1::node_logs_client::NodeLogsClient;
 use std::sync::Arc;
 
-/// Followed by the sink's name.
-const SINKS: &str = "logs/sink/";
 /// Each has a task and a connection on every node.
 const SINKS_MAX: usize = 32;
 const CA_BYTES_MAX: usize = 32 << 10;

@@ -9,6 +9,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use nodectl_model::ClusterState;
 use nodectl_model::app::edit::Basis;
 use nodectl_model::app::{AppSpec, Release};
+use nodectl_model::cluster::services::Service;
 use nodectl_model::command::{Action, ImageRecord, Reply as Applied};
 use nodectl_model::event::{EventKind, Notice};
 use nodectl_model::ids::{AppKey, Digest, TenantName};
@@ -54,7 +55,8 @@ impl Api {
 
         let (events, received) = mpsc::channel(BUFFERED_EVENTS);
         let cancel = self.stopping.child_token();
-        let work = cancel.clone().run_until_cancelled_owned(self.clone().rebuild_each(keys, events));
+        let work =
+            cancel.clone().run_until_cancelled_owned(self.clone().rebuild_each(keys, request.detach, events));
         tokio::spawn(auth::inherit(work));
 
         let cancel_on_disconnect = (!request.detach).then(|| cancel.drop_guard());
@@ -64,10 +66,16 @@ impl Api {
         })))
     }
 
-    fn rebuild_each(self, keys: Vec<AppKey>, events: Events) -> BoxFuture<'static, ()> {
+    fn rebuild_each(self, keys: Vec<AppKey>, is_detached: bool, events: Events) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             for key in keys {
-                let (what, is_stopped) = match Box::pin(self.rebuild_app(&key, &events)).await {
+                let before = self.store.view().state;
+                let rebuilt = Box::pin(self.rebuild_app(&key, &events)).await;
+                if let Some(fault) = rebuilt.as_ref().err().filter(|_| is_detached) {
+                    self.report_service(&before, Service::Build(key.clone()), Some(fault.to_string())).await;
+                }
+
+                let (what, is_stopped) = match rebuilt {
                     Ok(Some(Rebuilt { rollout, is_stopped })) => (What::Started(rollout), is_stopped),
                     Ok(None) => (What::Skipped("is up to date".into()), false),
                     Err(fault) => {

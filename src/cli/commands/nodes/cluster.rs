@@ -7,8 +7,8 @@ use crate::output::{Cell, Out, OutputArguments, OutputOnly, Table, Tone, units};
 use crate::views;
 use clap::{Args, Subcommand};
 use nodectl_proto::v1::{
-    AddNodes, ClusterCondition, ClusterStatusRequest, MetricsRequest, Resources, SimulateRequest,
-    SimulatedVolumeLoss, Survival,
+    AddNodes, ClusterCondition, ClusterStatusRequest, MetricsRequest, OutsideService, Resources,
+    SimulateRequest, SimulatedVolumeLoss, Survival,
 };
 
 #[derive(Args, Debug)]
@@ -54,6 +54,7 @@ pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
             leader,
             nodes: reply.nodes.iter().map(views::Node::new).collect(),
             conditions: reply.conditions.into_iter().map(Into::into).collect(),
+            services: reply.services.into_iter().map(Into::into).collect(),
             backups: reply.backups.map(Into::into),
             cluster_id: reply.cluster_id,
             term: reply.term,
@@ -102,7 +103,31 @@ pub async fn status(args: OutputOnly, client: Client) -> anyhow::Result<()> {
 
     out.line("")?;
     out.table(&node::table(&reply.nodes))?;
+    if !reply.services.is_empty() {
+        out.line("")?;
+        out.table(&service_table(&reply.services))?;
+    }
     reply.conditions.iter().try_for_each(|condition| print_condition(&out, condition))
+}
+
+/// The errors follow, as conditions.
+fn service_table(services: &[OutsideService]) -> Table {
+    let mut table = Table::new(&["SERVICE", "NAME", "STATUS", "LAST SUCCESS"]);
+    for service in services {
+        let tone = match service.status.as_str() {
+            "ok" => Tone::Good,
+            "failing" => Tone::Bad,
+            _ => Tone::Plain,
+        };
+        let last_success = service.last_success_at_ms.map(|ms| format!("{} ago", units::age(ms)));
+        table.row(vec![
+            service.kind.as_str().into(),
+            service.name.as_str().into(),
+            Cell::toned(service.status.as_str(), tone),
+            last_success.unwrap_or_default().into(),
+        ]);
+    }
+    table
 }
 
 fn print_condition(out: &Out, condition: &ClusterCondition) -> anyhow::Result<()> {

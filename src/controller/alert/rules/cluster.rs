@@ -85,7 +85,7 @@ fn zone_down(inputs: &Inputs<'_>, zone: &Zone, size: usize, down: &[&Node]) -> O
 }
 
 pub(super) fn conditions(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<Observation>) {
-    for Condition { kind, node, app, message } in inputs.state.conditions(inputs.now) {
+    for Condition { kind, node, app, message } in inputs.state.own_conditions(inputs.now) {
         if matches!(kind, Kind::NodeDown | Kind::Rehearsal) {
             continue;
         }

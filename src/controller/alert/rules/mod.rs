@@ -6,6 +6,7 @@ mod certificates;
 mod checks;
 mod cluster;
 mod databases;
+mod services;
 
 pub(super) use certificates::Certificates;
 
@@ -22,7 +23,7 @@ use nodectl_model::ids::AppKey;
 use nodectl_model::time::Timestamp;
 use std::time::Duration;
 
-pub const RECEIVER_FAILING: &str = "receiver-failing";
+pub(super) const RECEIVER_FAILING: &str = Kind::ReceiverFailing.as_str();
 const DATABASE_DOWN: &str = "database-down";
 const DATABASE_DEGRADED: &str = "database-degraded";
 const ZONE_DOWN: &str = "zone-down";
@@ -61,6 +62,7 @@ pub(super) fn evaluate(inputs: &Inputs<'_>) -> Vec<Observation> {
     let mut found = Vec::new();
     let outages = Outages::find(inputs, &mut found);
     cluster::conditions(inputs, &outages, &mut found);
+    services::evaluate(inputs, &mut found);
     found.extend(inputs.certificates.expiring(inputs.state, inputs.now).into_iter().map(Observation::from));
     found.extend(inputs.certificates.missing(inputs.state));
     apps::evaluate(inputs, &outages, &mut found);
@@ -93,8 +95,9 @@ fn spec_of<'a>(state: &'a ClusterState, key: &AppKey) -> Option<&'a AlertSpec> {
 
 /// The name of every rule.
 pub fn rule_names() -> impl Iterator<Item = &'static str> {
-    let others = [DATABASE_DOWN, DATABASE_DEGRADED, ZONE_DOWN, CERTIFICATE_EXPIRY, RECEIVER_FAILING];
-    APP_RULES.into_iter().chain(others).chain(Kind::all().map(Kind::as_str))
+    let others = [DATABASE_DOWN, DATABASE_DEGRADED, ZONE_DOWN, CERTIFICATE_EXPIRY];
+    let conditions = Kind::all().map(Kind::as_str).filter(|name| !APP_RULES.contains(name));
+    APP_RULES.into_iter().chain(others).chain(conditions)
 }
 
 /// The next step for the person who gets the alert.

@@ -46,7 +46,8 @@ impl From<String> for Failure {
 /// The deliveries in progress, by receiver. Dropping it cancels them.
 #[derive(Default)]
 pub(super) struct Sender {
-    tasks: BTreeMap<String, AbortOnDropHandle<Outcome>>,
+    /// Each with the state in which it began.
+    tasks: BTreeMap<String, (AbortOnDropHandle<Outcome>, ClusterState)>,
 }
 
 impl Sender {
@@ -54,21 +55,29 @@ impl Sender {
         let name = notification.name.clone();
         let endpoint = allowed_endpoint(state, vault, (name.as_str(), &notification.receiver));
         let task = tokio::spawn(deliver(notification, endpoint, cluster_label(state)));
-        self.tasks.insert(name, AbortOnDropHandle::new(task));
+        self.tasks.insert(name, (AbortOnDropHandle::new(task), state.clone()));
     }
 
-    /// Reports the finished deliveries to `outbox`, without waiting for the others.
-    pub async fn collect(&mut self, outbox: &mut Outbox, now: Timestamp) {
-        let finished: Vec<_> = self.tasks.extract_if(.., |_, task| task.is_finished()).collect();
-        for (receiver, task) in finished {
+    /// Reports the finished deliveries to `outbox`, without waiting for the others. Returns the receiver of each,
+    /// the state in which it began, and its error.
+    pub async fn collect(
+        &mut self,
+        outbox: &mut Outbox,
+        now: Timestamp,
+    ) -> Vec<(String, ClusterState, Option<String>)> {
+        let finished: Vec<_> = self.tasks.extract_if(.., |_, (task, _)| task.is_finished()).collect();
+        let mut results = Vec::new();
+        for (receiver, (task, state)) in finished {
             let outcome = task
                 .await
                 .unwrap_or_else(|error| Outcome { error: Some(error.to_string()), ..Outcome::default() });
             if let Some(error) = &outcome.error {
                 tracing::warn!(%receiver, %error, "could not deliver to an alert receiver");
             }
+            results.push((receiver.clone(), state, outcome.error.clone()));
             outbox.finish(&receiver, outcome, now, clock::random_u64());
         }
+        results
     }
 }
 

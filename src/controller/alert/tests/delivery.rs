@@ -91,7 +91,7 @@ fn replaced_receiver_is_notified_of_firing_alerts_again() {
 }
 
 #[test]
-fn heartbeats_keep_their_interval_ignore_silences_and_write_nothing() {
+fn heartbeats_keep_their_interval_ignore_silences_and_record_no_deliveries() {
     let mut cluster = Cluster::new();
     cluster.add_receiver(
         "watch",

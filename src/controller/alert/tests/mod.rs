@@ -2,6 +2,7 @@
 
 mod delivery;
 mod rules;
+mod services;
 mod simulation;
 mod tenants;
 
@@ -12,6 +13,7 @@ use super::records::{RECEIVERS, Records, SILENCES, Silence};
 use super::rules::{Certificates, Inputs, Observation, evaluate};
 use crate::usage::RequestTotals;
 use nodectl_model::cluster::node::NodeStatus;
+use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::ids::NodeId;
@@ -122,17 +124,14 @@ impl Cluster {
         certificates.refresh(state);
 
         let (records, led_for) = (&self.records, self.led_for);
-        let mut observed = evaluate(&Inputs {
+        evaluate(&Inputs {
             state,
             records,
             certificates: &certificates,
             requests: &|_| requests,
             led_for,
             now,
-        });
-        observed.extend(self.outbox.failing_receivers(records, now));
-
-        observed
+        })
     }
 
     /// Advances the time, and returns the notifications that were accepted meanwhile.
@@ -170,7 +169,15 @@ impl Cluster {
                 self.sent.extend(lines(&notification));
                 Outcome { accepted: notification.items.len(), ..Outcome::default() }
             };
+            self.report(&Service::Receiver(notification.name.clone()), outcome.error.as_deref());
             self.outbox.finish(&notification.name, outcome, now, 0);
+        }
+    }
+
+    fn report(&mut self, service: &Service, error: Option<&str>) {
+        let (error, now_ms) = (error.map(str::to_owned), self.world.now.unix_ms);
+        if let Some(change) = self.world.state.plan_service_report(service, error, now_ms) {
+            self.set(change);
         }
     }
 }

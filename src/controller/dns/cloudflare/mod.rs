@@ -5,17 +5,21 @@ mod tests;
 
 use super::client::{Change, Existing, Value};
 use super::{Error, http};
-use nodectl_model::dns::ancestors;
+use nodectl_model::dns::{ancestors, is_below};
 use reqwest::{Method, Url};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::json;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use zeroize::Zeroizing;
 
 const SERVER: &str = "Cloudflare";
 /// Far more than one name has.
-const RECORDS_PER_PAGE: &str = "500";
+const RECORDS_PER_PAGE: usize = 500;
+/// The most that the API allows.
+const ZONES_PER_PAGE: usize = 50;
+/// Ends a listing at a server that ignores the page number.
+const PAGES_MAX: usize = 100;
 
 pub(super) struct Cloudflare {
     client: reqwest::Client,
@@ -41,8 +45,9 @@ struct Problem {
     error_chain: Vec<Problem>,
 }
 
+/// A zone or a record.
 #[derive(Deserialize)]
-struct Zone {
+struct Named {
     id: String,
     name: String,
 }
@@ -104,6 +109,22 @@ impl Cloudflare {
         Ok(existing)
     }
 
+    /// Each host comes with the domain of its wildcard. One listing serves them all, to spare the rate limit.
+    pub async fn hidden_hosts(&self, zone: &str, hosts: &[(&str, &str)]) -> Result<Vec<String>, Error> {
+        let suffix =
+            hosts.iter().map(|(_, domain)| *domain).min_by_key(|domain| domain.len()).unwrap_or(zone);
+        let suffix = ancestors(suffix).find(|suffix| hosts.iter().all(|(host, _)| is_below(host, suffix)));
+        let (path, filter) = (self.records_path(zone).await?, [("name.endswith", suffix.unwrap_or(zone))]);
+        let records: Vec<Named> = self.list_all(&path, &filter, RECORDS_PER_PAGE).await?;
+
+        let names: Vec<String> = records.iter().map(|record| to_ascii(&record.name)).collect();
+        let existing: BTreeSet<&str> = names.iter().flat_map(|name| ancestors(name)).collect();
+        let hidden = hosts.iter().filter(|(host, domain)| {
+            ancestors(host).take_while(|name| name != domain).any(|name| existing.contains(name))
+        });
+        Ok(hidden.map(|(host, _)| (*host).to_owned()).collect())
+    }
+
     pub async fn apply(&self, zone: &str, name: &str, ttl_s: u32, change: &Change) -> Result<(), Error> {
         let path = self.records_path(zone).await?;
         let records = self.list(&path, name).await?;
@@ -128,10 +149,29 @@ impl Cloudflare {
     }
 
     async fn list(&self, path: &str, name: &str) -> Result<Vec<Record>, Error> {
-        let query = [("name", name), ("per_page", RECORDS_PER_PAGE)];
-        let mut records: Vec<Record> = self.call(Method::GET, path, &query, None).await?.unwrap_or_default();
-        records.retain(|record| record.name.eq_ignore_ascii_case(name));
+        let mut records: Vec<Record> = self.list_all(path, &[("name", name)], RECORDS_PER_PAGE).await?;
+        records.retain(|record| to_ascii(&record.name) == name);
         Ok(records)
+    }
+
+    async fn list_all<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        filter: &[(&str, &str)],
+        per_page: usize,
+    ) -> Result<Vec<T>, Error> {
+        let mut all = Vec::new();
+        for page in 1..=PAGES_MAX {
+            let (number, size) = (page.to_string(), per_page.to_string());
+            let query = [filter, &[("page", number.as_str()), ("per_page", size.as_str())]].concat();
+            let items: Vec<T> = self.call(Method::GET, path, &query, None).await?.unwrap_or_default();
+
+            all.extend(items);
+            if all.len() < page * per_page {
+                break;
+            }
+        }
+        Ok(all)
     }
 
     /// The operator may have named a domain within a zone.
@@ -143,9 +183,10 @@ impl Cloudflare {
 
         let names: Vec<&str> = ancestors(domain).filter(|name| name.contains('.')).collect();
         for name in names {
-            let zones: Vec<Zone> =
-                self.call(Method::GET, "/zones", &[("name", name)], None).await?.unwrap_or_default();
-            if let Some(zone) = zones.into_iter().find(|zone| zone.name.eq_ignore_ascii_case(name)) {
+            // The API names an international zone in Unicode.
+            let filter = if name.contains("xn--") { Vec::new() } else { vec![("name", name)] };
+            let zones: Vec<Named> = self.list_all("/zones", &filter, ZONES_PER_PAGE).await?;
+            if let Some(zone) = zones.into_iter().find(|zone| to_ascii(&zone.name) == name) {
                 self.zone_ids.lock().await.insert(domain.to_owned(), zone.id.clone());
                 return Ok(path(&zone.id));
             }
@@ -180,6 +221,12 @@ impl Cloudflare {
             Err(_) => Err(response.refusal(SERVER, &response.text())),
         }
     }
+}
+
+/// The name in lower case and Punycode.
+fn to_ascii(name: &str) -> String {
+    let url = Url::parse(&format!("http://{name}")).ok();
+    url.as_ref().and_then(Url::host_str).map_or_else(|| name.to_ascii_lowercase(), str::to_owned)
 }
 
 fn new_record(name: &str, ttl_s: u32, value: &Value, is_proxied: bool) -> serde_json::Value {

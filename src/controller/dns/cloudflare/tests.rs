@@ -1,4 +1,4 @@
-//! Tests against a mock that follows Cloudflare's API documentation.
+//! Tests against a mock that follows Cloudflare's API documentation (List Zones, and the DNS Records endpoints).
 
 use super::*;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -61,7 +61,14 @@ fn answer(
 
     let result = match (method, id, at) {
         ("GET", None, _) if name == "example.com" => json!([{ "id": "023e105f", "name": "example.com" }]),
+        ("GET", None, _) if name.is_empty() => {
+            json!([{ "id": "9a7806061", "name": "other.example" }, { "id": "023e105f", "name": "bücher.example" }])
+        }
         ("GET", None, _) => json!([]),
+        ("GET", Some(""), _) if name.is_empty() => {
+            let (_, suffix) = url.query_pairs().find(|(key, _)| key == "name.endswith").unwrap();
+            records.iter().filter(|it| it["name"].as_str().unwrap().ends_with(&*suffix)).cloned().collect()
+        }
         ("GET", Some(""), _) => records.iter().filter(|record| record["name"] == name).cloned().collect(),
         ("POST", Some(""), _) => {
             if body["ttl"].as_u64().is_some_and(|ttl| (2..60).contains(&ttl)) {
@@ -162,4 +169,32 @@ async fn a_refusal_is_reported_in_cloudflares_words() {
             Cloudflare::new(&url, "", token).unwrap().apply(zone, zone, 30, &change).await.unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
     }
+}
+
+#[tokio::test]
+async fn international_zone_is_found_by_its_ascii_name() {
+    let (url, records) = start_mock(json!([]));
+    let change = Change { add: vec![address("192.0.2.1")], ..Change::default() };
+
+    let api = Cloudflare::new(&url, "", TOKEN).unwrap();
+    api.apply("apps.xn--bcher-kva.example", "*.apps.xn--bcher-kva.example", 60, &change).await.unwrap();
+    assert_eq!(summary(&records), ["*.apps.xn--bcher-kva.example 192.0.2.1 60 false"]);
+}
+
+#[tokio::test]
+async fn records_at_below_or_above_a_host_hide_it_from_the_wildcard() {
+    let names = ["*", "mx", "key._domainkey.dkim", "eu", "*.red"];
+    let (url, _) = start_mock(
+        names.map(|name| json!({ "id": name, "name": format!("{name}.example.com") })).to_vec().into(),
+    );
+    let hosts = [
+        ("plain.example.com", "example.com"),
+        ("mx.example.com", "example.com"),
+        ("dkim.example.com", "example.com"),
+        ("shop.eu.example.com", "example.com"),
+        ("shop.red.example.com", "red.example.com"),
+    ];
+
+    let hidden = Cloudflare::new(&url, "", TOKEN).unwrap().hidden_hosts("example.com", &hosts).await.unwrap();
+    assert_eq!(hidden, ["mx.example.com", "dkim.example.com", "shop.eu.example.com"]);
 }
