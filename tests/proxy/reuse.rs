@@ -83,11 +83,10 @@ async fn unread_body_is_not_shown_to_the_next_client() {
     let mesh = start_app().await;
     let mut client = client(mesh.address(0)).await;
     for body in ["password=hunter2", r#"{"password": "hunter2"}"#] {
-        // A POST takes a new connection, and then succeeds, if this machine stalls between the two requests.
-        for (next, statuses) in [("GET a/200", &[200][..]), ("POST a/200", &[200, 502])] {
+        for next in ["GET a/200", "POST a/200"] {
             assert_eq!(send(&mut client, "POST a/200", body).await.0, 200);
             let (status, text) = send(&mut client, next, "").await;
-            assert!(statuses.contains(&status) && !text.contains("hunter2"), "{next}: {status} {text}");
+            assert!(status == 200 && !text.contains("hunter2"), "{next}: {status} {text}");
         }
     }
 

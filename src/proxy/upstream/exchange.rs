@@ -135,7 +135,7 @@ pub enum Failure {
     Refused,
     /// The owner's table is behind ours and lacks the instance. Nothing was processed.
     OwnerLags,
-    /// A pooled connection had closed. Nothing was sent, and the backend is not at fault.
+    /// A pooled connection had closed, or was spoiled by an earlier request. Nothing was processed.
     Closed,
     /// The app, a pooled connection or the node failed after something was sent.
     Broken(By),
@@ -360,6 +360,10 @@ async fn send_local(
     request.record_cause(error_chain(&error));
     Err(match error {
         http1::Error::Upload(_) => Failure::Final(Problem::Unreachable),
+        // The app refused the request line and closed the connection, so it has not processed the request.
+        http1::Error::Leftovers if request.is_whole() && request.settings.retries != Some(0) => {
+            Failure::Closed
+        }
         // Also for an invalid response, which may be a leftover of the previous exchange.
         _ if is_reused => Failure::Broken(By::PooledConnection),
         http1::Error::Io(_) | http1::Error::Closed => {
