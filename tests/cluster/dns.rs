@@ -28,6 +28,11 @@ struct Knot {
 impl Knot {
     /// Moves this thread into the nodes' network.
     fn start(stage: &Stage) -> Self {
+        Self::start_with(stage, "")
+    }
+
+    /// `records` are added to the zone.
+    fn start_with(stage: &Stage, records: &str) -> Self {
         let (dir, address) = (tempfile::tempdir().unwrap(), enter(stage));
         let path = dir.path().display();
         let config = format!(
@@ -37,7 +42,7 @@ impl Knot {
              zone:\n  - domain: example.test\n    file: {path}/zone\n    acl: update\n"
         );
         fs::write(dir.path().join("knot.conf"), config).unwrap();
-        fs::write(dir.path().join("zone"), ZONE).unwrap();
+        fs::write(dir.path().join("zone"), format!("{ZONE}{records}")).unwrap();
 
         let log = File::create(dir.path().join("log")).unwrap();
         let mut command = Command::new("knotd");
@@ -63,6 +68,11 @@ impl Knot {
     fn dig(&self, question: &str) -> Result<BTreeSet<String>, String> {
         let answer = tool(self.dir.path(), &format!("kdig @{} +short +retry=0 {question}", self.address))?;
         Ok(answer.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect())
+    }
+
+    fn ttl(&self, question: &str) -> Result<String, String> {
+        let answer = tool(self.dir.path(), &format!("kdig @{} +noall +answer {question}", self.address))?;
+        Ok(answer.split_whitespace().nth(1).unwrap_or_default().to_owned())
     }
 
     fn wait_for(&self, question: &str, expected: impl IntoIterator<Item = impl ToString>) {
@@ -130,6 +140,47 @@ fn a_new_leader_finishes_the_wildcard_order_and_takes_the_dead_node_out_of_dns()
         stage.ok_at(follower, &["node", "drain", follower]);
         assert!(!knot.dig(&format!("{HOST} A")).unwrap().contains(&address.to_string()));
         stage.ok_at(follower, &["dns", "unset"]);
+    });
+}
+
+#[test]
+fn hosts_that_other_records_hide_get_addresses_and_challenges_follow_a_cname() {
+    const RECORDS: &str = "shop.apps MX 10 mail\nkey._domainkey.blog.apps TXT p=1\nown.apps A 203.0.113.7\n\
+        _acme-challenge.apps CNAME proof\n_acme-challenge.eu CNAME proof.elsewhere.test.\n";
+    if !has_tools(TOOLS) || !has_tools(acme::TOOLS) {
+        return;
+    }
+    with_nodes(1, |stage| {
+        let hosts = ["shop", "blog", "own", "plain"].map(|name| format!("{name}.apps.example.test"));
+        let routes =
+            format!("[[route]]\nhosts = {hosts:?}\n[[route]]\nhost = '*.eu.example.test'\ntls = 'auto'");
+        let (knot, address) = (Knot::start_with(stage, RECORDS), stage.addresses()["node-1"]);
+        let pebble = Pebble::start_with_resolver(stage, address, 80, false, &format!("{}:53", knot.address));
+
+        stage.ok_at("node-1", &["node", "label", "node-1", "public-address=203.0.113.7"]);
+        knot.connect(stage, &["--ttl=1", "--propagation-delay=1s"]);
+        workers::everywhere(stage, "node-1", "shop", &routes);
+        let status = || Ok(stage.ok_at("node-1", &["dns", "status"]));
+        knot.wait_for("blog.apps.example.test A", ["203.0.113.7"]);
+        wait_for("the record of own", SOON, || match knot.ttl("own.apps.example.test A")?.as_str() {
+            "1" => Ok(()),
+            other => Err(other.to_owned()),
+        });
+
+        stage.ok_at("node-1", &["node", "label", "node-1", "public-address=203.0.113.8"]);
+        for host in &hosts {
+            knot.wait_for(&format!("{host} A"), ["203.0.113.8"]);
+        }
+        assert!(!wait_for_text("own.apps", status).contains("plain.apps"), "the wildcard answers for it");
+
+        stage.ok_at("node-1", &["ingress", "set", "--domain-tls=auto"]);
+        workers::everywhere(stage, "node-1", "other", "");
+        wait_for("the certificate", SOON, || pebble.served(address, "other.apps.example.test"));
+        knot.wait_for("proof.example.test TXT", [""; 0]);
+        wait_for_text("is a CNAME to proof.elsewhere.test", || {
+            Ok(stage.ok_at("node-1", &["cert", "ls", "-o", "json"]))
+        });
+        stage.ok_at("node-1", &["dns", "unset"]);
     });
 }
 

@@ -142,6 +142,7 @@ fn pushes_and_pull_requests_in_gitea_are_deployed() {
         a_pull_request_gets_an_isolated_preview(&forge);
         a_fork_needs_approval(&forge);
         a_new_leader_finishes_an_accepted_delivery(stage, &forge);
+        a_failed_build_and_a_renamed_branch_are_reported(&forge);
 
         forge.sh("nodectl repo disconnect").unwrap();
         forge.wait_for_output("nodectl preview ls", "no previews");
@@ -201,4 +202,15 @@ fn a_new_leader_finishes_an_accepted_delivery(stage: &Stage, forge: &Forge) {
     });
     forge.wait_for_page("shop.example.com", "two");
     forge.wait_for_status("\"success\"");
+}
+
+fn a_failed_build_and_a_renamed_branch_are_reported(forge: &Forge) {
+    forge.sh("echo NONSENSE >> Dockerfile; commit three; git push -q origin main").unwrap();
+    forge.wait_for_output("nodectl alert ls", "build-failed");
+
+    let rename =
+        r#"git push -q origin main:trunk; api ada PATCH /repos/ada/shop '{"default_branch": "trunk"}'"#;
+    forge.sh("nodectl repo connect http://$GITEA/ada/shop --poll 1s").unwrap();
+    forge.sh(&format!("{rename}; git push -q origin :main")).unwrap();
+    forge.wait_for_output("nodectl cluster status", "shop cannot be read: the repository has no branch main");
 }

@@ -78,8 +78,15 @@ fn otlp_and_loki_get_the_backlog_once_the_token_is_corrected() {
         get("shop.localhost", "/").unwrap();
         let refusal = "the server answered 401 Unauthorized: unknown credential Bearer [redacted]";
         wait_for_sink(&node, "the receiver's error", |sink| sink["error"] == refusal);
+        let status = wait_for("the conditions", SOON, || match node.json(&["cluster", "status"]) {
+            status if status["services"][1]["status"] == "failing" => Ok(status),
+            status => Err(status.to_string()),
+        });
+        assert_eq!(status["services"][1]["name"], "otlp");
+        assert!(status["conditions"].to_string().contains(&format!("log sink otlp are failing: {refusal}")));
 
         add(TOKEN);
+        assert!(!node.ok(&["cluster", "status"]).contains("log-sink-failing"));
         wait_for("every line", SOON, || {
             let prefixes =
                 ["otlp shop stdout line", "loki shop stdout line", "otlp shop access", "loki shop access"];
