@@ -206,7 +206,9 @@ pub fn http_response(bytes: &[u8]) {
 }
 
 /// The status, the fields that do not frame the message, and the body.
-pub fn summary(response: http::Response<Vec<u8>>) -> (u16, BTreeSet<(String, Vec<u8>)>, Vec<u8>) {
+type Summary = (u16, BTreeSet<(String, Vec<u8>)>, Vec<u8>);
+
+pub fn summary(response: http::Response<Vec<u8>>) -> Summary {
     let is_framing = |name: &str| ["connection", "content-length", "transfer-encoding"].contains(&name);
     let fields = response.headers().iter().filter(|(name, _)| !is_framing(name.as_str()));
     // Any number of spaces may replace a fold.

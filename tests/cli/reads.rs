@@ -190,7 +190,7 @@ fn cluster_status_is_printed() {
         any_node: None,
         any_zone: None,
         conditions: Vec::new(),
-        services: vec![nodectl::proto::v1::OutsideService {
+        services: vec![OutsideService {
             kind: "repository".into(),
             name: "shop".into(),
             status: "failing".into(),
