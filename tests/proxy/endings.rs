@@ -119,7 +119,7 @@ async fn http_1_0_client_gets_a_reset_unless_the_response_is_complete() {
 }
 
 #[tokio::test]
-async fn response_that_precedes_the_end_of_its_upload_announces_the_close() {
+async fn refusal_that_precedes_the_end_of_its_upload_announces_the_close() {
     let mesh =
         start("{host='app'}, {host='moved', redirect='https://example.com'}", |mut stream| async move {
             read_until(&mut stream, "\r\n\r\n").await;
@@ -140,6 +140,27 @@ async fn response_that_precedes_the_end_of_its_upload_announces_the_close() {
         if !closes {
             client.write_all(b"GET / HTTP/1.1\r\nHost: moved\r\n\r\n").await.unwrap();
             read_until(&mut client, "HTTP/1.1 308").await;
+        }
+    }
+    mesh.end().await;
+}
+
+#[tokio::test]
+async fn connection_outlives_an_early_success_although_the_app_stops_reading() {
+    let mesh = start("{host='a'}", |mut stream| async move {
+        read_until(&mut stream, "\r\n\r\n").await;
+        stream.write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n").await.unwrap();
+        read_rest(&mut stream).await;
+    })
+    .await;
+
+    for at in 0..2 {
+        let mut client = TcpStream::connect(mesh.address(at)).await.unwrap();
+        for _ in 0..2 {
+            client.write_all(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 500000\r\n\r\n").await.unwrap();
+            let head = read_until(&mut client, "\r\n\r\n").await;
+            assert!(head.starts_with("HTTP/1.1 200") && !head.contains("connection: close"), "{head}");
+            client.write_all(&vec![b'x'; 500_000]).await.unwrap();
         }
     }
     mesh.end().await;

@@ -198,6 +198,11 @@ impl Upload {
         self.ended.get() || self.body.borrow().is_end_stream()
     }
 
+    /// See [`Received::drain_when_dropped`].
+    pub fn drain_when_dropped(&self) {
+        self.body.borrow_mut().drain_when_dropped();
+    }
+
     /// Whether the body can be sent again from its start. After an error, hyper reports a clean end, so a retry
     /// would pass an aborted body off as complete.
     pub fn is_whole(&self) -> bool {

@@ -114,9 +114,17 @@ async fn serve_request(
             let mut response = match admitted {
                 Ok(()) => {
                     let on_upgrade = parts.extensions.remove();
+                    let may_overlap = unread.is_some() && is_kept_alive(&parts);
                     let upstream_request = call.prepare(parts, body, host, id.clone());
                     let response = call.forward(&upstream_request, on_upgrade, active).await;
-                    unread.take_if(|_| upstream_request.upload.as_deref().is_some_and(Upload::is_read));
+                    if let Some(upload) = &upstream_request.upload {
+                        // An app that accepts a request early usually streams in both directions.
+                        let overlaps = may_overlap && !upload.is_read() && response.status().is_success();
+                        if overlaps {
+                            upload.drain_when_dropped();
+                        }
+                        unread.take_if(|_| overlaps || upload.is_read());
+                    }
                     response
                 }
                 Err(problem) => {
@@ -163,6 +171,12 @@ impl UnreadBody {
             None => Some(Self::Chunked),
         }
     }
+}
+
+/// Whether an HTTP/1.1 client may send another request on its connection.
+fn is_kept_alive(parts: &Parts) -> bool {
+    parts.version == Version::HTTP_11
+        && !parts.headers.get_all(CONNECTION).iter().any(|it| it.as_bytes().eq_ignore_ascii_case(b"close"))
 }
 
 /// Sets `Connection: close` if an HTTP/1 connection may end after this response. A client that is not told

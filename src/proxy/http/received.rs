@@ -7,9 +7,14 @@ use super::body::Cut;
 use bytes::Bytes;
 use http::Version;
 use http_body::{Body, Frame, SizeHint};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+/// As nginx's `lingering_time`. A client that is still sending then has not begun another request.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the next frame of an HTTP/2 body.
 pub fn poll_http2(body: &mut Incoming, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Cut>>> {
@@ -22,13 +27,20 @@ pub fn poll_http2(body: &mut Incoming, cx: &mut Context<'_>) -> Poll<Option<Resu
 /// The body of a request of any HTTP version.
 #[derive(Debug)]
 pub struct Received {
-    body: Incoming,
+    /// `None` only during the drop.
+    body: Option<Incoming>,
     is_http2: bool,
+    drains_when_dropped: bool,
 }
 
 impl Received {
     pub fn new(body: Incoming, version: Version) -> Self {
-        Self { body, is_http2: version == Version::HTTP_2 }
+        Self { body: Some(body), is_http2: version == Version::HTTP_2, drains_when_dropped: false }
+    }
+
+    /// Has the rest read and discarded if the app stops reading, so that an HTTP/1 connection stays usable.
+    pub fn drain_when_dropped(&mut self) {
+        self.drains_when_dropped = true;
     }
 }
 
@@ -37,17 +49,33 @@ impl Body for Received {
     type Error = Cut;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Cut>>> {
-        if self.is_http2 {
-            return poll_http2(&mut self.body, cx);
+        match (self.is_http2, &mut self.body) {
+            (true, Some(body)) => poll_http2(body, cx),
+            (false, Some(body)) => Pin::new(body).poll_frame(cx).map_err(Cut::from),
+            (_, None) => Poll::Ready(None),
         }
-        Pin::new(&mut self.body).poll_frame(cx).map_err(Cut::from)
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.body.as_ref().is_none_or(Incoming::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        self.body.as_ref().map(Incoming::size_hint).unwrap_or_default()
+    }
+}
+
+impl Drop for Received {
+    fn drop(&mut self) {
+        // Outside a runtime the process is ending anyway.
+        if self.drains_when_dropped
+            && let Some(mut body) = self.body.take().filter(|body| !body.is_end_stream())
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(async move {
+                let drain = async { while let Some(Ok(_)) = body.frame().await {} };
+                let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain).await;
+            });
+        }
     }
 }
