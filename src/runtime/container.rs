@@ -450,12 +450,22 @@ impl Container {
     /// The names of the executable files in one of its directories, sorted.
     #[doc(hidden)]
     pub async fn list_executables(&self, directory: &str) -> std::io::Result<Vec<String>> {
+        let (root, directory) = (self.open_root()?, directory.to_owned());
+        tokio::task::spawn_blocking(move || executables::list(&root, &directory)).await?
+    }
+
+    /// The first `bytes_max` bytes of one of its regular files.
+    #[doc(hidden)]
+    pub async fn read_file(&self, path: std::path::PathBuf, bytes_max: u64) -> std::io::Result<Vec<u8>> {
+        let root = self.open_root()?;
+        tokio::task::spawn_blocking(move || executables::read(&root, &path, bytes_max)).await?
+    }
+
+    fn open_root(&self) -> std::io::Result<std::fs::File> {
         let root = std::fs::File::open(format!("/proc/{}/root", self.pid())).ok();
         // Checked after the open, in case the pid has been reused.
         let root = root.filter(|_| sys::is_alive(self.pid(), self.start_time()));
-        let root = root.ok_or_else(|| std::io::Error::other("the container has ended"))?;
-        let directory = directory.to_owned();
-        tokio::task::spawn_blocking(move || executables::list(&root, &directory)).await?
+        root.ok_or_else(|| std::io::Error::other("the container has ended"))
     }
 
     async fn open_session(

@@ -178,6 +178,7 @@ impl Executor for Job {
             ),
             secrets: &secrets,
             keep_layer: Some(layer),
+            accepts_command_line: false,
         };
 
         let caller = Caller::of_tenant(self.build.options.tenant.clone());

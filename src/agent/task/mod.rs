@@ -5,6 +5,7 @@
 //! delegates to a node: the tasks of jobs, and one-off commands on workers.
 
 mod build;
+mod command_line;
 mod download;
 mod drill;
 mod executor;

@@ -76,6 +76,7 @@ impl Runner {
             memory_bytes: session.limits.memory_bytes,
             secrets: &[],
             keep_layer: None,
+            accepts_command_line: !run.exec.command.is_empty(),
         };
 
         let mut delay = RETRY.first;

@@ -3,6 +3,7 @@
 //! The container's first process only idles and reaps. The command is started with exec, which gives
 //! it standard input and a terminal, and keeps its raw output out of the runtime's log files.
 
+use super::command_line::CommandLine;
 use super::redact::Redactor;
 use super::{Input, Runner, Session, blocking, memory};
 use futures_util::StreamExt;
@@ -35,6 +36,8 @@ pub(super) struct Sandbox<'a> {
     pub secrets: &'a [SecretValue],
     /// Receives the writable layer if the command succeeds.
     pub keep_layer: Option<&'a Path>,
+    /// A user has typed the command, so a single argument may be a command line.
+    pub accepts_command_line: bool,
 }
 
 pub(super) struct Exit {
@@ -53,6 +56,7 @@ impl Sandbox<'_> {
     pub async fn execute(&self, mut launch: Launch, input: &mut Input) -> Result<Exit> {
         let command = nodectl_runtime::launch::args(&launch.image, launch.command.as_deref())
             .map_err(|error| Failure::of(&error))?;
+        let line = CommandLine::of(&launch).filter(|_| self.accepts_command_line);
         let (limits, stop) = (self.session.limits, launch.stop);
         launch.resources.memory_bytes = Some(self.memory_bytes);
         launch.resources.cpu_max_milli = limits.cpu_max_milli.and_then(|milli| milli.try_into().ok());
@@ -62,6 +66,10 @@ impl Sandbox<'_> {
         let started = self.runner.containers.start_task(launch).await;
         let (container, _delays_shutdown) =
             started.map_err(|cause| Failure(cause).at("could not start the container"))?;
+        let command = match line {
+            Some(line) => line.resolve(&container).await.unwrap_or(command),
+            None => command,
+        };
         let exit = self.execute_in(&container, command, stop, input).await;
         if let Err(error) = container.remove().await {
             tracing::warn!(%error, "could not remove a task's container");

@@ -67,7 +67,8 @@ pub use resolve::{ImageFacts, Resolved, from_image};
 #[doc(hidden)]
 pub use resolve::{volume_warnings, with_new_image};
 #[doc(hidden)]
-pub use shell::shell_words;
+pub use shell::command_line_words;
+pub(crate) use shell::shell_words;
 
 use super::app::config::Config;
 use super::app::{AppSpec, DeployPolicy};

@@ -12,7 +12,7 @@ const BUILTINS: &[&str] =
 ///
 /// A line without shell syntax is only split. It then works in an image without a shell, and
 /// entrypoint scripts that look at their first argument (postgres, redis) see the real one.
-pub fn shell_words(line: &str) -> Vec<String> {
+pub(crate) fn shell_words(line: &str) -> Vec<String> {
     let line = line.trim();
     let shell = |script: String| vec!["/bin/sh".to_owned(), "-c".to_owned(), script];
     let Some(words) = shlex::split(line) else { return shell(line.to_owned()) };
@@ -28,6 +28,12 @@ pub fn shell_words(line: &str) -> Vec<String> {
     } else {
         words
     }
+}
+
+/// The words of a command whose only argument may be a whole command line; `None` for any other command.
+pub fn command_line_words(command: &[String]) -> Option<Vec<String>> {
+    let [line] = command else { return None };
+    Some(shell_words(line)).filter(|words| !words.is_empty() && words != command)
 }
 
 /// The characters of a line that quotes and backslashes leave to the shell.

@@ -1,7 +1,7 @@
 //! The Instances service: exec here, logs in `logs.rs`.
 
 use super::target;
-use crate::host::ExecSession;
+use crate::host::{ExecRequest, ExecSession, HostError};
 use crate::stream::Reply;
 use crate::{Api, Fault, View, exec, tenant};
 use futures_util::StreamExt;
@@ -9,6 +9,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::app::App;
 use nodectl_model::ids::TenantName;
 use nodectl_model::instance::{Desired, Instance, Phase};
+use nodectl_model::manifest::command_line_words;
 use nodectl_model::syntax::target::Target;
 use nodectl_proto::v1::exec_input::Input;
 use nodectl_proto::{INSTANCE_KEY, v1};
@@ -56,6 +57,9 @@ pub(crate) const START_WITHIN: Duration = Duration::from_secs(10);
 const RESTART_WAIT: Duration = Duration::from_secs(5);
 /// Covers the default grace period of an instance that has to stop before the next one starts.
 const STOP_FIRST_WAIT: Duration = Duration::from_secs(20);
+const NOT_FOUND_STATUS: u8 = 127;
+/// The kernel rejects a longer name with another error than a missing one.
+const FILE_NAME_BYTES_MAX: usize = 255;
 
 impl Api {
     /// Returns a linearizable view if there is a leader, otherwise the local one, since instances keep
@@ -121,7 +125,21 @@ impl Api {
         let state = self.await_restart(&tenant, &target).await?;
         let (instance, is_only) = choose(&state, &tenant, &target)?;
         let request = exec::request(instance.id, start);
-        Ok((self.host.exec(request).await?, (!is_only).then_some(instance)))
+        Ok((self.exec_program_or_line(request).await?, (!is_only).then_some(instance)))
+    }
+
+    /// A single argument that names no program is a command line, such as `a && b`.
+    async fn exec_program_or_line(&self, request: ExecRequest) -> Result<ExecSession, HostError> {
+        let Some(command) = command_line_words(&request.command) else {
+            return self.host.exec(request).await;
+        };
+        let is_too_long = request.command[0].len() > FILE_NAME_BYTES_MAX;
+        match self.host.exec(request.clone()).await {
+            Err(HostError::Command { exit_status, .. }) if exit_status == NOT_FOUND_STATUS || is_too_long => {
+                self.host.exec(ExecRequest { command, ..request }).await
+            }
+            result => result,
+        }
     }
 }
 

@@ -80,7 +80,7 @@ pub async fn run(mut args: ExecArguments, client: Client) -> anyhow::Result<Exit
     let start = ExecStart {
         tenant: String::new(),
         target: target.to_string(),
-        command: words(command),
+        command,
         terminal: args.tty,
         size: if args.tty { terminal::size() } else { None },
         env,
@@ -116,14 +116,6 @@ pub async fn run(mut args: ExecArguments, client: Client) -> anyhow::Result<Exit
     }
     // Exit statuses have eight bits, here as in the kernel.
     Ok(ExitCode::from((status? & 0xff) as u8))
-}
-
-/// Reads a command of one word as a manifest reads a string, so that `'a && b'` works.
-pub(crate) fn words(command: Vec<String>) -> Vec<String> {
-    match &command[..] {
-        [line] if !line.trim().is_empty() => nodectl_model::manifest::shell_words(line),
-        _ => command,
-    }
 }
 
 /// Warns once if standard input has data that the command does not get: at its start, or else when dropped.

@@ -134,11 +134,10 @@ pub async fn run(mut args: RunArguments, client: Client) -> anyhow::Result<ExitC
         crate::commands::projects::note_unmounted_volumes(&app, &client).await;
     }
     let _ignored = (!args.interactive).then(exec::IgnoredInput::watch);
-    let has_entrypoint = args.entrypoint.as_ref().is_some_and(|program| !program.is_empty());
     let exec = v1::ExecStart {
         tenant: String::new(),
         target: Target { app, process: args.process, slot: args.slot }.to_string(),
-        command: if has_entrypoint { args.command } else { exec::words(args.command) },
+        command: args.command,
         terminal: args.tty,
         size: terminal::size().filter(|_| args.tty),
         env: exec::environment(&args.env)?,
