@@ -1,7 +1,7 @@
 //! CLI errors with exit codes and hints, and the translation of gRPC statuses into them.
 
 use super::output::{fold, stderr_width};
-use nodectl_proto::EXIT_STATUS_KEY;
+use nodectl_proto::{EXIT_STATUS_KEY, UNAUTHENTICATED_KEY};
 use std::fmt;
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -94,6 +94,12 @@ pub fn from_status(status: Status) -> anyhow::Error {
         Code::DeadlineExceeded | Code::Cancelled if message.is_empty() || message == "Timeout expired" => {
             Failure::new("timed out waiting for the node")
                 .hint("try again, or check that there is a leader with `nodectl cluster status`")
+        }
+        // The CLI always presents its login's certificate.
+        Code::Unauthenticated if status.metadata().contains_key(UNAUTHENTICATED_KEY) => {
+            Failure::new("your login was removed from the cluster, or its token was revoked").hint(
+                "ask for a new invitation, then run `nodectl login ADDR --token …` or `nodectl login HOST --oidc`",
+            )
         }
         Code::Unimplemented => Failure::new("the node does not support this request")
             .hint("it may be running an older version: check `nodectl version`"),

@@ -123,6 +123,12 @@ pub const EXIT_STATUS_KEY: &str = "nodectl-exit-status";
 /// Metadata of an `Exec`'s answer: the instance, where several could have been meant.
 pub const INSTANCE_KEY: &str = "nodectl-instance";
 
+/// Metadata key set only when rejecting an unauthenticated caller. A caller that presented a certificate
+/// learns from it that it is no longer a member. It is not set for an expired certificate, because this
+/// server's clock may be wrong.
+#[doc(hidden)]
+pub const UNAUTHENTICATED_KEY: &str = "nodectl-stranger";
+
 /// Starts each note of a plan, deploy or rollback that names a volume which the app stops mounting.
 #[doc(hidden)]
 pub const UNMOUNT_WARNING: &str = "warning: this release does not mount volume ";

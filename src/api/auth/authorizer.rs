@@ -80,6 +80,7 @@ impl Authorizer {
                 method: method.into(),
                 rule,
                 source: origin.source,
+                authorized_tenants: Arc::default(),
             }))
         };
 
@@ -171,6 +172,7 @@ impl Call {
             method: method.to_owned(),
             rule: Rule::write(Requirement::Authenticated),
             source: origin.source,
+            authorized_tenants: Arc::default(),
         }
     }
 

@@ -15,9 +15,9 @@ use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::tenant::rights::{Grant, Rights, Role};
 use nodectl_pki::mesh::Caller;
 use nodectl_proto::raw::TENANT_KEY;
-use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 /// The rights that a public RPC requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,9 +66,15 @@ pub(crate) struct Call {
     pub rule: Rule,
     /// `None` on the Unix socket.
     pub source: Option<IpAddr>,
+    pub authorized_tenants: Arc<Mutex<BTreeSet<TenantName>>>,
 }
 
 impl Call {
+    /// The tenants that [`tenant`] has authorized for this call so far.
+    pub fn authorized_tenants(&self) -> BTreeSet<TenantName> {
+        self.authorized_tenants.lock().expect("no panic while it is held").clone()
+    }
+
     /// Refuses a caller that meets the rule in no tenant.
     pub fn check_rule(&self) -> Result<(), Fault> {
         let Rights::Member(grants) = &self.rights else { return Ok(()) };
@@ -122,7 +128,6 @@ struct Context {
 
 tokio::task_local! {
     static CONTEXT: Option<Context>;
-    static AUTHORIZED_TENANTS: RefCell<Vec<TenantName>>;
 }
 
 fn context() -> Option<Context> {
@@ -175,19 +180,8 @@ pub(crate) fn tenant(name: &str) -> Result<TenantName, Fault> {
         return Err(Fault::NotFound(format!("there is no tenant {tenant}: see `nodectl tenant ls`")));
     }
 
-    // Only some calls are observed.
-    let _ = AUTHORIZED_TENANTS.try_with(|tenants| tenants.borrow_mut().push(tenant.clone()));
+    call.authorized_tenants.lock().expect("no panic while it is held").insert(tenant.clone());
     Ok(tenant)
-}
-
-/// Runs `handler`, and also returns the tenants that [`tenant`] has authorized for it.
-pub(crate) fn with_authorized_tenants<F: Future>(
-    handler: F,
-) -> impl Future<Output = (F::Output, Vec<TenantName>)> {
-    AUTHORIZED_TENANTS.scope(RefCell::default(), async move {
-        let output = handler.await;
-        (output, AUTHORIZED_TENANTS.with(RefCell::take))
-    })
 }
 
 fn parse_tenant(name: &str) -> Result<TenantName, Fault> {

@@ -129,7 +129,7 @@ impl Api {
         let authorizer = self.authorizer();
         let call = authorizer.call(&principal, origin, &request.headers, method, rule).await.ok()??;
         if let Some(lease) = request.extensions.get::<Lease>() {
-            lease.start(authorizer, principal, call.rights.clone());
+            lease.start(authorizer, principal, &call);
         }
 
         Some(call)

@@ -11,6 +11,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
 use nodectl_pki::mesh::Caller;
+use nodectl_proto::UNAUTHENTICATED_KEY;
 use nodectl_proto::raw::{STALE_KEY, TENANT_KEY};
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -30,22 +31,17 @@ pub(crate) fn allows_stale() -> bool {
     ALLOWS_STALE.try_with(|allows| *allows).unwrap_or(false)
 }
 
-/// Metadata key set only when rejecting an unauthenticated caller. A caller that presented a certificate
-/// learns from it that it is no longer a member. It is not set for an expired certificate, because this
-/// server's clock may be wrong.
-const STRANGER: &str = "nodectl-stranger";
-
 fn unauthenticated_status() -> Status {
     let mut status = Status::unauthenticated(
         "a cluster certificate is required: log in with `nodectl login ADDR --token …` or `nodectl login HOST --oidc`",
     );
-    status.metadata_mut().insert(STRANGER, tonic::metadata::MetadataValue::from_static("1"));
+    status.metadata_mut().insert(UNAUTHENTICATED_KEY, tonic::metadata::MetadataValue::from_static("1"));
     status
 }
 
 /// Whether the server rejected the caller as unauthenticated.
 pub fn is_to_a_stranger(refusal: &Status) -> bool {
-    refusal.metadata().contains_key(STRANGER)
+    refusal.metadata().contains_key(UNAUTHENTICATED_KEY)
 }
 
 #[derive(Clone)]
@@ -193,7 +189,7 @@ impl Gate {
         }
 
         let lease = Lease::default();
-        lease.start(authorizer.clone(), principal, call.rights.clone());
+        lease.start(authorizer.clone(), principal, &call);
 
         // A client that stops reading stops the checks of the replies, but could still send input.
         let request = Request::from_parts(parts, lease.guard(body));

@@ -1,5 +1,6 @@
 //! Ends the request and response bodies of a call whose caller loses its rights.
 
+use crate::auth::Call;
 use crate::auth::authorizer::{Authorizer, Principal};
 use bytes::Bytes;
 use http::HeaderMap;
@@ -16,14 +17,14 @@ use tonic::body::Body;
 /// The time by which an idle stream can outlive its credentials.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The rights with which a call started. A plain HTTP request has an empty lease as an extension
+/// A call, with the rights that it started with. A plain HTTP request has an empty lease as an extension
 /// until its handler authenticates it.
 #[derive(Clone, Default)]
-pub(crate) struct Lease(Arc<OnceLock<(Authorizer, Principal, Rights)>>);
+pub(crate) struct Lease(Arc<OnceLock<(Authorizer, Principal, Call)>>);
 
 impl Lease {
-    pub fn start(&self, authorizer: Authorizer, principal: Principal, rights: Rights) {
-        self.0.get_or_init(|| (authorizer, principal, rights));
+    pub fn start(&self, authorizer: Authorizer, principal: Principal, call: &Call) {
+        self.0.get_or_init(|| (authorizer, principal, call.clone()));
     }
 
     /// `body`, which fails after a revocation.
@@ -47,12 +48,15 @@ impl Lease {
     }
 
     fn check(&self) -> Result<(), Status> {
-        let Some((authorizer, principal, before)) = self.0.get() else { return Ok(()) };
+        let Some((authorizer, principal, call)) = self.0.get() else { return Ok(()) };
         let now = authorizer.rights_of(principal).ok_or_else(revoked)?;
-        let is_kept = match before {
+        let is_kept = match &call.rights {
             Rights::Administrator => now == Rights::Administrator,
             Rights::Member(grants) => {
-                grants.iter().all(|grant| now.allows(&grant.tenant, grant.app.as_ref(), grant.role))
+                // Until the handler has read its request, the call may be for any of the caller's tenants.
+                let tenants = call.authorized_tenants();
+                let mut used = grants.iter().filter(|it| tenants.is_empty() || tenants.contains(&it.tenant));
+                used.all(|grant| now.allows(&grant.tenant, grant.app.as_ref(), grant.role))
             }
         };
         if is_kept {

@@ -18,7 +18,7 @@ mod partial;
 #[cfg(test)]
 mod tests;
 
-use crate::auth::{self, Call};
+use crate::auth::Call;
 use crate::schema;
 use bytes::Bytes;
 use http::{HeaderMap, Response};
@@ -43,7 +43,8 @@ pub(crate) async fn hide_from_viewers(
     handler: impl Future<Output = Response<Body>>,
 ) -> Response<Body> {
     let Some(reply_type) = sensitive_reply_type(&call) else { return handler.await };
-    let (response, tenants) = auth::with_authorized_tenants(handler).await;
+    let response = handler.await;
+    let tenants = call.authorized_tenants();
     if !tenants.is_empty() && !tenants.iter().any(|tenant| is_viewer_in(&call.rights, Some(tenant))) {
         return response;
     }

@@ -196,7 +196,7 @@ async fn accept_all(
     }
 }
 
-async fn cancel_after(delay: Duration, token: CancellationToken) {
+pub(super) async fn cancel_after(delay: Duration, token: CancellationToken) {
     tokio::time::sleep(delay).await;
     token.cancel();
 }

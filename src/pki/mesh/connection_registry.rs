@@ -3,7 +3,11 @@
 use crate::Identity;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+
+/// Time for the API to end a removed login's calls with the reason. It refuses new ones meanwhile.
+const LOGIN_GRACE: Duration = Duration::from_secs(1);
 
 /// All live connections. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -36,9 +40,10 @@ impl ConnectionRegistry {
     /// Closes every connection whose identity is no longer a member.
     pub fn keep(&self, is_member: impl Fn(&Identity) -> bool) {
         let inner = self.0.lock().expect("no panic while it is locked");
-        for (identity, cut) in inner.live.values() {
-            if !is_member(identity) {
-                cut.cancel();
+        for (identity, cut) in inner.live.values().filter(|(identity, _)| !is_member(identity)) {
+            match tokio::runtime::Handle::try_current().ok().filter(|_| identity.role.is_login()) {
+                Some(runtime) => _ = runtime.spawn(super::accept::cancel_after(LOGIN_GRACE, cut.clone())),
+                None => cut.cancel(),
             }
         }
     }

@@ -1,6 +1,6 @@
 //! A tenant's life, from its creation to its removal, as an administrator and its users see it.
 
-use crate::operations::lab::{Host, assert_contains, with_lab};
+use crate::operations::lab::{Host, Lab, assert_contains, wait_for_text, with_lab};
 use serde_json::{Value, json};
 
 /// A user with a configuration directory of their own.
@@ -91,6 +91,80 @@ fn an_owner_manages_users_and_tokens_within_a_tenant_and_its_quota() {
         assert!(!admin.ok("--tenant billing image ls").contains("shop"));
         assert_eq!(admin.json("--tenant billing token ls")["tokens"], json!([]));
         assert!(!admin.ok("user ls").contains("ann"));
-        ann.fails("app ls");
+        assert_contains(&ann.fails("app ls"), "your login was removed");
+    });
+}
+
+/// A cluster with the tenants `billing` and `search`.
+fn two_tenants(lab: &Lab) -> Host<'_> {
+    let admin = lab.init("");
+    wait_for_text("billing", || {
+        admin.shell("\"$NODECTL\" tenant create billing >&2 || true; \"$NODECTL\" tenant ls")
+    });
+    admin.ok("tenant create search");
+    admin
+}
+
+#[test]
+fn a_command_ends_only_with_the_membership_in_its_own_tenant() {
+    with_lab(|lab| {
+        let admin = two_tenants(lab);
+        let bob = User::accept(&admin, "bob", &admin.ok("tenant invite billing --role viewer"));
+        bob.ok(&format!(
+            "tenant join {}",
+            text(&admin.json("tenant invite search --role deployer"), "token")
+        ));
+        bob.ok("--tenant search image load image.tar");
+        bob.ok("--tenant search deploy --image shop:1 --port 8080");
+
+        let exec =
+            "--tenant search exec shop -- sh -c 'n=0; while sleep 0.2; do echo tick $((n += 1)); done'";
+        admin.shell(&format!("{} > ticks 2>&1 &", bob.command(exec)));
+        let ticks = || std::fs::read_to_string(lab.path("ticks")).unwrap_or_default();
+        wait_for_text("tick 1\n", ticks);
+
+        admin.ok("--tenant billing user rm bob");
+        wait_for_text(&format!("tick {}\n", ticks().lines().count() + 8), ticks);
+
+        admin.ok("--tenant search user rm bob");
+        wait_for_text("revoked", ticks);
+    });
+}
+
+#[test]
+fn a_login_for_one_app_builds_with_its_secrets_but_removes_no_project() {
+    with_lab(|lab| {
+        let admin = two_tenants(lab);
+        let ann = User::accept(&admin, "ann", &admin.ok("tenant invite billing --role owner"));
+        let ci = User::accept(&admin, "ci", &ann.ok("tenant invite billing --role deployer --app shop"));
+        ann.ok("image load image.tar");
+        ann.ok("secret set packages < resolv.conf");
+        ann.ok("secret set other < resolv.conf");
+
+        let write = |app: &str, source: &str| {
+            let project = format!("project = {{ name = 'site', names = ['{app}'] }}");
+            let manifest = format!("app = '{app}'\n{source}\n{project}\nprocess.web.port = 8080");
+            std::fs::create_dir_all(lab.path(app)).unwrap();
+            std::fs::write(lab.path(app).join("nodectl.toml"), manifest).unwrap();
+        };
+        let build =
+            |secret: &str| format!("build = {{ dockerfile = 'Dockerfile', secrets.key = '{secret}' }}");
+        write("blog", "image = 'shop:1'");
+        write("shop", &build("packages"));
+        let dockerfile = "FROM shop:1\nRUN --mount=type=secret,id=key test -s /run/secrets/key\n";
+        std::fs::write(lab.path("shop/Dockerfile"), dockerfile).unwrap();
+        ann.ok("deploy blog");
+        ann.ok("deploy shop");
+
+        ci.ok("deploy shop");
+        write("shop", &build("other"));
+        assert_contains(&ci.fails("deploy shop"), "does not use the secret other");
+
+        assert_contains(&ci.fails("project rm site --yes"), "nothing was removed");
+        ann.ok("exec shop -- echo");
+
+        ann.ok("backups status");
+        ann.ok("secret rm other");
+        assert!(!ann.ok("audit --refused").contains("Backups/"));
     });
 }
