@@ -85,6 +85,11 @@ fn owners_and_administrators_see_changes_and_refusals_but_no_values() {
         let edited = owner.run(&verify);
         assert!(!edited.status.success() && text(&edited.stdout).contains("does not match its hash"));
 
+        let others = all.lines().filter(|line| !line.contains(r#""tenant":"billing","method""#));
+        std::fs::write(&export, others.collect::<Vec<_>>().join("\n")).unwrap();
+        let shortened = stage.at("node-1", &verify.split(' ').collect::<Vec<_>>());
+        assert!(!shortened.status.success() && text(&shortened.stdout).contains("missing from the export"));
+
         administer(stage, "tenant rm billing");
         administer(stage, "tenant create billing");
         let successor = Member::of_billing(stage, "owner").ok(EXPORT);

@@ -1,6 +1,6 @@
 //! `nodectl audit`.
 
-use super::audit_export::Line;
+use super::audit_export;
 use super::audit_verify::{self, VerifyArguments};
 use crate::client::{Client, request};
 use crate::failure::from_status;
@@ -62,7 +62,9 @@ pub async fn run(arguments: AuditArguments, client: Client) -> anyhow::Result<Ex
     out.note_age(arguments.read.stale);
 
     if out.is_json() {
-        entries.iter().try_for_each(|entry| out.json_line(&Line::new(&to_entry(entry.clone())?)))?;
+        let entries: Vec<AuditEntry> = entries.iter().cloned().map(to_entry).collect::<Result<_, _>>()?;
+        let has_gaps = arguments.user.is_some() || arguments.app.is_some() || arguments.refused;
+        audit_export::lines(&entries, has_gaps).try_for_each(|line| out.json_line(&line))?;
     } else if entries.is_empty() {
         out.note("no audit entries match");
     } else {

@@ -33,6 +33,28 @@ pub struct Line {
     reason: Option<String>,
     count: u32,
     chain: Option<Chain>,
+    /// The first and the last line of its export have an extent. Version 0.3 wrote none.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    verifiable: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    extent: Option<Extent>,
+}
+
+/// The bounds of an export, which reveal lines that were removed from an end of it or of one of its chains.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Extent {
+    first_at_ms: u64,
+    first_id: String,
+    last_at_ms: u64,
+    heads: Vec<Head>,
+}
+
+/// The newest exported link of a chain.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Head {
+    tenant: Option<String>,
+    sequence: u64,
+    hash: String,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -42,8 +64,18 @@ struct Chain {
     hash: String,
 }
 
+/// The lines for `entries`, which are oldest first. An export that `has_gaps` by a filter cannot be verified.
+pub fn lines(entries: &[AuditEntry], has_gaps: bool) -> impl Iterator<Item = Line> {
+    let extent = Extent::of(entries).filter(|_| !has_gaps);
+    entries.iter().enumerate().map(move |(index, entry)| Line {
+        verifiable: extent.is_some(),
+        extent: extent.as_ref().filter(|_| index == 0 || index == entries.len() - 1).cloned(),
+        ..Line::new(entry)
+    })
+}
+
 impl Line {
-    pub fn new(entry: &AuditEntry) -> Self {
+    fn new(entry: &AuditEntry) -> Self {
         let optional = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
         let outcome = OUTCOMES.iter().find(|(_, outcome)| *outcome == entry.outcome);
         Self {
@@ -66,11 +98,13 @@ impl Line {
                 previous: hex::encode(link.previous),
                 hash: hex::encode(link.hash),
             }),
+            verifiable: false,
+            extent: None,
         }
     }
 
     /// The error is the name of an invalid field.
-    pub fn into_entry(self) -> Result<AuditEntry, &'static str> {
+    fn into_entry(self) -> Result<AuditEntry, &'static str> {
         let at: jiff::Timestamp = self.at.parse().map_err(|_| "at")?;
         let outcome = OUTCOMES.iter().find(|(word, _)| *word == self.outcome).ok_or("outcome")?.1;
         Ok(AuditEntry {
@@ -93,10 +127,58 @@ impl Line {
     }
 }
 
+impl Extent {
+    /// `None` if there are no entries.
+    fn of(entries: &[AuditEntry]) -> Option<Self> {
+        let (first_at, first_id) = entries.iter().map(AuditEntry::position).min()?;
+        let last_at_ms = entries.iter().map(|entry| entry.at.unix_ms).max()?;
+
+        let mut links: Vec<_> =
+            entries.iter().filter_map(|entry| Some((&entry.tenant, entry.link?))).collect();
+        links.sort_by_key(|(_, link)| link.sequence);
+        let head = |(tenant, link): (&Option<TenantName>, Link)| Head {
+            tenant: tenant.as_ref().map(ToString::to_string),
+            sequence: link.sequence,
+            hash: hex::encode(link.hash),
+        };
+        let heads = BTreeMap::from_iter(links).into_iter().map(head).collect();
+        Some(Self { first_at_ms: first_at.unix_ms, first_id: format!("{first_id:016x}"), last_at_ms, heads })
+    }
+
+    fn starts_after(&self, entry: &AuditEntry) -> bool {
+        (entry.at.unix_ms, &format!("{:016x}", entry.id)) < (self.first_at_ms, &self.first_id)
+    }
+
+    /// Whether `entry` is within the export's period, and its log had it when the export was made.
+    fn includes(&self, entry: &AuditEntry) -> bool {
+        let tenant = entry.tenant.as_ref().map(TenantName::as_str);
+        let precedes = |head: &Head| head.tenant.as_deref() == tenant && sequence(entry) <= head.sequence;
+        !self.starts_after(entry) && entry.at.unix_ms <= self.last_at_ms && self.heads.iter().any(precedes)
+    }
+}
+
 impl Chain {
     fn to_link(&self) -> Option<Link> {
         let hash = |text: &str| Hash::try_from(hex::decode(text).ok()?).ok();
         Some(Link { sequence: self.sequence, previous: hash(&self.previous)?, hash: hash(&self.hash)? })
+    }
+}
+
+/// The content of a file, which may be several exports in a row.
+#[derive(Default)]
+pub struct Export {
+    pub entries: Vec<AuditEntry>,
+    extents: Vec<Extent>,
+    expects_extent: bool,
+}
+
+impl Export {
+    /// The error is the name of an invalid field.
+    pub fn push(&mut self, mut line: Line) -> Result<(), &'static str> {
+        self.expects_extent |= line.verifiable;
+        self.extents.extend(line.extent.take());
+        self.entries.push(line.into_entry()?);
+        Ok(())
     }
 }
 
@@ -115,7 +197,7 @@ pub struct Comparison {
 }
 
 /// Compares an export with the `log`, from which the limits have removed `dropped_count` entries.
-pub fn compare(export: &[AuditEntry], log: &[AuditEntry], dropped_count: u64) -> Comparison {
+pub fn compare(export: &Export, log: &[AuditEntry], dropped_count: u64) -> Comparison {
     let stored: BTreeMap<Position, &AuditEntry> = log.iter().map(|entry| (entry.position(), entry)).collect();
     let predecessors: BTreeSet<Hash> = log.iter().filter_map(|entry| Some(entry.link?.previous)).collect();
     let is_displaced = |entry: &AuditEntry| {
@@ -123,7 +205,7 @@ pub fn compare(export: &[AuditEntry], log: &[AuditEntry], dropped_count: u64) ->
     };
 
     let (mut result, mut absent) = (Comparison::default(), BTreeMap::new());
-    for entry in export {
+    for entry in &export.entries {
         match stored.get(&entry.position()) {
             _ if entry.is_altered() => result.report(entry, "does not match its hash in the export"),
             Some(current) if is_same(entry, current) => result.confirmed += 1,
@@ -144,20 +226,20 @@ pub fn compare(export: &[AuditEntry], log: &[AuditEntry], dropped_count: u64) ->
 }
 
 impl Comparison {
-    /// An entry within the export's period is missing if its log had it when the export was made.
-    fn add_unexported(&mut self, export: &[AuditEntry], log: &[AuditEntry]) {
-        let exported: BTreeSet<Position> = export.iter().map(AuditEntry::position).collect();
-        let mut newest: BTreeMap<&Option<TenantName>, u64> = BTreeMap::new();
-        for entry in export {
-            let known = newest.entry(&entry.tenant).or_default();
-            *known = sequence(entry).max(*known);
+    fn add_unexported(&mut self, export: &Export, log: &[AuditEntry]) {
+        if export.expects_extent && export.extents.is_empty() {
+            self.problems
+                .push("the export has lost its first and last lines, which record its extent".into());
         }
 
+        let exported: BTreeSet<Position> = export.entries.iter().map(AuditEntry::position).collect();
+        let own = Extent::of(&export.entries);
+        let extents = || export.extents.iter().chain(&own);
         for entry in log.iter().filter(|entry| !exported.contains(&entry.position())) {
-            if exported.first().is_some_and(|first| entry.position() < *first) {
-                self.older += 1;
-            } else if newest.get(&entry.tenant).is_some_and(|newest| sequence(entry) < *newest) {
+            if extents().any(|extent| extent.includes(entry)) {
                 self.report(entry, "is in the log, but missing from the export");
+            } else if extents().all(|extent| extent.starts_after(entry)) {
+                self.older += 1;
             } else {
                 self.newer += 1;
             }
@@ -209,6 +291,43 @@ mod tests {
             log.push(linked(entry, sequence, log.last().map_or([0; 32], |last| last.link.unwrap().hash)));
         }
         log
+    }
+
+    fn read(lines: impl IntoIterator<Item = Line>) -> Export {
+        let mut export = Export::default();
+        for line in lines {
+            export.push(serde_json::from_str(&serde_json::to_string(&line).unwrap()).unwrap()).unwrap();
+        }
+        export
+    }
+
+    /// Compares an export without an extent, as version 0.3 wrote it.
+    fn compare(export: &[AuditEntry], log: &[AuditEntry], dropped_count: u64) -> Comparison {
+        super::compare(&read(export.iter().map(Line::new)), log, dropped_count)
+    }
+
+    #[test]
+    fn lines_that_were_removed_from_any_end_or_chain_are_found() {
+        let of_tenant = |entry: AuditEntry| {
+            let link = entry.link.unwrap();
+            linked(
+                AuditEntry { tenant: TenantName::new("billing").ok(), ..entry },
+                link.sequence,
+                link.previous,
+            )
+        };
+        let mut log = log_of(&[1, 3, 5, 7]);
+        log.extend(log_of(&[2, 4, 8]).into_iter().map(of_tenant));
+        log.sort_by_key(AuditEntry::position);
+
+        // The export has the entries 2, 3, 4, 5 and 7.
+        for (removed, problem_count) in
+            [(&[][..], 0), (&[2], 1), (&[0], 1), (&[4], 1), (&[0, 2], 2), (&[1, 3, 4], 3), (&[0, 4], 1)]
+        {
+            let kept = lines(&log[1..6], false).enumerate().filter(|(index, _)| !removed.contains(index));
+            let comparison = super::compare(&read(kept.map(|(_, line)| line)), &log, 0);
+            assert_eq!(comparison.problems.len(), problem_count, "{removed:?}: {comparison:?}");
+        }
     }
 
     fn only_problem(export: &[AuditEntry], log: &[AuditEntry], dropped_count: u64) -> String {

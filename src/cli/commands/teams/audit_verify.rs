@@ -1,7 +1,7 @@
 //! `nodectl audit verify`.
 
 use super::audit::{fetch, to_entry};
-use super::audit_export::{Comparison, Line, compare};
+use super::audit_export::{Comparison, Export, Line, compare};
 use crate::client::{Client, request};
 use crate::failure::{Failure, from_status, may_be_unsupported};
 use crate::output::{Cell, Out, ReadArguments, Table, Tone, plain};
@@ -13,8 +13,8 @@ use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// An entry has about 1 KiB, so a longer line is from some other file.
-const LINE_BYTES_MAX: u64 = 64 << 10;
+/// Room for the heads of the most chains that a log can have. A longer line is from some other file.
+const LINE_BYTES_MAX: u64 = 4 << 20;
 /// `-o json` lists them all.
 const PROBLEMS_SHOWN_MAX: usize = 20;
 
@@ -74,7 +74,7 @@ pub async fn run(arguments: VerifyArguments, client: Client) -> anyhow::Result<E
     Ok(if is_intact { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn read_export(path: &Path) -> anyhow::Result<Vec<AuditEntry>> {
+fn read_export(path: &Path) -> anyhow::Result<Export> {
     let name = path.display();
     let mut reader: Box<dyn BufRead> = if path == Path::new("-") {
         Box::new(std::io::stdin().lock())
@@ -84,7 +84,7 @@ fn read_export(path: &Path) -> anyhow::Result<Vec<AuditEntry>> {
     let invalid =
         |message: String| Failure::new(message).hint("export with `nodectl audit --limit 0 -o json`");
 
-    let mut entries = Vec::new();
+    let mut export = Export::default();
     for number in 1_u64.. {
         let mut line = Vec::new();
         let length = reader.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line);
@@ -98,13 +98,13 @@ fn read_export(path: &Path) -> anyhow::Result<Vec<AuditEntry>> {
         let not_an_entry =
             |cause: String| invalid(format!("line {number} of {name} is not an audit entry: {cause}"));
         let line: Line = serde_json::from_slice(&line).map_err(|error| not_an_entry(error.to_string()))?;
-        entries.push(line.into_entry().map_err(|field| not_an_entry(format!("invalid `{field}`")))?);
+        export.push(line).map_err(|field| not_an_entry(format!("invalid `{field}`")))?;
     }
 
-    if entries.is_empty() {
+    if export.entries.is_empty() {
         return Err(invalid(format!("{name} has no audit entries")).into());
     }
-    Ok(entries)
+    Ok(export)
 }
 
 async fn fetch_log(arguments: &VerifyArguments, client: &Client) -> anyhow::Result<Vec<AuditEntry>> {
