@@ -68,6 +68,20 @@ pub(crate) fn check_removable(state: &ClusterState, app: &AppKey) -> Result<(), 
     }
 }
 
+/// Names the previews from `preview create` that lack a grant of the connection. The cluster has no manifest of theirs.
+pub(crate) fn manual_preview_notes(state: &ClusterState, app: &AppKey) -> Vec<String> {
+    let Some(granted) = Connection::of(state, app).and_then(|it| it.previews) else { return Vec::new() };
+    let mut previews = Preview::all_of(state, &app.tenant);
+    previews.retain(|(_, it)| it.parent == app.app && it.pull_request.is_none() && it.lacks_grant(&granted));
+
+    let note = |(key, _): &(AppKey, Preview)| {
+        format!(
+            "the preview {key} has no pull request: run `nodectl preview create` again to give it the new grants"
+        )
+    };
+    previews.iter().map(note).collect()
+}
+
 /// Refuses to return a preview to a release that has a withdrawn grant.
 pub(crate) fn check_release(state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
     match confined(state, app, spec) {

@@ -166,9 +166,30 @@ fn a_pull_request_gets_an_isolated_preview(forge: &Forge) {
     let refusal = forge.sh("nodectl exec shop-pr-1 -- busybox wget -qO- http://shop.internal/").unwrap_err();
     assert!(refusal.contains("403"), "{refusal}");
 
+    a_preview_follows_the_grants_of_its_connection(forge);
+
     forge.sh(r#"api ada PATCH /repos/ada/shop/pulls/1 '{"state": "closed"}'"#).unwrap();
     forge.wait_for_output("nodectl preview ls", "no previews");
     assert!(!forge.sh("nodectl app ls; nodectl image ls").unwrap().contains("shop-pr-1"));
+}
+
+fn a_preview_follows_the_grants_of_its_connection(forge: &Forge) {
+    let wait_for_key = |expected: &str| {
+        wait_for_text(expected, || {
+            // A request wakes the preview.
+            let _ = get_at(&forge.proxy, "shop-pr-1.localhost", "/");
+            forge.sh(r#"nodectl exec shop-pr-1 'echo "[$KEY]"'"#)
+        })
+    };
+
+    forge.sh("nodectl repo set --preview-secret live-key").unwrap();
+    wait_for_key("[hunter2]");
+    forge.wait_for_output("nodectl preview ls", "running");
+
+    forge.sh("nodectl repo set --unset preview-secret").unwrap();
+    wait_for_key("[]");
+    assert!(forge.sh("nodectl rollback shop-pr-1 v2").unwrap_err().contains("the secret live-key"));
+    forge.wait_for_page("shop-pr-1.localhost", "topic");
 }
 
 fn a_fork_needs_approval(forge: &Forge) {

@@ -74,6 +74,7 @@ impl Api {
             reply.notes.extend(unregister_webhook(&state, previous).await);
         }
         register_webhook(&state, &access, &mut reply).await;
+        reply.notes.extend(crate::forge::grants::manual_preview_notes(&self.store.view().state, &app));
 
         reply.repository = Some(view(&self.store.view().state, &app, &access.connection));
         Ok(reply)
