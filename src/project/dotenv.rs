@@ -102,11 +102,11 @@ fn take_value(rest: &mut &str, earlier: &Variables) -> Result<String, String> {
 
     // As in a shell, adjacent parts form one value: 'it'\''s'.
     *rest = start;
-    let mut value = String::new();
+    let mut value = if start.starts_with('`') { take_quoted(rest, '`', earlier)? } else { String::new() };
     while value.len() <= BYTES_MAX {
         let mut characters = rest.chars();
         match (characters.next(), characters.next()) {
-            (Some(quote @ ('"' | '\'' | '`')), _) => value += &take_quoted(rest, quote, earlier)?,
+            (Some(quote @ ('"' | '\'')), _) => value += &take_quoted(rest, quote, earlier)?,
             (Some('\\'), Some(escaped)) => {
                 value.extend((escaped != '\n').then_some(escaped));
                 *rest = characters.as_str();
@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     fn errors_name_the_line_and_not_the_value() {
-        for line in ["hunter2", "B=\"hunter2", "B='x'hunter2", "B=hunter2${C}"] {
+        for line in ["hunter2", "B=\"hunter2", "B='x'hunter2", "B='x'`hunter2`", "B=hunter2${C}"] {
             let (number, message) = parse(&format!("A=1\n\n{line}\nD=1")).unwrap_err();
             assert!(number == 3 && !message.contains("hunter2"), "{number}: {message}");
         }

@@ -54,6 +54,8 @@ impl Api {
         let config_key = ConfigKey::of_app(&key);
         let mut notes: Vec<String> = config::mistyped(&state, &config_key).into_iter().collect();
         notes.extend(names.iter().flat_map(|name| overriding_processes(&state, &key, name)));
+        notes
+            .extend(changed_variables.iter().filter_map(|name| stored_in_plain(&state, &key, name, &values)));
         if apps.iter().any(|app| matches!(app.what, Some(What::Started(_)))) {
             notes.extend(release_changes::side_effects(&after, &key, &names));
         }
@@ -186,4 +188,16 @@ fn overriding_processes(state: &ClusterState, key: &AppKey, variable: &str) -> V
             format!("warning: process {name} keeps its own {variable}: `nodectl app unset {name}.env.{variable}` removes that")
         })
         .collect()
+}
+
+/// Warns if a secret keeps the value that it had as a plain variable. Releases are immutable, and backups are too.
+fn stored_in_plain(state: &ClusterState, key: &AppKey, name: &str, values: &SecretValues) -> Option<String> {
+    let secret = values.get(name)?.expose();
+    let mut plain = state.releases_of(key).filter_map(|release| release.spec.env.get(name));
+    plain.any(|value| value.as_bytes() == secret).then(|| {
+        format!(
+            "warning: {name} had this value as a plain variable. It is no longer shown, but earlier releases \
+             and backups keep it: replace it if others may have seen it"
+        )
+    })
 }

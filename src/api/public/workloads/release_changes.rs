@@ -65,6 +65,8 @@ fn pending(state: &ClusterState, release: &Release, except: &[String]) -> Option
         let source = match &difference.after {
             Some(line) if line.is_private => line.origin.clone().unwrap_or_else(|| "[env]".to_owned()),
             Some(line) => format!("secret {}", line.value.replace(" (", ", ").trim_end_matches(')')),
+            // It becomes a secret, or ceases to be one, which has a line of its own.
+            None if next.secrets.contains_key(name) || next.env.contains_key(name) => return None,
             None => "removed".to_owned(),
         };
         (before != after && !except.iter().any(|known| known == name)).then(|| format!("{name} ({source})"))

@@ -1,0 +1,56 @@
+//! A variable that has become a secret stays one, and its plain values are no longer shown.
+
+use crate::operations::lab::{Host, assert_contains, with_lab};
+use std::fs;
+
+/// Every value that must stay hidden starts with it.
+const PASSWORD: &str = "hunter";
+
+#[track_caller]
+fn assert_hidden(host: &Host) {
+    for command in [
+        "config show -a shop",
+        "config history -a shop",
+        "plan v1 v2 -a shop --values",
+        "plan v2 v3 -a shop --values",
+        "status shop -o json",
+        "releases shop -o json",
+        "app export shop",
+    ] {
+        let output = host.ok(&format!("{command} 2>&1"));
+        assert!(!output.contains(PASSWORD), "{command}: {output}");
+    }
+}
+
+#[test]
+fn a_secret_variable_stays_secret_through_config_changes_and_rollbacks() {
+    with_lab(|lab| {
+        let host = lab.init("");
+        let value = |name: &str| host.ok(&format!("exec shop -- sh -c 'echo \"${name}\"'"));
+        host.deploy("shop", "");
+        host.ok("config set KEY=hunter1 -a shop");
+
+        let output = host.shell("echo hunter1 | \"$NODECTL\" secret set KEY -a shop 2>&1");
+        assert_contains(&output, "earlier releases and backups keep it");
+        assert_hidden(&host);
+
+        assert!(!host.ok("rollback shop v2 2>&1").contains("KEY (removed)"));
+        assert_hidden(&host);
+
+        assert_contains(&host.ok("config set KEY=hunter2 -a shop 2>&1"), "KEY stays a secret");
+        assert_eq!(value("KEY"), "hunter2\n");
+
+        // As `heroku config --shell` quotes it.
+        fs::write(lab.path("secrets.env"), "TITLE=\"hunter's \\$5\\!\"\nPORT=1\n").unwrap();
+        host.ok("secret import secrets.env -a shop");
+        fs::write(lab.path("config.json"), r#"{"KEY": "hunter3", "MODE": "plain"}"#).unwrap();
+        host.ok("config import config.json -a shop");
+        assert_eq!([value("KEY"), value("TITLE")], ["hunter3\n", "hunter's $5!\n"]);
+        assert_eq!(host.ok("config get MODE -a shop"), "plain\n");
+        assert_hidden(&host);
+
+        host.ok("config unset KEY -a shop");
+        host.ok("config set \"KEY=$(printf 'open\\033[2J')\" -a shop");
+        assert_contains(&host.ok("plan v1 v8 -a shop --values"), r"open\u{1b}[2J");
+    });
+}
