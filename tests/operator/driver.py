@@ -181,16 +181,25 @@ class Driver:
         (own,) = [backup for backup in made if backup["volume"] == f"{target}.1"]
         self.backups[self.step.number] = own["id"]
 
-    def restore(self, number: str, *options: str) -> None:
-        volume = "/".join(self.after.backups[int(number)].volume)
-        backup = self.backups[int(number)][:8]
-        self.nodectl("backups", "restore", volume, "--id", backup, *options)
+    def restore(self, number: str) -> None:
+        self.restore_to(number, *self.after.backups[int(number)].volume)
 
     def restore_to(self, number: str, name: str, volume: str) -> None:
-        self.restore(number, "--to", f"{name}/{volume}")
+        source = "/".join(self.after.backups[int(number)].volume)
+        options = ["--id", self.backups[int(number)][:8]]
+        if source != f"{name}/{volume}":
+            options += ["--to", f"{name}/{volume}"]
+        self.write_stray_file(name, volume)
+        self.nodectl("backups", "restore", source, *options)
 
     def restore_newest(self, name: str, volume: str) -> None:
+        self.write_stray_file(name, volume)
         self.nodectl("backups", "restore", "/".join(volume_name(name, volume)))
+
+    def write_stray_file(self, name: str, volume: str) -> None:
+        """No backup has it, so it reveals a restore that does nothing or only adds files."""
+        if volume in self.after.mounts(name):
+            self.write(name, volume, "stray")
 
     def volume_rm(self, name: str, volume: str) -> None:
         self.nodectl("volume", "rm", f"{name}/{volume}.1")

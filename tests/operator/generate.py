@@ -10,7 +10,7 @@ from steps import APPS, BACKUP, FEATURES, RELEASE, VERBS, Step
 
 T = TypeVar("T")
 # Most arguments make no sense in a given state, so a verb gets several attempts before another is chosen.
-ATTEMPTS = 12
+ATTEMPTS = 40
 
 
 def generate(seed: int, count: int, without: Collection[str] = ()) -> list[Step]:

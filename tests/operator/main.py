@@ -45,7 +45,7 @@ def main() -> None:
             has_failed = True
             report(failure, "the first failure")
             shortest, is_minimal = shrink(failure, run, options.shrink)
-            if shortest is not failure:
+            if options.shrink:
                 report(shortest, "the shortest list" + " found" * (not is_minimal))
     sys.exit(has_failed)
 

@@ -252,9 +252,8 @@ class Rules:
 
     def restore_to(self, number: str, name: str, volume: str) -> None:
         require(int(number) in self.state.backups)
+        require((name, volume) in self.state.volumes or name not in self.state.apps)
         files = self.state.backups[int(number)].files
-        old = self.state.volumes.get((name, volume))
-        require(old.files != files if old else name not in self.state.apps)
         self.state.volumes[name, volume] = Volume(dict(files))
 
     def restore_newest(self, name: str, volume: str) -> None:
