@@ -170,6 +170,8 @@ fn teammates_sign_in_with_an_invitation_or_a_provider() {
         site.nodectl("oidc map email:ann@corp.test default --role viewer");
 
         app_gets_the_identity_of_its_groups_members(&site);
+        refused_user_can_change_to_another_account(&site);
+        sign_in_without_user_info(&site);
         site.start_provider(&issuer);
         command_line_follows_the_groups(&site);
         assert!(!site.stage.logs().contains(SECRET));
@@ -250,6 +252,43 @@ fn app_gets_the_identity_of_its_groups_members(site: &Site<'_>) {
 
     site.post("ann", "/ui/logout", "", 200, "");
     wait_for_text("[302]", || Ok(site.browse("ann", &["--no-location", WIKI])));
+    let start = ["--no-location", "-i", &format!("{DASHBOARD}/ui/sign-in/start")];
+    site.expect("ann", &start, 303, "prompt=login");
+    assert!(!site.expect("nobody", &start, 303, "code_challenge").contains("prompt="));
+}
+
+/// The provider has a session for Eve in both browsers, and would not ask for an account by itself.
+fn refused_user_can_change_to_another_account(site: &Site<'_>) {
+    let dashboard = format!("{DASHBOARD}/ui/sign-in/start");
+    for (start, base, expected) in [
+        (WIKI, format!("{WIKI}/"), "x-nodectl-user: ann"),
+        (dashboard.as_str(), DASHBOARD.into(), "ann@corp.test"),
+    ] {
+        let _ = std::fs::remove_file(site.path("eve.jar"));
+        let page = site.expect("eve", &[start], 403, "the identity provider sent no groups claim");
+        let link = page.split_once("\">Use another account").unwrap().0.rsplit('"').next().unwrap();
+
+        std::fs::copy(site.path("eve.jar"), site.path("ann.jar")).unwrap();
+        site.expect("ann", &[&format!("{base}{}", link.replace("&amp;", "&"))], 200, expected);
+    }
+}
+
+/// This provider's ID tokens have only the subject.
+fn sign_in_without_user_info(site: &Site<'_>) {
+    let start = format!("{DASHBOARD}/ui/sign-in/start");
+    site.write("userinfo-status", "503");
+    site.expect("ann", &[&start], 503, "answered 503");
+    site.expect("ann", &[WIKI], 200, "x-nodectl-groups: dev,staff");
+
+    // The token is enough to sign in, though not for this route.
+    let status = site.write("userinfo-status", "401");
+    site.expect(
+        "bea",
+        &[WIKI],
+        403,
+        "may open this page: the identity provider sent no groups claim (the identity provider answered 401",
+    );
+    std::fs::remove_file(status).unwrap();
 }
 
 fn command_line_follows_the_groups(site: &Site<'_>) {

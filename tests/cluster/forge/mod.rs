@@ -141,8 +141,9 @@ fn pushes_and_pull_requests_in_gitea_are_deployed() {
 
         a_pull_request_gets_an_isolated_preview(&forge);
         a_fork_needs_approval(&forge);
+        a_pull_request_that_is_closed_during_its_build_ends_its_statuses(&forge);
         a_new_leader_finishes_an_accepted_delivery(stage, &forge);
-        a_failed_build_and_a_renamed_branch_are_reported(&forge);
+        a_renamed_repository_is_followed(&forge);
 
         forge.sh("nodectl repo disconnect").unwrap();
         forge.wait_for_output("nodectl preview ls", "no previews");
@@ -210,6 +211,40 @@ fn a_fork_needs_approval(forge: &Forge) {
     forge.wait_for_page("shop-pr-2.localhost", "idea");
 }
 
+fn a_pull_request_that_is_closed_during_its_build_ends_its_statuses(forge: &Forge) {
+    let slow_build = "git checkout -qb slow main; echo 'RUN [\"busybox\", \"sleep\", \"600\"]' >> Dockerfile";
+    forge.sh(&format!("{slow_build}; commit first; git push -q origin slow")).unwrap();
+    forge
+        .sh(r#"api ada POST /repos/ada/shop/pulls '{"title": "Slow", "head": "slow", "base": "main"}'"#)
+        .unwrap();
+    forge.wait_for_status("Building and deploying");
+
+    forge.sh("commit second; git push -q origin slow").unwrap();
+    forge.wait_for_status("Building and deploying");
+    forge.wait_for_output(
+        "api ada GET /repos/ada/shop/commits/$(git rev-parse HEAD^)/status",
+        "a newer commit",
+    );
+
+    forge.sh(r#"api ada PATCH /repos/ada/shop/pulls/3 '{"state": "closed"}'"#).unwrap();
+    assert!(forge.wait_for_status("the pull request was closed").contains("\"error\""));
+}
+
+fn a_renamed_repository_is_followed(forge: &Forge) {
+    let push = r#"git push -q "http://ada:$(cat ~/gitea/ada.token)@$GITEA/ada/store.git" main"#;
+    forge
+        .sh(&format!(r#"api ada PATCH /repos/ada/shop '{{"name": "store"}}'; commit renamed; {push}"#))
+        .unwrap();
+    forge.wait_for_output("nodectl repo ls", "ada/store");
+
+    // That ends the redirect.
+    forge.sh(r#"api ada POST /user/repos '{"name": "shop", "private": true}'"#).unwrap();
+    forge.wait_for_output("api ada GET /repos/ada/store/commits/$(git rev-parse HEAD)/status", "\"success\"");
+    forge.wait_for_page("shop.example.com", "renamed");
+
+    forge.sh(r#"api ada DELETE /repos/ada/shop; api ada PATCH /repos/ada/store '{"name": "shop"}'"#).unwrap();
+}
+
 fn a_new_leader_finishes_an_accepted_delivery(stage: &Stage, forge: &Forge) {
     let slow_build = "git checkout -q main; echo 'RUN [\"busybox\", \"sleep\", \"5\"]' >> Dockerfile";
     forge.sh(&format!("{slow_build}; commit two; git push -q origin main")).unwrap();
@@ -225,13 +260,36 @@ fn a_new_leader_finishes_an_accepted_delivery(stage: &Stage, forge: &Forge) {
     forge.wait_for_status("\"success\"");
 }
 
-fn a_failed_build_and_a_renamed_branch_are_reported(forge: &Forge) {
-    forge.sh("echo NONSENSE >> Dockerfile; commit three; git push -q origin main").unwrap();
-    forge.wait_for_output("nodectl alert ls", "build-failed");
+#[test]
+#[ignore = "long: just test-full"]
+fn a_failed_build_and_a_renamed_branch_are_reported() {
+    if !has_tools(&["git", "curl", "setpriv", "ssh-keygen"]) {
+        return;
+    }
+    if !program().exists() {
+        return crate::skipped::skipped("needs gitea: run .ci/install");
+    }
 
-    let rename =
-        r#"git push -q origin main:trunk; api ada PATCH /repos/ada/shop '{"default_branch": "trunk"}'"#;
-    forge.sh("nodectl repo connect http://$GITEA/ada/shop --poll 1s").unwrap();
-    forge.sh(&format!("{rename}; git push -q origin :main")).unwrap();
-    forge.wait_for_output("nodectl cluster status", "shop cannot be read: the repository has no branch main");
+    with_nodes(1, |stage| {
+        stage.inside().enter();
+        let forge = Forge::start(stage, "node-1");
+        let connect = "nodectl repo connect http://$GITEA/ada/shop --branch main --poll 1s \
+            --token-file ~/gitea/ada.token --allow-http --no-webhook";
+
+        forge.sh("echo NONSENSE >> Dockerfile; commit broken; git push -q origin main").unwrap();
+        forge.sh(connect).unwrap();
+        forge.wait_for_output("nodectl alert ls", "build-failed");
+
+        forge.sh("git push -q origin main:trunk").unwrap();
+        forge
+            .sh(r#"api ada PATCH /repos/ada/shop '{"default_branch": "trunk"}'; git push -q origin :main"#)
+            .unwrap();
+        forge.wait_for_output(
+            "nodectl cluster status",
+            "shop cannot be read: the repository has no branch main",
+        );
+
+        forge.sh("nodectl repo disconnect").unwrap();
+        assert!(!forge.sh("nodectl cluster status").unwrap().contains("shop"));
+    });
 }
