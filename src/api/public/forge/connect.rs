@@ -39,7 +39,7 @@ impl Api {
         check_connectable(&state, &app)?;
 
         // Credentials that cannot be read must not take the options with them.
-        let previous = self.forge_access(&state, &app).ok().or_else(|| {
+        let mut previous = self.forge_access(&state, &app).ok().or_else(|| {
             let credentials = Credentials {
                 token: String::new(),
                 deploy_key: String::new(),
@@ -55,6 +55,14 @@ impl Api {
             self.store_connection(&state, access).await?;
             let repository = Some(view(&self.store.view().state, &app, &access.connection));
             return Ok(v1::ConnectRepositoryReply { repository, ..Default::default() });
+        }
+
+        // A script that still has the URL from before a rename keeps its credentials.
+        let stored = state.setting(&setting_key(CONNECTIONS, &app)).and_then(|it| it.json::<Connection>());
+        if let Some((previous, stored)) =
+            previous.as_mut().zip(stored.filter(|it| it.url == request.url.trim()))
+        {
+            previous.connection = stored;
         }
 
         let (request, notes) = options::with_kept_options(request, previous.as_ref())?;
