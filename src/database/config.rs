@@ -1,8 +1,8 @@
 //! Renders `postgresql.conf`, `pg_hba.conf` and connection strings.
 //!
 //! The data directory's own `postgresql.conf` comes first, so that a derived image keeps its settings. The
-//! release's follow, and then the managed ones. Postgres reads those of `ALTER SYSTEM` last, so managed settings
-//! are removed from its file.
+//! release's follow, and then the managed ones. Postgres reads the users' settings last, so `parameters.rs` keeps the
+//! managed ones out of their file.
 
 use crate::layout::{Environment, Layout};
 use crate::status::{Upstream, Wanted};
@@ -50,26 +50,11 @@ pub(crate) fn render(layout: &Layout, environment: &Environment, wanted: &Wanted
     let own = layout.data.join("postgresql.conf");
     let mut lines = vec![format!("include_if_exists {}", quote(&own.to_string_lossy()))];
     lines.push(environment.settings.clone());
+    lines.extend(wanted.is_read_only.then(|| "default_transaction_read_only = on".to_owned()));
     let managed = managed(layout, environment, wanted);
     lines.extend(managed.iter().map(|(name, value)| format!("{name} = {}", quote(value))));
 
     Files { settings: lines.join("\n") + "\n", hba: hba(wanted.is_open) }
-}
-
-/// Returns the text of `postgresql.auto.conf` without the managed settings, if it has any.
-pub(crate) fn without_managed(text: &str, layout: &Layout, environment: &Environment) -> Option<String> {
-    let managed = managed(layout, environment, &Wanted::default());
-    let is_managed = |line: &&str| {
-        let (name, value) = line.split_once('=').unwrap_or((*line, ""));
-        let name = name.trim().to_ascii_lowercase();
-        managed.iter().any(|(known, _)| *known == name)
-            || name.starts_with("recovery_target")
-            || (name == "wal_level" && value.to_ascii_lowercase().contains("minimal"))
-    };
-
-    let has_managed = text.lines().any(|line| is_managed(&line));
-    let kept = text.lines().filter(|line| !is_managed(line));
-    has_managed.then(|| kept.fold(String::new(), |text, line| text + line + "\n"))
 }
 
 /// Connects to the member in `slot`. The password is in a file, so it appears in no argument or variable.
@@ -122,7 +107,7 @@ fn hba(is_open: bool) -> String {
     if is_open { members + clients } else { members }
 }
 
-fn quote(value: &str) -> String {
+pub(crate) fn quote(value: &str) -> String {
     format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''"))
 }
 
@@ -161,15 +146,10 @@ mod tests {
     }
 
     #[test]
-    fn alter_system_cannot_change_replication() {
+    fn users_cannot_change_a_managed_setting() {
         let (layout, environment) = member();
-        let harmless = "# comment\nwork_mem = '8MB'\nwal_level = 'logical'\n";
-        assert_eq!(without_managed(harmless, &layout, &environment), None);
-
-        let harmful = format!(
-            "synchronous_standby_names = ''\n{harmless}Synchronous_Commit = 'off'\nwal_level = 'minimal'\n\
-             primary_conninfo = 'host=x'\nrecovery_target_lsn = '0/1'\n"
-        );
-        assert_eq!(without_managed(&harmful, &layout, &environment).as_deref(), Some(harmless));
+        for (name, value) in managed(&layout, &environment, &Wanted::default()) {
+            assert!(nodectl_model::database::parameters::is_reserved(name, &value), "{name}");
+        }
     }
 }

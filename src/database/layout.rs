@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!  volume/member.json   the roles and the disk's id (`stored.rs`)
+//!         reserve       free space for a full disk (`disk.rs`)
 //!         pgdata/       Postgres's data
 //!         pgdata.new/   an unfinished initdb or clone
 //!         pgdata.old/   the data that the latest clone replaced
@@ -15,9 +16,6 @@ use nodectl_model::database::manifest::SETTINGS_VARIABLE;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-
-/// Too little for the few WAL segments that Postgres needs to make progress.
-const FULL_BELOW_BYTES: u64 = 64 << 20;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Layout {
@@ -67,11 +65,6 @@ impl Layout {
 
     pub fn password_file(&self) -> PathBuf {
         self.run.join("pgpass")
-    }
-
-    pub fn is_disk_full(&self) -> bool {
-        let space = rustix::fs::statvfs(&self.volume);
-        space.is_ok_and(|space| space.f_bavail.saturating_mul(space.f_frsize) < FULL_BELOW_BYTES)
     }
 }
 

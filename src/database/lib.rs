@@ -13,10 +13,12 @@
 mod config;
 mod confine;
 mod control;
+mod disk;
 mod history;
 mod jobs;
 mod layout;
 mod link;
+mod parameters;
 mod program;
 mod recovery;
 mod sampler;
@@ -44,6 +46,9 @@ enum Error {
     Query(String),
     #[error("{0} did not answer in time")]
     Timeout(&'static str),
+    /// Postgres cannot run with a setting.
+    #[error("{0}")]
+    Setting(String),
     #[error("{0}")]
     Other(String),
 }

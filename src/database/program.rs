@@ -29,7 +29,9 @@ pub(crate) async fn run(mut command: Command) -> Result<String, Error> {
 /// The last error among a program's messages, or else its last line. Hints and clean-up notices follow an error.
 fn cause(messages: &str) -> Option<&str> {
     let lines = || messages.lines().rev().map(str::trim).filter(|line| !line.is_empty());
-    lines().find_map(|line| Some(line.split_once("error: ")?.1)).or_else(|| lines().next())
+    lines()
+        .find_map(|line| Some(line.split_once("error: ").or(line.split_once("FATAL:  "))?.1))
+        .or_else(|| lines().next())
 }
 
 /// Runs statements with psql, which also speaks the replication protocol and resolves names. Returns one line

@@ -15,6 +15,7 @@ const STATUS_LINE: usize = 7;
 pub(crate) struct Postmaster {
     child: Child,
     has_handlers: bool,
+    pub has_raised_limits: bool,
 }
 
 impl Postmaster {
@@ -24,19 +25,19 @@ impl Postmaster {
         remove(&pid_file(layout))?;
         history::remove_trailing_placeholders(&layout.wal())?;
 
-        let mut command = postgres(layout);
+        let mut limits = Vec::new();
         let signal = layout.data.join("standby.signal");
         if is_standby {
             fs::write(&signal, "").map_err(file_error("create", &signal))?;
-            command.args(raised_limits(layout).await?);
+            limits = raised_limits(layout).await?;
         } else {
             remove(&signal)?;
         }
 
-        let child = command.stdin(Stdio::null()).spawn();
+        let child = postgres(layout).args(&limits).stdin(Stdio::null()).spawn();
         let child = child
             .map_err(|error| Error::Program { program: "postgres".into(), reason: error.to_string() })?;
-        Ok(Self { child, has_handlers: false })
+        Ok(Self { child, has_handlers: false, has_raised_limits: !limits.is_empty() })
     }
 
     /// Returns false if it is too early: the signal kills a server that has not installed its handlers yet.

@@ -8,6 +8,7 @@ use nodectl_model::database::layout::SOCKET_DIR;
 use nodectl_model::database::manifest::{
     APP_PASSWORD_FILE, REPLICATION_PASSWORD_FILE, SUPERUSER_PASSWORD_FILE,
 };
+use nodectl_model::database::parameters::{Values, differing};
 use nodectl_model::database::protocol::{Fork, Lsn};
 use nodectl_model::database::{APP_DATABASE, APP_USER, Engine, REPLICATION_USER, SUPERUSER, login};
 use std::time::Duration;
@@ -51,6 +52,8 @@ const SENDERS: &str = "SELECT application_name, state = 'streaming', sync_priori
 pub(crate) struct Session {
     client: Client,
     connection: JoinHandle<()>,
+    /// The settings that Postgres reads only at its start.
+    start_only: Vec<String>,
 }
 
 impl Session {
@@ -63,9 +66,15 @@ impl Session {
         let (client, connection) = config.connect_raw(stream, NoTls).await.map_err(query_error)?;
         let connection = tokio::spawn(async move { drop(connection.await) });
 
-        let session = Self { client, connection };
+        let mut session = Self { client, connection, start_only: Vec::new() };
         session.execute(login::DISABLE_SESSION_TIMEOUTS).await?;
+        let names = session.rows("SELECT lower(name) FROM pg_settings WHERE context = 'postmaster'").await?;
+        session.start_only = names.iter().map(|row| row.text(0).to_owned()).collect();
         Ok(session)
+    }
+
+    pub fn needs_restart(&self, old: &Values, new: &Values) -> bool {
+        differing(old, new).any(|name| self.start_only.iter().any(|known| known == name))
     }
 
     pub fn is_closed(&self) -> bool {
@@ -112,7 +121,8 @@ impl Session {
 
     /// Creates the roles and the app's database if they are missing, and sets the passwords that are new to the data,
     /// as they are to a fork. One that a user has revoked stays so, except that replication needs its own.
-    pub async fn provision(&self) -> Result<(), Error> {
+    pub async fn provision(&self, layout: &Layout) -> Result<(), Error> {
+        self.record_earlier_passwords(layout).await?;
         for (role, attributes, file) in [
             // pg_rewind reads any file, and requests a checkpoint.
             (REPLICATION_USER, "SUPERUSER REPLICATION", REPLICATION_PASSWORD_FILE),
@@ -142,6 +152,26 @@ impl Session {
             Some(_) => return Ok(()),
         };
         self.execute(&statement).await
+    }
+
+    /// Version 0.3 kept no record, but set all passwords together. If that of replication works, the data has had
+    /// the others too.
+    async fn record_earlier_passwords(&self, layout: &Layout) -> Result<(), Error> {
+        let has_no_record = format!(
+            "SELECT 1 FROM pg_authid WHERE rolname = '{REPLICATION_USER}' AND rolpassword IS NOT NULL \
+             AND shobj_description(oid, 'pg_authid') IS NULL"
+        );
+        let conninfo = format!(
+            "host=127.0.0.1 user={REPLICATION_USER} dbname=postgres sslmode=disable passfile={}",
+            layout.password_file().display()
+        );
+        if self.rows(&has_no_record).await?.is_empty() || program::psql(&conninfo, &["SELECT"]).await.is_err()
+        {
+            return Ok(());
+        }
+
+        let (superuser, app) = (read_secret(SUPERUSER_PASSWORD_FILE)?, read_secret(APP_PASSWORD_FILE)?);
+        self.execute(&(login::record(&superuser) + &login::record(&app))).await
     }
 
     async fn recovery(&self, layout: &Layout) -> Result<Recovery, Error> {

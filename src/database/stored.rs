@@ -1,7 +1,8 @@
-//! The member's durable record: its roles, and the identity and condition of its data.
+//! The member's durable record: its roles and settings, and the identity and condition of its data.
 
 use crate::layout::sync_dir;
 use crate::{Error, file_error, log};
+use nodectl_model::database::parameters::Revision;
 use nodectl_model::database::roles::Roles;
 use rustix::fs::{CWD, RenameFlags};
 use serde::{Deserialize, Serialize};
@@ -21,6 +22,8 @@ pub(crate) struct Stored {
     pub data: Data,
     pub system_id: Option<u64>,
     pub roles: Option<Roles>,
+    #[serde(default)]
+    pub parameters: Revision,
 }
 
 /// The condition of the data directory.
@@ -41,7 +44,7 @@ pub(crate) enum Data {
 impl Stored {
     /// The record of a volume that has none.
     pub fn new(disk: u32) -> Self {
-        Self { disk, data: Data::Absent, system_id: None, roles: None }
+        Self { disk, data: Data::Absent, system_id: None, roles: None, parameters: Revision::default() }
     }
 
     /// Returns `None` if the record is missing or damaged.
@@ -88,7 +91,7 @@ impl Stored {
 
         // An empty member has confirmed no commits, so it keeps its id when data arrives.
         let disk = if self.data == Data::Absent { self.disk } else { new_disk };
-        Some(Self { disk, data, system_id: found, roles: self.roles.clone() })
+        Some(Self { disk, data, system_id: found, ..self.clone() })
     }
 }
 
@@ -104,7 +107,7 @@ mod tests {
     use super::*;
 
     fn stored(disk: u32, data: Data, system_id: Option<u64>) -> Stored {
-        Stored { disk, data, system_id, roles: Some(Roles::default()) }
+        Stored { data, system_id, roles: Some(Roles::default()), ..Stored::new(disk) }
     }
 
     #[test]

@@ -4,6 +4,7 @@ use crate::config::{self, Files};
 use crate::control::{self, Control};
 use crate::layout::{Environment, Layout, read_secret, remove, replace_file, sync_dir};
 use crate::link::Request;
+use crate::parameters::{self, Context, Synced};
 use crate::sampler::Sampler;
 use crate::server::Postmaster;
 use crate::session::{self, within};
@@ -12,7 +13,7 @@ use crate::stored::{Data, Stored};
 use crate::{Error, file_error, history, jobs, log};
 use nodectl_base::clock;
 use nodectl_model::database::manifest::REPLICATION_PASSWORD_FILE;
-use nodectl_model::database::protocol::Directive;
+use nodectl_model::database::protocol::{Directive, Role};
 use rustix::process::Signal;
 use std::fs;
 use std::time::{Duration, Instant};
@@ -100,7 +101,7 @@ impl Supervisor {
             waiting.extend(std::iter::from_fn(|| requests.try_recv().ok()));
 
             self.status.now = self.started.elapsed();
-            self.status.is_disk_full = self.layout.is_disk_full();
+            self.status.space = self.status.space.update(&self.layout.volume);
             self.collect_exit()?;
             self.observe(&waiting).await;
             match self.status.decide() {
@@ -127,16 +128,45 @@ impl Supervisor {
         for request in requests {
             let stored = self.store_roles(&request.directive);
             self.note(stored);
+            self.status.parameters.note(&request.directive);
         }
 
         self.collect_job().await;
         let checked = self.check_data();
         self.note(checked);
+        if let Err(error) = self.sync_parameters().await {
+            self.status.handle_failure(error.to_string());
+            // The file may still have a setting that lets commits pass without a standby.
+            if parameters::has_reserved(&self.layout) {
+                self.stop(Shutdown::Immediate);
+            }
+        }
 
         self.configure_or_stop();
         let sample = self.sample().await;
         self.status.now = self.started.elapsed();
         self.status.observe(sample);
+        if let (Some(server), Ok(session)) = (&mut self.status.server, self.sampler.session()) {
+            server.needs_restart =
+                session.needs_restart(&server.started_with, &self.status.parameters.values);
+        }
+    }
+
+    async fn sync_parameters(&mut self) -> Result<(), Error> {
+        if matches!(self.status.stored.data, Data::Absent | Data::Damaged) {
+            return Ok(());
+        }
+
+        let member = Context {
+            layout: &self.layout,
+            environment: &self.environment,
+            stored: &self.status.stored.parameters,
+            is_primary: matches!(self.status.role(), Role::Seed | Role::Primary { .. }),
+            now: self.status.now,
+        };
+        let Synced { revision, needs_reload } = self.status.parameters.sync(&member).await?;
+        self.needs_reload |= needs_reload;
+        revision.map_or(Ok(()), |parameters| self.store(Stored { parameters, ..self.status.stored.clone() }))
     }
 
     fn store_roles(&mut self, directive: &Directive) -> Result<(), Error> {
@@ -260,14 +290,6 @@ impl Supervisor {
             return Ok(());
         }
 
-        let altered = self.layout.data.join("postgresql.auto.conf");
-        let text = fs::read_to_string(&altered).unwrap_or_default();
-        if let Some(text) = config::without_managed(&text, &self.layout, &self.environment) {
-            log("removed the settings from ALTER SYSTEM that only nodectl may change");
-            self.files = None;
-            replace_file(&altered, &text)?;
-        }
-
         let files = config::render(&self.layout, &self.environment, &self.status.wanted());
         if self.files.as_ref() != Some(&files) {
             replace_file(&self.layout.config_file(), &files.settings)?;
@@ -316,7 +338,8 @@ impl Supervisor {
             }
             Step::Detach => self.status.handle_detach(),
             Step::Provision => {
-                within(PROVISION_TIMEOUT, "Postgres", self.sampler.session()?.provision()).await?;
+                within(PROVISION_TIMEOUT, "Postgres", self.sampler.session()?.provision(&self.layout))
+                    .await?;
                 if let Some(server) = &mut self.status.server {
                     server.is_provisioned = true;
                 }
@@ -341,6 +364,9 @@ impl Supervisor {
         self.status.handle_start(is_standby);
         match self.start_postmaster(is_standby).await {
             Ok(postmaster) => {
+                if let Some(server) = &mut self.status.server {
+                    server.has_raised_limits = postmaster.has_raised_limits;
+                }
                 self.postmaster = Some(postmaster);
                 self.hurry();
             }

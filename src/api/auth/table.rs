@@ -34,7 +34,7 @@ const PUBLIC: &[(&str, Rules)] = &[
     ("Databases", &[
         ("Create", OPERATE_TENANT), ("Update", OPERATE_TENANT), ("Attach", OPERATE_TENANT), ("Detach", OPERATE_TENANT),
         ("Remove", OPERATE_TENANT), ("List", VIEW_APP),
-        ("GetLogin", OPERATE_APP), ("SetLogin", OPERATE_TENANT),
+        ("GetLogin", OPERATE_APP), ("SetLogin", OPERATE_TENANT), ("Configure", OPERATE_TENANT),
     ]),
     ("Tunnels", &[
         ("Forward", OPERATE_APP), ("Copy", OPERATE_APP),

@@ -3,6 +3,7 @@
 
 use crate::host::Host;
 use crate::{Api, Fault};
+use nodectl_model::database::parameters::Effect;
 use nodectl_model::database::protocol::{Directive, Report};
 use nodectl_model::ids::InstanceId;
 use nodectl_model::instance::Instance;
@@ -63,9 +64,19 @@ fn parse_report(line: &[u8], slot: u32) -> Result<Report, String> {
         return Err(format!("its report is for member {}", report.member.slot));
     }
 
-    let printable = report.problem.chars().map(|letter| if letter.is_control() { ' ' } else { letter });
-    report.problem = printable.take(PROBLEM_CHARS_MAX).collect();
+    make_printable(&mut report.problem);
+    if let Some(progress) = &mut report.parameters {
+        progress.undone.iter_mut().for_each(make_printable);
+        if let Effect::Refused(reason) = &mut progress.effect {
+            make_printable(reason);
+        }
+    }
     Ok(report)
+}
+
+fn make_printable(text: &mut String) {
+    let printable = text.chars().map(|letter| if letter.is_control() { ' ' } else { letter });
+    *text = printable.take(PROBLEM_CHARS_MAX).collect();
 }
 
 pub(crate) struct DatabaseMembers(Arc<dyn Host>);

@@ -1,6 +1,7 @@
 //! The leader's loop for Postgres databases. It exchanges directives and reports with each member, and commits the
-//! decisions of `model::database::failover` and of `replacement` and `regrowth`.
+//! decisions of `model::database::failover` and of `conditions`, `replacement` and `regrowth`.
 
+mod conditions;
 mod regrowth;
 mod replacement;
 mod supervise;

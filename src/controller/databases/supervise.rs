@@ -1,6 +1,6 @@
 //! Follows one database: polls its members, and proposes one change at a time.
 
-use super::{Members, regrowth, replacement};
+use super::{Members, conditions, regrowth, replacement};
 use crate::store::Store;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -8,10 +8,12 @@ use futures_util::stream::FuturesUnordered;
 use nodectl_model::ClusterState;
 use nodectl_model::command::Action;
 use nodectl_model::database::failover::{Decider, REPORT_LIFETIME};
-use nodectl_model::database::protocol::{Report, directive};
+use nodectl_model::database::manifest::Size;
+use nodectl_model::database::protocol::{Directive, Report, directive};
 use nodectl_model::database::roles::Phase;
 use nodectl_model::database::{Change, Database};
 use nodectl_model::ids::{AppKey, InstanceId};
+use nodectl_model::instance::Instance;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -130,7 +132,7 @@ impl<'a> Supervisor<'a> {
             let due_in = last_at.map_or(Duration::ZERO, |at| interval.saturating_sub(at.elapsed()));
             if !due_in.is_zero() {
                 next_poll = next_poll.min(due_in);
-            } else if let Some(directive) = directive(state, instance) {
+            } else if let Some(directive) = full_directive(state, database, instance) {
                 let (members, instance) = (self.members, instance.clone());
                 poll.is_in_flight = true;
                 self.exchanges.push(Box::pin(async move {
@@ -150,7 +152,8 @@ impl<'a> Supervisor<'a> {
                 let change = Change::SetRoles { roles: Box::new(roles), modified: database.modified, event };
                 Some(change.of(&database.key, Vec::new()))
             }
-            None => replacement::plan(state, database, &inputs, self.store.now())
+            None => conditions::plan(state, database, &inputs)
+                .or_else(|| replacement::plan(state, database, &inputs, self.store.now()))
                 .or_else(|| regrowth::plan(state, database)),
         };
 
@@ -170,6 +173,15 @@ impl<'a> Supervisor<'a> {
             () = tokio::time::sleep(timeout) => {}
         }
     }
+}
+
+fn full_directive(state: &ClusterState, database: &Database, instance: &Instance) -> Option<Directive> {
+    let size = state.release(&instance.app, instance.release).and_then(|release| Size::of(&release.spec));
+    Some(Directive {
+        parameters: state.database_parameters(database).map(|parameters| parameters.current),
+        memory_bytes: size.map(|size| size.memory_bytes),
+        ..directive(state, instance)?
+    })
 }
 
 /// A proposal that fails or is applied late does no harm, because it names the record that it was decided on.

@@ -142,7 +142,7 @@ impl Status {
             Data::Intact | Data::Cloned => false,
         };
         let keeps_failing = self.exits >= EXITS_MAX || self.following.failed_streams >= FAILED_STREAMS_MAX;
-        is_unusable || self.is_foreign() || (keeps_failing && !self.is_disk_full)
+        is_unusable || self.is_foreign() || (keeps_failing && !self.is_disk_full())
     }
 
     fn plan_start(&self) -> Option<Step> {
@@ -216,6 +216,10 @@ impl Status {
         let primary = server.primary()?;
         if self.role() == Role::SteppingDown {
             return (!server.is_checkpointed).then(|| self.run(JobKind::Checkpoint));
+        }
+        if !server.is_provisioned && (server.needs_restart || server.has_raised_limits) {
+            // A standby needs its primary's limits, so only a primary can lower them. No client is connected yet.
+            return Some(Step::Stop(Shutdown::Fast));
         }
         if !server.is_provisioned {
             return Some(Step::Provision);

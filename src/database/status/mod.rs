@@ -13,9 +13,12 @@ pub(crate) use decide::Step;
 pub(crate) use replay::Timeline;
 pub(crate) use sample::{Primary, Receiver, Recovery, Sample, Sender, Survey, Wal};
 
+use crate::disk::Space;
+use crate::parameters::Keeper;
 use crate::stored::{Data, Stored};
 use gate::Gate;
 use nodectl_model::backoff::Backoff;
+use nodectl_model::database::parameters::Values;
 use nodectl_model::database::protocol::{Commits, Fork, Lsn, Member, Role, Version};
 use replay::Replay;
 use sample::timeline;
@@ -39,7 +42,8 @@ pub(crate) struct Status {
     pub job: Option<Job>,
     /// The latest timeline that the data is known to have reached.
     pub timeline: Option<u32>,
-    pub is_disk_full: bool,
+    pub space: Space,
+    pub parameters: Keeper,
     pub is_terminating: bool,
     /// The latest failure, until the member is in its role.
     pub problem: String,
@@ -61,6 +65,12 @@ pub(crate) struct Server {
     pub stop: Option<(Shutdown, Duration)>,
     pub replay: Replay,
     pub is_provisioned: bool,
+    /// The database's settings at its start.
+    pub started_with: Values,
+    /// One of them has changed that Postgres reads only then.
+    pub needs_restart: bool,
+    /// It started with its primary's limits, which were above the settings.
+    pub has_raised_limits: bool,
     started_at: Duration,
     sample: Option<Sample>,
     answered_at: Duration,
@@ -131,6 +141,7 @@ pub(crate) struct Wanted {
     pub is_replicated: bool,
     /// It is a standby that expects no WAL.
     pub is_idle: bool,
+    pub is_read_only: bool,
 }
 
 impl Status {
@@ -142,7 +153,8 @@ impl Status {
             server: None,
             job: None,
             timeline: None,
-            is_disk_full: false,
+            space: Space::Enough,
+            parameters: Keeper::default(),
             is_terminating: false,
             problem: String::new(),
             slot,
@@ -156,6 +168,10 @@ impl Status {
 
     pub fn role(&self) -> Role {
         self.stored.roles.as_ref().map_or(Role::Fenced, |roles| roles.role_of(self.member()))
+    }
+
+    pub fn is_disk_full(&self) -> bool {
+        self.space != Space::Enough
     }
 
     pub fn version(&self) -> Version {
@@ -180,6 +196,7 @@ impl Status {
             upstream: server.upstream.clone(),
             is_replicated,
             is_idle: server.upstream.is_none() && (has_ended || is_stranded),
+            is_read_only: self.space == Space::Exhausted,
         }
     }
 
@@ -188,6 +205,9 @@ impl Status {
         let (role, upstream) = (self.role(), self.upstream());
         if stored.data != Data::Intact || stored.disk != self.stored.disk {
             self.timeline = None;
+        }
+        if stored.parameters != self.stored.parameters {
+            self.exits = 0;
         }
         self.stored = stored;
 
@@ -212,6 +232,7 @@ impl Status {
         self.server = Some(Server {
             is_standby,
             started_at: self.now,
+            started_with: self.parameters.values.clone(),
             synchronous_names: NOBODY.to_owned(),
             upstream: self.upstream().filter(needs_stream),
             streamed_at: self.now,
@@ -230,8 +251,8 @@ impl Status {
 
         // A full disk is no reason to give the data up, however often Postgres fails for it.
         let exits = self.exits.saturating_add(1);
-        self.exits = if self.is_disk_full { exits.min(FAILED_AFTER_EXITS) } else { exits };
-        self.retry_at = self.now + if self.is_disk_full { RETRY.longest } else { RETRY.delay(exits) };
+        self.exits = if self.is_disk_full() { exits.min(FAILED_AFTER_EXITS) } else { exits };
+        self.retry_at = self.now + if self.is_disk_full() { RETRY.longest } else { RETRY.delay(exits) };
         self.problem = reason;
     }
 

@@ -3,6 +3,7 @@
 use super::sample::{Sender, timeline};
 use super::{FAILED_AFTER_EXITS, JobKind, Server, Status};
 use crate::stored::Data;
+use nodectl_model::database::parameters::{Effect, Progress};
 use nodectl_model::database::protocol::{Member, Report, Role, StandbyProgress, State};
 use std::time::Duration;
 
@@ -23,6 +24,34 @@ impl Status {
             roles: self.stored.roles.clone().filter(|_| with_roles),
             problem: self.explain(),
             is_leaving: false,
+            is_disk_full: self.is_disk_full(),
+            parameters: Some(self.parameters_progress()),
+        }
+    }
+
+    pub(super) fn parameters_progress(&self) -> Progress {
+        let (keeper, stored) = (&self.parameters, &self.stored.parameters);
+        let undone = keeper.undone.clone();
+        if let Some(refusal) = &keeper.refusal {
+            let effect = Effect::Refused(refusal.reason.clone());
+            return Progress { revision: refusal.revision, effect, altered: None, undone };
+        }
+
+        let running = self.server.as_ref().filter(|server| server.stop.is_none() && server.sample.is_some());
+        let effect = match running {
+            Some(server) if server.needs_restart => Effect::NeedsRestart,
+            Some(_) => Effect::Loaded,
+            None if self.exits >= FAILED_AFTER_EXITS && !self.is_disk_full() => {
+                Effect::Refused(format!("Postgres did not start on member {}; see its log", self.slot))
+            }
+            None => Effect::Unknown,
+        };
+        let is_altered = running.is_some() && keeper.values != stored.values;
+        Progress {
+            revision: stored.number,
+            effect,
+            altered: is_altered.then(|| keeper.values.clone()),
+            undone,
         }
     }
 
@@ -110,7 +139,7 @@ impl Status {
     fn explain(&self) -> String {
         let reached = self.server.as_ref().map_or(0, |server| timeline(&server.history));
         match (self.stored.data, self.role()) {
-            _ if self.is_disk_full => "its disk is full".to_owned(),
+            _ if self.is_disk_full() => "its disk is full".to_owned(),
             _ if !self.problem.is_empty() => self.problem.clone(),
             _ if self.state() == State::Failed => "Postgres does not answer".to_owned(),
             (Data::Absent, Role::Seed) if self.job.is_none() && self.recorded_system_id().is_some() => {

@@ -1,6 +1,7 @@
 //! Drives a member's status with samples, and checks its steps, settings and reports.
 
 use super::*;
+use nodectl_model::database::parameters::Effect;
 use nodectl_model::database::protocol::State;
 use nodectl_model::database::roles::{Phase, Roles};
 
@@ -28,7 +29,8 @@ fn roles(epoch: u64, phase: Phase, primary: Member, forks: &[(u32, u64)]) -> Rol
 
 fn member(data: Data, roles: Roles) -> Status {
     let system_id = (data != Data::Absent).then_some(SYSTEM);
-    let mut status = Status::new(ME.slot, Stored { disk: ME.disk, data, system_id, roles: Some(roles) });
+    let mut status =
+        Status::new(ME.slot, Stored { data, system_id, roles: Some(roles), ..Stored::new(ME.disk) });
     status.timeline = (data == Data::Intact).then_some(1);
     status
 }
@@ -154,6 +156,20 @@ fn only_the_seed_of_a_new_database_runs_initdb() {
         let status = member(Data::Absent, roles(1, phase, ME, &[(1, 0)]));
         assert_eq!((status.decide(), status.state()), (None, State::Empty));
     }
+}
+
+#[test]
+fn new_primary_takes_up_its_settings_before_it_opens_and_an_open_one_waits() {
+    let serving = roles(1, Phase::Serving, ME, &[(1, 0)]);
+    let mut status = member(Data::Intact, serving.clone());
+    status.handle_start(false);
+    see_primary(&mut status, Vec::new());
+    status.server.as_mut().unwrap().has_raised_limits = true;
+    assert_eq!(status.decide(), Some(Step::Stop(Shutdown::Fast)));
+
+    let mut status = primary(serving);
+    status.server.as_mut().unwrap().needs_restart = true;
+    assert_eq!((status.decide(), status.parameters_progress().effect), (None, Effect::NeedsRestart));
 }
 
 #[test]
@@ -328,14 +344,14 @@ fn data_is_replaced_only_from_a_primary_with_the_recorded_history() {
 fn repeated_exits_lead_to_a_clone_unless_the_disk_was_full() {
     for is_disk_full in [false, true] {
         let mut status = member(Data::Intact, roles(1, Phase::Serving, OTHER, &[(1, 0)]));
-        status.is_disk_full = is_disk_full;
+        status.space = if is_disk_full { Space::Low } else { Space::Enough };
         for _ in 0..5 {
             status.handle_start(true);
             status.handle_exit("it ended".into());
             wait(&mut status, 2000);
         }
 
-        status.is_disk_full = false;
+        status.space = Space::Enough;
         assert_eq!(status.state(), State::Failed);
         assert_eq!(status.decide() == Some(Step::Start { is_standby: true }), is_disk_full);
     }

@@ -3,6 +3,9 @@
 use super::{Database, Engine};
 use crate::command::Rejection;
 
+/// Part of the refusal of an image that can only take a copy of the data.
+pub const NEEDS_COPY: &str = "It needs a copy in a new database";
+
 /// The build of an engine in an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Version {
@@ -82,10 +85,8 @@ impl Version {
         };
 
         Err(Rejection::Invalid(format!(
-            "image {image} {cause} of database {name}. To change to it, stop the apps that write, and copy the data:\n  \
-             nodectl db create postgres NEW --image {image}\n  \
-             nodectl db dump {name} | nodectl db import NEW\n  \
-             nodectl db detach {name} -a APP --no-deploy && nodectl db attach NEW -a APP"
+            "image {image} {cause} of database {name}. {NEEDS_COPY}: \
+             nodectl db upgrade {name} --image {image} --into NEW"
         )))
     }
 
@@ -131,7 +132,7 @@ mod tests {
         assert_eq!(check(Engine::Valkey, "8.1.0", "9.0.0"), Ok(()));
 
         for (engine, old, new, part) in [
-            (Engine::Postgres, "17.6", "18.1", "nodectl db dump main | nodectl db import NEW"),
+            (Engine::Postgres, "17.6", "18.1", "nodectl db upgrade main --image new --into NEW"),
             (Engine::Postgres, "18.1", "17.6", "another major version"),
             (Engine::Postgres, "17.4-1.pgdg120+2", "17.6-1.pgdg13+1", "Debian 13, not Debian 12"),
             (Engine::Postgres, "17.6-1.pgdg13+1", "17.6", "sort text differently"),

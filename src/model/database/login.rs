@@ -17,16 +17,21 @@ pub const DISABLE_SESSION_TIMEOUTS: &str = "SELECT set_config(name, '0', false) 
     WHERE name IN ('idle_session_timeout', 'transaction_timeout');";
 
 /// A query for whether the data has ever had this generated password. If it has another now, that is a user's choice.
+/// It gives NULL for data that is new or of version 0.3.
 pub fn was_applied(password: &str) -> String {
     format!("SELECT strpos({}, {}) > 0", applied_digests(), digest(password))
 }
 
 /// Statements that let a role log in with a generated password, and record that for [`was_applied`].
 pub fn apply(role: &str, password: &str) -> String {
+    let quoted = password.replace('\'', "''");
+    format!("ALTER ROLE {role} LOGIN PASSWORD '{quoted}' VALID UNTIL 'infinity'; {}", record(password))
+}
+
+/// A statement that records a password for [`was_applied`].
+pub fn record(password: &str) -> String {
     format!(
-        "ALTER ROLE {role} LOGIN PASSWORD '{}' VALID UNTIL 'infinity'; \
-         DO $$ BEGIN EXECUTE format('COMMENT ON ROLE {REPLICATION_USER} IS %L', concat_ws(' ', {}, {})); END $$;",
-        password.replace('\'', "''"),
+        "DO $$ BEGIN EXECUTE format('COMMENT ON ROLE {REPLICATION_USER} IS %L', concat_ws(' ', {}, {})); END $$;",
         applied_digests(),
         digest(password)
     )

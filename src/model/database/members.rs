@@ -16,6 +16,8 @@ use std::sync::Arc;
 
 /// Followed by the id of a database that a rebuild left with one member. The value is the number that it had.
 pub const REGROWTH_PREFIX: &str = "database/members/";
+/// Followed by a database's id. The value lists the slots whose disks are full.
+pub const FULL_PREFIX: &str = "database/full/";
 
 /// The effect on a database of losing the nodes of some members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +47,12 @@ impl ClusterState {
     pub fn members_to_regrow(&self, database: &Database) -> Option<u32> {
         let members = self.setting(&format!("{REGROWTH_PREFIX}{}", database.id))?.json::<u32>()?;
         (members > database.members).then_some(members)
+    }
+
+    /// The slots whose members last reported a full disk.
+    pub fn full_members(&self, database: &Database) -> Vec<u32> {
+        let setting = self.setting(&format!("{FULL_PREFIX}{}", database.id));
+        setting.and_then(|setting| setting.json()).unwrap_or_default()
     }
 
     /// The instance that should run in each slot.

@@ -15,6 +15,7 @@ pub mod login;
 pub mod manifest;
 pub mod members;
 pub mod origin;
+pub mod parameters;
 pub mod protocol;
 pub mod rehearsal;
 pub mod roles;

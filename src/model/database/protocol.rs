@@ -4,6 +4,7 @@
 //! converges on [`Roles::role_of`], and sends a [`Report`] several times a second. It keeps that role across
 //! restarts, so a database needs no leader to keep serving.
 
+use super::parameters::{Progress, Revision};
 use super::roles::{Phase, Roles};
 use crate::instance::Instance;
 use crate::state::ClusterState;
@@ -15,7 +16,11 @@ pub fn directive(state: &ClusterState, instance: &Instance) -> Option<Directive>
     let database = state.postgres(&instance.app)?;
     let roles = &database.roles;
     let is_current = roles.phase != Phase::Unassigned && roles.incarnation == state.incarnation;
-    Some(Directive { roles: is_current.then(|| roles.clone()), members: database.members })
+    Some(Directive {
+        roles: is_current.then(|| roles.clone()),
+        members: database.members,
+        ..Directive::default()
+    })
 }
 
 /// The cluster's request to a member.
@@ -25,6 +30,12 @@ pub struct Directive {
     pub roles: Option<Roles>,
     /// The slots are 1 to this number.
     pub members: u32,
+    /// Only the leader sends the settings, since another server's may be out of date.
+    #[serde(default)]
+    pub parameters: Option<Revision>,
+    /// The member's memory limit, which the settings must fit into.
+    #[serde(default)]
+    pub memory_bytes: Option<u64>,
 }
 
 /// Orders the roles of one database.
@@ -106,6 +117,12 @@ pub struct Report {
     /// The reason that the member is not in its role, for people; empty if there is none.
     #[serde(default)]
     pub problem: String,
+    /// It cannot write, or is about to lose the ability.
+    #[serde(default)]
+    pub is_disk_full: bool,
+    /// `None` from a supervisor of version 0.3.
+    #[serde(default)]
+    pub parameters: Option<Progress>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

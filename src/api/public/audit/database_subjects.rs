@@ -20,6 +20,11 @@ pub(super) fn of_request(method: &str, message: &Bytes) -> Option<Subject> {
             let settings = settings(it.members, it.image(), it.memory_bytes, it.cpu_milli);
             (it.tenant, it.name, settings)
         }
+        "Databases/Configure" => {
+            let it = v1::ConfigureDatabaseRequest::decode(message).ok()?;
+            let names: Vec<String> = it.set.into_keys().chain(it.unset).collect();
+            (it.tenant, it.name, names.join(" "))
+        }
         "Databases/Attach" | "Databases/Detach" => {
             let it = v1::AttachDatabaseRequest::decode(message).ok()?;
             (it.tenant, it.name, format!("app {}", it.app))

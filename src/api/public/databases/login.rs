@@ -63,6 +63,13 @@ impl Api {
 
         let users: Vec<AppKey> = users.into_iter().collect();
         if request.dry_run {
+            // Such a supervisor sets the first password again whenever its member becomes the primary.
+            if self.member_reports(&state, &database).await.values().any(|report| report.parameters.is_none())
+            {
+                return Err(Fault::Conflict(format!(
+                    "database {key} still has members that version 0.3 started: run `nodectl restart {key}` first"
+                )));
+            }
             return check_idle(&state, &users).map(|()| v1::SetDatabaseLoginReply::default());
         }
         self.store.propose(&self.by(), Change::Steps.of(key, steps)).await?;

@@ -3,6 +3,7 @@
 
 mod archives;
 mod attach;
+mod configure;
 mod create;
 mod drill;
 mod login;
@@ -72,6 +73,13 @@ impl v1::databases_server::Databases for Api {
         request: Request<v1::UpdateDatabaseRequest>,
     ) -> Result<Response<v1::DatabaseChangeReply>, Status> {
         Ok(Response::new(self.update_database(request.into_inner()).await?))
+    }
+
+    async fn configure(
+        &self,
+        request: Request<v1::ConfigureDatabaseRequest>,
+    ) -> Result<Response<v1::DatabaseChangeReply>, Status> {
+        Ok(Response::new(Box::pin(self.configure_database(request.into_inner())).await?))
     }
 
     async fn attach(

@@ -5,15 +5,18 @@ use crate::{Api, auth};
 use futures_util::future::BoxFuture;
 use nodectl_controller::backups::series::Series;
 use nodectl_model::ClusterState;
-use nodectl_model::app::DeploymentStatus;
 use nodectl_model::app::volume::VolumeKey;
+use nodectl_model::app::{App, DeploymentStatus};
 use nodectl_model::backup::Subject;
 use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::database::manifest::Size;
+use nodectl_model::database::parameters::{Effect, Stage};
+use nodectl_model::database::protocol::Report;
 use nodectl_model::database::{Credential, Database, Engine, VOLUME};
 use nodectl_model::ids::AppKey;
 use nodectl_model::instance::{Desired, Instance, Phase};
 use nodectl_proto::v1;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The image may have to come from another node, which a status does not wait for.
@@ -38,7 +41,8 @@ impl Api {
             }
 
             let mut members = members(state, database);
-            add_reports(&mut members, &database.roles, &self.member_reports(state, database).await);
+            let reports = self.member_reports(state, database).await;
+            add_reports(&mut members, &database.roles, &reports);
             let (summary, reason) = summarize(state, database, &members);
             v1::DatabaseStatus {
                 name: key.to_string(),
@@ -63,6 +67,8 @@ impl Api {
                 backups: Some(backups(state, database, self.store.now().unix_ms)),
                 created_at_ms: database.created_at.unix_ms,
                 url_secret: database.secret(Credential::Url).to_string(),
+                settings: settings(state, database, &reports),
+                named_by: named_by(state, key),
             }
         })
     }
@@ -98,6 +104,7 @@ fn members(state: &ClusterState, database: &Database) -> Vec<v1::DatabaseMember>
             ready: has_role && problem.is_none(),
             state: problem.unwrap_or_else(|| String::from(if has_role { "running" } else { "joining" })),
             lag_bytes: None,
+            disk_full: false,
         }
     };
     (1..=database.members).map(member).collect()
@@ -122,7 +129,7 @@ fn summarize(
     let key = &database.key;
     let Some(app) = state.app(key).filter(|app| !app.removing) else { return ("removing", String::new()) };
 
-    let unready = members.iter().filter(|member| !member.ready);
+    let unready = members.iter().filter(|member| !member.ready || member.disk_full);
     let problems: Vec<String> = unready.map(|member| format!("{}: {}", member.name, member.state)).collect();
     let problems = problems.join("; ");
     let serves = members.iter().any(|member| member.role == "primary" && member.ready);
@@ -144,6 +151,8 @@ fn summarize(
         ("creating", problems)
     } else if app.deployment.is_some() {
         ("updating", problems)
+    } else if state.database_parameters(database).is_some_and(|parameters| parameters.is_changing()) {
+        ("updating", if problems.is_empty() { "its settings are changing".to_owned() } else { problems })
     } else if !serves {
         ("unavailable", problems)
     } else if !problems.is_empty() {
@@ -157,6 +166,39 @@ fn summarize(
 fn last_failure(state: &ClusterState, key: &AppKey) -> Option<String> {
     let last = state.deployments_of(key).last()?;
     (last.status.is_over() && last.status != DeploymentStatus::Done).then(|| last.message.clone())
+}
+
+fn settings(
+    state: &ClusterState,
+    database: &Database,
+    reports: &BTreeMap<u32, Report>,
+) -> Option<v1::DatabaseSettings> {
+    let parameters = state.database_parameters(database).filter(|_| database.engine == Engine::Postgres)?;
+    let problem =
+        reports.values().flat_map(|report| &report.parameters).find_map(|progress| match &progress.effect {
+            Effect::Refused(reason) if !parameters.current.values.is_empty() => Some(reason.clone()),
+            _ => progress.undone.clone(),
+        });
+
+    Some(v1::DatabaseSettings {
+        changing: parameters.is_changing(),
+        needs_restart: parameters.stage == Stage::AwaitingRestart,
+        values: parameters.current.values,
+        failure: parameters.failure.unwrap_or_default(),
+        problem: problem.unwrap_or_default(),
+    })
+}
+
+fn named_by(state: &ClusterState, key: &AppKey) -> Vec<String> {
+    let names_it = |app: &App| {
+        state.base_release(app).map(|release| &release.spec.network).is_some_and(|network| {
+            network.databases.iter().any(|entry| entry.database == key.app)
+                || network.depends_on.iter().any(|dependency| dependency.key(&key.tenant) == *key)
+        })
+    };
+    let apps =
+        state.apps_of(&key.tenant).filter(|app| !app.removing && auth::sees_app(&app.key) && names_it(app));
+    apps.map(|app| app.key.app.to_string()).collect()
 }
 
 fn attachments(state: &ClusterState, database: &Database) -> Vec<v1::DatabaseAttachment> {

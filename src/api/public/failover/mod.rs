@@ -192,6 +192,8 @@ fn plan_switchover(
     };
     let problem = if inputs.working_standbys().iter().all(|standby| standby.slot != successor) {
         "is not a standby that has caught up"
+    } else if inputs.is_disk_full(successor) {
+        "has a full disk"
     } else if inputs.draining.contains(&successor) {
         "is on a draining node"
     } else {

@@ -35,11 +35,12 @@ pub(crate) fn add_reports(
         // The replicated state knows best why a member that works is not ready, such as a node that is down.
         if member.ready || !is_ready {
             member.state = match report.problem.as_str() {
-                problem if is_ready || problem.is_empty() => state.to_owned(),
+                problem if problem.is_empty() || (is_ready && !report.is_disk_full) => state.to_owned(),
                 problem => format!("{state}: {problem}"),
             };
         }
         member.ready &= is_ready;
+        member.disk_full = report.is_disk_full;
         member.lag_bytes = primary.and_then(|primary| {
             let progress = primary.standbys.iter().find(|standby| standby.member == report.member)?;
             Some(primary.position.0.saturating_sub(progress.flushed.0))
@@ -80,7 +81,20 @@ fn explain_database(state: &ClusterState, database: &Database) -> Vec<String> {
         None => format!("member {slot}"),
     };
 
-    let mut lines = vec![format!("database {key} is {}", roles.summary())];
+    let is_full = roles.serving_slot().is_some_and(|slot| state.full_members(database).contains(&slot));
+    let summary =
+        if is_full && roles.blocked.is_none() { "out of disk space".to_owned() } else { roles.summary() };
+    let mut lines = vec![format!("database {key} is {summary}")];
+    for slot in state.full_members(database) {
+        let is_primary = roles.primary.is_some_and(|primary| primary.slot == slot);
+        let effect = match is_primary {
+            true => format!(
+                "writes fail, or are about to: free space there, or drop tables with `nodectl db connect {key}`"
+            ),
+            false => "it cannot take over: free space there".to_owned(),
+        };
+        lines.push(format!("the disk of {} is full, so {effect}", member(slot)));
+    }
     if roles.blocked.is_some() {
         lines.push(format!(
             "it recovers by itself when the missing members return; if they never will, run \

@@ -55,7 +55,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ),
     ("viewer deployer app owner", "Databases/List"),
     ("deployer app owner", "Databases/GetLogin"),
-    ("deployer owner", "Databases/SetLogin"),
+    ("deployer owner", "Databases/SetLogin Databases/Configure"),
     (
         "deployer owner",
         "Databases/Create Databases/Update Databases/Attach Databases/Detach Databases/Remove",

@@ -10,6 +10,8 @@ use std::time::Duration;
 const DOWN_DELAY: Duration = Duration::from_secs(30);
 /// So does the return of a member after its restart.
 const DEGRADED_DELAY: Duration = Duration::from_secs(60);
+/// And the switchover from a primary with a full disk.
+const FULL_DELAY: Duration = Duration::from_secs(10);
 
 pub(super) fn evaluate(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<Observation>) {
     let state = inputs.state;
@@ -27,6 +29,14 @@ pub(super) fn evaluate(inputs: &Inputs<'_>, outages: &Outages, found: &mut Vec<O
             let alert = alert(DATABASE_DOWN, format!("database {key} accepts no connections"));
             let delay = if roles.blocked.is_some() { Duration::ZERO } else { DOWN_DELAY };
             found.push(Observation { alert: alert.critical(true).with_details(&roles.summary()), delay });
+        } else if let Some(slot) = state.full_members(database).first() {
+            let is_unwritable =
+                roles.primary.is_some_and(|it| state.full_members(database).contains(&it.slot));
+            let alert =
+                alert(DATABASE_DEGRADED, format!("the disk of member {slot} of database {key} is full"));
+            let details = if is_unwritable { "writes fail, or are about to" } else { "it cannot take over" };
+            let alert = alert.critical(is_unwritable).with_details(details);
+            found.push(Observation { alert, delay: FULL_DELAY });
         } else if members < database.members as usize {
             let summary = format!("database {key} has {members} of {} members", database.members);
             let details = match roles.is_replicated {

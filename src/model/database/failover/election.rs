@@ -119,7 +119,8 @@ pub(super) fn elect(inputs: &Inputs, waited: Duration) -> Option<Decision> {
         let rank = |(member, end): &(Member, Lsn)| {
             let is_requested = roles.successor == Some(member.slot);
             let is_new = Some(*member) != roles.primary;
-            (is_requested, is_new, !inputs.is_leaving(member.slot), *end, Reverse(member.slot))
+            let can_write = !inputs.is_disk_full(member.slot);
+            (is_requested, can_write, is_new, !inputs.is_leaving(member.slot), *end, Reverse(member.slot))
         };
         Some((fenced().filter(is_eligible).max_by_key(rank)?.0, required))
     });

@@ -161,7 +161,12 @@ impl Inputs {
     /// The standby that a switchover goes to, unless the operator names one.
     pub fn best_successor(&self) -> Option<u32> {
         let slots = self.working_standbys().into_iter().map(|member| member.slot);
-        slots.filter(|slot| !self.is_leaving(*slot)).min_by_key(|slot| self.outdated.contains_key(slot))
+        let rank = |slot: &u32| (self.is_disk_full(*slot), self.outdated.contains_key(slot));
+        slots.filter(|slot| !self.is_leaving(*slot)).min_by_key(rank)
+    }
+
+    pub fn is_disk_full(&self, slot: u32) -> bool {
+        self.reports.get(&slot).is_some_and(|report| report.is_disk_full)
     }
 
     fn is_in_epoch(&self, report: &Report) -> bool {

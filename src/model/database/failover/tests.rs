@@ -93,6 +93,32 @@ fn furthest_standby_replaces_a_dead_primary_once_both_are_fenced() {
 }
 
 #[test]
+fn primary_with_a_full_disk_switches_over_only_to_a_member_that_can_write() {
+    let mut scene = Scene::healthy();
+    scene.inputs.reports.values_mut().for_each(|report| report.is_disk_full = true);
+    assert_eq!(scene.wait(100).phase, Phase::Serving);
+
+    scene.report(3, STREAMING, 100);
+    assert_eq!(scene.wait(1).phase, Phase::SteppingDown);
+    assert_eq!(scene.events, ["switching over from member 1 to member 3, because its disk is full"]);
+}
+
+#[test]
+fn full_disk_loses_an_election_unless_it_alone_has_the_last_commits() {
+    for (position_of_3, winner) in [(100, 3), (90, 2)] {
+        let mut scene = Scene::healthy();
+        scene.inputs.reports.remove(&1);
+        scene.report(2, DISCONNECTED, 100);
+        scene.report(3, DISCONNECTED, position_of_3);
+        scene.wait(2);
+
+        scene.report(2, State::Fenced, 100).is_disk_full = true;
+        scene.report(3, State::Fenced, position_of_3);
+        assert_eq!(scene.wait(1).primary, Some(member(winner)));
+    }
+}
+
+#[test]
 fn primary_outlasts_a_restart_of_its_node_process() {
     let mut scene = Scene::healthy();
     scene.inputs.reports.remove(&1);

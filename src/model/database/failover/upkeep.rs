@@ -125,8 +125,12 @@ fn switch_over(inputs: &Inputs) -> Option<Decision> {
 
     let is_last_outdated =
         inputs.outdated.keys().eq([&primary]) && working.len() + 1 >= inputs.members as usize;
+    let has_writable_standby = inputs.best_successor().is_some_and(|slot| !inputs.is_disk_full(slot));
     let (successor, reason) = match roles.successor {
         Some(requested) => (requested, "as requested"),
+        None if inputs.is_disk_full(primary) && has_writable_standby => {
+            (inputs.best_successor()?, "because its disk is full")
+        }
         None if inputs.is_leaving(primary) => (inputs.best_successor()?, "because its node is leaving"),
         None if is_last_outdated => (inputs.best_successor()?, "in order to restart it"),
         None => return None,
