@@ -11,6 +11,7 @@ use crate::failure::Failure;
 use crate::output::{Out, OutputArguments, plain, units};
 use clap::{ArgGroup, Args, ValueEnum};
 use indicatif::ProgressBar;
+use nodectl_model::database::image::NEEDS_COPY;
 use nodectl_model::syntax::quantity::{parse_bytes, parse_cpu_milli};
 use nodectl_proto::v1::{
     CreateDatabaseRequest, DatabaseChangeReply, DatabaseStatus, RemoveDatabaseRequest, UpdateDatabaseRequest,
@@ -83,6 +84,9 @@ pub struct UpgradeArguments {
     /// The new image [default: the newest under the current tag]
     #[arg(long, value_name = "REF")]
     image: Option<String>,
+    /// Copy the data into this new database, and move the apps [default: NAME-MAJOR, if the image needs a copy]
+    #[arg(long, value_name = "NEW", value_parser = parse_name, requires = "image", conflicts_with = "detach")]
+    into: Option<String>,
     #[command(flatten)]
     follow: FollowArguments,
 }
@@ -164,8 +168,21 @@ pub async fn resize(args: ResizeArguments, client: &Client) -> anyhow::Result<Ex
 }
 
 pub async fn upgrade(args: UpgradeArguments, client: &Client) -> anyhow::Result<ExitCode> {
-    let image = Some(args.image.unwrap_or_default());
-    update(UpdateDatabaseRequest { name: args.name, image, ..Default::default() }, &args.follow, client).await
+    let UpgradeArguments { name, image, into, follow } = args;
+    let image = image.unwrap_or_default();
+    if into.is_none() {
+        let message =
+            UpdateDatabaseRequest { name: name.clone(), image: Some(image.clone()), ..Default::default() };
+        let updated = update(message, &follow, client).await;
+        // A copy interrupts the apps, so it takes an image that was named, and a client that stays.
+        let needs_copy = updated.as_ref().is_err_and(|error| error.to_string().contains(NEEDS_COPY));
+        if !needs_copy || image.is_empty() || follow.detach {
+            return updated;
+        }
+    }
+
+    let out = Out::new(follow.output).surviving_reader();
+    Box::pin(super::upgrade::run(&out, client, &name, &image, into)).await
 }
 
 async fn update(

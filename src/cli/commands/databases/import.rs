@@ -1,11 +1,11 @@
-//! `db import`: streams a dump into psql or pg_restore in the primary's container, in one transaction.
+//! `db import`: streams a dump into psql in the primary's container, in one transaction.
 //!
 //! A dump may create extensions that need a superuser, yet the app's role must own its tables. It is therefore
 //! loaded by a temporary superuser, whose objects then pass to the app's role.
 
-use super::parse_name;
-use super::session::{Primary, postgres_command};
+use super::session::{CHUNK_BYTES, Primary, postgres_command};
 use super::sql_filter::SqlFilter;
+use super::{parse_name, prerequisites};
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::output::{Out, OutputArguments, units};
@@ -19,12 +19,18 @@ use std::io::{self, BufRead, BufReader, BufWriter, Cursor, IsTerminal, Read, Wri
 use std::path::{Path, PathBuf};
 use tokio::sync::{mpsc, oneshot};
 
-const CHUNK_BYTES: usize = 64 * 1024;
 /// Postgres's own limit for a row or a statement.
 const LINE_BYTES_MAX: u64 = 1 << 30;
-/// Enough to recognize the format, and to find the schemas in an archive's table of contents.
+/// Enough to recognize the format.
 const HEAD_BYTES: u64 = 64 * 1024;
-const PUBLIC_SCHEMA: &[u8] = b"CREATE SCHEMA public;";
+/// An archive's table of contents takes about 500 bytes for each object.
+const CONTENTS_BYTES: u64 = 32 << 20;
+/// Lets the schemas at the start of pg_restore's output exist already, and passes the rest on unread.
+const KEEP_SCHEMAS: &str = r#"while IFS= read -r line; do case $line in
+    "CREATE SCHEMA "*) line="CREATE SCHEMA IF NOT EXISTS ${line#CREATE SCHEMA }";;
+    *"; Type: SCHEMA;"* | *"; Type: COMMENT;"*) ;;
+    *"; Type: "*) printf '%s\n' "$line"; break;;
+    esac; printf '%s\n' "$line"; done; cat"#;
 
 #[derive(Args, Debug)]
 pub struct ImportArguments {
@@ -51,8 +57,8 @@ type Source = Box<dyn Read + Send>;
 
 struct Dump {
     format: Format,
-    /// As an archive of `pg_dump -n public` does.
-    creates_public_schema: bool,
+    /// For an archive: one line of SQL to run before it.
+    prerequisites: String,
     /// Uncompressed, and at its start.
     source: Source,
 }
@@ -72,7 +78,8 @@ pub async fn run(args: ImportArguments, client: &Client) -> anyhow::Result<()> {
             .hint(format!("to load commands: nodectl db connect {name} --pipe < FILE\nfor an RDB file, see docs/databases.md"))
             .into());
     }
-    let Dump { format, creates_public_schema, source } = recognize(source)?;
+    let dump = recognize(source)?;
+    let format = dump.format;
 
     let (done, mut outcome) = oneshot::channel();
     let feed = move |sender: mpsc::Sender<ExecInput>| {
@@ -80,11 +87,10 @@ pub async fn run(args: ImportArguments, client: &Client) -> anyhow::Result<()> {
         std::thread::spawn(move || {
             let mut writer = BufWriter::with_capacity(CHUNK_BYTES, InputWriter(sender));
             // The outcome is known before the input ends, and so before the command does.
-            _ = done.send(send(format, source, &mut writer));
+            _ = done.send(send(dump, &mut writer));
         });
     };
-    // Arguments such as `--table` or `--data-only` leave the schema out, and `--clean` drops it by itself.
-    let command = command(format, creates_public_schema && args.arguments.is_empty(), args.arguments);
+    let command = command(format, args.arguments);
     let status = primary.run(client, command, feed, &mut io::sink()).await?;
 
     let sent = match outcome.try_recv() {
@@ -110,7 +116,9 @@ pub async fn run(args: ImportArguments, client: &Client) -> anyhow::Result<()> {
     if out.is_json() {
         return out.json(&serde_json::json!({ "name": name, "bytes": sent.map(|sent| sent.bytes) }));
     }
-    if omitted > 0 {
+    if format != Format::Plain {
+        out.note(format!("left out the dump's owners and grants; {APP_USER} owns everything"));
+    } else if omitted > 0 {
         out.note(format!(
             "left out {omitted} statements on owners, grants and databases; {APP_USER} owns everything"
         ));
@@ -137,20 +145,22 @@ fn open(file: Option<&Path>) -> anyhow::Result<Source> {
 }
 
 fn recognize(source: Source) -> anyhow::Result<Dump> {
-    let (mut head, mut source) = peek(source)?;
+    let (mut head, mut source) = peek(source, HEAD_BYTES)?;
     if head.starts_with(&[0x1f, 0x8b]) {
-        (head, source) = peek(Box::new(MultiGzDecoder::new(source)))?;
+        (head, source) = peek(Box::new(MultiGzDecoder::new(source)), HEAD_BYTES)?;
     }
 
     let format = format_of(&head).map_err(Failure::new)?;
-    let creates_public_schema =
-        format != Format::Plain && head.windows(PUBLIC_SCHEMA.len()).any(|part| part == PUBLIC_SCHEMA);
-    Ok(Dump { format, creates_public_schema, source })
+    if format == Format::Plain {
+        return Ok(Dump { format, prerequisites: String::new(), source });
+    }
+    let (contents, source) = peek(source, CONTENTS_BYTES)?;
+    Ok(Dump { format, prerequisites: prerequisites::of_archive(&contents), source })
 }
 
-fn peek(mut source: Source) -> anyhow::Result<(Vec<u8>, Source)> {
+fn peek(mut source: Source, bytes: u64) -> anyhow::Result<(Vec<u8>, Source)> {
     let mut head = Vec::new();
-    source.by_ref().take(HEAD_BYTES).read_to_end(&mut head).context("could not read the dump")?;
+    source.by_ref().take(bytes).read_to_end(&mut head).context("could not read the dump")?;
 
     let whole: Source = Box::new(Cursor::new(head.clone()).chain(source));
     Ok((head, whole))
@@ -176,29 +186,22 @@ fn format_of(head: &[u8]) -> Result<Format, String> {
 }
 
 /// A shell script that creates the temporary role, runs the loader with `arguments`, and removes the role.
-fn command(format: Format, creates_public_schema: bool, arguments: Vec<String>) -> Vec<String> {
+fn command(format: Format, arguments: Vec<String>) -> Vec<String> {
     let role = format!("nodectl_import_{:08x}", nodectl_base::clock::random_u64() >> 32);
     let psql = postgres_command("psql -X -q -v ON_ERROR_STOP=1", SUPERUSER).join(" ");
-    let restore = postgres_command("pg_restore", SUPERUSER).join(" ");
-    let options = format!("--single-transaction --no-owner --no-acl --role={role}");
-    let load = match format {
-        // The input ends with COMMIT only if it is complete. `--single-transaction` would commit any part.
-        Format::Plain => format!("PGOPTIONS='-c role={role}' {psql} \"$@\" -c BEGIN -f -"),
-        Format::Custom => format!("{restore} {options} \"$@\""),
-        Format::Tar => format!("{restore} {options} --format=tar \"$@\""),
-    };
-
-    let mut create = format!("CREATE ROLE {role} SUPERUSER");
-    if creates_public_schema {
-        // pg_restore would stop at the existing one. A schema that has objects stays.
-        create += "; DO $$ BEGIN DROP SCHEMA public; EXCEPTION WHEN OTHERS THEN END $$";
-    }
-    let restore_schema = if creates_public_schema {
-        format!(
-            "; SET client_min_messages = error; CREATE SCHEMA IF NOT EXISTS public AUTHORIZATION {APP_USER}"
-        )
+    let session = format!("PGOPTIONS='-c role={role}' {psql}");
+    // Either way, psql's input ends with COMMIT only if the dump is complete.
+    let load = if format == Format::Plain {
+        format!("{session} \"$@\" -c BEGIN -f -")
     } else {
-        String::new()
+        let format = if format == Format::Tar { "tar" } else { "custom" };
+        let restore =
+            format!("pg_restore --single-transaction --no-owner --no-acl --format={format} -f - \"$@\"");
+        format!(
+            "IFS= read -r first; failed=$({{ {{ {restore} || echo 1 >&3; }} | \
+             {{ printf 'BEGIN; %s SET client_min_messages = error;\\n' \"$first\"; {KEEP_SCHEMAS} || echo 1 >&3; }} | \
+             {session} >/dev/null || echo 1 >&3; }} 3>&1); [ -z \"$failed\" ]"
+        )
     };
 
     // Only a superuser may own event triggers and foreign data wrappers.
@@ -208,20 +211,24 @@ fn command(format: Format, creates_public_schema: bool, arguments: Vec<String>) 
          UNION SELECT $q$FOREIGN DATA WRAPPER $q$ || quote_ident(fdwname) FROM pg_foreign_data_wrapper \
          WHERE fdwowner = to_regrole($q${role}$q$) \
          LOOP EXECUTE format($q$ALTER %s OWNER TO {SUPERUSER}$q$, object); END LOOP; END $$; \
-         REASSIGN OWNED BY {role} TO {APP_USER}; DROP OWNED BY {role}; DROP ROLE {role}{restore_schema}"
+         REASSIGN OWNED BY {role} TO {APP_USER}; DROP OWNED BY {role}; DROP ROLE {role}"
     );
     // A client that hangs up after the commit must not keep the objects from the app's role.
     let script = format!(
-        "trap : HUP; {psql} -c '{create}' || exit; {load}; status=$?; \
+        "trap : HUP; {psql} -c 'CREATE ROLE {role} SUPERUSER' || exit; {load}; status=$?; \
          {psql} -c '{hand_over}' || exit; [ $status = 0 ] && {psql} -c ANALYZE"
     );
     ["sh".to_owned(), "-c".to_owned(), script, "import".to_owned()].into_iter().chain(arguments).collect()
 }
 
-fn send(format: Format, mut source: Source, writer: &mut impl Write) -> io::Result<Sent> {
+fn send(dump: Dump, writer: &mut impl Write) -> io::Result<Sent> {
+    let Dump { format, prerequisites, mut source } = dump;
     let sent = match format {
         Format::Plain => send_sql(source, writer)?,
-        Format::Custom | Format::Tar => Sent { bytes: io::copy(&mut source, writer)?, omitted_statements: 0 },
+        Format::Custom | Format::Tar => {
+            writeln!(writer, "{prerequisites}")?;
+            Sent { bytes: io::copy(&mut source, writer)?, omitted_statements: 0 }
+        }
     };
     writer.flush()?;
     Ok(sent)
@@ -237,7 +244,7 @@ fn send_sql(source: Source, writer: &mut impl Write) -> io::Result<Sent> {
             LINE_BYTES_MAX => return Err(io::Error::other("a line of the dump is longer than 1 GiB")),
             count => bytes += count,
         }
-        writer.write_all(filter.line(&line).map_err(io::Error::other)?)?;
+        writer.write_all(&filter.line(&line).map_err(io::Error::other)?)?;
     }
 
     let omitted_statements = filter.finish().map_err(io::Error::other)?;
@@ -290,10 +297,9 @@ mod tests {
         let whole = encoder.finish().unwrap();
 
         for (length, commits) in [(whole.len(), true), (whole.len() - 10, false)] {
-            let Dump { format, source, .. } =
-                recognize(Box::new(Cursor::new(whole[..length].to_vec()))).unwrap();
+            let dump = recognize(Box::new(Cursor::new(whole[..length].to_vec()))).unwrap();
             let mut sent = Vec::new();
-            assert_eq!(send(format, source, &mut sent).is_ok(), commits);
+            assert_eq!(send(dump, &mut sent).is_ok(), commits);
             assert_eq!(sent.ends_with(b"COMMIT;\n"), commits);
         }
     }

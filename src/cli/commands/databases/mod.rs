@@ -5,19 +5,25 @@ mod attach;
 mod change;
 mod import;
 mod password;
+mod prerequisites;
 mod primary;
+mod server_copy;
 mod session;
+mod settings;
 mod sql_filter;
 mod status;
+mod upgrade;
 pub(crate) mod wait;
 
 use crate::client::{Channel, Client, request};
+use crate::commands::deployments::redeploy::{self, RollArguments};
 use crate::failure::{Failure, from_status};
-use crate::output::ReadArguments;
+use crate::output::{Out, ReadArguments};
 use crate::target::parse_app;
 use clap::Subcommand;
 use nodectl_proto::v1::databases_client::DatabasesClient;
-use nodectl_proto::v1::{DatabaseStatus, ListDatabasesRequest};
+use nodectl_proto::v1::rolled_app::What;
+use nodectl_proto::v1::{DatabaseStatus, ListDatabasesRequest, RolledApp};
 use std::process::ExitCode;
 use tonic::{Code, Status};
 
@@ -91,9 +97,13 @@ pub enum Verb {
         after_help = "Examples:\n  nodectl db resize main --memory 4GB\n  nodectl db resize main --members 3"
     )]
     Resize(change::ResizeArguments),
-    /// Roll out another minor version
+    /// List or change the settings of Postgres, and restart its members if they need it
+    #[command(after_help = "Examples:\n  nodectl db set main max_connections=300 work_mem=16MB\n  \
+        nodectl db set main --unset work_mem\n  nodectl db set main")]
+    Set(settings::SetArguments),
+    /// Roll out another minor version, or copy the data into a new database for a major one
     #[command(after_help = "Examples:\n  nodectl db upgrade main                  pull its tag again\n  \
-        nodectl db upgrade main --image postgres:18.2")]
+        nodectl db upgrade main --image postgres:18.2\n  nodectl db upgrade main --image postgres:19 --into main-19")]
     Upgrade(change::UpgradeArguments),
     /// Make a standby the primary, without losing a commit
     #[command(
@@ -129,6 +139,7 @@ pub async fn run(verb: Verb, client: Client) -> anyhow::Result<ExitCode> {
         Verb::Restore(args) => archive::restore(args, &client).await,
         Verb::Fork(args) => archive::fork(args, &client).await,
         Verb::Resize(args) => change::resize(args, &client).await,
+        Verb::Set(args) => settings::run(args, &client).await,
         Verb::Upgrade(args) => change::upgrade(args, &client).await,
         Verb::Switchover(args) => primary::switchover(args, &client).await.map(|()| ExitCode::SUCCESS),
         Verb::Failover(args) => primary::failover(args, &client).await.map(|()| ExitCode::SUCCESS),
@@ -164,4 +175,20 @@ async fn fetch(client: &Client, name: &str, stale: bool) -> anyhow::Result<Vec<D
 async fn fetch_one(client: &Client, name: &str, stale: bool) -> anyhow::Result<DatabaseStatus> {
     let found = fetch(client, name, stale).await?.pop();
     found.ok_or_else(|| Failure::new(format!("the node returned no status for database {name}")).into())
+}
+
+/// Follows the rollouts of apps whose earlier URL is about to stop working. Returns whether all succeeded.
+async fn follow_apps(out: &Out, client: &Client, apps: &[RolledApp]) -> anyhow::Result<bool> {
+    let roll = RollArguments { deploy: true, ..Default::default() };
+    let code = match out.is_json() {
+        true => redeploy::follow(out, client, apps, &roll).await?,
+        false => redeploy::show(out, client, apps, &roll, "nodectl deploy").await?,
+    };
+
+    let is_stopped =
+        |it: &&RolledApp| matches!(&it.what, Some(What::Skipped(reason)) if reason.starts_with("is stopped"));
+    for RolledApp { app, .. } in apps.iter().filter(is_stopped) {
+        out.note(format!("warning: {app} cannot connect after `nodectl start`, until it is deployed again"));
+    }
+    Ok(code == ExitCode::SUCCESS)
 }

@@ -5,25 +5,18 @@
 //! ```
 //! Every run has a role of its own, so an interrupted one leaves all apps with a login that works.
 
-use super::session::{Primary, postgres_command};
-use super::{failure, parse_name, service};
+use super::session::Primary;
+use super::{failure, follow_apps, parse_name, service};
 use crate::client::{Client, request};
-use crate::commands::deployments::redeploy::{self, RollArguments};
 use crate::failure::Failure;
-use crate::output::{Out, OutputArguments, plain};
+use crate::output::{Out, OutputArguments};
+use anyhow::Context;
 use clap::Args;
 use nodectl_base::clock;
 use nodectl_model::database::login::{self, TEMPORARY_USER_PREFIX};
-use nodectl_model::database::{APP_USER, SUPERUSER};
-use nodectl_proto::v1::exec_input::Input;
-use nodectl_proto::v1::{DatabaseLogin, ExecInput, RolledApp, SetDatabaseLoginRequest};
+use nodectl_model::database::{APP_DATABASE, APP_USER};
+use nodectl_proto::v1::{DatabaseLogin, RolledApp, SetDatabaseLoginRequest};
 use std::process::ExitCode;
-use tokio::sync::mpsc;
-
-/// The statements have passwords, so none may be logged.
-const PREAMBLE: &str = "SET search_path = pg_catalog; SET default_transaction_read_only = off; \
-    SET log_statement = none; SET log_min_error_statement = panic; SET log_min_duration_statement = -1; \
-    SET pg_stat_statements.track = none;";
 
 #[derive(Args, Debug)]
 pub struct PasswordArguments {
@@ -87,13 +80,7 @@ async fn roll_out(
     status: &str,
 ) -> anyhow::Result<()> {
     let apps = set_login(client, name, login, false).await?;
-    let roll = RollArguments { deploy: true, ..Default::default() };
-    let code = match out.is_json() {
-        true => redeploy::follow(out, client, &apps, &roll).await?,
-        false => redeploy::show(out, client, &apps, &roll, "nodectl deploy").await?,
-    };
-
-    if code == ExitCode::SUCCESS {
+    if follow_apps(out, client, &apps).await? {
         return Ok(());
     }
     let hint = format!("correct the cause, and run `nodectl db password {name}` again");
@@ -122,17 +109,9 @@ fn end_old_logins(changed_at: &str) -> String {
     )
 }
 
-/// Runs a script on the primary and returns its output. Arguments would appear in the audit log, so it is piped.
 async fn execute(client: &Client, name: &str, script: String) -> anyhow::Result<String> {
-    let mut command = postgres_command("psql", SUPERUSER);
-    command.extend(["-XAtq", "-v", "ON_ERROR_STOP=1", "-v", "VERBOSITY=terse"].map(str::to_owned));
-    let input = Input::Stdin(format!("{PREAMBLE}\n{script}\n").into());
-    let feed = move |sender: mpsc::Sender<ExecInput>| _ = sender.try_send(ExecInput { input: Some(input) });
-
-    let mut output = Vec::new();
-    if Primary::find(client, name).await?.run(client, command, feed, &mut output).await? != 0 {
-        let hint = format!("the cause is above; run `nodectl db password {name}` again");
-        return Err(Failure::new(format!("could not change the roles of {name}")).hint(hint).into());
-    }
-    Ok(plain(String::from_utf8_lossy(&output).trim()))
+    let output = Primary::find(client, name).await?.script(client, APP_DATABASE, &script).await;
+    output.with_context(|| {
+        format!("could not change the roles of {name}; run `nodectl db password {name}` again")
+    })
 }

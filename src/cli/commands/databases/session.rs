@@ -9,6 +9,7 @@ use crate::output::partial_file::PartialFile;
 use crate::output::{Out, OutputArguments, Tone, plain, say, units};
 use crate::terminal;
 use anyhow::Context;
+use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use nodectl_model::app::secret::SECRETS_DIR;
 use nodectl_model::database::layout::SOCKET_DIR;
@@ -16,7 +17,7 @@ use nodectl_model::database::manifest::APP_PASSWORD_FILE;
 use nodectl_model::database::{APP_DATABASE, APP_USER, Engine, SUPERUSER};
 use nodectl_proto::v1::exec_input::Input;
 use nodectl_proto::v1::exec_output::Output;
-use nodectl_proto::v1::{DatabaseLogin, ExecInput, ExecStart, GetDatabaseLoginRequest};
+use nodectl_proto::v1::{DatabaseLogin, ExecInput, ExecOutput, ExecStart, GetDatabaseLoginRequest};
 use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -24,10 +25,24 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Code;
+use tonic::{Code, Streaming};
 
 /// Longer than a failover.
 const PRIMARY_WAIT: Duration = Duration::from_secs(15);
+pub(super) const CHUNK_BYTES: usize = 64 * 1024;
+/// Scripts may have passwords, so no statement may be logged.
+const SCRIPT_PREAMBLE: &str = "SET search_path = pg_catalog; SET log_statement = none; \
+    SET log_min_error_statement = panic; SET log_min_duration_statement = -1; SET pg_stat_statements.track = none; \
+    SET client_min_messages = error;";
+/// Gives the parts of a server that a dump of the app's database lacks, one in a line.
+const NOT_DUMPED: &str = "SELECT 'the databases ' || string_agg(datname, ', ' ORDER BY datname) FROM pg_database \
+    WHERE datname NOT IN (current_database(), 'postgres') AND NOT datistemplate; \
+    SELECT 'the roles ' || string_agg(rolname, ', ' ORDER BY rolname) FROM pg_roles \
+    WHERE rolname !~ '^(pg_.*|postgres|replicator|app)$'; \
+    SELECT 'the settings ' || string_agg(DISTINCT name, ', ') FROM (SELECT split_part(unnest(setconfig), '=', 1) \
+    FROM pg_db_role_setting WHERE setrole NOT IN ('postgres'::regrole, 'replicator'::regrole) \
+    AND setdatabase IN (SELECT 0 UNION SELECT oid FROM pg_database WHERE datname = current_database()) \
+    UNION SELECT name FROM pg_file_settings WHERE sourcefile LIKE '%.auto.conf') AS it (name);";
 /// On standard output, valkey-cli would append the end mark of the transfer to the file.
 const VALKEY_DUMP: &str = r#"file=/tmp/dump-$$.rdb; trap 'rm -f $file' EXIT HUP
     log=$(valkey-cli "$@" --rdb $file 2>&1) || { echo "$log" >&2; exit 1; }; cat $file"#;
@@ -88,6 +103,7 @@ pub(super) struct Primary {
     /// Such as `main/postgres.2`.
     target: String,
     host: String,
+    is_disk_full: bool,
 }
 
 pub async fn connect(args: ConnectArguments, client: Client) -> anyhow::Result<ExitCode> {
@@ -104,7 +120,10 @@ pub async fn connect(args: ConnectArguments, client: Client) -> anyhow::Result<E
         no_tty: false,
         user: None,
         workdir: None,
-        env: Vec::new(),
+        // Apps may only read then, which leaves the remaining space for an operator's deletions.
+        env: Vec::from_iter(
+            primary.is_disk_full.then(|| "PGOPTIONS=-c default_transaction_read_only=off".to_owned()),
+        ),
         app: None,
         target: primary.target,
         command,
@@ -148,7 +167,21 @@ pub async fn dump(args: DumpArguments, client: &Client) -> anyhow::Result<()> {
         }
         Engine::Valkey => (valkey_command(VALKEY_DUMP), false),
     };
+    // Arguments choose the content, which is then the user's to know.
+    let is_whole = args.arguments.is_empty();
     command.extend(args.arguments);
+    if primary.engine == Engine::Postgres && is_whole {
+        let omitted = primary.script(client, APP_DATABASE, NOT_DUMPED).await?;
+        for part in omitted.lines().filter(|line| !line.is_empty()) {
+            say(
+                Tone::Warn,
+                &format!(
+                    "warning: the dump leaves out {}; `nodectl db fork` and `db upgrade` copy them",
+                    plain(part)
+                ),
+            );
+        }
+    }
 
     let check = |status: i32| match status {
         0 => Ok(()),
@@ -203,6 +236,16 @@ pub(super) fn postgres_command(program: &str, user: &str) -> Vec<String> {
     [program, "-h", SOCKET_DIR, "-U", user, "-d", APP_DATABASE].map(str::to_owned).into()
 }
 
+/// A command of the superuser, who may write whatever the defaults say. Unlike `-d`, the variable takes any name.
+pub(super) fn postgres_command_in(program: &str, database: &str) -> Vec<String> {
+    let (database, options) =
+        (format!("PGDATABASE={database}"), "PGOPTIONS=-c default_transaction_read_only=off");
+    let script = r#"export "$0" "$1"; shift; exec "$@""#;
+    ["sh", "-c", script, &database, options, program, "-h", SOCKET_DIR, "-U", SUPERUSER]
+        .map(str::to_owned)
+        .into()
+}
+
 /// The password stays in the container, and off the command line.
 fn valkey_command(script: &str) -> Vec<String> {
     let script = format!("export REDISCLI_AUTH=$(cat {SECRETS_DIR}/{APP_PASSWORD_FILE}); {script}");
@@ -224,7 +267,12 @@ impl Primary {
             {
                 let engine =
                     if status.engine == Engine::Valkey.as_str() { Engine::Valkey } else { Engine::Postgres };
-                return Ok(Self { engine, target: member.name.clone(), host: status.host.clone() });
+                return Ok(Self {
+                    engine,
+                    target: member.name.clone(),
+                    host: status.host.clone(),
+                    is_disk_full: member.disk_full,
+                });
             }
 
             if Instant::now() > deadline || matches!(status.state.as_str(), "stopped" | "failed" | "removing")
@@ -246,22 +294,86 @@ impl Primary {
         feed: impl FnOnce(mpsc::Sender<ExecInput>),
         stdout: &mut dyn Write,
     ) -> anyhow::Result<i32> {
+        let (sender, outputs) = self.start(client, command).await?;
+        feed(sender);
+        finish(outputs, async |data| Ok(exec::write(stdout, &data)?)).await
+    }
+
+    /// Runs SQL in a database as the superuser, and returns its rows. Arguments would appear in the audit log, so
+    /// it is piped.
+    pub async fn script(&self, client: &Client, database: &str, sql: &str) -> anyhow::Result<String> {
+        let mut command = postgres_command_in("psql", database);
+        command.extend(["-XAtq", "-v", "ON_ERROR_STOP=1", "-v", "VERBOSITY=terse"].map(str::to_owned));
+        let input = format!("{SCRIPT_PREAMBLE}\n{sql}\n");
+        let feed = move |sender: mpsc::Sender<ExecInput>| {
+            tokio::spawn(async move {
+                for chunk in input.as_bytes().chunks(CHUNK_BYTES) {
+                    exec::send(&sender, Input::Stdin(Bytes::copy_from_slice(chunk))).await;
+                }
+            });
+        };
+
+        let mut output = Vec::new();
+        self.check(self.run(client, command, feed, &mut output).await?)?;
+        Ok(String::from_utf8_lossy(&output).trim().to_owned())
+    }
+
+    /// Streams the output of `command` into `next_command` in another member. Both must succeed.
+    pub async fn pipe(
+        &self,
+        client: &Client,
+        command: Vec<String>,
+        next: &Primary,
+        next_command: Vec<String>,
+    ) -> anyhow::Result<()> {
+        let (sender, next_outputs) = next.start(client, next_command).await?;
+        let (_, outputs) = self.start(client, command).await?;
+
+        let send = async {
+            let forward = async move |data| {
+                exec::send(&sender, Input::Stdin(data)).await;
+                Ok(())
+            };
+            self.check(finish(outputs, forward).await?)
+        };
+        let receive = async { next.check(finish(next_outputs, async |_| Ok(())).await?) };
+        tokio::try_join!(send, receive).map(drop)
+    }
+
+    fn check(&self, status: i32) -> anyhow::Result<()> {
+        match status {
+            0 => Ok(()),
+            _ => Err(Failure::new(format!("a command in {} failed; the cause is above", self.target)).into()),
+        }
+    }
+
+    async fn start(
+        &self,
+        client: &Client,
+        command: Vec<String>,
+    ) -> anyhow::Result<(mpsc::Sender<ExecInput>, Streaming<ExecOutput>)> {
         let mut instances = client.instances().await?;
         let (sender, receiver) = mpsc::channel(AHEAD);
         let start = ExecStart { target: self.target.clone(), command, ..Default::default() };
         exec::send(&sender, Input::Start(start)).await;
-        feed(sender);
 
-        let mut outputs =
-            instances.exec(ReceiverStream::new(receiver)).await.map_err(from_status)?.into_inner();
-        while let Some(message) = outputs.message().await.map_err(from_status)? {
-            match message.output {
-                Some(Output::Stdout(data)) => exec::write(stdout, &data)?,
-                Some(Output::Stderr(data)) => exec::write(&mut io::stderr(), &data)?,
-                Some(Output::ExitStatus(status)) => return Ok(status),
-                None => {}
-            }
-        }
-        Err(Failure::new("the node ended the session without the command's exit status").into())
+        let outputs = instances.exec(ReceiverStream::new(receiver)).await.map_err(from_status)?;
+        Ok((sender, outputs.into_inner()))
     }
+}
+
+/// Passes a command's output on, and returns its exit status.
+async fn finish(
+    mut outputs: Streaming<ExecOutput>,
+    mut stdout: impl AsyncFnMut(Bytes) -> anyhow::Result<()>,
+) -> anyhow::Result<i32> {
+    while let Some(message) = outputs.message().await.map_err(from_status)? {
+        match message.output {
+            Some(Output::Stdout(data)) => stdout(data).await?,
+            Some(Output::Stderr(data)) => exec::write(&mut io::stderr(), &data)?,
+            Some(Output::ExitStatus(status)) => return Ok(status),
+            None => {}
+        }
+    }
+    Err(Failure::new("the node ended the session without the command's exit status").into())
 }

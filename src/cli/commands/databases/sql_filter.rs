@@ -1,6 +1,9 @@
 //! Adapts a plain SQL dump to a managed database, line by line, as `pg_restore --no-owner --no-acl` does for an
 //! archive. It follows quotes, comments and `COPY` data, so that only whole statements are left out.
 
+use super::prerequisites;
+use std::borrow::Cow;
+
 /// Statements that name roles or databases of the source, which do not exist here.
 const FOREIGN: [&[u8]; 9] = [
     b"GRANT ",
@@ -73,7 +76,29 @@ pub struct SqlFilter {
 
 impl SqlFilter {
     /// Returns the line, or its replacement. Line numbers stay the same, for psql's messages.
-    pub fn line<'a>(&mut self, line: &'a [u8]) -> Result<&'a [u8], Error> {
+    pub fn line<'a>(&mut self, line: &'a [u8]) -> Result<Cow<'a, [u8]>, Error> {
+        let text = self.is_between_statements().then(|| std::str::from_utf8(line).ok()).flatten();
+        let kept = self.filter(line)?;
+        let Some(text) =
+            text.map(str::trim).filter(|text| text.starts_with("CREATE ") || text.starts_with("ALTER "))
+        else {
+            return Ok(kept.into());
+        };
+
+        let is_whole = self.is_between_statements() && text.ends_with(';');
+        if let Some(replacement) = prerequisites::setting(text).filter(|_| is_whole) {
+            self.omitted -= u64::from(kept != line);
+            return Ok((replacement + "\n").into_bytes().into());
+        }
+        // An image may come with the schemas of its extensions, as that of PostGIS does.
+        if let Some(name) = text.strip_prefix("CREATE SCHEMA ").filter(|rest| is_whole && !rest.contains(' '))
+        {
+            return Ok(format!("CREATE SCHEMA IF NOT EXISTS {name}\n").into_bytes().into());
+        }
+        Ok(prerequisites::before(text).map_or(kept.into(), |sql| [sql.as_bytes(), kept].concat().into()))
+    }
+
+    fn filter<'a>(&mut self, line: &'a [u8]) -> Result<&'a [u8], Error> {
         self.lines += 1;
         let line = line.strip_prefix(b"\xef\xbb\xbf").filter(|_| self.lines == 1).unwrap_or(line);
         if self.context == Context::Rows {
@@ -134,8 +159,6 @@ impl SqlFilter {
             b"\n"
         } else if text == NEWER_SETTING {
             b"\n"
-        } else if text == b"CREATE SCHEMA public;" {
-            b"CREATE SCHEMA IF NOT EXISTS public;\n"
         } else {
             line
         }
@@ -269,7 +292,7 @@ mod tests {
     fn filtered(sql: &str) -> Result<(String, u64), Error> {
         let (mut filter, mut output) = (SqlFilter::default(), Vec::new());
         for line in sql.split_inclusive('\n') {
-            output.extend_from_slice(filter.line(line.as_bytes())?);
+            output.extend_from_slice(&filter.line(line.as_bytes())?);
         }
         Ok((String::from_utf8(output).unwrap(), filter.finish()?))
     }

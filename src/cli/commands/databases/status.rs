@@ -35,6 +35,7 @@ pub(crate) struct DatabaseView {
     /// Variables by app.
     attachments: BTreeMap<String, String>,
     backups: BackupsView,
+    settings: BTreeMap<String, String>,
     url_secret: String,
     created_at: String,
 }
@@ -49,6 +50,7 @@ struct MemberView {
     state: String,
     ready: bool,
     lag_bytes: Option<u64>,
+    disk_full: bool,
 }
 
 #[derive(Serialize)]
@@ -118,7 +120,10 @@ pub async fn show(args: StatusArguments, client: &Client) -> anyhow::Result<()> 
             member.node.as_str().into(),
             member.zone.as_str().into(),
             member.lag_bytes.map(units::bytes).unwrap_or_default().into(),
-            Cell::toned(member.state.as_str(), if member.ready { Tone::Good } else { Tone::Warn }),
+            Cell::toned(
+                member.state.as_str(),
+                if member.ready && !member.disk_full { Tone::Good } else { Tone::Warn },
+            ),
         ]);
     }
     out.line("")?;
@@ -147,10 +152,23 @@ fn facts(status: &DatabaseStatus) -> Vec<(&'static str, String)> {
                 units::cpus(status.cpu_milli)
             ),
         ),
+        ("settings", describe_settings(status)),
         ("apps", if apps.is_empty() { "none".to_owned() } else { apps.join(", ") }),
         ("backups", describe_backups(&backups)),
         ("problem", backups.problem),
     ]
+}
+
+fn describe_settings(status: &DatabaseStatus) -> String {
+    let Some(settings) = &status.settings else { return String::new() };
+    let values: Vec<String> = settings.values.iter().map(|(name, value)| format!("{name}={value}")).collect();
+
+    let mut parts = vec![values.join(" "), settings.problem.clone()];
+    parts.extend(settings.needs_restart.then(|| format!("some wait for `nodectl restart {}`", status.name)));
+    parts
+        .extend(filled(settings.failure.clone()).map(|cause| format!("the last change was undone: {cause}")));
+    parts.retain(|part| !part.is_empty());
+    parts.join("; ")
 }
 
 fn describe_backups(backups: &DatabaseBackupSummary) -> String {
@@ -218,6 +236,7 @@ impl From<DatabaseStatus> for DatabaseView {
                 latest_restore_at: time(backups.latest_restore_ms),
                 problem: filled(backups.problem),
             },
+            settings: status.settings.unwrap_or_default().values,
             url_secret: status.url_secret,
             created_at: units::rfc3339(status.created_at_ms),
         }
@@ -235,6 +254,7 @@ impl From<DatabaseMember> for MemberView {
             state: member.state,
             ready: member.ready,
             lag_bytes: member.lag_bytes,
+            disk_full: member.disk_full,
         }
     }
 }
