@@ -49,6 +49,7 @@ mod people;
 mod postgres_commands;
 mod postgres_image;
 mod postgres_members;
+mod postgres_upkeep;
 mod previews;
 mod projects;
 mod pull;

@@ -19,7 +19,7 @@ for name in postgres initdb pg_ctl pg_controldata pg_basebackup pg_rewind pg_wal
     programs="$programs $bin/$name"
 done
 modules=
-for name in plpgsql dict_snowball libpqwalreceiver pgoutput pgcrypto citext pg_trgm; do
+for name in plpgsql dict_snowball libpqwalreceiver pgoutput pgcrypto citext pg_trgm postgres_fdw; do
     modules="$modules $("$bin/pg_config" --pkglibdir)/$name.so"
 done
 # shellcheck disable=SC2046,SC2086 # The paths have no spaces.

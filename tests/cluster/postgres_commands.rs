@@ -27,6 +27,16 @@ GRANT ALL ON notes TO anyone;
 GRANT SELECT ON TABLE public.notes TO reader;
 ";
 
+/// With the habits of Heroku and Supabase.
+const HOSTED_DUMP: &str = "\
+ALTER DATABASE d8x SET \"TimeZone\" TO 'Europe/Oslo';
+CREATE SCHEMA heroku_ext;
+CREATE EXTENSION IF NOT EXISTS citext WITH SCHEMA heroku_ext;
+CREATE TABLE public.todos (owner heroku_ext.citext);
+CREATE POLICY \"Own rows\" ON public.todos FOR SELECT TO anon, authenticated USING (true);
+";
+const HOSTED_FACTS: &str = "SELECT 'A'::citext = 'a', roles, current_setting('timezone') FROM pg_policies";
+
 fn query(node: &Node, sql: &str) -> String {
     node.ok(&["db", "connect", "main", "-Atq", "-c", sql]).trim().to_owned()
 }
@@ -58,5 +68,21 @@ fn attached_app_migrates_and_dumps_import_completely_or_not_at_all() {
         node.ok(&["db", "import", "main", &path("main.dump")]);
         assert_eq!(query(&node, "DELETE FROM notes RETURNING body"), "GRANT ALL ON notes TO anyone;");
         assert_eq!(query(&node, "SELECT count(*) FROM pg_roles WHERE rolname LIKE 'nodectl%'"), "0");
+
+        write("hosted.sql", HOSTED_DUMP);
+        node.ok(&["db", "import", "main", &path("hosted.sql")]);
+        assert_eq!(query(&node, HOSTED_FACTS), "t|{anon,authenticated}|Europe/Oslo");
+
+        node.ok(&["db", "dump", "main", &path("hosted.dump")]);
+        let undo =
+            "DROP TABLE notes, migrated, todos; DROP ROLE anon, authenticated; ALTER DATABASE app RESET ALL";
+        node.ok(&["db", "connect", "main", "--superuser", "-c", undo]);
+        let whole = std::fs::read(path("hosted.dump")).unwrap();
+        std::fs::write(path("cut.dump"), &whole[..whole.len() - 20]).unwrap();
+        assert!(!node.run(&["db", "import", "main", &path("cut.dump")]).status.success());
+        assert_eq!(query(&node, "SELECT to_regclass('notes'), to_regrole('anon')"), "|");
+
+        node.ok(&["db", "import", "main", &path("hosted.dump")]);
+        assert_eq!(query(&node, HOSTED_FACTS), "t|{anon,authenticated}|Europe/Oslo");
     });
 }

@@ -70,6 +70,8 @@ fn operations_keep_a_database_serving() {
         names_lead_to_the_roles_after_a_switchover(&cluster);
         drain_and_shutdown_switch_over_first(&cluster);
         restart_ends_with_one_switchover(&cluster);
+        limit_is_lowered_although_standbys_need_their_primarys(&cluster);
+        cancel_request_reaches_either_standby(&cluster);
         database_outlasts_the_quorum(&cluster);
         primary_with_a_full_disk_is_replaced(&cluster, disks);
         cluster.verify();
@@ -133,6 +135,32 @@ fn restart_ends_with_one_switchover(cluster: &Cluster<'_>) {
     assert_eq!(switchovers(cluster, "in order to restart it"), 1);
 }
 
+fn limit_is_lowered_although_standbys_need_their_primarys(cluster: &Cluster<'_>) {
+    let show = ["db", "connect", "main", "-Atc", "SHOW max_connections"];
+    cluster.run(&["db", "set", "main", "max_connections=120"]);
+    assert_eq!(cluster.run(&show), "120\n");
+
+    cluster.wait_until_whole();
+    cluster.run(&["db", "switchover", "main"]);
+    assert_eq!(cluster.run(&show), "120\n");
+}
+
+/// From the primary's node, neither standby is nearer.
+fn cancel_request_reaches_either_standby(cluster: &Cluster<'_>) {
+    let primary = cluster.volume(&cluster.wait_until_whole());
+    let member = format!("main/postgres.{}", primary.extension().expect("a slot").display());
+    let url = cluster.run(&["db", "url", "main", "--host", "standby.main.internal"]);
+
+    // The signal comes half a second after psql has connected.
+    let script = format!(
+        "for n in 1 2 3 4; do psql '{}' -c '\\! (sleep 0.5; kill -INT $PPID) &' \
+         -c 'SELECT pg_sleep(20)' 2>&1; done; true",
+        url.trim()
+    );
+    let said = cluster.run(&["exec", &member, "--", "sh", "-c", &script]);
+    assert_eq!(said.matches("canceling statement due to user request").count(), 4, "{said}");
+}
+
 fn database_outlasts_the_quorum(cluster: &Cluster<'_>) {
     let standbys = cluster.others(&cluster.wait_until_whole()).join(" ");
     cluster.stage.chaos(&format!("pause {standbys}"));
@@ -146,13 +174,11 @@ fn primary_with_a_full_disk_is_replaced(cluster: &Cluster<'_>, disks: &[(String,
     let timeline = cluster.wait_for_commit(Instant::now()).timeline;
     let ballast = disks.iter().find(|(node, _)| *node == full).expect("each node has a disk").1.fill();
 
-    // Postgres fails when it needs a new WAL segment.
-    wait_for("a failover", RECOVERED, || {
-        let since = Instant::now();
-        let switched =
-            cluster.try_run(&["db", "connect", "main", "--superuser", "-c", "SELECT pg_switch_wal()"]);
-        if cluster.wait_for_commit(since).timeline > timeline { Ok(()) } else { Err(format!("{switched:?}")) }
-    });
+    let status = cluster.wait_for_status("a switchover", |status| cluster::primary_of(status) != full);
+    assert_ne!(status["state"], "ready");
+    assert!(cluster.wait_for_commit(Instant::now()).timeline > timeline);
+    let refusal = cluster.try_run(&["db", "switchover", "main", "--to", &full]).unwrap_err();
+    assert!(refusal.contains("see `nodectl db status main`"), "{refusal}");
     std::fs::remove_file(ballast).expect("it is there");
     cluster.wait_until_whole();
 }

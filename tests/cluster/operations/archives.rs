@@ -71,6 +71,75 @@ fn database_is_forked_rehearsed_and_restored_after_its_removal() {
 }
 
 #[test]
+fn hole_in_the_archive_is_reported_and_never_restored_past_unasked() {
+    let Some(image) = postgres_image::archive() else { return };
+    with_lab(move |lab| {
+        let host = lab.init("");
+        create(&host, &image);
+        host.ok("backups verify main");
+        assert_contains(&host.ok("backups drill main"), "passed");
+
+        // Each row gets a segment of its own, and listing the backups uploads them.
+        let [_, segment_of_3, _] = [2, 3, 4].map(|row| {
+            host.ok("db connect main --superuser -c 'select pg_switch_wal()'");
+            query(&host, "main", &format!("insert into rows values ({row})"));
+            query(&host, "main", "select pg_walfile_name(pg_current_wal_lsn())")
+        });
+        host.ok("db backups main");
+        host.ok("stop main");
+        host.wait_for("db status main", "not running");
+        host.shell(&format!(
+            "rm store/databases/default/main/*/wal/00000001-00000000{}*",
+            &segment_of_3[22..]
+        ));
+
+        assert_contains(&host.fails("db restore main --name rescue"), "has a hole in its WAL archive");
+        assert_contains(&host.fails("backups verify main"), "has a hole");
+        assert_contains(&host.fails("backups drill main"), "has a hole");
+        host.wait_for("alert ls", "backup-failed");
+        assert_contains(&host.ok("db restore main --name rescue --accept-data-loss 2>&1"), "warning");
+        assert_eq!(query(&host, "rescue", ROWS), "1 2");
+
+        let mut copy = lab.boot(2);
+        host.ok("backups run --cluster");
+        let rebuild = "restore --from store --recovery-key-file key --read-only";
+        assert_contains(&copy.try_start(rebuild), "add --accept-data-loss");
+    });
+}
+
+#[test]
+fn temporary_fork_has_no_way_to_production_and_none_of_its_passwords() {
+    let Some(image) = postgres_image::archive() else { return };
+    with_lab(move |lab| {
+        let host = lab.init("");
+        host.ok(&format!("image load {}", image.display()));
+        host.ok(&format!("db create postgres main --image {TAG} --memory 200MB"));
+        let links = "create table rows as select 1 as n; create role reader login password 'real';
+            create extension postgres_fdw;
+            create server real foreign data wrapper postgres_fdw options (host 'main.internal', dbname 'app');
+            create user mapping for postgres server real options (user 'reader', password 'real');
+            create foreign table linked (n int) server real options (table_name 'rows'); grant all on rows to reader;
+            create subscription feed connection 'host=elsewhere password=real' publication p with (connect = false);";
+        fs::write(lab.path("links.sql"), links).expect("written");
+        host.ok("db connect main --superuser -v ON_ERROR_STOP=1 <links.sql");
+        let superuser = |name: &str, sql: &str| format!("db connect {name} --superuser -Atc \"{sql}\"");
+        assert_eq!(host.ok(&superuser("main", "table linked")), "1\n");
+
+        host.deploy("shop", "");
+        host.ok("db attach main -a shop");
+        host.ok("preview create try -a shop --image shop:1 --preview-database main");
+        let kept = "select umoptions, rolpassword, (select count(*) from pg_subscription) \
+                    from pg_user_mapping, pg_authid where rolname = 'reader'";
+        assert_eq!(host.ok(&superuser("shop-try-db", kept)), "{user=reader}||0\n");
+
+        let with_password = "alter user mapping for postgres server real options (add password 'real')";
+        host.ok(&superuser("shop-try-db", with_password));
+        assert_contains(&host.fails(&superuser("shop-try-db", "delete from linked")), "could not connect");
+        assert_eq!(host.ok(&superuser("main", "table rows")), "1\n");
+    });
+}
+
+#[test]
 #[ignore = "long: just test-full"]
 fn archive_outlasts_a_failing_store_a_failover_and_the_cluster() {
     let Some(image) = postgres_image::archive() else { return };
@@ -102,6 +171,11 @@ fn archive_outlasts_a_failing_store_a_failover_and_the_cluster() {
         host.start("restore --from store --recovery-key-file key --zone z1");
         host.wait_for("db status main", " ready");
         query(&host, "main", "insert into rows values (4)");
+        assert_eq!(query(&host, "main", ROWS), "1 2 3 4");
+
+        let _joined = [5, 6].map(|number| lab.join(number, &host, ""));
+        host.wait_for("db ls", "ready 3/3");
+        host.ok("db switchover main");
         assert_eq!(query(&host, "main", ROWS), "1 2 3 4");
     });
 }
