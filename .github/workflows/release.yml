@@ -24,6 +24,8 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: cargo install --locked cargo-deny@0.19.0
+      - run: cargo deny --locked check
       - run: cargo build --locked --release
       - name: Check that the tag is the version
         run: test "$(target/release/nodectl --version)" = "nodectl ${GITHUB_REF_NAME#v}"
@@ -50,6 +52,7 @@ jobs:
           name=nodectl-${GITHUB_REF_NAME#v}-darwin-arm64
           mkdir "$name"
           cp target/release/nodectl README.md CHANGELOG.md LICENSE "$name"
+          tools/notices.py >"$name/NOTICES"
           "$name/nodectl" man-pages "$name/man1"
           tar -czf "$name.tar.gz" "$name"
       - uses: actions/upload-artifact@v4
