@@ -17,3 +17,13 @@ mod release_0_2 {
         mod streams_bench;
     }
 }
+
+#[rustfmt::skip]
+#[path = "fixtures/release-0.3"]
+mod release_0_3 {
+    mod api;
+
+    mod examples {
+        mod streams_bench;
+    }
+}

@@ -3,21 +3,22 @@
 
 Run it once for each release, in a checkout of that release:
 
-    RUSTC_BOOTSTRAP=1 cargo rustdoc --lib -- -Z unstable-options --output-format json --document-hidden-items
-    tools/record_api/main.py target/doc/nodectl.json >tests/fixtures/release-X.Y/api.rs
+    RUSTC_BOOTSTRAP=1 RUSTDOCFLAGS='-Z unstable-options --output-format json' cargo doc --lib --no-deps
+    tools/record_api/main.py target/doc >tests/fixtures/release-X.Y/api.rs
 
 The program imports every public path, reads every field, matches every variant, calls every function
 with typed arguments, requires each type's traits and implements each trait. tests/released_api.rs
-compiles it. Items that it can only pin in part are listed on standard error.
+compiles it. Hidden items are left out. Items that it can only pin in part are listed on
+standard error.
 """
 
-import json
 import sys
 import textwrap
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
+from merging import merge
 from spelling import Crate, Json, Speller, Unnameable
 
 # Replicated state can only grow, so its structs and enums are not matched exhaustively.
@@ -248,7 +249,7 @@ def statements(crate: Crate, item: Json) -> Iterator[str]:
 
 
 def main() -> None:
-    document = json.loads(Path(sys.argv[1]).read_text())
+    document = merge(Path(sys.argv[1]), "nodectl")
     crate = Crate(document)
 
     # One function for each item keeps type checking linear, and names the item in a compiler error.

@@ -1,6 +1,6 @@
 //! Commands, data directories, snapshots and backups that released versions wrote still open whole.
 
-use super::{RELEASES, Release, V0_1, V0_2};
+use super::{RELEASES, Release, V0_1, V0_2, V0_3};
 use nodectl::model::command::Command;
 use nodectl::proto::v1;
 use nodectl::{api, backup, pki, raft, vault};
@@ -40,7 +40,7 @@ fn last_command(release: Release) -> Command {
 fn every_command_decodes_and_encodes_to_the_same_bytes() {
     let mut kinds = HashSet::new();
     // The number of kinds up to and including each release.
-    for (release, kind_count) in [(V0_1, 36), (V0_2, 44)] {
+    for (release, kind_count) in [(V0_1, 36), (V0_2, 44), (V0_3, 47)] {
         let bytes = fs::read(release.fixture("commands.bin")).unwrap();
         let mut rest = &bytes[..];
         while !rest.is_empty() {
@@ -58,7 +58,7 @@ fn every_command_decodes_and_encodes_to_the_same_bytes() {
 
 #[test]
 fn the_wal_replays_to_the_state_in_the_backup() {
-    for (release, app_count) in [(V0_1, 3), (V0_2, 4)] {
+    for (release, app_count) in [(V0_1, 3), (V0_2, 4), (V0_3, 4)] {
         let directory = unpack(release);
         let state = raft::examine(&directory.path().join("server/raft")).unwrap().view.state;
 
@@ -104,6 +104,10 @@ mod running {
     use super::*;
     use crate::harness::{HTTP, Node, get, on_own_network, text, wait_for};
     use crate::stage::SOON;
+    use std::sync::{Mutex, PoisonError};
+
+    /// The nodes of 0.2 and 0.3 have the same ids, and so the same cgroups and directories in `/run`.
+    static SHARED_NODE_IDS: Mutex<()> = Mutex::new(());
 
     #[test]
     fn nodes_of_0_1_start_and_new_fields_wait_for_all_of_them() {
@@ -127,6 +131,7 @@ mod running {
 
     #[test]
     fn nodes_of_0_2_start_and_the_feature_level_waits_for_all_of_them() {
+        let _turn = SHARED_NODE_IDS.lock().unwrap_or_else(PoisonError::into_inner);
         on_own_network(|| {
             let directory = unpack(V0_2);
 
@@ -161,6 +166,60 @@ mod running {
             assert_features_of_0_2_are_intact(&node);
             assert_database_is_intact(&node, &node);
             assert_shop_serves();
+        });
+    }
+
+    #[test]
+    fn nodes_of_0_3_start_with_their_edits_logs_and_backups() {
+        let _turn = SHARED_NODE_IDS.lock().unwrap_or_else(PoisonError::into_inner);
+        on_own_network(|| {
+            let directory = unpack(V0_3);
+            let server = start(&directory.path().join("server"));
+            let worker = start(&directory.path().join("worker"));
+            wait_for("the new feature level", SOON, || {
+                let events = server.ok(&["events", "-A"]);
+                events.contains("feature level raised to 4").then_some(()).ok_or(events)
+            });
+
+            assert_features_of_0_2_are_intact(&server);
+            assert_database_is_intact(&server, &worker);
+            assert_shop_serves();
+            assert_eq!(get("edited.test", "/").unwrap().status, 200);
+            assert!(server.ok(&["app", "export", "shop"]).contains("memory = \"24MB\""));
+            let logs = server.ok(&["logs", "main", "--since", "2026-12-28"]);
+            assert!(logs.contains("database system is ready to accept connections"), "{logs}");
+
+            server.ok(&["backups", "set", "--store", directory.path().join("store").to_str().unwrap()]);
+            server.ok(&["backups", "run"]);
+            server.ok(&["backups", "run", "--cluster"]);
+            server.ok(&["backups", "verify"]);
+            assert_keeps_json_output(V0_3, &server);
+        });
+    }
+
+    #[test]
+    fn a_store_of_0_3_restores_its_cluster_volumes_and_postgres_archive() {
+        let Some(postgres) = crate::postgres_image::archive() else { return };
+        on_own_network(move || {
+            let directory = unpack(V0_3);
+            let command = format!(
+                "restore --from {0}/store --recovery-key-file {0}/recovery-key --name restored \
+                 --listen 127.0.0.1:7400 --advertise 127.0.0.1:7400 --hop 127.0.0.1:7401 --http {HTTP}",
+                directory.path().display()
+            );
+
+            let node = Node::start_as(&command.split(' ').collect::<Vec<_>>());
+
+            assert_features_of_0_2_are_intact(&node);
+            assert_database_is_intact(&node, &node);
+            assert_shop_serves();
+
+            node.ok(&["image", "load", postgres.to_str().unwrap()]);
+            let restore = ["db", "restore", "main", "--image", crate::postgres_image::TAG];
+            node.ok(&[&restore[..], &["--name", "early", "--at", "2026-12-28 23:56:40.696497+00"]].concat());
+            node.ok(&restore);
+            let rows = |name| node.ok(&["db", "connect", name, "-Atc", "select n from rows order by n"]);
+            assert_eq!((rows("early"), rows("main")), ("1\n2\n".into(), "1\n2\n3\n".into()));
         });
     }
 

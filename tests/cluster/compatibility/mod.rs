@@ -16,7 +16,8 @@ struct Release {
 
 const V0_1: Release = Release { version: "0.1", feature_level: 1 };
 const V0_2: Release = Release { version: "0.2", feature_level: 2 };
-const RELEASES: [Release; 2] = [V0_1, V0_2];
+const V0_3: Release = Release { version: "0.3", feature_level: 3 };
+const RELEASES: [Release; 3] = [V0_1, V0_2, V0_3];
 
 impl Release {
     fn fixture(self, name: &str) -> PathBuf {
@@ -28,7 +29,7 @@ impl Release {
         let version = self.version;
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("target/released/{version}/nodectl"));
         if !path.exists() {
-            crate::skipped::skipped(&format!("needs version {version}: run tools/build-released"));
+            crate::skipped::skipped(&format!("needs version {version}: run tools/build-released {version}"));
             return None;
         }
         Some(path)

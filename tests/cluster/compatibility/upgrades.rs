@@ -160,9 +160,9 @@ fn a_binary_that_hangs_is_rolled_back_after_a_minute() {
     });
 }
 
-/// `.ci/run` selects these tests by the module's name, and runs them once their binaries are built.
+/// `.ci/run` builds only the newest release, and runs its test last. `just test-full` runs them all.
 mod from_release {
-    use super::super::{V0_1, V0_2};
+    use super::super::{Release, V0_1, V0_2, V0_3};
     use super::*;
 
     #[test]
@@ -186,7 +186,17 @@ mod from_release {
     #[test]
     #[ignore = "long: just test-full"]
     fn servers_and_a_worker_upgrade_from_0_2_by_restart_and_by_its_command() {
-        let Some(released) = V0_2.binary() else { return };
+        upgrade_by_restart_and_by_command(V0_2);
+    }
+
+    #[test]
+    #[ignore = "long: just test-full"]
+    fn servers_and_a_worker_upgrade_from_the_newest_by_restart_and_by_its_command() {
+        upgrade_by_restart_and_by_command(V0_3);
+    }
+
+    fn upgrade_by_restart_and_by_command(release: Release) {
+        let Some(released) = release.binary() else { return };
         on_own_network(move || {
             let mut nodes = cluster(&released, &["server", "server", "worker"]);
             without_disruption(&mut nodes, |nodes| {
