@@ -18,6 +18,8 @@ use tokio::time::Instant;
 
 /// Longer than the grace period of most databases.
 const STOP_TIMEOUT: Duration = Duration::from_secs(90);
+/// A restart would race with an attempt that is due this soon, and start the app twice.
+const IMMINENT_RETRY: Duration = Duration::from_secs(5);
 
 /// The only process with volumes.
 pub(super) fn default_process<'a>(key: &AppKey, spec: &'a AppSpec) -> Result<&'a ProcessName, Fault> {
@@ -142,6 +144,7 @@ fn restart_after(state: &ClusterState, task: &Task) -> Option<Action> {
     let record = state.volumes_of(&app).find(|record| Task::volume_name(&record.key) == *name)?;
     let user = state
         .user_of(record)
-        .filter(|it| it.desired == Desired::Run && it.observed.phase == Phase::Backoff)?;
+        .filter(|it| it.desired == Desired::Run && it.observed.phase == Phase::Backoff)
+        .filter(|it| it.observed.retry_at.is_some_and(|at| at.since(state.now) > IMMINENT_RETRY))?;
     Some(Action::Restart { app: app.clone(), process: Some(user.process.clone()), slot: Some(user.slot) })
 }
