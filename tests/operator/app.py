@@ -93,7 +93,11 @@ def write_image(path: Path) -> Path:
         digest = hashlib.sha256(data).hexdigest()
         files[f"blobs/sha256/{digest}"] = data
         media_type = f"application/vnd.oci.image.{kind}"
-        return {"mediaType": media_type, "digest": f"sha256:{digest}", "size": len(data)}
+        return {
+            "mediaType": media_type,
+            "digest": f"sha256:{digest}",
+            "size": len(data),
+        }
 
     busybox = Path(shutil.which("busybox") or "/bin/busybox").read_bytes()
     programs = {"bin/busybox": busybox, "bin/sh": busybox}

@@ -167,19 +167,23 @@ class Driver:
 
     def backup(self, name: str, volume: str) -> None:
         target = "/".join(volume_name(name, volume))
-
-        def has_first_backup() -> bool:
-            listed = self.node.query("backups", "ls", target)["backups"]
-            return any(not backup.get("earlier_data") for backup in listed)
-
-        # New data is backed up automatically. That backup must not become the newest later.
-        if not wait_for(has_first_backup):
-            raise Violation(Rule.VISIBLE, f"{target} got no first backup")
+        # The automatic backup must not become the newest later.
+        self.wait_for_first_backup(target)
 
         reply = json.loads(self.nodectl("backups", "run", target, "-o", "json"))
         made = [backup for it in reply["operations"] for backup in it["backups"]]
         (own,) = [backup for backup in made if backup["volume"] == f"{target}.1"]
         self.backups[self.step.number] = own["id"]
+
+    def wait_for_first_backup(self, volume: str) -> None:
+        """New data is backed up automatically, as soon as its instance is ready."""
+
+        def has_backup() -> bool:
+            listed = self.node.query("backups", "ls", volume)["backups"]
+            return any(not backup.get("earlier_data") for backup in listed)
+
+        if not wait_for(has_backup):
+            raise Violation(Rule.VISIBLE, f"{volume} got no first backup")
 
     def restore(self, number: str) -> None:
         self.restore_to(number, *self.after.backups[int(number)].volume)
@@ -290,6 +294,9 @@ class Driver:
         self.nodectl("app", "rm", name, *options)
 
     def rename(self, old: str, new: str) -> None:
+        # A backup that starts at the same moment would refuse the rename.
+        for volume in self.after.mounts(new):
+            self.wait_for_first_backup(f"{old}/{volume}")
         self.nodectl("app", "rename", old, new)
         for number, name in list(self.releases):
             if name == old:

@@ -340,7 +340,9 @@ class Rules:
         self.release(name, self.next_commit(parent, "page", FIRST_COMMIT))
         preview = self.app(name)
         preview.has_own_grant = has_own_grant
-        preview.has_grant = has_own_grant or bool(connection and connection.grants_secret)
+        preview.has_grant = has_own_grant or bool(
+            connection and connection.grants_secret
+        )
 
     # ---- Projects, names and restarts ----
 
