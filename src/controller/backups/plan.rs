@@ -2,7 +2,7 @@
 
 use super::operation::{Operation, Replacement, Task};
 use super::retention::expendable;
-use super::series::{Series, is_up, retry_at_ms};
+use super::series::{Series, is_up, retry_at_ms, subjects};
 use nodectl_model::ClusterState;
 use nodectl_model::backup::{Failure, Repository, Store, Subject};
 use nodectl_model::ids::NodeId;
@@ -76,6 +76,18 @@ impl Discovery {
     pub fn of(state: &ClusterState) -> Self {
         state.setting(DISCOVERY_KEY).and_then(|setting| setting.json()).unwrap_or_default()
     }
+}
+
+/// Whether a catalogue may still lack backups that the loop is about to find, as it does just after a restore.
+pub fn is_reading_store(state: &ClusterState) -> bool {
+    let Some(store) = state.backup_store() else { return false };
+    let (epoch, discovery) = (state.backup_epoch(&store), Discovery::of(state));
+
+    let is_unlisted = |subject: &Subject| {
+        let repository = state.repository(&store, subject);
+        repository.version != 0 && repository.listed_in != epoch && repository.upkeep_failure.is_none()
+    };
+    discovery.epoch != epoch && discovery.failure.is_none() || subjects(state).iter().any(is_unlisted)
 }
 
 /// Scheduled backups come before the requests of users, except restores, so that no user can starve them.

@@ -189,6 +189,10 @@ impl Planner<'_> {
         };
 
         let id = chosen.short_id();
+        if !is_listed {
+            self.notes
+                .push(format!("the store has not been read yet, and may have newer backups of {source}"));
+        }
         if let Some(newest) = backups.last().filter(|newest| *newest != chosen) {
             let hint = format!("--id {} restores it", newest.short_id());
             self.notes.push(match (newest.is_damaged, newest.is_foreign) {

@@ -354,8 +354,11 @@ fn a_restored_cluster_lists_the_store_again_and_drops_queued_operations() {
     cluster.queue(Task::Remove { subject, ids });
 
     cluster.world.state.incarnation += 1;
+    assert!(super::is_reading_store(&cluster.world.state));
+    assert!(cluster.choice().1.contains("may have newer backups"));
 
     assert_eq!(cluster.work(), ["discover", "list"]);
+    assert!(!super::is_reading_store(&cluster.world.state));
     assert_eq!(cluster.series("data").repository.count, 1);
 }
 

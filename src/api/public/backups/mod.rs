@@ -82,12 +82,14 @@ impl v1::backups_server::Backups for Api {
 
     async fn verify(&self, request: Request<v1::BackupSelection>) -> Reply<v1::BackupOperations> {
         let selector = Selector::of(request.get_ref())?;
+        self.await_catalogues().await?;
         Ok(Response::new(self.queue_backup_work(false, &|state| requests::verify(state, &selector)).await?))
     }
 
     async fn restore(&self, request: Request<v1::RestoreBackupRequest>) -> Reply<v1::BackupOperations> {
         let request = request.into_inner();
         let selector = Selector::read(&request.tenant, &request.volume, true)?;
+        self.await_catalogues().await?;
         let queued = self
             .queue_backup_work(request.dry_run, &|state| requests::restore(state, &selector, &request))
             .await?;

@@ -10,7 +10,7 @@ use nodectl_controller::backups::operation::{Operation, Task, enqueue};
 use nodectl_controller::backups::restore::{self, Plan, find_backup};
 use nodectl_controller::backups::retention::reached_manual_limit;
 use nodectl_controller::backups::series::Series;
-use nodectl_controller::backups::take_group;
+use nodectl_controller::backups::{is_reading_store, take_group};
 use nodectl_model::ClusterState;
 use nodectl_model::app::volume::VolumeKey;
 use nodectl_model::backup::{Store, Subject};
@@ -18,13 +18,30 @@ use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::{Action, Rejection};
 use nodectl_proto::v1;
 use nodectl_scheduler::volume_move::companions;
+use std::time::Duration;
 
 /// Bounds the retries after losing a race with another request.
 const ATTEMPTS: u32 = 16;
+/// Well below a client's timeout.
+const CATALOGUE_WAIT: Duration = Duration::from_secs(10);
 
 type Planner<'a> = &'a (dyn Fn(&ClusterState) -> Result<Plan, Fault> + Send + Sync);
 
 impl Api {
+    /// Gives the leader some time to read the store, so that a command which follows a rebuild or `backups set`
+    /// finds the newest backups.
+    pub(in crate::public) async fn await_catalogues(&self) -> Result<(), Fault> {
+        let mut watch = self.store.watch();
+        let mut is_reading = is_reading_store(&self.view(false).await?.state);
+        let wait = async {
+            while is_reading {
+                is_reading = watch.changed().await.is_some() && is_reading_store(&self.store.view().state);
+            }
+        };
+        let _ = tokio::time::timeout(CATALOGUE_WAIT, wait).await;
+        Ok(())
+    }
+
     /// Queues the tasks that `plan` finds in the latest state. A dry run only describes them.
     pub(super) async fn queue_backup_work(
         &self,

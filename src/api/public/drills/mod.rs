@@ -31,6 +31,7 @@ impl v1::drills_server::Drills for Api {
     }
 
     async fn run(&self, request: Request<v1::DrillRequest>) -> Result<Response<v1::DrillReport>, Status> {
+        self.await_catalogues().await?;
         let state = self.view(false).await?.state;
         let (targets, without_backup): (Vec<_>, Vec<_>) =
             select(&state, request.get_ref())?.into_iter().partition(|it| it.backups().next().is_some());
