@@ -190,3 +190,38 @@ fn services_start_and_end_as_under_docker() {
         assert!(inside("busybox nslookup -type=a backend 127.0.0.11").contains("Name:"));
     });
 }
+
+#[test]
+fn a_failed_task_runs_again_only_at_the_next_deploy() {
+    on_own_network(|| {
+        let node = Node::start();
+        load(&node, "box:1", json!({}));
+        let deploy = |script: &str| {
+            let services = format!(
+                "services:
+                  app: {{ image: 'box:1', restart: always, volumes: ['data:/data'] }}
+                  task: {{ image: 'box:1', command: sh -c '{script}', volumes: ['data:/data'] }}"
+            );
+            node.run(&["deploy", "-f", &write(&node, "shop", "compose.yaml", &services)])
+        };
+        let wait_until = |state: &str| {
+            wait_for(state, 120, || {
+                let status = node.json(&["project", "status", "shop"]);
+                if status["services"][1]["state"] == state { Ok(()) } else { Err(status.to_string()) }
+            })
+        };
+        let inside = |script: &str| node.ok(&["exec", "-a", "shop-app", "--", "sh", "-ec", script]);
+
+        assert!(deploy("echo one >>/data/runs").status.success());
+        wait_until("completed");
+
+        // The deploy fails only if the task does within a second.
+        deploy("echo two >>/data/runs; ls /data/fixed");
+        wait_until("down");
+
+        inside("touch /data/fixed");
+        assert!(deploy("echo two >>/data/runs; ls /data/fixed").status.success());
+        wait_until("completed");
+        assert_eq!(inside("cat /data/runs"), "one\ntwo\ntwo\n");
+    });
+}

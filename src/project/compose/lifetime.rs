@@ -74,6 +74,10 @@ impl Service<'_> {
             self.process["restart"] = policy.to_string().into();
         }
         self.app.has_one_attempt = policy == Restart::NO;
+        // A revert would run the task of the previous release again.
+        if self.app.has_one_attempt && self.process.get("port").is_none() {
+            self.manifest["deploy"]["auto_revert"] = false.into();
+        }
 
         let key = if self.source["deploy"]["restart_policy"].is_null() {
             "restart"

@@ -12,7 +12,7 @@ use crate::commands::images::image::watch_load;
 use crate::commands::images::image_transfer::pull_for_deploy;
 use crate::commands::projects::{self, ComposeOptions};
 use crate::failure::{Failure, from_status};
-use crate::output::{Out, OutputArguments, Tone};
+use crate::output::{Out, OutputArguments, Tone, states};
 use crate::target::{MANIFEST, label_from, parse_app};
 use crate::views;
 use clap::{Args, ValueHint};
@@ -158,9 +158,40 @@ pub async fn run(
         .map_err(from_status)?
         .into_inner();
 
+    if plan.compared_with.is_some() {
+        restart_exited(&client, &reply).await?;
+    }
+
     // The plan's notes were already shown. New notes come from concurrent changes.
     let new_notes: Vec<String> = reply.notes.iter().filter(|note| !notes.contains(note)).cloned().collect();
     follow_started(&out, &client, reply, &new_notes, "deploying", args.detach, leaves_on_interrupt).await
+}
+
+/// A deploy of the same release keeps its instances. Restarts those that have failed and that their restart policy
+/// leaves so, since the rollout would wait for them.
+pub(crate) async fn restart_exited(client: &Client, started: &v1::DeployReply) -> anyhow::Result<()> {
+    let mut apps = client.apps().await?;
+    // The rollout has started, and its watch copes with a lost connection.
+    let listed = apps.list(request(v1::ListAppsRequest::default())).await;
+    let listed = listed.map(|reply| reply.into_inner().apps).unwrap_or_default();
+
+    for status in &listed {
+        let started_at_ms = status.deployment.as_ref().map_or(0, |deployment| deployment.started_at_ms);
+        for instance in &status.instances {
+            let is_kept = states::app_name(instance.app.as_ref()) == started.app
+                && instance.release == started.release
+                && instance.created_at_ms < started_at_ms;
+            if is_kept
+                && instance.observed.as_ref().is_some_and(|it| states::has_exited(it) && it.failures > 0)
+            {
+                let target = format!("{}/{}", started.app, states::instance_label(instance));
+                apps.restart(request(v1::RestartRequest { target, ..Default::default() }))
+                    .await
+                    .map_err(from_status)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Reports that a rollout has started and, unless `detach` is set, follows it to the end.

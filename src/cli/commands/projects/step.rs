@@ -195,6 +195,7 @@ impl Step {
         }
 
         let reply = self.send(&self.app, client).await?;
+        deploy::restart_exited(client, &reply).await?;
         deploy::show_started(out, &reply, &[], if self.app.is_one_shot { "running" } else { "deploying" })?;
         Ok(rollout_of(reply))
     }
