@@ -13,7 +13,7 @@ def check_step(node: Node, prediction: Prediction, output: str) -> None:
     check_secrets(prediction.after.secrets, output)
     for name in prediction.mentions:
         if name not in output:
-            raise Violation(Rule.KEPT, f"it changed {name} without saying so")
+            raise Violation(Rule.KEPT, f"it must say that {name} changes:\n{output}")
 
     for host, expected in prediction.after.pages().items():
         check_page(node, prediction, host, expected)
