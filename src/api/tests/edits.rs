@@ -232,6 +232,17 @@ async fn a_rollback_names_the_secrets_that_it_removes_beside_plain_variables() {
 }
 
 #[tokio::test]
+async fn a_rollback_skips_a_release_that_differs_only_in_edits_after_the_last_variable_has_gone() {
+    let world = shop_at_level(LEVEL_4).await;
+    change_config(&world, &[("TITLE", "second")], &[]).await;
+    roll_back(&world).await;
+    set(&world, "web.memory=300MB").await;
+
+    roll_back(&world).await;
+    assert_eq!(spec(&world, "shop").env.get("TITLE").map(String::as_str), Some("second"));
+}
+
+#[tokio::test]
 async fn an_apps_secret_cannot_be_replaced_under_its_stored_name() {
     let world = shop().await;
     set_secret(&world, "shop", "old").await;

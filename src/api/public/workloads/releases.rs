@@ -1,5 +1,6 @@
 //! Lists, compares and rolls back releases.
 
+use super::deploy::content_hash;
 use super::plan::{image_difference, to_plan_differences};
 use super::{privileges, redact, release_changes, show, target};
 use crate::public::edits::keep;
@@ -125,7 +126,9 @@ impl Api {
         for number in numbers {
             let old = release(state, app, number)?;
             let edited = self.with_present_edits(state, old, request.discard_edits).await?;
-            if !is_current(state, app, &edited) {
+            let is_same = is_current(state, app, &edited)
+                || (!Arc::ptr_eq(old, &edited) && differs_only_in_origins(state, app, &edited));
+            if !is_same {
                 return Ok((old.clone(), edited));
             }
             first.get_or_insert((old.clone(), edited));
@@ -168,6 +171,17 @@ fn is_current(state: &ClusterState, app: &App, release: &Release) -> bool {
     let serving = app.serving.and_then(|number| state.release(&app.key, number));
     let is_settled = app.target == app.serving && app.deployment.is_none() && !app.stopped;
     is_settled && serving.is_some_and(|serving| serving.hash == release.hash)
+}
+
+/// An app that has had variables records their origins, even if none is left. That alone changes a release's hash.
+fn differs_only_in_origins(state: &ClusterState, app: &App, release: &Release) -> bool {
+    let hash = |it: &Release| content_hash(&it.image, &AppSpec { config: None, ..AppSpec::clone(&it.spec) });
+    let serving = app.serving.and_then(|number| state.release(&app.key, number));
+    serving.is_some_and(|serving| {
+        is_current(state, app, serving)
+            && serving.spec.config_sets() == release.spec.config_sets()
+            && hash(serving) == hash(release)
+    })
 }
 
 /// `release` has the number of the one that it is derived from.
