@@ -30,8 +30,7 @@ impl Service<'_> {
         let outcome = match command {
             _ if self.app.is_one_shot => Changed("a service that runs to completion is not checked".into()),
             Some(command) => {
-                let is_awaited = is_awaited(self.name, "service_healthy", self.context.source);
-                let (mut health, grace_ms) = settings(check, &command, is_awaited)?;
+                let (mut health, grace_ms) = settings(check, &command)?;
                 let start_interval = start_interval(check, self.app.process_name == "web")?;
                 if let Some(ms) = start_interval.filter(|_| !self.context.target.has_old_nodes()) {
                     health["start_interval"] = duration(ms);
@@ -71,11 +70,11 @@ impl Service<'_> {
 }
 
 /// Also returns the time allowed for the first success.
-fn settings(check: &Value, command: &[&str], is_awaited: bool) -> Result<(Value, u64), String> {
+fn settings(check: &Value, command: &[&str]) -> Result<(Value, u64), String> {
     let (interval, timeout) = (interval(check)?, span(check, "timeout")?.unwrap_or(30_000).min(600_000));
     let retries = check.get("retries").filter(|value| !value.is_null()).map(number).transpose()?;
     let start_period = span(check, "start_period")?;
-    let is_stated = is_awaited || retries.is_some() || start_period.is_some();
+    let is_stated = retries.is_some() || start_period.is_some();
     let retries = retries.filter(|count| *count > 0).unwrap_or(3).min(1000);
 
     let least = if is_stated { STATED_GRACE_MS_MIN } else { UNSTATED_GRACE_MS };
