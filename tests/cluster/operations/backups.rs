@@ -27,6 +27,7 @@ fn volume_is_restored_to_an_earlier_time_and_a_failing_store_raises_an_alert() {
         let first = server.json("backups ls db")["backups"][0]["at"].clone();
         write_page(&server, "second");
         server.ok("backups run db/data");
+        let second = server.json("backups ls db")["backups"][1]["at"].clone();
         write_page(&server, "unsaved");
 
         server.ok(&format!("backups restore db/data --at {first}"));
@@ -36,12 +37,14 @@ fn volume_is_restored_to_an_earlier_time_and_a_failing_store_raises_an_alert() {
         server.ok("start db");
         wait_for_page(&server, "unsaved");
 
+        // Replaced data is backed up by itself. This waits for that job, which must not meet the empty directory.
+        server.ok("backups run");
         server.shell("mv store unmounted; mkdir store");
         server.fails("backups run db");
         server.wait_for("alert ls", "backup-failed");
         server.shell("rmdir store; mv unmounted store");
         server.ok("backups verify");
-        server.ok("backups restore db/data");
+        server.ok(&format!("backups restore db/data --at {second}"));
         wait_for_page(&server, "second");
     });
 }
