@@ -10,6 +10,8 @@ use std::process::{Child, Command, Stdio};
 
 /// Serves its volume on the loopback address only, and notes each start there.
 const DATABASE: &str = "echo started >>/data/log; exec httpd -f -p 127.0.0.1:5432 -h /data";
+/// Stops at once, so that no rollout waits for the grace period.
+const WEB: &str = "trap exit TERM; httpd -f -p 8080 -h /www & wait";
 
 /// A client that runs beside the test.
 struct Client(Child);
@@ -120,7 +122,7 @@ fn write_manifest(dir: &Path, app: &str, version: &str) -> String {
 fn a_domain_and_a_volume_outlast_deploys_and_rollbacks_until_discarded() {
     on_own_network(|| {
         let (node, dir) = (Node::start(), tempfile::tempdir().expect("a directory"));
-        let archive = image::busybox(dir.path(), "shop:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
+        let archive = image::busybox(dir.path(), "shop:1", &["sh", "-c", WEB]);
         node.ok(&["image", "load", utf8(&archive)]);
         node.ok(&["deploy", "-f", &write_manifest(dir.path(), "shop", "one")]);
         node.ok(&["domain", "add", "kept.localhost", "-a", "shop"]);
@@ -145,7 +147,7 @@ fn a_domain_and_a_volume_outlast_deploys_and_rollbacks_until_discarded() {
 fn a_renamed_app_keeps_its_data_and_backups_from_a_later_app_of_the_old_name() {
     on_own_network(|| {
         let (node, dir) = (Node::start(), tempfile::tempdir().expect("a directory"));
-        let archive = image::busybox(dir.path(), "shop:1", &["httpd", "-f", "-p", "8080", "-h", "/www"]);
+        let archive = image::busybox(dir.path(), "shop:1", &["sh", "-c", WEB]);
         node.ok(&["image", "load", utf8(&archive)]);
         let inside = |app: &str, script: &str| node.ok(&["exec", app, "--", "sh", "-c", script]);
         let create_shop = || {
