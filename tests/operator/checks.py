@@ -8,9 +8,9 @@ from node import Node, wait_for
 from state import Page
 
 
-def check_step(node: Node, prediction: Prediction, output: str) -> None:
-    """`output` is all that the step's commands and the node printed."""
-    check_secrets(prediction.after.secrets, output)
+def check_step(node: Node, prediction: Prediction) -> None:
+    output = node.output
+    check_secrets(prediction.after.secrets, output + node.take_other_output())
     for name in prediction.mentions:
         if name not in output:
             raise Violation(Rule.KEPT, f"it must say that {name} changes:\n{output}")

@@ -34,9 +34,9 @@ class Node:
         self.data = Path("data").resolve()
         self.log = Path("node.log").resolve()
         self.log_bytes_read = 0
-        # The commands since the last `take_output`, and what they printed.
+        # The commands of the current step, what they printed, and the replies to its queries.
         self.commands: list[str] = []
-        self.output = ""
+        self.output = self.replies = ""
         self.start(
             *["init", "--name=m1", "--no-tokens", "--recovery-key-file=recovery.key"],
             *["--listen=127.0.0.1:7400", "--hop=127.0.0.1:7401"],
@@ -90,8 +90,10 @@ class Node:
 
     def query(self, *arguments: str) -> Any:
         """Reads JSON for the operator's own use, and leaves the command out of the report."""
+        output = self.output
         reply = self.run("nodectl", *arguments, "-o", "json")
         self.commands.pop()
+        self.output, self.replies = output, self.replies + reply
         return json.loads(reply)
 
     def get(self, host: str, path: str) -> tuple[int, str]:
@@ -105,9 +107,9 @@ class Node:
         except (OSError, http.client.HTTPException) as error:
             return 0, repr(error)
 
-    def take_output(self) -> str:
-        """All that the commands and the node have printed since the last call."""
+    def take_other_output(self) -> str:
+        """The replies to queries and the node's log, since the last call."""
         logged = self.log.read_bytes()[self.log_bytes_read :]
         self.log_bytes_read += len(logged)
-        output, self.output = self.output, ""
-        return output + logged.decode(errors="replace")
+        replies, self.replies = self.replies, ""
+        return replies + logged.decode(errors="replace")

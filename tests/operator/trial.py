@@ -85,11 +85,11 @@ def run_inside(steps: list[Step]) -> Failure | None:
 
     script = ""
     for prediction in predict_all(steps):
-        node.commands.clear()
+        node.commands, node.output = [], ""
         violation, start = None, time.monotonic()
         try:
             driver.perform(prediction)
-            check_step(node, prediction, node.take_output())
+            check_step(node, prediction)
         except Violation as error:
             violation = error
 
