@@ -15,11 +15,13 @@ pub fn is_one_shot(name: &str, context: Context<'_>) -> bool {
     if [&service["scale"], &service["deploy"]["replicas"]].iter().any(|count| **count == "0") {
         return false;
     }
-    if let Some(once) = service["x-nodectl"].get("once") {
-        return is_true(once);
-    }
+    let is_ruled_out = service["x-nodectl"].get("once").is_some_and(|once| !is_true(once));
+    !is_ruled_out && (is_declared_one_shot(name, context) || stays_one_shot(name, context))
+}
 
-    is_awaited(name, "service_completed_successfully", context.source) || stays_one_shot(name, context)
+fn is_declared_one_shot(name: &str, context: Context<'_>) -> bool {
+    is_true(&context.source.service(name)["x-nodectl"]["once"])
+        || is_awaited(name, "service_completed_successfully", context.source)
 }
 
 /// An earlier deploy ran this command as a one-shot, and the file does not say that it keeps running.
@@ -98,7 +100,9 @@ impl Service<'_> {
     /// Returns the policy, and its difference from Compose. With `once`, the default policy means one attempt.
     fn run_once(&mut self, stated: Option<Restart>) -> (Restart, Option<&'static str>) {
         self.process["once"] = true.into();
-        self.manifest["deploy"]["deadline"] = "1h".into();
+        // The others have the deadline that they were deployed with, since any change would run them again.
+        let is_declared = is_declared_one_shot(self.name, self.context);
+        self.manifest["deploy"]["deadline"] = if is_declared { "1h" } else { "10m" }.into();
 
         match stated {
             None | Some(Restart::NO) => (Restart::Always, None),

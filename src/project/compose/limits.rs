@@ -35,7 +35,8 @@ impl Service<'_> {
     /// Sets what the file leaves open. Call after its own limits are translated.
     pub fn set_resources(&mut self) {
         let source = self.source;
-        let can_reserve_less = !self.context.target.has_old_nodes();
+        // A one-shot holds its reservation only briefly, and new defaults would run a deployed one again.
+        let can_reserve_less = !self.context.target.has_old_nodes() && !self.app.is_one_shot;
         if can_reserve_less && ["cpu", "cpu_max"].iter().all(|key| self.process.get(*key).is_none()) {
             self.process["cpu"] = RESERVED_CPU.into();
         }
@@ -73,7 +74,8 @@ impl Service<'_> {
 
         // Jobs and release commands inherit the limit, and reserve all of it.
         let extension = &source["x-nodectl"];
-        let may_burst = extension["job"].is_null()
+        let may_burst = !self.app.is_one_shot
+            && extension["job"].is_null()
             && extension["deploy"]["release_command"].is_null()
             && matches!(self.context.target, Target::Cluster(it) if !it.has_old_nodes && !it.has_memory_quota);
 

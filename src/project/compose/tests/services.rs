@@ -102,6 +102,16 @@ fn a_deployed_service_without_a_policy_keeps_its_way_of_running() {
 }
 
 #[test]
+fn a_one_shot_of_version_0_3_keeps_its_manifest_and_so_does_not_run_again() {
+    let one_shots = [("shop-seed".to_owned(), Vec::new())].into();
+    let fixture = Fixture::of("services: {seed: {image: a}}");
+    let project = fixture.deploy_over(&Deployed { one_shots, ..Deployed::default() });
+
+    assert_eq!(*project.table("seed"), json!({ "once": true, "memory": "512MiB" }));
+    assert_eq!(project.app("seed").manifest["deploy"], json!({ "deadline": "10m" }));
+}
+
+#[test]
 fn a_cluster_with_old_nodes_gets_none_of_the_newer_keys() {
     let text =
         "services: {a: {image: a, restart: 'no', volumes: ['./a.conf:/a.conf'], healthcheck: {test: x}}}";
