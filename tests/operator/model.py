@@ -101,7 +101,7 @@ class Rules:
 
     def discard_edits(self, name: str) -> None:
         require(self.app(name).edits)
-        self.app(name).edits.clear()
+        self.app(name).edits, self.app(name).adopted = {}, {}
         self.deploy(name, "page")
 
     def fail(self, name: str, _how: str) -> None:
@@ -121,6 +121,9 @@ class Rules:
         """An edit lasts until the manifest changes its key."""
         app = self.state.apps.setdefault(name, App(Release(commit, {}), commit))
         app.source = commit
+        added = [key for key, edit in app.edits.items() if edit == Edit(None, PRESENT)]
+        given = [*app.adopted, *added]
+        app.adopted = {key: PRESENT for key in given if key in commit.manifest}
         app.edits = {
             key: edit
             for key, edit in app.edits.items()
@@ -169,7 +172,8 @@ class Rules:
         require(app.settings().get(key) != value)
 
         in_manifest = app.release.commit.manifest.get(key)
-        replaced = app.edits[key].replaced if key in app.edits else in_manifest
+        original = app.adopted.pop(key, in_manifest)
+        replaced = app.edits[key].replaced if key in app.edits else original
         app.edits[key] = Edit(replaced, value)
         if replaced == value == in_manifest:
             del app.edits[key]

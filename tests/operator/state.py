@@ -56,6 +56,8 @@ class App:
     # The variables of the next release.
     variables: dict[str, Variable] = field(default_factory=dict)
     edits: dict[str, Edit] = field(default_factory=dict)
+    # The added domains and volumes that the manifest has since taken over. They still outlast a rollback.
+    adopted: Settings = field(default_factory=dict)
     # By the number of the step that made each, oldest first.
     history: dict[int, Release] = field(default_factory=dict)
     connection: Connection | None = None
@@ -65,7 +67,7 @@ class App:
 
     def settings(self) -> Settings:
         edited = {key: edit.value for key, edit in self.edits.items()}
-        merged = {**self.release.commit.manifest, **edited}
+        merged = {**self.release.commit.manifest, **self.adopted, **edited}
         return {key: value for key, value in merged.items() if value is not None}
 
     def values_of(self, variable: str) -> list[Variable]:
