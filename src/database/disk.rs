@@ -4,6 +4,7 @@ use crate::log;
 use rustix::fs::{FallocateFlags, StatVfsMountFlags};
 use std::fs::{self, File};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 const RESERVE_FILE: &str = "reserve";
 /// Two WAL segments: enough to recover from a crash, and to drop a table.
@@ -14,6 +15,8 @@ const EXHAUSTED_BELOW_BYTES: u64 = 16 << 20;
 const LOW_BELOW_BYTES: u64 = 64 << 20;
 /// Far enough above the other limits that members do not keep trading their roles.
 const ENOUGH_FROM_BYTES: u64 = 128 << 20;
+/// The writer that is filling the disk must fail first, or it would take the reserve too.
+const RELEASE_AFTER: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Space {
@@ -21,27 +24,39 @@ pub(crate) enum Space {
     Enough,
     /// The member reports its disk as full, and so avoids being the primary.
     Low,
-    /// The reserve is released, and transactions are read-only by default, so that apps leave it to the operator.
+    /// Transactions are read-only by default, so that apps leave the released reserve to the operator.
     Exhausted,
 }
 
-impl Space {
-    /// Measures the volume, and creates or releases the reserve.
-    pub fn update(self, volume: &Path) -> Self {
-        let Some(free_bytes) = free_bytes(volume) else { return self };
-        let (next, reserve) = (self.next(free_bytes), volume.join(RESERVE_FILE));
+#[derive(Default)]
+pub(crate) struct Disk {
+    space: Space,
+    exhausted_at: Option<Instant>,
+}
 
-        if next == Space::Exhausted && self != next {
-            log("the disk is full: releasing the reserve, and making transactions read-only");
-            let _ = fs::remove_file(reserve);
+impl Disk {
+    /// Measures the volume, and creates or releases the reserve.
+    pub fn update(&mut self, volume: &Path) -> Space {
+        let Some(free_bytes) = free_bytes(volume) else { return self.space };
+        self.space = self.space.next(free_bytes);
+        self.exhausted_at =
+            (self.space == Space::Exhausted).then(|| self.exhausted_at.unwrap_or_else(Instant::now));
+
+        let reserve = volume.join(RESERVE_FILE);
+        if self.exhausted_at.is_some_and(|at| at.elapsed() >= RELEASE_AFTER)
+            && fs::remove_file(&reserve).is_ok()
+        {
+            log("the disk is full: released the reserve; transactions are read-only by default");
         } else if free_bytes >= ENOUGH_FROM_BYTES && !reserve.exists() {
             // Where the file system cannot allocate ahead, the file stays empty.
             let _ = File::create(reserve)
                 .map(|file| rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, RESERVE_BYTES));
         }
-        next
+        self.space
     }
+}
 
+impl Space {
     fn next(self, free_bytes: u64) -> Self {
         match (self, free_bytes) {
             (_, ENOUGH_FROM_BYTES..) | (Space::Enough, LOW_BELOW_BYTES..) => Space::Enough,

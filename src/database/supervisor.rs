@@ -2,6 +2,7 @@
 
 use crate::config::{self, Files};
 use crate::control::{self, Control};
+use crate::disk::Disk;
 use crate::layout::{Environment, Layout, read_secret, remove, replace_file, sync_dir};
 use crate::link::Request;
 use crate::parameters::{self, Context, Synced};
@@ -38,6 +39,7 @@ pub(crate) struct Supervisor {
     hurry_until: Instant,
     postmaster: Option<Postmaster>,
     sampler: Sampler,
+    disk: Disk,
     job: Option<JoinHandle<Result<Option<Survey>, Error>>>,
     /// The files that Postgres was last given.
     files: Option<Files>,
@@ -74,6 +76,7 @@ impl Supervisor {
             hurry_until: Instant::now() + HURRY_FOR,
             postmaster: None,
             sampler: Sampler::default(),
+            disk: Disk::default(),
             job: None,
             files: None,
             needs_reload: false,
@@ -101,7 +104,7 @@ impl Supervisor {
             waiting.extend(std::iter::from_fn(|| requests.try_recv().ok()));
 
             self.status.now = self.started.elapsed();
-            self.status.space = self.status.space.update(&self.layout.volume);
+            self.status.space = self.disk.update(&self.layout.volume);
             self.collect_exit()?;
             self.observe(&waiting).await;
             match self.status.decide() {

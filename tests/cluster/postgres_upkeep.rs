@@ -146,6 +146,8 @@ fn full_disk_is_reported_and_leaves_room_to_drop_a_table() {
             let shown = from_shop(&node, "$DATABASE_URL", "SHOW transaction_read_only")?;
             if shown == "on" { Ok(()) } else { Err(shown) }
         });
+        let reserve = node.data.join("volumes/default/main/data.1/data/reserve");
+        wait_for("the reserve", 60, || if reserve.exists() { Err("it is kept".into()) } else { Ok(()) });
         node.ok(&["db", "connect", "main", "-c", "CREATE TABLE kept AS TABLE big; DROP TABLE big"]);
 
         std::fs::remove_file(ballast).unwrap();
