@@ -19,7 +19,11 @@ fn create(host: &Host, image: &Path) {
     host.wait_for("backups status", "cluster ok");
     host.ok(&format!("db create postgres main --image {TAG} --memory 200MB"));
     query(host, "main", "create table rows as select 1 as n");
-    host.wait_for("db status main", "restorable from");
+    wait_for("the first base backup", 300, || {
+        let status = host.ok("db status main");
+        std::thread::sleep(std::time::Duration::from_millis(250));
+        if status.contains("restorable from") { Ok(()) } else { Err(status) }
+    });
 
     // It includes the image of Postgres.
     wait_for("the second backup of the cluster", 300, || {
