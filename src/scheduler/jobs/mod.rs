@@ -1,4 +1,4 @@
-//! Decides when and where jobs run. The leader drives a [`Planner`]; its loop is in `api`.
+//! Decides when and where jobs run. The leader drives a [`Planner`]; its loop is in `controller`.
 //!
 //! ```text
 //!   due time or request ─► wait for other jobs ─► queue ─► active run ─► history
