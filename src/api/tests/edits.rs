@@ -243,6 +243,18 @@ async fn a_rollback_skips_a_release_that_differs_only_in_edits_after_the_last_va
 }
 
 #[tokio::test]
+async fn a_rollback_skips_an_unchanged_deploy_after_the_last_variable_has_gone() {
+    let world = shop().await;
+    change_config(&world, &[("TITLE", "second")], &[]).await;
+    roll_back(&world).await;
+    world.deploy(SHOP).await.unwrap();
+    world.settle();
+
+    roll_back(&world).await;
+    assert_eq!(spec(&world, "shop").env.get("TITLE").map(String::as_str), Some("second"));
+}
+
+#[tokio::test]
 async fn an_apps_secret_cannot_be_replaced_under_its_stored_name() {
     let world = shop().await;
     set_secret(&world, "shop", "old").await;

@@ -126,9 +126,7 @@ impl Api {
         for number in numbers {
             let old = release(state, app, number)?;
             let edited = self.with_present_edits(state, old, request.discard_edits).await?;
-            let is_same = is_current(state, app, &edited)
-                || (!Arc::ptr_eq(old, &edited) && differs_only_in_origins(state, app, &edited));
-            if !is_same {
+            if !is_current(state, app, &edited) && !is_current_except_for_hash(state, app, &edited) {
                 return Ok((old.clone(), edited));
             }
             first.get_or_insert((old.clone(), edited));
@@ -173,13 +171,17 @@ fn is_current(state: &ClusterState, app: &App, release: &Release) -> bool {
     is_settled && serving.is_some_and(|serving| serving.hash == release.hash)
 }
 
-/// An app that has had variables records their origins, even if none is left. That alone changes a release's hash.
-fn differs_only_in_origins(state: &ClusterState, app: &App, release: &Release) -> bool {
+/// An app that has had variables records their origins, even if none is left. That record alone changes the hash.
+fn is_current_except_for_hash(state: &ClusterState, app: &App, release: &Release) -> bool {
     let hash = |it: &Release| content_hash(&it.image, &AppSpec { config: None, ..AppSpec::clone(&it.spec) });
+    let origins = |it: &Release| -> Vec<_> {
+        it.spec.env.keys().chain(it.spec.secrets.keys()).map(|name| it.spec.origin(name)).collect()
+    };
     let serving = app.serving.and_then(|number| state.release(&app.key, number));
     serving.is_some_and(|serving| {
         is_current(state, app, serving)
             && serving.spec.config_sets() == release.spec.config_sets()
+            && origins(serving) == origins(release)
             && hash(serving) == hash(release)
     })
 }
