@@ -43,7 +43,7 @@ def run(binary: Path, steps: list[Step]) -> Failure | None:
 
         command = [*ISOLATION, sys.executable, "-B", __file__]
         try:
-            subprocess.run(command, cwd=root, env=environment(root), check=True)
+            wait_for_end(subprocess.Popen(command, cwd=root, env=environment(root)), root)
         finally:
             remove_cgroups(root / "data/identity")
         result = json.loads((root / "result").read_text())
@@ -65,16 +65,32 @@ def environment(root: Path) -> dict[str, str]:
     }
 
 
-def remove_cgroups(identity: Path) -> None:
+def wait_for_end(trial: subprocess.Popen[bytes], root: Path) -> None:
+    """With cgroup v1, a container that a backup has paused outlasts SIGKILL, and its namespace with it."""
+    while trial.poll() is None:
+        time.sleep(0.2)
+        for top in cgroups(root / "data/identity") if (root / "ended").exists() else []:
+            for directory, _, files in os.walk(top):
+                if "freezer.state" in files:
+                    with suppress(OSError):
+                        Path(directory, "freezer.state").write_text("THAWED")
+    if trial.returncode != 0:
+        raise subprocess.CalledProcessError(trial.returncode, trial.args)
+
+
+def cgroups(identity: Path) -> list[Path]:
     """They are all that outlasts the namespaces, and are named after the node's id."""
     lines = identity.read_text().splitlines() if identity.exists() else []
-    tags = [line.split()[1][:6] for line in lines if line.startswith("node ")]
+    names = [f"nodectl-{line.split()[1][:6]}" for line in lines if line.startswith("node ")]
     root = Path("/sys/fs/cgroup")
-    for tag in tags:
-        for top in [*root.glob(f"nodectl-{tag}"), *root.glob(f"*/nodectl-{tag}")]:
-            for directory, _, _ in os.walk(top, topdown=False):
-                with suppress(OSError):
-                    os.rmdir(directory)
+    return [top for name in names for top in [*root.glob(name), *root.glob(f"*/{name}")]]
+
+
+def remove_cgroups(identity: Path) -> None:
+    for top in cgroups(identity):
+        for directory, _, _ in os.walk(top, topdown=False):
+            with suppress(OSError):
+                os.rmdir(directory)
 
 
 def run_inside(steps: list[Step]) -> Failure | None:
@@ -104,5 +120,8 @@ def run_inside(steps: list[Step]) -> Failure | None:
 
 
 if __name__ == "__main__":
-    failure = run_inside(parse(Path("steps").read_text()))
+    try:
+        failure = run_inside(parse(Path("steps").read_text()))
+    finally:
+        Path("ended").touch()
     Path("result").write_text(json.dumps(failure and asdict(failure)))
