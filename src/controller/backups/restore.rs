@@ -178,7 +178,7 @@ impl Planner<'_> {
             }
         }
 
-        // Whoever restores a volume that has just started empty wants the data that it had before.
+        // A restore of a volume that has just started empty is meant to bring back its earlier data.
         let is_wanted = |backup: &&Backup| backup.is_good() && !(backup.is_blank && request.at_ms.is_none());
         let usable = || backups.iter().rfind(|it| it.is_good()).or(backups.iter().rfind(|it| !it.is_damaged));
         let Some(chosen) = backups.iter().rfind(is_wanted).or_else(usable) else {
