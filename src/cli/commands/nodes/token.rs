@@ -199,7 +199,7 @@ pub fn show(out: &Out, reply: v1::CreateTokenReply) -> anyhow::Result<()> {
 
     if record.kind() == v1::TokenKind::Push {
         out.note(format!(
-            "use it as the password of `docker login {address}`, with any username: see docs/registry.md"
+            "use it as the password of `docker login {address}`, with any username: see docs/images.md"
         ));
     }
 
