@@ -1,7 +1,10 @@
 //! Typed calls over the viewer's API connection.
 
 use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::Map;
 use nodectl_proto::raw::RawClient;
+use nodectl_proto::rpc::{Method, Stream};
 use prost::Message;
 use std::time::Duration;
 use tonic::{Status, Streaming};
@@ -11,29 +14,62 @@ pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(4);
 /// A plan or a deploy may have to pull an image.
 const WRITE_TIMEOUT: Duration = Duration::from_mins(15);
 
+pub(super) type Replies<R> = Map<Streaming<Bytes>, fn(Result<Bytes, Status>) -> Result<R, Status>>;
+
 #[derive(Clone)]
 pub(super) struct Client(pub RawClient);
 
 impl Client {
     /// Reads the answering server's own state, which works without a quorum.
-    pub async fn read<R: Message + Default>(&self, method: &str, request: impl Message) -> Result<R, Status> {
-        decode(self.unary(method, encode(request), true, READ_TIMEOUT).await?)
-    }
-
-    pub async fn write<R: Message + Default>(
+    pub async fn read<Q: Message, R: Message + Default>(
         &self,
-        method: &str,
-        request: impl Message,
+        method: Method<Q, R>,
+        request: Q,
     ) -> Result<R, Status> {
-        decode(self.unary(method, encode(request), false, WRITE_TIMEOUT).await?)
+        decode(self.unary(method.name, encode(request), true, READ_TIMEOUT).await?)
     }
 
-    pub async fn stream(&self, method: &str, request: Bytes) -> Result<Streaming<Bytes>, Status> {
-        let replies = self.0.call(method, vec![request], true);
+    pub async fn write<Q: Message, R: Message + Default>(
+        &self,
+        method: Method<Q, R>,
+        request: Q,
+    ) -> Result<R, Status> {
+        decode(self.unary(method.name, encode(request), false, WRITE_TIMEOUT).await?)
+    }
+
+    /// Opens a stream. One that only reads works without a quorum.
+    pub async fn stream<Q: Message, R: Message + Default>(
+        &self,
+        method: Method<Q, Stream<R>>,
+        request: Q,
+    ) -> Result<Replies<R>, Status> {
+        let replies = self.0.call(method.name, vec![encode(request)], true);
         // Opening logs waits for each unreachable node in turn.
-        tokio::time::timeout(Duration::from_secs(60), replies).await.unwrap_or_else(|_| Err(timed_out()))
+        let replies =
+            tokio::time::timeout(Duration::from_secs(60), replies).await.map_err(|_| timed_out())?;
+        Ok(decode_each(replies?))
     }
 
+    /// Starts a change that reports its progress.
+    pub async fn start<Q: Message, R: Message + Default>(
+        &self,
+        method: Method<Q, Stream<R>>,
+        request: Q,
+    ) -> Result<Replies<R>, Status> {
+        Ok(decode_each(self.0.call(method.name, vec![encode(request)], false).await?))
+    }
+
+    /// A call whose requests arrive while it runs.
+    pub async fn exchange<Q: Message + 'static, R: Message + Default>(
+        &self,
+        method: Method<Stream<Q>, Stream<R>>,
+        requests: impl futures_util::Stream<Item = Q> + Send + 'static,
+    ) -> Result<Replies<R>, Status> {
+        let replies = self.0.call_streaming(method.name, requests.map(encode).boxed(), false);
+        Ok(decode_each(replies.await?))
+    }
+
+    /// The untyped call below all unary ones, so that its code exists once.
     pub async fn unary(
         &self,
         method: &str,
@@ -46,6 +82,11 @@ impl Client {
             async { replies.await?.message().await?.ok_or_else(|| Status::internal("the reply is missing")) };
         tokio::time::timeout(timeout, reply).await.unwrap_or_else(|_| Err(timed_out()))
     }
+}
+
+fn decode_each<R: Message + Default>(replies: Streaming<Bytes>) -> Replies<R> {
+    let each: fn(Result<Bytes, Status>) -> Result<R, Status> = |reply| decode(reply?);
+    replies.map(each)
 }
 
 fn timed_out() -> Status {

@@ -8,7 +8,9 @@ use super::states;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
 use nodectl_base::clock;
+use nodectl_proto::rpc::{self, Method};
 use nodectl_proto::v1;
+use prost::Message;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -259,7 +261,7 @@ impl Feed {
 
     async fn read_status(&self) -> Result<std::convert::Infallible, Status> {
         let request = v1::StatusRequest { follow: true, stale: true, ..Default::default() };
-        let mut replies = self.client.stream("Apps/Status", encode(request)).await?.fuse();
+        let mut replies = self.client.stream(rpc::apps::STATUS, request).await?.fuse();
         while let Some(mut reply) = replies.next().await {
             // Each reply is complete, so those that queued up on the connection can be skipped.
             while reply.is_ok()
@@ -268,7 +270,7 @@ impl Feed {
                 reply = newer;
             }
 
-            let status = Arc::new(decode(reply?)?);
+            let status = Arc::new(reply?);
             self.snapshot.send_modify(|it| {
                 (it.recorded, it.disconnected) = (Some(status), None);
                 it.derive_status();
@@ -282,9 +284,8 @@ impl Feed {
     async fn follow_events(&self) {
         let mut request = v1::WatchEventsRequest { follow: true, ..Default::default() };
         loop {
-            if let Ok(mut batches) = self.client.stream("Events/Watch", encode(request.clone())).await {
-                while let Some(Ok(batch)) = batches.next().await.map(|batch| decode::<v1::EventBatch>(batch?))
-                {
+            if let Ok(mut batches) = self.client.stream(rpc::events::WATCH, request.clone()).await {
+                while let Some(Ok(batch)) = batches.next().await {
                     (request.after_index, request.after_sub) = (batch.index, batch.sub);
                     self.snapshot.send_modify(|it| {
                         for event in batch.events.into_iter().map(Arc::new) {
@@ -302,7 +303,8 @@ impl Feed {
 
     async fn poll_identity(&self) {
         loop {
-            let identity = match self.client.read::<v1::WhoAmIReply>("Tenants/WhoAmI", ()).await {
+            let identity = match self.client.read(rpc::tenants::WHO_AM_I, v1::WhoAmIRequest::default()).await
+            {
                 Ok(reply) => Identity::from(reply),
                 // Version 0.1 denies a service that it does not know.
                 Err(error) if matches!(error.code(), Code::Unimplemented | Code::PermissionDenied) => {
@@ -330,31 +332,33 @@ impl Feed {
             return;
         }
         loop {
-            self.read_confirmed("Tenants/List", encode(())).await;
+            self.read_confirmed(rpc::tenants::LIST, v1::ListTenantsRequest::default()).await;
             sleep(POLL_INTERVAL).await;
         }
     }
 
     /// A linearizable read, which doubles as the check that the answering server is up to date.
-    async fn read_confirmed(&self, method: &str, request: Bytes) -> Option<Bytes> {
-        let reply = self.client.unary(method, request, false, 2 * READ_TIMEOUT).await;
+    async fn read_confirmed<Q: Message, R: Message + Default>(
+        &self,
+        method: Method<Q, R>,
+        request: Q,
+    ) -> Option<R> {
+        let reply = self.client.unary(method.name, encode(request), false, 2 * READ_TIMEOUT).await;
         self.snapshot.send_modify(|it| match &reply {
             Ok(_) => (it.confirmed_at_ms, it.unconfirmed) = (Some(clock::now().unix_ms), None),
             // The further sentences are advice for the CLI.
             Err(error) => it.unconfirmed = error.message().split(". ").next().map(str::to_owned),
         });
-        reply.ok()
+        reply.and_then(decode).ok()
     }
 
     async fn poll_nodes(&self) {
         loop {
-            let reply = match self
-                .read_confirmed("Nodes/List", encode(v1::ListNodesRequest { stale: false }))
-                .await
-            {
-                Some(reply) => decode::<v1::ListNodesReply>(reply),
-                None => self.client.read("Nodes/List", v1::ListNodesRequest { stale: true }).await,
-            };
+            let reply =
+                match self.read_confirmed(rpc::nodes::LIST, v1::ListNodesRequest { stale: false }).await {
+                    Some(reply) => Ok(reply),
+                    None => self.client.read(rpc::nodes::LIST, v1::ListNodesRequest { stale: true }).await,
+                };
             if let Ok(reply) = reply {
                 self.snapshot.send_modify(|it| {
                     it.nodes = Arc::new(reply.nodes);
@@ -368,8 +372,7 @@ impl Feed {
     async fn poll_cluster(&self) {
         loop {
             let (started_at, health) = (Instant::now(), self.snapshot.borrow().health());
-            let reply =
-                self.client.write::<v1::ClusterStatusReply>("Cluster/Status", v1::ClusterStatusRequest {});
+            let reply = self.client.write(rpc::cluster::STATUS, v1::ClusterStatusRequest {});
             if let Ok(Ok(cluster)) = timeout(LINGER, reply).await {
                 self.snapshot.send_modify(|it| it.cluster = Some(Arc::new(cluster)));
             }

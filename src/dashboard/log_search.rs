@@ -1,11 +1,11 @@
 //! Searches the stored logs of an app, as the URL of its logs tab asks.
 
-use super::client::{decode, encode};
 use super::live::Events;
 use super::logs;
 use super::pages::Context;
 use super::widgets::quote;
-use nodectl_proto::v1;
+use futures_util::StreamExt;
+use nodectl_proto::{rpc, v1};
 use serde_json::{Value, json};
 use tonic::Status;
 
@@ -27,11 +27,10 @@ pub(super) async fn send(context: &Context, target: &str, events: &Events) {
 
 async fn search(context: &Context, target: &str) -> Result<(Vec<Value>, Vec<String>), Status> {
     let request = request(context, target)?;
-    let mut replies = context.client.stream("Logs/Search", encode(request)).await?;
+    let mut replies = context.client.stream(rpc::logs::SEARCH, request).await?;
 
     let (mut lines, mut notices) = (Vec::new(), Vec::new());
-    while let Some(reply) = replies.message().await? {
-        let reply: v1::SearchLogsReply = decode(reply)?;
+    while let Some(reply) = replies.next().await.transpose()? {
         notices.extend(reply.missing.iter().map(describe));
         for found in &reply.lines {
             let instance = found.target.split_once('/').map_or("", |(_, instance)| instance);

@@ -1,10 +1,10 @@
 //! Streams the log of an app or a task to its tab. Lines travel as JSON strings, never as HTML.
 
-use super::client::{decode, encode};
 use super::live::Events;
 use super::log_search;
 use super::pages::Context;
 use futures_util::StreamExt;
+use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, task_event::Event};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -69,13 +69,13 @@ async fn send_app(
         ..Default::default()
     };
     let mut batches =
-        context.client.stream("Instances/Logs", encode(request)).await?.ready_chunks(BATCH_LINES_MAX);
+        context.client.stream(rpc::instances::LOGS, request).await?.ready_chunks(BATCH_LINES_MAX);
     events.send("log-start", Value::Null).await;
 
     while let Some(batch) = batches.next().await {
         let (mut lines, mut result) = (Vec::new(), Ok(()));
         for entry in batch {
-            match entry.and_then(decode::<v1::LogEntry>) {
+            match entry {
                 Ok(entry) if entry.missing.is_empty() => {
                     *position = entry.at_unix_nanos.max(*position);
                     let source = entry.target.split_once('/').map_or("", |(_, instance)| instance);
@@ -104,16 +104,14 @@ async fn send_task(
     follow: bool,
 ) -> Result<(), Status> {
     let request = v1::TaskRequest { id: id.to_owned(), follow, ..Default::default() };
-    let mut chunks = context.client.stream("Tasks/Logs", encode(request)).await?;
+    let mut chunks = context.client.stream(rpc::tasks::LOGS, request).await?;
     events.send("log-start", Value::Null).await;
 
     let (mut pending, mut number) = (Vec::new(), 0);
     loop {
-        let chunk = chunks.message().await?;
+        let chunk = chunks.next().await.transpose()?;
         let is_over = chunk.is_none();
-        if let Some(Event::Stdout(bytes) | Event::Stderr(bytes)) =
-            decode::<v1::TaskEvent>(chunk.unwrap_or_default())?.event
-        {
+        if let Some(Event::Stdout(bytes) | Event::Stderr(bytes)) = chunk.and_then(|it| it.event) {
             pending.extend_from_slice(&bytes);
         }
 

@@ -5,15 +5,15 @@
 //! | To the shell | Input | `ROWS COLUMNS`, or `ack` for each binary message that has been drawn |
 //! | To the browser | Output | Why the session ended |
 
-use super::client::{decode, encode};
 use super::pages::Context;
 use super::takeover::Takeover;
 use super::{Dashboard, http};
 use ::http::request::Parts;
 use ::http::{HeaderValue, Response, StatusCode, Version, header};
 use bytes::Bytes;
-use futures_util::stream::{SplitSink, SplitStream};
+use futures_util::stream::{BoxStream, SplitSink, SplitStream, iter};
 use futures_util::{SinkExt, StreamExt};
+use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, exec_input::Input, exec_output::Output, task_event::Event};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
@@ -82,7 +82,7 @@ pub(super) fn respond(dashboard: Dashboard, request: Parts, context: Context) ->
 async fn run(socket: WebSocket, dashboard: &Dashboard, request: &Parts, context: &Context) {
     let (mut sink, source) = socket.split();
     let (input, inputs) = mpsc::channel(INPUT_MESSAGES_MAX);
-    let (window, kind) = (Semaphore::new(UNDRAWN_MESSAGES_MAX), Kind::of(context));
+    let window = Semaphore::new(UNDRAWN_MESSAGES_MAX);
     let logged_out = async {
         while dashboard.viewer(request).is_some() {
             tokio::time::sleep(RECHECK_INTERVAL).await;
@@ -91,10 +91,10 @@ async fn run(socket: WebSocket, dashboard: &Dashboard, request: &Parts, context:
 
     // Dropping the call ends the shell.
     let reason = tokio::select! {
-        result = send_output(kind, context, inputs, &mut sink, &window) => {
+        result = send_output(context, inputs, &mut sink, &window) => {
             result.unwrap_or_else(|error| error.message().to_owned())
         }
-        () = receive_input(kind, source, input, &window) => "The connection was closed.".to_owned(),
+        () = receive_input(source, input, &window) => "The connection was closed.".to_owned(),
         () = logged_out => "Your session has ended: log in again.".to_owned(),
         () = dashboard.stopping.cancelled() => "The server is stopping.".to_owned(),
     };
@@ -107,9 +107,8 @@ async fn run(socket: WebSocket, dashboard: &Dashboard, request: &Parts, context:
 }
 
 async fn receive_input(
-    kind: Kind,
     mut source: SplitStream<WebSocket>,
-    input: mpsc::Sender<Bytes>,
+    input: mpsc::Sender<v1::ExecInput>,
     window: &Semaphore,
 ) {
     while let Some(Ok(message)) = source.next().await {
@@ -125,36 +124,31 @@ async fn receive_input(
             }
             _ => continue,
         };
-        let _ = input.send(kind.input(next)).await;
+        let _ = input.send(v1::ExecInput { input: Some(next) }).await;
     }
 }
 
 /// Returns a sentence on how the shell ended.
 async fn send_output(
-    kind: Kind,
     context: &Context,
-    inputs: mpsc::Receiver<Bytes>,
+    inputs: mpsc::Receiver<v1::ExecInput>,
     sink: &mut SplitSink<WebSocket, Message>,
     window: &Semaphore,
 ) -> Result<String, Status> {
-    let (method, start) = kind.start(context);
-    let messages = futures_util::stream::iter([start]).chain(ReceiverStream::new(inputs)).boxed();
-    let mut replies = context.client.0.call_streaming(method, messages, false).await?;
+    let mut replies = start(context, inputs).await?;
 
     loop {
-        let reply = tokio::time::timeout(PING_INTERVAL, replies.message()).await;
+        let reply = tokio::time::timeout(PING_INTERVAL, replies.next()).await;
         let message = match reply {
             Err(_) => Message::Ping(Bytes::new()),
-            Ok(reply) => {
-                match kind.output(reply?.ok_or_else(|| Status::unavailable("The shell was cut off."))?)? {
-                    Reply::Output(bytes) => {
-                        window.acquire().await.expect("it is never closed").forget();
-                        Message::Binary(bytes)
-                    }
-                    Reply::End(reason) => return Ok(reason),
-                    Reply::Other => continue,
+            Ok(reply) => match reply.ok_or_else(|| Status::unavailable("The shell was cut off."))?? {
+                Reply::Output(bytes) => {
+                    window.acquire().await.expect("it is never closed").forget();
+                    Message::Binary(bytes)
                 }
-            }
+                Reply::End(reason) => return Ok(reason),
+                Reply::Other => continue,
+            },
         };
         sink.send(message).await.map_err(|_| Status::unavailable("The connection was closed."))?;
     }
@@ -165,77 +159,65 @@ fn size(rows: &str, columns: &str) -> v1::TerminalSize {
     v1::TerminalSize { rows: cells(rows, 24), columns: cells(columns, 80) }
 }
 
-#[derive(Clone, Copy)]
-enum Kind {
-    /// As `nodectl exec`.
-    Exec,
-    /// As `nodectl run`.
-    Run,
-}
-
 enum Reply {
     Output(Bytes),
     End(String),
     Other,
 }
 
-impl Kind {
-    fn of(context: &Context) -> Self {
-        if context.field("in").is_empty() { Self::Exec } else { Self::Run }
+/// Starts the shell as `nodectl exec` does, or in a new container as `nodectl run` does.
+async fn start(
+    context: &Context,
+    inputs: mpsc::Receiver<v1::ExecInput>,
+) -> Result<BoxStream<'static, Result<Reply, Status>>, Status> {
+    let inputs = ReceiverStream::new(inputs);
+    let exec = v1::ExecStart {
+        target: context.field("target").to_owned(),
+        command: ["sh", "-c", SHELL].map(str::to_owned).to_vec(),
+        terminal: true,
+        size: Some(size(context.field("rows"), context.field("columns"))),
+        env: [("TERM".to_owned(), "xterm-256color".to_owned())].into(),
+        ..Default::default()
+    };
+    if context.field("in").is_empty() {
+        let requests = iter([v1::ExecInput { input: Some(Input::Start(exec)) }]).chain(inputs);
+        let replies = context.client.exchange(rpc::instances::EXEC, requests).await?;
+        return Ok(replies.map(|reply| reply.map(of_exec)).boxed());
     }
 
-    /// The method, and the first message of its call.
-    fn start(self, context: &Context) -> (&'static str, Bytes) {
-        let exec = v1::ExecStart {
-            target: context.field("target").to_owned(),
-            command: ["sh", "-c", SHELL].map(str::to_owned).to_vec(),
-            terminal: true,
-            size: Some(size(context.field("rows"), context.field("columns"))),
-            env: [("TERM".to_owned(), "xterm-256color".to_owned())].into(),
-            ..Default::default()
-        };
+    // The image's entrypoint may be the app itself.
+    let run = v1::RunSpec {
+        exec: Some(exec),
+        entrypoint: Some(String::new()),
+        volumes: context.field("in") == "volumes",
+        ..Default::default()
+    };
+    let start = v1::TaskStart { work: Some(v1::task_start::Work::Run(run)), ..Default::default() };
+    let inputs = inputs.map(|input| v1::TaskInput { start: None, input: Some(input) });
+    let requests = iter([v1::TaskInput { start: Some(start), input: None }]).chain(inputs);
+    let replies = context.client.exchange(rpc::tasks::START, requests).await?;
+    Ok(replies.map(|reply| reply.map(of_task)).boxed())
+}
 
-        match self {
-            Self::Exec => ("Instances/Exec", self.input(Input::Start(exec))),
-            Self::Run => {
-                // The image's entrypoint may be the app itself.
-                let run = v1::RunSpec {
-                    exec: Some(exec),
-                    entrypoint: Some(String::new()),
-                    volumes: context.field("in") == "volumes",
-                    ..Default::default()
-                };
-                let start =
-                    v1::TaskStart { work: Some(v1::task_start::Work::Run(run)), ..Default::default() };
-                ("Tasks/Start", encode(v1::TaskInput { start: Some(start), input: None }))
-            }
-        }
+fn of_exec(reply: v1::ExecOutput) -> Reply {
+    match reply.output {
+        Some(Output::Stdout(bytes) | Output::Stderr(bytes)) => Reply::Output(bytes),
+        Some(Output::ExitStatus(status)) => exited(status),
+        None => Reply::Other,
     }
+}
 
-    fn input(self, input: Input) -> Bytes {
-        let input = v1::ExecInput { input: Some(input) };
-        match self {
-            Self::Exec => encode(input),
-            Self::Run => encode(v1::TaskInput { start: None, input: Some(input) }),
-        }
+fn of_task(reply: v1::TaskEvent) -> Reply {
+    match reply.event {
+        Some(Event::Stdout(bytes) | Event::Stderr(bytes)) => Reply::Output(bytes),
+        Some(Event::Finished(task)) => match task.exit_status {
+            Some(status) if task.message.is_empty() => exited(status),
+            _ => Reply::End(format!("The container ended: {}", task.message)),
+        },
+        _ => Reply::Other,
     }
+}
 
-    fn output(self, reply: Bytes) -> Result<Reply, Status> {
-        let exited = |status: i32| Reply::End(format!("The shell exited with status {status}."));
-        Ok(match self {
-            Self::Exec => match decode::<v1::ExecOutput>(reply)?.output {
-                Some(Output::Stdout(bytes) | Output::Stderr(bytes)) => Reply::Output(bytes),
-                Some(Output::ExitStatus(status)) => exited(status),
-                None => Reply::Other,
-            },
-            Self::Run => match decode::<v1::TaskEvent>(reply)?.event {
-                Some(Event::Stdout(bytes) | Event::Stderr(bytes)) => Reply::Output(bytes),
-                Some(Event::Finished(task)) => match task.exit_status {
-                    Some(status) if task.message.is_empty() => exited(status),
-                    _ => Reply::End(format!("The container ended: {}", task.message)),
-                },
-                _ => Reply::Other,
-            },
-        })
-    }
+fn exited(status: i32) -> Reply {
+    Reply::End(format!("The shell exited with status {status}."))
 }

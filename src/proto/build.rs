@@ -29,6 +29,9 @@ const SECRET: &[&str] = &[
     ".nodectl.v1.NodeSecret",
 ];
 
+#[path = "build/methods.rs"]
+mod methods;
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=schema");
     let mut files = Vec::new();
@@ -72,6 +75,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     std::fs::write(out.join("nodectl.v1.rs"), code)?;
     std::fs::write(out.join("unary_messages.rs"), String::from_iter(messages))?;
+    std::fs::write(out.join("methods.rs"), methods::generate(&descriptors))?;
     Ok(())
 }
 

@@ -6,6 +6,8 @@ pub mod convert; // model values <-> messages
 pub mod levels;
 #[doc(hidden)]
 pub mod raw;
+#[doc(hidden)]
+pub mod rpc;
 mod unary;
 
 /// `nodectl.v1`: the public API, and the records of the store.

@@ -6,7 +6,7 @@ use crate::pages::Context;
 use crate::widgets::quote;
 use maud::{Markup, html};
 use nodectl_project::dotenv;
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
 pub(super) const ACTIONS: [&str; 6] = [
@@ -99,31 +99,41 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
     let environment =
         Some(field("scope")).filter(|scope| !scope.is_empty()).unwrap_or_else(|| field("environment"));
 
-    let (method, done) = match action {
-        "dependency-request" => ("Dependencies/Request", "Requested"),
-        "dependency-withdraw" => ("Dependencies/Withdraw", "Withdrew the request for"),
-        "dependency-approve" => ("Dependencies/Approve", "Approved"),
-        "dependency-set" => ("Dependencies/SetValues", "Changed the values for"),
-        "dependency-refuse" => ("Dependencies/Refuse", "Refused"),
-        "dependency-revoke" => ("Dependencies/Revoke", "Revoked the approval of"),
-        _ => return Err(unknown_action()),
+    let change = v1::DependencyChangeRequest {
+        tenant: String::new(),
+        app: app.clone(),
+        peer: peer.clone(),
+        environment: environment.clone(),
+        reason: field("reason"),
     };
-    let done = format!("{done} {peer}.");
-
-    let tenant = String::new();
-    let reply: v1::DependencyList = if matches!(action, "dependency-approve" | "dependency-set") {
+    let values = || {
         let values =
             dotenv::parse(&context.field("values").replace("\r\n", "\n")).map_err(|(line, problem)| {
                 Status::invalid_argument(format!("line {line} of the values: {problem}"))
             })?;
         let values = values.into_iter().map(|(name, value)| (name, value.into_bytes())).collect();
         let unset = field("unset").replace(',', " ").split_whitespace().map(str::to_owned).collect();
-        let request = v1::DependencyValuesRequest { tenant, app, peer, environment, values, unset };
-        context.client.write(method, request).await?
-    } else {
-        let request = v1::DependencyChangeRequest { tenant, app, peer, environment, reason: field("reason") };
-        context.client.write(method, request).await?
+        let (tenant, peer) = (String::new(), peer.clone());
+        Ok::<_, Status>(v1::DependencyValuesRequest { tenant, app, peer, environment, values, unset })
     };
+
+    let client = &context.client;
+    let (reply, done) = match action {
+        "dependency-request" => (client.write(rpc::dependencies::REQUEST, change).await?, "Requested"),
+        "dependency-withdraw" => {
+            (client.write(rpc::dependencies::WITHDRAW, change).await?, "Withdrew the request for")
+        }
+        "dependency-approve" => (client.write(rpc::dependencies::APPROVE, values()?).await?, "Approved"),
+        "dependency-set" => {
+            (client.write(rpc::dependencies::SET_VALUES, values()?).await?, "Changed the values for")
+        }
+        "dependency-refuse" => (client.write(rpc::dependencies::REFUSE, change).await?, "Refused"),
+        "dependency-revoke" => {
+            (client.write(rpc::dependencies::REVOKE, change).await?, "Revoked the approval of")
+        }
+        _ => return Err(unknown_action()),
+    };
+    let done = format!("{done} {peer}.");
 
     let headline = if reply.changed { done } else { "Nothing changed.".to_owned() };
     Ok(Outcome::Done([vec![headline], reply.notes].concat().join("\n")))

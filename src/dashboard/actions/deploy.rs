@@ -7,6 +7,7 @@ use crate::pages::Context;
 use crate::widgets::{self, plural, quote};
 use data_encoding::BASE64URL_NOPAD;
 use maud::{Markup, html};
+use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, deploy_request::Source};
 use prost::Message;
 use std::collections::BTreeMap;
@@ -19,8 +20,8 @@ pub(super) async fn plan(context: &Context) -> Result<Outcome, Status> {
     command.extend(env.iter().map(|(name, value)| format!(" -e {}", quote(&format!("{name}={value}")))));
     request.env = env;
 
-    let plan: v1::PlanReply =
-        context.client.write("Apps/Plan", v1::DeployRequest { values: true, ..request.clone() }).await?;
+    let plan =
+        context.client.write(rpc::apps::PLAN, v1::DeployRequest { values: true, ..request.clone() }).await?;
     let body = html! {
         (describe(&plan))
         input type="hidden" name="request" value=(BASE64URL_NOPAD.encode(&request.encode_to_vec()));
@@ -126,7 +127,7 @@ pub(super) async fn deploy(context: &Context) -> Result<Outcome, Status> {
     let request = encoded.and_then(|bytes| v1::DeployRequest::decode(bytes.as_slice()).ok());
     let request = request.ok_or_else(|| Status::invalid_argument("the plan is damaged: create it again"))?;
     let request = v1::DeployRequest { force: is_checked(context, "force"), ..request };
-    Ok(started(context, context.client.write("Apps/Deploy", request).await?).await)
+    Ok(started(context, context.client.write(rpc::apps::DEPLOY, request).await?).await)
 }
 
 pub(super) async fn roll_back(context: &Context) -> Result<Outcome, Status> {
@@ -137,7 +138,7 @@ pub(super) async fn roll_back(context: &Context) -> Result<Outcome, Status> {
         force: is_checked(context, "force"),
         discard_edits: is_checked(context, "discard_edits"),
     };
-    Ok(started(context, context.client.write("Apps/Rollback", request).await?).await)
+    Ok(started(context, context.client.write(rpc::apps::ROLLBACK, request).await?).await)
 }
 
 /// Opens the app's page, once the feed has the app.

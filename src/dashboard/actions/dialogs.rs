@@ -4,7 +4,7 @@ use super::{config_key, number, tenants, unknown_action};
 use crate::pages::Context;
 use crate::widgets::{self, quote};
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
 /// The title, the command and the body of a dialog.
@@ -232,10 +232,10 @@ async fn rollback(context: &Context) -> Result<Content, Status> {
     let rollback =
         v1::RollbackRequest { app: app.to_owned(), release: Some(release.into()), ..Default::default() };
 
-    let preview = context.read::<v1::VolumeWarnings>("VolumeLifecycle/PreviewRollback", rollback).await;
+    let preview = context.read(rpc::volume_lifecycle::PREVIEW_ROLLBACK, rollback).await;
     let body = html! {
         @for warning in preview.unwrap_or_default().warnings { p class="banner" { (warning) } }
-        @match context.read::<v1::CompareReply>("Apps/Compare", request).await {
+        @match context.read(rpc::apps::COMPARE, request).await {
             Ok(reply) => { (widgets::differences(&reply.differences)) }
             Err(error) => { (widgets::unavailable(&error)) }
         }
@@ -251,8 +251,7 @@ async fn rollback(context: &Context) -> Result<Content, Status> {
 
 async fn variable(context: &Context) -> Result<Markup, Status> {
     let name = context.field("name");
-    let config: v1::ShowConfigReply =
-        context.read("Config/Show", v1::ShowConfigRequest { key: config_key(context) }).await?;
+    let config = context.read(rpc::config::SHOW, v1::ShowConfigRequest { key: config_key(context) }).await?;
     let current = config.values.iter().find(|it| it.variable == name && !it.is_secret);
     Ok(html! {
         (name_field(name))

@@ -5,7 +5,7 @@ use super::{Outcome, is_checked, roll, rolled, secret_value, unknown_action};
 use crate::pages::Context;
 use crate::widgets::{self, quote};
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
 pub(super) const ACTIONS: [&str; 7] =
@@ -49,7 +49,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
         }
         "export" => {
             let request = v1::AppRequest { app: app.to_owned(), ..Default::default() };
-            let reply: v1::ExportReply = context.read("Edits/Export", request).await?;
+            let reply = context.read(rpc::edits::EXPORT, request).await?;
             manifest(app, &reply)
         }
         "domain-add" => {
@@ -143,13 +143,16 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
         "settings" => return preview(context).await,
         "app-secret" => return set_secret(context).await,
         "settings-apply" => {
-            context.client.write("Edits/Set", v1::EditRequest { options, ..edit_request(context) }).await?
+            context
+                .client
+                .write(rpc::edits::SET, v1::EditRequest { options, ..edit_request(context) })
+                .await?
         }
         "visibility" => {
             let set = vec![format!("public={}", is_checked(context, "public"))];
             context
                 .client
-                .write("Edits/Set", v1::EditRequest { app, set, options, ..Default::default() })
+                .write(rpc::edits::SET, v1::EditRequest { app, set, options, ..Default::default() })
                 .await?
         }
         "domain-add" | "domain-remove" => {
@@ -161,7 +164,8 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
                 options,
                 ..Default::default()
             };
-            let method = if action == "domain-add" { "Edits/AddDomain" } else { "Edits/RemoveDomain" };
+            let method =
+                if action == "domain-add" { rpc::edits::ADD_DOMAIN } else { rpc::edits::REMOVE_DOMAIN };
             context.client.write(method, request).await?
         }
         _ => return Err(unknown_action()),
@@ -199,8 +203,7 @@ async fn preview(context: &Context) -> Result<Outcome, Status> {
     }
 
     let options = Some(v1::EditOptions { dry_run: true, wait_ms: ROLLOUT_WAIT_MS, ..Default::default() });
-    let reply: v1::EditReply =
-        context.client.write("Edits/Set", v1::EditRequest { options, ..request.clone() }).await?;
+    let reply = context.client.write(rpc::edits::SET, v1::EditRequest { options, ..request.clone() }).await?;
     if !reply.changed {
         return Ok(Outcome::Done("Nothing would change.".to_owned()));
     }
@@ -237,7 +240,7 @@ async fn set_secret(context: &Context) -> Result<Outcome, Status> {
         ..Default::default()
     };
 
-    let reply: v1::SetAppSecretReply = context.client.write("Edits/SetSecret", request).await?;
+    let reply = context.client.write(rpc::edits::SET_SECRET, request).await?;
     let headline =
         if reply.changed { format!("Changed {variable}.") } else { format!("{variable} is unchanged.") };
     Ok(Outcome::Done([vec![headline], rolled(&reply.apps), reply.notes].concat().join("\n")))

@@ -5,7 +5,7 @@ use super::is_checked;
 use crate::pages::Context;
 use crate::widgets::quote;
 use maud::html;
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
 pub(super) const ACTIONS: [&str; 5] = ["job-pause", "job-resume", "job-stop", "job-retry", "job-skip"];
@@ -62,26 +62,26 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<String, S
         "job-pause" => {
             let request =
                 v1::PauseJobRequest { tenant, app, job, reason: context.field("reason").to_owned() };
-            client.write::<()>("JobControl/Pause", request).await?;
+            client.write(rpc::job_control::PAUSE, request).await?;
             Ok(format!("Paused {name}."))
         }
         "job-resume" => {
             let catch_up = if is_checked(context, "catch_up") { "all" } else { "" }.to_owned();
             let request = v1::ResumeJobRequest { tenant, app, job, catch_up };
-            client.write::<()>("JobControl/Resume", request).await?;
+            client.write(rpc::job_control::RESUME, request).await?;
             Ok(format!("Resumed {name}."))
         }
         "job-stop" => {
             let run = run()?;
-            client.write::<()>("Jobs/Stop", v1::StopJobRequest { tenant, app, job, run }).await?;
+            client.write(rpc::jobs::STOP, v1::StopJobRequest { tenant, app, job, run }).await?;
             Ok(format!("Stopping {name} #{run}."))
         }
         _ => {
             let run = run()?;
             let request =
                 v1::JobActionRequest { tenant, app, job, run, action: context.field("step").to_owned() };
-            let method = if action == "job-retry" { "JobControl/Retry" } else { "JobControl/Skip" };
-            client.write::<()>(method, request).await?;
+            let method = if action == "job-retry" { rpc::job_control::RETRY } else { rpc::job_control::SKIP };
+            client.write(method, request).await?;
             Ok(format!("{name} #{run} continues."))
         }
     }

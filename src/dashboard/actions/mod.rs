@@ -21,6 +21,7 @@ use super::pages::Context;
 use super::widgets;
 use ::http::{Response, StatusCode};
 use maud::Markup;
+use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, rolled_app::What};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -113,48 +114,48 @@ fn unknown_action() -> Status {
 async fn call(action: &str, context: &Context) -> Result<String, Status> {
     let (client, field) = (&context.client, |name: &str| context.field(name).to_owned());
     let (method, done) = match action {
-        "stop" => ("Apps/Stop", "Stopping"),
-        "start" => ("Apps/Start", "Starting"),
-        "promote" => ("Apps/Promote", "Promoting the new release of"),
-        "abort" => ("Apps/CancelDeployment", "Aborted the rollout of"),
-        "pause" => ("Apps/Pause", "Paused the rollout of"),
-        "resume" => ("Apps/Resume", "Resumed the rollout of"),
+        "stop" => (rpc::apps::STOP, "Stopping"),
+        "start" => (rpc::apps::START, "Starting"),
+        "promote" => (rpc::apps::PROMOTE, "Promoting the new release of"),
+        "abort" => (rpc::apps::CANCEL_DEPLOYMENT, "Aborted the rollout of"),
+        "pause" => (rpc::apps::PAUSE, "Paused the rollout of"),
+        "resume" => (rpc::apps::RESUME, "Resumed the rollout of"),
         "restart" => {
             let request = v1::RestartRequest { target: field("target"), ..Default::default() };
             return Ok(report(
-                client.write("Apps/Restart", request).await?,
+                client.write(rpc::apps::RESTART, request).await?,
                 format!("Restarting {}.", field("target")),
             ));
         }
         "token-revoke" => {
             let request = v1::RevokeTokenRequest { id: field("id"), force: is_checked(context, "force") };
-            let reply: v1::RevokeTokenReply = client.write("Tokens/Revoke", request).await?;
+            let reply = client.write(rpc::tokens::REVOKE, request).await?;
             return Ok(tenants::with_warnings("Revoked the token.".to_owned(), &reply.warnings));
         }
         "key-add" => {
             let app = if is_checked(context, "only_app") { field("app") } else { String::new() };
             let request = v1::AddSshKeysRequest { public_keys: field("key"), app, ..Default::default() };
-            client.write::<()>("SshKeys/Add", request).await?;
+            client.write(rpc::ssh_keys::ADD, request).await?;
             return Ok("Added the key.".to_owned());
         }
         "key-remove" => {
-            client.write::<()>("SshKeys/Remove", v1::RemoveSshKeysRequest { key: field("key") }).await?;
+            client.write(rpc::ssh_keys::REMOVE, v1::RemoveSshKeysRequest { key: field("key") }).await?;
             return Ok("Removed the key.".to_owned());
         }
         "task-cancel" => {
             client
-                .write::<()>("Tasks/Cancel", v1::TaskRequest { id: field("id"), ..Default::default() })
+                .write(rpc::tasks::CANCEL, v1::TaskRequest { id: field("id"), ..Default::default() })
                 .await?;
             return Ok("Cancelled the task.".to_owned());
         }
         "job-run" => {
             let request = v1::RunJobRequest { app: field("app"), job: field("job"), ..Default::default() };
-            client.write::<()>("Jobs/Run", request).await?;
+            client.write(rpc::jobs::RUN, request).await?;
             return Ok(format!("Queued a run of {}.", field("job")));
         }
         "uptest-run" => {
             let request = v1::UptestRequest { target: field("target"), ..Default::default() };
-            let runs = client.write::<v1::UptestReport>("Uptests/Run", request).await?.runs;
+            let runs = client.write(rpc::uptests::RUN, request).await?.runs;
             let passed = runs.iter().filter(|run| run.passed).count();
             return Ok(format!("{passed} of {} passed.", widgets::plural(runs.len(), "instance")));
         }
@@ -166,11 +167,11 @@ async fn call(action: &str, context: &Context) -> Result<String, Status> {
                 reason: field("reason"),
                 ..Default::default()
             };
-            client.write::<()>("Alerts/Silence", request).await?;
+            client.write(rpc::alerts::SILENCE, request).await?;
             return Ok("Silenced the alert.".to_owned());
         }
         "unsilence" => {
-            client.write::<()>("Alerts/Unsilence", v1::UnsilenceAlertsRequest { id: field("id") }).await?;
+            client.write(rpc::alerts::UNSILENCE, v1::UnsilenceAlertsRequest { id: field("id") }).await?;
             return Ok("Ended the silence.".to_owned());
         }
         _ => return Err(unknown_action()),
@@ -217,7 +218,10 @@ async fn scale(context: &Context) -> Result<Outcome, Status> {
         waits: is_checked(context, "waits"),
         ..Default::default()
     };
-    Ok(Outcome::Done(report(context.client.write("Apps/Scale", request).await?, format!("Scaling {app}."))))
+    Ok(Outcome::Done(report(
+        context.client.write(rpc::apps::SCALE, request).await?,
+        format!("Scaling {app}."),
+    )))
 }
 
 async fn remove(context: &Context) -> Result<Outcome, Status> {
@@ -227,7 +231,7 @@ async fn remove(context: &Context) -> Result<Outcome, Status> {
     }
     let request =
         v1::AppRequest { app: app.to_owned(), volumes: is_checked(context, "volumes"), ..Default::default() };
-    let reply: v1::ChangeReply = context.client.write("Apps/Remove", request).await?;
+    let reply = context.client.write(rpc::apps::REMOVE, request).await?;
     let message = [vec![format!("Removing {app}.")], reply.notes].concat().join("\n");
     Ok(Outcome::Moved(message, widgets::url("apps", &[])))
 }
@@ -253,7 +257,7 @@ async fn change_config(context: &Context, is_set: bool) -> Result<Outcome, Statu
         request.unset.push(name.clone());
     }
 
-    let reply: v1::ChangeConfigReply = context.client.write("Config/Change", request).await?;
+    let reply = context.client.write(rpc::config::CHANGE, request).await?;
     let headline = if reply.changed { format!("Changed {name}.") } else { format!("{name} is unchanged.") };
     Ok(Outcome::Done([vec![headline], rolled(&reply.apps), reply.notes].concat().join("\n")))
 }
@@ -268,7 +272,7 @@ async fn set_secret(context: &Context) -> Result<Outcome, Status> {
     let (name, value) = (context.field("name").trim(), secret_value(context));
     let request =
         v1::SetSecretRequest { tenant: String::new(), name: name.to_owned(), value, roll: roll(context) };
-    let reply: v1::SetSecretReply = context.client.write("Secrets/Set", request).await?;
+    let reply = context.client.write(rpc::secrets::SET, request).await?;
     let headline = format!("Secret {name} is at version {}.", reply.version);
     Ok(Outcome::Done([vec![headline], rolled(&reply.apps)].concat().join("\n")))
 }
@@ -290,6 +294,6 @@ async fn set_node_mode(context: &Context, action: &str) -> Result<Outcome, Statu
         _ => (Some(false), Some(false), "Uncordoned"),
     };
     let request = v1::SetNodeModeRequest { node: node.to_owned(), cordoned, draining, ..Default::default() };
-    let reply: v1::SetNodeModeReply = context.client.write("Nodes/SetMode", request).await?;
+    let reply = context.client.write(rpc::nodes::SET_MODE, request).await?;
     Ok(Outcome::Done([vec![format!("{done} {node}.")], reply.staying].concat().join("\n")))
 }

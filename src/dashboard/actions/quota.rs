@@ -6,7 +6,7 @@ use super::{is_checked, number};
 use crate::identity::role_name;
 use crate::pages::Context;
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
 const MILLI_PER_CORE: f64 = 1e3;
@@ -55,7 +55,11 @@ pub(super) fn read(context: &Context) -> Result<v1::Quota, Status> {
 }
 
 pub(super) async fn policy(context: &Context) -> Result<v1::SelfServicePolicy, Status> {
-    Ok(context.read::<v1::SelfServiceStatus>("SelfService/Get", ()).await?.policy.unwrap_or_default())
+    Ok(context
+        .read(rpc::self_service::GET, v1::GetSelfServiceRequest::default())
+        .await?
+        .policy
+        .unwrap_or_default())
 }
 
 pub(super) async fn self_service_dialog(context: &Context) -> Result<Content, Status> {
@@ -87,6 +91,6 @@ pub(super) async fn set_self_service(context: &Context) -> Result<String, Status
         reserved_names: names.map(str::to_owned).collect(),
     };
 
-    let stored: v1::SelfServicePolicy = context.client.write("SelfService/Set", policy).await?;
+    let stored = context.client.write(rpc::self_service::SET, policy).await?;
     Ok(format!("Self-service is {}.", if stored.is_on { "on" } else { "off" }))
 }

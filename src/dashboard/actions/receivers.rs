@@ -5,6 +5,7 @@ use super::{Outcome, is_checked, unknown_action};
 use crate::pages::Context;
 use crate::widgets::quote;
 use maud::{Markup, html};
+use nodectl_proto::rpc::{self, Method};
 use nodectl_proto::v1;
 use tonic::Status;
 
@@ -49,24 +50,24 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
     let (client, name) = (&context.client, context.field("name").trim());
     let message = match action {
         "receiver-add" => {
-            client.write::<()>("Alerts/SetReceiver", receiver(context)).await?;
+            client.write(rpc::alerts::SET_RECEIVER, receiver(context)).await?;
             format!("Saved receiver {name}.")
         }
         "receiver-test" => {
-            client
-                .write::<()>("Alerts/TestReceiver", v1::AlertReceiverName { name: name.to_owned() })
-                .await?;
+            client.write(rpc::alerts::TEST_RECEIVER, v1::AlertReceiverName { name: name.to_owned() }).await?;
             format!("Delivered to {name}.")
         }
         "receiver-remove" => {
             client
-                .write::<()>("Alerts/RemoveReceiver", v1::AlertReceiverName { name: name.to_owned() })
+                .write(rpc::alerts::REMOVE_RECEIVER, v1::AlertReceiverName { name: name.to_owned() })
                 .await?;
             format!("Removed receiver {name}.")
         }
-        "destination-add" => change_destination(context, "SelfService/AddDestination", "Allowed").await?,
+        "destination-add" => {
+            change_destination(context, rpc::self_service::ADD_DESTINATION, "Allowed").await?
+        }
         "destination-remove" => {
-            change_destination(context, "SelfService/RemoveDestination", "Removed").await?
+            change_destination(context, rpc::self_service::REMOVE_DESTINATION, "Removed").await?
         }
         _ => return Err(unknown_action()),
     };
@@ -74,9 +75,13 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
     Ok(Outcome::Done(message))
 }
 
-async fn change_destination(context: &Context, method: &str, verb: &str) -> Result<String, Status> {
+async fn change_destination(
+    context: &Context,
+    method: Method<v1::AlertDestination, v1::AlertDestinationChange>,
+    verb: &str,
+) -> Result<String, Status> {
     let request = v1::AlertDestination { destination: context.field("name").to_owned() };
-    let change: v1::AlertDestinationChange = context.client.write(method, request).await?;
+    let change = context.client.write(method, request).await?;
 
     Ok(match change.blocked_receivers.join(", ").as_str() {
         "" => format!("{verb} {}.", change.destination),

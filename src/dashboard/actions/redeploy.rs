@@ -5,7 +5,7 @@ use super::{Outcome, rolled};
 use crate::pages::Context;
 use crate::widgets::{self, quote};
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
 pub(super) const ACTION: &str = "redeploy";
@@ -48,18 +48,18 @@ pub(super) async fn perform(context: &Context) -> Result<Outcome, Status> {
     let app = context.field("app").to_owned();
     if connection(context).await?.is_some() {
         let request = v1::ConnectRepositoryRequest { app: app.clone(), ..Default::default() };
-        let _: v1::ConnectRepositoryReply = context.client.write("Repositories/ConnectApp", request).await?;
+        let _ = context.client.write(rpc::repositories::CONNECT_APP, request).await?;
         return Ok(Outcome::Done(format!("Deploying {app} from its repository.")));
     }
 
     let request = v1::EditRequest { app, redeploy: true, ..Default::default() };
-    let reply: v1::EditReply = context.client.write("Edits/Set", request).await?;
+    let reply = context.client.write(rpc::edits::SET, request).await?;
     Ok(Outcome::Done([rolled(reply.rollout.as_slice()), reply.notes].concat().join("\n")))
 }
 
 async fn connection(context: &Context) -> Result<Option<v1::RepositoryView>, Status> {
     let request = v1::ListRepositoriesRequest { app: context.field("app").to_owned(), ..Default::default() };
-    let list: v1::RepositoryList = context.read("Repositories/List", request).await?;
+    let list = context.read(rpc::repositories::LIST, request).await?;
     Ok(list.repositories.into_iter().next())
 }
 

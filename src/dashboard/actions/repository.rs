@@ -3,7 +3,6 @@
 //! The response has one JSON object a line: any number with `output`, then one as for other actions.
 
 use super::{deploy, is_checked};
-use crate::client::{decode, encode};
 use crate::http;
 use crate::pages::Context;
 use ::http::{Response, StatusCode};
@@ -11,7 +10,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use http_body::Frame;
 use http_body_util::StreamBody;
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 use serde_json::{Value, json};
 use tonic::Status;
 use tonic::body::Body;
@@ -43,7 +42,7 @@ pub(super) async fn deploy(context: &Context) -> Result<Response<Body>, Status> 
         port: deploy::port(context)?,
         env: deploy::variables(context.field("env"))?,
     };
-    let replies = context.client.0.call("GitDeploys/Deploy", vec![encode(request)], false).await?;
+    let replies = context.client.start(rpc::git_deploys::DEPLOY, request).await?;
 
     let location = context.scope().location(&format!("/ui/apps/{app}"));
     let done = json!({"message": format!("Deployed {app}."), "location": location});
@@ -57,8 +56,8 @@ pub(super) async fn deploy(context: &Context) -> Result<Response<Body>, Status> 
     Ok(http::response(StatusCode::OK, "application/x-ndjson", Body::new(StreamBody::new(frames))))
 }
 
-fn output(reply: Result<Bytes, Status>) -> Value {
-    match reply.and_then(decode::<v1::DeployRepositoryOutput>) {
+fn output(reply: Result<v1::DeployRepositoryOutput, Status>) -> Value {
+    match reply {
         Ok(output) => json!({"output": String::from_utf8_lossy(&output.data)}),
         Err(error) => json!({"error": error.message()}),
     }

@@ -2,11 +2,10 @@
 
 use super::dialogs::{checkbox, dialog, dialog_url};
 use super::{Outcome, is_checked, unknown_action};
-use crate::client::encode;
 use crate::pages::Context;
 use crate::widgets::{self, plural, quote};
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 use std::collections::{BTreeMap, BTreeSet};
 use tonic::Status;
 
@@ -36,7 +35,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
             )
         }
         "stack-build" => {
-            let found: v1::StackDefinition = context.read("Stacks/Get", named(context)).await?;
+            let found = context.read(rpc::stacks::GET, named(context)).await?;
             let base = found.stack.unwrap_or_default().base;
             let body = html! {
                 p { "The script runs again on a fresh base. If it fails, the current version stays." }
@@ -63,7 +62,7 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
         "stack-remove" => {
             let request =
                 v1::RemoveStackRequest { stack: Some(named(context)), force: is_checked(context, "force") };
-            let reply: v1::RemoveStackReply = context.client.write("Stacks/Remove", request).await?;
+            let reply = context.client.write(rpc::stacks::REMOVE, request).await?;
             let headline = format!("Removed the stack {}.", context.field("name"));
             Ok(Outcome::Done([vec![headline], reply.warnings].concat().join("\n")))
         }
@@ -98,11 +97,11 @@ async fn build(context: &Context, create: bool) -> Result<Outcome, Status> {
     let (base, script) = (context.field("base").to_owned(), context.field("script").to_owned());
     let request =
         v1::SetStackRequest { stack: Some(stack.clone()), create, base: Some(base), script: Some(script) };
-    let saved: v1::StackView = context.client.write("Stacks/Set", request).await?;
+    let saved = context.client.write(rpc::stacks::SET, request).await?;
 
     let request =
         v1::BuildStackRequest { stack: Some(stack), no_pull: is_checked(context, "no_pull"), limits: None };
-    let task = match context.client.write::<v1::Task>("Stacks/Build", request).await {
+    let task = match context.client.write(rpc::stacks::BUILD, request).await {
         Ok(task) => task,
         Err(error) => {
             let message =
@@ -123,7 +122,7 @@ async fn outdated(context: &Context) -> Result<Vec<v1::StackApp>, Status> {
     let only = context.field("app");
     let all_tenants = only.is_empty() && context.identity().sees_whole_cluster();
     let request = v1::ListStacksRequest { tenant: String::new(), all_tenants };
-    let mut apps = context.read::<v1::ListStacksReply>("Stacks/List", request).await?.apps;
+    let mut apps = context.read(rpc::stacks::LIST, request).await?.apps;
 
     apps.retain(|it| it.is_outdated && (only.is_empty() || it.app == only));
     apps.dedup_by(|one, other| one.tenant == other.tenant && one.app == other.app);
@@ -167,7 +166,7 @@ async fn rebuild(context: &Context) -> Result<Outcome, Status> {
     for (tenant, apps) in by_tenant {
         count += apps.len();
         let request = v1::RebuildRequest { tenant, apps: apps.into_iter().collect(), detach: true };
-        context.client.stream("Stacks/Rebuild", encode(request)).await?;
+        drop(context.client.start(rpc::stacks::REBUILD, request).await?);
     }
 
     Ok(Outcome::Done(match count {

@@ -7,6 +7,7 @@ use crate::pages::Context;
 use crate::widgets::{self, quote};
 use maud::{Markup, html};
 use nodectl_model::tenant::quota::Quota;
+use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, TenantRole};
 use tonic::Status;
 
@@ -35,7 +36,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Conte
         }
         "tenant-quota" => {
             let request = v1::ListTenantsRequest { name: name.to_owned() };
-            let reply: v1::ListTenantsReply = context.read("Tenants/List", request).await?;
+            let reply = context.read(rpc::tenants::LIST, request).await?;
             let quota = reply.tenants.first().and_then(|tenant| tenant.quota).unwrap_or_default();
             let command = format!("tenant quota {} --cpu CORES --memory SIZE --instances N", quote(name));
             (format!("Set the quota of {name}"), command, quota::fields(quota))
@@ -94,12 +95,12 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
         "self-service" => quota::set_self_service(context).await?,
         "tenant-create" if !context.identity().is_administrator => {
             let request = v1::CreateOwnTenantRequest { name: name.clone() };
-            client.write::<()>("SelfService/CreateTenant", request).await?;
+            client.write(rpc::self_service::CREATE_TENANT, request).await?;
             return Ok(Outcome::Moved(format!("Created tenant {name}."), crate::scope::url(&name, "apps")));
         }
         "tenant-create" => {
             let request = v1::CreateTenantRequest { name: name.clone(), quota: Some(quota::read(context)?) };
-            client.write::<()>("Tenants/Create", request).await?;
+            client.write(rpc::tenants::CREATE, request).await?;
             format!("Created tenant {name}.")
         }
         "tenant-quota" => {
@@ -108,7 +109,7 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
                 quota: Some(quota::read(context)?),
                 replaces_all: true,
             };
-            client.write::<()>("Tenants/SetQuota", request).await?;
+            client.write(rpc::tenants::SET_QUOTA, request).await?;
             format!("Set the quota of {name}.")
         }
         "tenant-remove" => return remove_tenant(context, &name).await,
@@ -117,12 +118,12 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
             let role = role(context)?;
             let request =
                 v1::SetRoleRequest { tenant: field("tenant"), user: field("id"), role: role.into(), force };
-            let reply: v1::SetRoleReply = client.write("Tenants/SetRole", request).await?;
+            let reply = client.write(rpc::tenants::SET_ROLE, request).await?;
             with_warnings(format!("{name} now has the role {}.", role_name(role)), &reply.warnings)
         }
         "user-remove" => {
             let request = v1::RemoveUserRequest { tenant: field("tenant"), user: field("id"), force };
-            let reply: v1::RemoveUserReply = client.write("Tenants/RemoveUser", request).await?;
+            let reply = client.write(rpc::tenants::REMOVE_USER, request).await?;
             with_warnings(format!("Removed {name}."), &reply.warnings)
         }
         _ => return Err(unknown_action()),
@@ -138,10 +139,10 @@ async fn remove_tenant(context: &Context, name: &str) -> Result<Outcome, Status>
 
     let (client, identity) = (&context.client, context.identity());
     if identity.is_administrator {
-        client.write::<()>("Tenants/Remove", v1::RemoveTenantRequest { name: name.to_owned() }).await?;
+        client.write(rpc::tenants::REMOVE, v1::RemoveTenantRequest { name: name.to_owned() }).await?;
     } else {
         client
-            .write::<()>("SelfService/RemoveTenant", v1::RemoveOwnTenantRequest { tenant: name.to_owned() })
+            .write(rpc::self_service::REMOVE_TENANT, v1::RemoveOwnTenantRequest { tenant: name.to_owned() })
             .await?;
     }
 
@@ -164,7 +165,7 @@ async fn invite(context: &Context) -> Result<Outcome, Status> {
         uses: Some(1),
         grant: Some(grant),
     };
-    let reply: v1::CreateTokenReply = context.client.write("Tokens/Create", request).await?;
+    let reply = context.client.write(rpc::tokens::CREATE, request).await?;
     let address = quote(reply.addresses.first().map_or("ADDRESS", String::as_str));
 
     Ok(Outcome::Dialog(html! { div class="fields" {

@@ -5,7 +5,7 @@ use super::{Outcome, is_checked, report, unknown_action};
 use crate::pages::Context;
 use crate::widgets::{self, plural, quote};
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
 pub(super) const ACTIONS: [&str; 5] = ["backup-run", "backup-verify", "restore", "drill", "undelete"];
@@ -45,7 +45,7 @@ pub(super) async fn open_dialog(action: &str, context: &Context) -> Result<Marku
 
 async fn restore_dialog(context: &Context) -> Result<Markup, Status> {
     let request = v1::RestoreBackupRequest { dry_run: true, ..restore_request(context) };
-    let plan: v1::BackupOperations = context.client.write("Backups/Restore", request).await?;
+    let plan = context.client.write(rpc::backups::RESTORE, request).await?;
     let body = html! {
         @for it in &plan.operations {
             p { (widgets::prose(&it.summary)) }
@@ -78,12 +78,12 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
     let (client, volume) = (&context.client, context.field("volume").to_owned());
     let selection = v1::BackupSelection { volume: volume.clone(), ..Default::default() };
     let queued: v1::BackupOperations = match action {
-        "backup-run" => client.write("Backups/Run", selection).await?,
-        "backup-verify" => client.write("Backups/Verify", selection).await?,
-        "restore" => client.write("Backups/Restore", restore_request(context)).await?,
+        "backup-run" => client.write(rpc::backups::RUN, selection).await?,
+        "backup-verify" => client.write(rpc::backups::VERIFY, selection).await?,
+        "restore" => client.write(rpc::backups::RESTORE, restore_request(context)).await?,
         "drill" => {
             let request = v1::DrillRequest { target: volume, ..Default::default() };
-            let reply: v1::DrillReport = client.write("Drills/Run", request).await?;
+            let reply = client.write(rpc::drills::RUN, request).await?;
             let passed = reply.drills.iter().filter(|drill| drill.result == "passed").count();
             let headline = format!("{passed} of {} passed.", plural(reply.drills.len(), "drill"));
             return Ok(Outcome::Done([vec![headline], reply.notes].concat().join("\n")));
@@ -96,7 +96,10 @@ pub(super) async fn perform(action: &str, context: &Context) -> Result<Outcome, 
                 replace: is_checked(context, "replace"),
                 ..Default::default()
             };
-            return Ok(Outcome::Done(report(client.write("VolumeLifecycle/Undelete", request).await?, done)));
+            return Ok(Outcome::Done(report(
+                client.write(rpc::volume_lifecycle::UNDELETE, request).await?,
+                done,
+            )));
         }
         _ => return Err(unknown_action()),
     };

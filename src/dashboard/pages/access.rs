@@ -4,6 +4,7 @@ use super::{Context, Page, config};
 use crate::identity;
 use crate::widgets::{self, button, hint, section};
 use maud::{Markup, html};
+use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, TenantRole, TokenKind};
 
 pub(super) async fn render(context: &Context) -> Page {
@@ -17,20 +18,17 @@ pub(super) async fn render(context: &Context) -> Page {
         return Page::new("Access", "nodectl secret ls", parts);
     }
 
-    let users = match context
-        .read::<v1::ListUsersReply>("Tenants/ListUsers", v1::ListUsersRequest::default())
-        .await
-    {
+    let users = match context.read(rpc::tenants::LIST_USERS, v1::ListUsersRequest::default()).await {
         Ok(reply) => users(context, &reply.users),
         Err(error) => widgets::unavailable(&error),
     };
 
-    let tokens = match context.read::<v1::ListTokensReply>("Tokens/List", ()).await {
+    let tokens = match context.read(rpc::tokens::LIST, v1::ListTokensRequest::default()).await {
         Ok(reply) => tokens(context, reply.tokens),
         Err(error) => widgets::unavailable(&error),
     };
 
-    let keys = match context.read::<v1::SshKeyList>("SshKeys/List", ()).await {
+    let keys = match context.read(rpc::ssh_keys::LIST, v1::ListSshKeysRequest::default()).await {
         Ok(reply) => keys(context, reply.keys),
         Err(error) => widgets::unavailable(&error),
     };

@@ -4,14 +4,14 @@ use super::{Context, Page};
 use crate::states::Tone;
 use crate::widgets::{self, badge, button, prose, section, time};
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
 const SUMMARY_MAX: usize = 3;
 
 async fn list(context: &Context, app: &str, all: bool) -> Result<v1::AlertList, Status> {
     let request = v1::ListAlertsRequest { app: app.to_owned(), all, stale: true, ..Default::default() };
-    context.read("Alerts/List", request).await
+    context.read(rpc::alerts::LIST, request).await
 }
 
 /// The firing alerts of an app, or of the whole cluster. Empty if there are none.
@@ -98,10 +98,11 @@ fn silences(silences: &[v1::AlertSilence]) -> Markup {
 }
 
 async fn receivers(context: &Context) -> Markup {
-    let mut receivers = match context.read::<v1::AlertReceiverList>("Alerts/ListReceivers", ()).await {
-        Ok(reply) => reply.receivers,
-        Err(error) => return section("Receivers", html! {}, widgets::unavailable(&error)),
-    };
+    let mut receivers =
+        match context.read(rpc::alerts::LIST_RECEIVERS, v1::ListAlertReceiversRequest::default()).await {
+            Ok(reply) => reply.receivers,
+            Err(error) => return section("Receivers", html! {}, widgets::unavailable(&error)),
+        };
 
     // An administrator's list has the cluster's receivers, and every tenant's as `TENANT/NAME`.
     let identity = context.identity();
@@ -131,7 +132,9 @@ async fn receivers(context: &Context) -> Markup {
 
 /// Empty if the server is too old to have them.
 async fn destinations(context: &Context) -> Markup {
-    let Ok(reply) = context.read::<v1::AlertDestinationList>("SelfService/ListDestinations", ()).await else {
+    let Ok(reply) =
+        context.read(rpc::self_service::LIST_DESTINATIONS, v1::ListAlertDestinationsRequest::default()).await
+    else {
         return html! {};
     };
 

@@ -4,7 +4,7 @@ use super::{Context, Page, activity, config, releases, rollout, routes, tasks, t
 use crate::states;
 use crate::widgets::{self, badge, button, link, section};
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 
 const TABS: [(&str, &str); 12] = [
     ("", "Status"),
@@ -122,7 +122,7 @@ fn deploy_warnings(status: &v1::AppStatus) -> Markup {
 
 pub(super) async fn why(context: &Context, target: &str) -> Markup {
     let request = v1::WhyRequest { target: target.to_owned(), stale: true, ..Default::default() };
-    let body = match context.sample::<v1::WhyReply>("Apps/Why", request).await {
+    let body = match context.sample(rpc::apps::WHY, request).await {
         Ok(reply) => widgets::list(&reply.lines),
         Err(error) => widgets::unavailable(&error),
     };

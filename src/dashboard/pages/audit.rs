@@ -4,6 +4,7 @@ use super::{Context, Page};
 use crate::states::{State, Tone};
 use crate::widgets;
 use maud::{Markup, html};
+use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, AuditOutcome};
 
 /// The filter searches this many of the newest entries.
@@ -14,7 +15,7 @@ pub(super) async fn render(context: &Context) -> Page {
         (!context.field("refused").is_empty(), context.identity().sees_whole_cluster());
     let limit = if context.field("q").is_empty() { widgets::ROWS_MAX as u32 } else { SEARCHED_MAX };
     let request = v1::ListAuditRequest { all_tenants, refused, limit, ..Default::default() };
-    let body = match context.read::<v1::ListAuditReply>("Audit/List", request).await {
+    let body = match context.read(rpc::audit::LIST, request).await {
         Ok(reply) => html! {
             (table(context, reply.entries))
             @if !reply.next_page_token.is_empty() {

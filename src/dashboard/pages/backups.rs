@@ -5,7 +5,7 @@ use super::{Context, Page, tasks};
 use crate::states::{State, Tone};
 use crate::widgets::{self, Bytes, badge, button, link, prose, section, time};
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 
 const OPERATIONS_MAX: usize = 5;
 /// Each takes a call.
@@ -42,7 +42,7 @@ pub(super) fn restore_button(volume: &str, backup: &v1::BackupView) -> Markup {
 pub(super) async fn render(context: &Context, volume: &str) -> Page {
     let request = v1::ListBackupsRequest { volume: volume.to_owned(), stale: true, ..Default::default() };
     let command = format!("nodectl backups ls {}", widgets::quote(volume));
-    let list = match context.read::<v1::ListBackupsReply>("Backups/List", request).await {
+    let list = match context.read(rpc::backups::LIST, request).await {
         Ok(list) => list,
         Err(error) => return Page::new(volume, &command, vec![widgets::unavailable(&error)]),
     };
@@ -90,7 +90,7 @@ fn table(series: &v1::BackupSeries) -> Markup {
 /// The latest operations on an app or a volume, or on anything if `target` is empty. Empty if there are none.
 pub(super) async fn operations(context: &Context, target: &str) -> Markup {
     let request = v1::GetBackupOperationsRequest::default();
-    let reply = context.sample::<v1::BackupOperations>("Backups/GetOperations", request).await;
+    let reply = context.sample(rpc::backups::GET_OPERATIONS, request).await;
     let mut operations = reply.unwrap_or_default().operations;
     operations
         .retain(|it| target.is_empty() || it.subject.split([' ', ',']).any(|name| is_within(name, target)));
@@ -116,8 +116,7 @@ pub(super) async fn drills(context: &Context, apps: Vec<String>, page_app: &str)
     for target in apps.into_iter().take(DRILL_APPS_MAX) {
         // An app whose release mounts no volume any more has none.
         let request = v1::DrillRequest { target, ..Default::default() };
-        drills
-            .extend(context.read::<v1::DrillReport>("Drills/Get", request).await.unwrap_or_default().drills);
+        drills.extend(context.read(rpc::drills::GET, request).await.unwrap_or_default().drills);
     }
 
     let mut rows = drills.iter().map(|it| {

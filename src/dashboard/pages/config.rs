@@ -4,15 +4,12 @@ use super::Context;
 use crate::states::Tone;
 use crate::widgets::{self, badge, button, section};
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 
 pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
     let key =
         v1::ConfigKey { tenant: String::new(), owner: Some(v1::config_key::Owner::App(app.to_owned())) };
-    let body = match context
-        .read::<v1::ShowConfigReply>("Config/Show", v1::ShowConfigRequest { key: Some(key) })
-        .await
-    {
+    let body = match context.read(rpc::config::SHOW, v1::ShowConfigRequest { key: Some(key) }).await {
         Ok(reply) => variables(context, app, &reply),
         Err(error) => widgets::unavailable(&error),
     };
@@ -49,7 +46,7 @@ fn variables(context: &Context, app: &str, reply: &v1::ShowConfigReply) -> Marku
 
 pub(super) async fn secrets(context: &Context) -> Markup {
     let body =
-        match context.read::<v1::ListSecretsReply>("Secrets/List", v1::ListSecretsRequest::default()).await {
+        match context.read(rpc::secrets::LIST, v1::ListSecretsRequest::default()).await {
             Ok(reply) => {
                 let mut rows = reply.secrets.iter().map(|it| html! { tr id={ "secret-" (it.name) } {
                 td { code { (it.name) } }

@@ -4,13 +4,13 @@ use super::{Context, Page};
 use crate::states::Tone;
 use crate::widgets::{self, Bytes, badge, link, prose, section, time};
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
 /// `name` is empty for all databases.
 async fn read(context: &Context, name: &str) -> Result<Vec<v1::DatabaseStatus>, Status> {
     let request = v1::ListDatabasesRequest { name: name.to_owned(), stale: true, ..Default::default() };
-    Ok(context.read::<v1::ListDatabasesReply>("Databases/List", request).await?.databases)
+    Ok(context.read(rpc::databases::LIST, request).await?.databases)
 }
 
 pub(super) async fn list(context: &Context) -> Page {
@@ -85,7 +85,7 @@ pub(super) async fn render(context: &Context, name: &str) -> Page {
 pub(super) async fn notice(context: &Context, app: &str) -> Markup {
     // Asking for the name would add a failed call for every ordinary app.
     let request = v1::ListDatabasesRequest { stale: true, ..Default::default() };
-    let reply = context.sample::<v1::ListDatabasesReply>("Databases/List", request).await.unwrap_or_default();
+    let reply = context.sample(rpc::databases::LIST, request).await.unwrap_or_default();
     html! { @if let Some(status) = reply.databases.iter().find(|status| status.name == app) {
         p { "This app runs the managed database " (link("databases", app)) " " (state_badge(status)) }
     } }

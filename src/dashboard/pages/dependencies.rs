@@ -4,12 +4,13 @@ use super::{Context, Page};
 use crate::states::Tone;
 use crate::widgets::{self, badge, button, plural, section, time};
 use maud::{Markup, html};
+use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, TenantRole};
 use tonic::Status;
 
 async fn list(context: &Context) -> Result<Vec<v1::DependencyView>, Status> {
     let request = v1::ListDependenciesRequest { stale: true, ..Default::default() };
-    Ok(context.read::<v1::DependencyList>("Dependencies/List", request).await?.dependencies)
+    Ok(context.read(rpc::dependencies::LIST, request).await?.dependencies)
 }
 
 /// Tells an owner of unanswered requests. Empty if there are none.

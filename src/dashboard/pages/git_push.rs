@@ -5,7 +5,7 @@ use crate::sign_in::copyable;
 use crate::widgets::{self, button, section};
 use maud::{Markup, html};
 use nodectl_model::ids::AppName;
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 
 /// Stands in until the user has typed a name.
 const EXAMPLE_APP: &str = "my-app";
@@ -25,7 +25,7 @@ pub(super) async fn render(context: &Context) -> Markup {
     } };
     let Ok(app) = app else { return form };
 
-    let body = match context.read::<v1::SshKeyList>("SshKeys/List", ()).await {
+    let body = match context.read(rpc::ssh_keys::LIST, v1::ListSshKeysRequest::default()).await {
         Ok(keys) => steps(&keys, app.as_str()),
         Err(error) => widgets::unavailable(&error),
     };
@@ -34,7 +34,7 @@ pub(super) async fn render(context: &Context) -> Markup {
 
 /// One line for the other ways to create an app. Empty if the remote is not known.
 pub(super) async fn summary(context: &Context) -> Markup {
-    let keys = context.read::<v1::SshKeyList>("SshKeys/List", ()).await.ok();
+    let keys = context.read(rpc::ssh_keys::LIST, v1::ListSshKeysRequest::default()).await.ok();
     html! { @if let Some((keys, app)) = keys.zip(app_name(context).ok()) {
         p class="dim" {
             "Or push to " code { (ssh_remote(&keys, app.as_str())) } ": see "

@@ -3,17 +3,17 @@
 use super::{Context, tasks};
 use crate::widgets::{self, section, time, word_badge};
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 use std::collections::BTreeSet;
 
 pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
     let request = v1::ListJobsRequest { app: app.to_owned(), ..Default::default() };
-    let jobs = match context.read::<v1::ListJobsReply>("Jobs/List", request).await {
+    let jobs = match context.read(rpc::jobs::LIST, request).await {
         Ok(reply) => jobs(&reply.jobs),
         Err(error) => widgets::unavailable(&error),
     };
     let request = v1::JobHistoryRequest { app: app.to_owned(), ..Default::default() };
-    let runs = match context.read::<v1::JobRunsReply>("Jobs/History", request).await {
+    let runs = match context.read(rpc::jobs::HISTORY, request).await {
         Ok(reply) => runs(&reply.runs),
         Err(error) => widgets::unavailable(&error),
     };

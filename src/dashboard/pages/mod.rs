@@ -38,6 +38,7 @@ use super::states::{self, Tone};
 use super::{Builder, widgets};
 use http::StatusCode;
 use maud::{Markup, html};
+use nodectl_proto::rpc::{self, Method};
 use nodectl_proto::v1::{self, TenantRole};
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
@@ -174,7 +175,8 @@ impl Context {
         let identity = self.identity();
         let mut names: BTreeSet<String> = identity.grants.iter().map(|grant| grant.tenant.clone()).collect();
         if identity.is_administrator {
-            let reply = self.read::<v1::ListTenantsReply>("Tenants/List", ()).await.unwrap_or_default();
+            let reply =
+                self.read(rpc::tenants::LIST, v1::ListTenantsRequest::default()).await.unwrap_or_default();
             names.extend(reply.tenants.into_iter().map(|tenant| tenant.name));
         }
         names.extend(Some(identity.tenant.clone()).filter(|name| !name.is_empty()));
@@ -227,7 +229,11 @@ impl Context {
         }
     }
 
-    pub async fn read<R: Message + Default>(&self, method: &str, request: impl Message) -> Result<R, Status> {
+    pub async fn read<Q: Message, R: Message + Default>(
+        &self,
+        method: Method<Q, R>,
+        request: Q,
+    ) -> Result<R, Status> {
         if let Some(reason) = self.snapshot.disconnection() {
             return Err(Status::unavailable(reason));
         }
@@ -235,12 +241,12 @@ impl Context {
     }
 
     /// A read that may be slow and may lag by a few seconds. It does not hold up the page.
-    async fn sample<R: Message + Default>(
+    async fn sample<Q: Message, R: Message + Default>(
         &self,
-        method: &'static str,
-        request: impl Message,
+        method: Method<Q, R>,
+        request: Q,
     ) -> Result<R, Status> {
-        let reply = self.feed.sample(method, encode(request)).await;
+        let reply = self.feed.sample(method.name, encode(request)).await;
         decode(reply.unwrap_or_else(|| Err(Status::unavailable("waiting for the answer")))?)
     }
 }

@@ -4,7 +4,7 @@ use super::{Context, Page, app, overview, topology};
 use crate::states::{self, Tone};
 use crate::widgets::{self, Bytes, badge, button, link, meter, plural, section};
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 
 /// The node's role and reservations.
 pub(super) fn view<'a>(context: &'a Context, node: &v1::Node) -> Option<&'a v1::NodeView> {
@@ -177,7 +177,7 @@ pub(super) async fn zone(context: &Context, name: &str) -> Page {
 }
 
 async fn simulation(context: &Context, request: v1::SimulateRequest) -> Markup {
-    let reply = match context.sample::<v1::SimulateReply>("Cluster/Simulate", request).await {
+    let reply = match context.sample(rpc::cluster::SIMULATE, request).await {
         Ok(reply) => reply,
         Err(error) => return widgets::unavailable(&error),
     };

@@ -3,11 +3,11 @@
 use super::Context;
 use crate::widgets::{self, section};
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 
 pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
     let request = v1::AppRequest { app: app.to_owned(), ..Default::default() };
-    let releases = match context.read::<v1::ReleasesReply>("Apps/Releases", request).await {
+    let releases = match context.read(rpc::apps::RELEASES, request).await {
         Ok(reply) => reply.releases,
         Err(error) => return vec![widgets::unavailable(&error), html! {}],
     };
@@ -54,7 +54,7 @@ pub(super) async fn render(context: &Context, app: &str) -> Vec<Markup> {
 async fn compare(context: &Context, app: &str, from: u64, to: u64) -> Markup {
     let request =
         v1::CompareRequest { app: app.to_owned(), from: Some(from), to, values: true, ..Default::default() };
-    let body = match context.read::<v1::CompareReply>("Apps/Compare", request).await {
+    let body = match context.read(rpc::apps::COMPARE, request).await {
         Ok(reply) => widgets::differences(&reply.differences),
         Err(error) => widgets::unavailable(&error),
     };

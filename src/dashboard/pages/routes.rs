@@ -4,7 +4,7 @@ use super::Context;
 use crate::states::{self, Tone};
 use crate::widgets::{self, badge, button, section};
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 
 pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Markup> {
     let addresses = html! { ul class="lines" {
@@ -18,7 +18,7 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Mar
     } };
 
     let request = v1::ListRoutesRequest { app: states::app_name(status).to_owned(), ..Default::default() };
-    let (rules, certificates) = match context.read::<v1::ListRoutesReply>("Routing/List", request).await {
+    let (rules, certificates) = match context.read(rpc::routing::LIST, request).await {
         Ok(reply) => (rules(&reply.routes), certificates(context, &reply.routes).await),
         Err(error) => (widgets::unavailable(&error), widgets::unavailable(&error)),
     };
@@ -40,15 +40,14 @@ pub(super) async fn render(context: &Context, status: &v1::AppStatus) -> Vec<Mar
 
 async fn domains(context: &Context, app: &str) -> Markup {
     let request = v1::ListDomainsRequest { app: app.to_owned(), ..Default::default() };
-    let domains = match context.read::<v1::ListDomainsReply>("Edits/ListDomains", request.clone()).await {
+    let domains = match context.read(rpc::edits::LIST_DOMAINS, request.clone()).await {
         Ok(reply) => reply.domains,
         Err(error) => return widgets::unavailable(&error),
     };
 
     // DNS may be slow, so its answers follow when they are in.
     let request = v1::ListDomainsRequest { check_dns: true, ..request };
-    let checked =
-        context.sample::<v1::ListDomainsReply>("Edits/ListDomains", request).await.unwrap_or_default();
+    let checked = context.sample(rpc::edits::LIST_DOMAINS, request).await.unwrap_or_default();
     let mut rows = domains.iter().map(|it| {
         let check = checked.domains.iter().find(|other| other.host == it.host);
         let dns: (Tone, &str) = match check.map(|check| check.dns.as_str()) {
@@ -94,7 +93,7 @@ async fn certificates(context: &Context, routes: &[v1::RouteView]) -> Markup {
         return html! { p class="empty" { "Certificates need a role in the whole tenant." } };
     }
 
-    let reply = context.read::<v1::CertificateList>("Ingress/ListCertificates", ()).await;
+    let reply = context.read(rpc::ingress::LIST_CERTIFICATES, v1::ListCertificatesRequest::default()).await;
     let mut certificates = match reply {
         Ok(reply) => reply.certificates,
         Err(error) => return widgets::unavailable(&error),

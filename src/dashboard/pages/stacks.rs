@@ -4,6 +4,7 @@ use super::{Context, Page};
 use crate::states::{self, Tone};
 use crate::widgets::{self, badge, button, prose, section};
 use maud::{Markup, html};
+use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, TenantRole};
 use tonic::Status;
 
@@ -51,7 +52,7 @@ pub(super) async fn notice(context: &Context, status: &v1::AppStatus) -> Markup 
 }
 
 async fn list(context: &Context, all_tenants: bool) -> Result<v1::ListStacksReply, Status> {
-    context.read("Stacks/List", v1::ListStacksRequest { tenant: String::new(), all_tenants }).await
+    context.read(rpc::stacks::LIST, v1::ListStacksRequest { tenant: String::new(), all_tenants }).await
 }
 
 fn stacks(context: &Context, stacks: &[v1::StackView]) -> Markup {

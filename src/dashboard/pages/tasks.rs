@@ -3,13 +3,13 @@
 use super::{Context, Page};
 use crate::widgets::{self, section};
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 use tonic::Status;
 
 pub(super) async fn list(context: &Context, kind: &str, owner: &str) -> Result<Vec<v1::Task>, Status> {
     let request =
         v1::ListTasksRequest { kind: kind.to_owned(), owner: owner.to_owned(), ..Default::default() };
-    Ok(context.read::<v1::ListTasksReply>("Tasks/List", request).await?.tasks)
+    Ok(context.read(rpc::tasks::LIST, request).await?.tasks)
 }
 
 pub(super) async fn of_app(context: &Context, app: &str) -> Vec<Markup> {

@@ -5,13 +5,14 @@ use crate::states::Tone;
 use crate::widgets::{self, Bytes, button};
 use crate::{identity, scope};
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 
 pub(super) async fn render(context: &Context) -> Page {
-    let reply = context.read::<v1::ListTenantsReply>("Tenants/List", v1::ListTenantsRequest::default()).await;
+    let reply = context.read(rpc::tenants::LIST, v1::ListTenantsRequest::default()).await;
     let body = reply.map_or_else(|error| widgets::unavailable(&error), |reply| table(context, reply.tenants));
 
-    let status = context.read::<v1::SelfServiceStatus>("SelfService/Get", ()).await.unwrap_or_default();
+    let status =
+        context.read(rpc::self_service::GET, v1::GetSelfServiceRequest::default()).await.unwrap_or_default();
     let is_on = status.policy.as_ref().is_some_and(|policy| policy.is_on);
     let facts = html! { @if is_on { span { "Users may create their own" } } };
     let obstacle = html! { @if is_on && !status.obstacle.is_empty() {

@@ -3,11 +3,11 @@
 use super::Context;
 use crate::widgets::{self, badge, outcome};
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 
 pub(super) async fn render(context: &Context, target: &str) -> Vec<Markup> {
     let request = v1::UptestRequest { target: target.to_owned(), ..Default::default() };
-    let (action, body) = match context.sample::<v1::UptestReport>("Uptests/Get", request).await {
+    let (action, body) = match context.sample(rpc::uptests::GET, request).await {
         Ok(report) if report.configured => {
             (widgets::button("Run uptests", "uptest-run", &[("target", target)]), table(report.runs))
         }

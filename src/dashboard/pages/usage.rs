@@ -4,6 +4,7 @@ use super::Context;
 use crate::chart::Chart;
 use crate::widgets::{self, Bytes, number};
 use maud::{Markup, html};
+use nodectl_proto::rpc;
 use nodectl_proto::v1::{self, UsageFigures};
 
 struct Metric {
@@ -27,7 +28,7 @@ const METRICS: [Metric; 5] = [
 /// Empty if the figures are unavailable, so that tables show dashes.
 pub(super) async fn current(context: &Context, app: &str) -> v1::CurrentUsageReply {
     let request = v1::CurrentUsageRequest { app: app.to_owned(), ..Default::default() };
-    context.sample("Usage/Current", request).await.unwrap_or_default()
+    context.sample(rpc::usage::CURRENT, request).await.unwrap_or_default()
 }
 
 /// One cell for each metric.
@@ -45,7 +46,7 @@ pub(super) async fn charts(context: &Context, app: &str) -> Markup {
         if is_short { (600_000, "", "Last hour") } else { (3_600_000, "10m", "Last 10 minutes") };
 
     let request = v1::UsageHistoryRequest { app: app.to_owned(), window_ms, ..Default::default() };
-    let body = match context.sample::<v1::UsageHistoryReply>("Usage/History", request).await {
+    let body = match context.sample(rpc::usage::HISTORY, request).await {
         Ok(reply) => {
             let step_ms = reply.step_ms.max(1000);
             let of_app = context

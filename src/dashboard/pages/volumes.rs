@@ -4,7 +4,7 @@ use super::{Context, Page, backups};
 use crate::states::Tone;
 use crate::widgets::{self, Bytes, badge, button, link, plural, prose, section, time};
 use maud::{Markup, html};
-use nodectl_proto::v1;
+use nodectl_proto::{rpc, v1};
 use std::collections::BTreeMap;
 use tonic::Status;
 
@@ -18,7 +18,7 @@ async fn newest_backups(context: &Context, app: &str) -> Result<v1::ListBackupsR
         stale: true,
         ..Default::default()
     };
-    context.read("Backups/List", request).await
+    context.read(rpc::backups::LIST, request).await
 }
 
 pub(super) async fn render(context: &Context) -> Page {
@@ -31,7 +31,7 @@ pub(super) async fn render(context: &Context) -> Page {
 /// `app` is empty for all apps.
 pub(super) async fn of_app(context: &Context, app: &str) -> Vec<Markup> {
     let request = v1::ListVolumesRequest { app: app.to_owned(), stale: true, ..Default::default() };
-    let volumes = match context.read::<v1::ListVolumesReply>("Volumes/List", request.clone()).await {
+    let volumes = match context.read(rpc::volumes::LIST, request.clone()).await {
         Ok(reply) => reply.volumes,
         Err(error) => return vec![widgets::unavailable(&error)],
     };
@@ -138,7 +138,7 @@ fn row(
 
 /// Empty if there is nothing in it.
 async fn trash(context: &Context, request: v1::ListVolumesRequest) -> Markup {
-    let reply = context.sample::<v1::ListDeletedVolumesReply>("VolumeLifecycle/ListDeleted", request).await;
+    let reply = context.sample(rpc::volume_lifecycle::LIST_DELETED, request).await;
     let deleted = reply.unwrap_or_default().volumes;
     let mut rows = deleted.iter().map(|it| {
         let (name, id) = (name_of(it.record.as_ref()), it.id.to_string());
