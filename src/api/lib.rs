@@ -71,6 +71,7 @@ use nodectl_model::ClusterState;
 use nodectl_model::cluster::services::Service;
 use nodectl_model::ids::NodeId;
 use nodectl_pki::mesh::{Accepted, Caller, Dialer};
+use nodectl_proto::policy::PUBLIC_SERVICES;
 use nodectl_proto::{DESCRIPTORS, v1};
 use nodectl_raft::View;
 use on_first_use::OnFirstUse;
@@ -367,57 +368,6 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
     }
     builder
 }
-
-const PUBLIC_SERVICES: &[&str] = &[
-    "nodectl.v1.Apps",
-    "nodectl.v1.Addresses",
-    "nodectl.v1.Edits",
-    "nodectl.v1.DatabaseArchives",
-    "nodectl.v1.Databases",
-    "nodectl.v1.Instances",
-    "nodectl.v1.Logs",
-    "nodectl.v1.Tunnels",
-    "nodectl.v1.Images",
-    "nodectl.v1.Registry",
-    "nodectl.v1.Nodes",
-    "nodectl.v1.Cluster",
-    "nodectl.v1.Events",
-    "nodectl.v1.Tokens",
-    "nodectl.v1.Volumes",
-    "nodectl.v1.VolumeData",
-    "nodectl.v1.VolumeLifecycle",
-    "nodectl.v1.Backups",
-    "nodectl.v1.Rebalancer",
-    "nodectl.v1.Priorities",
-    "nodectl.v1.Config",
-    "nodectl.v1.Secrets",
-    "nodectl.v1.Ingress",
-    "nodectl.v1.Dns",
-    "nodectl.v1.Routing",
-    "nodectl.v1.SshKeys",
-    "nodectl.v1.GitDeploys",
-    "nodectl.v1.Repositories",
-    "nodectl.v1.Previews",
-    "nodectl.v1.Stacks",
-    "nodectl.v1.Tasks",
-    "nodectl.v1.Jobs",
-    "nodectl.v1.JobControl",
-    "nodectl.v1.DatabaseRoles",
-    "nodectl.v1.Uptests",
-    "nodectl.v1.Drills",
-    "nodectl.v1.Usage",
-    "nodectl.v1.Alerts",
-    "nodectl.v1.Tenants",
-    "nodectl.v1.SelfService",
-    "nodectl.v1.SignIn",
-    "nodectl.v1.Audit",
-    "nodectl.v1.AuditChain",
-    "nodectl.v1.Network",
-    "nodectl.v1.Dependencies",
-    "nodectl.v1.Upgrades",
-    "grpc.health.v1.Health",
-    "grpc.reflection.v1.ServerReflection",
-];
 
 /// A listener on which the API is served.
 pub enum ApiListener {

@@ -4,33 +4,10 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// Values of secrets are overwritten after use, which shared bytes can't be; and they are not printed:
-/// these have a Debug of their own, in `lib.rs` and `backup/jobs.rs`.
-const SECRET: &[&str] = &[
-    ".nodectl.v1.AddCertificateRequest",
-    ".nodectl.v1.AddLogSinkRequest",
-    ".nodectl.v1.NodeLogConfig",
-    ".nodectl.v1.BackupJob",
-    ".nodectl.v1.BackupJobKey",
-    ".nodectl.v1.BackupJobStore",
-    ".nodectl.v1.DependencyValuesRequest",
-    ".nodectl.v1.DeployRepositoryRequest",
-    ".nodectl.v1.ConnectRepositoryRequest",
-    ".nodectl.v1.ConnectRepositoryReply",
-    ".nodectl.v1.RegistryLoginRequest",
-    ".nodectl.v1.SetAlertReceiverRequest",
-    ".nodectl.v1.SetAppSecretRequest",
-    ".nodectl.v1.SetBackupStoreRequest",
-    ".nodectl.v1.BackupPassword",
-    ".nodectl.v1.SetDnsNotifyRequest",
-    ".nodectl.v1.SetDnsRequest",
-    ".nodectl.v1.SetProviderRequest",
-    ".nodectl.v1.SetSecretRequest",
-    ".nodectl.v1.NodeSecret",
-];
-
 #[path = "build/methods.rs"]
 mod methods;
+#[path = "build/policy.rs"]
+mod policy;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=schema");
@@ -43,14 +20,25 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
 
     files.sort();
-    let descriptors = protox::compile(&files, ["schema"])?;
+    let mut compiler = protox::Compiler::new(["schema"])?;
+    compiler.include_source_info(true).include_imports(true).open_files(&files)?;
+    let pool = compiler.descriptor_pool();
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
-    std::fs::write(out.join("descriptors.bin"), prost::Message::encode_to_vec(&descriptors))?;
+    std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
+    std::fs::write(out.join("policy.rs"), policy::generate(&pool)?)?;
 
-    let mut builder = tonic_prost_build::configure().btree_map(".").skip_debug(SECRET);
+    // The options need no Rust types.
+    let mut descriptors = compiler.file_descriptor_set();
+    descriptors
+        .file
+        .retain(|file| file.package() == "nodectl.v1" && !file.name().ends_with("/options.proto"));
+
+    // Values of secrets are overwritten after use, which shared bytes can't be.
+    let secret: Vec<_> = policy::secret_messages(&pool).map(|name| format!(".nodectl.v1.{name}")).collect();
+    let mut builder = tonic_prost_build::configure().btree_map(".").skip_debug(&secret);
     for file in &descriptors.file {
         let names = file.message_type.iter().map(|message| format!(".{}.{}", file.package(), message.name()));
-        for message in names.filter(|name| !SECRET.contains(&name.as_str())) {
+        for message in names.filter(|name| !secret.contains(name)) {
             builder = builder.bytes(message);
         }
     }

@@ -1,6 +1,6 @@
 //! Authorization: each RPC's rule, and the rights of the call that is being handled.
 //!
-//! `table.rs` has the rules and `authorizer.rs` finds a caller's rights. The access layer refuses a
+//! `table.rs` looks up the rules and `authorizer.rs` finds a caller's rights. The access layer refuses a
 //! caller that lacks the rule's role in every tenant. Only the handler sees the request message, so
 //! it completes the check with [`tenant`] and [`check_app`].
 
@@ -47,9 +47,6 @@ impl Rule {
         Self { requires, is_read_only: false }
     }
 }
-
-/// The rules of one service, by method name.
-pub(crate) type Rules = &'static [(&'static str, Rule)];
 
 /// An authenticated call.
 #[derive(Clone, Debug)]

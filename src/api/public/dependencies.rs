@@ -4,7 +4,7 @@
 //! whether it exists. `model::dependencies::change` has the rules.
 
 use super::workloads::target;
-use crate::auth::{self, Requirement, Rule, Rules};
+use crate::auth;
 use crate::{Api, Fault, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
@@ -15,23 +15,9 @@ use nodectl_model::dependencies::requests::{self, RequestKey, Status as Answer, 
 use nodectl_model::dependencies::values::{Delivery, SealedValue, VALUE_BYTES_MAX};
 use nodectl_model::ids::{AppKey, AppName, NameError};
 use nodectl_model::routes::policy::Source;
-use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1;
 use std::collections::BTreeMap;
 use tonic::{Request, Response, Status};
-
-const CONSUMER: Rule = Rule::write(Requirement::App(Role::Deployer));
-const PROVIDER: Rule = Rule::write(Requirement::Tenant(Role::Owner));
-
-pub(crate) const RULES: Rules = &[
-    ("List", Rule::read(Requirement::App(Role::Viewer))),
-    ("Request", CONSUMER),
-    ("Withdraw", CONSUMER),
-    ("Approve", PROVIDER),
-    ("SetValues", PROVIDER),
-    ("Refuse", PROVIDER),
-    ("Revoke", PROVIDER),
-];
 
 const REASON_CHARS_MAX: usize = 200;
 const NAME_BYTES_MAX: usize = 128;

@@ -1,6 +1,5 @@
 //! The `SignIn` service: the identity provider's settings, and the roles of its groups.
 
-use crate::auth::{Requirement, Rule, Rules};
 use crate::http::CALLBACK_PATH;
 use crate::oidc;
 use crate::{Api, Fault};
@@ -13,14 +12,6 @@ use nodectl_model::sign_in::{ADMINISTRATORS, EVERYONE, PROVIDER, Provider, ROLES
 use nodectl_proto::{convert, v1};
 use std::ops::RangeInclusive;
 use tonic::{Request, Response, Status};
-
-pub(crate) const RULES: Rules = &[
-    ("GetSettings", Rule::read(Requirement::Administrator)),
-    ("SetProvider", Rule::write(Requirement::Administrator)),
-    ("RemoveProvider", Rule::write(Requirement::Administrator)),
-    ("MapGroup", Rule::write(Requirement::Administrator)),
-    ("UnmapGroup", Rule::write(Requirement::Administrator)),
-];
 
 /// A user who is disabled at the provider keeps access for up to this long.
 const DEFAULT_SESSION_SECONDS: u64 = 86_400;

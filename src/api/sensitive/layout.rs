@@ -128,32 +128,25 @@ impl Layouts {
     }
 }
 
+/// The fields that viewers do not receive in full.
 pub(super) fn marked_fields(pool: &DescriptorPool) -> Vec<(FieldDescriptor, Mark)> {
-    let mut marks: BTreeMap<(&str, &[i32]), Mark> = BTreeMap::new();
-    for file in pool.file_descriptor_protos() {
-        for location in file.source_code_info.iter().flat_map(|info| &info.location) {
-            if let Some(mark) = parse_mark(location.trailing_comments()) {
-                marks.insert((file.name(), location.path.as_slice()), mark);
-            }
-        }
-    }
-
     let mut marked = Vec::new();
     for message in pool.all_messages() {
-        let file = message.parent_file();
         for field in message.fields() {
-            let mark = marks.get(&(file.name(), field.path())).copied();
-            marked.extend(mark.map(|mark| (field, mark)));
+            if option(&field, "sensitive") == Some(true) {
+                marked.push((field, Mark::Sensitive));
+            } else if option(&field, "partly_sensitive") == Some(true) {
+                marked.push((field, Mark::PartlySensitive));
+            }
         }
     }
 
     marked
 }
 
-fn parse_mark(comment: &str) -> Option<Mark> {
-    comment.split(';').find_map(|part| match part.trim() {
-        "sensitive" => Some(Mark::Sensitive),
-        "partly sensitive" => Some(Mark::PartlySensitive),
-        _ => None,
-    })
+/// The value of a field option of `options.proto`, if the field has it.
+pub(super) fn option(field: &FieldDescriptor, name: &str) -> Option<bool> {
+    let options = field.options();
+    let (_, value) = options.extensions().find(|(extension, _)| extension.name() == name)?;
+    value.as_bool()
 }

@@ -1,15 +1,14 @@
 //! Hides the fields that may hold credentials from viewers.
 //!
-//! A field is marked once, by a trailing comment in its proto file:
+//! A field is marked once, by an option in its proto file:
 //!
 //! ```text
-//! map<string, string> env = 3; // sensitive
-//! map<string, string> headers = 11; // since level 2; sensitive
-//! string path = 1; // partly sensitive
+//! map<string, string> env = 3 [(sensitive) = true];
+//! string path = 1 [(partly_sensitive) = true];
 //! ```
 //!
 //! The access layer then hides it in the replies of every method, and thereby in the JSON API and the
-//! dashboard. `layout.rs` rewrites messages, and `partial.rs` has the rules for `partly sensitive`.
+//! dashboard. `layout.rs` rewrites messages, and `partial.rs` has the rules for `partly_sensitive`.
 //! A test fails for a text field that viewers can receive and that is neither marked nor listed in
 //! `visible.txt`. A handler that turns a release into text must start from [`hide_spec`].
 

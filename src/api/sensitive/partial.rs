@@ -1,4 +1,4 @@
-//! The rules for fields that are marked `partly sensitive`. A message can have one such field.
+//! The rules for fields that are marked `partly_sensitive`. A message can have one such field.
 
 use super::HIDDEN;
 use nodectl_model::routes::options::RouteOptions;

@@ -62,7 +62,7 @@ fn every_text_field_for_viewers_is_marked_or_listed_as_visible() {
     let visible = visible_text_fields();
 
     let unlisted: Vec<_> = visible.difference(&listed).collect();
-    assert!(unlisted.is_empty(), "mark these `// sensitive`, or add them to visible.txt: {unlisted:?}");
+    assert!(unlisted.is_empty(), "mark these `(sensitive) = true`, or add them to visible.txt: {unlisted:?}");
     let stale: Vec<_> = listed.difference(&visible).collect();
     assert!(stale.is_empty(), "remove these from visible.txt: {stale:?}");
 }

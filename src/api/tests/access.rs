@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 
 const CLUSTER: u128 = 7;
 
-/// The allowed callers of each service, listed independently of `auth/table.rs`.
+/// The allowed callers of each service, listed independently of the options in `proto/`.
 /// `roles/` covers the members of tenants.
 fn expected(service: &str, method: &str) -> BTreeSet<CallerKind> {
     let operators = BTreeSet::from([CallerKind::Local, CallerKind::Operator]);

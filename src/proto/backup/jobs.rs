@@ -1,4 +1,4 @@
-//! Additions to the messages of `backup_jobs.proto`. Those with secrets print none of them.
+//! Additions to the messages of `backup_jobs.proto`.
 
 use crate::v1;
 use crate::v1::backup_job_failure::Kind;
@@ -17,21 +17,3 @@ impl fmt::Display for v1::BackupJobFailure {
 }
 
 impl std::error::Error for v1::BackupJobFailure {}
-
-impl fmt::Debug for v1::BackupJobStore {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "BackupJobStore({})", self.url)
-    }
-}
-
-impl fmt::Debug for v1::BackupJobKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("BackupJobKey")
-    }
-}
-
-impl fmt::Debug for v1::BackupJob {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "BackupJob({:?})", self.store)
-    }
-}

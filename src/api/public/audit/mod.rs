@@ -1,24 +1,20 @@
 //! Records and serves the audit log.
 //!
 //! ```text
-//!   call ─► recorder ─► subject (allowed request fields)
+//!   call ─► recorder ─► subject (the fields that `(audit)` names in proto/)
 //!              ├─ change ─► store::audit ─► the call's own command ────┐
 //!              ├─ other outcome ───────► writer ─► Action::Audit ─► model::audit ─► Audit/List
 //!              └─ refusal ─► refusals ─────┘
 //! ```
 
-mod database_subjects;
-mod dependency_subjects;
-mod edit_subjects;
+mod custom;
 mod entry;
-mod forge_subjects;
 mod origin;
 mod other_subjects;
 mod recorder;
 mod refusals;
-mod stack_subjects;
 mod subject;
-mod tenant_subjects;
+mod template;
 #[cfg(test)]
 mod tests;
 mod verify;
@@ -26,19 +22,16 @@ mod writer;
 
 pub(crate) use recorder::Recorder;
 
-use crate::auth::{self, Requirement, Rule, Rules};
+use crate::auth;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::audit::{AuditQuery, Position};
 use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_model::ids::TenantName;
-use nodectl_model::tenant::rights::Role;
 use nodectl_model::time::Timestamp;
 use nodectl_proto::raw::TENANT_KEY;
 use nodectl_proto::v1;
 use tonic::{Request, Response, Status};
-
-pub(crate) const RULES: Rules = &[("List", Rule::read(Requirement::Tenant(Role::Owner)))];
 
 const PAGE_DEFAULT: usize = 100;
 /// An entry has about 1 KiB at most, so a page fits in a message.

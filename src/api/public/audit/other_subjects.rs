@@ -1,6 +1,7 @@
 //! Subjects that do not come from the request of a change: those of refused reads, and of replies.
 
-use super::subject::{Subject, in_app, named, of_config_key, without_credentials};
+use super::custom::of_config_key;
+use super::subject::{Subject, in_app, named, without_credentials};
 use crate::schema;
 use bytes::Bytes;
 use nodectl_proto::v1;

@@ -21,6 +21,7 @@ use nodectl_model::audit::{AuditEntry, AuditOutcome};
 use nodectl_model::cluster::features::LEVEL_2;
 use nodectl_model::ids::TenantName;
 use nodectl_model::tenant::rights::Rights;
+use nodectl_proto::policy::{self, Effect};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -32,23 +33,6 @@ use tonic::{Code, Status};
 const WAIT_MAX: Duration = Duration::from_secs(5);
 /// For calls that work without a quorum.
 const SHORT_WAIT_MAX: Duration = Duration::from_secs(1);
-
-/// These expose data or run commands. They are recorded even if they change nothing, and their outcome
-/// is that of their start.
-const SESSIONS: [&str; 6] = [
-    "Cluster/Backup",
-    "GitDeploys/Deploy",
-    "Instances/Exec",
-    "Registry/Save",
-    "Tasks/Start",
-    "VolumeData/Export",
-];
-/// Like sessions and upgrades, these take effect outside the Raft log.
-const ON_NODES: [&str; 4] = ["Images/Gc", "Tasks/Cancel", "Tasks/PruneCache", "VolumeData/Import"];
-/// Not read-only, but changes nothing of interest.
-const UNRECORDED: &str = "Access/Renew";
-/// Recorded only if it changes something, which it does by pulling an image.
-const PLAN: &str = "Apps/Plan";
 
 type Pending = BoxFuture<'static, Response<Body>>;
 type Handler = Box<dyn FnOnce(Request<Body>) -> Pending + Send>;
@@ -92,7 +76,7 @@ impl Recorder {
             && call.check_rule().is_ok();
         if !has_role {
             self.observe_unauthorized(call, subject, response).await
-        } else if call.method == PLAN {
+        } else if effect(&call.method) == Effect::OptionalCommand {
             self.observe_plan(self.entry(call, &subject), response).await
         } else {
             self.observe_change(self.entry(call, &subject), response).await
@@ -163,7 +147,7 @@ impl Recorder {
     async fn observe_change(&self, entry: AuditEntry, response: Pending) -> Response<Body> {
         let mut guard = InterruptionGuard { writer: &self.writer, entry: Some(&entry) };
         // An entry that no command will carry must not wait for the handler.
-        let has_no_command = works_without_quorum(&entry.method) || ON_NODES.contains(&entry.method.as_str());
+        let has_no_command = works_without_quorum(&entry.method) || effect(&entry.method) == Effect::OnNodes;
         let receipt = has_no_command.then(|| self.writer.submit(entry.clone()));
         let (response, stored) =
             if receipt.is_none() { self.offer(&entry, response).await } else { (response.await, None) };
@@ -183,7 +167,7 @@ impl Recorder {
             let receipt = receipt.unwrap_or_else(|| self.writer.submit(entry.clone()));
             self.wait(receipt, wait_limit(&entry.method)).await;
         }
-        if SESSIONS.contains(&entry.method.as_str()) {
+        if effect(&entry.method) == Effect::Session {
             return response;
         }
 
@@ -250,7 +234,11 @@ impl Recorder {
 }
 
 pub(super) fn is_recorded(method: &str, is_read_only: bool) -> bool {
-    SESSIONS.contains(&method) || !(is_read_only || method == UNRECORDED)
+    !is_read_only || policy::audit(method).is_some()
+}
+
+fn effect(method: &str) -> Effect {
+    policy::audit(method).map_or(Effect::Command, |audit| audit.effect)
 }
 
 fn wait_limit(method: &str) -> Duration {
@@ -258,7 +246,7 @@ fn wait_limit(method: &str) -> Duration {
 }
 
 fn works_without_quorum(method: &str) -> bool {
-    SESSIONS.contains(&method) || method.starts_with("Upgrades/") || method.starts_with("Dashboard/")
+    matches!(effect(method), Effect::Session | Effect::WithoutQuorum) || method.starts_with("Dashboard/")
 }
 
 fn error_in(headers: &HeaderMap) -> Option<Status> {

@@ -55,7 +55,7 @@ fn every_recorded_method_has_a_subject() {
             }
         }
     }
-    assert!(missing.is_empty(), "add these to subject.rs: {missing:?}");
+    assert!(missing.is_empty(), "add these to custom.rs: {missing:?}");
 }
 
 /// Sets every text field of a message and of the messages in it, but only the first field of a `oneof`.
@@ -100,7 +100,7 @@ fn every_recorded_method_names_its_target() {
             unnamed.push(name);
         }
     }
-    assert!(unnamed.is_empty(), "give these a target in subject.rs: {unnamed:?}");
+    assert!(unnamed.is_empty(), "give these a target in their `(audit)` option: {unnamed:?}");
 }
 
 #[test]

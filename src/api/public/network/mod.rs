@@ -1,28 +1,15 @@
 //! The `Network` service: a tenant's network policy and CIDR groups.
 
 use super::workloads::target;
-use crate::auth::{self, Requirement, Rule, Rules};
+use crate::auth;
 use crate::{Api, Fault, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
 use nodectl_model::routes::policy::Source;
-use nodectl_model::tenant::rights::Role;
 use nodectl_proto::v1;
 use tonic::{Request, Response, Status};
-
-const OWNER: Rule = Rule::write(Requirement::Tenant(Role::Owner));
-
-pub(crate) const RULES: Rules = &[
-    ("GetPolicy", Rule::read(Requirement::Tenant(Role::Viewer))),
-    ("Allow", OWNER),
-    ("Revoke", OWNER),
-    ("SetOptions", OWNER),
-    ("SetGroup", OWNER),
-    ("RemoveGroup", OWNER),
-    ("ExplainConnection", Rule::read(Requirement::App(Role::Viewer))),
-];
 
 type PolicyReply = Result<Response<v1::NetworkPolicy>, Status>;
 

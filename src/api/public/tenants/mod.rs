@@ -6,28 +6,16 @@ pub(crate) mod self_service;
 mod tokens;
 mod users;
 
-use crate::auth::{self, Requirement, Rule, Rules};
+use crate::auth;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::features::{LEVEL_2, LEVEL_3};
 use nodectl_model::command::Action;
 use nodectl_model::ids::TenantName;
 use nodectl_model::tenant::change::TenantChange;
-use nodectl_model::tenant::rights::{Grant, Rights, Role};
+use nodectl_model::tenant::rights::{Grant, Rights};
 use nodectl_proto::v1;
 use tonic::{Request, Response, Status};
-
-pub(crate) const RULES: Rules = &[
-    ("Create", Rule::write(Requirement::Administrator)),
-    ("List", Rule::read(Requirement::Authenticated)),
-    ("Remove", Rule::write(Requirement::Administrator)),
-    ("SetQuota", Rule::write(Requirement::Administrator)),
-    ("Join", Rule::write(Requirement::Authenticated)),
-    ("ListUsers", Rule::read(Requirement::Tenant(Role::Owner))),
-    ("RemoveUser", Rule::write(Requirement::Tenant(Role::Owner))),
-    ("SetRole", Rule::write(Requirement::Tenant(Role::Owner))),
-    ("WhoAmI", Rule::read(Requirement::Authenticated)),
-];
 
 #[tonic::async_trait]
 impl v1::tenants_server::Tenants for Api {

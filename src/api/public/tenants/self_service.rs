@@ -2,7 +2,7 @@
 
 use super::parse_name;
 use super::users::caller_login;
-use crate::auth::{self, Requirement, Rule, Rules};
+use crate::auth;
 use crate::{Api, Fault};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::features::LEVEL_3;
@@ -10,20 +10,9 @@ use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
 use nodectl_model::event::{EventKind, Notice};
 use nodectl_model::tenant::change::TenantChange;
-use nodectl_model::tenant::rights::Role;
 use nodectl_model::tenant::self_service::{POLICY, Policy};
 use nodectl_proto::{convert, v1};
 use tonic::{Request, Response, Status};
-
-pub(crate) const RULES: Rules = &[
-    ("Get", Rule::read(Requirement::Authenticated)),
-    ("Set", Rule::write(Requirement::Administrator)),
-    ("CreateTenant", Rule::write(Requirement::Authenticated)),
-    ("RemoveTenant", Rule::write(Requirement::Tenant(Role::Owner))),
-    ("ListDestinations", Rule::read(Requirement::Tenant(Role::Owner))),
-    ("AddDestination", Rule::write(Requirement::Administrator)),
-    ("RemoveDestination", Rule::write(Requirement::Administrator)),
-];
 
 /// With names of 40 bytes, the policy stays within the size of a setting.
 const RESERVED_NAMES_MAX: usize = 1000;
