@@ -29,7 +29,6 @@ mod settings;
 #[cfg(test)]
 #[path = "../../tests/support/skipped.rs"]
 mod skipped;
-mod status;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -42,6 +41,8 @@ pub use host::{
     LogLine, LogQuery, LogSource, LogStream, Progress, Secured, Step, TerminalSize, VolumeUsage,
 };
 pub use middleware::access::is_to_a_stranger;
+#[doc(inline)]
+pub use nodectl_controller::fault::Fault;
 #[doc(inline)]
 pub use nodectl_controller::nodes::{Heartbeat, Heartbeats};
 #[doc(inline)]
@@ -59,7 +60,6 @@ pub use public::ingress::IngressStatus;
 #[doc(hidden)]
 pub use public::logs::settings::log_config;
 pub use public::workloads::deploy::content_hash;
-pub use status::Fault;
 
 use auth::tenant;
 use futures_util::TryStreamExt;

@@ -34,6 +34,8 @@ pub mod dns;
 #[doc(hidden)]
 pub mod drills;
 #[doc(hidden)]
+pub mod fault;
+#[doc(hidden)]
 pub mod jobs;
 #[doc(hidden)]
 pub mod leader;

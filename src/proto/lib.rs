@@ -3,6 +3,8 @@
 pub mod backup;
 pub mod convert; // model values <-> messages
 #[doc(hidden)]
+pub mod hash;
+#[doc(hidden)]
 pub mod levels;
 #[doc(hidden)]
 pub mod policy;

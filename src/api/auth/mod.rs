@@ -5,10 +5,9 @@
 //! it completes the check with [`tenant`] and [`check_app`].
 
 pub(super) mod authorizer;
-mod credential;
 pub(super) mod table;
 
-pub(crate) use credential::Credential;
+pub(crate) use nodectl_model::tenant::credential::Credential;
 
 use super::{Fault, Store};
 use nodectl_model::ids::{AppKey, AppName, TenantName};

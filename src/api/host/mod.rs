@@ -6,6 +6,8 @@
 use nodectl_proto::v1::{NodeAccessLogReply, NodeAccessLogRequest};
 mod image_config;
 
+pub use nodectl_controller::fault::HostError;
+
 use bytes::Bytes;
 use nodectl_model::address::{NodeReply, NodeRequest};
 use nodectl_model::app::uptest::UptestResult;
@@ -400,41 +402,4 @@ pub enum ExecOutput {
     Exit(i32),
     /// The session failed, with this message.
     Failed(String),
-}
-
-/// A failed host operation. Each message says what to try next.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum HostError {
-    #[error("{0}")]
-    NotFound(String),
-    /// Invalid input, such as a malicious archive or a bad command.
-    #[error("{0}")]
-    Invalid(String),
-    /// A precondition is not met: the instance is not running, or the kernel lacks a feature.
-    #[error("{0}")]
-    Unable(String),
-    /// Disk full, a limit reached.
-    #[error("{0}")]
-    Exhausted(String),
-    #[error("{0}")]
-    Failed(String),
-    /// A command that the instance does not have (127) or can't execute (126).
-    #[error("{text}")]
-    Command { text: String, exit_status: u8 },
-}
-
-impl From<nodectl_images::Error> for HostError {
-    fn from(error: nodectl_images::Error) -> Self {
-        use nodectl_images::Error;
-
-        let text = error.to_string();
-        match error {
-            Error::Refused { .. } | Error::WrongPlatform { .. } => HostError::Invalid(text),
-            Error::NotFound(_) => HostError::NotFound(text),
-            Error::NoSource { .. } | Error::NeedsRoot { .. } | Error::InUse { .. } => HostError::Unable(text),
-            Error::DiskFull { .. } => HostError::Exhausted(text),
-            Error::Damaged { .. } => HostError::Failed(text),
-            Error::Io { source, .. } => HostError::Failed(format!("{text}: {source}")),
-        }
-    }
 }

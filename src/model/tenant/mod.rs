@@ -1,6 +1,8 @@
 //! Tenants: who may act in one, what it may use, and who may connect to its apps.
 
 pub mod change;
+#[doc(hidden)]
+pub mod credential;
 mod dashboard_host;
 pub(crate) mod handover;
 pub mod hosts;

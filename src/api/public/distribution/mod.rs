@@ -188,18 +188,6 @@ impl Api {
     }
 }
 
-impl From<Fault> for Error {
-    fn from(fault: Fault) -> Self {
-        let code = match fault {
-            // The store calls a record invalid only for its size.
-            Fault::TooLarge(_) | Fault::Invalid(_) => Code::TooLarge,
-            Fault::Denied(_) => Code::Denied,
-            _ => Code::Unavailable,
-        };
-        code.error(fault.to_string())
-    }
-}
-
 fn unsupported() -> Error {
     Code::Unsupported.error("this method is not supported here")
 }

@@ -22,7 +22,6 @@ use crate::{Api, Fault, auth, tenant};
 use nodectl_model::ClusterState;
 use nodectl_model::app::Release;
 use nodectl_model::ids::AppKey;
-use nodectl_model::manifest::edit;
 use nodectl_proto::v1;
 use rollout::Change;
 use std::sync::Arc;
@@ -87,12 +86,6 @@ impl v1::edits_server::Edits for Api {
         request: Request<v1::SetAppSecretRequest>,
     ) -> Result<Response<v1::SetAppSecretReply>, Status> {
         Ok(Response::new(Box::pin(self.set_app_secret(request.into_inner())).await?))
-    }
-}
-
-impl From<edit::Error> for Fault {
-    fn from(error: edit::Error) -> Self {
-        Fault::Invalid(error.0)
     }
 }
 

@@ -8,7 +8,7 @@ mod upstreams;
 pub(crate) use pull::{PullLocks, PullPolicy, in_own_registry};
 
 use crate::stream::Reply;
-use crate::{Api, Fault, HostError, tenant};
+use crate::{Api, Fault, tenant};
 use nodectl_proto::v1;
 use tonic::{Request, Response, Status};
 
@@ -68,22 +68,4 @@ pub async fn blocking<T: Send + 'static, E: Into<Fault> + Send + 'static>(
 ) -> Result<T, Fault> {
     let done = tokio::task::spawn_blocking(work).await;
     done.map_err(|error| Fault::Internal(format!("the image store failed: {error}")))?.map_err(Into::into)
-}
-
-impl From<nodectl_images::Error> for Fault {
-    fn from(error: nodectl_images::Error) -> Self {
-        HostError::from(error).into()
-    }
-}
-
-impl From<nodectl_images::pull::Error> for Fault {
-    fn from(error: nodectl_images::pull::Error) -> Self {
-        use nodectl_images::pull::Error;
-        match error {
-            Error::Store(error) => error.into(),
-            Error::NotFound(text) => Fault::NotFound(text),
-            // Clients would take `Denied` and `Unavailable` as statements about this cluster.
-            Error::Denied(_) | Error::Registry(_) | Error::Cancelled => Fault::Conflict(error.to_string()),
-        }
-    }
 }

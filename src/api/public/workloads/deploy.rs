@@ -1,5 +1,7 @@
 //! Converts a manifest or an image name to a complete spec, its content hash, and the deploy command.
 
+pub use nodectl_proto::hash::content_hash;
+
 use super::{capacity, show, target};
 use crate::forge::confine::Confinement;
 use crate::public::edits::keep::{self, SpecFrom};
@@ -17,38 +19,11 @@ use nodectl_model::manifest::edit::{build_table, merge};
 use nodectl_model::manifest::{self, ImageFacts, Manifest, Overrides, Resolved};
 use nodectl_proto::v1;
 use nodectl_proto::v1::deploy_request::Source;
-use prost::Message;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Maximum attempts to merge a deploy with concurrently changing configs, which rarely change this often.
 pub(crate) const MERGE_TRIES: u32 = 5;
-
-/// Hex BLAKE3 hash of the image digest and the encoded spec. The same on every machine, because the message's
-/// maps are ordered and protobuf writes fields by number.
-pub fn content_hash(image: &Digest, spec: &AppSpec) -> String {
-    if let Some((rest, suffix)) = spec.split_dependency_values() {
-        return content_hash(image, &rest) + &suffix;
-    }
-
-    let mut hasher = blake3::Hasher::new();
-    // A digest has a fixed length, so no separator is needed before the spec.
-    hasher.update(image.as_str().as_bytes());
-
-    // A single platform follows from the digest. Leaving it out keeps the hashes of older releases valid.
-    let mut spec = v1::AppSpec::from(spec);
-    spec.metadata = None;
-    if spec.images.len() == 1 {
-        spec.images.clear();
-    }
-
-    // A source differs in its file times even if it gives the same image, and either serves a rebuild.
-    if let Some(provenance) = &mut spec.provenance {
-        (provenance.source, provenance.source_bytes, provenance.rebuilt_from) = (None, 0, None);
-    }
-    hasher.update(&spec.encode_to_vec());
-    hasher.finalize().to_hex().to_string()
-}
 
 impl Api {
     pub(crate) async fn deploy_app(&self, request: v1::DeployRequest) -> Result<v1::DeployReply, Fault> {

@@ -1,9 +1,10 @@
-//! Converts errors to `tonic::Status`, in one place. The code is for programs, the message for users.
+//! The failure of a user's request, for `api` and the crates that serve requests for it, and its conversion to
+//! `tonic::Status`. The code is for programs, the message for users.
 
-use super::StoreError;
-use super::host::HostError;
+use crate::store::StoreError;
+use nodectl_images::registry;
 use nodectl_model::command::Rejection;
-use nodectl_model::manifest::ManifestError;
+use nodectl_model::manifest::{ManifestError, edit};
 use nodectl_proto::EXIT_STATUS_KEY;
 use tonic::{Code, Status};
 
@@ -32,6 +33,43 @@ pub enum Fault {
     /// A command is missing or not executable; `exec` exits with `exit_status`.
     #[error("{text}")]
     Command { text: String, exit_status: u8 },
+}
+
+/// A failed host operation. Each message says what to try next.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HostError {
+    #[error("{0}")]
+    NotFound(String),
+    /// Invalid input, such as a malicious archive or a bad command.
+    #[error("{0}")]
+    Invalid(String),
+    /// A precondition is not met: the instance is not running, or the kernel lacks a feature.
+    #[error("{0}")]
+    Unable(String),
+    /// Disk full, a limit reached.
+    #[error("{0}")]
+    Exhausted(String),
+    #[error("{0}")]
+    Failed(String),
+    /// A command that the instance does not have (127) or can't execute (126).
+    #[error("{text}")]
+    Command { text: String, exit_status: u8 },
+}
+
+impl From<nodectl_images::Error> for HostError {
+    fn from(error: nodectl_images::Error) -> Self {
+        use nodectl_images::Error;
+
+        let text = error.to_string();
+        match error {
+            Error::Refused { .. } | Error::WrongPlatform { .. } => HostError::Invalid(text),
+            Error::NotFound(_) => HostError::NotFound(text),
+            Error::NoSource { .. } | Error::NeedsRoot { .. } | Error::InUse { .. } => HostError::Unable(text),
+            Error::DiskFull { .. } => HostError::Exhausted(text),
+            Error::Damaged { .. } => HostError::Failed(text),
+            Error::Io { source, .. } => HostError::Failed(format!("{text}: {source}")),
+        }
+    }
 }
 
 fn lines(errors: &[ManifestError]) -> String {
@@ -71,6 +109,42 @@ impl From<HostError> for Fault {
             HostError::Failed(_) => Fault::Internal(text),
             HostError::Command { exit_status, .. } => Fault::Command { text, exit_status },
         }
+    }
+}
+
+impl From<nodectl_images::Error> for Fault {
+    fn from(error: nodectl_images::Error) -> Self {
+        HostError::from(error).into()
+    }
+}
+
+impl From<nodectl_images::pull::Error> for Fault {
+    fn from(error: nodectl_images::pull::Error) -> Self {
+        use nodectl_images::pull::Error;
+        match error {
+            Error::Store(error) => error.into(),
+            Error::NotFound(text) => Fault::NotFound(text),
+            // Clients would take `Denied` and `Unavailable` as statements about this cluster.
+            Error::Denied(_) | Error::Registry(_) | Error::Cancelled => Fault::Conflict(error.to_string()),
+        }
+    }
+}
+
+impl From<edit::Error> for Fault {
+    fn from(error: edit::Error) -> Self {
+        Fault::Invalid(error.0)
+    }
+}
+
+impl From<Fault> for registry::Error {
+    fn from(fault: Fault) -> Self {
+        let code = match fault {
+            // The store calls a record invalid only for its size.
+            Fault::TooLarge(_) | Fault::Invalid(_) => registry::Code::TooLarge,
+            Fault::Denied(_) => registry::Code::Denied,
+            _ => registry::Code::Unavailable,
+        };
+        code.error(fault.to_string())
     }
 }
 

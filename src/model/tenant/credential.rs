@@ -1,11 +1,11 @@
 //! Names the login or token behind a call, so that its rights can be read again later.
 
-use nodectl_model::ClusterState;
-use nodectl_model::tenant::rights::Rights;
-use nodectl_model::time::Timestamp;
+use crate::ClusterState;
+use crate::tenant::rights::Rights;
+use crate::time::Timestamp;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Credential {
+pub enum Credential {
     /// The caller has no login or token.
     None,
     /// The Unix socket.
