@@ -34,13 +34,13 @@ const UNSAFE: &str = "runtime";
 const LINUX_ONLY: [&str; 4] = ["caps", "libcgroups", "libcontainer", "seccompiler"];
 
 /// The crates that act on the cluster's settings, and the names with which code opens a connection.
-const ACTING: [&str; 3] = ["api", "controller", "node"];
+const ACTING: [&str; 4] = ["api", "controller", "forge", "node"];
 const CONNECTING: [&str; 4] = ["http_client", "TcpStream", "UdpSocket", "lettre"];
 /// Their modules that open connections, each with the reason that a rehearsal changes nothing through it. See
 /// `model::cluster::gate` before adding one.
 const BEHIND_THE_GATE: [(&str, &str); 11] = [
-    ("api/forge", "its loop does not run, and its requests check the gate"),
-    ("api/git", "it only fetches and serves"),
+    ("forge/client", "its loop does not run, and its requests check the gate"),
+    ("forge/git", "it only fetches and serves"),
     ("api/oidc", "it only signs users in"),
     ("api/public/edits/dns", "it sends nothing"),
     ("controller/acme", "its loop does not run"),

@@ -13,8 +13,6 @@
 
 mod auth;
 mod exec;
-mod forge;
-pub mod git;
 mod host;
 mod http;
 mod listen;
@@ -49,6 +47,8 @@ pub use nodectl_controller::nodes::{Heartbeat, Heartbeats};
 pub use nodectl_controller::settings::write_settings;
 #[doc(inline)]
 pub use nodectl_controller::store::{Leader, Store, StoreError, Watch};
+#[doc(inline)]
+pub use nodectl_forge::git;
 pub use peer::blobs::{Blobs, ImageKeeper, Keeping};
 pub use peer::blobs_remote::RemoteBlobs;
 #[doc(hidden)]

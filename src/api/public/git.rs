@@ -38,7 +38,7 @@ type Refusal = (StatusCode, String);
 /// `routes`.
 pub(crate) fn with_git(routes: Routes, api: Api, tasks: &mut Tasks) -> Routes {
     let gate = Arc::new(PushGate { api: api.clone(), services: routes.clone() });
-    crate::forge::leader::spawn(tasks, gate.clone());
+    nodectl_forge::leader::spawn(tasks, api.forge(), gate.clone());
     if let Some(receiver) = api.host.git() {
         receiver.set_gate(Some(gate.clone()));
         // The gate refers to the receiver, so neither would ever be dropped.

@@ -140,6 +140,13 @@ impl ClusterState {
         self.release(&app.key, deploying.or(app.serving).or(app.target).or_else(failed)?)
     }
 
+    /// The release that is being deployed, else the serving one, else a held one that has failed.
+    #[doc(hidden)]
+    pub fn active_release(&self, app: &App) -> Option<&Arc<Release>> {
+        let deploying = app.target.filter(|_| app.deployment.is_some());
+        deploying.or(app.serving).or(app.target).and_then(|number| self.release(&app.key, number))
+    }
+
     /// The basis of a release that keeps the edits of `release`. `None` while older servers would drop it.
     pub fn basis_of(&self, release: &Release) -> Option<Basis> {
         let edited = self.edited_keys(release).cloned().unwrap_or_default();

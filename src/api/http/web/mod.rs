@@ -51,7 +51,7 @@ struct Web {
 
 impl Web {
     async fn handle(self: Arc<Self>, mut request: Parts, body: Body) -> Response<Body> {
-        if request.uri.path().starts_with(crate::forge::webhook::PREFIX) {
+        if request.uri.path().starts_with(crate::public::forge::webhook::PREFIX) {
             return self.api.receive_webhook(&request, body).await;
         }
 

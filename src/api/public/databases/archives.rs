@@ -116,14 +116,6 @@ impl Api {
         })
     }
 
-    /// Waits until a new fork accepts connections. The caller sets the deadline.
-    pub(crate) fn await_database_copy<'a>(&'a self, key: &'a AppKey) -> BoxFuture<'a, Result<(), Fault>> {
-        Box::pin(async move {
-            let failed = |cause: String| Fault::Conflict(format!("could not create the fork {key}: {cause}"));
-            archive::await_copy(&*self.store, key).await.map_err(failed)
-        })
-    }
-
     /// Uploads the last commits of a database that is about to be removed. Returns a warning if that fails.
     pub(super) fn flush_before_removal<'a>(
         &'a self,

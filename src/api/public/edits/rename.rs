@@ -1,9 +1,9 @@
 //! Renames an app. `model::apply::rename` makes the change; this checks the things that only a server knows.
 
-use crate::forge::records::{self, Status};
 use crate::public::workloads::{capacity, target};
 use crate::{Api, Fault};
 use nodectl_controller::backups::operation::Operation;
+use nodectl_forge::records::{self, Status};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::features::LEVEL_4;
 use nodectl_model::cluster::settings::{SettingChange, SettingOp, SettingWrite};

@@ -163,7 +163,7 @@ impl Api {
             other => other,
         })?;
 
-        crate::forge::confine::check_nothing_omitted(&prepared.notes)?;
+        nodectl_forge::confine::check_nothing_omitted(&prepared.notes)?;
 
         // Config changes that wait for a deploy are rolled out too, but they are not edits.
         let state = &prepared.state;

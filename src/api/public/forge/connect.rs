@@ -2,15 +2,15 @@
 
 use super::{authorized_app, options, previews, view};
 use crate::auth::{self, Credential};
-use crate::forge::access::{Access, Credentials};
-use crate::forge::client::{self, Client, Endpoint, Kind};
-use crate::forge::paths::WatchedPaths;
-use crate::forge::records::{self, Connection, DELIVERY, Preview, PreviewOptions, Sponsor, progress_key};
-use crate::forge::webhook;
 use crate::git::{self, Remote};
+use crate::public::forge::webhook;
 use crate::{Api, Fault};
 use nodectl_base::clock;
 use nodectl_base::outbound::tls;
+use nodectl_forge::access::{Access, Credentials};
+use nodectl_forge::client::{self, Client, Endpoint, Kind};
+use nodectl_forge::paths::WatchedPaths;
+use nodectl_forge::records::{self, Connection, DELIVERY, Preview, PreviewOptions, Sponsor, progress_key};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::features::LEVEL_3;
 use nodectl_model::cluster::settings::SettingWrite;
@@ -39,7 +39,7 @@ impl Api {
         check_connectable(&state, &app)?;
 
         // Credentials that cannot be read must not take the options with them.
-        let mut previous = self.forge_access(&state, &app).ok().or_else(|| {
+        let mut previous = self.forge().access(&state, &app).ok().or_else(|| {
             let credentials = Credentials {
                 token: String::new(),
                 deploy_key: String::new(),
@@ -82,7 +82,7 @@ impl Api {
             reply.notes.extend(unregister_webhook(&state, previous).await);
         }
         register_webhook(&state, &access, &mut reply).await;
-        reply.notes.extend(crate::forge::grants::manual_preview_notes(&self.store.view().state, &app));
+        reply.notes.extend(nodectl_forge::grants::manual_preview_notes(&self.store.view().state, &app));
 
         reply.repository = Some(view(&self.store.view().state, &app, &access.connection));
         Ok(reply)
@@ -99,7 +99,7 @@ impl Api {
 }
 
 fn check_connectable(state: &ClusterState, app: &AppKey) -> Result<(), Fault> {
-    crate::forge::grants::check_controls_previews(state, app)?;
+    crate::public::forge::check_controls_previews(state, app)?;
     if Preview::of(state, app).is_some() || state.database(app).is_some() {
         return Err(Fault::Conflict(format!("{app} is a preview or a database: connect another app")));
     }

@@ -2,12 +2,16 @@
 
 mod connect;
 mod options;
+mod platform;
 mod previews;
+pub(crate) mod webhook;
 
-use crate::forge::records::{self, Connection, DELIVERY, PreviewOptions, Target, attempt_key, progress_key};
+pub(crate) use platform::{check_controls_previews, check_removable, confinement};
+
 use crate::public::scope::Scope;
 use crate::public::workloads::target;
 use crate::{Api, Fault, auth};
+use nodectl_forge::records::{self, Connection, DELIVERY, PreviewOptions, Target, attempt_key, progress_key};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::services::Service;
 use nodectl_model::cluster::settings::SettingWrite;
@@ -46,8 +50,8 @@ impl v1::repositories_server::Repositories for Api {
         let request = request.into_inner();
         let app = authorized_app(&request.tenant, &request.app)?;
         let state = self.view(false).await?.state;
-        let access = self.forge_access(&state, &app)?;
-        crate::forge::grants::check_controls_previews(&state, &app)?;
+        let access = self.forge().access(&state, &app)?;
+        crate::public::forge::check_controls_previews(&state, &app)?;
 
         self.write_settings(vec![SettingWrite::remove(setting_key(CONNECTIONS, &app))]).await?;
 

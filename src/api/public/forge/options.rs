@@ -3,9 +3,9 @@
 
 use super::options_view;
 use crate::Fault;
-use crate::forge::access::Access;
-use crate::forge::records::Connection;
-use crate::forge::webhook;
+use crate::public::forge::webhook;
+use nodectl_forge::access::Access;
+use nodectl_forge::records::Connection;
 use nodectl_proto::v1;
 
 #[rustfmt::skip]
@@ -122,7 +122,7 @@ fn flags(options: &[(&str, bool)]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::forge::records::PreviewOptions;
+    use nodectl_forge::records::PreviewOptions;
     use nodectl_model::ids::SecretName;
 
     const URL: &str = "https://git.test/shop";

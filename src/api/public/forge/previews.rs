@@ -1,15 +1,16 @@
 //! The Previews service.
 
 use super::{authorized_app, is_listed, listed_apps};
-use crate::forge::database::fork_key;
-use crate::forge::previews::preview_key;
-use crate::forge::records::{
-    self, Attempt, Connection, Preview, PreviewOptions, REFRESH, Status as AttemptStatus, Target,
-    approval_key, attempt_key, progress_key,
-};
 use crate::public::scope::Scope;
 use crate::public::workloads::target;
 use crate::{Api, Fault, auth};
+use nodectl_forge::Platform;
+use nodectl_forge::database::fork_key;
+use nodectl_forge::previews::preview_key;
+use nodectl_forge::records::{
+    self, Attempt, Connection, Preview, PreviewOptions, REFRESH, Status as AttemptStatus, Target,
+    approval_key, attempt_key, progress_key,
+};
 use nodectl_model::ClusterState;
 use nodectl_model::app::config::ConfigKey;
 use nodectl_model::app::secret::SecretId;
@@ -39,7 +40,7 @@ impl v1::previews_server::Previews for Api {
         let given = request.options.unwrap_or_default();
         let own = read_options(&state, &parent.tenant, PreviewOptions::default(), given.clone())?;
         let options = read_options(&state, &parent.tenant, defaults, given)?;
-        Box::pin(self.reserve_preview(&parent, &app, None, options, Some(own), &self.by())).await?;
+        Box::pin(self.forge().reserve_preview(&parent, &app, None, options, Some(own), &self.by())).await?;
 
         Ok(Response::new(self.preview_view(&self.store.view().state, &parent, &app, None)))
     }
@@ -107,8 +108,8 @@ impl Api {
         }
 
         let state = self.view(false).await?.state;
-        let access = self.forge_access(&state, &parent)?;
-        let unavailable = |error: crate::forge::client::Error| Fault::Conflict(error.to_string());
+        let access = self.forge().access(&state, &parent)?;
+        let unavailable = |error: nodectl_forge::client::Error| Fault::Conflict(error.to_string());
         let client = access
             .client(&state)
             .await

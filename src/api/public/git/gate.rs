@@ -9,6 +9,7 @@ use crate::middleware::access::AccessLayer;
 use crate::middleware::panics::CatchLayer;
 use crate::{Api, Store};
 use futures_util::FutureExt;
+use nodectl_forge::{Author, Deployer};
 use nodectl_model::ids::AppKey;
 use nodectl_model::tenant::rights::{Rights, Role};
 use nodectl_pki::mesh::Caller;
@@ -54,6 +55,19 @@ impl Gate for PushGate {
             key.as_ref().is_some_and(|key| keys::with_fingerprint(store, &key.fingerprint).contains(key))
         };
         self.authorize(call, app, Mode::Session, is_valid).await
+    }
+}
+
+impl Deployer for PushGate {
+    fn push_commit(&self, app: AppKey, author: Author) -> Push {
+        let call = Call {
+            credential: Credential::Repository { is_preview: author.is_preview },
+            name: author.name,
+            rights: Rights::Member(vec![author.grant]),
+            tenant: app.tenant.clone(),
+            ..Call::anonymous(Origin { caller: Caller::Stranger, source: None }, METHOD)
+        };
+        self.push(call, app, author.is_valid)
     }
 }
 

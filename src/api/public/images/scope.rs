@@ -4,8 +4,8 @@
 //! repository names: `shop:1.4` and `ghcr.io/acme/shop:1.4` belong to `shop`. An image that is named
 //! after no app, such as a base image, can be deployed and built on by every app of the tenant.
 
-use crate::forge::records::Preview;
 use crate::{Fault, auth};
+use nodectl_forge::records::Preview;
 use nodectl_images::Reuse;
 use nodectl_model::ClusterState;
 use nodectl_model::command::ImageRecord;
@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn removing_a_preview_deletes_its_site_but_not_a_users_latest() {
-        use crate::forge::previews::generated_images;
+        use nodectl_forge::previews::generated_images;
         use nodectl_model::cluster::settings::SettingChange;
         use nodectl_model::command::{Action, Command};
 

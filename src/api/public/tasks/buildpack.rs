@@ -1,6 +1,5 @@
 //! Derives the inputs of a buildpack build from the app that it is for.
 
-use crate::forge::confine::Confinement;
 use crate::public::workloads::target;
 use crate::{Fault, auth};
 use nodectl_build::buildpack::Plan;
@@ -62,7 +61,7 @@ pub(super) fn plan(
     }
 
     Overrides { env, ..Overrides::default() }.apply(&mut spec).map_err(Fault::Invalid)?;
-    if let Some(preview) = Confinement::of(state, &app)? {
+    if let Some(preview) = crate::public::forge::confinement(state, &app)? {
         preview.apply(&mut spec);
     }
     let configured = state.configure(&app, &spec);

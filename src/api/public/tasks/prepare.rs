@@ -1,7 +1,5 @@
 //! Validates a request for a task, and derives its record, its requirements and its work.
 
-use crate::forge::confine::Confinement;
-use crate::forge::grants;
 use crate::public::images::ImageScope;
 use crate::public::stacks::build::StackJob;
 use crate::public::stacks::tracker::Tracker;
@@ -9,6 +7,8 @@ use crate::public::workloads::{build_secrets, target};
 use crate::{Api, Fault};
 use nodectl_agent::task::{Build, Method, Run};
 use nodectl_build::dockerfile;
+use nodectl_forge::confine::Confinement;
+use nodectl_forge::grants;
 use nodectl_model::app::ProcessSpec;
 use nodectl_model::app::secret::{SecretId, SecretValue};
 use nodectl_model::database::Engine;
@@ -182,7 +182,8 @@ impl Api {
         }
 
         let app = AppName::new(&owner).ok().map(|app| AppKey { tenant: tenant.clone(), app });
-        let preview = app.as_ref().map(|app| Confinement::of(state, app)).transpose()?.flatten();
+        let preview =
+            app.as_ref().map(|app| crate::public::forge::confinement(state, app)).transpose()?.flatten();
         let mut options = dockerfile::Options {
             secrets: self.build_secrets(state, &scope, &spec, preview.as_ref())?,
             args: spec.args.clone(),

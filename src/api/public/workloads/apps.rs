@@ -267,7 +267,7 @@ impl v1::apps_server::Apps for Api {
         }
 
         let key = AppKey { tenant, app };
-        crate::forge::grants::check_removable(&view.state, &key)?;
+        crate::public::forge::check_removable(&view.state, &key)?;
 
         let volumes = request.get_ref().volumes;
         let mut reply = self.change_app(request, |app| Action::RemoveApp { app, volumes }).await?;

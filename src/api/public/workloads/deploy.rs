@@ -3,9 +3,9 @@
 pub use nodectl_proto::hash::content_hash;
 
 use super::{capacity, show, target};
-use crate::forge::confine::Confinement;
 use crate::public::edits::keep::{self, SpecFrom};
 use crate::{Api, Fault, StoreError, tenant};
+use nodectl_forge::confine::Confinement;
 use nodectl_model::ClusterState;
 use nodectl_model::Missing;
 use nodectl_model::app::AppSpec;
@@ -168,7 +168,7 @@ impl Api {
             super::superseded::check(&state, &app, &record.digest)?;
         }
         let current = state.app(&app).and_then(|app| target::base_of(&state, app));
-        let preview = Confinement::of(&state, &app)?;
+        let preview = crate::public::forge::confinement(&state, &app)?;
         let template = preview.as_ref().and_then(Confinement::template);
         let mut resolved = deploy_source
             .resolve(&facts, current.map(|release| &*release.spec).or(template.as_ref()))?

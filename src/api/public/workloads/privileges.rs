@@ -36,7 +36,7 @@ pub(crate) fn check(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Resul
 
 /// Refuses a member's new or earlier release that has more access to the host than the current one.
 pub(crate) fn check_confinement(state: &ClusterState, key: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
-    crate::forge::grants::check_release(state, key, spec)?;
+    nodectl_forge::grants::check_release(state, key, spec)?;
     if auth::is_administrator() {
         return Ok(());
     }

@@ -60,8 +60,7 @@ pub(crate) fn release_of<'a>(state: &'a ClusterState, app: &App) -> Option<&'a A
 /// The base release for a config or secret change: the one being deployed, else the serving one. A held,
 /// failed release comes last, because building on it would redeploy changes that were not requested.
 pub(crate) fn base_of<'a>(state: &'a ClusterState, app: &App) -> Option<&'a Arc<Release>> {
-    let deploying = app.target.filter(|_| app.deployment.is_some());
-    deploying.or(app.serving).or(app.target).and_then(|number| state.release(&app.key, number))
+    state.active_release(app)
 }
 
 /// Checks that the app has the process: in a release that it runs, or among its instances.

@@ -107,7 +107,7 @@ impl v1::volume_lifecycle_server::VolumeLifecycle for Api {
         let (tenant, name) = (tenant(&request.tenant)?, target::app_name(&request.app)?);
         let state = self.view(false).await?.state;
         let app = target::app(&state, &tenant, &name)?.key.clone();
-        crate::forge::grants::check_removable(&state, &app)?;
+        crate::public::forge::check_removable(&state, &app)?;
 
         let notes = volume_warnings::purged(&state.volumes_removed_with(&app));
         let action = match state.feature_level >= LEVEL_3 {

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 
 /// Overrides a connection's URLs. It is a record of its own, because a changed connection deploys again.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Renamed {
+pub(crate) struct Renamed {
     pub connection_version: u64,
     pub url: String,
     pub api: Endpoint,
@@ -21,7 +21,7 @@ pub(super) struct Renamed {
 
 impl Follower {
     /// Records the repository's new name, if there was a sign of one. That restarts the follower.
-    pub(super) async fn follow_rename(&self, state: &ClusterState) {
+    pub(crate) async fn follow_rename(&self, state: &ClusterState) {
         if self.cache.may_have_moved.swap(false, Ordering::Relaxed)
             && let Err(error) = Box::pin(self.record_name(state)).await
         {

@@ -6,8 +6,8 @@ mod limits;
 mod status;
 mod transport;
 
-pub(crate) use status::{CommitState, CommitStatus};
-pub(crate) use transport::Cache;
+pub use status::{CommitState, CommitStatus};
+pub use transport::Cache;
 
 use crate::git::Destinations;
 use limits::Account;
@@ -29,7 +29,7 @@ const FILE_PAGES_MAX: usize = 6;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Kind {
+pub enum Kind {
     GitHub,
     GitLab,
     Gitea,
@@ -49,7 +49,7 @@ impl Kind {
 
 /// The API of one repository.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Endpoint {
+pub struct Endpoint {
     pub kind: Kind,
     /// Such as `https://api.github.com/repos/acme/shop`.
     pub url: String,
@@ -120,7 +120,7 @@ impl Endpoint {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PullRequest {
+pub struct PullRequest {
     pub number: u64,
     pub commit: String,
     pub base_branch: String,
@@ -130,7 +130,7 @@ pub(crate) struct PullRequest {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
     #[error("could not reach the forge's API: {0}")]
     Unreachable(String),
     #[error("the forge's API answered {status}: {message}")]
@@ -150,7 +150,7 @@ impl Error {
     }
 }
 
-pub(crate) struct Client {
+pub struct Client {
     endpoint: Endpoint,
     http: reqwest::Client,
     account: Account,

@@ -3,7 +3,7 @@
 use super::client::{self, Client};
 use super::records::Connection;
 use crate::git::{self, Destinations, Remote, Source};
-use crate::{Api, Fault};
+use crate::{Fault, Forge};
 use nodectl_model::ClusterState;
 use nodectl_model::app::secret::SecretValue;
 use nodectl_model::forge::{CONNECTIONS, setting_key};
@@ -13,7 +13,7 @@ use zeroize::Zeroize;
 
 /// Each may be empty.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Credentials {
+pub struct Credentials {
     pub token: String,
     pub deploy_key: String,
     pub webhook_secret: String,
@@ -33,15 +33,15 @@ impl Drop for Credentials {
     }
 }
 
-pub(crate) struct Access {
+pub struct Access {
     pub app: AppKey,
     pub connection: Connection,
     pub credentials: Credentials,
 }
 
-impl Api {
+impl Forge {
     /// `NotFound` if the app has no connection.
-    pub(crate) fn forge_access(&self, state: &ClusterState, app: &AppKey) -> Result<Access, Fault> {
+    pub fn access(&self, state: &ClusterState, app: &AppKey) -> Result<Access, Fault> {
         let connection = Connection::of(state, app).ok_or_else(|| {
             Fault::NotFound(format!("app {app} is not connected to a repository: see `nodectl repo ls`"))
         })?;

@@ -7,7 +7,7 @@ use zeroize::Zeroizing;
 const TOKEN_USER: &str = "x-token-auth";
 const TEXT_BYTES_MAX: usize = 2048;
 
-pub(crate) struct Remote {
+pub struct Remote {
     /// `SCHEME://HOST[:PORT]`, or the part of an SSH URL before its path.
     pub origin: String,
     pub host: String,

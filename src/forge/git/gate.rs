@@ -8,7 +8,7 @@ use tokio::net::UnixListener;
 
 /// Authorizes SSH keys, which are named by fingerprint.
 #[tonic::async_trait]
-pub(crate) trait Gate: Send + Sync {
+pub trait Gate: Send + Sync {
     /// Whether the key may push to any app.
     fn accepts(&self, fingerprint: &str) -> bool;
 
@@ -17,10 +17,10 @@ pub(crate) trait Gate: Send + Sync {
 }
 
 /// Serves the API with the pusher's rights, and returns when those are revoked.
-pub(crate) type Serve = Box<dyn FnOnce(UnixListener) -> BoxFuture<'static, ()> + Send>;
+pub type Serve = Box<dyn FnOnce(UnixListener) -> BoxFuture<'static, ()> + Send>;
 
 /// An authorized push.
-pub(crate) struct Push {
+pub struct Push {
     pub app: AppKey,
     /// From [`super::directory_name`].
     pub directory: String,

@@ -6,7 +6,7 @@ use ignore::gitignore::{Gitignore, GitignoreBuilder};
 const PATTERNS_MAX: usize = 50;
 const PATTERN_BYTES_MAX: usize = 256;
 
-pub(crate) struct WatchedPaths {
+pub struct WatchedPaths {
     directory: String,
     included: Gitignore,
     excluded: Gitignore,

@@ -1,7 +1,7 @@
 //! Deploys by `git push`, using the host's `git`.
 //!
 //! ```text
-//! ssh.rs, api/public/git.rs ─► receive.rs ─► git receive-pack ─► hook.rs ─► nodectl deploy
+//! ssh.rs, or HTTPS in `api` ─► receive.rs ─► git receive-pack ─► hook.rs ─► nodectl deploy
 //!   authenticate        one per app                       its exit status accepts or rejects the push
 //! ```
 //!
@@ -11,7 +11,8 @@
 mod fetch;
 mod gate;
 pub mod hook;
-pub(crate) mod keys;
+#[doc(hidden)]
+pub mod keys;
 mod protocol;
 mod receive;
 mod relay;
@@ -20,13 +21,19 @@ mod source;
 #[doc(hidden)]
 pub mod ssh;
 
-pub(crate) use fetch::{DeployOptions, Fetched};
-pub(crate) use gate::{Gate, Push};
-pub(crate) use receive::Mode;
+#[doc(hidden)]
+pub use fetch::{DeployOptions, Fetched};
+#[doc(hidden)]
+pub use gate::{Gate, Push};
+#[doc(hidden)]
+pub use receive::Mode;
 pub use receive::Receiver;
-pub(crate) use relay::Destinations;
-pub(crate) use remote::Remote;
-pub(crate) use source::Source;
+#[doc(hidden)]
+pub use relay::Destinations;
+#[doc(hidden)]
+pub use remote::Remote;
+#[doc(hidden)]
+pub use source::Source;
 
 use nodectl_model::ClusterState;
 use nodectl_model::ids::{AppKey, AppName, TenantName};
@@ -53,14 +60,16 @@ pub enum Error {
 
 /// The app of a push, and the directory of the repository that holds its source.
 #[derive(Debug)]
-pub(crate) struct Destination {
+#[doc(hidden)]
+pub struct Destination {
     pub app: AppKey,
     /// Empty for the repository's root.
     pub subdirectory: String,
 }
 
 /// Parses the path of a remote's URL: `/[TENANT/]APP.git[/SUBDIRECTORY]`.
-pub(crate) fn destination_of(path: &str, default_tenant: &TenantName) -> Result<Destination, Error> {
+#[doc(hidden)]
+pub fn destination_of(path: &str, default_tenant: &TenantName) -> Result<Destination, Error> {
     let (repository, subdirectory) = path.split_once(".git/").unwrap_or((path, ""));
     if subdirectory.contains(char::is_control) || subdirectory.split('/').any(|name| name == "..") {
         return Err(Error::Refused(format!("invalid directory {subdirectory:?} in the remote's URL")));
@@ -71,7 +80,8 @@ pub(crate) fn destination_of(path: &str, default_tenant: &TenantName) -> Result<
 }
 
 /// A directory of a repository as a user writes it, without the slashes around it. Empty for the root.
-pub(crate) fn subdirectory_of(text: &str) -> Result<String, Error> {
+#[doc(hidden)]
+pub fn subdirectory_of(text: &str) -> Result<String, Error> {
     let names: Vec<&str> = text.trim().split('/').filter(|name| !matches!(*name, "" | ".")).collect();
     if text.contains(char::is_control) || names.contains(&"..") {
         return Err(Error::Refused(format!("{text:?} is not a directory inside the repository")));
@@ -80,7 +90,8 @@ pub(crate) fn subdirectory_of(text: &str) -> Result<String, Error> {
 }
 
 /// The arguments with which `nodectl deploy` has the app remember a repository that this server fetched.
-pub(crate) fn source_arguments(url: &str, reference: &str, directory: &str) -> Vec<String> {
+#[doc(hidden)]
+pub fn source_arguments(url: &str, reference: &str, directory: &str) -> Vec<String> {
     vec![
         format!("--source-url={url}"),
         format!("--source-ref={reference}"),
@@ -104,7 +115,8 @@ fn app_of(path: &str, default_tenant: &TenantName) -> Result<AppKey, Error> {
 
 /// The directory of an app's repository. With the time in it, a later tenant of the same name
 /// inherits none.
-pub(crate) fn directory_name(state: &ClusterState, key: &AppKey) -> String {
+#[doc(hidden)]
+pub fn directory_name(state: &ClusterState, key: &AppKey) -> String {
     if key.tenant.is_default() {
         return key.app.to_string();
     }

@@ -1,13 +1,13 @@
 //! Receives webhooks. A delivery that proves knowledge of the secret leaves a mark in the replicated state;
 //! nothing else of it is read.
 
-use super::records::{Connection, DELIVERY, app_of, connected_apps, progress_key};
 use crate::http::header_text;
 use crate::{Api, Fault};
 use futures_util::StreamExt;
 use http::request::Parts;
 use http::{HeaderName, Method, Response, StatusCode};
 use http_body_util::BodyExt;
+use nodectl_forge::records::{Connection, DELIVERY, app_of, connected_apps, progress_key};
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::command::Action;
@@ -48,7 +48,7 @@ impl Api {
         let app = request.uri.path().strip_prefix(PREFIX).and_then(app_of).ok_or(StatusCode::NOT_FOUND)?;
         let state = self.store.view().state;
         let app = receiver(&state, app);
-        let access = self.forge_access(&state, &app).map_err(|fault| match fault {
+        let access = self.forge().access(&state, &app).map_err(|fault| match fault {
             Fault::NotFound(_) => StatusCode::UNAUTHORIZED,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         })?;

@@ -5,8 +5,6 @@
 
 use super::records::Preview;
 use crate::Fault;
-use crate::auth::{self, Credential};
-use crate::public::workloads::target;
 use nodectl_model::ClusterState;
 use nodectl_model::app::alert::{APP_RULES, AlertSpec};
 use nodectl_model::app::autoscale::AutoscaleSpec;
@@ -33,7 +31,7 @@ const CPU_MILLI_ALLOWED: u64 = 1000;
 const OMISSION: &str = "a preview does not get";
 
 /// The limits of one preview.
-pub(crate) struct Confinement<'a> {
+pub struct Confinement<'a> {
     state: &'a ClusterState,
     app: &'a AppKey,
     preview: Preview,
@@ -47,16 +45,14 @@ impl<'a> Confinement<'a> {
     /// # Errors
     /// The preview was removed during its build or deploy.
     pub fn of(state: &'a ClusterState, app: &'a AppKey) -> Result<Option<Self>, Fault> {
-        let is_expected = auth::current()
-            .is_some_and(|call| call.credential == Credential::Repository { is_preview: true });
         match Preview::of(state, app) {
-            None if !is_expected => Ok(None),
+            None => Ok(None),
             Some(preview) if !Preview::has_ended(state, app) => {
                 let preview = Preview { options: preview.current_options(state, app), ..preview };
-                let original = state.app(&preview.parent_key(app)).and_then(|it| target::base_of(state, it));
+                let original = state.app(&preview.parent_key(app)).and_then(|it| state.active_release(it));
                 Ok(Some(Self { state, app, original: original.map(|release| &*release.spec), preview }))
             }
-            _ => Err(Fault::Conflict(format!("the preview {app} is being removed"))),
+            Some(_) => Err(being_removed(app)),
         }
     }
 
@@ -298,8 +294,12 @@ impl<'a> Confinement<'a> {
     }
 }
 
+pub fn being_removed(app: &AppKey) -> Fault {
+    Fault::Conflict(format!("the preview {app} is being removed"))
+}
+
 /// Refuses an edit that asks for something which the preview may not have. `notes` are those of its deploy.
-pub(crate) fn check_nothing_omitted(notes: &[String]) -> Result<(), Fault> {
+pub fn check_nothing_omitted(notes: &[String]) -> Result<(), Fault> {
     match notes.iter().find(|note| note.starts_with(OMISSION)) {
         Some(note) => Err(Fault::Conflict(note.clone())),
         None => Ok(()),
@@ -323,7 +323,7 @@ fn own_mount(mount: &Mount, omitted: &mut BTreeSet<String>) -> Option<Mount> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::forge::records::PreviewOptions;
+    use crate::records::PreviewOptions;
     use nodectl_model::app::UserNamespace;
     use nodectl_model::ids::{AppName, ConfigSetName, TenantName};
     use nodectl_model::manifest;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The forge's state, as far as this leader has seen it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Observation {
+pub(crate) struct Observation {
     pub head: Option<String>,
     /// All open ones that have or may get a preview.
     pub pull_requests: Option<Vec<PullRequest>>,
@@ -14,7 +14,7 @@ pub(super) struct Observation {
 
 /// The cluster's state for one connection.
 #[derive(Default)]
-pub(super) struct Recorded {
+pub(crate) struct Recorded {
     pub connection_version: u64,
     /// That of the app's variables while no deploy has created the app; otherwise 0.
     pub config_version: u64,
@@ -29,7 +29,7 @@ pub(super) struct Recorded {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(crate) enum Step {
     /// See [`Attempt::request`].
     Deploy {
         commit: String,
@@ -44,7 +44,7 @@ pub(super) enum Step {
     Close,
 }
 
-pub(super) fn plan(observed: &Observation, recorded: &Recorded) -> BTreeMap<Target, Step> {
+pub(crate) fn plan(observed: &Observation, recorded: &Recorded) -> BTreeMap<Target, Step> {
     let mut steps = BTreeMap::new();
     if let Some(head) = &observed.head {
         // A first build may have failed for lack of a variable. Its repeat stays the same step while it runs.

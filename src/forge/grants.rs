@@ -7,8 +7,7 @@
 use super::confine::Confinement;
 use super::previews::AUTHOR;
 use super::records::{Connection, Preview, PreviewOptions};
-use crate::public::workloads::deploy::content_hash;
-use crate::{Api, Fault, auth};
+use crate::{Fault, Forge};
 use nodectl_model::ClusterState;
 use nodectl_model::app::edit::Basis;
 use nodectl_model::app::{AppSpec, Release};
@@ -18,7 +17,7 @@ use nodectl_model::database::Change;
 use nodectl_model::forge::{PREVIEWS, setting_key};
 use nodectl_model::ids::{AppKey, ReleaseNumber};
 use nodectl_model::instance::Desired;
-use nodectl_model::tenant::rights::Role;
+use nodectl_proto::hash::content_hash;
 use std::sync::Arc;
 
 impl Preview {
@@ -47,29 +46,8 @@ impl Preview {
     }
 }
 
-/// Refuses a caller that may not remove previews, for a call that would change or end those of `app`.
-pub(crate) fn check_controls_previews(state: &ClusterState, app: &AppKey) -> Result<(), Fault> {
-    let has_previews = Connection::of(state, app).is_some_and(|it| it.previews.is_some())
-        || !Preview::of_pull_requests(state, app).is_empty();
-    if !has_previews || auth::has_role(&app.tenant, None, Role::Deployer) {
-        return Ok(());
-    }
-    Err(Fault::Denied(format!(
-        "this would end the previews of app {app} and delete their data, which needs a deployer of the whole tenant"
-    )))
-}
-
-/// As [`check_controls_previews`], for the removal of `app`.
-pub(crate) fn check_removable(state: &ClusterState, app: &AppKey) -> Result<(), Fault> {
-    if Preview::of_pull_requests(state, app).is_empty() {
-        Ok(())
-    } else {
-        check_controls_previews(state, app)
-    }
-}
-
 /// Names the previews from `preview create` that lack a grant of the connection. The cluster has no manifest of theirs.
-pub(crate) fn manual_preview_notes(state: &ClusterState, app: &AppKey) -> Vec<String> {
+pub fn manual_preview_notes(state: &ClusterState, app: &AppKey) -> Vec<String> {
     let Some(granted) = Connection::of(state, app).and_then(|it| it.previews) else { return Vec::new() };
     let mut previews = Preview::all_of(state, &app.tenant);
     previews.retain(|(_, it)| it.parent == app.app && it.pull_request.is_none() && it.lacks_grant(&granted));
@@ -83,7 +61,7 @@ pub(crate) fn manual_preview_notes(state: &ClusterState, app: &AppKey) -> Vec<St
 }
 
 /// Refuses to return a preview to a release that has a withdrawn grant.
-pub(crate) fn check_release(state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
+pub fn check_release(state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
     match confined(state, app, spec) {
         Some((_, lost)) => {
             Err(Fault::Conflict(format!("that release cannot run again: {}", lost.join("; "))))
@@ -93,7 +71,7 @@ pub(crate) fn check_release(state: &ClusterState, app: &AppKey, spec: &AppSpec) 
 }
 
 /// The release without its withdrawn grants; `None` if it has none.
-pub(crate) fn without_withdrawn(state: &ClusterState, release: &Release) -> Result<Option<Release>, Fault> {
+pub fn without_withdrawn(state: &ClusterState, release: &Release) -> Result<Option<Release>, Fault> {
     let app = &release.app;
     let Some((mut spec, _)) = confined(state, app, &release.spec) else { return Ok(None) };
     state.resolve_shared_volumes(app, &mut spec)?;
@@ -111,9 +89,9 @@ fn confined(state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Option<(AppSp
     (!lost.is_empty()).then_some((spec, lost))
 }
 
-impl Api {
+impl Forge {
     /// Takes the next step of a withdrawal. Returns whether none is left.
-    pub(super) async fn withdraw_grants(
+    pub(crate) async fn withdraw_grants(
         &self,
         state: &ClusterState,
         key: &AppKey,
@@ -127,7 +105,7 @@ impl Api {
     }
 
     /// A database that was attached to the name of a new preview was not meant for a pull request's code.
-    pub(super) async fn detach_databases(
+    pub(crate) async fn detach_databases(
         &self,
         state: &ClusterState,
         app: &AppKey,

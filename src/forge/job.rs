@@ -6,10 +6,8 @@ use super::paths::WatchedPaths;
 use super::plan::Step;
 use super::previews::{lack_of_room, preview_key};
 use super::records::{Attempt, Connection, Preview, Status, Target, approval_key, attempt_key};
-use crate::auth::{Call, Credential};
 use crate::git::{self, DeployOptions, Fetched, Push};
-use crate::listen::Origin;
-use crate::{Fault, Store};
+use crate::{Author, Fault, Store};
 use bytes::Bytes;
 use nodectl_model::ClusterState;
 use nodectl_model::cluster::services::Service;
@@ -17,8 +15,7 @@ use nodectl_model::cluster::settings::SettingChange;
 use nodectl_model::forge::{ENDED_PREVIEWS, setting_key};
 use nodectl_model::ids::AppKey;
 use nodectl_model::task::{Kind, State};
-use nodectl_model::tenant::rights::{Grant, Rights, Role};
-use nodectl_pki::mesh::Caller;
+use nodectl_model::tenant::rights::{Grant, Role};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -32,7 +29,7 @@ const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Follower {
     /// An error asks for another try.
-    pub(super) async fn take_step(
+    pub(crate) async fn take_step(
         self: Arc<Self>,
         target: Target,
         step: Step,
@@ -71,7 +68,7 @@ impl Follower {
                 let (used, reported) = (self.state(), self.report(target, &attempt).await);
                 if target == Target::Branch {
                     let error = reported.as_ref().err().map(ToString::to_string);
-                    self.api()
+                    self.forge
                         .report_service(&used, Service::CommitStatus(self.access.app.clone()), error)
                         .await;
                 }
@@ -118,7 +115,7 @@ impl Follower {
             (Target::Branch, Status::Deployed | Status::Skipped) => None,
             _ => return Ok(()),
         };
-        self.api().report_service(before, Service::Build(self.access.app.clone()), error).await;
+        self.forge.report_service(before, Service::Build(self.access.app.clone()), error).await;
         Ok(())
     }
 
@@ -221,8 +218,8 @@ impl Follower {
             }
         };
 
-        let (api, options) = (self.api(), connection.previews.clone().unwrap_or_default());
-        match api.reserve_preview(parent, &app, Some(number), options, None, &self.name()).await {
+        let options = connection.previews.clone().unwrap_or_default();
+        match self.forge.reserve_preview(parent, &app, Some(number), options, None, &self.name()).await {
             Err(Fault::Conflict(message) | Fault::NotFound(message) | Fault::Invalid(message)) => {
                 return Ok(Attempt { status: Status::Failed, message: tail(message.as_bytes()), ..attempt });
             }
@@ -252,7 +249,7 @@ impl Follower {
     }
 
     async fn fetch(&self, app: &AppKey, commit: &str) -> Result<Fetched, Fault> {
-        let receiver = self.api().host.git();
+        let receiver = self.forge.receiver.as_ref();
         let receiver =
             receiver.ok_or_else(|| Fault::Conflict("this server cannot fetch repositories".into()))?;
 
@@ -304,23 +301,17 @@ impl Follower {
             role: Role::Deployer,
             app: is_limited.then(|| app.app.clone()),
         };
-        let call = Call {
-            credential: Credential::Repository { is_preview },
-            name: self.name(),
-            rights: Rights::Member(vec![grant]),
-            tenant: app.tenant.clone(),
-            ..Call::anonymous(Origin { caller: Caller::Stranger, source: None }, "Git/Push")
-        };
 
         let is_valid = move |store: &dyn Store| {
             let state = store.view().state;
             Connection::of(&state, &parent).is_some_and(|it| it.is_active(&state, &parent, store.now()))
         };
-        self.gate.push(call, app.clone(), is_valid)
+        let author = Author { name: self.name(), grant, is_preview, is_valid: Box::new(is_valid) };
+        self.deployer.push_commit(app.clone(), author)
     }
 
     fn url_of(&self, app: &AppKey) -> String {
-        self.api().main_url(&self.state(), app)
+        self.forge.platform.main_url(&self.state(), app)
     }
 
     async fn report(&self, target: Target, attempt: &Attempt) -> Result<(), client::Error> {

@@ -2,7 +2,8 @@
 
 use super::previews::preview_key;
 use super::records::Preview;
-use crate::{Api, Fault};
+use crate::{Fault, Forge};
+use nodectl_controller::archive;
 use nodectl_model::ClusterState;
 use nodectl_model::database::Change;
 use nodectl_model::database::origin::Purpose;
@@ -13,13 +14,13 @@ use std::time::Duration;
 const FORK_TIMEOUT: Duration = Duration::from_mins(25);
 
 /// The name of a preview's fork, if it has one.
-pub(crate) fn fork_key(app: &AppKey, preview: &Preview) -> Option<AppKey> {
+pub fn fork_key(app: &AppKey, preview: &Preview) -> Option<AppKey> {
     preview.options.database.as_ref().and_then(|_| preview_key(app, "db").ok())
 }
 
-impl Api {
+impl Forge {
     /// Returns once the fork accepts connections.
-    pub(super) async fn prepare_preview_database(
+    pub(crate) async fn prepare_preview_database(
         &self,
         app: &AppKey,
         preview: &Preview,
@@ -29,7 +30,7 @@ impl Api {
             return Ok(());
         };
         let source = AppKey { tenant: app.tenant.clone(), app: name };
-        self.fork_database(&source, &fork, Purpose::Preview).await?;
+        self.platform.fork_for_preview(&source, &fork).await?;
 
         // The fork takes the variable that the original app has for its database.
         let state = self.store.view().state;
@@ -40,14 +41,15 @@ impl Api {
             .propose(by, Change::Attach { app: app.app.clone(), variable }.of(&fork, Vec::new()))
             .await?;
 
-        let copied = tokio::time::timeout(FORK_TIMEOUT, self.await_database_copy(&fork)).await;
-        copied.map_err(|_| {
+        let copied = tokio::time::timeout(FORK_TIMEOUT, archive::await_copy(&*self.store, &fork)).await;
+        let copied = copied.map_err(|_| {
             Fault::Unavailable(format!("the database {fork} is not ready: see `nodectl db status {fork}`"))
-        })?
+        })?;
+        copied.map_err(|cause| Fault::Conflict(format!("could not create the fork {fork}: {cause}")))
     }
 
     /// Returns whether the fork is gone. Another database of that name is left alone.
-    pub(super) async fn remove_preview_database(
+    pub(crate) async fn remove_preview_database(
         &self,
         state: &ClusterState,
         app: &AppKey,
@@ -61,7 +63,7 @@ impl Api {
         };
 
         if state.app(&fork.key).is_none_or(|app| !app.removing) {
-            self.remove_database(&fork.key, true).await?;
+            self.platform.purge_database(&fork.key).await?;
         }
         Ok(false)
     }

@@ -1,8 +1,7 @@
 //! The life of a preview: its name, its reservation, and its removal.
 
 use super::records::{self, Preview, PreviewOptions, Status, Target};
-use crate::public::workloads::target;
-use crate::{Api, Fault};
+use crate::{Fault, Forge};
 use nodectl_model::ClusterState;
 use nodectl_model::app::trash::VolumeChange;
 use nodectl_model::cluster::Maintenance;
@@ -17,14 +16,14 @@ use tokio::sync::watch;
 
 const PREVIEWS_PER_APP_MAX: usize = 20;
 const NAME_BYTES_MAX: usize = 40;
-pub(super) const AUTHOR: &str = "previews";
+pub(crate) const AUTHOR: &str = "previews";
 /// The time between the steps of a removal.
 const REMOVAL_INTERVAL: Duration = Duration::from_millis(500);
 /// Cluster time may be stepped, so a long timer could miss an expiry.
 const SWEEP_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// The app `PARENT-NAME`. If that is too long, a hash replaces its middle.
-pub(crate) fn preview_key(parent: &AppKey, name: &str) -> Result<AppKey, Fault> {
+pub fn preview_key(parent: &AppKey, name: &str) -> Result<AppKey, Fault> {
     AppName::new(name)
         .map_err(|error| Fault::Invalid(format!("the preview name {name:?} {}", error.problem)))?;
 
@@ -34,12 +33,13 @@ pub(crate) fn preview_key(parent: &AppKey, name: &str) -> Result<AppKey, Fault> 
         let (start, end) = (&full[..20], &full[full.len() - 12..]);
         full = format!("{}-{}-{}", start.trim_end_matches('-'), &hash[..6], end.trim_start_matches('-'));
     }
-    Ok(AppKey { tenant: parent.tenant.clone(), app: target::app_name(&full)? })
+    let app = AppName::new(&full).map_err(|error| Fault::Invalid(error.to_string()))?;
+    Ok(AppKey { tenant: parent.tenant.clone(), app })
 }
 
-impl Api {
+impl Forge {
     /// Marks `app` as a preview of `parent` and prepares its database. For an existing one, it restarts its life.
-    pub(crate) async fn reserve_preview(
+    pub async fn reserve_preview(
         &self,
         parent: &AppKey,
         app: &AppKey,
@@ -48,7 +48,7 @@ impl Api {
         own_grants: Option<PreviewOptions>,
         by: &str,
     ) -> Result<(), Fault> {
-        let state = self.view(false).await?.state;
+        let state = self.store.read().await?.state;
         state.require_level(LEVEL_3, "a preview")?;
         let expires_at_ms = self.store.now().unix_ms.saturating_add(options.ttl_ms);
         let parent = parent.app.clone();
@@ -73,18 +73,8 @@ impl Api {
         Box::pin(self.prepare_preview_database(app, &preview, by)).await
     }
 
-    /// The URL to show for an app: one with HTTPS and a real host name, if it has one.
-    pub(crate) fn main_url(&self, state: &ClusterState, key: &AppKey) -> String {
-        let Some(release) = state.app(key).and_then(|app| target::base_of(state, app)) else {
-            return String::new();
-        };
-        let urls = self.ingress_report(state).urls(key, &release.spec);
-        let web = urls.into_iter().filter(|url| url.starts_with("http"));
-        web.min_by_key(|url| (url.contains(".localhost"), !url.starts_with("https"))).unwrap_or_default()
-    }
-
     /// Removes previews that have ended or expired, and the records of former connections.
-    pub(super) async fn sweep_previews(&self, mut changes: watch::Receiver<()>) {
+    pub(crate) async fn sweep_previews(&self, mut changes: watch::Receiver<()>) {
         loop {
             let delay = Box::pin(self.sweep_previews_once()).await;
             let _ = tokio::time::timeout(delay, changes.changed()).await;
@@ -178,7 +168,7 @@ impl Api {
 }
 
 /// The images that a preview's deploys make: a build or a site, and files. Other tags are a user's.
-pub(crate) fn generated_images(app: &AppName) -> [String; 2] {
+pub fn generated_images(app: &AppName) -> [String; 2] {
     [format!("{app}:nodectl-build"), format!("nodectl-files/{app}:latest")]
 }
 
@@ -229,7 +219,7 @@ fn check_name_is_free(state: &ClusterState, app: &AppKey, preview: &Preview) -> 
 }
 
 /// The reason that `parent` cannot have the preview `app` until another one is removed.
-pub(super) fn lack_of_room(state: &ClusterState, parent: &AppKey, app: &AppKey) -> Option<String> {
+pub(crate) fn lack_of_room(state: &ClusterState, parent: &AppKey, app: &AppKey) -> Option<String> {
     let all = Preview::all_of(state, &app.tenant);
     let others = all.iter().filter(|(key, other)| key != app && other.parent == parent.app).count();
     (others >= PREVIEWS_PER_APP_MAX).then(|| {

@@ -44,7 +44,7 @@ pub(super) const PUSH_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
 /// The part of git's protocol to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub enum Mode {
     /// The whole conversation, as over SSH.
     Session,
     /// The first HTTP request.
@@ -69,7 +69,7 @@ impl std::fmt::Debug for Receiver {
 }
 
 /// Exclusive use of one app's repository.
-pub(crate) struct Repository {
+pub struct Repository {
     receiver: Arc<Receiver>,
     directory: String,
     pub(super) path: PathBuf,
@@ -81,7 +81,8 @@ impl Receiver {
         Arc::new(Self { dir, gate: Mutex::default(), busy: Mutex::default() })
     }
 
-    pub(crate) fn set_gate(&self, gate: Option<Arc<dyn Gate>>) {
+    #[doc(hidden)]
+    pub fn set_gate(&self, gate: Option<Arc<dyn Gate>>) {
         *self.gate.lock().expect("no panic while it is locked") = gate;
     }
 
@@ -90,7 +91,8 @@ impl Receiver {
     }
 
     /// Locks an app's repository and prepares it for a push.
-    pub(crate) async fn open(self: &Arc<Self>, app: &AppKey, directory: &str) -> Result<Repository, Error> {
+    #[doc(hidden)]
+    pub async fn open(self: &Arc<Self>, app: &AppKey, directory: &str) -> Result<Repository, Error> {
         let repository = self.lock(directory).ok_or_else(|| Error::Busy(app.app.clone()))?;
         // A client would omit the ancestors of an advertised commit, which a shallow push did not bring.
         let is_shallow = tokio::fs::try_exists(repository.path.join("shallow")).await.unwrap_or(false);

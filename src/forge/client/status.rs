@@ -11,7 +11,7 @@ const DESCRIPTION_CHARS_MAX: usize = 140;
 const CONFLICT_DELAYS_MS: [u64; 3] = [250, 500, 1000];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CommitState {
+pub enum CommitState {
     Waiting,
     Running,
     Success,
@@ -20,7 +20,7 @@ pub(crate) enum CommitState {
 }
 
 #[derive(Debug)]
-pub(crate) struct CommitStatus {
+pub struct CommitStatus {
     pub state: CommitState,
     /// Tells this status from the others of the commit.
     pub context: String,

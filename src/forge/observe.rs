@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 
 impl Follower {
     /// `changes` announces each change of the settings.
-    pub(super) async fn observe(
+    pub(crate) async fn observe(
         &self,
         observation: &watch::Sender<Observation>,
         mut changes: watch::Receiver<()>,
@@ -41,7 +41,7 @@ impl Follower {
             }
             failures = if result.is_err() { failures.saturating_add(1) } else { 0 };
             let error = result.err().map(|error| error.to_string());
-            self.api().report_service(&state, Service::Repository(self.access.app.clone()), error).await;
+            self.forge.report_service(&state, Service::Repository(self.access.app.clone()), error).await;
 
             // The jitter spreads the polls of the connections, which all start with a new leader.
             let jitter = delay / 1000 * (clock::random_u64() % 100) as u32;
@@ -64,7 +64,7 @@ impl Follower {
         observation: &watch::Sender<Observation>,
     ) -> Result<(), Fault> {
         let (app, connection) = (&self.access.app, &self.access.connection);
-        if !connection.is_active(state, app, self.api().store.now()) {
+        if !connection.is_active(state, app, self.forge.store.now()) {
             return Err(Fault::Denied(
                 "the member who connected it may no longer deploy: run `nodectl repo connect` again".into(),
             ));

@@ -18,7 +18,7 @@ use tokio_util::io::ReaderStream;
 const LISTING_BYTES_MAX: u64 = 128 << 20;
 
 /// The way to deploy a commit.
-pub(crate) struct DeployOptions {
+pub struct DeployOptions {
     /// Empty for the repository's root.
     pub subdirectory: String,
     /// Further arguments for `nodectl deploy`.
@@ -28,7 +28,7 @@ pub(crate) struct DeployOptions {
 }
 
 /// A commit on this server's disk.
-pub(crate) struct Fetched {
+pub struct Fetched {
     // Dropped before the repository's lock.
     scratch: TempDir,
     git_dir: PathBuf,

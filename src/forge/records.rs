@@ -13,19 +13,19 @@
 
 use super::client::Endpoint;
 use super::rename::Renamed;
-use crate::auth::Credential;
 use nodectl_model::ClusterState;
 use nodectl_model::forge::{CONNECTIONS, ENDED_PREVIEWS, PREVIEWS, PROGRESS, setting_key};
 use nodectl_model::ids::{AppKey, AppName, ConfigSetName, SecretName, TenantName};
+use nodectl_model::tenant::credential::Credential;
 use nodectl_model::tenant::rights::Role;
 use nodectl_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-pub(crate) const DELIVERY: &str = "delivery";
-pub(crate) const REFRESH: &str = "refresh";
-pub(crate) const RENAMED: &str = "renamed";
+pub const DELIVERY: &str = "delivery";
+pub const REFRESH: &str = "refresh";
+pub const RENAMED: &str = "renamed";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Once webhooks arrive, a poll only has to find the lost ones.
@@ -33,7 +33,7 @@ const POLL_INTERVAL_WITH_WEBHOOK: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Connection {
+pub struct Connection {
     /// Without credentials.
     pub url: String,
     pub branch: String,
@@ -66,7 +66,7 @@ pub(crate) struct Connection {
 
 /// The deployer who made a connection. It works only while that member may deploy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Sponsor {
+pub enum Sponsor {
     /// In hex.
     Login(String),
     Token(String),
@@ -107,7 +107,7 @@ impl Connection {
 /// The lifetime of a preview, and the only things of its tenant that it may use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct PreviewOptions {
+pub struct PreviewOptions {
     pub ttl_ms: u64,
     pub idle_after_ms: u64,
     pub config_sets: Vec<ConfigSetName>,
@@ -132,7 +132,7 @@ impl Default for PreviewOptions {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Preview {
+pub struct Preview {
     /// The app that this is a copy of.
     pub parent: AppName,
     /// `None` for one that was created by hand.
@@ -190,7 +190,7 @@ impl Preview {
 
 /// The subject of a deploy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Target {
+pub enum Target {
     Branch,
     PullRequest(u64),
 }
@@ -198,7 +198,7 @@ pub(crate) enum Target {
 /// The handling of the newest commit of a [`Target`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Attempt {
+pub struct Attempt {
     pub commit: String,
     /// The version of the connection or approval that it followed. A later one repeats the deploy.
     pub request: u64,
@@ -215,7 +215,7 @@ pub(crate) struct Attempt {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Status {
+pub enum Status {
     /// For another try.
     #[default]
     Waiting,
@@ -241,37 +241,37 @@ impl Status {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Approval {
+pub struct Approval {
     pub commit: String,
     pub version: u64,
 }
 
-pub(crate) fn connected_apps(state: &ClusterState) -> BTreeMap<AppKey, u64> {
+pub fn connected_apps(state: &ClusterState) -> BTreeMap<AppKey, u64> {
     state.settings_under(CONNECTIONS).filter_map(|(name, it)| Some((app_of(name)?, it.version))).collect()
 }
 
 /// Reads a key that starts with `TENANT/APP`.
-pub(crate) fn app_of(name: &str) -> Option<AppKey> {
+pub fn app_of(name: &str) -> Option<AppKey> {
     let mut parts = name.split('/');
     Some(AppKey { tenant: TenantName::new(parts.next()?).ok()?, app: AppName::new(parts.next()?).ok()? })
 }
 
-pub(crate) fn progress_key(app: &AppKey, name: &str) -> String {
+pub fn progress_key(app: &AppKey, name: &str) -> String {
     format!("{}/{name}", setting_key(PROGRESS, app))
 }
 
-pub(crate) fn attempt_key(app: &AppKey, target: Target) -> String {
+pub fn attempt_key(app: &AppKey, target: Target) -> String {
     match target {
         Target::Branch => progress_key(app, "attempt/0"),
         Target::PullRequest(number) => progress_key(app, &format!("attempt/{number}")),
     }
 }
 
-pub(crate) fn approval_key(app: &AppKey, number: u64) -> String {
+pub fn approval_key(app: &AppKey, number: u64) -> String {
     progress_key(app, &format!("approval/{number}"))
 }
 
-pub(crate) fn attempts(state: &ClusterState, app: &AppKey) -> BTreeMap<Target, Attempt> {
+pub fn attempts(state: &ClusterState, app: &AppKey) -> BTreeMap<Target, Attempt> {
     let attempts = state.settings_under(&progress_key(app, "attempt/")).filter_map(|(number, setting)| {
         let target = match number.parse::<u64>().ok()? {
             0 => Target::Branch,
@@ -282,7 +282,7 @@ pub(crate) fn attempts(state: &ClusterState, app: &AppKey) -> BTreeMap<Target, A
     attempts.collect()
 }
 
-pub(crate) fn approvals(state: &ClusterState, app: &AppKey) -> BTreeMap<u64, Approval> {
+pub fn approvals(state: &ClusterState, app: &AppKey) -> BTreeMap<u64, Approval> {
     let approvals = state.settings_under(&progress_key(app, "approval/")).filter_map(|(number, setting)| {
         Some((
             number.parse::<u64>().ok()?,

@@ -4,8 +4,7 @@ use super::access::Access;
 use super::client::{self, Cache, Client};
 use super::plan::{Observation, Recorded, Step, plan};
 use super::records::{self, Preview, RENAMED, Target, progress_key};
-use crate::public::git::PushGate;
-use crate::{Api, Fault};
+use crate::{Deployer, Fault, Forge};
 use futures_util::FutureExt;
 use nodectl_base::background::Tasks;
 use nodectl_model::ClusterState;
@@ -27,28 +26,28 @@ const RETRY: Backoff = Backoff::from_secs(2, 300);
 /// A server runs two builds at a time. The other one stays free for branches.
 const CONCURRENT_PREVIEWS: usize = 1;
 
-pub(crate) fn spawn(tasks: &mut Tasks, gate: Arc<PushGate>) {
-    let store = gate.api.store.clone();
+pub fn spawn(tasks: &mut Tasks, forge: Forge, deployer: Arc<dyn Deployer>) {
+    let store = forge.store.clone();
     nodectl_controller::leader::spawn_repository_loop(tasks, store, move |term| {
-        run(gate.clone(), term).boxed()
+        run(forge.clone(), deployer.clone(), term).boxed()
     });
 }
 
-async fn run(gate: Arc<PushGate>, term: u64) {
+async fn run(forge: Forge, deployer: Arc<dyn Deployer>, term: u64) {
     // The records must include the last results of the previous leader.
-    while gate.api.store.read().await.is_err() {
+    while forge.store.read().await.is_err() {
         tokio::time::sleep(RETRY.first).await;
     }
 
     let (announce, changes) = watch::channel(());
-    tokio::join!(supervise(&gate, term, &announce), gate.api.sweep_previews(changes));
+    tokio::join!(supervise(&forge, &deployer, term, &announce), forge.sweep_previews(changes));
 }
 
 /// Keeps one follower for the current version of each connection, and announces changes of settings and variables.
-async fn supervise(gate: &Arc<PushGate>, term: u64, announce: &watch::Sender<()>) {
+async fn supervise(forge: &Forge, deployer: &Arc<dyn Deployer>, term: u64, announce: &watch::Sender<()>) {
     let preview_slots = Arc::new(Semaphore::new(CONCURRENT_PREVIEWS));
     let mut followers: BTreeMap<AppKey, ([u64; 2], AbortOnDropHandle<()>)> = BTreeMap::new();
-    let (mut views, mut seen) = (gate.api.store.watch(), ClusterState::default());
+    let (mut views, mut seen) = (forge.store.watch(), ClusterState::default());
 
     while let Some(view) = views.changed().await {
         if view.state.settings.ptr_eq(&seen.settings) && view.state.configs.ptr_eq(&seen.configs) {
@@ -67,16 +66,18 @@ async fn supervise(gate: &Arc<PushGate>, term: u64, announce: &watch::Sender<()>
             if followers.contains_key(&app) {
                 continue;
             }
-            match gate.api.forge_access(&view.state, &app) {
+            match forge.access(&view.state, &app) {
                 Ok(access) => {
-                    let (gate, preview_slots, cache) = (gate.clone(), preview_slots.clone(), Arc::default());
-                    let follower = Arc::new(Follower { gate, term, version, access, preview_slots, cache });
+                    let (forge, deployer) = (forge.clone(), deployer.clone());
+                    let (preview_slots, cache) = (preview_slots.clone(), Arc::default());
+                    let follower =
+                        Arc::new(Follower { forge, deployer, term, version, access, preview_slots, cache });
                     let task = tokio::spawn(follower.run(announce.subscribe()).boxed());
                     let versions = [version, renamed(&app)];
                     followers.insert(app, (versions, AbortOnDropHandle::new(task)));
                 }
                 Err(error) => {
-                    gate.api
+                    forge
                         .report_service(&view.state, Service::Repository(app), Some(error.to_string()))
                         .await;
                 }
@@ -86,8 +87,9 @@ async fn supervise(gate: &Arc<PushGate>, term: u64, announce: &watch::Sender<()>
 }
 
 /// Follows one version of a connection, for one term.
-pub(super) struct Follower {
-    pub gate: Arc<PushGate>,
+pub(crate) struct Follower {
+    pub forge: Forge,
+    pub deployer: Arc<dyn Deployer>,
     term: u64,
     pub version: u64,
     pub access: Access,
@@ -104,12 +106,8 @@ struct Job {
 }
 
 impl Follower {
-    pub fn api(&self) -> &Api {
-        &self.gate.api
-    }
-
     pub fn state(&self) -> ClusterState {
-        self.api().store.view().state
+        self.forge.store.view().state
     }
 
     /// `None` for a plain git server.
@@ -125,11 +123,11 @@ impl Follower {
     /// A deploy also fails when its server stops or loses the lead. That must not be recorded, because the
     /// next leader would then not repeat it.
     pub async fn write(&self, changes: Vec<SettingChange>) -> Result<(), Fault> {
-        let (api, leader) = (self.api(), self.api().store.leader());
-        if api.stopping.is_cancelled() || !leader.is_this || leader.term != self.term {
+        let leader = self.forge.store.leader();
+        if self.forge.stopping.is_cancelled() || !leader.is_this || leader.term != self.term {
             return Err(Fault::Unavailable("this server is no longer the leader".into()));
         }
-        api.store.propose(&self.name(), Action::ChangeSettings(changes)).await?;
+        self.forge.store.propose(&self.name(), Action::ChangeSettings(changes)).await?;
         Ok(())
     }
 
@@ -189,7 +187,7 @@ impl Follower {
                 .filter(|(_, key)| !Preview::has_ended(&state, key))
                 .map(|(number, _)| number)
                 .collect(),
-            stale_before_ms: self.api().store.now().unix_ms.saturating_sub(ttl_ms),
+            stale_before_ms: self.forge.store.now().unix_ms.saturating_sub(ttl_ms),
         }
     }
 

@@ -20,7 +20,7 @@ type Page = Vec<Option<PullRequest>>;
 
 /// The state that the clients of one connection share.
 #[derive(Default)]
-pub(crate) struct Cache {
+pub struct Cache {
     /// By path, with their ETags.
     pages: Mutex<BTreeMap<String, (HeaderValue, Page)>>,
     /// The repository may have another name now.

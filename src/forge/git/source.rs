@@ -34,7 +34,7 @@ const SSH_OPTIONS: &str = "-F /dev/null -o HostName=127.0.0.1 -o BatchMode=yes -
     -o HashKnownHosts=no -o LogLevel=ERROR -o ServerAliveInterval=30";
 
 /// A repository, and the means to reach it.
-pub(crate) struct Source {
+pub struct Source {
     pub remote: Remote,
     destinations: Destinations,
     certificates: Option<MemoryFile>,
