@@ -11,5 +11,7 @@ pub mod files;
 #[doc(hidden)]
 pub mod outbound;
 #[doc(hidden)]
+pub mod requests;
+#[doc(hidden)]
 pub mod shared_socket;
 pub mod telemetry;

@@ -9,6 +9,7 @@ mod unread_body;
 mod web;
 
 pub(super) use binary::with_binary;
+pub(super) use nodectl_base::requests::{BASIC_CHALLENGE, header_text, query};
 pub(super) use web::{CALLBACK_PATH, with_web};
 
 use super::Api;
@@ -30,15 +31,12 @@ use tonic::service::Routes;
 
 const PREFIXES: &[&str] = &[
     super::public::cluster::metrics::PATH,
-    super::public::distribution::PREFIX,
+    nodectl_registry::PREFIX,
     super::public::git::PREFIX,
     binary::PATH,
     json::PREFIX,
     nodectl_dashboard::PREFIX,
 ];
-
-/// The `WWW-Authenticate` value that makes docker and git send their credentials.
-pub(super) const BASIC_CHALLENGE: &str = "Basic realm=\"nodectl\"";
 
 /// Whether `path` belongs to a plain HTTP endpoint.
 pub(super) fn is_mounted(path: &str) -> bool {
@@ -91,16 +89,6 @@ pub(super) fn caller_role(request: &Parts) -> Option<Role> {
         Caller::Member(peer) if !peer.expired => Some(peer.identity.role),
         Caller::Member(_) | Caller::Stranger => None,
     }
-}
-
-pub(super) fn header_text(request: &Parts, name: header::HeaderName) -> Option<&str> {
-    request.headers.get(name)?.to_str().ok()
-}
-
-/// The first value of a query parameter, decoded.
-pub(super) fn query(request: &Parts, name: &str) -> Option<String> {
-    let mut pairs = form_urlencoded::parse(request.uri.query()?.as_bytes());
-    pairs.find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
 }
 
 impl Api {

@@ -13,7 +13,7 @@ pub enum Route<'a> {
     Repository(&'a str, Resource<'a>),
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Resource<'a> {
     Blob(OciDigest),
     NewUpload,
@@ -23,7 +23,7 @@ pub enum Resource<'a> {
     Referrers(OciDigest),
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reference<'a> {
     Tag(&'a str),
     Digest(OciDigest),

@@ -1,17 +1,54 @@
 //! Turns pushed content into images that the cluster can run: a tag when it is pushed, and a digest
 //! when it is first deployed.
 
-use super::replicas::Replicas;
 use crate::public::images::{ImageScope, variants};
 use crate::public::registry::{PullPolicy, blocking};
+use crate::public::tenants::quota::check_image;
 use crate::{Api, Fault, Loaded, Secured};
 use nodectl_images::name::ImageName;
 use nodectl_images::registry::catalog::{Kind, Repository};
 use nodectl_images::{Error, Fetched, Image, Pin, Platform, first_supported};
 use nodectl_model::ClusterState;
+use nodectl_model::command::{Action, ImageRecord};
 use nodectl_model::ids::Digest;
+use nodectl_registry::Replicas;
 
 impl Api {
+    /// See [`nodectl_registry::Client::name_image`].
+    pub(super) async fn name_pushed_tag(
+        &self,
+        scope: &ImageScope,
+        repository: &Repository,
+        tag: &str,
+        pushed: &Digest,
+        by: &str,
+    ) -> Result<Result<Digest, String>, Fault> {
+        let replicas = self.replicas().ok_or_else(|| Fault::Internal("this node has no registry".into()))?;
+        let fetched = match unpack(self, &replicas, scope, repository, pushed).await {
+            Err(Fault::Invalid(reason)) => return Ok(Err(reason)),
+            unpacked => unpacked?,
+        };
+
+        let (state, digest) = (self.store.view().state, fetched.image.manifest.clone());
+        let image = ImageRecord {
+            digest: digest.clone(),
+            size_bytes: fetched.image.size_bytes,
+            platform: fetched.image.platform.to_string(),
+            loaded_at: self.store.now(),
+            provenance: None,
+            variants: variants::of_index(&state, None, &digest, Some(pushed.clone())),
+        };
+        let (tenant, name) = (repository.tenant.clone(), repository.image_name(tag));
+        // A client retries a conflict, but not a denial.
+        check_image(&state, &tenant, &name, &image).map_err(|fault| Fault::Denied(fault.to_string()))?;
+        self.store.propose(by, Action::SetImage { tenant, name, image }).await?;
+
+        // Another server has the blobs already; the leader arranges a second unpacked copy.
+        self.record_holders(&[(digest.clone(), Secured { holders: vec![replicas.node], note: None })])
+            .await?;
+        Ok(Ok(digest))
+    }
+
     /// Makes `reference` usable if it is the digest of something that was pushed, and returns whether
     /// it is. An index, or an image whose tag has moved, gets the name `REPOSITORY@DIGEST`. Unless
     /// `policy` asks for a pull, so does the image of a release.
@@ -22,7 +59,7 @@ impl Api {
         reference: &str,
         policy: PullPolicy,
     ) -> Result<bool, Fault> {
-        let Some(replicas) = Replicas::new(self) else { return Ok(false) };
+        let Some(replicas) = self.replicas() else { return Ok(false) };
         let Some((repositories, digest)) = candidates(state, scope, reference) else { return Ok(false) };
 
         let is_pushed = |repository: &Repository| {
@@ -81,8 +118,7 @@ impl Api {
         index: &Digest,
         machine: Platform,
     ) -> Result<Option<(Digest, Pin)>, Fault> {
-        let replicas =
-            Replicas::new(self).ok_or_else(|| Fault::Internal("this node has no registry".into()))?;
+        let replicas = self.replicas().ok_or_else(|| Fault::Internal("this node has no registry".into()))?;
         let (images, peers, index) = (replicas.images.clone(), replicas.peers(index), index.clone());
         let select = move || {
             let _pin = images.fetch_blob(&index, &peers)?;
@@ -129,7 +165,7 @@ fn was_deployed(state: &ClusterState, scope: &ImageScope, repository: &Repositor
 
 /// Unpacks the image of a manifest or an index for this machine, or else for another node.
 /// [`Fault::Invalid`] means that it cannot run.
-pub(super) async fn unpack(
+async fn unpack(
     api: &Api,
     replicas: &Replicas,
     scope: &ImageScope,

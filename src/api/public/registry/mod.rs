@@ -5,6 +5,7 @@ mod pull;
 mod save;
 mod upstreams;
 
+pub(crate) use nodectl_registry::blocking;
 pub(crate) use pull::{PullLocks, PullPolicy, in_own_registry};
 
 use crate::stream::Reply;
@@ -60,12 +61,4 @@ impl Api {
     pub(crate) fn image_store(&self) -> Result<nodectl_images::Store, Fault> {
         self.host.image_store().ok_or_else(|| Fault::Conflict("this node has no image store".into()))
     }
-}
-
-/// Runs image store or registry work on a blocking thread.
-pub async fn blocking<T: Send + 'static, E: Into<Fault> + Send + 'static>(
-    work: impl FnOnce() -> Result<T, E> + Send + 'static,
-) -> Result<T, Fault> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| Fault::Internal(format!("the image store failed: {error}")))?.map_err(Into::into)
 }

@@ -2,8 +2,8 @@
 //! local copy before a pull is served, and new copies after a server is lost.
 
 use super::PREFIX;
-use crate::public::registry::blocking;
-use crate::{Api, Fault, RemoteBlobs, Store};
+use crate::blocking;
+use crate::{Fault, Store};
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use nodectl_images::registry::catalog::recorded_content;
@@ -14,25 +14,23 @@ use nodectl_pki::mesh::Dialer;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::body::Body;
+use tonic::transport::Channel;
 use tower::ServiceExt;
 
 /// A new copy is pinned for so long, until its record has certainly reached this server.
 const RECORDED_WITHIN: Duration = Duration::from_secs(600);
 
 #[derive(Clone)]
-pub(super) struct Replicas {
+pub struct Replicas {
     pub node: NodeId,
     pub images: nodectl_images::Store,
-    store: Arc<dyn Store>,
-    dialer: Dialer,
+    pub store: Arc<dyn Store>,
+    pub dialer: Dialer,
+    /// Makes the client for the blobs of the node with this channel and name.
+    pub connect: fn(Channel, String) -> Arc<dyn Peer>,
 }
 
 impl Replicas {
-    pub fn new(api: &Api) -> Option<Self> {
-        let (node, images, dialer) = (api.node?, api.host.image_store()?, api.dialer.clone()?);
-        Some(Replicas { node, images, store: api.store.clone(), dialer })
-    }
-
     /// Pins the blob here, after fetching it if necessary; `None` if no server that is up has it.
     pub async fn fetch(&self, digest: &Digest) -> Result<Option<Pin>, Fault> {
         let (images, peers, digest) = (self.images.clone(), self.peers(digest), digest.clone());
@@ -46,9 +44,7 @@ impl Replicas {
     pub fn peers(&self, digest: &Digest) -> Vec<Arc<dyn Peer>> {
         let others =
             rank_servers(&self.store.view().state, digest).into_iter().filter(|node| node.id != self.node);
-        others
-            .map(|node| Arc::new(RemoteBlobs::new(self.dialer.channel(node.id), node.name.to_string())) as _)
-            .collect()
+        others.map(|node| (self.connect)(self.dialer.channel(node.id), node.name.to_string())).collect()
     }
 
     /// Has another server store a local blob durably, in another zone if possible. Succeeds

@@ -7,12 +7,12 @@ use super::batches::send_in_batches;
 use super::blobs::Content;
 use super::quota::UploadLimit;
 use super::{Call, PREFIX, Reply, error_response, response, unsupported};
-use crate::http::{header_text, query};
-use crate::public::registry::blocking;
+use crate::blocking;
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::BodyExt;
 use nodectl_base::clock;
+use nodectl_base::requests::{header_text, query};
 use nodectl_images::registry::catalog::{Kind, Record, Repository};
 use nodectl_images::registry::route::chunk_range;
 use nodectl_images::registry::{Code, Error, OciDigest};
@@ -95,10 +95,10 @@ impl Call<'_> {
         let Some(digest) = digest else { return Ok(None) };
 
         let mut sources: BTreeSet<Repository> = match query(self.request, "from") {
-            Some(name) => Repository::parse(self.scope.tenant.clone(), &name).into_iter().collect(),
+            Some(name) => Repository::parse(self.repository.tenant.clone(), &name).into_iter().collect(),
             None => Repository::all(&self.state),
         };
-        sources.retain(|source| source.tenant == self.scope.tenant && self.scope.owns(&source.name));
+        sources.retain(|source| source.tenant == self.repository.tenant && self.client.owns(&source.name));
 
         for source in sources {
             if let Some(content) = self.find(&source, Kind::Blob, &digest).await? {
@@ -176,7 +176,8 @@ impl Call<'_> {
             request.headers_mut().extend(self.request.headers.get(&name).map(|value| (name, value.clone())));
         }
 
-        let tenant = HeaderValue::from_str(self.scope.tenant.as_str()).expect("a name is valid in a header");
+        let tenant =
+            HeaderValue::from_str(self.repository.tenant.as_str()).expect("a name is valid in a header");
         request.headers_mut().insert(TENANT_KEY, tenant);
         Ok(self.registry.replicas.send(owner, request).await?)
     }

@@ -65,8 +65,7 @@ impl Call<'_> {
     /// Drops the tenant's oldest untagged content beyond the size of its quota.
     pub(super) async fn evict_untagged(&self) -> Result<(), Fault> {
         let Some(limit) = self.upload_limit() else { return Ok(()) };
-        let evictions =
-            usage::plan_evictions(&self.registry.api.store.view().state, &limit.tenant, limit.bytes);
+        let evictions = usage::plan_evictions(&self.registry.store.view().state, &limit.tenant, limit.bytes);
 
         for removals in evictions.chunks(REMOVALS_PER_COMMAND) {
             match self.write(removals.to_vec()).await {

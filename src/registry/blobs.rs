@@ -3,17 +3,17 @@
 
 use super::{Call, DIGEST_HEADER, Reply, error_response, response, set_header};
 use crate::Fault;
-use crate::http::header_text;
-use crate::public::registry::blocking;
+use crate::blocking;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use http::{Method, StatusCode, header};
 use http_body_util::StreamBody;
+use nodectl_base::requests::header_text;
 use nodectl_images::registry::catalog::{Kind, Record, Repository};
 use nodectl_images::registry::route::download_range;
 use nodectl_images::registry::{Code, Error, OciDigest, manifest, retention};
-use nodectl_images::{BlobWriter, OCI_MANIFEST, Pin, digest_bytes};
+use nodectl_images::{BlobWriter, OCI_MANIFEST, Pin};
 use nodectl_model::cluster::settings::SettingWrite;
 use nodectl_model::ids::Digest;
 use std::fs::File;
@@ -95,12 +95,15 @@ impl Call<'_> {
 
         for image in repository.unrecorded_images(&self.state) {
             let record = match kind {
-                Kind::Blob => self.blob_of_image(&image, &stored).await,
+                Kind::Blob => {
+                    let size = self.registry.backend.blob_size(&image, &stored).await;
+                    size.map(|size| Record { size, ..Record::default() })
+                }
                 _ if image == stored => Some(self.manifest_of_image(&image).await?),
                 _ => None,
             };
             if let Some(record) = record {
-                let _pin = self.registry.api.host.fetch_image(&image).await.map_err(Fault::from)?.pin;
+                let _pin = self.registry.backend.fetch_image(&image).await?.pin;
                 return Ok(Some(Content { digest: digest.clone(), stored, record, _pin }));
             }
         }
@@ -108,16 +111,8 @@ impl Call<'_> {
         Ok(None)
     }
 
-    async fn blob_of_image(&self, image: &Digest, digest: &Digest) -> Option<Record> {
-        let image = self.registry.api.host.image(image).await.ok()?;
-        let config = (digest_bytes(&image.config_json), image.config_json.len() as u64);
-        let mut blobs =
-            image.layers.into_iter().map(|layer| (layer.digest, layer.size_bytes)).chain([config]);
-        blobs.find(|(blob, _)| blob == digest).map(|(_, size)| Record { size, ..Record::default() })
-    }
-
     async fn manifest_of_image(&self, image: &Digest) -> Result<Record, Error> {
-        let fetched = self.registry.api.host.fetch_image(image).await.map_err(Fault::from)?;
+        let fetched = self.registry.backend.fetch_image(image).await?;
         let images = self.registry.replicas.images.clone();
         let bytes = blocking(move || images.read_blob(&fetched.image.manifest)).await?;
         manifest::parse(&bytes, Some(OCI_MANIFEST))
@@ -135,11 +130,11 @@ impl Call<'_> {
 
     /// Renews the lease of a record, and returns whether the record exists.
     pub(super) async fn renew(&self, kind: Kind, digest: &OciDigest) -> Result<bool, Fault> {
-        let (api, key) = (&self.registry.api, self.repository.key(kind, digest.as_str()));
-        if let Some(renewal) = retention::plan_renewal(&self.state, &key, api.store.now()) {
+        let (store, key) = (&self.registry.store, self.repository.key(kind, digest.as_str()));
+        if let Some(renewal) = retention::plan_renewal(&self.state, &key, store.now()) {
             match self.write(vec![renewal]).await {
                 // Another push renewed it, or a collection removed it.
-                Err(Fault::Conflict(_)) => return Ok(api.view(false).await?.state.setting(&key).is_some()),
+                Err(Fault::Conflict(_)) => return Ok(store.read().await?.state.setting(&key).is_some()),
                 result => result?,
             }
         }

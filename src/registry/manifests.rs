@@ -1,22 +1,20 @@
 //! Stores, serves and deletes manifests, and keeps tags and the cluster's image names in step.
 
 use super::blobs::Content;
-use super::runnable::unpack;
 use super::uploads::next_piece;
 use super::{Call, Reply, response, set_header};
-use crate::http::header_text;
-use crate::public::registry::blocking;
-use crate::public::tenants::quota::check_image;
-use crate::{Fault, Secured};
+use crate::Fault;
+use crate::blocking;
 use http::{StatusCode, header};
+use nodectl_base::requests::header_text;
+use nodectl_images::digest_bytes;
 use nodectl_images::name::ImageName;
 use nodectl_images::registry::catalog::{Kind, Record, Tag};
 use nodectl_images::registry::manifest::{self, MAX_MANIFEST_BYTES};
 use nodectl_images::registry::route::Reference;
 use nodectl_images::registry::{Code, Error, OciDigest};
-use nodectl_images::{Fetched, digest_bytes};
 use nodectl_model::cluster::settings::SettingWrite;
-use nodectl_model::command::{Action, ImageRecord};
+use nodectl_model::command::Action;
 use nodectl_model::ids::Digest;
 use tonic::body::Body;
 
@@ -91,57 +89,21 @@ impl Call<'_> {
 
     /// Content that cannot run here is stored all the same; a deploy of it reports the reason.
     async fn set_tag(&self, tag: &str, digest: &Digest) -> Result<(), Fault> {
-        let (api, replicas) = (&self.registry.api, &self.registry.replicas);
-        let image = match unpack(api, replicas, &self.scope, &self.repository, digest).await {
-            Ok(fetched) => {
-                self.name_image(tag, digest, &fetched).await?;
-                Ok(fetched.image.manifest)
-            }
-            Err(Fault::Invalid(reason)) => {
-                self.remove_image_name(self.repository.image_name(tag)).await?;
-                Err(reason)
-            }
-            Err(fault) => return Err(fault),
-        };
+        let image = self.client.name_image(&self.repository, tag, digest).await?;
+        if image.is_err() {
+            self.remove_image_name(self.repository.image_name(tag)).await?;
+        }
 
         let record = Tag { digest: digest.clone(), image };
         self.write(vec![SettingWrite::json(self.repository.key(Kind::Tag, tag), &record)]).await
-    }
-
-    async fn name_image(&self, tag: &str, pushed: &Digest, fetched: &Fetched) -> Result<(), Fault> {
-        let (api, replicas, digest) = (&self.registry.api, &self.registry.replicas, &fetched.image.manifest);
-        // Another server has the blobs already; the leader arranges a second unpacked copy.
-        let secured = Secured { holders: vec![replicas.node], note: None };
-
-        let image = ImageRecord {
-            digest: digest.clone(),
-            size_bytes: fetched.image.size_bytes,
-            platform: fetched.image.platform.to_string(),
-            loaded_at: api.store.now(),
-            provenance: None,
-            variants: crate::public::images::variants::of_index(
-                &api.store.view().state,
-                None,
-                digest,
-                Some(pushed.clone()),
-            ),
-        };
-
-        let (tenant, name) = (self.repository.tenant.clone(), self.repository.image_name(tag));
-        // A client retries a conflict, but not a denial.
-        check_image(&api.store.view().state, &tenant, &name, &image)
-            .map_err(|fault| Fault::Denied(fault.to_string()))?;
-        api.store.propose(&self.by, Action::SetImage { tenant, name, image }).await?;
-        api.record_holders(&[(digest.clone(), secured)]).await
     }
 
     async fn remove_image_name(&self, name: String) -> Result<(), Fault> {
         let tenant = self.repository.tenant.clone();
         match self
             .registry
-            .api
             .store
-            .propose(&self.by, Action::RemoveImage { tenant, name })
+            .propose(self.client.name(), Action::RemoveImage { tenant, name })
             .await
             .map_err(Fault::from)
         {

@@ -1,10 +1,9 @@
 //! Lists repositories, tags and referrers (distribution-spec, "Content Discovery").
 
-use super::{Call, Reply, json_response, set_header};
-use crate::http::query;
-use crate::public::images::ImageScope;
+use super::{Call, Client, Reply, json_response, set_header};
 use http::Response;
 use http::request::Parts;
+use nodectl_base::requests::query;
 use nodectl_images::OCI_INDEX;
 use nodectl_images::registry::catalog::Repository;
 use nodectl_images::registry::{Code, OciDigest};
@@ -12,8 +11,9 @@ use nodectl_model::ClusterState;
 use serde_json::{Value, json};
 use tonic::body::Body;
 
-pub(super) fn catalog(request: &Parts, state: &ClusterState, scope: &ImageScope) -> Reply {
-    let is_own = |repository: &Repository| repository.tenant == scope.tenant && scope.owns(&repository.name);
+pub(super) fn catalog(request: &Parts, state: &ClusterState, client: &dyn Client) -> Reply {
+    let is_own =
+        |repository: &Repository| repository.tenant == *client.tenant() && client.owns(&repository.name);
     let own = Repository::all(state).into_iter().filter(is_own);
     page(request, own.map(|repository| repository.name).collect(), |names| json!({"repositories": names}))
 }
