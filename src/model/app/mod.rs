@@ -23,6 +23,8 @@ pub mod membership;
 pub mod network;
 pub mod placement;
 #[doc(hidden)]
+pub mod prepare;
+#[doc(hidden)]
 pub mod priority;
 #[doc(hidden)]
 pub mod restart;

@@ -1,25 +1,24 @@
 //! Converts a manifest or an image name to a complete spec, its content hash, and the deploy command.
 
+pub(crate) use super::deploy_source::app_of_image;
+pub(crate) use nodectl_model::app::prepare::{check_not_leaving, check_platform};
 pub use nodectl_proto::hash::content_hash;
 
+use super::deploy_source::{By, DeploySource};
 use super::{capacity, show, target};
 use crate::public::edits::keep::{self, SpecFrom};
 use crate::{Api, Fault, StoreError, tenant};
 use nodectl_forge::confine::Confinement;
 use nodectl_model::ClusterState;
-use nodectl_model::Missing;
 use nodectl_model::app::AppSpec;
 use nodectl_model::app::edit::{self, Metadata};
-use nodectl_model::app::variants::{Platforms, without_cpu_variant};
+use nodectl_model::app::prepare::{self, with_own_provenance, without_pending};
 use nodectl_model::cluster::features::LEVEL_3;
-use nodectl_model::cluster::node::NodeStatus;
 use nodectl_model::command::{Action, ImageRecord, Rejection, Reply};
 use nodectl_model::ids::{AppKey, AppName, Digest, TenantName};
-use nodectl_model::manifest::edit::{build_table, merge};
-use nodectl_model::manifest::{self, ImageFacts, Manifest, Overrides, Resolved};
+use nodectl_model::manifest::edit::merge;
+use nodectl_model::manifest::{self, ImageFacts, Manifest, Overrides};
 use nodectl_proto::v1;
-use nodectl_proto::v1::deploy_request::Source;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Maximum attempts to merge a deploy with concurrently changing configs, which rarely change this often.
@@ -189,22 +188,8 @@ impl Api {
             kept.edits.extend(edits);
         }
         kept.settle(&app, &resolved.spec, from);
-        resolved.spec.images =
-            if state.feature_level >= LEVEL_3 { record.by_platform() } else { Default::default() };
-        if state.feature_level < LEVEL_3 {
-            // An older server would drop the mark from its copy of the release.
-            let processes = resolved.spec.processes.values_mut();
-            processes.for_each(|process| process.placement.pins_default_reschedule = false);
-        }
-        resolved.spec.provenance.clone_from(&record.provenance);
+        prepare::complete(&state, &mut resolved.spec, &record)?;
         resolved.spec.deploy.auto_revert |= request.always_revert;
-        if resolved.spec.routes.iter().any(|route| route.options.ask.is_some()) {
-            // An older server would read it as a route for every host.
-            state.require_level(LEVEL_3, "tls = \"on-demand\"")?;
-        }
-        if resolved.spec.routes.iter().any(|route| route.options.reuse_connections.is_some()) {
-            state.require_level(nodectl_model::cluster::features::LEVEL_4, "reuse_connections = false")?;
-        }
         if !request.stored_files.is_empty() && resolved.spec.file_mounts().next().is_some() {
             let digest =
                 Digest::new(&request.stored_files).map_err(|error| Fault::Invalid(error.to_string()))?;
@@ -270,7 +255,7 @@ impl Api {
     }
 }
 
-/// The consequences of a complete spec that would otherwise surprise the user.
+/// [`prepare::notes`], and those on volumes.
 fn spec_notes(
     state: &ClusterState,
     app: &AppKey,
@@ -278,11 +263,7 @@ fn spec_notes(
     facts: &ImageFacts,
     resets_scale: bool,
 ) -> Vec<String> {
-    let mut notes = Vec::from_iter(state.note_outdated_dependents(app, spec));
-    notes.extend(own_env(spec));
-    notes.extend(joins_project(state, app, spec));
-    notes.extend(excluded_nodes(state, spec));
-    notes.extend(kept_scale(state, app, resets_scale));
+    let mut notes = prepare::notes(state, app, spec, resets_scale);
     notes.extend(
         spec.processes.iter().filter_map(|(name, process)| show::separate_data(name, process, process.count)),
     );
@@ -307,43 +288,6 @@ pub(crate) struct Prepared {
     pub state: ClusterState,
 }
 
-/// Different sources, and different versions of a stack, can give the same image. A deploy names only the digest,
-/// so the app's own newest build of it decides which of them the release records.
-fn with_own_provenance(
-    state: &ClusterState,
-    tenant: &TenantName,
-    app: &AppName,
-    record: Arc<ImageRecord>,
-) -> Arc<ImageRecord> {
-    let prefix = format!("{app}:");
-    let own =
-        state.images_of(tenant).filter(|(name, it)| name.starts_with(&prefix) && it.digest == record.digest);
-    let newest = own.max_by_key(|(_, it)| it.loaded_at).and_then(|(_, it)| it.provenance.clone());
-    match newest {
-        Some(provenance) => {
-            Arc::new(ImageRecord { provenance: Some(provenance), ..ImageRecord::clone(&record) })
-        }
-        None => record,
-    }
-}
-
-/// Rejects a deploy while an app of the same name is still being removed.
-pub(crate) fn check_not_leaving(state: &ClusterState, key: &AppKey) -> Result<(), Fault> {
-    if state.app(key).is_none_or(|app| !app.removing) {
-        return Ok(());
-    }
-
-    let left = match state.instances_of(key).count() {
-        0 => String::new(),
-        1 => ", and 1 instance is still stopping".to_owned(),
-        count => format!(", and {count} instances are still stopping"),
-    };
-    Err(Fault::Conflict(format!(
-        "app {key} is being removed{left}: deploy it again once it is gone (`nodectl app \
-         rm {key}` waits for that)"
-    )))
-}
-
 /// Taking a route changes the app that has it, so the caller must be allowed to deploy that app too.
 fn route_givers(state: &ClusterState, app: &AppKey, names: &[String]) -> Result<Vec<AppName>, Fault> {
     let check = |name: &String| -> Result<AppName, Fault> {
@@ -353,247 +297,4 @@ fn route_givers(state: &ClusterState, app: &AppKey, names: &[String]) -> Result<
         Ok(giver.app)
     };
     names.iter().map(check).collect()
-}
-
-/// `spec` without its dependencies on `pending`, the apps that a plan assumes to be deployed first.
-fn without_pending(spec: &AppSpec, app: &AppKey, pending: &[String]) -> AppSpec {
-    let mut spec = spec.clone();
-    spec.network.depends_on.retain(|dependency| {
-        let key = dependency.key(&app.tenant);
-        key.tenant != app.tenant || !pending.iter().any(|name| name == key.app.as_str())
-    });
-    spec
-}
-
-/// A deploy request before its image is resolved.
-struct DeploySource {
-    app: AppName,
-    image: String,
-    by: By,
-    from: SpecFrom,
-    notes: Vec<String>,
-}
-
-enum By {
-    Manifest(Box<Manifest>),
-    Image { port: Option<u16> },
-}
-
-impl DeploySource {
-    fn read(
-        source: Source,
-        image_override: Option<String>,
-        environment: Option<&str>,
-    ) -> Result<Self, Fault> {
-        let from = SpecFrom::Manifest { keeps_image: false };
-        match source {
-            Source::Manifest(v1::ManifestSource { file_name, text }) => {
-                let file = if file_name.is_empty() { "nodectl.toml" } else { &file_name };
-                let manifest =
-                    manifest::parse_environment(file, &text, environment).map_err(Fault::Manifest)?;
-
-                let mut notes = Vec::new();
-                let image = match (&image_override, &manifest.image, &manifest.build) {
-                    (Some(given), own, _) => {
-                        if let Some(own) = own.as_ref().filter(|own| *own != given) {
-                            notes.push(format!("image {given} overrides the manifest's {own}"));
-                        }
-                        given.clone()
-                    }
-                    (None, Some(own), _) => own.clone(),
-                    (None, None, Some(build)) => {
-                        return Err(Fault::Invalid(format!(
-                            "{file} builds its image from the directory {:?}: build it \
-                             first and give its name; `nodectl deploy` does both",
-                            build.folder
-                        )));
-                    }
-                    (None, None, None) => {
-                        return Err(Fault::Invalid(format!(
-                            "{file} names no image: add image = \"NAME\", or [build] with static = \"FOLDER\""
-                        )));
-                    }
-                };
-
-                let app = manifest.app.clone();
-                Ok(DeploySource { app, image, by: By::Manifest(Box::new(manifest)), from, notes })
-            }
-            Source::Image(_) if environment.is_some() => {
-                Err(Fault::Invalid("an environment needs a manifest".into()))
-            }
-            Source::Image(v1::ImageSource { image, app, port }) => {
-                let image = image_override.unwrap_or(image);
-                if image.is_empty() {
-                    return Err(Fault::Invalid("no image specified: see `nodectl image ls`".into()));
-                }
-
-                let port = match port {
-                    Some(port) => {
-                        Some(u16::try_from(port).ok().filter(|port| *port > 0).ok_or_else(|| {
-                            Fault::Invalid(format!("the port must be from 1 to 65535; it is {port}"))
-                        })?)
-                    }
-                    None => None,
-                };
-
-                let mut notes = Vec::new();
-                let app = if app.is_empty() {
-                    let app = app_of_image(&image)?;
-                    notes.push(format!("app {app} (from the image's name)"));
-                    app
-                } else {
-                    target::app_name(&app)?
-                };
-                Ok(DeploySource { app, image, by: By::Image { port }, from, notes })
-            }
-        }
-    }
-
-    /// The source that the release remembers.
-    fn to_record(&self, request: &v1::DeployRequest) -> edit::Source {
-        let build = match &self.by {
-            By::Manifest(manifest) => build_table(manifest),
-            By::Image { .. } => String::new(),
-        };
-        let mut source = keep::read_source(&request.checkout.clone().unwrap_or_default(), build);
-
-        // Clients before version 0.4 do not say that they built the image, but name it by its digest.
-        let is_built = match &self.by {
-            By::Manifest(manifest) => manifest.image.is_none() && self.image.starts_with("sha256:"),
-            By::Image { .. } => false,
-        };
-        if !request.is_built && !is_built {
-            source.image.clone_from(&self.image);
-        }
-        source
-    }
-
-    /// Refuses unresolved dependencies and unknown egress groups, with their lines if there is a manifest.
-    fn check_network(&self, state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Result<(), Fault> {
-        let By::Manifest(manifest) = &self.by else {
-            return state
-                .check_dependencies(app, spec)
-                .map_err(|refusal| Fault::Conflict(refusal.to_string()));
-        };
-
-        let unresolved = state.unresolved_dependencies(app, spec).into_iter();
-        let mut errors: Vec<_> =
-            unresolved.map(|(dependency, problem)| manifest.dependency_error(dependency, problem)).collect();
-        let egress = state.check_egress(&app.tenant, &spec.network);
-        errors.extend(egress.err().map(|problem| manifest.egress_error(problem)));
-        errors.extend(
-            state.resolve_databases(app, spec).err().map(|problem| manifest.databases_error(problem)),
-        );
-        errors.sort_by_key(|error| error.line);
-
-        if errors.is_empty() { Ok(()) } else { Err(Fault::Manifest(errors)) }
-    }
-
-    fn missing(&self, state: &ClusterState, app: &AppKey, missing: &Missing) -> Fault {
-        match (&self.by, missing) {
-            (By::Manifest(manifest), Missing::Set(set)) => {
-                Fault::Manifest(vec![manifest.unknown_set(set, state.config_sets(&app.tenant))])
-            }
-            (By::Manifest(manifest), Missing::Secret(secret)) => {
-                let known = state.secrets_of(&app.tenant).map(|secret| &secret.id.name);
-                let known = known.filter(|name| !name.is_dependency_value());
-                Fault::Manifest(vec![manifest.unknown_secret(secret, known)])
-            }
-            (By::Image { .. }, missing) => {
-                Fault::Conflict(format!("app {app} uses the {missing}, which does not exist"))
-            }
-        }
-    }
-
-    /// `current` is the spec of the app's release, if the app exists.
-    fn resolve(&self, facts: &ImageFacts, current: Option<&AppSpec>) -> Result<Resolved, Fault> {
-        let invalid = |problem: String| Fault::Invalid(format!("image {}: {problem}", self.image));
-        match (&self.by, current) {
-            (By::Manifest(manifest), _) => manifest.resolve(facts).map_err(Fault::Manifest),
-            (By::Image { port }, Some(spec)) => manifest::with_new_image(spec, facts, *port).map_err(invalid),
-            (By::Image { port }, None) => manifest::from_image(facts, *port).map_err(invalid),
-        }
-    }
-}
-
-/// Warns that an app without a project is replaced by a member, which may be a coincidence of names.
-fn joins_project(state: &ClusterState, app: &AppKey, spec: &AppSpec) -> Option<String> {
-    let project = spec.project_name()?;
-    let is_outside = state.app(app).is_some() && state.project_of(app).is_none();
-    is_outside.then(|| {
-        format!("warning: app {app} is in no project so far; with its volumes, it joins project {project}")
-    })
-}
-
-/// Notes each variable that a process's own `env` overrides, which would otherwise surprise the user.
-fn own_env(spec: &AppSpec) -> Vec<String> {
-    if spec.config.is_none() {
-        return Vec::new();
-    }
-
-    let processes = spec.processes.iter().flat_map(|(name, process)| {
-        let said_twice = process.env.keys().filter(|variable| spec.env.contains_key(*variable));
-        said_twice.map(move |variable| {
-            format!("{variable}: [process.{name}] env overrides {}", spec.origin(variable))
-        })
-    });
-    processes.collect()
-}
-
-/// `ghcr.io/acme/my_shop:1.4` → `my-shop`.
-pub(crate) fn app_of_image(image: &str) -> Result<AppName, Fault> {
-    let name = image.split('@').next().unwrap_or_default();
-    let last = name.rsplit('/').next().unwrap_or_default();
-    let last = last.split(':').next().unwrap_or_default();
-    let label = last.to_ascii_lowercase().replace(['_', '.'], "-");
-    AppName::new(&label).map_err(|_| {
-        Fault::Invalid(format!("cannot derive an app name from image {image:?}: set one with --name"))
-    })
-}
-
-/// Checks that some node supports the image's platform. The scheduler chooses the node.
-pub(crate) fn check_platform(state: &ClusterState, name: &str, record: &ImageRecord) -> Result<(), Fault> {
-    let nodes: BTreeSet<&str> = state
-        .nodes
-        .values()
-        .filter(|node| node.status == NodeStatus::Up)
-        .map(|node| node.platform.as_str())
-        .collect();
-
-    let platform = &record.platform;
-    let runs =
-        |node: &str| node == without_cpu_variant(platform) || record.variants.images.contains_key(node);
-    if nodes.is_empty() || nodes.iter().any(|node| runs(without_cpu_variant(node))) {
-        return Ok(());
-    }
-
-    let nodes: Vec<&str> = nodes.into_iter().collect();
-    Err(Fault::Conflict(format!(
-        "image {name} is {platform}, this cluster's nodes are {}: build or load it for one of those",
-        nodes.join(", ")
-    )))
-}
-
-/// Notes the nodes of a mixed cluster that cannot run the image.
-fn excluded_nodes(state: &ClusterState, spec: &AppSpec) -> Option<String> {
-    let platforms = Platforms::Listed(&spec.images);
-    let excluded = state.nodes.values().filter(|node| !node.witness && !platforms.include(node));
-    let others: BTreeSet<&str> = excluded.map(|node| node.platform.as_str()).collect();
-
-    let others = Vec::from_iter(others).join(" or ");
-    (!spec.images.is_empty() && !others.is_empty())
-        .then(|| format!("the image is for {platforms}, so it does not run on the {others} nodes"))
-}
-
-/// Notes that counts set by `scale` still override the manifest, which would otherwise surprise the user.
-fn kept_scale(state: &ClusterState, app: &AppKey, reset: bool) -> Option<String> {
-    let scale = &state.app(app)?.scale;
-    if scale.is_empty() || reset {
-        return None;
-    }
-    let counts: Vec<String> = scale.iter().map(|(process, count)| format!("{process}={count}")).collect();
-    Some(format!(
-        "count {} (from `nodectl scale`; --reset-scale goes back to the manifest)",
-        counts.join(" ")
-    ))
 }

@@ -8,6 +8,7 @@ mod command_output;
 pub(crate) mod config;
 pub(crate) mod copy_warnings;
 pub(crate) mod deploy;
+mod deploy_source;
 pub(crate) mod instances;
 pub mod logs;
 pub mod plan;
