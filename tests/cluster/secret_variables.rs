@@ -54,3 +54,22 @@ fn a_secret_variable_stays_secret_through_config_changes_and_rollbacks() {
         assert_contains(&host.ok("plan v1 v8 -a shop --values"), r"open\u{1b}[2J");
     });
 }
+
+#[test]
+fn a_rollback_removes_the_secret_that_an_earlier_rollback_restored() {
+    with_lab(|lab| {
+        let host = lab.init("");
+        let value = || host.ok("exec shop -- sh -c 'echo \"${KEY-unset}\"'");
+        host.deploy("shop", "");
+        host.ok("config set KEY=hunter1 -a shop");
+        host.shell("echo hunter2 | \"$NODECTL\" secret set KEY -a shop 2>&1");
+        host.ok("config unset KEY -a shop");
+
+        host.ok("rollback shop v2");
+        assert_eq!(value(), "hunter2\n");
+
+        host.ok("rollback shop v1");
+        host.ok("config set MODE=plain -a shop");
+        assert_eq!(value(), "unset\n");
+    });
+}

@@ -35,7 +35,10 @@ impl ClusterState {
         let last = self.deployments_of(&app.key).last().map(|deployment| deployment.release);
         let left = [app.target, app.serving, last].into_iter().flatten();
         let left: Vec<_> = left.filter_map(|number| self.release(&app.key, number)).cloned().collect();
-        let secrets = Self::secrets_to_restore(left.iter().map(|release| &*release.spec), spec);
+        // An earlier rollback to one of them has given the config the later secrets.
+        let as_restored: Vec<AppSpec> = left.iter().map(|release| self.with_later_secrets(release)).collect();
+        let specs = left.iter().map(|release| &*release.spec).chain(&as_restored);
+        let secrets = Self::secrets_to_restore(specs, spec);
         let restored = own_variables(spec);
         let mut wanted: BTreeMap<String, Option<String>> = BTreeMap::new();
         for release in &left {
@@ -84,12 +87,12 @@ impl ClusterState {
     /// The secrets that a rollback restored and that have not changed since, with their values before it.
     fn secrets_to_undo(&self, deployment: &Deployment) -> Option<WantedSecrets> {
         deployment.config_change?;
-        let previous = self.release(&deployment.app, deployment.previous?)?;
-        let abandoned = self.release(&deployment.app, deployment.release)?;
+        let previous = self.with_later_secrets(self.release(&deployment.app, deployment.previous?)?);
+        let abandoned = self.with_later_secrets(self.release(&deployment.app, deployment.release)?);
         let record = self.config(&ConfigKey::of_app(&deployment.app))?;
 
-        let restored = Self::secrets_to_restore(std::iter::once(&*previous.spec), &abandoned.spec);
-        let mut wanted = Self::secrets_to_restore(std::iter::once(&*abandoned.spec), &previous.spec);
+        let restored = Self::secrets_to_restore(std::iter::once(&previous), &abandoned);
+        let mut wanted = Self::secrets_to_restore(std::iter::once(&abandoned), &previous);
         wanted.retain(|name, _| restored.get(name).is_some_and(|it| it.as_ref() == record.secrets.get(name)));
         Some(wanted)
     }
