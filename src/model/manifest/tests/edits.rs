@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::app::AppSpec;
+use crate::ids::AppName;
 use crate::ids::{AppKey, TenantName};
 use crate::manifest::edit::{Draft, add_host};
 use crate::project::public_process;

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::app::AppSpec;
+use crate::ids::AppName;
 use crate::manifest::built::{PROCESSES_LABEL, REVISION_LABEL};
 use crate::manifest::edit::Draft;
 use proptest::prelude::*;

@@ -3,9 +3,11 @@
 use super::*;
 use crate::app::edit::Edit;
 use crate::app::{AppSpec, Release};
+use crate::ids::AppName;
 use crate::ids::{AppKey, Digest, ReleaseNumber, TenantName};
 use crate::manifest::edit::merge::{self, Image, Merged, Winner};
 use crate::time::Timestamp;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 fn facts() -> ImageFacts {

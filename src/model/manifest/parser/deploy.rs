@@ -8,7 +8,7 @@ use crate::app::{DeployPolicy, Share, Strategy};
 use crate::syntax::quantity::{Span, parse_percent};
 use std::time::Duration;
 
-pub(super) const DEPLOY_KEYS: Keys = Keys {
+pub(crate) const DEPLOY_KEYS: Keys = Keys {
     known: &[
         "strategy",
         "max_surge",

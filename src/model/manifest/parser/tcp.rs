@@ -8,7 +8,7 @@ use crate::routes::internal::HTTP_PORT;
 use crate::syntax::suggest::nearest;
 use std::collections::BTreeMap;
 
-pub(super) const TCP_KEYS: Keys = Keys {
+pub(crate) const TCP_KEYS: Keys = Keys {
     known: &["process", "port", "target_port", "public_port"],
     later: &["host", "hosts", "tls", "sni", "proxy_protocol", "idle_timeout"],
     elsewhere: &[(&["path"], "[[route]]")],

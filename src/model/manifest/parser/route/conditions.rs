@@ -1,7 +1,7 @@
 //! The keys of `[[route]]` that select requests, other than host and path prefix.
 
 use super::{either, non_empty_strings};
-use crate::manifest::reader::{Field, Keys, Section};
+use crate::manifest::parser::reader::{Field, Keys, Section};
 use crate::routes::options::{RouteOptions, ValueMatch};
 use std::collections::BTreeMap;
 

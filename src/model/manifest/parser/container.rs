@@ -17,7 +17,7 @@ macro_rules! container_keys {
         processes_only { $($key:literal => $field:ident, $parse:path, $show:path;)* }
     ) => {
         pub(super) const KEYS: &[&str] = &[$($shared_key,)* $($key,)*];
-        pub(super) const JOB_KEYS: &[&str] = &[$($shared_key,)*];
+        pub(crate) const JOB_KEYS: &[&str] = &[$($shared_key,)*];
 
         pub(super) fn read(section: &Section<'_>) -> ContainerOptions {
             ContainerOptions {

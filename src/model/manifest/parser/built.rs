@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 /// A JSON object of process names and their commands.
 pub const PROCESSES_LABEL: &str = "nodectl.processes";
 pub const REVISION_LABEL: &str = "nodectl.revision";
-pub(super) const REVISION_VARIABLE: &str = "NODECTL_REVISION";
+pub(crate) const REVISION_VARIABLE: &str = "NODECTL_REVISION";
 /// Marks a process whose command came from the image, so that the next image replaces it, and so that
 /// its stop signal goes to all of the container's processes.
 #[doc(hidden)]

@@ -21,7 +21,7 @@ const MEMORY_BYTES_MIN: u64 = 4_000_000;
 const MEMORY_BYTES_MAX: u64 = 64_000_000_000_000;
 pub(super) const HOUR: Duration = Duration::from_secs(3600);
 
-pub(super) const PROCESS_KEYS: Keys = Keys {
+pub(crate) const PROCESS_KEYS: Keys = Keys {
     known: join!(
         &["command"],
         container::KEYS,

@@ -12,11 +12,11 @@ use crate::routes::options::{RouteOptions, TlsMode};
 use std::sync::Arc;
 
 /// Each host becomes a rule in every node's table.
-pub(super) const MAX_HOSTS: usize = 100;
+pub(crate) const MAX_HOSTS: usize = 100;
 /// Bounds the options of one route, which are stored once for each of its hosts.
 const MAX_OPTIONS_BYTES: usize = 128 * 1024;
 
-pub(super) const ROUTE_KEYS: Keys = Keys {
+pub(crate) const ROUTE_KEYS: Keys = Keys {
     known: &[
         "host",
         "hosts",
@@ -193,7 +193,7 @@ fn read_hosts(field: &Field<'_>) -> Option<Vec<Option<String>>> {
 }
 
 /// The host in lower case, without the dot that may end it (RFC 1123 §2.1).
-pub(super) fn check_host(written: &str) -> Result<String, String> {
+pub(crate) fn check_host(written: &str) -> Result<String, String> {
     let host = written.strip_suffix('.').unwrap_or(written).to_ascii_lowercase();
     if host.contains("://") {
         return Err(format!("must be a host name without a scheme; it is {written:?}"));

@@ -1,10 +1,10 @@
 //! Parses `databases = ["main"]` and `databases = { DATABASE_URL = "main" }`.
 
-use super::export::document::{Table, Value};
 use super::reader::{Field, Section};
 use crate::app::config::check_variable;
 use crate::database::DatabaseUse;
 use crate::ids::AppName;
+use crate::manifest::export::document::{Table, Value};
 
 const DATABASES_MAX: usize = 20;
 const EXAMPLE: &str = "[\"main\"] or { DATABASE_URL = \"main\" }";
@@ -31,7 +31,7 @@ pub(super) fn read(top: &Section<'_>) -> (Vec<DatabaseUse>, usize) {
 }
 
 /// The inverse of [`read`]. Either all entries have a variable or none has.
-pub(super) fn write(uses: &[DatabaseUse]) -> Value {
+pub(crate) fn write(uses: &[DatabaseUse]) -> Value {
     if uses.iter().any(|entry| entry.variable.is_none()) {
         return Value::texts(uses.iter().map(|entry| &entry.database));
     }

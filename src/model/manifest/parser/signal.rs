@@ -23,7 +23,7 @@ const RTMIN: i32 = 34;
 const RTMAX: i32 = 64;
 
 /// The name that [`number`] reads as this signal.
-pub(super) fn name(number: i32) -> String {
+pub(crate) fn name(number: i32) -> String {
     let known = SIGNALS.iter().find(|(_, known)| *known == number);
     known.map_or_else(|| format!("RTMIN+{}", number - RTMIN), |(name, _)| (*name).to_owned())
 }

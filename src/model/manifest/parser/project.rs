@@ -89,7 +89,7 @@ pub(super) fn extra_hosts(field: &Field<'_>) -> Option<Vec<(String, IpAddr)>> {
 }
 
 /// The entries as a manifest has them.
-pub(super) fn host_entries(hosts: &[(String, IpAddr)]) -> Vec<String> {
+pub(crate) fn host_entries(hosts: &[(String, IpAddr)]) -> Vec<String> {
     hosts.iter().map(|(name, address)| format!("{name}={address}")).collect()
 }
 

@@ -6,7 +6,7 @@ use crate::app::{Check, Health, ProbeTarget, ProcessSpec};
 use std::time::Duration;
 
 /// Longer than the health interval, since failing this check restarts the instance.
-pub(super) const LIVENESS_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const LIVENESS_INTERVAL: Duration = Duration::from_secs(10);
 const MILLISECOND: Duration = Duration::from_millis(1);
 const HEADERS_MAX: usize = 32;
 

@@ -26,7 +26,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_hours(24);
 const TIMEOUT_MAX: Duration = Duration::from_hours(30 * 24);
 
-pub(super) const JOB_KEYS: Keys = Keys {
+pub(crate) const JOB_KEYS: Keys = Keys {
     known: join!(
         &[
             "name",

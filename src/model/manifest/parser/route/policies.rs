@@ -1,7 +1,7 @@
 //! The keys of `[[route]]` for TLS, the connection to the app, limits and access control.
 
 use super::{as_boolean, either, flag, non_empty_strings};
-use crate::manifest::reader::{Field, Keys, Section};
+use crate::manifest::parser::reader::{Field, Keys, Section};
 use crate::routes::options::{Maintenance, Protocol, RateLimit, RouteOptions, SignIn, TlsMode};
 use crate::sign_in::parse_group;
 use crate::syntax::quantity::{parse_bytes, parse_duration};

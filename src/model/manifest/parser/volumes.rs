@@ -9,7 +9,7 @@ use crate::syntax::quantity::parse_bytes;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-pub(super) const VOLUME_KEYS: Keys = Keys {
+pub(crate) const VOLUME_KEYS: Keys = Keys {
     known: &["name", "path", "size", "read_only", "shared", "backup", "tmpfs", "host"],
     later: &["owner"],
     elsewhere: &[],

@@ -107,7 +107,7 @@ fn read_command(field: &Field<'_>) -> Option<(Vec<String>, Option<Vec<String>>)>
 }
 
 /// A copy of the main process's spec without the settings of a long-running process.
-pub(super) fn of_main(main: &ProcessSpec, command: Vec<String>) -> ProcessSpec {
+pub(crate) fn of_main(main: &ProcessSpec, command: Vec<String>) -> ProcessSpec {
     let placement = &main.placement;
     let mut container = ContainerOptions {
         image_health: false,

@@ -104,7 +104,7 @@ impl<'a> Reader<'a> {
 }
 
 /// The keys that a table may have.
-pub(super) struct Keys {
+pub(crate) struct Keys {
     pub known: &'static [&'static str],
     /// Keys that a later version will understand: refused by name, never ignored.
     pub later: &'static [&'static str],

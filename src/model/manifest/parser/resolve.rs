@@ -175,7 +175,7 @@ pub fn volume_warnings(spec: &AppSpec, declared: &[String]) -> Vec<String> {
 }
 
 /// The process that command-line flags apply to: the one that serves, else the first.
-pub(super) fn primary_process(spec: &AppSpec) -> Option<&ProcessName> {
+pub(crate) fn primary_process(spec: &AppSpec) -> Option<&ProcessName> {
     main_process(spec)
         .or_else(|| spec.processes.iter().find(|(_, process)| !process.once).map(|(name, _)| name))
 }

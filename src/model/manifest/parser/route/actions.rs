@@ -2,7 +2,7 @@
 
 use super::conditions::header_name;
 use super::{as_boolean, flag};
-use crate::manifest::reader::{Field, Section};
+use crate::manifest::parser::reader::{Field, Section};
 use crate::routes::normal_host;
 use crate::routes::options::RouteOptions;
 use crate::routes::path::{Template, expand};
