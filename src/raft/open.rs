@@ -26,6 +26,7 @@ use super::snapshot;
 use super::types::TypeConfig;
 use super::watermark::Watermark;
 use super::writer;
+use futures_util::future::BoxFuture;
 use nodectl_proto::v1;
 use openraft::SnapshotPolicy;
 use std::collections::BTreeMap;
@@ -46,6 +47,16 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// # Errors
 /// See [`Error`]. A failed start never overwrites readable data.
 pub async fn open(config: Config) -> Result<Handle, Error> {
+    open_boxed(config).await
+}
+
+/// Boxed so that openraft is instantiated in this crate, and at its optimisation level, instead of the caller's.
+#[inline(never)]
+fn open_boxed(config: Config) -> BoxFuture<'static, Result<Handle, Error>> {
+    Box::pin(open_and_start(config))
+}
+
+async fn open_and_start(config: Config) -> Result<Handle, Error> {
     let settings = config.clone();
     let dir = config.dir.clone();
     let opened = tokio::task::spawn_blocking(move || open_store(&settings))
